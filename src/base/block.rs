@@ -13,13 +13,14 @@ struct Page([u8; PAGE]);
 
 /// The block sizes, in pages, that are pooled for reuse. These are the sizes of extents and of single-leaf reads.
 ///
-/// The pool avoids fragmentation. glibc serves an aligned allocation only from a hole that is larger than the block, so the hole
-/// that an extent leaves between two long-lived allocations never fits the next extent. Under load, such holes wasted 2.5 GB with
-/// a state of 4.5 GB.
+/// The pool avoids fragmentation. glibc serves an aligned allocation only from a hole that is larger than the block, so
+/// the hole that an extent leaves between two long-lived allocations never fits the next extent. Under load, such holes
+/// wasted 2.5 GB with a state of 4.5 GB.
 const POOLED_SIZES: [usize; 6] = [1, 2, 3, 16, 32, 64];
 const POOL_BLOCKS_MAX: usize = 64;
 
-/// The free blocks of each pooled size. The pools are global, because one thread may fill an extent and another may drop it.
+/// The free blocks of each pooled size. The pools are global, because one thread may fill an extent and another may
+/// drop it.
 static POOLS: [Mutex<Vec<Vec<Page>>>; POOLED_SIZES.len()] = [const { Mutex::new(Vec::new()) }; POOLED_SIZES.len()];
 
 fn lock_pool(pages: usize) -> Option<MutexGuard<'static, Vec<Vec<Page>>>> {
@@ -41,8 +42,8 @@ impl BlockMut {
     /// Creates an empty block that can hold at least `capacity` bytes without reallocating.
     pub fn with_capacity(capacity: usize) -> BlockMut {
         let count = capacity.div_ceil(PAGE);
-        let reused = lock_pool(count).and_then(|mut pool| pool.pop());
-        BlockMut { pages: reused.unwrap_or_else(|| Vec::with_capacity(count)), len: 0 }
+        let pooled_pages = lock_pool(count).and_then(|mut pool| pool.pop());
+        BlockMut { pages: pooled_pages.unwrap_or_else(|| Vec::with_capacity(count)), len: 0 }
     }
 
     /// Creates a block of `len` zero bytes.
@@ -65,8 +66,8 @@ impl BlockMut {
         let (start, end) = (self.len, self.len + bytes.len());
         let (old_pages, new_pages) = (self.pages.len(), end.div_ceil(PAGE));
         self.pages.reserve(new_pages - old_pages);
-        // SAFETY: the vector has capacity for `new_pages` pages, which contain `start..end`, and `bytes` cannot overlap them.
-        // Every byte of the new pages is initialised, because `start` is at or before their beginning.
+        // SAFETY: the vector has capacity for `new_pages` pages, which contain `start..end`, and `bytes` cannot overlap
+        // them. Every byte of the new pages is initialised, because `start` is at or before their beginning.
         unsafe {
             let memory = self.pages.as_mut_ptr().cast::<u8>();
             memory.add(start).copy_from_nonoverlapping(bytes.as_ptr(), bytes.len());
@@ -84,8 +85,8 @@ impl BlockMut {
         self.len += count;
         let (old_pages, new_pages) = (self.pages.len(), self.len.div_ceil(PAGE));
         self.pages.reserve(new_pages - old_pages);
-        // SAFETY: the capacity was just reserved, and an all-zero page is valid. The safe `resize` would build a temporary page
-        // and copy it.
+        // SAFETY: the capacity was just reserved, and an all-zero page is valid. The safe `resize` would build a
+        // temporary page and copy it.
         unsafe {
             self.pages.as_mut_ptr().add(old_pages).write_bytes(0, new_pages - old_pages);
             self.pages.set_len(new_pages);
@@ -99,12 +100,11 @@ impl BlockMut {
     }
 
     pub fn bytes_mut(&mut self) -> &mut [u8] {
-        let len = self.len;
         // SAFETY: `Page` is repr(C), exactly PAGE bytes of u8 without padding, so the vector's elements are
-        // one initialised run of bytes; the borrow of `pages` is exclusive for the slice's life.
+        // one initialised run of bytes. The slice borrows `pages` exclusively.
         let bytes =
             unsafe { std::slice::from_raw_parts_mut(self.pages.as_mut_ptr().cast::<u8>(), self.pages.len() * PAGE) };
-        &mut bytes[..len]
+        &mut bytes[..self.len]
     }
 
     /// Makes the pages immutable.
@@ -190,7 +190,7 @@ mod tests {
         assert_eq!(block.padded().as_ptr() as usize % PAGE, 0);
         assert!(block.padded()[5005..].iter().all(|&b| b == 0));
         assert_eq!(&block[..6], b"hello\x07");
-        // Cross page boundaries in every way, in memory that previously held other data.
+        // Test all positions relative to a page boundary, in memory that previously held other data.
         for first in [0, 1, 4095, 4096, 4097] {
             for second in [0, 1, 4095, 4096, 8192, 8193] {
                 drop(Block::from_slice(&[0xff; 16_384]));

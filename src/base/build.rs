@@ -2,15 +2,15 @@
 
 use std::fmt;
 
-/// A release version as stored in files. Its length and offset are the same in all formats, so a build can read the version even
-/// if it cannot read the rest of the file.
+/// A release version as stored in files. Its length and offset are the same in all formats, so a build can read the
+/// version even if it cannot read the rest of the file.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Build([u8; Build::LENGTH]);
 
 impl Build {
     pub const LENGTH: usize = 24;
 
-    /// The running build.
+    /// Returns the version of the running binary.
     pub fn current() -> Build {
         let mut text = [0; Build::LENGTH];
         let version = env!("CARGO_PKG_VERSION").as_bytes();

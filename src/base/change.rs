@@ -1,8 +1,10 @@
-//! Membership and leadership changes that clients may request at any node. The leader executes them and reports the result.
+//! Membership and leadership changes that clients may request at any node. The leader executes them and reports the
+//! result.
 
+use crate::members::{decode_address, encode_address, take};
 use crate::{Member, NodeId};
 
-/// A member, for clients that need to know its address and whether it votes.
+/// The address and role of a member, as clients see them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberInfo {
     pub node: NodeId,
@@ -19,7 +21,7 @@ pub enum MemberChange {
         address: String,
         is_voter: bool,
     },
-    /// A learner becomes a voter.
+    /// Promotes a learner to a voter.
     Promote {
         node: NodeId,
     },
@@ -31,7 +33,7 @@ pub enum MemberChange {
     Remove {
         node: NodeId,
     },
-    /// This voter becomes leader.
+    /// Transfers leadership to this voter.
     TransferLeadership {
         node: NodeId,
     },
@@ -50,7 +52,7 @@ pub enum Verdict {
     /// The result is unknown, because the leader changed or did not respond.
     Unknown,
     MemberNotFound,
-    /// There is a member with this id already.
+    /// A member with this id already exists.
     MemberExists,
     AddressTaken,
     NotALearner,
@@ -96,23 +98,18 @@ const KIND_RECONFIGURE: u8 = 6;
 fn encode_members(members: &[MemberInfo], out: &mut Vec<u8>) {
     out.push(members.len() as u8);
     for MemberInfo { node, is_voter, address } in members {
-        out.extend_from_slice(&[node.0, u8::from(*is_voter), address.len() as u8]);
-        out.extend_from_slice(address.as_bytes());
+        out.extend_from_slice(&[node.0, u8::from(*is_voter)]);
+        encode_address(address, out);
     }
 }
 
 fn decode_members(input: &mut &[u8]) -> Option<Vec<MemberInfo>> {
-    let (&count, mut rest) = input.split_first()?;
-    let mut members = Vec::new();
-    for _ in 0..count {
-        let (&[node, is_voter, length], tail) = rest.split_first_chunk::<3>()?;
-        let (address, tail) = tail.split_at_checked(usize::from(length))?;
-        let address = std::str::from_utf8(address).ok()?.to_owned();
-        members.push(MemberInfo { node: NodeId(node), is_voter: is_voter != 0, address });
-        rest = tail;
-    }
-    *input = rest;
-    Some(members)
+    let [count] = take(input)?;
+    let decode_member = |_| {
+        let [node, is_voter] = take(input)?;
+        Some(MemberInfo { node: NodeId(node), is_voter: is_voter != 0, address: decode_address(input)? })
+    };
+    (0..count).map(decode_member).collect()
 }
 
 impl MemberChange {
@@ -128,8 +125,8 @@ impl MemberChange {
         }
     }
 
-    /// Encodes `kind u8, node u8, address`. `Reconfigure` is encoded as its kind, a zero and both lists. A list is `count u8`,
-    /// followed by `node u8, is_voter u8, length u8, address` for each member.
+    /// Encodes `kind u8, node u8, address`. `Reconfigure` is encoded as its kind, a zero and both lists. A list is
+    /// `count u8`, followed by `node u8, is_voter u8, length u8, address` for each member.
     pub fn encode(&self) -> Vec<u8> {
         let (kind, address) = match self {
             MemberChange::Add { address, is_voter: true, .. } => (0, &address[..]),
@@ -140,7 +137,8 @@ impl MemberChange {
             MemberChange::TransferLeadership { .. } => (5, ""),
             MemberChange::Reconfigure { from, to } => {
                 let mut out = vec![KIND_RECONFIGURE, 0];
-                [from, to].into_iter().for_each(|members| encode_members(members, &mut out));
+                encode_members(from, &mut out);
+                encode_members(to, &mut out);
                 return out;
             }
         };

@@ -16,6 +16,17 @@ macro_rules! number {
     };
 }
 
+/// Implements the given formatting traits as hexadecimal numbers of a fixed width.
+macro_rules! format_as_hex {
+    ($name:ident, $digits:literal, $($format:ident),*) => {$(
+        impl fmt::$format for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                write!(f, "{:0digits$x}", self.0, digits = $digits)
+            }
+        }
+    )*};
+}
+
 number!(
     /// The id of a node, from 1 to 255. Zero means no node.
     NodeId(u8)
@@ -29,18 +40,18 @@ number!(
     Index(u64)
 );
 number!(
-    /// Identifies one opening of a data directory and increases with every opening. The count starts at the wall-clock time of
-    /// formatting, in milliseconds, so successive disks of one node use different counts. The node persists the new count before
-    /// it sends any message.
+    /// Identifies one opening of a data directory and increases with every opening. The count starts at the wall-clock
+    /// time of formatting, in milliseconds, so successive disks of one node use different counts. The node persists the
+    /// new count before it sends any message.
     BootCount(u64)
 );
 number!(
-    /// A point in time on the monotonic clock, in nanoseconds. Its zero has no meaning.
+    /// A duration or a reading of the monotonic clock, in nanoseconds. The clock's origin is arbitrary.
     Nanos(u64)
 );
 
-/// A random id that a data directory gets when it is formatted. A replacement disk is a new incarnation of the same node. It does
-/// not know the promises of the lost disk, so it must not inherit that disk's vote.
+/// A random id that a data directory gets when it is formatted. A replacement disk is a new incarnation of the same
+/// node. It does not know the promises of the lost disk, so it must not inherit that disk's vote.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Incarnation(pub u64);
 
@@ -49,19 +60,9 @@ impl Incarnation {
     pub const UNKNOWN: Incarnation = Incarnation(0);
 }
 
-impl fmt::Debug for Incarnation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}", self.0)
-    }
-}
+format_as_hex!(Incarnation, 16, Debug, Display);
 
-impl fmt::Display for Incarnation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}", self.0)
-    }
-}
-
-/// A node, and one incarnation of it.
+/// Identifies one incarnation of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MemberId {
     pub id: NodeId,
@@ -74,8 +75,8 @@ impl fmt::Display for MemberId {
     }
 }
 
-/// The truncated SHA-256 hash of a data directory's public key. The superblock has only 16 bytes per member, too few for the
-/// whole key.
+/// The truncated SHA-256 hash of a data directory's public key. The superblock has only 16 bytes per member, too few
+/// for the whole key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Fingerprint(pub [u8; 16]);
 
@@ -85,8 +86,8 @@ impl fmt::Debug for Fingerprint {
     }
 }
 
-/// Identifies a connection within one event loop. The generation distinguishes successive connections in the same slot, so a
-/// stale id never matches a new connection.
+/// Identifies a connection within one event loop. The generation distinguishes successive connections in the same slot,
+/// so a stale id never matches a new connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnId {
     pub slot: u32,
@@ -97,27 +98,12 @@ pub struct ConnId {
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub u128);
 
-/// A hash over a batch and, through its predecessor's hash, over the whole log before it.
+/// The hash of a batch and of its predecessor's hash. It therefore identifies the whole log up to that batch.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Chain(pub u128);
 
-impl fmt::Debug for ClusterId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", self.0)
-    }
-}
-
-impl fmt::Display for ClusterId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", self.0)
-    }
-}
-
-impl fmt::Debug for Chain {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", self.0)
-    }
-}
+format_as_hex!(ClusterId, 32, Debug, Display);
+format_as_hex!(Chain, 32, Debug);
 
 impl Index {
     pub fn next(self) -> Index {
@@ -146,7 +132,7 @@ impl Nanos {
         Nanos((u128::from(bytes) * 1_000_000_000 / u128::from(per_second)) as u64)
     }
 
-    /// `self + duration`, saturating.
+    /// Returns `self + duration`, saturating on overflow.
     pub fn plus(self, duration: Nanos) -> Nanos {
         Nanos(self.0.saturating_add(duration.0))
     }
@@ -161,16 +147,17 @@ impl BootCount {
     /// The number of low bits of a boot count that are random.
     const RANDOM_BITS: u32 = 20;
 
-    /// Returns the next boot count, with incremented high bits and random low bits. Without the random bits, a directory restored
-    /// from an old copy would repeat boot counts, and the cluster would mistake its new commands for duplicates.
+    /// Returns the next boot count, with incremented high bits and random low bits. Without the random bits, a
+    /// directory restored from an old copy would repeat boot counts, and the cluster would mistake its new commands for
+    /// duplicates.
     pub fn next(self, random: u64) -> BootCount {
         let count = (self.0 >> BootCount::RANDOM_BITS) + 1;
         BootCount(count << BootCount::RANDOM_BITS | random >> (64 - BootCount::RANDOM_BITS))
     }
 }
 
-/// The source of a command, packed as node id (8 bits), edge id (8 bits) and boot count (48 bits). Each origin numbers its
-/// commands without gaps.
+/// The source of a command, packed as node id (8 bits), edge id (8 bits) and boot count (48 bits). Each origin numbers
+/// its commands without gaps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Origin(pub u64);
 
@@ -199,9 +186,9 @@ mod tests {
 
     #[test]
     fn boot_counts_grow_and_stay_unique_after_restore() {
-        let formatted = BootCount(1_780_000_000_000);
-        let [first, second] = [3 << 60, 5 << 60].map(|random| formatted.next(random));
-        assert!(first > formatted && second > formatted && first != second);
+        let initial_count = BootCount(1_780_000_000_000);
+        let [first, second] = [3 << 60, 5 << 60].map(|random| initial_count.next(random));
+        assert!(first > initial_count && second > initial_count && first != second);
         assert!(first.next(0) > second && second.next(0) > first);
         // The boot counts last for eight years at one restart per second.
         assert!((1 << 48) - first.0 > (8 * 365 * 86_400) << BootCount::RANDOM_BITS);

@@ -4,21 +4,21 @@
 use std::net::SocketAddr;
 use std::str::FromStr;
 
-/// Declares a group of configuration keys. Each key is both a flag and a file key of the same name, and its help text states the
-/// default. `with` embeds another group, which is read from the file separately.
+/// Declares a group of configuration keys. Each key is both a flag and a file key of the same name, and its help text
+/// states the default. `with` embeds another group, which is read from the file separately.
 #[macro_export]
 macro_rules! keys {
     (
-        $(#[$on:meta])*
-        pub struct $Args:ident { $($(#[$about:meta])* pub $key:ident: $Type:ty,)* }
+        $(#[$struct_attr:meta])*
+        pub struct $Args:ident { $($(#[$key_attr:meta])* pub $key:ident: $Type:ty,)* }
         $(with $group:ident: $Group:ty)?
     ) => {
-        $(#[$on])*
+        $(#[$struct_attr])*
         #[derive(Clone, Debug, Default, clap::Args, serde::Deserialize)]
         #[group(skip)] // Several commands include it in their own `Args`.
         #[serde(rename_all = "kebab-case")]
         pub struct $Args {
-            $($(#[$about])* #[arg(long)] pub $key: Option<$Type>,)*
+            $($(#[$key_attr])* #[arg(long)] pub $key: Option<$Type>,)*
             $(#[command(flatten)] #[serde(skip)] pub $group: $Group,)?
         }
 
@@ -43,6 +43,15 @@ pub fn config_error(key: &'static str, reason: impl Into<String>) -> ConfigError
     ConfigError { key, reason: reason.into() }
 }
 
+/// A value that does not parse as its type.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ParseError {
+    #[error("{0:?} is neither ADDRESS:PORT, such as 127.0.0.1:2181, nor off")]
+    Listen(String),
+    #[error("{0:?} is not a size such as 500M, 20G or a number of bytes")]
+    Size(String),
+}
+
 /// The address at which a door listens: ADDRESS:PORT, or `off`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
 #[serde(try_from = "String")]
@@ -58,23 +67,20 @@ impl Listen {
 }
 
 impl FromStr for Listen {
-    type Err = String;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<Listen, String> {
+    fn from_str(text: &str) -> Result<Listen, ParseError> {
         match text {
             "off" => Ok(Listen::Off),
-            address => address
-                .parse()
-                .map(Listen::At)
-                .map_err(|_| format!("{address:?} is neither ADDRESS:PORT, such as 127.0.0.1:2181, nor off")),
+            address => address.parse().map(Listen::At).map_err(|_| ParseError::Listen(address.into())),
         }
     }
 }
 
 impl TryFrom<String> for Listen {
-    type Error = String;
+    type Error = ParseError;
 
-    fn try_from(text: String) -> Result<Listen, String> {
+    fn try_from(text: String) -> Result<Listen, ParseError> {
         text.parse()
     }
 }
@@ -84,15 +90,15 @@ pub fn default_conns_per_address(address: SocketAddr) -> u32 {
     if address.ip().is_loopback() { 0 } else { 1000 }
 }
 
-/// A number of bytes, optionally with K, M, G or T after it (powers of 1024).
+/// A number of bytes, with an optional suffix K, M, G or T (powers of 1024).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
 #[serde(try_from = "String")]
 pub struct Size(pub u64);
 
 impl FromStr for Size {
-    type Err = String;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<Size, String> {
+    fn from_str(text: &str) -> Result<Size, ParseError> {
         let digits = text.trim_end_matches(|c: char| !c.is_ascii_digit());
         let shift = match text[digits.len()..].trim().to_ascii_uppercase().as_str() {
             "" => 0,
@@ -103,14 +109,14 @@ impl FromStr for Size {
             _ => 64,
         };
         let bytes = digits.parse::<u64>().ok().and_then(|n| n.checked_mul(1u64.checked_shl(shift)?));
-        bytes.map(Size).ok_or_else(|| format!("{text:?} is not a size such as 500M, 20G or a number of bytes"))
+        bytes.map(Size).ok_or_else(|| ParseError::Size(text.into()))
     }
 }
 
 impl TryFrom<String> for Size {
-    type Error = String;
+    type Error = ParseError;
 
-    fn try_from(text: String) -> Result<Size, String> {
+    fn try_from(text: String) -> Result<Size, ParseError> {
         text.parse()
     }
 }

@@ -1,8 +1,8 @@
 //! The types that all crates of quorate share: ids, time, checksums, aligned memory and seeded random numbers.
 //!
 //! Start with [`Index`] and [`Epoch`], which identify a batch in the log, and [`Nanos`], the time that callers pass in.
-//! [`Membership`] lists the members of a cluster. [`ports`] defines the network and disk interfaces, which the server implements
-//! with system calls and the simulator with virtual devices.
+//! [`Membership`] lists the members of a cluster. [`ports`] defines the network and disk interfaces, which the server
+//! implements with system calls and the simulator with virtual devices.
 
 mod block;
 mod build;

@@ -1,9 +1,8 @@
-//! Cluster membership. A member is a node id together with one incarnation of that node. Changes go through the log, one voter at
-//! a time.
+//! Cluster membership. A member is a node id together with one incarnation of that node. Changes go through the log,
+//! one voter at a time.
 
 use crate::{Fingerprint, Incarnation, Index, MemberId, NodeId};
 
-/// A member's role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Role {
     Voter,
@@ -14,7 +13,8 @@ pub enum Role {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Member {
     pub id: NodeId,
-    /// `UNKNOWN` for the founding members until they have connected to each other, and for a learner until its first message.
+    /// `UNKNOWN` for the founding members until they have connected to each other, and for a learner until its first
+    /// message.
     pub incarnation: Incarnation,
     pub role: Role,
     /// The peer address, as `host:port`.
@@ -38,7 +38,16 @@ impl Member {
         address.len() <= usize::from(u8::MAX) && (is_hostname || address.parse::<std::net::SocketAddr>().is_ok())
     }
 
-    /// Whether this incarnation of the node is the member.
+    pub fn member_id(&self) -> MemberId {
+        MemberId { id: self.id, incarnation: self.incarnation }
+    }
+
+    /// Whether `node` has this member's id and a matching incarnation.
+    pub fn matches(&self, node: MemberId) -> bool {
+        self.id == node.id && self.has_incarnation(node.incarnation)
+    }
+
+    /// Whether this member has `incarnation`. An unknown incarnation matches all others.
     pub fn has_incarnation(&self, incarnation: Incarnation) -> bool {
         self.is_incarnation_unknown() || self.incarnation == incarnation
     }
@@ -52,6 +61,22 @@ impl Member {
 pub fn host_of(address: &str) -> &str {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     host.trim_start_matches('[').trim_end_matches(']')
+}
+
+/// Removes the first `N` bytes from `input` and returns them.
+pub(crate) fn take<const N: usize>(input: &mut &[u8]) -> Option<[u8; N]> {
+    input.split_off(..N)?.try_into().ok()
+}
+
+/// Appends `length u8, address`.
+pub(crate) fn encode_address(address: &str, out: &mut Vec<u8>) {
+    out.push(address.len() as u8);
+    out.extend_from_slice(address.as_bytes());
+}
+
+pub(crate) fn decode_address(input: &mut &[u8]) -> Option<String> {
+    let [length] = take(input)?;
+    String::from_utf8(input.split_off(..usize::from(length))?.to_vec()).ok()
 }
 
 /// A configuration: the members, sorted by id, and the changes still to be made.
@@ -88,9 +113,7 @@ impl Membership {
 
     /// The role of `member_id`, or `None` if that incarnation is not a member.
     pub fn role(&self, member_id: MemberId) -> Option<Role> {
-        self.member(member_id.id)
-            .filter(|member| member.has_incarnation(member_id.incarnation))
-            .map(|member| member.role)
+        self.members.iter().find(|member| member.matches(member_id)).map(|member| member.role)
     }
 
     pub fn contains(&self, member_id: MemberId) -> bool {
@@ -115,27 +138,28 @@ impl Membership {
         self.members.iter().filter(|member| member.role == Role::Voter)
     }
 
-    /// Whether `member_id` is the only voter.
     pub fn is_sole_voter(&self, member_id: MemberId) -> bool {
         self.voters().count() == 1 && self.is_voter(member_id)
     }
 
-    /// Whether the incarnation of a founding voter is not recorded yet. Until then, any disk formatted with its id counts as that
-    /// voter.
+    /// Whether the incarnation of a founding voter is not recorded yet. Until then, any disk formatted with its id
+    /// counts as that voter.
     pub fn has_unknown_incarnations(&self) -> bool {
         self.voters().any(Member::is_incarnation_unknown)
     }
 
-    /// The quorum size for elections and commits. While any founder's incarnation is unknown, the quorum is all voters. A founder
-    /// whose disk is replaced could vote twice, but the other founders cannot, so two conflicting votes cannot both be unanimous.
+    /// The quorum size for elections and commits. While any founder's incarnation is unknown, the quorum is all voters.
+    /// A founder whose disk is replaced could vote twice, but the other founders cannot, so two conflicting votes
+    /// cannot both be unanimous.
     pub fn majority(&self) -> usize {
         let voters = self.voters().count();
         if self.has_unknown_incarnations() { voters } else { voters / 2 + 1 }
     }
 
-    /// The number of voters that must lack an entry to prove that it was never committed. With fixed voters, N - majority + 1
-    /// would be enough. But the entry may itself add or remove a voter, or the next configuration may have committed it. A
-    /// majority overlaps every majority of such an adjacent configuration, whereas exactly half of the voters may not.
+    /// The number of voters that must lack an entry to prove that it was never committed. With fixed voters, N -
+    /// majority + 1 would be enough. But the entry may itself add or remove a voter, or the next configuration may have
+    /// committed it. A majority overlaps every majority of such an adjacent configuration, whereas exactly half of the
+    /// voters may not.
     pub fn nack_quorum(&self) -> usize {
         self.voters().count() / 2 + 1
     }
@@ -180,69 +204,54 @@ impl Membership {
         config
     }
 
-    /// Whether this configuration may follow `previous`: their voters differ by one at most. Another incarnation counts as
-    /// another voter; recording the incarnation of a founder is not a change.
+    /// Whether this configuration may follow `previous`: their voters differ by one at most. Another incarnation counts
+    /// as another voter; recording the incarnation of a founder is not a change.
     pub fn can_follow(&self, previous: &Membership) -> bool {
         let is_same = |new: &Member, old: &Member| {
             new.id == old.id && (old.is_incarnation_unknown() || old.incarnation == new.incarnation)
         };
-        let added = self.voters().filter(|new| !previous.voters().any(|old| is_same(new, old))).count();
-        let removed = previous.voters().filter(|old| !self.voters().any(|new| is_same(new, old))).count();
-        added + removed <= 1 && self.voters().count() > 0
+        let added_count = self.voters().filter(|new| !previous.voters().any(|old| is_same(new, old))).count();
+        let removed_count = previous.voters().filter(|old| !self.voters().any(|new| is_same(new, old))).count();
+        added_count + removed_count <= 1 && self.voters().count() > 0
     }
 
-    /// Appends `count u8`, then `id u8, role u8, incarnation u64, length u8, address` for each member, then the plan. If any
-    /// member has a key, `count u8` follows, then `id u8, key [u8; 16]` for each key.
+    /// Appends `count u8`, then `id u8, role u8, incarnation u64, length u8, address` for each member, then the plan.
+    /// If any member has a key, `count u8` follows, then `id u8, key [u8; 16]` for each key.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(self.members.len() as u8);
         for member in &self.members {
             out.extend_from_slice(&[member.id.0, member.role as u8]);
             out.extend_from_slice(&member.incarnation.0.to_le_bytes());
-            out.push(member.address.len() as u8);
-            out.extend_from_slice(member.address.as_bytes());
+            encode_address(&member.address, out);
         }
         self.plan.encode(out);
         let keys = self.members.iter().filter_map(|member| Some((member.id, member.key?)));
         let count = keys.clone().count();
         if count > 0 {
             out.push(count as u8);
-            keys.for_each(|(id, key)| {
+            for (id, key) in keys {
                 out.push(id.0);
                 out.extend_from_slice(&key.0);
-            });
+            }
         }
     }
 
     /// Decodes a configuration. Returns `None` if the input is malformed.
     pub fn decode(input: &mut &[u8]) -> Option<Membership> {
-        let (&count, mut rest) = input.split_first()?;
+        let [count] = take(input)?;
         let mut members = Vec::new();
         for _ in 0..count {
-            let (&[id, role], tail) = rest.split_first_chunk::<2>()?;
-            let role = match role {
-                0 => Role::Voter,
-                1 => Role::Learner,
-                _ => return None,
-            };
-            let (incarnation, tail) = tail.split_first_chunk::<8>()?;
-            let (&len, tail) = tail.split_first()?;
-            let (address, tail) = tail.split_at_checked(len as usize)?;
-            let address = std::str::from_utf8(address).ok()?.to_owned();
-            let incarnation = Incarnation(u64::from_le_bytes(*incarnation));
-            members.push(Member { id: NodeId(id), incarnation, role, address, key: None });
-            rest = tail;
+            let [id, role] = take(input)?;
+            let role = *[Role::Voter, Role::Learner].get(usize::from(role))?;
+            let incarnation = Incarnation(u64::from_le_bytes(take(input)?));
+            members.push(Member::new(NodeId(id), incarnation, role, decode_address(input)?));
         }
-        let plan = Plan::decode(&mut rest)?;
-        if let Some((&count, mut keys)) = rest.split_first() {
-            for _ in 0..count {
-                let (&[id, ref key @ ..], tail) = keys.split_first_chunk::<17>()?;
-                let member = members.iter_mut().find(|member| member.id.0 == id)?;
-                member.key = Some(Fingerprint(*key));
-                keys = tail;
-            }
-            rest = keys;
+        let plan = Plan::decode(input)?;
+        let [key_count] = take(input).unwrap_or([0]);
+        for _ in 0..key_count {
+            let [id, key @ ..] = take::<17>(input)?;
+            members.iter_mut().find(|member| member.id.0 == id)?.key = Some(Fingerprint(key));
         }
-        *input = rest;
         let is_valid = members.len() <= MEMBERS_MAX && members.is_sorted_by(|a, b| a.id < b.id);
         is_valid.then_some(Membership { members, plan })
     }
@@ -257,7 +266,7 @@ pub enum Step {
         incarnation: Incarnation,
         address: String,
     },
-    /// The learner becomes a voter, once it has all but the last few batches.
+    /// Promotes a learner to a voter once it has nearly caught up.
     Promote {
         id: NodeId,
     },
@@ -285,7 +294,8 @@ impl Step {
 /// The maximum number of steps in a plan, chosen so that a configuration fits into the superblock.
 pub const STEPS_MAX: usize = 12;
 
-/// The pending steps of a membership change. The plan is replicated with the configuration, so a new leader can continue it.
+/// The pending steps of a membership change. The plan is replicated with the configuration, so a new leader can
+/// continue it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
     /// The index of the entry that started the plan. It serves as the plan's id.
@@ -312,38 +322,40 @@ impl Plan {
             };
             out.extend_from_slice(&[kind, id.0]);
             out.extend_from_slice(&incarnation.0.to_le_bytes());
-            out.push(address.len() as u8);
-            out.extend_from_slice(address.as_bytes());
+            encode_address(address, out);
         }
     }
 
     pub fn decode(input: &mut &[u8]) -> Option<Plan> {
-        let (start_index, rest) = input.split_first_chunk::<8>()?;
-        let (&count, mut rest) = rest.split_first()?;
+        let start_index = Index(u64::from_le_bytes(take(input)?));
+        let [count] = take(input)?;
         let mut steps = Vec::new();
         for _ in 0..count {
-            let (&[kind, id], tail) = rest.split_first_chunk::<2>()?;
-            let (incarnation, tail) = tail.split_first_chunk::<8>()?;
-            let (&len, tail) = tail.split_first()?;
-            let (address, tail) = tail.split_at_checked(len as usize)?;
-            let (id, address) = (NodeId(id), std::str::from_utf8(address).ok()?.to_owned());
+            let [kind, id] = take(input)?;
+            let id = NodeId(id);
+            let incarnation = Incarnation(u64::from_le_bytes(take(input)?));
+            let address = decode_address(input)?;
             steps.push(match kind {
-                0 => Step::AddLearner { id, incarnation: Incarnation(u64::from_le_bytes(*incarnation)), address },
+                0 => Step::AddLearner { id, incarnation, address },
                 1 => Step::Promote { id },
                 2 => Step::Remove { id },
                 3 => Step::UpdateAddress { id, address },
                 _ => return None,
             });
-            rest = tail;
         }
-        *input = rest;
-        (steps.len() <= STEPS_MAX).then_some(Plan { start_index: Index(u64::from_le_bytes(*start_index)), steps })
+        (steps.len() <= STEPS_MAX).then_some(Plan { start_index, steps })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn encode(config: &Membership) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        config.encode(&mut bytes);
+        bytes
+    }
 
     #[test]
     fn hosts_have_the_form_used_in_certificates() {
@@ -360,9 +372,7 @@ mod tests {
             let addresses = (1..600).map(|digits| format!("{host}:{:0digits$}", 1));
             for address in addresses.filter(|address| Member::is_valid_address(address)) {
                 let config = Membership::new(vec![Member::new(NodeId(1), Incarnation(1), Role::Voter, address)]);
-                let mut bytes = Vec::new();
-                config.encode(&mut bytes);
-                assert_eq!(Membership::decode(&mut &bytes[..]), Some(config));
+                assert_eq!(Membership::decode(&mut &encode(&config)[..]), Some(config));
             }
         }
     }
@@ -383,35 +393,30 @@ mod tests {
         let four_voters = three_voters.with_member(Member::new(NodeId(4), Incarnation(4), Role::Voter, "a:1"));
         assert!(four_voters.can_follow(&three_voters) && three_voters.can_follow(&four_voters));
         assert!(!three_voters.without_member(NodeId(1)).can_follow(&four_voters));
-        let mut bytes = Vec::new();
-        four_voters.encode(&mut bytes);
-        assert_eq!(Membership::decode(&mut &bytes[..]), Some(four_voters));
+        assert_eq!(Membership::decode(&mut &encode(&four_voters)[..]), Some(four_voters));
     }
 
     #[test]
     fn another_incarnation_is_another_voter() {
         let three_voters = Membership::with_voters(3);
         let replacement = Member::new(NodeId(3), Incarnation(33), Role::Voter, "");
-        let (old, new) = (
-            MemberId { id: NodeId(3), incarnation: Incarnation(3) },
-            MemberId { id: NodeId(3), incarnation: Incarnation(33) },
-        );
+        let (old, new) = (three_voters.members()[2].member_id(), replacement.member_id());
         assert!(three_voters.is_voter(old) && !three_voters.contains(new));
-        let swapped = three_voters.with_member(replacement.clone());
-        assert!(!swapped.can_follow(&three_voters), "a replacement is two changes");
+        let with_replacement = three_voters.with_member(replacement.clone());
+        assert!(!with_replacement.can_follow(&three_voters), "a replacement is two changes");
         let learner = three_voters.with_member(Member { role: Role::Learner, ..replacement });
-        assert!(learner.can_follow(&three_voters) && swapped.can_follow(&learner));
+        assert!(learner.can_follow(&three_voters) && with_replacement.can_follow(&learner));
     }
 
     #[test]
     fn founders_with_unknown_incarnations_must_be_unanimous() {
         let founder = |id| Member::new(NodeId(id), Incarnation::UNKNOWN, Role::Voter, "");
-        let founding = Membership::new((1..=3).map(founder).collect());
-        assert_eq!((founding.majority(), founding.nack_quorum()), (3, 2));
-        assert!(founding.is_voter(MemberId { id: NodeId(2), incarnation: Incarnation(77) }));
-        let resolved = Membership::with_voters(3);
-        assert!(resolved.can_follow(&founding) && !founding.can_follow(&resolved));
-        assert_eq!(resolved.majority(), 2);
+        let initial_config = Membership::new((1..=3).map(founder).collect());
+        assert_eq!((initial_config.majority(), initial_config.nack_quorum()), (3, 2));
+        assert!(initial_config.is_voter(MemberId { id: NodeId(2), incarnation: Incarnation(77) }));
+        let resolved_config = Membership::with_voters(3);
+        assert!(resolved_config.can_follow(&initial_config) && !initial_config.can_follow(&resolved_config));
+        assert_eq!(resolved_config.majority(), 2);
     }
 
     #[test]
@@ -426,8 +431,7 @@ mod tests {
                 Step::Remove { id: NodeId(1) },
             ],
         );
-        let mut bytes = Vec::new();
-        config.encode(&mut bytes);
+        let bytes = encode(&config);
         assert_eq!(Membership::decode(&mut &bytes[..]), Some(config));
         for end in 0..bytes.len() {
             assert_eq!(Membership::decode(&mut &bytes[..end]), None, "{end} bytes");
@@ -437,12 +441,10 @@ mod tests {
     /// The keys follow the rest of the encoding, which is the same with and without them.
     #[test]
     fn keys_are_encoded_after_all_fields_that_earlier_releases_read() {
-        let (config, mut keyless_bytes) = (Membership::with_voters(3), Vec::new());
-        config.encode(&mut keyless_bytes);
+        let config = Membership::with_voters(3);
         let key = Fingerprint([7; 16]);
         let with_key = config.with_member(Member { key: Some(key), ..config.members()[1].clone() });
-        let mut bytes = Vec::new();
-        with_key.encode(&mut bytes);
+        let (keyless_bytes, bytes) = (encode(&config), encode(&with_key));
         assert_eq!((&bytes[..keyless_bytes.len()], bytes.len()), (&keyless_bytes[..], keyless_bytes.len() + 18));
         assert_eq!(Membership::decode(&mut &bytes[..]), Some(with_key.clone()));
         assert_eq!(Membership::decode(&mut &bytes[..bytes.len() - 1]), None);

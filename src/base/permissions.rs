@@ -48,8 +48,8 @@ pub enum Permissions {
 }
 
 impl Permissions {
-    /// Whether the dashboard may make changes with its user's permissions. Unless the operator's `setting` overrides it, changes
-    /// are allowed only if grants or client certificates are configured.
+    /// Whether the dashboard may make changes with its user's permissions. Unless the operator's `setting` overrides
+    /// it, changes are allowed only if grants or client certificates are configured.
     pub fn allows_dashboard_writes(&self, setting: Option<bool>) -> bool {
         setting.unwrap_or(*self != Permissions::ByToken { requires_cert: false })
     }
@@ -107,21 +107,21 @@ mod tests {
         let with_subject = |subject: &str| Identity { subject: subject.into(), ..Identity::default() };
         let (ann, bob) = (with_subject("CN=ann,O=acme"), with_subject("CN=bob,O=acme"));
         let all_permissions = [Permission::View, Permission::Operate, Permission::ReadAll];
-        let granted = |permissions: &Permissions, identity: Option<&Identity>| {
+        let grants_of = |permissions: &Permissions, identity: Option<&Identity>| {
             all_permissions.map(|permission| permissions.allows(identity, permission))
         };
         let mut permissions =
             Permissions::Granted { view: vec![], operate: vec![ann.subject.clone()], read_all: vec![] };
-        assert_eq!(granted(&permissions, Some(&ann)), [true, true, false]);
-        assert_eq!(granted(&permissions, Some(&bob)), [false; 3]);
-        assert_eq!(granted(&permissions, Some(&with_subject(""))), [false; 3]);
-        assert_eq!(granted(&permissions, None), [false; 3]);
+        assert_eq!(grants_of(&permissions, Some(&ann)), [true, true, false]);
+        assert_eq!(grants_of(&permissions, Some(&bob)), [false; 3]);
+        assert_eq!(grants_of(&permissions, Some(&with_subject(""))), [false; 3]);
+        assert_eq!(grants_of(&permissions, None), [false; 3]);
         if let Permissions::Granted { view, .. } = &mut permissions {
             view.push(ANYBODY.into());
         }
-        assert_eq!(granted(&permissions, None), [true, false, false]);
-        assert_eq!(granted(&Permissions::ByToken { requires_cert: true }, None), [false; 3]);
-        assert_eq!(granted(&Permissions::ByToken { requires_cert: true }, Some(&bob)), [true, false, false]);
-        assert_eq!(granted(&Permissions::ByToken { requires_cert: false }, None), [true, false, false]);
+        assert_eq!(grants_of(&permissions, None), [true, false, false]);
+        assert_eq!(grants_of(&Permissions::ByToken { requires_cert: true }, None), [false; 3]);
+        assert_eq!(grants_of(&Permissions::ByToken { requires_cert: true }, Some(&bob)), [true, false, false]);
+        assert_eq!(grants_of(&Permissions::ByToken { requires_cert: false }, None), [true, false, false]);
     }
 }

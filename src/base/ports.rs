@@ -1,7 +1,7 @@
 //! The I/O interfaces of the stages. Only the runtime and the simulator implement them.
 //!
-//! Requests do not block, and their completions arrive through the stage's `on_*` methods. The exceptions are `PageReader` and
-//! `BlockingDisk`. Recovery and the tools use `BlockingDisk` before an event loop runs.
+//! Requests do not block, and their completions arrive through the stage's `on_*` methods. The exceptions are
+//! `PageReader` and `BlockingDisk`. Recovery and the tools use `BlockingDisk` before an event loop runs.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -23,8 +23,8 @@ impl Listener {
     const OUTBOUND_V4: u32 = u32::MAX - 1;
     const OUTBOUND_V6: u32 = u32::MAX;
 
-    /// The socket from which a door sends requests as datagrams. The kernel assigns its port when an event loop first uses
-    /// it.
+    /// The socket from which a door sends requests as datagrams. The kernel assigns its port when an event loop first
+    /// uses it.
     pub fn outbound(door: u32, remote: IpAddr) -> Listener {
         Listener { door, index: if remote.is_ipv4() { Listener::OUTBOUND_V4 } else { Listener::OUTBOUND_V6 } }
     }
@@ -57,7 +57,8 @@ pub struct Datagrams {
 }
 
 impl Datagrams {
-    /// Adds a datagram whose content `write` appends to the buffer. `write` must not change the bytes that are already there.
+    /// Adds a datagram whose content `write` appends to the buffer. `write` must not change the bytes that are already
+    /// there.
     pub fn push(&mut self, endpoints: impl Into<Endpoints>, write: impl FnOnce(&mut Vec<u8>)) {
         write(&mut self.bytes);
         self.items.push((endpoints.into(), self.bytes.len()));
@@ -96,11 +97,12 @@ pub enum CloseReason {
 pub enum NetEvent<'a> {
     /// A connection was accepted. `identity` comes from the client's certificate, if the client presented one.
     Accepted { conn: ConnId, listener: Listener, from: SocketAddr, identity: Option<Arc<Identity>> },
-    /// The `Net::dial` with this token succeeded. `identity` comes from the remote certificate, and is `None` without TLS.
+    /// The `Net::dial` with this token succeeded. `identity` comes from the remote certificate, and is `None` without
+    /// TLS.
     Dialled { token: u64, conn: ConnId, identity: Option<Arc<Identity>> },
     /// The `Net::dial` with this token failed.
     DialFailed { token: u64, reason: CloseReason },
-    /// Bytes in the order in which they were sent. The slice is only valid during the call.
+    /// Bytes were received. The slice is only valid during the call.
     Bytes { conn: ConnId, bytes: &'a [u8] },
     /// The buffer passed to `send` was sent completely. It is returned empty for reuse.
     Sent { conn: ConnId, buffer: Vec<u8> },
@@ -129,7 +131,8 @@ pub trait Net {
     fn send(&mut self, conn: ConnId, buffer: Vec<u8>);
     /// Pauses or resumes receiving on the connection, to apply back-pressure.
     fn pause(&mut self, conn: ConnId, paused: bool);
-    /// Like `pause`, but bytes that were already received may still be delivered, so that the caller can account for them.
+    /// Like `pause`, but bytes that were already received may still be delivered, so that the caller can account for
+    /// them.
     fn throttle(&mut self, conn: ConnId, paused: bool) {
         self.pause(conn, paused);
     }
@@ -141,8 +144,8 @@ pub trait Net {
     }
     /// Records that the client has presented valid credentials. A full connection table evicts other clients first.
     fn mark_authenticated(&mut self, _conn: ConnId) {}
-    /// Returns the memory that the connection's TLS session uses, excluding a send in flight, or 0 without TLS. An empty `Bytes`
-    /// event signals that this amount has grown.
+    /// Returns the memory that the connection's TLS session uses, excluding a send in flight, or 0 without TLS. An
+    /// empty `Bytes` event signals that this amount has grown.
     fn tls_bytes(&self, _conn: ConnId) -> usize {
         0
     }
@@ -150,21 +153,22 @@ pub trait Net {
     fn dial(&mut self, token: u64, address: SocketAddr);
     /// Sends the datagrams from the listener's address. Datagrams that cannot be sent immediately are dropped.
     fn send_datagrams(&mut self, listener: Listener, datagrams: &Datagrams);
-    /// Submits the queued disk and network requests now instead of at the end of the turn. Call this before a long computation.
+    /// Submits the queued disk and network requests now instead of at the end of the turn. Call this before a long
+    /// computation.
     fn submit(&mut self) {}
 }
 
 /// Resolves host names.
 pub trait NameResolver: fmt::Debug + Send {
-    /// Resolves `host:port` without blocking. Returns `None` if the address is not currently known, and the caller should retry
-    /// later.
+    /// Resolves `host:port` without blocking. Returns `None` if the address is not currently known, and the caller
+    /// should retry later.
     fn resolve(&self, host: &str) -> Option<SocketAddr>;
 }
 
 /// A file of the data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum File {
-    /// The superblock's copies.
+    /// The file that holds all copies of the superblock.
     Superblock,
     /// A log segment, by its number.
     Segment(u32),
@@ -172,7 +176,8 @@ pub enum File {
     Pages(u32),
     /// The snapshot or the checkpoint root for a log index.
     Snapshot(Index),
-    /// A second snapshot file for the same index, so that a damaged snapshot can be kept until its replacement is loaded.
+    /// A second snapshot file for the same index, so that a damaged snapshot can be kept until its replacement is
+    /// loaded.
     AltSnapshot(Index),
 }
 
@@ -214,8 +219,8 @@ pub struct DiskFault {
 }
 
 impl DiskFault {
-    /// Whether the file system is full or a quota was exceeded. Matches the error messages of the operating system and the
-    /// simulator.
+    /// Whether the file system is full or a quota was exceeded. Matches the error messages of the operating system and
+    /// the simulator.
     pub fn is_out_of_space(&self) -> bool {
         let reason = self.reason.to_ascii_lowercase();
         reason.contains("no space left") || reason.contains("quota exceeded")
@@ -246,17 +251,18 @@ pub enum DiskEvent {
     },
 }
 
-/// The disk of an event loop. Offsets and lengths are whole pages. Requests in flight together may complete in any order.
+/// The disk of an event loop. Offsets and lengths are whole pages. Requests in flight together may complete in any
+/// order.
 pub trait Disk {
-    /// Writes the pages of `block` at `offset`, and completes when they are durable. Only snapshot and page files may be
-    /// extended.
+    /// Writes the pages of `block` at `offset`, and completes when they are durable. Only snapshot and page files may
+    /// be extended.
     fn write(&mut self, token: u64, file: File, offset: u64, block: Block);
     fn read(&mut self, token: u64, file: File, offset: u64, len: usize);
-    /// Creates a file of exactly `len` bytes and writes zeros to it, so that later writes change no metadata. A failure leaves no
-    /// file.
+    /// Creates a file of exactly `len` bytes and writes zeros to it, so that later writes change no metadata. A failure
+    /// leaves no file.
     ///
-    /// A new snapshot file (`len` 0) may reuse a removed snapshot file, because overwriting needs no block allocation. The caller
-    /// removes any leftover bytes with `truncate`.
+    /// A new snapshot file (`len` 0) may reuse a removed snapshot file, because overwriting needs no block allocation.
+    /// The caller removes any leftover bytes with `truncate`.
     fn create(&mut self, token: u64, file: File, len: u64);
     /// Truncates a snapshot file to `len`. Completes with `Written`.
     fn truncate(&mut self, token: u64, file: File, len: u64);
@@ -264,14 +270,14 @@ pub trait Disk {
     fn remove(&mut self, token: u64, file: File);
 }
 
-/// Synchronous access to the data directory, for recovery and tools. A write returns when it is durable. Tools open the files
-/// read-only, so their writes fail.
+/// Synchronous access to the data directory, for recovery and tools. A write returns when it is durable. Tools open the
+/// files read-only, so their writes fail.
 pub trait BlockingDisk {
     /// Waits until no write of an earlier process is still in flight. Must be called before any read.
     fn wait_for_prior_writes(&mut self) -> Result<(), DiskFault> {
         Ok(())
     }
-    /// The files present, with their lengths in bytes.
+    /// Lists the files and their lengths in bytes.
     fn files(&mut self) -> Result<Vec<(File, u64)>, DiskFault>;
     /// Fills `buf`, whose length must be a multiple of the page size. Fails if the file is too short.
     fn read(&mut self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault>;
@@ -290,9 +296,9 @@ pub trait PageReader: Send + Sync {
     fn read(&self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault>;
     /// Whether this process has to check its whole checkpoint before it serves.
     fn needs_full_check(&self) -> bool;
-    /// Restarts the node after a damaged page was found in a state that is already in use. The new process verifies the whole
-    /// checkpoint first, and can fall back to an older checkpoint or to a peer. If this call returns, the caller must stop the
-    /// node.
+    /// Restarts the node after a damaged page was found in a state that is already in use. The new process verifies the
+    /// whole checkpoint first, and can fall back to an older checkpoint or to a peer. If this call returns, the caller
+    /// must stop the node.
     fn restart(&self, reason: &str);
 }
 

@@ -1,7 +1,15 @@
-//! A seeded xoshiro256** generator, initialised with SplitMix64. It is the only source of randomness outside the runtime.
+//! A seeded xoshiro256** generator, initialised with SplitMix64. It is the only source of randomness outside the
+//! runtime.
 
 #[derive(Clone, Debug)]
 pub struct Rng([u64; 4]);
+
+impl Default for Rng {
+    /// Returns the generator for seed 0.
+    fn default() -> Rng {
+        Rng::new(0)
+    }
+}
 
 impl Rng {
     pub fn new(seed: u64) -> Rng {
@@ -28,29 +36,30 @@ impl Rng {
         out
     }
 
-    /// A number below `bound`, which must not be 0. The bias of the multiplication is below 2^-32 for any bound
-    /// used here.
+    /// Returns a number below `bound`, which must not be 0. The bias is below 2^-32 for the bounds that this project
+    /// uses.
     pub fn below(&mut self, bound: u64) -> u64 {
         assert!(bound > 0);
         ((u128::from(self.next_u64()) * u128::from(bound)) >> 64) as u64
     }
 
-    /// A number in `low..=high`.
+    /// Returns a number in `low..=high`.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
 
-    /// True with this probability.
+    /// Returns true with the given probability.
     pub fn chance(&mut self, probability: f64) -> bool {
         self.next_f64() < probability
     }
 
-    /// A number in `[0, 1)`.
+    /// Returns a number in `[0, 1)`.
     pub fn next_f64(&mut self) -> f64 {
         (self.next_u64() >> 11) as f64 / (1u64 << 53) as f64
     }
 
-    /// Returns an independent generator, so that one component's use of random numbers does not change another's sequence.
+    /// Returns an independent generator, so that one component's use of random numbers does not change another's
+    /// sequence.
     pub fn fork(&mut self) -> Rng {
         Rng::new(self.next_u64())
     }
@@ -66,11 +75,13 @@ mod tests {
 
     #[test]
     fn same_seed_gives_same_sequence() {
-        let (mut a, mut b, mut c) = (Rng::new(7), Rng::new(7), Rng::new(8));
-        let sample = |rng: &mut Rng| (0..100).map(|_| rng.below(1000)).collect::<Vec<_>>();
-        let first = sample(&mut a);
-        assert_eq!(first, sample(&mut b));
-        assert_ne!(first, sample(&mut c));
+        let sample = |seed| {
+            let mut rng = Rng::new(seed);
+            (0..100).map(|_| rng.below(1000)).collect::<Vec<_>>()
+        };
+        let first = sample(7);
+        assert_eq!(first, sample(7));
+        assert_ne!(first, sample(8));
         assert!(first.iter().all(|&n| n < 1000));
     }
 }

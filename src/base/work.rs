@@ -1,7 +1,7 @@
 //! Work accounting for the edge and apply stages. One unit is the time needed to write one byte of a response.
 //!
-//! A stage ends its turn when it has counted `TURN_BUDGET`. The search for expensive requests (`src/search`) compares these
-//! counts with CPU time.
+//! A stage ends its turn when it has counted `TURN_BUDGET`. The search for expensive requests (`src/search`) compares
+//! these counts with CPU time.
 
 /// The budget of one turn: about half a millisecond.
 pub const TURN_BUDGET: usize = 1 << 20;

@@ -1,4 +1,4 @@
-//! Read access to a replica for other modules.
+//! Accessors for the state of a replica.
 
 use quorate_base::{BootCount, Epoch, Incarnation, Index, MemberId, Membership, Nanos, NodeId};
 use quorate_journal::Batch;
@@ -8,11 +8,6 @@ use crate::log::Log;
 use crate::peer::Peer;
 
 impl Replica {
-    #[cfg(test)]
-    pub fn options(&self) -> crate::Options {
-        self.options.clone()
-    }
-
     /// Whether this node has lost the snapshot at the base of its log, and must fetch the state from a peer.
     pub fn is_stateless(&self) -> bool {
         self.snapshots.is_stateless()
@@ -84,7 +79,7 @@ impl Replica {
                 self.leader(),
                 self.follower,
                 self.incarnations.rejected(),
-                self.peers.iter().filter(|peer| peer.connected).map(|peer| peer.id.0).collect::<Vec<_>>()
+                self.peers.iter().filter(|peer| peer.is_connected).map(|peer| peer.id.0).collect::<Vec<_>>()
             ),
         }
     }
@@ -108,11 +103,10 @@ impl Replica {
     }
 
     pub fn peers_up(&self) -> usize {
-        self.peers.iter().filter(|peer| peer.connected).count()
+        self.peers.iter().filter(|peer| peer.is_connected).count()
     }
 
-    /// On the leader: whether this member has all but the last few batches, and the entry of the newest
-    /// configuration.
+    /// Whether a member has the newest configuration and all but the last few batches. Meaningful only on the leader.
     pub fn is_caught_up(&self, id: NodeId) -> bool {
         let match_index = self.config().member(id).map_or(Index(0), |member| self.match_index(member));
         match_index >= self.log.config_index() && match_index.0 + 64 > self.log.last_index().0
@@ -120,7 +114,7 @@ impl Replica {
 
     /// Whether this node was a member and has been removed.
     pub fn is_removed(&self) -> bool {
-        self.admission.is_removed()
+        self.admission.is_removed
     }
 
     /// Whether this node is in contact with a quorum, so that it may acknowledge client heartbeats.
@@ -132,7 +126,7 @@ impl Replica {
         }
     }
 
-    /// The time of the last message from another leader.
+    /// When this node last received a message from a leader.
     pub fn last_contact(&self) -> Nanos {
         self.follower.last_contact()
     }
@@ -150,14 +144,14 @@ impl Replica {
         self.log.batch(index)
     }
 
-    // For the simulator's oracles only.
+    // Accessors that the simulator's oracles also use.
 
     /// Whether the log has no spare segment.
     pub fn is_log_full(&self) -> bool {
         self.space.is_full()
     }
 
-    /// The base in the superblock.
+    /// The index of the log's base, as recorded in the superblock.
     pub fn durable_base(&self) -> Index {
         self.disk.base()
     }
@@ -183,16 +177,6 @@ impl Replica {
     pub fn match_indexes(&self) -> impl Iterator<Item = (MemberId, Index)> {
         let peers = self.peers.iter().filter(|_| self.is_leader());
         peers.filter_map(|peer| Some((MemberId { id: peer.id, incarnation: peer.incarnation? }, peer.match_index)))
-    }
-
-    /// Whether a fetched snapshot is replacing the log.
-    pub fn is_replacing_log(&self) -> bool {
-        self.is_resetting_log()
-    }
-
-    /// Whether this incarnation's messages are rejected because its disk was rolled back.
-    pub fn rejects_messages_from(&self, node: MemberId) -> bool {
-        self.is_rejected(node)
     }
 
     /// Whether a leadership transfer has sent `TimeoutNow` and is still pending.

@@ -1,10 +1,10 @@
-//! Admission decides which messages a replica accepts. It runs before every handler, because handlers can raise the epoch or send
-//! data to the sender.
+//! Admission decides which messages a replica accepts. It runs before every handler, because handlers can raise the
+//! epoch or send data to the sender.
 //!
-//! A replica accepts messages from the members in its log. But a node that missed membership changes, or has just joined, does
-//! not know the members that it must elect and follow. Candidates, and leaders that start replicating, therefore *advertise*
-//! their newest configuration. Anyone can forge an advertisement, so `claims` verifies it. A removed member that campaigns is
-//! sent the newer configuration.
+//! A replica accepts messages from the members in its log. But a node that missed membership changes, or has just
+//! joined, does not know the members that it must elect and follow. Candidates, and leaders that start replicating,
+//! therefore *advertise* their newest configuration. Any node can forge an advertisement, so `claims` verifies it. A
+//! removed member that campaigns is sent the newer configuration.
 
 use quorate_base::{Epoch, Index, Member, MemberId, Membership, Nanos, NodeId, Role};
 
@@ -34,21 +34,18 @@ pub(super) struct AdvertisedConfig {
 /// The membership as other nodes report it, and the count of rejected messages.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Admission {
-    /// The position and members of the newest configuration that an accepted node has advertised. The position never decreases.
+    /// The position and members of the newest configuration that an accepted node has advertised. The position never
+    /// decreases.
     newest_advertised: (ConfigPosition, Vec<Member>),
     pub claims: MembershipClaims,
-    removed: bool,
+    /// This node was a member and has been removed.
+    pub is_removed: bool,
     /// The number of messages rejected since `logged_at`.
     rejected_count: u64,
     logged_at: Option<Nanos>,
 }
 
 impl Admission {
-    /// Whether this node was a member and has been removed.
-    pub fn is_removed(&self) -> bool {
-        self.removed
-    }
-
     /// The index of the newest configuration that another node has advertised.
     pub fn newest_advertised_index(&self) -> Index {
         self.newest_advertised.0.1
@@ -65,9 +62,9 @@ impl Admission {
 }
 
 impl Replica {
-    /// Whether this message is accepted from this sender.
+    /// Decides whether to accept `msg` from `sender`.
     pub(super) fn admit(&mut self, now: Nanos, sender: MemberId, msg: &Msg) -> bool {
-        if self.is_rejected(sender) {
+        if self.rejects_messages_from(sender) {
             return false;
         }
         if let Some(epoch) = msg.epoch().filter(|epoch| epoch.0 > self.promised().0.saturating_add(EPOCH_JUMP_MAX)) {
@@ -76,8 +73,8 @@ impl Replica {
                 format!("its epoch {epoch} is implausibly far ahead of this node's epoch {promised}")
             });
         }
-        // Accept a copy of a lost batch even from a removed member, which may have the last one. A batch's hash can be forged, so
-        // if this node verifies keys, the operator must have listed the sender as a trusted peer.
+        // Accept a copy of a lost batch even from a removed member, which may have the last one. A batch's hash can be
+        // forged, so if this node verifies keys, the operator must have listed the sender as a trusted peer.
         let is_repair = matches!(msg, Msg::BatchResponse { batch } if self.log.can_repair_with(batch));
         if is_repair && (!self.verifies_keys() || self.is_trusted_peer(now, sender)) {
             return true;
@@ -95,18 +92,7 @@ impl Replica {
         }
         let local_position = self.config_position();
         // Messages on behalf of clients are accepted only from the members in this log.
-        let is_for_clients = matches!(
-            msg,
-            Msg::Forward { .. }
-                | Msg::KeepAlives { .. }
-                | Msg::Expired { .. }
-                | Msg::Digest { .. }
-                | Msg::MemberChange { .. }
-                | Msg::MemberChangeResult { .. }
-                | Msg::LeafRequest { .. }
-                | Msg::LeafResponse { .. }
-        );
-        if !is_for_clients && self.admit_new_member(now, sender, msg, is_allowed) {
+        if !msg.is_for_clients() && self.admit_new_member(now, sender, msg, is_allowed) {
             return true;
         }
         if is_allowed(self.claimed_role(sender)) {
@@ -149,11 +135,10 @@ impl Replica {
         targets
     }
 
-    /// The sender's most recent role in the older configurations that are still in effect, back to the last committed one.
+    /// The sender's most recent role in the older configurations that are still in effect, back to the last committed
+    /// one.
     pub(super) fn previous_role(&self, sender: MemberId) -> Option<Role> {
-        let first_index = self.log.config_for(self.commit).0;
-        let mut active_configs = self.log.configs().iter().rev().skip(1).take_while(|(index, _)| *index >= first_index);
-        active_configs.find_map(|(_, config)| config.role(sender))
+        self.active_configs().skip(1).find_map(|config| config.role(sender))
     }
 
     /// Counts a rejected message and logs it with rate limiting. Always returns false.
@@ -165,8 +150,8 @@ impl Replica {
         false
     }
 
-    /// Like `reject`, but also asks other nodes to confirm the sender's membership. Logs the rejection only once their responses
-    /// are overdue, because every new member begins unconfirmed.
+    /// Like `reject`, but also asks other nodes to confirm the sender's membership. Logs the rejection only once their
+    /// responses are overdue, because every new member begins unconfirmed.
     fn reject_unconfirmed(&mut self, now: Nanos, sender: MemberId, reason: &str) -> bool {
         if self.query_membership(now) {
             return self.reject(now, sender, || reason.into());
@@ -175,42 +160,42 @@ impl Replica {
         false
     }
 
-    /// Detects that this node has been removed. A removed node may never learn that its removal was committed, so it also
-    /// believes a majority of the other voters if their configurations omit it. It ignores reports from non-members, because
-    /// under `quorate etcd` a false report would terminate the process.
+    /// Detects that this node has been removed. A removed node may never learn that its removal was committed, so it
+    /// also believes a majority of the other voters if their configurations omit it. It ignores reports from
+    /// non-members, because under `quorate etcd` a false report would terminate the process.
     pub(super) fn detect_removal(&mut self) {
         let (self_id, local_position) = (self.member_id(), self.config_position());
         let confirms_removal = |voter: &Member| {
-            let sender = MemberId { id: voter.id, incarnation: voter.incarnation };
             self.incarnations
-                .advertised(sender)
+                .advertised(voter.member_id())
                 .is_some_and(|advertised| advertised.excludes_self && advertised.position >= local_position)
         };
         let confirmations: Vec<bool> =
             self.config().voters().filter(|voter| voter.id != self_id.id).map(confirms_removal).collect();
         let is_confirmed = !self.config().contains(self_id) && local_position.1 <= self.commit
-            || 2 * confirmations.iter().filter(|confirms_removal| **confirms_removal).count() > confirmations.len();
+            || 2 * confirmations.iter().filter(|confirms| **confirms).count() > confirmations.len();
         let was_member = || self.log.configs().iter().any(|(_, config)| config.contains(self_id));
-        let is_removed = is_confirmed && (self.admission.removed || was_member());
-        if is_removed && !self.admission.removed {
+        let is_removed = is_confirmed && (self.admission.is_removed || was_member());
+        if is_removed && !self.admission.is_removed {
             self.effects.push(Effect::Log(
                 "this node has been removed from the cluster, and the members ignore it: stop it. To join again it needs a \
                  new data directory"
                     .into(),
             ));
         }
-        self.admission.removed = is_removed;
+        self.admission.is_removed = is_removed;
     }
 
-    /// The position of the newest configuration. If the snapshot covers it, the snapshot's epoch is used, because no later batch
-    /// in any log has an older epoch.
+    /// The position of the newest configuration. If the snapshot covers it, the snapshot's epoch is used, because no
+    /// later batch in any log has an older epoch.
     pub(super) fn config_position(&self) -> ConfigPosition {
         let (index, base) = (self.log.config_index(), self.log.base());
         let epoch = if index > base.index { self.log.epoch(index) } else { None };
         (epoch.unwrap_or(base.epoch), index)
     }
 
-    /// Advertises the newest configuration. Skips the founding configuration, which cannot be newer than the receiver's.
+    /// Advertises the newest configuration. Skips the founding configuration, which cannot be newer than the
+    /// receiver's.
     pub(super) fn send_membership(&mut self, to: NodeId) {
         let (epoch, index) = self.config_position();
         if index.0 > 0 {
@@ -226,12 +211,11 @@ impl Replica {
         position: ConfigPosition,
         config: &Membership,
     ) {
-        let excludes_self = !config.contains(self.member_id());
+        let self_id = self.member_id();
+        let excludes_self = !config.contains(self_id);
         let (role, trusted_config) = (config.role(sender), self.is_active_member(sender).then(|| config.clone()));
-        self.record_advertised_config(
-            sender,
-            AdvertisedConfig { position, role, config: trusted_config, excludes_self },
-        );
+        let advertised = AdvertisedConfig { position, role, config: trusted_config, excludes_self };
+        self.incarnation_state(sender).advertised = Some(advertised);
         self.detect_removal();
         if position > self.config_position().max(self.admission.newest_advertised.0)
             && config.contains(sender)
@@ -239,11 +223,10 @@ impl Replica {
         {
             self.admission.newest_advertised = (position, config.members().to_vec());
         }
-        let self_id = self.member_id();
         if position > self.config_position()
             && self.config().contains(self_id)
-            && !config.contains(self_id)
-            && !self.admission.removed
+            && excludes_self
+            && !self.admission.is_removed
         {
             let index = position.1;
             self.reject(now, sender, || {

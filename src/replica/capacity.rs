@@ -1,4 +1,5 @@
-//! The largest state that the cluster can store. Each node reports its disk's capacity, and the leader combines the reports.
+//! The largest state that the cluster can store. Each node reports its disk's capacity, and the leader combines the
+//! reports.
 
 use quorate_base::{Epoch, Index, Member, Nanos, NodeId};
 
@@ -22,8 +23,8 @@ impl Replica {
         }
     }
 
-    /// The largest state that fits on a majority of the voters, as known to the leader. Unresponsive voters count as having no
-    /// capacity.
+    /// The largest state that fits on a majority of the voters, as known to the leader. Unresponsive voters count as
+    /// having no capacity.
     pub fn quorum_capacity(&self, now: Nanos) -> u64 {
         let timeout = Nanos(2 * self.options.timing.election_timeout.0);
         let capacity = |member: &Member| {

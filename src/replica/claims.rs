@@ -1,20 +1,22 @@
-//! Verifies a node's claim to be a member. Once the cluster records keys, the node's own word never counts.
+//! Verifies a node's claim to be a member. Once the cluster records keys, another node must confirm the claim.
 //!
 //! | the sender is | its key must be |
 //! |---|---|
 //! | a member with a recorded key | that key |
 //! | a member without a recorded key | the one that this node gets when it dials the member's address |
 //! | unknown to this node | in the newer configuration of a known member, or in the report of a trusted peer |
-//! | anyone, while this node joins | in the report of a trusted peer, because the replayed log names removed members too |
+//! | any node, while this node joins | in the report of a trusted peer, because the replayed log names removed members too |
 //!
-//! A *trusted peer* is an address that the operator has configured. If no peer confirms a key, this node logs that and waits.
+//! A *trusted peer* is an address that the operator has configured. If no peer confirms a key, this node logs that and
+//! waits.
 
 use quorate_base::{Epoch, Fingerprint, Member, MemberId, Membership, Nanos, NodeId, Role};
 
 use crate::Msg;
 use crate::core::{Effect, Replica};
 
-/// How long a membership query waits for responses, and how long queries and responses stay valid. Both are in election timeouts.
+/// How long a membership query waits for responses, and how long queries and responses stay valid. Both are in election
+/// timeouts.
 const RESPONSE_WAIT_TIMEOUTS: u64 = 2;
 const QUERY_TTL_TIMEOUTS: u64 = 10;
 
@@ -33,16 +35,26 @@ pub enum KeyReport {
 #[derive(Clone, Debug, Default)]
 pub(super) struct MembershipClaims {
     query: Option<MembershipQuery>,
-    /// The new member that this node has accepted as the leader of this epoch, and its key. It stays accepted while this node
-    /// replays the configurations before its addition.
+    /// The new member that this node has accepted as the leader of this epoch, and its key. It stays accepted while
+    /// this node replays the configurations before its addition.
     leader: Option<(MemberId, Option<Fingerprint>, Epoch)>,
     has_joined: bool,
     /// Whether any trusted peer has reported keys. `None` until one has responded.
     cluster_has_keys: Option<bool>,
-    /// The latest report of each trusted peer: its address, the time of the report, its key, and the members that it knows.
-    trusted_reports: Vec<(String, Nanos, Option<Fingerprint>, Membership)>,
-    /// For each member without a recorded key: its id, its address, and the key that this node got by dialling that address.
+    /// The latest report of each trusted peer.
+    trusted_reports: Vec<TrustedReport>,
+    /// For each member without a recorded key: its id, its address, and the key that this node got by dialling that
+    /// address.
     dialled_keys: Vec<(NodeId, String, Option<Fingerprint>)>,
+}
+
+/// A `KeyReport::Trusted` with its time of arrival.
+#[derive(Clone, Debug)]
+struct TrustedReport {
+    address: String,
+    received_at: Nanos,
+    key: Option<Fingerprint>,
+    members: Membership,
 }
 
 /// A round of requests for configurations and keys.
@@ -53,13 +65,13 @@ struct MembershipQuery {
 }
 
 impl Replica {
-    /// Whether this node is still joining: it is not a founding member, and its log has not yet reached a configuration with its
-    /// incarnation.
+    /// Whether this node is still joining: it is not a founding member, and its log has not yet reached a configuration
+    /// with its incarnation.
     pub fn is_joining(&self) -> bool {
         !self.admission.claims.has_joined
     }
 
-    /// Whether this node verifies the keys of other nodes. It cannot in a cluster that records none.
+    /// Whether this node verifies the keys of other nodes. Verification is impossible until the cluster records keys.
     pub fn verifies_keys(&self) -> bool {
         match self.is_joining() {
             true => self.admission.claims.cluster_has_keys != Some(false),
@@ -86,21 +98,21 @@ impl Replica {
                     claims.leader = None; // This leader was accepted without a check.
                 }
                 claims.cluster_has_keys = claims.cluster_has_keys.max(has_keys);
-                claims.trusted_reports.retain(|(old, ..)| *old != address);
-                claims.trusted_reports.push((address, now, key, members));
+                claims.trusted_reports.retain(|old| old.address != address);
+                claims.trusted_reports.push(TrustedReport { address, received_at: now, key, members });
             }
         }
     }
 
-    /// At startup, marks this node as joined if any of its configurations lists it as a voter. This covers founding members,
-    /// which get their configuration from the operator.
+    /// At startup, marks this node as joined if any of its configurations lists it as a voter. This covers founding
+    /// members, which get their configuration from the operator.
     pub(super) fn detect_founder(&mut self) {
         let member_id = self.member_id();
         self.admission.claims.has_joined = self.log.configs().iter().any(|(_, config)| config.is_voter(member_id));
     }
 
-    /// Updates `has_joined`, and drops the accepted leader and the dialled keys once the log records them. Otherwise they would
-    /// still vouch for a member after its removal.
+    /// Updates `has_joined`, and drops the accepted leader and the dialled keys once the log records them. Otherwise
+    /// they would still vouch for a member after its removal.
     pub(super) fn update_claims(&mut self) {
         let mut claims = std::mem::take(&mut self.admission.claims);
         let is_recorded = |config: &Membership, node: MemberId| {
@@ -121,9 +133,7 @@ impl Replica {
 
     /// The members of all configurations in force, beginning with the newest.
     fn active_members(&self) -> impl Iterator<Item = &Member> {
-        let committed_index = self.log.config_for(self.commit).0;
-        let configs = self.log.configs().iter().rev().take_while(move |(index, _)| *index >= committed_index);
-        configs.flat_map(|(_, config)| config.members())
+        self.active_configs().flat_map(Membership::members)
     }
 
     fn members_without_keys(&self) -> impl Iterator<Item = &Member> {
@@ -139,15 +149,17 @@ impl Replica {
             })
         };
         self.active_members()
-            .filter(|member| member.id == node.id && member.has_incarnation(node.incarnation))
+            .filter(|member| member.matches(node))
             .any(|member| if member.key.is_some() { member.key == key } else { is_at_address(member) })
     }
 
-    /// Checks the key of a sender that this log names, or of any sender while this node joins. The error is for the operator.
+    /// Checks the key of a sender that is a member in this log, or of any sender while this node joins. The error is
+    /// for the operator.
     pub(super) fn check_key(&mut self, now: Nanos, sender: MemberId, msg: &Msg) -> Result<(), &'static str> {
         if !self.verifies_keys() {
             if self.is_joining() {
-                self.query_membership(now); // Ask again: the node that reported no keys may not have them yet.
+                // Query again, because the cluster may have recorded keys since the last report.
+                self.query_membership(now);
             }
             return Ok(());
         }
@@ -167,22 +179,21 @@ impl Replica {
 
     /// Whether the node is the accepted leader, or a trusted peer has recently reported its key.
     fn is_trusted(&self, now: Nanos, node: MemberId) -> bool {
-        let confirms = |(_, reported_at, _, members): &(_, Nanos, _, Membership)| {
-            let key = members.member(node.id).and_then(|member| member.key);
-            now.since(*reported_at) < self.query_ttl() && key.is_some() && key == self.incarnations.key(node)
+        let confirms = |report: &TrustedReport| {
+            let key = report.members.member(node.id).and_then(|member| member.key);
+            key.is_some() && key == self.incarnations.key(node)
         };
-        self.is_new_leader(node) || self.admission.claims.trusted_reports.iter().any(confirms)
+        self.is_new_leader(node) || self.recent_reports(now).any(confirms)
     }
 
     /// Whether the node itself has recently responded at the address of a trusted peer.
     pub(super) fn is_trusted_peer(&self, now: Nanos, node: MemberId) -> bool {
-        let mut recent_reports = self
-            .admission
-            .claims
-            .trusted_reports
-            .iter()
-            .filter(|(_, reported_at, ..)| now.since(*reported_at) < self.query_ttl());
-        recent_reports.any(|(_, _, key, _)| key.is_some() && *key == self.incarnations.key(node))
+        self.recent_reports(now).any(|report| report.key.is_some() && report.key == self.incarnations.key(node))
+    }
+
+    fn recent_reports(&self, now: Nanos) -> impl Iterator<Item = &TrustedReport> {
+        let reports = self.admission.claims.trusted_reports.iter();
+        reports.filter(move |report| now.since(report.received_at) < self.query_ttl())
     }
 
     fn is_new_leader(&self, node: MemberId) -> bool {
@@ -232,7 +243,8 @@ impl Replica {
         is_admitted
     }
 
-    /// Whether this node accepts a claim that no known member has confirmed. Queries the members about it, if necessary.
+    /// Whether this node accepts a claim that no known member has confirmed. Queries the members about it, if
+    /// necessary.
     pub(super) fn accept_claim(&mut self, now: Nanos, sender: MemberId) -> bool {
         if self.is_trusted(now, sender) {
             return true;
@@ -244,7 +256,7 @@ impl Replica {
     /// Whether a voter runs release 0.3.0. It cannot confirm a claim, and it accepts any claim itself.
     fn has_old_voter(&self) -> bool {
         let is_old = |voter: &Member| {
-            let node = MemberId { id: voter.id, incarnation: voter.incarnation };
+            let node = voter.member_id();
             (1..CLAIMS_FEATURE_LEVEL).contains(&self.incarnations.max_level(node)) && self.has_member_key(node)
         };
         self.feature_level < CLAIMS_FEATURE_LEVEL && self.config().voters().any(is_old)

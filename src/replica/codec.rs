@@ -7,20 +7,20 @@ use crate::LastEntry;
 pub struct Writer<'a>(pub &'a mut Vec<u8>);
 
 impl Writer<'_> {
-    pub fn u8(&mut self, n: u8) -> &mut Self {
-        self.0.push(n);
+    pub fn u8(&mut self, value: u8) -> &mut Self {
+        self.0.push(value);
         self
     }
-    pub fn u32(&mut self, n: u32) -> &mut Self {
-        self.0.extend_from_slice(&n.to_le_bytes());
+    pub fn u32(&mut self, value: u32) -> &mut Self {
+        self.0.extend_from_slice(&value.to_le_bytes());
         self
     }
-    pub fn u64(&mut self, n: u64) -> &mut Self {
-        self.0.extend_from_slice(&n.to_le_bytes());
+    pub fn u64(&mut self, value: u64) -> &mut Self {
+        self.0.extend_from_slice(&value.to_le_bytes());
         self
     }
-    pub fn u128(&mut self, n: u128) -> &mut Self {
-        self.0.extend_from_slice(&n.to_le_bytes());
+    pub fn u128(&mut self, value: u128) -> &mut Self {
+        self.0.extend_from_slice(&value.to_le_bytes());
         self
     }
     pub fn last_entry(&mut self, last_entry: LastEntry) -> &mut Self {

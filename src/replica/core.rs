@@ -1,6 +1,6 @@
 //! The replica: its state, the dispatch of messages to their handlers, and the work at the end of every step.
 
-use quorate_base::{Epoch, Fingerprint, Index, MemberId, Nanos, NodeId};
+use quorate_base::{Epoch, Fingerprint, Index, MemberId, Membership, Nanos, NodeId};
 use quorate_journal::message::{Base, HardState, StoreIn};
 use quorate_journal::{Batch, BatchBuilder};
 
@@ -20,7 +20,7 @@ use crate::peer::Peers;
 use crate::stats::ReplicaStats;
 use crate::{Msg, Options, RecoveredState};
 
-/// Requests to the caller, to be carried out in order.
+/// An action that the replica's caller must carry out. The order of effects matters.
 #[derive(Clone, Debug)]
 pub enum Effect {
     Send {
@@ -28,7 +28,7 @@ pub enum Effect {
         msg: Msg,
     },
     Store(StoreIn),
-    /// Every batch up to here is committed.
+    /// Every batch up to this index is committed.
     Committed(Index),
     /// This node has become leader and now advances the cluster time.
     BecameLeader {
@@ -47,7 +47,8 @@ pub enum Effect {
     ReadFailed {
         id: u64,
     },
-    /// The apply stage must build the checkpoint at this base from a peer's delta. The caller then calls `on_ready_for_delta`.
+    /// The apply stage must build the checkpoint at this base from a peer's delta. The caller then calls
+    /// `on_ready_for_delta`.
     ReceiveDelta(Base),
     /// The next part of the delta that is being received.
     DeltaPart(Vec<u8>),
@@ -66,7 +67,8 @@ pub enum Effect {
     LookUpKeys {
         members: Vec<(NodeId, String)>,
     },
-    /// Close the connections from this peer. The peer then resends the messages that were ignored before its key was known.
+    /// Close the connections from this peer. The peer then resends the messages that were ignored before its key was
+    /// known.
     Disconnect(NodeId),
     /// A line for the operator's log.
     Log(String),
@@ -81,9 +83,9 @@ pub(super) enum State {
     Follower {
         leader: Option<NodeId>,
     },
-    /// Collecting pre-votes.
+    /// The node is collecting pre-votes.
     PreCandidate(Ballot),
-    /// Requesting votes, or only promises if the local log has unknown slots.
+    /// The node is requesting votes, or only promises if the local log has unknown slots.
     Candidate(Ballot),
     Leader(LeaderState),
 }
@@ -121,7 +123,7 @@ pub struct Replica {
     pub(super) forwarded_reads: ForwardedReads,
     pub(super) batch_requests: BatchRequests,
 
-    /// The index that apply has reached. The caller sets it.
+    /// The index of the last applied batch. The caller sets it.
     pub applied: Index,
     /// The feature level in force at `applied`. The caller sets it.
     pub feature_level: u16,
@@ -197,37 +199,27 @@ impl Replica {
         }
     }
 
-    /// The effects since the last call, to be carried out in order.
+    /// Returns the effects produced since the last call. The caller must carry them out in order.
     pub fn poll_effects(&mut self) -> std::vec::Drain<'_, Effect> {
         self.effects.drain(..)
     }
 
-    /// If this node leads, sends each follower the batches that it lacks. Call this once per turn after all input, so that one
-    /// message carries the new batches, the commit index and the read round.
+    /// If this node leads, sends each follower the batches that it lacks. Call this once per turn after all input, so
+    /// that one message carries the new batches, the commit index and the read round.
     pub fn flush(&mut self, now: Nanos) {
         if self.is_leader() {
             self.broadcast(now);
         }
     }
 
-    // Input.
+    // Handlers for input.
 
     /// Handles a message. Returns it if it was admitted but is meant for the order stage.
     pub fn on_message(&mut self, now: Nanos, sender: MemberId, msg: Msg) -> Option<Msg> {
         if !self.admit(now, sender, &msg) {
             return None;
         }
-        if let Msg::Forward { .. }
-        | Msg::KeepAlives { .. }
-        | Msg::Expired { .. }
-        | Msg::Digest { .. }
-        | Msg::MemberChange { .. }
-        | Msg::MemberChangeResult { .. }
-        | Msg::LeafRequest { .. }
-        | Msg::LeafResponse { .. }
-        | Msg::FetchDelta { .. }
-        | Msg::FetchSnapshot { .. } = msg
-        {
+        if msg.is_for_clients() || matches!(msg, Msg::FetchDelta { .. } | Msg::FetchSnapshot { .. }) {
             return Some(msg);
         }
         self.timestamp_lease_contact(now);
@@ -242,7 +234,8 @@ impl Replica {
             | Msg::HeartbeatResponse { .. }
                 if !is_member =>
             {
-                self.stats.outsider_messages += 1; // Ignore responses from an incarnation that is in no active configuration.
+                // Ignore responses from an incarnation that is in no active configuration.
+                self.stats.outsider_messages += 1;
             }
             Msg::PreVoteResponse { epoch, granted } => self.on_pre_vote_response(now, sender, epoch, granted),
             Msg::VoteResponse { epoch, granted, report } => self.on_vote_response(now, sender, epoch, granted, report),
@@ -311,7 +304,7 @@ impl Replica {
         }
     }
 
-    /// The superblock now contains `hard_state`.
+    /// Called when the store has written `hard_state` to the superblock.
     pub fn on_hard_state_saved(&mut self, now: Nanos, hard_state: &HardState) {
         self.promise.on_hard_state_saved(hard_state);
         if self.disk.on_base_saved(hard_state.base.index) {
@@ -338,10 +331,15 @@ impl Replica {
         self.finish_step(now);
     }
 
-    // Shared by the handlers.
+    // Helpers for the handlers.
 
-    /// Sends a message. Messages that depend on the promised epoch or the vote are deferred until those are durable. Otherwise a
-    /// crash could make this node break a promise that a peer has already counted.
+    /// The configurations in effect, newest first: all uncommitted ones and the last committed one.
+    pub(super) fn active_configs(&self) -> impl Iterator<Item = &Membership> {
+        self.log.configs_since(self.commit).rev()
+    }
+
+    /// Sends a message. Messages that depend on the promised epoch or the vote are deferred until those are durable.
+    /// Otherwise a crash could make this node break a promise that a peer has already counted.
     pub(super) fn send(&mut self, to: NodeId, msg: Msg) {
         let needs_promise = !matches!(
             msg,
@@ -401,7 +399,8 @@ impl Replica {
         self.follower.on_contact(now);
         self.record_lease_contact(now);
         self.reset_election_timer(now);
-        // A read or its response may be lost with a connection while the leader stays the same. Only this timeout detects that.
+        // A read or its response may be lost with a connection while the leader stays the same. Only this timeout
+        // detects that.
         if self.forwarded_reads.has_timed_out(now, self.options.timing.election_timeout) {
             self.fail_forwarded_reads();
         }
@@ -461,13 +460,13 @@ impl Replica {
         if self.leader().is_some() {
             self.data_loss.on_leader(self.is_leader());
         }
-        if matches!(self.state, State::Leader(_)) {
+        if self.is_leader() {
             self.try_commit(now);
             self.renew_lease(now);
             self.confirm_reads(now);
         }
-        // Persist a committed membership change once it is locally durable. After a restart, proving the commit again would need
-        // a majority of the previous members, some of which may be gone.
+        // Persist a committed membership change once it is locally durable. After a restart, proving the commit again
+        // would need a majority of the previous members, some of which may be gone.
         self.superblock.require_config(self.log.config_for(self.commit.min(self.durable())).0);
         if self.superblock.is_dirty() && !self.is_resetting_log() {
             let hard_state = self.hard_state();

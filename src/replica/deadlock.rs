@@ -1,22 +1,23 @@
-//! Detects a lasting *election deadlock*, in which the vote responses show that no voter is electable. Other members can repair
-//! any single loss (a batch, a snapshot, or the end of a log), but several losses together can be permanent and need an operator.
-//! The node raises an alarm and keeps trying, because a returning disk may have the lost data.
+//! Detects a lasting *election deadlock*, in which the vote responses show that no voter is electable. Other members
+//! can repair any single loss (a batch, a snapshot, or the end of a log), but several losses together can be permanent
+//! and need an operator. The node raises an alarm and keeps trying, because a returning disk may have the lost data.
 
 use quorate_base::{Index, Member, MemberId, Nanos};
 
 use crate::core::{Effect, Replica, State};
 use crate::report::LogReport;
 
-/// The reason why no voter can lead.
+/// A situation in which no voter can be elected.
 #[derive(Clone, Debug)]
 struct ElectionDeadlock {
     reason: String,
     /// When this reason first appeared. Most deadlocks end with the first repair.
     since: Nanos,
-    reported: bool,
+    is_reported: bool,
 }
 
-/// Tracks data losses that no voter could repair so far. Most are resolved quickly, so only persistent losses are reported.
+/// Tracks data losses that no voter could repair so far. Most are resolved quickly, so only persistent losses are
+/// reported.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DataLoss {
     deadlock: Option<ElectionDeadlock>,
@@ -26,8 +27,8 @@ pub(super) struct DataLoss {
 }
 
 impl DataLoss {
-    /// Whether this node may lead although it has lost its snapshot, because no voter is electable. It leads only until it has
-    /// replicated its log to a node that has a state.
+    /// Whether this node may lead although it has lost its snapshot, because no voter is electable. It leads only until
+    /// it has replicated its log to a node that has a state.
     pub fn allows_stateless_leader(&self) -> bool {
         self.allows_stateless_leader
     }
@@ -51,10 +52,10 @@ impl DataLoss {
 impl Replica {
     /// The reason why no voter can lead, once the alarm has been raised.
     pub fn election_deadlock(&self) -> Option<&str> {
-        self.data_loss.deadlock.as_ref().filter(|deadlock| deadlock.reported).map(|deadlock| &deadlock.reason[..])
+        self.data_loss.deadlock.as_ref().filter(|deadlock| deadlock.is_reported).map(|deadlock| &deadlock.reason[..])
     }
 
-    /// The report on this node's own log.
+    /// Describes the local log for a vote response.
     pub(super) fn log_report(&self) -> LogReport {
         let (first_unknown, torn) = (self.log.first_unknown(), self.log.is_first_torn());
         LogReport { last_entry: self.last_entry(), first_unknown, torn, stateless: self.is_stateless(), slot: None }
@@ -74,11 +75,7 @@ impl Replica {
         if member.id == self.options.node_id {
             return Some(self.log_report()).filter(|_| member.has_incarnation(self.incarnation()));
         }
-        let responses = ballot
-            .responses
-            .iter()
-            .filter(|response| response.from.id == member.id && member.has_incarnation(response.from.incarnation));
-        responses.filter_map(|response| response.report).next()
+        ballot.responses.iter().filter(|response| member.matches(response.from)).find_map(|response| response.report)
     }
 
     /// Once a majority has responded, checks whether those voters could elect one of themselves.
@@ -87,23 +84,25 @@ impl Replica {
             return;
         }
         let reports: Vec<_> = self.config().voters().map(|member| (member.id, self.report_of(member))).collect();
-        let received = || reports.iter().filter_map(|(_, report)| report.as_ref());
+        let received_reports = || reports.iter().filter_map(|(_, report)| report.as_ref());
         let majority = self.config().majority();
-        if received().count() < majority {
-            return; // A missing quorum is a different problem.
+        if received_reports().count() < majority {
+            return; // Without a quorum of responses, the failed election does not indicate data loss.
         }
         let is_electable = |report: &LogReport| {
-            report.is_intact() && received().filter(|other| other.last_entry <= report.last_entry).count() >= majority
+            report.is_intact()
+                && received_reports().filter(|other| other.last_entry <= report.last_entry).count() >= majority
         };
-        if received().any(is_electable) {
-            (self.data_loss.deadlock, self.data_loss.allows_stateless_leader) = (None, false);
+        if received_reports().any(is_electable) {
+            self.data_loss.deadlock = None;
+            self.data_loss.allows_stateless_leader = false;
             return;
         }
-        // A node that has lost its snapshot must lead if the only node with a state has too short a log to be elected (seed
-        // 5100002789).
+        // A node that has lost its snapshot must lead if the only node with a state has too short a log to be elected
+        // (seed 5100002789).
         let base = self.log.base().index;
-        self.data_loss.allows_stateless_leader =
-            self.is_stateless() && received().any(|report| report.is_intact() && report.last_entry.index >= base);
+        self.data_loss.allows_stateless_leader = self.is_stateless()
+            && received_reports().any(|report| report.is_intact() && report.last_entry.index >= base);
         let details: Vec<String> = reports
             .iter()
             .map(|(id, report)| match report {
@@ -131,24 +130,27 @@ impl Replica {
         self.report_deadlock(now, reason);
     }
 
-    /// Raises the alarm once the same reason has persisted for two election timeouts, which leaves time for repairs between
-    /// nodes.
+    /// Raises the alarm once the same reason has persisted for two election timeouts, which leaves time for repairs
+    /// between nodes.
     fn report_deadlock(&mut self, now: Nanos, reason: String) {
         let grace_period = Nanos(2 * self.options.timing.election_timeout.0);
         match &mut self.data_loss.deadlock {
             Some(deadlock) if deadlock.reason == reason => {
-                if !deadlock.reported && now.since(deadlock.since) >= grace_period && !self.rebase_past_lost_slot(now) {
-                    self.data_loss.deadlock.iter_mut().for_each(|deadlock| deadlock.reported = true);
+                if !deadlock.is_reported
+                    && now.since(deadlock.since) >= grace_period
+                    && !self.rebase_past_lost_slot(now)
+                {
+                    self.data_loss.deadlock.iter_mut().for_each(|deadlock| deadlock.is_reported = true);
                     self.stats.alarms += 1;
                     self.effects.push(Effect::Alarm(reason));
                 }
             }
-            _ => self.data_loss.deadlock = Some(ElectionDeadlock { reason, since: now, reported: false }),
+            _ => self.data_loss.deadlock = Some(ElectionDeadlock { reason, since: now, is_reported: false }),
         }
     }
 
-    /// On a stateless leader, transfers leadership to a node with a state once that node has the whole log. Returns false if this
-    /// has not succeeded within 16 election timeouts.
+    /// On a stateless leader, transfers leadership to a node with a state once that node has the whole log. Returns
+    /// false if this has not succeeded within 16 election timeouts.
     pub(super) fn transfer_to_stateful_node(&mut self, now: Nanos) -> bool {
         let last = self.log.last_index();
         let State::Leader(state) = &self.state else { return true };

@@ -8,7 +8,7 @@ use crate::Msg;
 use crate::core::{Effect, Replica};
 
 impl Replica {
-    /// The store reports that every batch up to `up_to` is on stable media.
+    /// Called when every batch up to `up_to` is on stable storage.
     pub fn on_durable(&mut self, now: Nanos, up_to: Index) {
         self.disk.on_written(up_to.min(self.log.last_index()));
         self.update_durable();
@@ -22,8 +22,8 @@ impl Replica {
         }
     }
 
-    /// Handles the log running out of spare segments, or regaining one. A follower must not append to a full log, or it would
-    /// have to halt.
+    /// Handles the log running out of spare segments, or regaining one. A follower must not append to a full log, or it
+    /// would have to halt.
     pub fn on_log_full(&mut self, now: Nanos, is_full: bool) {
         self.space.set_full(is_full);
         if !is_full {
@@ -32,8 +32,8 @@ impl Replica {
         self.finish_step(now);
     }
 
-    /// Handles a batch that can no longer be read from disk. The batch still counts in elections, and is fetched from other
-    /// members.
+    /// Handles a batch that can no longer be read from disk. The batch still counts in elections, and is fetched from
+    /// other members.
     pub fn on_damage(&mut self, now: Nanos, index: Index) {
         // Ignore reports about a slot that is already known to be damaged or is being repaired.
         let is_new = !self.log.is_repairing(index) && !self.log.is_unknown(index);
@@ -69,8 +69,8 @@ impl Replica {
         }
     }
 
-    /// The commit index, if it is safe to persist. Returns `None` while the promised epoch is not durable. If a crash lost that
-    /// promise, an older leader could overwrite batches below the commit index.
+    /// The commit index, if it is safe to persist. Returns `None` while the promised epoch is not durable. If a crash
+    /// lost that promise, an older leader could overwrite batches below the commit index.
     pub fn persistable_commit(&self) -> Option<Index> {
         (self.promise.durable_epoch() == self.promised()).then_some(self.commit)
     }
@@ -81,8 +81,8 @@ impl Replica {
         self.rewrite(batch);
     }
 
-    /// Rewrites a batch that is known but damaged on the disk. Until that is durable, nothing from this index on counts as
-    /// durable.
+    /// Rewrites a batch that is known but damaged on the disk. Until the write completes, the durable index stays below
+    /// this batch.
     pub(super) fn rewrite(&mut self, batch: Batch) {
         self.stats.repairs += 1;
         self.log.begin_repair(batch.index());
@@ -90,15 +90,15 @@ impl Replica {
         self.effects.push(Effect::Store(StoreIn::Repair { batch }));
     }
 
-    /// The store has rewritten a damaged slot. Repairs of earlier slots may still be in progress.
+    /// Called when the store has rewritten a damaged slot. Repairs of earlier slots may still be in progress.
     pub fn on_repaired(&mut self, now: Nanos, index: Index) {
         self.log.finish_repair(index);
         self.update_durable();
         self.finish_step(now);
     }
 
-    /// Requests the first unknown batch from all connected nodes. A copy that provably matches is accepted even from a removed
-    /// node.
+    /// Requests the first unknown batch from all connected nodes. A copy that provably matches is accepted even from a
+    /// removed node.
     pub(super) fn request_unknown_batch(&mut self) {
         let Some(index) = self.log.first_unknown() else { return };
         for id in self.peers.connected() {
@@ -106,8 +106,8 @@ impl Replica {
         }
     }
 
-    /// Recovers lost data while there is no leader to send it. Requests the damaged batch, a snapshot that covers it, or the
-    /// log's base snapshot. Also retries the local read, because the disk error may have been transient.
+    /// Recovers lost data while there is no leader to send it. Requests the damaged batch, a snapshot that covers it,
+    /// or the log's base snapshot. Also retries the local read, because the disk error may have been transient.
     pub(super) fn request_lost_data(&mut self) {
         self.request_unknown_batch();
         let lost_index = self.log.first_unknown();
@@ -115,13 +115,9 @@ impl Replica {
             let request_id = u64::from(self.options.node_id.0);
             self.effects.push(Effect::Store(StoreIn::Fetch { request_id, from, bytes: 1 }));
         }
-        if self.is_stateless() || lost_index.is_some() {
-            let above = if self.is_stateless() {
-                self.log.base().index.prev()
-            } else {
-                lost_index.expect("checked above").prev()
-            };
-            let ids: Vec<NodeId> = self.peers.iter().filter(|peer| peer.connected).map(|peer| peer.id).collect();
+        let first_needed = if self.is_stateless() { Some(self.log.base().index) } else { lost_index };
+        if let Some(above) = first_needed.map(Index::prev) {
+            let ids: Vec<NodeId> = self.peers.iter().filter(|peer| peer.is_connected).map(|peer| peer.id).collect();
             ids.into_iter().for_each(|id| self.send(id, Msg::SnapshotRequest { epoch: self.promised(), above }));
         }
     }
@@ -137,8 +133,8 @@ impl Replica {
         }
     }
 
-    /// Sends a batch to a node that has lost it. This is safe even above a local unknown slot, because the requester verifies the
-    /// batch.
+    /// Sends a batch to a node that has lost it. This is safe even above a local unknown slot, because the requester
+    /// verifies the batch.
     pub(super) fn on_batch_request(&mut self, from: NodeId, index: Index) {
         if self.log.is_unknown(index) || index <= self.log.base().index || index > self.disk.written() {
             return;
@@ -149,7 +145,8 @@ impl Replica {
                 self.send(from, Msg::BatchResponse { batch });
             }
             None => {
-                // Send the batch as soon as the read completes. A full cache would evict it before the peer's next request.
+                // Send the batch as soon as the read completes. A full cache would evict it before the peer's next
+                // request.
                 let request_id = u64::from(from.0);
                 self.batch_requests.push(from, index);
                 self.effects.push(Effect::Store(StoreIn::Fetch { request_id, from: index, bytes: 1 }));
@@ -157,7 +154,8 @@ impl Replica {
         }
     }
 
-    /// Handles batches read from disk. `request_id` is the id of the peer that needs them. Any other value marks a local read.
+    /// Handles batches read from disk. `request_id` is the id of the peer that needs them. Any other value marks a
+    /// local read.
     pub fn on_fetched(&mut self, now: Nanos, request_id: u64, batches: &[Batch]) {
         self.restore_readable_slots(batches);
         self.serve_batch_requests(batches);
@@ -168,7 +166,7 @@ impl Replica {
                 let valid_prefix =
                     batches.iter().take_while(|batch| self.log.chain(batch.index()) == Some(batch.chain()));
                 let valid_prefix = valid_prefix.count();
-                self.peers[peer_index].fetching = false;
+                self.peers[peer_index].is_fetching = false;
                 self.peers[peer_index].set_prefetched(&batches[..valid_prefix]);
             }
             None => batches.iter().for_each(|batch| self.log.cache_batch(batch)),

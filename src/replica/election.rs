@@ -1,9 +1,9 @@
 //! Elections: a node first collects pre-votes, which bind no voter, and then votes.
 //!
-//! A node campaigns when its election timeout expires, or immediately when the leader's port refuses connections. Voters compare
-//! the last log entries (epoch and index), never the promised epochs. A node with unknown slots votes as if it still had those
-//! batches, but never leads. It runs a *resolve-only* election instead, which collects promises in order to recover the slots or
-//! to prove that no node has them.
+//! A node campaigns when its election timeout expires, or immediately when the leader's port refuses connections.
+//! Voters compare the last log entries (epoch and index), never the promised epochs. A node with unknown slots votes as
+//! if it still had those batches, but never leads. It runs a *resolve-only* election instead, which collects promises
+//! in order to recover the slots or to prove that no node has them.
 
 use quorate_base::{Epoch, Index, Member, MemberId, Nanos, NodeId};
 use quorate_journal::Batch;
@@ -13,7 +13,7 @@ use crate::report::{LogReport, SlotReport};
 use crate::{LastEntry, Msg, Vote};
 
 /// The candidate's state of one election.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Ballot {
     pub epoch: Epoch,
     pub responses: Vec<VoterResponse>,
@@ -21,16 +21,17 @@ pub(super) struct Ballot {
     pub lost_index: Option<Index>,
     /// Whether this election requests only promises and no votes.
     pub resolve_only: bool,
+    /// Whether the election is part of a leadership transfer.
     pub transfer: bool,
 }
 
-/// What one voter has reported in this election.
-#[derive(Clone, Debug)]
+/// One voter's responses in this election.
+#[derive(Clone, Debug, Default)]
 pub(super) struct VoterResponse {
     pub from: MemberId,
     granted: bool,
-    /// The voter's report on its log, made after it promised this epoch. `slot` is its report on the candidate's first unknown
-    /// slot.
+    /// The voter's report on its log, made after it promised this epoch. `slot` is its report on the candidate's first
+    /// unknown slot.
     pub report: Option<LogReport>,
     pub slot: Option<SlotReport>,
     /// The voter's batch at `lost_index`, if the local log cannot verify that it is the lost batch.
@@ -40,20 +41,10 @@ pub(super) struct VoterResponse {
 }
 
 impl Ballot {
-    fn new(epoch: Epoch) -> Ballot {
-        Ballot { epoch, responses: Vec::new(), lost_index: None, resolve_only: false, transfer: false }
-    }
-
+    /// Returns the responses of this voter, adding an empty record if necessary.
     pub fn response_mut(&mut self, from: MemberId) -> &mut VoterResponse {
         let index = self.responses.iter().position(|response| response.from == from).unwrap_or_else(|| {
-            self.responses.push(VoterResponse {
-                from,
-                granted: false,
-                report: None,
-                slot: None,
-                copy: None,
-                lacks_state: false,
-            });
+            self.responses.push(VoterResponse { from, ..VoterResponse::default() });
             self.responses.len() - 1
         });
         &mut self.responses[index]
@@ -66,10 +57,7 @@ impl Ballot {
 
     /// Whether `member` has sent a response that satisfies `predicate`.
     pub fn has_response(&self, member: &Member, predicate: impl Fn(&VoterResponse) -> bool) -> bool {
-        let is_from_member = |response: &&VoterResponse| {
-            response.from.id == member.id && member.has_incarnation(response.from.incarnation)
-        };
-        self.responses.iter().filter(is_from_member).any(predicate)
+        self.responses.iter().filter(|response| member.matches(response.from)).any(predicate)
     }
 }
 
@@ -94,8 +82,8 @@ impl Replica {
         self.log.first_unknown().is_none() && self.data_loss.allows_stateless_leader()
     }
 
-    /// Reverts a leader or candidate to follower after a local data loss. This also ends a resolve-only election, because
-    /// responses about one slot do not apply to an earlier slot.
+    /// Reverts a leader or candidate to follower after a local data loss. This also ends a resolve-only election,
+    /// because responses about one slot do not apply to an earlier slot.
     pub(super) fn step_down(&mut self, now: Nanos) {
         if matches!(self.state, State::Leader(_) | State::Candidate(_)) {
             self.become_follower(now, None);
@@ -107,7 +95,8 @@ impl Replica {
         self.reset_election_timer(now);
         self.check_deadlock(now);
         if let Some(until) = self.lease_bound_until(now) {
-            self.timer.expire_at(until); // Wait until the last leader's lease is certainly over, even if that leader is gone.
+            // Wait until the last leader's lease is certainly over, even if that leader is gone.
+            self.timer.expire_at(until);
             return;
         }
         if !self.can_campaign() || self.disk.is_truncating() || self.is_finishing_install() {
@@ -121,7 +110,7 @@ impl Replica {
         }
         self.become_follower(now, None);
         self.request_lost_data();
-        let mut ballot = Ballot::new(Epoch(self.promised().0 + 1));
+        let mut ballot = Ballot { epoch: Epoch(self.promised().0 + 1), ..Ballot::default() };
         ballot.grant(self.member_id());
         let is_sole_voter = self.config().majority() == 1;
         self.state = State::PreCandidate(ballot);
@@ -142,17 +131,10 @@ impl Replica {
         if !self.config().voters().any(|member| member.id == to) {
             return;
         }
-        let request = match &self.state {
-            State::PreCandidate(Ballot { epoch, .. }) => Msg::PreVote { epoch: *epoch, last_entry },
+        let request = match self.state {
+            State::PreCandidate(Ballot { epoch, .. }) => Msg::PreVote { epoch, last_entry },
             State::Candidate(Ballot { epoch, resolve_only, transfer, .. }) => {
-                let lost_index = self.log.first_unknown();
-                Msg::Vote(Vote {
-                    epoch: *epoch,
-                    last_entry,
-                    resolve_only: *resolve_only,
-                    transfer: *transfer,
-                    lost_index,
-                })
+                Msg::Vote(Vote { epoch, last_entry, resolve_only, transfer, lost_index: self.log.first_unknown() })
             }
             _ => return,
         };
@@ -163,9 +145,9 @@ impl Replica {
     pub(super) fn on_pre_vote(&mut self, now: Nanos, from: NodeId, epoch: Epoch, last_entry: LastEntry) {
         let local = (self.last_entry(), self.options.node_id);
         let remote = (last_entry, from);
-        let is_campaigning = matches!(self.state, State::PreCandidate(_) | State::Candidate(_));
-        // If two nodes campaign at once, the lower (last entry, node id) yields, which avoids a split vote. A node that cannot
-        // lead always yields.
+        let is_campaigning = self.is_campaigning();
+        // If two nodes campaign at once, the lower (last entry, node id) yields, which avoids a split vote. A node that
+        // cannot lead always yields.
         let is_eligible = self.can_lead() || self.can_lead_stateless();
         let should_yield = !is_campaigning || remote > local || !is_eligible;
         let granted = self.can_vote()
@@ -184,8 +166,8 @@ impl Replica {
         }
         self.send(from, Msg::PreVoteResponse { epoch, granted });
         if !granted && remote < local && is_campaigning {
-            // This node is the better candidate, so request the sender's vote again. The sender may have rejected the earlier
-            // request while it still followed a leader.
+            // This node is the better candidate, so request the sender's vote again. The sender may have rejected the
+            // earlier request while it still followed a leader.
             self.request_vote(from);
         }
     }
@@ -205,7 +187,8 @@ impl Replica {
         votes.count() >= config.majority()
     }
 
-    /// Starts an election for the next epoch. The local vote counts, and the requests leave, only once the promise is durable.
+    /// Starts an election for the next epoch. The local vote counts, and the requests are sent, only once the promise
+    /// is durable.
     fn campaign(&mut self, now: Nanos, transfer: bool) {
         assert!(!self.is_leader(), "a leader campaigns");
         let epoch = Epoch(self.promised().0 + 1);
@@ -215,7 +198,7 @@ impl Replica {
             self.promise.vote_for(now, self.member_id());
         }
         self.stats.elections += 1;
-        self.state = State::Candidate(Ballot { resolve_only, transfer, ..Ballot::new(epoch) });
+        self.state = State::Candidate(Ballot { epoch, resolve_only, transfer, ..Ballot::default() });
         self.request_votes();
         if let Some(lost_index) = self.log.first_unknown() {
             self.check_unknown_slot(now, lost_index); // A sole voter gets no response that would trigger this check.
@@ -241,13 +224,15 @@ impl Replica {
         let self_id = self.member_id();
         let has_own_vote =
             |ballot: &Ballot| ballot.responses.iter().any(|response| response.from == self_id && response.granted);
-        // Check eligibility again. If this node campaigned without a state, it may have learnt since that another voter can lead.
+        // Check eligibility again. If this node campaigned without a state, it may have learnt since that another voter
+        // can lead.
         let is_eligible = self.can_lead() || self.can_lead_stateless();
         if matches!(&self.state, State::Candidate(ballot) if !ballot.resolve_only && has_own_vote(ballot))
             && is_eligible
             && self.has_majority()
         {
-            self.win_election(now);
+            self.become_leader(now);
+            self.effects.push(Effect::BecameLeader { epoch: self.promised() });
         }
     }
 
@@ -265,8 +250,8 @@ impl Replica {
         }
         let is_vote_available = self.vote().is_none() || self.vote() == Some(from);
         let is_leaderless = matches!(self.state, State::Follower { leader: None });
-        // Check the old leader's lease again. Another message may already have raised the epoch, so that the check above was
-        // skipped.
+        // Check the old leader's lease again. Another message may already have raised the epoch, so that the check
+        // above was skipped.
         let can_vote = is_vote_available && is_leaderless && !is_lease_bound;
         let granted = epoch == self.promised() && !resolve_only && can_vote && self.is_up_to_date(last_entry);
         if granted && self.promise.vote_for(now, from) {
@@ -315,12 +300,16 @@ impl Replica {
             && ballot.resolve_only
         {
             if ballot.lost_index != Some(lost_index) {
-                // The first unknown slot has advanced, because a loss at an earlier index would have ended the election. Keep
-                // only the `Absent` reports, since a voter that lacks the earlier slot lacks this one too.
+                // The first unknown slot has advanced, because a loss at an earlier index would have ended the
+                // election. Keep only the `Absent` reports, since a voter that lacks the earlier slot lacks this one
+                // too.
                 ballot.lost_index = Some(lost_index);
                 let stale_responses =
                     ballot.responses.iter_mut().filter(|response| response.slot != Some(SlotReport::Absent));
-                stale_responses.for_each(|response| (response.slot, response.copy) = (None, None));
+                for response in stale_responses {
+                    response.slot = None;
+                    response.copy = None;
+                }
             }
             let Some(slot_report) = report.slot_report(lost_index) else { return };
             let response = ballot.response_mut(from);
@@ -346,10 +335,5 @@ impl Replica {
         {
             self.campaign(now, true);
         }
-    }
-
-    pub(super) fn win_election(&mut self, now: Nanos) {
-        self.become_leader(now);
-        self.effects.push(Effect::BecameLeader { epoch: self.promised() });
     }
 }

@@ -1,5 +1,5 @@
-//! The follower. It appends batches that continue its log, truncates batches that conflict with the leader's, and acknowledges
-//! durable batches.
+//! The follower. It appends batches that continue its log, truncates batches that conflict with the leader's, and
+//! acknowledges durable batches.
 
 use quorate_base::{Epoch, Index, Nanos, NodeId};
 use quorate_journal::{Batch, flag};
@@ -13,8 +13,8 @@ impl Replica {
     pub(super) fn accept_leader(&mut self, now: Nanos, from: NodeId, epoch: Epoch) -> bool {
         if epoch < self.promised() {
             // Reply with the higher epoch, which makes the stale leader step down.
-            let epoch = self.promised();
-            let msg = Msg::AppendRejected { epoch, read_round: 0, hint: Index(0), hint_epoch: Epoch(0) };
+            let msg =
+                Msg::AppendRejected { epoch: self.promised(), read_round: 0, hint: Index(0), hint_epoch: Epoch(0) };
             self.send(from, msg);
             return false;
         }
@@ -33,8 +33,8 @@ impl Replica {
         true
     }
 
-    /// Halts because two nodes lead the same epoch, which means that a voter has forgotten its promise. Following either leader
-    /// could truncate batches that the other has committed.
+    /// Halts because two nodes lead the same epoch, which means that a voter has forgotten its promise. Following
+    /// either leader could truncate batches that the other has committed.
     fn halt_on_two_leaders(&mut self, from: NodeId, other: Option<NodeId>) {
         let other = other.map_or("another node".to_owned(), |id| format!("node {id}"));
         self.effects.push(Effect::Halt(format!(
@@ -45,8 +45,8 @@ impl Replica {
         )));
     }
 
-    /// Truncates the log before `index`, where it conflicts with the leader's. A leader never loses its own batches, so a
-    /// conflict in a log that ends in the current epoch implies a second leader.
+    /// Truncates the log before `index`, where it conflicts with the leader's. A leader never loses its own batches, so
+    /// a conflict in a log that ends in the current epoch implies a second leader.
     fn truncate_conflict(&mut self, leader: NodeId, index: Index) {
         let last_epoch = self.log.epoch(self.log.last_index());
         if last_epoch == Some(self.promised()) {
@@ -61,15 +61,15 @@ impl Replica {
             return;
         }
         self.follower.on_leader_commit(commit);
-        // A node that has lost its state requests a snapshot. It asks again if the install has stalled, because the source may
-        // have deleted the snapshot that it offered.
+        // A node that has lost its state requests a snapshot. It asks again if the install has stalled, because the
+        // source may have deleted the snapshot that it offered.
         if self.is_stateless() && !self.is_installing(now) {
             // Ask for a snapshot at or above the log's base. An older one would leave a gap before the log.
             self.send(from, Msg::SnapshotRequest { epoch, above: self.log.base().index.prev() });
         }
         if self.disk.is_truncating() || self.is_installing(now) {
-            // Append nothing for now. When the truncation or install completes, `report_log_end` tells the leader where to
-            // resume.
+            // Append nothing for now. When the truncation or install completes, `report_log_end` tells the leader where
+            // to resume.
             self.keep_fetch_alive();
             let lease_ms = self.lease_ms();
             return self.send(from, Msg::HeartbeatResponse { epoch, read_round, lease_ms });
@@ -80,8 +80,8 @@ impl Replica {
             let hint_epoch = self.log.epoch(hint).unwrap_or_default();
             return self.send(from, Msg::AppendRejected { epoch, read_round, hint, hint_epoch });
         }
-        // `prev` may lie below the base if the leader has not learnt that this node installed a snapshot. The batches up to the
-        // base are committed, so they match the leader's too.
+        // `prev` may lie below the base if the leader has not learnt that this node installed a snapshot. The batches
+        // up to the base are committed, so they match the leader's too.
         self.follower.advance_verified(prev.index.max(self.log.base().index));
         for batch in batches {
             let frees_space = batch.has_flag(flag::EPOCH_START) || batch.has_flag(flag::SNAPSHOT);
@@ -102,23 +102,24 @@ impl Replica {
         }
     }
 
-    /// Whether to append a batch although the log is full. The batch that would free space comes later in the log. An uncommitted
-    /// batch is accepted after two election timeouts, because the leader may need this node's acknowledgement before it can take
-    /// a snapshot.
+    /// Whether to append a batch although the log is full. The batch that would free space comes later in the log. An
+    /// uncommitted batch is accepted after two election timeouts, because the leader may need this node's
+    /// acknowledgement before it can take a snapshot.
     ///
-    /// For a committed batch (a full disk has prevented the last local snapshot), this node first requests the leader's snapshot,
-    /// which replaces the whole log. It accepts the batch after 12 election timeouts, because no snapshot may be possible without
-    /// its acknowledgement (seed 5706).
+    /// For a committed batch (a full disk has prevented the last local snapshot), this node first requests the leader's
+    /// snapshot, which replaces the whole log. It accepts the batch after 12 election timeouts, because no snapshot may
+    /// be possible without its acknowledgement (seed 5706).
     fn should_force_append(&mut self, now: Nanos, leader: NodeId, is_committed: bool) -> bool {
-        let waited = self.space.reject_batch(now);
+        let wait_time = self.space.reject_batch(now);
         let election_timeout = self.options.timing.election_timeout.0;
         if is_committed && self.space.should_request_snapshot(now, Nanos(4 * election_timeout)) {
             self.send(leader, Msg::SnapshotRequest { epoch: self.promised(), above: self.commit });
         }
-        waited > Nanos(if is_committed { 12 } else { 2 } * election_timeout)
+        wait_time > Nanos(if is_committed { 12 } else { 2 } * election_timeout)
     }
 
-    /// Checks that the log matches the leader's up to `prev`. The error is a hint at the index that the leader should probe next.
+    /// Checks that the log matches the leader's up to `prev`. The error is a hint at the index that the leader should
+    /// probe next.
     fn check_log_match(&self, prev: LogPosition) -> Result<(), Index> {
         let base = self.log.base();
         if prev.index < base.index {
@@ -138,8 +139,8 @@ impl Replica {
         Err(hint.max(self.commit))
     }
 
-    /// Processes the next batch from the leader. Returns false if the rest of the message must be dropped, for the leader to
-    /// resend.
+    /// Processes the next batch from the leader. Returns false if the rest of the message must be dropped, for the
+    /// leader to resend.
     fn accept_batch(&mut self, leader: NodeId, batch: Batch) -> bool {
         let index = batch.index();
         if index <= self.log.base().index {
@@ -154,8 +155,8 @@ impl Replica {
                 self.truncate_conflict(leader, index);
                 return false;
             }
-            // Overwrite the slot with the leader's batch. Either it is the lost batch, or the lost batch was never committed.
-            // Truncating instead would briefly report a possibly acknowledged batch as absent.
+            // Overwrite the slot with the leader's batch. Either it is the lost batch, or the lost batch was never
+            // committed. Truncating instead would briefly report a possibly acknowledged batch as absent.
             self.repair(batch);
             self.follower.advance_verified(index);
             return true;
@@ -199,15 +200,13 @@ impl Replica {
         }
     }
 
-    /// Sends the end of the log to the leader as a rejection hint, so that replication resumes there after a truncation or an
-    /// install.
+    /// Sends the end of the log to the leader as a rejection hint, so that replication resumes there after a truncation
+    /// or an install.
     pub(super) fn report_log_end(&mut self) {
         let State::Follower { leader: Some(leader) } = self.state else { return };
         let hint = self.log.first_unknown().map_or(self.log.last_index(), Index::prev);
         let hint_epoch = self.log.epoch(hint).unwrap_or_default();
-        self.send(
-            leader,
-            Msg::AppendRejected { epoch: self.promised(), read_round: self.follower.read_round(), hint, hint_epoch },
-        );
+        let (epoch, read_round) = (self.promised(), self.follower.read_round());
+        self.send(leader, Msg::AppendRejected { epoch, read_round, hint, hint_epoch });
     }
 }

@@ -47,12 +47,13 @@ impl KeySignature {
     }
 }
 
-/// The size of a hello's fixed part. The layout is `magic u64 | total length u16 | from u8 | to u8 | crc u32 over the rest |
-/// cluster u128 | incarnation u64 | ip 16 | port u16 | max_level u16 | zero u32 | boot u64 | promised u64 | last_index u64 |
-/// connection_seq u64`. The optional fields `nonce 32 | public key 32 | signature 64` follow. An all-zero nonce means none.
+/// The size of a hello's fixed part. The layout is `magic u64 | total length u16 | from u8 | to u8 | crc u32 over the
+/// rest | cluster u128 | incarnation u64 | ip 16 | port u16 | max_level u16 | zero u32 | boot u64 | promised u64 |
+/// last_index u64 | connection_seq u64`. The optional fields `nonce 32 | public key 32 | signature 64` follow. An
+/// all-zero nonce means none.
 ///
-/// The ip is an IPv6 or IPv4-mapped address, and port 0 means no address. To allow rolling upgrades, later releases may only
-/// append fields, which earlier releases skip.
+/// The ip is an IPv6 or IPv4-mapped address, and port 0 means no address. To allow rolling upgrades, later releases may
+/// only append fields, which earlier releases skip.
 pub const HELLO_BYTES: usize = 96;
 const NONCE_BYTES: usize = 32;
 /// The maximum size of a hello in any release.
@@ -81,16 +82,15 @@ impl Hello {
         let PeerState { boot, promised, last_index, max_level } = self.peer_state;
         out.extend_from_slice(&max_level.to_le_bytes());
         out.extend_from_slice(&[0; 4]);
-        [boot.0, promised.0, last_index.0, self.connection_seq]
-            .iter()
-            .for_each(|n| out.extend_from_slice(&n.to_le_bytes()));
+        out.extend([boot.0, promised.0, last_index.0, self.connection_seq].into_iter().flat_map(u64::to_le_bytes));
         out.extend(nonce.into_iter().flatten());
         out.extend(self.signature.into_iter().flat_map(|signature| signature.to_bytes()));
         let crc = checksum::crc32c(&out[start + 16..]);
         out[start + 12..start + 16].copy_from_slice(&crc.to_le_bytes());
     }
 
-    /// The bytes that authentication covers. These are the fixed fields that all releases know, without nonce and signature.
+    /// The bytes that authentication covers. These are the fixed fields that all releases know, without nonce and
+    /// signature.
     pub fn auth_input(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         self.encode(&mut bytes);
@@ -126,10 +126,7 @@ impl Hello {
                 max_level: u16::from_le_bytes([bytes[58], bytes[59]]),
             },
             connection_seq: u64_at(88),
-            nonce: frame[HELLO_BYTES..]
-                .first_chunk::<NONCE_BYTES>()
-                .copied()
-                .filter(|nonce| *nonce != [0; NONCE_BYTES]),
+            nonce: frame[HELLO_BYTES..].first_chunk().copied().filter(|nonce| *nonce != [0; NONCE_BYTES]),
             signature: frame.get(HELLO_BYTES + NONCE_BYTES..).and_then(KeySignature::from_bytes),
         }))
     }
@@ -155,7 +152,7 @@ mod tests {
         hello.encode(&mut bytes);
         assert_eq!(bytes.len(), HELLO_BYTES);
         assert_eq!(Hello::decode(&mut &bytes[..]).unwrap(), Some(hello));
-        // A later release sends more fields. They are skipped, and the bytes after them are not touched.
+        // A later release sends more fields. The decoder skips them and leaves the following bytes in the input.
         bytes.extend_from_slice(b"more");
         bytes[8..10].copy_from_slice(&(HELLO_BYTES as u16 + 4).to_le_bytes());
         let crc = checksum::crc32c(&bytes[16..]);

@@ -1,8 +1,9 @@
 //! Tracks the incarnations of other nodes, to decide whose responses count and to detect rolled-back disks.
 //!
-//! Two checks prevent a replacement disk from voting in place of its predecessor. First, votes, promises and acknowledgements
-//! count only if the relevant configuration contains the sender's incarnation. Second, a node grants no vote unless a
-//! configuration in its own log contains its incarnation. `admission` decides which messages are accepted at all.
+//! Two checks prevent a replacement disk from voting in place of its predecessor. First, votes, promises and
+//! acknowledgements count only if the relevant configuration contains the sender's incarnation. Second, a node grants
+//! no vote unless a configuration in its own log contains its incarnation. `admission` decides which messages are
+//! accepted at all.
 
 use std::collections::BTreeMap;
 
@@ -10,9 +11,10 @@ use quorate_base::{BootCount, Epoch, Fingerprint, Index, Member, MemberId, NodeI
 
 use crate::Msg;
 use crate::admission::AdvertisedConfig;
-use crate::core::{Replica, State};
+use crate::core::Replica;
+use crate::peer::Peer;
 
-/// The maximum number of incarnations remembered; beyond that, those that are not members are forgotten first.
+/// The maximum number of tracked incarnations. Non-members are evicted first.
 const INCARNATIONS_MAX: usize = 64;
 
 /// The known progress of one incarnation. It never decreases, unless the disk was restored from an old copy.
@@ -23,13 +25,13 @@ pub(super) struct IncarnationState {
     /// The highest committed index that the node has acknowledged.
     acked_commit: Index,
     /// The node's last hello revealed a rollback, so its messages are rejected.
-    rejected: bool,
+    is_rejected: bool,
     /// The highest feature level that the node supports, according to its last hello.
     max_level: u16,
     /// The fingerprint of the node's directory key, once the node has authenticated with it.
     pub(super) key: Option<Fingerprint>,
     /// The configuration that the node last advertised.
-    advertised: Option<AdvertisedConfig>,
+    pub(super) advertised: Option<AdvertisedConfig>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -37,7 +39,7 @@ pub(super) struct Incarnations(BTreeMap<MemberId, IncarnationState>);
 
 impl Incarnations {
     pub fn rejected(&self) -> Vec<MemberId> {
-        self.0.iter().filter(|(_, state)| state.rejected).map(|(node, _)| *node).collect()
+        self.0.iter().filter(|(_, state)| state.is_rejected).map(|(node, _)| *node).collect()
     }
 
     pub fn advertised(&self, node: MemberId) -> Option<&AdvertisedConfig> {
@@ -64,38 +66,41 @@ pub struct PeerState {
     pub boot: BootCount,
     /// The durably promised epoch.
     pub promised: Epoch,
-    /// The last index of its log.
     pub last_index: Index,
     /// The highest feature level that the node's build supports.
     pub max_level: u16,
 }
 
+/// A node reports less progress than it reported earlier.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "node {node} reports boot count {}, epoch {} and a log that ends at {}; earlier it had boot count {}, epoch {} and the \
+     committed batch {}. Its data directory was restored from an old copy: format a new one and replace the member",
+    .reported.boot, .reported.promised, .reported.last_index, .earlier.boot, .earlier.promised, .earlier.last_index
+)]
+pub struct DiskRolledBack {
+    node: MemberId,
+    reported: PeerState,
+    earlier: PeerState,
+}
+
 impl Replica {
-    /// This node's id and incarnation.
     pub fn member_id(&self) -> MemberId {
         MemberId { id: self.options.node_id, incarnation: self.incarnation() }
     }
 
     /// The state that this node presents when it connects.
     pub fn peer_state(&self) -> PeerState {
-        let max_level = self.options.max_level;
-        PeerState {
-            boot: self.boot(),
-            promised: self.promise.durable_epoch(),
-            last_index: self.log.last_index(),
-            max_level,
-        }
+        let (promised, max_level) = (self.promise.durable_epoch(), self.options.max_level);
+        PeerState { boot: self.boot(), promised, last_index: self.last_index(), max_level }
     }
 
-    pub(super) fn record_advertised_config(&mut self, node: MemberId, advertised: AdvertisedConfig) {
-        self.incarnation_state(node).advertised = Some(advertised);
-    }
-
+    /// Returns the record of `node`, creating it if necessary.
     pub(super) fn incarnation_state(&mut self, node: MemberId) -> &mut IncarnationState {
         let states = &self.incarnations.0;
         if states.len() >= INCARNATIONS_MAX && !states.contains_key(&node) {
-            // Evict non-members first, because there may be many. The records of members are needed to detect rollbacks and to
-            // learn newer configurations.
+            // Evict non-members first, because there may be many. The records of members are needed to detect rollbacks
+            // and to learn newer configurations.
             let outsider = states.keys().find(|&&other| !self.is_possible_member(other));
             let other = || states.keys().find(|&&other| !self.config().contains(other));
             match outsider.or_else(other).copied() {
@@ -106,9 +111,14 @@ impl Replica {
         self.incarnations.0.entry(node).or_default()
     }
 
-    /// Handles the hello of a node that has authenticated with `key`. Returns an error if `peer_state` shows that the node's disk
-    /// was rolled back. Its messages are then rejected.
-    pub fn on_hello(&mut self, node: MemberId, peer_state: PeerState, key: Option<Fingerprint>) -> Result<(), String> {
+    /// Handles the hello of a node that has authenticated with `key`. Returns an error if `peer_state` shows that the
+    /// node's disk was rolled back. Its messages are then rejected.
+    pub fn on_hello(
+        &mut self,
+        node: MemberId,
+        peer_state: PeerState,
+        key: Option<Fingerprint>,
+    ) -> Result<(), DiskRolledBack> {
         let state = self.incarnation_state(node);
         if state.key != key {
             // The earlier values may be an impostor's, so forget them.
@@ -116,16 +126,14 @@ impl Replica {
         }
         let PeerState { boot, promised, last_index, max_level } = peer_state;
         state.max_level = max_level;
-        state.rejected = boot < state.boot || promised < state.promised || last_index < state.acked_commit;
-        if state.rejected {
-            return Err(format!(
-                "node {node} reports boot count {boot}, epoch {promised} and a log that ends at {last_index}; earlier it had \
-                 boot count {}, epoch {} and the committed batch {}. Its data directory was restored from an old copy: format a \
-                 new one and replace the member",
-                state.boot, state.promised, state.acked_commit
-            ));
+        state.is_rejected = boot < state.boot || promised < state.promised || last_index < state.acked_commit;
+        if state.is_rejected {
+            let earlier =
+                PeerState { boot: state.boot, promised: state.promised, last_index: state.acked_commit, max_level };
+            return Err(DiskRolledBack { node, reported: peer_state, earlier });
         }
-        (state.boot, state.promised) = (boot, promised);
+        state.boot = boot;
+        state.promised = promised;
         Ok(())
     }
 
@@ -136,28 +144,26 @@ impl Replica {
             false => self.peer_of(member).is_some_and(|peer| {
                 let node = peer.incarnation.map(|incarnation| MemberId { id: member.id, incarnation });
                 let state = node.and_then(|node| self.incarnations.0.get(&node));
-                peer.connected && state.is_some_and(|state| state.max_level >= level)
+                peer.is_connected && state.is_some_and(|state| state.max_level >= level)
             }),
         };
         self.config().members().iter().all(supports_level)
     }
 
-    /// How much of the committed log this incarnation is known to hold.
+    /// The highest committed index that this incarnation has acknowledged.
     pub fn acked_commit(&self, node: MemberId) -> Index {
         self.incarnations.0.get(&node).map_or(Index(0), |state| state.acked_commit)
     }
 
     /// Whether all messages from `node` are rejected because of a rollback.
-    pub(super) fn is_rejected(&self, node: MemberId) -> bool {
-        self.incarnations.0.get(&node).is_some_and(|state| state.rejected)
+    pub fn rejects_messages_from(&self, node: MemberId) -> bool {
+        self.incarnations.0.get(&node).is_some_and(|state| state.is_rejected)
     }
 
-    /// Records the sender of a message and returns whether its responses count. Replication progress belongs to one incarnation,
-    /// so it is reset when the peer's incarnation changes.
+    /// Records the sender of a message and returns whether its responses count. Replication progress belongs to one
+    /// incarnation, so it is reset when the peer's incarnation changes.
     pub(super) fn register_sender(&mut self, node: MemberId, msg: &Msg) -> bool {
-        let first_index = self.log.config_for(self.commit).0;
-        let mut active_configs = self.log.configs().iter().rev().take_while(|(index, _)| *index >= first_index);
-        let is_member = active_configs.any(|(_, config)| config.contains(node));
+        let is_member = self.active_configs().any(|config| config.contains(node));
         if is_member
             && let Some(peer) = self.peer_mut(node.id)
             && peer.incarnation != Some(node.incarnation)
@@ -179,9 +185,9 @@ impl Replica {
 
     /// Records an acknowledgement, as far as it covers committed batches.
     pub(super) fn record_ack(&mut self, node: MemberId, durable: Index) {
-        let committed = durable.min(self.commit);
+        let committed_index = durable.min(self.commit);
         let state = self.incarnation_state(node);
-        state.acked_commit = state.acked_commit.max(committed);
+        state.acked_commit = state.acked_commit.max(committed_index);
     }
 
     /// The current incarnation of a node: this node's own, or the one in another node's last message.
@@ -192,7 +198,8 @@ impl Replica {
         self.peer(id)?.incarnation
     }
 
-    /// The highest index known to be durable on `member` in this epoch. Zero if the node now runs as a different incarnation.
+    /// The highest index known to be durable on `member` in this epoch. Zero if the node now runs as a different
+    /// incarnation.
     pub(super) fn match_index(&self, member: &Member) -> Index {
         if member.id == self.options.node_id {
             return if member.has_incarnation(self.incarnation()) { self.durable() } else { Index(0) };
@@ -201,19 +208,19 @@ impl Replica {
     }
 
     /// The peer for `member`, if its incarnation matches.
-    pub(super) fn peer_of(&self, member: &Member) -> Option<&super::peer::Peer> {
+    pub(super) fn peer_of(&self, member: &Member) -> Option<&Peer> {
         self.peer(member.id)
             .filter(|peer| peer.incarnation.is_some_and(|incarnation| member.has_incarnation(incarnation)))
     }
 
-    /// Whether this node may vote, which it may while any configuration still in effect contains its incarnation. The newest
-    /// configuration alone cannot revoke that right, because it may never be committed.
+    /// Whether this node may vote, which it may while any configuration still in effect contains its incarnation. The
+    /// newest configuration alone cannot revoke that right, because it may never be committed.
     pub(super) fn can_vote(&self) -> bool {
         self.is_active_member(self.member_id())
     }
 
     /// Whether this incarnation may campaign, and count its own vote.
     pub(super) fn can_campaign(&self) -> bool {
-        self.config().is_voter(self.member_id()) && !matches!(self.state, State::Leader(_))
+        self.config().is_voter(self.member_id()) && !self.is_leader()
     }
 }

@@ -14,11 +14,12 @@ use crate::core::{Effect, Replica};
 pub const PART_BYTES: usize = 256 << 10;
 /// The sentinel length in the offer of a checkpoint, whose delta has no known length.
 pub const DELTA_LENGTH: u64 = u64::MAX;
-/// The maximum number of parts that are requested but not yet written to disk. Pipelining avoids one round trip per part.
+/// The maximum number of parts that are requested but not yet written to disk. Pipelining avoids one round trip per
+/// part.
 const PARTS_IN_FLIGHT_MAX: u64 = 16;
 
 /// A snapshot that is being fetched to this disk.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct SnapshotInstall {
     pub from: NodeId,
     pub base: Base,
@@ -36,11 +37,12 @@ pub struct SnapshotInstall {
     /// The index of the local checkpoint that the delta builds on. `None` until the apply stage has reported it.
     since: Option<Index>,
     /// The source has stopped responding. A new offer of the same snapshot resumes the fetch.
-    stalled: bool,
+    is_stalled: bool,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Phase {
+    #[default]
     Fetching,
     /// All parts have arrived; the store writes and verifies the root.
     Verifying,
@@ -52,20 +54,7 @@ enum Phase {
 
 impl SnapshotInstall {
     pub(super) fn new(from: NodeId, base: Base, config: Membership, config_index: Index) -> SnapshotInstall {
-        SnapshotInstall {
-            from,
-            base,
-            config,
-            config_index,
-            offset: 0,
-            requested_offset: 0,
-            out_of_order: BTreeMap::new(),
-            unwritten_parts: 0,
-            phase: Phase::Fetching,
-            progress_at: Nanos(0),
-            since: None,
-            stalled: false,
-        }
+        SnapshotInstall { from, base, config, config_index, ..SnapshotInstall::default() }
     }
 
     /// Whether `offer` is for the delta that is being fetched. A delta depends on its source.
@@ -75,8 +64,8 @@ impl SnapshotInstall {
 }
 
 impl Replica {
-    /// Abandons a fetch once the commit index has reached its snapshot. The partial file would collide with the local snapshot at
-    /// that index, and the wrong file could later be removed.
+    /// Abandons a fetch once the commit index has reached its snapshot. The partial file would collide with the local
+    /// snapshot at that index, and the wrong file could later be removed.
     pub(super) fn abandon_obsolete_install(&mut self) {
         let lost_index = self.log.first_unknown();
         let is_obsolete = |install: &&SnapshotInstall| {
@@ -90,7 +79,7 @@ impl Replica {
         }
     }
 
-    /// Gives up the current install, and discards what was fetched.
+    /// Abandons the current install and discards the fetched parts.
     pub(super) fn abandon_install(&mut self) {
         if let Some(install) = self.install.take() {
             self.effects.push(Effect::DiscardSnapshot(install.base.index));
@@ -113,22 +102,23 @@ impl Replica {
             return;
         }
         let base = offer.base.index;
-        // Accept a non-leader's offer only while there is no leader, and only if the log continues the snapshot, so that no batch
-        // is lost.
+        // Accept a non-leader's offer only while there is no leader, and only if the log continues the snapshot, so
+        // that no batch is lost.
         if !is_leader
             && (self.leader().is_some() || base > self.log.last_index() || !self.log.continues_from(&offer.base))
         {
             return;
         }
-        // A snapshot that covers a damaged slot is useful even if it is already applied here. The batch may be in no log any
-        // more, and committing the next snapshot may need this node's acknowledgement.
+        // A snapshot that covers a damaged slot is useful even if it is already applied here. The batch may be in no
+        // log any more, and committing the next snapshot may need this node's acknowledgement.
         let covers_lost_slot = self.log.first_unknown().is_some_and(|lost_index| lost_index <= base);
         let is_useful = base > self.commit || self.is_stateless() || covers_lost_slot;
         if !is_useful || offer.base.index < self.log.base().index {
             return self.report_log_end(); // The offered snapshot is not needed.
         }
         if length != DELTA_LENGTH {
-            // The sender has only a snapshot file at this index. This request makes it write a checkpoint, and offer that.
+            // The sender has only a snapshot file at this index. This request makes it write a checkpoint, and offer
+            // that.
             return self.send(from, Msg::SnapshotRequest { epoch: self.promised(), above: base });
         }
         if !self.snapshots.can_fetch(now, base) {
@@ -136,13 +126,13 @@ impl Replica {
         }
         match &mut self.install {
             Some(current) if current.is_same(&offer) => {
-                current.stalled = false;
+                current.is_stalled = false;
                 current.requested_offset = current.offset; // Request the in-flight parts again, since they may be lost.
             }
             _ => {
                 self.abandon_install();
-                // The disk has space for only two copies of the state. The log will be replaced anyway, so release its older
-                // snapshots now.
+                // The disk has space for only two copies of the state. The log will be replaced anyway, so release its
+                // older snapshots now.
                 if let Some(local_base) = self.next_base(0, false).filter(|_| base > self.log.last_index()) {
                     self.rebase(now, local_base);
                 }
@@ -175,7 +165,10 @@ impl Replica {
 
     /// Called when the apply stage is ready to receive a delta on top of its checkpoint at `since`.
     pub fn on_ready_for_delta(&mut self, now: Nanos, since: Index) {
-        self.install.iter_mut().for_each(|install| (install.since, install.progress_at) = (Some(since), now));
+        if let Some(install) = &mut self.install {
+            install.since = Some(since);
+            install.progress_at = now;
+        }
         self.request_parts();
     }
 
@@ -184,8 +177,8 @@ impl Replica {
         self.install.iter_mut().for_each(|install| install.phase = Phase::Verifying);
     }
 
-    /// Reports progress while the snapshot is being verified and loaded, so that the leader keeps retaining its log for this
-    /// node.
+    /// Reports progress while the snapshot is being verified and loaded, so that the leader keeps retaining its log for
+    /// this node.
     pub(super) fn keep_fetch_alive(&mut self) {
         let epoch = self.promised();
         if let Some(install) = self.install.as_ref().filter(|install| install.phase != Phase::Fetching) {
@@ -230,20 +223,18 @@ impl Replica {
         self.request_parts();
     }
 
-    /// The store has read back a fetched snapshot. Returns whether it belongs to the current install.
-    pub fn on_fetched_snapshot(&mut self, now: Nanos, index: Index, verified: bool) -> bool {
-        let Some(install) = self
-            .install
-            .as_mut()
-            .filter(|install| install.base.index == index && (install.phase == Phase::Verifying || !verified))
-        else {
-            return false;
+    /// Called when the store has read back a fetched snapshot. Returns whether the snapshot belongs to the current
+    /// install.
+    pub fn on_fetched_snapshot(&mut self, now: Nanos, index: Index, is_verified: bool) -> bool {
+        let is_current = |install: &&mut SnapshotInstall| {
+            install.base.index == index && (install.phase == Phase::Verifying || !is_verified)
         };
-        if verified {
+        let Some(install) = self.install.as_mut().filter(is_current) else { return false };
+        if is_verified {
             install.phase = Phase::Loading;
             self.effects.push(Effect::LoadSnapshot(install.base));
         } else {
-            self.abandon_install(); // Damaged in transit or on the disk: start again.
+            self.abandon_install(); // The snapshot was damaged in transit or on disk, so fetch it again.
             self.snapshots.pause_fetching(now.plus(self.options.timing.election_timeout));
             self.report_log_end();
         }
@@ -251,7 +242,8 @@ impl Replica {
         true
     }
 
-    /// Called when the apply stage has loaded and verified a snapshot. Resets the log, unless the log continues the snapshot.
+    /// Called when the apply stage has loaded and verified a snapshot. Resets the log, unless the log continues the
+    /// snapshot.
     pub fn on_snapshot_loaded(&mut self, now: Nanos, base: Base) {
         let is_loading = |install: &&mut SnapshotInstall| install.phase == Phase::Loading && install.base == base;
         let Some(install) = self.install.as_mut().filter(is_loading) else {
@@ -266,7 +258,7 @@ impl Replica {
             }
             self.install = None;
             self.stats.installs += 1;
-            self.mark_state_installed();
+            self.stats.refetches += u64::from(self.snapshots.on_state_installed());
             self.snapshots.insert(base);
             self.advance_commit(base.index);
             self.drop_leftovers(base.index);
@@ -280,11 +272,13 @@ impl Replica {
         self.finish_step(now);
     }
 
-    /// Called when the snapshot at `base` fails to load. The node fetches it again, or halts if no other node can have a copy. No
-    /// local snapshot is deleted until another one has loaded, because this build or machine may be at fault.
+    /// Called when the snapshot at `base` fails to load. The node fetches it again, or halts if no other node can have
+    /// a copy. No local snapshot is deleted until another one has loaded, because this build or machine may be at
+    /// fault.
     pub fn on_load_failed(&mut self, now: Nanos, base: Index, reason: &str) {
         let has_other_voters = self.config().voters().any(|member| member.id != self.options.node_id);
-        // Do not halt a new member whose configuration is still empty. Other voters exist, and their leader will contact it.
+        // Do not halt a new member whose configuration is still empty. Other voters exist, and their leader will
+        // contact it.
         if !has_other_voters && !self.config().members().is_empty() && self.install.is_none() {
             self.effects.push(Effect::Halt(format!(
                 "{reason}; there is no other voter to take a copy from. Nothing was removed: restore the file from a copy, or \
@@ -307,24 +301,21 @@ impl Replica {
         self.finish_step(now);
     }
 
-    /// Called when the apply stage has dropped its state in favour of a peer's, and then failed to load the peer's state.
+    /// Called when the apply stage has dropped its state in favour of a peer's, and then failed to load the peer's
+    /// state.
     pub fn on_state_dropped(&mut self, now: Nanos) {
         self.snapshots.on_state_lost();
         self.step_down(now);
     }
 
-    /// Records that a peer's state is installed, and counts a refetch if it replaced a damaged snapshot.
-    fn mark_state_installed(&mut self) {
-        self.stats.refetches += u64::from(self.snapshots.on_state_installed());
-    }
-
+    /// Called when the store has started an empty log after the installed snapshot.
     pub fn on_log_reset(&mut self, now: Nanos) {
         let Some(install) = self.install.take() else { return };
         let base = install.base;
         assert!(install.phase == Phase::ResettingLog, "the store reset the log before the snapshot was loaded");
         assert!(base.index >= self.commit, "a log reset at {} drops batches that are committed", base.index);
         self.stats.installs += 1;
-        self.mark_state_installed();
+        self.stats.refetches += u64::from(self.snapshots.on_state_installed());
         let obsolete = self.older_snapshots(base.index);
         self.effects.extend(obsolete.into_iter().map(Effect::RemoveSnapshot));
         self.drop_leftovers(base.index);
@@ -344,14 +335,14 @@ impl Replica {
         let election_timeout = self.options.timing.election_timeout;
         let Some(install) = &mut self.install else { return false };
         if install.phase != Phase::Fetching {
-            return true; // Ignore `stalled`, because the last part may have arrived late.
+            return true; // Ignore `is_stalled`, because the last part may have arrived late.
         }
-        install.stalled |= now.since(install.progress_at) > election_timeout;
-        !install.stalled
+        install.is_stalled |= now.since(install.progress_at) > election_timeout;
+        !install.is_stalled
     }
 
     /// Whether the store is resetting the log, in which case the in-memory base is stale.
-    pub(super) fn is_resetting_log(&self) -> bool {
+    pub fn is_resetting_log(&self) -> bool {
         self.install.as_ref().is_some_and(|install| install.phase == Phase::ResettingLog)
     }
 

@@ -1,7 +1,7 @@
 //! Invariants that hold after every step of a replica.
 //!
-//! All builds assert the cheap ones, because a node that breaks one may lose acknowledged writes if it continues. Debug builds,
-//! the simulator and the model checker also check those that allocate or scan.
+//! All builds assert the cheap ones, because a node that breaks one may lose acknowledged writes if it continues. Debug
+//! builds, the simulator and the model checker also check those that allocate or scan.
 
 use quorate_base::Index;
 
@@ -86,7 +86,7 @@ impl Replica {
         let is_pending = |index: Index| index > self.commit && log.epoch(index) == Some(self.promised());
         let pending_changes = log.configs().iter().filter(|(index, _)| is_pending(*index)).count();
         check(pending_changes <= 1, "a change was proposed while another was not committed")?;
-        let has_early_read = state.reads.iter().any(|read| read.index() < state.start_index);
+        let has_early_read = state.reads.iter().any(|read| read.index < state.start_index);
         check(!has_early_read, "a read index precedes the epoch's first commit")
     }
 }

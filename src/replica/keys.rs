@@ -1,5 +1,5 @@
-//! The configuration records the key of each member's data directory. So a member can prove its identity with its key, and
-//! a removed member no longer can. The leader records keys as it learns them.
+//! The configuration records the key of each member's data directory. A member proves its identity with this key,
+//! which becomes invalid when the member is removed. The leader records keys as it learns them.
 
 use quorate_base::{Fingerprint, Incarnation, Member, MemberId, Membership, Role};
 
@@ -15,10 +15,11 @@ impl Replica {
         }
     }
 
-    /// The member keys from all configurations in the log. Older configurations count, because their members may still vote.
+    /// The member keys from all configurations in the log. Older configurations count, because their members may still
+    /// vote.
     pub fn keys(&self) -> Vec<(MemberId, Fingerprint)> {
         let members = self.log.configs().iter().flat_map(|(_, config)| config.members());
-        let key = |member: &Member| Some((MemberId { id: member.id, incarnation: member.incarnation }, member.key?));
+        let key = |member: &Member| Some((member.member_id(), member.key?));
         let mut keys: Vec<_> = members.filter_map(key).collect();
         keys.sort();
         keys.dedup();
@@ -30,7 +31,7 @@ impl Replica {
         self.config().members().iter().any(|member| self.unrecorded_key(member, true).is_some())
     }
 
-    /// On the leader: whether its own key is still to be recorded. Until then a joining node cannot verify it.
+    /// Whether the configuration lacks the leader's own key. A joining node cannot verify the leader without it.
     pub(super) fn is_own_key_unrecorded(&self) -> bool {
         self.config().member(self.options.node_id).is_some_and(|member| self.unrecorded_key(member, false).is_some())
     }
@@ -41,12 +42,12 @@ impl Replica {
             let (incarnation, key) = self.unrecorded_key(member, include_learners)?;
             Some(Member { incarnation, key: Some(key), ..member.clone() })
         };
-        let updated: Vec<Member> = config.members().iter().filter_map(add_key).collect();
-        updated.into_iter().fold(config, |config, member| config.with_member(member))
+        let updated_members: Vec<Member> = config.members().iter().filter_map(add_key).collect();
+        updated_members.into_iter().fold(config, |config, member| config.with_member(member))
     }
 
-    /// The incarnation and key of `member`, if they are known but not yet recorded. For a permanent learner, both are recorded
-    /// only after it has caught up, because until then another disk may replace it.
+    /// The incarnation and key of `member`, if they are known but not yet recorded. For a permanent learner, both are
+    /// recorded only after it has caught up, because until then another disk may replace it.
     fn unrecorded_key(&self, member: &Member, include_learners: bool) -> Option<(Incarnation, Fingerprint)> {
         if member.key.is_some() {
             return None;

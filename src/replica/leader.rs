@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use quorate_base::{Epoch, Index, Member, MemberId, Membership, Nanos, NodeId};
 use quorate_journal::message::StoreIn;
-use quorate_journal::{BatchBuilder, flag};
+use quorate_journal::{Batch, BatchBuilder, flag};
 
 use crate::Msg;
 use crate::core::{Effect, Replica, State};
@@ -24,10 +24,11 @@ pub(super) struct LeaderState {
     pub start_index: Index,
     pub tick_at: Nanos,
     /// The cluster time at the start of the epoch. `elected_at` is the local time at the same moment.
-    start_ticks: Nanos,
+    start_cluster_time: Nanos,
     pub(super) elected_at: Nanos,
-    /// The current *read round*, a counter that appends carry and followers echo. A read waits until a quorum has acknowledged a
-    /// round that was first sent after the read arrived. This proves that the node was still the leader then.
+    /// The current *read round*, a counter that appends carry and followers echo. A read waits until a quorum has
+    /// acknowledged a round that was first sent after the read arrived. This proves that the node was still the leader
+    /// then.
     pub(super) read_round: u64,
     /// Whether an append has carried the current round, so that a later read needs a new round.
     pub(super) read_round_sent: bool,
@@ -35,7 +36,8 @@ pub(super) struct LeaderState {
     pub reads: VecDeque<PendingRead>,
     /// Reads that arrived before the epoch's first batch was committed.
     pub deferred_reads: Vec<(MemberId, u64)>,
-    /// The target and deadline of a leadership transfer. The target becomes `NodeId(0)` once `TimeoutNow` has been sent.
+    /// The target and deadline of a leadership transfer. The target becomes `NodeId(0)` once `TimeoutNow` has been
+    /// sent.
     pub transferee: Option<(NodeId, Nanos)>,
     /// The local durable index, and the time since which the local disk has been stalled or lagging.
     disk_behind_since: Option<(Index, Nanos)>,
@@ -89,7 +91,7 @@ impl Replica {
         self.stats.last_led_epoch = self.promised();
         let next = self.log.last_index().next();
         self.peers.iter_mut().for_each(|peer| peer.reset(next, now));
-        // If a fetched state is being loaded, its file is still needed: the snapshot before it may be damaged.
+        // Keep a fetched snapshot that is being loaded, because the previous snapshot may be damaged.
         if !self.is_finishing_install() {
             self.abandon_install();
         }
@@ -97,7 +99,7 @@ impl Replica {
         self.state = State::Leader(LeaderState {
             start_index: next,
             tick_at: now,
-            start_ticks: self.log.ticks(),
+            start_cluster_time: self.log.ticks(),
             elected_at: now,
             read_round: 1,
             read_round_sent: false,
@@ -115,18 +117,18 @@ impl Replica {
     /// The cluster time. Each leader continues it from the last batch, using its own monotonic clock.
     pub fn cluster_time(&self, now: Nanos) -> Nanos {
         match &self.state {
-            State::Leader(state) => state.start_ticks.plus(now.since(state.elected_at)),
+            State::Leader(state) => state.start_cluster_time.plus(now.since(state.elected_at)),
             _ => self.log.ticks(),
         }
     }
 
-    /// Bytes in memory that wait for this node's disk.
+    /// The memory size of the batches that are not yet durable on the local disk.
     pub fn unwritten_bytes(&self) -> usize {
         self.log.bytes_between(self.durable(), self.log.last_index())
     }
 
-    /// Whether too many bytes wait for the local disk. Followers can commit without that disk, so the backlog needs its own
-    /// limit.
+    /// Whether too many bytes wait for the local disk. Followers can commit without that disk, so the backlog needs its
+    /// own limit.
     pub fn is_disk_backlogged(&self) -> bool {
         self.unwritten_bytes() > self.options.unwritten_bytes_max
     }
@@ -162,8 +164,8 @@ impl Replica {
         Ok(index)
     }
 
-    /// Proposes a configuration, which takes effect as soon as it is appended. As in Raft's single-server changes, the leader
-    /// must have committed a batch of its epoch, and only one change may be pending.
+    /// Proposes a configuration, which takes effect as soon as it is appended. As in Raft's single-server changes, the
+    /// leader must have committed a batch of its epoch, and only one change may be pending.
     pub fn propose_config(&mut self, now: Nanos, wall_ms: u64, config: &Membership) -> Result<Index, ProposeError> {
         if self.leader_epoch().is_none() {
             return Err(if self.is_leader() { ProposeError::NoCommitInEpoch } else { ProposeError::NotLeader });
@@ -184,8 +186,8 @@ impl Replica {
 
     /// Transfers leadership to `transferee` once its log is complete. Nothing is proposed meanwhile.
     pub fn transfer_leadership(&mut self, now: Nanos, transferee: NodeId) -> Result<(), ProposeError> {
-        let is_ready =
-            self.config().voters().any(|m| m.id == transferee && self.peer_of(m).is_some_and(Peer::can_lead));
+        let can_lead = |voter| self.peer_of(voter).is_some_and(Peer::can_lead);
+        let is_ready = self.config().voters().any(|voter| voter.id == transferee && can_lead(voter));
         let deadline = now.plus(self.options.timing.election_timeout);
         let State::Leader(state) = &mut self.state else { return Err(ProposeError::NotLeader) };
         if !is_ready {
@@ -229,9 +231,9 @@ impl Replica {
             assert!(durable <= last, "node {from} acknowledges batch {durable}, the log ends at {last}");
             peer.match_index = durable;
         }
-        // If the follower responds but makes no progress for an election timeout, a message was lost, so probe again. A follower
-        // that fetches a snapshot sends only heartbeat responses. Received batches are not resent, even if they are not durable
-        // yet.
+        // If the follower responds but makes no progress for an election timeout, a message was lost, so probe again. A
+        // follower that fetches a snapshot sends only heartbeat responses. Received batches are not resent, even if
+        // they are not durable yet.
         let is_behind = match peer.mode {
             ReplicationMode::Streaming => received.next() < peer.next_index,
             _ => peer.match_index < last,
@@ -283,13 +285,14 @@ impl Replica {
         peer.probe_from(common_index.next());
     }
 
-    /// Advances the commit index to the highest index that is durable on a majority of the configuration in effect there. Batches
-    /// of earlier epochs commit only together with this epoch's first batch (Raft, section 5.4.2).
+    /// Advances the commit index to the highest index that is durable on a majority of the configuration in effect
+    /// there. Batches of earlier epochs commit only together with this epoch's first batch (Raft, section 5.4.2).
     pub(super) fn try_commit(&mut self, now: Nanos) {
         let State::Leader(state) = &self.state else { return };
         let start_index = state.start_index;
-        // A configuration is proposed only after the previous one is committed, so only the last two need to be counted. A node
-        // that joined later could not count the oldest anyway, because the founding configuration is in no log.
+        // A configuration is proposed only after the previous one is committed, so only the last two need to be
+        // counted. A node that joined later could not count the oldest anyway, because the founding configuration is in
+        // no log.
         let configs = self.log.configs();
         let newest = configs.len() - 1;
         let first = newest.saturating_sub(1);
@@ -303,15 +306,15 @@ impl Replica {
             if position > first && quorum_index < *index {
                 break;
             }
-            // Stop before the next configuration's entry, which needs a majority of both that configuration and this one. A
-            // member whose disk was replaced still counts as a voter in this one, although it cannot respond.
+            // Stop before the next configuration's entry, which needs a majority of both that configuration and this
+            // one. A member whose disk was replaced still counts as a voter in this one, although it cannot respond.
             new_commit = new_commit.max(next.map_or(quorum_index, |next| quorum_index.min(next.prev())));
             if next.is_some_and(|next| quorum_index < next) {
                 break;
             }
         }
-        // A later leader may still replace a batch of an older epoch, even if a majority has it. Such a batch therefore commits only
-        // together with a batch of this epoch (Raft, section 5.4.2).
+        // A later leader may still replace a batch of an older epoch, even if a majority has it. Such a batch therefore
+        // commits only together with a batch of this epoch (Raft, section 5.4.2).
         if new_commit >= start_index && new_commit > self.commit {
             assert_eq!(self.log.epoch(new_commit), Some(self.promised()), "batch {new_commit} is of an older epoch");
             self.advance_commit(new_commit);
@@ -350,8 +353,8 @@ impl Replica {
         let (durable, commit, last) = (self.durable(), self.commit, self.log.last_index());
         let is_sending_snapshot = self.peers.iter().any(|peer| matches!(peer.mode, ReplicationMode::Snapshot(_)));
         let State::Leader(state) = &mut self.state else { return };
-        // Step down if the followers respond but nothing commits. For example, their logs may be too full for the batches that
-        // precede the next snapshot. A new leader may not have those batches and can then make progress.
+        // Step down if the followers respond but nothing commits. For example, their logs may be too full for the
+        // batches that precede the next snapshot. A new leader may not have those batches and can then make progress.
         state.commit_stalled_since = match state.commit_stalled_since {
             _ if commit == last || is_sending_snapshot => None,
             Some((index, since)) if index == commit => Some((index, since)),
@@ -382,10 +385,10 @@ impl Replica {
             && let Some(transferee) = self.best_transferee()
             && self.peer(transferee).is_some_and(|peer| peer.match_index > index)
         {
-            let (first, ms) = (index.next(), now.since(since).as_millis());
+            let (first, waited_ms) = (index.next(), now.since(since).as_millis());
             self.effects.push(Effect::Log(format!(
-                "batch {first} has waited {ms} ms for this disk, the election timeout is {} ms; transferring leadership to \
-                 node {transferee}. Check the device under the data directory",
+                "batch {first} has waited {waited_ms} ms for this disk, the election timeout is {} ms; \
+                 transferring leadership to node {transferee}. Check the device under the data directory",
                 timing.election_timeout.as_millis()
             )));
             let _ = self.transfer_leadership(now, transferee);
@@ -399,7 +402,7 @@ impl Replica {
         let has_lease = self.has_lease(now);
         self.track_fetches(now);
         for peer_index in 0..self.peers.len() {
-            if !self.peers[peer_index].connected {
+            if !self.peers[peer_index].is_connected {
                 continue;
             }
             if self.peers[peer_index].next_index <= self.log.base().index
@@ -410,24 +413,24 @@ impl Replica {
             let State::Leader(state) = &self.state else { return };
             let needed_round = state.reads.back().map_or(0, |read| read.read_round);
             let peer = &self.peers[peer_index];
-            let heartbeat_due = now.since(peer.sent_at) >= heartbeat || peer.sent_at == Nanos(0);
+            let is_heartbeat_due = now.since(peer.sent_at) >= heartbeat || peer.sent_at == Nanos(0);
             let needs_read_ack = peer.read_round_sent < needed_round && !has_lease && self.is_in_read_quorum(now, peer);
             match peer.mode {
                 ReplicationMode::Streaming => {
                     while self.peers[peer_index].next_index <= last
-                        && self.send_batches(now, peer_index, heartbeat_due || needs_read_ack)
+                        && self.send_batches(now, peer_index, is_heartbeat_due || needs_read_ack)
                     {}
                     let peer = &self.peers[peer_index];
                     let has_new_commit = peer.commit_sent < self.commit;
-                    if heartbeat_due && peer.sent_at != now
+                    if is_heartbeat_due && peer.sent_at != now
                         || needs_read_ack && peer.read_round_sent < needed_round
                         || has_new_commit
                     {
-                        self.send_append(now, peer_index, Vec::new(), heartbeat_due || needs_read_ack);
+                        self.send_append(now, peer_index, Vec::new(), is_heartbeat_due || needs_read_ack);
                     }
                 }
                 ReplicationMode::Probing | ReplicationMode::Snapshot(_) => {
-                    if heartbeat_due || needs_read_ack {
+                    if is_heartbeat_due || needs_read_ack {
                         self.send_membership(self.peers[peer_index].id);
                         self.send_append(now, peer_index, Vec::new(), true);
                     }
@@ -439,8 +442,8 @@ impl Replica {
 
     /// Sends one message with batches. Returns false if nothing more can be sent now.
     ///
-    /// A follower receives new batches even if its disk is slow, so that its clients see a write as soon as it commits. Its
-    /// unwritten bytes are still limited, because they occupy memory.
+    /// A follower receives new batches even if its disk is slow, so that its clients see a write as soon as it commits.
+    /// Its unwritten bytes are still limited, because they occupy memory.
     fn send_batches(&mut self, now: Nanos, peer_index: usize, needs_response: bool) -> bool {
         let (bytes_max, count_max) = (self.options.window_bytes, self.options.window_count);
         let peer = &self.peers[peer_index];
@@ -448,8 +451,9 @@ impl Replica {
         let mut next = peer.next_index;
         while let Some(batch) = self.log.batch(next).or_else(|| peer.prefetched_batch(next)) {
             let length = batch.block().len();
-            let in_flight = (self.log.bytes_between(peer.received, next), (next.0 - peer.received.0) as usize);
-            let is_window_full = (in_flight.0 > bytes_max || in_flight.1 > count_max) && in_flight.1 > 1;
+            let in_flight_bytes = self.log.bytes_between(peer.received, next);
+            let in_flight_count = (next.0 - peer.received.0) as usize;
+            let is_window_full = (in_flight_bytes > bytes_max || in_flight_count > count_max) && in_flight_count > 1;
             let is_backlogged = self.log.bytes_between(peer.match_index, next) > self.options.unwritten_bytes_max
                 && peer.match_index < next.prev();
             if is_window_full || is_backlogged || (!batches.is_empty() && bytes + length > MESSAGE_BYTES_MAX) {
@@ -461,9 +465,9 @@ impl Replica {
         }
         if batches.is_empty() {
             let is_cached = self.log.batch(next).is_some() || peer.prefetched_batch(next).is_some();
-            if next <= self.log.last_index() && !is_cached && !peer.fetching {
+            if next <= self.log.last_index() && !is_cached && !peer.is_fetching {
                 let request_id = u64::from(peer.id.0);
-                self.peers[peer_index].fetching = true;
+                self.peers[peer_index].is_fetching = true;
                 self.effects.push(Effect::Store(StoreIn::Fetch { request_id, from: next, bytes: MESSAGE_BYTES_MAX }));
             }
             return false;
@@ -472,8 +476,8 @@ impl Replica {
         if peer.has_received_all() {
             peer.progress_at = now; // The follower was idle, so its progress timeout starts now.
         }
-        // Request an immediate response once the window is half full, so that a slow disk on the follower does not stall the
-        // window.
+        // Request an immediate response once the window is half full, so that a slow disk on the follower does not
+        // stall the window.
         let is_half_full = 2 * self.log.bytes_between(peer.received, next.prev()) > bytes_max
             || 2 * (next.0 - peer.received.next().0) as usize > count_max;
         self.send_append(now, peer_index, batches, needs_response || is_half_full);
@@ -481,13 +485,7 @@ impl Replica {
         true
     }
 
-    pub(super) fn send_append(
-        &mut self,
-        now: Nanos,
-        peer_index: usize,
-        batches: Vec<quorate_journal::Batch>,
-        needs_response: bool,
-    ) {
+    pub(super) fn send_append(&mut self, now: Nanos, peer_index: usize, batches: Vec<Batch>, needs_response: bool) {
         let State::Leader(state) = &mut self.state else { return };
         let read_round = state.read_round;
         state.read_round_sent = true;
@@ -501,10 +499,8 @@ impl Replica {
         };
         let (epoch, commit) = (self.promised(), self.commit);
         let (recyclable, min_match) = (self.recyclable(), self.min_match());
-        self.send(
-            to,
-            Msg::Append(Append { epoch, read_round, commit, prev, recyclable, min_match, needs_response, batches }),
-        );
+        let append = Append { epoch, read_round, commit, prev, recyclable, min_match, needs_response, batches };
+        self.send(to, Msg::Append(append));
         let peer = &mut self.peers[peer_index];
         peer.sent_at = now;
         if needs_response {
@@ -517,8 +513,9 @@ impl Replica {
         let (last, epoch) = (self.log.last_index(), self.promised());
         let State::Leader(state) = &mut self.state else { return };
         let Some((transferee, deadline)) = state.transferee else { return };
-        if self.peers.iter().any(|peer| peer.id == transferee && peer.match_index == last && peer.connected) {
-            // Clear the target so that `TimeoutNow` is sent only once. If the transfer fails, the leader resumes at `deadline`.
+        if self.peers.iter().any(|peer| peer.id == transferee && peer.match_index == last && peer.is_connected) {
+            // Clear the target so that `TimeoutNow` is sent only once. If the transfer fails, the leader resumes at
+            // `deadline`.
             state.transferee = Some((NodeId(0), deadline.min(now.plus(self.options.timing.election_timeout))));
             self.end_lease(true); // Followers ignore the lease when they vote for the transferee.
             self.send(transferee, Msg::TimeoutNow { epoch });

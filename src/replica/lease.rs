@@ -1,15 +1,15 @@
 //! The leader's lease: linearizable reads without a round of messages, for as long as no other node can become leader.
 //!
-//! The lease is off by default, because it assumes that no clock runs a third faster than another. A follower that acknowledges a
-//! read round is *bound*. It neither campaigns nor votes for one election timeout after the leader's message, even if it learns
-//! that the leader has died. A restarted node does not know its last contact, so it waits equally long. Each response states how
-//! long its sender is bound, which is zero with the lease off, so settings may differ between nodes. Once a majority has
-//! acknowledged a round, the lease lasts for three quarters of their shortest election timeout. That time counts from when the
-//! leader sent the round.
-//! There are two hazards. First, a process may pause between reading the clock and reading its sockets. The leader therefore
-//! checks the lease with a timestamp taken after the read arrived, and a follower counts from a timestamp taken after the
-//! leader's message. Second, followers ignore the lease during a leadership transfer, so the old leader must give it up when it
-//! sends `TimeoutNow`.
+//! The lease is off by default, because it assumes that no clock runs a third faster than another. A follower that
+//! acknowledges a read round is *bound*. It neither campaigns nor votes for one election timeout after the leader's
+//! message, even if it learns that the leader has died. A restarted node does not know its last contact, so it waits
+//! equally long. Each response states how long its sender is bound, which is zero with the lease off, so settings may
+//! differ between nodes. Once a majority has acknowledged a round, the lease lasts for three quarters of their shortest
+//! election timeout. That time counts from when the leader sent the round. There are two hazards. First, a process may
+//! pause between reading the clock and reading its sockets. The leader therefore checks the lease with a timestamp
+//! taken after the read arrived, and a follower counts from a timestamp taken after the leader's message. Second,
+//! followers ignore the lease during a leadership transfer, so the old leader must give it up when it sends
+//! `TimeoutNow`.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -32,8 +32,8 @@ pub(super) struct Lease {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LeaseContact {
     time: Nanos,
-    /// Whether `time` is provisional. It was read at the start of the turn and may predate the contact, so the next later clock
-    /// reading replaces it.
+    /// Whether `time` is provisional. It was read at the start of the turn and may predate the contact, so the next
+    /// later clock reading replaces it.
     needs_timestamp: bool,
 }
 
@@ -49,12 +49,14 @@ impl Replica {
         self.options.timing.lease && self.config().majority() > 1
     }
 
-    /// How long this node refuses to campaign or vote after a message from the leader, in milliseconds. Zero if leases are off.
+    /// How long this node refuses to campaign or vote after a message from the leader, in milliseconds. Zero if leases
+    /// are off.
     pub(super) fn lease_ms(&self) -> u32 {
         if self.is_lease_enabled() { self.options.timing.election_timeout.as_millis() as u32 } else { 0 }
     }
 
-    /// Finalises the time of the last leader contact. A message handled in an earlier turn certainly arrived before `now`.
+    /// Finalises the time of the last leader contact. A message handled in an earlier turn certainly arrived before
+    /// `now`.
     pub(super) fn timestamp_lease_contact(&mut self, now: Nanos) {
         if self.options.timing.lease && self.lease_contact.needs_timestamp && now > self.lease_contact.time {
             self.lease_contact = LeaseContact { time: now, needs_timestamp: false };
@@ -67,7 +69,8 @@ impl Replica {
         }
     }
 
-    /// The time until which this node must neither campaign nor vote, except in a leadership transfer. `None` if it is not bound.
+    /// The time until which this node must neither campaign nor vote, except in a leadership transfer. `None` if it is
+    /// not bound.
     pub(super) fn lease_bound_until(&self, now: Nanos) -> Option<Nanos> {
         if !self.is_lease_enabled() {
             return None;
@@ -131,7 +134,7 @@ impl Replica {
     pub(super) fn lease_deadline(&self) -> Nanos {
         let State::Leader(state) = &self.state else { return Nanos::MAX };
         match state.reads.back() {
-            Some(read) if self.has_lease(read.received_at()) => read.received_at().plus(Nanos(1)),
+            Some(read) if self.has_lease(read.received_at) => read.received_at.plus(Nanos(1)),
             _ => Nanos::MAX,
         }
     }

@@ -25,14 +25,14 @@ pub struct Log {
     base: Base,
     slots: VecDeque<Slot>,
     /// Slots whose content this disk has lost. Elections treat them as present, and they are never reported as absent.
-    unknown: BTreeSet<Index>,
+    unknown_slots: BTreeSet<Index>,
     /// The unknown slots that may be incomplete writes, torn by a power loss.
-    torn: BTreeSet<Index>,
-    /// Slots whose content is known again, and is being written to the disk.
-    repairing: BTreeSet<Index>,
-    /// Configurations with the index of their entry; the first is the one in force at the base. Never empty.
+    torn_slots: BTreeSet<Index>,
+    /// Slots whose batch has been recovered and is being rewritten to disk.
+    repairing_slots: BTreeSet<Index>,
+    /// Each configuration with its log index, in ascending order. The list starts with the one in force at the base.
     configs: Vec<(Index, Membership)>,
-    /// `Slot::end_offset` of the base.
+    /// The `Slot::end_offset` of the batch at the base.
     start_offset: u64,
     /// The memory size of the cached batches.
     cached_bytes: usize,
@@ -40,7 +40,8 @@ pub struct Log {
     evicted_index: Index,
 }
 
-/// The memory size of a batch, in whole pages. Counting only the used bytes let small batches take ten times their budget.
+/// The memory size of a batch, in whole pages. Counting only the used bytes let small batches take ten times their
+/// budget.
 fn memory_size(batch: &Batch) -> usize {
     batch.block().padded().len()
 }
@@ -50,9 +51,9 @@ impl Log {
         Log {
             base,
             slots: VecDeque::new(),
-            unknown: BTreeSet::new(),
-            torn: BTreeSet::new(),
-            repairing: BTreeSet::new(),
+            unknown_slots: BTreeSet::new(),
+            torn_slots: BTreeSet::new(),
+            repairing_slots: BTreeSet::new(),
             configs: vec![(config_index, config)],
             start_offset: 0,
             cached_bytes: 0,
@@ -95,7 +96,11 @@ impl Log {
         }
         while low + 1 < high {
             let middle = low.midpoint(high);
-            *if fits(middle) { &mut low } else { &mut high } = middle;
+            if fits(middle) {
+                low = middle;
+            } else {
+                high = middle;
+            }
         }
         low
     }
@@ -124,7 +129,7 @@ impl Log {
         self.slot(index)?.batch.as_ref()
     }
 
-    /// Disk space of the batches above `index`: bodies and frames.
+    /// The disk space that the bodies and frames of the batches above `index` occupy.
     pub fn bytes_above(&self, index: Index) -> u64 {
         let count = self.last_index().0.saturating_sub(index.0) as usize;
         let length = |slot: &Slot| slot.header.map_or(0, |header| header.length as usize).next_multiple_of(PAGE);
@@ -152,22 +157,22 @@ impl Log {
         self.slots.push_back(Slot { header: Some(*batch.header()), batch: Some(batch), end_offset });
     }
 
-    /// Adds the next slot as recovery found it.
+    /// Appends a slot in the state that recovery reported for it.
     pub fn restore(&mut self, header: Option<BatchHeader>, state: SlotState) {
         let bytes = header.map_or(0, |header| u64::from(header.length).next_multiple_of(PAGE as u64));
         let end_offset = self.end_offset(self.last_index()) + bytes;
         self.slots.push_back(Slot { header, batch: None, end_offset });
         if let SlotState::Unknown { torn } = state {
-            self.unknown.insert(self.last_index());
-            self.torn.extend(torn.then_some(self.last_index()));
+            self.unknown_slots.insert(self.last_index());
+            self.torn_slots.extend(torn.then_some(self.last_index()));
         }
         self.evicted_index = self.last_index();
     }
 
     /// Records the configuration in `batch`, if it has one.
     pub fn record_config(&mut self, batch: &Batch) {
-        // The superblock or a snapshot offer may already have supplied a later, committed configuration, which supersedes this
-        // one.
+        // The superblock or a snapshot offer may already have supplied a later, committed configuration, which
+        // supersedes this one.
         if batch.has_flag(quorate_journal::flag::CONFIG) && self.config_index() < batch.index() {
             let config = crate::member::decode_config(batch);
             self.configs.push((batch.index(), config));
@@ -181,9 +186,9 @@ impl Log {
             let slot = self.slots.pop_back().expect("the log is longer than `after`");
             self.cached_bytes -= slot.batch.as_ref().map_or(0, memory_size);
         }
-        self.unknown.split_off(&after.next());
-        self.torn.split_off(&after.next());
-        self.repairing.split_off(&after.next());
+        self.unknown_slots.split_off(&after.next());
+        self.torn_slots.split_off(&after.next());
+        self.repairing_slots.split_off(&after.next());
         self.configs.retain(|&(config_index, _)| config_index <= after);
         assert!(!self.configs.is_empty(), "a truncation removed the configuration of the base");
         self.evicted_index = self.evicted_index.min(after);
@@ -201,9 +206,9 @@ impl Log {
             self.cached_bytes -= slot.batch.as_ref().map_or(0, memory_size);
         }
         self.base = base;
-        self.unknown = self.unknown.split_off(&base.index.next());
-        self.torn = self.torn.split_off(&base.index.next());
-        self.repairing = self.repairing.split_off(&base.index.next());
+        self.unknown_slots = self.unknown_slots.split_off(&base.index.next());
+        self.torn_slots = self.torn_slots.split_off(&base.index.next());
+        self.repairing_slots = self.repairing_slots.split_off(&base.index.next());
         let base_config = self.configs.iter().rposition(|&(config_index, _)| config_index <= base.index).unwrap_or(0);
         self.configs.drain(..base_config);
         self.evicted_index = self.evicted_index.max(base.index);
@@ -228,60 +233,67 @@ impl Log {
         &self.configs
     }
 
+    /// The configuration in force at `index` and all later ones, oldest first.
+    pub fn configs_since(&self, index: Index) -> impl DoubleEndedIterator<Item = &Membership> {
+        let first_index = self.config_for(index).0;
+        self.configs.iter().filter(move |(index, _)| *index >= first_index).map(|(_, config)| config)
+    }
+
     pub fn first_unknown(&self) -> Option<Index> {
-        self.unknown.first().copied()
+        self.unknown_slots.first().copied()
     }
 
     /// The first slot that is unknown or still being repaired.
     pub fn first_missing(&self) -> Option<Index> {
-        self.first_unknown().into_iter().chain(self.repairing.first().copied()).min()
+        self.first_unknown().into_iter().chain(self.repairing_slots.first().copied()).min()
     }
 
     pub fn all_missing(&self) -> impl Iterator<Item = Index> {
-        self.unknown.iter().chain(&self.repairing).copied()
+        self.unknown_slots.iter().chain(&self.repairing_slots).copied()
     }
 
     /// Marks the repair of a slot as durable.
     pub fn finish_repair(&mut self, index: Index) {
-        self.repairing.remove(&index);
+        self.repairing_slots.remove(&index);
     }
 
     pub fn unknown_count(&self) -> u64 {
-        self.unknown.len() as u64
+        self.unknown_slots.len() as u64
     }
 
     /// Marks a slot as unknown because its body is damaged. The header is kept.
     pub fn mark_unknown(&mut self, index: Index) {
         assert!(self.slot(index).is_some(), "the damaged batch {index} is not in the log");
-        self.unknown.insert(index);
-        self.torn.remove(&index);
+        self.unknown_slots.insert(index);
+        self.torn_slots.remove(&index);
     }
 
     /// Whether the first unknown slot may be a torn write, because it is above the disk's durable watermark.
     pub fn is_first_torn(&self) -> bool {
-        self.first_unknown().is_some_and(|index| self.torn.contains(&index))
+        self.first_unknown().is_some_and(|index| self.torn_slots.contains(&index))
     }
 
     /// Reports on this log's copy of a batch that another node has lost.
     pub fn slot_report(&self, index: Index) -> SlotReport {
         match index {
             _ if index > self.last_index() => SlotReport::Absent,
-            _ if self.torn.contains(&index) => SlotReport::Torn,
-            _ if self.unknown.contains(&index) => SlotReport::Damaged,
+            _ if self.torn_slots.contains(&index) => SlotReport::Torn,
+            _ if self.unknown_slots.contains(&index) => SlotReport::Damaged,
             _ => SlotReport::Present,
         }
     }
 
-    /// Whether the slot's content is known again, but not yet on the disk.
+    /// Whether the slot's batch has been recovered but is not yet durable.
     pub fn is_repairing(&self, index: Index) -> bool {
-        self.repairing.contains(&index)
+        self.repairing_slots.contains(&index)
     }
 
     pub fn is_unknown(&self, index: Index) -> bool {
-        self.unknown.contains(&index)
+        self.unknown_slots.contains(&index)
     }
 
-    /// Whether `batch` provably belongs in its slot, according to the slot's header or to the chain hashes of both neighbours.
+    /// Whether `batch` provably belongs in its slot, according to the slot's header or to the chain hashes of both
+    /// neighbours.
     pub fn matches_slot(&self, batch: &Batch) -> bool {
         let index = batch.index();
         if let Some(chain) = self.chain(index) {
@@ -320,14 +332,14 @@ impl Log {
     /// Marks a slot as being rewritten on disk.
     pub fn begin_repair(&mut self, index: Index) {
         assert!(self.slot(index).is_some(), "the repaired batch {index} is not in the log");
-        self.repairing.insert(index);
+        self.repairing_slots.insert(index);
     }
 
     /// Fills an unknown slot with its recovered batch. The slot counts as durable only after `finish_repair`.
     pub fn resolve_unknown(&mut self, batch: &Batch) {
         let index = batch.index();
-        assert!(self.unknown.remove(&index), "batch {index} replaces a slot that is intact");
-        self.torn.remove(&index);
+        assert!(self.unknown_slots.remove(&index), "batch {index} replaces a slot that is intact");
+        self.torn_slots.remove(&index);
         self.begin_repair(index);
         let slot = self.slot_mut(index).expect("an unknown slot is in the log");
         slot.header = Some(*batch.header());
@@ -337,8 +349,8 @@ impl Log {
         }
     }
 
-    /// Whether a configuration at `index` would be missing from `configs`. Configurations before the first known one are
-    /// superseded and not needed.
+    /// Whether a configuration at `index` would be missing from `configs`. Configurations before the first known one
+    /// are superseded and not needed.
     fn lacks_config(&self, index: Index) -> bool {
         index > self.configs[0].0 && !self.configs.iter().any(|&(config_index, _)| config_index == index)
     }
@@ -355,11 +367,11 @@ impl Log {
     pub fn may_hide_config(&self, up_to: Index) -> bool {
         let may_be_config =
             |index| self.header(index).is_none_or(|header| header.flags & quorate_journal::flag::CONFIG != 0);
-        self.unknown.range(..=up_to).any(|&index| may_be_config(index) && self.lacks_config(index))
+        self.unknown_slots.range(..=up_to).any(|&index| may_be_config(index) && self.lacks_config(index))
     }
 
-    /// The last entry that this node claims in elections, including unknown slots. If its epoch is lost, `promised` is a safe
-    /// upper bound.
+    /// The last entry that this node claims in elections, including unknown slots. If its epoch is lost, `promised` is
+    /// a safe upper bound.
     pub fn last_entry(&self, promised: Epoch) -> LastEntry {
         // Epochs only grow along a log, so the last batch has the newest epoch even if earlier batches are lost.
         LastEntry { epoch: self.epoch(self.last_index()).unwrap_or(promised), index: self.last_index() }
@@ -407,7 +419,7 @@ impl Log {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::unknown_slots::batch_chain;
+    use crate::tests::batch_chain;
 
     /// Regression: on a 512 MB disk, the thousand batches retained for lagging members filled the whole log.
     #[test]

@@ -1,9 +1,10 @@
 //! Resolves a lost batch whose content cannot be verified locally, using the responses of the voters.
 //!
-//! The node runs a resolve-only election for a new epoch (see `election.rs`). A voter that has promised this epoch rejects
-//! appends from older epochs, so an old leader can no longer give it the lost batch. This makes the voter's report reliable.
+//! The node runs a resolve-only election for a new epoch (see `election.rs`). A voter that has promised this epoch
+//! rejects appends from older epochs, so an old leader can no longer give it the lost batch. This makes the voter's
+//! report reliable.
 
-use quorate_base::{Index, Member, MemberId, Nanos};
+use quorate_base::{Index, Member, MemberId, Membership, Nanos};
 use quorate_journal::Batch;
 
 use crate::core::{Effect, Replica, State};
@@ -11,8 +12,8 @@ use crate::election::VoterResponse;
 use crate::report::SlotReport;
 
 impl Replica {
-    /// Handles a voter's batch for the lost slot that cannot be verified locally. `copy` is `None` if the batch provably differs,
-    /// which means that the voter lacks the lost batch.
+    /// Handles a voter's batch for the lost slot that cannot be verified locally. `copy` is `None` if the batch
+    /// provably differs, which means that the voter lacks the lost batch.
     pub(super) fn on_unverified_copy(&mut self, now: Nanos, from: MemberId, lost_index: Index, copy: Option<Batch>) {
         let State::Candidate(ballot) = &mut self.state else { return };
         let is_newer = copy.as_ref().is_some_and(|batch| batch.header().epoch >= ballot.epoch);
@@ -32,40 +33,42 @@ impl Replica {
 
     /// Evaluates the voters' reports on a slot that this node cannot read.
     ///
-    /// Suppose that `nack_quorum` voters have either nothing in the slot or have sent their batch. Then no other batch can have
-    /// reached a majority, so a committed batch is among those sent (see `resolve_unknown_slot`). Otherwise *every* voter must
-    /// have responded, and none may hold an unsent copy. No further copy can then appear, and two cases remain.
+    /// Suppose that `nack_quorum` voters have either nothing in the slot or have sent their batch. Then no other batch
+    /// can have reached a majority, so a committed batch is among those sent (see `resolve_unknown_slot`). Otherwise
+    /// *every* voter must have responded, and none may hold an unsent copy. No further copy can then appear, and two
+    /// cases remain.
     ///
-    /// If every damaged copy is torn (unreadable and above its disk's watermark), the slot is resolved. A committed batch was
-    /// completely written on a majority, and a power loss does not damage completed writes. Each disk of that majority would thus
-    /// have had to corrupt this very batch, one of the few in flight. That is outside the fault model, whereas a cluster-wide
-    /// power loss under load produces exactly this pattern and must be survived.
+    /// If every damaged copy is torn (unreadable and above its disk's watermark), the slot is resolved. A committed
+    /// batch was completely written on a majority, and a power loss does not damage completed writes. Each disk of that
+    /// majority would thus have had to corrupt this very batch, one of the few in flight. That is outside the fault
+    /// model, whereas a cluster-wide power loss under load produces exactly this pattern and must be survived.
     ///
-    /// If a copy is damaged below its watermark, that disk did hold the batch, so it may have been committed. If no voter has a
-    /// copy, the node halts instead of guessing.
+    /// If a copy is damaged below its watermark, that disk did hold the batch, so it may have been committed. If no
+    /// voter has a copy, the node halts instead of guessing.
     pub(super) fn check_unknown_slot(&mut self, now: Nanos, lost_index: Index) {
         let State::Candidate(ballot) = &self.state else { return };
         let config = self.config();
         let is_conclusive =
             |response: &VoterResponse| response.slot == Some(SlotReport::Absent) || response.copy.is_some();
-        let conclusive =
+        let conclusive_responses =
             ballot.responses.iter().filter(|response| is_conclusive(response) && config.is_voter(response.from));
-        if conclusive.count() >= config.nack_quorum() {
+        if conclusive_responses.count() >= config.nack_quorum() {
             return self.resolve_unknown_slot(now, lost_index);
         }
-        // Any of these configurations may have committed the lost batch.
         let first_index = self.log.config_for(lost_index.prev()).0;
-        let active_configs = self.log.configs().iter().filter(|(index, _)| *index >= first_index);
+        // Any of these configurations may have committed the lost batch.
+        let possible_voters = || self.log.configs_since(lost_index.prev()).flat_map(Membership::voters);
         let (self_id, is_locally_torn) = (self.member_id(), self.log.is_first_torn());
         let has_no_unsent_copy = |response: &VoterResponse| {
             is_conclusive(response) || !matches!(response.slot, None | Some(SlotReport::Present))
         };
-        let is_self = |member: &Member| self_id.id == member.id && member.has_incarnation(self_id.incarnation);
-        let has_responded = |member: &Member| is_self(member) || ballot.has_response(member, has_no_unsent_copy);
+        let has_responded =
+            |member: &Member| member.matches(self_id) || ballot.has_response(member, has_no_unsent_copy);
         let no_copy_exists = ballot.responses.iter().all(|response| response.copy.is_none());
-        // The superblock stores only one configuration. If the lost batch introduced it, the earlier voters are unknown.
+        // The superblock stores only one configuration. If the lost batch introduced it, the earlier voters are
+        // unknown.
         let knows_voters = first_index < lost_index;
-        if !knows_voters || !active_configs.flat_map(|(_, config)| config.voters()).all(has_responded) {
+        if !knows_voters || !possible_voters().all(has_responded) {
             if no_copy_exists && config.voters().all(has_responded) {
                 self.effects.push(Effect::Log(format!(
                     "batch {lost_index} is damaged on this node, and no current voter has an intact copy; a former voter may \
@@ -84,8 +87,8 @@ impl Replica {
         }
     }
 
-    /// Whether the loss has lasted for two election timeouts. A peer's read error may be transient, so one report must not halt
-    /// the node.
+    /// Whether the loss has lasted for two election timeouts. A peer's read error may be transient, so one report must
+    /// not halt the node.
     fn is_loss_persistent(&mut self, now: Nanos, lost_index: Index) -> bool {
         if self.config().voters().count() == 1 {
             return true;
@@ -94,8 +97,9 @@ impl Replica {
     }
 
     /// Takes the copy from the voter with the most up-to-date log, or truncates the slot if no voter sent a copy. As in
-    /// elections, the most up-to-date log of a majority holds every committed batch. The copies' own epochs are irrelevant,
-    /// because a later leader may have committed an old batch while a batch of an intermediate epoch survived on one disk.
+    /// elections, the most up-to-date log of a majority holds every committed batch. The copies' own epochs are
+    /// irrelevant, because a later leader may have committed an old batch while a batch of an intermediate epoch
+    /// survived on one disk.
     fn resolve_unknown_slot(&mut self, now: Nanos, lost_index: Index) {
         let State::Candidate(ballot) = &self.state else { return };
         let copies = ballot.responses.iter().filter(|response| response.copy.is_some());
@@ -119,15 +123,12 @@ impl Replica {
     pub(super) fn check_lost_state(&mut self) {
         let State::Candidate(ballot) = &self.state else { return };
         let base = self.log.base().index;
-        let first_index = self.log.config_for(base).0;
-        let active_configs = self.log.configs().iter().filter(|(index, _)| *index >= first_index);
-        let self_id = self.member_id();
-        let is_self = |member: &Member| self_id.id == member.id && member.has_incarnation(self_id.incarnation);
-        let lacks_state =
-            |member: &Member| is_self(member) || ballot.has_response(member, |response| response.lacks_state);
-        // Check learners too. They get no vote requests, so they never count as lacking the snapshot. A learner that has it
-        // offers it when it is needed.
-        if active_configs.flat_map(|(_, config)| config.members()).all(lacks_state) {
+        let lacks_state = |member: &Member| {
+            member.matches(self.member_id()) || ballot.has_response(member, |response| response.lacks_state)
+        };
+        // Check learners too. They get no vote requests, so they never count as lacking the snapshot. A learner that
+        // has it offers it when it is needed.
+        if self.log.configs_since(base).flat_map(Membership::members).all(lacks_state) {
             self.effects.push(Effect::Halt(format!(
                 "the checkpoint at {base}, where this log starts, is damaged on this node, and no other member has an intact \
                  copy; without it the state cannot be rebuilt. Bring back a disk that has it, or restore a backup"

@@ -1,11 +1,11 @@
 //! The messages between replicas, and their encoding.
 //!
-//! A frame on a peer link is `length u32 | crc of the length u32 | crc u32 | length of the fixed part u32 | fixed part |
-//! batches`. The second checksum covers the fixed part and its length. Batches carry their own checksums. Numbers are
+//! A frame on a peer link is `length u32 | crc of the length u32 | crc u32 | length of the fixed part u32 | fixed part
+//! | batches`. The second checksum covers the fixed part and its length. Batches carry their own checksums. Numbers are
 //! little-endian.
 //!
-//! Builds of two releases exchange messages while a cluster is upgraded. So fields are never changed or removed: later
-//! releases add fields at the end, and new kinds of messages. Earlier releases skip what they do not know.
+//! Builds of two releases exchange messages while a cluster is upgraded. Fields are therefore never changed or removed.
+//! Later releases add fields at the end, and new kinds of messages. Earlier releases skip unknown fields and kinds.
 
 use std::sync::Arc;
 
@@ -16,10 +16,10 @@ use quorate_journal::{BATCH_HEADER_BYTES, Batch, BatchHeader};
 use crate::codec::{Reader, Writer};
 use crate::report::{LogReport, SlotReport};
 
-/// The largest frame; a longer one does not come from a quorate peer.
+/// The maximum size of a frame. No quorate node sends a longer one.
 pub const FRAME_MAX: usize = 8 << 20;
-/// The maximum number of batches in a frame. It bounds memory, because each decoded batch takes at least a page. A leader has at
-/// most 64 batches in flight per follower.
+/// The maximum number of batches in a frame. It bounds memory, because each decoded batch takes at least a page. A
+/// leader has at most 64 batches in flight per follower.
 const BATCHES_MAX: usize = 256;
 
 /// The last entry of a node's log. Elections compare `epoch` first, then `index`.
@@ -49,8 +49,8 @@ pub struct Append {
     pub recyclable: Index,
     /// The log above this index is still needed by a lagging member.
     pub min_match: Index,
-    /// Whether the follower must respond immediately, without waiting for its disk. Set for heartbeats, probes and reads, but not
-    /// for a mere update of the commit index.
+    /// Whether the follower must respond immediately, without waiting for its disk. Set for heartbeats, probes and
+    /// reads, but not for a mere update of the commit index.
     pub needs_response: bool,
     pub batches: Vec<Batch>,
 }
@@ -63,7 +63,7 @@ pub struct Vote {
     pub resolve_only: bool,
     /// The election is part of a leadership transfer.
     pub transfer: bool,
-    /// The first unknown slot of the sender.
+    /// The first batch that the sender's disk has lost.
     pub lost_index: Option<Index>,
 }
 
@@ -87,9 +87,9 @@ pub enum Msg {
         report: LogReport,
     },
     Append(Append),
-    /// Acknowledges an append. The sender's log matches the leader's up to `received` and is on disk up to `durable`. The sender
-    /// helps elect no other leader for `lease_ms` after it received `read_round` (see `lease`). `capacity` is the largest state,
-    /// in bytes, that fits on its disk.
+    /// Acknowledges an append. The sender's log matches the leader's up to `received` and is on disk up to `durable`.
+    /// The sender helps elect no other leader for `lease_ms` after it received `read_round` (see `lease`). `capacity`
+    /// is the largest state, in bytes, that fits on its disk.
     AppendResponse {
         epoch: Epoch,
         read_round: u64,
@@ -99,8 +99,8 @@ pub enum Msg {
         lease_ms: u32,
         capacity: u64,
     },
-    /// The sender's log does not contain `prev`. The leader should try at or below `hint`, whose epoch in the sender's log
-    /// is `hint_epoch`.
+    /// The sender's log does not contain `prev`. The leader should try at or below `hint`, whose epoch in the sender's
+    /// log is `hint_epoch`.
     AppendRejected {
         epoch: Epoch,
         read_round: u64,
@@ -151,8 +151,8 @@ pub enum Msg {
     TimeoutNow {
         epoch: Epoch,
     },
-    /// Requests a snapshot newer than `above`, even if the receiver could send batches instead. The sender has lost data, or its
-    /// log is full.
+    /// Requests a snapshot newer than `above`, even if the receiver could send batches instead. The sender has lost
+    /// data, or its log is full.
     SnapshotRequest {
         epoch: Epoch,
         above: Index,
@@ -163,8 +163,8 @@ pub enum Msg {
         read_round: u64,
         lease_ms: u32,
     },
-    /// Forwards the proposals of one edge to the leader of `epoch`. Within one epoch and connection, an origin's commands arrive
-    /// without gaps.
+    /// Forwards the proposals of one edge to the leader of `epoch`. Within one epoch and connection, an origin's
+    /// commands arrive without gaps.
     Forward {
         epoch: Epoch,
         origin: Origin,
@@ -187,8 +187,8 @@ pub enum Msg {
     },
     /// The sender is shutting down cleanly, so the coming disconnect is not a crash.
     ShuttingDown,
-    /// Advertises the newest configuration in the sender's log, with its position. This introduces the sender to a receiver that
-    /// does not know it yet.
+    /// Advertises the newest configuration in the sender's log, with its position. This introduces the sender to a
+    /// receiver that does not know it yet.
     Membership {
         epoch: Epoch,
         index: Index,
@@ -201,7 +201,7 @@ pub enum Msg {
         id: u64,
         change: MemberChange,
     },
-    /// The result of the change.
+    /// The response to `MemberChange`.
     MemberChangeResult {
         id: u64,
         verdict: Verdict,
@@ -235,6 +235,22 @@ impl Msg {
     /// Whether the message only updates the commit index, so that the receiver has nothing to store or acknowledge.
     pub fn is_commit_notice(&self) -> bool {
         matches!(self, Msg::Append(append) if !append.needs_response && append.batches.is_empty())
+    }
+
+    /// Whether the message concerns clients or the state machine instead of consensus. The order stage handles these
+    /// messages.
+    pub(crate) fn is_for_clients(&self) -> bool {
+        matches!(
+            self,
+            Msg::Forward { .. }
+                | Msg::KeepAlives { .. }
+                | Msg::Expired { .. }
+                | Msg::Digest { .. }
+                | Msg::MemberChange { .. }
+                | Msg::MemberChangeResult { .. }
+                | Msg::LeafRequest { .. }
+                | Msg::LeafResponse { .. }
+        )
     }
 
     /// The epoch in the message, if it has one.
@@ -288,10 +304,10 @@ impl Msg {
             Msg::VoteResponse { epoch, granted, report } => {
                 w.u8(4).u64(epoch.0).u8(*granted as u8).last_entry(report.last_entry);
                 w.u64(report.first_unknown.map_or(0, |index| index.0)).u8(report.torn as u8).u8(report.stateless as u8);
-                report.slot.iter().for_each(|(index, slot_report)| {
-                    w.u64(index.0).u8(*slot_report as u8);
-                });
-                w
+                match report.slot {
+                    Some((index, slot_report)) => w.u64(index.0).u8(slot_report as u8),
+                    None => w,
+                }
             }
             Msg::Append(append) => {
                 let Append { epoch, read_round, commit, prev, recyclable, min_match, needs_response, .. } = append;
@@ -307,14 +323,8 @@ impl Msg {
                 w.u8(7).u64(epoch.0).u64(*read_round).u64(hint.0).u64(hint_epoch.0)
             }
             Msg::SnapshotOffer { epoch, is_leader, base, length, config, config_index } => {
-                w.u8(8)
-                    .u64(epoch.0)
-                    .u8(*is_leader as u8)
-                    .u64(base.index.0)
-                    .u64(base.epoch.0)
-                    .u128(base.chain.0)
-                    .u64(base.ticks.0);
-                w.u64(*length).u64(config_index.0);
+                w.u8(8).u64(epoch.0).u8(*is_leader as u8).u64(base.index.0).u64(base.epoch.0).u128(base.chain.0);
+                w.u64(base.ticks.0).u64(*length).u64(config_index.0);
                 config.encode(w.0);
                 w
             }
@@ -341,8 +351,8 @@ impl Msg {
             Msg::HeartbeatResponse { epoch, read_round, lease_ms } => {
                 w.u8(21).u64(epoch.0).u64(*read_round).u32(*lease_ms)
             }
-            Msg::Membership { epoch, index: position, config } => {
-                w.u8(23).u64(epoch.0).u64(position.0);
+            Msg::Membership { epoch, index, config } => {
+                w.u8(23).u64(epoch.0).u64(index.0);
                 config.encode(w.0);
                 w
             }
@@ -351,8 +361,8 @@ impl Msg {
             Msg::FetchDelta { epoch, index, since, offset } => {
                 w.u8(26).u64(epoch.0).u64(index.0).u64(since.0).u64(*offset)
             }
-            Msg::LeafRequest { offset: position, request } => w.u8(27).u64(*position).bytes(request),
-            Msg::LeafResponse { offset: position, bytes } => w.u8(28).u64(*position).bytes(bytes),
+            Msg::LeafRequest { offset, request } => w.u8(27).u64(*offset).bytes(request),
+            Msg::LeafResponse { offset, bytes } => w.u8(28).u64(*offset).bytes(bytes),
             Msg::MembershipRequest => w.u8(29),
         };
         let fixed_len = (out.len() - start - HEADER_BYTES) as u32;
@@ -367,8 +377,8 @@ impl Msg {
         out[start + 8..start + 12].copy_from_slice(&crc.to_le_bytes());
     }
 
-    /// Decodes the next message, skipping kinds from later releases. Returns `Ok(None)` if more bytes are needed. After an error,
-    /// the caller must close the connection.
+    /// Decodes the next message, skipping kinds from later releases. Returns `Ok(None)` if more bytes are needed. After
+    /// an error, the caller must close the connection.
     pub fn decode(input: &mut &[u8]) -> Result<Option<Msg>, &'static str> {
         loop {
             match Msg::decode_frame(input)? {
@@ -384,8 +394,8 @@ impl Msg {
     fn decode_frame(input: &mut &[u8]) -> Result<Option<(u8, Option<Msg>)>, &'static str> {
         let Some((prefix, rest)) = input.split_first_chunk::<8>() else { return Ok(None) };
         let length = u32::from_le_bytes(prefix[..4].try_into().unwrap()) as usize;
-        // The length has its own checksum. A corrupt length would otherwise stall the link while the receiver waits for megabytes
-        // of data.
+        // The length has its own checksum. A corrupt length would otherwise stall the link while the receiver waits for
+        // megabytes of data.
         let is_length_valid = checksum::crc32c(&prefix[..4]) == u32::from_le_bytes(prefix[4..].try_into().unwrap());
         if !is_length_valid || !(9..=FRAME_MAX).contains(&length) {
             return Err("a peer frame has an invalid length");
@@ -458,14 +468,8 @@ impl Msg {
                 let base =
                     Base { index: r.index()?, epoch: r.epoch()?, chain: Chain(r.u128()?), ticks: Nanos(r.u64()?) };
                 let (length, config_index) = (r.u64()?, r.index()?);
-                Msg::SnapshotOffer {
-                    epoch,
-                    is_leader,
-                    base,
-                    length,
-                    config: Membership::decode(&mut r.0)?,
-                    config_index,
-                }
+                let config = Membership::decode(&mut r.0)?;
+                Msg::SnapshotOffer { epoch, is_leader, base, length, config, config_index }
             }
             9 => Msg::FetchSnapshot { epoch: r.epoch()?, index: r.index()?, offset: r.u64()? },
             10 => Msg::SnapshotPart { epoch: r.epoch()?, index: r.index()?, offset: r.u64()?, bytes: r.bytes()? },

@@ -1,4 +1,4 @@
-//! Parameters of a replica at its start: sizes, times, and the state found on the disk.
+//! The inputs of `Replica::new`: size limits, timeouts, and the state that was recovered from disk.
 
 use quorate_base::{ClusterId, Index, Nanos, NodeId};
 use quorate_journal::message::HardState;
@@ -37,7 +37,7 @@ pub struct Options {
 }
 
 /// The results of recovery that the replica needs.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct RecoveredState {
     pub hard_state: HardState,
     /// The header, if known, and the state of each slot from `hard_state.base.index + 1` on.

@@ -3,39 +3,41 @@
 use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut};
 
-use quorate_base::{Incarnation, Index, Member, Nanos, NodeId};
+use quorate_base::{Incarnation, Index, Member, Membership, Nanos, NodeId};
 use quorate_journal::Batch;
 
 use crate::core::{Replica, State};
 
 /// How batches are sent to a follower.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum ReplicationMode {
-    /// Finding the point up to which the logs agree, with one empty append at a time.
+    /// The leader searches for the last matching index, with one empty append at a time.
+    #[default]
     Probing,
-    /// The logs agree: batches are sent without waiting, within the window.
+    /// The logs match, so the leader pipelines batches up to the limit of the window.
     Streaming,
-    /// The follower lacks batches that are no longer in the log: it fetches the snapshot at this index.
+    /// The follower lacks batches that are no longer in the log, and fetches the snapshot at this index.
     Snapshot(Index),
 }
 
-/// Changes whenever the relevant configurations change. The fields are the index of the committed configuration, the index of the
-/// newest one in the log, the number of snapshot installs, and the index of the newest advertised configuration.
+/// Changes whenever the relevant configurations change. The fields are the index of the committed configuration, the
+/// index of the newest one in the log, the number of snapshot installs, and the index of the newest advertised
+/// configuration.
 pub type ConfigVersion = (Index, Index, u64, Index);
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Peer {
     pub id: NodeId,
     /// The current incarnation of the node; the fields below refer to it.
     pub incarnation: Option<Incarnation>,
-    pub connected: bool,
+    pub is_connected: bool,
     /// The time of the peer's last response in this epoch.
     pub last_contact: Nanos,
     pub mode: ReplicationMode,
     /// The next batch to send.
     pub next_index: Index,
-    /// The peer has acknowledged the log up to `received` in memory, and up to `match_index` on disk. The batches between
-    /// `received` and `next_index` are in flight.
+    /// The peer has acknowledged the log up to `received` in memory, and up to `match_index` on disk. The batches
+    /// between `received` and `next_index` are in flight.
     pub received: Index,
     pub match_index: Index,
     /// The highest read round that was sent with `needs_response`.
@@ -46,58 +48,37 @@ pub(super) struct Peer {
     rtt: Nanos,
     /// The largest state that fits on the peer's disk, in bytes, as last reported.
     pub capacity: u64,
-    /// How long the peer refuses to campaign or vote after a message from the leader, in milliseconds. Zero if it grants no
-    /// lease.
+    /// How long the peer refuses to campaign or vote after a message from the leader, in milliseconds. Zero if it
+    /// grants no lease.
     pub lease_ms: u32,
     /// The last commit index sent to the peer.
     pub commit_sent: Index,
     /// The index of the peer's newest verified snapshot.
     pub snapshot: Index,
-    /// Non-zero while the peer needs a snapshot. A snapshot request sets the counter, and each append response decrements it.
+    /// Non-zero while the peer needs a snapshot. A snapshot request sets the counter, and each append response
+    /// decrements it.
     pub needs_snapshot_countdown: u8,
     /// When the last append or heartbeat was sent.
     pub sent_at: Nanos,
     /// When the peer last made progress, or last had nothing to acknowledge.
     pub progress_at: Nanos,
     /// Whether batches for this peer are being read from disk.
-    pub fetching: bool,
-    /// Batches read from disk for this peer, from `next_index` on. They are kept here because the log's cache would evict them
-    /// first, as its oldest entries.
-    pub prefetched: VecDeque<Batch>,
+    pub is_fetching: bool,
+    /// Batches read from disk for this peer, from `next_index` on. They are kept here because the log's cache would
+    /// evict them first, as its oldest entries.
+    pub prefetched_batches: VecDeque<Batch>,
 }
 
 impl Peer {
     fn new(id: NodeId, now: Nanos) -> Peer {
-        Peer {
-            id,
-            incarnation: None,
-            connected: false,
-            last_contact: now,
-            mode: ReplicationMode::Probing,
-            next_index: Index(1),
-            received: Index(0),
-            match_index: Index(0),
-            read_round_sent: 0,
-            read_round_acked: 0,
-            round_sent_at: Nanos(0),
-            rtt: Nanos(0),
-            lease_ms: 0,
-            capacity: u64::MAX,
-            commit_sent: Index(0),
-            snapshot: Index(0),
-            needs_snapshot_countdown: 0,
-            sent_at: Nanos(0),
-            progress_at: now,
-            fetching: false,
-            prefetched: VecDeque::new(),
-        }
+        Peer { id, last_contact: now, next_index: Index(1), capacity: u64::MAX, progress_at: now, ..Peer::default() }
     }
 
     /// Resets the replication progress for a new epoch or incarnation.
     pub fn reset(&mut self, next_index: Index, now: Nanos) {
-        let Peer { connected, incarnation, capacity, rtt, .. } = *self;
+        let Peer { is_connected, incarnation, capacity, rtt, .. } = *self;
         let received = next_index.prev();
-        *self = Peer { connected, incarnation, capacity, rtt, next_index, received, ..Peer::new(self.id, now) };
+        *self = Peer { is_connected, incarnation, capacity, rtt, next_index, received, ..Peer::new(self.id, now) };
     }
 
     /// Returns to probing at `next_index`, to find where the logs match.
@@ -106,7 +87,7 @@ impl Peer {
         self.continue_from(next_index);
         self.received = next_index.prev();
         self.commit_sent = Index(0);
-        self.sent_at = Nanos(0); // Send at once.
+        self.sent_at = Nanos(0); // Makes the next heartbeat due immediately.
     }
 
     pub fn on_read_round_sent(&mut self, now: Nanos, read_round: u64) {
@@ -138,28 +119,29 @@ impl Peer {
     /// Sets `next_index` and drops the prefetched batches that no longer line up with it.
     pub fn continue_from(&mut self, next_index: Index) {
         self.next_index = next_index;
-        while self.prefetched.front().is_some_and(|batch| batch.index() < next_index) {
-            self.prefetched.pop_front();
+        while self.prefetched_batches.front().is_some_and(|batch| batch.index() < next_index) {
+            self.prefetched_batches.pop_front();
         }
-        if self.prefetched.front().is_some_and(|batch| batch.index() > next_index) {
-            self.prefetched.clear();
+        if self.prefetched_batches.front().is_some_and(|batch| batch.index() > next_index) {
+            self.prefetched_batches.clear();
         }
     }
 
     /// Stores batches read from disk, if they start at `next_index`.
     pub fn set_prefetched(&mut self, batches: &[Batch]) {
         if batches.first().is_some_and(|batch| batch.index() == self.next_index) {
-            self.prefetched = batches.iter().cloned().collect();
+            self.prefetched_batches = batches.iter().cloned().collect();
         }
     }
 
     pub fn prefetched_batch(&self, index: Index) -> Option<&Batch> {
-        self.prefetched.get(index.0.checked_sub(self.prefetched.front()?.index().0)? as usize)
+        self.prefetched_batches.get(index.0.checked_sub(self.prefetched_batches.front()?.index().0)? as usize)
     }
 
-    /// Whether the peer is a suitable transferee. A transfer to a node that first needs a snapshot would only delay writes.
+    /// Whether the peer is a suitable transferee. A transfer to a node that first needs a snapshot would only delay
+    /// writes.
     pub fn can_lead(&self) -> bool {
-        self.connected && self.needs_snapshot_countdown == 0 && !matches!(self.mode, ReplicationMode::Snapshot(_))
+        self.is_connected && self.needs_snapshot_countdown == 0 && !matches!(self.mode, ReplicationMode::Snapshot(_))
     }
 
     /// Switches to streaming, because the peer's log matches up to `received`.
@@ -169,14 +151,14 @@ impl Peer {
         self.continue_from(received.next());
     }
 
-    /// Whether everything that was sent has arrived.
+    /// Whether the peer has acknowledged the receipt of all batches sent to it.
     pub fn has_received_all(&self) -> bool {
         self.received.next() >= self.next_index
     }
 }
 
-/// One `Peer` for each other member of the configurations in force, sorted by id. Handlers access them as a slice, so they
-/// can update a peer's progress, but cannot add or remove one.
+/// One `Peer` for each other member of the configurations in force, sorted by id. Handlers access them as a slice, so
+/// they can update a peer's progress, but cannot add or remove one.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Peers {
     list: Vec<Peer>,
@@ -187,18 +169,19 @@ pub(super) struct Peers {
 }
 
 impl Peers {
-    /// The nodes with a connection, members or not.
+    /// All connected nodes, including non-members.
     pub fn connected(&self) -> Vec<NodeId> {
         self.links.clone()
     }
 
-    /// Keeps exactly these peers. Probing of a new peer starts at `last`, the end of this node's log.
+    /// Adds and removes peers so that the list matches `ids`. Probing of a new peer starts at `last`, the end of this
+    /// node's log.
     fn set_members(&mut self, now: Nanos, ids: &[NodeId], last: Index) {
         self.list.retain(|peer| ids.contains(&peer.id));
         for &id in ids {
             if !self.list.iter().any(|peer| peer.id == id) {
-                let connected = self.links.contains(&id);
-                self.list.push(Peer { connected, received: last, next_index: last.next(), ..Peer::new(id, now) });
+                let is_connected = self.links.contains(&id);
+                self.list.push(Peer { is_connected, received: last, next_index: last.next(), ..Peer::new(id, now) });
             }
         }
         self.list.sort_by_key(|peer| peer.id);
@@ -209,7 +192,7 @@ impl Peers {
         self.links.retain(|&other| other != id);
         self.links.extend(is_up.then_some(id));
         let peer = self.list.iter_mut().find(|peer| peer.id == id)?;
-        peer.connected = is_up;
+        peer.is_connected = is_up;
         Some(peer)
     }
 
@@ -221,7 +204,7 @@ impl Peers {
 
     fn on_link_down(&mut self, id: NodeId) {
         let Some(peer) = self.set_link(id, false) else { return };
-        peer.fetching = false;
+        peer.is_fetching = false;
         if let ReplicationMode::Snapshot(_) = peer.mode {
             peer.mode = ReplicationMode::Probing;
         }
@@ -243,13 +226,11 @@ impl DerefMut for Peers {
 }
 
 impl Replica {
-    /// The other members, including those whose removal is not committed yet. Those must learn of the removal, and their
-    /// responses still count.
+    /// The other members, including those whose removal is not committed yet. Those must learn of the removal, and
+    /// their responses still count.
     pub fn other_members(&self) -> Vec<&Member> {
-        let first_index = self.log.config_for(self.commit).0;
-        let active_configs = self.log.configs().iter().rev().filter(|(index, _)| *index >= first_index);
         let mut other_members: Vec<&Member> = Vec::new();
-        for member in active_configs.flat_map(|(_, config)| config.members()) {
+        for member in self.active_configs().flat_map(Membership::members) {
             if member.id != self.options.node_id && !other_members.iter().any(|other| other.id == member.id) {
                 other_members.push(member);
             }
@@ -265,8 +246,9 @@ impl Replica {
 
     /// Updates the list of peers when the configurations in force change.
     pub(super) fn update_peers(&mut self, now: Nanos) {
-        let (committed, newest) = (self.log.config_for(self.commit).0, self.log.config_index());
-        let version = Some((committed, newest, self.stats.installs, self.admission.newest_advertised_index()));
+        let (committed_index, newest_index) = (self.log.config_for(self.commit).0, self.log.config_index());
+        let version =
+            Some((committed_index, newest_index, self.stats.installs, self.admission.newest_advertised_index()));
         if self.peers.config_version == version {
             return;
         }
@@ -276,7 +258,7 @@ impl Replica {
         let ids: Vec<NodeId> = self.other_members().iter().map(|member| member.id).collect();
         // Send a final append, so that a removed node learns that its removal is committed.
         for peer_index in 0..self.peers.len() {
-            if self.peers[peer_index].connected && !ids.contains(&self.peers[peer_index].id) {
+            if self.peers[peer_index].is_connected && !ids.contains(&self.peers[peer_index].id) {
                 self.send_append(now, peer_index, Vec::new(), false);
             }
         }
@@ -291,7 +273,7 @@ impl Replica {
         self.peers.iter_mut().find(|peer| peer.id == id)
     }
 
-    /// A connection to this peer was established. Messages sent on an earlier one may be lost.
+    /// Handles a new connection to a peer. Messages sent on an earlier one may be lost.
     pub fn on_link_up(&mut self, now: Nanos, id: NodeId) {
         self.peers.on_link_up(id);
         self.follower.on_link_up(id);
@@ -316,7 +298,8 @@ impl Replica {
         if was_leader && self.follower.mark_leader_dead(id) {
             self.stats.leader_down_hints += 1;
             if !self.is_loading_state() {
-                self.on_election_timeout(now); // While loading its state, a node campaigns only after its election timeout.
+                // While loading its state, a node campaigns only after its election timeout.
+                self.on_election_timeout(now);
             }
         }
     }

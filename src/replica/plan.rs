@@ -1,5 +1,5 @@
-//! Multi-step membership changes. A *plan* is stored in the configuration. Each configuration entry applies one step and carries
-//! the remaining steps, so any later leader can continue the plan.
+//! Multi-step membership changes. A *plan* is stored in the configuration. Each configuration entry applies one step
+//! and carries the remaining steps, so any later leader can continue the plan.
 
 use quorate_base::{Incarnation, Index, MEMBERS_MAX, Member, Membership, Nanos, NodeId, Plan, Role, STEPS_MAX, Step};
 
@@ -36,16 +36,15 @@ fn apply_step(
     })
 }
 
-/// The progress of a plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PlanProgress {
     /// No step is committed.
     New,
     /// The first step is committed.
     Started,
-    /// Its last step is committed.
+    /// The last step is committed.
     Done,
-    /// Another plan has replaced it, or it was lost with the log of its leader.
+    /// Another plan has replaced this one, or a new leader has truncated its first entry.
     Replaced,
 }
 
@@ -53,15 +52,16 @@ impl Replica {
     /// Begins a plan by proposing its first step. Returns the index of that entry, which identifies the plan.
     pub fn begin_plan(&mut self, now: Nanos, wall_ms: u64, steps: Vec<Step>) -> Result<Index, ProposeError> {
         let pending_steps = &self.config().plan.steps;
-        // A pending plan can be cancelled by removing the nodes that it adds, for example if they never start. Its own pending
-        // removals are then dropped.
+        // A pending plan can be cancelled by removing the nodes that it adds, for example if they never start. Its own
+        // pending removals are then dropped.
         let is_removed = |id| steps.contains(&Step::Remove { id });
         let cancels_plan = pending_steps.first().is_some_and(|first| is_removed(first.id()))
             && pending_steps.iter().all(|step| is_removed(step.id()) || matches!(step, Step::Remove { .. }));
         if !pending_steps.is_empty() && !steps.is_empty() && !cancels_plan {
             return Err(ProposeError::ChangePending);
         }
-        // The id 0 is reserved for local requests. A member with that id would receive the log reads of the apply stage.
+        // The id 0 is reserved for local requests. A member with that id would receive the log reads of the apply
+        // stage.
         if steps.iter().any(|step| matches!(step, Step::AddLearner { id: NodeId(0), .. })) {
             return Err(ProposeError::InvalidVoterChange);
         }
@@ -88,9 +88,9 @@ impl Replica {
         self.propose_config(now, wall_ms, &config)
     }
 
-    /// Continues the leader's plan. First the incarnations of the founders are recorded, as soon as all are known. Then each
-    /// step is proposed once the previous one is committed and the step is possible. When no step is left, members' keys are
-    /// recorded.
+    /// Continues the leader's plan. First the incarnations of the founders are recorded, as soon as all are known. Then
+    /// each step is proposed once the previous one is committed and the step is possible. When no step is left,
+    /// members' keys are recorded.
     pub fn advance_plan(&mut self, now: Nanos, wall_ms: u64) {
         if self.leader_epoch().is_none() || self.log().config_index() > self.commit() || !self.can_propose() {
             return;

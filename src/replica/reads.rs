@@ -1,5 +1,5 @@
-//! Linearizable reads, as in Raft's ReadIndex. A read's index is the commit index at its arrival. The read is released once a
-//! quorum or the lease confirms that this node was still the leader at that time.
+//! Linearizable reads, as in Raft's ReadIndex. A read's index is the commit index at its arrival. The read is released
+//! once a quorum or the lease confirms that this node was still the leader at that time.
 
 use quorate_base::{Epoch, Index, Member, MemberId, Nanos};
 
@@ -15,18 +15,8 @@ pub(super) struct PendingRead {
     pub from: MemberId,
     pub id: u64,
     pub read_round: u64,
-    index: Index,
-    received_at: Nanos,
-}
-
-impl PendingRead {
-    pub fn received_at(&self) -> Nanos {
-        self.received_at
-    }
-
-    pub fn index(&self) -> Index {
-        self.index
-    }
+    pub index: Index,
+    pub received_at: Nanos,
 }
 
 impl Replica {
@@ -44,10 +34,12 @@ impl Replica {
         self.finish_step(now);
     }
 
+    /// Handles a follower's read. A request from another epoch gets no response, and fails when the follower changes
+    /// leaders.
     pub(super) fn on_read_index(&mut self, now: Nanos, from: MemberId, epoch: Epoch, id: u64) {
         if epoch == self.promised() && self.is_leader() {
             self.enqueue_read(now, from, id);
-        } // Otherwise the follower will learn of the new epoch by itself.
+        }
     }
 
     pub(super) fn enqueue_read(&mut self, now: Nanos, from: MemberId, id: u64) {
@@ -61,8 +53,8 @@ impl Replica {
         state.reads.push_back(PendingRead { from, id, read_round: state.read_round, index: commit, received_at: now });
     }
 
-    /// Whether pending reads need a response from `peer`. The leader first contacts only the fastest majority, because every
-    /// message costs work on both sides.
+    /// Whether pending reads need a response from `peer`. The leader first contacts only the fastest majority, because
+    /// every message costs work on both sides.
     pub(super) fn is_in_read_quorum(&self, now: Nanos, peer: &Peer) -> bool {
         let State::Leader(state) = &self.state else { return false };
         if state.reads.front().is_some_and(|read| now.since(read.received_at) >= BROADCAST_DELAY) {
@@ -70,7 +62,7 @@ impl Replica {
         }
         let is_voter = |peer: &Peer| self.config().voters().any(|voter| voter.id == peer.id);
         let rank = |peer: &Peer| (peer.latency(now), peer.id);
-        let is_faster = |other: &&Peer| other.connected && rank(other) < rank(peer) && is_voter(other);
+        let is_faster = |other: &&Peer| other.is_connected && rank(other) < rank(peer) && is_voter(other);
         is_voter(peer) && self.peers.iter().filter(is_faster).count() + 1 < self.config().majority()
     }
 
@@ -78,27 +70,27 @@ impl Replica {
     pub(super) fn reads_deadline(&self) -> Nanos {
         let State::Leader(state) = &self.state else { return Nanos::MAX };
         let (Some(first), Some(last)) = (state.reads.front(), state.reads.back()) else { return Nanos::MAX };
-        let sent_to_all = self.peers.iter().all(|peer| !peer.connected || peer.read_round_sent >= last.read_round);
-        if sent_to_all || self.has_lease(last.received_at) {
+        let is_sent_to_all =
+            self.peers.iter().all(|peer| !peer.is_connected || peer.read_round_sent >= last.read_round);
+        if is_sent_to_all || self.has_lease(last.received_at) {
             Nanos::MAX
         } else {
             first.received_at.plus(BROADCAST_DELAY)
         }
     }
 
-    /// The newest read round that a majority of voters has acknowledged, given each peer's `acked_round`. The leader implicitly
-    /// acknowledges every round. So does `requester`, whose request proves that it still followed this leader after its reads
-    /// arrived.
+    /// The newest read round that a majority of voters has acknowledged, given each peer's `acked_round`. The leader
+    /// implicitly acknowledges every round. So does `requester`, whose request proves that it still followed this
+    /// leader after its reads arrived.
     pub(super) fn quorum_read_round(&self, requester: MemberId, acked_round: impl Fn(&Peer) -> u64) -> u64 {
         let member_round = |member: &Member| {
-            let mut implicit_acks = [self.member_id(), requester].into_iter();
-            let is_implicit =
-                implicit_acks.any(|node| node.id == member.id && member.has_incarnation(node.incarnation));
+            let is_implicit = member.matches(self.member_id()) || member.matches(requester);
             Index(if is_implicit { u64::MAX } else { self.peer_of(member).map_or(0, &acked_round) })
         };
         self.config().quorum_index(member_round).0
     }
 
+    /// Releases the pending reads that a quorum or the lease has confirmed.
     pub(super) fn confirm_reads(&mut self, now: Nanos) {
         let has_lease = self.has_lease(now);
         let State::Leader(state) = &mut self.state else { return };
@@ -107,7 +99,7 @@ impl Replica {
         }
         let (mut reads, node_id) = (std::mem::take(&mut state.reads), self.options.node_id);
         let confirmed_round = |requester: MemberId| self.quorum_read_round(requester, |peer| peer.read_round_acked);
-        let (mut ready, mut lease_reads) = (Vec::new(), 0);
+        let (mut confirmed_reads, mut lease_reads) = (Vec::new(), 0);
         let mut requester = (self.member_id(), confirmed_round(self.member_id()));
         reads.retain(|read| {
             if requester.0 != read.from {
@@ -118,12 +110,12 @@ impl Replica {
             let is_confirmed = read.read_round <= requester.1 || has_lease;
             lease_reads += has_lease as u64;
             if is_confirmed {
-                ready.push(*read);
+                confirmed_reads.push(*read);
             }
             !is_confirmed
         });
         self.stats.lease_reads += lease_reads;
-        for read in ready {
+        for read in confirmed_reads {
             self.effects.push(if read.from.id == node_id {
                 Effect::ReadReady { id: read.id, index: read.index }
             } else {

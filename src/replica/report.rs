@@ -24,8 +24,9 @@ impl LogReport {
         self.first_unknown.is_none() && !self.stateless
     }
 
-    /// The state of the voter's slot at `lost_index`, or `None` if the report does not determine it. The voter rejects leaders of
-    /// earlier epochs, so an absent batch stays absent. It knows the end of its log even if it has lost earlier batches.
+    /// The state of the voter's slot at `lost_index`, or `None` if the report does not determine it. The voter rejects
+    /// leaders of earlier epochs, so an absent batch stays absent. It knows the end of its log even if it has lost
+    /// earlier batches.
     pub fn slot_report(&self, lost_index: Index) -> Option<SlotReport> {
         Some(match (self.first_unknown, self.slot) {
             _ if self.last_entry.index < lost_index => SlotReport::Absent,

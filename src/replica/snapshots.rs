@@ -1,4 +1,5 @@
-//! This node's own snapshots: which to keep, when the log below them may be recycled, and which to offer to a lagging member.
+//! This node's own snapshots: which to keep, when the log below them may be recycled, and which to offer to a lagging
+//! member.
 
 use quorate_base::{Epoch, Index, Member, Nanos, NodeId};
 use quorate_journal::message::Base;
@@ -12,7 +13,8 @@ use crate::peer::{Peer, ReplicationMode};
 const FETCH_TIMEOUTS: u64 = 8;
 
 impl Replica {
-    /// Called when this node starts writing a snapshot. Abandons any fetch of the same snapshot, which would use the same file.
+    /// Called when this node starts writing a snapshot. Abandons any fetch of the same snapshot, which would use the
+    /// same file.
     pub fn on_snapshot_started(&mut self, index: Index) {
         self.snapshots.on_saving(index);
         if !self.is_resetting_log() && self.install.as_ref().is_some_and(|install| install.base.index == index) {
@@ -30,8 +32,8 @@ impl Replica {
         if self.snapshots.on_saved(base) {
             self.stats.snapshots += 1;
             let in_use = |index| self.peers.iter().any(|peer| peer.mode == ReplicationMode::Snapshot(index));
-            let pruned = self.snapshots.prune(self.log.base().index, in_use);
-            self.effects.extend(pruned.into_iter().map(Effect::RemoveSnapshot));
+            let pruned_indexes = self.snapshots.prune(self.log.base().index, in_use);
+            self.effects.extend(pruned_indexes.into_iter().map(Effect::RemoveSnapshot));
             self.send_append_response();
         } else if base.index != self.log.base().index && !self.snapshots().contains(&base) {
             self.effects.push(Effect::RemoveSnapshot(base.index)); // A peer's newer snapshot was installed meanwhile.
@@ -44,8 +46,8 @@ impl Replica {
         self.snapshots.verified()
     }
 
-    /// The index of the newest verified snapshot that would be usable after a crash. The durable log must reach the snapshot,
-    /// which a slow disk can delay. A full log waives this rule, because only a snapshot can free space.
+    /// The index of the newest verified snapshot that would be usable after a crash. The durable log must reach the
+    /// snapshot, which a slow disk can delay. A full log waives this rule, because only a snapshot can free space.
     pub fn snapshot_index(&self) -> Index {
         let is_usable = |snapshot: &Base| snapshot.index <= self.durable() || self.space.is_full();
         self.snapshots.newest(is_usable).map_or(Index(0), |snapshot| snapshot.index)
@@ -59,7 +61,8 @@ impl Replica {
         self.quorum_snapshot_index(None)
     }
 
-    /// The highest snapshot index that a majority has, assuming that `recipient` already has this node's newest snapshot.
+    /// The highest snapshot index that a majority has, assuming that `recipient` already has this node's newest
+    /// snapshot.
     fn quorum_snapshot_index(&self, recipient: Option<NodeId>) -> Index {
         let node_id = self.options.node_id;
         let local_index = self.snapshot_index();
@@ -70,13 +73,11 @@ impl Replica {
             None => Index(0),
         };
         // While a membership change is uncommitted, require a majority of both configurations.
-        let first_index = self.log.config_for(self.commit).0;
-        let active_configs = self.log.configs().iter().filter(|(index, _)| *index >= first_index);
-        active_configs.map(|(_, config)| config.quorum_index(snapshot_index)).min().unwrap_or_default()
+        self.active_configs().map(|config| config.quorum_index(snapshot_index)).min().unwrap_or_default()
     }
 
-    /// Sets how far back disk space allows retaining the log. `lag_floor` applies to lagging members, and `fetch_floor` to
-    /// followers that fetch a snapshot.
+    /// Sets how far back disk space allows retaining the log. `lag_floor` applies to lagging members, and `fetch_floor`
+    /// to followers that fetch a snapshot.
     pub fn set_retention_floors(&mut self, lag_floor: Index, fetch_floor: Index) {
         self.retention.set_floors(lag_floor, fetch_floor);
     }
@@ -85,35 +86,38 @@ impl Replica {
     pub(super) fn track_fetches(&mut self, now: Nanos) {
         let timeout = Nanos(FETCH_TIMEOUTS * self.options.timing.election_timeout.0);
         let active_fetch = |peer: &Peer| match peer.mode {
-            ReplicationMode::Snapshot(index) if peer.connected && now.since(peer.progress_at) < timeout => Some(index),
+            ReplicationMode::Snapshot(index) if peer.is_connected && now.since(peer.progress_at) < timeout => {
+                Some(index)
+            }
             _ => None,
         };
         self.retention.set_snapshot_in_transfer(self.peers.iter().filter_map(active_fetch).min());
     }
 
-    /// A follower has requested more of a snapshot, or is still loading it.
+    /// Records that a follower has requested another part of a snapshot, or is still loading it.
     pub fn on_fetch_progress(&mut self, now: Nanos, from: NodeId, index: Index) {
         if let Some(peer) = self.peer_mut(from).filter(|peer| peer.mode == ReplicationMode::Snapshot(index)) {
             peer.progress_at = now;
         }
     }
 
-    /// Called when the state starts loading from the local disk. Snapshots hold only committed batches, so the commit index
-    /// advances to the `newest` snapshot, as far as the log is durable.
+    /// Called when the state starts loading from the local disk. Snapshots hold only committed batches, so the commit
+    /// index advances to the `newest` snapshot, as far as the log is durable.
     pub fn begin_loading(&mut self, newest: Index) {
         self.snapshots.begin_loading();
         self.commit = self.commit.max(newest.min(self.durable()));
     }
 
-    /// Called when the state has loaded from a local snapshot at or after the log's base. Deletes the leftover snapshots.
+    /// Called when the state has loaded from a local snapshot at or after the log's base. Deletes the leftover
+    /// snapshots.
     pub(super) fn on_local_snapshot_loaded(&mut self, now: Nanos, base: Base) {
         self.snapshots.end_loading();
         if base.index.0 > 0 {
             self.snapshots.insert(base);
         }
         self.drop_leftovers(base.index);
-        // Only a sole voter skips a lost batch at once. A node with other voters fetches the batch from them, and keeps its log
-        // until a majority has a snapshot that covers it.
+        // Only a sole voter skips a lost batch at once. A node with other voters fetches the batch from them, and keeps
+        // its log until a majority has a snapshot that covers it.
         if self.config().majority() == 1 {
             self.rebase_past_lost_slot(now);
         }
@@ -121,12 +125,12 @@ impl Replica {
         self.finish_step(now);
     }
 
-    /// Moves the base past the first lost slot, when no peer can supply that batch. Returns false if no local snapshot covers the
-    /// slot.
+    /// Moves the base past the first lost slot, when no peer can supply that batch. Returns false if no local snapshot
+    /// covers the slot.
     pub(super) fn rebase_past_lost_slot(&mut self, now: Nanos) -> bool {
         let Some(lost_index) = self.log.first_unknown() else { return false };
-        // A snapshot does not hold the configuration, so skipping a lost membership change would keep the wrong voters. A node
-        // without other members has no alternative.
+        // A snapshot does not hold the configuration, so skipping a lost membership change would keep the wrong voters.
+        // A node without other members has no alternative.
         let is_alone = self.config().members().len() == 1;
         let covers_lost_slot = |snapshot: &Base| {
             snapshot.index >= lost_index
@@ -141,15 +145,13 @@ impl Replica {
     /// Removes the snapshots left over from before startup, now that the snapshot at `index` is loaded.
     pub(super) fn drop_leftovers(&mut self, index: Index) {
         let install_index = self.install.as_ref().map(|install| install.base.index);
-        let retained = [Some(index), Some(self.log.base().index), install_index];
-        let obsolete = self.snapshots.take_leftovers();
-        self.effects.extend(
-            obsolete.into_iter().filter(|&obsolete| !retained.contains(&Some(obsolete))).map(Effect::RemoveSnapshot),
-        );
+        let in_use = [Some(index), Some(self.log.base().index), install_index];
+        let obsolete = self.snapshots.take_leftovers().into_iter().filter(|&index| !in_use.contains(&Some(index)));
+        self.effects.extend(obsolete.map(Effect::RemoveSnapshot));
     }
 
-    /// The match index of the slowest member. All nodes retain the log above it while space allows, because catching up from the
-    /// log is faster than fetching a snapshot, and any node may become leader.
+    /// The match index of the slowest member. All nodes retain the log above it while space allows, because catching up
+    /// from the log is faster than fetching a snapshot, and any node may become leader.
     pub(super) fn min_match(&self) -> Index {
         if !self.is_leader() {
             return self.retention.min_match();
@@ -158,8 +160,9 @@ impl Replica {
         min_match.unwrap_or_default()
     }
 
-    /// The newest snapshot that may become the log's base, if it is newer than the current base. The log keeps `retained_batches`
-    /// for slightly lagging members. With `has_space`, it keeps more for members that are far behind.
+    /// The newest snapshot that may become the log's base, if it is newer than the current base. The log keeps
+    /// `retained_batches` for slightly lagging members. With `has_space`, it keeps more for members that are far
+    /// behind.
     pub fn next_base(&self, retained_batches: u64, has_space: bool) -> Option<Base> {
         let limit = if has_space { self.retention.max_base(self.min_match()) } else { Index(u64::MAX) };
         let up_to = self.recyclable().min(limit);
@@ -173,8 +176,8 @@ impl Replica {
                 && index <= self.applied
                 && is_committed(index)
         };
-        // Skip snapshots that may cover a lost membership change. A snapshot does not hold the configuration, so a peer must
-        // supply it, either as the batch or in a snapshot offer.
+        // Skip snapshots that may cover a lost membership change. A snapshot does not hold the configuration, so a peer
+        // must supply it, either as the batch or in a snapshot offer.
         let base = self.snapshots.newest(|base| is_eligible(base.index) && !self.log.may_hide_config(base.index))?;
         (base.index > self.log.base().index && self.install.is_none()).then_some(base)
     }
@@ -211,18 +214,18 @@ impl Replica {
         self.send_snapshot_offer(self.peers[peer_index].id, base);
     }
 
-    /// Called when a snapshot that a peer requested cannot be read. A new snapshot is needed, but committing it may require the
-    /// very peers that are waiting. If the unreadable snapshot is the base, leadership therefore moves to a node that has a
-    /// snapshot.
+    /// Called when a snapshot that a peer requested cannot be read. A new snapshot is needed, but committing it may
+    /// require the very peers that are waiting. If the unreadable snapshot is the base, leadership therefore moves to a
+    /// node that has a snapshot.
     pub fn on_unreadable_snapshot(&mut self, now: Nanos, index: Index) {
         self.snapshots.remove(index);
         if self.is_leader() {
             self.snapshots.request();
         }
-        let transferee = self.peers.iter().filter(|peer| peer.connected && peer.snapshot >= self.log.base().index);
+        let candidates = self.peers.iter().filter(|peer| peer.is_connected && peer.snapshot >= self.log.base().index);
         if self.is_leader()
             && index == self.log.base().index
-            && let Some(transferee) = transferee.max_by_key(|peer| (peer.match_index, peer.id)).map(|peer| peer.id)
+            && let Some(transferee) = candidates.max_by_key(|peer| (peer.match_index, peer.id)).map(|peer| peer.id)
         {
             self.effects.push(Effect::Log(format!(
                 "the checkpoint at {index} cannot be read for a peer; transferring leadership to node {transferee}, which has one"
@@ -237,8 +240,8 @@ impl Replica {
         self.send(to, Msg::SnapshotOffer { epoch, is_leader, base, length: DELTA_LENGTH, config, config_index });
     }
 
-    /// Handles a request from a node that has lost its state or a batch. While there is no leader, any node may offer a snapshot,
-    /// because snapshots hold only committed batches.
+    /// Handles a request from a node that has lost its state or a batch. While there is no leader, any node may offer a
+    /// snapshot, because snapshots hold only committed batches.
     pub(super) fn on_snapshot_request(&mut self, now: Nanos, from: NodeId, epoch: Epoch, above: Index) {
         if self.leader().is_none() {
             let safe_index = self.retention.recyclable().max(self.log.base().index);
@@ -253,8 +256,9 @@ impl Replica {
         if let Some(peer) = self.peer_mut(from) {
             peer.needs_snapshot_countdown = 2;
         }
-        // Offer a snapshot that a majority will have once this follower has it: only then may the follower's log be dropped. If
-        // the follower were not counted, two of three nodes that lost their copies would wait for each other forever.
+        // Offer a snapshot that a majority will have once this follower has it: only then may the follower's log be
+        // dropped. If the follower were not counted, two of three nodes that lost their copies would wait for each
+        // other forever.
         let up_to = self.quorum_snapshot_index(Some(from));
         let newest = self.snapshots.newest(|snapshot| snapshot.index <= up_to);
         let newest = newest.filter(|newest| newest.index > above);

@@ -19,6 +19,7 @@ pub struct ReplicaStats {
     pub refetches: u64,
     pub config_changes: u64,
     pub reads_rejected: u64,
+    /// How often this node learnt from a shutdown message or a refused connection that its leader had exited.
     pub leader_down_hints: u64,
     pub resends: u64,
     /// Reads served under the leader lease.

@@ -11,14 +11,18 @@ mod lease;
 mod members;
 mod reads;
 mod stories;
-pub(super) mod unknown_slots;
+mod unknown_slots;
 
-use quorate_base::{ClusterId, Epoch, Incarnation, Index, Member, MemberId, Membership, Nanos, NodeId, Role};
+use quorate_base::{ClusterId, Epoch, Incarnation, Index, Member, MemberId, Membership, Nanos, NodeId, Role, Step};
 use quorate_journal::message::{Base, HardState, StoreIn};
-use quorate_journal::{BatchBuilder, SlotState};
+use quorate_journal::{Batch, BatchBuilder, BatchHeader, SlotState};
 
 use super::*;
 
+const CLUSTER: ClusterId = ClusterId(7);
+const NODE_1: MemberId = member_id(1);
+
+#[derive(Default)]
 struct Cluster {
     nodes: Vec<Replica>,
     now: Nanos,
@@ -30,9 +34,9 @@ struct Cluster {
     /// The latency of superblock writes.
     superblock_delay: Nanos,
     pending_hard_states: Vec<(Nanos, NodeId, HardState)>,
-    /// The batches, from index 1 on, that any node can read back from disk. `fetches` counts those reads.
-    disk: Vec<quorate_journal::Batch>,
-    fetches: usize,
+    /// The batches, from index 1 on, that any node can read back from disk. `fetch_count` counts those reads.
+    disk: Vec<Batch>,
+    fetch_count: usize,
     /// The node that all others have as their trusted peer.
     trusted_peer: Option<NodeId>,
     /// If set, collects the effects of all nodes.
@@ -41,59 +45,34 @@ struct Cluster {
 
 impl Cluster {
     fn new(count: u8) -> Cluster {
-        let mut cluster = Cluster {
-            nodes: vec![],
-            now: Nanos(0),
-            isolated: vec![],
-            stalled_disk: None,
-            log_lines: vec![],
-            reads: vec![],
-            superblock_delay: Nanos(0),
-            pending_hard_states: vec![],
-            disk: vec![],
-            fetches: 0,
-            trusted_peer: None,
-            trace: None,
-        };
+        let mut cluster = Cluster::default();
         cluster.bootstrap(count, &Membership::with_voters(count));
         cluster
     }
 
+    /// Creates a cluster and runs it until it has elected a leader.
+    fn with_leader(count: u8) -> (Cluster, NodeId) {
+        let mut cluster = Cluster::new(count);
+        cluster.run(3_000);
+        let leader = cluster.leader();
+        (cluster, leader)
+    }
+
     /// Creates nodes 1 to `count` with empty disks, each with its id as its incarnation.
     fn bootstrap(&mut self, count: u8, config: &Membership) {
-        self.nodes = (1..=count)
-            .map(|id| self.new_replica(NodeId(id), Incarnation(u64::from(id)), config.clone(), count))
-            .collect();
+        let new_node = |id| self.new_replica(NodeId(id), member_id(id).incarnation, config.clone(), count);
+        self.nodes = (1..=count).map(new_node).collect();
     }
 
     fn new_replica(&self, node_id: NodeId, incarnation: Incarnation, config: Membership, count: u8) -> Replica {
-        let options = Options {
-            node_id,
-            cluster: ClusterId(7),
-            timing: Timing::default(),
-            window_bytes: 1 << 20,
-            window_count: 8,
-            unwritten_bytes_max: 1 << 20,
-            cache_bytes: 1 << 20,
-            max_level: 1,
-            seed: u64::from(node_id.0),
-        };
         let hard_state = HardState { config, incarnation, ..HardState::default() };
-        let recovered = RecoveredState {
-            hard_state,
-            headers: vec![],
-            configs: vec![],
-            leftover_snapshots: vec![],
-            stateless: false,
-        };
-        let mut node = Replica::new(options, recovered, self.now);
+        let recovered = RecoveredState { hard_state, ..RecoveredState::default() };
+        let mut node = Replica::new(options(node_id), recovered, self.now);
         if self.trusted_peer.is_none() {
             let members = Membership::with_voters(count); // The cluster records no keys yet.
             node.on_key_report(self.now, KeyReport::Trusted { address: String::new(), key: None, members });
         }
-        for peer in (1..=count).map(NodeId).filter(|&peer| peer != node_id) {
-            node.on_link_up(self.now, peer);
-        }
+        other_nodes(count, node_id).for_each(|peer| node.on_link_up(self.now, peer));
         node
     }
 
@@ -104,13 +83,13 @@ impl Cluster {
 
     /// Carries out the current effects of all nodes. Returns false if there were none.
     fn step(&mut self) -> bool {
-        let mut busy = false;
+        let mut has_effects = false;
         for index in 0..self.nodes.len() {
             let node_id = NodeId(index as u8 + 1);
             self.nodes[index].advance_plan(self.now, 0);
             self.nodes[index].flush(self.now);
             let effects: Vec<Effect> = self.nodes[index].poll_effects().collect();
-            busy |= !effects.is_empty();
+            has_effects |= !effects.is_empty();
             for effect in effects {
                 if let Some(trace) = &mut self.trace {
                     trace.push((node_id, effect.clone()));
@@ -139,7 +118,7 @@ impl Cluster {
                         node.on_durable(self.now, node.last_index());
                     }
                     Effect::Store(StoreIn::Fetch { request_id, from, .. }) if !self.disk.is_empty() => {
-                        self.fetches += 1;
+                        self.fetch_count += 1;
                         node.on_fetched(self.now, request_id, &self.disk[from.0 as usize - 1..]);
                         node.flush(self.now);
                         node.evict(node.last_index());
@@ -155,7 +134,7 @@ impl Cluster {
             }
         }
         self.nodes.iter().for_each(|node| assert_eq!(node.check_invariants(), Ok(()), "node {}", node.node_id()));
-        busy
+        has_effects
     }
 
     fn run(&mut self, ms: u64) {
@@ -164,10 +143,8 @@ impl Cluster {
         while self.now < deadline {
             self.now = self.now.plus(Nanos::from_millis(10));
             let now = self.now;
-            for (_, id, hard_state) in
-                self.pending_hard_states.extract_if(.., |(done_at, ..)| *done_at <= now).collect::<Vec<_>>()
-            {
-                self.node(id).on_hard_state_saved(now, &hard_state);
+            for (_, id, hard_state) in self.pending_hard_states.extract_if(.., |(done_at, ..)| *done_at <= now) {
+                self.nodes[id.0 as usize - 1].on_hard_state_saved(now, &hard_state);
             }
             for node in &mut self.nodes {
                 if node.deadline() <= self.now {
@@ -189,15 +166,75 @@ impl Cluster {
         &mut self.nodes[id.0 as usize - 1]
     }
 
+    fn node_and_time(&mut self, id: NodeId) -> (&mut Replica, Nanos) {
+        (&mut self.nodes[id.0 as usize - 1], self.now)
+    }
+
     /// Restarts node `id` with an empty disk that is formatted for joining.
     fn wipe(&mut self, id: NodeId, incarnation: Incarnation) {
         let count = self.nodes.len() as u8;
         *self.node(id) = self.new_replica(id, incarnation, Membership::default(), count);
-        for other in (1..=count).map(NodeId).filter(|&other| other != id) {
-            let now = self.now;
-            self.node(other).on_link_down(now, id, false);
-            self.node(other).on_link_up(now, id);
+        other_nodes(count, id).for_each(|other| self.reconnect(other, id));
+    }
+
+    /// Closes and reopens the connection from node `from` to node `to`.
+    fn reconnect(&mut self, from: NodeId, to: NodeId) {
+        let (node, now) = self.node_and_time(from);
+        node.on_link_down(now, to, false);
+        node.on_link_up(now, to);
+    }
+
+    /// Makes `observer` notice that the port of `dead_node` refuses connections.
+    fn report_exit(&mut self, observer: NodeId, dead_node: NodeId) {
+        let (node, now) = self.node_and_time(observer);
+        node.on_link_down(now, dead_node, true);
+    }
+
+    /// Isolates one of three nodes and reports its exit to the other two.
+    fn kill(&mut self, id: NodeId) {
+        self.isolated = vec![id];
+        other_nodes(3, id).for_each(|other| self.report_exit(other, id));
+    }
+
+    fn begin_plan(&mut self, leader: NodeId, steps: &[Step]) -> Result<Index, ProposeError> {
+        let (node, now) = self.node_and_time(leader);
+        node.begin_plan(now, 0, steps.to_vec())
+    }
+
+    fn propose_config(&mut self, leader: NodeId, config: &Membership) -> Result<Index, ProposeError> {
+        let (node, now) = self.node_and_time(leader);
+        node.propose_config(now, 0, config)
+    }
+
+    fn transfer_leadership(&mut self, leader: NodeId, transferee: NodeId) -> Result<(), ProposeError> {
+        let (node, now) = self.node_and_time(leader);
+        node.transfer_leadership(now, transferee)
+    }
+
+    fn read(&mut self, id: NodeId, read_id: u64) {
+        let (node, now) = self.node_and_time(id);
+        node.read(now, read_id);
+    }
+
+    /// Makes each of these nodes save a snapshot at `index`.
+    fn save_snapshot(&mut self, ids: &[NodeId], index: u64) {
+        for &id in ids {
+            let (node, now) = self.node_and_time(id);
+            node.on_snapshot_saved(now, base_at(node, index));
         }
+    }
+
+    #[track_caller]
+    fn assert_logged(&self, text: &str) {
+        assert!(self.log_lines.iter().any(|line| line.contains(text)), "{:?}", self.log_lines);
+    }
+
+    /// Asserts that all nodes have the same log and the same commit index.
+    #[track_caller]
+    fn assert_converged(&self) {
+        let log_ends: Vec<_> =
+            self.nodes.iter().map(|node| (node.commit(), node.log().chain(node.last_index()))).collect();
+        assert!(log_ends.iter().all(|end| *end == log_ends[0]), "{log_ends:?}");
     }
 
     fn propose(&mut self, id: NodeId) -> Index {
@@ -205,81 +242,151 @@ impl Cluster {
     }
 
     fn try_propose(&mut self, id: NodeId) -> Result<Index, ProposeError> {
-        let now = self.now;
-        let mut body = BatchBuilder::default();
-        body.push(&[0; 64], 1);
-        self.node(id).propose(now, 0, body, 0)
+        let (node, now) = self.node_and_time(id);
+        node.propose(now, 0, batch_body(0), 0)
     }
 }
 
-const NODE_1: MemberId = MemberId { id: NodeId(1), incarnation: Incarnation(1) };
-
-/// Creates a replica with eight batches of epoch 1 and the given damage. Also returns the intact batches.
-fn damaged_replica(lost_headers: &[u64], lost_bodies: &[u64]) -> (Replica, Vec<quorate_journal::Batch>) {
-    damaged_replica_with_config(Membership::with_voters(3), lost_headers, lost_bodies)
+/// The id of a node whose incarnation equals its number, as in `Membership::with_voters`.
+const fn member_id(id: u8) -> MemberId {
+    MemberId { id: NodeId(id), incarnation: Incarnation(id as u64) }
 }
 
-fn damaged_replica_with_config(
-    config: Membership,
-    lost_headers: &[u64],
-    lost_bodies: &[u64],
-) -> (Replica, Vec<quorate_journal::Batch>) {
-    let cluster = ClusterId(7);
-    let mut prev = HardState::default().base.chain;
-    let mut batches = Vec::new();
-    for index in 1..=8 {
-        let mut body = BatchBuilder::default();
-        body.push(&[index as u8; 64], 1);
-        let batch = body.seal(cluster, Epoch(1), Index(index), prev, 0, 0, Nanos(index));
-        prev = batch.chain();
-        batches.push(batch);
-    }
-    let incarnation = Incarnation(2);
-    let hard_state = HardState { promised: Epoch(1), config, incarnation, ..HardState::default() };
-    let headers = batches.iter().map(|batch| {
-        let index = batch.index().0;
-        let is_header_lost = lost_headers.contains(&index);
-        let state = match is_header_lost || lost_bodies.contains(&index) {
-            true => SlotState::Unknown { torn: false },
-            false => SlotState::Present,
-        };
-        ((!is_header_lost).then_some(*batch.header()), state)
-    });
-    let options = Options {
-        node_id: NodeId(2),
-        cluster,
+fn member(id: u8, role: Role) -> Member {
+    Member::new(NodeId(id), member_id(id).incarnation, role, "")
+}
+
+/// The nodes 1 to `count`, except for `id`.
+fn other_nodes(count: u8, id: NodeId) -> impl Iterator<Item = NodeId> {
+    (1..=count).map(NodeId).filter(move |&other| other != id)
+}
+
+/// The two nodes that follow `leader` in a cluster of three.
+fn followers_of(leader: NodeId) -> [NodeId; 2] {
+    [leader.0 % 3 + 1, (leader.0 + 1) % 3 + 1].map(NodeId)
+}
+
+fn options(node_id: NodeId) -> Options {
+    Options {
+        node_id,
+        cluster: CLUSTER,
         timing: Timing::default(),
         window_bytes: 1 << 20,
         window_count: 8,
         unwritten_bytes_max: 1 << 20,
         cache_bytes: 1 << 20,
         max_level: 1,
-        seed: 1,
+        seed: u64::from(node_id.0),
+    }
+}
+
+fn batch_body(byte: u8) -> BatchBuilder {
+    let mut body = BatchBuilder::default();
+    body.push(&[byte; 64], 1);
+    body
+}
+
+/// The first `count` batches of epoch 1.
+pub(super) fn batch_chain(count: u64) -> Vec<Batch> {
+    let mut prev = Base::default().chain;
+    let seal = |index| {
+        let batch = batch_body(index as u8).seal(CLUSTER, Epoch(1), Index(index), prev, 0, 0, Nanos(index));
+        prev = batch.chain();
+        batch
     };
-    let recovered = RecoveredState {
-        hard_state,
-        headers: headers.collect(),
-        configs: vec![],
-        leftover_snapshots: vec![],
-        stateless: false,
-    };
-    let mut node = Replica::new(options, recovered, Nanos(0));
+    (1..=count).map(seal).collect()
+}
+
+fn base_at(node: &Replica, index: u64) -> Base {
+    Base::from_header(node.log().header(Index(index)).expect("the batch is in the log"))
+}
+
+/// A snapshot at index 12, which is beyond the log of a `damaged_replica`.
+fn base_beyond_log() -> Base {
+    Base { index: Index(12), ..Base::from_header(batch_chain(8)[7].header()) }
+}
+
+fn intact_slots(batches: &[Batch]) -> Vec<(Option<BatchHeader>, SlotState)> {
+    batches.iter().map(|batch| (Some(*batch.header()), SlotState::Present)).collect()
+}
+
+/// The state that voter `id` of `voters` recovers if it has promised epoch 1 and has these slots.
+fn recovered_state(id: u8, voters: u8, headers: Vec<(Option<BatchHeader>, SlotState)>) -> RecoveredState {
+    let (config, incarnation) = (Membership::with_voters(voters), member_id(id).incarnation);
+    let hard_state = HardState { promised: Epoch(1), config, incarnation, ..HardState::default() };
+    RecoveredState { hard_state, headers, ..RecoveredState::default() }
+}
+
+/// Starts node `id` from a recovered state, and connects it to the other nodes 1 to `count`.
+fn restart(id: u8, count: u8, recovered: RecoveredState) -> Replica {
+    let mut node = Replica::new(options(NodeId(id)), recovered, Nanos(0));
+    other_nodes(count, NodeId(id)).for_each(|peer| node.on_link_up(Nanos(0), peer));
+    node
+}
+
+/// Creates node 2 of 3 with eight batches of epoch 1 and the given damage. Also returns the intact batches.
+fn damaged_replica(lost_headers: &[u64], lost_bodies: &[u64]) -> (Replica, Vec<Batch>) {
+    damaged_replica_with_config(Membership::with_voters(3), lost_headers, lost_bodies)
+}
+
+fn damaged_replica_with_config(config: Membership, lost_headers: &[u64], lost_bodies: &[u64]) -> (Replica, Vec<Batch>) {
+    let batches = batch_chain(8);
+    let mut recovered = recovered_state(2, 3, intact_slots(&batches));
+    recovered.hard_state.config = config;
+    for (index, (header, state)) in (1..).zip(&mut recovered.headers) {
+        if lost_headers.contains(&index) {
+            *header = None;
+        }
+        if header.is_none() || lost_bodies.contains(&index) {
+            *state = SlotState::Unknown { torn: false };
+        }
+    }
+    let mut node = Replica::new(Options { seed: 1, ..options(NodeId(2)) }, recovered, Nanos(0));
     node.on_link_up(Nanos(0), NodeId(1));
     (node, batches)
 }
 
-fn append_from_leader(node: &mut Replica, batches: &[quorate_journal::Batch]) -> Vec<Effect> {
-    let first = batches[0].header();
-    let prev = LogPosition { index: first.index.prev(), epoch: Epoch(1), chain: first.prev };
+/// An append of the leader of epoch 1, which continues the log after `prev`.
+fn append_after(prev: &Batch, batches: &[Batch]) -> Msg {
+    let prev = LogPosition { index: prev.index(), epoch: Epoch(1), chain: prev.chain() };
     let batches = batches.to_vec();
-    let msg = Msg::Append(Append {
-        epoch: Epoch(1),
-        read_round: 1,
-        prev,
-        needs_response: true,
-        batches,
-        ..Append::default()
-    });
-    node.on_message(Nanos(1), NODE_1, msg);
+    Msg::Append(Append { epoch: Epoch(1), read_round: 1, prev, needs_response: true, batches, ..Append::default() })
+}
+
+/// Delivers a part of `batch_chain(8)` from node 1, and returns the effects. The part must not include the first batch.
+fn append_from_leader(node: &mut Replica, batches: &[Batch]) -> Vec<Effect> {
+    let prev = batch_chain(batches[0].index().0 - 1).pop().expect("the batch has a predecessor");
+    node.on_message(Nanos(1), NODE_1, append_after(&prev, batches));
     node.poll_effects().collect()
+}
+
+/// Acknowledges the log up to `index` as received and durable.
+fn append_response(epoch: Epoch, read_round: u64, index: Index) -> Msg {
+    let snapshot = Index(0);
+    Msg::AppendResponse { epoch, read_round, received: index, durable: index, snapshot, lease_ms: 0, capacity: 0 }
+}
+
+fn vote_request(epoch: Epoch, last_entry: LastEntry, transfer: bool) -> Msg {
+    Msg::Vote(Vote { epoch, last_entry, resolve_only: false, transfer, lost_index: None })
+}
+
+/// An offer from the leader of epoch 1, with the initial configuration of three voters.
+fn snapshot_offer(base: Base) -> Msg {
+    let (epoch, config) = (Epoch(1), Membership::with_voters(3));
+    Msg::SnapshotOffer { epoch, is_leader: true, base, length: DELTA_LENGTH, config, config_index: Index(0) }
+}
+
+/// Completes the fetch, the verification and the loading of an offered snapshot.
+fn finish_install(node: &mut Replica, now: Nanos, base: Base) {
+    node.on_delta_received();
+    assert!(node.on_fetched_snapshot(now, base.index, true));
+    node.on_snapshot_loaded(now, base);
+}
+
+fn sent_messages(node: &mut Replica) -> Vec<Msg> {
+    let as_message = |effect| match effect {
+        Effect::Send { msg, .. } => Some(msg),
+        _ => None,
+    };
+    node.poll_effects().filter_map(as_message).collect()
 }

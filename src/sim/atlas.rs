@@ -1,18 +1,18 @@
 //! The fault atlas decides which node may lose its copy of which data.
 //!
-//! Each region (a batch of the log, a snapshot, a copy of the superblock) may be damaged on at most a minority of the members.
-//! The seed and the region determine that minority. Every majority therefore keeps an intact copy of acknowledged data, and a
-//! cluster that loses such data or fails to repair it has a bug. All nodes may be damaged at once, in different regions.
-//! Scenarios that break this rule bypass the atlas explicitly.
+//! Each region (a batch of the log, a snapshot, a copy of the superblock) may be damaged on at most a minority of the
+//! members. The seed and the region determine that minority. Every majority therefore keeps an intact copy of
+//! acknowledged data, and a cluster that loses such data or fails to repair it has a bug. All nodes may be damaged at
+//! once, in different regions. Scenarios that break this rule bypass the atlas explicitly.
 
 use quorate_base::ports::File;
 use quorate_base::{Index, NodeId, PAGE};
 use quorate_journal::{BATCH_MAX, BatchHeader, COPIES, COPY_BYTES, Frame, Kind};
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct FaultAtlas {
     node: NodeId,
-    members: u8,
+    voter_count: u8,
     seed: u64,
     policy: DamagePolicy,
     /// The node that may lose its whole disk. It belongs to every region's minority.
@@ -21,15 +21,16 @@ pub struct FaultAtlas {
     pub durable_index: Index,
 }
 
-/// The region id of all page files. They form one region, because a node's checkpoints share them and leaf boundaries differ
-/// between nodes.
+/// The region id of all page files. They form one region, because a node's checkpoints share them and leaf boundaries
+/// differ between nodes.
 const PAGES_REGION: u64 = 5;
 
 /// The number of consecutive batches that share one `Zone` on a node.
 const BATCHES_PER_ZONE: u64 = 16;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum DamagePolicy {
+    #[default]
     Nothing,
     Minority,
     Everything,
@@ -38,14 +39,7 @@ enum DamagePolicy {
 impl FaultAtlas {
     /// Allows no damage.
     pub fn none() -> FaultAtlas {
-        FaultAtlas {
-            node: NodeId(0),
-            members: 0,
-            seed: 0,
-            policy: DamagePolicy::Nothing,
-            wipeable_node: None,
-            durable_index: Index(0),
-        }
+        FaultAtlas::default()
     }
 
     /// Allows damage anywhere. Used in tests of the disk itself.
@@ -53,9 +47,9 @@ impl FaultAtlas {
         FaultAtlas { policy: DamagePolicy::Everything, ..FaultAtlas::none() }
     }
 
-    /// The atlas for `node`, which is one of the founders 1 to `members` or joins them later.
-    pub fn new(node: NodeId, members: u8, seed: u64, wipeable_node: Option<NodeId>) -> FaultAtlas {
-        FaultAtlas { node, members, seed, policy: DamagePolicy::Minority, wipeable_node, durable_index: Index(0) }
+    /// The atlas for `node`, which is one of the founders 1 to `voter_count` or joins them later.
+    pub fn new(node: NodeId, voter_count: u8, seed: u64, wipeable_node: Option<NodeId>) -> FaultAtlas {
+        FaultAtlas { node, voter_count, seed, policy: DamagePolicy::Minority, wipeable_node, durable_index: Index(0) }
     }
 
     /// Whether this node is in the minority that may lose the region.
@@ -63,21 +57,21 @@ impl FaultAtlas {
         match self.policy {
             DamagePolicy::Nothing => false,
             DamagePolicy::Everything => true,
-            // Never damage a node that joins later. Together with the founders that have lost the region, it could form a
-            // majority without an intact copy.
-            DamagePolicy::Minority if self.node.0 > self.members => false,
+            // Never damage a node that joins later. Together with the founders that have lost the region, it could form
+            // a majority without an intact copy.
+            DamagePolicy::Minority if self.node.0 > self.voter_count => false,
             DamagePolicy::Minority => {
-                let minority = usize::from(self.members.saturating_sub(1) / 2);
-                // Rendezvous hashing: the minority consists of the nodes with the lowest weights. The wipeable node has weight 0,
-                // and `| 1` keeps all others above it.
+                let minority_size = usize::from(self.voter_count.saturating_sub(1) / 2);
+                // Rendezvous hashing: the minority consists of the nodes with the lowest weights. The wipeable node has
+                // weight 0, and `| 1` keeps all others above it.
                 let weight = |node: NodeId| match self.wipeable_node == Some(node) {
                     true => 0,
                     false => mix(self.seed ^ region.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ u64::from(node.0) << 56) | 1,
                 };
                 let own_weight = weight(self.node);
                 let lighter_nodes =
-                    (1..=self.members).filter(|&n| NodeId(n) != self.node && weight(NodeId(n)) < own_weight);
-                lighter_nodes.count() < minority
+                    (1..=self.voter_count).filter(|&id| NodeId(id) != self.node && weight(NodeId(id)) < own_weight);
+                lighter_nodes.count() < minority_size
             }
         }
     }
@@ -133,9 +127,9 @@ impl FaultAtlas {
         }
     }
 
-    /// Picks the kind of data that may be damaged in one stretch of the log. Even in `Zone::Both`, a batch may lose both body and
-    /// frame only after the superblock records it as durable. Before that, recovery cannot distinguish such a loss from a power
-    /// failure.
+    /// Picks the kind of data that may be damaged in one stretch of the log. Even in `Zone::Both`, a batch may lose
+    /// both body and frame only after the superblock records it as durable. Before that, recovery cannot distinguish
+    /// such a loss from a power failure.
     fn zone(&self, zone_index: u64) -> Zone {
         match mix(self.seed ^ u64::from(self.node.0) << 32 ^ zone_index.rotate_left(13)) % 6 {
             0 => Zone::Frames,
@@ -150,7 +144,7 @@ impl FaultAtlas {
         self.policy == DamagePolicy::Minority && offset as usize / COPY_BYTES == self.faulty_copy()
     }
 
-    /// The one superblock copy that may be damaged here.
+    /// The only superblock copy that may be damaged on this node.
     fn faulty_copy(&self) -> usize {
         (mix(self.seed ^ u64::from(self.node.0) << 40) % COPIES as u64) as usize
     }
@@ -165,11 +159,14 @@ enum Zone {
     Both,
 }
 
-/// A piece of the log that is lost as a whole.
+/// A part of the log that counts as lost if any of its bytes is damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Region {
+    /// The frame of the batch at this index.
     Frame(u64),
+    /// The state frame of the segment with this sequence number.
     State(u64),
+    /// The body of the batch at this index.
     Body(u64),
 }
 
@@ -207,21 +204,21 @@ mod tests {
 
     #[test]
     fn every_region_may_be_lost_on_a_minority_only() {
-        for members in [1, 3, 4, 5] {
+        for voter_count in [1, 3, 4, 5] {
             for region in 0..500 {
-                let faulty_nodes = (1..=members + 2)
-                    .filter(|&n| FaultAtlas::new(NodeId(n), members, 77, Some(NodeId(2))).allows(region))
+                let faulty_nodes = (1..=voter_count + 2)
+                    .filter(|&id| FaultAtlas::new(NodeId(id), voter_count, 77, Some(NodeId(2))).allows(region))
                     .collect::<Vec<_>>();
-                assert_eq!(faulty_nodes.len(), usize::from((members - 1) / 2));
-                assert!(members < 3 || faulty_nodes.contains(&2));
+                assert_eq!(faulty_nodes.len(), usize::from((voter_count - 1) / 2));
+                assert!(voter_count < 3 || faulty_nodes.contains(&2));
             }
         }
     }
 
     #[test]
-    fn different_regions_fall_on_different_nodes() {
+    fn different_regions_have_different_minorities() {
         let faulty_nodes: std::collections::BTreeSet<u8> = (0..100)
-            .flat_map(|region| (1..=3).filter(move |&n| FaultAtlas::new(NodeId(n), 3, 5, None).allows(region)))
+            .flat_map(|region| (1..=3).filter(move |&id| FaultAtlas::new(NodeId(id), 3, 5, None).allows(region)))
             .collect();
         assert_eq!(faulty_nodes.len(), 3);
     }

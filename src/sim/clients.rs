@@ -1,12 +1,12 @@
-//! Simulated clients of the register realm. Each runs one operation at a time and records its start, end and result. A missing
-//! response counts as an unknown outcome, never as a failure.
+//! Simulated clients of the register realm. Each runs one operation at a time and records its start, end and result. A
+//! missing response counts as an unknown outcome, never as a failure.
 //!
-//! These clients use no door. Virtual edges stamp their commands with an origin and a sequence number and put them directly into
-//! a node's channels. When a node dies, the outcomes of its pending requests become unknown.
+//! These clients use no door. Virtual edges stamp their commands with an origin and a sequence number and put them
+//! directly into a node's channels. When a node dies, the outcomes of its pending requests become unknown.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Context, Result, bail, ensure};
 use quorate_base::{BootCount, Nanos, NodeId, Origin, Rng};
 use quorate_checker::{Operation, RegisterOp, Reply};
 
@@ -19,7 +19,7 @@ pub struct Request {
     pub node: NodeId,
     pub register: u32,
     pub op: RegisterOp,
-    /// Reads the node's own state, which may be stale.
+    /// The read is served from the node's local state, which may be stale.
     pub is_local: bool,
     /// The write's number in the client's session, used to detect retries. 0 if the request is never retried.
     pub sequence: u64,
@@ -32,7 +32,8 @@ pub struct RequestRef {
     pub request_id: u64,
 }
 
-/// A local read and its result. It need not be linearizable, but must not be older than the same process's previous read.
+/// A local read and its result. It need not be linearizable, but must not be older than the same process's previous
+/// read.
 #[derive(Clone, Copy, Debug)]
 pub struct LocalRead {
     pub node: NodeId,
@@ -45,6 +46,7 @@ pub struct LocalRead {
 #[derive(Clone, Copy, Debug)]
 enum State {
     Idle,
+    /// A request is pending. `operation` is its position in the history, or `None` for a local read.
     Waiting {
         operation: Option<usize>,
         request: Request,
@@ -65,11 +67,11 @@ struct Client {
     sequence: u64,
 }
 
-/// How clients behave in one world.
-#[derive(Clone, Debug)]
+/// The workload parameters of the clients in one world.
+#[derive(Default)]
 pub struct ClientOptions {
     pub count: usize,
-    pub registers: u32,
+    pub register_count: u32,
     pub read_chance: f64,
     pub swap_chance: f64,
     pub local_read_chance: f64,
@@ -80,6 +82,7 @@ pub struct ClientOptions {
     pub retry_chance: f64,
 }
 
+#[derive(Default)]
 pub struct Clients {
     clients: Vec<Client>,
     pub options: ClientOptions,
@@ -95,79 +98,58 @@ pub struct Clients {
     pub history: Vec<Operation>,
     pub local_reads: Vec<LocalRead>,
     /// The number of operations that received a response.
-    pub acked: u64,
-    pub unknown: u64,
+    pub acked_count: u64,
+    /// The number of operations whose outcome stayed unknown.
+    pub unknown_count: u64,
     /// The number of write retries.
-    pub retries: u64,
+    pub retry_count: u64,
 }
 
 impl Clients {
     pub fn new(mut rng: Rng, options: ClientOptions, nodes: &[NodeId]) -> Clients {
         let clients =
             (0..options.count).map(|_| Client { state: State::Idle, node: *rng.pick(nodes), sequence: 0 }).collect();
-        Clients {
-            clients,
-            retried_ops: BTreeSet::new(),
-            rejected_values: BTreeSet::new(),
-            seen_values: vec![0; options.registers as usize],
-            options,
-            rng,
-            next_value: 0,
-            last_request_id: 0,
-            history: Vec::new(),
-            local_reads: Vec::new(),
-            acked: 0,
-            unknown: 0,
-            retries: 0,
-        }
+        Clients { clients, seen_values: vec![0; options.register_count as usize], options, rng, ..Clients::default() }
     }
 
     pub fn len(&self) -> usize {
         self.clients.len()
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.clients.is_empty()
-    }
-
-    /// Runs one step of a client, which sends a request, keeps waiting or times out. Returns the request, if any, and the time of
-    /// the next step.
+    /// Runs one step of a client, which sends a request, keeps waiting or times out. Returns the request, if any, and
+    /// the time of the next step.
     pub fn step(&mut self, now: Nanos, client: usize, nodes: &[NodeId]) -> (Option<Request>, Nanos) {
         let think_time = Nanos(1_000 * self.rng.between(1, self.options.think_time_us.max(1)));
-        if let State::Waiting { deadline, .. } = self.clients[client].state {
-            if now < deadline {
-                return (None, deadline);
+        let (operation, request) = match self.clients[client].state {
+            State::Waiting { deadline, .. } if now < deadline => return (None, deadline),
+            State::Waiting { .. } => {
+                self.abandon_request(client, nodes);
+                return (None, now.plus(think_time));
             }
-            self.abandon_request(client, nodes);
-            return (None, now.plus(think_time));
-        }
-        if let State::Retrying { operation, request } = self.clients[client].state {
-            self.last_request_id += 1;
-            self.retries += 1;
-            let request = Request { request_id: self.last_request_id, node: self.clients[client].node, ..request };
-            let deadline = now.plus(self.options.timeout);
-            self.clients[client].state = State::Waiting { operation, request, deadline };
-            return (Some(request), deadline);
-        }
-        let request = self.random_request(client);
-        let operation = (!request.is_local).then(|| {
-            self.history.push(Operation {
-                client: client as u32,
-                register: request.register,
-                request: request.op,
-                start: now.0,
-                end: None,
-                reply: None,
-            });
-            self.history.len() - 1
-        });
+            State::Retrying { operation, request } => {
+                self.last_request_id += 1;
+                self.retry_count += 1;
+                (operation, Request { request_id: self.last_request_id, node: self.clients[client].node, ..request })
+            }
+            State::Idle => {
+                let request = self.random_request(client);
+                ((!request.is_local).then(|| self.record_operation(now, &request)), request)
+            }
+        };
         let deadline = now.plus(self.options.timeout);
         self.clients[client].state = State::Waiting { operation, request, deadline };
         (Some(request), deadline)
     }
 
+    /// Adds an unfinished operation to the history, and returns its position.
+    fn record_operation(&mut self, now: Nanos, request: &Request) -> usize {
+        let (client, register) = (request.client as u32, request.register);
+        self.history.push(Operation { client, register, request: request.op, start: now.0, end: None, reply: None });
+        self.history.len() - 1
+    }
+
     fn random_request(&mut self, client: usize) -> Request {
-        let register = self.rng.below(u64::from(self.options.registers)) as u32;
+        let register = self.rng.below(u64::from(self.options.register_count)) as u32;
         self.last_request_id += 1;
         let request_id = self.last_request_id;
         let node = self.clients[client].node;
@@ -181,10 +163,7 @@ impl Clients {
             true => RegisterOp::CompareAndSwap { from: self.seen_values[register as usize], to },
             false => RegisterOp::Write(to),
         };
-        let sequence = match self.options.retry_chance > 0.0 {
-            true => self.clients[client].sequence + 1,
-            false => 0,
-        };
+        let sequence = if self.options.retry_chance > 0.0 { self.clients[client].sequence + 1 } else { 0 };
         self.clients[client].sequence = sequence;
         Request { client, request_id, node, register, op, is_local: false, sequence }
     }
@@ -197,7 +176,7 @@ impl Clients {
             self.retried_ops.extend(operation);
             self.clients[client].state = State::Retrying { operation, request };
         } else {
-            self.unknown += u64::from(operation.is_some());
+            self.unknown_count += u64::from(operation.is_some());
         }
     }
 
@@ -206,16 +185,22 @@ impl Clients {
         self.clients[client].node = *self.rng.pick(nodes);
     }
 
-    /// Records a response: the register's previous value and the new revision. Returns false if the client no longer waits for
-    /// it.
-    pub fn on_reply(&mut self, now: Nanos, target: RequestRef, boot: u64, previous: u64, revision: u64) -> bool {
-        let State::Waiting { operation, request, .. } = self.clients[target.client].state else {
-            return false;
-        };
-        if request.request_id != target.request_id {
-            return false;
+    /// Makes the client idle if it waits for this request. Returns the request and its position in the history.
+    fn complete_request(&mut self, target: RequestRef) -> Option<(Option<usize>, Request)> {
+        let state = &mut self.clients[target.client].state;
+        match *state {
+            State::Waiting { operation, request, .. } if request.request_id == target.request_id => {
+                *state = State::Idle;
+                Some((operation, request))
+            }
+            _ => None,
         }
-        self.clients[target.client].state = State::Idle;
+    }
+
+    /// Records a response with the register's previous value and the new revision. Returns false if the request was
+    /// abandoned.
+    pub fn on_reply(&mut self, now: Nanos, target: RequestRef, boot: u64, previous: u64, revision: u64) -> bool {
+        let Some((operation, request)) = self.complete_request(target) else { return false };
         self.seen_values[request.register as usize] = match request.op {
             RegisterOp::Write(to) => to,
             RegisterOp::CompareAndSwap { from, to } if from == previous => to,
@@ -225,7 +210,7 @@ impl Clients {
             Some(operation) => {
                 self.history[operation].end = Some(now.0);
                 self.history[operation].reply = Some(Reply { previous: Some(previous), revision });
-                self.acked += 1;
+                self.acked_count += 1;
             }
             None => {
                 let (node, register, value) = (request.node, request.register, previous);
@@ -235,34 +220,28 @@ impl Clients {
         true
     }
 
-    /// Records that a write was definitively rejected because no majority has disk space. Returns false if the client no longer
-    /// waits for it.
+    /// Records that a write was rejected because no majority has disk space. Returns false if the request was
+    /// abandoned.
     pub fn on_disk_full(&mut self, target: RequestRef) -> bool {
-        let State::Waiting { request, .. } = self.clients[target.client].state else { return false };
-        if request.request_id != target.request_id {
-            return false;
-        }
+        let Some((_, request)) = self.complete_request(target) else { return false };
         if let RegisterOp::Write(to) | RegisterOp::CompareAndSwap { to, .. } = request.op {
             self.rejected_values.insert(to);
         }
-        self.clients[target.client].state = State::Idle;
         true
     }
 
     /// Checks that no client has read the value of a rejected write.
     pub fn check_rejected_writes(&self) -> Result<()> {
         let seen_values = self.history.iter().filter_map(|op| op.reply?.previous);
-        let seen_values = seen_values.chain(self.local_reads.iter().map(|read| read.value));
-        match seen_values.into_iter().find(|value| self.rejected_values.contains(value)) {
-            Some(value) => {
-                Err(anyhow!("a read returned value {value}, whose write was rejected for lack of disk space"))
-            }
-            None => Ok(()),
+        for value in seen_values.chain(self.local_reads.iter().map(|read| read.value)) {
+            ensure!(!self.rejected_values.contains(&value), "a read returned {value}, whose write was rejected");
         }
+        Ok(())
     }
 
-    /// Handles a request that the node accepted but will never respond to. Returns true if the client was waiting for it.
-    pub fn on_unknown(&mut self, target: RequestRef, nodes: &[NodeId]) -> bool {
+    /// Handles a request that the node accepted but will never respond to. Returns true if the client was waiting for
+    /// it.
+    pub fn on_unknown_outcome(&mut self, target: RequestRef, nodes: &[NodeId]) -> bool {
         if !self.is_waiting_for(target) {
             return false;
         }
@@ -300,26 +279,20 @@ impl Clients {
     /// Checks that local reads return written values, and that their revisions never decrease within one process.
     pub fn check_local_reads(&self) -> Result<()> {
         let mut last_revisions: BTreeMap<(NodeId, u64), u64> = BTreeMap::new();
-        let writes: BTreeMap<u64, &Operation> = self
-            .history
-            .iter()
-            .filter_map(|op| match op.request {
-                RegisterOp::Write(to) | RegisterOp::CompareAndSwap { to, .. } => Some((to, op)),
-                RegisterOp::Read => None,
-            })
-            .collect();
+        let writes = self.history.iter().filter_map(|op| match op.request {
+            RegisterOp::Write(to) | RegisterOp::CompareAndSwap { to, .. } => Some((to, op)),
+            RegisterOp::Read => None,
+        });
+        let writes: BTreeMap<u64, &Operation> = writes.collect();
         for read in &self.local_reads {
             let previous = last_revisions.entry((read.node, read.boot)).or_default();
-            if read.revision < *previous {
-                bail!("a local read went back in time: revision {previous}, then {read:?}");
-            }
+            ensure!(read.revision >= *previous, "a local read went back in time: revision {previous}, then {read:?}");
             *previous = read.revision;
             if read.value == 0 {
                 continue;
             }
-            let Some(write) = writes.get(&read.value) else {
-                bail!("a local read shows an unwritten value: {read:?}");
-            };
+            let write =
+                writes.get(&read.value).with_context(|| format!("a read shows an unwritten value: {read:?}"))?;
             let is_future_write = write.reply.is_some_and(|reply| reply.revision > read.revision);
             if write.register != read.register || is_future_write {
                 bail!("a local read shows another register or a later write: {read:?}, {write:?}");
@@ -330,10 +303,9 @@ impl Clients {
 }
 
 /// The pending requests of one virtual edge in one process.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct InFlight {
     pub origin: Origin,
-    pub edge_id: u8,
     /// The sequence number of the next command.
     pub next_sequence: u64,
     pub commands: BTreeMap<u64, RequestRef>,
@@ -343,18 +315,11 @@ pub struct InFlight {
 
 impl InFlight {
     pub fn new(node: NodeId, edge_id: u8, boot: BootCount) -> InFlight {
-        InFlight {
-            origin: Origin::new(node, edge_id, boot),
-            edge_id,
-            next_sequence: 1,
-            commands: BTreeMap::new(),
-            reads: BTreeMap::new(),
-            next_tag: 1,
-        }
+        InFlight { origin: Origin::new(node, edge_id, boot), next_sequence: 1, next_tag: 1, ..InFlight::default() }
     }
 
     /// All pending requests. They get no response if the process dies.
-    pub fn pending_requests(&self) -> Vec<RequestRef> {
-        self.commands.values().chain(self.reads.values()).copied().collect()
+    pub fn pending_requests(&self) -> impl Iterator<Item = RequestRef> {
+        self.commands.values().chain(self.reads.values()).copied()
     }
 }

@@ -1,5 +1,6 @@
-//! Simulates machines with several cores (`--cores`). `layout` assigns a node's stages to threads. A thread becomes runnable when
-//! it is woken or its deadline passes. Runnable threads run in random order and with random delays, as on a busy kernel.
+//! Simulates machines with several cores (`--cores`). `layout` assigns a node's stages to threads. A thread becomes
+//! runnable when it is woken or its deadline passes. Runnable threads run in random order and with random delays, as on
+//! a busy kernel.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

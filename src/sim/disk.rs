@@ -1,9 +1,9 @@
 //! A virtual disk with durable contents, operations in flight, and faults that affect both.
 //!
-//! A write is persisted when it completes. On power loss, each write in flight is lost, persisted completely, or torn, which
-//! persists any subset of its 512-byte sectors. If only the process dies, the write is lost or persisted completely, immediately
-//! or later. All other corruption happens only where the `FaultAtlas` permits it, which leaves an intact copy on enough nodes.
-//! Any data loss is therefore a bug in the server.
+//! A write is persisted when it completes. On power loss, each write in flight is lost, persisted completely, or torn,
+//! which persists any subset of its 512-byte sectors. If only the process dies, the write is lost or persisted
+//! completely, immediately or later. All other corruption happens only where the `FaultAtlas` permits it, which leaves
+//! an intact copy on enough nodes. Any data loss is therefore a bug in the server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -16,6 +16,7 @@ use quorate_journal::{Batch, BatchHeader};
 
 use crate::atlas::FaultAtlas;
 use crate::durability::DurabilityRecord;
+use crate::faults::exponential;
 
 /// The unit of atomic writes.
 pub const SECTOR: usize = 512;
@@ -28,7 +29,7 @@ pub struct DiskOptions {
     pub latency_mean_us: u64,
     /// Multiplies every latency. A factor of 100 models a failing disk.
     pub latency_factor: u64,
-    /// Chance of a stall of up to a second.
+    /// Probability of a stall of up to a second.
     pub stall_chance: f64,
     /// Half of the new writes to segments are delayed until this time. Later operations can overtake them.
     pub delay_writes_until: Option<Nanos>,
@@ -78,34 +79,30 @@ impl Default for DiskOptions {
 impl DiskOptions {
     /// Turns off all faults but keeps the normal latency.
     pub fn clear_faults(&mut self) {
-        let preserved = (self.latency_min_us, self.latency_mean_us, self.tear_chance);
-        *self = DiskOptions {
-            latency_min_us: preserved.0,
-            latency_mean_us: preserved.1,
-            tear_chance: preserved.2,
-            ..DiskOptions::default()
-        };
+        let DiskOptions { latency_min_us, latency_mean_us, tear_chance, .. } = *self;
+        *self = DiskOptions { latency_min_us, latency_mean_us, tear_chance, ..DiskOptions::default() };
     }
 }
 
 /// Counts the disk's faults by kind, to show which kinds a run has covered.
 #[derive(Clone, Debug, Default)]
 pub struct DiskFaultStats {
-    pub lost: u64,
-    pub misdirected: u64,
-    pub torn: u64,
+    pub lost_writes: u64,
+    pub misdirected_ops: u64,
+    pub torn_writes: u64,
     /// Writes that were still in flight after their process had died.
-    pub late: u64,
-    pub vanished: u64,
-    pub flipped: u64,
+    pub late_writes: u64,
+    pub bit_flips: u64,
+    /// I/O errors, which justify a node's halt. A full disk does not count.
     pub errors: u64,
     pub stalls: u64,
-    pub full: u64,
+    pub out_of_space_errors: u64,
 }
 
 impl DiskFaultStats {
     pub fn total(&self) -> u64 {
-        self.lost + self.misdirected + self.torn + self.flipped + self.errors + self.stalls + self.full
+        let corruptions = self.lost_writes + self.misdirected_ops + self.torn_writes + self.bit_flips;
+        corruptions + self.errors + self.stalls + self.out_of_space_errors
     }
 }
 
@@ -127,10 +124,12 @@ pub struct DiskImage {
 }
 
 /// One node's disk. It outlives the node's processes.
+#[derive(Default)]
 pub struct VirtualDisk {
     contents: BTreeMap<File, Vec<u8>>,
     /// The contents of a removed snapshot file, which the next snapshot reuses.
-    spare: Option<Vec<u8>>,
+    spare_file: Option<Vec<u8>>,
+    /// The operations in flight, by id, each with its caller's token.
     pending_ops: BTreeMap<u64, (u64, DiskOp)>,
     /// Writes of a dead process that are still in flight, with the time at which each is persisted.
     late_writes: Vec<(Nanos, File, u64, Block)>,
@@ -148,46 +147,25 @@ pub struct VirtualDisk {
     /// The machine dies after this many more writes through `BlockingDisk`. This simulates a crash during recovery.
     pub writes_until_crash: Option<u32>,
     /// The crash set by `writes_until_crash` has happened. Every call fails until the world restarts the node.
-    pub crashed: bool,
+    pub has_crashed: bool,
     /// The oracles' record of the writes that the disk reported as durable.
     pub durability: DurabilityRecord,
     pub extent_store: Arc<ExtentStore>,
     /// Files that were corrupted at rest, possibly after the node verified them.
     pub corrupted_files: BTreeSet<File>,
-    /// Set if a write in flight overlapped another write, or its file was removed. That is a bug in the server, because the
-    /// operations could complete in either order.
+    /// Set if a write in flight overlapped another write, or its file was removed. That is a bug in the server, because
+    /// the operations could complete in either order.
     pub write_conflict: Option<String>,
     /// Increases whenever the disk is replaced.
     pub serial: u32,
-    /// Failed and interrupted writes are persisted completely. Set while this disk may hold the only copy of data that another
-    /// disk has lost.
+    /// Failed and interrupted writes are persisted completely. Set while this disk may hold the only copy of data that
+    /// another disk has lost.
     pub persists_all_writes: bool,
 }
 
 impl VirtualDisk {
     pub fn new(rng: Rng, atlas: FaultAtlas) -> VirtualDisk {
-        VirtualDisk {
-            contents: BTreeMap::new(),
-            spare: None,
-            pending_ops: BTreeMap::new(),
-            late_writes: Vec::new(),
-            bad_pages: BTreeSet::new(),
-            last_op_id: 0,
-            rng,
-            options: DiskOptions::default(),
-            atlas,
-            fault_stats: DiskFaultStats::default(),
-            now: Nanos(0),
-            outbox: Vec::new(),
-            writes_until_crash: None,
-            crashed: false,
-            durability: DurabilityRecord::default(),
-            extent_store: Arc::default(),
-            corrupted_files: BTreeSet::new(),
-            write_conflict: None,
-            serial: 0,
-            persists_all_writes: false,
-        }
+        VirtualDisk { rng, atlas, ..VirtualDisk::default() }
     }
 
     /// Copies the disk's contents and the oracles' records of them.
@@ -220,6 +198,11 @@ impl VirtualDisk {
         &mut self.contents
     }
 
+    /// The snapshot files and checkpoint roots on this disk.
+    pub fn snapshot_files(&self) -> Vec<File> {
+        self.contents.keys().copied().filter(|file| file.snapshot_index().is_some()).collect()
+    }
+
     /// Whether the disk holds an intact, readable batch with this index and, if given, this epoch.
     pub fn has_batch(&self, index: Index, epoch: Option<Epoch>) -> bool {
         let mut pages =
@@ -243,24 +226,13 @@ impl VirtualDisk {
         self.bad_pages.range((file, pages.start)..(file, pages.end)).next().is_some()
     }
 
-    /// The number of I/O errors, which justify a node's halt. A full disk does not count.
-    pub fn error_count(&self) -> u64 {
-        self.fault_stats.errors
-    }
-
     /// Whether the files may grow by `extra_bytes` bytes. Each out-of-space result is counted in `fault_stats`.
     fn has_space(&mut self, extra_bytes: usize) -> bool {
-        let total_bytes = || self.contents.values().chain(&self.spare).map(Vec::len).sum::<usize>();
-        let used_bytes = || total_bytes() + extra_bytes;
+        let used_bytes = || self.contents.values().chain(&self.spare_file).map(Vec::len).sum::<usize>() + extra_bytes;
         let exceeds_capacity = self.options.capacity.is_some_and(|capacity| used_bytes() as u64 > capacity);
         let is_full = extra_bytes > 0 && (self.options.is_full || exceeds_capacity);
-        self.fault_stats.full += u64::from(is_full);
+        self.fault_stats.out_of_space_errors += u64::from(is_full);
         !is_full
-    }
-
-    /// The number of operations in flight.
-    pub fn in_flight(&self) -> usize {
-        self.pending_ops.len()
     }
 
     /// Replaces the disk with an empty one.
@@ -270,7 +242,8 @@ impl VirtualDisk {
         self.pending_ops.clear();
         self.late_writes.clear();
         self.bad_pages.clear();
-        (self.writes_until_crash, self.crashed) = (None, false);
+        self.writes_until_crash = None;
+        self.has_crashed = false;
         self.durability.start_new_disk();
         self.atlas.durable_index = self.durability.durable_index;
         self.serial += 1;
@@ -280,7 +253,7 @@ impl VirtualDisk {
     pub fn flip_bit(&mut self, file: File, byte: u64, bit: usize) {
         if let Some(byte) = self.contents.get_mut(&file).and_then(|image| image.get_mut(byte as usize)) {
             *byte ^= 1 << bit;
-            self.fault_stats.flipped += 1;
+            self.fault_stats.bit_flips += 1;
             self.corrupted_files.insert(file);
         }
     }
@@ -299,16 +272,17 @@ impl VirtualDisk {
         // The padding after a batch has no checksum and may be lost without harm.
         let significant_len = BatchHeader::decode(bytes).map_or(bytes.len(), |header| header.length as usize);
         let (mut is_complete, mut has_written) = (true, false);
-        for (n, sector) in bytes.chunks(SECTOR).enumerate() {
-            let position = offset as usize + n * SECTOR;
-            if keeps_sector(n) && position + sector.len() <= image.len() {
+        for (sector_index, sector) in bytes.chunks(SECTOR).enumerate() {
+            let position = offset as usize + sector_index * SECTOR;
+            if keeps_sector(sector_index) && position + sector.len() <= image.len() {
                 image[position..position + sector.len()].copy_from_slice(sector);
                 has_written = true;
             } else {
-                // A lost sector does no harm if the disk already holds the same bytes. This happens with padding, and with the
-                // few bytes in a batch's last sector (seed 172).
-                let significant = &sector[..significant_len.saturating_sub(n * SECTOR).min(sector.len())];
-                is_complete &= image.get(position..position + significant.len()) == Some(significant);
+                // A lost sector does no harm if the disk already holds the same bytes. This happens with padding, and
+                // with the few bytes in a batch's last sector (seed 172).
+                let significant_bytes =
+                    &sector[..significant_len.saturating_sub(sector_index * SECTOR).min(sector.len())];
+                is_complete &= image.get(position..position + significant_bytes.len()) == Some(significant_bytes);
             }
         }
         for page in offset as usize / PAGE..(offset as usize + bytes.len()) / PAGE {
@@ -317,15 +291,15 @@ impl VirtualDisk {
         if is_complete {
             self.record_durable(file, offset, bytes);
         } else if bytes.len() == PAGE && BatchHeader::decode(bytes).is_err() && has_written {
-            // Record what the page holds now, because two torn writes of a frame can add up to an intact one. This happens when
+            // Two torn writes of a frame can add up to an intact one, so record the resulting page. This happens when
             // recovery crashes during a repair.
             let page = image[offset as usize..offset as usize + PAGE].to_vec();
             self.record_durable(file, offset, &page);
         }
     }
 
-    /// Records a durable write for the oracles. Ignores the superblock copy that the atlas allows to be damaged, because the node
-    /// cannot rely on it.
+    /// Records a durable write for the oracles. Ignores the superblock copy that the atlas allows to be damaged,
+    /// because the node cannot rely on it.
     fn record_durable(&mut self, file: File, offset: u64, bytes: &[u8]) {
         if file == File::Superblock && self.atlas.is_faulty_copy(offset) {
             return;
@@ -337,7 +311,7 @@ impl VirtualDisk {
     fn start(&mut self, token: u64, op: DiskOp) {
         self.persist_late_writes(self.now);
         let mut latency_us = self.options.latency_min_us;
-        latency_us += (-(1.0 - self.rng.next_f64()).ln() * self.options.latency_mean_us as f64) as u64;
+        latency_us += exponential(&mut self.rng, self.options.latency_mean_us);
         if let DiskOp::Write { block, .. } = &op {
             latency_us += block.padded().len() as u64 / 1000; // About a gigabyte a second.
         }
@@ -410,18 +384,18 @@ impl VirtualDisk {
         if let File::Pages(_) = file {
             self.extent_store.extents().insert((file, offset), block.clone());
         }
-        let lost = self.rng.chance(self.options.lost_write);
-        let misdirected = self.rng.chance(self.options.misdirected_write);
-        if (lost || misdirected) && self.can_lose(file, offset, bytes) {
+        let is_lost = self.rng.chance(self.options.lost_write);
+        let is_misdirected = self.rng.chance(self.options.misdirected_write);
+        if (is_lost || is_misdirected) && self.can_lose(file, offset, bytes) {
             self.record_durable(file, offset, bytes); // The node sees the write succeed.
-            if misdirected && let Some((file, offset)) = self.random_damageable_range(file, offset, bytes.len()) {
-                self.fault_stats.misdirected += 1;
+            if is_misdirected && let Some((file, offset)) = self.random_damageable_range(file, offset, bytes.len()) {
+                self.fault_stats.misdirected_ops += 1;
                 self.corrupted_files.insert(file);
                 self.persist(file, offset, bytes, |_| true);
                 return Ok(());
             }
-            if lost {
-                self.fault_stats.lost += 1;
+            if is_lost {
+                self.fault_stats.lost_writes += 1;
                 return Ok(());
             }
         }
@@ -438,8 +412,8 @@ impl VirtualDisk {
         buf.copy_from_slice(source);
         let pages = offset as usize / PAGE..(offset as usize + buf.len()) / PAGE;
         let is_unreadable = self.has_bad_page(file, pages);
-        let error = self.rng.chance(self.options.read_error) && self.can_damage(file, offset, buf.len());
-        if self.options.is_dead || is_unreadable || error {
+        let is_injected_error = self.rng.chance(self.options.read_error) && self.can_damage(file, offset, buf.len());
+        if self.options.is_dead || is_unreadable || is_injected_error {
             self.fault_stats.errors += 1;
             return Err(fault("input/output error"));
         }
@@ -447,19 +421,19 @@ impl VirtualDisk {
             && self.can_damage(file, offset, buf.len())
             && let Some((file, offset)) = self.random_damageable_range(file, offset, buf.len())
         {
-            self.fault_stats.misdirected += 1;
+            self.fault_stats.misdirected_ops += 1;
             buf.copy_from_slice(&self.contents[&file][offset as usize..offset as usize + buf.len()]);
         } else if !buf.is_empty() && self.rng.chance(self.options.flipped_read) {
             let bit = self.rng.below(buf.len() as u64 * 8) as usize;
             if self.can_damage(file, offset + (bit / 8 / PAGE * PAGE) as u64, PAGE) {
-                self.fault_stats.flipped += 1;
+                self.fault_stats.bit_flips += 1;
                 buf[bit / 8] ^= 1 << (bit % 8);
             }
         }
         Ok(())
     }
 
-    /// Whether the atlas lets this node lose what these pages hold.
+    /// Whether the atlas allows damage to the current contents of these pages.
     pub fn can_damage(&self, file: File, offset: u64, len: usize) -> bool {
         let Some(image) = self.contents.get(&file) else { return false };
         let pages = offset as usize / PAGE..(offset as usize + len).div_ceil(PAGE);
@@ -474,12 +448,8 @@ impl VirtualDisk {
     /// Picks another range of the same length that may be damaged, in this file or another.
     fn random_damageable_range(&mut self, file: File, offset: u64, len: usize) -> Option<(File, u64)> {
         for _ in 0..8 {
-            let other = if self.rng.chance(0.5) {
-                file
-            } else {
-                let names: Vec<File> = self.contents.keys().copied().collect();
-                *self.rng.pick(&names)
-            };
+            let files: Vec<File> = self.contents.keys().copied().collect();
+            let other = if self.rng.chance(0.5) { file } else { *self.rng.pick(&files) };
             let Some(pages) = (self.contents[&other].len() / PAGE).checked_sub(len.div_ceil(PAGE)) else {
                 continue;
             };
@@ -494,11 +464,11 @@ impl VirtualDisk {
     /// Counts a synchronous write. Returns true if the machine dies during it.
     fn tick_crash_countdown(&mut self) -> bool {
         match &mut self.writes_until_crash {
-            Some(0) => self.crashed = true,
+            Some(0) => self.has_crashed = true,
             Some(remaining) => *remaining -= 1,
             None => {}
         }
-        self.crashed
+        self.has_crashed
     }
 }
 

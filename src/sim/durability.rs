@@ -1,7 +1,8 @@
-//! Records which data a disk has reported as durable, by decoding its writes. The oracles use this record, which is independent
-//! of the node's own state. A lost write counts as durable if the disk reported success, because the node cannot detect the loss.
+//! Records which data a disk has reported as durable, by decoding its writes. The oracles use this record, which is
+//! independent of the node's own state. A lost write counts as durable if the disk reported success, because the node
+//! cannot detect the loss.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_base::ports::File;
 use quorate_base::{Chain, Epoch, Incarnation, Index, Member, MemberId, PAGE};
@@ -13,13 +14,15 @@ pub struct DurabilityRecord {
     pub incarnation: Incarnation,
     /// The newest superblock records the log as durable up to this index.
     pub durable_index: Index,
+    /// The generation of the newest superblock.
     generation: u64,
-    bodies: BTreeMap<Index, Vec<Chain>>,
-    frames: BTreeMap<Index, Vec<Chain>>,
+    /// The batches whose bodies and frames have been durable.
+    bodies: BTreeSet<(Index, Chain)>,
+    frames: BTreeSet<(Index, Chain)>,
     /// The highest promised epoch in any superblock copy.
     pub promised: Epoch,
-    /// The first vote written to the superblock in each epoch. A conflicting vote is stored in `double_vote`, which the oracle
-    /// reports.
+    /// The first vote written to the superblock in each epoch. A conflicting vote is stored in `double_vote`, which the
+    /// oracle reports.
     pub votes: BTreeMap<Epoch, MemberId>,
     pub double_vote: Option<(Epoch, MemberId, MemberId)>,
     /// How often a segment file was reused.
@@ -33,14 +36,6 @@ impl DurabilityRecord {
     /// Starts an empty record for a replacement disk.
     pub fn start_new_disk(&mut self) {
         self.previous = Some(Box::new(std::mem::take(self)));
-    }
-
-    /// The record of the current or earlier disk with this incarnation.
-    pub fn for_incarnation(&self, incarnation: Incarnation) -> Option<&DurabilityRecord> {
-        match self.incarnation == incarnation {
-            true => Some(self),
-            false => self.previous.as_ref()?.for_incarnation(incarnation),
-        }
     }
 
     /// Whether `predicate` holds for the disk with this incarnation, now or before it was restored from a copy.
@@ -58,9 +53,9 @@ impl DurabilityRecord {
         self.previous = Some(Box::new(std::mem::replace(self, old)));
     }
 
-    /// The record of this member's disk, or of the current disk if the member's incarnation is unknown.
+    /// The record of this member's current or earlier disk. An unknown incarnation matches the current disk.
     pub fn for_member(&self, member: &Member) -> Option<&DurabilityRecord> {
-        if member.incarnation == Incarnation::UNKNOWN { Some(self) } else { self.for_incarnation(member.incarnation) }
+        if member.has_incarnation(self.incarnation) { Some(self) } else { self.previous.as_ref()?.for_member(member) }
     }
 
     /// Records a write that landed completely or was reported as complete.
@@ -74,10 +69,7 @@ impl DurabilityRecord {
 
     fn record_segment_write(&mut self, segment: u32, bytes: &[u8]) {
         if let Ok(header) = BatchHeader::decode(bytes) {
-            let chains = self.bodies.entry(header.index).or_default();
-            if !chains.contains(&header.chain) {
-                chains.push(header.chain);
-            }
+            self.bodies.insert((header.index, header.chain));
             return;
         }
         if bytes.len() != PAGE {
@@ -92,10 +84,7 @@ impl DurabilityRecord {
         if frame.kind == Kind::Batch
             && let Some((header, _)) = frame.headers(bytes).next()
         {
-            let chains = self.frames.entry(header.index).or_default();
-            if !chains.contains(&header.chain) {
-                chains.push(header.chain);
-            }
+            self.frames.insert((header.index, header.chain));
         }
     }
 
@@ -123,9 +112,7 @@ impl DurabilityRecord {
 
     /// Returns "body" or "frame" if that part of the batch has never been durable on this disk.
     pub fn missing_part(&self, index: Index, chain: Chain) -> Option<&'static str> {
-        let contains =
-            |map: &BTreeMap<Index, Vec<Chain>>| map.get(&index).is_some_and(|chains| chains.contains(&chain));
-        let body = (!contains(&self.bodies)).then_some("body");
-        body.or((!contains(&self.frames)).then_some("frame"))
+        let body = (!self.bodies.contains(&(index, chain))).then_some("body");
+        body.or((!self.frames.contains(&(index, chain))).then_some("frame"))
     }
 }

@@ -1,17 +1,16 @@
-//! Two faults that replication cannot mask: a disk is restored from an old copy, or every copy of one batch is damaged. They are
-//! injected after the cluster has converged. The nodes must detect and report them instead of guessing.
+//! Two faults that replication cannot mask: a disk is restored from an old copy, or every copy of one batch is damaged.
+//! They are injected after the cluster has converged. The nodes must detect and report them instead of guessing.
 
 use std::collections::BTreeSet;
 
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{Index, MemberId, Nanos, NodeId, Role};
 use quorate_journal::message::Base;
-use quorate_journal::{self as journal, BatchHeader, ExpectedOwner, flag};
+use quorate_journal::{self as journal, BatchHeader, flag};
 use quorate_pipeline::checkpoints;
-use quorate_replica::Replica;
 
 use crate::disk::DiskImage;
-use crate::machine::{CLUSTER, Machine};
+use crate::machine::{Machine, expected_owner};
 use crate::oracles::decode_root;
 use crate::phases::Phase;
 use crate::world::{Event, World};
@@ -22,22 +21,25 @@ const DETECTION_TIME_MAX: Nanos = Nanos(5_000_000_000);
 /// The state of the unmaskable faults that are injected at the end of a run.
 #[derive(Debug, Default)]
 pub struct Epilogue {
-    /// A copy of a disk taken after the fault phase, as (node, disk serial number, last durable index, contents).
-    disk_image: Option<(NodeId, u32, Index, DiskImage)>,
+    backup: Option<DiskBackup>,
     /// The copy was taken about halfway through the healing phase.
     is_late_image: bool,
     /// The member whose disk was restored, and when.
-    restored: Option<(MemberId, Nanos)>,
+    restored_member: Option<(MemberId, Nanos)>,
     /// The batch of which no intact copy remains. 0 means that all snapshots are damaged instead.
     lost_index: Index,
     /// The message with which a node reported the loss.
-    loss_report: Option<String>,
+    pub loss_report: Option<String>,
 }
 
-impl Epilogue {
-    pub fn on_loss_reported(&mut self, message: &str) {
-        self.loss_report = Some(message.to_owned());
-    }
+/// A copy of a disk, taken after the fault phase.
+#[derive(Debug)]
+struct DiskBackup {
+    node: NodeId,
+    disk_serial: u32,
+    /// The node's durable index at the time of the copy.
+    last_index: Index,
+    image: DiskImage,
 }
 
 impl World {
@@ -55,76 +57,68 @@ impl World {
         if !self.swarm.restores_old_disk {
             return;
         }
-        let process_of = |node: NodeId| self.machines[usize::from(node.0) - 1].process.as_ref();
-        let candidates: Vec<NodeId> =
-            (1..=self.swarm.voters).map(NodeId).filter(|&node| process_of(node).is_some()).collect();
+        let candidates =
+            self.machines.ids_where(|machine| machine.id.0 <= self.swarm.voters && machine.process.is_some());
         if candidates.is_empty() {
             return;
         }
         let node = *self.fault_rng.pick(&candidates);
-        let machine = &self.machines[usize::from(node.0) - 1];
-        let last_index = machine.process.as_ref().expect("just seen").core.order.replica().durable();
-        self.epilogue.disk_image = Some((node, machine.disk.serial, last_index, machine.disk.capture_image()));
-        // Sometimes restart the node now. The cluster then sees the boot count that follows the copy's before the copy is
-        // restored.
+        let machine = &self.machines[node];
+        let last_index = machine.replica().expect("the node is running").durable();
+        let (disk_serial, image) = (machine.disk.serial, machine.disk.capture_image());
+        self.epilogue.backup = Some(DiskBackup { node, disk_serial, last_index, image });
+        // Sometimes restart the node now. The cluster then sees the boot count that follows the copy's before the copy
+        // is restored.
         if self.fault_rng.chance(0.5) {
             self.kill(node, false);
             self.start_after(node, Nanos::from_millis(50));
         }
     }
 
-    /// Called once the cluster has converged. Restores the old disk if possible, and returns whether the run must continue.
+    /// Called once the cluster has converged. Restores the old disk if possible, and returns whether the run must
+    /// continue.
     pub(super) fn step_epilogue(&mut self) -> bool {
-        if !self.pending_changes.is_empty() || self.epilogue.restored.is_some() {
+        if !self.pending_changes.is_empty() || self.epilogue.restored_member.is_some() {
             return true;
         }
-        let Some((node, serial, last_index, disk_image)) = self.epilogue.disk_image.take() else {
-            return false;
-        };
+        let Some(backup) = self.epilogue.backup.take() else { return false };
+        let DiskBackup { node, last_index, .. } = backup;
         let Some(leader) = self.leader() else { return true };
-        let machine = &self.machines[usize::from(node.0) - 1];
-        let Some(process) = &machine.process else { return false };
-        let member = process.core.order.replica().member_id();
-        let is_voter = process.core.order.replica().config().is_voter(member);
+        let machine = &self.machines[node];
+        let Some(replica) = machine.replica() else { return false };
+        let member = replica.member_id();
+        let is_voter = replica.config().is_voter(member);
         // The leader must know that this node held more than the copy does, and must be able to lead without it.
-        let is_outdated = machine.disk.serial == serial && last_index.0 + 2 < self.oracles.commit_index().0;
-        if is_voter
-            && is_outdated
-            && self.epilogue.is_late_image
-            && self.restore_and_damage_snapshots(node, last_index, &disk_image)
-        {
+        let is_outdated = machine.disk.serial == backup.disk_serial && last_index.0 + 2 < self.oracles.commit_index().0;
+        if is_voter && is_outdated && self.epilogue.is_late_image && self.restore_and_damage_snapshots(&backup) {
             return true;
         }
-        if node == leader
-            || !is_voter
-            || !is_outdated
-            || self.swarm.wipeable_node.is_some_and(|wipeable| wipeable != node)
-        {
+        let can_replace_disk = self.swarm.wipeable_node.is_none_or(|wipeable| wipeable == node);
+        if node == leader || !is_voter || !is_outdated || !can_replace_disk {
             return false;
         }
-        let acked = self.machines[usize::from(leader.0) - 1].replica().map(|replica| replica.acked_commit(member));
-        if acked.is_none_or(|index| index <= last_index) {
-            self.epilogue.disk_image = Some((node, serial, last_index, disk_image)); // Wait until the leader knows of later batches.
+        let acked_commit = self.machines[leader].replica().map(|replica| replica.acked_commit(member));
+        if acked_commit.is_none_or(|index| index <= last_index) {
+            self.epilogue.backup = Some(backup); // Wait until the leader knows of later batches.
             return true;
         }
         self.log(|| format!("an old copy of node {node}'s disk is restored: its log ended at {last_index}"));
         self.kill(node, true);
         self.oracles.forget(node);
-        self.machine(node).disk.restore(disk_image);
+        self.machines[node].disk.restore(backup.image);
         self.start_after(node, Nanos::from_millis(50));
         self.stats.disks_restored += 1;
         match self.fault_rng.chance(0.5) {
             true => self.restart_other_members(node),
-            false => self.epilogue.restored = Some((member, self.now)),
+            false => self.epilogue.restored_member = Some((member, self.now)),
         }
         true
     }
 
-    /// Restarts all other members, so that none remembers the contents of this disk. The node must rejoin, catch up and serve its
-    /// clients. This used to fail when it repeated boot counts that the cluster had already seen.
+    /// Restarts all other members, so that none remembers the contents of this disk. The node must rejoin, catch up and
+    /// serve its clients. This used to fail when it repeated boot counts that the cluster had already seen.
     fn restart_other_members(&mut self, node: NodeId) {
-        let others = self.machines.iter().filter(|machine| machine.should_run && machine.id != node);
-        for id in others.map(|machine| machine.id).collect::<Vec<_>>() {
+        for id in self.machines.ids_where(|machine| machine.should_run && machine.id != node) {
             self.kill(id, false);
             self.start_after(id, Nanos::from_millis(50));
         }
@@ -135,27 +129,24 @@ impl World {
         }
     }
 
-    /// Cuts the power of all nodes. `node` restarts with an old disk and therefore a shorter log. The others restart with damaged
-    /// base snapshots. Together they still have all data, so the cluster must recover (invariant 32). Returns false, and does
-    /// nothing, if the members or their logs do not suit this scenario.
-    fn restore_and_damage_snapshots(&mut self, node: NodeId, last_index: Index, disk_image: &DiskImage) -> bool {
-        let nodes: Vec<NodeId> =
-            self.machines.iter().filter(|machine| machine.should_run).map(|machine| machine.id).collect();
-        let others: Vec<(NodeId, Index)> = self
-            .replicas()
-            .map(|(id, _, replica)| (id, replica.log().base().index))
-            .filter(|(id, _)| *id != node)
-            .collect();
-        let has_same_config = self.replicas().all(|(_, _, replica)| replica.log().config_index() <= last_index);
+    /// Cuts the power of all nodes. One node restarts from `backup`, and so has a shorter log. The others restart with
+    /// damaged base snapshots. Together they still have all data, so the cluster must recover (invariant 32). Returns
+    /// false, and does nothing, if the members or their logs do not suit this scenario.
+    fn restore_and_damage_snapshots(&mut self, backup: &DiskBackup) -> bool {
+        let DiskBackup { node, last_index, .. } = *backup;
+        let nodes = self.machines.members();
+        let bases = self.machines.replicas().map(|replica| (replica.node_id(), replica.log().base().index));
+        let others: Vec<(NodeId, Index)> = bases.filter(|(id, _)| *id != node).collect();
+        let has_same_config = self.machines.replicas().all(|replica| replica.log().config_index() <= last_index);
         if nodes.len() != 3 || !has_same_config || others.iter().any(|(_, base)| base.0 == 0 || *base > last_index) {
             return false;
         }
         self.log(|| format!("an old copy of node {node}'s disk is restored, and {others:?} lose their snapshots"));
         nodes.iter().for_each(|&id| self.kill(id, true));
         self.oracles.forget(node);
-        self.machine(node).disk.restore(disk_image.clone());
+        self.machines[node].disk.restore(backup.image.clone());
         for (id, base) in others {
-            self.machine(id).disk.flip_bit(File::Snapshot(base), 0, 0);
+            self.machines[id].disk.flip_bit(File::Snapshot(base), 0, 0);
         }
         nodes.iter().for_each(|&id| self.start_after(id, Nanos::from_millis(50)));
         self.stats.states_lost += 1;
@@ -165,19 +156,19 @@ impl World {
 
     /// Invariant 6: a leader must reject a disk that holds less than it has acknowledged. The disk is then replaced.
     pub(super) fn check_restored_disk(&mut self) {
-        let Some((member, since)) = self.epilogue.restored else { return };
-        let leader = self.leader();
-        let replica = leader.and_then(|id| self.machines[usize::from(id.0) - 1].process.as_ref());
-        // If the leader has seen a higher boot count, its peer stage rejects the node before any message reaches the replica.
-        let boot = self.machines[usize::from(member.id.0) - 1].replica().map(|replica| replica.boot());
+        let Some((member, since)) = self.epilogue.restored_member else { return };
+        let leader_process = self.leader().and_then(|id| self.machines[id].process.as_ref());
+        // If the leader has seen a higher boot count, its peer stage rejects the node before any message reaches the
+        // replica.
+        let boot = self.machines[member.id].replica().map(|replica| replica.boot());
         let is_older = |latest| boot.is_some_and(|boot| boot < latest);
-        if replica.is_some_and(|process| {
-            process.core.order.replica().rejects_messages_from(member)
+        if leader_process.is_some_and(|process| {
+            process.replica().rejects_messages_from(member)
                 || process.core.peers.latest_boot(member).is_some_and(is_older)
         }) {
             let node = member.id;
             self.log(|| format!("node {node} is rejected, and gets a new disk"));
-            self.epilogue.restored = None;
+            self.epilogue.restored_member = None;
             self.kill(node, true);
             self.oracles.forget(node);
             self.format(node, quorate_base::Membership::default());
@@ -190,34 +181,33 @@ impl World {
         }
     }
 
-    /// Damages every copy of one batch that no snapshot covers and that all disks record as durable, or else all snapshots.
-    /// Returns false if no batch qualifies.
+    /// Damages every copy of one batch that no snapshot covers and that all disks record as durable, or else all
+    /// snapshots. Returns false if no batch qualifies.
     pub(super) fn lose_all_copies(&mut self) -> bool {
-        let nodes: Vec<NodeId> =
-            self.machines.iter().filter(|machine| machine.should_run).map(|machine| machine.id).collect();
+        let nodes = self.machines.members();
         let (params, committed) = (self.swarm.params, self.oracles.commit_index());
         let (mut low, mut high, mut logs) = (Index(0), committed, Vec::new());
         for &node in &nodes {
-            let expected = ExpectedOwner { cluster: Some(CLUSTER), node: Some(node) };
-            let disk = &mut self.machine(node).disk;
-            let Ok(recovery) = journal::examine(disk, &params, expected) else { return false };
+            let disk = &mut self.machines[node].disk;
+            let Ok(recovery) = journal::examine(disk, &params, expected_owner(node)) else { return false };
             if !recovery.report.unknown_slots.is_empty() {
                 return false; // The node would have to resolve the unknown slot first.
             }
-            // The batch must follow the last membership change. Otherwise the nodes would wait for a former member's copy.
+            // The batch must follow the last membership change. Otherwise the nodes would wait for a former member's
+            // copy.
             let is_config_change = |header: &BatchHeader| header.flags & flag::CONFIG != 0;
             let last_config = recovery.log.slots().filter_map(|slot| slot.header).filter(is_config_change).last();
-            low = low
-                .max(recovery.superblock.hard_state.base.index)
-                .max(last_config.map_or(Index(0), |header| header.index));
+            let base = recovery.superblock.hard_state.base.index;
+            low = low.max(base).max(last_config.map_or(Index(0), |header| header.index));
             // The batch must also follow the newest snapshot, which could replace it.
             low = low.max(recovery.snapshots.last().copied().unwrap_or_default());
             high = high.min(recovery.report.watermark);
-            logs.push((node, recovery.superblock.hard_state.base.index, recovery.log));
+            logs.push((node, base, recovery.log));
         }
         let all_have_snapshots = logs.iter().all(|(_, base, _)| base.0 > 0);
         if all_have_snapshots && self.fault_rng.chance(0.5) {
-            return self.lose_all_snapshots(logs.into_iter().map(|(node, base, _)| (node, base)).collect());
+            self.lose_all_snapshots(&nodes);
+            return true;
         }
         if low >= high {
             return false;
@@ -226,7 +216,7 @@ impl World {
         self.log(|| format!("every copy of batch {lost_index} is damaged"));
         for (node, _, log) in &logs {
             let Some(location) = log.location(lost_index) else { return false };
-            let disk = &mut self.machine(*node).disk;
+            let disk = &mut self.machines[*node].disk;
             disk.flip_bit(File::Segment(location.file), location.body_offset(), 0);
         }
         for node in nodes {
@@ -238,12 +228,11 @@ impl World {
     }
 
     /// Damages every snapshot, whether or not it is the base of a log.
-    fn lose_all_snapshots(&mut self, bases: Vec<(NodeId, Index)>) -> bool {
-        self.log(|| format!("every snapshot is damaged: {bases:?}"));
-        for (node, _) in bases {
-            let disk = &mut self.machine(node).disk;
-            let files: Vec<File> = disk.contents().keys().copied().collect();
-            for file in files.into_iter().filter(|file| file.snapshot_index().is_some()) {
+    fn lose_all_snapshots(&mut self, nodes: &[NodeId]) {
+        self.log(|| "every snapshot is damaged".into());
+        for &node in nodes {
+            let disk = &mut self.machines[node].disk;
+            for file in disk.snapshot_files() {
                 // Flip bit 1, because an earlier fault may have flipped bit 0, and a second flip would repair it.
                 disk.flip_bit(file, 0, 1);
             }
@@ -251,7 +240,6 @@ impl World {
         }
         self.epilogue.lost_index = Index(0);
         self.stats.all_snapshots_lost += 1;
-        true
     }
 
     /// Invariants 5 and 19: no node leads, no node drops the lost batch, and some node reports it.
@@ -265,34 +253,30 @@ impl World {
             }
             return self.enter_phase(Phase::Finished);
         }
-        for machine in &self.machines {
-            let Some(process) = &machine.process else { continue };
-            let replica = process.core.order.replica();
+        let violation = self.machines.processes().find_map(|(node, process)| {
+            let (replica, last_index) = (process.replica(), process.replica().last_index());
             // A node that is still starting, or has not reached the batch, has not found the damage yet.
             let is_leader =
                 replica.is_leader() && !replica.is_loading_state() && process.core.apply.applied() >= lost_index;
-            if is_leader || replica.last_index() < lost_index {
-                let (node, last_index) = (machine.id, replica.last_index());
-                let is_leader = if is_leader { "leads" } else { "does not lead" };
-                return self.fail(format!(
-                    "19: every copy of {name} is damaged; node {node} {is_leader}, and its log ends at {last_index}"
-                ));
-            }
-        }
-        if has_timed_out {
+            let role = if is_leader { "leads" } else { "does not lead" };
+            (is_leader || last_index < lost_index)
+                .then(|| format!("node {node} {role}, and its log ends at {last_index}"))
+        });
+        if let Some(violation) = violation {
+            self.fail(format!("19: every copy of {name} is damaged; {violation}"));
+        } else if has_timed_out {
             self.fail(format!("19: every copy of {name} is damaged, and no node reports it"));
         }
     }
 
-    /// Ends the run if there is no leader and committed data is missing from all disks. For example, one disk has lost a batch,
-    /// another has lost the snapshot that covers it, and the third never had either. The run passes only if a node reports the
-    /// election deadlock.
+    /// Ends the run if there is no leader and committed data is missing from all disks. For example, one disk has lost
+    /// a batch, another has lost the snapshot that covers it, and the third never had either. The run passes only if a
+    /// node reports the election deadlock.
     pub(super) fn end_if_unrecoverable(&mut self) -> bool {
         if self.leader().is_some() || self.is_recoverable() {
             return false;
         }
-        let replicas = self.machines.iter().filter_map(|machine| machine.replica());
-        if replicas.filter_map(Replica::election_deadlock).next().is_some() {
+        if self.machines.replicas().any(|replica| replica.election_deadlock().is_some()) {
             self.stats.election_deadlocks += 1;
             self.enter_phase(Phase::Finished);
         } else {
@@ -302,17 +286,18 @@ impl World {
         true
     }
 
-    /// Whether the journals together can recover all committed batches after the newest intact snapshot, or from index 1 if there
-    /// is none.
+    /// Whether the journals together can recover all committed batches after the newest intact snapshot, or from index
+    /// 1 if there is none.
     fn is_recoverable(&mut self) -> bool {
         let params = self.swarm.params;
         let (mut low, mut intact_indexes) = (Index(0), BTreeSet::new());
-        for machine in &mut self.machines {
-            let expected = ExpectedOwner { cluster: Some(CLUSTER), node: Some(machine.id) };
-            let Ok(recovery) = journal::examine(&mut machine.disk, &params, expected) else { continue };
+        for machine in &mut self.machines.0 {
+            let Ok(recovery) = journal::examine(&mut machine.disk, &params, expected_owner(machine.id)) else {
+                continue;
+            };
             let base = recovery.superblock.hard_state.base.index; // Batches up to the base are no longer part of the log.
-            let present = recovery.log.slots().filter(|slot| slot.is_present() && slot.index > base);
-            intact_indexes.extend(present.map(|slot| slot.index));
+            let present_slots = recovery.log.slots().filter(|slot| slot.is_present() && slot.index > base);
+            intact_indexes.extend(present_slots.map(|slot| slot.index));
             let files: Vec<File> = machine.disk.contents().keys().copied().collect();
             for file in files {
                 let Some(index) = file.snapshot_index() else { continue };
@@ -328,17 +313,17 @@ impl World {
         (low.0 + 1..=self.oracles.commit_index().0).all(|index| intact_indexes.contains(&Index(index)))
     }
 
-    /// Whether this node lacks an uncommitted batch that no node can recover. This happens when the only complete copy is
-    /// damaged, and any other copies were torn by a power loss.
+    /// Whether this node lacks an uncommitted batch that no node can recover. This happens when the only complete copy
+    /// is damaged, and any other copies were torn by a power loss.
     pub(super) fn has_unrecoverable_batch(&self, node: NodeId) -> bool {
-        let Some(replica) = self.replica_of(node) else { return false };
+        let Some(replica) = self.machines[node].replica() else { return false };
         let Some(lost_index) = replica.log().first_unknown() else { return false };
         // A truncated batch from an older epoch cannot replace the lost one.
         let epoch = replica.log().header(lost_index).map(|header| header.epoch);
         let has_batch = |machine: &Machine| match &machine.process {
             None => machine.disk.has_batch(lost_index, epoch),
-            // On a running node, look only at the batch's location in the log, so that leftovers in a reused segment do not
-            // count.
+            // On a running node, look only at the batch's location in the log, so that leftovers in a reused segment do
+            // not count.
             Some(process) => process.core.store.log().location(lost_index).is_some_and(|location| {
                 machine.disk.has_batch_at(File::Segment(location.file), location.page as usize, lost_index, epoch)
             }),

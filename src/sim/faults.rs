@@ -1,6 +1,7 @@
 //! Derives the faults of one world, and their rates, from the seed.
 //!
-//! Some bugs appear only when other faults are absent, so each seed enables a random subset of the faults (swarm testing).
+//! Some bugs appear only when other faults are absent, so each seed enables a random subset of the faults (swarm
+//! testing).
 
 use quorate_base::{Nanos, NodeId, Rng};
 use quorate_journal::Params;
@@ -10,7 +11,7 @@ use quorate_realms::machine::FEATURE_LEVEL;
 use crate::disk::DiskOptions;
 use crate::net::NetOptions;
 
-macro_rules! kinds {
+macro_rules! fault_kinds {
     ($($(#[$doc:meta])* $kind:ident,)*) => {
         /// A fault that the world injects at a random time.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -24,7 +25,7 @@ macro_rules! kinds {
     };
 }
 
-kinds! {
+fault_kinds! {
     /// A process dies. Its machine and page cache survive.
     Crash,
     /// A machine loses power. Each write in flight is lost, completed or torn.
@@ -35,7 +36,7 @@ kinds! {
     CrashInRecovery,
     /// A process is paused for a while.
     Pause,
-    /// A process gets a hundredth of its core for a while.
+    /// A process runs a hundred times slower for a while.
     SlowCore,
     /// One node is partitioned from all others.
     Isolate,
@@ -60,7 +61,7 @@ kinds! {
     ResetStorm,
     /// A stored bit flips in a header, a body, padding, a superblock copy or a snapshot.
     FlipBit,
-    /// A sector at rest becomes unreadable.
+    /// A stored sector becomes unreadable.
     BadSector,
     /// A page reverts to its earlier contents.
     StalePage,
@@ -86,8 +87,8 @@ kinds! {
     CorruptTail,
     /// A snapshot is corrupted and its machine loses power. This fault waits until all other nodes are intact.
     CorruptSnapshot,
-    /// The leader is partitioned with its clients, and its disk is slow. Its unreplicated writes are torn by a power loss, or are
-    /// still in flight when the partition heals.
+    /// The leader is partitioned with its clients, and its disk is slow. Its unreplicated writes are torn by a power
+    /// loss, or are still in flight when the partition heals.
     IsolateLeaderSlowDisk,
     /// Both body and frame are corrupted in a batch that the superblock records as durable.
     CorruptBodyAndFrame,
@@ -97,17 +98,23 @@ kinds! {
     ShortEpochs,
     /// The leader is partitioned with its clients, and its disk stalls. It rejoins with unreplicated writes in flight.
     IsolateLeaderStalledDisk,
-    /// The leader starts a transfer and is partitioned before it learns the result. For a while, two leaders have clients.
+    /// The leader starts a transfer and is partitioned before it learns the result. For a while, two leaders have
+    /// clients.
     TwoLeaders,
-    /// One follower loses contact with the leader. Then the other followers restart, which erases their memory of the leader's
-    /// lease, and the leader is partitioned.
+    /// One follower loses contact with the leader. Then the other followers restart, which erases their memory of the
+    /// leader's lease, and the leader is partitioned.
     ForgottenLease,
     /// A follower is isolated and its messages are delayed. They reach the leader in a later epoch.
     LateMessages,
-    /// The leader is partitioned with its clients. Half of its disk writes stay in flight until a new leader has truncated those
-    /// batches and sent their replacements.
+    /// The leader is partitioned with its clients. Half of its disk writes stay in flight until a new leader has
+    /// truncated those batches and sent their replacements.
     LateWrite,
 }
+
+const MULTI_VOTER_FAULTS: [Fault; 7] = {
+    use Fault::*;
+    [ChangeMembers, TwoLeaders, LateMessages, ForgottenLease, CorruptSnapshot, IsolateLeaderSlowDisk, LateWrite]
+};
 
 /// The faults and parameters of one world.
 #[derive(Clone, Debug)]
@@ -122,18 +129,19 @@ pub struct SwarmConfig {
     pub heartbeat_ms: u64,
     pub election_timeout_ms: u64,
     /// The leader serves reads under a lease.
-    pub lease: bool,
+    pub uses_lease: bool,
     pub batch_bytes: usize,
     pub in_flight_max: u64,
     pub snapshot_bytes: u64,
     pub retained_batches: u64,
-    pub edges: u8,
+    pub edge_count: u8,
     /// Nodes may restart with a newer build, or with the older one until the cluster raises its feature level.
-    pub upgrades: bool,
+    pub has_upgrades: bool,
     /// The newest feature level of the build that all nodes have at first. The newer build has one more.
     pub feature_level: u16,
     pub checkpoints: CheckpointLimits,
-    /// The only node that may lose its whole disk. In every region of the fault atlas, it is among the nodes that may be damaged.
+    /// The only node that may lose its whole disk. In every region of the fault atlas, it is among the nodes that may
+    /// be damaged.
     pub wipeable_node: Option<NodeId>,
     /// The number of faults to inject before healing starts.
     pub fault_count: u64,
@@ -141,8 +149,8 @@ pub struct SwarmConfig {
     pub restores_old_disk: bool,
     /// At the very end every copy of one batch is damaged.
     pub loses_all_copies: bool,
-    /// Non-members impersonate members. The configuration must then record each member's incarnation, or any disk would be
-    /// accepted.
+    /// Non-members impersonate members. The configuration must then record each member's incarnation, or any disk would
+    /// be accepted.
     pub has_outsiders: bool,
     /// Members authenticate each other with the cluster secret.
     pub has_secret: bool,
@@ -158,6 +166,11 @@ pub struct SwarmConfig {
 
 /// Seeds that always set the state's memory budget to zero. About half of the other seeds also do.
 pub const NO_MEMORY_SEEDS: std::ops::Range<u64> = 60_000_000..70_000_000;
+
+/// Draws from an exponential distribution with the given mean.
+pub fn exponential(rng: &mut Rng, mean: u64) -> u64 {
+    (-(1.0 - rng.next_f64()).ln() * mean as f64) as u64
+}
 
 impl SwarmConfig {
     /// Gives a tenth of the worlds small disks, which the log and snapshots can fill during the fault phase.
@@ -175,10 +188,20 @@ impl SwarmConfig {
         SwarmConfig::random_base(rng).maybe_shrink_disks(&mut side_rng).randomize_checkpoints(&mut side_rng)
     }
 
-    /// Chooses the feature level of the first build, and the checkpoint limits. In most worlds any state counts as large, so
-    /// checkpoints are frequent and nodes load leaves lazily at startup.
+    /// Like `random`, but with more than one voter.
+    pub fn random_replicated(rng: &mut Rng) -> SwarmConfig {
+        loop {
+            let swarm = SwarmConfig::random(rng);
+            if swarm.voters > 1 {
+                return swarm;
+            }
+        }
+    }
+
+    /// Chooses the feature level of the first build, and the checkpoint limits. In most worlds any state counts as
+    /// large, so checkpoints are frequent and nodes load leaves lazily at startup.
     fn randomize_checkpoints(mut self, rng: &mut Rng) -> SwarmConfig {
-        if rng.chance(if self.upgrades { 0.5 } else { 0.1 }) {
+        if rng.chance(if self.has_upgrades { 0.5 } else { 0.1 }) {
             self.feature_level = FEATURE_LEVEL - 1;
         }
         if rng.chance(0.75) {
@@ -204,8 +227,9 @@ impl SwarmConfig {
     /// Sets the state's memory budget to zero, so that each leaf is evicted as early as possible.
     pub fn zero_memory_budget(&mut self) {
         let limits = &mut self.checkpoints;
-        (limits.memory_budget, limits.memory_used, limits.dirty_bytes_max) =
-            (0, || 1, limits.dirty_bytes_max.min(64 << 10));
+        limits.memory_budget = 0;
+        limits.memory_used = || 1;
+        limits.dirty_bytes_max = limits.dirty_bytes_max.min(64 << 10);
     }
 
     fn random_base(rng: &mut Rng) -> SwarmConfig {
@@ -222,22 +246,11 @@ impl SwarmConfig {
         if !enabled_faults.iter().any(|kind| matches!(kind, Fault::Crash | Fault::PowerLoss)) {
             enabled_faults.push(*rng.pick(&[Fault::Crash, Fault::PowerLoss]));
         }
-        let wipeable_node = enabled_faults.contains(&Fault::Wipe) && voters > 1;
-        let wipeable_node = wipeable_node.then(|| NodeId(rng.between(1, u64::from(voters)) as u8));
-        enabled_faults.retain(|&kind| wipeable_node.is_some() || kind != Fault::Wipe);
+        let can_wipe = enabled_faults.contains(&Fault::Wipe) && voters > 1;
+        let wipeable_node = can_wipe.then(|| NodeId(rng.between(1, u64::from(voters)) as u8));
+        enabled_faults.retain(|&kind| can_wipe || kind != Fault::Wipe);
         if voters == 1 {
-            enabled_faults.retain(|kind| {
-                !matches!(
-                    kind,
-                    Fault::ChangeMembers
-                        | Fault::TwoLeaders
-                        | Fault::LateMessages
-                        | Fault::ForgottenLease
-                        | Fault::CorruptSnapshot
-                        | Fault::IsolateLeaderSlowDisk
-                        | Fault::LateWrite
-                )
-            });
+            enabled_faults.retain(|kind| !MULTI_VOTER_FAULTS.contains(kind));
         }
         let mut disk_fault_rate = |chance: f64| if rng.chance(0.3) { chance } else { 0.0 };
         let disk_options = DiskOptions {
@@ -263,7 +276,8 @@ impl SwarmConfig {
         };
         let (batch_bytes, in_flight_max) = (1 << rng.between(8, 14), rng.between(1, 6));
         let window_batches = rng.between(2, 8) as u32;
-        // Some segments are so small that the batches in flight on a nearly full log, or a few short epochs, span several.
+        // Some segments are so small that the batches in flight on a nearly full log, or a few short epochs, span
+        // several.
         let slots = if rng.chance(0.5) { rng.between(2, 8) } else { rng.between(8, 20) };
         let header_slots = 2 + slots as u32;
         let body_pages = (slots + rng.between(0, 8)).max(batch_bytes as u64 / 4096 + 3);
@@ -290,16 +304,17 @@ impl SwarmConfig {
             in_flight_max,
             snapshot_bytes: 1 << rng.between(13, 18),
             retained_batches: rng.below(40),
-            edges: rng.between(1, 3) as u8,
-            upgrades: side_rng.chance(0.3),
+            edge_count: rng.between(1, 3) as u8,
+            has_upgrades: side_rng.chance(0.3),
             feature_level: FEATURE_LEVEL,
             checkpoints: CheckpointLimits::default(),
             wipeable_node,
             fault_count: rng.between(10, 25),
             restores_old_disk: voters > 1 && rng.chance(0.1),
-            // This fault is more likely with one voter, because no earlier fault may damage that voter's only copy of the log.
+            // This fault is more likely with one voter, because no earlier fault may damage that voter's only copy of
+            // the log.
             loses_all_copies: rng.chance(if voters == 1 { 0.5 } else { 0.1 }),
-            lease: rng.chance(0.3),
+            uses_lease: rng.chance(0.3),
             has_outsiders: false,
             has_secret: false,
             has_zk_clients: false,
@@ -318,14 +333,14 @@ mod tests {
 
     #[test]
     fn every_fault_is_generated_and_every_world_has_a_crash() {
-        let mut seen = std::collections::BTreeSet::new();
+        let mut seen_faults = std::collections::BTreeSet::new();
         for seed in 0..500 {
             let swarm = SwarmConfig::random(&mut Rng::new(seed));
             assert_eq!(swarm.params.validate(), Ok(()));
             assert!(swarm.enabled_faults.contains(&Fault::Crash) || swarm.enabled_faults.contains(&Fault::PowerLoss));
             assert!(!swarm.enabled_faults.contains(&Fault::Wipe) || swarm.voters > 1);
-            seen.extend(swarm.enabled_faults);
+            seen_faults.extend(swarm.enabled_faults);
         }
-        assert_eq!(seen.len(), Fault::ALL.len());
+        assert_eq!(seen_faults.len(), Fault::ALL.len());
     }
 }

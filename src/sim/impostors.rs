@@ -1,5 +1,5 @@
-//! Attacks by removed members that still know the cluster secret (`--outsiders`). These impostors forward admin commands signed
-//! with their old directory keys, impersonate current members, and send forged configurations.
+//! Attacks by removed members that still know the cluster secret (`--outsiders`). These impostors forward admin
+//! commands signed with their old directory keys, impersonate current members, and send forged configurations.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -63,25 +63,24 @@ pub fn dir_key(disk: MemberId) -> Arc<DirKey> {
 
 impl World {
     fn pick_removed_member(&mut self) -> Option<MemberId> {
-        let removed = self.outsiders.as_ref().map_or(&[][..], |outsiders| &outsiders.former_members);
-        if removed.is_empty() { None } else { Some(*self.fault_rng.pick(removed)) }
+        let former_members = &self.outsiders.as_ref()?.former_members;
+        (!former_members.is_empty()).then(|| *self.fault_rng.pick(former_members))
     }
 
     /// Picks another member whose key is in the committed configuration of node `to`.
     fn pick_member_with_key(&mut self, to: NodeId) -> Option<MemberId> {
-        let replica = self.machines[usize::from(to.0) - 1].replica()?;
+        let replica = self.machines[to].replica()?;
         let members = replica.log().config_for(replica.commit()).1.members().iter();
-        let with_key = members.filter(|member| member.key.is_some() && member.id != to);
-        let candidates: Vec<MemberId> =
-            with_key.map(|member| MemberId { id: member.id, incarnation: member.incarnation }).collect();
-        if candidates.is_empty() { None } else { Some(*self.fault_rng.pick(&candidates)) }
+        let members_with_keys = members.filter(|member| member.key.is_some() && member.id != to);
+        let candidates: Vec<MemberId> = members_with_keys.map(Member::member_id).collect();
+        (!candidates.is_empty()).then(|| *self.fault_rng.pick(&candidates))
     }
 
-    /// Forges an identity: a new voter, or a learner that has no recorded key. Returns the identity and the message that claims
-    /// its membership. The target may be joining or partitioned. Returns `None` if the target is down, or if an old build or a
-    /// member without keys leaves it unable to detect the forgery.
+    /// Forges an identity: a new voter, or a learner that has no recorded key. Returns the identity and the message
+    /// that claims its membership. The target may be joining or partitioned. Returns `None` if the target is down, or
+    /// if an old build or a member without keys leaves it unable to detect the forgery.
     fn forge_membership(&mut self, to: NodeId, disk_owner: MemberId) -> Option<(MemberId, Vec<u8>)> {
-        let target_replica = self.machines[usize::from(to.0) - 1].replica()?;
+        let target_replica = self.machines[to].replica()?;
         let has_keys = |node: &Replica| node.log().config_for(node.commit()).1.has_keys();
         let reports_keys = |machine: &Machine| match machine.replica() {
             Some(node) => node.is_joining() || has_keys(node),
@@ -91,8 +90,8 @@ impl World {
             true => target_replica.verifies_keys() && self.machines.iter().all(reports_keys),
             false => has_keys(target_replica) && target_replica.feature_level >= LIMITS_LEVEL,
         };
-        let is_open = |member: &&Member| member.incarnation == Incarnation::UNKNOWN && member.id != disk_owner.id;
-        let id = target_replica.config().members().iter().find(is_open).map_or(NodeId(9), |member| member.id);
+        let is_unclaimed = |member: &&Member| member.incarnation == Incarnation::UNKNOWN && member.id != disk_owner.id;
+        let id = target_replica.config().members().iter().find(is_unclaimed).map_or(NodeId(9), |member| member.id);
         let forged_id = is_protected.then(|| MemberId { id, incarnation: Incarnation(self.fault_rng.next_u64()) })?;
         let config = Membership::new(vec![Member::new(forged_id.id, forged_id.incarnation, Role::Voter, "")]);
         let mut claim = Vec::new();
@@ -134,13 +133,10 @@ impl World {
     }
 
     fn flush_exchange(&mut self, index: usize, conn: ConnId) {
-        let outsiders = self.outsiders.as_mut();
-        let Some(exchange) = outsiders.and_then(|outsiders| outsiders.exchanges.get_mut(&(index, conn))) else {
-            return;
-        };
+        let Some(outsiders) = &mut self.outsiders else { return };
+        let Some(exchange) = outsiders.exchanges.get_mut(&(index, conn)) else { return };
         if exchange.can_send && !exchange.outbox.is_empty() {
             exchange.can_send = false;
-            self.net.now = self.now;
             self.net.for_node(outsider_id(index)).send(conn, std::mem::take(&mut exchange.outbox));
         }
     }
@@ -167,29 +163,28 @@ impl World {
         self.flush_exchange(index, conn);
     }
 
-    /// Checks the forwarded admin commands that a node has accepted, which all come from impostors. A node may accept a command
-    /// only if its log still lists the sender as a member, or if no keys are recorded yet.
+    /// Checks the forwarded admin commands that a node has accepted, which all come from impostors. A node may accept a
+    /// command only if its log still lists the sender as a member, or if no keys are recorded yet.
     pub(super) fn check_admin_commands(&mut self, node: NodeId) {
-        let Some(process) = &mut self.machines[usize::from(node.0) - 1].process else { return };
+        let Some(process) = &mut self.machines[node].process else { return };
         let Some(fake_admin) = &mut process.fake_admin else { return };
         while let Some((_, AdminQuery { signer: sender, page, .. })) = fake_admin.queries.try_recv() {
             let mut numbers = page.rsplit(' ').map(|word| word.parse::<u64>().unwrap_or(0));
             let incarnation = Incarnation(numbers.next().unwrap_or(0));
             let disk = MemberId { id: NodeId(numbers.next().unwrap_or(0) as u8), incarnation };
-            let log = process.core.order.replica().log();
+            let order = &process.core.order;
+            let (log, commit) = (order.replica().log(), order.replica().commit());
             let is_member = log.configs().iter().any(|(_, config)| config.contains(disk));
-            let has_keys = log.config_for(process.core.order.replica().commit()).1.has_keys();
+            let has_keys = log.config_for(commit).1.has_keys();
             if has_keys && !is_member || sender.is_some_and(|sender| sender != disk.id) {
-                return self.fail(format!(
-                    "node {node} accepted an admin command from {disk} as one from node {sender:?}: {page}"
-                ));
+                return self.fail(format!("node {node} accepted a command from {disk} as one from {sender:?}: {page}"));
             }
         }
     }
 }
 
 impl Exchange {
-    fn process_inbox(&mut self, rejected: &mut u64) {
+    fn process_inbox(&mut self, rejected_count: &mut u64) {
         match &self.attack {
             Attack::AdminCommand(query) => {
                 if let Some(challenge) =
@@ -199,7 +194,7 @@ impl Exchange {
                     self.outbox = query.challenge_response(self.target, challenge, secrets.as_ref(), key.as_deref());
                     self.inbox.clear();
                 } else if let Ok(Some(response)) = decode_response(&self.inbox) {
-                    *rejected += u64::from(response.starts_with(b"{\"error\""));
+                    *rejected_count += u64::from(response.starts_with(b"{\"error\""));
                 }
             }
             Attack::Impersonate(hello, messages) => {

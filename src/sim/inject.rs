@@ -26,12 +26,14 @@ pub enum FaultStep {
     RestoreClock(NodeId),
     /// Toggles the link this many more times.
     Flap(NodeId, NodeId, u32),
+    /// Resets all connections this many more times.
     ResetConnections(u32),
     /// Corrupts a snapshot as soon as that is safe. Gives up after this many attempts.
     CorruptSnapshot(u32),
     /// Requests a transfer of leadership to this node.
     TransferBack(NodeId),
-    /// The second and third steps of `Fault::ForgottenLease`. The fields are the leader and the follower that loses contact with it.
+    /// The second and third steps of `Fault::ForgottenLease`. The fields are the leader and the follower that loses
+    /// contact with it.
     PartitionFollower(NodeId, NodeId),
     RestartFollowers(NodeId, NodeId),
     /// Restores a page's old contents, unless the disk has been replaced since.
@@ -48,12 +50,11 @@ impl World {
     /// Injects one of this world's faults, chosen at random.
     pub fn inject(&mut self) {
         let fault = *self.fault_rng.pick(&self.swarm.enabled_faults);
-        let running: Vec<NodeId> =
-            self.machines.iter().filter(|machine| machine.process.is_some()).map(|m| m.id).collect();
-        if running.is_empty() {
+        let running_nodes = self.machines.ids_where(|machine| machine.process.is_some());
+        if running_nodes.is_empty() {
             return;
         }
-        let node = *self.fault_rng.pick(&running);
+        let node = *self.fault_rng.pick(&running_nodes);
         let leader = self.leader().unwrap_or(node);
         self.log(|| format!("fault: {fault:?} (node {node}, leader {leader})"));
         self.stats.faults += 1;
@@ -61,44 +62,43 @@ impl World {
         match fault {
             Fault::Crash => self.crash(node, false, false),
             Fault::PowerLoss => self.crash(node, true, false),
-            Fault::CrashAll => running.into_iter().for_each(|node| self.crash(node, true, false)),
+            Fault::CrashAll => running_nodes.into_iter().for_each(|node| self.crash(node, true, false)),
             Fault::CrashInRecovery => self.crash(node, true, true),
             Fault::Pause => self.pause(node, duration),
             Fault::SlowCore => {
                 self.net.record_disturbance(node);
-                self.machine(node).slowdown = 100;
+                self.machines[node].slowdown = 100;
                 self.schedule(duration, Event::FaultStep(FaultStep::RestoreSpeed(node)));
             }
             Fault::Isolate => self.isolate(&[node], duration),
             Fault::IsolateLeader => self.isolate(&[leader], duration),
             Fault::Minority => {
-                let count = (running.len().saturating_sub(1)) / 2;
-                let mut group = running;
+                let count = (running_nodes.len().saturating_sub(1)) / 2;
+                let mut group = running_nodes;
                 while group.len() > count {
                     group.swap_remove(self.fault_rng.below(group.len() as u64) as usize);
                 }
                 self.isolate(&group, duration);
             }
             Fault::RingPartition => {
-                let count = running.len();
+                let count = running_nodes.len();
                 let should_cut = |a: usize, b: usize| a != b && (a + 1) % count != b && (b + 1) % count != a;
-                self.cut_links_where(&running, duration, should_cut);
+                self.cut_links_where(&running_nodes, duration, should_cut);
             }
             Fault::BridgePartition => {
-                let bridge = self.fault_rng.below(running.len() as u64) as usize;
-                self.cut_links_where(&running, duration, |a, b| {
-                    a != bridge && b != bridge && (a < bridge) != (b < bridge)
-                });
+                let bridge = self.fault_rng.below(running_nodes.len() as u64) as usize;
+                let should_cut = |a, b| a != bridge && b != bridge && (a < bridge) != (b < bridge);
+                self.cut_links_where(&running_nodes, duration, should_cut);
             }
             Fault::OneWayCut => {
-                let other = *self.fault_rng.pick(&running);
+                let other = *self.fault_rng.pick(&running_nodes);
                 self.cut_links(vec![(node, other)], duration);
             }
             Fault::Flap => {
-                let other = *self.fault_rng.pick(&running);
+                let other = *self.fault_rng.pick(&running_nodes);
                 self.run_fault_step(FaultStep::Flap(node, other, 6));
             }
-            Fault::StallLinks => self.stall_links(&running, duration),
+            Fault::StallLinks => self.stall_links(&running_nodes, duration),
             Fault::CloseLeaderLinks => self.reset_connections(&[leader]),
             Fault::RefuseConnections => {
                 self.net.refusing_node = Some(leader);
@@ -107,19 +107,19 @@ impl World {
             }
             Fault::ResetStorm => self.run_fault_step(FaultStep::ResetConnections(5)),
             Fault::FlipBit | Fault::BadSector | Fault::StalePage => self.corrupt_page(node, fault, duration),
-            // Skip this fault, because the node would lose its snapshot.
-            Fault::DeadDisk if self.machine(node).disk.persists_all_writes => {}
+            // Spare a disk that may hold the only copy of data that another disk has lost.
+            Fault::DeadDisk if self.machines[node].disk.persists_all_writes => {}
             Fault::DeadDisk if self.corrupted_node.is_some_and(|other| other != node) => {}
             Fault::DeadDisk => {
-                self.machine(node).disk.options.is_dead = true;
+                self.machines[node].disk.options.is_dead = true;
                 self.schedule(duration, Event::FaultStep(FaultStep::RestoreDisk(node)));
             }
             Fault::FullDisk => {
-                self.machine(node).disk.options.is_full = true;
+                self.machines[node].disk.options.is_full = true;
                 self.schedule(duration, Event::FaultStep(FaultStep::RestoreDisk(node)));
             }
             Fault::SlowDisk => {
-                self.machine(node).disk.options.latency_factor = 100;
+                self.machines[node].disk.options.latency_factor = 100;
                 // In every third world, the disk stays slow until the fault phase ends.
                 if !self.seed.is_multiple_of(3) {
                     self.schedule(duration, Event::FaultStep(FaultStep::RestoreDisk(node)));
@@ -128,11 +128,10 @@ impl World {
             Fault::WallJump => {
                 let years = *self.fault_rng.pick(&[-10, -1, 1, 10]);
                 let ms = if self.fault_rng.chance(0.5) { years * 31_557_600_000 } else { years * 360_000 };
-                self.machine(node).clock.jump(ms);
+                self.machines[node].clock.jump(ms);
             }
             Fault::ClockDrift => {
-                let (now, rate) = (self.now, self.fault_rng.between(900, 1100));
-                self.machine(node).clock.drift(now, rate);
+                self.machines[node].clock.drift(self.now, self.fault_rng.between(900, 1100));
                 self.schedule(duration, Event::FaultStep(FaultStep::RestoreClock(node)));
                 self.wake(node, Nanos(0));
             }
@@ -161,14 +160,12 @@ impl World {
 
     /// Pauses the node's process, if it has one. A restarted process is not paused.
     pub(super) fn pause(&mut self, node: NodeId, duration: Nanos) {
-        if self.machine(node).process.is_none() {
+        if self.machines[node].process.is_none() {
             return;
         }
-        let until = self.now.plus(duration);
         self.net.record_disturbance(node);
-        let machine = self.machine(node);
-        machine.paused_until = until;
-        let boot = machine.boot;
+        self.machines[node].paused_until = self.now.plus(duration);
+        let boot = self.machines[node].boot;
         self.schedule(duration, Event::Resume { node, boot });
     }
 
@@ -179,29 +176,20 @@ impl World {
     pub fn run_fault_step(&mut self, step: FaultStep) {
         self.net.now = self.now;
         match step {
-            FaultStep::RestoreLinks(links) => {
-                for (a, b) in links {
-                    self.net.set_cut(a, b, false);
-                }
-            }
+            FaultStep::RestoreLinks(links) => links.into_iter().for_each(|(a, b)| self.net.set_cut(a, b, false)),
             FaultStep::AcceptConnections => self.net.refusing_node = None,
-            FaultStep::MaybeIsolate(node) => {
-                if self.phase == Phase::Faults && self.fault_rng.chance(0.5) {
-                    let duration = Nanos::from_millis(self.fault_rng.between(1, 2 * self.swarm.election_timeout_ms));
-                    self.isolate(&[node], duration);
-                }
-            }
-            FaultStep::RestoreSpeed(node) => self.machine(node).slowdown = 1,
+            FaultStep::RestoreSpeed(node) => self.machines[node].slowdown = 1,
             FaultStep::RestoreDisk(node) => {
-                let stall = if self.is_fault_phase() { self.swarm.disk_options.stall_chance } else { 0.0 };
-                let options = &mut self.machine(node).disk.options;
-                (options.is_dead, options.is_full, options.latency_factor, options.stall_chance) =
-                    (false, false, 1, stall);
+                let stall_chance = if self.is_fault_phase() { self.swarm.disk_options.stall_chance } else { 0.0 };
+                let options = &mut self.machines[node].disk.options;
+                options.is_dead = false;
+                options.is_full = false;
+                options.latency_factor = 1;
+                options.stall_chance = stall_chance;
                 options.delay_writes_until = None;
             }
             FaultStep::RestoreClock(node) => {
-                let now = self.now;
-                self.machine(node).clock.drift(now, 1000);
+                self.machines[node].clock.drift(self.now, 1000);
                 self.wake(node, Nanos(0));
             }
             FaultStep::Flap(a, b, remaining) => {
@@ -213,57 +201,54 @@ impl World {
                     self.schedule(delay, Event::FaultStep(FaultStep::Flap(a, b, remaining - 1)));
                 }
             }
-            FaultStep::ResetConnections(remaining) => {
-                if self.phase == Phase::Faults && remaining > 0 {
-                    let all_nodes: Vec<NodeId> = self.machines.iter().map(|machine| machine.id).collect();
-                    self.reset_connections(&all_nodes);
-                    let delay = Nanos::from_millis(self.fault_rng.between(1, 60));
-                    self.schedule(delay, Event::FaultStep(FaultStep::ResetConnections(remaining - 1)));
+            // The remaining steps continue a fault, which must not outlast the fault phase.
+            _ if !self.is_fault_phase() => {}
+            FaultStep::MaybeIsolate(node) => {
+                if self.fault_rng.chance(0.5) {
+                    let duration = Nanos::from_millis(self.fault_rng.between(1, 2 * self.swarm.election_timeout_ms));
+                    self.isolate(&[node], duration);
                 }
+            }
+            FaultStep::ResetConnections(0) | FaultStep::CorruptSnapshot(0) => {}
+            FaultStep::ResetConnections(remaining) => {
+                self.reset_connections(&self.machines.ids());
+                let delay = Nanos::from_millis(self.fault_rng.between(1, 60));
+                self.schedule(delay, Event::FaultStep(FaultStep::ResetConnections(remaining - 1)));
             }
             FaultStep::CorruptSnapshot(remaining) => {
-                if self.is_fault_phase() && remaining > 0 && !self.corrupt_snapshot() {
-                    let delay = Nanos::from_millis(20);
-                    self.schedule(delay, Event::FaultStep(FaultStep::CorruptSnapshot(remaining - 1)));
+                if !self.corrupt_snapshot() {
+                    self.schedule(Nanos::from_millis(20), Event::FaultStep(FaultStep::CorruptSnapshot(remaining - 1)));
                 }
             }
-            FaultStep::TransferBack(node) if self.is_fault_phase() => self.transfer_back(node),
-            FaultStep::PartitionFollower(leader, other) if self.is_fault_phase() => {
-                self.partition_follower(leader, other)
-            }
-            FaultStep::RestartFollowers(leader, other) if self.is_fault_phase() => {
-                self.restart_followers(leader, other)
-            }
-            FaultStep::TransferBack(_) | FaultStep::PartitionFollower(..) | FaultStep::RestartFollowers(..) => {}
-            FaultStep::Rollback { node, disk_serial: serial, file, page, old_bytes } => {
-                let is_fault_phase = self.phase == Phase::Faults;
-                let disk = &mut self.machine(node).disk;
-                if is_fault_phase
-                    && disk.serial == serial
+            FaultStep::TransferBack(node) => self.transfer_back(node),
+            FaultStep::PartitionFollower(leader, follower) => self.partition_follower(leader, follower),
+            FaultStep::RestartFollowers(leader, follower) => self.restart_followers(leader, follower),
+            FaultStep::Rollback { node, disk_serial, file, page, old_bytes } => {
+                let disk = &mut self.machines[node].disk;
+                if disk.serial == disk_serial
                     && disk.can_damage(file, (page * PAGE) as u64, PAGE)
                     && let Some(image) = disk.contents_mut().get_mut(&file)
                     && let Some(page_bytes) = image.get_mut(page * PAGE..(page + 1) * PAGE)
                 {
                     let is_changed = *page_bytes != old_bytes;
                     page_bytes.copy_from_slice(&old_bytes);
-                    disk.fault_stats.flipped += 1;
+                    disk.fault_stats.bit_flips += 1;
                     if is_changed {
                         disk.corrupted_files.insert(file);
-                        self.log(|| format!("  {file}, page {page} of node {node} has its old bytes again"));
+                        self.log(|| format!("  {file}, page {page} of node {node} is rolled back"));
                     }
                 }
             }
         }
     }
 
-    /// Prevents torn writes on the other disks while a lost disk is being replaced. Those disks may hold the last copies of a
-    /// batch. If such a copy were torn, no node could determine whether the batch was acknowledged. With five voters, one more
-    /// disk may still tear writes.
+    /// Prevents torn writes on the other disks while a lost disk is being replaced. Those disks may hold the last
+    /// copies of a batch. If such a copy were torn, no node could determine whether the batch was acknowledged. With
+    /// five voters, one more disk may still tear writes.
     fn protect_last_copies(&mut self) {
-        let is_rejoining =
-            |node| self.pending_changes.iter().any(|(other, role)| *other == node && *role == Some(Role::Voter));
-        let wiped_node = self.swarm.wipeable_node.filter(|&node| is_rejoining(node));
-        for machine in &mut self.machines {
+        let wiped_node =
+            self.swarm.wipeable_node.filter(|&node| self.pending_changes.contains(&(node, Some(Role::Voter))));
+        for machine in &mut self.machines.0 {
             let can_tear =
                 self.swarm.voters > 3 && wiped_node.is_some_and(|wiped_node| machine.id.0 == wiped_node.0 % 5 + 1);
             machine.disk.persists_all_writes =
@@ -276,13 +261,13 @@ impl World {
         self.kill(node, power_loss);
         if crash_in_recovery {
             let writes = self.fault_rng.below(8) as u32;
-            self.machine(node).disk.writes_until_crash = Some(writes);
+            self.machines[node].disk.writes_until_crash = Some(writes);
         }
         let delay = Nanos::from_millis(self.fault_rng.between(1, self.swarm.election_timeout_ms * 3));
         self.start_after(node, delay);
     }
 
-    // Links.
+    // Network faults.
 
     pub(super) fn cut_links(&mut self, links: Vec<(NodeId, NodeId)>, duration: Nanos) {
         self.net.now = self.now;
@@ -293,17 +278,22 @@ impl World {
     }
 
     pub(super) fn isolate(&mut self, group: &[NodeId], duration: Nanos) {
-        let all_nodes: Vec<NodeId> = self.machines.iter().map(|machine| machine.id).collect();
-        let is_in_group = |node: &NodeId| group.contains(node);
-        let pairs = all_nodes.iter().flat_map(|a| all_nodes.iter().map(move |b| (*a, *b)));
-        let links = pairs.filter(|(a, b)| is_in_group(a) != is_in_group(b)).collect();
-        self.cut_links(links, duration);
+        let all_nodes = self.machines.ids();
+        let is_in_group = |index: usize| group.contains(&all_nodes[index]);
+        self.cut_links_where(&all_nodes, duration, |a, b| is_in_group(a) != is_in_group(b));
     }
 
+    /// Cuts the links between `nodes` that `should_cut` selects by the positions of their two ends.
     fn cut_links_where(&mut self, nodes: &[NodeId], duration: Nanos, should_cut: impl Fn(usize, usize) -> bool) {
         let mut links = Vec::new();
-        for (n, a) in nodes.iter().enumerate() {
-            links.extend(nodes.iter().enumerate().filter(|(m, _)| should_cut(n, *m)).map(|(_, b)| (*a, *b)));
+        for (from_index, a) in nodes.iter().enumerate() {
+            links.extend(
+                nodes
+                    .iter()
+                    .enumerate()
+                    .filter(|(to_index, _)| should_cut(from_index, *to_index))
+                    .map(|(_, b)| (*a, *b)),
+            );
         }
         self.cut_links(links, duration);
     }
@@ -321,7 +311,7 @@ impl World {
     /// Resets the connections of these nodes, which keep running.
     fn reset_connections(&mut self, nodes: &[NodeId]) {
         self.net.now = self.now;
-        let all_nodes: Vec<NodeId> = self.machines.iter().map(|machine| machine.id).collect();
+        let all_nodes = self.machines.ids();
         for &a in nodes {
             for &b in all_nodes.iter().filter(|&&b| b != a) {
                 self.net.reset(a, b);
@@ -329,12 +319,12 @@ impl World {
         }
     }
 
-    // Disks.
+    // Disk faults.
 
     /// Corrupts a random stored page among those that `VirtualDisk::can_damage` allows.
     fn corrupt_page(&mut self, node: NodeId, fault: Fault, duration: Nanos) {
         for _ in 0..20 {
-            let disk = &self.machines[usize::from(node.0) - 1].disk;
+            let disk = &self.machines[node].disk;
             let files: Vec<(File, usize)> =
                 disk.contents().iter().map(|(file, image)| (*file, image.len() / PAGE)).collect();
             let (file, pages) = *self.fault_rng.pick(&files);
@@ -347,19 +337,19 @@ impl World {
             }
             let image = &disk.contents()[&file][page * PAGE..(page + 1) * PAGE];
             if image.iter().all(|&byte| byte == 0) && self.fault_rng.chance(0.9) {
-                continue; // Damage to an empty page tests little.
+                continue; // Prefer pages that hold data.
             }
             self.log(|| format!("  {file}, page {page} of node {node}"));
             match fault {
                 Fault::StalePage => {
-                    let (old_bytes, disk) = (image.to_vec(), self.machine(node).disk.serial);
-                    let step = FaultStep::Rollback { node, disk_serial: disk, file, page, old_bytes };
+                    let step =
+                        FaultStep::Rollback { node, disk_serial: disk.serial, file, page, old_bytes: image.to_vec() };
                     return self.schedule(duration, Event::FaultStep(step));
                 }
-                Fault::BadSector => self.machine(node).disk.mark_unreadable(file, page),
+                Fault::BadSector => self.machines[node].disk.mark_unreadable(file, page),
                 _ => {
                     let bit = self.fault_rng.below(PAGE as u64 * 8) as usize;
-                    self.machine(node).disk.flip_bit(file, (page * PAGE * 8 + bit) as u64 / 8, bit % 8);
+                    self.machines[node].disk.flip_bit(file, (page * PAGE * 8 + bit) as u64 / 8, bit % 8);
                 }
             }
             return;
@@ -369,7 +359,7 @@ impl World {
     /// Restarts `wipeable_node` with an empty disk and adds it to the cluster again.
     fn replace_disk(&mut self) {
         let Some(node) = self.swarm.wipeable_node else { return };
-        if !self.pending_changes.is_empty() || self.machines[usize::from(node.0) - 1].process.is_none() {
+        if !self.pending_changes.is_empty() || self.machines[node].process.is_none() {
             return; // Make one membership change at a time.
         }
         if !self.are_others_healthy(node) {
@@ -385,7 +375,8 @@ impl World {
         self.pending_changes.push_back((node, Some(Role::Voter)));
         self.protect_last_copies();
         if self.fault_rng.chance(0.5) {
-            // Force an election, so that the node receives vote requests before any configuration lists its new incarnation.
+            // Force an election, so that the node receives vote requests before any configuration lists its new
+            // incarnation.
             let fault_delay = Nanos(delay.0 + self.fault_rng.below(50_000_000));
             self.schedule(fault_delay, Event::LeaderFault(FaultAction::PowerLoss));
         }
@@ -395,21 +386,18 @@ impl World {
     pub(super) fn are_others_healthy(&self, node: NodeId) -> bool {
         let mut others = self.machines.iter().filter(|machine| machine.should_run && machine.id != node);
         // Bootstrap needs all initial members. Until it completes, a membership change cannot replace a lost member.
-        let is_bootstrapped = |replica: &Replica| !replica.config().has_unknown_incarnations();
         let is_healthy = |replica: &Replica| {
+            let is_bootstrapped = !replica.config().has_unknown_incarnations();
             let is_config_committed = replica.log().config_index() <= replica.commit();
-            is_bootstrapped(replica)
-                && is_config_committed
-                && replica.log().first_missing().is_none()
-                && !replica.is_stateless()
+            is_bootstrapped && is_config_committed && replica.log().first_missing().is_none() && !replica.is_stateless()
         };
         others.all(|machine| machine.replica().is_some_and(is_healthy))
     }
 
-    // Members.
+    // Membership changes.
 
     pub(super) fn send_admin_request(&mut self, node: NodeId, request: AdminRequest) {
-        let Some(process) = &mut self.machine(node).process else { return };
+        let Some(process) = &mut self.machines[node].process else { return };
         while process.admin.responses.try_recv().is_some() {}
         if process.admin.requests.free_slots() > 0 {
             process.admin.requests.send((0, request));
@@ -425,21 +413,21 @@ impl World {
         }
         let old_node = NodeId(self.swarm.voters);
         let new_node = NodeId(self.swarm.voters + 1);
-        let (leaving, joining) =
-            if self.machine(old_node).should_run { (old_node, new_node) } else { (new_node, old_node) };
-        if self.swarm.wipeable_node == Some(leaving) || self.swarm.wipeable_node == Some(joining) {
+        let (leaving_node, joining_node) =
+            if self.machines[old_node].should_run { (old_node, new_node) } else { (new_node, old_node) };
+        if self.swarm.wipeable_node == Some(leaving_node) || self.swarm.wipeable_node == Some(joining_node) {
             return;
         }
-        self.oracles.forget(joining);
-        self.format(joining, Membership::default());
-        self.machine(joining).should_run = true;
-        self.start_after(joining, Nanos(0));
+        self.oracles.forget(joining_node);
+        self.format(joining_node, Membership::default());
+        self.machines[joining_node].should_run = true;
+        self.start_after(joining_node, Nanos(0));
         if self.fault_rng.chance(0.5) {
             self.trap_member_change();
         }
-        self.pending_changes.push_back((joining, Some(Role::Learner)));
-        self.pending_changes.push_back((joining, Some(Role::Voter)));
-        self.pending_changes.push_back((leaving, None));
+        self.pending_changes.push_back((joining_node, Some(Role::Learner)));
+        self.pending_changes.push_back((joining_node, Some(Role::Voter)));
+        self.pending_changes.push_back((leaving_node, None));
     }
 
     /// Sends the pending membership changes to the leader, all at once or one by one, until they are committed.
@@ -449,14 +437,13 @@ impl World {
             return;
         }
         let Some(leader) = self.leader() else { return };
-        let Some(process) = &self.machines[usize::from(leader.0) - 1].process else { return };
-        let replica = process.core.order.replica();
+        let Some(replica) = self.machines[leader].replica() else { return };
         if replica.leader_epoch().is_none() || replica.log().config_index() > replica.commit() {
             return;
         }
         let config = replica.config();
         let is_applied = |&(node, role): &(NodeId, Option<Role>)| {
-            let incarnation = self.machines[usize::from(node.0) - 1].incarnation;
+            let incarnation = self.machines[node].incarnation;
             let member = config.member(node);
             member.map(|member| member.role) == role
                 && (role.is_none()
@@ -464,16 +451,16 @@ impl World {
                     || member.is_some_and(|member| member.incarnation == incarnation))
         };
         // Several steps may have completed since the last call, so check only each node's last step.
-        let pending: Vec<(NodeId, Option<Role>)> = self.pending_changes.iter().copied().collect();
+        let changes: Vec<(NodeId, Option<Role>)> = self.pending_changes.iter().copied().collect();
         let is_done = |count: &usize| {
-            let prefix = &pending[..*count];
+            let prefix = &changes[..*count];
             prefix.iter().all(|(node, _)| prefix.iter().rev().find(|item| item.0 == *node).is_some_and(is_applied))
         };
-        if let Some(done_count) = (1..=pending.len()).rev().find(is_done) {
+        if let Some(done_count) = (1..=changes.len()).rev().find(is_done) {
             for (node, role) in self.pending_changes.drain(..done_count).collect::<Vec<_>>() {
                 self.log(|| format!("member {node} is now {role:?}"));
-                if role.is_none() && !pending.iter().any(|(other, role)| *other == node && role.is_some()) {
-                    self.machine(node).should_run = false;
+                if role.is_none() && !changes.iter().any(|(other, role)| *other == node && role.is_some()) {
+                    self.machines[node].should_run = false;
                     self.kill(node, false);
                 }
             }
@@ -481,42 +468,33 @@ impl World {
         }
         let to_step = |&(id, role): &(NodeId, Option<Role>)| match role {
             Some(Role::Learner) => {
-                let pins_incarnation = self.swarm.has_outsiders;
-                let disk = self.machines[usize::from(id.0) - 1].incarnation;
-                let incarnation = if pins_incarnation { disk } else { Incarnation::UNKNOWN };
+                let incarnation =
+                    if self.swarm.has_outsiders { self.machines[id].incarnation } else { Incarnation::UNKNOWN };
                 Step::AddLearner { id, incarnation, address: address(id).to_string() }
             }
             Some(Role::Voter) => Step::Promote { id },
             None => Step::Remove { id },
         };
-        let count = if self.seed.is_multiple_of(2) { 1 } else { pending.len() };
-        let steps: Vec<Step> = pending[..count].iter().map(to_step).collect();
+        let count = if self.seed.is_multiple_of(2) { 1 } else { changes.len() };
+        let steps: Vec<Step> = changes[..count].iter().map(to_step).collect();
         // Simulate an operator who repeats the request.
         for _ in 0..if self.fault_rng.chance(0.3) { 2 } else { 1 } {
             self.send_admin_request(leader, AdminRequest::ChangeMembers(steps.clone()));
         }
     }
 
-    // Healing.
-
     /// Ends all faults. Existing damage remains.
     pub fn stop_faults(&mut self) {
         self.net.now = self.now;
         self.net.heal();
         self.traps.clear();
-        let now = self.now;
-        for machine in &mut self.machines {
+        for machine in &mut self.machines.0 {
             machine.disk.options.clear_faults();
             machine.disk.writes_until_crash = None;
-            machine.clock.drift(now, 1000);
+            machine.clock.drift(self.now, 1000);
             machine.slowdown = 1;
         }
-        let stopped_nodes: Vec<NodeId> = self
-            .machines
-            .iter()
-            .filter(|machine| machine.should_run && machine.process.is_none())
-            .map(|machine| machine.id)
-            .collect();
+        let stopped_nodes = self.machines.ids_where(|machine| machine.should_run && machine.process.is_none());
         stopped_nodes.into_iter().for_each(|node| self.start_after(node, Nanos::from_millis(10)));
     }
 }

@@ -1,8 +1,8 @@
 //! A deterministic simulator that runs the production stages on a virtual clock, virtual disks and a virtual network.
 //!
-//! Start with [`world::World`], which holds one simulated cluster and its clients, and [`run::run`], which runs one seed. A world
-//! runs on one thread, takes all its events from one heap, and derives every random choice from its seed. The same seed gives the
-//! same trace, byte for byte, so `quorate-sim --seed S --trace` replays a failure.
+//! Start with [`run::run`], which runs one seed, and with `World`, which holds one simulated cluster and its clients. A
+//! world runs on one thread, takes all its events from one queue, and derives every random choice from its seed. The
+//! same seed gives the same trace, byte for byte, so `quorate-sim --seed S --trace` replays a failure.
 //!
 //! Terms used in this crate:
 //!
@@ -12,30 +12,31 @@
 //! - *Clients* use the register realm directly. *Callers* and *session clients* speak real protocols over the virtual network.
 
 pub mod atlas;
-pub mod callers;
-pub mod clients;
-pub mod cores;
+mod callers;
+mod clients;
+mod cores;
 pub mod disk;
-pub mod durability;
+mod durability;
 mod epilogue;
-pub mod faults;
+mod faults;
+mod final_checks;
 mod impostors;
 mod inject;
 mod lifecycle;
 pub mod machine;
-pub mod model_checker;
+#[cfg(test)]
+mod model_checker;
 pub mod net;
-pub mod oracles;
-pub mod outsiders;
+mod oracles;
+mod outsiders;
 mod phases;
 mod probes;
 pub mod run;
 mod service;
-pub mod sessions;
+mod sessions;
 pub mod stats;
 mod targeted_faults;
 #[cfg(test)]
 mod tests;
-mod verdict;
-pub mod world;
+mod world;
 mod zk_session;

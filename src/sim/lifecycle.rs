@@ -1,24 +1,24 @@
 //! Starts and kills the simulated processes.
 
-use quorate_base::{Member, MemberId, Nanos, NodeId};
+use quorate_base::{Member, Nanos, NodeId};
 use quorate_journal::OpenError;
 
+use crate::clients::InFlight;
 use crate::phases::Phase;
 use crate::world::{Event, World};
 
 impl World {
-    /// Sets `trusted-peers` as an operator would: on a member that knows none of the other current members, and on one that has
-    /// lost a batch while the cluster has no leader.
+    /// Sets `trusted-peers` as an operator would: on a member that knows none of the other current members, and on one
+    /// that has lost a batch while the cluster has no leader.
     pub(super) fn configure_trusted_peers(&mut self) {
-        let latest_replica = self.replicas().map(|(_, _, node)| node).max_by_key(|node| node.commit());
+        let latest_replica = self.machines.replicas().max_by_key(|node| node.commit());
         let Some(current_config) = latest_replica.map(|node| node.config().clone()) else { return };
         let has_leader = self.leader().is_some();
-        for machine in &mut self.machines {
+        for machine in &mut self.machines.0 {
             let Some(process) = &mut machine.process else { continue };
-            let node = process.core.order.replica();
+            let node = process.replica();
             let others = || current_config.members().iter().filter(|member| member.id != node.node_id());
-            let is_known =
-                |member: &Member| node.config().contains(MemberId { id: member.id, incarnation: member.incarnation });
+            let is_known = |member: &Member| node.config().contains(member.member_id());
             if !has_leader && node.log().first_unknown().is_some() {
                 process.core.peers.set_trusted_peers(machine.peer_addresses.clone());
             } else if !node.is_joining() && !others().any(is_known) {
@@ -29,7 +29,7 @@ impl World {
     }
 
     pub fn start_after(&mut self, node: NodeId, delay: Nanos) {
-        let boot = self.machine(node).boot;
+        let boot = self.machines[node].boot;
         self.schedule(delay, Event::Start { node, boot });
     }
 
@@ -38,20 +38,21 @@ impl World {
         let has_doors = self.session_clients.is_some() || self.callers.is_some();
         let max_level = self.pick_build_level(node);
         let addresses = self.machines.iter().map(|machine| crate::net::address(machine.id).to_string()).collect();
-        let machine = self.machine(node);
-        (machine.max_level, machine.peer_addresses) = (max_level, addresses);
+        let machine = &mut self.machines[node];
+        machine.max_level = max_level;
+        machine.peer_addresses = addresses;
         machine.boot += 1;
-        let misdirected_before = machine.disk.fault_stats.misdirected;
+        let misdirected_before = machine.disk.fault_stats.misdirected_ops;
         let result = machine.open(now, &swarm, seed, has_doors);
         self.log(|| format!("node {node} starts: {result:?}"));
         match result {
             Ok(report) => {
                 self.stats.add_recovery(&report);
                 self.oracles.on_restart(node);
-                let machine = &self.machines[usize::from(node.0) - 1];
-                let process = machine.process.as_ref().expect("just opened");
+                let machine = &self.machines[node];
+                let process = machine.process.as_ref().expect("the node has just started");
                 // Skip the check after misdirected I/O, which may have hit a frame that recovery repaired.
-                if machine.disk.fault_stats.misdirected == misdirected_before
+                if machine.disk.fault_stats.misdirected_ops == misdirected_before
                     && let Err(error) =
                         self.oracles.check_recovery(node, process.core.store.log(), report.watermark, &machine.disk)
                 {
@@ -66,12 +67,12 @@ impl World {
         }
     }
 
-    /// Picks the feature level of the build with which a node starts. Operators may try a new release and roll it back until all
-    /// nodes have it. Until then, old and new builds must behave alike.
+    /// Picks the feature level of the build with which a node starts. Operators may try a new release and roll it back
+    /// until all nodes have it. Until then, old and new builds must behave alike.
     fn pick_build_level(&mut self, node: NodeId) -> u16 {
         let (old, new) = (self.swarm.feature_level, self.swarm.feature_level + 1);
-        let previous = self.machines[usize::from(node.0) - 1].max_level.clamp(old, new);
-        match self.swarm.upgrades {
+        let previous = self.machines[node].max_level.clamp(old, new);
+        match self.swarm.has_upgrades {
             false => old,
             true if self.feature_level > old => new,
             true if self.fault_rng.chance(0.5) => old + new - previous,
@@ -81,24 +82,25 @@ impl World {
 
     /// Restarts the node later if an injected fault explains the error. An unexpected error fails the run.
     fn on_open_error(&mut self, node: NodeId, error: OpenError) {
-        let is_disk_dead = self.machine(node).disk.options.is_dead;
+        let is_disk_dead = self.machines[node].disk.options.is_dead;
         let retry_delay = Nanos::from_millis(self.fault_rng.between(20, 200));
-        if self.machine(node).disk.crashed {
+        if self.machines[node].disk.has_crashed {
             self.stats.crashes_in_recovery += 1;
-            self.machine(node).disk.crash(true);
+            self.machines[node].disk.crash(true);
         } else if self.phase == Phase::DataLoss && matches!(error, OpenError::BatchLost { .. }) {
-            return self.epilogue.on_loss_reported(&error.to_string());
+            self.epilogue.loss_report = Some(error.to_string());
+            return;
         } else if !is_disk_dead && !matches!(error, OpenError::Disk(_)) {
             return self.fail(format!("node {node} failed to start: {error}"));
         }
-        self.machine(node).boot += 1;
+        self.machines[node].boot += 1;
         self.start_after(node, retry_delay);
     }
 
     /// Kills the node's process. With `power_loss`, the machine also loses power.
     pub fn kill(&mut self, node: NodeId, power_loss: bool) {
-        let endpoints = self.endpoints();
-        let machine = &mut self.machines[usize::from(node.0) - 1];
+        let endpoints = self.machines.members();
+        let machine = &mut self.machines[node];
         machine.boot += 1;
         machine.backlog.clear();
         machine.wake_at = Nanos::MAX;
@@ -107,20 +109,14 @@ impl World {
         machine.disk.now = self.now;
         machine.disk.crash(power_loss);
         self.stats.add_process(&process.core);
-        let mut idle_clients = Vec::new();
-        for in_flight in &process.in_flight {
-            for request_ref in in_flight.pending_requests() {
-                if self.clients.on_unknown(request_ref, &endpoints) {
-                    idle_clients.push(request_ref.client);
-                }
-            }
-        }
+        let mut lost_requests: Vec<_> = process.in_flight.iter().flat_map(InFlight::pending_requests).collect();
+        lost_requests.retain(|&request| self.clients.on_unknown_outcome(request, &endpoints));
         self.net.now = self.now;
         self.net.stop(node, power_loss);
         let now = self.now;
         self.catalog_oracle().filter(|_| power_loss).into_iter().for_each(|oracle| oracle.power_lost_at = now);
-        for client in idle_clients {
-            self.schedule(Nanos::from_millis(1), Event::Client(client));
+        for request in lost_requests {
+            self.schedule(Nanos::from_millis(1), Event::Client(request.client));
         }
         self.log(|| format!("node {node} is killed{}", if power_loss { ", and loses power" } else { "" }));
     }

@@ -2,18 +2,15 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
+use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 
 use quorate_base::ports::{Datagrams, Disk, DiskEvent, File, Listener, Net, NetEvent, Turn};
-use quorate_base::{Block, ClusterId, Incarnation, MemberId, Nanos, NodeId, Verdict};
-use quorate_base::{ConnId, Origin, Rng};
+use quorate_base::{Block, ClusterId, ConnId, Incarnation, MemberId, Nanos, NodeId, Origin, Rng, Verdict};
 use quorate_checker::RegisterOp;
-use quorate_doors::Doors;
-use quorate_doors::RequestLimits;
-use quorate_doors::consul;
 use quorate_doors::etcd::{self, Etcd, PasswordWorker};
-use quorate_doors::native;
 use quorate_doors::zk::{self, Config, ServerStats, Zk};
+use quorate_doors::{Doors, RequestLimits, consul, native};
 use quorate_journal::{self as journal, ExpectedOwner, OpenError, RecoveryReport};
 use quorate_pipeline::channel::noop_waker;
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
@@ -42,9 +39,15 @@ use crate::targeted_faults::ObservedState;
 
 pub const CLUSTER: ClusterId = ClusterId(0x51a7);
 
+/// The owner that a data directory of `node` must record.
+pub fn expected_owner(node: NodeId) -> ExpectedOwner {
+    ExpectedOwner { cluster: Some(CLUSTER), node: Some(node) }
+}
+
 /// A machine's clocks. The monotonic clock can drift, and the wall clock can jump.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
+    /// The world time at the last change of `rate`. `base_local` is this clock's reading at that time.
     base_global: Nanos,
     base_local: Nanos,
     /// The clock's speed in thousandths. 1000 is exact.
@@ -52,11 +55,13 @@ pub struct Clock {
     wall_ms: i64,
 }
 
-impl Clock {
-    pub fn new(base_local: Nanos) -> Clock {
-        Clock { base_global: Nanos(0), base_local, rate: 1000, wall_ms: 1_700_000_000_000 }
+impl Default for Clock {
+    fn default() -> Clock {
+        Clock { base_global: Nanos(0), base_local: Nanos(0), rate: 1000, wall_ms: 1_700_000_000_000 }
     }
+}
 
+impl Clock {
     pub fn local(&self, now: Nanos) -> Nanos {
         Nanos(self.base_local.0 + (now.0 - self.base_global.0) / 1000 * self.rate)
     }
@@ -98,11 +103,13 @@ pub struct Process {
     pub admin: AdminChannels,
     /// Receives forwarded admin commands, if `has_outsiders` is set.
     pub fake_admin: Option<FakeAdmin>,
-    pub serving: bool,
+    /// The node has reported to its edges that it serves clients.
+    pub is_serving: bool,
     /// The results of membership changes that a test requested, by tag.
     pub change_results: Vec<(u64, Verdict)>,
 }
 
+#[derive(Default)]
 pub struct Machine {
     pub id: NodeId,
     /// The incarnation of the current disk.
@@ -120,7 +127,8 @@ pub struct Machine {
     /// The disk's error count when the current process started.
     pub disk_errors_at_start: u64,
     /// The number of consecutive turns that requested another turn immediately.
-    pub spins: u32,
+    pub busy_turns: u32,
+    /// The events that arrived while the process was paused.
     pub backlog: VecDeque<IoEvent>,
     /// The replica's state when the traps (faults that wait for a trigger) were last checked.
     pub observed_state: ObservedState,
@@ -130,6 +138,51 @@ pub struct Machine {
     pub max_level: u16,
     /// The setting `members`: the peer addresses of all machines.
     pub peer_addresses: Vec<String>,
+}
+
+/// The machines of a world, indexed by node id.
+pub struct Machines(pub Vec<Machine>);
+
+impl Machines {
+    pub fn ids_where(&self, predicate: impl Fn(&Machine) -> bool) -> Vec<NodeId> {
+        self.iter().filter(|machine| predicate(machine)).map(|machine| machine.id).collect()
+    }
+
+    pub fn ids(&self) -> Vec<NodeId> {
+        self.ids_where(|_| true)
+    }
+
+    /// The nodes that are members or are about to join. Clients connect to these nodes.
+    pub fn members(&self) -> Vec<NodeId> {
+        self.ids_where(|machine| machine.should_run)
+    }
+
+    /// The running processes.
+    pub fn processes(&self) -> impl Iterator<Item = (NodeId, &Process)> {
+        self.iter().filter_map(|machine| Some((machine.id, machine.process.as_ref()?)))
+    }
+
+    pub fn replicas(&self) -> impl Iterator<Item = &Replica> {
+        self.iter().filter_map(Machine::replica)
+    }
+
+    pub fn iter(&self) -> std::slice::Iter<'_, Machine> {
+        self.0.iter()
+    }
+}
+
+impl Index<NodeId> for Machines {
+    type Output = Machine;
+
+    fn index(&self, node: NodeId) -> &Machine {
+        &self.0[usize::from(node.0) - 1]
+    }
+}
+
+impl IndexMut<NodeId> for Machines {
+    fn index_mut(&mut self, node: NodeId) -> &mut Machine {
+        &mut self.0[usize::from(node.0) - 1]
+    }
 }
 
 /// The I/O interfaces of one machine, borrowed for one call into its stages.
@@ -186,7 +239,7 @@ pub fn tuning(swarm: &SwarmConfig, seed: u64) -> Tuning {
     let mut tuning = Tuning { seed, checkpoints: swarm.checkpoints, ..Tuning::default() };
     tuning.timing.heartbeat = Nanos::from_millis(swarm.heartbeat_ms);
     tuning.timing.election_timeout = Nanos::from_millis(swarm.election_timeout_ms);
-    tuning.timing.lease = swarm.lease;
+    tuning.timing.lease = swarm.uses_lease;
     tuning.order.batch_bytes = swarm.batch_bytes;
     tuning.order.in_flight_max = swarm.in_flight_max;
     tuning.order.read_ahead_bytes = 4 * swarm.batch_bytes;
@@ -211,33 +264,17 @@ pub fn tuning(swarm: &SwarmConfig, seed: u64) -> Tuning {
 }
 
 impl Machine {
-    pub fn new(id: NodeId, disk: VirtualDisk, clock: Clock) -> Machine {
-        Machine {
-            id,
-            incarnation: Incarnation::UNKNOWN,
-            disk,
-            process: None,
-            boot: 0,
-            clock,
-            paused_until: Nanos(0),
-            slowdown: 1,
-            wake_at: Nanos::MAX,
-            disk_errors_at_start: 0,
-            spins: 0,
-            backlog: VecDeque::new(),
-            observed_state: ObservedState::default(),
-            should_run: true,
-            max_level: 0,
-            peer_addresses: Vec::new(),
-        }
+    pub fn new(id: NodeId, disk: VirtualDisk, uptime: Nanos) -> Machine {
+        let clock = Clock { base_local: uptime, ..Clock::default() };
+        Machine { id, disk, clock, slowdown: 1, wake_at: Nanos::MAX, ..Machine::default() }
     }
 
     pub fn replica(&self) -> Option<&Replica> {
-        self.process.as_ref().map(|process| process.core.order.replica())
+        self.process.as_ref().map(Process::replica)
     }
 
-    /// Opens the data directory, connects the stages, and returns the recovery report. With `has_doors`, the node also gets a real
-    /// edge with doors.
+    /// Opens the data directory, connects the stages, and returns the recovery report. With `has_doors`, the node also
+    /// gets a real edge with doors.
     pub fn open(
         &mut self,
         now: Nanos,
@@ -245,19 +282,18 @@ impl Machine {
         seed: u64,
         has_doors: bool,
     ) -> Result<RecoveryReport, OpenError> {
-        let owner = ExpectedOwner { cluster: Some(CLUSTER), node: Some(self.id) };
         self.disk.now = now;
-        self.disk_errors_at_start = self.disk.error_count();
-        let opened = journal::open(&mut self.disk, &swarm.params, owner, seed)?;
-        let report = opened.report.clone();
-        let boot = opened.hard_state.boot;
+        self.disk_errors_at_start = self.disk.fault_stats.errors;
+        let opened_log = journal::open(&mut self.disk, &swarm.params, expected_owner(self.id), seed)?;
+        let report = opened_log.report.clone();
+        let boot = opened_log.hard_state.boot;
         let local_now = self.clock.local(now);
-        let channels = usize::from(swarm.edges) + usize::from(has_doors);
+        let channel_count = usize::from(swarm.edge_count) + usize::from(has_doors);
         let tuning = Tuning { max_level: self.max_level, ..tuning(swarm, seed) };
-        let threads = (swarm.cores > 1).then(|| SimThreads::new(swarm.cores, usize::from(swarm.edges)));
+        let threads = (swarm.cores > 1).then(|| SimThreads::new(swarm.cores, usize::from(swarm.edge_count)));
         let waker = |from, to| threads.as_ref().map_or_else(noop_waker, |threads| threads.waker(from, to));
         let (mut core, mut edges, admin) =
-            CoreStages::with_wakers(local_now, opened, &mut self.disk, &tuning, channels, waker)?;
+            CoreStages::with_wakers(local_now, opened_log, &mut self.disk, &tuning, channel_count, waker)?;
         let member_id = MemberId { id: self.id, incarnation: self.incarnation };
         core.set_signing_key(Some(impostors::dir_key(member_id)), [seed as u8; 32]);
         if swarm.has_secret {
@@ -271,24 +307,20 @@ impl Machine {
         core.peers.set_listen_port(address(self.id).port());
         core.peers.set_join_peers(self.peer_addresses.clone());
         let edge = if has_doors { edges.pop() } else { None };
-        let edge = edge.map(|channels| build_edge(Origin::new(self.id, swarm.edges, boot), channels, swarm));
-        let in_flight = (0..swarm.edges).map(|edge_id| InFlight::new(self.id, edge_id, boot)).collect();
-        self.process = Some(Process {
-            core,
-            in_flight,
-            edges,
-            edge,
-            threads,
-            admin,
-            fake_admin,
-            serving: false,
-            change_results: Vec::new(),
-        });
+        let edge = edge.map(|channels| build_edge(Origin::new(self.id, swarm.edge_count, boot), channels, swarm));
+        let in_flight = (0..swarm.edge_count).map(|edge_id| InFlight::new(self.id, edge_id, boot)).collect();
+        let (is_serving, change_results) = (false, Vec::new());
+        self.process =
+            Some(Process { core, in_flight, edges, edge, threads, admin, fake_admin, is_serving, change_results });
         Ok(report)
     }
 }
 
 impl Process {
+    pub fn replica(&self) -> &Replica {
+        self.core.order.replica()
+    }
+
     pub fn on_event<P: Ports>(&mut self, now: Nanos, io_event: IoEvent, ports: &mut P) {
         let stages = self.core.stages(self.edge.as_mut());
         match io_event {
@@ -332,15 +364,9 @@ impl Process {
                 in_flight.next_tag += 1;
                 in_flight.reads.insert(tag, request_ref);
                 let queries = register::encode_query(request.register);
-                let item = ReadItem {
-                    is_linearizable: true,
-                    tag,
-                    realm: RealmId::Register as u8,
-                    end: queries.len() as u32,
-                    after_sequence: 0,
-                    user: 0,
-                };
-                let reads = Reads { edge_id: in_flight.edge_id, items: vec![item], queries };
+                let (realm, end) = (RealmId::Register as u8, queries.len() as u32);
+                let item = ReadItem { is_linearizable: true, tag, realm, end, after_sequence: 0, user: 0 };
+                let reads = Reads { edge_id: in_flight.origin.edge_id(), items: vec![item], queries };
                 match request.is_local {
                     true => channels.to_apply.send(reads),
                     false => channels.to_order.send(EdgeIn::Reads(reads)),
@@ -405,15 +431,15 @@ fn build_edge(origin: Origin, channels: EdgeChannels, swarm: &SwarmConfig) -> Ed
 pub fn with_event<R>(event: OwnedNetEvent, handler: impl FnOnce(NetEvent<'_>) -> R) -> R {
     match event {
         OwnedNetEvent::Accepted { conn, from } => {
-            let client_index = |to_index: fn(NodeId) -> Option<usize>| node_at(from).and_then(to_index);
-            let listener = match (client_index(as_session_client), client_index(as_caller)) {
-                (Some(_), _) => zk::PLAIN_LISTENER,
-                (_, Some(DNS_CLIENT)) => consul::dns::LISTENER,
-                (_, Some(listener)) if listener >= FIRST_CONSUL_CLIENT => consul::LISTENER,
-                (_, Some(listener)) if listener >= FIRST_ETCD_CLIENT => etcd::CLIENT_LISTENER,
-                (_, Some(listener)) if listener >= FIRST_ZK_CLIENT => zk::PLAIN_LISTENER,
-                (_, Some(_)) => native::LISTENER,
-                _ => Listener::PEERS,
+            let client = node_at(from).unwrap_or_default();
+            let listener = match as_caller(client) {
+                _ if as_session_client(client).is_some() => zk::PLAIN_LISTENER,
+                Some(DNS_CLIENT) => consul::dns::LISTENER,
+                Some(FIRST_CONSUL_CLIENT..) => consul::LISTENER,
+                Some(FIRST_ETCD_CLIENT..) => etcd::CLIENT_LISTENER,
+                Some(FIRST_ZK_CLIENT..) => zk::PLAIN_LISTENER,
+                Some(_) => native::LISTENER,
+                None => Listener::PEERS,
             };
             handler(NetEvent::Accepted { conn, listener, from, identity: None })
         }

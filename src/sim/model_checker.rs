@@ -1,17 +1,17 @@
-//! A model checker for the production replica. It explores every order of message deliveries, disk flushes, timeouts and crashes
-//! within small bounds.
+//! A model checker for the production replica. It explores every order of message deliveries, disk flushes, timeouts
+//! and crashes within small bounds.
 //!
-//! The `stateright` crate is unsuitable, because it hashes and compares states as values and has its own actors and network. Here
-//! the state is the replica itself, whose timestamps must not distinguish states and whose effects pass through a disk with
-//! pending flushes. A hand-written depth-first search takes less code than an adapter would.
+//! The `stateright` crate is unsuitable, because it hashes and compares states as values and has its own actors and
+//! network. Here the state is the replica itself, whose timestamps must not distinguish states and whose effects pass
+//! through a disk with pending flushes. A hand-written depth-first search takes less code than an adapter would.
 //!
-//! Fingerprints reduce each timestamp to past, recent (within the election timeout) or future. Every violation found is real, but
-//! the search is exhaustive only up to this abstraction.
+//! Fingerprints reduce each timestamp to past, recent (within the election timeout) or future. Every violation found is
+//! real, but the search is exhaustive only up to this abstraction.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::fmt::Write as _;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, anyhow, bail, ensure};
 use quorate_base::{Chain, ClusterId, Epoch, Incarnation, Index, Membership, Nanos, NodeId, Role, checksum};
 use quorate_journal::message::{HardState, StoreIn};
 use quorate_journal::{Batch, BatchBuilder, SlotState, flag};
@@ -23,13 +23,14 @@ pub struct Bounds {
     pub nodes: u8,
     /// A node's election timeout fires, whether or not the leader has failed.
     pub timeouts: u8,
-    /// A leader's heartbeat, which is also how followers learn of commits.
+    /// A leader sends a heartbeat, from which followers also learn the commit index.
     pub heartbeats: u8,
     pub proposals: u8,
     pub crashes: u8,
     /// A link breaks and loses its messages.
     pub link_breaks: u8,
-    /// The last member's disk is replaced by an empty one. If this is allowed, that member's election timeout never fires.
+    /// The last member's disk is replaced by an empty one. If this is allowed, that member's election timeout never
+    /// fires.
     pub wipes: u8,
     /// The leader proposes a membership change.
     pub changes: u8,
@@ -42,10 +43,10 @@ pub struct Bounds {
 pub struct Outcome {
     pub states: usize,
     /// The search has visited every state within the bounds.
-    pub exhausted: bool,
-    /// The number of states in which a leader has committed in its epoch. `states_with_change` counts those with a committed membership
-    /// change.
+    pub is_exhaustive: bool,
+    /// The number of states in which a leader has committed in its epoch.
     pub states_with_leader: usize,
+    /// The number of states with a committed membership change.
     pub states_with_change: usize,
 }
 
@@ -79,7 +80,7 @@ enum Action {
 struct ModelNode {
     replica: Replica,
     now: Nanos,
-    appends: VecDeque<StoreIn>,
+    pending_writes: VecDeque<StoreIn>,
     pending_hard_states: VecDeque<HardState>,
     log: Vec<Batch>,
     hard_state: HardState,
@@ -93,7 +94,7 @@ struct Model {
     links: Vec<VecDeque<Msg>>,
     remaining: Bounds,
     /// The batches that any node has reported as committed.
-    committed: BTreeMap<Index, Chain>,
+    committed_chains: BTreeMap<Index, Chain>,
     leaders: BTreeMap<Epoch, NodeId>,
     /// The batches on replaced disks. Their acknowledgements were valid when they were sent.
     wiped_batches: Vec<(NodeId, Chain)>,
@@ -117,14 +118,27 @@ fn options(index: usize) -> Options {
     }
 }
 
-/// Starts a replica in a cluster that records no keys.
-fn start_replica(options: Options, recovered: RecoveredState, now: Nanos) -> Replica {
-    let mut replica = Replica::new(options, recovered, now);
-    replica.on_key_report(
-        Nanos(0),
-        KeyReport::Trusted { address: String::new(), key: None, members: Membership::with_voters(1) },
-    );
-    replica
+impl ModelNode {
+    /// Starts the node with this index from the contents of its disk, in a cluster that records no keys.
+    fn start(index: usize, hard_state: HardState, log: Vec<Batch>, now: Nanos) -> ModelNode {
+        let recovered = RecoveredState {
+            hard_state: hard_state.clone(),
+            headers: log.iter().map(|batch| (Some(*batch.header()), SlotState::Present)).collect(),
+            configs: log.iter().filter(|batch| batch.has_flag(flag::CONFIG)).cloned().collect(),
+            ..RecoveredState::default()
+        };
+        let mut replica = Replica::new(options(index), recovered, now);
+        let members = Membership::with_voters(1);
+        replica.on_key_report(Nanos(0), KeyReport::Trusted { address: String::new(), key: None, members });
+        let (pending_writes, pending_hard_states) = Default::default();
+        ModelNode { replica, now, pending_writes, pending_hard_states, log, hard_state, suspects_leader: false }
+    }
+
+    /// Restarts the node from its disk. Pending writes are lost.
+    fn restart(&mut self, index: usize) {
+        let node = ModelNode::start(index, self.hard_state.clone(), self.log.clone(), self.now);
+        *self = ModelNode { suspects_leader: self.suspects_leader, ..node };
+    }
 }
 
 impl Model {
@@ -135,29 +149,12 @@ impl Model {
             incarnation: Incarnation(index as u64 + 1),
             ..HardState::default()
         };
-        let member = |index| {
-            let recovered = RecoveredState {
-                hard_state: hard_state(index),
-                headers: vec![],
-                configs: vec![],
-                leftover_snapshots: vec![],
-                stateless: false,
-            };
-            ModelNode {
-                replica: start_replica(options(index), recovered, Nanos(1)),
-                now: Nanos(1),
-                appends: VecDeque::new(),
-                pending_hard_states: VecDeque::new(),
-                log: vec![],
-                hard_state: hard_state(index),
-                suspects_leader: false,
-            }
-        };
+        let member = |index| ModelNode::start(index, hard_state(index), Vec::new(), Nanos(1));
         let mut model = Model {
             members: (0..count).map(member).collect(),
             links: vec![VecDeque::new(); count * count],
             remaining: bounds,
-            committed: BTreeMap::new(),
+            committed_chains: BTreeMap::new(),
             leaders: BTreeMap::new(),
             wiped_batches: Vec::new(),
             can_wipe: bounds.wipes > 0,
@@ -166,7 +163,7 @@ impl Model {
             for b in (0..count).filter(|&b| b != a) {
                 model.members[a].replica.on_link_up(Nanos(1), NodeId(b as u8 + 1));
             }
-            model.process_effects(a).expect("nothing has happened yet");
+            model.process_effects(a).expect("the initial state is valid");
         }
         model
     }
@@ -175,7 +172,7 @@ impl Model {
         let count = self.members.len();
         let mut actions = Vec::new();
         for (node, member) in self.members.iter().enumerate() {
-            if !member.appends.is_empty() {
+            if !member.pending_writes.is_empty() {
                 actions.push(Action::Flush(node));
             }
             if !member.pending_hard_states.is_empty() {
@@ -201,9 +198,8 @@ impl Model {
                 actions.push(Action::SuspectLeader(node));
             }
             if self.remaining.crashes > 0 {
-                actions.extend(
-                    (0..=member.appends.len()).map(|persisted_writes| Action::Crash { node, persisted_writes }),
-                );
+                let crash = |persisted_writes| Action::Crash { node, persisted_writes };
+                actions.extend((0..=member.pending_writes.len()).map(crash));
             }
             if self.remaining.wipes > 0 && node + 1 == count {
                 actions.push(Action::Wipe);
@@ -219,7 +215,7 @@ impl Model {
         let count = self.members.len();
         match action {
             Action::Deliver { from, to } => {
-                let msg = self.links[from * count + to].pop_front().expect("offered only if there is one");
+                let msg = self.links[from * count + to].pop_front().expect("the action is enabled");
                 let from = self.members[from].replica.member_id();
                 let member = &mut self.members[to];
                 member.replica.on_message(member.now, from, msg);
@@ -227,7 +223,7 @@ impl Model {
             }
             Action::Flush(node) => {
                 let member = &mut self.members[node];
-                match member.appends.pop_front().expect("offered only if there is one") {
+                match member.pending_writes.pop_front().expect("the action is enabled") {
                     StoreIn::Append { batch, .. } => {
                         let index = batch.index();
                         member.log.push(batch);
@@ -238,15 +234,14 @@ impl Model {
                         member.log.truncate(after.0 as usize);
                         member.replica.on_truncated(member.now, after);
                     }
-                    other => unreachable!("{other:?} is not kept"),
+                    other => unreachable!("{other:?} is never queued"),
                 }
                 self.process_effects(node)
             }
             Action::SaveHardState(node) => {
                 let member = &mut self.members[node];
-                member.hard_state = member.pending_hard_states.pop_front().expect("offered only if there is one");
-                let hard_state = member.hard_state.clone();
-                member.replica.on_hard_state_saved(member.now, &hard_state);
+                member.hard_state = member.pending_hard_states.pop_front().expect("the action is enabled");
+                member.replica.on_hard_state_saved(member.now, &member.hard_state);
                 self.process_effects(node)
             }
             Action::Timeout(node) => {
@@ -296,24 +291,16 @@ impl Model {
             Action::Crash { node, persisted_writes } => {
                 self.remaining.crashes -= 1;
                 let member = &mut self.members[node];
-                for request in std::mem::take(&mut member.appends).into_iter().take(persisted_writes) {
+                for request in std::mem::take(&mut member.pending_writes).into_iter().take(persisted_writes) {
                     match request {
                         StoreIn::Append { batch, .. } => member.log.push(batch),
                         StoreIn::Truncate { after, .. } => member.log.truncate(after.0 as usize),
-                        other => unreachable!("{other:?} is not kept"),
+                        other => unreachable!("{other:?} is never queued"),
                     }
                 }
-                member.pending_hard_states.clear();
-                let recovered = RecoveredState {
-                    stateless: false,
-                    leftover_snapshots: Vec::new(),
-                    hard_state: member.hard_state.clone(),
-                    headers: member.log.iter().map(|batch| (Some(*batch.header()), SlotState::Present)).collect(),
-                    configs: member.log.iter().filter(|batch| batch.has_flag(flag::CONFIG)).cloned().collect(),
-                };
-                member.replica = start_replica(options(node), recovered, member.now);
+                member.restart(node);
                 // Supply the batches that the restarted replica would read from disk.
-                member.replica.on_fetched(member.now, 0, &member.log.clone());
+                member.replica.on_fetched(member.now, 0, &member.log);
                 for other in (0..count).filter(|&other| other != node) {
                     self.break_link(node, other)?;
                 }
@@ -325,18 +312,9 @@ impl Model {
                 let member = &mut self.members[node];
                 let id = NodeId(node as u8 + 1);
                 self.wiped_batches.extend(member.log.drain(..).map(|batch| (id, batch.chain())));
-                member.appends.clear();
-                member.pending_hard_states.clear();
                 // A disk that is formatted for joining has a new incarnation and no configuration.
                 member.hard_state = HardState { incarnation: Incarnation(100 + count as u64), ..HardState::default() };
-                let recovered = RecoveredState {
-                    hard_state: member.hard_state.clone(),
-                    headers: vec![],
-                    configs: vec![],
-                    leftover_snapshots: vec![],
-                    stateless: false,
-                };
-                member.replica = start_replica(options(node), recovered, member.now);
+                member.restart(node);
                 for other in 0..node {
                     self.break_link(node, other)?;
                 }
@@ -351,9 +329,8 @@ impl Model {
 
     fn break_link(&mut self, a: usize, b: usize) -> Result<()> {
         let count = self.members.len();
-        for (local, remote) in [(a, b), (b, a)] {
-            self.links[local * count + remote].clear();
-        }
+        self.links[a * count + b].clear();
+        self.links[b * count + a].clear();
         for (local, remote) in [(a, b), (b, a)] {
             let member = &mut self.members[local];
             member.replica.on_link_down(member.now, NodeId(remote as u8 + 1), false);
@@ -374,19 +351,15 @@ impl Model {
             let member = &mut self.members[node];
             match effect {
                 Effect::Send { to, msg } => {
-                    if let Msg::VoteResponse { epoch, .. } = msg
-                        && member.hard_state.promised < epoch
-                    {
-                        bail!(
-                            "{node_id} responds in epoch {epoch}, but its disk has promised {}",
-                            member.hard_state.promised
-                        );
+                    if let Msg::VoteResponse { epoch, .. } = msg {
+                        let promised = member.hard_state.promised;
+                        ensure!(epoch <= promised, "{node_id} responds in epoch {epoch}, but has saved {promised}");
                     }
                     self.links[node * count + usize::from(to.0) - 1].push_back(msg);
                 }
                 Effect::Store(StoreIn::SaveHardState(hard_state)) => member.pending_hard_states.push_back(hard_state),
                 Effect::Store(request @ (StoreIn::Append { .. } | StoreIn::Truncate { .. })) => {
-                    member.appends.push_back(request);
+                    member.pending_writes.push_back(request);
                 }
                 Effect::Store(StoreIn::Fetch { request_id, from, .. }) => {
                     let batches: Vec<Batch> = member.log.iter().skip(from.0 as usize - 1).cloned().collect();
@@ -411,10 +384,11 @@ impl Model {
         member.replica.check_invariants().map_err(|error| anyhow!("{node_id}: {error}"))
     }
 
-    /// Checks that all nodes commit the same batches, and that a leader commits only batches that a majority has on disk.
+    /// Checks that all nodes commit the same batches, and that a leader commits only batches that a majority has on
+    /// disk.
     fn check_commit(&mut self, node: usize, up_to: Index) -> Result<()> {
         let replica = &self.members[node].replica;
-        let first = self.committed.keys().next_back().map_or(Index(1), |last| last.next());
+        let first = self.committed_chains.keys().next_back().map_or(Index(1), |last| last.next());
         for index in (1..=up_to.0).map(Index) {
             let Some(chain) = replica.log().chain(index) else { continue };
             if index >= first && replica.is_leader() {
@@ -424,18 +398,14 @@ impl Model {
                         || self.wiped_batches.contains(&(id, chain))
                 };
                 // A later configuration may have committed the batch, so a majority of either is enough.
-                let has_quorum =
-                    replica.log().configs().iter().filter(|(index, _)| *index <= up_to).any(|(_, config)| {
-                        config.voters().filter(|voter| has_batch(voter.id)).count() >= config.majority()
-                    });
-                if !has_quorum {
-                    bail!("batch {index} is committed, but is not durable on a majority");
-                }
+                let mut configs = replica.log().configs().iter().filter(|(index, _)| *index <= up_to);
+                let has_quorum = configs.any(|(_, config)| {
+                    config.voters().filter(|voter| has_batch(voter.id)).count() >= config.majority()
+                });
+                ensure!(has_quorum, "batch {index} is committed, but is not durable on a majority");
             }
-            let committed_chain = *self.committed.entry(index).or_insert(chain);
-            if committed_chain != chain {
-                bail!("two different batches are committed at {index}");
-            }
+            let committed_chain = *self.committed_chains.entry(index).or_insert(chain);
+            ensure!(committed_chain == chain, "two different batches are committed at {index}");
         }
         Ok(())
     }
@@ -447,29 +417,24 @@ impl Model {
             let start = text.len();
             let _ = write!(text, "{:?}", member.replica);
             normalize(text, start, member.now);
-            let _ = write!(
-                text,
-                "{:?}{:?}{:?}",
-                member.hard_state.promised, member.hard_state.vote, member.suspects_leader
-            );
+            let HardState { promised, vote, .. } = member.hard_state;
+            let _ = write!(text, "{promised:?}{vote:?}{:?}", member.suspects_leader);
             for batch in &member.log {
                 let _ = write!(text, "{:x}", batch.chain().0);
             }
             let start = text.len();
-            let _ = write!(text, "{:?}{:?}", member.appends, member.pending_hard_states);
+            let _ = write!(text, "{:?}{:?}", member.pending_writes, member.pending_hard_states);
             normalize(text, start, Nanos(0));
         }
         let start = text.len();
-        let remaining =
-            (self.remaining.timeouts, self.remaining.heartbeats, self.remaining.proposals, self.remaining.crashes);
-        let remaining_faults = (self.remaining.link_breaks, self.remaining.changes, self.remaining.wipes);
-        let _ = write!(text, "{:?}{remaining:?}{remaining_faults:?}{:?}", self.links, self.wiped_batches);
+        let _ = write!(text, "{:?}{:?}{:?}", self.links, self.remaining, self.wiped_batches);
         normalize(text, start, Nanos(0));
         checksum::hash128(text.as_bytes())
     }
 }
 
-/// Rewrites `text` from `start` on: reduces timestamps to past, recent or future, and removes the state of random generators.
+/// Rewrites `text` from `start` on: reduces timestamps to past, recent or future, and removes the state of random
+/// generators.
 fn normalize(text: &mut String, start: usize, now: Nanos) {
     let tail = text.split_off(start);
     let mut rest = tail.as_str();
@@ -492,11 +457,11 @@ fn normalize(text: &mut String, start: usize, now: Nanos) {
 
 /// Explores all states within the bounds. Stops at the first violation and returns the path to it.
 pub fn explore(bounds: Bounds) -> Result<Outcome> {
-    let mut seen = HashSet::new();
+    let mut seen_states = HashSet::new();
     let mut text = String::new();
-    let mut outcome = Outcome { states: 0, exhausted: true, states_with_leader: 0, states_with_change: 0 };
+    let mut outcome = Outcome { states: 0, is_exhaustive: true, states_with_leader: 0, states_with_change: 0 };
     let model = Model::new(bounds);
-    seen.insert(model.fingerprint(&mut text));
+    seen_states.insert(model.fingerprint(&mut text));
     let actions = model.actions();
     let mut stack = vec![(model, actions)];
     let mut path: Vec<Action> = Vec::new();
@@ -509,7 +474,7 @@ pub fn explore(bounds: Bounds) -> Result<Outcome> {
         let mut next = model.clone();
         path.push(action);
         next.apply(action).map_err(|error| anyhow!("{error}; after {path:?}"))?;
-        if seen.len() < bounds.max_states && seen.insert(next.fingerprint(&mut text)) {
+        if seen_states.len() < bounds.max_states && seen_states.insert(next.fingerprint(&mut text)) {
             outcome.states_with_leader +=
                 usize::from(next.members.iter().any(|member| member.replica.leader_epoch().is_some()));
             outcome.states_with_change += usize::from(next.members.iter().any(|member| {
@@ -519,11 +484,11 @@ pub fn explore(bounds: Bounds) -> Result<Outcome> {
             let actions = next.actions();
             stack.push((next, actions));
         } else {
-            outcome.exhausted &= seen.len() < bounds.max_states;
+            outcome.is_exhaustive &= seen_states.len() < bounds.max_states;
             path.pop();
         }
     }
-    outcome.states = seen.len();
+    outcome.states = seen_states.len();
     Ok(outcome)
 }
 

@@ -1,10 +1,11 @@
-//! A virtual network. As in TCP, a connection delivers bytes in order and without loss until it breaks. The links beneath it can
-//! delay, stall, reset, or be cut in one or both directions.
+//! A virtual network. As in TCP, a connection delivers bytes in order and without loss until it breaks. The links
+//! beneath it can delay, stall, reset, or be cut in one or both directions.
 //!
-//! A cut link holds back the bytes sent over it. If it stays cut, each side of a connection times out on its own, and the bytes
-//! in flight are lost. Messages are duplicated or reordered only when a sender reconnects and retransmits.
+//! A cut link holds back the bytes sent over it. If it stays cut, each side of a connection times out on its own, and
+//! the bytes in flight are lost. Messages are duplicated or reordered only when a sender reconnects and retransmits.
 
 mod addresses;
+mod client_socket;
 mod datagrams;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -14,8 +15,11 @@ pub use addresses::{
     DNS_CLIENT, FIRST_CONSUL_CLIENT, FIRST_ETCD_CLIENT, FIRST_ZK_CLIENT, address, as_caller, as_outsider,
     as_session_client, caller_id, node_at, outsider_id, session_client_id,
 };
+pub use client_socket::{ClientSocket, DialState, SocketEvent};
 use quorate_base::ports::{CloseReason, Datagrams, Listener, Net};
 use quorate_base::{ConnId, Nanos, NodeId, Rng};
+
+use crate::faults::exponential;
 
 /// The links' delays and fault rates. All probabilities are per buffer sent.
 #[derive(Clone, Debug)]
@@ -35,16 +39,6 @@ impl Default for NetOptions {
     fn default() -> Self {
         NetOptions { delay_min_us: 20, delay_mean_us: 100, loss_rate: 0.0, reset_rate: 0.0, bit_flip_rate: 0.0 }
     }
-}
-
-/// Counts the network's faults by kind.
-#[derive(Clone, Debug, Default)]
-pub struct NetFaultStats {
-    pub resets: u64,
-    pub stalls: u64,
-    pub flips: u64,
-    pub timeouts: u64,
-    pub refused: u64,
 }
 
 /// A scheduled network event. `pair` identifies a connection. Its `side` 0 dialled, and its `side` 1 accepted.
@@ -72,12 +66,14 @@ pub enum NetTask {
         side: usize,
         cut_generation: u64,
     },
+    /// A connection request arrives. `boot` identifies the process that dialled.
     Syn {
         from: NodeId,
         token: u64,
         to: SocketAddr,
         boot: u64,
     },
+    /// The side that dialled learns that the connection is established.
     SynAck {
         pair: u64,
         token: u64,
@@ -111,15 +107,15 @@ struct Endpoint {
     /// Buffers in flight to this end, each with its earliest arrival time.
     inbound: VecDeque<(Nanos, Vec<u8>)>,
     /// The buffer of the send in progress, which is returned on completion.
-    sending: Option<Vec<u8>>,
-    paused: bool,
-    open: bool,
+    send_buffer: Option<Vec<u8>>,
+    is_paused: bool,
+    is_open: bool,
     /// This end was closed gracefully. The other end sees the close after the last byte.
-    closing: bool,
+    is_closing: bool,
     /// The connection was reset. Bytes in flight and later sends are lost, and a `Disconnected` task is scheduled.
-    broken: bool,
+    is_broken: bool,
     /// An `Arrive` task is already scheduled for this end.
-    arriving: bool,
+    is_arrival_scheduled: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -133,30 +129,32 @@ struct Link {
 
 #[derive(Debug, Default)]
 struct Host {
-    up: bool,
+    is_up: bool,
     /// The machine has power, so it refuses connections when no process listens.
     has_power: bool,
     boot: u64,
+    /// The current generation of each connection slot.
     generations: Vec<u32>,
     free_slots: Vec<u32>,
 }
 
+#[derive(Default)]
 pub struct VirtualNet {
-    pairs: BTreeMap<u64, [Endpoint; 2]>,
+    connections: BTreeMap<u64, [Endpoint; 2]>,
     by_conn: BTreeMap<(NodeId, ConnId), (u64, usize)>,
     links: BTreeMap<(NodeId, NodeId), Link>,
     hosts: BTreeMap<NodeId, Host>,
-    datagrams: datagrams::InFlightDatagrams,
+    /// The datagrams in flight, by id.
+    datagrams: BTreeMap<u64, datagrams::Datagram>,
     /// Connections to this node are refused although it is running.
     pub refusing_node: Option<NodeId>,
     last_id: u64,
     rng: Rng,
     pub options: NetOptions,
-    pub fault_stats: NetFaultStats,
-    /// Links cut or restored so far.
+    /// How often a link has been cut or restored.
     pub link_changes: u64,
-    /// The number of disturbances (such as restarts, pauses and link faults) per machine. `disturbed_at` is the time of the
-    /// latest.
+    /// The number of disturbances (such as restarts, pauses and link faults) per machine. `disturbed_at` is the time of
+    /// the latest.
     disturbances: BTreeMap<NodeId, u64>,
     pub disturbed_at: Nanos,
     pub now: Nanos,
@@ -171,23 +169,7 @@ const DIAL_TIMEOUT: Nanos = Nanos(1_000_000_000);
 
 impl VirtualNet {
     pub fn new(rng: Rng) -> VirtualNet {
-        VirtualNet {
-            pairs: BTreeMap::new(),
-            by_conn: BTreeMap::new(),
-            links: BTreeMap::new(),
-            hosts: BTreeMap::new(),
-            datagrams: Default::default(),
-            refusing_node: None,
-            last_id: 0,
-            rng,
-            options: NetOptions::default(),
-            fault_stats: NetFaultStats::default(),
-            link_changes: 0,
-            disturbances: BTreeMap::new(),
-            disturbed_at: Nanos(0),
-            now: Nanos(0),
-            outbox: Vec::new(),
-        }
+        VirtualNet { rng, ..VirtualNet::default() }
     }
 
     /// Records a disturbance that will delay this machine or its traffic.
@@ -206,11 +188,12 @@ impl VirtualNet {
         [(a, b), (b, a)].iter().any(|direction| self.links.get(direction).is_some_and(is_blocked))
     }
 
-    /// Returns the index of the session client at the other end of a node's connection, and whether that end is still open.
+    /// Returns the index of the session client at the other end of a node's connection, and whether that end is still
+    /// open.
     pub fn session_client_of(&self, node: NodeId, conn: ConnId) -> Option<(usize, bool)> {
         let &(pair, side) = self.by_conn.get(&(node, conn))?;
-        let remote_end = &self.pairs.get(&pair)?[1 - side];
-        as_session_client(remote_end.node).map(|index| (index, remote_end.open))
+        let remote_end = &self.connections.get(&pair)?[1 - side];
+        as_session_client(remote_end.node).map(|index| (index, remote_end.is_open))
     }
 
     /// The sockets of one node.
@@ -222,7 +205,7 @@ impl VirtualNet {
     pub fn start(&mut self, node: NodeId) {
         self.record_disturbance(node);
         let host = self.hosts.entry(node).or_default();
-        host.up = true;
+        host.is_up = true;
         host.has_power = true;
         host.boot += 1;
     }
@@ -231,13 +214,13 @@ impl VirtualNet {
     pub fn stop(&mut self, node: NodeId, power_loss: bool) {
         self.record_disturbance(node);
         let host = self.hosts.entry(node).or_default();
-        host.up = false;
+        host.is_up = false;
         host.has_power = !power_loss;
         let node_ends: Vec<(u64, usize)> =
             self.by_conn.iter().filter(|((owner, _), _)| *owner == node).map(|(_, &end_id)| end_id).collect();
         for (pair, side) in node_ends {
             self.release(pair, side);
-            if !self.pairs.contains_key(&pair) {
+            if !self.connections.contains_key(&pair) {
                 continue; // The other end was already closed.
             }
             if power_loss {
@@ -248,7 +231,7 @@ impl VirtualNet {
                 if self.rng.chance(0.5) {
                     self.end_mut(pair, 1 - side).inbound.clear();
                 }
-                self.end_mut(pair, side).closing = true;
+                self.end_mut(pair, side).is_closing = true;
                 self.propagate_close(pair, side);
             }
         }
@@ -302,21 +285,18 @@ impl VirtualNet {
         self.options.bit_flip_rate = 0.0;
     }
 
-    /// Resets all connections between two nodes and drops the bytes in flight. Returns whether there were any connections.
-    pub fn reset(&mut self, a: NodeId, b: NodeId) -> bool {
-        let pairs: Vec<u64> = self.ends_between(a, b).into_iter().map(|(pair, _)| pair).collect();
-        for &pair in &pairs {
+    /// Resets all connections between two nodes and drops the bytes in flight.
+    pub fn reset(&mut self, a: NodeId, b: NodeId) {
+        for (pair, _) in self.ends_between(a, b) {
             self.break_pair(pair);
         }
-        !pairs.is_empty()
     }
 
     fn break_pair(&mut self, pair: u64) {
-        self.fault_stats.resets += 1;
         for side in 0..2 {
             let end = self.end_mut(pair, side);
             end.inbound.clear();
-            end.broken = true;
+            end.is_broken = true;
             let node = end.node;
             self.record_disturbance(node);
             let delay = self.random_delay();
@@ -324,31 +304,29 @@ impl VirtualNet {
         }
     }
 
-    /// Ends of connections at `to` whose other end is at `from`.
+    /// The endpoints at `to` of all connections with `from`.
     fn ends_between(&self, from: NodeId, to: NodeId) -> Vec<(u64, usize)> {
         let is_between = |pair: &[Endpoint; 2], side: usize| pair[side].node == to && pair[1 - side].node == from;
-        self.pairs
+        self.connections
             .iter()
             .flat_map(|(&id, pair)| (0..2).filter(move |&side| is_between(pair, side)).map(move |side| (id, side)))
             .collect()
     }
 
     fn end_mut(&mut self, pair: u64, side: usize) -> &mut Endpoint {
-        &mut self.pairs.get_mut(&pair).expect("the caller found this pair")[side]
+        &mut self.connections.get_mut(&pair).expect("the caller found this pair")[side]
     }
 
     fn random_delay(&mut self) -> Nanos {
-        let mean = self.options.delay_mean_us as f64;
-        let us = self.options.delay_min_us + (-(1.0 - self.rng.next_f64()).ln() * mean) as u64;
-        Nanos(us * 1000)
+        Nanos(1000 * (self.options.delay_min_us + exponential(&mut self.rng, self.options.delay_mean_us)))
     }
 
-    /// How long this side waits on a silent connection before it times out. Between nodes, the side that dialled notices sooner
-    /// because it usually has data in flight. The other side relies on keepalives.
+    /// How long this side waits on a silent connection before it times out. Between nodes, the side that dialled
+    /// notices sooner because it usually has data in flight. The other side relies on keepalives.
     fn random_timeout(&mut self, pair: u64, side: usize) -> Nanos {
         let is_client = |end: &Endpoint| as_session_client(end.node).or(as_caller(end.node)).is_some();
         let (min_ms, max_ms) = match side {
-            _ if self.pairs[&pair].iter().any(is_client) => (800, 4000),
+            _ if self.connections[&pair].iter().any(is_client) => (800, 4000),
             0 => (1200, 2500),
             _ => (2200, 6500),
         };
@@ -361,24 +339,24 @@ impl VirtualNet {
 
     /// Frees this end of the connection.
     fn release(&mut self, pair: u64, side: usize) {
-        let end = &mut self.pairs.get_mut(&pair).expect("released once")[side];
-        if !end.open {
+        let end = &mut self.connections.get_mut(&pair).expect("the connection exists")[side];
+        if !end.is_open {
             return;
         }
-        end.open = false;
+        end.is_open = false;
         end.inbound.clear();
         let (node, conn) = (end.node, end.conn);
         self.by_conn.remove(&(node, conn));
-        let host = self.hosts.get_mut(&node).expect("it had a connection");
+        let host = self.hosts.get_mut(&node).expect("a connection has a host");
         host.generations[conn.slot as usize] += 1;
         host.free_slots.push(conn.slot);
-        if self.pairs[&pair].iter().all(|end| !end.open) {
-            self.pairs.remove(&pair);
+        if self.connections[&pair].iter().all(|end| !end.is_open) {
+            self.connections.remove(&pair);
         }
     }
 
     fn new_conn(&mut self, node: NodeId) -> ConnId {
-        let host = self.hosts.get_mut(&node).expect("a node that runs");
+        let host = self.hosts.get_mut(&node).expect("the node is running");
         let slot = host.free_slots.pop().unwrap_or_else(|| {
             host.generations.push(0);
             host.generations.len() as u32 - 1
@@ -388,8 +366,8 @@ impl VirtualNet {
 
     /// Notifies the other end once `side` has closed and all its bytes have been delivered.
     fn propagate_close(&mut self, pair: u64, side: usize) {
-        let Some(ends) = self.pairs.get(&pair) else { return };
-        if ends[side].closing && ends[1 - side].open && ends[1 - side].inbound.is_empty() {
+        let Some(ends) = self.connections.get(&pair) else { return };
+        if ends[side].is_closing && ends[1 - side].is_open && ends[1 - side].inbound.is_empty() {
             let delay = self.random_delay();
             self.schedule_disconnect(pair, 1 - side, CloseReason::Closed, delay);
         }
@@ -397,15 +375,15 @@ impl VirtualNet {
 
     fn schedule_arrival(&mut self, pair: u64, side: usize) {
         let now = self.now;
-        let Some(ends) = self.pairs.get_mut(&pair) else { return };
+        let Some(ends) = self.connections.get_mut(&pair) else { return };
         let (from, to) = (ends[1 - side].node, ends[side].node);
         let link = self.links.get(&(from, to)).copied().unwrap_or_default();
         let end = &mut ends[side];
-        if end.arriving || end.paused || !end.open || link.is_cut {
+        if end.is_arrival_scheduled || end.is_paused || !end.is_open || link.is_cut {
             return; // Resuming the connection or restoring the link calls this again.
         }
         let Some((due_at, _)) = end.inbound.front() else { return };
-        end.arriving = true;
+        end.is_arrival_scheduled = true;
         self.outbox.push((now.max(*due_at).max(link.stalled_until), NetTask::Arrive { pair, side }));
     }
 
@@ -414,14 +392,14 @@ impl VirtualNet {
         match task {
             NetTask::Arrive { pair, side } => self.arrive(pair, side),
             NetTask::SendComplete { pair, side } => {
-                let end = self.pairs.get_mut(&pair).map(|ends| &mut ends[side])?;
-                let mut buffer = end.sending.take()?;
+                let end = &mut self.connections.get_mut(&pair)?[side];
+                let mut buffer = end.send_buffer.take()?;
                 buffer.clear();
-                end.open.then_some((end.node, OwnedNetEvent::Sent { conn: end.conn, buffer }))
+                end.is_open.then_some((end.node, OwnedNetEvent::Sent { conn: end.conn, buffer }))
             }
             NetTask::Disconnected { pair, side, reason } => {
-                let end = self.pairs.get(&pair).map(|ends| &ends[side])?;
-                if !end.open {
+                let end = &self.connections.get(&pair)?[side];
+                if !end.is_open {
                     return None;
                 }
                 let event = (end.node, OwnedNetEvent::Closed { conn: end.conn, reason });
@@ -429,13 +407,12 @@ impl VirtualNet {
                 Some(event)
             }
             NetTask::Timeout { pair, side, cut_generation } => {
-                let ends = self.pairs.get(&pair)?;
+                let ends = self.connections.get(&pair)?;
                 let (a, b) = (ends[side].node, ends[1 - side].node);
                 let is_still_cut = [(a, b), (b, a)].iter().any(|direction| {
                     self.links.get(direction).is_some_and(|link| link.is_cut && link.generation == cut_generation)
                 });
-                if is_still_cut && self.pairs[&pair][side].open {
-                    self.fault_stats.timeouts += 1;
+                if is_still_cut && self.connections[&pair][side].is_open {
                     self.record_disturbance(a);
                     self.record_disturbance(b);
                     self.end_mut(pair, 1 - side).inbound.clear();
@@ -448,29 +425,29 @@ impl VirtualNet {
             NetTask::Datagram(id) => self.deliver_datagram(id),
             NetTask::Syn { from, token, to, boot } => self.handle_syn(from, token, to, boot),
             NetTask::SynAck { pair, token } => {
-                let end = &self.pairs.get(&pair)?[0];
+                let end = &self.connections.get(&pair)?[0];
                 let event = (end.node, OwnedNetEvent::Dialled { token, conn: end.conn });
-                end.open.then_some(event)
+                end.is_open.then_some(event)
             }
             NetTask::DialFailed { from, token, reason, boot } => {
                 let host = self.hosts.get(&from)?;
-                (host.up && host.boot == boot).then_some((from, OwnedNetEvent::DialFailed { token, reason }))
+                (host.is_up && host.boot == boot).then_some((from, OwnedNetEvent::DialFailed { token, reason }))
             }
         }
     }
 
     fn arrive(&mut self, pair: u64, side: usize) -> Option<(NodeId, OwnedNetEvent)> {
         let (now, bit_flip_rate) = (self.now, self.options.bit_flip_rate);
-        let ends = self.pairs.get_mut(&pair)?;
+        let ends = self.connections.get_mut(&pair)?;
         let (from, to) = (ends[1 - side].node, ends[side].node);
         let link = self.links.get(&(from, to)).copied().unwrap_or_default();
-        // Client frames have no checksum, so their bits are never flipped. In addition, the buffers of session clients are never
-        // split.
+        // Client frames have no checksum, so their bits are never flipped. In addition, the buffers of session clients
+        // are never split.
         let is_session_client = as_session_client(from).or(as_session_client(to)).is_some();
         let is_client_traffic = is_session_client || as_caller(from).or(as_caller(to)).is_some();
         let end = &mut ends[side];
-        end.arriving = false;
-        if !end.open || end.paused || link.is_cut || link.stalled_until > now {
+        end.is_arrival_scheduled = false;
+        if !end.is_open || end.is_paused || link.is_cut || link.stalled_until > now {
             self.schedule_arrival(pair, side);
             return None;
         }
@@ -481,7 +458,6 @@ impl VirtualNet {
             end.inbound.push_front((due_at, rest));
         }
         if self.rng.chance(bit_flip_rate) && !is_client_traffic {
-            self.fault_stats.flips += 1;
             let bit = self.rng.below(bytes.len() as u64 * 8) as usize;
             bytes[bit / 8] ^= 1 << (bit % 8);
         }
@@ -492,20 +468,19 @@ impl VirtualNet {
     }
 
     fn handle_syn(&mut self, from: NodeId, token: u64, to: SocketAddr, boot: u64) -> Option<(NodeId, OwnedNetEvent)> {
-        if !self.hosts.get(&from).is_some_and(|host| host.up && host.boot == boot) {
+        if !self.hosts.get(&from).is_some_and(|host| host.is_up && host.boot == boot) {
             return None;
         }
         let target = node_at(to)?;
-        let reachable = !self.is_cut(from, target) && !self.is_cut(target, from);
-        let (up, has_power) = self.hosts.get(&target).map_or((false, false), |host| (host.up, host.has_power));
-        if !reachable || !has_power {
+        let is_reachable = !self.is_cut(from, target) && !self.is_cut(target, from);
+        let (is_up, has_power) = self.hosts.get(&target).map_or((false, false), |host| (host.is_up, host.has_power));
+        if !is_reachable || !has_power {
             let timeout_at = self.now.plus(DIAL_TIMEOUT);
             self.outbox.push((timeout_at, NetTask::DialFailed { from, token, reason: CloseReason::Broken, boot }));
             return None;
         }
         let reply_at = self.now.plus(self.random_delay());
-        if !up || self.refusing_node == Some(target) {
-            self.fault_stats.refused += 1;
+        if !is_up || self.refusing_node == Some(target) {
             self.outbox.push((reply_at, NetTask::DialFailed { from, token, reason: CloseReason::Refused, boot }));
             return None;
         }
@@ -515,18 +490,18 @@ impl VirtualNet {
             node,
             conn: self.new_conn(node),
             inbound: VecDeque::new(),
-            sending: None,
-            paused: false,
-            open: true,
-            closing: false,
-            broken: false,
-            arriving: false,
+            send_buffer: None,
+            is_paused: false,
+            is_open: true,
+            is_closing: false,
+            is_broken: false,
+            is_arrival_scheduled: false,
         });
         for (side, end) in ends.iter().enumerate() {
             self.by_conn.insert((end.node, end.conn), (pair, side));
         }
         let conn = ends[1].conn;
-        self.pairs.insert(pair, ends);
+        self.connections.insert(pair, ends);
         self.outbox.push((reply_at, NetTask::SynAck { pair, token }));
         Some((target, OwnedNetEvent::Accepted { conn, from: address(from) }))
     }
@@ -546,24 +521,23 @@ impl Net for NodeNet<'_> {
         let is_reset = self.net.rng.chance(self.net.options.reset_rate);
         let stall = if is_lost { Nanos::from_millis(self.net.rng.between(200, 1000)) } else { Nanos(0) };
         let now = self.net.now;
-        let ends = self.net.pairs.get_mut(&pair).expect("found by its connection");
+        let ends = self.net.connections.get_mut(&pair).expect("`by_conn` lists only existing connections");
         let local_end = &mut ends[side];
-        assert!(local_end.sending.is_none(), "{}: a second send before the first has completed", self.node);
+        assert!(local_end.send_buffer.is_none(), "{}: a second send before the first has completed", self.node);
         assert!(!buffer.is_empty(), "{}: an empty send", self.node);
         let bytes = buffer.clone();
-        local_end.sending = Some(buffer);
+        local_end.send_buffer = Some(buffer);
         let remote_end = &mut ends[1 - side];
-        if !remote_end.open || remote_end.broken {
+        if !remote_end.is_open || remote_end.is_broken {
             return; // The event that ends the connection is already scheduled.
         }
-        let earliest = remote_end.inbound.back().map_or(now, |(due_at, _)| *due_at);
-        let due_at = earliest.max(now.plus(delay).plus(stall));
+        let earliest_arrival = remote_end.inbound.back().map_or(now, |(due_at, _)| *due_at);
+        let due_at = earliest_arrival.max(now.plus(delay).plus(stall));
         let queued_bytes: usize = remote_end.inbound.iter().map(|(_, bytes)| bytes.len()).sum();
         remote_end.inbound.push_back((due_at, bytes));
         // If the window is full, the send completes only after delivery.
         let sent_at = if queued_bytes > WINDOW_BYTES { due_at.plus(delay) } else { now.plus(Nanos(2_000)) };
         self.net.outbox.push((sent_at, NetTask::SendComplete { pair, side }));
-        self.net.fault_stats.stalls += u64::from(is_lost);
         if is_reset {
             self.net.break_pair(pair);
         } else {
@@ -571,15 +545,15 @@ impl Net for NodeNet<'_> {
         }
     }
 
-    fn pause(&mut self, conn: ConnId, paused: bool) {
+    fn pause(&mut self, conn: ConnId, is_paused: bool) {
         let Some(&(pair, side)) = self.net.by_conn.get(&(self.node, conn)) else { return };
-        self.net.end_mut(pair, side).paused = paused;
+        self.net.end_mut(pair, side).is_paused = is_paused;
         self.net.schedule_arrival(pair, side);
     }
 
     fn close(&mut self, conn: ConnId) {
         let Some(&(pair, side)) = self.net.by_conn.get(&(self.node, conn)) else { return };
-        self.net.end_mut(pair, side).closing = true;
+        self.net.end_mut(pair, side).is_closing = true;
         self.net.propagate_close(pair, side);
         self.net.release(pair, side);
     }

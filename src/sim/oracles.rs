@@ -1,21 +1,22 @@
-//! Invariants that are checked after every turn by inspecting the nodes and their disks. `README.md` lists the invariants by
-//! number, and the planted bug that each check detects.
+//! Invariants that are checked after every turn by inspecting the nodes and their disks. `README.md` lists the
+//! invariants by number, and the planted bug that each check detects.
 
-mod ballots;
 mod checkpoints;
+mod elections;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Result, anyhow, bail};
-use ballots::Ballots;
+use anyhow::{Result, bail, ensure};
 pub use checkpoints::decode_root;
+use elections::Elections;
 use quorate_base::ports::File;
 use quorate_base::{Build, Chain, Epoch, Index, Member, MemberId, Membership, NodeId, PAGE, checksum};
 use quorate_journal::snapshot::Trailer;
-use quorate_journal::{Batch, Log};
+use quorate_journal::{Batch, BatchHeader, Log};
 use quorate_replica::{LastEntry, Replica};
 
 use crate::disk::VirtualDisk;
+use crate::machine::Machines;
 
 /// The oracles' record of one node, kept across restarts.
 #[derive(Clone, Debug, Default)]
@@ -27,26 +28,28 @@ struct NodeView {
     base: Index,
     /// The node has durably held all committed batches up to this index, and must never lose them.
     retained_commit: Index,
-    /// The highest promised epoch observed on this node.
-    promised: Epoch,
     boot: u64,
-    just_started: bool,
-    /// The newest snapshot that the node has verified. `announced_snapshot` is the newest that it has reported to its peers.
+    /// The current process has not been checked yet.
+    is_first_check: bool,
+    /// The newest snapshot that the node has verified. `announced_snapshot` is the newest that it has reported to its
+    /// peers.
     snapshot: Index,
     announced_snapshot: Index,
     /// The newest snapshot that was checked as a checkpoint.
     checkpoint: Index,
-    /// The sealed snapshot files that the node must keep until it has loaded a state. `None` if it is not waiting for a state.
+    /// The sealed snapshot files that the node must keep until it has loaded a state. `None` if it is not waiting for a
+    /// state.
     required_snapshots: Option<Vec<File>>,
     has_had_state: bool,
-    /// The furthest durable log position since the last truncation. `log_resets` counts the truncations and installs before that.
+    /// The furthest durable log position since the last truncation. `log_resets` counts the truncations and installs
+    /// before that.
     highest_durable: LastEntry,
     log_resets: u64,
     vote: Option<(Epoch, MemberId)>,
     /// On a leader, the epoch and match index of each other member at the last check.
     match_indexes: BTreeMap<MemberId, (Epoch, Index)>,
     /// Damaged slots, each with the disk's fault count when the damage was first seen.
-    damaged: BTreeMap<Index, u64>,
+    damaged_slots: BTreeMap<Index, u64>,
     /// The index of the newest configuration and the number of configurations at the last check.
     configs: Option<(Index, usize)>,
 }
@@ -54,10 +57,10 @@ struct NodeView {
 #[derive(Default)]
 pub struct Oracles {
     /// The chain and epoch of each committed batch, from index 1 on.
-    committed: Vec<(Chain, Epoch)>,
-    ballots: Ballots,
+    committed_batches: Vec<(Chain, Epoch)>,
+    elections: Elections,
     /// Batches that the leader of their own epoch has appended.
-    proposed: BTreeMap<Index, Vec<Chain>>,
+    proposed_batches: BTreeSet<(Index, Chain)>,
     views: BTreeMap<NodeId, NodeView>,
     /// The last base of each replaced disk. Delayed messages may still refer to it.
     bases: BTreeMap<NodeId, Index>,
@@ -73,19 +76,15 @@ pub struct Oracles {
 
 impl Oracles {
     pub fn commit_index(&self) -> Index {
-        Index(self.committed.len() as u64)
-    }
-
-    pub fn leaders(&self) -> &BTreeMap<Epoch, NodeId> {
-        &self.ballots.leaders
+        Index(self.committed_batches.len() as u64)
     }
 
     pub fn epoch(&self, index: Index) -> Option<Epoch> {
-        self.committed.get((index.0 as usize).checked_sub(1)?).map(|(_, epoch)| *epoch)
+        self.committed_batches.get((index.0 as usize).checked_sub(1)?).map(|(_, epoch)| *epoch)
     }
 
     pub fn chain(&self, index: Index) -> Option<Chain> {
-        self.committed.get((index.0 as usize).checked_sub(1)?).map(|(chain, _)| *chain)
+        self.committed_batches.get((index.0 as usize).checked_sub(1)?).map(|(chain, _)| *chain)
     }
 
     /// Forgets a node whose disk the world replaces. The resulting data loss is not the node's fault.
@@ -101,41 +100,36 @@ impl Oracles {
         let view = self.views.entry(node).or_default();
         *view = NodeView {
             retained_commit: view.retained_commit,
-            promised: view.promised,
             boot: view.boot,
             base: view.base,
             highest_durable: view.highest_durable,
             announced_snapshot: view.announced_snapshot,
-            just_started: true,
+            is_first_check: true,
             ..NodeView::default()
         };
     }
 
     /// Checks a node after its turn.
-    pub fn check_node<'a>(
-        &mut self,
-        replica: &Replica,
-        disk: impl Fn(NodeId) -> Option<&'a VirtualDisk>,
-    ) -> Result<()> {
+    pub fn check_node(&mut self, replica: &Replica, machines: &Machines) -> Result<()> {
         let node_id = replica.node_id();
-        let own_disk = disk(node_id).expect("a node that runs has a disk");
+        let own_disk = &machines[node_id].disk;
         self.check_promise(replica, own_disk)?;
         self.record_members(replica);
         self.check_votes(replica, own_disk)?;
-        self.check_leadership(replica, &disk)?;
+        self.check_leadership(replica, machines)?;
         self.check_last_entry(replica)?;
-        self.check_match_indexes(replica, &disk)?;
+        self.check_match_indexes(replica, machines)?;
         self.check_durability(replica, own_disk)?;
-        self.check_commit(replica, &disk)?;
+        self.check_commit(replica, machines)?;
         self.check_config(replica)?;
         self.check_committed_retained(replica)?;
-        self.check_base(replica, &disk)?;
-        self.views.get_mut(&node_id).expect("checked above").just_started = false;
+        self.check_base(replica, machines)?;
+        self.views.get_mut(&node_id).expect("checked above").is_first_check = false;
         Ok(())
     }
 
-    /// Invariants 7 and 16: the disk has completed the body and frame of every batch that the node considers durable. Also
-    /// records the leaders' proposals for invariant 3.
+    /// Invariants 7 and 16: the disk has completed the body and frame of every batch that the node considers durable.
+    /// Also records the leaders' proposals for invariant 3.
     fn check_durability(&mut self, replica: &Replica, own_disk: &VirtualDisk) -> Result<()> {
         let node_id = replica.node_id();
         let log = replica.log();
@@ -159,21 +153,18 @@ impl Oracles {
                 bail!("2: node {node_id} has a batch {index} that does not continue its log");
             }
             if let (Some(epoch), Some(chain)) = (log.epoch(index), log.chain(index))
-                && self.ballots.leaders.get(&epoch) == Some(&node_id)
+                && self.elections.leaders.get(&epoch) == Some(&node_id)
             {
-                let chains = self.proposed.entry(index).or_default();
-                if !chains.contains(&chain) {
-                    chains.push(chain);
-                }
+                self.proposed_batches.insert((index, chain));
             }
         }
         view.last = log.last_index();
         Ok(())
     }
 
-    /// Invariant 2: all nodes commit the same batches. Invariants 4, 8 and 16: a committed batch is durable on a majority of the
-    /// configuration in force at its index.
-    fn check_commit<'a>(&mut self, replica: &Replica, disk: &impl Fn(NodeId) -> Option<&'a VirtualDisk>) -> Result<()> {
+    /// Invariant 2: all nodes commit the same batches. Invariants 4, 8 and 16: a committed batch is durable on a
+    /// majority of the configuration in force at its index.
+    fn check_commit(&mut self, replica: &Replica, machines: &Machines) -> Result<()> {
         let node_id = replica.node_id();
         let log = replica.log();
         let prev_commit = self.views[&node_id].commit;
@@ -189,7 +180,7 @@ impl Oracles {
             let (Some(chain), Some(epoch)) = (log.chain(index), log.epoch(index)) else {
                 bail!("2: node {node_id} commits the unknown batch {index}");
             };
-            if let Some(&(committed_chain, committed_epoch)) = self.committed.get(index.0 as usize - 1) {
+            if let Some(&(committed_chain, committed_epoch)) = self.committed_batches.get(index.0 as usize - 1) {
                 if committed_chain != chain {
                     bail!(
                         "2: at {index} node {node_id} commits a batch of epoch {epoch}, \
@@ -201,30 +192,27 @@ impl Oracles {
             if self.commit_index().next() != index {
                 bail!("2: node {node_id} commits {index}, but no node has committed {}", self.commit_index().next());
             }
-            if !self.proposed.get(&index).is_some_and(|chains| chains.contains(&chain)) {
+            if !self.proposed_batches.contains(&(index, chain)) {
                 bail!("3: at {index} node {node_id} commits a batch that no leader of epoch {epoch} proposed");
             }
             let (_, config) = log.config_for(index);
-            let has_batch = |m: &&Member| {
-                let record = disk(m.id).and_then(|disk| disk.durability.for_member(m));
+            let has_batch = |member: &&Member| {
+                let record = machines[member.id].disk.durability.for_member(member);
                 record.is_some_and(|record| record.has_batch(index, chain))
-                    || self.views.get(&m.id).is_some_and(|view| view.base >= index)
+                    || self.views.get(&member.id).is_some_and(|view| view.base >= index)
             };
             let count = config.voters().filter(has_batch).count();
             // A majority of a later configuration may have committed the batch.
-            let later_configs =
+            let mut later_configs =
                 log.configs().iter().filter(|(log_index, _)| *log_index > index && *log_index <= replica.commit());
-            let has_later_quorum = later_configs
-                .map(|(_, config)| config)
-                .any(|config| config.voters().filter(has_batch).count() >= config.majority());
+            let has_later_quorum =
+                later_configs.any(|(_, config)| config.voters().filter(has_batch).count() >= config.majority());
             if count < config.majority() && !has_later_quorum {
-                bail!(
-                    "8: node {node_id} commits {index} of epoch {epoch}; {count} of {} voters have it on disk",
-                    config.voters().count()
-                );
+                let voters = config.voters().count();
+                bail!("8: node {node_id} commits {index} of epoch {epoch}; {count} of {voters} voters have it on disk");
             }
-            self.committed.push((chain, epoch));
-            self.proposed = self.proposed.split_off(&index);
+            self.committed_batches.push((chain, epoch));
+            self.proposed_batches = self.proposed_batches.split_off(&(index, Chain(0)));
         }
         if log.base().index.0 > 0
             && let Some(chain) = self.chain(log.base().index)
@@ -237,10 +225,11 @@ impl Oracles {
         Ok(())
     }
 
-    /// Invariant 8: truncating a batch also removes its configuration, and a leader has at most one pending membership change.
+    /// Invariant 8: truncating a batch also removes its configuration, and a leader has at most one pending membership
+    /// change.
     fn check_config(&mut self, replica: &Replica) -> Result<()> {
         let (node_id, log) = (replica.node_id(), replica.log());
-        let (config_index, last) = (log.config_index(), log.last_index().max(log.base().index));
+        let (config_index, last) = (log.config_index(), log.last_index());
         // A committed configuration from a snapshot or superblock may be ahead of the log.
         if config_index > last && config_index > self.commit_index() {
             bail!("8: node {node_id} uses the configuration at {config_index}, but its log ends at {last}");
@@ -250,35 +239,34 @@ impl Oracles {
         {
             self.configs.insert(config_index, log.config().clone());
         }
-        let pending = log.configs().iter().filter(|(config_index, _)| *config_index > replica.commit()).count();
-        if replica.is_leader() && log.epoch(config_index) == Some(replica.promised()) && pending > 1 {
-            bail!("8: node {node_id} leads with {pending} uncommitted membership changes");
+        let pending_count = log.configs().iter().filter(|(config_index, _)| *config_index > replica.commit()).count();
+        if replica.is_leader() && log.epoch(config_index) == Some(replica.promised()) && pending_count > 1 {
+            bail!("8: node {node_id} leads with {pending_count} uncommitted membership changes");
         }
         Ok(())
     }
 
-    /// Invariants 5, 17 and 19: a node keeps each committed batch that it has stored, or knows that the batch is damaged.
+    /// Invariants 5, 17 and 19: a node keeps each committed batch that it has stored, or knows that the batch is
+    /// damaged.
     fn check_committed_retained(&mut self, replica: &Replica) -> Result<()> {
         let node_id = replica.node_id();
         let log = replica.log();
         let view = self.views.get_mut(&node_id).expect("checked above");
-        if log.last_index().max(log.base().index) < view.retained_commit {
-            bail!(
-                "5: node {node_id} once held the committed batch {}, but its log now ends at {}",
-                view.retained_commit,
-                log.last_index()
-            );
-        }
+        let (retained_index, last) = (view.retained_commit, log.last_index());
+        ensure!(
+            last >= retained_index,
+            "5: node {node_id} held the committed batch {retained_index}, but its log now ends at {last}"
+        );
         if let Some(chain) = log.chain(view.retained_commit)
-            && view.retained_commit.0 > 0
             && view.retained_commit > log.base().index
-            && self.committed[view.retained_commit.0 as usize - 1].0 != chain
+            && self.committed_batches[view.retained_commit.0 as usize - 1].0 != chain
         {
             bail!("5: node {node_id} replaced the committed batch {}", view.retained_commit);
         }
         // A base replaces the batches below it only after the superblock records the base (`--native`, seed 333).
-        view.retained_commit = view.retained_commit.max(replica.durable_base().min(Index(self.committed.len() as u64)));
-        while let Some(&(chain, _)) = self.committed.get(view.retained_commit.0 as usize)
+        view.retained_commit =
+            view.retained_commit.max(replica.durable_base().min(Index(self.committed_batches.len() as u64)));
+        while let Some(&(chain, _)) = self.committed_batches.get(view.retained_commit.0 as usize)
             && view.retained_commit < replica.durable()
             && log.chain(view.retained_commit.next()) == Some(chain)
         {
@@ -288,54 +276,53 @@ impl Oracles {
     }
 
     /// Invariant 20: the log is discarded only below a snapshot that a majority of the disks have.
-    fn check_base<'a>(&mut self, replica: &Replica, disk: &impl Fn(NodeId) -> Option<&'a VirtualDisk>) -> Result<()> {
+    fn check_base(&mut self, replica: &Replica, machines: &Machines) -> Result<()> {
         let node_id = replica.node_id();
         let base = replica.log().base().index;
         // Snapshot files sort last, so search the files in reverse order.
-        let files = disk(node_id).into_iter().flat_map(|disk| disk.contents().keys().rev());
-        if let Some(newest) = files.map_while(|file| file.snapshot_index()).max() {
-            let recorded = self.snapshots.entry(node_id).or_default();
-            *recorded = newest.max(*recorded);
+        let disk = &machines[node_id].disk;
+        if let Some(newest) = disk.contents().keys().rev().map_while(|file| file.snapshot_index()).max() {
+            let recorded_index = self.snapshots.entry(node_id).or_default();
+            *recorded_index = newest.max(*recorded_index);
         }
         let view = self.views.get_mut(&node_id).expect("checked above");
-        let local = disk(node_id).expect("a node that runs has a disk");
-        let (local, corrupted_files) = (local.contents(), &local.corrupted_files);
-        if let Some(verified) = replica.snapshots().last().map(|base| base.index).filter(|&v| v > view.snapshot) {
-            view.snapshot = verified;
-            let files = [File::Snapshot(verified), File::AltSnapshot(verified)];
+        let (contents, corrupted_files) = (disk.contents(), &disk.corrupted_files);
+        if let Some(verified_index) =
+            replica.snapshots().last().map(|base| base.index).filter(|&index| index > view.snapshot)
+        {
+            view.snapshot = verified_index;
+            let files = [File::Snapshot(verified_index), File::AltSnapshot(verified_index)];
             let is_present =
-                |file| corrupted_files.contains(file) || local.get(file).is_some_and(|image| is_intact(image));
+                |file| corrupted_files.contains(file) || contents.get(file).is_some_and(|image| is_intact(image));
             if !files.iter().any(is_present) {
-                bail!("20: node {node_id} reports the incomplete snapshot at {verified} as verified");
+                bail!("20: node {node_id} reports the incomplete snapshot at {verified_index} as verified");
             }
         }
-        // After a restart, the log must still reach the snapshot that the node has announced. A leader that counted this snapshot
-        // may have discarded the log below it.
-        let last = replica.log().last_index().max(replica.log().base().index);
-        if view.just_started && last < view.announced_snapshot {
-            bail!(
-                "20: node {node_id} announced a snapshot at {}, but its log now ends at {last}",
-                view.announced_snapshot
-            );
+        // After a restart, the log must still reach the snapshot that the node has announced. A leader that counted
+        // this snapshot may have discarded the log below it.
+        let (last, announced_index) = (replica.last_index(), view.announced_snapshot);
+        if view.is_first_check && last < announced_index {
+            bail!("20: node {node_id} announced a snapshot at {announced_index}, but its log now ends at {last}");
         }
         if !replica.is_log_full() {
             view.announced_snapshot = view.announced_snapshot.max(replica.snapshot_index());
         }
-        let awaits_state = (replica.is_loading_state() || replica.is_stateless()) && !replica.is_replacing_log();
+        let awaits_state = (replica.is_loading_state() || replica.is_stateless()) && !replica.is_resetting_log();
         // The node must keep only sealed snapshots. It may delete partly fetched ones.
-        let snapshots = local.iter().rev().take_while(|(file, _)| file.snapshot_index().is_some());
+        let snapshots = contents.iter().rev().take_while(|(file, _)| file.snapshot_index().is_some());
         // A node that has dropped its state to fetch a peer's state must keep only its newest snapshot.
         view.has_had_state |= !replica.is_loading_state() && !replica.is_stateless();
-        let (newest, is_dropped) = (view.snapshot, view.has_had_state);
-        let is_required = |file: &File| !is_dropped || file.snapshot_index() == Some(newest);
+        let (newest, has_dropped_state) = (view.snapshot, view.has_had_state);
+        let is_required = |file: &File| !has_dropped_state || file.snapshot_index() == Some(newest);
         let files =
             || snapshots.filter(|(_, image)| is_sealed(image)).map(|(file, _)| *file).filter(is_required).collect();
         view.required_snapshots = awaits_state.then(|| view.required_snapshots.take().unwrap_or_else(files));
         let mut required_snapshots = view.required_snapshots.iter().flatten();
-        if let Some(deleted_file) = required_snapshots.find(|file| !local.contains_key(file)) {
+        if let Some(deleted_file) = required_snapshots.find(|file| !contents.contains_key(file)) {
             bail!("20: node {node_id} removed {deleted_file} before it had loaded a state");
         }
-        let has_file = |index| [File::Snapshot(index), File::AltSnapshot(index)].iter().any(|f| local.contains_key(f));
+        let has_file =
+            |index| [File::Snapshot(index), File::AltSnapshot(index)].iter().any(|file| contents.contains_key(file));
         if base.0 > 0 && !replica.is_stateless() && !has_file(base) {
             bail!("20: node {node_id} has its base at {base}, but no snapshot file for it");
         }
@@ -343,64 +330,51 @@ impl Oracles {
             return Ok(());
         }
         view.base = base;
-        if base > replica.commit() || base > Index(self.committed.len() as u64) {
+        if base > replica.commit() || base > Index(self.committed_batches.len() as u64) {
             bail!("20: node {node_id} has its base at {base}, which is not committed");
         }
-        let has_snapshot = |m: &&Member| self.snapshots.get(&m.id).is_some_and(|newest| *newest >= base);
+        let has_snapshot = |member: &&Member| self.snapshots.get(&member.id).is_some_and(|newest| *newest >= base);
         // The leader may have used a configuration that this node has not received yet.
-        let local = replica.log().configs().iter().map(|(_, config)| config);
+        let local_configs = replica.log().configs().iter().map(|(_, config)| config);
         let config_index = replica.log().config_for(base).0;
-        let mut configs = local.chain(self.configs.range(config_index..).map(|(_, config)| config));
+        let mut configs = local_configs.chain(self.configs.range(config_index..).map(|(_, config)| config));
         let has_quorum = |config: &Membership| config.voters().filter(has_snapshot).count() >= config.majority();
-        // A node may discard a damaged log that its own snapshot covers. Such a log is useless and prevents the node from
-        // leading.
-        let was_damaged = view.damaged.range(..=base).next().is_some();
+        // A node may discard a damaged log that its own snapshot covers. Such a log is useless and prevents the node
+        // from leading.
+        let was_damaged = view.damaged_slots.range(..=base).next().is_some();
         // Check only voters. A learner or a new node may not know the other members yet, and relies on the leader.
         if replica.config().is_voter(replica.member_id()) && !was_damaged && !configs.any(has_quorum) {
-            bail!(
-                "20: node {node_id} discards the log up to {base}, but no majority has a snapshot: {:?}",
-                self.snapshots
-            );
+            let snapshots = &self.snapshots;
+            bail!("20: node {node_id} discards the log up to {base}, but no majority has a snapshot: {snapshots:?}");
         }
         Ok(())
     }
 
-    /// Invariant 19: every batch that recovery reports as present is intact on disk. Batches up to `watermark` are exempt,
-    /// because recovery trusts their frames and the node detects damage only when it reads them.
+    /// Invariant 19: every batch that recovery reports as present is intact on disk. Batches up to `watermark` are
+    /// exempt, because recovery trusts their frames and the node detects damage only when it reads them.
     pub fn check_recovery(&self, node: NodeId, log: &Log, watermark: Index, disk: &VirtualDisk) -> Result<()> {
         for slot in log.slots().filter(|slot| slot.is_present() && slot.index > watermark) {
-            let (Some(header), Some(location)) = (slot.header, log.location(slot.index)) else { continue };
-            let image = disk.contents().get(&File::Segment(location.file));
-            let start = location.body_offset() as usize;
-            let stored_bytes = image.and_then(|image| image.get(start..start + header.length as usize));
-            if stored_bytes.and_then(|bytes| Batch::verify(bytes).ok()) != Some(header) {
+            if slot.header.is_some_and(|header| is_corrupt(disk, log, slot.index, &header)) {
                 bail!("19: node {node} reports batch {} as present, but it is not intact on disk", slot.index);
             }
         }
         Ok(())
     }
 
-    /// Invariant 18: a batch that the node considers repaired is intact on disk, unless the disk has had another fault since.
+    /// Invariant 18: a batch that the node considers repaired is intact on disk, unless the disk has had another fault
+    /// since.
     pub fn check_repairs(&mut self, replica: &Replica, log: &Log, disk: &VirtualDisk) -> Result<()> {
         let node_id = replica.node_id();
         let fault_count = disk.fault_stats.total();
         let view = self.views.entry(node_id).or_default();
         let is_missing = |index: Index| replica.log().is_unknown(index) || replica.log().is_repairing(index);
-        let (still_damaged, repaired): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut view.damaged).into_iter().partition(|(index, _)| is_missing(*index));
-        view.damaged = still_damaged.into_iter().collect();
+        let repaired_slots: Vec<_> = view.damaged_slots.extract_if(.., |index, _| !is_missing(*index)).collect();
         for index in replica.log().all_missing() {
-            view.damaged.entry(index).or_insert(fault_count);
+            view.damaged_slots.entry(index).or_insert(fault_count);
         }
-        for (index, faults_before) in repaired {
-            let Some(header) = replica.log().header(index).filter(|_| faults_before == fault_count) else {
-                continue;
-            };
-            let Some(location) = log.location(index) else { continue };
-            let image = disk.contents().get(&File::Segment(location.file));
-            let start = location.body_offset() as usize;
-            let stored_bytes = image.and_then(|image| image.get(start..start + header.length as usize));
-            if stored_bytes.and_then(|bytes| Batch::verify(bytes).ok()).as_ref() != Some(header) {
+        for (index, faults_before) in repaired_slots {
+            let header = replica.log().header(index).filter(|_| faults_before == fault_count);
+            if header.is_some_and(|header| is_corrupt(disk, log, index, header)) {
                 bail!("18: node {node_id} reports batch {index} as repaired, but it is not intact on disk");
             }
         }
@@ -409,24 +383,27 @@ impl Oracles {
 
     /// Invariant 10: all nodes have the same state at the same index.
     pub fn check_digest(&mut self, node: NodeId, index: Index, digest: u128) -> Result<()> {
-        match self.digests.get(&index) {
-            Some(&(other, recorded)) if recorded != digest => {
-                Err(anyhow!("10: at {index} the states of nodes {other} and {node} differ"))
-            }
-            Some(_) => Ok(()),
-            None => {
-                self.digests.insert(index, (node, digest));
-                Ok(())
-            }
-        }
+        let (other, first_digest) = *self.digests.entry(index).or_insert((node, digest));
+        ensure!(digest == first_digest, "10: at {index} the states of nodes {other} and {node} differ");
+        Ok(())
     }
+}
+
+/// Whether the log has a location for the batch at `index`, and the bytes there are not the batch with this header.
+fn is_corrupt(disk: &VirtualDisk, log: &Log, index: Index, header: &BatchHeader) -> bool {
+    let Some(location) = log.location(index) else { return false };
+    let image = disk.contents().get(&File::Segment(location.file));
+    let start = location.body_offset() as usize;
+    let stored_bytes = image.and_then(|image| image.get(start..start + header.length as usize));
+    stored_bytes.and_then(|bytes| Batch::verify(bytes).ok()).as_ref() != Some(header)
 }
 
 fn decode_trailer(image: &[u8]) -> Option<Result<Option<Trailer>, (u16, Build)>> {
     image.len().checked_sub(PAGE).map(|offset| Trailer::decode(&image[offset..]))
 }
 
-/// Whether a snapshot file was completely written. The file may have been damaged since, or may come from another build.
+/// Whether a snapshot file was completely written. The file may have been damaged since, or may come from another
+/// build.
 fn is_sealed(image: &[u8]) -> bool {
     !matches!(decode_trailer(image), None | Some(Ok(None)))
 }

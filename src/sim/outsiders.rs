@@ -1,9 +1,9 @@
-//! Outsiders are non-members that connect to the peer ports and pose as members (`--outsiders`). Some are former members, and
-//! some use a member's id with another incarnation. They send random replica messages with arbitrary epochs. For outsiders that
-//! know the cluster secret, see `impostors`.
+//! Outsiders are non-members that connect to the peer ports and pose as members (`--outsiders`). Some are former
+//! members, and some use a member's id with another incarnation. They send random replica messages with arbitrary
+//! epochs. For outsiders that know the cluster secret, see `impostors`.
 //!
-//! These worlds also partition a voter during several membership changes and need its vote afterwards. The rules that reject
-//! outsiders must not lock out such a voter.
+//! These worlds also partition a voter during several membership changes and need its vote afterwards. The rules that
+//! reject outsiders must not lock out such a voter.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ use crate::phases::Phase;
 use crate::targeted_faults::FaultAction;
 use crate::world::{Event, World};
 
-const COUNT: usize = 3;
+const OUTSIDER_COUNT: usize = 3;
 /// Real elections never reach this epoch. A node that promises it has accepted an outsider's message.
 pub const FORGED_EPOCH_MIN: u64 = 1 << 31;
 
@@ -31,33 +31,23 @@ pub struct Outsiders {
     /// The ids of members that were removed or whose disks were replaced.
     pub(super) former_members: Vec<MemberId>,
     pub(super) exchanges: Exchanges,
-    dials: u64,
+    dial_count: u64,
     /// Until this time, one voter is partitioned while the membership changes.
     isolated_until: Nanos,
 }
 
-impl Outsiders {
-    /// Generates a configuration with several voters and membership changes. It has a cluster secret with probability 0.3.
-    pub fn random_swarm(rng: &mut Rng) -> SwarmConfig {
-        loop {
-            let mut swarm = SwarmConfig::random(rng);
-            if swarm.voters > 1 {
-                (swarm.has_outsiders, swarm.has_secret) = (true, rng.chance(0.3));
-                if !swarm.enabled_faults.contains(&Fault::ChangeMembers) {
-                    swarm.enabled_faults.push(Fault::ChangeMembers);
-                }
-                return swarm;
-            }
-        }
-    }
-}
-
 impl World {
+    /// Creates a world with outsiders and membership changes. It has a cluster secret with probability 0.3.
     pub fn with_outsiders(seed: u64) -> World {
         let mut rng = Rng::new(seed ^ 0x5712 << 32);
-        let swarm = Outsiders::random_swarm(&mut rng);
+        let mut swarm = SwarmConfig::random_replicated(&mut rng);
+        swarm.has_outsiders = true;
+        swarm.has_secret = rng.chance(0.3);
+        if !swarm.enabled_faults.contains(&Fault::ChangeMembers) {
+            swarm.enabled_faults.push(Fault::ChangeMembers);
+        }
         let mut world = World::from_swarm(seed, swarm, rng);
-        for index in 0..COUNT {
+        for index in 0..OUTSIDER_COUNT {
             world.net.start(outsider_id(index));
             world.schedule(Nanos::from_millis(20), Event::Outsider(index));
         }
@@ -74,10 +64,10 @@ impl World {
 
     pub(super) fn step_outsider(&mut self, index: usize) {
         self.isolate_during_changes();
-        let (to, sender) = (*self.fault_rng.pick(&self.endpoints()), outsider_id(index));
+        let (to, sender) = (*self.fault_rng.pick(&self.machines.members()), outsider_id(index));
         let Some(outsiders) = &mut self.outsiders else { return };
-        outsiders.dials += 1;
-        let token = outsiders.dials;
+        outsiders.dial_count += 1;
+        let token = outsiders.dial_count;
         self.net.now = self.now;
         self.net.for_node(sender).dial(token << 8 | u64::from(to.0), address(to));
         let max_pause_ms = if self.phase == Phase::Faults { 20 } else { 200 };
@@ -90,40 +80,25 @@ impl World {
             return self.on_impostor_event(index, event);
         };
         let to = NodeId(token as u8);
-        let mut bytes = Vec::new();
         let from = self.pick_identity(to);
-        let promised = self.machines[usize::from(to.0) - 1].replica().map_or(Epoch(0), |node| node.promised());
-        let last = self.machines[usize::from(to.0) - 1].replica().map_or(Index(0), |node| node.last_index());
+        let promised = self.machines[to].replica().map_or(Epoch(0), |node| node.promised());
+        let last = self.machines[to].replica().map_or(Index(0), |node| node.last_index());
         let rng = &mut self.fault_rng;
         let peer_state = PeerState { boot: BootCount(rng.next_u64() >> 16), promised, last_index: last, max_level: 9 };
-        let own_address = rng.chance(0.5).then(|| address(outsider_id(index)));
-        let hello = Hello {
-            cluster: CLUSTER,
-            from,
-            to,
-            peer_state,
-            connection_seq: token,
-            address: own_address,
-            nonce: rng.chance(0.5).then_some([7; 32]),
-            signature: None,
-        };
+        let address = rng.chance(0.5).then(|| address(outsider_id(index)));
+        let nonce = rng.chance(0.5).then_some([7; 32]);
+        let hello =
+            Hello { cluster: CLUSTER, from, to, peer_state, connection_seq: token, address, nonce, signature: None };
         let mut messages = Vec::new();
         for _ in 0..rng.between(1, 8) {
             random_message(rng, from, promised, last).encode(&mut messages);
         }
-        if self.fault_rng.chance(0.3) && self.start_attack(index, conn, hello, &messages) {
-            return self.schedule_disconnect(index, conn);
+        if !(self.fault_rng.chance(0.3) && self.start_attack(index, conn, hello, &messages)) {
+            self.log(|| format!("  a non-member connects to node {to} as node {from}"));
+            let mut bytes = Vec::new();
+            hello.encode(&mut bytes);
+            self.net.for_node(outsider_id(index)).send(conn, [bytes, messages].concat());
         }
-        hello.encode(&mut bytes);
-        bytes.extend(messages);
-        self.log(|| format!("  a non-member connects to node {to} as node {from}"));
-        self.net.now = self.now;
-        let net = &mut self.net.for_node(outsider_id(index));
-        net.send(conn, bytes);
-        self.schedule_disconnect(index, conn);
-    }
-
-    fn schedule_disconnect(&mut self, index: usize, conn: ConnId) {
         let delay = Nanos::from_millis(self.fault_rng.between(1, 50));
         self.schedule(delay, Event::Disconnect(index, conn));
     }
@@ -134,8 +109,8 @@ impl World {
         self.outsiders.iter_mut().for_each(|outsiders| drop(outsiders.exchanges.remove(&(index, conn))));
     }
 
-    /// Picks the identity that an outsider presents to node `to`. Avoids identities that the node may still consider members and
-    /// therefore cannot reject. A lagging node may even learn of a former member's addition later.
+    /// Picks the identity that an outsider presents to node `to`. Avoids identities that the node may still consider
+    /// members and therefore cannot reject. A lagging node may even learn of a former member's addition later.
     fn pick_identity(&mut self, to: NodeId) -> MemberId {
         let unknown_id = MemberId { id: NodeId(9), incarnation: Incarnation(self.fault_rng.next_u64()) };
         let wrong_incarnation = MemberId { id: NodeId(to.0 % self.swarm.voters + 1), ..unknown_id };
@@ -145,8 +120,8 @@ impl World {
             1 => unknown_id,
             _ => wrong_incarnation,
         };
-        let replica = self.machines[usize::from(to.0) - 1].replica();
-        let newest_config = self.replicas().map(|(_, _, node)| node.log().config_index()).max();
+        let replica = self.machines[to].replica();
+        let newest_config = self.machines.replicas().map(|node| node.log().config_index()).max();
         let could_be_member = replica
             .is_none_or(|node| node.is_possible_member(member_id) || Some(node.log().config_index()) < newest_config);
         if could_be_member { unknown_id } else { member_id }
@@ -186,13 +161,10 @@ fn random_message(rng: &mut Rng, sender: MemberId, promised: Epoch, last: Index)
     match rng.below(18) {
         0 => Msg::PreVote { epoch, last_entry },
         1 => Msg::PreVoteResponse { epoch, granted },
-        2 | 3 => Msg::Vote(Vote {
-            epoch,
-            last_entry,
-            resolve_only: !granted,
-            transfer: rng.chance(0.5),
-            lost_index: Some(index),
-        }),
+        2 | 3 => {
+            let (resolve_only, transfer) = (!granted, rng.chance(0.5));
+            Msg::Vote(Vote { epoch, last_entry, resolve_only, transfer, lost_index: Some(index) })
+        }
         4 => Msg::VoteResponse {
             epoch,
             granted,
@@ -208,15 +180,10 @@ fn random_message(rng: &mut Rng, sender: MemberId, promised: Epoch, last: Index)
             needs_response: granted,
             batches: vec![],
         }),
-        7 => Msg::AppendResponse {
-            epoch,
-            read_round,
-            received: last,
-            durable: last,
-            snapshot: last,
-            lease_ms: 900,
-            capacity: 0,
-        },
+        7 => {
+            let (received, durable, snapshot) = (last, last, last);
+            Msg::AppendResponse { epoch, read_round, received, durable, snapshot, lease_ms: 900, capacity: 0 }
+        }
         8 => Msg::AppendRejected { epoch, read_round, hint: index, hint_epoch: promised },
         9 => Msg::SnapshotOffer {
             epoch,

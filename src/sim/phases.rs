@@ -17,8 +17,11 @@ const CONSUL_EXPIRY_GRACE: Nanos = Nanos(22_000_000_000);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
+    /// Faults are injected while clients run.
     Faults,
+    /// The faults have ended, and the cluster must serve clients again.
     Healing,
+    /// The clients have stopped, and all members must reach the same state.
     Converging,
     /// Every copy of one batch is damaged. A node must report it, and no node may lead.
     DataLoss,
@@ -27,7 +30,7 @@ pub enum Phase {
 
 impl World {
     pub(super) fn advance_phase(&mut self) {
-        let elapsed = Nanos(self.now.0 - self.phase_started_at.0);
+        let elapsed = self.now.since(self.phase_started_at);
         if self.phase != Phase::Faults && self.stats.events.is_multiple_of(64) {
             self.configure_trusted_peers();
         }
@@ -35,7 +38,7 @@ impl World {
             Phase::Faults => {
                 let is_complete = self.stats.faults >= self.swarm.fault_count
                     && self.stats.crashes > 0
-                    && self.clients.acked >= OPS_MIN - HEALING_OPS_MIN;
+                    && self.clients.acked_count >= OPS_MIN - HEALING_OPS_MIN;
                 if is_complete || elapsed > FAULT_PHASE_MAX {
                     self.stop_faults();
                     self.faults_ended_at = self.now;
@@ -44,7 +47,7 @@ impl World {
                 }
             }
             Phase::Healing => {
-                let served_ops = self.clients.acked - self.acked_before_phase;
+                let served_ops = self.clients.acked_count - self.acked_before_phase;
                 self.capture_late_image(served_ops);
                 if self.advance_script(self.has_enough_acks() && self.pending_changes.is_empty()) {
                     self.enter_phase(Phase::Converging);
@@ -68,8 +71,7 @@ impl World {
                     let has_data_loss = self.swarm.loses_all_copies && self.failure.is_none() && self.lose_all_copies();
                     self.enter_phase(if has_data_loss { Phase::DataLoss } else { Phase::Finished });
                 } else if elapsed > self.convergence_timeout() && !self.end_if_unrecoverable() {
-                    let reason = self.busy_reason();
-                    self.fail(format!("32: the members have not converged: {reason}"));
+                    self.fail(format!("32: the members have not converged: {}", self.busy_reason()));
                 }
             }
             Phase::DataLoss => self.check_loss_reported(elapsed > RECOVERY_TIMEOUT),
@@ -82,13 +84,13 @@ impl World {
     }
 
     pub(super) fn has_enough_acks(&self) -> bool {
-        self.clients.acked >= OPS_MIN && self.clients.acked - self.acked_before_phase >= HEALING_OPS_MIN
+        self.clients.acked_count >= OPS_MIN && self.clients.acked_count - self.acked_before_phase >= HEALING_OPS_MIN
     }
 
     pub(super) fn enter_phase(&mut self, phase: Phase) {
-        self.log(|| format!("{phase:?}, {} operations acknowledged", self.clients.acked));
+        self.log(|| format!("{phase:?}, {} operations acknowledged", self.clients.acked_count));
         self.phase = phase;
         self.phase_started_at = self.now;
-        self.acked_before_phase = self.clients.acked;
+        self.acked_before_phase = self.clients.acked_count;
     }
 }

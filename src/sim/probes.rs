@@ -1,10 +1,10 @@
-//! Simulates the network probes of Consul health checks, in place of the runtime's `probes.rs`. A host responds unless its link
-//! is cut. A service's port accepts connections unless the simulated host has closed it.
+//! Simulates the network probes of Consul health checks, in place of the runtime's `probes.rs`. A host responds unless
+//! its link is cut. A service's port accepts connections unless the simulated host has closed it.
 
 use std::cell::RefCell;
 
 use quorate_base::{Nanos, NodeId};
-use quorate_doors::probe::{AddressPolicy, Endpoint, Event as Word, Probe, Step};
+use quorate_doors::probe::{AddressPolicy, Endpoint, Event as ProbeEvent, Probe, Step};
 
 use crate::callers::{HOST_PORT, RESPONSE_TIMEOUT};
 use crate::net::as_caller;
@@ -16,8 +16,8 @@ thread_local! {
     static STARTED_PROBES: RefCell<Vec<Probe>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Queues a probe in `STARTED_PROBES`. The queue is thread-local, because the door calls this through a function pointer and has
-/// no access to the world.
+/// Queues a probe in `STARTED_PROBES`. The queue is thread-local, because the door calls this through a function
+/// pointer and has no access to the world.
 pub fn enqueue(probe: Probe) {
     STARTED_PROBES.with_borrow_mut(|probes| probes.push(probe));
 }
@@ -33,7 +33,7 @@ impl World {
     /// Schedules the probes that a node has started in its turn.
     pub(super) fn schedule_probes(&mut self, node: NodeId) {
         for mut probe in STARTED_PROBES.take() {
-            let Step::Connect(endpoint) = probe.protocol.on_event(Word::Started) else {
+            let Step::Connect(endpoint) = probe.protocol.on_event(ProbeEvent::Started) else {
                 self.fail("O: a probe that does not connect");
                 continue;
             };
@@ -44,7 +44,7 @@ impl World {
             // Some probes take so long that another server owns the check when they finish.
             let is_slow = self.phase == Phase::Faults && self.rng.chance(0.1);
             let max_delay = if is_slow { RESPONSE_TIMEOUT.0 * 2 } else { 20_000_000 };
-            let (boot, delay) = (self.machine(node).boot, Nanos(self.rng.between(100_000, max_delay)));
+            let (boot, delay) = (self.machines[node].boot, Nanos(self.rng.between(100_000, max_delay)));
             self.schedule(delay, Event::Probe { node, boot, probe: Box::new(PendingProbe { probe, endpoint }) });
         }
     }
@@ -52,13 +52,13 @@ impl World {
     /// Completes a probe's connection attempt and reports the result.
     pub(super) fn complete_probe(&mut self, node: NodeId, PendingProbe { mut probe, endpoint }: PendingProbe) {
         let mut step = match self.connect_error(node, &endpoint, &probe.policy) {
-            None => probe.protocol.on_event(Word::Connected),
-            Some((error, host_responded)) => {
-                probe.protocol.on_event(Word::Failed { reason: error.into(), is_reachable: host_responded })
+            None => probe.protocol.on_event(ProbeEvent::Connected),
+            Some((error, is_reachable)) => {
+                probe.protocol.on_event(ProbeEvent::Failed { reason: error.into(), is_reachable })
             }
         };
         while !matches!(step, Step::Done(..)) {
-            step = probe.protocol.on_event(Word::TimedOut);
+            step = probe.protocol.on_event(ProbeEvent::TimedOut);
         }
         if let Step::Done(status, output) = step {
             self.log(|| format!("  node {node} finds {}:{} {status}", endpoint.host, endpoint.port));

@@ -12,12 +12,12 @@ pub enum Scenario {
     /// Adds ZooKeeper sessions.
     Sessions,
     /// Adds clients of the native door, and ZooKeeper clients in a third of the worlds.
-    Realms,
+    Native,
     /// Adds etcd clients and two native clients.
     Etcd,
     /// Adds Consul clients and two native clients.
     Consul,
-    /// Like `Realms`, on machines with several cores.
+    /// Like `Native`, on machines with several cores.
     Cores,
     /// Adds non-members that connect to the peer ports.
     Outsiders,
@@ -27,7 +27,6 @@ pub enum Scenario {
 
 #[derive(Clone, Debug)]
 pub struct RunResult {
-    pub seed: u64,
     /// A hash of the sequence of events. The same seed always gives the same hash.
     pub hash: u64,
     pub failure: Option<String>,
@@ -36,17 +35,17 @@ pub struct RunResult {
     pub summary: String,
 }
 
-/// Runs the world of this seed. With `print`, prints a trace.
-pub fn run(scenario: Scenario, seed: u64, print: bool) -> RunResult {
+/// Runs the world of this seed. With `prints_trace`, prints a trace.
+pub fn run(scenario: Scenario, seed: u64, prints_trace: bool) -> RunResult {
     let mut world = match scenario {
         Scenario::Plain => World::new(seed),
         Scenario::Sessions => World::with_session_clients(seed),
-        Scenario::Realms | Scenario::Etcd | Scenario::Consul | Scenario::Cores => World::with_callers(seed, scenario),
+        Scenario::Native | Scenario::Etcd | Scenario::Consul | Scenario::Cores => World::with_callers(seed, scenario),
         Scenario::Outsiders => World::with_outsiders(seed),
         Scenario::FirstSeconds => World::with_first_seconds(seed),
     };
-    world.trace.print = print;
-    if print {
+    world.trace.is_printed = prints_trace;
+    if prints_trace {
         println!("{:#?}", world.swarm);
     }
     world.run();
@@ -54,12 +53,12 @@ pub fn run(scenario: Scenario, seed: u64, print: bool) -> RunResult {
     let summary = format!(
         "{} voters, {} operations acknowledged, {} faults, {} crashes in {:.1} s",
         world.swarm.voters,
-        world.clients.acked,
+        world.clients.acked_count,
         world.stats.faults,
         world.stats.crashes,
         world.now.0 as f64 / 1e9
     );
-    RunResult { seed, hash: world.trace.hash, failure: world.failure.take(), stats: world.stats.clone(), summary }
+    RunResult { hash: world.trace.hash, failure: world.failure, stats: world.stats, summary }
 }
 
 #[cfg(test)]
@@ -81,8 +80,10 @@ mod tests {
 
     fn assert_deterministic(seeds: std::ops::RangeInclusive<u64>) {
         use Scenario::*;
-        let scenarios = [Plain, Sessions, Realms, Etcd, Consul, Cores, Outsiders, FirstSeconds];
-        for (scenario, seed) in scenarios.into_iter().flat_map(|s| seeds.clone().map(move |n| (s, n))) {
+        let scenarios = [Plain, Sessions, Native, Etcd, Consul, Cores, Outsiders, FirstSeconds];
+        for (scenario, seed) in
+            scenarios.into_iter().flat_map(|scenario| seeds.clone().map(move |seed| (scenario, seed)))
+        {
             let (first, second) = (run(scenario, seed, false), run(scenario, seed, false));
             assert_eq!((first.hash, &first.failure), (second.hash, &second.failure), "{scenario:?} {seed}");
         }

@@ -24,19 +24,18 @@ macro_rules! stats {
 
 stats! {
     events,
-    turns,
-    /// Faults injected. `crashes` counts the processes that they killed.
+    /// The number of injected faults. `crashes` counts the processes that they killed.
     faults,
     crashes,
     crashes_in_recovery,
     halts,
-    /// Clusters that raised their feature level. `too_old` counts the nodes that halted because their build did not support the
-    /// new level.
+    /// Clusters that raised their feature level. `outdated_builds` counts the nodes that halted because their build did
+    /// not support the new level.
     level_upgrades,
-    too_old,
-    /// Acknowledged operations. `unknown` counts the operations whose outcome stayed unknown.
-    acked,
-    unknown,
+    outdated_builds,
+    /// Acknowledged operations. `unknown_outcomes` counts the operations whose outcome stayed unknown.
+    acked_ops,
+    unknown_outcomes,
     /// Writes rejected because no majority had disk space.
     rejected_disk_full,
     elections,
@@ -63,7 +62,8 @@ stats! {
     /// Bytes of checkpoint deltas that members have received.
     received_bytes,
     installs,
-    wraps,
+    /// How often a segment file was reused.
+segment_reuses,
     member_changes,
     /// Reads whose leader changed before they were confirmed.
     read_races,
@@ -75,8 +75,8 @@ stats! {
     /// Writes that landed after their process had died.
     late_writes,
     lost_writes,
-    misdirected,
-    flipped,
+    misdirected_ops,
+    bit_flips,
     disk_errors,
     leader_down_hints,
     /// Requests that clients retried.
@@ -90,18 +90,19 @@ stats! {
     states_lost,
     /// Worlds in which every snapshot was damaged at the end.
     all_snapshots_lost,
-    /// For `--sessions`: responses, watch events, events delivered after a reconnect, resumed sessions and expired sessions.
+    /// For `--sessions`: responses, watch events, events delivered after a reconnect, resumed sessions and expired
+    /// sessions.
     session_replies,
     session_events,
-    session_missed,
+    session_catch_up_events,
     session_reconnects,
     sessions_expired,
-    /// For native clients: responses, watch events, retried requests, watches cancelled by compaction, and expired leases and
-    /// sessions.
-    caller_replies,
-    caller_events,
-    caller_resent,
-    caller_compacted,
+    /// For native clients: responses, watch events, retried requests, watches cancelled by compaction, and expired
+    /// leases and sessions.
+    native_replies,
+    native_events,
+    native_retries,
+    watches_compacted,
     leases_expired,
     /// Rejected messages and admin commands from non-members.
     outsider_messages,
@@ -116,7 +117,8 @@ stats! {
     consul_blocking_replies,
     consul_expired,
     consul_probes,
-    /// For ZooKeeper clients in `--native`: responses, watch events, removed container and TTL znodes, and failed multis.
+    /// For ZooKeeper clients in `--native`: responses, watch events, removed container and TTL znodes, and failed
+    /// multis.
     zk_replies,
     zk_events,
     nodes_reaped,
@@ -174,8 +176,8 @@ impl Stats {
 
     /// The counters that must be above zero after a few hundred seeds.
     pub fn required_counters(&self, scenario: Scenario) -> Vec<(&'static str, u64)> {
-        if scenario == Scenario::FirstSeconds {
-            return vec![
+        match scenario {
+            Scenario::FirstSeconds => vec![
                 ("members that returned alone", self.outages),
                 ("snapshot installs", self.installs),
                 ("member changes", self.member_changes),
@@ -183,126 +185,116 @@ impl Stats {
                 ("etcd reads served without a leader", self.leaderless_etcd),
                 ("Consul reads served without a leader", self.leaderless_consul),
                 ("DNS queries served without a leader", self.leaderless_dns),
-                ("responses to native clients", self.caller_replies),
+                ("responses to native clients", self.native_replies),
                 ("responses to etcd clients", self.etcd_replies),
                 ("responses to Consul clients", self.consul_replies),
                 ("responses to ZooKeeper clients", self.zk_replies),
-            ];
-        }
-        if scenario == Scenario::Outsiders {
-            return vec![
+            ],
+            Scenario::Outsiders => vec![
                 ("elections", self.elections),
                 ("snapshot installs", self.installs),
                 ("member changes", self.member_changes),
                 ("rejected messages from non-members", self.outsider_messages),
                 ("rejected admin commands from removed members", self.admin_commands_rejected),
-            ];
-        }
-        if scenario == Scenario::Sessions {
-            return vec![
+            ],
+            Scenario::Sessions => vec![
                 ("elections", self.elections),
                 ("snapshot installs", self.installs),
                 ("responses to sessions", self.session_replies),
                 ("events of watches", self.session_events),
-                ("events that were missed", self.session_missed),
+                ("events that were missed", self.session_catch_up_events),
                 ("sessions resumed", self.session_reconnects),
                 ("sessions that expired", self.sessions_expired),
-            ];
-        }
-        if scenario == Scenario::Etcd {
-            return vec![
+            ],
+            Scenario::Etcd => vec![
                 ("elections", self.elections),
                 ("snapshot installs", self.installs),
                 ("responses to etcd clients", self.etcd_replies),
                 ("events of their watches", self.etcd_events),
                 ("progress notifications", self.etcd_progress),
-                ("watches overtaken by compaction", self.caller_compacted),
+                ("watches overtaken by compaction", self.watches_compacted),
                 ("leases renewed", self.leases_renewed),
                 ("leases and sessions that expired", self.leases_expired),
-            ];
-        }
-        if scenario == Scenario::Consul {
-            return vec![
+            ],
+            Scenario::Consul => vec![
                 ("elections", self.elections),
                 ("snapshot installs", self.installs),
                 ("responses to Consul clients", self.consul_replies),
                 ("responses to blocking queries", self.consul_blocking_replies),
                 ("sessions and checks that expired", self.consul_expired),
                 ("probes of hosts and ports", self.consul_probes),
-            ];
-        }
-        if matches!(scenario, Scenario::Realms | Scenario::Cores) {
-            return vec![
+            ],
+            Scenario::Native | Scenario::Cores => vec![
                 ("elections", self.elections),
                 ("snapshot installs", self.installs),
-                ("responses to native clients", self.caller_replies),
-                ("events of their watches", self.caller_events),
-                ("requests that they sent again", self.caller_resent),
-                ("watches overtaken by compaction", self.caller_compacted),
+                ("responses to native clients", self.native_replies),
+                ("events of their watches", self.native_events),
+                ("requests that they sent again", self.native_retries),
+                ("watches overtaken by compaction", self.watches_compacted),
                 ("leases and sessions that expired", self.leases_expired),
                 ("responses to ZooKeeper clients", self.zk_replies),
                 ("events of their watches", self.zk_events),
                 ("containers and TTL nodes removed", self.nodes_reaped),
                 ("multis that failed", self.multis_failed),
-            ];
+            ],
+            Scenario::Plain => vec![
+                ("elections", self.elections),
+                ("truncations", self.truncations),
+                ("torn tails", self.torn_tails),
+                ("repaired bodies", self.repaired_bodies),
+                ("repaired frames", self.repaired_frames),
+                ("repaired superblock copies", self.repaired_superblocks),
+                ("damaged snapshots replaced", self.refetched_snapshots),
+                ("slots proven absent", self.lost_slots_truncated),
+                ("snapshots", self.snapshots),
+                ("of them, checkpoints", self.checkpoints),
+                ("checkpoints abandoned", self.checkpoints_abandoned),
+                ("leaves evicted", self.evicted_leaves),
+                ("leaves repaired by a peer", self.repaired_leaves),
+                ("bytes of deltas", self.received_bytes),
+                ("snapshot installs", self.installs),
+                ("clusters raised to a new feature level", self.level_upgrades),
+                ("log wraps", self.segment_reuses),
+                ("member changes", self.member_changes),
+                ("read-index races", self.read_races),
+                ("reads served under the lease", self.lease_reads),
+                ("crashes in recovery", self.crashes_in_recovery),
+                ("writes that completed after their process died", self.late_writes),
+                ("disks restored from old copies", self.disks_restored),
+                ("of them, disks that no member remembered", self.restored_disks_admitted),
+                ("batches of which all copies were lost", self.all_copies_lost),
+                ("clusters of which all snapshots were lost", self.all_snapshots_lost),
+                ("writes rejected for lack of disk space", self.rejected_disk_full),
+            ],
         }
-        vec![
-            ("elections", self.elections),
-            ("truncations", self.truncations),
-            ("torn tails", self.torn_tails),
-            ("repaired bodies", self.repaired_bodies),
-            ("repaired frames", self.repaired_frames),
-            ("repaired superblock copies", self.repaired_superblocks),
-            ("damaged snapshots replaced", self.refetched_snapshots),
-            ("slots proven absent", self.lost_slots_truncated),
-            ("snapshots", self.snapshots),
-            ("of them, checkpoints", self.checkpoints),
-            ("checkpoints abandoned", self.checkpoints_abandoned),
-            ("leaves evicted", self.evicted_leaves),
-            ("leaves repaired by a peer", self.repaired_leaves),
-            ("bytes of deltas", self.received_bytes),
-            ("snapshot installs", self.installs),
-            ("clusters raised to a new feature level", self.level_upgrades),
-            ("log wraps", self.wraps),
-            ("member changes", self.member_changes),
-            ("read-index races", self.read_races),
-            ("reads served under the lease", self.lease_reads),
-            ("crashes in recovery", self.crashes_in_recovery),
-            ("writes that completed after their process died", self.late_writes),
-            ("disks restored from old copies", self.disks_restored),
-            ("of them, disks that no member remembered", self.restored_disks_admitted),
-            ("batches of which all copies were lost", self.all_copies_lost),
-            ("clusters of which all snapshots were lost", self.all_snapshots_lost),
-            ("writes rejected for lack of disk space", self.rejected_disk_full),
-        ]
     }
 }
 
 impl fmt::Display for Stats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let scenario = match (self.session_replies, self.caller_replies) {
+        let scenario = match (self.session_replies, self.native_replies) {
             _ if self.leaderless_native > 0 => Scenario::FirstSeconds,
             (0, 0) => Scenario::Plain,
             (0, _) if self.etcd_replies > 0 => Scenario::Etcd,
             (0, _) if self.consul_replies > 0 => Scenario::Consul,
-            (0, _) => Scenario::Realms,
+            (0, _) => Scenario::Native,
             _ => Scenario::Sessions,
         };
         for (name, count) in self.required_counters(scenario) {
             writeln!(f, "{count:>12} {name}")?;
         }
         let other_counters = [
-            ("operations acknowledged", self.acked),
-            ("operations with unknown outcome", self.unknown),
+            ("operations acknowledged", self.acked_ops),
+            ("operations with unknown outcome", self.unknown_outcomes),
             ("faults injected", self.faults),
             ("crashes", self.crashes),
             ("torn writes", self.torn_writes),
             ("lost writes", self.lost_writes),
-            ("misdirected reads and writes", self.misdirected),
-            ("flipped bits on disks", self.flipped),
+            ("misdirected reads and writes", self.misdirected_ops),
+            ("flipped bits on disks", self.bit_flips),
             ("disk errors", self.disk_errors),
             ("nodes stopped by their disk", self.halts),
-            ("nodes stopped since their build was too old", self.too_old),
+            ("nodes stopped since their build was too old", self.outdated_builds),
             ("starts repeated because of a damaged leaf", self.damaged_leaf_restarts),
             ("leaves read with a blocking call", self.blocking_reads),
             ("frames rejected", self.rejected_frames),

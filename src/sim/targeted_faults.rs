@@ -8,6 +8,7 @@ use quorate_replica::Replica;
 use crate::atlas::Region;
 use crate::faults::SwarmConfig;
 use crate::inject::FaultStep;
+use crate::machine::Machine;
 use crate::world::{Event, World};
 
 /// A state transition of a node, at which a `Trap` can inject a fault.
@@ -35,6 +36,7 @@ pub enum Trigger {
     TimeoutNowSent,
 }
 
+/// The triggers that `Fault::AtTrigger` chooses from. A repeated trigger is twice as likely.
 const TRIGGERS: [Trigger; 8] = [
     Trigger::Truncated,
     Trigger::DurableAfterTruncation,
@@ -140,9 +142,9 @@ impl World {
 
     /// Fires the traps for the triggers that this node has just reached.
     pub(super) fn fire_traps(&mut self, node: NodeId) {
-        let machine = &mut self.machines[usize::from(node.0) - 1];
+        let machine = &mut self.machines[node];
         let Some(process) = &machine.process else { return };
-        let replica = process.core.order.replica();
+        let replica = process.replica();
         let triggers = machine.observed_state.update(ObservedState::new(machine.boot, replica), replica);
         let boot = machine.boot;
         for trigger in triggers {
@@ -155,7 +157,7 @@ impl World {
             self.log(|| format!("node {node} has reached {trigger:?}: {action:?}"));
             let delay = Nanos(1_000 * self.fault_rng.below(max_delay_us));
             if matches!(action, FaultAction::IsolateOldLeaders | FaultAction::Pause(_)) {
-                self.apply_fault(node, boot, action); // Act before the node's message can arrive.
+                self.apply_fault(node, boot, action); // Inject the fault before the node's message is delivered.
             } else {
                 self.schedule(delay, Event::TargetedFault { node, boot, action });
             }
@@ -163,7 +165,7 @@ impl World {
     }
 
     pub(super) fn apply_fault(&mut self, node: NodeId, boot: u64, action: FaultAction) {
-        if self.machine(node).boot != boot || self.machine(node).process.is_none() || !self.is_fault_phase() {
+        if self.machines[node].boot != boot || self.machines[node].process.is_none() || !self.is_fault_phase() {
             return;
         }
         let duration = self.random_election_window();
@@ -173,35 +175,27 @@ impl World {
             FaultAction::Isolate => self.isolate(&[node], duration),
             FaultAction::Pause(transferee) => {
                 let SwarmConfig { heartbeat_ms, election_timeout_ms, .. } = self.swarm;
-                let duration = Nanos::from_millis(
-                    self.fault_rng.between(heartbeat_ms, (election_timeout_ms / 2).max(heartbeat_ms)),
-                );
-                self.pause(transferee, duration);
+                let pause_ms = self.fault_rng.between(heartbeat_ms, (election_timeout_ms / 2).max(heartbeat_ms));
+                self.pause(transferee, Nanos::from_millis(pause_ms));
             }
             FaultAction::IsolateOldLeaders => {
-                let is_leader = |id: NodeId| {
-                    let process = self.machines[usize::from(id.0) - 1].process.as_ref();
-                    process.is_some_and(|process| process.core.order.replica().is_leader())
-                };
-                let all_nodes: Vec<NodeId> = self.machines.iter().map(|machine| machine.id).collect();
-                let old_leaders: Vec<NodeId> =
-                    all_nodes.into_iter().filter(|&id| id != node && is_leader(id)).collect();
+                let is_old_leader =
+                    |machine: &Machine| machine.id != node && machine.replica().is_some_and(Replica::is_leader);
+                let old_leaders = self.machines.ids_where(is_old_leader);
                 self.isolate(&old_leaders, duration);
             }
         }
     }
 
+    /// A random duration that is long enough for an election.
     fn random_election_window(&mut self) -> Nanos {
-        Nanos::from_millis(
-            self.fault_rng.between(self.swarm.election_timeout_ms * 2, self.swarm.election_timeout_ms * 6),
-        )
+        let timeout_ms = self.swarm.election_timeout_ms;
+        Nanos::from_millis(self.fault_rng.between(2 * timeout_ms, 6 * timeout_ms))
     }
 
     pub(super) fn set_random_trap(&mut self) {
-        let (trigger, action) = (
-            *self.fault_rng.pick(&TRIGGERS),
-            *self.fault_rng.pick(&[FaultAction::PowerLoss, FaultAction::Crash, FaultAction::Isolate]),
-        );
+        let trigger = *self.fault_rng.pick(&TRIGGERS);
+        let action = *self.fault_rng.pick(&[FaultAction::PowerLoss, FaultAction::Crash, FaultAction::Isolate]);
         self.set_trap(trigger, action, 1);
     }
 
@@ -220,7 +214,7 @@ impl World {
 
     pub(super) fn isolate_with_stalled_disk(&mut self, leader: NodeId) {
         let duration = self.random_election_window();
-        let disk = &mut self.machine(leader).disk;
+        let disk = &mut self.machines[leader].disk;
         disk.options.stall_chance = disk.options.stall_chance.max(0.3);
         self.isolate(&[leader], duration);
         self.schedule(duration.plus(Nanos::from_millis(20)), Event::FaultStep(FaultStep::RestoreDisk(leader)));
@@ -234,37 +228,37 @@ impl World {
     }
 
     pub(super) fn isolate_with_unsynced_tail(&mut self, leader: NodeId) {
-        let election_timeout = self.swarm.election_timeout_ms;
-        let duration = Nanos::from_millis(self.fault_rng.between(election_timeout * 3 / 2, election_timeout * 3));
+        let timeout_ms = self.swarm.election_timeout_ms;
+        let duration = Nanos::from_millis(self.fault_rng.between(timeout_ms * 3 / 2, timeout_ms * 3));
         let tears_writes = self.fault_rng.chance(0.5);
-        let options = &mut self.machine(leader).disk.options;
+        let options = &mut self.machines[leader].disk.options;
         if tears_writes {
-            (options.latency_factor, options.tear_chance) = (30, 1.0);
+            options.latency_factor = 30;
+            options.tear_chance = 1.0;
         } else {
             options.stall_chance = 1.0;
         }
         self.isolate(&[leader], duration);
         self.schedule(duration.plus(Nanos::from_millis(20)), Event::FaultStep(FaultStep::RestoreDisk(leader)));
         if tears_writes {
-            let (boot, delay) = (self.machine(leader).boot, Nanos(1_000 * self.fault_rng.between(500, 8_000)));
+            let (boot, delay) = (self.machines[leader].boot, Nanos(1_000 * self.fault_rng.between(500, 8_000)));
             self.schedule(delay, Event::TargetedFault { node: leader, boot, action: FaultAction::PowerLoss });
         }
     }
 
     pub(super) fn inject_late_write(&mut self) {
         let Some(leader) = self.leader() else { return };
-        let election_timeout = self.swarm.election_timeout_ms;
-        let duration = Nanos::from_millis(self.fault_rng.between(election_timeout * 5 / 2, election_timeout * 4));
-        let delay = Nanos::from_millis(self.fault_rng.between(election_timeout / 2, election_timeout * 2));
-        self.machine(leader).disk.options.delay_writes_until = Some(self.now.plus(duration).plus(delay));
+        let timeout_ms = self.swarm.election_timeout_ms;
+        let duration = Nanos::from_millis(self.fault_rng.between(timeout_ms * 5 / 2, timeout_ms * 4));
+        let delay = Nanos::from_millis(self.fault_rng.between(timeout_ms / 2, timeout_ms * 2));
+        self.machines[leader].disk.options.delay_writes_until = Some(self.now.plus(duration).plus(delay));
         self.isolate(&[leader], duration);
         self.schedule(duration, Event::FaultStep(FaultStep::RestoreDisk(leader)));
     }
 
     pub(super) fn inject_two_leaders(&mut self, leader: NodeId) {
         self.set_trap(Trigger::Campaigning, FaultAction::IsolateOldLeaders, 1);
-        let candidates = (1..=self.swarm.voters).map(NodeId).filter(|&id| id != leader);
-        let candidates: Vec<NodeId> = candidates.collect();
+        let candidates: Vec<NodeId> = (1..=self.swarm.voters).map(NodeId).filter(|&id| id != leader).collect();
         let transferee = self.fault_rng.pick(&candidates);
         // In half of the cases, pause the transferee before it can take over.
         let transferee = Some(*transferee).filter(|_| self.fault_rng.chance(0.5));
@@ -282,7 +276,7 @@ impl World {
         let duration = self.random_election_window();
         let until = self.now.plus(duration);
         self.net.stall(node, leader, until);
-        let others: Vec<NodeId> = self.machines.iter().map(|m| m.id).filter(|&id| id != node).collect();
+        let others = self.machines.ids_where(|machine| machine.id != node);
         let outbound_links = others.iter().filter(|&&id| id != leader).map(|&id| (node, id));
         let links = others.iter().map(|&id| (id, node)).chain(outbound_links).collect();
         self.cut_links(links, duration.plus(Nanos::from_millis(self.swarm.election_timeout_ms)));
@@ -292,7 +286,7 @@ impl World {
 
     /// Step 1 of `Fault::ForgottenLease`: pauses the clients, so that all logs become equal.
     pub(super) fn begin_lease_fault(&mut self, leader: NodeId) {
-        let is_running_follower = |id: &NodeId| *id != leader && self.machines[usize::from(id.0) - 1].process.is_some();
+        let is_running_follower = |id: &NodeId| *id != leader && self.machines[*id].process.is_some();
         let others: Vec<NodeId> = (1..=self.swarm.voters).map(NodeId).filter(is_running_follower).collect();
         if others.len() + 1 < usize::from(self.swarm.voters) {
             return;
@@ -302,15 +296,13 @@ impl World {
         self.schedule(Nanos::from_millis(50), Event::FaultStep(FaultStep::PartitionFollower(leader, follower)));
     }
 
-    /// Step 2: partitions one follower from the leader. That follower will campaign, and the others will reject its vote
-    /// requests.
+    /// Step 2: partitions one follower from the leader. That follower will campaign, and the others will reject its
+    /// vote requests.
     pub(super) fn partition_follower(&mut self, leader: NodeId, follower: NodeId) {
-        let election_timeout = self.swarm.election_timeout_ms;
-        self.cut_links(vec![(leader, follower), (follower, leader)], Nanos::from_millis(4 * election_timeout));
-        self.schedule(
-            Nanos::from_millis(5 * election_timeout / 2),
-            Event::FaultStep(FaultStep::RestartFollowers(leader, follower)),
-        );
+        let timeout_ms = self.swarm.election_timeout_ms;
+        self.cut_links(vec![(leader, follower), (follower, leader)], Nanos::from_millis(4 * timeout_ms));
+        let step = FaultStep::RestartFollowers(leader, follower);
+        self.schedule(Nanos::from_millis(5 * timeout_ms / 2), Event::FaultStep(step));
     }
 
     /// Step 3: restarts the other followers and partitions the leader.
@@ -318,10 +310,9 @@ impl World {
         if self.leader() != Some(leader) {
             return;
         }
-        let is_running_follower =
-            |m: &&crate::machine::Machine| m.process.is_some() && m.id != leader && m.id != follower;
-        let followers: Vec<NodeId> = self.machines.iter().filter(is_running_follower).map(|m| m.id).collect();
-        for node in followers {
+        for node in
+            self.machines.ids_where(|machine| machine.process.is_some() && ![leader, follower].contains(&machine.id))
+        {
             self.stats.crashes += 1;
             self.kill(node, false);
             let delay = Nanos(1_000 * self.fault_rng.between(100, 3_000));
@@ -336,12 +327,13 @@ impl World {
         }
     }
 
-    // Disks.
+    // Disk faults.
 
     pub(super) fn corrupt_tail(&mut self, node: NodeId) {
-        // Damage only a committed batch. An uncommitted one may have no other copy, so its outcome could never be determined.
-        let committed = self.oracles.commit_index();
-        let index = self.replica_of(node).map(|replica| replica.durable().min(committed));
+        // Damage only a committed batch. An uncommitted one may have no other copy, so its outcome could never be
+        // determined.
+        let commit_index = self.oracles.commit_index();
+        let index = self.machines[node].replica().map(|replica| replica.durable().min(commit_index));
         if index.is_some_and(|index| self.corrupt_batch(node, index, false)) {
             self.corrupted_node = Some(node);
             self.crash(node, true, false);
@@ -349,8 +341,8 @@ impl World {
     }
 
     pub(super) fn corrupt_body_and_frame(&mut self, node: NodeId) {
-        let durable_index = self.machine(node).disk.durability.durable_index;
-        let Some(replica) = self.replica_of(node) else { return };
+        let durable_index = self.machines[node].disk.durability.durable_index;
+        let Some(replica) = self.machines[node].replica() else { return };
         let (base, up_to) = (replica.log().base().index, replica.durable().min(durable_index));
         for _ in 0..20 {
             let index = Index(self.fault_rng.between(base.0, up_to.0.max(base.0)));
@@ -363,12 +355,12 @@ impl World {
         }
     }
 
-    /// Corrupts a node's base snapshot, if the disk's `FaultAtlas` allows that damage and all other nodes are healthy. Returns
-    /// false if no node qualifies.
+    /// Corrupts a node's base snapshot, if the disk's `FaultAtlas` allows that damage and all other nodes are healthy.
+    /// Returns false if no node qualifies.
     pub(super) fn corrupt_snapshot(&mut self) -> bool {
-        let base = |node: NodeId| Some(self.replica_of(node)?.log().base().index).filter(|index| index.0 > 0);
+        let base = |node: NodeId| Some(self.machines[node].replica()?.log().base().index).filter(|index| index.0 > 0);
         let is_eligible = |&(node, index): &(NodeId, Index)| {
-            let disk = &self.machines[usize::from(node.0) - 1].disk;
+            let disk = &self.machines[node].disk;
             disk.can_damage(File::Snapshot(index), 0, PAGE) && self.are_others_healthy(node)
         };
         let all_nodes = (1..=self.swarm.voters).map(NodeId);
@@ -379,26 +371,22 @@ impl World {
         }
         let (node, index) = *self.fault_rng.pick(&candidates);
         let offset = self.fault_rng.below(64);
-        self.machine(node).disk.flip_bit(File::Snapshot(index), offset, 3);
+        self.machines[node].disk.flip_bit(File::Snapshot(index), offset, 3);
         self.log(|| format!("  snapshot {index} of node {node}"));
         self.crash(node, true, false);
         true
     }
 
-    pub(super) fn replica_of(&self, node: NodeId) -> Option<&Replica> {
-        Some(self.machines[usize::from(node.0) - 1].process.as_ref()?.core.order.replica())
-    }
-
-    /// Flips a bit in a batch's body, and optionally in its frame, if the disk's `FaultAtlas` allows that damage. Returns whether
-    /// the batch was corrupted.
+    /// Flips a bit in a batch's body, and optionally in its frame, if the disk's `FaultAtlas` allows that damage.
+    /// Returns whether the batch was corrupted.
     fn corrupt_batch(&mut self, node: NodeId, index: Index, include_frame: bool) -> bool {
-        let machine = &mut self.machines[usize::from(node.0) - 1];
+        let machine = &mut self.machines[node];
         let location = machine.process.as_ref().and_then(|process| process.core.store.log().location(index));
         let Some(location) = location else { return false };
         let atlas = &machine.disk.atlas;
-        let allowed = atlas.allows_region(Region::Body(index.0))
+        let is_allowed = atlas.allows_region(Region::Body(index.0))
             && (!include_frame || atlas.allows_region(Region::Frame(index.0)));
-        if allowed {
+        if is_allowed {
             let file = File::Segment(location.file);
             let disk = &mut machine.disk;
             disk.flip_bit(file, location.body_offset() + self.fault_rng.below(64), 3);
@@ -407,6 +395,6 @@ impl World {
             }
             self.log(|| format!("  batch {index} of node {node}"));
         }
-        allowed
+        is_allowed
     }
 }

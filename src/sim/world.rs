@@ -1,13 +1,13 @@
-//! The simulator's event loop: a heap of events ordered by virtual time, and their handlers.
+//! The simulator's event loop: a queue of events ordered by virtual time, and their handlers.
 //!
-//! A run has three main phases. In the fault phase, faults are injected, and no acknowledged write may be lost. In the healing
-//! phase, the faults have ended, and the cluster must serve clients again within a time limit. In the converging phase, the
-//! clients stop, and all members must reach the same state.
+//! A run has three main phases. In the fault phase, faults are injected, and no acknowledged write may be lost. In the
+//! healing phase, the faults have ended, and the cluster must serve clients again within a time limit. In the
+//! converging phase, the clients stop, and all members must reach the same state.
 
-use std::cmp::Reverse;
-use std::collections::{BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Display;
 
+use anyhow::{Result, anyhow, bail, ensure};
 use quorate_base::{BootCount, ConnId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Rng, Role};
 use quorate_journal as journal;
 
@@ -17,9 +17,10 @@ use crate::callers::first_seconds::FirstSeconds;
 use crate::clients::{ClientOptions, Clients};
 use crate::disk::VirtualDisk;
 use crate::epilogue::Epilogue;
-use crate::faults::SwarmConfig;
+use crate::faults::{NO_MEMORY_SEEDS, SwarmConfig, exponential};
+use crate::final_checks::describe;
 use crate::inject::FaultStep;
-use crate::machine::{CLUSTER, Clock, IoEvent, Machine, VirtualPorts};
+use crate::machine::{CLUSTER, IoEvent, Machine, Machines, VirtualPorts};
 use crate::net::{
     NetTask, OwnedNetEvent, VirtualNet, address, as_caller, as_outsider, as_session_client, caller_id,
     session_client_id,
@@ -32,10 +33,9 @@ use crate::run::Scenario;
 use crate::sessions::SessionClients;
 use crate::stats::Stats;
 use crate::targeted_faults::{FaultAction, Trap};
-use crate::verdict::describe;
 
 /// A node that runs more turns than this without sleeping is in a busy loop.
-const SPINS_MAX: u32 = 20_000;
+const BUSY_TURNS_MAX: u32 = 20_000;
 /// Mixed into the seed, so that worlds with session clients differ from plain worlds.
 const SESSIONS_SEED_SALT: u64 = 0x7a6b << 32;
 /// Mixed into the seed of worlds with `Callers`, the simulated clients of the doors.
@@ -64,31 +64,11 @@ pub enum Event {
     FirstSeconds,
 }
 
-/// A scheduled event. Ordered by time, then by a random tie-breaker, then by insertion.
-struct ScheduledEvent(Reverse<(Nanos, u32, u64)>, Event);
-
-impl PartialEq for ScheduledEvent {
-    fn eq(&self, other: &ScheduledEvent) -> bool {
-        self.0 == other.0
-    }
-}
-impl Eq for ScheduledEvent {}
-impl PartialOrd for ScheduledEvent {
-    fn partial_cmp(&self, other: &ScheduledEvent) -> Option<std::cmp::Ordering> {
-        Some(self.cmp(other))
-    }
-}
-impl Ord for ScheduledEvent {
-    fn cmp(&self, other: &ScheduledEvent) -> std::cmp::Ordering {
-        self.0.cmp(&other.0)
-    }
-}
-
-/// A running hash of all events. With `print`, the run also prints a trace.
+/// A running hash of all events. With `is_printed`, the run also prints a trace.
 #[derive(Debug, Default)]
 pub struct Trace {
     pub hash: u64,
-    pub print: bool,
+    pub is_printed: bool,
     /// The last printed state of each node.
     last_printed: [String; 16],
 }
@@ -103,13 +83,14 @@ pub struct World {
     pub seed: u64,
     pub swarm: SwarmConfig,
     pub now: Nanos,
-    heap: BinaryHeap<ScheduledEvent>,
+    /// The scheduled events, ordered by time, then by a random tie-breaker, then by insertion.
+    events: BTreeMap<(Nanos, u32, u64), Event>,
     event_sequence: u64,
     /// The generator for tie-breakers and the duration of turns.
     pub(super) rng: Rng,
     /// The generator for faults and their timing.
     pub fault_rng: Rng,
-    pub machines: Vec<Machine>,
+    pub machines: Machines,
     pub net: VirtualNet,
     pub clients: Clients,
     pub session_clients: Option<Box<SessionClients>>,
@@ -127,7 +108,8 @@ pub struct World {
     pub feature_level: u16,
     /// Pending membership changes, in order. Each gives a node's new role, or `None` to remove the node.
     pub pending_changes: VecDeque<(NodeId, Option<Role>)>,
-    /// The node whose last batch was corrupted. The other disks must not fail, as one may hold the only copy (seed 9313).
+    /// The node whose last batch was corrupted. The other disks must not fail, as one may hold the only copy (seed
+    /// 9313).
     pub(super) corrupted_node: Option<NodeId>,
     /// Clients start no operations before this time.
     pub quiet_until: Nanos,
@@ -162,11 +144,12 @@ impl World {
     pub fn with_callers(seed: u64, scenario: Scenario) -> World {
         let mut rng = Rng::new(seed ^ CALLERS_SEED_SALT);
         let mut swarm = Callers::random_swarm(&mut rng);
-        swarm.has_zk_clients = matches!(scenario, Scenario::Realms | Scenario::Cores) && seed % 3 == 2;
+        swarm.has_zk_clients = matches!(scenario, Scenario::Native | Scenario::Cores) && seed % 3 == 2;
         swarm.cores = if scenario == Scenario::Cores { *rng.pick(&[3, 8]) } else { 1 };
-        (swarm.has_etcd_clients, swarm.has_consul_clients) = (scenario == Scenario::Etcd, scenario == Scenario::Consul);
+        swarm.has_etcd_clients = scenario == Scenario::Etcd;
+        swarm.has_consul_clients = scenario == Scenario::Consul;
         if scenario == Scenario::FirstSeconds {
-            swarm.for_first_seconds();
+            swarm.adapt_to_first_seconds();
         }
         let callers = Callers::new(&mut rng, &swarm);
         let mut world = World::from_swarm(seed, swarm, rng);
@@ -180,16 +163,16 @@ impl World {
 
     /// Creates a world with the faults and parameters in `swarm`.
     pub fn from_swarm(seed: u64, mut swarm: SwarmConfig, mut rng: Rng) -> World {
-        if crate::faults::NO_MEMORY_SEEDS.contains(&seed) {
+        if NO_MEMORY_SEEDS.contains(&seed) {
             swarm.zero_memory_budget();
         }
-        let members = swarm.voters;
+        let voter_count = swarm.voters;
         let mut net = VirtualNet::new(rng.fork());
         net.options = swarm.net_options.clone();
-        let nodes: Vec<NodeId> = (1..=members).map(NodeId).collect();
+        let nodes: Vec<NodeId> = (1..=voter_count).map(NodeId).collect();
         let client_options = ClientOptions {
             count: rng.between(4, 24) as usize,
-            registers: rng.between(1, 6) as u32,
+            register_count: rng.between(1, 6) as u32,
             read_chance: 0.1 + 0.6 * rng.next_f64(),
             swap_chance: rng.next_f64(),
             local_read_chance: 0.3 * rng.next_f64(),
@@ -198,20 +181,17 @@ impl World {
             retry_chance: if rng.chance(0.5) { rng.next_f64() } else { 0.0 },
         };
         let clients = Clients::new(rng.fork(), client_options, &nodes);
-        let machines = (1..=members + SPARE_MACHINES)
-            .map(|id| {
-                let atlas = FaultAtlas::new(NodeId(id), members, seed, swarm.wipeable_node);
-                let mut disk = VirtualDisk::new(rng.fork(), atlas);
-                disk.options = swarm.disk_options.clone();
-                let mut machine = Machine::new(NodeId(id), disk, Clock::new(Nanos(rng.below(1 << 40))));
-                machine.should_run = id <= members;
-                machine
-            })
-            .collect();
+        let new_machine = |id| {
+            let atlas = FaultAtlas::new(NodeId(id), voter_count, seed, swarm.wipeable_node);
+            let mut disk = VirtualDisk::new(rng.fork(), atlas);
+            disk.options = swarm.disk_options.clone();
+            Machine { should_run: id <= voter_count, ..Machine::new(NodeId(id), disk, Nanos(rng.below(1 << 40))) }
+        };
+        let machines = Machines((1..=voter_count + SPARE_MACHINES).map(new_machine).collect());
         let mut world = World {
             seed,
             now: Nanos(1),
-            heap: BinaryHeap::new(),
+            events: BTreeMap::new(),
             event_sequence: 0,
             fault_rng: rng.fork(),
             rng,
@@ -244,8 +224,8 @@ impl World {
 
     /// Formats the initial members' disks, and schedules the start of the nodes, the clients and the faults.
     fn bootstrap(&mut self) {
-        // In half of the worlds, the initial configuration lists the members' incarnations. Otherwise the members must exchange
-        // them during bootstrap.
+        // In half of the worlds, the initial configuration lists the members' incarnations. Otherwise the members must
+        // exchange them during bootstrap.
         let pins_incarnations = self.seed % 4 < 2 || self.swarm.has_outsiders;
         let initial_member = |id: NodeId| {
             let incarnation = if pins_incarnations { self.next_incarnation(id) } else { Incarnation::UNKNOWN };
@@ -271,9 +251,9 @@ impl World {
         let incarnation = self.next_incarnation(node);
         // The first boot count may be lower than the previous disk's, as if the clock had gone back.
         let boot = BootCount(incarnation.0 >> 20);
-        let previous = std::mem::replace(&mut self.machine(node).incarnation, incarnation);
+        let previous = std::mem::replace(&mut self.machines[node].incarnation, incarnation);
         self.record_former_member(MemberId { id: node, incarnation: previous });
-        let disk = &mut self.machine(node).disk;
+        let disk = &mut self.machines[node].disk;
         disk.wipe();
         let options = std::mem::take(&mut disk.options);
         journal::format(disk, CLUSTER, MemberId { id: node, incarnation }, config, boot, &params)
@@ -288,26 +268,17 @@ impl World {
         Incarnation(rng.next_u64().max(1))
     }
 
-    pub fn machine(&mut self, node: NodeId) -> &mut Machine {
-        &mut self.machines[usize::from(node.0) - 1]
-    }
-
     /// The node with the highest epoch among those that consider themselves the leader.
     pub fn leader(&self) -> Option<NodeId> {
-        let replicas = self.machines.iter().filter_map(|m| Some(m.process.as_ref()?.core.order.replica()));
-        replicas.filter(|r| r.is_leader()).max_by_key(|r| r.promised()).map(|r| r.node_id())
-    }
-
-    /// The nodes that a client may connect to.
-    pub(super) fn endpoints(&self) -> Vec<NodeId> {
-        self.machines.iter().filter(|machine| machine.should_run).map(|machine| machine.id).collect()
+        let leaders = self.machines.replicas().filter(|replica| replica.is_leader());
+        leaders.max_by_key(|replica| replica.promised()).map(|replica| replica.node_id())
     }
 
     pub fn schedule(&mut self, delay: Nanos, event: Event) {
         let time = self.now.plus(delay);
         self.event_sequence += 1;
         let tie_breaker = self.rng.next_u64() as u32;
-        self.heap.push(ScheduledEvent(Reverse((time, tie_breaker, self.event_sequence)), event));
+        self.events.insert((time, tie_breaker, self.event_sequence), event);
     }
 
     /// Ends the run. Only the first failure is kept.
@@ -316,7 +287,7 @@ impl World {
     }
 
     pub fn log(&self, message: impl FnOnce() -> String) {
-        if self.trace.print {
+        if self.trace.is_printed {
             println!("{:>14.6} {}", self.now.0 as f64 / 1e9, message());
         }
     }
@@ -328,7 +299,7 @@ impl World {
 
     /// Handles the next event. Returns false when the run has ended.
     pub fn step(&mut self) -> bool {
-        let Some(ScheduledEvent(Reverse((time, ..)), event)) = self.heap.pop() else {
+        let Some(((time, ..), event)) = self.events.pop_first() else {
             self.fail("the event queue is empty");
             return false;
         };
@@ -345,13 +316,13 @@ impl World {
     fn handle_event(&mut self, event: Event) {
         match event {
             Event::Turn { node, boot, due_at } => {
-                let machine = self.machine(node);
+                let machine = &mut self.machines[node];
                 if machine.boot == boot && machine.wake_at == due_at {
                     self.turn(node);
                 }
             }
             Event::Disk { node, boot, operation } => {
-                let machine = self.machine(node);
+                let machine = &mut self.machines[node];
                 if machine.boot == boot
                     && let Some(io_event) = machine.disk.complete(operation)
                 {
@@ -376,7 +347,7 @@ impl World {
             Event::Caller(index) => self.step_caller(index),
             Event::FirstSeconds => self.step_first_seconds(),
             Event::Outsider(index) => self.step_outsider(index),
-            Event::Probe { node, boot, probe } if self.machine(node).boot == boot => self.complete_probe(node, *probe),
+            Event::Probe { node, boot, probe } if self.machines[node].boot == boot => self.complete_probe(node, *probe),
             Event::Probe { .. } => {}
             Event::Disconnect(index, conn) => self.disconnect_outsider(index, conn),
             Event::Fault => {
@@ -389,15 +360,14 @@ impl World {
             }
             Event::FaultStep(step) => self.run_fault_step(step),
             Event::Start { node, boot } => {
-                let machine = self.machine(node);
+                let machine = &mut self.machines[node];
                 if machine.boot == boot && machine.process.is_none() && machine.should_run {
                     self.start(node);
                 }
             }
             Event::Resume { node, boot } => {
-                let now = self.now;
-                let machine = self.machine(node);
-                if machine.boot == boot && machine.paused_until <= now {
+                let machine = &mut self.machines[node];
+                if machine.boot == boot && machine.paused_until <= self.now {
                     for io_event in std::mem::take(&mut machine.backlog) {
                         self.deliver(node, io_event);
                     }
@@ -407,7 +377,7 @@ impl World {
             Event::TargetedFault { node, boot, action } => self.apply_fault(node, boot, action),
             Event::LeaderFault(action) => {
                 if let Some(leader) = self.leader() {
-                    let boot = self.machine(leader).boot;
+                    let boot = self.machines[leader].boot;
                     self.apply_fault(leader, boot, action);
                 }
             }
@@ -419,15 +389,14 @@ impl World {
     }
 
     fn schedule_next_fault(&mut self) {
-        let mean = self.swarm.fault_interval_us as f64;
-        let us = (-(1.0 - self.fault_rng.next_f64()).ln() * mean) as u64 + 1_000;
-        self.schedule(Nanos(us * 1_000), Event::Fault);
+        let delay_us = 1_000 + exponential(&mut self.fault_rng, self.swarm.fault_interval_us);
+        self.schedule(Nanos(delay_us * 1_000), Event::Fault);
     }
 
     /// Schedules the disk and network operations that the nodes have started.
     fn schedule_io(&mut self) {
-        for index in 0..self.machines.len() {
-            let machine = &mut self.machines[index];
+        for index in 0..self.machines.0.len() {
+            let machine = &mut self.machines.0[index];
             let (node, boot) = (machine.id, machine.boot);
             for (due_at, operation) in std::mem::take(&mut machine.disk.outbox) {
                 self.schedule(Nanos(due_at.0.saturating_sub(self.now.0)), Event::Disk { node, boot, operation });
@@ -438,11 +407,11 @@ impl World {
         }
     }
 
-    // Nodes.
+    // The processes.
 
     fn deliver(&mut self, node: NodeId, io_event: IoEvent) {
         let now = self.now;
-        let machine = &mut self.machines[usize::from(node.0) - 1];
+        let machine = &mut self.machines[node];
         if machine.paused_until > now {
             return machine.backlog.push_back(io_event);
         }
@@ -451,21 +420,21 @@ impl World {
         {
             self.record_session_contact(node, index, is_current_conn);
         }
-        let machine = &mut self.machines[usize::from(node.0) - 1];
+        let machine = &mut self.machines[node];
         let Some(process) = &mut machine.process else { return };
         let local_now = machine.clock.local(now);
         machine.disk.now = now;
         let wall_ms = machine.clock.wall_ms(now);
         let mut ports = VirtualPorts { disk: &mut machine.disk, net: self.net.for_node(node), wall_ms };
         process.on_event(local_now, io_event, &mut ports);
-        let cost = Nanos(1_000 * self.rng.between(1, 10) * self.machine(node).slowdown);
+        let cost = Nanos(1_000 * self.rng.between(1, 10) * self.machines[node].slowdown);
         self.wake(node, cost);
     }
 
     /// Schedules a turn of the node after the given delay.
     pub fn wake(&mut self, node: NodeId, delay: Nanos) {
         let now = self.now;
-        let machine = self.machine(node);
+        let machine = &mut self.machines[node];
         let due_at = now.plus(delay).max(machine.paused_until);
         if machine.wake_at <= due_at && machine.wake_at >= now {
             return; // An earlier turn is already scheduled.
@@ -477,7 +446,7 @@ impl World {
 
     fn turn(&mut self, node: NodeId) {
         let now = self.now;
-        let machine = &mut self.machines[usize::from(node.0) - 1];
+        let machine = &mut self.machines[node];
         machine.wake_at = Nanos::MAX;
         if machine.paused_until > now {
             return self.wake(node, Nanos(0));
@@ -490,22 +459,20 @@ impl World {
         let mut ports = VirtualPorts { disk: &mut machine.disk, net: self.net.for_node(node), wall_ms };
         let sends_before = process.edge.as_ref().map_or(0, |edge| edge.counters().sends.read());
         let turn = process.turn(local_now, &mut ports, &mut self.rng);
-        let sent_bytes = process.edge.as_ref().is_some_and(|edge| edge.counters().sends.read() > sends_before);
-        self.stats.turns += 1;
+        let has_sent_bytes = process.edge.as_ref().is_some_and(|edge| edge.counters().sends.read() > sends_before);
         self.feature_level = self.feature_level.max(process.core.order.level());
-        let replica = process.core.order.replica();
+        let replica = process.replica();
         let (commit, last) = (replica.commit().0, replica.last_index().0);
         self.trace.mix(commit << 32 ^ last << 8 ^ u64::from(node.0));
-        if self.trace.print {
+        if self.trace.is_printed {
             let text = describe(replica);
             if self.trace.last_printed[usize::from(node.0)] != text {
                 println!("{:>14.6}   node {node}: {text}", now.0 as f64 / 1e9);
                 self.trace.last_printed[usize::from(node.0)] = text;
             }
         }
-        let has_more_work = turn.has_more_work;
-        machine.spins = if turn.has_more_work || turn.deadline <= local_now { machine.spins + 1 } else { 0 };
-        if machine.spins > SPINS_MAX {
+        machine.busy_turns = if turn.has_more_work || turn.deadline <= local_now { machine.busy_turns + 1 } else { 0 };
+        if machine.busy_turns > BUSY_TURNS_MAX {
             let error = format!("36: node {node} is in a busy loop: {}", self.describe_node(node));
             return self.fail(error);
         }
@@ -513,13 +480,16 @@ impl World {
         self.schedule_probes(node);
         self.update_model(node);
         self.check_catalog(node);
-        self.check_invariants(node);
+        match self.check_invariants(node) {
+            Ok(()) => self.check_halt(node),
+            Err(error) => self.fail(error),
+        }
         self.check_admin_commands(node);
-        self.check_sessions(node, sent_bytes);
+        self.check_sessions(node, has_sent_bytes);
         self.collect_responses(node);
         self.fire_traps(node);
-        if has_more_work {
-            let cost = Nanos(1_000 * self.rng.between(1, 10) * self.machine(node).slowdown);
+        if turn.has_more_work {
+            let cost = Nanos(1_000 * self.rng.between(1, 10) * self.machines[node].slowdown);
             self.wake(node, cost);
         } else if deadline < Nanos(u64::MAX / 2) {
             self.wake(node, Nanos(deadline.0.saturating_sub(now.0)));
@@ -528,7 +498,7 @@ impl World {
 
     /// Finds an old leader whose lease is still valid although `node` has committed in a later epoch.
     fn find_stale_leaseholder(&self, node: NodeId) -> Option<NodeId> {
-        let epoch = self.machines[usize::from(node.0) - 1].replica()?.leader_epoch()?;
+        let epoch = self.machines[node].replica()?.leader_epoch()?;
         let has_stale_lease = |machine: &&Machine| {
             let now = machine.clock.local(self.now);
             machine.replica().is_some_and(|other| other.promised() < epoch && other.has_lease(now))
@@ -537,38 +507,32 @@ impl World {
     }
 
     /// Checks the invariants on this node.
-    fn check_invariants(&mut self, node: NodeId) {
-        let machines = &self.machines;
-        let machine = &machines[usize::from(node.0) - 1];
-        let Some(process) = &machine.process else { return };
-        let disk = |id: NodeId| machines.get(usize::from(id.0) - 1).map(|machine| &machine.disk);
-        if let Err(error) = self.oracles.check_node(process.core.order.replica(), disk) {
-            return self.fail(error);
-        }
-        let (replica, log) = (process.core.order.replica(), process.core.store.log());
-        if let Err(error) = self.oracles.check_repairs(replica, log, &machine.disk) {
-            return self.fail(error);
-        }
-        if let Err(error) = self.oracles.check_checkpoints(&process.core, &machine.disk) {
-            return self.fail(error);
-        }
-        if let Err(error) = process.core.order.replica().check_invariants() {
-            return self.fail(format!("A: node {node}: {error}"));
-        }
-        if let Some(conflict) = &machine.disk.write_conflict {
-            return self.fail(format!("7: node {node} writes to {conflict} while an earlier write to it is in flight"));
+    fn check_invariants(&mut self, node: NodeId) -> Result<()> {
+        let Machine { process: Some(process), disk, .. } = &self.machines[node] else { return Ok(()) };
+        let replica = process.replica();
+        self.oracles.check_node(replica, &self.machines)?;
+        self.oracles.check_repairs(replica, process.core.store.log(), disk)?;
+        self.oracles.check_checkpoints(&process.core, disk)?;
+        replica.check_invariants().map_err(|error| anyhow!("A: node {node}: {error}"))?;
+        if let Some(conflict) = &disk.write_conflict {
+            bail!("7: node {node} writes to {conflict} while an earlier write to it is in flight");
         }
         if let Some(other) = self.find_stale_leaseholder(node) {
-            return self.fail(format!("9: node {node} leads, but node {other} still has a valid lease"));
+            bail!("9: node {node} leads, but node {other} still has a valid lease");
         }
-        let promised = replica.promised();
-        if promised.0 >= FORGED_EPOCH_MIN {
-            return self.fail(format!("6: node {node} has promised epoch {promised}, which came from a non-member"));
-        }
+        let epoch = replica.promised();
+        ensure!(epoch.0 < FORGED_EPOCH_MIN, "6: node {node} has promised epoch {epoch}, which came from a non-member");
+        Ok(())
+    }
+
+    /// Restarts a node that has halted for a valid reason. Any other halt fails the run.
+    fn check_halt(&mut self, node: NodeId) {
+        let machine = &self.machines[node];
+        let Some(process) = &machine.process else { return };
         let Some(error) = process.core.order.halt_reason().map(str::to_owned) else { return };
         self.log(|| format!("node {node} halts: {error}"));
         if self.phase == Phase::DataLoss {
-            self.epilogue.on_loss_reported(&error);
+            self.epilogue.loss_report = Some(error);
         } else if self.has_unrecoverable_batch(node) {
             // Reporting the loss and halting is correct here. The run cannot continue.
             self.stats.uncommitted_batches_lost += 1;
@@ -576,13 +540,13 @@ impl World {
         } else if machine.max_level == self.swarm.feature_level && error.contains("start the newer release") {
             // All other nodes have the newer build. This node restarts with it, too.
             self.feature_level = self.swarm.feature_level + 1;
-            self.stats.too_old += 1;
+            self.stats.outdated_builds += 1;
         } else if machine.disk.extent_store.is_restart_requested() {
             self.stats.damaged_leaf_restarts += 1;
-        } else if machine.disk.error_count() == machine.disk_errors_at_start {
+        } else if machine.disk.fault_stats.errors == machine.disk_errors_at_start {
+            let status = self.describe_node(node);
             return self.fail(format!(
-                "node {node} halted although its disk has not failed since it started: {error}; {}",
-                self.describe_node(node)
+                "node {node} halted although its disk has not failed since it started: {error}; {status}"
             ));
         }
         self.stats.halts += 1;

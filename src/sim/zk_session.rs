@@ -1,10 +1,11 @@
 //! The client side of a ZooKeeper session, without I/O: handshakes, request ids, pings and the order of responses.
 //!
-//! Two workloads use this module. `sessions::client` tests the lifetime of sessions and watches. The ZooKeeper client in
-//! `callers` compares all kinds of requests with a model.
+//! Two workloads use this module. `sessions::client` tests the lifetime of sessions and watches. The ZooKeeper client
+//! in `callers` compares all kinds of requests with a model.
 
 use std::collections::VecDeque;
 
+use anyhow::{Context, Error, Result, anyhow, ensure};
 use quorate_base::Nanos;
 use quorate_doors::zk::wire::{self, xid};
 use quorate_realms::tree::jute::{DecodeError, Reader, Write};
@@ -50,17 +51,16 @@ pub enum Frame<R> {
 
 impl<R> Session<R> {
     pub fn new(timeout_ms: i32) -> Session<R> {
-        let (pending, inbox) = (VecDeque::new(), Vec::new());
         Session {
             id: 0,
             password: Vec::new(),
             last_zxid: 0,
             is_open: false,
-            pending,
+            pending: VecDeque::new(),
             sent_count: 0,
             sent_at: Nanos(0),
             timeout_ms,
-            inbox,
+            inbox: Vec::new(),
         }
     }
 
@@ -81,7 +81,8 @@ impl<R> Session<R> {
 
     /// Appends a request to `out`. `next_frame` returns `request` with the response.
     pub fn send(&mut self, now: Nanos, out: &mut Vec<u8>, code: i32, record: &[u8], request: R) {
-        (self.sent_count, self.sent_at) = (self.sent_count + 1, now);
+        self.sent_count += 1;
+        self.sent_at = now;
         let xid = match code {
             op::PING => xid::PING,
             op::AUTH => xid::AUTH,
@@ -124,7 +125,8 @@ impl<R> Session<R> {
 
     /// Makes the next handshake open a new session.
     pub fn abandon(&mut self) {
-        (self.id, self.last_zxid) = (0, 0);
+        self.id = 0;
+        self.last_zxid = 0;
     }
 
     pub fn receive(&mut self, bytes: &[u8]) {
@@ -132,9 +134,9 @@ impl<R> Session<R> {
     }
 
     /// Takes the next complete frame from the received bytes. `is_alive` looks a session id up in the committed state.
-    pub fn next_frame(&mut self, now: Nanos, is_alive: impl Fn(u64) -> bool) -> Result<Option<Frame<R>>, String> {
-        let parsed = wire::take_frame(&self.inbox, u32::MAX >> 1).map_err(|error| error.to_string())?;
-        let Some((body, size)) = parsed else { return Ok(None) };
+    pub fn next_frame(&mut self, now: Nanos, is_alive: impl Fn(u64) -> bool) -> Result<Option<Frame<R>>> {
+        let next_frame = wire::take_frame(&self.inbox, u32::MAX >> 1).map_err(|error| anyhow!("{error}"))?;
+        let Some((body, size)) = next_frame else { return Ok(None) };
         let body = body.to_vec();
         self.inbox.drain(..size);
         let reader = Reader::new(&body);
@@ -143,30 +145,23 @@ impl<R> Session<R> {
     }
 
     /// Invariant 22: a server resumes a live session under its own id.
-    fn on_handshake(
-        &mut self,
-        now: Nanos,
-        mut reader: Reader<'_>,
-        is_alive: impl Fn(u64) -> bool,
-    ) -> Result<Frame<R>, String> {
+    fn on_handshake(&mut self, now: Nanos, mut reader: Reader<'_>, is_alive: impl Fn(u64) -> bool) -> Result<Frame<R>> {
         let _version = reader.i32().map_err(malformed)?;
         let (timeout, id) = (reader.i32().map_err(malformed)?, reader.i64().map_err(malformed)? as u64);
         if timeout <= 0 {
-            return match is_alive(self.id) {
-                true => Err(format!("22: live session {:x} is reported as expired", self.id)),
-                false => Ok(Frame::Expired),
-            };
+            ensure!(!is_alive(self.id), "22: live session {:x} is reported as expired", self.id);
+            return Ok(Frame::Expired);
         }
-        if self.id != 0 && id != self.id {
-            return Err(format!("22: the client requested session {:x} and received {id:x}", self.id));
-        }
+        ensure!(self.id == 0 || id == self.id, "22: the client requested session {:x} and received {id:x}", self.id);
         self.password = reader.bytes().map_err(malformed)?.unwrap_or_default().to_vec();
-        (self.id, self.is_open, self.sent_at) = (id, true, now);
+        self.id = id;
+        self.is_open = true;
+        self.sent_at = now;
         Ok(Frame::Connected)
     }
 
     /// Invariant 13: responses arrive in the order of their requests, and their zxids never decrease.
-    fn on_frame(&mut self, mut reader: Reader<'_>) -> Result<Frame<R>, String> {
+    fn on_frame(&mut self, mut reader: Reader<'_>) -> Result<Frame<R>> {
         let (xid, zxid) = (reader.i32().map_err(malformed)?, reader.i64().map_err(malformed)?);
         let reply = reader.rest();
         let err = reader.i32().map_err(malformed)?;
@@ -175,20 +170,44 @@ impl<R> Session<R> {
             let path = reader.bytes().map_err(malformed)?.unwrap_or_default().to_vec();
             return Ok(Frame::Event { zxid, event_type, path });
         }
-        let (expected, request) = self.pending.pop_front().ok_or("a response arrived without a request")?;
-        if xid != expected {
-            return Err(format!("a response has xid {xid} instead of {expected}"));
-        }
+        let (expected, request) = self.pending.pop_front().context("a response arrived without a request")?;
+        ensure!(xid == expected, "a response has xid {xid} instead of {expected}");
         if zxid > 0 {
-            if (zxid as u64) < self.last_zxid {
-                return Err(format!("13: the zxid went back from {} to {zxid}", self.last_zxid));
-            }
+            ensure!(zxid as u64 >= self.last_zxid, "13: the zxid went back from {} to {zxid}", self.last_zxid);
             self.last_zxid = zxid as u64;
         }
         Ok(Frame::Response { request, zxid, err, reply: reply.to_vec() })
     }
 }
 
-pub fn malformed(error: DecodeError) -> String {
-    error.to_string()
+pub fn malformed(error: DecodeError) -> Error {
+    anyhow!("a response is malformed: {error}")
+}
+
+pub fn create_record(path: &[u8], data: &[u8], acl_bytes: &[u8], flags: i32) -> Vec<u8> {
+    let mut record = Vec::new();
+    record.put_bytes(path);
+    record.put_bytes(data);
+    record.extend_from_slice(acl_bytes);
+    record.put_i32(flags);
+    record
+}
+
+pub fn set_data_record(path: &[u8], data: &[u8], version: i32) -> Vec<u8> {
+    create_record(path, data, &[], version) // The layout is the same, without the ACL.
+}
+
+pub fn read_record(path: &[u8], watch: bool) -> Vec<u8> {
+    let mut record = Vec::new();
+    record.put_bytes(path);
+    record.put_bool(watch);
+    record
+}
+
+/// Encodes the record of a delete or a check with its version, or of `AddWatch` with its mode.
+pub fn path_and_int_record(path: &[u8], number: i32) -> Vec<u8> {
+    let mut record = Vec::new();
+    record.put_bytes(path);
+    record.put_i32(number);
+    record
 }

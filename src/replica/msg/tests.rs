@@ -86,8 +86,8 @@ fn messages_round_trip() {
     samples().iter().for_each(|msg| msg.encode(&mut bytes));
     let mut input = &bytes[..];
     for msg in samples() {
-        let decoded = Msg::decode(&mut input).unwrap().unwrap();
-        assert_eq!(format!("{decoded:?}"), format!("{msg:?}"));
+        let decoded_msg = Msg::decode(&mut input).unwrap().unwrap();
+        assert_eq!(format!("{decoded_msg:?}"), format!("{msg:?}"));
     }
     assert!(input.is_empty() && Msg::decode(&mut input).unwrap().is_none());
 }
@@ -107,7 +107,7 @@ fn unknown_fields_and_kinds_are_skipped() {
     let mut input = &bytes[..];
     assert!(matches!(Msg::decode(&mut input), Ok(Some(Msg::BatchRequest { index: Index(7) }))));
     assert!(matches!(Msg::decode(&mut input), Ok(None)));
-    assert!(Msg::decode(&mut &frame(&request[..8])[..]).is_err(), "one that lacks what it must say");
+    assert!(Msg::decode(&mut &frame(&request[..8])[..]).is_err(), "a required field is missing");
     assert!(Msg::decode(&mut &frame(&[0])[..]).is_err());
 }
 
@@ -118,9 +118,9 @@ fn flipped_bit_is_rejected() {
         let mut bytes = Vec::new();
         msg.encode(&mut bytes);
         for offset in 0..bytes.len() {
-            let mut corrupted = bytes.clone();
-            corrupted[offset] ^= 1 << rng.below(8);
-            assert!(Msg::decode(&mut &corrupted[..]).is_err(), "{msg:?} byte {offset}");
+            let mut corrupted_bytes = bytes.clone();
+            corrupted_bytes[offset] ^= 1 << rng.below(8);
+            assert!(Msg::decode(&mut &corrupted_bytes[..]).is_err(), "{msg:?} byte {offset}");
         }
     }
 }

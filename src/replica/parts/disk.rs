@@ -4,31 +4,33 @@ use quorate_base::{BootCount, Incarnation, Index, Nanos};
 
 /// How much of the log is on this disk.
 ///
-/// The durable index is never below the base in the superblock. Above the base, it stops at the end of the completed writes or
-/// before the first damaged slot. At most one truncation is in progress.
+/// The durable index is never below the base in the superblock. Above the base, it stops at the end of the completed
+/// writes or before the first damaged slot. At most one truncation is in progress.
 #[derive(Clone, Debug)]
 pub struct DiskState {
-    durable: Index,
+    durable_index: Index,
     /// The end of the completed writes, regardless of damaged slots.
-    written: Index,
+    written_index: Index,
     /// The base in the superblock. A newer base covers missing batches only once the superblock records it.
     base: Index,
-    truncating: Option<Index>,
+    /// The index after which the store is truncating the log.
+    truncate_after: Option<Index>,
 }
 
 impl DiskState {
     /// A disk whose log runs from `base` to `last`, and is intact below `first_missing`.
     pub fn recover(base: Index, last: Index, first_missing: Option<Index>) -> DiskState {
-        DiskState { durable: first_missing.map_or(last, Index::prev), written: last, base, truncating: None }
+        let durable_index = first_missing.map_or(last, Index::prev);
+        DiskState { durable_index, written_index: last, base, truncate_after: None }
     }
 
     /// Every batch up to this index is durable.
     pub fn durable(&self) -> Index {
-        self.durable
+        self.durable_index
     }
 
     pub fn written(&self) -> Index {
-        self.written
+        self.written_index
     }
 
     pub fn base(&self) -> Index {
@@ -37,48 +39,50 @@ impl DiskState {
 
     /// Whether the store is truncating the log. No batch may be appended meanwhile.
     pub fn is_truncating(&self) -> bool {
-        self.truncating.is_some()
+        self.truncate_after.is_some()
     }
 
-    /// Recomputes the durable index. `first_missing` is the first slot that is damaged or still being repaired. Returns true
-    /// if the index has advanced.
+    /// Recomputes the durable index. `first_missing` is the first slot that is damaged or still being repaired. Returns
+    /// true if the index has advanced.
     pub fn update(&mut self, first_missing: Option<Index>) -> bool {
-        let previous = self.durable;
-        self.durable = first_missing.map_or(self.written, |missing| missing.prev().min(self.written)).max(self.base);
-        self.durable > previous
+        let previous = self.durable_index;
+        let intact_index = first_missing.map_or(self.written_index, Index::prev);
+        self.durable_index = intact_index.min(self.written_index).max(self.base);
+        self.durable_index > previous
     }
 
     pub fn on_written(&mut self, up_to: Index) {
         // A completion from before a truncation may include batches that are being removed.
-        self.written = self.written.max(self.truncating.map_or(up_to, |after| up_to.min(after)));
+        self.written_index = self.written_index.max(self.truncate_after.map_or(up_to, |after| up_to.min(after)));
     }
 
     /// Records that the superblock contains `base`. Returns true if the base has advanced.
     pub fn on_base_saved(&mut self, base: Index) -> bool {
         let is_new = base > self.base;
         if is_new {
-            (self.base, self.written) = (base, self.written.max(base));
+            self.base = base;
+            self.written_index = self.written_index.max(base);
         }
         is_new
     }
 
     pub fn begin_truncate(&mut self, after: Index) {
-        assert_eq!(self.truncating, None, "a second truncation began before the first had ended");
+        assert_eq!(self.truncate_after, None, "a second truncation began before the first had ended");
         assert!(after >= self.base, "the log is truncated after {after}, below the durable base {}", self.base);
-        self.written = self.written.min(after);
-        self.truncating = Some(after);
+        self.written_index = self.written_index.min(after);
+        self.truncate_after = Some(after);
     }
 
     pub fn end_truncate(&mut self, after: Index) {
-        assert_eq!(self.truncating, Some(after), "the store completed a truncation that is not in progress");
-        self.truncating = None;
+        assert_eq!(self.truncate_after, Some(after), "the store completed a truncation that is not in progress");
+        self.truncate_after = None;
     }
 
     /// Records that the store has started an empty log after the snapshot at `base`.
     pub fn on_log_reset(&mut self, base: Index) {
         assert!(base >= self.base, "a log reset lowers the durable base from {} to {base}", self.base);
-        self.durable = base;
-        self.written = base;
+        self.durable_index = base;
+        self.written_index = base;
         self.base = base;
     }
 }
@@ -90,12 +94,12 @@ pub struct SuperblockState {
     boot: BootCount,
     /// The index of the configuration in the last write.
     config_index: Index,
-    dirty: bool,
+    is_dirty: bool,
 }
 
 impl SuperblockState {
     pub fn new(incarnation: Incarnation, boot: BootCount, config_index: Index) -> SuperblockState {
-        SuperblockState { incarnation, boot, config_index, dirty: false }
+        SuperblockState { incarnation, boot, config_index, is_dirty: false }
     }
 
     pub fn incarnation(&self) -> Incarnation {
@@ -107,20 +111,21 @@ impl SuperblockState {
     }
 
     pub fn is_dirty(&self) -> bool {
-        self.dirty
+        self.is_dirty
     }
 
     pub fn set_dirty(&mut self) {
-        self.dirty = true;
+        self.is_dirty = true;
     }
 
     /// Requests a write unless an earlier one already included the configuration at this index.
     pub fn require_config(&mut self, index: Index) {
-        self.dirty |= index > self.config_index;
+        self.is_dirty |= index > self.config_index;
     }
 
     pub fn begin_write(&mut self, config_index: Index) {
-        (self.dirty, self.config_index) = (false, config_index);
+        self.is_dirty = false;
+        self.config_index = config_index;
     }
 }
 
@@ -128,15 +133,15 @@ impl SuperblockState {
 #[derive(Clone, Debug)]
 pub struct SpaceState {
     capacity: u64,
-    full: bool,
-    /// When the full log first rejected a batch, and when this node last requested a snapshot to replace the log. `None` while no
-    /// batch is being rejected.
+    is_full: bool,
+    /// When the full log first rejected a batch, and when this node last requested a snapshot to replace the log.
+    /// `None` while no batch is being rejected.
     rejecting_since: Option<(Nanos, Nanos)>,
 }
 
 impl SpaceState {
     pub fn unlimited() -> SpaceState {
-        SpaceState { capacity: u64::MAX, full: false, rejecting_since: None }
+        SpaceState { capacity: u64::MAX, is_full: false, rejecting_since: None }
     }
 
     /// The largest state that fits on this disk, in bytes.
@@ -150,12 +155,12 @@ impl SpaceState {
 
     /// Whether the log has no spare segment. A full log accepts only batches that help to free space.
     pub fn is_full(&self) -> bool {
-        self.full
+        self.is_full
     }
 
-    pub fn set_full(&mut self, full: bool) {
-        self.full = full;
-        self.rejecting_since = self.rejecting_since.filter(|_| full);
+    pub fn set_full(&mut self, is_full: bool) {
+        self.is_full = is_full;
+        self.rejecting_since = self.rejecting_since.filter(|_| is_full);
     }
 
     /// Records that a batch does not fit. Returns how long batches have been rejected.

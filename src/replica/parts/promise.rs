@@ -7,8 +7,8 @@ use crate::Msg;
 
 /// The highest epoch that this node has promised, and its vote in that epoch.
 ///
-/// The epoch only increases, and a vote never changes within an epoch. Both change in memory first. Messages that depend on them
-/// are deferred until the superblock has the same values.
+/// The epoch only increases, and a vote never changes within an epoch. Both change in memory first. Messages that
+/// depend on them are deferred until the superblock has the same values.
 #[derive(Clone, Debug)]
 pub struct Promise {
     epoch: Epoch,
@@ -21,8 +21,8 @@ pub struct Promise {
 }
 
 impl Promise {
-    /// Restores the promise from the superblock's values. `last_epoch` is the epoch of the last batch in the log. A batch can
-    /// reach the disk before the promise of its epoch does, so `last_epoch` counts as promised too.
+    /// Restores the promise from the superblock's values. `last_epoch` is the epoch of the last batch in the log. A
+    /// batch can reach the disk before the promise of its epoch does, so `last_epoch` counts as promised too.
     pub fn recover(promised: Epoch, vote: Option<MemberId>, last_epoch: Epoch) -> Promise {
         Promise {
             epoch: promised.max(last_epoch),
@@ -63,7 +63,9 @@ impl Promise {
     /// Promises a higher epoch. Deferred messages belong to the previous epoch and are dropped.
     pub fn advance_epoch(&mut self, now: Nanos, epoch: Epoch) {
         assert!(epoch > self.epoch, "the promised epoch must increase");
-        (self.epoch, self.vote, self.pending_since) = (epoch, None, Some(now));
+        self.epoch = epoch;
+        self.vote = None;
+        self.pending_since = Some(now);
         self.deferred_messages.clear();
     }
 
@@ -86,7 +88,7 @@ impl Promise {
         self.deferred_messages.len()
     }
 
-    /// The superblock now contains `hard_state`.
+    /// Records that the store has written `hard_state` to the superblock.
     pub fn on_hard_state_saved(&mut self, hard_state: &HardState) {
         let (saved, (previous, previous_vote)) = (hard_state.promised, self.on_disk);
         assert!(saved >= previous, "the durable epoch fell from {previous} to {saved}");

@@ -20,8 +20,8 @@ impl ForwardedReads {
         self.0.front().is_some_and(|(_, sent_at)| now.since(*sent_at) > timeout)
     }
 
-    /// Removes the read `id`, or returns `None` if it is not pending. Responses arrive in order, so those for earlier reads
-    /// were lost with a connection. These reads are removed as well, and returned.
+    /// Removes the read `id`, or returns `None` if it is not pending. Responses arrive in order, so those for earlier
+    /// reads were lost with a connection. These reads are removed as well, and returned.
     pub fn confirm(&mut self, id: u64) -> Option<impl Iterator<Item = u64>> {
         let position = self.0.iter().position(|(pending, _)| *pending == id)?;
         Some(self.0.drain(..=position).take(position).map(|(id, _)| id))
@@ -32,7 +32,8 @@ impl ForwardedReads {
     }
 }
 
-/// The batches that peers have requested and that are being read from the disk. The list is bounded and has no duplicates.
+/// The batches that peers have requested and that are being read from the disk. The list is bounded and has no
+/// duplicates.
 #[derive(Clone, Debug, Default)]
 pub struct BatchRequests(Vec<(NodeId, Index)>);
 

@@ -8,62 +8,64 @@ use quorate_journal::message::Base;
 /// The verified snapshots are sorted by index, without duplicates. None is pruned while the node has no state.
 #[derive(Clone, Debug, Default)]
 pub struct Snapshots {
-    verified: Vec<Base>,
-    /// Other snapshots that were on the disk at the start. Until a state is loaded, any of them may be the only usable one.
+    verified_bases: Vec<Base>,
+    /// Other snapshots that were on the disk at the start. Until a state is loaded, any of them may be the only usable
+    /// one.
     leftovers: Vec<Index>,
     /// The snapshot that this node is writing.
-    saving: Option<Index>,
-    no_fetch_before: Nanos,
-    loading: bool,
-    stateless: bool,
-    requested: bool,
+    saving_index: Option<Index>,
+    fetch_paused_until: Nanos,
+    is_loading: bool,
+    is_stateless: bool,
+    is_requested: bool,
 }
 
 impl Snapshots {
-    /// The snapshots at startup. `stateless` is true if the snapshot at `base` is damaged.
-    pub fn recover(base: Base, stateless: bool, leftovers: Vec<Index>) -> Snapshots {
-        let verified = if base.index.0 > 0 && !stateless { vec![base] } else { Vec::new() };
-        Snapshots { verified, leftovers, stateless, ..Snapshots::default() }
+    /// The snapshots at startup. `is_stateless` is true if the snapshot at `base` is damaged.
+    pub fn recover(base: Base, is_stateless: bool, leftovers: Vec<Index>) -> Snapshots {
+        let verified_bases = if base.index.0 > 0 && !is_stateless { vec![base] } else { Vec::new() };
+        Snapshots { verified_bases, leftovers, is_stateless, ..Snapshots::default() }
     }
 
     /// The snapshots that were read back and verified, oldest first.
     pub fn verified(&self) -> &[Base] {
-        &self.verified
+        &self.verified_bases
     }
 
     /// The newest verified snapshot that satisfies `condition`.
     pub fn newest(&self, condition: impl Fn(&Base) -> bool) -> Option<Base> {
-        self.verified.iter().copied().rfind(condition)
+        self.verified_bases.iter().copied().rfind(condition)
     }
 
     pub fn insert(&mut self, base: Base) {
         self.remove(base.index);
-        let position = self.verified.partition_point(|snapshot| snapshot.index < base.index);
-        self.verified.insert(position, base);
+        let position = self.verified_bases.partition_point(|snapshot| snapshot.index < base.index);
+        self.verified_bases.insert(position, base);
     }
 
     pub fn remove(&mut self, index: Index) {
-        self.verified.retain(|snapshot| snapshot.index != index);
+        self.verified_bases.retain(|snapshot| snapshot.index != index);
     }
 
     pub fn remove_below(&mut self, index: Index) {
-        self.verified.retain(|snapshot| snapshot.index >= index);
+        self.verified_bases.retain(|snapshot| snapshot.index >= index);
     }
 
     pub fn replace_all(&mut self, base: Base) {
-        self.verified = vec![base];
+        self.verified_bases = vec![base];
     }
 
-    /// Removes and returns redundant snapshots, which accumulate while the log is full or cannot be recycled. Keeps the oldest
-    /// snapshot above `base` as the next base, and the newest for lagging followers.
+    /// Removes and returns redundant snapshots, which accumulate while the log is full or cannot be recycled. Keeps the
+    /// oldest snapshot above `base` as the next base, and the newest for lagging followers.
     pub fn prune(&mut self, base: Index, in_use: impl Fn(Index) -> bool) -> Vec<Index> {
-        if self.loading || self.stateless {
+        if self.is_loading || self.is_stateless {
             return Vec::new(); // The state may still have to be loaded from any of them.
         }
-        let newest = self.verified.last().map(|snapshot| snapshot.index);
-        let next = self.verified.iter().map(|snapshot| snapshot.index).find(|&index| index > base);
+        let newest = self.verified_bases.last().map(|snapshot| snapshot.index);
+        let next = self.verified_bases.iter().map(|snapshot| snapshot.index).find(|&index| index > base);
         let should_keep = |index| index <= base || [next, newest].contains(&Some(index)) || in_use(index);
-        self.verified.extract_if(.., |snapshot| !should_keep(snapshot.index)).map(|snapshot| snapshot.index).collect()
+        let pruned_bases = self.verified_bases.extract_if(.., |snapshot| !should_keep(snapshot.index));
+        pruned_bases.map(|snapshot| snapshot.index).collect()
     }
 
     pub fn take_leftovers(&mut self) -> Vec<Index> {
@@ -74,75 +76,77 @@ impl Snapshots {
 
     /// On the leader: whether a follower needs a snapshot that does not exist yet.
     pub fn is_requested(&self) -> bool {
-        self.requested
+        self.is_requested
     }
 
     pub fn request(&mut self) {
-        self.requested = true;
+        self.is_requested = true;
     }
 
     pub fn on_proposed(&mut self) {
-        self.requested = false;
+        self.is_requested = false;
     }
 
     pub fn on_saving(&mut self, index: Index) {
-        self.saving = Some(index);
+        self.saving_index = Some(index);
     }
 
     pub fn on_save_failed(&mut self) {
-        self.saving = None;
+        self.saving_index = None;
     }
 
     /// Adds a snapshot that this node has written, if it is newer than all others. Returns whether it was added.
     pub fn on_saved(&mut self, base: Base) -> bool {
-        self.saving = None;
-        let is_newest = self.verified.last().is_none_or(|last| last.index < base.index);
+        self.saving_index = None;
+        let is_newest = self.verified_bases.last().is_none_or(|last| last.index < base.index);
         if is_newest {
-            self.verified.push(base);
+            self.verified_bases.push(base);
         }
         is_newest
     }
 
     /// Backs off after a failed fetch. On a full disk, each further attempt would fail at once.
     pub fn pause_fetching(&mut self, until: Nanos) {
-        self.no_fetch_before = until;
+        self.fetch_paused_until = until;
     }
 
-    /// Whether the snapshot at `index` may be fetched. It may not during a back-off, or while this node is writing it.
+    /// Whether the snapshot at `index` may be fetched. Fetching pauses during a back-off, and while this node writes
+    /// that snapshot itself.
     pub fn can_fetch(&self, now: Nanos, index: Index) -> bool {
-        self.saving != Some(index) && now >= self.no_fetch_before
+        self.saving_index != Some(index) && now >= self.fetch_paused_until
     }
 
     // Loading the state.
 
     /// Whether the state is being loaded from this disk.
     pub fn is_loading(&self) -> bool {
-        self.loading
+        self.is_loading
     }
 
     /// Whether the state must come from a peer. Meanwhile the node votes and acknowledges, but proposes no commands.
     pub fn is_stateless(&self) -> bool {
-        self.stateless
+        self.is_stateless
     }
 
     /// Starts loading the state. No snapshot counts as verified until it has loaded.
     pub fn begin_loading(&mut self) {
-        self.loading = true;
-        self.verified.clear();
+        self.is_loading = true;
+        self.verified_bases.clear();
     }
 
     pub fn end_loading(&mut self) {
-        self.loading = false;
+        self.is_loading = false;
     }
 
     /// Records that no local snapshot could be loaded.
     pub fn on_state_lost(&mut self) {
-        (self.loading, self.stateless) = (false, true);
+        self.is_loading = false;
+        self.is_stateless = true;
     }
 
     /// Records that a peer's snapshot was installed. Returns true if this node was stateless.
     pub fn on_state_installed(&mut self) -> bool {
-        std::mem::take(&mut self.stateless)
+        std::mem::take(&mut self.is_stateless)
     }
 }
 
@@ -153,8 +157,8 @@ pub struct Retention {
     min_match: Index,
     /// On the leader: the oldest snapshot that a follower is fetching.
     snapshot_in_transfer: Option<Index>,
-    /// How far back disk space allows the log to be retained. `lag_floor` is the lowest index kept for a lagging member, and
-    /// `fetch_floor` the lowest for a member that fetches a snapshot.
+    /// How far back disk space allows the log to be retained. `lag_floor` is the lowest index kept for a lagging
+    /// member, and `fetch_floor` the lowest for a member that fetches a snapshot.
     lag_floor: Index,
     fetch_floor: Index,
 }
@@ -171,11 +175,13 @@ impl Retention {
     }
 
     pub fn on_leader_report(&mut self, recyclable: Index, min_match: Index) {
-        (self.recyclable, self.min_match) = (self.recyclable.max(recyclable), min_match);
+        self.recyclable = self.recyclable.max(recyclable);
+        self.min_match = min_match;
     }
 
     pub fn set_floors(&mut self, lag_floor: Index, fetch_floor: Index) {
-        (self.lag_floor, self.fetch_floor) = (lag_floor, fetch_floor);
+        self.lag_floor = lag_floor;
+        self.fetch_floor = fetch_floor;
     }
 
     pub fn set_snapshot_in_transfer(&mut self, snapshot: Option<Index>) {
@@ -184,7 +190,8 @@ impl Retention {
 
     /// The highest allowed base of the log, given the slowest member's `min_match`.
     pub fn max_base(&self, min_match: Index) -> Index {
-        // If a snapshot were deleted while a follower fetches it, the follower would have to start again, possibly forever.
+        // If a snapshot were deleted while a follower fetches it, the follower would have to start again, possibly
+        // forever.
         let fetch_limit = self.snapshot_in_transfer.map_or(Index(u64::MAX), |index| index.max(self.fetch_floor));
         min_match.max(self.lag_floor).min(fetch_limit)
     }

@@ -1,8 +1,9 @@
-//! Tests of admission. A node rejects removed members, unknown incarnations and implausible epochs. It accepts the members of a
-//! newer configuration, even if it missed the change.
+//! Tests of admission. A node rejects removed members, unknown incarnations and implausible epochs. It accepts the
+//! members of a newer configuration, even if it missed the change.
 
-use quorate_base::{Member, MemberChange, Membership, Role};
+use quorate_base::MemberChange;
 
+use super::keys::key;
 use super::*;
 
 impl Cluster {
@@ -14,20 +15,16 @@ impl Cluster {
 
     /// Closes and reopens all connections, as after a long partition.
     fn reconnect_all(&mut self) {
-        let ids: Vec<NodeId> = self.nodes.iter().map(Replica::node_id).collect();
-        for &a in &ids {
-            for &b in ids.iter().filter(|&&b| b != a) {
-                let now = self.now;
-                self.node(a).on_link_down(now, b, false);
-                self.node(a).on_link_up(now, b);
-            }
+        let count = self.nodes.len() as u8;
+        for from in (1..=count).map(NodeId) {
+            other_nodes(count, from).for_each(|to| self.reconnect(from, to));
         }
     }
 
     fn change_config(&mut self, update: impl Fn(&Membership) -> Membership) {
-        let (leader, now) = (self.leader(), self.now);
+        let leader = self.leader();
         let next = update(self.node(leader).config());
-        self.node(leader).propose_config(now, 0, &next).unwrap();
+        self.propose_config(leader, &next).unwrap();
         self.run(3_000);
     }
 }
@@ -35,21 +32,13 @@ impl Cluster {
 /// All messages that can raise a node's epoch.
 fn epoch_raising_messages(epoch: Epoch) -> Vec<Msg> {
     let last_entry = LastEntry { epoch, index: Index(1 << 40) };
-    let (read_round, lease_ms, capacity) = (1, 0, 0);
+    let read_round = 1;
     vec![
-        Msg::Vote(Vote { epoch, last_entry, resolve_only: false, transfer: true, lost_index: None }),
+        vote_request(epoch, last_entry, true),
         Msg::Vote(Vote { epoch, last_entry, resolve_only: true, transfer: true, lost_index: None }),
         Msg::VoteResponse { epoch, granted: true, report: LogReport { last_entry, ..LogReport::default() } },
         Msg::Append(Append { epoch, read_round, needs_response: true, ..Append::default() }),
-        Msg::AppendResponse {
-            epoch,
-            read_round,
-            received: Index(1),
-            durable: Index(1),
-            snapshot: Index(0),
-            lease_ms,
-            capacity,
-        },
+        append_response(epoch, read_round, Index(1)),
         Msg::AppendRejected { epoch, read_round, hint: Index(0), hint_epoch: Epoch(0) },
         Msg::SnapshotOffer {
             epoch,
@@ -63,18 +52,16 @@ fn epoch_raising_messages(epoch: Epoch) -> Vec<Msg> {
     ]
 }
 
-/// Regression: one vote request in epoch 2^64 - 1 disabled a cluster permanently, because no later epoch existed. A removed
-/// member or an unknown incarnation could also depose the leader at will.
+/// Regression: one vote request in epoch 2^64 - 1 disabled a cluster permanently, because no later epoch existed. A
+/// removed member or an unknown incarnation could also depose the leader at will.
 #[test]
 fn non_member_cannot_raise_the_epoch() {
-    let mut cluster = Cluster::new(4);
-    cluster.run(3_000);
+    let (mut cluster, _) = Cluster::with_leader(4);
     cluster.change_config(|config| config.without_member(NodeId(4)));
     let leader = cluster.leader();
     let epoch_before = cluster.node(leader).promised();
-    let removed = MemberId { id: NodeId(4), incarnation: Incarnation(4) };
     let other_disk = MemberId { id: NodeId(leader.0 % 3 + 1), incarnation: Incarnation(77) };
-    for sender in [removed, other_disk, MemberId { id: NodeId(4), incarnation: Incarnation(9) }] {
+    for sender in [NODE_4, other_disk, MemberId { incarnation: Incarnation(9), ..NODE_4 }] {
         for epoch in [epoch_before.0 + 1, 1 << 30, 1 << 62, u64::MAX] {
             for msg in epoch_raising_messages(Epoch(epoch)) {
                 (1..=3).for_each(|id| cluster.deliver(NodeId(id), sender, msg.clone()));
@@ -83,40 +70,32 @@ fn non_member_cannot_raise_the_epoch() {
     }
     cluster.run(1_000);
     assert_eq!((cluster.leader(), cluster.node(leader).promised()), (leader, epoch_before));
-    assert!(
-        cluster.log_lines.iter().any(|line| line.contains("ignoring node 4 (0000000000000004)")),
-        "{:?}",
-        cluster.log_lines
-    );
+    cluster.assert_logged("ignoring node 4 (0000000000000004)");
 }
 
 /// Regression: a forged configuration got a removed member admitted, and the leader executed its membership changes.
 #[test]
 fn removed_member_cannot_change_membership_with_forged_config() {
-    let mut cluster = Cluster::new(4);
-    cluster.run(3_000);
+    let (mut cluster, _) = Cluster::with_leader(4);
     cluster.change_config(|config| config.without_member(NodeId(4)));
     let (leader, now) = (cluster.leader(), cluster.now);
-    let removed = MemberId { id: NodeId(4), incarnation: Incarnation(4) };
     let member = cluster.node(NodeId(leader.0 % 3 + 1)).member_id();
-    let config = Membership::with_voters(4);
-    cluster.deliver(leader, removed, Msg::Membership { epoch: Epoch(99), index: Index(99), config });
+    cluster.deliver(leader, NODE_4, forged_membership());
     let change_request = || Msg::MemberChange { id: 1, change: MemberChange::Remove { node: NodeId(2) } };
-    assert!(cluster.node(leader).on_message(now, removed, change_request()).is_none());
+    assert!(cluster.node(leader).on_message(now, NODE_4, change_request()).is_none());
     assert!(cluster.node(leader).on_message(now, member, change_request()).is_some());
 }
 
 #[test]
 fn an_implausibly_high_epoch_is_ignored() {
-    let mut cluster = Cluster::new(3);
-    cluster.run(3_000);
-    let (leader, epoch_before) = (cluster.leader(), cluster.node(cluster.leader()).promised());
+    let (mut cluster, leader) = Cluster::with_leader(3);
+    let epoch_before = cluster.node(leader).promised();
     let member = cluster.node(NodeId(leader.0 % 3 + 1)).member_id();
     for msg in epoch_raising_messages(Epoch(1 << 62)) {
         cluster.deliver(leader, member, msg);
     }
     assert_eq!((cluster.leader(), cluster.node(leader).promised()), (leader, epoch_before));
-    assert!(cluster.log_lines.iter().any(|line| line.contains("implausibly far ahead")), "{:?}", cluster.log_lines);
+    cluster.assert_logged("implausibly far ahead");
 }
 
 /// If nodes accepted only the members in their own log, this cluster would never elect a leader again.
@@ -126,15 +105,13 @@ fn a_node_that_missed_membership_changes_votes_for_new_members() {
     cluster.bootstrap(5, &Membership::with_voters(3));
     cluster.run(3_000);
     if cluster.leader() == NodeId(3) {
-        let now = cluster.now;
-        cluster.node(NodeId(3)).transfer_leadership(now, NodeId(1)).unwrap();
+        cluster.transfer_leadership(NodeId(3), NodeId(1)).unwrap();
         cluster.run(1_000);
     }
     cluster.isolated = vec![NodeId(3)];
     for (new, old) in [(4, 2), (5, 1)] {
-        let member = |role| Member::new(NodeId(new), Incarnation(new.into()), role, "");
-        cluster.change_config(|config| config.with_member(member(Role::Learner)));
-        cluster.change_config(|config| config.with_member(member(Role::Voter)));
+        cluster.change_config(|config| config.with_member(member(new, Role::Learner)));
+        cluster.change_config(|config| config.with_member(member(new, Role::Voter)));
         cluster.change_config(|config| config.without_member(NodeId(old)));
     }
     let leader = cluster.leader();
@@ -160,7 +137,7 @@ fn cluster_with_keys() -> Cluster {
     cluster
 }
 
-const NODE_4: MemberId = MemberId { id: NodeId(4), incarnation: Incarnation(4) };
+const NODE_4: MemberId = member_id(4);
 
 fn forged_membership() -> Msg {
     Msg::Membership { epoch: Epoch(99), index: Index(99), config: Membership::with_voters(4) }
@@ -195,7 +172,7 @@ impl Cluster {
         self.isolated = vec![NodeId(3)];
         self.run(5_000);
         for role in [Role::Learner, Role::Voter] {
-            self.change_config(|config| config.with_member(Member::new(NODE_4.id, NODE_4.incarnation, role, "")));
+            self.change_config(|config| config.with_member(member(4, role)));
         }
     }
 }
@@ -223,11 +200,11 @@ fn a_forged_configuration_does_not_make_a_leader_even_during_elections() {
         } else if round % 100 == 0 {
             cluster.isolated.clear();
         }
-        let connected: Vec<NodeId> = (1..=3).map(NodeId).filter(|id| !cluster.isolated.contains(id)).collect();
+        let connected_nodes: Vec<NodeId> = (1..=3).map(NodeId).filter(|id| !cluster.isolated.contains(id)).collect();
         cluster.run(100);
-        for id in connected {
+        for id in connected_nodes {
             cluster.deliver(id, NODE_4, forged_membership());
-            assert_eq!(cluster.node(id).connect_targets().len(), 2, "node {id} dials the stranger");
+            assert_eq!(cluster.node(id).connect_targets().len(), 2, "node {id} dials the non-member");
             epoch_raising_messages(Epoch(99)).into_iter().for_each(|msg| cluster.deliver(id, NODE_4, msg));
             assert!(cluster.node(id).promised() < Epoch(99), "node {id} in round {round}");
         }
@@ -238,11 +215,10 @@ fn a_forged_configuration_does_not_make_a_leader_even_during_elections() {
 fn a_known_member_confirms_a_new_one_and_its_key() {
     let mut cluster = cluster_with_keys();
     cluster.isolate_node_3_and_add_voter();
-    let (leader, now) = (cluster.leader(), cluster.now);
-    cluster.node(leader).transfer_leadership(now, NODE_4.id).unwrap();
+    cluster.transfer_leadership(cluster.leader(), NODE_4.id).unwrap();
     cluster.run(1_000);
     // With another key, the same id and incarnation are rejected.
-    cluster.node(NodeId(3)).set_key(NODE_4, super::keys::key(9));
+    cluster.node(NodeId(3)).set_key(NODE_4, key(9));
     cluster.isolated.clear();
     cluster.reconnect_all();
     cluster.run(500);
@@ -253,7 +229,7 @@ fn a_known_member_confirms_a_new_one_and_its_key() {
 }
 
 #[test]
-fn a_node_whose_known_members_are_all_gone_needs_a_trusted_peer() {
+fn a_node_that_reaches_no_known_member_needs_a_trusted_peer() {
     let mut cluster = cluster_with_keys();
     cluster.isolate_node_3_and_add_voter();
     cluster.change_config(|config| config.without_member(NodeId(2)));
@@ -261,7 +237,7 @@ fn a_node_whose_known_members_are_all_gone_needs_a_trusted_peer() {
     cluster.reconnect_all();
     cluster.run(10_000);
     assert!(cluster.try_propose(NODE_4.id).is_err());
-    assert!(cluster.log_lines.iter().any(|line| line.contains("`trusted-peers`")), "{:?}", cluster.log_lines);
+    cluster.assert_logged("`trusted-peers`");
     cluster.trusted_peer = Some(NODE_4.id);
     cluster.run(10_000);
     let index = cluster.propose(NODE_4.id);
@@ -276,8 +252,8 @@ fn a_partitioned_node_does_not_follow_an_unconfirmed_leader() {
     assert!(!cluster.accepts_forged_config(NodeId(3), NODE_4));
 }
 
-/// Release 0.3.0 cannot confirm a new member. While a voter runs it, nodes accept a new member's own claim, or a rolling upgrade
-/// would stall.
+/// Release 0.3.0 cannot confirm a new member. While a voter runs it, nodes accept a new member's own claim, or a
+/// rolling upgrade would stall.
 #[test]
 fn a_claim_is_enough_only_while_a_voter_runs_an_old_release() {
     for (max_level, level, is_accepted) in [(3, 3, true), (4, 3, false), (3, 4, false)] {
@@ -295,8 +271,8 @@ fn a_claim_is_enough_only_while_a_voter_runs_an_old_release() {
 fn a_joining_node_follows_only_a_leader_that_its_trusted_peer_confirms() {
     let mut cluster = cluster_with_keys();
     let (old_config, joiner) = (cluster.node(NODE_1.id).config().clone(), NodeId(5));
-    let removed = cluster.node(NodeId(3)).member_id();
-    cluster.change_config(|config| config.without_member(removed.id));
+    let removed_node = cluster.node(NodeId(3)).member_id();
+    cluster.change_config(|config| config.without_member(removed_node.id));
     cluster.trusted_peer = Some(NODE_1.id);
     // In the first case, the node has replayed the log up to a configuration that still has the removed member.
     for config in [old_config, Membership::default()] {
@@ -304,7 +280,9 @@ fn a_joining_node_follows_only_a_leader_that_its_trusted_peer_confirms() {
         cluster.exchange_keys();
         for isolated in [vec![joiner], vec![]] {
             cluster.isolated = isolated;
-            assert!(!cluster.accepts_forged_config(joiner, removed) && !cluster.accepts_forged_config(joiner, NODE_4));
+            assert!(
+                !cluster.accepts_forged_config(joiner, removed_node) && !cluster.accepts_forged_config(joiner, NODE_4)
+            );
         }
     }
     cluster.change_config(|config| config.with_member(Member::new(joiner, Incarnation::UNKNOWN, Role::Learner, "")));
@@ -313,23 +291,21 @@ fn a_joining_node_follows_only_a_leader_that_its_trusted_peer_confirms() {
 }
 
 #[test]
-fn only_the_node_at_its_address_can_act_as_a_new_member() {
+fn a_new_member_is_authenticated_by_dialling_its_address() {
     for incarnation in [Incarnation::UNKNOWN, NODE_4.incarnation] {
         let mut cluster = cluster_with_keys();
-        cluster.nodes[..3].iter_mut().for_each(|node| node.set_key(NODE_4, super::keys::key(9)));
+        cluster.nodes[..3].iter_mut().for_each(|node| node.set_key(NODE_4, key(9)));
         cluster.isolated = vec![NODE_4.id];
         cluster.change_config(|config| config.with_member(Member::new(NODE_4.id, incarnation, Role::Learner, "")));
         for isolated in [vec![NODE_4.id], vec![]] {
             cluster.isolated = isolated;
-            assert!(
-                (1..=3)
-                    .map(NodeId)
-                    .all(|id| !cluster.accepts_forged_config(id, NODE_4) && !cluster.serves_data(id, NODE_4))
-            );
+            for id in (1..=3).map(NodeId) {
+                assert!(!cluster.accepts_forged_config(id, NODE_4) && !cluster.serves_data(id, NODE_4));
+            }
         }
         cluster.exchange_keys();
         cluster.run(1_000);
-        assert_eq!(cluster.node(NODE_1.id).config().member(NODE_4.id).unwrap().key, Some(super::keys::key(4)));
+        assert_eq!(cluster.node(NODE_1.id).config().member(NODE_4.id).unwrap().key, Some(key(4)));
     }
 }
 
@@ -337,15 +313,15 @@ fn only_the_node_at_its_address_can_act_as_a_new_member() {
 fn a_non_member_repairs_a_batch_only_as_a_trusted_peer() {
     let (mut node, batches) =
         damaged_replica_with_config(cluster_with_keys().node(NODE_1.id).config().clone(), &[], &[4]);
-    let repairs = |node: &mut Replica| {
+    let accepts_repair = |node: &mut Replica| {
         node.on_message(Nanos(1), NODE_4, Msg::BatchResponse { batch: batches[3].clone() });
         node.poll_effects().any(|effect| matches!(effect, Effect::Store(StoreIn::Repair { .. })))
     };
-    let (key, members) = (super::keys::key(4), Membership::default());
+    let (key, members) = (key(4), Membership::default());
     node.set_key(NODE_4, key);
-    assert!(!repairs(&mut node));
+    assert!(!accepts_repair(&mut node));
     node.on_key_report(Nanos(1), KeyReport::Trusted { address: String::new(), key: Some(key), members });
-    assert!(repairs(&mut node));
+    assert!(accepts_repair(&mut node));
 }
 
 #[test]
@@ -353,6 +329,6 @@ fn the_boot_count_of_an_impostor_does_not_lock_a_member_out() {
     let mut node = Cluster::new(3).nodes.remove(0);
     let real_state = node.peer_state();
     let forged_state = PeerState { boot: quorate_base::BootCount(u64::MAX), ..real_state };
-    node.on_hello(NODE_4, forged_state, Some(super::keys::key(9))).unwrap();
-    assert_eq!(node.on_hello(NODE_4, real_state, Some(super::keys::key(4))), Ok(()));
+    node.on_hello(NODE_4, forged_state, Some(key(9))).unwrap();
+    assert_eq!(node.on_hello(NODE_4, real_state, Some(key(4))), Ok(()));
 }

@@ -14,9 +14,7 @@ fn one_node_commits_alone() {
 
 #[test]
 fn three_nodes_elect_replicate_and_fail_over() {
-    let mut cluster = Cluster::new(3);
-    cluster.run(3_000);
-    let first = cluster.leader();
+    let (mut cluster, first) = Cluster::with_leader(3);
     for _ in 0..20 {
         cluster.propose(first);
     }
@@ -24,7 +22,7 @@ fn three_nodes_elect_replicate_and_fail_over() {
     assert!(cluster.nodes.iter().all(|node| node.commit() == Index(21) && node.durable() == Index(21)));
 
     cluster.isolated = vec![first];
-    cluster.propose(first); // Reaches no other node.
+    cluster.propose(first); // This batch reaches no other node.
     cluster.run(4_000);
     let second = cluster.leader();
     assert_ne!(first, second);
@@ -34,43 +32,32 @@ fn three_nodes_elect_replicate_and_fail_over() {
 
     cluster.isolated.clear();
     cluster.run(3_000);
-    let log_ends: Vec<_> =
-        cluster.nodes.iter().map(|node| (node.commit(), node.log().chain(node.last_index()))).collect();
-    assert!(log_ends.iter().all(|end| *end == log_ends[0]), "{log_ends:?}");
+    cluster.assert_converged();
     assert_eq!(cluster.node(first).stats.truncations, 1);
 }
 
 #[test]
 fn connection_refused_triggers_immediate_election() {
-    let mut cluster = Cluster::new(3);
-    cluster.run(3_000);
-    let old_leader = cluster.leader();
-    cluster.isolated = vec![old_leader];
-    let now = cluster.now;
-    for id in (1..=3).map(NodeId).filter(|&id| id != old_leader) {
-        cluster.node(id).on_link_down(now, old_leader, true);
-    }
-    cluster.run_until_idle();
+    let (mut cluster, old_leader) = Cluster::with_leader(3);
+    cluster.kill(old_leader);
+    cluster.run_until_idle(); // The clock does not advance, so no election timeout expires.
     assert_ne!(cluster.leader(), old_leader);
-    assert_eq!(cluster.now, now, "no time has passed");
 }
 
-/// Regression: a follower often detected the leader's death only after it had rejected the other follower's pre-vote. The other
-/// follower then did not yield either, and both waited for their election timeout.
+/// Regression: a follower often detected the leader's death only after it had rejected the other follower's pre-vote.
+/// The other follower then did not yield either, and both waited for their election timeout.
 #[test]
 fn staggered_failure_detection_elects_immediately() {
     for higher_first in [true, false] {
-        let mut cluster = Cluster::new(3);
-        cluster.run(3_000);
-        let old_leader = cluster.leader();
+        let (mut cluster, old_leader) = Cluster::with_leader(3);
         cluster.isolated = vec![old_leader];
         let now = cluster.now;
-        let mut ids: Vec<NodeId> = (1..=3).map(NodeId).filter(|&id| id != old_leader).collect();
+        let mut ids: Vec<NodeId> = other_nodes(3, old_leader).collect();
         if higher_first {
             ids.reverse();
         }
         for id in ids {
-            cluster.node(id).on_link_down(now, old_leader, true);
+            cluster.report_exit(id, old_leader);
             cluster.run_until_idle();
         }
         assert_ne!(cluster.leader(), old_leader);
@@ -78,30 +65,27 @@ fn staggered_failure_detection_elects_immediately() {
     }
 }
 
-/// Regression: a killed leader's last messages arrived after its death was detected, and the follower accepted it as leader
-/// again.
+/// Regression: a killed leader's last messages arrived after its death was detected, and the follower accepted it as
+/// leader again.
 #[test]
 fn late_messages_of_a_dead_leader_are_ignored() {
-    let mut cluster = Cluster::new(3);
-    cluster.run(3_000);
-    let old_leader = cluster.leader();
-    let (first, second) = (NodeId(old_leader.0 % 3 + 1), NodeId((old_leader.0 + 1) % 3 + 1));
+    let (mut cluster, old_leader) = Cluster::with_leader(3);
+    let [first, second] = followers_of(old_leader);
     let now = cluster.now;
     cluster.propose(old_leader);
     cluster.node(old_leader).flush(now);
     let effects: Vec<Effect> = cluster.node(old_leader).poll_effects().collect();
     cluster.isolated = vec![old_leader];
-    cluster.node(first).on_link_down(now, old_leader, true);
+    cluster.report_exit(first, old_leader);
     cluster.run_until_idle();
     for effect in effects {
         if let Effect::Send { to, msg } = effect
             && to == first
         {
-            let sender = cluster.node(old_leader).member_id();
-            cluster.node(first).on_message(now, sender, msg);
+            cluster.node(first).on_message(now, member_id(old_leader.0), msg);
         }
     }
-    cluster.node(second).on_link_down(now, old_leader, true);
+    cluster.report_exit(second, old_leader);
     cluster.run_until_idle();
     assert_ne!(cluster.leader(), old_leader);
     assert_eq!(cluster.now, now, "no time has passed");
@@ -109,14 +93,11 @@ fn late_messages_of_a_dead_leader_are_ignored() {
 
 #[test]
 fn reads_are_confirmed_by_a_quorum_only() {
-    let mut cluster = Cluster::new(3);
-    cluster.run(3_000);
-    let leader = cluster.leader();
-    let follower = (1..=3).map(NodeId).find(|&id| id != leader).unwrap();
-    let now = cluster.now;
+    let (mut cluster, leader) = Cluster::with_leader(3);
+    let follower = other_nodes(3, leader).next().unwrap();
     let commit = cluster.node(leader).commit();
-    cluster.node(leader).read(now, 1);
-    cluster.node(follower).read(now, 2);
+    cluster.read(leader, 1);
+    cluster.read(follower, 2);
     cluster.run_until_idle();
     cluster.reads.sort();
     let mut expected = vec![(leader, 1, Some(commit)), (follower, 2, Some(commit))];
@@ -125,29 +106,26 @@ fn reads_are_confirmed_by_a_quorum_only() {
 
     cluster.reads.clear();
     cluster.isolated = vec![leader];
-    cluster.node(leader).read(now, 3);
+    cluster.read(leader, 3);
     cluster.run(4_000);
     assert_eq!(cluster.reads, [(leader, 3, None)]);
 }
 
-/// Regression: a read index request that was lost with a connection stayed at the head of the queue, and blocked all later
-/// responses from the same leader.
+/// Regression: a read index request that was lost with a connection stayed at the head of the queue, and blocked all
+/// later responses from the same leader.
 #[test]
 fn lost_read_does_not_block_later_reads() {
-    let mut cluster = Cluster::new(3);
-    cluster.run(3_000);
-    let leader = cluster.leader();
-    let follower = (1..=3).map(NodeId).find(|&id| id != leader).unwrap();
-    let now = cluster.now;
-    cluster.node(follower).read(now, 1);
+    let (mut cluster, leader) = Cluster::with_leader(3);
+    let follower = other_nodes(3, leader).next().unwrap();
+    cluster.read(follower, 1);
     cluster.node(follower).poll_effects().for_each(drop); // The connection breaks.
-    cluster.node(follower).read(now, 2);
+    cluster.read(follower, 2);
     cluster.run_until_idle();
     let commit = cluster.node(leader).commit();
     assert_eq!(cluster.reads, [(follower, 1, None), (follower, 2, Some(commit))]);
     // A lost read must time out even if no later read follows.
     cluster.reads.clear();
-    cluster.node(follower).read(now, 3);
+    cluster.read(follower, 3);
     cluster.node(follower).poll_effects().for_each(drop);
     cluster.run(3_000);
     assert_eq!(cluster.reads, [(follower, 3, None)]);
@@ -157,14 +135,8 @@ fn lost_read_does_not_block_later_reads() {
 /// deposed.
 #[test]
 fn deferred_read_fails_when_leader_steps_down() {
-    let mut cluster = Cluster::new(3);
-    cluster.run(3_000);
-    let old_leader = cluster.leader();
-    cluster.isolated = vec![old_leader];
-    let (now, other) = (cluster.now, NodeId(old_leader.0 % 3 + 1));
-    let third = NodeId(other.0 % 3 + 1);
-    cluster.node(other).on_link_down(now, old_leader, true);
-    cluster.node(third).on_link_down(now, old_leader, true);
+    let (mut cluster, old_leader) = Cluster::with_leader(3);
+    cluster.kill(old_leader);
     // Isolate the new leader before any other node has its first batch.
     for _ in 0..8 {
         if cluster.nodes.iter().any(|node| node.is_leader() && node.node_id() != old_leader) {
@@ -175,7 +147,7 @@ fn deferred_read_fails_when_leader_steps_down() {
     let new_leader =
         cluster.nodes.iter().find(|node| node.is_leader() && node.node_id() != old_leader).expect("elected").node_id();
     assert!(cluster.node(new_leader).leader_epoch().is_none());
-    cluster.node(new_leader).read(now, 7);
+    cluster.read(new_leader, 7);
     cluster.isolated = vec![old_leader, new_leader];
     cluster.run(3_000);
     assert_eq!(cluster.reads, [(new_leader, 7, None)]);
@@ -185,9 +157,7 @@ fn deferred_read_fails_when_leader_steps_down() {
 /// for its repair, and acknowledged nothing more.
 #[test]
 fn a_damaged_batch_that_is_still_in_memory_is_written_back() {
-    let mut cluster = Cluster::new(3);
-    cluster.run(3_000);
-    let leader = cluster.leader();
+    let (mut cluster, leader) = Cluster::with_leader(3);
     let index = cluster.propose(leader);
     cluster.run(300);
     let now = cluster.now;
@@ -200,13 +170,10 @@ fn a_damaged_batch_that_is_still_in_memory_is_written_back() {
 
 #[test]
 fn leadership_transfer_is_immediate() {
-    let mut cluster = Cluster::new(3);
-    cluster.run(3_000);
-    let first = cluster.leader();
+    let (mut cluster, first) = Cluster::with_leader(3);
     let transferee = cluster.node(first).best_transferee().unwrap();
-    let now = cluster.now;
     cluster.propose(first);
-    cluster.node(first).transfer_leadership(now, transferee).unwrap();
+    cluster.transfer_leadership(first, transferee).unwrap();
     cluster.run_until_idle();
     assert_eq!(cluster.leader(), transferee);
     assert!(cluster.node(transferee).promised() > Epoch(1));
@@ -215,9 +182,7 @@ fn leadership_transfer_is_immediate() {
 /// The followers can commit without the leader's disk, but the leader still transfers leadership and logs the reason.
 #[test]
 fn leader_with_stalled_disk_transfers_leadership() {
-    let mut cluster = Cluster::new(3);
-    cluster.run(3_000);
-    let slow_leader = cluster.leader();
+    let (mut cluster, slow_leader) = Cluster::with_leader(3);
     cluster.stalled_disk = Some(slow_leader);
     let index = cluster.propose(slow_leader);
     cluster.run(300);
@@ -231,21 +196,18 @@ fn leader_with_stalled_disk_transfers_leadership() {
 
 #[test]
 fn a_learner_joins_and_becomes_a_voter() {
-    let mut cluster = Cluster::new(3);
-    cluster.run(3_000);
-    let leader = cluster.leader();
-    let follower = (1..=3).map(NodeId).find(|&id| id != leader).unwrap();
-    let now = cluster.now;
+    let (mut cluster, leader) = Cluster::with_leader(3);
+    let follower = other_nodes(3, leader).next().unwrap();
     let member = cluster.node(leader).config().member(follower).unwrap().clone();
-    let sender = cluster.node(follower).member_id();
-    let demoted = cluster.node(leader).config().with_member(Member { role: Role::Learner, ..member.clone() });
-    cluster.node(leader).propose_config(now, 0, &demoted).unwrap();
-    assert_eq!(cluster.node(leader).propose_config(now, 0, &demoted), Err(ProposeError::ChangePending));
+    let sender = member.member_id();
+    let demoted_config = cluster.node(leader).config().with_member(Member { role: Role::Learner, ..member.clone() });
+    cluster.propose_config(leader, &demoted_config).unwrap();
+    assert_eq!(cluster.propose_config(leader, &demoted_config), Err(ProposeError::ChangePending));
     cluster.run_until_idle();
     assert_eq!(cluster.node(follower).config().majority(), 2);
     assert!(!cluster.node(follower).config().is_voter(sender));
-    let promoted = demoted.with_member(member);
-    cluster.node(leader).propose_config(now, 0, &promoted).unwrap();
+    let promoted_config = demoted_config.with_member(member);
+    cluster.propose_config(leader, &promoted_config).unwrap();
     cluster.run(300);
     assert!(cluster.node(follower).config().is_voter(sender));
 }
@@ -256,7 +218,7 @@ fn an_acknowledgement_waits_for_every_repair_before_it() {
     let (mut node, batches) = damaged_replica(&[], &[5, 7]);
     assert_eq!(node.durable(), Index(4));
     let effects = append_from_leader(&mut node, &batches[4..]);
-    let repairs = effects.iter().filter(|e| matches!(e, Effect::Store(StoreIn::Repair { .. }))).count();
+    let repairs = effects.iter().filter(|effect| matches!(effect, Effect::Store(StoreIn::Repair { .. }))).count();
     assert_eq!(repairs, 2);
     node.on_repaired(Nanos(2), Index(7));
     node.on_durable(Nanos(2), Index(8));
@@ -273,7 +235,7 @@ fn a_batch_lost_after_verification_is_requested_again() {
     let (mut node, batches) = damaged_replica(&[], &[5]);
     append_from_leader(&mut node, &batches[4..]);
     node.on_damage(Nanos(2), Index(5));
-    assert_eq!(node.log().first_unknown(), None, "that was before the repair");
+    assert_eq!(node.log().first_unknown(), None, "a report during the repair is ignored");
     node.on_repaired(Nanos(3), Index(5));
     node.options.cache_bytes = 0; // Empty the cache, or the node would repair the batch from memory.
     node.evict(Index(8));
@@ -293,8 +255,8 @@ fn a_batch_lost_after_verification_is_requested_again() {
 fn unreadable_log_tail_is_repaired_not_truncated() {
     let (mut node, batches) = damaged_replica(&[7, 8], &[]);
     let effects = append_from_leader(&mut node, &batches[6..]);
-    assert!(!effects.iter().any(|e| matches!(e, Effect::Store(StoreIn::Truncate { .. }))), "{effects:?}");
-    let repairs = effects.iter().filter(|e| matches!(e, Effect::Store(StoreIn::Repair { .. }))).count();
+    assert!(!effects.iter().any(|effect| matches!(effect, Effect::Store(StoreIn::Truncate { .. }))), "{effects:?}");
+    let repairs = effects.iter().filter(|effect| matches!(effect, Effect::Store(StoreIn::Repair { .. }))).count();
     assert_eq!((repairs, node.stats.truncations), (2, 0));
 }
 
@@ -302,72 +264,40 @@ fn unreadable_log_tail_is_repaired_not_truncated() {
 /// configuration for its first batches, and never committed again.
 #[test]
 fn leader_without_bootstrap_config_commits() {
-    let mut cluster = Cluster::new(3);
-    cluster.run(3_000);
-    let leader = cluster.leader();
-    let joiner = cluster.nodes.iter().map(Replica::node_id).find(|&id| id != leader).unwrap();
+    let (mut cluster, leader) = Cluster::with_leader(3);
+    for role in [Role::Learner, Role::Voter] {
+        let config = cluster.node(leader).config().with_member(member(4, role));
+        cluster.propose_config(leader, &config).unwrap();
+        cluster.run(300);
+    }
+    // Build a replica that has the whole log but not the initial configuration.
     let node = cluster.node(leader);
-    let with_learner = node.config().with_member(Member::new(NodeId(4), Incarnation(4), Role::Learner, ""));
-    let with_voter = with_learner.with_member(Member::new(NodeId(4), Incarnation(4), Role::Voter, ""));
-    let now = cluster.now;
-    cluster.node(leader).propose_config(now, 0, &with_learner).unwrap();
-    cluster.run(300);
-    let now = cluster.now;
-    cluster.node(leader).propose_config(now, 0, &with_voter).unwrap();
-    cluster.run(300);
-    // Build a replica that has the whole log but not the founding configuration.
-    let batches: Vec<quorate_journal::Batch> = {
-        let node = cluster.node(leader);
-        (1..=node.last_index().0).map(|index| node.batch(Index(index)).unwrap().clone()).collect()
-    };
-    let recovered = RecoveredState {
-        hard_state: HardState { promised: Epoch(1), incarnation: Incarnation(4), ..HardState::default() },
-        headers: batches.iter().map(|batch| (Some(*batch.header()), SlotState::Present)).collect(),
-        configs: batches.iter().filter(|batch| batch.has_flag(quorate_journal::flag::CONFIG)).cloned().collect(),
-        leftover_snapshots: vec![],
-        stateless: false,
-    };
-    let options = Options { node_id: NodeId(4), ..cluster.node(joiner).options() };
-    let mut replica = Replica::new(options, recovered, Nanos(0));
-    let member_id = |id: u8| MemberId { id: NodeId(id), incarnation: Incarnation(id.into()) };
-    let others: Vec<MemberId> = (1..=3).map(member_id).collect();
-    others.iter().for_each(|other| replica.on_link_up(Nanos(0), other.id));
+    let batches: Vec<Batch> =
+        (1..=node.last_index().0).map(|index| node.batch(Index(index)).unwrap().clone()).collect();
+    let mut recovered = recovered_state(4, 0, intact_slots(&batches));
+    recovered.configs = batches.into_iter().filter(|batch| batch.has_flag(quorate_journal::flag::CONFIG)).collect();
+    let mut replica = restart(4, 3, recovered);
+    let others = [1, 2, 3].map(member_id);
     replica.on_tick(replica.deadline());
     let (epoch, last) = (Epoch(replica.promised().0 + 1), replica.last_index());
-    for &from in &others {
+    for from in others {
         replica.on_message(Nanos(1), from, Msg::PreVoteResponse { epoch, granted: true });
     }
-    let hard_state = |replica: &mut Replica| {
-        let as_hard_state = |effect: Effect| match effect {
-            Effect::Store(StoreIn::SaveHardState(hard_state)) => Some(hard_state),
-            _ => None,
-        };
-        replica.poll_effects().filter_map(as_hard_state).next_back()
+    let as_hard_state = |effect| match effect {
+        Effect::Store(StoreIn::SaveHardState(hard_state)) => Some(hard_state),
+        _ => None,
     };
-    let written = hard_state(&mut replica).expect("the node campaigns");
-    replica.on_hard_state_saved(Nanos(2), &written);
-    for &from in &others {
-        let last_entry = LastEntry { epoch: Epoch(1), index: last };
-        replica.on_message(
-            Nanos(3),
-            from,
-            Msg::VoteResponse { epoch, granted: true, report: LogReport { last_entry, ..LogReport::default() } },
-        );
+    let hard_state = replica.poll_effects().filter_map(as_hard_state).next_back().expect("the node campaigns");
+    replica.on_hard_state_saved(Nanos(2), &hard_state);
+    for from in others {
+        let report = LogReport { last_entry: LastEntry { epoch: Epoch(1), index: last }, ..LogReport::default() };
+        replica.on_message(Nanos(3), from, Msg::VoteResponse { epoch, granted: true, report });
     }
     assert!(replica.is_leader());
     let end = replica.last_index();
     replica.on_durable(Nanos(4), end);
-    for &from in &others {
-        let ack = Msg::AppendResponse {
-            epoch,
-            read_round: 1,
-            received: end,
-            durable: end,
-            snapshot: Index(0),
-            lease_ms: 0,
-            capacity: 0,
-        };
-        replica.on_message(Nanos(5), from, ack);
+    for from in others {
+        replica.on_message(Nanos(5), from, append_response(epoch, 1, end));
     }
     assert_eq!(replica.commit(), end);
 }

@@ -1,36 +1,18 @@
 //! Tests of recovering lost data without a leader, of reporting unrecoverable losses, and of progress with a full log.
 
-use quorate_base::{Member, Membership, Role};
-
 use super::*;
-use crate::{ProposeError, install};
 
-fn base_at(node: &Replica, index: u64) -> Base {
-    let header = node.log().header(Index(index)).unwrap();
-    Base::from_header(header)
-}
-
-fn sent_messages(node: &mut Replica) -> Vec<Msg> {
-    let as_message = |effect| match effect {
-        Effect::Send { msg, .. } => Some(msg),
-        _ => None,
-    };
-    node.poll_effects().filter_map(as_message).collect()
-}
-
-/// Seed 9132: two nodes had lost different slots, and each had the batch that the other lacked, above its own lost slot.
+/// Seed 9132: two nodes had lost different slots, and each had the batch that the other lacked, above its own lost
+/// slot.
 #[test]
 fn a_batch_above_a_lost_slot_is_sent_on_request() {
     let (mut node, batches) = damaged_replica(&[], &[3]);
     node.on_message(Nanos(1), NODE_1, Msg::BatchRequest { index: Index(3) });
-    assert!(sent_messages(&mut node).is_empty(), "that one it has not got");
+    assert!(sent_messages(&mut node).is_empty(), "the node has lost batch 3");
     node.on_message(Nanos(1), NODE_1, Msg::BatchRequest { index: Index(5) });
     node.on_fetched(Nanos(2), 1, &batches[4..5]);
-    assert!(
-        sent_messages(&mut node)
-            .iter()
-            .any(|msg| matches!(msg, Msg::BatchResponse { batch } if batch.index() == Index(5)))
-    );
+    let messages = sent_messages(&mut node);
+    assert!(messages.iter().any(|msg| matches!(msg, Msg::BatchResponse { batch } if batch.index() == Index(5))));
 }
 
 /// Seed 9780: the only node whose log allowed it to lead had lost its snapshot, and only leaders offered snapshots.
@@ -52,7 +34,7 @@ fn without_a_leader_any_node_offers_a_snapshot() {
     receiver.on_ready_for_delta(Nanos(2), Index(0));
     assert!(sent_messages(&mut receiver).iter().any(|msg| matches!(msg, Msg::FetchDelta { index: Index(6), .. })));
     assert_eq!(receiver.leader(), None, "an offer does not make its sender the leader");
-    let bytes = vec![0; install::PART_BYTES];
+    let bytes = vec![0; PART_BYTES];
     receiver.on_message(Nanos(3), NODE_1, Msg::SnapshotPart { epoch: Epoch(0), index: base.index, offset: 0, bytes });
 }
 
@@ -68,25 +50,17 @@ fn possible_lost_config_change_blocks_rebase() {
         (node, base)
     };
     let (node, base) = with_snapshot(&[], &[3]);
-    assert_eq!(node.next_base(0, false), Some(base), "the head shows that it was an ordinary batch");
+    assert_eq!(node.next_base(0, false), Some(base), "the header shows that it was an ordinary batch");
     let (mut node, base) = with_snapshot(&[3], &[]);
     assert_eq!(node.next_base(0, false), None);
     assert!(!node.rebase_past_lost_slot(Nanos(1)), "not even if no node can be elected");
 
-    let (epoch, config) = (Epoch(1), Membership::with_voters(4));
-    let offer = Msg::SnapshotOffer {
-        epoch,
-        is_leader: true,
-        base,
-        length: DELTA_LENGTH,
-        config: config.clone(),
-        config_index: Index(3),
-    };
+    let (config, config_index) = (Membership::with_voters(4), Index(3));
+    let offer =
+        Msg::SnapshotOffer { epoch: Epoch(1), is_leader: true, base, length: DELTA_LENGTH, config, config_index };
     node.on_message(Nanos(2), NODE_1, offer);
-    node.on_delta_received();
-    assert!(node.on_fetched_snapshot(Nanos(4), base.index, true));
-    node.on_snapshot_loaded(Nanos(5), base);
-    assert_eq!((node.log().base(), node.config()), (base, &config));
+    finish_install(&mut node, Nanos(5), base);
+    assert_eq!((node.log().base(), node.config()), (base, &Membership::with_voters(4)));
 }
 
 #[test]
@@ -97,7 +71,7 @@ fn the_loss_of_every_snapshot_is_reported() {
     cluster.run(20_000);
 }
 
-/// Regression test for seed 39.
+/// Seed 39: a sole voter must halt, although it receives no vote response that would trigger the check.
 #[test]
 fn a_single_node_reports_a_lost_snapshot() {
     let mut cluster = Cluster::new(1);
@@ -107,15 +81,12 @@ fn a_single_node_reports_a_lost_snapshot() {
     assert!(cluster.nodes[0].poll_effects().any(|effect| matches!(effect, Effect::Halt(_))));
 }
 
-/// Regression test for seed 1191.
+/// Seed 1191: the remaining space of a full log is reserved for the batch that triggers a snapshot.
 #[test]
 fn full_log_rejects_membership_change() {
-    let mut cluster = Cluster::new(3);
-    cluster.run(3_000);
-    let leader = cluster.leader();
-    let now = cluster.now;
-    let node = cluster.node(leader);
-    let with_learner = node.config().with_member(Member::new(NodeId(4), Incarnation(4), Role::Learner, ""));
+    let (mut cluster, leader) = Cluster::with_leader(3);
+    let (node, now) = cluster.node_and_time(leader);
+    let with_learner = node.config().with_member(member(4, Role::Learner));
     node.on_log_full(now, true);
     assert_eq!(node.propose_config(now, 0, &with_learner), Err(ProposeError::LogFull));
     node.on_log_full(now, false);
@@ -125,94 +96,69 @@ fn full_log_rejects_membership_change() {
 /// Seed 7028: a follower with a full log must eventually accept a batch that the leader cannot commit without it.
 #[test]
 fn a_full_log_eventually_accepts_uncommitted_batches() {
-    let mut cluster = Cluster::new(3);
-    cluster.run(3_000);
-    let leader = cluster.leader();
-    let others: Vec<NodeId> = [1, 2, 3].map(NodeId).into_iter().filter(|&id| id != leader).collect();
-    let now = cluster.now;
+    let (mut cluster, leader) = Cluster::with_leader(3);
+    let (others, now) = (followers_of(leader), cluster.now);
     others.iter().for_each(|&id| cluster.node(id).on_log_full(now, true));
     let index = cluster.propose(leader);
     cluster.run(900);
     assert!(others.iter().all(|&id| cluster.node(id).last_index() < index));
     cluster.run(4_000);
     let leader = cluster.leader();
-    assert!(cluster.node(leader).commit() >= index, "both had to take it, or it could not commit");
+    assert!(cluster.node(leader).commit() >= index, "a follower must have accepted the batch");
 }
 
-/// Regression: a node waited forever for a slot that it had lost below a snapshot up to which all others had
-/// recycled their logs.
+/// Regression: a node waited forever for a lost batch that all other nodes had already compacted into a snapshot.
 #[test]
 fn lost_slot_below_snapshot_does_not_block_progress() {
     let (mut node, batches) = damaged_replica(&[], &[3]);
-    let header = batches[5].header();
-    let base = Base::from_header(header);
+    let base = Base::from_header(batches[5].header());
     node.on_snapshot_saved(Nanos(1), base);
-    assert!(node.next_base(0, true).is_none(), "nothing says yet that it is committed");
-    let config = Membership::with_voters(3);
-    let offer = Msg::SnapshotOffer {
-        epoch: Epoch(1),
-        is_leader: true,
-        base,
-        length: DELTA_LENGTH,
-        config,
-        config_index: Index(0),
-    };
-    node.on_message(Nanos(2), NODE_1, offer);
-    node.on_delta_received();
-    assert!(node.on_fetched_snapshot(Nanos(4), base.index, true));
-    node.on_snapshot_loaded(Nanos(5), base);
+    assert!(node.next_base(0, true).is_none(), "the snapshot is not known to be committed");
+    node.on_message(Nanos(2), NODE_1, snapshot_offer(base));
+    finish_install(&mut node, Nanos(5), base);
     assert_eq!((node.durable(), node.log().first_missing()), (Index(8), None));
     node.on_durable(Nanos(7), Index(8));
     assert_eq!(node.durable(), Index(8));
 }
 
-/// Found by seeds 76 and 119: a snapshot that failed to load stopped the node, though others had it.
+/// Found by seeds 76 and 119: a snapshot that failed to load stopped the node, although other nodes had a copy.
 #[test]
 fn unloadable_snapshot_is_requested_again() {
-    let (mut node, _) = damaged_replica(&[], &[]);
-    let append = |node: &mut Replica| {
-        let chain = node.log().chain(node.last_index()).unwrap();
-        let prev = LogPosition { index: node.last_index(), epoch: Epoch(1), chain };
-        let msg =
-            Msg::Append(Append { epoch: Epoch(1), read_round: 2, prev, needs_response: true, ..Append::default() });
-        node.on_message(Nanos(1), NODE_1, msg);
-        let effects: Vec<Effect> = node.poll_effects().collect();
-        effects.iter().any(|e| matches!(e, Effect::Send { msg: Msg::SnapshotRequest { .. }, .. }))
+    let (mut node, batches) = damaged_replica(&[], &[]);
+    let requests_snapshot = |node: &mut Replica| {
+        node.on_message(Nanos(1), NODE_1, append_after(&batches[7], &[]));
+        sent_messages(node).iter().any(|msg| matches!(msg, Msg::SnapshotRequest { .. }))
     };
-    assert!(!append(&mut node));
+    assert!(!requests_snapshot(&mut node));
     node.on_load_failed(Nanos(1), Index(0), "it is damaged");
     assert!(node.is_stateless());
-    assert!(append(&mut node), "a node without a state says so");
+    assert!(requests_snapshot(&mut node));
 }
 
 /// Creates one of three voters with these slots after `base`. If `base` is not 0, its snapshot is lost.
-fn replica_with_losses(cluster: &Cluster, id: u8, base: usize, slots: &[SlotState]) -> Replica {
-    let batches = unknown_slots::batch_chain(8);
-    let template = cluster.new_replica(NodeId(id), Incarnation(id.into()), Membership::with_voters(3), 3);
-    let mut hard_state = HardState { promised: Epoch(1), ..template.hard_state() };
-    if base > 0 {
-        hard_state.base = Base::from_header(batches[base - 1].header());
-    }
+fn replica_with_losses(id: u8, base: usize, slots: &[SlotState]) -> Replica {
+    let batches = batch_chain(8);
     let headers = batches[base..].iter().map(|batch| Some(*batch.header())).zip(slots.iter().copied()).collect();
-    let recovered =
-        RecoveredState { hard_state, headers, configs: vec![], leftover_snapshots: vec![], stateless: base > 0 };
-    let mut node = Replica::new(template.options(), recovered, Nanos(0));
-    (1..=3).filter(|&other| other != id).for_each(|other| node.on_link_up(Nanos(0), NodeId(other)));
-    node
+    let mut recovered = recovered_state(id, 3, headers);
+    if base > 0 {
+        recovered.hard_state.base = Base::from_header(batches[base - 1].header());
+        recovered.stateless = true;
+    }
+    restart(id, 3, recovered)
 }
 
-/// Seed 5100002789 (sessions): two nodes had lost their base snapshots and could not lead. The third had its state but a shorter
-/// log. Together they had all data, but no election succeeded.
+/// Seed 5100002789 (sessions): two nodes had lost their base snapshots and could not lead. The third had its state but
+/// a shorter log. Together they had all data, but no election succeeded.
 #[test]
 fn a_stateless_node_leads_until_a_node_with_a_state_has_the_log() {
     let present = SlotState::Present;
     let mut cluster = Cluster::new(3);
     cluster.nodes = vec![
-        replica_with_losses(&cluster, 1, 4, &[present; 4]),
-        replica_with_losses(&cluster, 2, 0, &[present; 5]),
-        replica_with_losses(&cluster, 3, 3, &[present; 4]),
+        replica_with_losses(1, 4, &[present; 4]),
+        replica_with_losses(2, 0, &[present; 5]),
+        replica_with_losses(3, 3, &[present; 4]),
     ];
-    cluster.disk = unknown_slots::batch_chain(8);
+    cluster.disk = batch_chain(8);
     cluster.run(10_000);
     assert_eq!(cluster.leader(), NodeId(2), "the only one that has a state");
     let index = cluster.propose(NodeId(2));
@@ -220,14 +166,14 @@ fn a_stateless_node_leads_until_a_node_with_a_state_has_the_log() {
     assert!(index > Index(8) && cluster.nodes.iter().all(|node| node.commit() >= index));
 }
 
-/// Regression: a node that could not lead rejected the pre-vote of the node that could, because it had an equal log and a higher
-/// id.
+/// Regression: a node that could not lead rejected the pre-vote of the node that could, because it had an equal log and
+/// a higher id.
 #[test]
 fn a_node_that_cannot_lead_yields() {
     let present = SlotState::Present;
     let mut cluster = Cluster::new(3);
-    cluster.nodes[0] = replica_with_losses(&cluster, 1, 0, &[present; 8]);
-    cluster.nodes[2] = replica_with_losses(&cluster, 3, 4, &[present; 4]);
+    cluster.nodes[0] = replica_with_losses(1, 0, &[present; 8]);
+    cluster.nodes[2] = replica_with_losses(3, 4, &[present; 4]);
     cluster.isolated = vec![NodeId(2)];
     cluster.run(20_000);
     assert_eq!(cluster.leader(), NodeId(1));
@@ -244,16 +190,16 @@ fn slow_disks_elect_a_leader() {
     }
 }
 
-/// Regression: no node reported why elections failed. Node 1 has lost a batch, node 2 has lost the snapshot that covers it, and
-/// node 3 never had either.
+/// Regression: no node reported why elections failed. Node 1 has lost a batch, node 2 has lost the snapshot that covers
+/// it, and node 3 never had either.
 #[test]
 fn election_deadlock_is_reported_once() {
     let (present, unknown) = (SlotState::Present, SlotState::Unknown { torn: false });
     let mut cluster = Cluster::new(3);
     cluster.nodes = vec![
-        replica_with_losses(&cluster, 1, 0, &[present, present, present, present, unknown, present, present, present]),
-        replica_with_losses(&cluster, 2, 6, &[present, present]),
-        replica_with_losses(&cluster, 3, 0, &[present, present, present]),
+        replica_with_losses(1, 0, &[present, present, present, present, unknown, present, present, present]),
+        replica_with_losses(2, 6, &[present, present]),
+        replica_with_losses(3, 0, &[present, present, present]),
     ];
     cluster.run(20_000);
     assert_eq!(cluster.log_lines.len(), cluster.nodes.iter().filter(|node| node.election_deadlock().is_some()).count());
@@ -267,11 +213,7 @@ fn election_deadlock_is_reported_once() {
     let lines_before = cluster.log_lines.len();
     cluster.isolated = vec![NodeId(3)];
     cluster.run(20_000);
-    assert!(
-        cluster.log_lines.len() > lines_before && cluster.log_lines[lines_before].contains("node 3 does not respond"),
-        "{:?}",
-        cluster.log_lines
-    );
+    assert!(cluster.log_lines[lines_before].contains("node 3 does not respond"), "{:?}", cluster.log_lines);
     // Reconnect node 3 and give node 2 its state back, which ends the deadlock.
     cluster.isolated.clear();
     cluster.nodes[1].snapshots.on_state_installed();
@@ -283,22 +225,18 @@ fn election_deadlock_is_reported_once() {
 /// A missing quorum is not a data loss, so no deadlock is reported.
 #[test]
 fn minority_does_not_report_election_deadlock() {
-    let mut cluster = Cluster::new(3);
-    cluster.run(3_000);
-    let leader = cluster.leader();
+    let (mut cluster, leader) = Cluster::with_leader(3);
     cluster.isolated = vec![leader, NodeId(leader.0 % 3 + 1)];
     cluster.run(20_000);
     assert!(cluster.log_lines.is_empty(), "{:?}", cluster.log_lines);
 }
 
-/// Regression: a node that had lost its base snapshot requested any snapshot. It was offered an unusable one from before the
-/// start of its log, and no newer one was made.
+/// Regression: a node that had lost its base snapshot requested any snapshot. It was offered an unusable one from
+/// before the start of its log, and no newer one was made.
 #[test]
 fn a_replacement_snapshot_must_reach_the_start_of_the_log() {
-    let cluster = Cluster::new(3);
-    let mut node = replica_with_losses(&cluster, 1, 4, &[SlotState::Present; 4]);
-    let deadline = node.deadline();
-    node.on_tick(deadline);
+    let mut node = replica_with_losses(1, 4, &[SlotState::Present; 4]);
+    node.on_tick(node.deadline());
     let above = |msg: &Msg| if let Msg::SnapshotRequest { above, .. } = msg { Some(*above) } else { None };
     assert_eq!(sent_messages(&mut node).iter().find_map(above), Some(Index(3)));
 }

@@ -1,11 +1,9 @@
-//! Nodes with full or damaged disks, and what they request from other nodes.
-
-use quorate_base::Membership;
+//! Nodes with full or damaged disks, and their requests to other nodes.
 
 use super::*;
 
-/// Seed 137: a node with a full cache evicted a batch that it had read for a peer before the peer retried. Three nodes with one
-/// damaged batch each waited for one another forever.
+/// Seed 137: a node with a full cache evicted a batch that it had read for a peer before the peer retried. Three nodes
+/// with one damaged batch each waited for one another forever.
 #[test]
 fn requested_batch_is_sent_after_disk_read() {
     let (mut node, batches) = damaged_replica(&[], &[]);
@@ -27,7 +25,7 @@ fn follower_with_full_log_requests_snapshot() {
     let mut cluster = Cluster::new(3);
     cluster.run(4000);
     let leader = cluster.leader();
-    let follower = NodeId(leader.0 % 3 + 1);
+    let [follower, _] = followers_of(leader);
     let now = cluster.now;
     cluster.node(follower).on_log_full(now, true);
     let rejected_index = cluster.propose(leader);
@@ -35,20 +33,15 @@ fn follower_with_full_log_requests_snapshot() {
     assert!(cluster.node(follower).last_index() < rejected_index);
     assert!(!cluster.node(leader).is_snapshot_requested());
     cluster.run(4000);
-    assert!(cluster.node(leader).is_snapshot_requested(), "there is none above what the follower has");
+    assert!(cluster.node(leader).is_snapshot_requested(), "no existing snapshot is new enough for the follower");
 }
 
 /// Regression: a node whose snapshot turned out to be damaged during its election led without a state.
 #[test]
 fn a_candidate_that_loses_its_state_does_not_lead() {
-    let mut cluster = Cluster::new(3);
-    cluster.run(3_000);
-    let old_leader = cluster.leader();
-    cluster.isolated = vec![old_leader];
+    let (mut cluster, old_leader) = Cluster::with_leader(3);
+    cluster.kill(old_leader);
     let now = cluster.now;
-    let (first, second) = (NodeId(old_leader.0 % 3 + 1), NodeId((old_leader.0 + 1) % 3 + 1));
-    cluster.node(first).on_link_down(now, old_leader, true);
-    cluster.node(second).on_link_down(now, old_leader, true);
     let find_candidate =
         |cluster: &Cluster| cluster.nodes.iter().find(|node| node.candidate_epoch().is_some()).map(Replica::node_id);
     while find_candidate(&cluster).is_none() {
@@ -60,23 +53,14 @@ fn a_candidate_that_loses_its_state_does_not_lead() {
     assert!(!cluster.node(candidate).is_leader());
 }
 
-/// Regression: the last part of a snapshot arrived during a pre-vote. When the pre-vote was granted, the node campaigned with a
-/// log that was about to be replaced.
+/// Regression: the last part of a snapshot arrived during a pre-vote. When the pre-vote was granted, the node
+/// campaigned with a log that was about to be replaced.
 #[test]
 fn a_node_whose_log_is_about_to_be_replaced_does_not_campaign() {
     let (mut node, batches) = damaged_replica(&[], &[]);
     append_from_leader(&mut node, &batches[7..]);
     let base = Base::from_header(batches[5].header());
-    let config = Membership::with_voters(3);
-    let offer = Msg::SnapshotOffer {
-        epoch: Epoch(1),
-        is_leader: true,
-        base,
-        length: DELTA_LENGTH,
-        config,
-        config_index: Index(0),
-    };
-    node.on_message(Nanos(2), NODE_1, offer);
+    node.on_message(Nanos(2), NODE_1, snapshot_offer(base));
     let deadline = node.deadline();
     node.on_tick(deadline);
     assert!(node.is_campaigning());
@@ -85,49 +69,29 @@ fn a_node_whose_log_is_about_to_be_replaced_does_not_campaign() {
     assert_eq!((node.promised(), node.candidate_epoch()), (Epoch(1), None));
 }
 
-/// Seed 141: the message that a snapshot had been installed was lost with a connection. Later messages acknowledged less
-/// than the snapshot, so the leader waited forever.
+/// Seed 141: the message that a snapshot had been installed was lost with a connection. Later messages acknowledged
+/// less than the snapshot, so the leader waited forever.
 #[test]
 fn batches_in_a_fetched_snapshot_count_as_received() {
     let (mut node, batches) = damaged_replica(&[], &[]);
     append_from_leader(&mut node, &batches[7..]);
-    let base = Base { index: Index(12), ..Base::from_header(batches[7].header()) };
-    let config = Membership::with_voters(3);
-    let offer = Msg::SnapshotOffer {
-        epoch: Epoch(1),
-        is_leader: true,
-        base,
-        length: DELTA_LENGTH,
-        config,
-        config_index: Index(0),
-    };
-    node.on_message(Nanos(2), NODE_1, offer);
-    node.on_delta_received();
-    assert!(node.on_fetched_snapshot(Nanos(4), base.index, true));
-    node.on_snapshot_loaded(Nanos(5), base);
+    let base = base_beyond_log();
+    node.on_message(Nanos(2), NODE_1, snapshot_offer(base));
+    finish_install(&mut node, Nanos(5), base);
     node.on_log_reset(Nanos(6));
     node.poll_effects().for_each(drop); // The connection breaks.
     let acks_snapshot = |effect: &Effect| matches!(effect, Effect::Send { msg: Msg::AppendResponse { received, .. }, .. } if *received == base.index);
     assert!(append_from_leader(&mut node, &batches[3..4]).iter().any(acks_snapshot));
 }
 
-/// Found with a full disk on a slow machine: a snapshot that could not be written was fetched again at once, 130 times a
-/// second.
+/// Found with a full disk on a slow machine: a snapshot that could not be written was fetched again at once, 130 times
+/// a second.
 #[test]
 fn a_snapshot_that_cannot_be_written_is_not_fetched_again_at_once() {
     let (mut node, batches) = damaged_replica(&[6], &[]);
     let base = Base::from_header(batches[5].header());
     let starts_fetch = |node: &mut Replica, now: Nanos| {
-        let config = Membership::with_voters(3);
-        let offer = Msg::SnapshotOffer {
-            epoch: Epoch(1),
-            is_leader: true,
-            base,
-            length: DELTA_LENGTH,
-            config,
-            config_index: Index(0),
-        };
-        node.on_message(now, NODE_1, offer);
+        node.on_message(now, NODE_1, snapshot_offer(base));
         let is_fetch = |effect| matches!(effect, Effect::ReceiveDelta(_));
         node.poll_effects().any(is_fetch)
     };
@@ -139,84 +103,69 @@ fn a_snapshot_that_cannot_be_written_is_not_fetched_again_at_once() {
     assert!(starts_fetch(&mut node, after_backoff));
 }
 
-/// Regression: a full table of incarnations evicted the lowest node id, even if it was a member. A rollback of that member's disk
-/// would then have gone undetected.
+/// Regression: a full table of incarnations evicted the lowest node id, even if it was a member. A rollback of that
+/// member's disk would then have gone undetected.
 #[test]
 fn non_members_do_not_displace_a_member() {
-    let mut cluster = Cluster::new(3);
-    cluster.run(3_000);
-    let member = cluster.nodes[0].member_id();
-    let node = &mut cluster.nodes[2];
-    let peer_state = |promised| PeerState {
-        boot: quorate_base::BootCount(9),
-        promised: Epoch(promised),
-        last_index: Index(1_000),
-        max_level: 1,
-    };
-    assert!(node.on_hello(member, peer_state(90), None).is_ok());
+    let (mut cluster, _) = Cluster::with_leader(3);
+    let node = cluster.node(NodeId(3));
+    let (boot, last_index) = (quorate_base::BootCount(9), Index(1_000));
+    let peer_state = |promised| PeerState { boot, promised: Epoch(promised), last_index, max_level: 1 };
+    assert!(node.on_hello(NODE_1, peer_state(90), None).is_ok());
     for incarnation in 1..200 {
         let sender = MemberId { id: NodeId(9), incarnation: Incarnation(incarnation) };
         assert!(node.on_hello(sender, peer_state(1), None).is_ok());
     }
-    assert!(node.on_hello(member, peer_state(80), None).is_err(), "an old copy of its disk was put back");
+    assert!(node.on_hello(NODE_1, peer_state(80), None).is_err(), "the rollback must be detected");
 }
 
-/// Regression: a disk restored from an old copy voted again in an epoch that already had a leader. A follower then truncated, for
-/// the second leader, batches that it had acknowledged to the first.
+/// Regression: a disk restored from an old copy voted again in an epoch that already had a leader. A follower then
+/// truncated, for the second leader, batches that it had acknowledged to the first.
 #[test]
 fn a_node_halts_on_two_leaders_of_one_epoch() {
     let halt_reason = |effects: Vec<Effect>| {
         let as_halt = |effect| match effect {
             Effect::Halt(reason) => Some(reason),
-            Effect::Store(StoreIn::Truncate { after, .. }) => panic!("cuts behind {after}"),
+            Effect::Store(StoreIn::Truncate { after, .. }) => panic!("the log is truncated after {after}"),
             _ => None,
         };
         effects.into_iter().find_map(as_halt)
     };
-    let append = |prev: &quorate_journal::Batch, batches: &[quorate_journal::Batch]| {
-        let prev = LogPosition { index: prev.index(), epoch: prev.header().epoch, chain: prev.chain() };
-        let batches = batches.to_vec();
-        Msg::Append(Append { epoch: Epoch(1), read_round: 2, prev, needs_response: true, batches, ..Append::default() })
-    };
     let (mut node, batches) = damaged_replica(&[], &[]);
-    node.on_message(Nanos(1), NODE_1, append(&batches[7], &[]));
+    node.on_message(Nanos(1), NODE_1, append_after(&batches[7], &[]));
     assert_eq!(halt_reason(node.poll_effects().collect()), None);
-    let second = MemberId { id: NodeId(3), incarnation: Incarnation(3) };
-    node.on_message(Nanos(2), second, append(&batches[7], &[]));
+    let second_leader = member_id(3);
+    node.on_message(Nanos(2), second_leader, append_after(&batches[7], &[]));
     let reason = halt_reason(node.poll_effects().collect()).unwrap();
     assert!(reason.contains("node 1 and node 3 both lead epoch 1") && reason.contains("replace"), "{reason}");
 
     // After a restart the node does not know which leader it followed, but its log shows that it was another one.
     let (mut node, _) = damaged_replica(&[], &[]);
-    let other = BatchBuilder::default().seal(ClusterId(7), Epoch(1), Index(8), batches[6].chain(), 0, 5, Nanos(9));
-    node.on_message(Nanos(1), second, append(&batches[6], &[other]));
+    let other = BatchBuilder::default().seal(CLUSTER, Epoch(1), Index(8), batches[6].chain(), 0, 5, Nanos(9));
+    node.on_message(Nanos(1), second_leader, append_after(&batches[6], &[other]));
     assert!(halt_reason(node.poll_effects().collect()).unwrap().contains("another node and node 3"));
 }
 
-/// Regression: after a leader with a failed disk had announced its shutdown, the followers ignored its closed port and waited for
-/// a full election timeout.
+/// Regression: after a leader with a failed disk had announced its shutdown, the followers ignored its closed port and
+/// waited for a full election timeout.
 #[test]
 fn a_leader_that_announces_its_shutdown_is_replaced_at_once() {
-    let mut cluster = Cluster::new(3);
-    cluster.run(3_000);
-    let old_leader = cluster.leader();
+    let (mut cluster, old_leader) = Cluster::with_leader(3);
     let (now, sender) = (cluster.now, cluster.node(old_leader).member_id());
     cluster.isolated = vec![old_leader];
-    for id in (1..=3).map(NodeId).filter(|&id| id != old_leader) {
+    for id in other_nodes(3, old_leader) {
         cluster.node(id).on_message(now, sender, Msg::ShuttingDown);
     }
     cluster.run(20);
     assert_ne!(cluster.leader(), old_leader);
 }
 
-/// Regression: a follower received batches only as fast as its disk wrote them, which slowed down its clients. Its unwritten
-/// batches must still be bounded, and must not count towards a quorum.
+/// Regression: a follower received batches only as fast as its disk wrote them, which slowed down its clients. Its
+/// unwritten batches must still be bounded, and must not count towards a quorum.
 #[test]
 fn a_follower_with_a_slow_disk_receives_new_batches() {
-    let mut cluster = Cluster::new(3);
-    cluster.run(3_000);
-    let leader = cluster.leader();
-    let slow_follower = NodeId(leader.0 % 3 + 1);
+    let (mut cluster, leader) = Cluster::with_leader(3);
+    let [slow_follower, _] = followers_of(leader);
     cluster.stalled_disk = Some(slow_follower);
     for _ in 0..100 {
         cluster.propose(leader);
@@ -225,24 +174,19 @@ fn a_follower_with_a_slow_disk_receives_new_batches() {
     cluster.run(300);
     let node = cluster.node(slow_follower);
     assert_eq!((node.commit(), node.last_index(), node.durable()), (Index(101), Index(101), Index(1)));
-    let peer_index = cluster.node(leader).peers.iter().position(|peer| peer.id == slow_follower).expect("a member");
-    assert_eq!(cluster.node(leader).peers[peer_index].match_index, Index(1), "only durable batches count");
+    let match_index = cluster.node(leader).peer(slow_follower).unwrap().match_index;
+    assert_eq!(match_index, Index(1), "only durable batches count");
     for _ in 0..400 {
         cluster.propose(leader);
         cluster.run_until_idle();
     }
     cluster.run(5_000);
-    let limit = cluster.node(slow_follower).options.unwritten_bytes_max;
-    let (unwritten_bytes, last) =
-        (cluster.node(slow_follower).unwritten_bytes(), cluster.node(slow_follower).last_index());
-    assert!(
-        unwritten_bytes <= limit && unwritten_bytes > limit - 2 * 4096,
-        "{unwritten_bytes} bytes wait for the disk, up to {last}"
-    );
+    let (node, now) = cluster.node_and_time(slow_follower);
+    let (unwritten_bytes, limit) = (node.unwritten_bytes(), node.options.unwritten_bytes_max);
+    assert!(unwritten_bytes <= limit && unwritten_bytes > limit - 2 * 4096, "{unwritten_bytes} bytes are not written");
     // The disk works again.
+    node.on_durable(now, node.last_index());
     cluster.stalled_disk = None;
-    let now = cluster.now;
-    cluster.node(slow_follower).on_durable(now, last);
     cluster.run(3_000);
     assert_eq!(cluster.node(slow_follower).durable(), Index(501));
 }

@@ -1,9 +1,8 @@
 //! Tests of pipelined snapshot fetches, and of retention during a fetch.
 
-use quorate_base::Membership;
-
 use super::*;
-use crate::install::PART_BYTES;
+use crate::core::State;
+use crate::election::Ballot;
 
 fn requested_parts(node: &mut Replica) -> Vec<u64> {
     let as_part_number = |effect| match effect {
@@ -13,35 +12,34 @@ fn requested_parts(node: &mut Replica) -> Vec<u64> {
     node.poll_effects().filter_map(as_part_number).collect()
 }
 
-/// Regression: one part per round trip gave 25 MB/s at 10 ms. If the log grew faster than that, the fetch restarted forever.
+/// Regression: one part per round trip gave 25 MB/s at 10 ms. If the log grew faster than that, the fetch restarted
+/// forever.
 #[test]
 fn parts_in_flight_are_limited_by_the_disk() {
-    let (mut node, batches) = damaged_replica(&[], &[]);
-    let base = Base { index: Index(12), ..Base::from_header(batches[7].header()) };
-    let (config, length) = (Membership::with_voters(3), DELTA_LENGTH);
-    let offer = Msg::SnapshotOffer { epoch: Epoch(1), is_leader: true, base, length, config, config_index: Index(0) };
-    node.on_message(Nanos(2), NODE_1, offer.clone());
+    let (mut node, _) = damaged_replica(&[], &[]);
+    let base = base_beyond_log();
+    node.on_message(Nanos(2), NODE_1, snapshot_offer(base));
     node.on_ready_for_delta(Nanos(2), Index(0));
     assert_eq!(requested_parts(&mut node), (0..16).collect::<Vec<_>>());
     let deliver_part = |node: &mut Replica, part_number: u64| {
         let offset = part_number * PART_BYTES as u64;
         let bytes = vec![part_number as u8; 8];
         node.on_message(Nanos(3), NODE_1, Msg::SnapshotPart { epoch: Epoch(1), index: base.index, offset, bytes });
-        let chunk = |effect| match effect {
+        let as_part_number = |effect| match effect {
             Effect::DeltaPart(bytes) => Some(u64::from(bytes[0])),
             _ => None,
         };
-        node.poll_effects().filter_map(chunk).collect::<Vec<_>>()
+        node.poll_effects().filter_map(as_part_number).collect::<Vec<_>>()
     };
     // The parts arrive in any order, and are written in sequence.
     assert_eq!(deliver_part(&mut node, 1), Vec::<u64>::new());
     assert_eq!(deliver_part(&mut node, 0), [0, 1]);
-    assert_eq!(deliver_part(&mut node, 0), Vec::<u64>::new(), "it came twice");
+    assert_eq!(deliver_part(&mut node, 0), Vec::<u64>::new(), "a duplicate is ignored");
     node.on_part_written(base.index);
-    assert_eq!(requested_parts(&mut node), [16], "one is written, so there is room for one");
+    assert_eq!(requested_parts(&mut node), [16], "each written part allows one more request");
     // A repeated offer requests the in-flight parts again, but not the parts that have arrived.
     assert_eq!(deliver_part(&mut node, 3), Vec::<u64>::new());
-    node.on_message(Nanos(4), NODE_1, offer);
+    node.on_message(Nanos(4), NODE_1, snapshot_offer(base));
     assert_eq!(requested_parts(&mut node).first_chunk(), Some(&[2, 4, 5]));
     for part_number in 2..40 {
         deliver_part(&mut node, part_number);
@@ -49,14 +47,14 @@ fn parts_in_flight_are_limited_by_the_disk() {
         requested_parts(&mut node);
     }
     node.on_delta_received();
-    assert!(node.on_fetched_snapshot(Nanos(5), base.index, true), "all of it is here");
+    assert!(node.on_fetched_snapshot(Nanos(5), base.index, true), "all parts have arrived");
 }
 
 /// A member with release 0.3.1 offers the snapshot file that it was restored from, until it has written a checkpoint.
 #[test]
-fn the_offer_of_a_snapshot_file_is_answered_with_a_request_for_a_checkpoint() {
-    let (mut node, batches) = damaged_replica(&[], &[]);
-    let base = Base { index: Index(12), ..Base::from_header(batches[7].header()) };
+fn offer_of_a_snapshot_file_triggers_a_checkpoint_request() {
+    let (mut node, _) = damaged_replica(&[], &[]);
+    let base = base_beyond_log();
     let (epoch, config) = (Epoch(1), Membership::with_voters(3));
     let offer = Msg::SnapshotOffer { epoch, is_leader: true, base, length: 4096, config, config_index: Index(0) };
     node.on_message(Nanos(2), NODE_1, offer);
@@ -67,31 +65,23 @@ fn the_offer_of_a_snapshot_file_is_answered_with_a_request_for_a_checkpoint() {
 
 #[test]
 fn snapshot_in_transfer_is_retained_while_space_allows() {
-    let mut cluster = Cluster::new(3);
-    cluster.run(3_000);
-    let leader = cluster.leader();
+    let (mut cluster, leader) = Cluster::with_leader(3);
     for _ in 0..40 {
         cluster.propose(leader);
     }
     cluster.run(300);
-    let now = cluster.now;
-    for id in [1, 2, 3].map(NodeId) {
-        let node = cluster.node(id);
-        node.applied = node.commit();
-        for index in [20, 30].map(Index) {
-            let base = Base::from_header(node.log().header(index).expect("it is there"));
-            node.on_snapshot_saved(now, base);
-        }
+    cluster.nodes.iter_mut().for_each(|node| node.applied = node.commit());
+    for index in [20, 30] {
+        cluster.save_snapshot(&[1, 2, 3].map(NodeId), index);
     }
     cluster.run(300);
-    let now = cluster.now;
-    let node = cluster.node(leader);
+    let (node, now) = cluster.node_and_time(leader);
     node.set_retention_floors(Index(30), Index(10));
     let next_base = |node: &Replica, has_space| node.next_base(0, has_space).map(|base| base.index);
     assert_eq!(next_base(node, true), Some(Index(30)));
     node.peers[0].begin_snapshot(Index(20), now);
     node.track_fetches(now);
-    assert_eq!(next_base(node, true), Some(Index(20)), "it and the log above it stay");
+    assert_eq!(next_base(node, true), Some(Index(20)), "the snapshot in transfer is retained");
     assert_eq!(next_base(node, false), Some(Index(30)), "the log is full");
     node.set_retention_floors(Index(30), Index(30));
     assert_eq!(next_base(node, true), Some(Index(30)), "the retention limit applies");
@@ -100,63 +90,38 @@ fn snapshot_in_transfer_is_retained_while_space_allows() {
     assert_eq!(next_base(node, true), Some(Index(30)), "the fetch has stalled");
 }
 
-/// Seed etcd/42002030: a stalled fetch re-enabled appends. When its last part arrived late, the node kept accepting appends
-/// during the log reset, and halted.
+/// Seed etcd/42002030: a stalled fetch re-enabled appends. When its last part arrived late, the node kept accepting
+/// appends during the log reset, and halted.
 #[test]
 fn late_last_snapshot_part_blocks_appends() {
     let (mut node, batches) = damaged_replica(&[], &[]);
     let last = &batches[7];
-    let next = BatchBuilder::default().seal(ClusterId(7), Epoch(1), Index(9), last.chain(), 0, 5, Nanos(9));
-    let prev = LogPosition { index: last.index(), epoch: Epoch(1), chain: last.chain() };
-    let append = |batches| {
-        Msg::Append(Append { epoch: Epoch(1), read_round: 1, prev, needs_response: true, batches, ..Append::default() })
-    };
-    let base = Base { index: Index(12), ..Base::from_header(last.header()) };
-    let config = Membership::with_voters(3);
-    let offer = Msg::SnapshotOffer {
-        epoch: Epoch(1),
-        is_leader: true,
-        base,
-        length: DELTA_LENGTH,
-        config,
-        config_index: Index(0),
-    };
-    node.on_message(Nanos(2), NODE_1, offer);
+    let next = BatchBuilder::default().seal(CLUSTER, Epoch(1), Index(9), last.chain(), 0, 5, Nanos(9));
+    let base = base_beyond_log();
+    node.on_message(Nanos(2), NODE_1, snapshot_offer(base));
     let after_timeout = Nanos(3 * node.options.timing.election_timeout.0);
-    node.on_message(after_timeout, NODE_1, append(vec![]));
-    node.on_delta_received();
-    assert!(node.on_fetched_snapshot(after_timeout, base.index, true));
-    node.on_snapshot_loaded(after_timeout, base);
-    node.on_message(after_timeout, NODE_1, append(vec![next]));
+    node.on_message(after_timeout, NODE_1, append_after(last, &[]));
+    finish_install(&mut node, after_timeout, base);
+    node.on_message(after_timeout, NODE_1, append_after(last, &[next]));
     let is_append = |effect| matches!(effect, Effect::Store(StoreIn::Append { .. }));
     assert!(!node.poll_effects().any(is_append));
 }
 
-/// Seed 48200508: a node with a damaged snapshot became leader while it loaded a peer's snapshot. It discarded the fetched file,
-/// and after loading the state it deleted its own snapshot too.
+/// Seed 48200508: a node with a damaged snapshot became leader while it loaded a peer's snapshot. It discarded the
+/// fetched file, and after loading the state it deleted its own snapshot too.
 #[test]
 fn new_leader_keeps_the_snapshot_it_is_loading() {
     let (mut node, batches) = damaged_replica(&[], &[]);
     node.snapshots.on_state_lost();
-    let (base, config) = (Base::from_header(batches[5].header()), Membership::with_voters(3));
-    let offer = Msg::SnapshotOffer {
-        epoch: Epoch(1),
-        is_leader: true,
-        base,
-        length: DELTA_LENGTH,
-        config,
-        config_index: Index(0),
-    };
-    node.on_message(Nanos(2), NODE_1, offer);
+    let base = Base::from_header(batches[5].header());
+    node.on_message(Nanos(2), NODE_1, snapshot_offer(base));
     node.on_delta_received();
     assert!(node.on_fetched_snapshot(Nanos(4), base.index, true));
     let epoch = Epoch(node.promised().0 + 1);
     node.advance_epoch(Nanos(5), epoch);
     node.promise.vote_for(Nanos(5), node.member_id());
     node.promise.on_hard_state_saved(&node.hard_state());
-    let ballot =
-        crate::election::Ballot { epoch, responses: vec![], lost_index: None, resolve_only: false, transfer: false };
-    node.state = crate::core::State::Candidate(ballot);
+    node.state = State::Candidate(Ballot { epoch, ..Ballot::default() });
     node.become_leader(Nanos(5));
     assert!(!node.poll_effects().any(|effect| matches!(effect, Effect::DiscardSnapshot(_))));
     node.on_snapshot_loaded(Nanos(6), base);

@@ -1,6 +1,6 @@
-//! Which keys the configuration records, and when.
+//! Tests which keys the configuration records, and when.
 
-use quorate_base::{Fingerprint, Step};
+use quorate_base::Fingerprint;
 
 use super::*;
 
@@ -17,7 +17,7 @@ impl Cluster {
         }
     }
 
-    /// Passes the keys of these members, and the trusted peer's members, to node `to`.
+    /// Carries out `Effect::LookUpKeys` for node `to`.
     pub(super) fn look_up_keys(&mut self, to: NodeId, members: Vec<(NodeId, String)>) {
         let now = self.now;
         for (id, address) in members {
@@ -48,32 +48,25 @@ fn keys_are_recorded_once() {
     cluster.run(500);
     let expected = [(1, Some(key(1))), (2, Some(key(2))), (3, Some(key(3)))];
     (1..=3).for_each(|id| assert_eq!(cluster.recorded_keys(NodeId(id)), expected));
-    let (config_index, last) = (cluster.node(leader).log().config_index(), cluster.node(leader).last_index());
+    let last_index = cluster.node(leader).last_index();
     cluster.run(500);
-    assert_eq!(
-        (cluster.node(leader).log().config_index(), cluster.node(leader).last_index()),
-        (config_index, last),
-        "once is enough"
-    );
+    assert_eq!(cluster.node(leader).last_index(), last_index, "no further configuration is proposed");
 
-    // A permanent learner's key is recorded together with its incarnation. A future voter's key is recorded at its promotion.
-    let now = cluster.now;
-    let join = Step::AddLearner { id: NodeId(4), incarnation: Incarnation::UNKNOWN, address: String::new() };
-    cluster.node(leader).begin_plan(now, 0, vec![join]).unwrap();
+    // A permanent learner's key is recorded together with its incarnation. A future voter's key is recorded at its
+    // promotion.
+    let add_learner = Step::AddLearner { id: NodeId(4), incarnation: Incarnation::UNKNOWN, address: String::new() };
+    cluster.begin_plan(leader, &[add_learner]).unwrap();
     cluster.run(1_000);
     assert_eq!(cluster.recorded_keys(leader)[3], (4, Some(key(4))));
     assert_eq!(cluster.node(leader).config().member(NodeId(4)).unwrap().incarnation, Incarnation(4));
-    let now = cluster.now;
-    cluster.node(leader).begin_plan(now, 0, vec![Step::Promote { id: NodeId(4) }]).unwrap();
+    cluster.begin_plan(leader, &[Step::Promote { id: NodeId(4) }]).unwrap();
     cluster.run(1_000);
     assert_eq!(cluster.recorded_keys(leader)[3], (4, Some(key(4))));
-    let fourth = cluster.node(NodeId(4)).member_id();
-    assert!(cluster.node(leader).config().is_voter(fourth));
+    assert!(cluster.node(leader).config().is_voter(member_id(4)));
 
     // The key of a removed member is no longer valid.
-    let removed = NodeId(leader.0 % 3 + 1);
-    let now = cluster.now;
-    cluster.node(leader).begin_plan(now, 0, vec![Step::Remove { id: removed }]).unwrap();
+    let [removed_node, _] = followers_of(leader);
+    cluster.begin_plan(leader, &[Step::Remove { id: removed_node }]).unwrap();
     cluster.run(1_000);
-    assert!(cluster.node(leader).config().member_by_key(key(removed.0)).is_none());
+    assert!(cluster.node(leader).config().member_by_key(key(removed_node.0)).is_none());
 }

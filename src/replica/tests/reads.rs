@@ -4,9 +4,9 @@ use super::*;
 
 /// The followers from which the leader requests an immediate response.
 fn read_round_targets(cluster: &mut Cluster, leader: NodeId) -> Vec<NodeId> {
-    let now = cluster.now;
-    cluster.node(leader).flush(now);
-    let targets = cluster.node(leader).effects.iter().filter_map(|effect| match effect {
+    let (node, now) = cluster.node_and_time(leader);
+    node.flush(now);
+    let targets = node.effects.iter().filter_map(|effect| match effect {
         Effect::Send { to, msg: Msg::Append(append) } if append.needs_response => Some(*to),
         _ => None,
     });
@@ -15,25 +15,22 @@ fn read_round_targets(cluster: &mut Cluster, leader: NodeId) -> Vec<NodeId> {
 
 #[test]
 fn read_contacts_second_follower_only_if_first_is_slow() {
-    let mut cluster = Cluster::new(3);
-    cluster.run(3_000);
-    let leader = cluster.leader();
+    let (mut cluster, leader) = Cluster::with_leader(3);
     let read = |cluster: &mut Cluster, id| {
-        let now = cluster.now;
-        cluster.node(leader).read(now, id);
+        cluster.read(leader, id);
         let targets = read_round_targets(cluster, leader);
         cluster.run_until_idle();
-        (targets, cluster.reads.iter().any(|&(_, completed, index)| completed == id && index.is_some()))
+        (targets, cluster.reads.iter().any(|&(_, read_id, index)| read_id == id && index.is_some()))
     };
-    let (fastest, completed) = read(&mut cluster, 1);
-    assert_eq!((fastest.len(), completed), (1, true));
-    cluster.isolated = fastest.clone();
-    assert_eq!(read(&mut cluster, 2), (fastest.clone(), false));
+    let (first_targets, is_complete) = read(&mut cluster, 1);
+    assert_eq!((first_targets.len(), is_complete), (1, true));
+    cluster.isolated = first_targets.clone();
+    assert_eq!(read(&mut cluster, 2), (first_targets.clone(), false));
     cluster.now = cluster.node(leader).deadline();
     let now = cluster.now;
     cluster.node(leader).on_tick(now);
     cluster.run_until_idle();
     assert!(cluster.reads.iter().any(|&(_, id, index)| id == 2 && index.is_some()), "{:?}", cluster.reads);
-    let (next, completed) = read(&mut cluster, 3);
-    assert!(completed && next != fastest, "a slow follower is not probed first: {next:?}");
+    let (later_targets, is_complete) = read(&mut cluster, 3);
+    assert!(is_complete && later_targets != first_targets, "a slow follower is not probed first: {later_targets:?}");
 }

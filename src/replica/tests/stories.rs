@@ -3,13 +3,11 @@
 use std::fs;
 use std::path::Path;
 
-use quorate_base::Step;
-
 use super::*;
 
 #[test]
 fn stories_match_expected_output() {
-    let rewrite = std::env::var_os("REWRITE").is_some();
+    let should_rewrite = std::env::var_os("REWRITE").is_some();
     let entries = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("stories")).unwrap();
     let mut paths: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
     paths.retain(|path| path.extension().is_some_and(|extension| extension == "txt"));
@@ -20,17 +18,14 @@ fn stories_match_expected_output() {
         println!("{}", path.display()); // Identifies the story if a replica panics.
         let expected = fs::read_to_string(&path).unwrap();
         let actual = run_story(&expected);
-        if rewrite {
+        if should_rewrite {
             fs::write(&path, actual).unwrap();
         } else if actual != expected {
             let matching_lines = expected.lines().zip(actual.lines()).take_while(|(a, b)| a == b).count();
             let [expected_line, actual_line] =
                 [&expected, &actual].map(|text| text.lines().nth(matching_lines).unwrap_or("(end)").trim());
-            failures.push(format!(
-                "{}:{}\n  expected: {expected_line}\n  actual:   {actual_line}",
-                path.display(),
-                matching_lines + 1
-            ));
+            let location = format!("{}:{}", path.display(), matching_lines + 1);
+            failures.push(format!("{location}\n  expected: {expected_line}\n  actual:   {actual_line}"));
         }
     }
     assert!(failures.is_empty(), "{}\nRun with REWRITE=1 and review `git diff`.", failures.join("\n"));
@@ -79,18 +74,16 @@ impl Cluster {
                 self.node(parse_id(node)).on_tick(now);
             }
             ["propose", node] => _ = self.try_propose(parse_id(node))?,
-            ["read", node, read] => self.node(parse_id(node)).read(now, parse_number(read)),
-            ["transfer", node, transferee] => {
-                self.node(parse_id(node)).transfer_leadership(now, parse_id(transferee))?
-            }
+            ["read", node, read] => self.read(parse_id(node), parse_number(read)),
+            ["transfer", node, transferee] => self.transfer_leadership(parse_id(node), parse_id(transferee))?,
             ["remove", node, member] => {
-                self.node(parse_id(node)).begin_plan(now, 0, vec![Step::Remove { id: parse_id(member) }])?;
+                _ = self.begin_plan(parse_id(node), &[Step::Remove { id: parse_id(member) }])?
             }
             ["replace", node, member] => {
                 let member = parse_id(member);
                 let incarnation = self.node(member).incarnation();
                 let learner = Step::AddLearner { id: member, incarnation, address: String::new() };
-                self.node(parse_id(node)).begin_plan(now, 0, vec![learner, Step::Promote { id: member }])?;
+                self.begin_plan(parse_id(node), &[learner, Step::Promote { id: member }])?;
             }
             ["isolate", node] => self.isolated.push(parse_id(node)),
             ["kill", node] => {
@@ -100,15 +93,15 @@ impl Cluster {
             ["reconnect", node] => {
                 let node = parse_id(node);
                 self.isolated.retain(|&other| other != node);
-                for other in (1..=self.nodes.len() as u8).map(NodeId).filter(|&other| other != node) {
+                for other in other_nodes(self.nodes.len() as u8, node) {
                     self.node(other).on_link_up(now, node);
                     self.node(node).on_link_up(now, other);
                 }
             }
             ["stall-disk", node] => self.stalled_disk = Some(parse_id(node)),
             ["resume-disk"] => {
-                let stalled = self.stalled_disk.take().expect("no disk is stalled");
-                let node = self.node(stalled);
+                let stalled_node = self.stalled_disk.take().expect("no disk is stalled");
+                let node = self.node(stalled_node);
                 node.on_durable(now, node.last_index());
             }
             ["slow-superblocks", ms] => self.superblock_delay = Nanos::from_millis(parse_number(ms)),
@@ -143,7 +136,7 @@ fn format_list(items: impl Iterator<Item = String>) -> String {
     format!("[{}]", items.collect::<Vec<_>>().join(" "))
 }
 
-fn format_batch(batch: &quorate_journal::Batch) -> String {
+fn format_batch(batch: &Batch) -> String {
     format!("{}/{}", batch.header().epoch, batch.index())
 }
 
@@ -184,19 +177,15 @@ fn format_effect(effect: &Effect) -> String {
 
 fn format_message(msg: &Msg) -> String {
     let format_last = |entry: &LastEntry| format!("last={}/{}", entry.epoch, entry.index);
-    let verdict = |granted: &bool| if *granted { "granted" } else { "rejected" };
+    let format_granted = |granted: &bool| if *granted { "granted" } else { "rejected" };
     match msg {
         Msg::PreVote { epoch, last_entry } => format!("PreVote epoch={epoch} {}", format_last(last_entry)),
-        Msg::PreVoteResponse { granted, .. } => format!("PreVoteResponse {}", verdict(granted)),
+        Msg::PreVoteResponse { granted, .. } => format!("PreVoteResponse {}", format_granted(granted)),
         Msg::Vote(vote) => format!("Vote epoch={} {}", vote.epoch, format_last(&vote.last_entry)),
-        Msg::VoteResponse { epoch, granted, .. } => format!("VoteResponse epoch={epoch} {}", verdict(granted)),
+        Msg::VoteResponse { epoch, granted, .. } => format!("VoteResponse epoch={epoch} {}", format_granted(granted)),
         Msg::Append(Append { prev, commit, batches, .. }) => {
-            format!(
-                "Append prev={}/{} commit={commit} {}",
-                prev.epoch,
-                prev.index,
-                format_list(batches.iter().map(format_batch))
-            )
+            let batches = format_list(batches.iter().map(format_batch));
+            format!("Append prev={}/{} commit={commit} {batches}", prev.epoch, prev.index)
         }
         Msg::AppendResponse { received, durable, .. } => {
             format!("AppendResponse received={received} durable={durable}")

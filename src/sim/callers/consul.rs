@@ -1,69 +1,32 @@
-//! A simulated Consul client. It writes, swaps, locks and reads keys, runs blocking queries and renews a session, one HTTP/1.1
-//! request at a time. Its responses are not checked against the log, but must be consistent with those of the other clients.
+//! A simulated Consul client. It writes, swaps, locks and reads keys, runs blocking queries and renews a session, one
+//! HTTP/1.1 request at a time. Its responses are not checked against the log, but must be consistent with those of the
+//! other clients.
 
+pub mod history;
 pub mod host;
 pub mod oracle;
 pub mod watcher;
 mod wire;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use oracle::{CatalogOracle, TtlState};
-use quorate_base::{Nanos, Rng};
+use oracle::TtlState;
+use quorate_base::Nanos;
 use serde_json::{Value, json};
 use wire::{Response, encode_request, parse_response};
 
-use super::native::SharedState;
-use super::oracle::Verdict;
+use super::shared::SharedState;
 use super::{ClientConn, ProtocolClient};
 
 const KEY_COUNT: u64 = 4;
 const LOCK_KEY: &str = "lock";
 /// The shortest session TTL that Consul accepts.
-const TTL: Nanos = Nanos(10_000_000_000);
+const SESSION_TTL: Nanos = Nanos(10_000_000_000);
 /// A session expires after twice its TTL.
-const EXPIRY: Nanos = Nanos(2 * TTL.0);
-
-/// The combined observations of all Consul clients.
-#[derive(Default)]
-pub struct ConsulHistory {
-    /// The value that a key had at an index.
-    values: BTreeMap<(String, u64), String>,
-    /// The highest index of each key.
-    max_index: BTreeMap<String, u64>,
-    /// The (key, index) pairs against which a compare-and-swap has succeeded.
-    swapped: BTreeSet<(String, u64)>,
-    /// The session that held the lock at each `LockIndex`.
-    holders: BTreeMap<u64, String>,
-    /// The values of writes that definitely failed.
-    failed_values: BTreeSet<String>,
-    pub catalog_oracle: CatalogOracle,
-}
-
-impl ConsulHistory {
-    fn min_index(&self, key: &str) -> u64 {
-        self.max_index.get(key).copied().unwrap_or(0)
-    }
-
-    /// Checks and records an observed value. `min_index` is the lowest index allowed, given the responses before this request.
-    pub fn observe(&mut self, key: &str, index: u64, value: &str, min_index: u64) -> Verdict {
-        if index < min_index {
-            return Err(format!("12: a read of {key} returned index {index}, but a client had seen {min_index}"));
-        }
-        if self.failed_values.contains(value) {
-            return Err(format!("5: {key} has the value of a write that was reported as failed"));
-        }
-        let recorded = self.values.entry((key.into(), index)).or_insert_with(|| value.into());
-        if recorded != value {
-            return Err(format!("10: {key} has two values at index {index}"));
-        }
-        let max_index = self.max_index.entry(key.into()).or_default();
-        *max_index = index.max(*max_index);
-        Ok(())
-    }
-}
+const SESSION_LIFETIME: Nanos = Nanos(2 * SESSION_TTL.0);
 
 enum PendingRequest {
     Write { key: String, value: String, cas_index: Option<u64>, min_index: u64 },
@@ -75,9 +38,9 @@ enum PendingRequest {
     DestroySession,
 }
 
+#[derive(Default)]
 pub struct ConsulClient {
     conn: ClientConn,
-    input: Vec<u8>,
     pending: Option<PendingRequest>,
     session: Option<String>,
     /// The session was successfully destroyed. The client keeps using it for a while, which must fail.
@@ -88,79 +51,69 @@ pub struct ConsulClient {
 }
 
 impl ConsulClient {
-    pub fn new(client_id: usize, rng: Rng) -> ConsulClient {
-        ConsulClient {
-            conn: ClientConn::new(client_id, rng),
-            input: Vec::new(),
-            pending: None,
-            session: None,
-            is_destroyed: false,
-            sent_at: Nanos(0),
-            seen_indexes: BTreeMap::new(),
-        }
+    pub(super) fn new(conn: ClientConn) -> ConsulClient {
+        ConsulClient { conn, ..ConsulClient::default() }
     }
 
     fn random_request(&mut self, now: Nanos, shared: &mut SharedState) -> (PendingRequest, Vec<u8>) {
         let key = format!("k{}", self.conn.rng.below(KEY_COUNT));
         let value = STANDARD.encode(format!("{}-{}", self.conn.client_id, shared.next_id()));
         let (min_index, seen_index) = (shared.consul.min_index(&key), self.seen_indexes.get(&key).copied());
-        let operation = |fields: Value| encode_request("PUT", "txn", &json!([{ "KV": fields }]).to_string());
+        let txn_request = |fields: Value| encode_request("PUT", "txn", &json!([{ "KV": fields }]).to_string());
+        let read = |parameters: &str, min_index| {
+            let bytes = encode_request("GET", &format!("kv/{key}{parameters}"), "");
+            (PendingRequest::Read { key: key.clone(), min_index }, bytes)
+        };
         if self.is_destroyed && self.conn.rng.chance(0.1) {
-            (self.session, self.is_destroyed) = (None, false);
+            self.session = None;
+            self.is_destroyed = false;
         }
         match (self.conn.rng.below(100), &self.session) {
             (0..30, _) => {
-                let bytes = operation(json!({ "Verb": "set", "Key": key, "Value": value }));
+                let bytes = txn_request(json!({ "Verb": "set", "Key": key, "Value": value }));
                 (PendingRequest::Write { key, value, cas_index: None, min_index }, bytes)
             }
             (30..50, _) => {
                 let cas_index = seen_index.unwrap_or(0);
-                let bytes = operation(json!({ "Verb": "cas", "Key": key, "Value": value, "Index": cas_index }));
+                let bytes = txn_request(json!({ "Verb": "cas", "Key": key, "Value": value, "Index": cas_index }));
                 (PendingRequest::Write { key, value, cas_index: Some(cas_index), min_index }, bytes)
             }
             (50..60, Some(session)) => {
-                let bytes = operation(json!({ "Verb": "lock", "Key": LOCK_KEY, "Value": value, "Session": session }));
+                let bytes = txn_request(json!({ "Verb": "lock", "Key": LOCK_KEY, "Value": value, "Session": session }));
                 (PendingRequest::Lock, bytes)
             }
             (60..65, Some(session)) => {
-                let bytes = operation(json!({ "Verb": "unlock", "Key": LOCK_KEY, "Value": value, "Session": session }));
+                let bytes =
+                    txn_request(json!({ "Verb": "unlock", "Key": LOCK_KEY, "Value": value, "Session": session }));
                 (PendingRequest::Unlock, bytes)
             }
             (65..71, Some(session)) => {
-                shared
-                    .consul
-                    .catalog_oracle
-                    .sessions
-                    .get_mut(session)
-                    .into_iter()
-                    .for_each(|ttl_state| ttl_state.on_renewal_sent(now));
+                if let Some(ttl_state) = shared.catalog_oracle.sessions.get_mut(session) {
+                    ttl_state.renewed_at = now;
+                }
                 (PendingRequest::Renew, encode_request("PUT", &format!("session/renew/{session}"), ""))
             }
             (71, Some(session)) if !self.is_destroyed => {
-                shared.consul.catalog_oracle.sessions.get_mut(session).into_iter().for_each(TtlState::on_destroy_sent);
+                if let Some(ttl_state) = shared.catalog_oracle.sessions.get_mut(session) {
+                    ttl_state.is_destroying = true;
+                }
                 (PendingRequest::DestroySession, encode_request("PUT", &format!("session/destroy/{session}"), ""))
             }
             (50..72, None) => {
-                let ttl = TTL.0 / 1_000_000_000;
+                let ttl = SESSION_TTL.0 / 1_000_000_000;
                 let body = json!({ "TTL": format!("{ttl}s"), "LockDelay": "1ms" }).to_string();
                 (PendingRequest::CreateSession, encode_request("PUT", "session/create", &body))
             }
-            (72..80, _) => (
-                PendingRequest::Read { min_index: 0, key: key.clone() },
-                encode_request("GET", &format!("kv/{key}?stale"), ""),
-            ),
+            (72..80, _) => read("?stale", 0),
             (80..88, _) if seen_index.is_some() => {
-                let path = format!("kv/{key}?wait=1s&index={}", seen_index.unwrap_or(0));
-                (PendingRequest::Read { key, min_index }, encode_request("GET", &path, ""))
+                read(&format!("?wait=1s&index={}", seen_index.unwrap_or(0)), min_index)
             }
-            _ => {
-                (PendingRequest::Read { min_index, key: key.clone() }, encode_request("GET", &format!("kv/{key}"), ""))
-            }
+            _ => read("", min_index),
         }
     }
 
-    fn on_response(&mut self, now: Nanos, response: &Response, shared: &mut SharedState) -> Verdict {
-        let pending = self.pending.take().ok_or("a response without a request")?;
+    fn on_response(&mut self, now: Nanos, response: &Response, shared: &mut SharedState) -> Result<()> {
+        let pending = self.pending.take().context("a response without a request")?;
         shared.stats.consul_replies += 1;
         if response.status >= 500 {
             match pending {
@@ -178,9 +131,9 @@ impl ConsulClient {
         match (pending, response.status) {
             (PendingRequest::Write { key, value, cas_index, min_index }, 200) => {
                 let index = number(kv_result, "ModifyIndex");
-                if cas_index.is_some_and(|cas_index| !shared.consul.swapped.insert((key.clone(), cas_index))) {
-                    return Err(format!("12: {key} was swapped twice from index {cas_index:?}"));
-                }
+                let is_first_swap =
+                    cas_index.is_none_or(|from| shared.consul.successful_swaps.insert((key.clone(), from)));
+                ensure!(is_first_swap, "12: {key} was swapped twice from index {cas_index:?}");
                 shared.consul.observe(&key, index, &value, min_index + 1)?;
                 self.seen_indexes.insert(key, index);
             }
@@ -190,34 +143,34 @@ impl ConsulClient {
                 self.seen_indexes.insert(key, index);
             }
             (PendingRequest::Read { key, min_index: 1.. }, 404) => {
-                return Err(format!("5: the acknowledged write of {key} is lost"));
+                bail!("5: the acknowledged write of {key} is lost");
             }
             (PendingRequest::Lock | PendingRequest::Renew, 200) if self.is_destroyed => {
-                return Err("22: a destroyed session is still usable".into());
+                bail!("22: a destroyed session is still usable");
             }
             (PendingRequest::Lock, 200) => {
-                let (count, session) = (number(kv_result, "LockIndex"), self.session.clone().unwrap_or_default());
-                let holder = shared.consul.holders.entry(count).or_insert_with(|| session.clone());
-                if *holder != session {
-                    return Err(format!("29: two sessions hold the lock with lock index {count}"));
-                }
+                let (lock_index, session) = (number(kv_result, "LockIndex"), self.session.clone().unwrap_or_default());
+                let holder = shared.consul.lock_holders.entry(lock_index).or_insert_with(|| session.clone());
+                ensure!(*holder == session, "29: two sessions hold the lock with lock index {lock_index}");
             }
             (PendingRequest::CreateSession, 200) => {
-                let id = body["ID"].as_str().ok_or("a session without an id")?;
-                shared.consul.catalog_oracle.sessions.insert(id.into(), TtlState::new(EXPIRY, self.sent_at));
+                let id = body["ID"].as_str().context("a session without an id")?;
+                shared.catalog_oracle.sessions.insert(id.into(), TtlState::new(SESSION_LIFETIME, self.sent_at));
                 self.session = Some(id.into());
             }
             (PendingRequest::Renew, 200) => {
-                let ttl_state = self.session.as_ref().and_then(|id| shared.consul.catalog_oracle.sessions.get_mut(id));
+                let ttl_state = self.session.as_ref().and_then(|id| shared.catalog_oracle.sessions.get_mut(id));
                 ttl_state.into_iter().for_each(|ttl_state| ttl_state.on_renewal_acked(self.sent_at, now, true));
             }
             // `CatalogOracle` checks whether the session expired too early.
-            (PendingRequest::Renew, 404) => (self.session, self.is_destroyed) = (None, false),
-            (PendingRequest::DestroySession, 200) => self.is_destroyed = true,
-            (PendingRequest::Write { cas_index: Some(_), .. } | PendingRequest::Lock | PendingRequest::Unlock, 409) => {
+            (PendingRequest::Renew, 404) => {
+                self.session = None;
+                self.is_destroyed = false;
             }
-            (PendingRequest::Read { .. }, 404) | (PendingRequest::Unlock, 200) => {}
-            (_, status) => return Err(format!("12: unexpected response with status {status}: {}", response.text())),
+            (PendingRequest::DestroySession, 200) => self.is_destroyed = true,
+            (PendingRequest::Write { cas_index: Some(_), .. } | PendingRequest::Lock, 409) => {}
+            (PendingRequest::Read { .. }, 404) | (PendingRequest::Unlock, 200 | 409) => {}
+            (_, status) => bail!("12: unexpected response with status {status}: {}", response.text()),
         }
         Ok(())
     }
@@ -232,15 +185,7 @@ impl ProtocolClient for ConsulClient {
         self.pending.is_some()
     }
 
-    /// Marks the connection as ready and sends nothing, because HTTP/1.1 has no handshake.
-    fn connect(&mut self, now: Nanos, _: &mut SharedState) -> Vec<u8> {
-        (self.conn.is_ready, self.conn.should_close, self.conn.waiting_since) = (true, false, now);
-        Vec::new()
-    }
-
     fn on_disconnect(&mut self, _: &mut SharedState) {
-        (self.conn.is_ready, self.conn.should_close) = (false, true);
-        self.input.clear();
         if let Some(PendingRequest::DestroySession) = self.pending.take() {
             self.session = None; // The session may or may not have been destroyed.
         }
@@ -251,21 +196,19 @@ impl ProtocolClient for ConsulClient {
             return Vec::new();
         }
         let (pending, bytes) = self.random_request(now, shared);
-        (self.pending, self.sent_at, self.conn.waiting_since) = (Some(pending), now, now);
+        self.pending = Some(pending);
+        self.sent_at = now;
+        self.conn.waiting_since = now;
         bytes
     }
 
-    fn receive(&mut self, now: Nanos, bytes: &[u8], shared: &mut SharedState) -> Verdict<Vec<u8>> {
-        self.input.extend_from_slice(bytes);
-        while let Some(response) = parse_response(&mut self.input)? {
+    fn receive(&mut self, now: Nanos, bytes: &[u8], shared: &mut SharedState) -> Result<Vec<u8>> {
+        self.conn.input.extend_from_slice(bytes);
+        while let Some(response) = parse_response(&mut self.conn.input)? {
             self.conn.waiting_since = now;
-            let verdict = self.on_response(now, &response, shared);
-            verdict.map_err(|error| format!("{error} (Consul client {})", self.conn.client_id))?;
+            let result = self.on_response(now, &response, shared);
+            result.map_err(|error| anyhow!("{error} (Consul client {})", self.conn.client_id))?;
         }
         Ok(Vec::new())
-    }
-
-    fn missed_event(&self, _: &SharedState) -> Option<String> {
-        None
     }
 }

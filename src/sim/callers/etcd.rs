@@ -1,15 +1,17 @@
-//! A simulated etcd client. It uses one HTTP/2 connection, with one stream for watches and one for lease renewals, and checks
-//! each response against the log.
+//! A simulated etcd client. It uses one HTTP/2 connection, with one stream for watches and one for lease renewals, and
+//! checks each response against the log.
 
 mod codec;
 mod members;
 mod watch;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::fmt::Display;
 
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use codec::decode;
+use quorate_base::Nanos;
 use quorate_base::checksum::hash128;
-use quorate_base::{Nanos, Rng};
 use quorate_doors::etcd::encode_command;
 use quorate_mover::translate::{encode_request, range_request};
 use quorate_realms::kv::model::generator::OpGenerator;
@@ -23,8 +25,9 @@ use quorate_wire::etcd::{
 use quorate_wire::protobuf::{Message, bytes_field};
 use watch::Watch;
 
-use super::native::SharedState;
-use super::oracle::{Verdict, abbreviate};
+use super::native_workload::HOT_KEYS_END;
+use super::oracle::abbreviate;
+use super::shared::SharedState;
 use super::{ClientConn, ProtocolClient};
 
 /// gRPC status codes.
@@ -39,19 +42,20 @@ const WATCHES_MAX: usize = 6;
 /// Clients renew a lease up to this long after its deadline, to race with its expiry.
 const RENEW_RACE_WINDOW: Nanos = Nanos(16_000_000);
 
-/// A pending call. `min_revision` is the lowest revision that its response may have, which is the highest that any client had
-/// seen when the call was sent. For a serializable read, it is the highest seen on this connection.
+/// A pending call. `min_revision` is the lowest revision that its response may have, which is the highest that any
+/// client had seen when the call was sent. For a serializable read, it is the highest seen on this connection.
 enum PendingCall {
-    /// A put, delete or transaction. `payload_hash` is the hash of its command in the log, or `None` if the door must reject the
-    /// request.
+    /// A put, delete or transaction. `payload_hash` is the hash of its command in the log, or `None` if the door must
+    /// reject the request.
     Write {
         payload_hash: Option<u128>,
         kind: u64,
         min_revision: u64,
     },
+    /// A grant or a revocation. `granted_lease` is the id of the new lease.
     Lease {
         payload_hash: u128,
-        granted: Option<u64>,
+        granted_lease: Option<u64>,
     },
     Read {
         range: Range,
@@ -64,10 +68,11 @@ enum PendingCall {
     Unlock,
 }
 
+#[derive(Default)]
 pub struct EtcdClient {
     conn: ClientConn,
     grpc: GrpcClient,
-    pending: BTreeMap<u32, PendingCall>,
+    pending_calls: BTreeMap<u32, PendingCall>,
     leases: Vec<u64>,
     /// The approximate deadlines of recently granted or renewed leases.
     lease_deadlines: BTreeMap<u64, Nanos>,
@@ -87,28 +92,22 @@ pub struct EtcdClient {
 }
 
 impl EtcdClient {
-    pub fn new(client_id: usize, rng: Rng) -> EtcdClient {
-        EtcdClient {
-            conn: ClientConn::new(client_id, rng),
-            grpc: GrpcClient::default(),
-            pending: BTreeMap::new(),
-            leases: Vec::new(),
-            lease_deadlines: BTreeMap::new(),
-            pending_renewals: VecDeque::new(),
-            keep_alive_stream: 0,
-            watches: BTreeMap::new(),
-            pending_watches: VecDeque::new(),
-            watch_stream: 0,
-            watches_to_resume: Vec::new(),
-            seen_revision: 0,
-            lock_key: Vec::new(),
-        }
+    pub(super) fn new(conn: ClientConn) -> EtcdClient {
+        EtcdClient { conn, ..EtcdClient::default() }
     }
 
+    /// Starts the response timeout, unless an earlier request is still pending.
     fn start_timer(&mut self, now: Nanos) {
         if !self.is_waiting() {
             self.conn.waiting_since = now;
         }
+    }
+
+    /// Starts a call with a single request.
+    fn call(&mut self, now: Nanos, out: &mut Vec<u8>, path: &'static str, message: &[u8], pending: PendingCall) {
+        self.start_timer(now);
+        let stream = self.grpc.call(out, path, message);
+        self.pending_calls.insert(stream, pending);
     }
 
     fn send_random_request(&mut self, now: Nanos, shared: &mut SharedState, out: &mut Vec<u8>) {
@@ -118,20 +117,14 @@ impl EtcdClient {
         let is_due = |deadline: Nanos| {
             now.plus(Nanos(RENEW_RACE_WINDOW.0 / 8)) > deadline && deadline.plus(RENEW_RACE_WINDOW) > now
         };
-        if let Some(&lease) =
-            self.lease_deadlines.iter().find(|(_, deadline)| is_due(**deadline)).map(|(lease, _)| lease)
+        if let Some((&lease, _)) = self.lease_deadlines.iter().find(|(_, deadline)| is_due(**deadline))
             && choice.is_multiple_of(4)
         {
             return self.renew(now, shared, out, lease);
         }
         let unique_id = shared.next_id();
-        let mut generator = OpGenerator {
-            rng: &mut self.conn.rng,
-            compacted,
-            revision,
-            open_end: super::native_workload::HOT_KEYS_END,
-            leases: &self.leases,
-        };
+        let (rng, leases) = (&mut self.conn.rng, &self.leases);
+        let mut generator = OpGenerator { rng, compacted, revision, open_end: HOT_KEYS_END, leases };
         match choice {
             0..25 => {
                 let op = Op::Put(generator.put());
@@ -143,13 +136,13 @@ impl EtcdClient {
             }
             32..50 => {
                 let mut txn = generator.txn();
-                let steps = txn.nodes.iter_mut().flat_map(|node| node.then.iter_mut().chain(&mut node.otherwise));
-                steps.for_each(|step| {
+                for step in txn.nodes.iter_mut().flat_map(|node| node.then.iter_mut().chain(&mut node.otherwise)) {
                     if let Step::Range(range) = step {
                         simplify_range(range);
-                        (range.limit, range.flags) = (0, range.flags & flag::COUNT_ONLY);
+                        range.limit = 0;
+                        range.flags &= flag::COUNT_ONLY;
                     }
-                });
+                }
                 self.write(now, shared, out, RequestOp::TXN, &Op::Txn(txn));
             }
             50..54 => {
@@ -193,29 +186,25 @@ impl EtcdClient {
             }
             80..82 => {
                 let (path, message) = members::random_request(generator.rng);
-                self.start_timer(now);
-                let stream = self.grpc.call(out, path, &message);
-                self.pending.insert(stream, PendingCall::Members);
+                self.call(now, out, path, &message, PendingCall::Members);
             }
             82..86 if !self.lock_key.is_empty() => {
                 let message = UnlockRequest { key: std::mem::take(&mut self.lock_key) }.encode_to_vec();
-                self.start_timer(now);
-                let stream = self.grpc.call(out, rpc::UNLOCK.path, &message);
-                self.pending.insert(stream, PendingCall::Unlock);
+                self.call(now, out, rpc::UNLOCK.path, &message, PendingCall::Unlock);
             }
             82..86 if !self.leases.is_empty() => {
                 let message =
                     LockRequest { name: LOCK_NAME.into(), lease: *self.conn.rng.pick(&self.leases) }.encode_to_vec();
-                self.start_timer(now);
-                let stream = self.grpc.call(out, rpc::LOCK.path, &message);
-                self.pending.insert(stream, PendingCall::Lock);
+                self.call(now, out, rpc::LOCK.path, &message, PendingCall::Lock);
             }
             _ => {
                 let mut range = generator.range();
                 simplify_range(&mut range);
                 if self.conn.rng.chance(0.2) {
                     // Read all keys, which may exceed the size of one response.
-                    (range.key, range.end, range.limit) = (vec![0], vec![0], 0);
+                    range.key = vec![0];
+                    range.end = vec![0];
+                    range.limit = 0;
                 }
                 self.read(now, shared, out, range);
             }
@@ -230,21 +219,18 @@ impl EtcdClient {
         {
             return;
         }
-        self.start_timer(now);
-        let stream = self.grpc.call(out, path, &message);
-        self.pending.insert(stream, PendingCall::Write { payload_hash, kind, min_revision: shared.acked_revision });
+        let min_revision = shared.acked_revision;
+        self.call(now, out, path, &message, PendingCall::Write { payload_hash, kind, min_revision });
     }
 
     fn send_lease_op(&mut self, now: Nanos, shared: &mut SharedState, out: &mut Vec<u8>, op: Op) {
-        let granted = if let Op::Grant(grant) = &op { Some(grant.lease) } else { None };
+        let granted_lease = if let Op::Grant(grant) = &op { Some(grant.lease) } else { None };
         let (path, message) = encode_request(&op);
         let payload_hash = hash128(&op.encode());
         if !shared.try_register_write(payload_hash) {
             return;
         }
-        self.start_timer(now);
-        let stream = self.grpc.call(out, path, &message);
-        self.pending.insert(stream, PendingCall::Lease { payload_hash, granted });
+        self.call(now, out, path, &message, PendingCall::Lease { payload_hash, granted_lease });
     }
 
     fn renew(&mut self, now: Nanos, shared: &SharedState, out: &mut Vec<u8>, lease: u64) {
@@ -267,11 +253,10 @@ impl EtcdClient {
         let (is_local, is_streamed) = (self.conn.rng.chance(0.3), self.conn.rng.chance(0.2));
         let is_streamed = is_streamed && range.flags & flag::DESCEND == 0;
         let message = RangeRequest { serializable: is_local, ..range_request(&range) }.encode_to_vec();
-        self.start_timer(now);
         let path = if is_streamed { rpc::RANGE_STREAM.path } else { rpc::RANGE.path };
-        let stream = self.grpc.call(out, path, &message);
         let min_revision = if is_local { self.seen_revision } else { shared.acked_revision };
-        self.pending.insert(stream, PendingCall::Read { range, min_revision, response: Vec::new(), is_streamed });
+        let pending = PendingCall::Read { range, min_revision, response: Vec::new(), is_streamed };
+        self.call(now, out, path, &message, pending);
     }
 
     fn watch(&mut self, now: Nanos, watch: Watch, out: &mut Vec<u8>) {
@@ -283,50 +268,47 @@ impl EtcdClient {
         self.pending_watches.push_back(watch);
     }
 
-    fn on_message(&mut self, stream: u32, message: Vec<u8>, shared: &mut SharedState) -> Verdict {
+    fn on_message(&mut self, stream: u32, message: Vec<u8>, shared: &mut SharedState) -> Result<()> {
         let revision = if stream == self.watch_stream {
             self.on_watch_response(decode(&message)?, shared)?
         } else if stream == self.keep_alive_stream {
-            self.on_renewed(&message, shared)?
+            self.on_renewal_response(&message, shared)?
         } else {
             return self.on_response(stream, message, shared);
         };
         self.observe_revision(revision, shared)
     }
 
-    fn observe_revision(&mut self, revision: u64, shared: &mut SharedState) -> Verdict {
-        if revision > shared.oracle.model.revision {
-            return Err(format!("12: revision {revision} is shown, the log has {}", shared.oracle.model.revision));
-        }
-        (self.seen_revision, shared.acked_revision) =
-            (self.seen_revision.max(revision), shared.acked_revision.max(revision));
+    fn observe_revision(&mut self, revision: u64, shared: &mut SharedState) -> Result<()> {
+        let latest = shared.oracle.model.revision;
+        ensure!(revision <= latest, "12: a response shows revision {revision}, but the log ends at {latest}");
+        self.seen_revision = self.seen_revision.max(revision);
+        shared.acked_revision = shared.acked_revision.max(revision);
         Ok(())
     }
 
-    fn on_response(&mut self, stream: u32, message: Vec<u8>, shared: &mut SharedState) -> Verdict {
+    fn on_response(&mut self, stream: u32, message: Vec<u8>, shared: &mut SharedState) -> Result<()> {
         let revision = header_revision(&message);
-        match self.pending.get_mut(&stream) {
+        match self.pending_calls.get_mut(&stream) {
             Some(PendingCall::Read { response, is_streamed: true, .. }) => {
                 response.extend_from_slice(bytes_field(&message, RangeStreamResponse::RANGE_RESPONSE))
             }
             Some(PendingCall::Read { response, .. }) => *response = message,
             Some(PendingCall::Write { payload_hash, kind, min_revision }) => {
                 let payload_hash =
-                    payload_hash.ok_or_else(|| format!("12: a request of kind {kind} is not refused"))?;
+                    payload_hash.with_context(|| format!("12: an invalid write of kind {kind} succeeded"))?;
                 let response = codec::write_result(*kind, &message)?;
                 shared.oracle.check_etcd_write(payload_hash, revision, &response)?;
                 if revision < *min_revision {
-                    return Err(format!(
-                        "12: a write returned revision {revision}, but {min_revision} was seen before"
-                    ));
+                    bail!("12: a write returned revision {revision}, but {min_revision} was seen before");
                 }
                 return self.observe_revision(revision, shared);
             }
-            Some(PendingCall::Lease { payload_hash, granted }) => {
+            Some(PendingCall::Lease { payload_hash, granted_lease }) => {
                 if !shared.oracle.has_applied(*payload_hash) {
-                    return Err("5: an acknowledged grant or revocation is not in the log".into());
+                    bail!("5: an acknowledged grant or revocation is not in the log");
                 }
-                if let Some(lease) = *granted {
+                if let Some(lease) = *granted_lease {
                     self.leases.push(lease);
                     self.record_deadline(lease, decode::<LeaseGrantResponse>(&message)?.ttl);
                     if self.leases.len() > 4 {
@@ -338,23 +320,24 @@ impl EtcdClient {
             Some(PendingCall::Lock) => {
                 self.lock_key = decode::<LockResponse>(&message)?.key;
                 if self.lock_key.is_empty() {
-                    return Err(format!("29: a lock without a key: {}", message.escape_ascii()));
+                    bail!("29: a lock without a key: {}", message.escape_ascii());
                 }
                 shared.oracle.check_lock(&self.lock_key, revision)?;
                 return self.observe_revision(revision, shared);
             }
-            None => return Err("a response without a request".into()),
+            None => bail!("a response without a request"),
         }
         Ok(())
     }
 
-    fn on_ended(&mut self, stream: u32, code: u8, text: &str, shared: &mut SharedState) -> Verdict {
+    fn on_stream_ended(&mut self, stream: u32, code: u8, text: &str, shared: &mut SharedState) -> Result<()> {
         if stream == self.watch_stream || stream == self.keep_alive_stream {
             self.conn.should_close = true;
-            return if code == UNAVAILABLE { Ok(()) } else { Err(format!("a stream ends with {code}: {text}")) };
+            ensure!(code == UNAVAILABLE, "a stream ends with {code}: {text}");
+            return Ok(());
         }
-        let pending = self.pending.remove(&stream).ok_or("an unknown stream has ended")?;
-        let unexpected = |call: &str| Err(format!("12: {call} ends with {code}: {text}"));
+        let pending = self.pending_calls.remove(&stream).context("an unknown stream has ended")?;
+        let unexpected_status = |call: &str| Err(anyhow!("12: {call} ends with {code}: {text}"));
         shared.stats.etcd_replies += 1;
         match (code, pending) {
             (UNAVAILABLE, _) | (RESOURCE_EXHAUSTED, PendingCall::Write { .. } | PendingCall::Lease { .. }) => Ok(()),
@@ -368,12 +351,12 @@ impl EtcdClient {
                 }
                 let response = codec::range_result(response);
                 if response != expected || revision < min_revision {
-                    return Err(format!(
+                    bail!(
                         "12: a range returned {} at revision {revision} instead of {}; {min_revision} was seen before: {}",
                         abbreviate(&response),
                         abbreviate(&expected),
                         abbreviate(&range)
-                    ));
+                    );
                 }
                 self.observe_revision(revision, shared)
             }
@@ -384,7 +367,8 @@ impl EtcdClient {
             | (RESOURCE_EXHAUSTED, PendingCall::Unlock) => Ok(()),
             (OUT_OF_RANGE, PendingCall::Read { range, min_revision, .. }) => {
                 let is_readable = (shared.oracle.model.compacted..=min_revision).contains(&range.revision);
-                if is_readable || range.revision == 0 { unexpected("a read of what is there") } else { Ok(()) }
+                ensure!(!is_readable && range.revision != 0, "12: a read of an existing revision failed: {text}");
+                Ok(())
             }
             (_, PendingCall::Write { payload_hash: None, .. }) => Ok(()),
             (
@@ -392,46 +376,38 @@ impl EtcdClient {
                 PendingCall::Write { payload_hash: Some(payload_hash), .. } | PendingCall::Lease { payload_hash, .. },
             ) => match shared.oracle.has_rejected(payload_hash) {
                 true => Ok(()),
-                false => unexpected("a write that the log does not refuse"),
+                false => unexpected_status("a write that the model accepts"),
             },
-            _ => unexpected("a read"),
+            _ => unexpected_status("a read"),
         }
     }
 
     /// Invariant 24: every acknowledged renewal is in the log.
-    fn on_renewed(&mut self, message: &[u8], shared: &mut SharedState) -> Verdict<u64> {
+    fn on_renewal_response(&mut self, message: &[u8], shared: &mut SharedState) -> Result<u64> {
         let (lease, renewals_before) =
-            self.pending_renewals.pop_front().ok_or("a renewal response without a request")?;
+            self.pending_renewals.pop_front().context("a renewal response without a request")?;
         let LeaseKeepAliveResponse { id: response_lease, ttl, .. } = decode(message)?;
         shared.stats.etcd_replies += 1;
-        if response_lease != lease {
-            return Err(format!("24: lease {response_lease} is renewed, {lease} was to be"));
+        ensure!(response_lease == lease, "24: lease {response_lease} was renewed instead of {lease}");
+        if ttl == 0 {
+            let exists = shared.oracle.model.leases.contains_key(&lease);
+            ensure!(!exists, "24: lease {lease} is reported as expired, but still exists");
+            self.leases.retain(|id| *id != lease);
+        } else {
+            let is_logged = shared.oracle.renewals(lease) > renewals_before;
+            ensure!(is_logged, "24: lease {lease} was renewed, but the renewal is not in the log");
+            shared.stats.leases_renewed += 1;
+            self.record_deadline(lease, ttl as u64);
         }
-        match ttl {
-            0 if shared.oracle.model.leases.contains_key(&lease) => {
-                Err(format!("24: lease {lease} is reported as expired, but still exists"))
-            }
-            0 => {
-                self.leases.retain(|id| *id != lease);
-                Ok(header_revision(message))
-            }
-            _ if shared.oracle.renewals(lease) <= renewals_before => {
-                Err(format!("24: lease {lease} was renewed, but the renewal is not in the log"))
-            }
-            _ => {
-                shared.stats.renewals += 1;
-                self.record_deadline(lease, ttl as u64);
-                Ok(header_revision(message))
-            }
-        }
+        Ok(header_revision(message))
     }
 
-    fn on_watch_response(&mut self, response: WatchResponse, shared: &mut SharedState) -> Verdict<u64> {
+    fn on_watch_response(&mut self, response: WatchResponse, shared: &mut SharedState) -> Result<u64> {
         let WatchResponse { watch_id: id, created, canceled, compact_revision, .. } = response;
         let revision = response.header.unwrap_or_default().revision;
         let oracle = &shared.oracle;
         if created {
-            let mut watch = self.pending_watches.pop_front().ok_or("30: a watch was created without a request")?;
+            let mut watch = self.pending_watches.pop_front().context("30: a watch was created without a request")?;
             if !canceled {
                 watch.on_created(oracle, revision);
                 self.watches.insert(id, watch);
@@ -439,19 +415,17 @@ impl EtcdClient {
             return Ok(revision);
         }
         if canceled {
-            let watch = self.watches.remove(&id).ok_or("30: a watch ends that is not open")?;
-            shared.stats.compacted += u64::from(compact_revision != 0);
-            return match watch.is_cancelling || compact_revision != 0 {
-                true => Ok(revision),
-                false => Err(format!("30: a watch ends: {}", response.cancel_reason)),
-            };
+            let watch = self.watches.remove(&id).context("30: a watch ends that is not open")?;
+            shared.stats.watches_compacted += u64::from(compact_revision != 0);
+            ensure!(watch.is_cancelling || compact_revision != 0, "30: a watch ends: {}", response.cancel_reason);
+            return Ok(revision);
         }
         if !response.events.is_empty() {
-            let watch = self.watches.get_mut(&id).ok_or("30: events of a watch that is not open")?;
+            let watch = self.watches.get_mut(&id).context("30: events of a watch that is not open")?;
             shared.stats.etcd_events += watch.on_events(oracle, response)?;
             return Ok(revision);
         }
-        shared.stats.progress += 1;
+        shared.stats.etcd_progress += 1;
         for (watch_id, watch) in &mut self.watches {
             if (id == -1 || id == *watch_id) && !watch.is_cancelling {
                 watch.on_progress(oracle, revision)?;
@@ -474,22 +448,23 @@ impl ProtocolClient for EtcdClient {
     }
 
     fn is_waiting(&self) -> bool {
-        !self.pending.is_empty()
+        !self.pending_calls.is_empty()
             || !self.pending_renewals.is_empty()
             || !self.pending_watches.is_empty()
             || !self.watches_to_resume.is_empty()
     }
 
-    fn connect(&mut self, now: Nanos, _shared: &mut SharedState) -> Vec<u8> {
-        (self.conn.is_ready, self.conn.should_close, self.conn.waiting_since) = (false, false, now);
-        (self.watch_stream, self.keep_alive_stream, self.seen_revision) = (0, 0, 0);
+    fn connect(&mut self, _now: Nanos, _shared: &mut SharedState) -> Vec<u8> {
+        self.watch_stream = 0;
+        self.keep_alive_stream = 0;
+        self.seen_revision = 0;
         self.grpc.connect()
     }
 
-    /// Forgets the pending calls, whose outcomes stay unknown, and saves the watches to resume them on the next connection.
+    /// Forgets the pending calls, whose outcomes stay unknown, and saves the watches to resume them on the next
+    /// connection.
     fn on_disconnect(&mut self, _shared: &mut SharedState) {
-        (self.conn.is_ready, self.conn.should_close) = (false, true);
-        self.pending.clear();
+        self.pending_calls.clear();
         self.pending_renewals.clear();
         let watches = std::mem::take(&mut self.watches).into_values().filter(|watch| !watch.is_cancelling);
         self.watches_to_resume.extend(watches.chain(self.pending_watches.drain(..)).map(Watch::rewind));
@@ -497,7 +472,7 @@ impl ProtocolClient for EtcdClient {
 
     fn next_requests(&mut self, now: Nanos, shared: &mut SharedState, is_active: bool) -> Vec<u8> {
         let mut out = Vec::new();
-        while is_active && self.pending.len() < shared.workload.pipeline_depth {
+        while is_active && self.pending_calls.len() < shared.workload.pipeline_depth {
             self.send_random_request(now, shared, &mut out);
             if self.conn.rng.chance(0.5) {
                 break;
@@ -506,13 +481,13 @@ impl ProtocolClient for EtcdClient {
         out
     }
 
-    fn receive(&mut self, now: Nanos, bytes: &[u8], shared: &mut SharedState) -> Verdict<Vec<u8>> {
+    fn receive(&mut self, now: Nanos, bytes: &[u8], shared: &mut SharedState) -> Result<Vec<u8>> {
         let mut out = Vec::new();
-        let with_client = |error: String, client_id: usize| format!("{error} (etcd client {client_id})");
         let client_id = self.conn.client_id;
-        for event in self.grpc.receive(bytes, &mut out).map_err(|error| with_client(error.to_string(), client_id))? {
+        let with_client_id = |error: &dyn Display| anyhow!("{error} (etcd client {client_id})");
+        for event in self.grpc.receive(bytes, &mut out).map_err(|error| with_client_id(&error))? {
             self.conn.waiting_since = now;
-            let verdict = match event {
+            let result = match event {
                 GrpcEvent::Ready => {
                     self.conn.is_ready = true;
                     for watch in std::mem::take(&mut self.watches_to_resume) {
@@ -521,9 +496,9 @@ impl ProtocolClient for EtcdClient {
                     Ok(())
                 }
                 GrpcEvent::Message(stream, message) => self.on_message(stream, message, shared),
-                GrpcEvent::Ended(stream, code, text) => self.on_ended(stream, code, &text, shared),
+                GrpcEvent::Ended(stream, code, text) => self.on_stream_ended(stream, code, &text, shared),
             };
-            verdict.map_err(|error| with_client(error, client_id))?;
+            result.map_err(|error| with_client_id(&error))?;
         }
         Ok(out)
     }

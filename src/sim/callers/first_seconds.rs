@@ -1,14 +1,14 @@
 //! Worlds in which clients of every door use a node from its first accepted connection (`--first-seconds`).
 //!
-//! When a node starts, some of the ordinary clients move to it, and the usual oracles check their responses. The `readers` send
-//! it local reads to check two more invariants:
+//! When a node starts, some of the ordinary clients move to it, and the usual oracles check their responses. The
+//! `readers` send it local reads to check two more invariants:
 //!
 //! - 37: a local read never shows a state older than the node's required state.
 //! - 38: a node that has a required state serves local reads, with or without a leader.
 //!
-//! The required state includes everything that the node had applied at least `SETTLE_TIME` before it was killed. The oracle
-//! samples the state machines and does not trust the commit index on disk. These worlds have no disk faults, because a damaged
-//! disk may lose that index.
+//! The required state includes everything that the node had applied at least `SETTLE_TIME` before it was killed. The
+//! oracle samples the state machines and does not trust the commit index on disk. These worlds have no disk faults,
+//! because a damaged disk may lose that index.
 
 mod readers;
 
@@ -18,19 +18,18 @@ use quorate_base::ports::Net;
 use quorate_base::{ConnId, Incarnation, Nanos, NodeId};
 use readers::{Door, Progress, Reader};
 
-use super::DialState;
 use crate::faults::{Fault, SwarmConfig};
-use crate::net::{OwnedNetEvent, address, caller_id};
+use crate::net::{DialState, OwnedNetEvent, address, caller_id};
 use crate::phases::Phase;
 use crate::run::Scenario;
 use crate::world::{Event, World};
 
 /// The interval between samples, and between reads.
-const TICK: Nanos = Nanos(20_000_000);
+const SAMPLE_INTERVAL: Nanos = Nanos(20_000_000);
 /// A node has this long to record on its disk that a batch is committed.
 const SETTLE_TIME: Nanos = Nanos(300_000_000);
-/// The readers use a node for this long after its start.
-const FIRST_SECONDS: Nanos = Nanos(2_000_000_000);
+/// The readers query a node for this long after it starts.
+const STARTUP_PERIOD: Nanos = Nanos(2_000_000_000);
 /// The timeout of a local read. It includes loading the snapshot and replaying the log.
 const READ_TIMEOUT: Nanos = Nanos(500_000_000);
 
@@ -51,8 +50,8 @@ struct NodeRecord {
     started_at: Nanos,
     /// The samples of this process that are younger than `SETTLE_TIME`.
     recent_samples: VecDeque<(Nanos, Progress)>,
-    /// The state that survives a restart.
-    durable: Progress,
+    /// The progress that must survive a restart.
+    durable_progress: Progress,
     /// The oldest state that this process may show.
     min_progress: Progress,
 }
@@ -66,7 +65,8 @@ struct PendingRead {
     reader: Reader,
 }
 
-/// A scripted fault in which all members are killed and one restarts before the others. No other fault begins meanwhile.
+/// A scripted fault in which all members are killed and one restarts before the others. No other fault begins
+/// meanwhile.
 #[derive(Clone, Copy, Default)]
 enum Outage {
     #[default]
@@ -77,15 +77,19 @@ enum Outage {
 
 impl SwarmConfig {
     /// Adds clients of all doors, and disables the faults that could legitimately cause a stale or late response.
-    pub fn for_first_seconds(&mut self) {
+    pub fn adapt_to_first_seconds(&mut self) {
         use Fault::*;
         let allowed_faults =
             [Isolate, IsolateLeader, Minority, OneWayCut, Flap, WallJump, Transfer, ChangeMembers, Wipe, Snapshot];
         self.enabled_faults.retain(|kind| allowed_faults.contains(kind));
         self.enabled_faults.extend([Crash, PowerLoss, CrashAll, CrashInRecovery]);
         self.disk_options.clear_faults();
-        (self.net_options.loss_rate, self.net_options.reset_rate) = (0.0, 0.0);
-        (self.has_zk_clients, self.has_etcd_clients, self.has_consul_clients, self.has_dns) = (true, true, true, true);
+        self.net_options.loss_rate = 0.0;
+        self.net_options.reset_rate = 0.0;
+        self.has_zk_clients = true;
+        self.has_etcd_clients = true;
+        self.has_consul_clients = true;
+        self.has_dns = true;
     }
 }
 
@@ -94,10 +98,10 @@ impl World {
         let mut world = World::with_callers(seed, Scenario::FirstSeconds);
         world.first_seconds = Some(Box::default());
         // These worlds have many clients and a long fault phase. A low request rate keeps them fast.
-        world.clients.options.think_time_us = TICK.0 / 1_000;
-        world.callers.iter_mut().for_each(|callers| callers.think_time_us = TICK.0 / 1_000);
+        world.clients.options.think_time_us = SAMPLE_INTERVAL.0 / 1_000;
+        world.callers.iter_mut().for_each(|callers| callers.think_time_us = SAMPLE_INTERVAL.0 / 1_000);
         Door::ALL.into_iter().for_each(|door| world.net.start(door.machine()));
-        world.schedule(TICK, Event::FirstSeconds);
+        world.schedule(SAMPLE_INTERVAL, Event::FirstSeconds);
         world
     }
 
@@ -118,38 +122,35 @@ impl World {
             world.move_callers_to(node);
             if world.fault_rng.chance(0.5) {
                 // Pause the node, so that connections and requests queue up in the kernel before its first turn.
-                world.machine(node).paused_until = world.now.plus(TICK);
-                let boot = world.machine(node).boot;
-                world.schedule(TICK, Event::Resume { node, boot });
+                world.machines[node].paused_until = world.now.plus(SAMPLE_INTERVAL);
+                let boot = world.machines[node].boot;
+                world.schedule(SAMPLE_INTERVAL, Event::Resume { node, boot });
             }
         });
     }
 
     fn move_callers_to(&mut self, node: NodeId) {
-        let Some(mut callers) = self.callers.take() else { return };
-        for (client_id, slot) in &mut callers.slots {
+        let Some(callers) = &mut self.callers else { return };
+        for slot in callers.slots.values_mut() {
             if self.phase == Phase::Faults && self.fault_rng.chance(0.4) {
-                if matches!(slot.state, DialState::Connected(_)) {
-                    self.disconnect_caller(slot, &mut callers.shared);
+                if matches!(slot.socket.state, DialState::Connected(_)) {
+                    slot.disconnect(&mut self.net, &mut callers.shared);
                 }
-                slot.dial_count += 1;
-                (slot.state, slot.dialled_at) = (DialState::Dialling(slot.dial_count), self.now);
-                self.net.for_node(caller_id(*client_id)).dial(slot.dial_count, address(node));
+                slot.socket.dial(&mut self.net, node);
             }
         }
-        self.callers = Some(callers);
     }
 
     pub(crate) fn step_first_seconds(&mut self) {
         self.with_scenario(|scenario, world| {
             scenario.expire_reads(world);
-            for node in world.endpoints() {
-                if scenario.sample(world, node).is_some_and(|age| age < FIRST_SECONDS) {
+            for node in world.machines.members() {
+                if scenario.sample(world, node).is_some_and(|age| age < STARTUP_PERIOD) {
                     scenario.begin_reads(world, node);
                 }
             }
         });
-        self.schedule(TICK, Event::FirstSeconds);
+        self.schedule(SAMPLE_INTERVAL, Event::FirstSeconds);
     }
 
     /// Called when a fault is due. Returns true if an outage takes its place.
@@ -159,7 +160,7 @@ impl World {
                 Outage::None if world.fault_rng.chance(0.15) => {
                     Outage::BeginsAt(world.now.plus(Nanos(2 * SETTLE_TIME.0)))
                 }
-                Outage::BeginsAt(time) if time <= world.now => Outage::EndsAt(world.restart_one_alone()),
+                Outage::BeginsAt(time) if time <= world.now => Outage::EndsAt(world.kill_all_and_restart_one()),
                 Outage::EndsAt(time) if time <= world.now => Outage::None,
                 unchanged => unchanged,
             };
@@ -169,15 +170,15 @@ impl World {
     }
 
     /// Kills all members and restarts one. Returns the time at which the others restart.
-    fn restart_one_alone(&mut self) -> Nanos {
-        let members = self.endpoints();
+    fn kill_all_and_restart_one(&mut self) -> Nanos {
+        let members = self.machines.members();
         let (first, is_power_loss) = (*self.fault_rng.pick(&members), self.fault_rng.chance(0.5));
         let downtime = READ_TIMEOUT.plus(Nanos::from_millis(self.fault_rng.between(100, 1_000)));
         self.log(|| format!("all members are killed, and node {first} returns alone"));
         self.stats.outages += 1;
         for node in members {
             self.kill(node, is_power_loss);
-            self.start_after(node, if node == first { TICK } else { downtime });
+            self.start_after(node, if node == first { SAMPLE_INTERVAL } else { downtime });
         }
         self.now.plus(downtime)
     }
@@ -193,46 +194,47 @@ impl World {
 
 impl FirstSeconds {
     fn on_start(&mut self, world: &mut World, node: NodeId) {
-        let (incarnation, boot) = (world.machine(node).incarnation, world.machine(node).boot);
-        let (durable, min_progress) = match self.nodes.remove(&node) {
-            Some(previous) if previous.incarnation == incarnation => (previous.durable, previous.durable),
-            // A new member first catches up with a leader. Any other node may be that leader, so require only the oldest of their
-            // durable states.
-            _ => (Progress::default(), self.nodes.values().map(|other| other.durable).min().unwrap_or_default()),
+        let (incarnation, boot) = (world.machines[node].incarnation, world.machines[node].boot);
+        let previous = self.nodes.remove(&node).filter(|previous| previous.incarnation == incarnation);
+        let own_progress = previous.map(|previous| previous.durable_progress);
+        // A new member first catches up with a leader. Any other node may be that leader, so require only the oldest of
+        // their durable states.
+        let oldest_progress = self.nodes.values().map(|other| other.durable_progress).min();
+        let record = NodeRecord {
+            incarnation,
+            boot,
+            started_at: world.now,
+            recent_samples: VecDeque::new(),
+            durable_progress: own_progress.unwrap_or_default(),
+            min_progress: own_progress.or(oldest_progress).unwrap_or_default(),
         };
-        let recent_samples = VecDeque::new();
-        self.nodes.insert(
-            node,
-            NodeRecord { incarnation, boot, started_at: world.now, recent_samples, durable, min_progress },
-        );
+        self.nodes.insert(node, record);
     }
 
     /// Samples the state of a node. Returns the age of its process, or `None` if the node is not running.
     fn sample(&mut self, world: &mut World, node: NodeId) -> Option<Nanos> {
-        let progress = Progress::from_apply(&world.machine(node).process.as_ref()?.core.apply);
-        let observed = self.nodes.get_mut(&node)?;
-        observed.min_progress = observed.min_progress.max(progress);
-        observed.recent_samples.push_back((world.now, progress));
-        while let Some(&(time, progress)) = observed.recent_samples.front()
+        let progress = Progress::from_apply(&world.machines[node].process.as_ref()?.core.apply);
+        let record = self.nodes.get_mut(&node)?;
+        record.min_progress = record.min_progress.max(progress);
+        record.recent_samples.push_back((world.now, progress));
+        while let Some(&(time, progress)) = record.recent_samples.front()
             && world.now.since(time) >= SETTLE_TIME
         {
-            observed.durable = observed.durable.max(progress);
-            observed.recent_samples.pop_front();
+            record.durable_progress = record.durable_progress.max(progress);
+            record.recent_samples.pop_front();
         }
-        Some(world.now.since(observed.started_at))
+        Some(world.now.since(record.started_at))
     }
 
     /// Begins a read at each door of the node that has none pending.
     fn begin_reads(&mut self, world: &mut World, node: NodeId) {
-        let NodeRecord { boot, durable, min_progress, .. } = self.nodes[&node];
+        let NodeRecord { boot, durable_progress, min_progress, .. } = self.nodes[&node];
         for door in Door::ALL {
             if self.reads.values().all(|read| (read.node, read.boot, read.reader.door) != (node, boot, door)) {
                 self.dial_count += 1;
-                let (reader, requires_response) = (Reader::new(door, min_progress), durable.must_serve());
-                self.reads.insert(
-                    self.dial_count,
-                    PendingRead { node, boot, conn: None, sent_at: world.now, requires_response, reader },
-                );
+                let (reader, requires_response) = (Reader::new(door, min_progress), durable_progress.must_serve());
+                let read = PendingRead { node, boot, conn: None, sent_at: world.now, requires_response, reader };
+                self.reads.insert(self.dial_count, read);
                 world.net.for_node(door.machine()).dial(self.dial_count, address(node));
             }
         }
@@ -242,10 +244,9 @@ impl FirstSeconds {
         let now = world.now;
         for (_, read) in self.reads.extract_if(.., |_, read| now.since(read.sent_at) > READ_TIMEOUT) {
             let (node, door) = (read.node, read.reader.door);
-            if read.requires_response && world.machine(node).boot == read.boot {
-                let (ms, activity) = (READ_TIMEOUT.as_millis(), world.describe_node(node));
-                world
-                    .fail(format!("38: node {node} does not serve a local read ({door:?}) within {ms} ms: {activity}"));
+            if read.requires_response && world.machines[node].boot == read.boot {
+                let (ms, status) = (READ_TIMEOUT.as_millis(), world.describe_node(node));
+                world.fail(format!("38: node {node} does not serve a local read ({door:?}) within {ms} ms: {status}"));
             }
             read.conn.into_iter().for_each(|conn| world.net.for_node(door.machine()).close(conn));
         }
@@ -271,7 +272,7 @@ impl FirstSeconds {
                     world.fail(format!("{error} ({door:?} reader of node {})", read.node));
                 }
                 let has_no_leader =
-                    world.machine(read.node).replica().is_some_and(|replica| replica.leader().is_none());
+                    world.machines[read.node].replica().is_some_and(|replica| replica.leader().is_none());
                 *door.counter(&mut world.stats) += u64::from(has_no_leader);
                 world.net.for_node(door.machine()).close(conn);
                 self.reads.remove(&token);

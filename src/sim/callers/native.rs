@@ -1,61 +1,27 @@
-//! A simulated client of the native door. It retries its session's pending writes after a reconnect, and checks each response and
-//! event against the log.
+//! A simulated client of the native door. It retries its session's pending writes after a reconnect, and checks each
+//! response and event against the log.
 
 mod watch;
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use quorate_base::checksum::hash128;
-use quorate_base::{Nanos, Rng};
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use quorate_base::Nanos;
 use quorate_doors::native::wire::{self, ErrorCode, Header, Hello, ParseResult, RequestKind, ResponseKind};
 use quorate_realms::core::OpenSession;
-use quorate_realms::kv::ops::{self, GuardedPut, HistoryQuery, Node, Op, Query, Txn, Write};
+use quorate_realms::kv::ops::{self, Query, Write};
 use quorate_realms::reply::{Reply, Status};
+use watch::Watch;
 
-use super::consul::ConsulHistory;
-use super::native_workload::{NativeAction, NativeGenerator, Workload};
-use super::oracle::{ModelOracle, Verdict, abbreviate};
+use super::native_workload::{NativeAction, NativeGenerator};
+use super::oracle::{abbreviate, is_descending};
+use super::shared::SharedState;
 use super::{ClientConn, ProtocolClient};
 
-/// Request ids above this value are for requests other than session writes.
+/// Session writes use the request ids below this value, and all other requests use those above it.
 const SESSIONLESS_ID_BASE: u64 = 1 << 40;
-const TTL_MS: u32 = 2_000;
-
-/// State shared by all clients.
-pub struct SharedState {
-    pub workload: Workload,
-    pub oracle: ModelOracle,
-    /// The responses that Consul clients have received.
-    pub consul: ConsulHistory,
-    /// The highest revision that any client has seen.
-    pub acked_revision: u64,
-    /// The highest zxid that any client has seen.
-    pub acked_zxid: u64,
-    /// The hashes of all writes sent so far.
-    write_hashes: HashSet<u128>,
-    last_id: u64,
-    pub stats: CallerStats,
-}
-
-#[derive(Clone, Copy, Debug, Default)]
-pub struct CallerStats {
-    pub replies: u64,
-    pub events: u64,
-    pub retries: u64,
-    pub compacted: u64,
-    /// Counters for ZooKeeper clients.
-    pub tree_replies: u64,
-    pub tree_events: u64,
-    /// Counters for etcd clients.
-    pub etcd_replies: u64,
-    pub etcd_events: u64,
-    pub progress: u64,
-    pub renewals: u64,
-    /// Counters for Consul clients.
-    pub consul_replies: u64,
-    pub consul_watch_replies: u64,
-}
+const SESSION_TTL_MS: u32 = 2_000;
 
 enum PendingRequest {
     Write {
@@ -74,13 +40,6 @@ enum PendingRequest {
     Other,
 }
 
-/// A watch and its position in the model's list of changes.
-struct Watch {
-    query: HistoryQuery,
-    /// The index of the next change to expect.
-    next_change: usize,
-}
-
 #[derive(Clone, Copy, Debug)]
 struct ClientSession {
     id: u64,
@@ -88,10 +47,12 @@ struct ClientSession {
     last_request: u64,
 }
 
+#[derive(Default)]
 pub struct NativeClient {
     conn: ClientConn,
-    input: Vec<u8>,
-    pending: BTreeMap<u64, PendingRequest>,
+    /// The frames to send next.
+    output: Vec<u8>,
+    pending_requests: BTreeMap<u64, PendingRequest>,
     watches: BTreeMap<u64, Watch>,
     session: Option<ClientSession>,
     /// The session's writes that have no response, to be retried on the next connection.
@@ -102,58 +63,9 @@ pub struct NativeClient {
     seen_revision: u64,
 }
 
-impl SharedState {
-    pub fn new(workload: Workload) -> SharedState {
-        let (oracle, write_hashes) = (ModelOracle::new(), HashSet::new());
-        let (consul, stats) = (ConsulHistory::default(), CallerStats::default());
-        SharedState { workload, oracle, consul, acked_revision: 0, acked_zxid: 0, write_hashes, last_id: 1_000, stats }
-    }
-
-    pub fn next_id(&mut self) -> u64 {
-        self.last_id += 1;
-        self.last_id
-    }
-
-    /// Registers a write from a client whose writes need not be unique. Returns false if a native client has sent the same bytes,
-    /// which must stay unique.
-    pub fn try_register_write(&mut self, payload_hash: u128) -> bool {
-        if !self.write_hashes.insert(payload_hash) && !self.oracle.send_counts.contains_key(&payload_hash) {
-            return false;
-        }
-        *self.oracle.send_counts.entry(payload_hash).or_default() += 1;
-        true
-    }
-
-    /// Encodes a write with unique bytes, because the oracle identifies writes by their hash. A duplicate gets a fresh prefix,
-    /// which the decoder ignores. The server would re-encode a lone `GuardedPut` without that prefix, so such a write also gets
-    /// an empty transaction.
-    fn encode_unique(&mut self, mut write: Write) -> (u128, Rc<Vec<u8>>) {
-        let mut bytes = write.encode();
-        if !self.write_hashes.insert(hash128(&bytes)) {
-            if Write::open(&bytes).is_some_and(|write| GuardedPut::from_write(write).is_some()) {
-                write.ops.push(Op::Txn(Txn { nodes: vec![Node::default()] }));
-                bytes = write.encode();
-            }
-            bytes = [&self.next_id().to_le_bytes()[..], &bytes].concat();
-            self.write_hashes.insert(hash128(&bytes));
-        }
-        (hash128(&bytes), Rc::new(bytes))
-    }
-}
-
 impl NativeClient {
-    pub fn new(client_id: usize, rng: Rng) -> NativeClient {
-        NativeClient {
-            conn: ClientConn::new(client_id, rng),
-            input: Vec::new(),
-            pending: BTreeMap::new(),
-            watches: BTreeMap::new(),
-            session: None,
-            writes_to_retry: BTreeMap::new(),
-            leases: Vec::new(),
-            last_request_id: SESSIONLESS_ID_BASE,
-            seen_revision: 0,
-        }
+    pub(super) fn new(conn: ClientConn) -> NativeClient {
+        NativeClient { conn, last_request_id: SESSIONLESS_ID_BASE, ..NativeClient::default() }
     }
 
     fn next_request_id(&mut self) -> u64 {
@@ -161,46 +73,48 @@ impl NativeClient {
         self.last_request_id
     }
 
-    fn send(
-        &mut self,
-        now: Nanos,
-        out: &mut Vec<u8>,
-        kind: RequestKind,
-        request_id: u64,
-        body: &[u8],
-        pending: PendingRequest,
-    ) {
-        if self.pending.is_empty() {
+    fn send(&mut self, now: Nanos, kind: RequestKind, request_id: u64, body: &[u8], pending: PendingRequest) {
+        if self.pending_requests.is_empty() {
             self.conn.waiting_since = now;
         }
-        wire::put_frame(out, kind as u8, request_id, body);
-        self.pending.insert(request_id, pending);
+        wire::put_frame(&mut self.output, kind as u8, request_id, body);
+        self.pending_requests.insert(request_id, pending);
     }
 
-    fn send_random_request(&mut self, now: Nanos, shared: &mut SharedState, out: &mut Vec<u8>) {
+    /// Sends a request that does not belong to the session.
+    fn send_sessionless(&mut self, now: Nanos, kind: RequestKind, body: &[u8], pending: PendingRequest) {
+        let request_id = self.next_request_id();
+        self.send(now, kind, request_id, body, pending);
+    }
+
+    fn send_watch(&mut self, now: Nanos, watch: Watch) {
+        self.send_sessionless(now, RequestKind::Watch, &watch.query.encode(), PendingRequest::Watch(watch));
+    }
+
+    fn observe_revision(&mut self, revision: u64, shared: &mut SharedState) {
+        self.seen_revision = self.seen_revision.max(revision);
+        shared.acked_revision = shared.acked_revision.max(revision);
+    }
+
+    fn send_random_request(&mut self, now: Nanos, shared: &mut SharedState) {
         let unique_id = shared.next_id();
         let revision = shared.acked_revision.max(1);
         let compacted = shared.oracle.model.compacted.min(revision);
-        let leases = &self.leases;
-        let action =
-            NativeGenerator { rng: &mut self.conn.rng, workload: &shared.workload, compacted, revision, leases }
-                .generate(unique_id);
+        let (rng, workload, leases) = (&mut self.conn.rng, &shared.workload, &self.leases);
+        let action = NativeGenerator { rng, workload, compacted, revision, leases }.generate(unique_id);
         match action {
             NativeAction::Write(write) => {
                 let (payload_hash, bytes) = shared.encode_unique(write);
-                if self.pending.values().any(|pending| matches!(pending, PendingRequest::OpenSession))
+                if self.pending_requests.values().any(|pending| matches!(pending, PendingRequest::OpenSession))
                     || bytes.len() > shared.workload.command_bytes_max + 200
                 {
                     return;
                 }
-                let oldest = self.pending.keys().next().copied().unwrap_or(u64::MAX);
+                let oldest_id = self.pending_requests.keys().next().copied().unwrap_or(u64::MAX);
+                let window_end = oldest_id.saturating_add(shared.workload.pipeline_depth as u64);
                 let request_id = match &mut self.session {
                     // The session's window is full until its oldest request completes.
-                    Some(session)
-                        if session.last_request + 1 >= oldest.saturating_add(shared.workload.pipeline_depth as u64) =>
-                    {
-                        return;
-                    }
+                    Some(session) if session.last_request + 1 >= window_end => return,
                     Some(session) => {
                         session.last_request += 1;
                         session.last_request
@@ -208,187 +122,151 @@ impl NativeClient {
                     None => self.next_request_id(),
                 };
                 let pending = PendingRequest::Write { payload_hash, write: bytes.clone(), is_retry: false };
-                self.send(now, out, RequestKind::Write, request_id, &bytes, pending);
+                self.send(now, RequestKind::Write, request_id, &bytes, pending);
             }
-            NativeAction::Read(query, is_linearizable) => self.read(now, shared, out, query, is_linearizable),
+            NativeAction::Read(query, is_linearizable) => self.read(now, shared, query, is_linearizable),
             NativeAction::Watch(query) if self.watches.len() < 4 => {
-                let request_id = self.next_request_id();
                 let next_change = shared.oracle.first_change_at(query.revision);
-                self.send(
-                    now,
-                    out,
-                    RequestKind::Watch,
-                    request_id,
-                    &query.encode(),
-                    PendingRequest::Watch(Watch { query, next_change }),
-                );
+                self.send_watch(now, Watch { query, next_change });
             }
             NativeAction::Watch(_) | NativeAction::Unwatch => {
                 if let Some(&request_id) = self.watches.keys().next() {
-                    wire::put_frame(out, RequestKind::CancelWatch as u8, request_id, &request_id.to_le_bytes());
+                    let body = request_id.to_le_bytes();
+                    wire::put_frame(&mut self.output, RequestKind::CancelWatch as u8, request_id, &body);
                 }
             }
             NativeAction::KeepAlive(lease) => {
-                let (request_id, min_revision) = (self.next_request_id(), shared.acked_revision);
                 let query = Query::Lease { lease, keys: false, from: vec![] };
-                let pending = PendingRequest::Read { query, is_linearizable: true, min_revision };
-                self.send(now, out, RequestKind::KeepAlive, request_id, &lease.to_le_bytes(), pending);
+                let pending =
+                    PendingRequest::Read { query, is_linearizable: true, min_revision: shared.acked_revision };
+                self.send_sessionless(now, RequestKind::KeepAlive, &lease.to_le_bytes(), pending);
             }
-            NativeAction::Ping => {
-                let request_id = self.next_request_id();
-                self.send(now, out, RequestKind::Ping, request_id, &[], PendingRequest::Other);
-            }
+            NativeAction::Ping => self.send_sessionless(now, RequestKind::Ping, &[], PendingRequest::Other),
         }
     }
 
-    fn read(&mut self, now: Nanos, shared: &SharedState, out: &mut Vec<u8>, query: Query, is_linearizable: bool) {
-        let request_id = self.next_request_id();
+    fn read(&mut self, now: Nanos, shared: &SharedState, query: Query, is_linearizable: bool) {
         let kind = if is_linearizable { RequestKind::Read } else { RequestKind::ReadLocal };
         let min_revision = if is_linearizable { shared.acked_revision } else { self.seen_revision };
         let bytes = query.encode();
-        self.send(now, out, kind, request_id, &bytes, PendingRequest::Read { query, is_linearizable, min_revision });
+        self.send_sessionless(now, kind, &bytes, PendingRequest::Read { query, is_linearizable, min_revision });
     }
 
-    fn on_frame(
-        &mut self,
-        now: Nanos,
-        header: &Header,
-        body: &[u8],
-        shared: &mut SharedState,
-        out: &mut Vec<u8>,
-    ) -> Verdict {
+    fn on_frame(&mut self, now: Nanos, header: &Header, body: &[u8], shared: &mut SharedState) -> Result<()> {
         let request_id = header.request_id;
-        match ResponseKind::from_byte(header.kind).ok_or("a response of an unknown kind")? {
+        match ResponseKind::from_byte(header.kind).context("a response of an unknown kind")? {
             ResponseKind::Welcome => self.conn.is_ready = true,
-            ResponseKind::Pong => drop(self.pending.remove(&request_id)),
+            ResponseKind::Pong => drop(self.pending_requests.remove(&request_id)),
             ResponseKind::Event => {
-                let Some(watch) = self.watches.get_mut(&request_id) else {
-                    return Err("26: an event arrived for a watch that is not open".into());
-                };
-                let observed = watch.on_event(body, shared)?;
-                self.seen_revision = self.seen_revision.max(observed);
-                shared.acked_revision = shared.acked_revision.max(observed);
+                let watch = self.watches.get_mut(&request_id).context("26: an event of a watch that is not open")?;
+                let revision = watch.on_event(body, shared)?;
+                self.observe_revision(revision, shared);
             }
             ResponseKind::WatchEnded => {
                 let code = u16::from_le_bytes([body[0], body[1]]);
                 let revision = body[8..].try_into().map_or(0, u64::from_le_bytes);
-                let pending = match self.pending.remove(&request_id) {
+                let pending = match self.pending_requests.remove(&request_id) {
                     Some(PendingRequest::Watch(watch)) => Some(watch),
                     _ => None,
                 };
-                let watch = self
-                    .watches
-                    .remove(&request_id)
-                    .or(pending)
-                    .ok_or("26: the server ended a watch that is not open")?;
-                watch.on_end(code, revision, shared)?;
+                let watch = self.watches.remove(&request_id).or(pending);
+                watch.context("26: the server ended a watch that is not open")?.on_end(code, revision, shared)?;
             }
             ResponseKind::LeaseExpired => {
-                let lease = wire::decode_u64(body).ok_or("a lease expiry without a lease id")?;
+                let lease = wire::decode_u64(body).context("a lease expiry without a lease id")?;
                 self.leases.retain(|id| *id != lease);
             }
-            ResponseKind::Error => {
-                let code = u16::from_le_bytes([body[0], body[1]]);
-                self.on_error(code, self.pending.contains_key(&request_id), request_id)?;
-            }
+            ResponseKind::Error => self.on_error(request_id, u16::from_le_bytes([body[0], body[1]]))?,
             ResponseKind::Reply => {
-                shared.stats.replies += 1;
-                let pending = self.pending.remove(&request_id).ok_or("a reply without a request")?;
+                shared.stats.native_replies += 1;
+                let pending = self.pending_requests.remove(&request_id).context("a reply without a request")?;
                 self.conn.waiting_since = now;
-                return self.on_reply(now, request_id, pending, body, shared, out);
+                return self.on_reply(now, request_id, pending, body, shared);
             }
         }
         Ok(())
     }
 
-    fn on_error(&mut self, code: u16, was_pending: bool, request_id: u64) -> Verdict {
-        let pending = self.pending.remove(&request_id);
-        match (pending, ErrorCode::from_code(code), Status::from_code(code)) {
-            (Some(PendingRequest::Write { .. }), Some(ErrorCode::UnknownOutcome), _) if self.session.is_none() => {
-                Ok(())
+    /// Handles an error response, and fails the run if the request must not get this error.
+    fn on_error(&mut self, request_id: u64, code: u16) -> Result<()> {
+        use ErrorCode::{BadRequestId, ServerBehind, Unconfirmed, UnknownOutcome};
+        let pending = self.pending_requests.remove(&request_id);
+        let (was_pending, error, status) = (pending.is_some(), ErrorCode::from_code(code), Status::from_code(code));
+        match (pending, error, status) {
+            (Some(PendingRequest::Write { payload_hash, write, .. }), Some(UnknownOutcome), _) => {
+                if self.session.is_some() {
+                    // Retry on another connection. The session keeps the result.
+                    self.writes_to_retry.insert(request_id, (payload_hash, write));
+                    self.conn.should_close = true;
+                }
             }
-            (Some(PendingRequest::Write { payload_hash, write, .. }), Some(ErrorCode::UnknownOutcome), _) => {
-                // Retry on another connection. The session keeps the result.
-                self.writes_to_retry.insert(request_id, (payload_hash, write));
-                self.conn.should_close = true;
-                Ok(())
-            }
-            (Some(PendingRequest::OpenSession), Some(ErrorCode::UnknownOutcome), _) => Ok(()),
-            (
-                Some(PendingRequest::Read { is_linearizable: true, .. } | PendingRequest::Watch(_)),
-                Some(ErrorCode::Unconfirmed),
-                _,
-            ) => Ok(()),
-            (Some(PendingRequest::Read { is_linearizable: false, .. }), Some(ErrorCode::ServerBehind), _) => Ok(()),
+            (Some(PendingRequest::OpenSession), Some(UnknownOutcome), _)
+            | (Some(PendingRequest::Watch(_)), Some(Unconfirmed), _)
+            | (Some(PendingRequest::Read { is_linearizable: true, .. }), Some(Unconfirmed), _)
+            | (Some(PendingRequest::Read { is_linearizable: false, .. }), Some(ServerBehind), _) => {}
             (Some(PendingRequest::Write { write, .. }), _, Some(status))
-                if Write::open(&write).is_some_and(|write| write.check() == Err(status)) =>
-            {
-                Ok(())
-            }
-            (None, Some(ErrorCode::BadRequestId), _) => Ok(()), // A watch that ended before it was cancelled.
-            (_, fault, status) => {
-                Err(format!("12: request {request_id} (pending: {was_pending}) failed with {fault:?}, {status:?}"))
+                if Write::open(&write).is_some_and(|write| write.check() == Err(status)) => {}
+            (None, Some(BadRequestId), _) => {} // A watch ended before it was cancelled.
+            (_, error, status) => {
+                bail!("12: request {request_id} (pending: {was_pending}) failed with {error:?}, {status:?}")
             }
         }
+        Ok(())
     }
 
     fn on_reply(
         &mut self,
         now: Nanos,
-        number: u64,
+        request_id: u64,
         pending: PendingRequest,
         body: &[u8],
         shared: &mut SharedState,
-        out: &mut Vec<u8>,
-    ) -> Verdict {
-        let mut observed = 0;
+    ) -> Result<()> {
         match pending {
             PendingRequest::Write { payload_hash, write, is_retry } => {
                 let session_id = self.session.map_or(0, |session| session.id);
                 match shared.oracle.check_write(payload_hash, session_id, is_retry, body)? {
-                    Some(revision) => observed = revision,
+                    Some(revision) => self.observe_revision(revision, shared),
                     // The session has ended, and the results of its other writes are lost.
-                    None => (self.session, self.conn.should_close) = (None, true),
+                    None => {
+                        self.session = None;
+                        self.conn.should_close = true;
+                    }
                 }
                 self.record_lease(&write);
             }
             PendingRequest::OpenSession => {
-                let reply = Reply::decode(&mut &body[..]).ok_or("a session without a reply")?;
+                let reply = Reply::decode(&mut &body[..]).context("a session without a reply")?;
                 let id = reply.body.first_chunk().map_or(0, |id| u64::from_le_bytes(*id));
-                if !shared.oracle.has_session(id) {
-                    return Err(format!("11: session {id} was opened, but is not in the log"));
-                }
+                ensure!(shared.oracle.has_session(id), "11: session {id} was opened, but is not in the log");
                 self.session = Some(ClientSession { id, last_request: 0 });
             }
             PendingRequest::Read { query, is_linearizable, min_revision } => {
                 let (revision, next_key) = shared.oracle.check_read(&query, body)?;
                 if revision < min_revision {
-                    let (number, consistency) = if is_linearizable { (12, "linearizable") } else { (13, "local") };
-                    return Err(format!(
-                        "{number}: a {consistency} read returned revision {revision}, but {min_revision} was seen before it was sent"
-                    ));
+                    let (invariant, consistency) = if is_linearizable { (12, "linearizable") } else { (13, "local") };
+                    bail!(
+                        "{invariant}: a {consistency} read returned revision {revision}, but {min_revision} was seen before it was sent"
+                    );
                 }
-                observed = revision;
                 if let (Some(next_key), Query::Range(range)) = (next_key, query) {
                     let mut rest = range.clone();
                     rest.revision = if range.revision == 0 { revision } else { range.revision };
-                    let is_descending = range.flags & ops::flag::DESCEND != 0 && range.sort == ops::Sort::Key;
-                    *(if is_descending { &mut rest.end } else { &mut rest.key }) = next_key;
-                    self.read(now, shared, out, Query::Range(rest), is_linearizable);
+                    *(if is_descending(&range) { &mut rest.end } else { &mut rest.key }) = next_key;
+                    self.read(now, shared, Query::Range(rest), is_linearizable);
                 }
+                self.observe_revision(revision, shared);
             }
             PendingRequest::Watch(mut watch) => {
-                let reply = Reply::decode(&mut &body[..]).ok_or("a watch without a reply")?;
+                let reply = Reply::decode(&mut &body[..]).context("a watch without a reply")?;
                 if watch.query.revision == 0 {
                     watch.query.revision = reply.revision;
                 }
                 watch.next_change = shared.oracle.first_change_at(watch.query.revision);
-                self.watches.insert(number, watch);
+                self.watches.insert(request_id, watch);
             }
             PendingRequest::Other => {}
         }
-        self.seen_revision = self.seen_revision.max(observed);
-        shared.acked_revision = shared.acked_revision.max(observed);
         Ok(())
     }
 
@@ -410,47 +288,32 @@ impl ProtocolClient for NativeClient {
         &mut self.conn
     }
 
-    /// Whether the client has pending requests, writes to retry, or watches to resume. Watches count because the run could
-    /// otherwise end just after a disconnect (seed 592).
+    /// Whether the client has pending requests, writes to retry, or watches to resume. Watches count because the run
+    /// could otherwise end just after a disconnect (seed 592).
     fn is_waiting(&self) -> bool {
         let needs_resume = !self.conn.is_ready && !self.watches.is_empty();
-        !self.pending.is_empty() || !self.writes_to_retry.is_empty() || needs_resume
+        !self.pending_requests.is_empty() || !self.writes_to_retry.is_empty() || needs_resume
     }
 
     /// Like a real client library, sends retries and watches right after the `Hello` frame.
     fn connect(&mut self, now: Nanos, shared: &mut SharedState) -> Vec<u8> {
-        let (mut out, session_id) = (Vec::new(), self.session.map_or(0, |session| session.id));
-        (self.conn.is_ready, self.conn.should_close, self.conn.waiting_since) = (false, false, now);
-        wire::put_frame(
-            &mut out,
-            RequestKind::Hello as u8,
-            0,
-            &Hello { session: session_id, ttl_ms: TTL_MS, last_seen_revision: self.seen_revision }.encode(),
-        );
+        let session = self.session.map_or(0, |session| session.id);
+        let hello = Hello { session, ttl_ms: SESSION_TTL_MS, last_seen_revision: self.seen_revision };
+        wire::put_frame(&mut self.output, RequestKind::Hello as u8, 0, &hello.encode());
         for (request_id, (payload_hash, write)) in std::mem::take(&mut self.writes_to_retry) {
-            shared.stats.retries += 1;
+            shared.stats.native_retries += 1;
             let pending = PendingRequest::Write { payload_hash, write: write.clone(), is_retry: true };
-            self.send(now, &mut out, RequestKind::Write, request_id, &write, pending);
+            self.send(now, RequestKind::Write, request_id, &write, pending);
         }
         for watch in std::mem::take(&mut self.watches).into_values() {
-            let request_id = self.next_request_id();
-            self.send(
-                now,
-                &mut out,
-                RequestKind::Watch,
-                request_id,
-                &watch.query.encode(),
-                PendingRequest::Watch(watch),
-            );
+            self.send_watch(now, watch);
         }
-        out
+        std::mem::take(&mut self.output)
     }
 
     /// Drops all pending requests except watches and the session's writes.
     fn on_disconnect(&mut self, shared: &mut SharedState) {
-        (self.conn.is_ready, self.conn.should_close) = (false, true);
-        self.input.clear();
-        for (request_id, pending) in std::mem::take(&mut self.pending) {
+        for (request_id, pending) in std::mem::take(&mut self.pending_requests) {
             match pending {
                 PendingRequest::Write { payload_hash, write, .. }
                     if request_id < SESSIONLESS_ID_BASE && self.session.is_some() =>
@@ -474,66 +337,41 @@ impl ProtocolClient for NativeClient {
     }
 
     fn next_requests(&mut self, now: Nanos, shared: &mut SharedState, is_active: bool) -> Vec<u8> {
-        let mut out = Vec::new();
-        if !is_active {
-            return out;
-        }
-        if self.session.is_none() && self.conn.rng.chance(shared.workload.session_chance * 0.2) {
-            if !self
-                .pending
-                .values()
-                .any(|pending| matches!(pending, PendingRequest::OpenSession | PendingRequest::Write { .. }))
-            {
-                let request_id = self.next_request_id();
-                let open = OpenSession { window: shared.workload.pipeline_depth as u16, ttl_ms: TTL_MS };
-                self.send(
-                    now,
-                    &mut out,
-                    RequestKind::OpenSession,
-                    request_id,
-                    &open.encode(),
-                    PendingRequest::OpenSession,
-                );
+        if is_active && self.session.is_none() && self.conn.rng.chance(shared.workload.session_chance * 0.2) {
+            let is_write = |pending: &_| matches!(pending, PendingRequest::OpenSession | PendingRequest::Write { .. });
+            if !self.pending_requests.values().any(is_write) {
+                let open = OpenSession { window: shared.workload.pipeline_depth as u16, ttl_ms: SESSION_TTL_MS };
+                self.send_sessionless(now, RequestKind::OpenSession, &open.encode(), PendingRequest::OpenSession);
             }
-            return out;
+            return std::mem::take(&mut self.output);
         }
-        while self.pending.len() < shared.workload.pipeline_depth {
-            self.send_random_request(now, shared, &mut out);
+        while is_active && self.pending_requests.len() < shared.workload.pipeline_depth {
+            self.send_random_request(now, shared);
             if self.conn.rng.chance(0.5) {
                 break;
             }
         }
-        out
+        std::mem::take(&mut self.output)
     }
 
-    fn receive(&mut self, now: Nanos, bytes: &[u8], shared: &mut SharedState) -> Verdict<Vec<u8>> {
-        self.input.extend_from_slice(bytes);
-        let (input, mut out) = (std::mem::take(&mut self.input), Vec::new());
+    fn receive(&mut self, now: Nanos, bytes: &[u8], shared: &mut SharedState) -> Result<Vec<u8>> {
+        let input = [&self.conn.input, bytes].concat();
         let mut rest = &input[..];
         while !self.conn.should_close
             && let ParseResult::Frame(header, body) = wire::take_frame(&mut rest, u32::MAX)
-                .map_err(|error| format!("client {}: {error}", self.conn.client_id))?
+                .map_err(|error| anyhow!("client {}: {error}", self.conn.client_id))?
         {
-            self.on_frame(now, &header, body, shared, &mut out)
-                .map_err(|error| format!("{error} (native client {})", self.conn.client_id))?;
+            self.on_frame(now, &header, body, shared)
+                .map_err(|error| anyhow!("{error} (native client {})", self.conn.client_id))?;
         }
-        self.input = rest.to_vec();
-        Ok(out)
+        self.conn.input = rest.to_vec();
+        Ok(std::mem::take(&mut self.output))
     }
 
     fn missed_event(&self, shared: &SharedState) -> Option<String> {
-        let missed_event = |watch: &Watch| {
-            let changes = shared.oracle.model.changes.get(watch.next_change..)?;
-            let missed = changes.iter().find(|rec| watch.matches(rec))?;
-            Some(format!("the watch of client {} did not receive {}", self.conn.client_id, abbreviate(missed)))
-        };
-        self.watches.values().find_map(missed_event)
-    }
-}
-
-impl ModelOracle {
-    /// The index of the first change at or after `revision`.
-    pub fn first_change_at(&self, revision: u64) -> usize {
-        self.model.changes.partition_point(|rec| rec.mod_revision < revision)
+        let first_missed =
+            |watch: &Watch| shared.oracle.next_change(watch.next_change, |record| watch.matches(record)).0;
+        let missed_change = self.watches.values().find_map(first_missed)?;
+        Some(format!("the watch of client {} did not receive {}", self.conn.client_id, abbreviate(missed_change)))
     }
 }

@@ -1,12 +1,12 @@
-//! Generates random native requests. Clients compete for a few hot keys. They also fill and delete whole folders (sets of keys
-//! with a common prefix) in single requests.
+//! Generates random native requests. Clients compete for a few hot keys. They also fill and delete whole folders (sets
+//! of keys with a common prefix) in single requests.
 
 use quorate_base::Rng;
 use quorate_realms::kv::model::generator::OpGenerator;
 use quorate_realms::kv::ops::{Delete, Grant, HistoryQuery, Op, Put, Query, Range, Write, flag};
 
 /// Workload parameters shared by all clients of a world.
-#[derive(Clone, Debug)]
+#[derive(Default)]
 pub struct Workload {
     /// The maximum number of puts in one request that fills a folder. 0 disables folders.
     pub bulk_max: u64,
@@ -14,7 +14,7 @@ pub struct Workload {
     pub command_bytes_max: usize,
     /// The probability of a maximum-size value.
     pub large_value_chance: f64,
-    /// Chance that writes belong to a session of exactly-once requests.
+    /// Scales the probability that a client opens a session, which makes its writes exactly-once.
     pub session_chance: f64,
     /// The maximum number of pending requests per client.
     pub pipeline_depth: usize,
@@ -44,8 +44,9 @@ pub enum NativeAction {
 pub const HOT_KEYS_END: &[u8] = b"m";
 const FOLDER_COUNT: u64 = 4;
 
-fn folder_range(n: u64) -> (Vec<u8>, Vec<u8>) {
-    (format!("n{n}/").into_bytes(), format!("n{n}0").into_bytes())
+/// The start and the end of a folder's key range.
+fn folder_range(folder: u64) -> (Vec<u8>, Vec<u8>) {
+    (format!("n{folder}/").into_bytes(), format!("n{folder}0").into_bytes())
 }
 
 impl NativeGenerator<'_> {
@@ -64,35 +65,28 @@ impl NativeGenerator<'_> {
 
     /// Generates a random request. `unique_id` must be unique in the run.
     pub fn generate(&mut self, unique_id: u64) -> NativeAction {
-        let bulk = if self.workload.bulk_max > 0 { 1 } else { 0 };
+        let has_folders = self.workload.bulk_max > 0;
+        let write = |op| NativeAction::Write(Write { ops: vec![op] });
         match self.rng.below(100) {
-            0..30 => NativeAction::Write(Write { ops: vec![self.random_op()] }),
+            0..30 => write(self.random_op()),
             30..38 => {
                 NativeAction::Write(Write { ops: (0..self.rng.between(2, 20)).map(|_| self.random_op()).collect() })
             }
-            38..42 if bulk > 0 => NativeAction::Write(self.bulk_put()),
-            42..45 if bulk > 0 => {
+            38..42 if has_folders => NativeAction::Write(self.bulk_put()),
+            42..45 if has_folders => {
                 let (key, end) = folder_range(self.rng.below(FOLDER_COUNT));
                 let flags = if self.rng.chance(0.3) { flag::PREV_KV } else { 0 };
-                NativeAction::Write(Write { ops: vec![Op::Delete(Delete { key, end, flags })] })
+                write(Op::Delete(Delete { key, end, flags }))
             }
             45..48 if self.rng.chance(self.workload.large_value_chance) => {
                 let value = vec![unique_id as u8; self.workload.command_bytes_max];
-                NativeAction::Write(Write { ops: vec![Op::Put(Put { key: b"large".into(), value, ..Put::default() })] })
+                write(Op::Put(Put { key: b"large".into(), value, ..Put::default() }))
             }
-            48..52 => {
-                let grant = Grant { lease: unique_id, ttl_s: self.rng.below(5) };
-                NativeAction::Write(Write { ops: vec![Op::Grant(grant)] })
-            }
-            52..54 if !self.leases.is_empty() => {
-                NativeAction::Write(Write { ops: vec![Op::Revoke { lease: *self.rng.pick(self.leases) }] })
-            }
-            54..56 => {
-                let revision = self.rng.between(self.compacted, self.revision);
-                NativeAction::Write(Write { ops: vec![Op::Compact { revision }] })
-            }
+            48..52 => write(Op::Grant(Grant { lease: unique_id, ttl_s: self.rng.below(5) })),
+            52..54 if !self.leases.is_empty() => write(Op::Revoke { lease: *self.rng.pick(self.leases) }),
+            54..56 => write(Op::Compact { revision: self.rng.between(self.compacted, self.revision) }),
             56..74 => NativeAction::Read(Query::Range(self.op_generator().range()), self.rng.chance(0.5)),
-            74..78 if bulk > 0 => {
+            74..78 if has_folders => {
                 let (key, end) = folder_range(self.rng.below(FOLDER_COUNT));
                 let revision = if self.rng.chance(0.7) { 0 } else { self.revision };
                 let flags = if self.rng.chance(0.3) { flag::DESCEND } else { 0 };
@@ -132,9 +126,9 @@ impl NativeGenerator<'_> {
         let lease = if self.rng.chance(0.3) && !self.leases.is_empty() { *self.rng.pick(self.leases) } else { 0 };
         let flags = if self.rng.chance(0.2) { flag::PREV_KV } else { 0 };
         let size = self.rng.below(20) as usize;
-        let put = |n: u64| {
-            let key = [&folder[..], format!("{:04}", first + n).as_bytes()].concat();
-            Op::Put(Put { key, value: vec![n as u8; size], lease, flags })
+        let put = |offset: u64| {
+            let key = [&folder[..], format!("{:04}", first + offset).as_bytes()].concat();
+            Op::Put(Put { key, value: vec![offset as u8; size], lease, flags })
         };
         Write { ops: (0..count).map(put).collect() }
     }

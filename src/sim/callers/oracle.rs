@@ -1,11 +1,12 @@
-//! Computes the expected result of every write and read by replaying the committed log on simple models. The models have no
-//! turns, stages or snapshots.
+//! Computes the expected result of every write and read by replaying the committed log on simple models. The models
+//! have no turns, stages or snapshots.
 //!
 //! The oracle takes each batch from the first node that applies it, so it is never behind a node that responds.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use quorate_base::checksum::hash128;
 use quorate_base::{BootCount, Index, Nanos, NodeId, Origin};
 use quorate_journal::{Batch, flag};
@@ -16,8 +17,6 @@ use quorate_realms::reply::{Reply, Status};
 use quorate_realms::{ApplyContext, tree};
 use quorate_state::{Command, RealmId};
 use rkyv::rancor::Failure;
-
-pub type Verdict<T = ()> = Result<T, String>;
 
 /// The expected result of a write.
 struct ExpectedWrite {
@@ -36,11 +35,13 @@ struct Session {
     max_request: u64,
 }
 
+#[derive(Default)]
 pub struct ModelOracle {
     next_index: Index,
     pub model: Model,
     pub tree: tree::model::Model,
-    origins: BTreeMap<Origin, u64>,
+    /// The sequence number of each origin's last applied command.
+    last_sequences: BTreeMap<Origin, u64>,
     /// Each node's boot counts that have appeared in the log, with the current one last.
     boots: BTreeMap<NodeId, Vec<BootCount>>,
     sessions: BTreeMap<u64, Session>,
@@ -57,48 +58,48 @@ pub struct ModelOracle {
     /// When the last epoch began, in cluster time.
     epoch_start: Nanos,
     /// The number of expired leases and sessions.
-    pub expired: u64,
+    pub expired_count: u64,
 }
 
 impl ModelOracle {
     pub fn new() -> ModelOracle {
-        ModelOracle {
-            next_index: Index(1),
-            model: Model { keeps_history: true, level: 2, ..Model::new() },
-            tree: tree::model::Model::default(),
-            origins: BTreeMap::new(),
-            boots: BTreeMap::new(),
-            sessions: BTreeMap::new(),
-            session_count: 0,
-            outcomes: BTreeMap::new(),
-            send_counts: BTreeMap::new(),
-            leases: BTreeMap::new(),
-            renewals: BTreeMap::new(),
-            epoch_start: Nanos(0),
-            expired: 0,
+        let model = Model { keeps_history: true, level: 2, ..Model::new() };
+        ModelOracle { next_index: Index(1), model, ..ModelOracle::default() }
+    }
+
+    /// The index of the first change at or after `revision`.
+    pub fn first_change_at(&self, revision: u64) -> usize {
+        self.model.changes.partition_point(|change| change.mod_revision < revision)
+    }
+
+    /// Finds the first matching change from index `start` on. Also returns the index at which to continue.
+    pub fn next_change(&self, start: usize, matches: impl Fn(&ModelRecord) -> bool) -> (Option<&ModelRecord>, usize) {
+        let changes = &self.model.changes;
+        match (start..changes.len()).find(|&index| matches(&changes[index])) {
+            Some(index) => (Some(&changes[index]), index + 1),
+            None => (None, changes.len()),
         }
     }
 
     /// Applies a batch to the models, unless another node has already supplied it.
-    pub fn apply_batch(&mut self, batch: &Batch) -> Verdict {
+    pub fn apply_batch(&mut self, batch: &Batch) -> Result<()> {
         let header = batch.header();
         if header.index < self.next_index {
             return Ok(());
         }
-        if header.index > self.next_index {
-            return Err(format!("10: batch {} is applied, but no node has applied {}", header.index, self.next_index));
-        }
+        let (index, next_index) = (header.index, self.next_index);
+        ensure!(index == next_index, "10: batch {index} is applied, but no node has applied {next_index}");
         self.next_index = header.index.next();
         if batch.has_flag(flag::EPOCH_START) {
             self.epoch_start = header.ticks;
         }
         for command in Command::decode_all(batch.body()) {
-            if self.admits(&command) {
+            if self.accept_sequence(&command) {
                 match RealmId::from_byte(command.envelope.realm) {
                     Some(RealmId::Core) => self.on_core(header.ticks, &command)?,
                     Some(RealmId::Kv) => self.on_kv(header.ticks, &command)?,
                     Some(RealmId::Tree) => {
-                        let (index, wall_ms, ticks) = (header.index, header.wall_ms, header.ticks);
+                        let (wall_ms, ticks) = (header.wall_ms, header.ticks);
                         self.on_tree(&ApplyContext { index, wall_ms, ticks, ..ApplyContext::default() }, &command)?;
                     }
                     _ => {}
@@ -108,14 +109,14 @@ impl ModelOracle {
         Ok(())
     }
 
-    /// Whether the command is applied. Its sequence number must be its origin's next, and no later boot of its node may have
-    /// written.
-    fn admits(&mut self, command: &Command<'_>) -> bool {
+    /// Decides whether to apply a command. It must be the next one from its origin, and must not come from an earlier
+    /// boot of a node than a command that is already applied.
+    fn accept_sequence(&mut self, command: &Command<'_>) -> bool {
         let (origin, sequence) = (command.envelope.origin, command.envelope.sequence);
         if origin == Origin::default() {
             return true;
         }
-        if let Some(last) = self.origins.get_mut(&origin) {
+        if let Some(last) = self.last_sequences.get_mut(&origin) {
             let is_next = sequence == *last + 1;
             *last += u64::from(is_next);
             return is_next;
@@ -127,13 +128,13 @@ impl ModelOracle {
         }
         if !is_current {
             boots.push(origin.boot());
-            self.origins.retain(|other, _| other.node() != origin.node());
+            self.last_sequences.retain(|other, _| other.node() != origin.node());
         }
-        self.origins.insert(origin, 1);
+        self.last_sequences.insert(origin, 1);
         true
     }
 
-    fn on_core(&mut self, now: Nanos, command: &Command<'_>) -> Verdict {
+    fn on_core(&mut self, now: Nanos, command: &Command<'_>) -> Result<()> {
         let payload = command.payload;
         let id = payload.try_into().map_or(0, u64::from_le_bytes);
         match command.envelope.kind {
@@ -156,7 +157,7 @@ impl ModelOracle {
         Ok(())
     }
 
-    fn on_kv(&mut self, now: Nanos, command: &Command<'_>) -> Verdict {
+    fn on_kv(&mut self, now: Nanos, command: &Command<'_>) -> Result<()> {
         match command.envelope.kind {
             ops::WRITE | ops::UPDATE => self.on_write(now, command),
             ops::EXPIRE => {
@@ -164,13 +165,14 @@ impl ModelOracle {
                 let mut words = words.iter().map(|word| u64::from_le_bytes(*word));
                 let (lease, seen_renewal) = (words.next().unwrap_or(0), words.next());
                 let Some(ttl) = self.model.leases.get(&lease).copied() else { return Ok(()) };
-                let (granted, renewed) = self.leases.get(&lease).copied().unwrap_or_default();
-                if seen_renewal.is_some_and(|seen_renewal| seen_renewal != renewed.0) {
+                let (granted_at, renewed_at) = self.leases.get(&lease).copied().unwrap_or_default();
+                if seen_renewal.is_some_and(|seen_renewal| seen_renewal != renewed_at.0) {
                     return Ok(()); // The lease was renewed after the expiry was proposed.
                 }
                 self.leases.remove(&lease);
                 self.model.revoke_lease(lease);
-                self.check_expiry(&format!("lease {lease}"), granted.max(renewed), Nanos(ttl * 1_000_000_000), now)
+                let since = granted_at.max(renewed_at);
+                self.check_expiry(&format!("lease {lease}"), since, Nanos(ttl * 1_000_000_000), now)
             }
             ops::RENEW => {
                 for renewal in command.payload.as_chunks::<16>().0 {
@@ -191,8 +193,8 @@ impl ModelOracle {
         self.renewals.get(&lease).copied().unwrap_or(0)
     }
 
-    fn on_tree(&mut self, ctx: &ApplyContext, command: &Command<'_>) -> Verdict {
-        let expiring = match (command.envelope.kind, command.payload.try_into()) {
+    fn on_tree(&mut self, ctx: &ApplyContext, command: &Command<'_>) -> Result<()> {
+        let expiring_session = match (command.envelope.kind, command.payload.try_into()) {
             (tree::ops::kind::EXPIRE_SESSION, Ok(id)) => {
                 let id = u64::from_be_bytes(id);
                 self.tree.sessions.get(&id).copied().map(|session| (id, session))
@@ -200,7 +202,7 @@ impl ModelOracle {
             _ => None,
         };
         self.tree.apply(ctx, command);
-        match expiring.filter(|(id, _)| !self.tree.sessions.contains_key(id)) {
+        match expiring_session.filter(|(id, _)| !self.tree.sessions.contains_key(id)) {
             Some((id, session)) => {
                 let timeout = Nanos::from_millis(session.timeout_ms.into());
                 self.check_expiry(&format!("ZooKeeper session {id:x}"), session.handshake_at, timeout, ctx.ticks)
@@ -210,20 +212,18 @@ impl ModelOracle {
     }
 
     /// Invariant 24: an expiry comes at least one TTL after both `since` and the start of the epoch, in cluster time.
-    fn check_expiry(&mut self, name: &str, since: Nanos, ttl: Nanos, now: Nanos) -> Verdict {
-        self.expired += 1;
+    fn check_expiry(&mut self, name: &str, since: Nanos, ttl: Nanos, now: Nanos) -> Result<()> {
+        self.expired_count += 1;
         let elapsed = now.since(since.max(self.epoch_start));
-        match elapsed < ttl {
-            true => Err(format!(
-                "24: {name} with a TTL of {} ms expired {} ms after its renewal or the start of the epoch",
-                ttl.as_millis(),
-                elapsed.as_millis()
-            )),
-            false => Ok(()),
-        }
+        let (ttl_ms, elapsed_ms) = (ttl.as_millis(), elapsed.as_millis());
+        ensure!(
+            elapsed >= ttl,
+            "24: {name} with a TTL of {ttl_ms} ms expired {elapsed_ms} ms after its renewal or the start of the epoch"
+        );
+        Ok(())
     }
 
-    fn on_write(&mut self, now: Nanos, command: &Command<'_>) -> Verdict {
+    fn on_write(&mut self, now: Nanos, command: &Command<'_>) -> Result<()> {
         let (session, request) = (command.envelope.session, command.envelope.request);
         if session != 0 && request != 0 {
             let entry = self.sessions.get_mut(&session);
@@ -232,9 +232,9 @@ impl ModelOracle {
             }
         }
         if command.envelope.rejected_replies > 0 {
-            return Ok(()); // Rejected for lack of disk space. Only the session records the request.
+            return Ok(()); // The write was rejected for lack of disk space, so only the session records it.
         }
-        let (payload_hash, write) = decode_write(command).ok_or("a write in the log is malformed")?;
+        let (payload_hash, write) = decode_write(command).context("a write in the log is malformed")?;
         let mut results = Vec::with_capacity(write.ops.len());
         for op in &write.ops {
             let result = self.model.apply(op);
@@ -245,17 +245,16 @@ impl ModelOracle {
             }
             results.push((result, self.model.revision));
         }
-        // Skip the duplicate check for the leader's compactions and the etcd door's lock writes. The server creates these, and
-        // may create identical ones.
+        // Skip the duplicate check for the leader's compactions and the etcd door's lock writes. The server creates
+        // these, and may create identical ones.
         if command.envelope.origin == Origin::default() || command.payload.windows(5).any(|part| part == b"lock/") {
             return Ok(());
         }
         let outcomes = self.outcomes.entry(payload_hash).or_default();
         outcomes.push(ExpectedWrite { write, results });
-        match outcomes.len() as u64 > self.send_counts.get(&payload_hash).copied().unwrap_or(1) {
-            true => Err(format!("11: request {request} of session {session} is in the log twice")),
-            false => Ok(()),
-        }
+        let send_count = self.send_counts.get(&payload_hash).copied().unwrap_or(1);
+        ensure!(outcomes.len() as u64 <= send_count, "11: request {request} of session {session} is in the log twice");
+        Ok(())
     }
 
     /// Whether the log contains the write with this hash.
@@ -269,67 +268,63 @@ impl ModelOracle {
     }
 
     /// Invariant 29: a lock is granted to the oldest remaining waiter.
-    pub fn check_lock(&self, key: &[u8], revision: u64) -> Verdict {
+    pub fn check_lock(&self, key: &[u8], revision: u64) -> Result<()> {
         let name = &key[..key.iter().position(|byte| *byte == b'/').map_or(key.len(), |index| index + 1)];
         let end = [&name[..name.len() - 1], b"0"].concat();
-        let holder = self.model.records_in(name, &end, revision).into_iter().min_by_key(|rec| rec.create_revision);
-        match holder {
-            Some(holder) if holder.key == key || revision < self.model.compacted => Ok(()),
-            holder => Err(format!(
-                "29: {} was granted the lock at revision {revision}, but it belongs to {}",
-                key.escape_ascii(),
-                abbreviate(&holder)
-            )),
+        let holder =
+            self.model.records_in(name, &end, revision).into_iter().min_by_key(|record| record.create_revision);
+        if holder.as_ref().is_some_and(|holder| holder.key == key || revision < self.model.compacted) {
+            return Ok(());
         }
+        let (key, holder) = (key.escape_ascii(), abbreviate(&holder));
+        bail!("29: {key} was granted the lock at revision {revision}, but it belongs to {holder}")
     }
 
     /// Checks the response to an etcd write. It must match the result of one of the identical writes in the log.
-    pub fn check_etcd_write(&self, payload_hash: u128, revision: u64, actual: &OpResult) -> Verdict {
+    pub fn check_etcd_write(&self, payload_hash: u128, revision: u64, actual: &OpResult) -> Result<()> {
         let outcomes = self.outcomes.get(&payload_hash).map_or(&[][..], Vec::as_slice);
         if outcomes.iter().any(|outcome| *outcome.results == [(actual.clone(), revision)]) {
             return Ok(());
         }
         let candidates: Vec<_> = outcomes.iter().map(|outcome| (&outcome.write, &outcome.results)).collect();
         let invariant = if candidates.is_empty() { 5 } else { 12 };
-        Err(format!(
-            "{invariant}: a write returned {} at revision {revision}, but the model has {}",
-            abbreviate(actual),
-            abbreviate(&candidates)
-        ))
+        let (actual, expected) = (abbreviate(actual), abbreviate(&candidates));
+        bail!("{invariant}: a write returned {actual} at revision {revision}, but the model has {expected}")
     }
 
     /// Checks the response to a native write. Returns the revision that it shows, or `None` if the session has ended.
-    pub fn check_write(&self, payload_hash: u128, session: u64, is_retry: bool, body: &[u8]) -> Verdict<Option<u64>> {
+    pub fn check_write(&self, payload_hash: u128, session: u64, is_retry: bool, body: &[u8]) -> Result<Option<u64>> {
         let mut rest = body;
         let mut reply = || Reply::decode(&mut rest);
         let Some([outcome, ..]) = self.outcomes.get(&payload_hash).map(Vec::as_slice) else {
             return match reply().map(|reply| reply.status) {
                 Some(Status::SessionExpired) if self.has_ended(session) => Ok(None),
                 Some(Status::DiskFull) => Ok(Some(0)),
-                status => Err(format!("5: a write returned {status:?}, but is not in the log")),
+                status => Err(anyhow!("5: a write returned {status:?}, but is not in the log")),
             };
         };
         let mut last_revision = 0;
         for (index, (op, (result, revision))) in outcome.write.ops.iter().zip(&outcome.results).enumerate() {
-            let reply = reply().ok_or("11: fewer replies than operations")?;
+            let reply = reply().context("11: fewer replies than operations")?;
             match reply.status {
                 // The write was applied, but its retry arrived after the session had ended.
                 Status::SessionExpired if is_retry && self.has_ended(session) => return Ok(None),
-                Status::ResultLost if is_retry && outcome.size() > core::RESULT_MAX => return Ok(Some(0)),
+                Status::ResultLost if is_retry && outcome.reply_size() > core::RESULT_MAX => return Ok(Some(0)),
                 _ => {}
             }
-            let (actual, actual_revision) = decode::operation(op, &reply).map_err(|error| error.to_string())?;
+            let (actual, actual_revision) = decode::operation(op, &reply)?;
             if !actual.matches(result) || actual_revision != *revision {
-                return Err(format!(
+                bail!(
                     "12: operation {index} returned {} at revision {actual_revision}, but the model has {} at {revision}: {}",
                     abbreviate(&actual),
                     abbreviate(result),
                     abbreviate(op)
-                ));
+                );
             }
             last_revision = actual_revision;
         }
-        if rest.is_empty() { Ok(Some(last_revision)) } else { Err("11: more replies than operations".into()) }
+        ensure!(rest.is_empty(), "11: more replies than operations");
+        Ok(Some(last_revision))
     }
 
     fn has_ended(&self, session: u64) -> bool {
@@ -341,19 +336,15 @@ impl ModelOracle {
     }
 
     /// Checks the response to a read. Returns its revision and, for a truncated range, the key at which to continue.
-    pub fn check_read(&self, query: &Query, body: &[u8]) -> Verdict<(u64, Option<Vec<u8>>)> {
-        let reply = Reply::decode(&mut &body[..]).ok_or("a malformed response")?;
+    pub fn check_read(&self, query: &Query, body: &[u8]) -> Result<(u64, Option<Vec<u8>>)> {
+        let reply = Reply::decode(&mut &body[..]).context("a malformed response")?;
         let revision = reply.revision;
-        if revision > self.model.revision {
-            return Err(format!(
-                "12: a read returned revision {revision}, but the log ends at {}",
-                self.model.revision
-            ));
-        }
-        let mismatch = |detail: String| Err(format!("12: at revision {revision} {detail}: {}", abbreviate(query)));
+        let latest = self.model.revision;
+        ensure!(revision <= latest, "12: a read returned revision {revision}, but the log ends at {latest}");
+        let mismatch = |detail: String| Err(anyhow!("12: at revision {revision} {detail}: {}", abbreviate(query)));
         match (query, reply.status) {
             (Query::Range(range), Status::Ok) => {
-                let (actual, next) = decode::range(&reply).map_err(|error| error.to_string())?;
+                let (actual, next) = decode::range(&reply)?;
                 let mut page = range.clone();
                 page.revision = if range.revision == 0 { revision } else { range.revision };
                 if !next.is_empty() {
@@ -365,11 +356,8 @@ impl ModelOracle {
                     *is_complete = false;
                 }
                 if actual != expected {
-                    return mismatch(format!(
-                        "a range returned {} instead of {}",
-                        abbreviate(&actual),
-                        abbreviate(&expected)
-                    ));
+                    let (actual, expected) = (abbreviate(&actual), abbreviate(&expected));
+                    return mismatch(format!("a range returned {actual} instead of {expected}"));
                 }
                 Ok((revision, (!next.is_empty()).then(|| next.to_vec())))
             }
@@ -377,20 +365,17 @@ impl ModelOracle {
             (Query::Range(range), Status::FutureRevision) if range.revision > revision => Ok((revision, None)),
             (Query::Lease { lease, keys, .. }, Status::Ok) => {
                 let (header, records) =
-                    reply.body.split_first_chunk::<32>().ok_or("a lease response without a header")?;
+                    reply.body.split_first_chunk::<32>().context("a lease response without a header")?;
                 let next = u32::from_le_bytes([header[28], header[29], header[30], header[31]]) as usize;
-                let records =
-                    decode::parse_records(&records[..records.len() - next]).map_err(|error| error.to_string())?;
+                let records = decode::parse_records(&records[..records.len() - next])?;
                 let all_records = self.model.records_in(&[0], &[0], revision);
-                let mut attached = all_records.iter().filter(|rec| rec.lease == *lease);
+                let mut attached_records = all_records.iter().filter(|record| record.lease == *lease);
                 let keys_match =
-                    records.iter().all(|rec| attached.next().is_some_and(|attached| rec.key == attached.key));
-                match keys_match && (!keys || next > 0 || attached.next().is_none()) {
-                    true => Ok((revision, None)),
-                    false => {
-                        mismatch(format!("a lease lists {} keys, which differ from its attached keys", records.len()))
-                    }
+                    records.iter().all(|record| attached_records.next().is_some_and(|other| record.key == other.key));
+                if keys_match && (!keys || next > 0 || attached_records.next().is_none()) {
+                    return Ok((revision, None));
                 }
+                mismatch(format!("a lease lists {} keys, which differ from its attached keys", records.len()))
             }
             // Clients query only leases whose grant was acknowledged, so a missing lease must have ended.
             (Query::Lease { lease, .. }, Status::LeaseNotFound) if !self.model.leases.contains_key(lease) => {
@@ -402,8 +387,8 @@ impl ModelOracle {
     }
 }
 
-/// Decodes a write from the log, and returns it with the hash of the bytes that its client sent. An `UPDATE` command is first
-/// converted back into the client's transaction.
+/// Decodes a write from the log, and returns it with the hash of the bytes that its client sent. An `UPDATE` command is
+/// first converted back into the client's transaction.
 fn decode_write(command: &Command<'_>) -> Option<(u128, Write)> {
     if command.envelope.kind == ops::UPDATE {
         let write = Write { ops: vec![GuardedPut::parse(command.payload)?.to_op()] };
@@ -413,7 +398,7 @@ fn decode_write(command: &Command<'_>) -> Option<(u128, Write)> {
     Some((hash128(command.payload), write))
 }
 
-fn is_descending(range: &Range) -> bool {
+pub fn is_descending(range: &Range) -> bool {
     range.flags & ops::flag::DESCEND != 0 && range.sort == ops::Sort::Key
 }
 
@@ -432,23 +417,30 @@ impl Session {
 
 impl ExpectedWrite {
     /// The size of the reply in bytes.
-    fn size(&self) -> usize {
-        self.results.iter().map(|(result, _)| size(result)).sum()
+    fn reply_size(&self) -> usize {
+        self.results.iter().map(|(result, _)| reply_size(result)).sum()
     }
 }
 
-fn size(result: &OpResult) -> usize {
-    let rec = |rec: &Rc<ModelRecord>| ops::RECORD_HEADER_BYTES + (rec.key.len() + rec.value.len()).next_multiple_of(8);
-    let header = quorate_realms::reply::HEADER_BYTES;
-    header
-        + match result {
-            OpResult::Put(previous) => previous.as_ref().map_or(0, rec),
-            OpResult::Deleted { records, .. } => 8 + records.iter().map(rec).sum::<usize>(),
-            OpResult::Range { records, .. } => 16 + records.iter().map(rec).sum::<usize>(),
-            OpResult::Txn(_, steps) => steps.iter().map(size).sum(),
-            OpResult::Rejected(_) => 0,
-            OpResult::Done => 16,
-        }
+/// The size of the reply to one operation, in bytes.
+fn reply_size(result: &OpResult) -> usize {
+    let record_size = |record: &Rc<ModelRecord>| {
+        ops::RECORD_HEADER_BYTES + (record.key.len() + record.value.len()).next_multiple_of(8)
+    };
+    let body_size = match result {
+        OpResult::Put(previous) => previous.as_ref().map_or(0, record_size),
+        OpResult::Deleted { records, .. } => 8 + records.iter().map(record_size).sum::<usize>(),
+        OpResult::Range { records, .. } => 16 + records.iter().map(record_size).sum::<usize>(),
+        OpResult::Txn(_, steps) => steps.iter().map(reply_size).sum(),
+        OpResult::Rejected(_) => 0,
+        OpResult::Done => 16,
+    };
+    quorate_realms::reply::HEADER_BYTES + body_size
+}
+
+/// Like `abbreviate`, with the bytes escaped as ASCII.
+pub fn abbreviate_bytes(bytes: &[u8]) -> String {
+    abbreviate(&bytes.escape_ascii().to_string())
 }
 
 /// Formats a value with `Debug`, truncated to 300 characters.

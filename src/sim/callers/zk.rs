@@ -1,21 +1,23 @@
-//! The ZooKeeper workload of `--native`. It sends all kinds of requests and checks each response and event against the log.
+//! The ZooKeeper workload of `--native`. It sends all kinds of requests and checks each response and event against the
+//! log.
 
 use std::collections::BTreeMap;
 
+use anyhow::{Result, anyhow, bail, ensure};
+use quorate_base::Nanos;
 use quorate_base::checksum::hash128;
-use quorate_base::{Nanos, Rng};
 use quorate_realms::tree::acl::{AuthIdSet, Scheme};
 use quorate_realms::tree::jute::{Reader, Stat, Write, strings};
 use quorate_realms::tree::model::{Model, WatchKind};
 use quorate_realms::tree::ops::{code, kind, op};
 use quorate_realms::tree::read::{Query, event};
 
-use super::native::SharedState;
-use super::oracle::{Verdict, abbreviate};
+use super::oracle::{abbreviate, abbreviate_bytes};
+use super::shared::SharedState;
 use super::zk_workload::{KnownZnode, ZkAction, ZkGenerator};
 use super::{ClientConn, ProtocolClient};
 use crate::net::{address, caller_id};
-use crate::zk_session::{Frame, Session};
+use crate::zk_session::{Frame, Session, path_and_int_record};
 
 /// The credentials that some clients use, and the resulting digest id.
 const CREDENTIALS: &[u8] = b"user:password";
@@ -36,6 +38,7 @@ enum PendingRequest {
         watch: bool,
         min_zxid: u64,
     },
+    /// The path of a new persistent watch, and whether the watch is recursive.
     PersistentWatch(Vec<u8>, bool),
     /// Restores the watches on a new connection. The field is the last zxid that the client saw before it reconnected.
     SetWatches(u64),
@@ -65,22 +68,15 @@ pub struct ZkClient {
 }
 
 impl ZkClient {
-    pub fn new(client_id: usize, mut rng: Rng) -> ZkClient {
-        let (mut ids, has_credentials) = (AuthIdSet::default(), rng.chance(0.5));
-        ids.add(Scheme::Ip, address(caller_id(client_id)).ip().to_string().as_bytes());
+    pub(super) fn new(mut conn: ClientConn) -> ZkClient {
+        let (mut ids, has_credentials) = (AuthIdSet::default(), conn.rng.chance(0.5));
+        ids.add(Scheme::Ip, address(caller_id(conn.client_id)).ip().to_string().as_bytes());
         if has_credentials {
             ids.add(Scheme::Digest, DIGEST_ID);
         }
-        let timeout_ms = rng.between(1_000, 4_000) as i32;
-        ZkClient {
-            conn: ClientConn::new(client_id, rng),
-            ids,
-            has_credentials,
-            session: Session::new(timeout_ms),
-            watches: BTreeMap::new(),
-            catch_up_events: Vec::new(),
-            known_znodes: Vec::new(),
-        }
+        let session = Session::new(conn.rng.between(1_000, 4_000) as i32);
+        let (watches, catch_up_events, known_znodes) = Default::default();
+        ZkClient { conn, ids, has_credentials, session, watches, catch_up_events, known_znodes }
     }
 
     fn send(&mut self, now: Nanos, out: &mut Vec<u8>, code: i32, record: &[u8], pending: PendingRequest) {
@@ -100,14 +96,8 @@ impl ZkClient {
         let workload = &shared.workload;
         let bulk_max = if workload.bulk_max == 0 { 20 } else { workload.bulk_max };
         let large_data = (workload.large_value_chance, workload.command_bytes_max / 2);
-        ZkGenerator {
-            rng: &mut self.conn.rng,
-            client_id: self.conn.client_id,
-            known_znodes: &self.known_znodes,
-            bulk_max,
-            large_data,
-        }
-        .generate()
+        let ClientConn { rng, client_id, .. } = &mut self.conn;
+        ZkGenerator { rng, client_id: *client_id, known_znodes: &self.known_znodes, bulk_max, large_data }.generate()
     }
 
     fn send_random_request(&mut self, now: Nanos, shared: &SharedState, out: &mut Vec<u8>) {
@@ -123,14 +113,12 @@ impl ZkClient {
                     PendingRequest::Read { code, record: record.clone(), watch, min_zxid: self.session.last_zxid };
                 self.send(now, out, code, &record, pending);
             }
-            // Add a persistent watch only when no request is pending. Otherwise the client could not tell which changes precede
-            // the watch.
+            // Add a persistent watch only when no request is pending. Otherwise the client could not tell which changes
+            // precede the watch.
             ZkAction::PersistentWatch(path, is_recursive)
                 if self.session.pending.is_empty() && self.watches.len() < 20 =>
             {
-                let mut record = Vec::new();
-                record.put_bytes(&path);
-                record.put_i32(is_recursive.into());
+                let record = path_and_int_record(&path, is_recursive.into());
                 self.send(now, out, op::ADD_WATCH, &record, PendingRequest::PersistentWatch(path, is_recursive));
             }
             ZkAction::Sync | ZkAction::PersistentWatch(..) => {
@@ -157,6 +145,7 @@ impl ZkClient {
         self.session.pending.iter().any(|(_, pending)| is_blocking(pending))
     }
 
+    /// The watches that belong to one of the `WATCH_LISTS`.
     fn watches_in(
         &self,
         &(watch_kind, is_persistent, was_missing): &(WatchKind, bool, bool),
@@ -167,7 +156,7 @@ impl ZkClient {
         self.watches.iter().filter(is_match)
     }
 
-    fn process_frames(&mut self, now: Nanos, shared: &mut SharedState) -> Verdict {
+    fn process_frames(&mut self, now: Nanos, shared: &mut SharedState) -> Result<()> {
         while !self.conn.should_close
             && let Some(frame) = self.session.next_frame(now, |id| shared.oracle.tree.sessions.contains_key(&id))?
         {
@@ -178,17 +167,17 @@ impl ZkClient {
                     self.abandon_session();
                 }
                 Frame::Event { zxid: -1, event_type, path } => {
-                    shared.stats.tree_events += 1;
+                    shared.stats.zk_events += 1;
                     self.catch_up_events.push((event_type, path));
                 }
                 Frame::Event { zxid, event_type, path } => {
-                    shared.stats.tree_events += 1;
+                    shared.stats.zk_events += 1;
                     shared.acked_zxid = shared.acked_zxid.max(zxid as u64);
                     self.on_event(zxid as u64, event_type, &path, &shared.oracle.tree)?;
                 }
                 Frame::Response { request, zxid, err, reply } => {
                     self.conn.waiting_since = now;
-                    shared.stats.tree_replies += 1;
+                    shared.stats.zk_replies += 1;
                     self.on_response(request, zxid, err, &reply, shared)?;
                 }
             }
@@ -203,12 +192,10 @@ impl ZkClient {
         err: i32,
         reply: &[u8],
         shared: &mut SharedState,
-    ) -> Verdict {
+    ) -> Result<()> {
         let Some(zxid) = u64::try_from(zxid).ok().filter(|zxid| *zxid > 0) else { return Ok(()) };
         let tree = &shared.oracle.tree;
-        if zxid > tree.zxid {
-            return Err(format!("13: a response has zxid {zxid}, but the log ends at {}", tree.zxid));
-        }
+        ensure!(zxid <= tree.zxid, "13: a response has zxid {zxid}, but the log ends at {}", tree.zxid);
         if let PendingRequest::SetWatches(last_zxid) = pending {
             self.on_watches_restored(last_zxid, zxid, tree)?;
         }
@@ -218,18 +205,19 @@ impl ZkClient {
         Ok(())
     }
 
-    fn on_reply(&mut self, zxid: u64, err: i32, pending: PendingRequest, reply: &[u8], tree: &Model) -> Verdict {
+    /// Compares the body of a response with the model, and registers the watches that the request has set.
+    fn on_reply(&mut self, zxid: u64, err: i32, pending: PendingRequest, reply: &[u8], tree: &Model) -> Result<()> {
         let next_event_index =
             |watch_kind, path: &[u8]| tree.events(watch_kind, path).partition_point(|event| event.zxid <= zxid);
         match pending {
             PendingRequest::Write { kind, record, min_zxid } => {
-                let matching = tree.outcomes.get(&zxid).filter(|outcome| {
-                    let is_same_record = outcome.record_hash.is_none_or(|logged| logged == hash128(&record));
+                let logged_write = tree.outcomes.get(&zxid).filter(|outcome| {
+                    let is_same_record = outcome.record_hash.is_none_or(|logged_hash| logged_hash == hash128(&record));
                     is_same_record && (outcome.session, outcome.kind) == (self.session.id, kind)
                 });
                 // The server may answer a write that changes nothing without logging it. Check such a response like a
                 // linearizable read.
-                if matching.is_none_or(|outcome| outcome.reply != reply || zxid == min_zxid)
+                if logged_write.is_none_or(|outcome| outcome.reply != reply || zxid == min_zxid)
                     && zxid >= min_zxid
                     && kind != kind::CLOSE_SESSION
                 {
@@ -238,23 +226,23 @@ impl ZkClient {
                         return Ok(());
                     }
                 }
-                let outcome = matching.ok_or_else(|| {
-                    format!("5: a write of kind {kind} returned zxid {zxid}, but is not in the log there")
-                })?;
+                let Some(outcome) = logged_write else {
+                    bail!("5: a write of kind {kind} returned zxid {zxid}, but is not in the log there")
+                };
                 if outcome.reply != reply || zxid <= min_zxid {
-                    return Err(format!(
+                    bail!(
                         "12: a write of kind {kind} at zxid {zxid} returned {}, but the model has {}; \
                          {min_zxid} was seen before it was sent",
-                        abbreviate(&reply.escape_ascii().to_string()),
-                        abbreviate(&outcome.reply.escape_ascii().to_string())
-                    ));
+                        abbreviate_bytes(reply),
+                        abbreviate_bytes(&outcome.reply)
+                    );
                 }
                 if kind == kind::CLOSE_SESSION {
                     self.abandon_session();
                     self.conn.should_close = true;
                 } else if matches!(i32::from(kind), op::CREATE | op::CREATE2) && err == code::OK {
                     let path = Reader::new(&reply[4..]).bytes().ok().flatten().unwrap_or_default();
-                    self.remember(path, 0);
+                    self.remember_znode(path, 0);
                 }
             }
             PendingRequest::Read { code, record, watch, min_zxid } => {
@@ -263,13 +251,13 @@ impl ZkClient {
                     .write(&mut query);
                 let expected = tree.read(&query, zxid);
                 if expected != reply || zxid < min_zxid {
-                    return Err(format!(
+                    bail!(
                         "12: operation {code} of {} returned {} at zxid {zxid}, but the model has {}; \
                          {min_zxid} was seen before it was sent",
                         record.escape_ascii(),
-                        abbreviate(&reply.escape_ascii().to_string()),
-                        abbreviate(&expected.escape_ascii().to_string())
-                    ));
+                        abbreviate_bytes(reply),
+                        abbreviate_bytes(&expected)
+                    );
                 }
                 let path = Reader::new(&record).bytes().ok().flatten().unwrap_or_default();
                 let watch_kind = match code {
@@ -298,7 +286,7 @@ impl ZkClient {
         Ok(())
     }
 
-    fn remember(&mut self, path: &[u8], version: i32) {
+    fn remember_znode(&mut self, path: &[u8], version: i32) {
         match self.known_znodes.iter_mut().find(|(entry, _)| entry == path) {
             Some(entry) => entry.1 = version,
             None => self.known_znodes.push((path.to_vec(), version)),
@@ -313,20 +301,20 @@ impl ZkClient {
         match code {
             op::GET_DATA if !path.starts_with(b"/zookeeper") => {
                 if let (Ok(_), Ok(stat)) = (reader.bytes(), Stat::read(&mut reader)) {
-                    self.remember(path, stat.version);
+                    self.remember_znode(path, stat.version);
                 }
             }
             op::GET_CHILDREN | op::GET_CHILDREN2 if path != b"/" => {
                 let names: Vec<&[u8]> = strings(body).take(KNOWN_ZNODES_MAX / 2).collect();
-                names.iter().for_each(|name| self.remember(&[path, b"/", name].concat(), 0));
+                names.iter().for_each(|name| self.remember_znode(&[path, b"/", name].concat(), 0));
             }
             _ => {}
         }
     }
 
     /// Invariant 26: each event is the next expected event of some watch.
-    fn on_event(&mut self, zxid: u64, event_type: u8, path: &[u8], tree: &Model) -> Verdict {
-        let (ids, mut expected) = (&self.ids, false);
+    fn on_event(&mut self, zxid: u64, event_type: u8, path: &[u8], tree: &Model) -> Result<()> {
+        let (ids, mut is_expected) = (&self.ids, false);
         self.watches.retain(|(watch_kind, is_persistent, watch_path), cursor| {
             let events = tree.events(*watch_kind, watch_path).get(cursor.next_event..).unwrap_or_default();
             // An event that the client may not read is not delivered, but still consumes a one-time watch.
@@ -340,52 +328,49 @@ impl ZkClient {
                 .get(hidden_count)
                 .filter(|event| (event.zxid, event.event_type) == (zxid, event_type) && *event.path == *path);
             cursor.next_event += usize::from(next.is_some());
-            expected |= next.is_some();
+            is_expected |= next.is_some();
             next.is_none() || *is_persistent
         });
-        let path = path.escape_ascii();
-        if expected { Ok(()) } else { Err(format!("26: event {event_type} of {path} at zxid {zxid} was not expected")) }
+        ensure!(is_expected, "26: event {event_type} of {} at zxid {zxid} was not expected", path.escape_ascii());
+        Ok(())
     }
 
     /// Invariant 26: a response never shows a change before that change's watch event.
-    fn check_events_delivered(&mut self, zxid: u64, tree: &Model) -> Verdict {
-        let (ids, mut undelivered) = (&self.ids, None);
+    fn check_events_delivered(&mut self, zxid: u64, tree: &Model) -> Result<()> {
+        let (ids, mut error) = (&self.ids, None);
         self.watches.retain(|(watch_kind, is_persistent, path), cursor| {
             let events = tree.events(*watch_kind, path).get(cursor.next_event..).unwrap_or_default();
             let due_events = events.iter().take_while(|event| event.zxid <= zxid);
             let due_events = if *is_persistent { due_events.take(usize::MAX) } else { due_events.take(1) };
             let count = due_events.clone().count();
             if let Some(event) = due_events.into_iter().find(|event| event.is_visible_to(ids.ids())) {
-                undelivered = Some(format!("26: a response has zxid {zxid}, but a watch has not received {event:?}"));
+                error = Some(anyhow!("26: a response has zxid {zxid}, but a watch has not received {event:?}"));
             }
             cursor.next_event += count;
             count == 0 || *is_persistent
         });
-        undelivered.map_or(Ok(()), Err)
+        error.map_or(Ok(()), Err)
     }
 
-    /// Invariant 26: after a reconnect, one-time watches fire for the changes that they missed. The remaining watches continue
-    /// from `zxid`.
-    fn on_watches_restored(&mut self, last_zxid: u64, zxid: u64, tree: &Model) -> Verdict {
+    /// Invariant 26: after a reconnect, one-time watches fire for the changes that they missed. The remaining watches
+    /// continue from `zxid`.
+    fn on_watches_restored(&mut self, last_zxid: u64, zxid: u64, tree: &Model) -> Result<()> {
         // Events arrive in the order in which the request listed the watches.
-        let one_shot = WATCH_LISTS[..3].iter().flat_map(|list| self.watches_in(list));
-        let expected = one_shot.map(|(watch, cursor)| {
+        let one_time_watches = WATCH_LISTS[..3].iter().flat_map(|list| self.watches_in(list));
+        let expected = one_time_watches.map(|(watch, cursor)| {
             (tree.missed_event(watch.0, cursor.was_missing, &watch.2, last_zxid, zxid, self.ids.ids()), watch.clone())
         });
         let expected: Vec<(u8, WatchKey)> = expected.filter(|(event_type, _)| *event_type != event::NONE).collect();
         let received = std::mem::take(&mut self.catch_up_events);
-        if !expected
-            .iter()
-            .map(|(event_type, watch)| (*event_type, &watch.2))
-            .eq(received.iter().map(|(event_type, path)| (*event_type, path)))
-        {
-            return Err(format!(
+        let expected_events = expected.iter().map(|(event_type, (.., path))| (*event_type, path.clone()));
+        if received != expected_events.collect::<Vec<_>>() {
+            bail!(
                 "26: a client restored its watches from zxid {last_zxid}, and received {} instead of {} at {zxid}",
                 abbreviate(&received),
                 abbreviate(&expected)
-            ));
+            );
         }
-        self.watches.retain(|watch, _| !expected.iter().any(|(_, fired)| fired == watch));
+        self.watches.retain(|watch, _| !expected.iter().any(|(_, fired_watch)| fired_watch == watch));
         for ((watch_kind, _, path), cursor) in &mut self.watches {
             cursor.next_event = tree.events(*watch_kind, path).partition_point(|event| event.zxid <= zxid);
         }
@@ -414,7 +399,6 @@ impl ProtocolClient for ZkClient {
     /// Like a real client library, sends credentials and watches right after the handshake request.
     fn connect(&mut self, now: Nanos, _: &mut SharedState) -> Vec<u8> {
         let mut out = self.session.handshake();
-        (self.conn.is_ready, self.conn.should_close, self.conn.waiting_since) = (false, false, now);
         if self.has_credentials {
             let mut record = Vec::new();
             record.put_i32(0);
@@ -430,9 +414,9 @@ impl ProtocolClient for ZkClient {
         out
     }
 
-    /// Resets the connection's state. One time in five, also abandons the session, so that it expires with its ephemeral znodes.
+    /// Resets the connection's state. One time in five, also abandons the session, so that it expires with its
+    /// ephemeral znodes.
     fn on_disconnect(&mut self, _: &mut SharedState) {
-        (self.conn.is_ready, self.conn.should_close) = (false, true);
         self.session.disconnect();
         self.catch_up_events.clear();
         if self.conn.rng.chance(0.2) {
@@ -454,22 +438,21 @@ impl ProtocolClient for ZkClient {
         out
     }
 
-    fn receive(&mut self, now: Nanos, bytes: &[u8], shared: &mut SharedState) -> Verdict<Vec<u8>> {
+    fn receive(&mut self, now: Nanos, bytes: &[u8], shared: &mut SharedState) -> Result<Vec<u8>> {
         self.session.receive(bytes);
         self.process_frames(now, shared)
-            .map_err(|error| format!("{error} (ZooKeeper client {})", self.conn.client_id))?;
+            .map_err(|error| anyhow!("{error} (ZooKeeper client {})", self.conn.client_id))?;
         Ok(Vec::new())
     }
 
     fn missed_event(&self, shared: &SharedState) -> Option<String> {
         let tree = &shared.oracle.tree;
-        self.watches.iter().filter(|_| self.session.is_idle()).find_map(
-            |((watch_kind, is_persistent, path), cursor)| {
-                let events = tree.events(*watch_kind, path).get(cursor.next_event..).unwrap_or_default();
-                let due_events = if *is_persistent { events } else { &events[..events.len().min(1)] };
-                let event = due_events.iter().find(|event| event.is_visible_to(self.ids.ids()))?;
-                Some(format!("the watch of ZooKeeper client {} did not receive {event:?}", self.conn.client_id))
-            },
-        )
+        let mut watches = self.watches.iter().filter(|_| self.session.is_idle());
+        watches.find_map(|((watch_kind, is_persistent, path), cursor)| {
+            let events = tree.events(*watch_kind, path).get(cursor.next_event..).unwrap_or_default();
+            let due_events = if *is_persistent { events } else { &events[..events.len().min(1)] };
+            let event = due_events.iter().find(|event| event.is_visible_to(self.ids.ids()))?;
+            Some(format!("the watch of ZooKeeper client {} did not receive {event:?}", self.conn.client_id))
+        })
     }
 }

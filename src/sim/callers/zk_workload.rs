@@ -1,12 +1,14 @@
-//! Generates random ZooKeeper requests. All clients create, read, change and delete znodes in the same few folders, so that they
-//! conflict.
+//! Generates random ZooKeeper requests. All clients create, read, change and delete znodes in the same few folders, so
+//! that they conflict.
 
 use quorate_base::Rng;
 use quorate_realms::tree::jute::Write;
 use quorate_realms::tree::ops::op;
 use quorate_realms::tree::{acl, multi};
 
-/// The path of a znode that the client has seen, and its version then.
+use crate::zk_session::{create_record, path_and_int_record, read_record, set_data_record};
+
+/// The path of a znode that the client has seen, and its last seen version.
 pub type KnownZnode = (Vec<u8>, i32);
 
 /// The request generator of one client.
@@ -38,6 +40,10 @@ const CREATOR_ONLY_ACL: &[u8] = b"\0\0\0\x01\0\0\0\x1f\0\0\0\x04auth\0\0\0\0";
 impl ZkGenerator<'_> {
     fn random_parent(&mut self) -> Vec<u8> {
         format!("/{}", self.rng.pick(&["a", "b", "c"])).into_bytes()
+    }
+
+    fn random_quota_path(&mut self) -> Vec<u8> {
+        [&b"/zookeeper/quota"[..], &self.random_parent()[..]].concat()
     }
 
     /// Picks a path that may exist, and a plausible version.
@@ -92,14 +98,8 @@ impl ZkGenerator<'_> {
         let (path, version) = self.random_znode();
         match self.rng.below(10) {
             0..4 => self.random_create(),
-            4..7 => (op::DELETE, versioned_record(&path, version)),
-            _ => {
-                let mut record = Vec::new();
-                record.put_bytes(&path);
-                record.put_bytes(&self.random_data());
-                record.put_i32(version);
-                (op::SET_DATA, record)
-            }
+            4..7 => (op::DELETE, path_and_int_record(&path, version)),
+            _ => (op::SET_DATA, set_data_record(&path, &self.random_data(), version)),
         }
     }
 
@@ -107,7 +107,7 @@ impl ZkGenerator<'_> {
         let mut ops = Vec::new();
         if self.rng.chance(0.5) {
             let (path, version) = self.random_znode();
-            ops.push((op::CHECK, versioned_record(&path, version)));
+            ops.push((op::CHECK, path_and_int_record(&path, version)));
         }
         (0..self.rng.between(1, 6)).for_each(|_| ops.push(self.random_write()));
         ops
@@ -117,36 +117,28 @@ impl ZkGenerator<'_> {
     fn bulk_create(&mut self) -> Vec<(i32, Vec<u8>)> {
         let (parent, flags) = (self.random_parent(), i32::from(self.rng.chance(0.8)));
         let (count, first) = (self.rng.between(1, self.bulk_max), self.rng.below(10_000));
-        let path = |n| [&parent[..], format!("/e{}-{:05}", self.client_id, first + n).as_bytes()].concat();
-        (0..count).map(|n| (op::CREATE, create_record(&path(n), b"", acl::OPEN, flags))).collect()
+        let path = |offset| [&parent[..], format!("/e{}-{:05}", self.client_id, first + offset).as_bytes()].concat();
+        (0..count).map(|offset| (op::CREATE, create_record(&path(offset), b"", acl::OPEN, flags))).collect()
     }
 
     /// Creates or deletes the znodes that define a folder's quota.
     fn quota_ops(&mut self) -> Vec<(i32, Vec<u8>)> {
-        let quota_path = [&b"/zookeeper/quota"[..], &self.random_parent()[..]].concat();
+        let quota_path = self.random_quota_path();
         let names = ["", "/zookeeper_limits", "/zookeeper_stats"];
         let mut paths = names.map(|name| [&quota_path[..], name.as_bytes()].concat());
         if self.rng.chance(0.4) {
             paths.reverse();
-            return paths.map(|path| (op::DELETE, versioned_record(&path, -1))).into();
+            return paths.map(|path| (op::DELETE, path_and_int_record(&path, -1))).into();
         }
         let (count, bytes) = (self.rng.below(60), self.rng.below(6_000));
         let limits = format!("count=-1,bytes=-1=;byteHardLimit={bytes};countHardLimit={count}");
         let data = ["", &limits, "count=0,bytes=0"];
-        paths
-            .iter()
-            .zip(data)
-            .map(|(path, data)| (op::CREATE, create_record(path, data.as_bytes(), acl::OPEN, 0)))
-            .collect()
+        let create = |(path, data): (&Vec<u8>, &str)| (op::CREATE, create_record(path, data.as_bytes(), acl::OPEN, 0));
+        paths.iter().zip(data).map(create).collect()
     }
 
     pub fn generate(&mut self) -> ZkAction {
-        let read = |code, path: &[u8], watch: bool| {
-            let mut record = Vec::new();
-            record.put_bytes(path);
-            record.put_bool(watch);
-            ZkAction::Read(code, record, watch)
-        };
+        let read = |code, path: &[u8], watch| ZkAction::Read(code, read_record(path, watch), watch);
         let watch = self.rng.chance(0.4);
         match self.rng.below(100) {
             0..28 => {
@@ -158,7 +150,7 @@ impl ZkGenerator<'_> {
             42..44 => {
                 // Delete the znodes that the client has seen most recently.
                 let targets = self.known_znodes.iter().rev().take(self.bulk_max as usize);
-                multi_action(&targets.map(|(path, _)| (op::DELETE, versioned_record(path, -1))).collect::<Vec<_>>())
+                multi_action(&targets.map(|(path, _)| (op::DELETE, path_and_int_record(path, -1))).collect::<Vec<_>>())
             }
             44..47 => multi_action(&self.quota_ops()),
             47..50 => {
@@ -175,11 +167,7 @@ impl ZkGenerator<'_> {
             74..84 => read(*self.rng.pick(&[op::GET_CHILDREN, op::GET_CHILDREN2]), &self.random_parent(), watch),
             84 => read(op::GET_CHILDREN2, b"/", watch),
             85 => read(op::GET_DATA, b"/zookeeper/config", watch),
-            86 => read(
-                op::GET_DATA,
-                &[&b"/zookeeper/quota"[..], &self.random_parent()[..], b"/zookeeper_stats"].concat(),
-                false,
-            ),
+            86 => read(op::GET_DATA, &[&self.random_quota_path()[..], b"/zookeeper_stats"].concat(), false),
             87..89 => read(op::GET_ACL, &self.random_znode().0, false),
             89 => read(op::GET_EPHEMERALS, b"/", false),
             90 => read(op::GET_ALL_CHILDREN_NUMBER, &self.random_parent(), false),
@@ -188,22 +176,6 @@ impl ZkGenerator<'_> {
             _ => ZkAction::CloseSession,
         }
     }
-}
-
-fn create_record(path: &[u8], data: &[u8], acl_bytes: &[u8], flags: i32) -> Vec<u8> {
-    let mut record = Vec::new();
-    record.put_bytes(path);
-    record.put_bytes(data);
-    record.extend_from_slice(acl_bytes);
-    record.put_i32(flags);
-    record
-}
-
-fn versioned_record(path: &[u8], version: i32) -> Vec<u8> {
-    let mut record = Vec::new();
-    record.put_bytes(path);
-    record.put_i32(version);
-    record
 }
 
 fn multi_action(ops: &[(i32, Vec<u8>)]) -> ZkAction {

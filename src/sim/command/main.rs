@@ -23,25 +23,25 @@ pub struct Args {
     #[arg(long, conflicts_with_all = ["seeds", "first"])]
     pub seed: Option<u64>,
     /// Run worlds with ZooKeeper sessions. Each kind of world has its own seeds.
-    #[arg(long)]
+    #[arg(long, group = "scenario")]
     pub sessions: bool,
     /// Run worlds with clients of the native door.
-    #[arg(long, conflicts_with = "sessions")]
+    #[arg(long, group = "scenario")]
     pub native: bool,
     /// Run worlds with clients of the etcd door.
-    #[arg(long, conflicts_with_all = ["sessions", "native"])]
+    #[arg(long, group = "scenario")]
     pub etcd: bool,
     /// Run worlds with clients of the Consul door.
-    #[arg(long, conflicts_with_all = ["sessions", "native", "etcd"])]
+    #[arg(long, group = "scenario")]
     pub consul: bool,
     /// Run worlds with clients of the native door, on machines with several cores.
-    #[arg(long, conflicts_with_all = ["sessions", "native", "etcd", "consul"])]
+    #[arg(long, group = "scenario")]
     pub cores: bool,
     /// Run worlds with unauthenticated peers that try to impersonate members.
-    #[arg(long, conflicts_with_all = ["sessions", "native", "etcd", "consul", "cores"])]
+    #[arg(long, group = "scenario")]
     pub outsiders: bool,
     /// Run worlds in which clients of all doors use each node from the moment it starts.
-    #[arg(long, conflicts_with_all = ["sessions", "native", "etcd", "consul", "cores", "outsiders"])]
+    #[arg(long, group = "scenario")]
     pub first_seconds: bool,
     /// Print every event; needs --seed.
     #[arg(long, requires = "seed")]
@@ -59,23 +59,19 @@ const COVERAGE_SEEDS_MIN: u64 = 300;
 
 /// Exits with status 1 if a seed fails.
 fn main() -> ExitCode {
-    // SAFETY: restores the default action of a signal before any other thread runs, so that a closed pipe ends the trace quietly.
+    // SAFETY: restores the default action of a signal before any other thread runs, so that a closed pipe ends the
+    // trace quietly.
     unsafe { libc::signal(libc::SIGPIPE, libc::SIG_DFL) };
-    let Err(failure) = run(clap::Parser::parse()) else { return ExitCode::SUCCESS };
+    retain_freed_memory();
+    let args: Args = clap::Parser::parse();
+    let result = args.seed.map_or_else(|| args.sweep(), |seed| args.run_one(seed));
+    let Err(failure) = result else { return ExitCode::SUCCESS };
     eprintln!("quorate-sim: {failure}");
     ExitCode::FAILURE
 }
 
-fn run(args: Args) -> Result<()> {
-    retain_freed_memory();
-    match args.seed {
-        Some(seed) => args.run_one(seed),
-        None => args.sweep(),
-    }
-}
-
-/// Keeps freed memory in the process for the disks of the next world. Returning it to the kernel in between took a quarter of the
-/// time.
+/// Keeps freed memory in the process for the disks of the next world. Returning it to the kernel in between took a
+/// quarter of the time.
 fn retain_freed_memory() {
     for option in [libc::M_MMAP_THRESHOLD, libc::M_TRIM_THRESHOLD] {
         // SAFETY: sets two options of the allocator before any other thread runs.
@@ -93,7 +89,7 @@ impl Args {
     fn scenario(&self) -> Scenario {
         let flags = [
             (self.sessions, Scenario::Sessions),
-            (self.native, Scenario::Realms),
+            (self.native, Scenario::Native),
             (self.etcd, Scenario::Etcd),
             (self.consul, Scenario::Consul),
             (self.cores, Scenario::Cores),
@@ -105,11 +101,11 @@ impl Args {
 
     fn sweep(&self) -> Result<()> {
         let scenario = self.scenario();
-        let started = Instant::now();
+        let started_at = Instant::now();
         let seeds = self.first..self.first + self.seeds;
-        let (mut completed, mut failures, mut stats) = (0, 0, Stats::default());
+        let (mut completed_count, mut failures, mut stats) = (0, 0, Stats::default());
         for (seed, result) in threads::Sweep::new(scenario, seeds, self.threads) {
-            completed += 1;
+            completed_count += 1;
             if let Ok(run) = &result {
                 stats.add(&run.stats);
             }
@@ -119,15 +115,15 @@ impl Args {
             }
         }
         print!("{stats}");
-        let missing: Vec<&str> =
+        let missing_counters: Vec<&str> =
             stats.required_counters(scenario).iter().filter(|(_, count)| *count == 0).map(|(name, _)| *name).collect();
-        let seconds = started.elapsed().as_secs_f64();
-        println!("{seconds:.1} s, {:.1} seeds/s", completed as f64 / seconds);
-        if self.seeds >= COVERAGE_SEEDS_MIN && !missing.is_empty() {
-            println!("never happened: {}", missing.join(", "));
+        let seconds = started_at.elapsed().as_secs_f64();
+        println!("{seconds:.1} s, {:.1} seeds/s", completed_count as f64 / seconds);
+        if self.seeds >= COVERAGE_SEEDS_MIN && !missing_counters.is_empty() {
+            println!("never happened: {}", missing_counters.join(", "));
             failures += 1;
         }
-        println!("{completed} seeds, {failures} failures");
+        println!("{completed_count} seeds, {failures} failures");
         exit_result(failures)
     }
 }
@@ -141,16 +137,16 @@ fn exit_result(failures: u64) -> Result<()> {
 }
 
 /// Prints a failure. Returns whether there was one.
-fn report_failure(scenario: Scenario, seed: u64, result: &Result<RunResult, String>) -> bool {
+fn report_failure(scenario: Scenario, seed: u64, result: &Result<RunResult>) -> bool {
     let failure = match result {
-        Ok(run) => run.failure.as_ref(),
-        Err(failure) => Some(failure),
+        Ok(run) => run.failure.clone(),
+        Err(panic) => Some(panic.to_string()),
     };
-    if let Some(failure) = failure {
+    if let Some(failure) = &failure {
         let flag = match scenario {
             Scenario::Plain => "",
             Scenario::Sessions => " --sessions",
-            Scenario::Realms => " --native",
+            Scenario::Native => " --native",
             Scenario::Etcd => " --etcd",
             Scenario::Consul => " --consul",
             Scenario::Cores => " --cores",

@@ -5,10 +5,11 @@ use std::ops::Range;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::{panic, thread};
 
+use anyhow::{Result, anyhow};
 use quorate_sim::run::{self, RunResult, Scenario};
 
 /// A seed with the result of its world, or with the message of a panic.
-type SeedResult = (u64, Result<RunResult, String>);
+type SeedResult = (u64, Result<RunResult>);
 
 thread_local! {
     /// The seed that this thread runs.
@@ -20,26 +21,26 @@ pub struct Sweep {
     scenario: Scenario,
     seeds: Range<u64>,
     threads: usize,
-    running: usize,
+    running_count: usize,
     sender: Sender<SeedResult>,
     results: Receiver<SeedResult>,
 }
 
 impl Sweep {
-    /// A panic would abort the process, so this installs a panic hook that reports the panic and parks its thread forever. Call it
-    /// only once per process, because the hook cannot be replaced while a thread is inside it.
+    /// A panic would abort the process, so this installs a panic hook that reports the panic and parks its thread
+    /// forever. Call it only once per process, because the hook cannot be replaced while a thread is inside it.
     pub fn new(scenario: Scenario, seeds: Range<u64>, threads: usize) -> Sweep {
         let (sender, results) = mpsc::channel();
         let panic_sender = sender.clone();
         panic::set_hook(Box::new(move |info| {
             let location = info.location().map(|location| format!("{}:{}", location.file(), location.line()));
             let message = info.payload_as_str().unwrap_or("a panic without a message");
-            let _ = panic_sender.send((SEED.get(), Err(format!("{message} ({})", location.unwrap_or_default()))));
+            let _ = panic_sender.send((SEED.get(), Err(anyhow!("{message} ({})", location.unwrap_or_default()))));
             loop {
                 thread::park();
             }
         }));
-        Sweep { scenario, seeds, threads: threads.max(1), running: 0, sender, results }
+        Sweep { scenario, seeds, threads: threads.max(1), running_count: 0, sender, results }
     }
 }
 
@@ -47,15 +48,15 @@ impl Iterator for Sweep {
     type Item = SeedResult;
 
     fn next(&mut self) -> Option<SeedResult> {
-        for seed in self.seeds.by_ref().take(self.threads - self.running) {
+        for seed in self.seeds.by_ref().take(self.threads - self.running_count) {
             let (scenario, sender) = (self.scenario, self.sender.clone());
             thread::spawn(move || {
                 SEED.set(seed);
                 let _ = sender.send((seed, Ok(run::run(scenario, seed, false))));
             });
-            self.running += 1;
+            self.running_count += 1;
         }
-        self.running = self.running.checked_sub(1)?;
+        self.running_count = self.running_count.checked_sub(1)?;
         self.results.recv().ok()
     }
 }

@@ -19,7 +19,7 @@ impl BlockingDisk for VirtualDisk {
     }
 
     fn read(&mut self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault> {
-        if self.crashed {
+        if self.has_crashed {
             return Err(fault("read", file, offset, "the machine is down"));
         }
         self.finish_read(file, offset, buf)
@@ -27,24 +27,24 @@ impl BlockingDisk for VirtualDisk {
 
     fn write(&mut self, file: File, offset: u64, block: &Block) -> Result<(), DiskFault> {
         assert!(offset.is_multiple_of(PAGE as u64), "{file}: a direct write at {offset} is not aligned to a page");
-        if !self.crashed && self.tick_crash_countdown() {
+        if !self.has_crashed && self.tick_crash_countdown() {
             self.persist_at_crash(file, offset, block);
         }
-        if self.crashed {
+        if self.has_crashed {
             return Err(fault("write", file, offset, "the machine is down"));
         }
         self.finish_write(file, offset, block)
     }
 
     fn create(&mut self, file: File, len: u64) -> Result<(), DiskFault> {
-        if self.crashed || self.tick_crash_countdown() {
+        if self.has_crashed || self.tick_crash_countdown() {
             return Err(fault("create", file, 0, "the machine is down"));
         }
         self.finish_create(file, len)
     }
 
     fn remove(&mut self, file: File) -> Result<(), DiskFault> {
-        if self.crashed || self.tick_crash_countdown() {
+        if self.has_crashed || self.tick_crash_countdown() {
             return Err(fault("remove", file, 0, "the machine is down"));
         }
         self.contents.remove(&file);

@@ -6,11 +6,11 @@ use quorate_base::{Block, Nanos, PAGE};
 use super::{DiskOp, SECTOR, VirtualDisk};
 
 impl VirtualDisk {
-    /// Simulates a power loss or a process crash. After a process crash, the kernel may still finish the pending writes. In both
-    /// cases, no pending operation reports completion.
+    /// Simulates a power loss or a process crash. After a process crash, the kernel may still finish the pending
+    /// writes. In both cases, no pending operation reports completion.
     pub fn crash(&mut self, is_power_loss: bool) {
         self.outbox.clear();
-        self.crashed = false;
+        self.has_crashed = false;
         self.writes_until_crash = None;
         self.persist_late_writes(self.now);
         if is_power_loss {
@@ -27,9 +27,10 @@ impl VirtualDisk {
                     if is_power_loss {
                         self.persist_at_crash(file, offset, &block);
                     } else if self.rng.chance(0.3) {
-                        // The delay is up to about one election timeout, so half of these writes land after the restart.
+                        // The delay is up to about one election timeout, so half of these writes land after the
+                        // restart.
                         let persists_at = self.now.plus(Nanos(self.rng.below(500_000_000)));
-                        self.fault_stats.late += 1;
+                        self.fault_stats.late_writes += 1;
                         self.late_writes.push((persists_at, file, offset, block));
                     } else if self.persists_all_writes || self.rng.chance(0.6) {
                         self.persist(file, offset, block.padded(), |_| true);
@@ -65,19 +66,18 @@ impl VirtualDisk {
         }
     }
 
+    /// Persists all, some or none of the sectors of an interrupted write.
     pub(super) fn persist_at_crash(&mut self, file: File, offset: u64, block: &Block) {
         if self.persists_all_writes {
             self.persist(file, offset, block.padded(), |_| true);
         } else if self.rng.chance(self.options.tear_chance) {
-            self.fault_stats.torn += 1;
+            self.fault_stats.torn_writes += 1;
             let keep_chance = self.rng.next_f64();
             let sectors = block.padded().len() / SECTOR;
             let kept_sectors: Vec<bool> = (0..sectors).map(|_| self.rng.chance(keep_chance)).collect();
             self.persist(file, offset, block.padded(), |sector| kept_sectors[sector]);
         } else if self.rng.chance(0.5) {
             self.persist(file, offset, block.padded(), |_| true);
-        } else {
-            self.fault_stats.vanished += 1;
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Undamaged copies of the extents that a disk has reported as written.
 //!
-//! The oracles read checkpoints from this store, so that a bug in the node is never mistaken for a disk fault. Blocking reads of
-//! leaves also use it, because a damaged leaf would terminate the simulator's own process. All other reads are subject to the
-//! disk's faults.
+//! The oracles read checkpoints from this store, so that a bug in the node is never mistaken for a disk fault. Blocking
+//! reads of leaves also use it, because a damaged leaf would terminate the simulator's own process. All other reads are
+//! subject to the disk's faults.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;

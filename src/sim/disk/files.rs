@@ -7,8 +7,8 @@ use super::{VirtualDisk, fault};
 
 impl VirtualDisk {
     pub(super) fn finish_create(&mut self, file: File, len: u64) -> Result<(), DiskFault> {
-        // A new snapshot reuses a removed snapshot file (`spare`) if there is one, and then needs no extra space.
-        let reuses_spare = self.spare.is_some() && file.snapshot_index().is_some();
+        // A new snapshot reuses a removed snapshot file (`spare_file`) if there is one, and then needs no extra space.
+        let reuses_spare = self.spare_file.is_some() && file.snapshot_index().is_some();
         if !reuses_spare && !self.has_space((len as usize).max(PAGE)) {
             return Err(fault("create", file, 0, "no space left on device"));
         }
@@ -16,8 +16,8 @@ impl VirtualDisk {
             self.fault_stats.errors += 1;
             return Err(fault("create", file, 0, "input/output error"));
         }
-        let spare = self.spare.take_if(|_| file.snapshot_index().is_some());
-        self.contents.insert(file, spare.unwrap_or_else(|| vec![0; len as usize]));
+        let spare_file = self.spare_file.take_if(|_| file.snapshot_index().is_some());
+        self.contents.insert(file, spare_file.unwrap_or_else(|| vec![0; len as usize]));
         Ok(())
     }
 
@@ -31,13 +31,13 @@ impl VirtualDisk {
         Ok(())
     }
 
-    /// Removes a file. Like the real runtime, keeps one removed snapshot file in `spare` for reuse, and cuts off its last page to
+    /// Removes a file. Like the real runtime, keeps one removed snapshot file for reuse, and cuts off its last page to
     /// invalidate it.
     pub(super) fn remove_file(&mut self, file: File) {
         let Some(mut image) = self.contents.remove(&file) else { return };
-        if file.snapshot_index().is_some() && self.spare.is_none() {
+        if file.snapshot_index().is_some() && self.spare_file.is_none() {
             image.truncate(image.len().saturating_sub(PAGE));
-            self.spare = Some(image);
+            self.spare_file = Some(image);
         }
     }
 }

@@ -27,28 +27,18 @@ fn a_write_is_invisible_until_it_completes() {
 
 #[test]
 fn a_crash_tears_writes_only_at_sector_boundaries() {
-    let mut kinds = [false; 3];
+    let mut outcomes = BTreeSet::new();
     for seed in 0..200 {
         let mut disk = new_disk(seed);
         Disk::write(&mut disk, 1, File::Segment(0), PAGE as u64, page(9));
         disk.crash(true);
         let image = &disk.contents()[&File::Segment(0)];
-        let persisted: Vec<bool> = image[PAGE..2 * PAGE]
-            .chunks(SECTOR)
-            .map(|sector| {
-                assert!(sector.iter().all(|&b| b == sector[0]), "seed {seed}: torn inside a sector");
-                sector[0] == 9
-            })
-            .collect();
-        let kind = if persisted.iter().all(|&is_persisted| is_persisted) {
-            0
-        } else {
-            1 + usize::from(persisted.contains(&true))
-        };
-        kinds[kind] = true;
-        assert!(image[..PAGE].iter().chain(&image[2 * PAGE..]).all(|&b| b == 0));
+        let sectors = || image[PAGE..2 * PAGE].chunks(SECTOR);
+        assert!(sectors().all(|sector| sector == [0; SECTOR] || sector == [9; SECTOR]), "seed {seed}: a torn sector");
+        outcomes.insert((sectors().any(|sector| sector[0] == 0), sectors().any(|sector| sector[0] == 9)));
+        assert!(image[..PAGE].iter().chain(&image[2 * PAGE..]).all(|&byte| byte == 0));
     }
-    assert_eq!(kinds, [true; 3], "complete, lost and torn writes must all occur");
+    assert_eq!(outcomes.len(), 3, "complete, lost and torn writes must all occur");
 }
 
 #[test]
@@ -61,7 +51,7 @@ fn writes_complete_in_any_order() {
 }
 
 #[test]
-fn later_writes_overtake_a_held_write() {
+fn later_writes_overtake_a_delayed_write() {
     let mut disk = new_disk(5);
     let until = Nanos::from_millis(900);
     disk.options.delay_writes_until = Some(until);
@@ -70,21 +60,18 @@ fn later_writes_overtake_a_held_write() {
     assert!((1..20).contains(&delayed_count), "only some writes must be delayed: {delayed_count}");
     disk.outbox.clear();
     Disk::write(&mut disk, 20, File::Superblock, 0, page(2));
-    assert!(
-        disk.outbox.iter().all(|(completes_at, _)| *completes_at < until),
-        "the superblock says meanwhile what was cut"
-    );
+    assert!(disk.outbox[0].0 < until, "a superblock write is not delayed");
 }
 
 #[test]
 fn recovery_crashes_at_the_chosen_write() {
     let mut disk = new_disk(4);
     disk.writes_until_crash = Some(2);
-    for n in 0..5 {
-        let result = BlockingDisk::write(&mut disk, File::Segment(0), n * PAGE as u64, &page(1));
-        assert_eq!(result.is_ok(), n < 2);
+    for page_number in 0..5 {
+        let result = BlockingDisk::write(&mut disk, File::Segment(0), page_number * PAGE as u64, &page(1));
+        assert_eq!(result.is_ok(), page_number < 2);
     }
-    assert!(disk.crashed);
+    assert!(disk.has_crashed);
     disk.crash(true);
     BlockingDisk::write(&mut disk, File::Segment(0), 0, &page(1)).unwrap();
 }
@@ -101,8 +88,8 @@ fn the_disk_corrupts_data_only_where_the_atlas_allows() {
     disk.atlas = FaultAtlas::everything();
     BlockingDisk::write(&mut disk, File::Segment(0), 0, &page(6)).unwrap();
     BlockingDisk::read(&mut disk, File::Segment(0), 0, &mut read_back).unwrap();
-    let flipped_bits = read_back.iter().map(|b| (b ^ 5).count_ones()).sum::<u32>();
-    assert_eq!((flipped_bits, disk.fault_stats.lost, disk.fault_stats.flipped), (1, 1, 1));
+    let flipped_bits = read_back.iter().map(|byte| (byte ^ 5).count_ones()).sum::<u32>();
+    assert_eq!((flipped_bits, disk.fault_stats.lost_writes, disk.fault_stats.bit_flips), (1, 1, 1));
 }
 
 #[test]

@@ -16,7 +16,7 @@ const NO_ACTIONS: Bounds = Bounds {
 #[test]
 fn exhaustive_search_of_a_proposal_with_two_members() {
     let outcome = explore(Bounds { nodes: 2, timeouts: 1, proposals: 1, ..NO_ACTIONS }).unwrap();
-    assert!(outcome.exhausted && outcome.states_with_leader > 0, "{outcome:?}");
+    assert!(outcome.is_exhaustive && outcome.states_with_leader > 0, "{outcome:?}");
 }
 
 /// Two members go through elections, a proposal and a crash, in every order.
@@ -25,7 +25,7 @@ fn exhaustive_search_of_a_proposal_with_two_members() {
 fn exhaustive_search_of_two_members_with_a_crash() {
     let outcome =
         explore(Bounds { nodes: 2, timeouts: 2, proposals: 1, crashes: 1, max_states: 100_000, ..NO_ACTIONS }).unwrap();
-    assert!(outcome.exhausted && outcome.states_with_leader > 0, "{outcome:?}");
+    assert!(outcome.is_exhaustive && outcome.states_with_leader > 0, "{outcome:?}");
 }
 
 /// Three members elect a leader and synchronize their logs.
@@ -33,7 +33,7 @@ fn exhaustive_search_of_two_members_with_a_crash() {
 #[ignore = "exhaustive: visits tens of thousands of states"]
 fn exhaustive_search_of_an_election_among_three() {
     let outcome = explore(Bounds { timeouts: 1, ..NO_ACTIONS }).unwrap();
-    assert!(outcome.exhausted && outcome.states_with_leader > 0, "{outcome:?}");
+    assert!(outcome.is_exhaustive && outcome.states_with_leader > 0, "{outcome:?}");
 }
 
 /// A voter loses its disk, and with it its promises, during two elections. No epoch may get two leaders.
@@ -52,8 +52,8 @@ fn a_voter_that_lost_its_disk_is_readmitted() {
     assert!(outcome.states_with_leader > 0 && outcome.states_with_change > 0, "{outcome:?}");
 }
 
-/// A voter becomes a learner and a voter again. Old and new majorities must intersect. Two elections, two changes and a crash
-/// give too many states for a test, so each search lowers one of these bounds.
+/// A voter becomes a learner and a voter again. Old and new majorities must intersect. Two elections, two changes and a
+/// crash give too many states for a test, so each search lowers one of these bounds.
 #[test]
 #[ignore = "exhaustive: visits tens of thousands of states"]
 fn exhaustive_search_of_changes_with_two_members() {
@@ -65,9 +65,7 @@ fn exhaustive_search_of_changes_with_two_members() {
     ];
     for bounds in reduced_bounds {
         let outcome = explore(bounds).unwrap();
-        assert!(
-            outcome.exhausted && outcome.states_with_leader > 0 && outcome.states_with_change > 0,
-            "{bounds:?}: {outcome:?}"
-        );
+        assert!(outcome.is_exhaustive, "{bounds:?}: {outcome:?}");
+        assert!(outcome.states_with_leader > 0 && outcome.states_with_change > 0, "{bounds:?}: {outcome:?}");
     }
 }

@@ -1,17 +1,11 @@
 //! Datagrams between machines. Each may be lost, duplicated or reordered.
 
-use std::collections::BTreeMap;
-
 use quorate_base::NodeId;
 use quorate_base::ports::{Datagrams, Listener};
 
 use crate::net::{NetTask, OwnedNetEvent, VirtualNet, address, node_at};
 
-/// The datagrams in flight, by id.
-#[derive(Default)]
-pub struct InFlightDatagrams(BTreeMap<u64, Datagram>);
-
-struct Datagram {
+pub struct Datagram {
     from: NodeId,
     to: NodeId,
     listener: Listener,
@@ -28,15 +22,15 @@ impl VirtualNet {
             for _ in usize::from(is_lost)..1 + usize::from(is_duplicated) {
                 self.last_id += 1;
                 let due_at = self.now.plus(self.random_delay());
-                self.datagrams.0.insert(self.last_id, Datagram { from, to, listener, bytes: bytes.to_vec() });
+                self.datagrams.insert(self.last_id, Datagram { from, to, listener, bytes: bytes.to_vec() });
                 self.outbox.push((due_at, NetTask::Datagram(self.last_id)));
             }
         }
     }
 
     pub(super) fn deliver_datagram(&mut self, id: u64) -> Option<(NodeId, OwnedNetEvent)> {
-        let Datagram { from, to, listener, bytes } = self.datagrams.0.remove(&id)?;
-        if self.is_cut(from, to) || !self.hosts.get(&to).is_some_and(|host| host.up) {
+        let Datagram { from, to, listener, bytes } = self.datagrams.remove(&id)?;
+        if self.is_cut(from, to) || !self.hosts.get(&to).is_some_and(|host| host.is_up) {
             return None;
         }
         let mut datagrams = Datagrams::default();

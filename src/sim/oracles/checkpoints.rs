@@ -1,5 +1,5 @@
-//! Invariants 39 to 43: checkpoints match the state and stay intact while retained, commands find their leaves in memory, deltas
-//! reproduce the sender's state, and read views stay readable.
+//! Invariants 39 to 43: checkpoints match the state and stay intact while retained, commands find their leaves in
+//! memory, deltas reproduce the sender's state, and read views stay readable.
 
 use std::ops::Bound;
 
@@ -14,7 +14,8 @@ use quorate_state::Table;
 use super::{Oracles, is_intact};
 use crate::disk::VirtualDisk;
 
-/// A read view is verified after this many checkpoints. By then its extent slots would have been reused if they were not pinned.
+/// A read view is verified after this many checkpoints. By then its extent slots would have been reused if they were
+/// not pinned.
 const READ_VIEW_AGE: u8 = 5;
 
 /// Decodes a checkpoint root. Returns `None` if the file is damaged.
@@ -50,8 +51,8 @@ impl Oracles {
                 bail!("43: a read view of node {node_id} has changed since it was created");
             }
         }
-        // Skip an index that has two files, because one may be a damaged root that the other replaces. Also skip corrupted files,
-        // because rolled-back pages can form an intact root that was removed long ago.
+        // Skip an index that has two files, because one may be a damaged root that the other replaces. Also skip
+        // corrupted files, because rolled-back pages can form an intact root that was removed long ago.
         let is_corrupted = |index| {
             [File::Snapshot(index), File::AltSnapshot(index)].iter().any(|file| disk.corrupted_files.contains(file))
         };
@@ -66,16 +67,14 @@ impl Oracles {
                 extents.get(&locate(slot, root.extent_bytes)).is_none_or(|bytes| hash64(bytes) != checksum)
             };
             if let Some(extent) = root.extents.iter().find(|extent| is_lost(extent.slot, extent.checksum)) {
-                bail!(
-                    "40: node {node_id} counts its checkpoint at {}, but slot {} lacks its extent",
-                    root.index,
-                    extent.slot
-                );
+                let (index, slot) = (root.index, extent.slot);
+                bail!("40: node {node_id} counts its checkpoint at {index}, but slot {slot} lacks its extent");
             }
         }
         let Some(root) = root_at(newest.index) else { return Ok(()) };
-        let loaded = checkpoints::load(newest, &root, |file, offset, buf| disk.extent_store.read(file, offset, buf));
-        let mut machine = loaded.map_err(|error| anyhow!("39: node {node_id}: {error}"))?;
+        let load_result =
+            checkpoints::load(newest, &root, |file, offset, buf| disk.extent_store.read(file, offset, buf));
+        let mut machine = load_result.map_err(|error| anyhow!("39: node {node_id}: {error}"))?;
         self.check_digest(node_id, newest.index, machine.digest())
     }
 }

@@ -1,22 +1,25 @@
-//! The ZooKeeper workload that tests sessions. It checks responses and events against ZooKeeper's guarantees to a client, without
-//! access to the log.
+//! The ZooKeeper workload that tests sessions. It checks responses and events against ZooKeeper's guarantees to a
+//! client, without access to the log.
 
 use std::collections::BTreeMap;
 
+use anyhow::{Result, bail, ensure};
 use quorate_base::{Nanos, Rng};
 use quorate_realms::tree::acl;
 use quorate_realms::tree::jute::{Reader, Stat, Write};
 use quorate_realms::tree::ops::{code, op};
 
-use super::SessionStats;
-use crate::zk_session::{Frame, Session, malformed};
+use crate::stats::Stats;
+use crate::zk_session::{Frame, Session, create_record, malformed, path_and_int_record, read_record, set_data_record};
 
-const PATHS: u64 = 4;
+const SHARED_PATH_COUNT: u64 = 4;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Request {
+    /// A path, and whether the znode is ephemeral.
     Create(String, bool),
     Set(String),
+    /// A path, and whether the read sets a watch.
     Get(String, bool),
     /// Reads one of the session's ephemeral znodes, which must exist.
     GetEphemeral(String),
@@ -34,7 +37,7 @@ struct PersistentWatch {
     /// The version at which the path was last read.
     last_version: Option<i32>,
     /// The number of events since that read. `last_event_zxid` is the zxid of the last event.
-    events: i32,
+    event_count: i32,
     last_event_zxid: i64,
 }
 
@@ -58,7 +61,8 @@ pub struct Client {
     pub index: usize,
     pub rng: Rng,
     pub(super) session: Session<Request>,
-    is_disconnected: bool,
+    /// The client is disconnected or wants to disconnect.
+    pub is_disconnected: bool,
     /// One-time watches that have not fired, by path, with the znode's mzxid when the watch was set.
     watches: BTreeMap<String, i64>,
     persistent_watches: BTreeMap<String, PersistentWatch>,
@@ -66,15 +70,10 @@ pub struct Client {
     last_mzxids: BTreeMap<String, i64>,
     ephemerals: Vec<String>,
     pub unknown_creates: Vec<UnknownCreate>,
-    acked_zxid: i64,
     /// The zxid of this client's last acknowledged `SetData`.
     pub last_write_zxid: i64,
     /// When the client last received bytes.
     pub received_at: Nanos,
-}
-
-fn path(n: u64) -> String {
-    format!("/r{n}")
 }
 
 impl Client {
@@ -89,15 +88,9 @@ impl Client {
             last_mzxids: BTreeMap::new(),
             ephemerals: Vec::new(),
             unknown_creates: Vec::new(),
-            acked_zxid: 0,
             last_write_zxid: 0,
             received_at: Nanos(0),
         }
-    }
-
-    /// Whether the client is disconnected or wants to disconnect.
-    pub fn is_disconnected(&self) -> bool {
-        self.is_disconnected
     }
 
     pub fn has_pending(&self) -> bool {
@@ -119,17 +112,16 @@ impl Client {
         self.ephemerals.iter().filter(|_| self.session.is_idle())
     }
 
-    /// Returns the bytes to send: new requests with probability `request_rate`, or else a ping if one is due. `acked_zxid` is the zxid of the
-    /// last write acknowledged to any client.
+    /// Returns the bytes to send: new requests with probability `request_rate`, or else a ping if one is due.
+    /// `acked_zxid` is the zxid of the last write acknowledged to any client.
     pub fn next_requests(&mut self, now: Nanos, request_rate: f64, acked_zxid: i64) -> Vec<u8> {
-        self.acked_zxid = acked_zxid;
         let mut out = Vec::new();
         if request_rate > 0.0 && self.session.pending.len() < 6 && self.rng.chance(request_rate) {
-            self.send_random_request(now, &mut out);
-            // Pipeline several requests. This exposed a bug with seed 1: a ping between two writes showed a higher zxid than the
-            // second write.
+            self.send_random_request(now, acked_zxid, &mut out);
+            // Pipeline several requests. This exposed a bug with seed 1: a ping between two writes showed a higher zxid
+            // than the second write.
             while self.session.pending.len() < 6 && self.rng.chance(0.4) {
-                self.send_random_request(now, &mut out);
+                self.send_random_request(now, acked_zxid, &mut out);
             }
         } else if self.session.is_ping_due(now) && self.session.pending.len() < 8 {
             self.session.send(now, &mut out, op::PING, &[], Request::Ping);
@@ -153,166 +145,134 @@ impl Client {
     }
 
     /// Checks that a path's mzxid never decreases from one response to the next, and that a write increases it.
-    fn check_mzxid(&mut self, path: &str, mzxid: i64, is_write: bool) -> Result<(), String> {
-        match self.last_mzxids.insert(path.to_owned(), mzxid) {
-            Some(previous) if mzxid < previous + i64::from(is_write) => {
-                let action = if is_write { "written at" } else { "read at" };
-                Err(format!(
-                    "13: client {}: {path} was {action} {mzxid}, but the client had seen it at {previous}",
-                    self.index
-                ))
-            }
-            _ => Ok(()),
-        }
+    fn check_mzxid(&mut self, path: &str, mzxid: i64, is_write: bool) -> Result<()> {
+        let Some(previous) = self.last_mzxids.insert(path.to_owned(), mzxid) else { return Ok(()) };
+        let action = if is_write { "written" } else { "read" };
+        let min_mzxid = previous + i64::from(is_write);
+        ensure!(mzxid >= min_mzxid, "13: {path} was {action} at {mzxid}, but the client had seen it at {previous}");
+        Ok(())
     }
 
     /// Returns the first bytes to send on a new connection.
     pub fn connect(&mut self, now: Nanos) -> Vec<u8> {
-        (self.is_disconnected, self.received_at) = (false, now);
+        self.is_disconnected = false;
+        self.received_at = now;
         let mut out = self.session.handshake();
         // Like a real client library, restore the watches right after the handshake request.
         if self.session.id != 0 && !(self.watches.is_empty() && self.persistent_watches.is_empty()) {
-            // Reset the event counts, because persistent watches get no events for changes that they missed while disconnected.
+            // Reset the event counts, because persistent watches get no events for changes that they missed while
+            // disconnected.
             self.persistent_watches.values_mut().for_each(|watch| *watch = PersistentWatch::default());
             let one_time_watches = self.watches.keys().map(String::as_bytes).collect();
             let persistent_watches = self.persistent_watches.keys().map(String::as_bytes).collect();
             let (code, count) =
                 if self.persistent_watches.is_empty() { (op::SET_WATCHES, 3) } else { (op::SET_WATCHES2, 5) };
-            let record = self
-                .session
-                .encode_set_watches(&[one_time_watches, vec![], vec![], persistent_watches, vec![]][..count]);
+            let lists = [one_time_watches, vec![], vec![], persistent_watches, vec![]];
+            let record = self.session.encode_set_watches(&lists[..count]);
             self.session.send(now, &mut out, code, &record, Request::SetWatches);
         }
         out
     }
 
-    fn send_random_request(&mut self, now: Nanos, out: &mut Vec<u8>) {
-        let znode_path = path(self.rng.below(PATHS));
-        let mut record = Vec::new();
-        match self.rng.below(100) {
+    fn send_random_request(&mut self, now: Nanos, acked_zxid: i64, out: &mut Vec<u8>) {
+        let mut path = format!("/r{}", self.rng.below(SHARED_PATH_COUNT));
+        let (opcode, record, request) = match self.rng.below(100) {
             0..40 => {
                 let watch = self.rng.chance(0.5);
-                record.put_bytes(znode_path.as_bytes());
-                record.put_bool(watch);
-                self.session.send(now, out, op::GET_DATA, &record, Request::Get(znode_path, watch));
+                (op::GET_DATA, read_record(path.as_bytes(), watch), Request::Get(path, watch))
             }
             40..44 if !self.ephemerals.is_empty() => {
-                let znode_path = self.rng.pick(&self.ephemerals).clone();
-                record.put_bytes(znode_path.as_bytes());
-                record.put_bool(false);
-                self.session.send(now, out, op::GET_DATA, &record, Request::GetEphemeral(znode_path));
+                let path = self.rng.pick(&self.ephemerals).clone();
+                (op::GET_DATA, read_record(path.as_bytes(), false), Request::GetEphemeral(path))
             }
-            40..47 => {
-                record.put_bytes(znode_path.as_bytes());
-                record.put_i32(0);
-                self.session.send(now, out, op::ADD_WATCH, &record, Request::AddWatch(znode_path));
-            }
-            47..70 => {
-                record.put_bytes(znode_path.as_bytes());
-                record.put_bytes(b"v");
-                record.put_i32(-1);
-                self.session.send(now, out, op::SET_DATA, &record, Request::Set(znode_path));
-            }
+            40..47 => (op::ADD_WATCH, path_and_int_record(path.as_bytes(), 0), Request::AddWatch(path)),
+            47..70 => (op::SET_DATA, set_data_record(path.as_bytes(), b"v", -1), Request::Set(path)),
             70..90 => {
-                let ephemeral = self.rng.chance(0.5);
-                let znode_path = match self.rng.chance(0.3) {
-                    true => znode_path,
-                    false => {
-                        format!("/{}{}-{}", if ephemeral { 'e' } else { 'p' }, self.index, self.session.sent_count)
-                    }
-                };
-                let ephemeral = ephemeral && znode_path.starts_with("/e");
-                record.put_bytes(znode_path.as_bytes());
-                record.put_bytes(b"c");
-                record.extend_from_slice(acl::OPEN);
-                record.put_i32(ephemeral.into());
-                self.session.send(now, out, op::CREATE, &record, Request::Create(znode_path, ephemeral));
+                // The shared paths are always persistent.
+                let prefix = if self.rng.chance(0.5) { "/e" } else { "/p" };
+                if !self.rng.chance(0.3) {
+                    path = format!("{prefix}{}-{}", self.index, self.session.sent_count);
+                }
+                let is_ephemeral = path.starts_with("/e");
+                let record = create_record(path.as_bytes(), b"c", acl::OPEN, is_ephemeral.into());
+                (op::CREATE, record, Request::Create(path, is_ephemeral))
             }
             90..96 => {
+                let mut record = Vec::new();
                 record.put_bytes(b"/");
-                self.session.send(now, out, op::SYNC, &record, Request::Sync(self.acked_zxid));
+                (op::SYNC, record, Request::Sync(acked_zxid))
             }
-            96..98 => self.session.send(now, out, op::CLOSE_SESSION, &[], Request::Close),
-            _ => self.session.send(now, out, op::PING, &[], Request::Ping),
-        }
+            96..98 => (op::CLOSE_SESSION, Vec::new(), Request::Close),
+            _ => (op::PING, Vec::new(), Request::Ping),
+        };
+        self.session.send(now, out, opcode, &record, request);
     }
 
-    /// Handles received bytes. `closed` means that the server has closed the connection. `is_alive` returns whether a session is
-    /// alive at the end of the log.
-    pub(super) fn receive(
+    /// Handles received bytes. `is_alive` returns whether a session is alive at the end of the log.
+    pub fn receive(
         &mut self,
         bytes: &[u8],
-        closed: bool,
         now: Nanos,
         is_alive: impl Fn(u64) -> bool,
-        stats: &mut SessionStats,
-    ) -> Result<(), String> {
+        stats: &mut Stats,
+    ) -> Result<()> {
         if !bytes.is_empty() {
             self.received_at = now;
         }
         self.session.receive(bytes);
-        while let Some(frame) =
-            self.session.next_frame(now, &is_alive).map_err(|error| format!("{error} (client {})", self.index))?
-        {
+        while let Some(frame) = self.session.next_frame(now, &is_alive)? {
             match frame {
                 Frame::Connected => {}
                 Frame::Expired => self.abandon_session(),
                 Frame::Event { zxid, path, .. } => {
-                    self.on_event(zxid, String::from_utf8_lossy(&path).into_owned(), stats)?
+                    stats.session_events += 1;
+                    stats.session_catch_up_events += u64::from(zxid == -1);
+                    self.on_event(zxid, &String::from_utf8_lossy(&path))?;
                 }
                 Frame::Response { request, zxid, err, reply } => {
-                    stats.replies += 1;
+                    stats.session_replies += 1;
                     self.on_response(request, zxid, err, Reader::new(&reply[4..]))?;
                 }
             }
         }
-        if closed {
-            self.on_disconnect();
-        }
         Ok(())
+    }
+
+    /// Sets the cutoff of the creates that were waiting for the next response.
+    fn set_cutoff(&mut self, cutoff: Cutoff) {
+        for create in self.unknown_creates.iter_mut().filter(|create| create.cutoff == Cutoff::NextResponse) {
+            create.cutoff = cutoff;
+        }
     }
 
     /// Abandons the session. The next connection opens a new one.
     fn abandon_session(&mut self) {
         self.on_disconnect();
-        let session = self.session.id;
-        self.unknown_creates.iter_mut().filter(|create| create.cutoff == Cutoff::NextResponse).for_each(|create| {
-            create.cutoff = Cutoff::SessionEnd(session);
-        });
+        self.set_cutoff(Cutoff::SessionEnd(self.session.id));
         self.session.abandon();
         self.watches.clear();
         self.persistent_watches.clear();
         self.ephemerals.clear();
     }
 
-    fn on_event(&mut self, zxid: i64, path: String, stats: &mut SessionStats) -> Result<(), String> {
-        stats.events += 1;
-        stats.missed_events += u64::from(zxid == -1);
-        let index = self.index;
-        let is_persistent = self.persistent_watches.contains_key(&path);
-        if let Some(watch) = self.persistent_watches.get_mut(&path).filter(|_| zxid != -1) {
-            if zxid <= watch.last_event_zxid {
-                return Err(format!(
-                    "26: client {index}: an event of {path} at {zxid} follows one at {}",
-                    watch.last_event_zxid
-                ));
-            }
-            (watch.last_event_zxid, watch.events) = (zxid, watch.events + 1);
+    fn on_event(&mut self, zxid: i64, path: &str) -> Result<()> {
+        if let Some(watch) = self.persistent_watches.get_mut(path).filter(|_| zxid != -1) {
+            let previous = std::mem::replace(&mut watch.last_event_zxid, zxid);
+            ensure!(zxid > previous, "26: an event of {path} at {zxid} follows one at {previous}");
+            watch.event_count += 1;
         }
-        match self.watches.remove(&path) {
-            Some(watch_zxid) if zxid != -1 && zxid <= watch_zxid => Err(format!(
-                "26: client {index}: an event of {path} at {zxid} is not newer than the watch at {watch_zxid}"
-            )),
-            None if !is_persistent => Err(format!("26: client {index}: an event of {path} that it does not watch")),
+        match self.watches.remove(path) {
+            Some(watch_zxid) if zxid != -1 && zxid <= watch_zxid => {
+                bail!("26: an event of {path} at {zxid} is not newer than the watch at {watch_zxid}")
+            }
+            None if !self.persistent_watches.contains_key(path) => bail!("26: an event of the unwatched path {path}"),
             _ => Ok(()),
         }
     }
 
-    fn on_response(&mut self, request: Request, zxid: i64, err: i32, mut reader: Reader<'_>) -> Result<(), String> {
+    fn on_response(&mut self, request: Request, zxid: i64, err: i32, mut reader: Reader<'_>) -> Result<()> {
         if zxid > 0 {
-            self.unknown_creates.iter_mut().filter(|create| create.cutoff == Cutoff::NextResponse).for_each(|create| {
-                create.cutoff = Cutoff::Zxid(zxid);
-            });
+            self.set_cutoff(Cutoff::Zxid(zxid));
         }
         match request {
             Request::Get(path, watch) if err == code::OK => {
@@ -321,26 +281,17 @@ impl Client {
                 self.on_data(path, watch, &stat)?;
             }
             Request::GetEphemeral(path) if err != code::OK => {
-                return Err(format!(
-                    "23: client {}: the session is live, but a read of its ephemeral {path} returned {err}",
-                    self.index
-                ));
+                bail!("23: the session is live, but a read of its ephemeral {path} returned {err}");
             }
             Request::Sync(acked_zxid) if zxid < acked_zxid => {
-                return Err(format!(
-                    "12: client {}: a sync returned zxid {zxid}, but {acked_zxid} was acknowledged before it was sent",
-                    self.index
-                ));
+                bail!("12: a sync returned zxid {zxid}, but {acked_zxid} was acknowledged before it was sent");
             }
             Request::Set(path) if err == code::OK => {
                 self.last_write_zxid = zxid;
                 let mzxid = Stat::read(&mut reader).map_err(malformed)?.mzxid;
                 self.check_mzxid(&path, mzxid, true)?;
                 if self.watches.get(&path).is_some_and(|&watch_zxid| mzxid > watch_zxid) {
-                    return Err(format!(
-                        "26: client {}: the response to its write of {path} arrived before the event",
-                        self.index
-                    ));
+                    bail!("26: the response to a write of {path} arrived before the event");
                 }
             }
             Request::Create(path, true) if err == code::OK => self.ephemerals.push(path),
@@ -354,27 +305,19 @@ impl Client {
     }
 
     /// Checks that the watches on this path have reported all changes that the response shows.
-    fn on_data(&mut self, path: String, watch: bool, stat: &Stat) -> Result<(), String> {
-        let (index, mzxid) = (self.index, stat.mzxid);
+    fn on_data(&mut self, path: String, watch: bool, stat: &Stat) -> Result<()> {
+        let (mzxid, version) = (stat.mzxid, stat.version);
         self.check_mzxid(&path, mzxid, false)?;
-        if let Some(&watch_zxid) = self.watches.get(&path)
-            && mzxid > watch_zxid
-        {
-            return Err(format!(
-                "26: client {index}: {path} shows zxid {mzxid} before its event; the watch was set at {watch_zxid}"
-            ));
+        if let Some(watch_zxid) = self.watches.get(&path).filter(|&&watch_zxid| mzxid > watch_zxid) {
+            bail!("26: {path} shows zxid {mzxid} before its event; the watch was set at {watch_zxid}");
         }
         if let Some(persistent_watch) = self.persistent_watches.get_mut(&path) {
-            let events = std::mem::take(&mut persistent_watch.events);
-            if let Some(version) = persistent_watch.last_version
-                && stat.version - version != events
+            let event_count = std::mem::take(&mut persistent_watch.event_count);
+            if let Some(previous) = persistent_watch.last_version.replace(version)
+                && version - previous != event_count
             {
-                return Err(format!(
-                    "26: client {index}: {path} went from version {version} to {}, with {events} events to a persistent watch",
-                    stat.version
-                ));
+                bail!("26: {path} went from version {previous} to {version}, but its watch got {event_count} events");
             }
-            persistent_watch.last_version = Some(stat.version);
         }
         if watch {
             self.watches.insert(path, mzxid);

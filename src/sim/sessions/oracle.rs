@@ -1,13 +1,13 @@
-//! The oracle for ZooKeeper sessions in a cluster (invariants 22 to 25). It tracks which sessions are alive, when servers
-//! received their heartbeats, and which nodes are partitioned.
+//! The oracle for ZooKeeper sessions in a cluster (invariants 22 to 25). It tracks which sessions are alive, when
+//! servers received their heartbeats, and which nodes are partitioned.
 
 use std::collections::BTreeMap;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, bail};
 use quorate_base::{Epoch, Index, Nanos, NodeId};
 
 use crate::faults::{Fault, SwarmConfig};
-use crate::machine::Machine;
+use crate::machine::{Machine, Machines};
 use crate::net::VirtualNet;
 use crate::oracles::Oracles;
 
@@ -32,7 +32,7 @@ struct Heartbeat {
 #[derive(Default)]
 struct SessionRecord {
     /// The session has been seen in a node's state, so its later absence means that it has just ended.
-    confirmed: bool,
+    is_confirmed: bool,
     /// The client has sent a close request.
     is_closing: bool,
     /// When the client sent its last successful handshake.
@@ -44,6 +44,7 @@ struct SessionRecord {
     logged_handshake: Option<Nanos>,
 }
 
+#[derive(Default)]
 pub struct SessionOracle {
     timeout: Nanos,
     /// The shortest real duration of the timeout when measured by a drifting clock.
@@ -56,6 +57,7 @@ pub struct SessionOracle {
     /// The zxid and log index of the newest state on any node.
     zxid: u64,
     index: Index,
+    /// The leader of each epoch, and when it was first seen.
     leaderships: BTreeMap<Epoch, (NodeId, Nanos)>,
     sessions: BTreeMap<u64, SessionRecord>,
     /// Ended sessions, each with a zxid by which it had ended.
@@ -63,7 +65,7 @@ pub struct SessionOracle {
     /// The nodes that cannot reach a majority, each with the time at which it lost contact.
     isolated_since: BTreeMap<NodeId, Nanos>,
     link_changes: u64,
-    pub expired: u64,
+    pub expired_count: u64,
 }
 
 impl SessionOracle {
@@ -73,18 +75,10 @@ impl SessionOracle {
         let min_timeout = if has_drift { timeout.0 / 10 * 9 } else { timeout.0 };
         SessionOracle {
             timeout,
-            log_full_at: Nanos(0),
             min_timeout: Nanos(min_timeout - 3_000_000),
             max_heartbeat_delay: Nanos::from_millis(if has_loss { 1_300 } else { 100 }),
             election_timeout: Nanos::from_millis(swarm.election_timeout_ms),
-            zxid: 0,
-            index: Index(0),
-            leaderships: BTreeMap::new(),
-            sessions: BTreeMap::new(),
-            end_zxids: BTreeMap::new(),
-            isolated_since: BTreeMap::new(),
-            link_changes: 0,
-            expired: 0,
+            ..SessionOracle::default()
         }
     }
 
@@ -104,30 +98,25 @@ impl SessionOracle {
         }
     }
 
-    /// Records that `node` has received bytes from this session. `is_current_conn` means that they came on the session's current
-    /// connection.
+    /// Records that `node` has received bytes from this session. `is_current_conn` means that they came on the
+    /// session's current connection.
     pub fn on_contact(
         &mut self,
         id: u64,
         is_current_conn: bool,
         node: NodeId,
         now: Nanos,
-        machines: &[Machine],
+        machines: &Machines,
         net: &VirtualNet,
     ) {
         let Some(entry) = self.sessions.get_mut(&id) else { return };
         entry.last_contact = now;
-        let Some(process) = machines[usize::from(node.0) - 1].process.as_ref().filter(|p| is_current_conn && p.serving)
-        else {
-            return;
-        };
-        let replica = process.core.order.replica();
+        let process = machines[node].process.as_ref();
+        let Some(process) = process.filter(|process| is_current_conn && process.is_serving) else { return };
+        let replica = process.replica();
         let (Some(leader), epoch) = (replica.leader(), replica.promised()) else { return };
         let is_connected = leader == node || process.core.peers.is_link_up(leader);
-        let is_slow = |id: NodeId| {
-            let machine = &machines[usize::from(id.0) - 1];
-            machine.slowdown > 1 || machine.paused_until > now
-        };
+        let is_slow = |id: NodeId| machines[id].slowdown > 1 || machines[id].paused_until > now;
         if is_connected && !is_slow(node) && !is_slow(leader) && !net.is_blocked(node, leader) {
             let disturbances = (net.disturbances(node), net.disturbances(leader));
             entry.heartbeats.retain(|heartbeat| now.since(heartbeat.time) < self.timeout);
@@ -136,12 +125,13 @@ impl SessionOracle {
     }
 
     /// Whether a node with the newest state has this session.
-    pub fn is_alive(&self, id: u64, machines: &[Machine]) -> bool {
-        let trees = machines.iter().filter_map(|machine| Some(machine.process.as_ref()?.core.apply.machine().tree()));
+    pub fn is_alive(&self, id: u64, machines: &Machines) -> bool {
+        let trees = machines.processes().map(|(_, process)| process.core.apply.machine().tree());
         id != 0 && trees.filter(|tree| tree.zxid() >= self.zxid).any(|tree| tree.has_session(id))
     }
 
-    /// Checks a node after its turn. `stable_since` is the time of the last disturbance, or `None` during the fault phase.
+    /// Checks a node after its turn. `stable_since` is the time of the last disturbance, or `None` during the fault
+    /// phase.
     pub fn check_node(
         &mut self,
         machine: &Machine,
@@ -151,7 +141,7 @@ impl SessionOracle {
         net: &VirtualNet,
     ) -> Result<()> {
         let Some(process) = &machine.process else { return Ok(()) };
-        let (replica, apply) = (process.core.order.replica(), &process.core.apply);
+        let (replica, apply) = (process.replica(), &process.core.apply);
         if replica.is_leader() {
             self.leaderships.entry(replica.promised()).or_insert((machine.id, now));
             if process.core.order.is_log_full() {
@@ -162,18 +152,19 @@ impl SessionOracle {
         if tree.zxid() > self.zxid {
             tree.check_invariants().map_err(|error| anyhow!("23: node {}: {error}", machine.id))?;
             let (from, up_to) = (self.index.next(), apply.applied().next());
-            (self.zxid, self.index) = (tree.zxid(), apply.applied());
+            self.zxid = tree.zxid();
+            self.index = apply.applied();
             let ended_sessions: Vec<u64> = self.sessions.keys().copied().filter(|&id| !tree.has_session(id)).collect();
             for id in ended_sessions {
                 let entry = self.sessions.remove(&id).expect("just listed");
                 self.end_zxids.insert(id, tree.zxid() as i64);
-                self.expired += u64::from(!entry.is_closing);
-                if entry.confirmed && !entry.is_closing {
+                self.expired_count += u64::from(!entry.is_closing);
+                if entry.is_confirmed && !entry.is_closing {
                     let epochs = (from.0..=up_to.0).filter_map(|index| oracles.epoch(Index(index))).collect();
                     self.check_not_early(id, &entry, epochs, now, net)?;
                 }
             }
-            self.sessions.values_mut().for_each(|entry| entry.confirmed = true);
+            self.sessions.values_mut().for_each(|entry| entry.is_confirmed = true);
         }
         match stable_since {
             Some(stable_since) if replica.leader_epoch().is_some() => {
@@ -221,13 +212,9 @@ impl SessionOracle {
                 && elapsed > self.max_heartbeat_delay.plus(COMMIT_DELAY_MAX)
         };
         match entry.heartbeats.iter().rev().find(was_delivered) {
-            Some(heartbeat) => early_error(
-                &format!(
-                    "its heartbeat at node {}, which was connected to leader {}",
-                    heartbeat.node, heartbeat.leader
-                ),
-                heartbeat.time,
-            ),
+            Some(&Heartbeat { node, leader, time, .. }) => {
+                early_error(&format!("its heartbeat at node {node}, which was connected to leader {leader}"), time)
+            }
             None => Ok(()),
         }
     }
@@ -235,10 +222,11 @@ impl SessionOracle {
     /// Invariant 24: without faults, no session outlives its timeout by much.
     fn check_not_overdue(&self, epoch: Epoch, stable_since: Nanos, now: Nanos) -> Result<()> {
         let Some(&(leader, since)) = self.leaderships.get(&epoch) else { return Ok(()) };
-        let earliest = since.max(stable_since).max(self.log_full_at);
-        let is_overdue =
-            |entry: &SessionRecord| now > entry.last_contact.max(earliest).plus(self.timeout).plus(EXPIRY_TOLERANCE);
-        match self.sessions.iter().find(|(_, entry)| entry.confirmed && is_overdue(entry)) {
+        let earliest_start = since.max(stable_since).max(self.log_full_at);
+        let is_overdue = |entry: &SessionRecord| {
+            now > entry.last_contact.max(earliest_start).plus(self.timeout).plus(EXPIRY_TOLERANCE)
+        };
+        match self.sessions.iter().find(|(_, entry)| entry.is_confirmed && is_overdue(entry)) {
             None => Ok(()),
             Some((id, entry)) => Err(anyhow!(
                 "24: session {id:x} with a timeout of {} ms still exists {} ms after its last heartbeat, \
@@ -257,16 +245,18 @@ impl SessionOracle {
         }
         self.link_changes = net.link_changes;
         for node in (1..=members).map(NodeId) {
-            let mut reachable = vec![node];
+            let mut reachable_nodes = vec![node];
             let mut next = 0;
-            while let Some(&current) = reachable.get(next) {
+            while let Some(&current) = reachable_nodes.get(next) {
                 next += 1;
                 let is_linked = |other: &NodeId| !(net.is_cut(current, *other) && net.is_cut(*other, current));
-                let neighbours: Vec<NodeId> =
-                    (1..=members).map(NodeId).filter(|other| !reachable.contains(other) && is_linked(other)).collect();
-                reachable.extend(neighbours);
+                let neighbours: Vec<NodeId> = (1..=members)
+                    .map(NodeId)
+                    .filter(|other| !reachable_nodes.contains(other) && is_linked(other))
+                    .collect();
+                reachable_nodes.extend(neighbours);
             }
-            if reachable.len() * 2 > usize::from(members) {
+            if reachable_nodes.len() * 2 > usize::from(members) {
                 self.isolated_since.remove(&node);
             } else {
                 self.isolated_since.entry(node).or_insert(now);
@@ -278,14 +268,11 @@ impl SessionOracle {
     pub fn check_silent_if_isolated(&self, machine: &Machine, now: Nanos) -> Result<()> {
         let Some(&since) = self.isolated_since.get(&machine.id) else { return Ok(()) };
         let detection_delay = Nanos(self.election_timeout.0 * 3).plus(RESUME_GRACE);
-        let elapsed = now.since(since.max(machine.paused_until));
-        match machine.slowdown == 1 && now.since(since) > detection_delay && elapsed > RESUME_GRACE {
-            true => Err(anyhow!(
-                "25: node {} has been partitioned for {} ms, but still responds to clients",
-                machine.id,
-                now.since(since).as_millis()
-            )),
-            false => Ok(()),
+        let running_time = now.since(since.max(machine.paused_until));
+        if machine.slowdown == 1 && now.since(since) > detection_delay && running_time > RESUME_GRACE {
+            let (node, elapsed_ms) = (machine.id, now.since(since).as_millis());
+            bail!("25: node {node} has been partitioned for {elapsed_ms} ms, but still responds to clients");
         }
+        Ok(())
     }
 }

@@ -21,7 +21,7 @@ fn zookeeper_sessions() {
 
 #[test]
 fn native_clients() {
-    check(Scenario::Realms, 3);
+    check(Scenario::Native, 3);
 }
 
 #[test]

@@ -1,11 +1,12 @@
-//! A simulated host with services. It registers them through the agent or catalog API, refreshes their TTL checks (sometimes too
-//! late), and deregisters them. It also opens and closes their ports, which the servers must detect by probing.
+//! A simulated host with services. It registers them through the agent or catalog API, refreshes their TTL checks
+//! (sometimes too late), and deregisters them. It also opens and closes their ports, which the servers must detect by
+//! probing.
 
-use quorate_base::{Nanos, Rng};
+use anyhow::{Context, Result, bail};
+use quorate_base::Nanos;
 use serde_json::json;
 
-use super::super::native::SharedState;
-use super::super::oracle::Verdict;
+use super::super::shared::SharedState;
 use super::super::{ClientConn, ProtocolClient};
 use super::oracle::{TtlState, tcp_check_id};
 use super::wire::{encode_request, parse_response};
@@ -18,28 +19,28 @@ struct Service {
     id: String,
     port: u16,
     ttl: Nanos,
-    /// The output of the service's TTL check.
-    note: u64,
+    /// The output of the service's TTL check. A refresh that changes the output goes through the log.
+    check_output: u64,
     /// When the check is refreshed next.
     next_refresh: Nanos,
 }
 
 enum PendingRequest {
     Register(Service),
-    /// Refreshes the TTL check of the service with this id. The flag is set if the refresh goes through the log. Otherwise the
-    /// refresh is only a heartbeat to the leader.
+    /// Refreshes the TTL check of the service with this id. The flag is set if the refresh goes through the log.
+    /// Otherwise the refresh is only a heartbeat to the leader.
     Refresh(String, bool),
     Deregister,
 }
 
+#[derive(Default)]
 pub struct ServiceHost {
     conn: ClientConn,
-    input: Vec<u8>,
     pending: Option<PendingRequest>,
     sent_at: Nanos,
     services: Vec<Service>,
     /// Services whose registration has an unknown outcome.
-    unconfirmed: Vec<Service>,
+    unconfirmed_services: Vec<Service>,
     /// The host's node exists in the catalog.
     is_registered: bool,
 }
@@ -50,16 +51,8 @@ fn ttl_check_id(service: &str) -> String {
 }
 
 impl ServiceHost {
-    pub fn new(client_id: usize, rng: Rng) -> ServiceHost {
-        ServiceHost {
-            conn: ClientConn::new(client_id, rng),
-            input: Vec::new(),
-            pending: None,
-            sent_at: Nanos(0),
-            services: Vec::new(),
-            unconfirmed: Vec::new(),
-            is_registered: false,
-        }
+    pub(in crate::callers) fn new(conn: ClientConn) -> ServiceHost {
+        ServiceHost { conn, ..ServiceHost::default() }
     }
 
     /// The node name that servers give this host, and its address.
@@ -75,7 +68,7 @@ impl ServiceHost {
             id: format!("{name}-{number}"),
             port: 10_000 + (number % 50_000) as u16,
             ttl: Nanos::from_millis(self.conn.rng.between(250, 2_000)),
-            note: 0,
+            check_output: 0,
             next_refresh: now,
         };
         let Service { id, port, ttl, .. } = &service;
@@ -93,7 +86,7 @@ impl ServiceHost {
             let service = Service { ttl: Nanos(0), next_refresh: Nanos::MAX, ..service };
             return (PendingRequest::Register(service), encode_request("PUT", "catalog/register", &body.to_string()));
         }
-        shared.consul.catalog_oracle.checks.insert(ttl_check_id(id), TtlState::new(*ttl, now));
+        shared.catalog_oracle.checks.insert(ttl_check_id(id), TtlState::new(*ttl, now));
         let body = json!({
             "ID": id, "Name": name, "Port": port,
             "Checks": [
@@ -108,25 +101,25 @@ impl ServiceHost {
     fn refresh(&mut self, now: Nanos, shared: &mut SharedState) -> Option<(PendingRequest, Vec<u8>)> {
         let rng = &mut self.conn.rng;
         let service = self.services.iter_mut().find(|service| service.next_refresh <= now)?;
-        let ttl_state = shared.consul.catalog_oracle.checks.get_mut(&ttl_check_id(&service.id))?;
+        let ttl_state = shared.catalog_oracle.checks.get_mut(&ttl_check_id(&service.id))?;
         // Sometimes let the TTL expire.
         let delay = if rng.chance(0.1) { service.ttl.0 * 2 } else { service.ttl.0 / 4 };
         service.next_refresh = now.plus(Nanos(delay));
         let is_logged = !ttl_state.must_be_alive(now) || rng.chance(0.2);
         if is_logged {
-            service.note += 1;
+            service.check_output += 1;
         }
-        ttl_state.on_renewal_sent(now);
-        let path = format!("agent/check/pass/{}?note={}", ttl_check_id(&service.id), service.note);
+        ttl_state.renewed_at = now;
+        let path = format!("agent/check/pass/{}?note={}", ttl_check_id(&service.id), service.check_output);
         Some((PendingRequest::Refresh(service.id.clone(), is_logged), encode_request("PUT", &path, "")))
     }
 
     fn deregister(&mut self) -> (PendingRequest, Vec<u8>) {
-        let index = self.conn.rng.below((self.unconfirmed.len() + self.services.len()) as u64) as usize;
-        let service = if index < self.unconfirmed.len() {
-            self.unconfirmed.swap_remove(index)
+        let index = self.conn.rng.below((self.unconfirmed_services.len() + self.services.len()) as u64) as usize;
+        let service = if index < self.unconfirmed_services.len() {
+            self.unconfirmed_services.swap_remove(index)
         } else {
-            self.services.swap_remove(index - self.unconfirmed.len())
+            self.services.swap_remove(index - self.unconfirmed_services.len())
         };
         if self.conn.rng.chance(0.5) {
             let path = format!("agent/service/deregister/{}", service.id);
@@ -138,7 +131,7 @@ impl ServiceHost {
 
     /// Closes or reopens the port of a random service.
     fn toggle_port(&mut self, now: Nanos, shared: &mut SharedState) {
-        let catalog_oracle = &mut shared.consul.catalog_oracle;
+        let catalog_oracle = &mut shared.catalog_oracle;
         let ports: Vec<u16> = self.services.iter().map(|service| service.port).collect();
         if !ports.is_empty() {
             let port = *self.conn.rng.pick(&ports);
@@ -159,16 +152,9 @@ impl ProtocolClient for ServiceHost {
         self.pending.is_some()
     }
 
-    fn connect(&mut self, now: Nanos, _: &mut SharedState) -> Vec<u8> {
-        (self.conn.is_ready, self.conn.should_close, self.conn.waiting_since) = (true, false, now);
-        Vec::new()
-    }
-
     fn on_disconnect(&mut self, _: &mut SharedState) {
-        (self.conn.is_ready, self.conn.should_close) = (false, true);
-        self.input.clear();
         if let Some(PendingRequest::Register(service)) = self.pending.take() {
-            self.unconfirmed.push(service);
+            self.unconfirmed_services.push(service);
         }
     }
 
@@ -176,26 +162,28 @@ impl ProtocolClient for ServiceHost {
         if self.conn.rng.chance(0.002) {
             self.toggle_port(now, shared);
         }
-        if self.pending.is_some() || shared.consul.catalog_oracle.is_quiescing {
+        if self.pending.is_some() || shared.catalog_oracle.is_quiescing {
             return Vec::new();
         }
         let (pending, bytes) = match self.refresh(now, shared) {
             Some(refresh) => refresh,
             None if self.services.len() < SERVICES_MAX && self.conn.rng.chance(0.03) => self.register(now, shared),
-            None if self.services.len() + self.unconfirmed.len() > 1 && self.conn.rng.chance(0.003) => {
+            None if self.services.len() + self.unconfirmed_services.len() > 1 && self.conn.rng.chance(0.003) => {
                 self.deregister()
             }
             None => return Vec::new(),
         };
-        (self.pending, self.sent_at, self.conn.waiting_since) = (Some(pending), now, now);
+        self.pending = Some(pending);
+        self.sent_at = now;
+        self.conn.waiting_since = now;
         bytes
     }
 
-    fn receive(&mut self, now: Nanos, bytes: &[u8], shared: &mut SharedState) -> Verdict<Vec<u8>> {
-        self.input.extend_from_slice(bytes);
-        while let Some(response) = parse_response(&mut self.input)? {
+    fn receive(&mut self, now: Nanos, bytes: &[u8], shared: &mut SharedState) -> Result<Vec<u8>> {
+        self.conn.input.extend_from_slice(bytes);
+        while let Some(response) = parse_response(&mut self.conn.input)? {
             self.conn.waiting_since = now;
-            let pending = self.pending.take().ok_or("a response without a request")?;
+            let pending = self.pending.take().context("a response without a request")?;
             shared.stats.consul_replies += 1;
             match (pending, response.status) {
                 (PendingRequest::Register(service), 200) => {
@@ -203,28 +191,22 @@ impl ProtocolClient for ServiceHost {
                     self.services.push(service);
                 }
                 (PendingRequest::Register(_), _) if response.is_definite_failure() => {}
-                (PendingRequest::Register(service), 500) => self.unconfirmed.push(service),
+                (PendingRequest::Register(service), 500) => self.unconfirmed_services.push(service),
                 (PendingRequest::Refresh(id, is_logged), 200) => {
-                    if let Some(ttl_state) = shared.consul.catalog_oracle.checks.get_mut(&ttl_check_id(&id)) {
+                    if let Some(ttl_state) = shared.catalog_oracle.checks.get_mut(&ttl_check_id(&id)) {
                         ttl_state.on_renewal_acked(self.sent_at, now, is_logged);
                     }
                 }
-                // A deregistration may return 404, because a service from `unconfirmed` may never have been registered.
+                // A deregistration may return 404, because a service with an unknown outcome may never have been
+                // registered.
                 (PendingRequest::Deregister, 200 | 404)
                 | (PendingRequest::Refresh(..) | PendingRequest::Deregister, 500) => {}
                 (PendingRequest::Refresh(id, _), 404) => {
-                    return Err(format!("5: the registration of service {id} is lost ({})", response.text()));
+                    bail!("5: the registration of service {id} is lost ({})", response.text());
                 }
-                (_, status) => {
-                    let text = response.text();
-                    return Err(format!("12: host {} received status {status}: {text}", self.conn.client_id));
-                }
+                (_, status) => bail!("12: host {} received status {status}: {}", self.conn.client_id, response.text()),
             }
         }
         Ok(Vec::new())
-    }
-
-    fn missed_event(&self, _: &SharedState) -> Option<String> {
-        None
     }
 }

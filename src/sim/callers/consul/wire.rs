@@ -1,5 +1,6 @@
 //! HTTP/1.1 for the simulated Consul clients, without pipelining.
 
+use anyhow::{Result, anyhow};
 use quorate_wire::response::take_response;
 
 const BODY_MAX: usize = 64 << 20;
@@ -27,11 +28,13 @@ pub fn encode_request(method: &str, path: &str, body: &str) -> Vec<u8> {
 }
 
 /// Removes the first response from `input` and returns it, or returns `None` if it is incomplete.
-pub fn parse_response(input: &mut Vec<u8>) -> Result<Option<Response>, String> {
+pub fn parse_response(input: &mut Vec<u8>) -> Result<Option<Response>> {
     let mut rest = &input[..];
-    let Some(parsed) = take_response(&mut rest, BODY_MAX).map_err(|error| error.0)? else { return Ok(None) };
-    let index = parsed.numeric_header("X-Consul-Index").unwrap_or(0);
-    let response = Response { status: parsed.status, index, body: parsed.body.into_owned() };
+    let Some(http_response) = take_response(&mut rest, BODY_MAX).map_err(|error| anyhow!(error.0))? else {
+        return Ok(None);
+    };
+    let index = http_response.numeric_header("X-Consul-Index").unwrap_or(0);
+    let response = Response { status: http_response.status, index, body: http_response.body.into_owned() };
     *input = rest.to_vec();
     Ok(Some(response))
 }

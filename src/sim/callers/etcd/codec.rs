@@ -2,16 +2,15 @@
 
 use std::rc::Rc;
 
+use anyhow::{Result, anyhow};
 use quorate_realms::kv::model::{ModelRecord, OpResult};
 use quorate_wire::etcd::{
     DeleteRangeResponse, KeyValue, PutResponse, RangeResponse, RequestOp, ResponseOp, TxnResponse,
 };
 use quorate_wire::protobuf::Message;
 
-use crate::callers::oracle::Verdict;
-
-pub fn decode<M: Message + Default>(response: &[u8]) -> Verdict<M> {
-    M::decode(response).map_err(|error| format!("12: a response is malformed: {error}"))
+pub fn decode<M: Message + Default>(response: &[u8]) -> Result<M> {
+    M::decode(response).map_err(|error| anyhow!("12: a response is malformed: {error}"))
 }
 
 pub fn to_record(KeyValue { key, value, mod_revision, create_revision, version, lease }: KeyValue) -> ModelRecord {
@@ -42,7 +41,7 @@ fn txn_result(response: TxnResponse) -> OpResult {
 }
 
 /// Decodes the response to a write. `kind` is the write's field number in a `RequestOp`.
-pub fn write_result(kind: u64, response: &[u8]) -> Verdict<OpResult> {
+pub fn write_result(kind: u64, response: &[u8]) -> Result<OpResult> {
     match kind {
         RequestOp::PUT => decode(response).map(put_result),
         RequestOp::DELETE_RANGE => decode(response).map(delete_result),

@@ -1,6 +1,7 @@
-//! Readers that send one local read on a new connection, for each door that serves reads without a leader. The ZooKeeper door is
-//! excluded, because it closes connections while there is no leader.
+//! Readers that send one local read on a new connection, for each door that serves reads without a leader. The
+//! ZooKeeper door is excluded, because it closes connections while there is no leader.
 
+use anyhow::{Result, anyhow, ensure};
 use quorate_base::{Index, NodeId};
 use quorate_doors::native::wire::{self, Hello, ParseResult, RequestKind, ResponseKind};
 use quorate_pipeline::apply::Apply;
@@ -13,8 +14,7 @@ use quorate_wire::response::take_response;
 use serde_json::Value;
 
 use crate::callers::FIRST_HOST;
-use crate::callers::native::SharedState;
-use crate::callers::oracle::Verdict;
+use crate::callers::shared::SharedState;
 use crate::net::{DNS_CLIENT, FIRST_CONSUL_CLIENT, FIRST_ZK_CLIENT, address, caller_id};
 use crate::stats::Stats;
 
@@ -24,7 +24,7 @@ const RANGE_END: &[u8] = b"l";
 /// The Consul clients write this key and never delete it.
 const CONSUL_KEY: &str = "k0";
 
-/// The catalog's name for a host that registers services and never leaves.
+/// The node name of a host that registers services and is never deregistered.
 fn host_name() -> String {
     format!("ip-{}", address(caller_id(FIRST_HOST)).ip()).replace('.', "-")
 }
@@ -55,7 +55,8 @@ impl Door {
     }
 }
 
-/// How far a state has advanced, in the terms that the readers can observe. No field ever decreases as the log is applied.
+/// How far a state has advanced, in the terms that the readers can observe. No field ever decreases as the log is
+/// applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Progress {
     applied: Index,
@@ -98,7 +99,7 @@ impl Reader {
 
     /// Encodes the handshake and the read request into one buffer.
     pub fn request(&mut self) -> Vec<u8> {
-        let (mut out, mut message) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
         match self.door {
             Door::Native => {
                 wire::put_frame(&mut out, RequestKind::Hello as u8, 0, &Hello::default().encode());
@@ -113,7 +114,7 @@ impl Reader {
             }
             Door::Consul => out = format!("GET /v1/kv/{CONSUL_KEY}?stale HTTP/1.1\r\nHost: consul\r\n\r\n").into(),
             Door::Dns => {
-                message.extend([0, 1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0]); // A header with one question.
+                let mut message = vec![0, 1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0]; // A header with one question.
                 for label in [&host_name(), "node", "consul", ""] {
                     message.push(label.len() as u8);
                     message.extend(label.bytes());
@@ -126,7 +127,7 @@ impl Reader {
     }
 
     /// Checks the response. Returns `None` until a complete response has arrived, and also for an error response.
-    pub fn receive(&mut self, bytes: &[u8], shared: &mut SharedState) -> Option<Verdict> {
+    pub fn receive(&mut self, bytes: &[u8], shared: &mut SharedState) -> Option<Result<()>> {
         self.input.extend_from_slice(bytes);
         match self.door {
             Door::Native => self.check_native(shared),
@@ -136,20 +137,19 @@ impl Reader {
         }
     }
 
-    fn check_native(&self, shared: &SharedState) -> Option<Verdict> {
+    fn check_native(&self, shared: &SharedState) -> Option<Result<()>> {
         let mut rest = &self.input[..];
         while let Ok(ParseResult::Frame(header, body)) = wire::take_frame(&mut rest, u32::MAX) {
             if header.kind == ResponseKind::Reply as u8 {
-                let verdict = shared.oracle.check_read(&query(), body);
-                return Some(
-                    verdict.and_then(|(revision, _)| check_at_least("revision", revision, self.min_progress.revision)),
-                );
+                let revision = shared.oracle.check_read(&query(), body).map(|(revision, _)| revision);
+                let min = self.min_progress.revision;
+                return Some(revision.and_then(|revision| check_at_least("revision", revision, min)));
             }
         }
         None
     }
 
-    fn check_etcd(&mut self, bytes: &[u8], shared: &SharedState) -> Option<Verdict> {
+    fn check_etcd(&mut self, bytes: &[u8], shared: &SharedState) -> Option<Result<()>> {
         let mut events = self.grpc.receive(bytes, &mut Vec::new()).ok()?.into_iter();
         let message =
             events.find_map(|event| if let GrpcEvent::Message(_, message) = event { Some(message) } else { None })?;
@@ -157,23 +157,21 @@ impl Reader {
         let revision = header.unwrap_or_default().revision;
         let model = &shared.oracle.model;
         if revision > model.revision || count != model.records_in(RANGE_START, RANGE_END, revision).len() as u64 {
-            return Some(Err(format!(
-                "12: a range counts {count} keys at revision {revision}, which contradicts the log"
-            )));
+            return Some(Err(anyhow!("12: a range counts {count} keys at revision {revision}, unlike the model")));
         }
         Some(check_at_least("revision", revision, self.min_progress.revision))
     }
 
-    fn check_consul(&self, shared: &mut SharedState) -> Option<Verdict> {
+    fn check_consul(&self, shared: &mut SharedState) -> Option<Result<()>> {
         let response = take_response(&mut &self.input[..], 1 << 20).ok()?;
         let response = response.filter(|response| matches!(response.status, 200 | 404))?;
         let entries: Value = serde_json::from_slice(&response.body).unwrap_or_default();
         let (index, value) = (entries[0]["ModifyIndex"].as_u64().unwrap_or(0), entries[0]["Value"].as_str());
-        let verdict = shared.consul.observe(CONSUL_KEY, index, value.unwrap_or_default(), 0);
-        Some(verdict.and_then(|()| check_at_least("index", index, self.min_progress.consul_index)))
+        let result = shared.consul.observe(CONSUL_KEY, index, value.unwrap_or_default(), 0);
+        Some(result.and_then(|()| check_at_least("index", index, self.min_progress.consul_index)))
     }
 
-    fn check_dns(&self) -> Option<Verdict> {
+    fn check_dns(&self) -> Option<Result<()>> {
         const NO_ERROR: u8 = 0;
         const NO_SUCH_NAME: u8 = 3;
         let header: &[u8; 12] = self.input.get(2..)?.first_chunk()?;
@@ -187,9 +185,7 @@ fn query() -> Query {
     Query::Range(Range { key: RANGE_START.into(), end: RANGE_END.into(), ..Range::default() })
 }
 
-fn check_at_least(name: &str, observed: u64, min: u64) -> Verdict {
-    if observed < min {
-        return Err(format!("37: a local read shows {name} {observed}, but the node must know {min}"));
-    }
+fn check_at_least(name: &str, observed: u64, min: u64) -> Result<()> {
+    ensure!(observed >= min, "37: a local read shows {name} {observed}, but the node must know {min}");
     Ok(())
 }

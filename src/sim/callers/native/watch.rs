@@ -1,19 +1,28 @@
 //! Checks the events of a native watch against the model.
 
+use anyhow::{Result, bail, ensure};
 use quorate_realms::kv::model::{ModelRecord, decode::to_model_record};
-use quorate_realms::kv::ops::{self, EventGroup, Record};
+use quorate_realms::kv::ops::{self, EventGroup, HistoryQuery, Record};
 use quorate_realms::reply::Status;
 
-use super::{SharedState, Verdict, Watch, abbreviate};
+use crate::callers::oracle::abbreviate;
+use crate::callers::shared::SharedState;
+
+/// A watch and its position in the model's list of changes.
+pub struct Watch {
+    pub query: HistoryQuery,
+    /// The index of the next change to expect.
+    pub next_change: usize,
+}
 
 impl Watch {
     /// Whether the watch covers this change. A watch may start at a future revision.
-    pub(super) fn matches(&self, rec: &ModelRecord) -> bool {
-        rec.mod_revision >= self.query.revision && ops::in_range(&rec.key, &self.query.key, &self.query.end)
+    pub fn matches(&self, change: &ModelRecord) -> bool {
+        change.mod_revision >= self.query.revision && ops::in_range(&change.key, &self.query.key, &self.query.end)
     }
 
     /// Invariant 26: a watch receives every matching change once and in order. Returns the highest revision received.
-    pub(super) fn on_event(&mut self, body: &[u8], shared: &mut SharedState) -> Verdict<u64> {
+    pub fn on_event(&mut self, body: &[u8], shared: &mut SharedState) -> Result<u64> {
         let model = &shared.oracle.model;
         let mut last_revision = 0;
         for group in EventGroup::decode_all(body) {
@@ -22,28 +31,17 @@ impl Watch {
                 if record.flags & ops::PREV_KV != 0 {
                     let previous = model.get_at(record.key, group.revision - 1);
                     if previous.is_none_or(|previous| **previous != to_model_record(record)) {
-                        return Err(format!(
-                            "26: an event has the previous value {} instead of {}",
-                            abbreviate(&record),
-                            abbreviate(&previous)
-                        ));
+                        let (actual, expected) = (abbreviate(&record), abbreviate(&previous));
+                        bail!("26: an event has the previous value {actual} instead of {expected}");
                     }
                     continue;
                 }
-                shared.stats.events += 1;
-                let expected = loop {
-                    let change = model.changes.get(self.next_change);
-                    self.next_change += 1;
-                    if change.is_none_or(|change| self.matches(change)) {
-                        break change;
-                    }
-                };
-                if expected.is_none_or(|change| **change != to_model_record(record)) {
-                    return Err(format!(
-                        "26: a watch received {} instead of {}",
-                        abbreviate(&record),
-                        abbreviate(&expected)
-                    ));
+                shared.stats.native_events += 1;
+                let (expected, next_change) =
+                    shared.oracle.next_change(self.next_change, |change| self.matches(change));
+                self.next_change = next_change;
+                if expected != Some(&to_model_record(record)) {
+                    bail!("26: a watch received {} instead of {}", abbreviate(&record), abbreviate(&expected));
                 }
             }
         }
@@ -51,29 +49,23 @@ impl Watch {
     }
 
     /// Checks the end of a watch. Either its start was compacted, or it has received all changes below `revision`.
-    pub(super) fn on_end(&self, code: u16, revision: u64, shared: &mut SharedState) -> Verdict {
+    pub fn on_end(&self, code: u16, revision: u64, shared: &mut SharedState) -> Result<()> {
         let oracle = &shared.oracle;
         if Status::from_code(code) == Some(Status::Compacted) {
-            shared.stats.compacted += 1;
-            return match revision.max(self.query.revision) < oracle.model.compacted {
-                true => Ok(()),
-                false => Err(format!(
-                    "26: a watch from revision {revision} was rejected, but the compacted revision is {}",
-                    oracle.model.compacted
-                )),
-            };
+            shared.stats.watches_compacted += 1;
+            let compacted = oracle.model.compacted;
+            ensure!(
+                revision.max(self.query.revision) < compacted,
+                "26: a watch from revision {revision} was rejected, but the compacted revision is {compacted}"
+            );
+            return Ok(());
         }
-        if code != 0 {
-            return Err(format!("26: a watch ends with code {code}"));
-        }
+        ensure!(code == 0, "26: a watch ends with code {code}");
         let end_index = oracle.first_change_at(revision);
-        let unseen = oracle.model.changes.get(self.next_change..end_index).unwrap_or_default();
-        match unseen.iter().find(|rec| self.matches(rec)) {
-            Some(missed) => Err(format!(
-                "26: a watch ends as complete below revision {revision}, but did not receive {}",
-                abbreviate(missed)
-            )),
-            None => Ok(()),
+        let unseen_changes = oracle.model.changes.get(self.next_change..end_index).unwrap_or_default();
+        if let Some(missed) = unseen_changes.iter().find(|change| self.matches(change)).map(abbreviate) {
+            bail!("26: a watch ends as complete below revision {revision}, but did not receive {missed}");
         }
+        Ok(())
     }
 }
