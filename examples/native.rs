@@ -11,7 +11,7 @@ fn main() -> Result<(), Error> {
     let server = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:7411".into());
     let mut client = Client::connect(Config::new([server]).exactly_once(Session::default()))?;
 
-    // Keys have revisions; a watch returns all changes from a revision on.
+    // Every write gets a revision. A watch reports all changes, starting at a given revision.
     let revision = client.put(b"fruit/apple", b"red")?;
     let watch = client.watch(HistoryQuery {
         key: b"fruit/".to_vec(),
@@ -38,27 +38,24 @@ fn main() -> Result<(), Error> {
     let result = client.range(numbers)?;
     println!("{} of more numbers: {}", result.kvs.len(), result.more);
 
-    // Takes the lock only if no other client has it.
-    let absent = Compare { key: b"lock".to_vec(), end: Vec::new(), op: CompareOp::Equal, target: Target::Version(0) };
+    // This transaction takes the lock only if no other client holds it.
+    let is_absent =
+        Compare { key: b"lock".to_vec(), end: Vec::new(), op: CompareOp::Equal, target: Target::Version(0) };
     let (lease, ttl_s) = client.grant(Grant { lease: 0, ttl_s: 10 })?;
     let lock = Put { key: b"lock".to_vec(), value: b"me".to_vec(), lease, flags: 0 };
-    let node = Node { compares: vec![absent], then: vec![Step::Put(lock)], otherwise: Vec::new() };
-    let (locked, _) = client.txn(Txn { nodes: vec![node] })?;
-    println!("locked: {locked}, for {ttl_s} s; {:?}", client.keep_alive(lease)?);
+    let node = Node { compares: vec![is_absent], then: vec![Step::Put(lock)], otherwise: Vec::new() };
+    let (is_locked, _) = client.txn(Txn { nodes: vec![node] })?;
+    println!("locked: {is_locked}, for {ttl_s} s; {:?}", client.keep_alive(lease)?);
     println!("lease {lease} held {} key(s)", client.revoke(lease)?);
 
     client.delete_range(Delete { key: b"fruit/".to_vec(), end: b"fruit0".to_vec(), flags: 0 })?;
     while let Some(changes) = client.next_changes(watch, Duration::from_millis(200))? {
         for change in &changes.changes {
-            let (key, value) = (&change.current.key, &change.current.value);
+            let (key, value) =
+                (String::from_utf8_lossy(&change.current.key), String::from_utf8_lossy(&change.current.value));
             let previous = change.previous.as_ref().map(|kv| String::from_utf8_lossy(&kv.value).into_owned());
             let action = if change.deleted { "deleted" } else { "put" };
-            println!(
-                "revision {}: {action} {} {} (before: {previous:?})",
-                changes.revision,
-                String::from_utf8_lossy(key),
-                String::from_utf8_lossy(value)
-            );
+            println!("revision {}: {action} {key} {value} (before: {previous:?})", changes.revision);
         }
     }
     client.cancel_watch(watch)?;

@@ -106,17 +106,15 @@ fn measure(file: &File, size: u64, len: usize, depth: u32, mode: SyncMode, secs:
         IoUring::builder().setup_single_issuer().setup_defer_taskrun().setup_coop_taskrun().build(32)?;
     let blocks: Vec<Block> = (0..depth).map(|slot| Block::from_slice(&vec![slot as u8 + 1; len])).collect();
     if mode == SyncMode::DsyncFixed {
-        let iovecs: Vec<libc::iovec> =
-            blocks.iter().map(|b| libc::iovec { iov_base: b.padded().as_ptr() as *mut _, iov_len: len }).collect();
+        let iovecs: Vec<libc::iovec> = blocks
+            .iter()
+            .map(|block| libc::iovec { iov_base: block.padded().as_ptr() as *mut _, iov_len: len })
+            .collect();
         // SAFETY: `blocks` outlives the ring's use of them: every write is awaited before this function ends.
         unsafe { ring.submitter().register_buffers(&iovecs)? };
         ring.submitter().register_files(&[file.as_raw_fd()])?;
     }
-    let mut row = Measurement {
-        latency_us: Histogram::new_with_bounds(1, 60_000_000_000, 3).expect("3 digits"),
-        secs: 0.0,
-        cpu_us: 0.0,
-    };
+    let mut latency_us = Histogram::new_with_bounds(1, 60_000_000_000, 3).expect("3 digits");
     let (start, cpu_before, mut offset) = (Instant::now(), cpu_time::process(), 0);
     let end = start + Duration::from_secs_f64(secs);
     let mut start_times = vec![start; depth as usize];
@@ -135,8 +133,8 @@ fn measure(file: &File, size: u64, len: usize, depth: u32, mode: SyncMode, secs:
             break;
         }
         ring.submit_and_wait(1)?;
-        let completed: Vec<_> = ring.completion().map(|e| (e.user_data(), e.result())).collect();
-        for (user_data, result) in completed {
+        let completions: Vec<_> = ring.completion().map(|entry| (entry.user_data(), entry.result())).collect();
+        for (user_data, result) in completions {
             if result < 0 {
                 return Err(io::Error::from_raw_os_error(-result));
             }
@@ -144,14 +142,13 @@ fn measure(file: &File, size: u64, len: usize, depth: u32, mode: SyncMode, secs:
                 continue;
             }
             assert!(mode == SyncMode::Linked || result as usize == len, "short write: {result} of {len}");
-            row.latency_us.saturating_record(start_times[user_data as usize].elapsed().as_micros() as u64);
+            latency_us.saturating_record(start_times[user_data as usize].elapsed().as_micros() as u64);
             free_slots.push(user_data);
             in_flight -= 1;
         }
     }
-    row.secs = start.elapsed().as_secs_f64();
-    row.cpu_us = (cpu_time::process() - cpu_before).as_secs_f64() * 1e6;
-    Ok(row)
+    let cpu_us = (cpu_time::process() - cpu_before).as_secs_f64() * 1e6;
+    Ok(Measurement { latency_us, secs: start.elapsed().as_secs_f64(), cpu_us })
 }
 
 /// The `user_data` of the write in a linked write-and-sync pair. Only the completion of the sync is counted.

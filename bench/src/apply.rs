@@ -123,14 +123,14 @@ impl ApplyHarness<'_> {
         self.index += 1;
         let ctx =
             ApplyContext { index: Index(self.index), wall_ms: 0, ticks: Nanos(self.index), ..ApplyContext::default() };
-        let (mut rest, mut unprefetched_len, mut applied) = (body, body.len(), 0);
-        while !rest.is_empty() && applied < COMMANDS_PER_TURN {
+        let (mut rest, mut unprefetched_len, mut applied_count) = (body, body.len(), 0);
+        while !rest.is_empty() && applied_count < COMMANDS_PER_TURN {
             if self.args.prefetch && rest.len() <= unprefetched_len {
                 unprefetched_len = rest.len() - self.machine.prefetch(rest);
             }
             let command = Command::decode(&mut rest).context("cannot decode a command")?;
             while self.machine.apply(&ctx, &command, true, &mut self.effects)? == ApplyResult::Pending {}
-            applied += 1;
+            applied_count += 1;
         }
         self.machine.end_batch();
         if self.args.snapshots {

@@ -1,10 +1,10 @@
 //! `bench core`: sends commands through the order, store, peer and apply stages, by default on three nodes. A generator replaces
 //! the edge stage, so the result excludes the cost of doors and clients.
 
-use std::net::{SocketAddr, TcpListener};
+use std::net::TcpListener;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -46,35 +46,35 @@ struct BenchNode {
     core: CoreStages,
     channels: EdgeChannels,
     origin: Origin,
-    sent: u64,
-    completed: Arc<AtomicU64>,
-    stop: Arc<AtomicU64>,
+    sent_count: u64,
+    completed_count: Arc<AtomicU64>,
+    stop: Arc<AtomicBool>,
     outstanding: u64,
     payload: Vec<u8>,
-    finished: bool,
+    is_finished: bool,
 }
 
 impl BenchNode {
     fn generate(&mut self) {
         while let Some(message) = self.channels.from_apply.try_recv() {
             if let EdgeOut::Outcomes(outcomes) = message {
-                self.completed.fetch_add(outcomes.items.len() as u64, Ordering::Relaxed);
+                self.completed_count.fetch_add(outcomes.items.len() as u64, Ordering::Relaxed);
             }
         }
         while self.channels.from_order.try_recv().is_some() {}
-        let free_slots = self.outstanding - (self.sent - self.completed.load(Ordering::Relaxed));
+        let free_slots = self.outstanding - (self.sent_count - self.completed_count.load(Ordering::Relaxed));
         if free_slots == 0 || self.channels.to_order.free_slots() == 0 {
             return;
         }
-        let first_sequence = self.sent + 1;
+        let first_sequence = self.sent_count + 1;
         let mut commands = Vec::with_capacity(free_slots as usize * (self.payload.len() + 64));
         for _ in 0..free_slots {
-            self.sent += 1;
+            self.sent_count += 1;
             let envelope = Envelope {
                 realm: RealmId::Register as u8,
                 kind: register::WRITE,
                 origin: self.origin,
-                sequence: self.sent,
+                sequence: self.sent_count,
                 ..Envelope::default()
             };
             envelope.write(&self.payload, &mut commands);
@@ -97,7 +97,7 @@ impl StageGroup for BenchNode {
         self.generate();
         let turn = self.core.stages(None).run_round(now, ports);
         self.generate();
-        self.finished = self.stop.load(Ordering::Relaxed) != 0 || self.core.order.halt_reason().is_some();
+        self.is_finished = self.stop.load(Ordering::Relaxed) || self.core.order.halt_reason().is_some();
         Turn { deadline: turn.deadline.min(now.plus(Nanos::from_millis(50))), ..turn }
     }
 
@@ -112,35 +112,30 @@ impl StageGroup for BenchNode {
     }
 
     fn on_stop(&mut self, _now: Nanos) {
-        self.finished = true;
+        self.is_finished = true;
     }
 
     fn is_done(&self) -> bool {
-        self.finished
+        self.is_finished
     }
 }
 
 pub fn run(args: Args) -> Result<()> {
     let listeners: Vec<TcpListener> =
         (0..args.nodes).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
-    let addresses: Vec<SocketAddr> = listeners.iter().map(|l| l.local_addr().expect("bound")).collect();
-    let members = addresses.iter().enumerate();
-    let config = Membership::new(
-        members
-            .map(|(index, address)| {
-                let id = index as u8 + 1;
-                Member::new(NodeId(id), Incarnation(id.into()), Role::Voter, address.to_string())
-            })
-            .collect(),
-    );
-    let stop = Arc::new(AtomicU64::new(0));
+    let mut members = Vec::new();
+    for (id, listener) in (1u8..).zip(&listeners) {
+        members.push(Member::new(NodeId(id), Incarnation(id.into()), Role::Voter, listener.local_addr()?.to_string()));
+    }
+    let membership = Membership::new(members);
+    let stop = Arc::new(AtomicBool::new(false));
     let mut counts = Vec::new();
     let mut threads = Vec::new();
     for (index, listener) in listeners.into_iter().enumerate() {
         let id = NodeId(index as u8 + 1);
-        let completed = Arc::new(AtomicU64::new(0));
-        counts.push(completed.clone());
-        let (stop, config) = (stop.clone(), config.clone());
+        let completed_count = Arc::new(AtomicU64::new(0));
+        counts.push(completed_count.clone());
+        let (stop, membership) = (stop.clone(), membership.clone());
         let path = args.data.join(format!("node-{id}"));
         let (nodes, bytes, in_flight) = (u64::from(args.nodes), args.bytes, args.in_flight);
         let outstanding = args.outstanding / nodes;
@@ -148,15 +143,8 @@ pub fn run(args: Args) -> Result<()> {
             let dir = Arc::new(DataDir::open(&path).expect("data directory"));
             let mut files = FileDisk::new(dir.clone());
             let params = Params::default();
-            format(
-                &mut files,
-                ClusterId(1),
-                MemberId { id, incarnation: Incarnation(id.0.into()) },
-                config,
-                BootCount(0),
-                &params,
-            )
-            .expect("format");
+            let member = MemberId { id, incarnation: Incarnation(id.0.into()) };
+            format(&mut files, ClusterId(1), member, membership, BootCount(0), &params).expect("format");
             let journal = open(&mut files, &params, ExpectedOwner::default(), 0).expect("open");
             let origin = Origin::new(id, 0, journal.hard_state.boot);
             let mut tuning = Tuning { seed: u64::from(id.0), ..Tuning::default() };
@@ -169,8 +157,17 @@ pub fn run(args: Args) -> Result<()> {
             let mut payload = register::encode_write(7, 7);
             payload.resize(bytes, 0);
             let channels = edge_channels.remove(0);
-            let bench =
-                BenchNode { core, channels, origin, sent: 0, completed, stop, outstanding, payload, finished: false };
+            let bench = BenchNode {
+                core,
+                channels,
+                origin,
+                sent_count: 0,
+                completed_count,
+                stop,
+                outstanding,
+                payload,
+                is_finished: false,
+            };
             let bench = runtime::run(Runtime::IoUring, setup, bench).expect("loop");
             bench.core.order.status(runtime::now())
         }));
@@ -185,7 +182,7 @@ pub fn run(args: Args) -> Result<()> {
     std::thread::sleep(Duration::from_secs(args.secs));
     let (ops, cpu, secs) =
         (total() - ops_before, (cpu_time::process() - cpu_before).as_secs_f64(), start.elapsed().as_secs_f64());
-    stop.store(1, Ordering::Relaxed);
+    stop.store(true, Ordering::Relaxed);
     let mut batches = 0;
     for thread in threads {
         let status = thread.join().expect("node thread");

@@ -7,6 +7,7 @@ mod client;
 mod server;
 
 use std::net::{SocketAddr, TcpListener};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use hdrhistogram::Histogram;
@@ -14,6 +15,8 @@ use quorate_base::Nanos;
 use quorate_doors::native;
 use quorate_runtime::config::Runtime;
 use quorate_runtime::{self as runtime, LoopSetup, LoopWaker};
+
+use crate::cpu_time;
 
 const HEADER_LEN: usize = 16;
 
@@ -61,7 +64,7 @@ pub fn run(args: Args) -> Result<()> {
     let runtime = args.runtime;
     let server = std::thread::spawn(move || {
         let echo = runtime::run(runtime, setup, server::EchoServer::default())?;
-        Ok::<_, std::io::Error>((echo.frames, thread_cpu()))
+        Ok::<_, std::io::Error>((echo.frames, cpu_time::thread()))
     });
     let stats = run_client(&args, address)?;
     waker.stop();
@@ -76,46 +79,37 @@ pub fn run(args: Args) -> Result<()> {
 
 struct ClientStats {
     latency_ns: Histogram<u64>,
-    secs: f64,
-    cpu: Nanos,
+    cpu: Duration,
 }
 
 fn run_client(args: &Args, address: SocketAddr) -> std::io::Result<ClientStats> {
     let setup = LoopSetup::new(LoopWaker::new()?);
     let duration = Nanos((args.secs * 1e9) as u64);
     let client = client::Client::new(address, args.conns, args.depth, args.body, duration);
-    let cpu_before = thread_cpu();
+    let cpu_before = cpu_time::thread();
     let client = runtime::run(args.runtime, setup, client)?;
     assert!(client.error.is_none(), "{}", client.error.unwrap_or_default());
-    Ok(ClientStats {
-        latency_ns: client.latency_ns,
-        secs: duration.0 as f64 / 1e9,
-        cpu: thread_cpu().since(cpu_before),
-    })
+    Ok(ClientStats { latency_ns: client.latency_ns, cpu: cpu_time::thread() - cpu_before })
 }
 
-fn print_report(args: &Args, stats: &ClientStats, server: Option<(u64, Nanos)>) {
+fn print_report(args: &Args, stats: &ClientStats, server: Option<(u64, Duration)>) {
     let count = stats.latency_ns.len();
-    let quantile_us = |q: f64| stats.latency_ns.value_at_quantile(q) as f64 / 1000.0;
+    let quantile_us = |quantile: f64| stats.latency_ns.value_at_quantile(quantile) as f64 / 1000.0;
     println!(
         "{:?} {} x {} x {} B: {:.0} frames/s, p50 {:.1} us, p99 {:.1} us, p99.9 {:.1} us, client {:.3} us CPU per frame",
         args.runtime,
         args.conns,
         args.depth,
         HEADER_LEN + args.body,
-        count as f64 / stats.secs,
+        count as f64 / args.secs,
         quantile_us(0.5),
         quantile_us(0.99),
         quantile_us(0.999),
-        stats.cpu.0 as f64 / 1000.0 / count as f64,
+        stats.cpu.as_secs_f64() * 1e6 / count as f64,
     );
     if let Some((frames, cpu)) = server {
-        println!("server: {frames} frames, {:.3} us CPU per frame", cpu.0 as f64 / 1000.0 / frames as f64);
+        println!("server: {frames} frames, {:.3} us CPU per frame", cpu.as_secs_f64() * 1e6 / frames as f64);
     }
-}
-
-fn thread_cpu() -> Nanos {
-    Nanos(crate::cpu_time::thread().as_nanos() as u64)
 }
 
 /// Per-connection state, indexed by connection slot. Both the client and the server use it.
@@ -143,6 +137,22 @@ impl<T> SlotTable<T> {
     fn remove(&mut self, slot: u32) {
         self.0[slot as usize] = None;
     }
+}
+
+/// Passes the frames that `bytes` completes to `on_frames`, and returns their number. `partial_frame` holds the beginning of an
+/// incomplete frame between calls.
+fn take_frames(partial_frame: &mut Vec<u8>, bytes: &[u8], on_frames: impl FnOnce(&[u8])) -> u64 {
+    if partial_frame.is_empty() {
+        let (complete_len, count) = scan_frames(bytes);
+        on_frames(&bytes[..complete_len]);
+        partial_frame.extend_from_slice(&bytes[complete_len..]);
+        return count;
+    }
+    partial_frame.extend_from_slice(bytes);
+    let (complete_len, count) = scan_frames(partial_frame);
+    on_frames(&partial_frame[..complete_len]);
+    partial_frame.drain(..complete_len);
+    count
 }
 
 /// Returns the total length and the number of the complete frames at the start of `bytes`.

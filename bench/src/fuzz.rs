@@ -61,17 +61,18 @@ pub fn run(args: Args) -> Result<()> {
     }
     print_seed_on_panic();
     for target in targets {
-        let (start, mut rounds, mut accepted) = (Instant::now(), 0u64, 0u64);
+        let (start, mut rounds, mut accepted_count) = (Instant::now(), 0u64, 0u64);
         while rounds == 0 || start.elapsed() < Duration::from_secs_f64(args.secs) {
             for _ in 0..1000 {
                 // Each round has its own seed, so that it can be reproduced in isolation.
                 let seed = args.seed.wrapping_add(rounds.wrapping_mul(0x9e37_79b9));
-                accepted += u64::from(run_round(target, seed));
+                ROUND_SEED.store(seed, Ordering::Relaxed);
+                accepted_count += u64::from((target.round)(&mut Rng::new(seed)));
                 rounds += 1;
             }
         }
-        println!("{:18} {rounds:>10} rounds, {accepted} accepted, seed {}", target.name, args.seed);
-        if accepted == 0 || accepted == rounds {
+        println!("{:18} {rounds:>10} rounds, {accepted_count} accepted, seed {}", target.name, args.seed);
+        if accepted_count == 0 || accepted_count == rounds {
             bail!("{}: the decoder accepted all inputs or none, so the target is ineffective", target.name);
         }
     }
@@ -80,11 +81,6 @@ pub fn run(args: Args) -> Result<()> {
 
 /// The seed of the current round. The panic hook prints it, because a panic may abort without unwinding.
 static ROUND_SEED: AtomicU64 = AtomicU64::new(0);
-
-fn run_round(target: &Target, seed: u64) -> bool {
-    ROUND_SEED.store(seed, Ordering::Relaxed);
-    (target.round)(&mut Rng::new(seed))
-}
 
 fn print_seed_on_panic() {
     let previous_hook = std::panic::take_hook();
@@ -95,7 +91,7 @@ fn print_seed_on_panic() {
     }));
 }
 
-/// Damages bytes as disks and networks do; sometimes leaves them unchanged.
+/// Corrupts `bytes` in the ways that disks and networks do, or sometimes leaves them unchanged.
 pub fn corrupt(rng: &mut Rng, bytes: &mut Vec<u8>) {
     for _ in 0..rng.below(4) {
         let offset = rng.below(bytes.len().max(1) as u64) as usize;
@@ -171,9 +167,10 @@ fn fuzz_batch_header(rng: &mut Rng) -> bool {
     })
 }
 
-/// Recomputes the checksum in bytes 4..8, which covers everything from byte 8 on.
-fn fix_checksum(bytes: &mut [u8]) {
-    if bytes.len() >= 8 {
+/// Corrupts a record. In half of the calls, it then recomputes the checksum in bytes 4..8, which covers all later bytes.
+fn corrupt_checksummed(rng: &mut Rng, bytes: &mut Vec<u8>) {
+    corrupt(rng, bytes);
+    if rng.chance(0.5) && bytes.len() >= 8 {
         let crc = checksum::crc32c(&bytes[8..]);
         bytes[4..8].copy_from_slice(&crc.to_le_bytes());
     }
@@ -198,10 +195,7 @@ fn fuzz_frame(rng: &mut Rng) -> bool {
     let location = quorate_journal::BatchLocation { file: 1, slot: 2, page: 3 };
     let headers = (0..=rng.below(30)).map(|_| quorate_journal::HeadCopy::new(random_batch(rng).header(), location));
     let mut bytes = frame.encode(&headers.collect()).to_vec();
-    corrupt(rng, &mut bytes);
-    if rng.chance(0.5) {
-        fix_checksum(&mut bytes);
-    }
+    corrupt_checksummed(rng, &mut bytes);
     Frame::decode(&bytes).is_ok_and(|frame| {
         assert!(frame.headers(&bytes).count() <= frame.count as usize);
         true
@@ -234,10 +228,7 @@ fn fuzz_superblock(rng: &mut Rng) -> bool {
         build: Build::current(),
     };
     let mut bytes = superblock.encode(1).to_vec();
-    corrupt(rng, &mut bytes);
-    if rng.chance(0.5) {
-        fix_checksum(&mut bytes);
-    }
+    corrupt_checksummed(rng, &mut bytes);
     if bytes.len() == superblock::COPY_BYTES {
         let damaged_copy = Err(superblock::CopyError::Damaged);
         let decoded = Superblock::decode(&bytes, 1);
@@ -261,10 +252,7 @@ fn fuzz_trailer(rng: &mut Rng) -> bool {
         build: Build::current(),
     };
     let mut bytes = trailer.encode().to_vec();
-    corrupt(rng, &mut bytes);
-    if rng.chance(0.5) {
-        fix_checksum(&mut bytes);
-    }
+    corrupt_checksummed(rng, &mut bytes);
     Trailer::decode(&bytes).is_ok_and(|decoded| {
         decoded.is_some_and(|trailer| {
             // Huge lengths must not wrap around to an offset inside the file.

@@ -28,7 +28,7 @@ pub struct SealArgs {
     secs: f64,
 }
 
-/// Runs `work` for about `secs`; returns bytes per second.
+/// Calls `work`, which processes `bytes` bytes, repeatedly for about `secs` seconds. Returns the bytes per second.
 fn measure_rate(secs: f64, bytes: usize, mut work: impl FnMut()) -> f64 {
     (0..50).for_each(|_| work());
     let (start, mut rounds) = (Instant::now(), 0u64);
@@ -56,7 +56,8 @@ pub fn seal(args: SealArgs) -> Result<()> {
                 builder.push(&record, 1);
             }
             let batch = builder.seal(CLUSTER, Epoch(1), index, prev, 0, 1, Nanos(1));
-            (prev, index) = (batch.chain(), index.next());
+            prev = batch.chain();
+            index = index.next();
             black_box(&batch);
         }));
         checksum_rates.push(measure_rate(args.secs / 10.0, bytes, || {
@@ -144,18 +145,12 @@ impl Disk for MemoryDisk {
 pub fn recover(args: RecoverArgs) -> Result<()> {
     let params = Params { segments_max: 4096, ..Params::default() };
     let mut disk = MemoryDisk::default();
-    journal::format(
-        &mut disk,
-        CLUSTER,
-        MemberId { id: NodeId(1), incarnation: Incarnation(1) },
-        Membership::with_voters(3),
-        BootCount(0),
-        &params,
-    )?;
-    let opened = journal::open(&mut disk, &params, ExpectedOwner::default(), 0)?;
+    let member = MemberId { id: NodeId(1), incarnation: Incarnation(1) };
+    journal::format(&mut disk, CLUSTER, member, Membership::with_voters(3), BootCount(0), &params)?;
+    let opened_journal = journal::open(&mut disk, &params, ExpectedOwner::default(), 0)?;
     let (mut to_store, rx) = channel(64);
     let (tx, mut from_store) = channel(64);
-    let mut store = Store::new(opened.log, Vec::new(), rx, tx);
+    let mut store = Store::new(opened_journal.log, Vec::new(), rx, tx);
     let body = vec![3u8; args.batch.next_multiple_of(16) - journal::BATCH_HEADER_BYTES];
     let (mut prev, mut index, mut durable) = (Chain(0), Index(1), Index(0));
     let total = (args.mib << 20) / (body.len() + journal::BATCH_HEADER_BYTES).next_multiple_of(PAGE);
@@ -164,7 +159,8 @@ pub fn recover(args: RecoverArgs) -> Result<()> {
             let mut builder = BatchBuilder::with_capacity(args.batch);
             builder.push(&body, 1);
             let batch: Batch = builder.seal(CLUSTER, Epoch(1), index, prev, 0, 1, Nanos(1));
-            (prev, index) = (batch.chain(), index.next());
+            prev = batch.chain();
+            index = index.next();
             to_store.send(StoreIn::Append { epoch: Epoch(1), batch });
         }
         store.turn(Nanos(1), &mut disk);
@@ -184,10 +180,10 @@ pub fn recover(args: RecoverArgs) -> Result<()> {
     let mut times = Vec::new();
     for _ in 0..3 {
         let start = Instant::now();
-        let opened = journal::open(&mut disk, &params, ExpectedOwner::default(), 0)?;
+        let opened_journal = journal::open(&mut disk, &params, ExpectedOwner::default(), 0)?;
         times.push(start.elapsed().as_secs_f64());
-        if opened.report.present_slots != total as u64 || !opened.report.unknown_slots.is_empty() {
-            bail!("{total} batches were written, recovery found {:?}", opened.report);
+        if opened_journal.report.present_slots != total as u64 || !opened_journal.report.unknown_slots.is_empty() {
+            bail!("{total} batches were written, recovery found {:?}", opened_journal.report);
         }
     }
     times.sort_by(f64::total_cmp);

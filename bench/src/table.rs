@@ -4,7 +4,6 @@ use std::hint::black_box;
 use std::time::Instant;
 
 use anyhow::{Context, Result};
-use clap::Args as ClapArgs;
 use quorate_base::{Index, Nanos, Rng};
 use quorate_realms::kv::Kv;
 use quorate_realms::kv::ops::{self, Op, Put, Query, Range};
@@ -12,7 +11,7 @@ use quorate_realms::{ApplyContext, Effects, Progress, Realm};
 use quorate_state::snapshot::{EncodeStep, LoadedPart, Loader, SnapshotEncoder};
 use quorate_state::{Command, Envelope, History, Table};
 
-#[derive(ClapArgs)]
+#[derive(clap::Args)]
 pub struct Args {
     /// Number of records.
     #[arg(long, default_value_t = 1_000_000)]
@@ -34,9 +33,9 @@ pub fn run(args: Args) -> Result<()> {
     Ok(())
 }
 
-/// A 32-byte key: a common 16-byte prefix, as in real names, followed by a hash of `n`.
-fn key(n: u64) -> [u8; 32] {
-    let hash = n.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+/// A 32-byte key: a common 16-byte prefix, as in real names, followed by a hash of `index`.
+fn key(index: u64) -> [u8; 32] {
+    let hash = index.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let mut key = *b"/bench/records/-0000000000000000";
     for (index, digit) in key[16..].iter_mut().enumerate() {
         *digit = b"0123456789abcdef"[(hash >> (60 - 4 * index) & 15) as usize];
@@ -50,40 +49,31 @@ fn timed(label: &str, count: u64, work: impl FnOnce()) {
     println!("{label:44} {:8.0} ns", start.elapsed().as_nanos() as f64 / count as f64);
 }
 
+/// Calls `operation` with each index below `count`, and prints the mean duration of a call.
+fn time_each(label: &str, count: u64, operation: impl FnMut(u64)) {
+    timed(label, count, || (0..count).for_each(operation));
+}
+
 fn bench_table(args: &Args) {
     let (keys, value) = (args.keys, vec![7; args.value]);
     let mut table = Table::new();
-    timed("table: put, new, random keys", keys, || {
-        (0..keys).for_each(|n| {
-            table.put(&key(n), &value);
-        });
-    });
+    time_each("table: put, new, random keys", keys, |index| _ = table.put(&key(index), &value));
     let mut rng = Rng::new(1);
-    timed("table: get, random keys", keys, || {
-        (0..keys).for_each(|_| {
-            black_box(table.get(&key(rng.below(keys))));
-        });
-    });
-    timed("table: put, replacing, random keys", keys, || {
-        (0..keys).for_each(|_| {
-            table.put(&key(rng.below(keys)), &value);
-        });
-    });
+    time_each("table: get, random keys", keys, |_| _ = black_box(table.get(&key(rng.below(keys)))));
+    time_each("table: put, replacing, random keys", keys, |_| _ = table.put(&key(rng.below(keys)), &value));
     timed("table: ascend, per record", keys, || {
-        let bytes: usize = table.ascend(std::ops::Bound::Unbounded).map(|(k, v)| k.len() + v.len()).sum();
+        let bytes: usize = table.ascend(std::ops::Bound::Unbounded).map(|(key, value)| key.len() + value.len()).sum();
         black_box(bytes);
     });
     let mut max_us = 0;
-    let frozen = table.freeze();
-    timed("table: put, replacing, while frozen", keys, || {
-        (0..keys).for_each(|_| {
-            let start = Instant::now();
-            table.put(&key(rng.below(keys)), &value);
-            max_us = max_us.max(start.elapsed().as_micros());
-        });
+    let frozen_table = table.freeze();
+    time_each("table: put, replacing, while frozen", keys, |_| {
+        let start = Instant::now();
+        table.put(&key(rng.below(keys)), &value);
+        max_us = max_us.max(start.elapsed().as_micros());
     });
     println!("{:44} {max_us:8} us", "  the longest of them");
-    drop(frozen);
+    drop(frozen_table);
     let mut encoder = SnapshotEncoder::new(Index(1), vec![(1, 0, table.freeze().into())]);
     let (mut loader, mut chunks) = (Loader::new(Index(1)), Vec::new());
     timed("snapshot: write, per record", keys, || {
@@ -102,16 +92,12 @@ fn bench_table(args: &Args) {
     });
     let LoadedPart::Table(loaded) = &loader.finish().expect("complete")[0].2 else { unreachable!("a table") };
     assert_eq!(loaded.digest(), table.digest());
-    let mut ascending = Table::new();
-    timed("table: put, new, ascending keys", keys, || {
-        (0..keys).for_each(|n| {
-            ascending.put(&n.to_be_bytes(), &value);
-        });
-    });
+    let mut ascending_table = Table::new();
+    time_each("table: put, new, ascending keys", keys, |index| _ = ascending_table.put(&index.to_be_bytes(), &value));
 }
 
-fn payload(n: u64, value: &[u8]) -> Vec<u8> {
-    Op::Put(Put { key: key(n).into(), value: value.into(), ..Put::default() }).encode()
+fn payload(index: u64, value: &[u8]) -> Vec<u8> {
+    Op::Put(Put { key: key(index).into(), value: value.into(), ..Put::default() }).encode()
 }
 
 /// Measures puts of the given keys. The payloads are encoded in batches, outside the timed section.
@@ -122,7 +108,7 @@ fn bench_puts(kv: &mut Kv, label: &str, value: &[u8], keys: impl Iterator<Item =
     let (mut total_ns, mut count, mut max_us) = (0, 0u64, 0);
     let mut keys = keys.peekable();
     while keys.peek().is_some() {
-        let batch: Vec<_> = keys.by_ref().take(1_000).map(|n| payload(n, value)).collect();
+        let batch: Vec<_> = keys.by_ref().take(1_000).map(|index| payload(index, value)).collect();
         let start = Instant::now();
         for payload in &batch {
             let put_start = Instant::now();
@@ -144,13 +130,8 @@ fn bench_kv(args: &Args) {
     bench_puts(&mut kv, "kv: apply put, new keys", &value, 0..keys, true);
     let random_keys: Vec<u64> = (0..keys).map(|_| rng.below(keys)).collect();
     bench_puts(&mut kv, "kv: apply put, replacing", &value, random_keys.iter().copied(), true);
-    bench_puts(
-        &mut kv,
-        "kv: apply put, replacing, reply not wanted",
-        &value,
-        random_keys.into_iter().take(500_000),
-        false,
-    );
+    let random_keys = random_keys.into_iter().take(500_000);
+    bench_puts(&mut kv, "kv: apply put, replacing, reply not wanted", &value, random_keys, false);
     let queries: Vec<_> = (0..keys.min(500_000))
         .map(|_| Query::Range(Range { key: key(rng.below(keys)).into(), ..Range::default() }).encode())
         .collect();
@@ -186,10 +167,10 @@ fn bench_memory(args: &Args) -> Result<()> {
     let mut kv = Kv::new();
     bench_puts(&mut kv, "kv: apply put, new keys", &value, 0..args.keys, false);
     let bytes = kv.tables().iter().map(Table::bytes).sum::<u64>() + kv.history().map_or(0, History::bytes);
-    let used = resident_bytes()? - rss_before;
+    let rss_growth = resident_bytes()? - rss_before;
     let per_key = |bytes: u64| bytes as f64 / args.keys as f64;
     println!("{:44} {:8.1} bytes per key", "records in the tables", per_key(bytes));
-    println!("{:44} {:8.1} bytes per key, {} MiB", "resident memory", per_key(used), used >> 20);
+    println!("{:44} {:8.1} bytes per key, {} MiB", "resident memory", per_key(rss_growth), rss_growth >> 20);
     Ok(())
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+// loadgen represents all times and durations in nanoseconds, unless a name states another unit.
 pub const SECOND: u64 = 1_000_000_000;
 pub const MILLI: u64 = 1_000_000;
 
@@ -34,10 +35,7 @@ impl Clock {
     }
 
     pub fn sleep_until(&self, deadline: u64) {
-        let now = self.now();
-        if deadline > now {
-            std::thread::sleep(Duration::from_nanos(deadline - now));
-        }
+        std::thread::sleep(Duration::from_nanos(deadline.saturating_sub(self.now())));
     }
 }
 

@@ -6,211 +6,153 @@ pub mod compare;
 pub mod ladder;
 
 use std::fs::File;
-use std::io::Write;
+use std::io::{self, Write};
 use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use args::Command;
+use serde_json::{Value, json};
 
+use crate::check::verify;
+use crate::cluster::systems::{ProgramPaths, RunningCluster};
+use crate::jobs;
+use crate::load::measurement::{Ceiling, Measurement};
 use crate::load::progress::Progress;
+use crate::load::{ceiling, run};
 use crate::plan::Plan;
-use crate::types::{Exit, Failure, OrExit};
+use crate::plan::args::TargetArgs;
+use crate::results::{self, output};
+use crate::types::{Exit, Failure, Job, OrExit};
 
 pub fn main(command: Command) -> Result<Exit, Failure> {
     match command {
-        Command::Run(args) => run_command(*args),
-        Command::List => {
-            print!("{}", crate::plan::workload::list());
-            Ok(Exit::Success)
+        Command::Run(mut args) => {
+            let _cluster = start_cluster(&mut args.target, &args.programs)?;
+            return run_command(&args);
         }
-        Command::Compare(args) => compare_command(&args),
-        Command::Report(args) => crate::results::report::run_command(&args),
-        Command::Env(args) => {
-            println!("{:#}", crate::cluster::env::describe(&args.data));
-            Ok(Exit::Success)
+        Command::Abuse(mut args) => {
+            let _cluster = start_cluster(&mut args.target, &args.programs)?;
+            return abuse::run_command(&args);
         }
-        Command::Verify(args) => verify_command(&args),
-        Command::Idle(args) => {
-            let metrics = crate::sessions::run(&args).or_exit(Exit::Partial)?;
-            print!("{metrics}");
-            Ok(Exit::Success)
-        }
-        Command::Abuse(args) => {
-            let (args, _servers) = start_servers(*args, |args| (&mut args.target, &args.programs))?;
-            abuse::run_command(&args)
-        }
-        Command::Null(args) => null_command(&args),
-        Command::Worker => {
-            crate::load::subprocess::run_child().or_exit(Exit::Usage)?;
-            Ok(Exit::Success)
-        }
+        Command::Compare(args) => return compare::run_command(&args),
+        Command::Report(args) => return results::report::run_command(&args),
+        Command::Verify(args) => return verify_command(&args),
+        Command::Null(args) => return null_command(&args),
+        Command::List => print!("{}", crate::plan::workload::list()),
+        Command::Env(args) => println!("{:#}", crate::cluster::env::describe(&args.data)),
+        Command::Idle(args) => print!("{}", crate::sessions::run(&args).or_exit(Exit::Partial)?),
+        Command::Worker => crate::load::subprocess::run_child().or_exit(Exit::Usage)?,
     }
-}
-
-fn run_command(args: args::RunArgs) -> Result<Exit, Failure> {
-    let (args, _servers) = start_servers(args, |args| (&mut args.target, &args.programs))?;
-    run_workload(&args)
+    Ok(Exit::Success)
 }
 
 /// Starts a cluster if the arguments specify a system but no running cluster or servers. Dropping the returned cluster stops it.
-fn start_servers<A>(
-    mut args: A,
-    select_args: impl Fn(&mut A) -> (&mut crate::plan::args::TargetArgs, &crate::cluster::systems::ProgramPaths),
-) -> Result<(A, Option<crate::cluster::systems::RunningCluster>), Failure> {
-    let (target, programs) = select_args(&mut args);
+fn start_cluster(target: &mut TargetArgs, programs: &ProgramPaths) -> Result<Option<RunningCluster>, Failure> {
     let (Some(system), None, true) = (target.system, &target.cluster, target.servers.is_empty()) else {
-        return Ok((args, None));
+        return Ok(None);
     };
-    let cluster = crate::cluster::systems::RunningCluster::start(system, programs).or_exit(Exit::CannotConnect)?;
+    let cluster = RunningCluster::start(system, programs).or_exit(Exit::CannotConnect)?;
     target.cluster = Some(cluster.cluster_file());
-    Ok((args, Some(cluster)))
+    Ok(Some(cluster))
 }
 
-fn run_workload(args: &args::RunArgs) -> Result<Exit, Failure> {
-    let plan = Plan::with_fault(&args.target, &args.load, &args.fault, args.check)
-        .and_then(crate::load::run::choose_servers)
-        .or_exit(Exit::Usage)?;
+fn print_result(wants_json: bool, json: &Value, text: &str) {
+    if wants_json { println!("{json}") } else { print!("{text}") }
+}
+
+/// Calls `write` with the results directory, if there is one. If the write fails, prints the error message and returns it.
+fn save_results(dir: Option<&Path>, write: impl FnOnce(&Path) -> io::Result<()>) -> Option<String> {
+    let dir = dir?;
+    let error = write(dir).err()?;
+    let message = format!("{}: {error}; the results were not saved completely", dir.display());
+    eprintln!("loadgen: {message}");
+    Some(message)
+}
+
+fn run_command(args: &args::RunArgs) -> Result<Exit, Failure> {
+    let plan = Plan::with_fault(&args.target, &args.load, &args.fault, args.check);
+    let plan = plan.and_then(run::choose_servers).or_exit(Exit::Usage)?;
     if let Some(dir) = &args.results {
-        crate::results::prepare_dir(dir).or_exit(Exit::Usage)?;
+        results::prepare_dir(dir).or_exit(Exit::Usage)?;
     }
     if let Some(objective) = &args.ladder {
         return ladder_command(args, &plan, objective);
     }
-    let ceiling = crate::load::ceiling::measure(&plan, args.ceiling)?;
+    let ceiling = ceiling::measure(&plan, args.ceiling)?;
     if let Some(job) = plan.job {
         return job_command(args, &plan, job, ceiling);
     }
-    let mut progress = Progress::new();
     let history = args.check.then(|| {
         let name = format!("loadgen-{}.jsonl", std::process::id());
         args.history.clone().unwrap_or_else(|| std::env::temp_dir().join(name))
     });
-    let measurement = crate::load::run::run(&plan, history.as_ref(), &mut progress);
-    progress.clear();
-    let mut measurement = crate::load::measurement::Measurement { ceiling, ..measurement? };
+    let mut measurement = Measurement { ceiling, ..run::run(&plan, history.as_deref(), &mut Progress::new())? };
     let report = history.as_ref().and_then(|path| {
         let result = check_history(path, &measurement.history, args.history.is_some());
         // If the history cannot be loaded, report the measurements anyway, with a note.
         result.map_err(|error| measurement.notes.push(format!("the history was not checked: {error:#}"))).ok()
     });
-    if let Some(dir) = &args.results {
-        let json = crate::results::output::run_json(&plan, &measurement, report.as_ref());
-        if let Err(error) = crate::results::write(dir, &plan, &measurement, &json) {
-            let error = format!("{}: {error}; the results were not saved completely", dir.display());
-            eprintln!("loadgen: {error}");
-            measurement.notes.push(error);
-        }
-    }
-    if args.json {
-        println!("{}", crate::results::output::run_json(&plan, &measurement, report.as_ref()));
-    } else {
-        print!("{}", crate::results::output::format_table(&plan, &measurement, report.as_ref()));
-    }
+    let json = output::run_json(&plan, &measurement, report.as_ref());
+    let save_error = save_results(args.results.as_deref(), |dir| results::write(dir, &plan, &measurement, &json));
+    // The printed result includes the error, so it is formatted again.
+    measurement.notes.extend(save_error);
+    let json = output::run_json(&plan, &measurement, report.as_ref());
+    print_result(args.json, &json, &output::format_table(&plan, &measurement, report.as_ref()));
     if report.is_some_and(|report| !report.passed()) {
         return Ok(Exit::CheckFailed);
     }
-    let problems = crate::results::output::find_problems(&plan, &measurement);
-    Ok(match (problems.partial.is_empty(), problems.invalid.is_empty()) {
-        (false, _) => Exit::Partial,
-        (true, false) => Exit::Invalid,
-        (true, true) => Exit::Success,
-    })
+    Ok(output::find_problems(&plan, &measurement).exit_code())
 }
 
 fn ladder_command(args: &args::RunArgs, plan: &Plan, objective: &ladder::Objective) -> Result<Exit, Failure> {
     if plan.job.is_some() {
         return Err(anyhow!("--ladder supports only read/write workloads")).or_exit(Exit::Usage);
     }
-    let mut progress = Progress::new();
-    let result = ladder::find_max_rate(plan, objective, args.results.as_deref(), &mut progress);
-    progress.clear();
-    let mut result = result?;
-    if let Some(dir) = &args.results
-        && let Err(error) = crate::results::write_ladder(dir, &result.json)
-    {
-        eprintln!("loadgen: {}: {error}; the results were not saved completely", dir.display());
-        result.is_partial = true;
-    }
-    if args.json {
-        println!("{}", result.json);
-    } else {
-        print!("{}", result.text);
-    }
-    Ok(match (result.is_partial, result.invalid) {
-        (true, _) => Exit::Partial,
-        (false, true) => Exit::Invalid,
-        (false, false) => Exit::Success,
-    })
+    let result = ladder::find_max_rate(plan, objective, args.results.as_deref(), &mut Progress::new())?;
+    let save_error = save_results(args.results.as_deref(), |dir| results::write_result(dir, &result.json));
+    print_result(args.json, &result.json, &result.text);
+    Ok(if save_error.is_some() { Exit::Partial } else { result.exit })
 }
 
-fn job_command(
-    args: &args::RunArgs,
-    plan: &Plan,
-    job: crate::types::Job,
-    ceiling: Option<crate::load::measurement::Ceiling>,
-) -> Result<Exit, Failure> {
+fn job_command(args: &args::RunArgs, plan: &Plan, job: Job, ceiling: Option<Ceiling>) -> Result<Exit, Failure> {
     if args.check || args.fault.fault_at.is_some() {
         return Err(anyhow!("this workload supports neither --check nor --fault-at")).or_exit(Exit::Usage);
     }
-    let mut result = crate::jobs::run(plan, job)?;
+    let mut result = jobs::run(plan, job)?;
     if let Some(ceiling) = ceiling {
-        let client_bound = result.metrics.get("ops_per_s").and_then(serde_json::Value::as_f64);
-        let client_bound =
-            client_bound.is_some_and(|ops| ops > ceiling.ops_per_s * crate::load::ceiling::CLIENT_BOUND_FRACTION);
-        result.metrics.insert("ceiling".into(), serde_json::json!(ceiling));
-        result.metrics.insert("client_bound".into(), client_bound.into());
+        let rate = result.metrics.get("ops_per_s").and_then(Value::as_f64);
+        let is_client_bound = rate.is_some_and(|rate| rate > ceiling.ops_per_s * ceiling::CLIENT_BOUND_FRACTION);
+        result.metrics.insert("ceiling".into(), json!(ceiling));
+        result.metrics.insert("client_bound".into(), is_client_bound.into());
     }
-    let json = crate::jobs::to_json(plan, &result);
-    if let Some(dir) = &args.results
-        && let Err(error) = crate::results::write_job(dir, &json, &result.latency)
-    {
-        let error = format!("{}: {error}; the results were not saved completely", dir.display());
-        eprintln!("loadgen: {error}");
-        result.problems.push(error);
-    }
-    if args.json {
-        println!("{}", crate::jobs::to_json(plan, &result))
-    } else {
-        print!("{}", crate::jobs::to_text(plan, &result))
-    }
+    let json = jobs::to_json(plan, &result);
+    result
+        .problems
+        .extend(save_results(args.results.as_deref(), |dir| results::write_job(dir, &json, &result.latency)));
+    print_result(args.json, &jobs::to_json(plan, &result), &jobs::to_text(plan, &result));
     Ok(if result.problems.is_empty() { Exit::Success } else { Exit::Partial })
 }
 
 /// Concatenates the per-thread history files and verifies the result.
-fn check_history(path: &Path, parts: &[PathBuf], keep_file: bool) -> Result<crate::check::verify::Report> {
+fn check_history(path: &Path, parts: &[PathBuf], keep_file: bool) -> Result<verify::Report> {
     let context = || format!("cannot write the history {}", path.display());
-    let mut merged = File::create(path).with_context(context)?;
+    let mut merged_file = File::create(path).with_context(context)?;
     for part in parts {
-        std::io::copy(&mut File::open(part).with_context(context)?, &mut merged).with_context(context)?;
+        io::copy(&mut File::open(part).with_context(context)?, &mut merged_file).with_context(context)?;
         std::fs::remove_file(part).with_context(context)?;
     }
-    let entries = crate::check::verify::load(path)?;
+    let entries = verify::load(path)?;
     if !keep_file {
         std::fs::remove_file(path).with_context(context)?;
     }
-    Ok(crate::check::verify::verify(entries))
-}
-
-fn compare_command(args: &args::CompareArgs) -> Result<Exit, Failure> {
-    let outcome = compare::compare(args)?;
-    if args.json {
-        println!("{}", outcome.json);
-    } else {
-        print!("{}", outcome.text);
-    }
-    Ok(outcome.exit)
+    Ok(verify::verify(entries))
 }
 
 fn verify_command(args: &args::VerifyArgs) -> Result<Exit, Failure> {
-    let entries = crate::check::verify::load(&args.file).or_exit(Exit::Usage)?;
-    let report = crate::check::verify::verify(entries);
-    if args.json {
-        println!("{}", serde_json::json!(report));
-    } else {
-        print!("{}", report.to_text());
-    }
+    let report = verify::verify(verify::load(&args.file).or_exit(Exit::Usage)?);
+    print_result(args.json, &json!(report), &report.to_text());
     Ok(if report.passed() { Exit::Success } else { Exit::CheckFailed })
 }
 

@@ -12,8 +12,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::types::Protocol;
-use crate::wire::pipe::{BufferedSocket, FillResult};
 use crate::wire::poll::{Poll, ReadyEvent};
+use crate::wire::socket::{BufferedSocket, DEFAULT_BUFFER_BYTES, FillResult};
 
 /// The server's side of a protocol, for one connection.
 pub trait Responder {
@@ -28,7 +28,7 @@ pub trait Responder {
 
 #[derive(Clone, Copy, Debug)]
 pub struct Stall {
-    /// When the stall begins, counted from the first operation.
+    /// The time from the first operation to the start of the stall.
     pub start_after: Duration,
     pub duration: Duration,
 }
@@ -44,7 +44,7 @@ pub fn serve(protocol: Protocol, listener: TcpListener, value_size: usize, stall
 }
 
 struct Connection<A> {
-    pipe: BufferedSocket,
+    socket: BufferedSocket,
     responder: A,
     wants_write: bool,
 }
@@ -56,21 +56,21 @@ fn serve_with<A: Responder>(listener: TcpListener, value_size: usize, stall: Opt
     let mut poll = Poll::open()?;
     poll.add(&listener, LISTENER_TOKEN, false)?;
     let mut connections: Vec<Option<Connection<A>>> = Vec::new();
-    let mut ready: Vec<ReadyEvent> = Vec::new();
+    let mut ready_events: Vec<ReadyEvent> = Vec::new();
     let mut stall = stall.map(|stall| (stall, None::<Instant>));
     loop {
         let timeout = stall.and_then(|(stall, first_op_at)| {
             Some((first_op_at? + stall.start_after).saturating_duration_since(Instant::now()))
         });
-        poll.wait(timeout.map(|wait| wait.as_nanos() as u64), &mut ready)?;
-        if let Some((plan, Some(first_op_at))) = stall
-            && first_op_at.elapsed() >= plan.start_after
+        poll.wait(timeout.map(|wait| wait.as_nanos() as u64), &mut ready_events)?;
+        if let Some((pending_stall, Some(first_op_at))) = stall
+            && first_op_at.elapsed() >= pending_stall.start_after
         {
             // Block the whole server, as a long garbage collection pause would.
-            thread::sleep(plan.duration);
+            thread::sleep(pending_stall.duration);
             stall = None;
         }
-        for event in ready.drain(..) {
+        for event in ready_events.drain(..) {
             if event.token == LISTENER_TOKEN {
                 accept(&listener, &poll, &mut connections, value_size)?;
                 continue;
@@ -96,10 +96,10 @@ fn accept<A: Responder>(
     value_size: usize,
 ) -> io::Result<()> {
     while let Ok((stream, _)) = listener.accept() {
-        let pipe = BufferedSocket::new(stream)?;
+        let socket = BufferedSocket::new(stream, DEFAULT_BUFFER_BYTES)?;
         let token = connections.iter().position(Option::is_none).unwrap_or(connections.len());
-        poll.add(pipe.socket(), token, false)?;
-        let conn = Some(Connection { pipe, responder: A::new(value_size), wants_write: false });
+        poll.add(socket.stream(), token, false)?;
+        let conn = Some(Connection { socket, responder: A::new(value_size), wants_write: false });
         if token == connections.len() { connections.push(conn) } else { connections[token] = conn }
     }
     Ok(())
@@ -107,25 +107,21 @@ fn accept<A: Responder>(
 
 /// Handles a poll event. Returns false if the connection must be closed.
 fn handle_event<A: Responder>(conn: &mut Connection<A>, poll: &Poll, event: ReadyEvent) -> bool {
-    if event.readable {
-        match conn.pipe.fill() {
+    if event.is_readable {
+        match conn.socket.fill() {
             Ok(FillResult::Data) => {
-                let (input, out) = conn.pipe.buffers();
+                let (input, out) = conn.socket.buffers();
                 let Some(consumed) = conn.responder.respond(input, out) else { return false };
-                conn.pipe.consume(consumed);
+                conn.socket.consume(consumed);
             }
             Ok(FillResult::WouldBlock) => {}
             Ok(FillResult::Closed) | Err(_) => return false,
         }
     }
-    match conn.pipe.flush() {
-        Ok(is_flushed) => {
-            if is_flushed == conn.wants_write {
-                conn.wants_write = !is_flushed;
-                return poll.modify(conn.pipe.socket(), event.token, !is_flushed).is_ok();
-            }
-            true
-        }
-        Err(_) => false,
+    let Ok(is_flushed) = conn.socket.flush() else { return false };
+    if is_flushed != conn.wants_write {
+        return true;
     }
+    conn.wants_write = !is_flushed;
+    poll.modify(conn.socket.stream(), event.token, !is_flushed).is_ok()
 }

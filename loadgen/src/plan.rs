@@ -23,7 +23,7 @@ use crate::cluster::procfs;
 use crate::plan::keys::Distribution;
 use crate::plan::workload::{Scale, WorkloadKind};
 use crate::types::{DnsRecordType, FaultKind, Job, Protocol, ReadMode, ServerSelection, WriteKind};
-use crate::wire::access::{Credentials, SecurityConfig};
+use crate::wire::security::{Credentials, SecurityConfig};
 use crate::wire::{RequestSpec, STAMP_LEN};
 
 const KEY_DIGITS: usize = 8;
@@ -53,7 +53,8 @@ impl FromStr for Phase {
 pub struct Fault {
     pub kind: Option<FaultKind>,
     /// The time of the injection, in seconds since the start of the window.
-    pub at: f64,
+    #[serde(rename = "at")]
+    pub at_secs: f64,
     pub pause_secs: f64,
     pub command: Option<String>,
 }
@@ -61,7 +62,7 @@ pub struct Fault {
 /// A constant-rate segment of an open-loop schedule. `interval` is the mean time between operations, and `until` is the end time,
 /// both in nanoseconds.
 #[derive(Clone, Copy, Debug)]
-pub struct Pace {
+pub struct RateSegment {
     pub interval: f64,
     pub until: u64,
 }
@@ -84,9 +85,9 @@ pub struct Plan {
     /// The workload's default fault. A fault on the command line overrides it.
     pub default_fault: Option<FaultKind>,
     #[serde(skip)]
-    pub restart: Option<String>,
+    pub restart_cmd: Option<String>,
     #[serde(skip)]
-    pub snapshot: Option<String>,
+    pub snapshot_cmd: Option<String>,
     /// The device number of the disk that holds the cluster file and the servers' data, if known.
     #[serde(skip)]
     pub disk: Option<String>,
@@ -121,11 +122,12 @@ pub struct Plan {
     pub tls: bool,
     pub authenticated: bool,
     #[serde(skip)]
-    pub access: SecurityConfig,
+    pub security: SecurityConfig,
     /// The arguments from which child processes rebuild the security configuration.
     #[serde(skip)]
     pub credentials: Credentials,
     #[serde(skip)]
+    /// The servers' names as given on the command line, each with its resolved address.
     pub names: Vec<(String, SocketAddr)>,
 }
 
@@ -161,7 +163,7 @@ impl Plan {
                 bail!("--fault needs the pids from --cluster; otherwise use --fault-cmd");
             }
             let (fault_kind, command, pause_secs) = (fault.fault, fault.fault_cmd.clone(), fault.pause_secs);
-            plan.fault = Some(Fault { kind: fault_kind, at: at_secs, pause_secs, command });
+            plan.fault = Some(Fault { kind: fault_kind, at_secs, pause_secs, command });
         }
         let fault_kind = plan.fault.as_ref().and_then(|fault| fault.kind).or(plan.default_fault);
         if fault_kind.is_some_and(FaultKind::needs_restart) && (plan.nodes.len() < 2 || fault.restart_cmd.is_none()) {
@@ -169,8 +171,7 @@ impl Plan {
         }
         if let (None, Some(fault_kind)) = (&plan.fault, plan.default_fault) {
             let at_secs = plan.secs as f64 / 10.0;
-            plan.fault =
-                Some(Fault { kind: Some(fault_kind), at: at_secs, pause_secs: fault.pause_secs, command: None });
+            plan.fault = Some(Fault { kind: Some(fault_kind), at_secs, pause_secs: fault.pause_secs, command: None });
         }
         if plan.workload.as_deref() == Some("compact-load") && fault.fault_cmd.is_none() {
             bail!("this workload needs --fault-at and a --fault-cmd that compacts");
@@ -181,8 +182,9 @@ impl Plan {
         if plan.job == Some(Job::ReconnectStorm) && plan.nodes.iter().filter(|node| node.pid > 0).count() < 2 {
             bail!("this workload kills a follower: it needs --cluster with several nodes");
         }
-        (plan.restart, plan.snapshot) = (fault.restart_cmd.clone(), fault.snapshot_cmd.clone());
-        if plan.workload.as_deref() == Some("restart-snap") && plan.snapshot.is_none() {
+        plan.restart_cmd = fault.restart_cmd.clone();
+        plan.snapshot_cmd = fault.snapshot_cmd.clone();
+        if plan.workload.as_deref() == Some("restart-snap") && plan.snapshot_cmd.is_none() {
             bail!("this workload needs --snapshot-cmd");
         }
         Ok(plan)
@@ -193,20 +195,25 @@ impl Plan {
         let target = target_args.protocol();
         if target == Protocol::Dns {
             // The DNS workload is read-only and queries a single service.
-            (args.keys, args.reads) = (1, 100.0);
+            args.keys = 1;
+            args.reads = 100.0;
         }
         let (mut job, mut fault_kind, mut writes) = (None, None, WriteKind::default());
-        match load_args.workload.as_ref().map(|name| workload::find(name)).transpose()? {
+        match load_args.workload.as_deref().map(workload::find).transpose()?.map(|workload| workload.kind) {
             Some(WorkloadKind::LoadSpec(load)) => {
                 let load = load.scaled(load_args.scale);
-                (args.conns, args.depth, args.keys) = (load_args.clients.unwrap_or(load.conns), load.depth, load.keys);
-                (args.value_size, args.dist) = (load.value_size, load.dist);
-                (args.key_size, args.watchers) =
-                    (load_args.key_size.or(load.key_size), load_args.watchers.or(load.watchers));
+                args.conns = load_args.clients.unwrap_or(load.conns);
+                args.depth = load.depth;
+                args.keys = load.keys;
+                args.value_size = load.value_size;
+                args.dist = load.dist;
+                args.key_size = load_args.key_size.or(load.key_size);
+                args.watchers = load_args.watchers.or(load.watchers);
                 args.reads = load.reads.unwrap_or(load_args.reads);
                 args.read_mode = load_args.read_mode.or(load.read_mode);
                 args.spread = load_args.spread.or(Some(load.spread));
-                (fault_kind, writes) = (load.fault_kind, load.writes);
+                fault_kind = load.fault_kind;
+                writes = load.writes;
                 if args.rate == 0.0 && args.phases.is_empty() {
                     args.rate = load.rate;
                 }
@@ -218,23 +225,19 @@ impl Plan {
                 args.value_size = job_kind.value_size();
                 job = Some(job_kind);
             }
-            _ => {}
+            None => {}
         }
-        let (mut servers, mut pids, mut nodes) = (Vec::new(), target_args.pids.clone(), Vec::new());
-        match &target_args.cluster {
-            Some(file) => {
-                (nodes, pids) = read_cluster(file, target)?;
-                servers.extend(nodes.iter().map(|node| node.address));
-            }
-            None => {
-                for name in &target_args.servers {
-                    servers.push(resolve(name)?);
-                }
-            }
-        }
+        let (nodes, pids) = match &target_args.cluster {
+            Some(file) => read_cluster(file, target)?,
+            None => (Vec::new(), target_args.pids.clone()),
+        };
+        let servers: Vec<SocketAddr> = match &target_args.cluster {
+            Some(_) => nodes.iter().map(|node| node.address).collect(),
+            None => target_args.servers.iter().map(|name| resolve(name)).collect::<Result<_>>()?,
+        };
         let names: Vec<(String, SocketAddr)> =
             target_args.servers.iter().cloned().zip(servers.iter().copied()).collect();
-        let access = SecurityConfig::load(&target_args.credentials, target, &names)?;
+        let security = SecurityConfig::load(&target_args.credentials, target, &names)?;
         let data_dir = target_args.cluster.as_ref().and_then(|file| file.parent().filter(|dir| dir.is_dir()));
         let mut prefix = args.prefix.clone().unwrap_or_else(|| target.default_prefix().into());
         if is_insert_only(writes, args.reads) {
@@ -255,8 +258,8 @@ impl Plan {
             nodes,
             fault: None,
             default_fault: fault_kind,
-            restart: None,
-            snapshot: None,
+            restart_cmd: None,
+            snapshot_cmd: None,
             disk: data_dir.and_then(procfs::device_id),
             conns: args.conns,
             depth: args.depth,
@@ -281,9 +284,9 @@ impl Plan {
             warmup: args.warmup,
             timeout_ms: args.timeout_ms,
             seed: args.seed,
-            tls: access.tls.is_some(),
-            authenticated: access.user.is_some() || access.token.is_some(),
-            access,
+            tls: security.tls.is_some(),
+            authenticated: security.user.is_some() || security.token.is_some(),
+            security,
             credentials: target_args.credentials.clone(),
             names,
             prefix,
@@ -357,14 +360,8 @@ impl Plan {
         if !self.nodes.is_empty() {
             return self.nodes.clone();
         }
-        let to_node = |(index, &address): (usize, &SocketAddr)| Node {
-            id: index as u64 + 1,
-            pid: 0,
-            address,
-            admin: None,
-            agent: None,
-        };
-        self.servers.iter().enumerate().map(to_node).collect()
+        let to_node = |(id, &address)| Node { id, pid: 0, address, admin: None, agent: None };
+        (1..).zip(&self.servers).map(to_node).collect()
     }
 
     pub fn is_open_loop(&self) -> bool {
@@ -385,7 +382,7 @@ impl Plan {
         self.threads * self.procs
     }
 
-    /// The phase that a second of the window belongs to.
+    /// Returns the index of the phase that contains this second of the window.
     pub fn phase_at(&self, second: u64) -> Option<usize> {
         let mut end = 0;
         self.phases.iter().position(|phase| {
@@ -395,17 +392,17 @@ impl Plan {
     }
 
     /// Returns one thread's share of the open-loop schedule. The warm-up runs at the rate of the first phase.
-    pub fn paces(&self, origin: u64) -> Vec<Pace> {
+    pub fn rate_segments(&self, origin: u64) -> Vec<RateSegment> {
         let interval = |rate: f64| 1e9 * self.total_threads() as f64 / rate;
         let mut until = origin + self.warmup * SECOND;
         if self.phases.is_empty() {
-            return vec![Pace { interval: interval(self.rate), until: until + self.secs * SECOND }];
+            return vec![RateSegment { interval: interval(self.rate), until: until + self.secs * SECOND }];
         }
-        let pace = |phase: &Phase| {
+        let segment = |phase: &Phase| {
             until += phase.secs * SECOND;
-            Pace { interval: interval(phase.rate), until }
+            RateSegment { interval: interval(phase.rate), until }
         };
-        self.phases.iter().map(pace).collect()
+        self.phases.iter().map(segment).collect()
     }
 
     /// Converts a count that is given for the small scale to this plan's scale.
@@ -435,7 +432,7 @@ impl Plan {
             } else {
                 Arc::default()
             },
-            access: self.access.clone(),
+            security: self.security.clone(),
         })
     }
 }
@@ -489,7 +486,7 @@ pub mod tests {
     }
 
     #[test]
-    fn defaults_make_a_plan() {
+    fn default_flags_give_a_valid_closed_loop_plan() {
         let plan = plan("").expect("valid");
         assert_eq!((plan.conns, plan.depth, plan.key_size), (32, 32, "/loadgen/k".len() + 8));
         assert!(!plan.is_open_loop());

@@ -21,6 +21,7 @@ use serde_json::Value;
 use crate::cluster::procfs::Usage;
 use crate::load::measurement::Measurement;
 use crate::load::packed::PackedHistograms;
+use crate::load::record::unpack_into;
 use crate::plan::Plan;
 use crate::results::redact::PathRedactor;
 
@@ -44,7 +45,8 @@ pub fn prepare_dir(dir: &Path) -> Result<()> {
 
 /// Atomically writes `result.json`, with local paths redacted for publication. It is written last, so its presence marks the
 /// directory as complete.
-fn write_result(dir: &Path, result: &Value) -> io::Result<()> {
+pub fn write_result(dir: &Path, result: &Value) -> io::Result<()> {
+    fs::create_dir_all(dir)?;
     let temp_path = dir.join(".result.json");
     let result = PathRedactor::from_env().redact_json(result);
     let write_result = fs::write(&temp_path, serde_json::to_string_pretty(&result)? + "\n");
@@ -56,15 +58,11 @@ fn write_result(dir: &Path, result: &Value) -> io::Result<()> {
 
 /// Merges the read and write latency histograms of several seconds.
 pub fn merged_latency<'a>(seconds: impl Iterator<Item = &'a PackedHistograms>) -> Histogram<u64> {
-    let mut merged = crate::load::record::histogram();
-    for packed in seconds {
-        for bytes in [&packed.read, &packed.write] {
-            if let Ok(histogram) = Deserializer::new().deserialize(&mut &bytes[..]) {
-                merged.add::<&Histogram<u64>>(&histogram).expect("same bounds");
-            }
-        }
+    let mut merged_histogram = crate::load::record::histogram();
+    for bytes in seconds.flat_map(|packed| [&packed.read, &packed.write]) {
+        unpack_into(bytes, &mut merged_histogram);
     }
-    merged
+    merged_histogram
 }
 
 pub fn write(dir: &Path, plan: &Plan, measurement: &Measurement, result: &Value) -> io::Result<()> {
@@ -92,12 +90,6 @@ pub fn write(dir: &Path, plan: &Plan, measurement: &Measurement, result: &Value)
     write_result(dir, result)
 }
 
-/// Writes the overall result of a `--ladder` run. Each step has its own subdirectory.
-pub fn write_ladder(dir: &Path, result: &Value) -> io::Result<()> {
-    fs::create_dir_all(dir)?;
-    write_result(dir, result)
-}
-
 /// Writes a job's metrics and its latency distribution.
 pub fn write_job(dir: &Path, result: &Value, latency: &Histogram<u64>) -> io::Result<()> {
     fs::create_dir_all(dir)?;
@@ -111,11 +103,7 @@ fn series_csv(measurement: &Measurement) -> String {
     let mut text =
         "second,ops,errors,p50_us,p99_us,max_us,server_cpu_us,server_rss_kb,server_disk_bytes,flushes,loopback_bytes,stolen_us\n"
             .to_string();
-    let mut previous = measurement.servers.iter().fold(Usage::default(), |mut total, (_, previous, _)| {
-        total.cpu_us += previous.cpu_us;
-        total.disk_write_bytes += previous.disk_write_bytes;
-        total
-    });
+    let mut previous = Usage::sum(measurement.servers.iter().map(|(_, before, _)| before));
     let seconds = measurement.series.iter().zip(&measurement.server_series).zip(&measurement.machine_series);
     for ((second, usage), machine) in seconds {
         let _ = writeln!(
@@ -215,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn the_spectrum_ends_at_the_maximum() {
+    fn the_percentile_table_ends_at_the_maximum() {
         let mut histogram = crate::load::record::histogram();
         (1..=1000).for_each(|index| histogram.saturating_record(index * 10_000));
         let text = format_percentiles(&histogram);

@@ -32,13 +32,10 @@ pub struct IdleArgs {
     pub server_pid: Vec<u32>,
 }
 
-/// The number of sessions whose handshakes run concurrently.
-const CONNECT_BATCH: usize = 256;
-
 pub fn run(args: &IdleArgs) -> Result<String> {
     let servers: Vec<SocketAddr> = args.addr.iter().map(|address| resolve(address)).collect::<Result<_>>()?;
     ensure!(args.sessions > 0, "--sessions must be at least 1");
-    let mut clients = open_sessions(&servers, args.sessions, args.timeout_ms, CONNECT_BATCH)?;
+    let mut clients = open_sessions(&servers, args.sessions, args.timeout_ms)?;
     measure_idle(args, &mut clients)
 }
 
@@ -52,38 +49,38 @@ fn measure_idle(args: &IdleArgs, clients: &mut [Client]) -> Result<String> {
     let clock = Clock::start();
     let period = args.timeout_ms as u64 * MILLI / 3;
     let interval = period / clients.len() as u64;
-    let (mut sent, mut replies) = (0u64, 0u64);
+    let (mut ping_count, mut replies) = (0u64, 0u64);
     // Warm up for one period, so that every session has pinged once before the measurement begins.
     let (begin, end) = (period, period + args.secs * SECOND);
     let mut baseline = None;
     while clock.now() < end {
         let due_count = clock.now() / interval.max(1);
-        while sent < due_count {
-            let position = sent as usize % clients.len();
+        while ping_count < due_count {
+            let position = ping_count as usize % clients.len();
             let client = &mut clients[position];
             replies += client.read_ping_replies()?;
             client.ping()?;
-            sent += 1;
+            ping_count += 1;
         }
         if baseline.is_none() && clock.now() >= begin {
-            baseline = Some((clock.now(), sent, cpu_us(&args.server_pid), procfs::process_cpu_us()));
+            baseline = Some((clock.now(), ping_count, cpu_us(&args.server_pid), procfs::process_cpu_us()));
         }
         clock.sleep_until(clock.now() + MILLI);
     }
-    let Some((started_at, sent_before, server_cpu, client_cpu)) = baseline else {
+    let Some((started_at, pings_before, server_cpu, client_cpu)) = baseline else {
         bail!("the run is too short; raise --secs");
     };
     let elapsed_secs = (clock.now() - started_at) as f64 / 1e9;
     let server_cpu = (cpu_us(&args.server_pid) - server_cpu) as f64 / 1e6;
     let client_cpu = (procfs::process_cpu_us() - client_cpu) as f64 / 1e6;
-    let pings = sent - sent_before;
+    let pings = ping_count - pings_before;
     clock.sleep_until(clock.now() + SECOND);
     for client in clients.iter_mut() {
         replies += client.read_ping_replies()?;
     }
     Ok(format!(
         "idle: {} sessions, timeout {} ms, {pings} pings in {elapsed_secs:.1} s; servers {:.1} % of a core, {:.2} us per ping; \
-         this client {:.1} %; {replies} of {sent} pings answered\n",
+         this client {:.1} %; {replies} of {ping_count} pings answered\n",
         clients.len(),
         args.timeout_ms,
         server_cpu / elapsed_secs * 100.0,

@@ -76,7 +76,7 @@ pub enum DnsRecordType {
     Srv,
 }
 
-/// The servers that clients use.
+/// Selects the servers that the clients connect to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ServerSelection {
@@ -195,31 +195,24 @@ impl Job {
         }
     }
 
+    fn needs_etcd_leases(self) -> bool {
+        matches!(self, Job::LeaseRenewal | Job::LeaseExpiry | Job::LeaseExpiryLarge | Job::EtcdFailover)
+    }
+
+    fn registers_many_services(self) -> bool {
+        matches!(self, Job::CheckRenewal | Job::ConsulFailover | Job::BulkRegistration)
+    }
+
     /// The default number of connections. Lease, check and service jobs use at most 100, and the others one per client.
     pub fn default_connections(self, clients: usize) -> usize {
-        let is_shared = matches!(
-            self,
-            Job::LeaseRenewal
-                | Job::LeaseExpiry
-                | Job::LeaseExpiryLarge
-                | Job::EtcdFailover
-                | Job::CheckRenewal
-                | Job::ConsulFailover
-                | Job::BulkRegistration
-        );
-        if is_shared { clients.min(100) } else { clients }
+        if self.needs_etcd_leases() || self.registers_many_services() { clients.min(100) } else { clients }
     }
 
     /// Whether several clients can share a connection.
     pub fn can_share_connections(self, target: Protocol) -> bool {
         match target {
-            Protocol::Etcd => {
-                matches!(
-                    self,
-                    Job::Fanout | Job::LeaseRenewal | Job::LeaseExpiry | Job::LeaseExpiryLarge | Job::EtcdFailover
-                )
-            }
-            Protocol::Consul => matches!(self, Job::CheckRenewal | Job::ConsulFailover | Job::BulkRegistration),
+            Protocol::Etcd => self == Job::Fanout || self.needs_etcd_leases(),
+            Protocol::Consul => self.registers_many_services(),
             _ => false,
         }
     }
@@ -234,12 +227,7 @@ impl Job {
                 matches!(target, Protocol::Etcd | Protocol::Native),
                 "this workload needs transactions on revisions: --target etcd or native",
             ),
-            Job::KubeEvents
-            | Job::KubeLists
-            | Job::LeaseRenewal
-            | Job::LeaseExpiry
-            | Job::LeaseExpiryLarge
-            | Job::EtcdFailover => {
+            _ if matches!(self, Job::KubeEvents | Job::KubeLists) || self.needs_etcd_leases() => {
                 (target == Protocol::Etcd, "this workload uses requests that only etcd has: --target etcd")
             }
             Job::Catalog
@@ -257,7 +245,7 @@ impl Job {
     }
 }
 
-/// The kind of write that a workload makes.
+/// The kind of write that a workload sends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum WriteKind {
@@ -283,6 +271,17 @@ pub enum Exit {
     CannotConnect = 3,
     Partial = 4,
     Invalid = 5,
+}
+
+impl Exit {
+    /// Returns the exit code of a run that produced a result.
+    pub fn for_run(is_partial: bool, is_invalid: bool) -> Exit {
+        match (is_partial, is_invalid) {
+            (true, _) => Exit::Partial,
+            (false, true) => Exit::Invalid,
+            (false, false) => Exit::Success,
+        }
+    }
 }
 
 /// An error that ends a command without a result.

@@ -1,7 +1,6 @@
 //! The interface between the event loop and the protocols. A `Driver` holds the protocol state of one connection. It encodes
 //! requests into a buffer and decodes responses into completions, without access to sockets or clocks.
 
-pub mod access;
 pub mod codes;
 pub mod consul;
 pub mod dns;
@@ -9,8 +8,9 @@ pub mod etcd;
 pub mod grpc;
 pub mod headers;
 pub mod native;
-pub mod pipe;
 pub mod poll;
+pub mod security;
+pub mod socket;
 pub mod zk;
 
 use std::sync::Arc;
@@ -19,7 +19,9 @@ use std::sync::atomic::AtomicU64;
 pub use quorate_wire::{DecodeError, http2, protobuf};
 
 use crate::types::{DnsRecordType, Protocol, ReadMode};
-use crate::wire::access::SecurityConfig;
+use crate::wire::security::SecurityConfig;
+
+pub type DecodeResult<T> = Result<T, DecodeError>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpKind {
@@ -49,6 +51,17 @@ pub struct RmwState {
     pub retries: u64,
     /// Whether the outstanding request is the write.
     pub is_writing: bool,
+}
+
+impl RmwState {
+    pub fn new(op: &Op) -> RmwState {
+        RmwState { key: op.key, stamp: op.stamp, ..RmwState::default() }
+    }
+
+    /// Returns the operation to send for a retry.
+    pub fn op(&self, kind: OpKind) -> Op {
+        Op { kind, key: self.key, stamp: self.stamp }
+    }
 }
 
 impl OpKind {
@@ -83,8 +96,14 @@ pub struct Completion {
     pub verdict: Verdict,
     /// The revision of the value written or read, or 0 if the protocol does not report it.
     pub revision: u64,
-    /// The stamp of the value read; 0 if there was none.
+    /// The stamp of the value read, or 0 if there was none. For a conditional write, this is the number of retries.
     pub stamp: u64,
+}
+
+impl Completion {
+    pub fn new(tag: u32, verdict: Verdict) -> Completion {
+        Completion { tag, verdict, revision: 0, stamp: 0 }
+    }
 }
 
 /// A completed operation with its timestamps and its result.
@@ -116,7 +135,7 @@ pub struct RequestSpec {
     pub batch: usize,
     /// The last revision that any connection has seen for each key. Empty unless the workload uses compare-and-swap.
     pub seen_revisions: Arc<[AtomicU64]>,
-    pub access: SecurityConfig,
+    pub security: SecurityConfig,
 }
 
 /// The length of a stamp, the number at the start of a value that identifies the write. Shorter values carry no stamp.
@@ -162,7 +181,9 @@ pub trait Driver: Sized {
     fn new(spec: &Arc<RequestSpec>, depth: usize) -> Self;
 
     /// The number of `CreateRoot` operations that an empty server needs. They run in order, with `Op::key` as the index.
-    fn root_count(spec: &RequestSpec) -> u64;
+    fn root_count(_spec: &RequestSpec) -> u64 {
+        0
+    }
 
     /// Writes the handshake of a new connection, and discards the pending requests of the previous connection.
     fn handshake(&mut self, out: &mut Vec<u8>);
@@ -174,36 +195,46 @@ pub trait Driver: Sized {
 
     /// Decodes `input` into `completions` and returns the number of bytes consumed. Protocol-level replies, such as handshake
     /// messages, are written to `out`.
-    fn decode(
-        &mut self,
-        input: &[u8],
-        out: &mut Vec<u8>,
-        completions: &mut Vec<Completion>,
-    ) -> Result<usize, DecodeError>;
+    fn decode(&mut self, input: &[u8], out: &mut Vec<u8>, completions: &mut Vec<Completion>) -> DecodeResult<usize>;
 
     /// Writes a heartbeat. Called when the connection has been idle for several seconds.
-    fn heartbeat(&mut self, out: &mut Vec<u8>);
+    fn heartbeat(&mut self, _out: &mut Vec<u8>) {}
 }
 
 #[cfg(test)]
-mod tests {
+pub mod tests {
     use super::*;
 
+    /// Returns the tag, verdict, revision and stamp of each completion.
+    pub fn outcomes(completions: &[Completion]) -> Vec<(u32, Verdict, u64, u64)> {
+        completions
+            .iter()
+            .map(|&Completion { tag, verdict, revision, stamp }| (tag, verdict, revision, stamp))
+            .collect()
+    }
+
+    impl RequestSpec {
+        /// Returns the settings for 1,000 keys and local reads, with a history.
+        pub fn for_test(protocol: Protocol, prefix: &str, digits: usize, value_size: usize) -> RequestSpec {
+            RequestSpec {
+                protocol,
+                prefix: prefix.into(),
+                digits,
+                keys: 1000,
+                value: vec![b'v'; value_size],
+                read_mode: ReadMode::Local,
+                dns_record_type: DnsRecordType::A,
+                records_history: true,
+                batch: 1,
+                seen_revisions: Arc::default(),
+                security: SecurityConfig::default(),
+            }
+        }
+    }
+
     #[test]
-    fn keys_have_one_length_and_values_carry_their_stamp() {
-        let spec = RequestSpec {
-            protocol: Protocol::Zk,
-            prefix: "/p/".into(),
-            digits: 6,
-            keys: 10_000,
-            value: vec![b'v'; 12],
-            read_mode: ReadMode::Local,
-            dns_record_type: DnsRecordType::A,
-            records_history: false,
-            batch: 1,
-            seen_revisions: Default::default(),
-            access: SecurityConfig::default(),
-        };
+    fn keys_have_equal_length_and_values_carry_their_stamp() {
+        let spec = RequestSpec::for_test(Protocol::Zk, "/p/", 6, 12);
         let mut out = Vec::new();
         spec.push_key(0, &mut out);
         spec.push_key(7_040, &mut out);

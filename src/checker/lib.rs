@@ -7,8 +7,7 @@ mod search;
 #[cfg(test)]
 mod tests;
 
-use std::collections::HashSet;
-use std::fmt;
+use std::collections::{BTreeMap, HashSet};
 
 pub use search::check_linearizable;
 
@@ -39,47 +38,25 @@ pub struct Operation {
     pub client: u32,
     pub register: u32,
     pub request: RegisterOp,
-    /// When the client sent the request. An operation with an unknown outcome has neither `end` nor `reply`. It may take effect
-    /// at any time after `start`, or never.
+    /// The time at which the client sent the request. An operation with an unknown outcome has neither `end` nor `reply`. It may
+    /// take effect at any time after `start`, or never.
     pub start: u64,
     pub end: Option<u64>,
     pub reply: Option<Reply>,
 }
 
 /// The reason why a history failed a check.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub enum CheckError {
-    /// No order explains this register's operations. The longest valid prefix ends before `stuck`.
-    NotLinearizable {
-        register: u32,
-        stuck: Vec<Operation>,
-    },
+    /// No order explains this register's operations. The longest valid prefix ends before `next_ops`.
+    #[error("register {register} is not linearizable; no order goes past {next_ops:?}")]
+    NotLinearizable { register: u32, next_ops: Vec<Operation> },
     /// The search has reached its limit. The history may or may not be linearizable.
-    SearchLimitReached {
-        register: u32,
-        operations: usize,
-    },
-    RevisionOrder {
-        reason: &'static str,
-        first: Operation,
-        second: Operation,
-    },
-}
-
-impl fmt::Display for CheckError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            CheckError::NotLinearizable { register, stuck } => {
-                write!(f, "register {register} is not linearizable; no order goes past {stuck:?}")
-            }
-            CheckError::SearchLimitReached { register, operations } => {
-                write!(f, "register {register}: the search over {operations} operations was abandoned")
-            }
-            CheckError::RevisionOrder { reason, first, second } => {
-                write!(f, "{reason}: {first:?}, then {second:?}")
-            }
-        }
-    }
+    #[error("register {register}: the search over {operations} operations was abandoned")]
+    SearchLimitReached { register: u32, operations: usize },
+    /// The revisions of two operations contradict their order in real time, or their values.
+    #[error("{reason}: {first:?}, then {second:?}")]
+    RevisionOrder { reason: &'static str, first: Operation, second: Operation },
 }
 
 /// Checks the history against the revisions that the server reported. Replaying the writes in revision order must produce every
@@ -89,45 +66,43 @@ pub fn check_revision_order(history: &[Operation]) -> Result<(), Box<CheckError>
     let fail = |reason, first: &Operation, second: &Operation| {
         Err(Box::new(CheckError::RevisionOrder { reason, first: *first, second: *second }))
     };
-    let mut completed: Vec<(&Operation, Reply)> =
+    let mut completed_ops: Vec<(&Operation, Reply)> =
         history.iter().filter_map(|op| op.reply.map(|reply| (op, reply))).collect();
     // Real-time order: for each start, track the highest revision that any client had received before it.
-    let mut by_end = completed.clone();
+    let mut by_end = completed_ops.clone();
     by_end.sort_by_key(|(op, _)| op.end);
-    completed.sort_by_key(|(op, _)| op.start);
-    let (mut ended_count, mut highest): (usize, Option<(&Operation, Reply)>) = (0, None);
-    for &(op, reply) in &completed {
-        while ended_count < by_end.len() && by_end[ended_count].0.end < Some(op.start) {
-            if highest.is_none_or(|(_, highest_reply)| by_end[ended_count].1.revision > highest_reply.revision) {
-                highest = Some(by_end[ended_count]);
+    completed_ops.sort_by_key(|(op, _)| op.start);
+    let (mut by_end, mut newest_op) = (by_end.into_iter().peekable(), None::<(&Operation, Reply)>);
+    for &(op, reply) in &completed_ops {
+        while let Some((earlier, earlier_reply)) = by_end.next_if(|(earlier, _)| earlier.end < Some(op.start)) {
+            if newest_op.is_none_or(|(_, newest_reply)| earlier_reply.revision > newest_reply.revision) {
+                newest_op = Some((earlier, earlier_reply));
             }
-            ended_count += 1;
         }
-        let Some((earlier, highest_reply)) = highest else { continue };
-        if reply.revision < highest_reply.revision {
+        let Some((earlier, newest_reply)) = newest_op else { continue };
+        if reply.revision < newest_reply.revision {
             return fail("a response is older than one that ended before it began", earlier, op);
         }
-        if is_mutation(op, reply) && reply.revision == highest_reply.revision {
+        if is_mutation(op, reply) && reply.revision == newest_reply.revision {
             return fail("a write has the revision of a response that preceded it", earlier, op);
         }
     }
     // Replay: each response must show the last known write to its register, or a write with an unknown outcome.
     let mut writes: Vec<(&Operation, Reply)> =
-        completed.iter().filter(|(op, reply)| is_mutation(op, *reply)).copied().collect();
+        completed_ops.iter().filter(|(op, reply)| is_mutation(op, *reply)).copied().collect();
     writes.sort_by_key(|(_, reply)| reply.revision);
     if let Some(pair) = writes.windows(2).find(|pair| pair[0].1.revision == pair[1].1.revision) {
         return fail("two writes have the same revision", pair[0].0, pair[1].0);
     }
-    let unknown = history.iter().filter(|op| op.reply.is_none() && op.request != RegisterOp::Read);
-    let possible_writes: HashSet<(u32, u64)> = unknown.map(|op| (op.register, written_value(op.request))).collect();
-    completed.sort_by_key(|(op, reply)| (reply.revision, !is_mutation(op, *reply)));
-    let mut last_writes: std::collections::BTreeMap<u32, &Operation> = Default::default();
-    for &(op, reply) in &completed {
+    let unknown_writes = history.iter().filter(|op| op.reply.is_none() && op.request != RegisterOp::Read);
+    let possible_writes: HashSet<(u32, u64)> =
+        unknown_writes.map(|op| (op.register, written_value(op.request))).collect();
+    completed_ops.sort_by_key(|(op, reply)| (reply.revision, !is_mutation(op, *reply)));
+    let mut last_writes: BTreeMap<u32, &Operation> = BTreeMap::new();
+    for &(op, reply) in &completed_ops {
         let expected = last_writes.get(&op.register).map_or(0, |op| written_value(op.request));
-        if reply
-            .previous
-            .is_some_and(|previous| previous != expected && !possible_writes.contains(&(op.register, previous)))
-        {
+        let is_unexplained = |value| value != expected && !possible_writes.contains(&(op.register, value));
+        if reply.previous.is_some_and(is_unexplained) {
             let earlier = last_writes.get(&op.register).copied().unwrap_or(op);
             return fail("a response contradicts the changes before its revision", earlier, op);
         }

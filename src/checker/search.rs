@@ -1,17 +1,14 @@
 //! Wing and Gong's search for a linearization, with Lowe's cache of visited states. Registers are independent, so each is
 //! searched separately.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 
-use crate::{CheckError, Operation, RegisterOp};
+use crate::{CheckError, Operation, RegisterOp, written_value};
 
 /// Checks that some order of the operations is consistent with real time and explains every response. Gives up after visiting
 /// `states_max` states of one register.
 pub fn check_linearizable(history: &[Operation], states_max: usize) -> Result<(), Box<CheckError>> {
-    let mut registers: Vec<u32> = history.iter().map(|op| op.register).collect();
-    registers.sort_unstable();
-    registers.dedup();
-    for register in registers {
+    for register in history.iter().map(|op| op.register).collect::<BTreeSet<u32>>() {
         let register_ops: Vec<Operation> = history.iter().filter(|op| op.register == register).copied().collect();
         search(register, &relevant_ops(&register_ops), states_max)?;
     }
@@ -21,30 +18,21 @@ pub fn check_linearizable(history: &[Operation], states_max: usize) -> Result<()
 /// Sorts the operations by start time. Drops operations with an unknown outcome that no response can depend on, namely reads, and
 /// writes whose value was never observed.
 fn relevant_ops(history: &[Operation]) -> Vec<Operation> {
-    let observed_values: HashSet<u64> = history
-        .iter()
-        .filter_map(|op| op.reply.and_then(|reply| reply.previous))
-        .chain(history.iter().filter_map(|op| match op.request {
-            RegisterOp::CompareAndSwap { from, .. } => Some(from),
-            _ => None,
-        }))
-        .collect();
-    let mut ops: Vec<Operation> = history
-        .iter()
-        .filter(|op| match (op.reply, op.request) {
-            (Some(_), _) => true,
-            (None, RegisterOp::Read) => false,
-            (None, RegisterOp::Write(value) | RegisterOp::CompareAndSwap { to: value, .. }) => {
-                observed_values.contains(&value)
-            }
-        })
-        .copied()
-        .collect();
+    let read_values = history.iter().filter_map(|op| op.reply?.previous);
+    let compared_values = history.iter().filter_map(|op| match op.request {
+        RegisterOp::CompareAndSwap { from, .. } => Some(from),
+        _ => None,
+    });
+    let observed_values: HashSet<u64> = read_values.chain(compared_values).collect();
+    let mut ops = history.to_vec();
+    ops.retain(|op| {
+        op.reply.is_some() || op.request != RegisterOp::Read && observed_values.contains(&written_value(op.request))
+    });
     ops.sort_by_key(|op| (op.start, op.end.unwrap_or(u64::MAX)));
     ops
 }
 
-/// The register's value after the operation, or `None` if the response contradicts `value`.
+/// Returns the register's value after the operation, or `None` if the response contradicts `value`.
 pub(crate) fn step(op: &Operation, value: u64) -> Option<u64> {
     if op.reply.and_then(|reply| reply.previous).is_some_and(|previous| previous != value) {
         return None;
@@ -90,7 +78,7 @@ impl BitSet {
         self.full_words * 64 + self.words.get(self.full_words).map_or(0, |word| word.trailing_ones() as usize)
     }
 
-    /// The words from the one that contains bit `low` to the last nonempty one.
+    /// Returns the words from the word that contains bit `low` up to the last nonzero word.
     fn words_from(&self, low: usize) -> Vec<u64> {
         self.words.get(low / 64..self.end).unwrap_or(&[]).to_vec()
     }
@@ -102,43 +90,45 @@ impl BitSet {
 /// at once, because that cannot invalidate any order. A write with an unknown outcome is placed only if a possible next operation
 /// can use its value. Otherwise it would be overwritten unobserved, and can be left out.
 fn search(register: u32, ops: &[Operation], states_max: usize) -> Result<(), Box<CheckError>> {
-    let mut placed = BitSet { words: vec![0; ops.len().div_ceil(64)], full_words: 0, end: 0 };
+    let mut placed_ops = BitSet { words: vec![0; ops.len().div_ceil(64)], full_words: 0, end: 0 };
     // Visited states, as (first unplaced operation, the placed set from there on, the register's value).
-    let mut visited: HashSet<(usize, Vec<u64>, u64)> = HashSet::new();
+    let mut visited_states: HashSet<(usize, Vec<u64>, u64)> = HashSet::new();
     let mut path: Vec<Choice> = Vec::new();
     let (mut value, mut candidate, mut max_placed) = (0, 0, 0);
-    let mut stuck: Vec<usize> = Vec::new();
+    let mut next_ops: Vec<usize> = Vec::new();
     // Operations without an end need not be placed at all.
     let required_count = ops.iter().filter(|op| op.end.is_some()).count();
     let mut placed_count = 0;
     while placed_count < required_count {
-        if visited.len() > states_max {
+        if visited_states.len() > states_max {
             return Err(Box::new(CheckError::SearchLimitReached { register, operations: ops.len() }));
         }
-        let chosen = choose(ops, &mut placed, value, candidate, &mut visited);
-        let Some((index, after, is_forced)) = chosen else {
+        let choice = choose(ops, &mut placed_ops, value, candidate, &mut visited_states);
+        let Some((index, new_value, is_forced)) = choice else {
             // Backtrack to the last choice that had an alternative.
             loop {
                 let Some(Choice { index, previous, is_forced }) = path.pop() else {
-                    let stuck = stuck.into_iter().map(|index| ops[index]).collect();
-                    return Err(Box::new(CheckError::NotLinearizable { register, stuck }));
+                    let next_ops = next_ops.into_iter().map(|index| ops[index]).collect();
+                    return Err(Box::new(CheckError::NotLinearizable { register, next_ops }));
                 };
-                placed.flip(index);
+                placed_ops.flip(index);
                 placed_count -= usize::from(ops[index].end.is_some());
-                (value, candidate) = (previous, index + 1);
+                value = previous;
+                candidate = index + 1;
                 if !is_forced {
                     break;
                 }
             }
             continue;
         };
-        placed.flip(index);
+        placed_ops.flip(index);
         path.push(Choice { index, previous: value, is_forced });
         placed_count += usize::from(ops[index].end.is_some());
-        (value, candidate) = (after, 0);
+        value = new_value;
+        candidate = 0;
         if placed_count > max_placed {
             max_placed = placed_count;
-            stuck = (0..ops.len()).filter(|&index| !placed.contains(index)).take(4).collect();
+            next_ops = (0..ops.len()).filter(|&index| !placed_ops.contains(index)).take(4).collect();
         }
     }
     Ok(())
@@ -155,50 +145,50 @@ struct Choice {
 /// new value, and whether the choice is forced.
 fn choose(
     ops: &[Operation],
-    placed: &mut BitSet,
+    placed_ops: &mut BitSet,
     value: u64,
     candidate: usize,
-    visited: &mut HashSet<(usize, Vec<u64>, u64)>,
+    visited_states: &mut HashSet<(usize, Vec<u64>, u64)>,
 ) -> Option<(usize, u64, bool)> {
     // An operation can come next only if it starts by the earliest end of all unplaced operations. `ops` is sorted by start, so
     // the scan is short.
-    let mut horizon = u64::MAX;
-    let mut eligible: Vec<usize> = Vec::new();
-    for (index, op) in ops.iter().enumerate().skip(placed.first_unset()) {
-        if op.start > horizon {
+    let mut earliest_end = u64::MAX;
+    let mut eligible_ops: Vec<usize> = Vec::new();
+    for (index, op) in ops.iter().enumerate().skip(placed_ops.first_unset()) {
+        if op.start > earliest_end {
             break;
         }
-        if !placed.contains(index) {
-            eligible.push(index);
-            horizon = horizon.min(op.end.unwrap_or(u64::MAX));
+        if !placed_ops.contains(index) {
+            eligible_ops.push(index);
+            earliest_end = earliest_end.min(op.end.unwrap_or(u64::MAX));
         }
     }
-    eligible.retain(|&index| ops[index].start <= horizon);
+    eligible_ops.retain(|&index| ops[index].start <= earliest_end);
     let apply = |index: usize| step(&ops[index], value);
     let observes_value = |index: usize| ops[index].reply.is_some_and(|reply| reply.previous.is_some());
     if candidate == 0
-        && let Some(&index) = eligible.iter().find(|&&index| observes_value(index) && apply(index) == Some(value))
+        && let Some(&index) = eligible_ops.iter().find(|&&index| observes_value(index) && apply(index) == Some(value))
     {
         return Some((index, value, true));
     }
-    for &index in eligible.iter().filter(|&&index| index >= candidate) {
-        let Some(after) = apply(index) else { continue };
-        let is_consumer = |other: &usize| *other != index && can_follow(&ops[*other], after);
-        if ops[index].reply.is_none() && (after == value || !eligible.iter().any(is_consumer)) {
+    for &index in eligible_ops.iter().filter(|&&index| index >= candidate) {
+        let Some(new_value) = apply(index) else { continue };
+        let is_consumer = |other: &usize| *other != index && can_follow(&ops[*other], new_value);
+        if ops[index].reply.is_none() && (new_value == value || !eligible_ops.iter().any(is_consumer)) {
             continue;
         }
-        placed.flip(index);
-        let low = placed.first_unset();
-        let is_new = visited.insert((low, placed.words_from(low), after));
-        placed.flip(index);
+        placed_ops.flip(index);
+        let low = placed_ops.first_unset();
+        let is_new = visited_states.insert((low, placed_ops.words_from(low), new_value));
+        placed_ops.flip(index);
         if is_new {
-            return Some((index, after, false));
+            return Some((index, new_value, false));
         }
     }
     None
 }
 
-/// Whether it can be useful to place this operation right after `value` was written.
+/// Whether `op` can observe `value` or is a completed blind write, so that it may follow a write of `value`.
 fn can_follow(op: &Operation, value: u64) -> bool {
     match (op.reply, op.request) {
         (Some(reply), _) => reply.previous.is_none_or(|previous| previous == value),

@@ -10,10 +10,10 @@ fn valid_history(seed: u64, count: usize) -> Vec<Operation> {
     let mut rng = Rng::new(seed);
     let mut values = [0u64; 3];
     let mut revision = 0;
-    let mut idle_at = [0u64; 6]; // When each client is idle again.
+    let mut idle_at = [0u64; 6]; // The time at which each client becomes idle again.
     let mut now = 0;
     (0..count as u64)
-        .map(|n| {
+        .map(|index| {
             now += rng.below(4) + 1; // The instant at which this operation takes effect.
             let client = rng.below(6) as usize;
             let register = rng.below(3) as usize;
@@ -23,28 +23,32 @@ fn valid_history(seed: u64, count: usize) -> Vec<Operation> {
             now = now.max(start);
             let request = match rng.below(3) {
                 0 => RegisterOp::Read,
-                1 => RegisterOp::Write(n + 1),
-                _ => RegisterOp::CompareAndSwap { from: if rng.chance(0.5) { values[register] } else { 1 }, to: n + 1 },
+                1 => RegisterOp::Write(index + 1),
+                _ => RegisterOp::CompareAndSwap {
+                    from: if rng.chance(0.5) { values[register] } else { 1 },
+                    to: index + 1,
+                },
             };
             let before = values[register];
-            let reported = (!matches!(request, RegisterOp::Write(_)) || rng.chance(0.5)).then_some(before);
+            let reported_value = (!matches!(request, RegisterOp::Write(_)) || rng.chance(0.5)).then_some(before);
             let mut op = Operation {
                 client: client as u32,
                 register: register as u32,
                 request,
                 start,
                 end: Some(end),
-                reply: Some(Reply { previous: reported, revision }),
+                reply: Some(Reply { previous: reported_value, revision }),
             };
-            // Unknown outcomes: some took effect, some did not.
-            let unknown = rng.chance(0.1);
-            if !unknown || rng.chance(0.5) {
+            // Half of the operations with an unknown outcome take effect.
+            let is_unknown = rng.chance(0.1);
+            if !is_unknown || rng.chance(0.5) {
                 values[register] = step(&op, before).unwrap();
                 revision += u64::from(is_mutation(&op, op.reply.unwrap()));
             }
-            op.reply = Some(Reply { previous: reported, revision });
-            if unknown {
-                (op.end, op.reply) = (None, None);
+            op.reply = Some(Reply { previous: reported_value, revision });
+            if is_unknown {
+                op.end = None;
+                op.reply = None;
             }
             op
         })
@@ -65,20 +69,20 @@ fn valid_histories_pass_both_checks() {
 #[test]
 fn the_search_agrees_with_trying_all_orders() {
     fn has_valid_order(ops: &[Operation], remaining: &mut Vec<usize>, value: u64) -> bool {
-        if remaining.iter().all(|&n| ops[n].end.is_none()) {
+        if remaining.iter().all(|&index| ops[index].end.is_none()) {
             return true;
         }
-        let earliest = remaining.iter().filter_map(|&n| ops[n].end).min().unwrap_or(u64::MAX);
+        let earliest_end = remaining.iter().filter_map(|&index| ops[index].end).min().unwrap_or(u64::MAX);
         (0..remaining.len()).any(|position| {
-            let n = remaining[position];
-            if ops[n].start > earliest {
+            let index = remaining[position];
+            if ops[index].start > earliest_end {
                 return false;
             }
-            let Some(after) = step(&ops[n], value) else { return false };
+            let Some(after) = step(&ops[index], value) else { return false };
             remaining.remove(position);
-            let found = has_valid_order(ops, remaining, after);
-            remaining.insert(position, n);
-            found
+            let is_valid = has_valid_order(ops, remaining, after);
+            remaining.insert(position, index);
+            is_valid
         })
     }
     let mut verdicts = [0, 0];
@@ -87,55 +91,56 @@ fn the_search_agrees_with_trying_all_orders() {
         // In half of the histories, writes repeat values and do not return the previous one.
         let is_blind = seed % 2 == 0;
         let ops: Vec<Operation> = (0..6)
-            .map(|n| {
+            .map(|index| {
                 let start = rng.below(12);
                 let end = rng.chance(0.85).then(|| start + rng.below(8));
                 let request = match rng.below(3) {
                     0 => RegisterOp::Read,
-                    1 => RegisterOp::Write(if is_blind { rng.below(3) } else { n + 1 }),
-                    _ => RegisterOp::CompareAndSwap { from: rng.below(7), to: n + 1 },
+                    1 => RegisterOp::Write(if is_blind { rng.below(3) } else { index + 1 }),
+                    _ => RegisterOp::CompareAndSwap { from: rng.below(7), to: index + 1 },
                 };
                 let before = (!(is_blind && matches!(request, RegisterOp::Write(_)))).then(|| rng.below(3));
                 let reply = end.map(|_| Reply { previous: before, revision: 0 });
-                Operation { client: n as u32, register: 0, request, start, end, reply }
+                Operation { client: index as u32, register: 0, request, start, end, reply }
             })
             .collect();
         let expected = has_valid_order(&ops, &mut (0..ops.len()).collect(), 0);
         assert_eq!(check_linearizable(&ops, usize::MAX).is_ok(), expected, "seed {seed}: {ops:?}");
         verdicts[usize::from(expected)] += 1;
     }
-    assert!(verdicts.iter().all(|&n| n > 50), "both verdicts must occur: {verdicts:?}");
+    assert!(verdicts.iter().all(|&index| index > 50), "both verdicts must occur: {verdicts:?}");
 }
 
 /// Adds a stale read to correct histories. Both checks must reject them.
 #[test]
 fn stale_reads_are_rejected() {
-    let (mut by_search, mut by_revision, mut tried) = (0, 0, 0);
+    let (mut search_rejections, mut revision_rejections, mut attempts) = (0, 0, 0);
     for seed in 0..200 {
         let mut history = valid_history(seed, 150);
         let mut rng = Rng::new(seed ^ 0xbad);
         // Replace a read's response with that of a much earlier read.
-        let Some(late) = (100..history.len()).find(|&n| {
-            history[n].request == RegisterOp::Read && history[n].reply.is_some_and(|reply| reply.previous > Some(20))
+        let Some(late) = (100..history.len()).find(|&index| {
+            history[index].request == RegisterOp::Read
+                && history[index].reply.is_some_and(|reply| reply.previous > Some(20))
         }) else {
             continue;
         };
         let register = history[late].register;
-        let old: Vec<Reply> = history[..40]
+        let old_replies: Vec<Reply> = history[..40]
             .iter()
             .filter(|op| op.register == register && op.request == RegisterOp::Read)
             .filter_map(|op| op.reply)
             .collect();
-        if old.is_empty() {
+        if old_replies.is_empty() {
             continue;
         }
-        history[late].reply = Some(*rng.pick(&old));
-        tried += 1;
-        by_search += u32::from(check_linearizable(&history, usize::MAX).is_err());
-        by_revision += u32::from(check_revision_order(&history).is_err());
+        history[late].reply = Some(*rng.pick(&old_replies));
+        attempts += 1;
+        search_rejections += u32::from(check_linearizable(&history, usize::MAX).is_err());
+        revision_rejections += u32::from(check_revision_order(&history).is_err());
     }
-    assert!(tried > 100);
-    assert_eq!((by_search, by_revision), (tried, tried));
+    assert!(attempts > 100);
+    assert_eq!((search_rejections, revision_rejections), (attempts, attempts));
 }
 
 #[test]
@@ -148,14 +153,15 @@ fn lost_and_duplicated_writes_are_rejected() {
         end: Some(end),
         reply: Some(Reply { previous: Some(before), revision: start }),
     };
-    let lost = [op(RegisterOp::Write(5), 1, 2, 0), op(RegisterOp::Read, 3, 4, 0)];
-    assert!(check_linearizable(&lost, usize::MAX).is_err());
-    let doubled = [op(RegisterOp::Write(5), 1, 2, 0), op(RegisterOp::Write(6), 3, 4, 5), op(RegisterOp::Read, 5, 6, 5)];
-    assert!(check_linearizable(&doubled, usize::MAX).is_err());
+    let lost_write = [op(RegisterOp::Write(5), 1, 2, 0), op(RegisterOp::Read, 3, 4, 0)];
+    assert!(check_linearizable(&lost_write, usize::MAX).is_err());
+    let duplicated_write =
+        [op(RegisterOp::Write(5), 1, 2, 0), op(RegisterOp::Write(6), 3, 4, 5), op(RegisterOp::Read, 5, 6, 5)];
+    assert!(check_linearizable(&duplicated_write, usize::MAX).is_err());
     // A write with an unknown outcome may take effect late, but only once.
     let mut late =
         vec![op(RegisterOp::Write(5), 1, 1, 0), op(RegisterOp::Write(6), 2, 3, 0), op(RegisterOp::Read, 4, 5, 5)];
-    (late[0].end, late[0].reply) = (None, None);
+    late[0] = Operation { end: None, reply: None, ..late[0] };
     assert!(check_linearizable(&late, usize::MAX).is_ok());
     late.extend([op(RegisterOp::Write(7), 6, 7, 5), op(RegisterOp::Read, 8, 9, 5)]);
     assert!(check_linearizable(&late, usize::MAX).is_err());
@@ -163,8 +169,6 @@ fn lost_and_duplicated_writes_are_rejected() {
 
 #[test]
 fn the_search_gives_up_at_its_limit() {
-    assert!(matches!(
-        *check_linearizable(&valid_history(1, 150), 3).unwrap_err(),
-        CheckError::SearchLimitReached { .. }
-    ));
+    let error = check_linearizable(&valid_history(1, 150), 3).unwrap_err();
+    assert!(matches!(*error, CheckError::SearchLimitReached { .. }));
 }

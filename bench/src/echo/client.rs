@@ -9,7 +9,7 @@ use quorate_base::{ConnId, Nanos};
 use quorate_pipeline::stage_group::{Ports, StageGroup};
 use quorate_runtime as runtime;
 
-use super::{HEADER_LEN, SlotTable, scan_frames};
+use super::{HEADER_LEN, SlotTable, take_frames};
 
 pub struct Client {
     server: SocketAddr,
@@ -20,7 +20,7 @@ pub struct Client {
     duration: Nanos,
     end: Nanos,
     connections: SlotTable<Connection>,
-    dirty: Vec<ConnId>,
+    dirty_connections: Vec<ConnId>,
     pub latency_ns: Histogram<u64>,
     pub error: Option<String>,
 }
@@ -29,7 +29,7 @@ pub struct Client {
 struct Connection {
     /// The outstanding frames as (send time, frame count), oldest first.
     in_flight: VecDeque<(Nanos, u64)>,
-    /// Frames to send with the next write.
+    /// The number of frames to send with the next write.
     unsent_frames: u64,
     buffer: Option<Vec<u8>>,
     partial_frame: Vec<u8>,
@@ -48,7 +48,7 @@ impl Client {
             duration,
             end: Nanos::MAX,
             connections: SlotTable::default(),
-            dirty: Vec::new(),
+            dirty_connections: Vec::new(),
             latency_ns: Histogram::new_with_bounds(1, 60_000_000_000, 3).expect("3 digits"),
             error: None,
         }
@@ -62,37 +62,29 @@ impl StageGroup for Client {
                 let connection =
                     Connection { unsent_frames: self.depth as u64, buffer: Some(Vec::new()), ..Connection::default() };
                 self.connections.insert(conn.slot, connection);
-                self.dirty.push(conn);
+                self.dirty_connections.push(conn);
             }
             NetEvent::Bytes { conn, bytes } => {
                 let Some(connection) = self.connections.get_mut(conn.slot) else { return };
-                let mut count = if connection.partial_frame.is_empty() {
-                    let (complete_len, count) = scan_frames(bytes);
-                    connection.partial_frame.extend_from_slice(&bytes[complete_len..]);
-                    count
-                } else {
-                    connection.partial_frame.extend_from_slice(bytes);
-                    let (complete_len, count) = scan_frames(&connection.partial_frame);
-                    connection.partial_frame.drain(..complete_len);
-                    count
-                };
+                let mut count = take_frames(&mut connection.partial_frame, bytes, |_| {});
                 connection.unsent_frames += count;
                 let now = runtime::now();
                 while count > 0 {
                     let (sent_at, remaining) = connection.in_flight.front_mut().expect("each response has a request");
-                    let matched = count.min(*remaining);
-                    self.latency_ns.saturating_record_n(now.since(*sent_at).0, matched);
-                    (*remaining, count) = (*remaining - matched, count - matched);
+                    let matched_count = count.min(*remaining);
+                    self.latency_ns.saturating_record_n(now.since(*sent_at).0, matched_count);
+                    *remaining -= matched_count;
+                    count -= matched_count;
                     if *remaining == 0 {
                         connection.in_flight.pop_front();
                     }
                 }
-                self.dirty.push(conn);
+                self.dirty_connections.push(conn);
             }
             NetEvent::Sent { conn, buffer } => {
                 let Some(connection) = self.connections.get_mut(conn.slot) else { return };
                 connection.buffer = Some(buffer);
-                self.dirty.push(conn);
+                self.dirty_connections.push(conn);
             }
             other => self.error = Some(format!("the connection failed: {other:?}")),
         }
@@ -104,10 +96,11 @@ impl StageGroup for Client {
 
     fn turn<P: Ports>(&mut self, now: Nanos, ports: &mut P) -> Turn {
         if !self.has_dialled {
-            (self.has_dialled, self.end) = (true, now.plus(self.duration));
+            self.has_dialled = true;
+            self.end = now.plus(self.duration);
             (0..self.conn_count as u64).for_each(|token| ports.dial(token, self.server));
         }
-        for conn in self.dirty.drain(..) {
+        for conn in self.dirty_connections.drain(..) {
             let Some(connection) = self.connections.get_mut(conn.slot) else { continue };
             if connection.unsent_frames == 0 {
                 continue;

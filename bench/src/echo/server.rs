@@ -4,7 +4,7 @@ use quorate_base::ports::{DiskEvent, NetEvent, Turn};
 use quorate_base::{ConnId, Nanos};
 use quorate_pipeline::stage_group::{Ports, StageGroup};
 
-use super::{SlotTable, scan_frames};
+use super::{SlotTable, take_frames};
 
 /// The server stops reading from a connection that has more unsent bytes than this.
 const OUTPUT_BYTES_MAX: usize = 1 << 20;
@@ -13,21 +13,21 @@ const OUTPUT_BYTES_MAX: usize = 1 << 20;
 pub struct EchoServer {
     connections: SlotTable<Connection>,
     /// Connections that may have output to send.
-    dirty: Vec<ConnId>,
+    dirty_connections: Vec<ConnId>,
     /// Buffers of completed sends, kept for reuse.
     spare_buffers: Vec<Vec<u8>>,
     pub frames: u64,
-    stopping: bool,
+    is_stopping: bool,
 }
 
 #[derive(Default)]
 struct Connection {
-    /// Whole frames to send back.
+    /// The complete frames that wait to be sent back.
     out: Vec<u8>,
     /// The beginning of an incomplete frame.
     partial_frame: Vec<u8>,
-    sending: bool,
-    paused: bool,
+    is_sending: bool,
+    is_paused: bool,
 }
 
 impl StageGroup for EchoServer {
@@ -38,42 +38,31 @@ impl StageGroup for EchoServer {
             NetEvent::Bytes { conn, bytes } => {
                 let Some(connection) = self.connections.get_mut(conn.slot) else { return };
                 if connection.out.is_empty() {
-                    self.dirty.push(conn);
+                    self.dirty_connections.push(conn);
                     if connection.out.capacity() == 0 {
                         connection.out = self.spare_buffers.pop().unwrap_or_default();
                     }
                 }
-                if connection.partial_frame.is_empty() {
-                    let (complete_len, count) = scan_frames(bytes);
-                    connection.out.extend_from_slice(&bytes[..complete_len]);
-                    connection.partial_frame.extend_from_slice(&bytes[complete_len..]);
-                    self.frames += count;
-                } else {
-                    connection.partial_frame.extend_from_slice(bytes);
-                    let (complete_len, count) = scan_frames(&connection.partial_frame);
-                    connection.out.extend_from_slice(&connection.partial_frame[..complete_len]);
-                    connection.partial_frame.drain(..complete_len);
-                    self.frames += count;
-                }
-                if connection.out.len() > OUTPUT_BYTES_MAX && !connection.paused {
-                    connection.paused = true;
+                let out = &mut connection.out;
+                self.frames +=
+                    take_frames(&mut connection.partial_frame, bytes, |frames| out.extend_from_slice(frames));
+                if connection.out.len() > OUTPUT_BYTES_MAX && !connection.is_paused {
+                    connection.is_paused = true;
                     ports.pause(conn, true);
                 }
             }
             NetEvent::Sent { conn, buffer } => {
                 self.spare_buffers.push(buffer);
                 let Some(connection) = self.connections.get_mut(conn.slot) else { return };
-                connection.sending = false;
-                if std::mem::take(&mut connection.paused) {
+                connection.is_sending = false;
+                if std::mem::take(&mut connection.is_paused) {
                     ports.pause(conn, false);
                 }
                 if !connection.out.is_empty() {
-                    self.dirty.push(conn);
+                    self.dirty_connections.push(conn);
                 }
             }
-            NetEvent::Dialled { .. } | NetEvent::DialFailed { .. } => {
-                unreachable!("the echo server never dials")
-            }
+            NetEvent::Dialled { .. } | NetEvent::DialFailed { .. } => unreachable!("the echo server never dials"),
             NetEvent::Datagrams { .. } => unreachable!("the echo server has no UDP socket"),
         }
     }
@@ -83,10 +72,10 @@ impl StageGroup for EchoServer {
     }
 
     fn turn<P: Ports>(&mut self, _: Nanos, ports: &mut P) -> Turn {
-        for conn in self.dirty.drain(..) {
+        for conn in self.dirty_connections.drain(..) {
             let Some(connection) = self.connections.get_mut(conn.slot) else { continue };
-            if !connection.sending && !connection.out.is_empty() {
-                connection.sending = true;
+            if !connection.is_sending && !connection.out.is_empty() {
+                connection.is_sending = true;
                 ports.send(conn, std::mem::take(&mut connection.out));
             }
         }
@@ -104,10 +93,10 @@ impl StageGroup for EchoServer {
     }
 
     fn on_stop(&mut self, _: Nanos) {
-        self.stopping = true;
+        self.is_stopping = true;
     }
 
     fn is_done(&self) -> bool {
-        self.stopping
+        self.is_stopping
     }
 }

@@ -2,7 +2,7 @@
 //! snapshots from real clients and servers.
 
 use std::io::{Read, Write};
-use std::sync::OnceLock;
+use std::sync::LazyLock;
 
 use quorate_base::Rng;
 use quorate_doors::consul::archive::{ArchiveReader, Importer};
@@ -17,16 +17,13 @@ use super::{corrupt, edge_case_u64};
 /// Requests captured from Consul's CLI, its Go client, curl and Python, one per line. CRLF is escaped as `\r\n`.
 const REQUESTS: &str = include_str!("captured/consul.txt");
 
-/// Returns the head and the body of each captured request. The headers that determine the body length are removed.
-fn requests() -> &'static Vec<(String, &'static str)> {
-    static PARSED_REQUESTS: OnceLock<Vec<(String, &str)>> = OnceLock::new();
-    PARSED_REQUESTS.get_or_init(|| {
-        let parts = REQUESTS.lines().map(|line| line.split_once(r"\r\n\r\n").expect("a head ends"));
-        let is_kept = |line: &&str| !line.starts_with("Content-Length") && !line.starts_with("Transfer-");
-        let head = |head: &str| head.split(r"\r\n").filter(is_kept).flat_map(|line| [line, "\r\n"]).collect();
-        parts.map(|(raw_head, body)| (head(raw_head), body)).collect()
-    })
-}
+/// The head and the body of each captured request. The headers that determine the body length are removed.
+static PARSED_REQUESTS: LazyLock<Vec<(String, &str)>> = LazyLock::new(|| {
+    let parts = REQUESTS.lines().map(|line| line.split_once(r"\r\n\r\n").expect("a head ends"));
+    let should_keep = |line: &&str| !line.starts_with("Content-Length") && !line.starts_with("Transfer-");
+    let head = |head: &str| head.split(r"\r\n").filter(should_keep).flat_map(|line| [line, "\r\n"]).collect();
+    parts.map(|(raw_head, body)| (head(raw_head), body)).collect()
+});
 
 /// JSON values, some of them malformed, that normal clients do not send.
 const UNUSUAL_VALUES: [&str; 12] = [
@@ -46,7 +43,7 @@ const UNUSUAL_VALUES: [&str; 12] = [
 
 /// Appends a randomly mutated captured request to `out`. The head usually stays intact, and the body usually remains JSON.
 fn put_request(rng: &mut Rng, out: &mut Vec<u8>) {
-    let (head, body) = rng.pick(requests());
+    let (head, body) = rng.pick(&PARSED_REQUESTS);
     let (mut head, mut body) = (head.clone().into_bytes(), body.as_bytes().to_vec());
     for _ in 0..rng.below(3) {
         let colons: Vec<usize> = (0..body.len()).filter(|offset| body[*offset] == b':').collect();
@@ -139,8 +136,7 @@ const FILTER_FIELDS: &Fields = &[
 
 /// Checks that each row matches either an accepted filter or its negation, but not both.
 pub fn fuzz_filter(rng: &mut Rng) -> bool {
-    static ROWS: OnceLock<Vec<Value>> = OnceLock::new();
-    let rows = ROWS.get_or_init(|| {
+    static ROWS: LazyLock<Vec<Value>> = LazyLock::new(|| {
         let rows = [
             r#"{"Node":"a","Meta":{"canary":"1","a-b":"v1"},"Service":{"Tags":["eu","x"],"Port":80,"Meta":{}}}"#,
             r#"{"Node":"b","Service":{"Connect":true},"Checks":[{"Status":"passing"},{"Output":"no route"}]}"#,
@@ -158,8 +154,9 @@ pub fn fuzz_filter(rng: &mut Rng) -> bool {
     }
     let text = String::from_utf8_lossy(&text);
     let Ok(filter) = Filter::new(&text, FILTER_FIELDS) else { return false };
-    let negated = Filter::new(&format!("not ({text})"), FILTER_FIELDS).expect("the negation of a filter is valid");
-    assert!(rows.iter().all(|row| filter.matches(row) != negated.matches(row)), "{text}");
+    let negated_filter =
+        Filter::new(&format!("not ({text})"), FILTER_FIELDS).expect("the negation of a filter is valid");
+    assert!(ROWS.iter().all(|row| filter.matches(row) != negated_filter.matches(row)), "{text}");
     true
 }
 
@@ -187,15 +184,14 @@ const SNAPSHOT: &[u8] = include_bytes!("captured/consul.snap");
 
 /// Checks that the importer never panics. Most rounds corrupt the archive's contents but keep the gzip layer valid.
 pub fn fuzz_snapshot(rng: &mut Rng) -> bool {
-    static UNPACKED: OnceLock<Vec<u8>> = OnceLock::new();
-    let unpacked = UNPACKED.get_or_init(|| {
+    static UNPACKED: LazyLock<Vec<u8>> = LazyLock::new(|| {
         let mut text = Vec::new();
         flate2::read::GzDecoder::new(SNAPSHOT).read_to_end(&mut text).expect("an archive");
         text
     });
     let mut archive = SNAPSHOT.to_vec();
     if rng.chance(0.8) {
-        let mut text = unpacked.clone();
+        let mut text = UNPACKED.clone();
         corrupt(rng, &mut text);
         let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::none());
         encoder.write_all(&text).expect("writing to a vector cannot fail");

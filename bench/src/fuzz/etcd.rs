@@ -59,7 +59,7 @@ pub fn fuzz_json(rng: &mut Rng) -> bool {
     let requests = [PutRequest::schema(), RangeRequest::schema(), TxnRequest::schema()];
     let responses = [RangeResponse::schema(), TxnResponse::schema(), WatchResponse::schema()];
     let schema = *rng.pick([requests, responses].as_flattened());
-    let mut accepted = false;
+    let mut is_accepted = false;
     for value in json::parse_values(&text) {
         let mut message = Vec::new();
         let Ok(Ok(())) = value.map(|value| json::to_protobuf(schema, &value, &mut message)) else {
@@ -71,7 +71,7 @@ pub fn fuzz_json(rng: &mut Rng) -> bool {
         json::to_protobuf(schema, &json_text.parse().expect("it is JSON"), &mut reencoded)
             .expect("it was written here");
         assert_eq!(json::from_protobuf(schema, &reencoded), json_text);
-        accepted = true;
+        is_accepted = true;
     }
-    accepted
+    is_accepted
 }

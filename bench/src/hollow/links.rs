@@ -9,8 +9,8 @@ pub struct Link {
     pub out: Vec<u8>,
     pub partial_frame: Vec<u8>,
     pub generation: u32,
-    sending: bool,
-    dirty: bool,
+    is_sending: bool,
+    is_dirty: bool,
     /// Whether more output was queued while a send was in flight.
     has_backlog: bool,
 }
@@ -19,7 +19,7 @@ pub struct Link {
 #[derive(Default)]
 pub struct Links {
     slots: Vec<Option<Link>>,
-    dirty: Vec<ConnId>,
+    dirty_connections: Vec<ConnId>,
     backlog_count: usize,
     spare_buffers: Vec<Vec<u8>>,
 }
@@ -57,8 +57,8 @@ impl Links {
         if link.generation != conn.generation {
             return None;
         }
-        if !std::mem::replace(&mut link.dirty, true) {
-            self.dirty.push(conn);
+        if !std::mem::replace(&mut link.is_dirty, true) {
+            self.dirty_connections.push(conn);
             if link.out.capacity() == 0 {
                 link.out = self.spare_buffers.pop().unwrap_or_default();
             }
@@ -69,22 +69,22 @@ impl Links {
     pub fn on_sent(&mut self, conn: ConnId, buffer: Vec<u8>) {
         self.spare_buffers.push(buffer);
         let Some(link) = self.get_mut(conn) else { return };
-        link.sending = false;
+        link.is_sending = false;
         let had_backlog = std::mem::take(&mut link.has_backlog);
-        if !link.out.is_empty() && !link.dirty {
-            link.dirty = true;
-            self.dirty.push(conn);
+        if !link.out.is_empty() && !link.is_dirty {
+            link.is_dirty = true;
+            self.dirty_connections.push(conn);
         }
         self.backlog_count -= usize::from(had_backlog);
     }
 
     /// Sends the queued output of each connection that has no send in flight.
     pub fn flush(&mut self, net: &mut impl Net) {
-        for conn in std::mem::take(&mut self.dirty) {
+        for conn in std::mem::take(&mut self.dirty_connections) {
             let Some(link) = self.get_mut(conn) else { continue };
-            link.dirty = false;
-            if !link.sending && !link.out.is_empty() {
-                link.sending = true;
+            link.is_dirty = false;
+            if !link.is_sending && !link.out.is_empty() {
+                link.is_sending = true;
                 net.send(conn, std::mem::take(&mut link.out));
             } else if !link.out.is_empty() && !std::mem::replace(&mut link.has_backlog, true) {
                 self.backlog_count += 1;
@@ -115,16 +115,10 @@ pub enum MessageKind {
     Committed = 8,
 }
 
-const ALL_KINDS: [MessageKind; 8] = [
-    MessageKind::Hello,
-    MessageKind::Forward,
-    MessageKind::Durable,
-    MessageKind::ReadIndex,
-    MessageKind::ReadRound,
-    MessageKind::ReadIndexResponse,
-    MessageKind::Append,
-    MessageKind::Committed,
-];
+const ALL_KINDS: [MessageKind; 8] = {
+    use MessageKind::*;
+    [Hello, Forward, Durable, ReadIndex, ReadRound, ReadIndexResponse, Append, Committed]
+};
 const HEADER_LEN: usize = 16;
 
 pub fn put_frame(out: &mut Vec<u8>, kind: MessageKind, number: u64, payload: &[u8]) {
@@ -136,10 +130,13 @@ pub fn put_frame(out: &mut Vec<u8>, kind: MessageKind, number: u64, payload: &[u
 
 pub fn take_frame<'a>(input: &mut &'a [u8]) -> Option<(MessageKind, u64, &'a [u8])> {
     let (header, rest) = input.split_first_chunk::<HEADER_LEN>()?;
-    let u32_at = |offset: usize| {
-        u32::from_le_bytes([header[offset], header[offset + 1], header[offset + 2], header[offset + 3]])
-    };
+    let u32_at = |offset| u32_at(header, offset);
     let (payload, tail) = rest.split_at_checked(u32_at(0) as usize)?;
     *input = tail;
     Some((ALL_KINDS[u32_at(4) as usize - 1], u64::from(u32_at(8)) | u64::from(u32_at(12)) << 32, payload))
+}
+
+/// Reads a little-endian `u32`.
+pub fn u32_at(bytes: &[u8], offset: usize) -> u32 {
+    u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("four bytes"))
 }

@@ -21,10 +21,10 @@ pub struct Log {
     next_page: u64,
     /// The batches that are being written, each with its number of outstanding writes.
     in_flight: VecDeque<(Index, u8)>,
-    pub durable: Index,
-    /// The batches after `committed`.
+    pub durable_index: Index,
+    /// The batches that are not committed yet, oldest first.
     pub batches: VecDeque<Batch>,
-    pub committed: Index,
+    pub commit_index: Index,
 }
 
 impl Log {
@@ -50,7 +50,8 @@ impl Log {
         if self.next_page < FRAME_SLOTS || self.next_page + pages > FILE_PAGES {
             self.next_page = FRAME_SLOTS;
         }
-        (self.last_index, self.chain) = (batch.index(), batch.chain());
+        self.last_index = batch.index();
+        self.chain = batch.chain();
         let mut frame = BlockMut::zeroed(PAGE);
         frame.bytes_mut()[8..8 + BATCH_HEADER_BYTES].copy_from_slice(&block[..BATCH_HEADER_BYTES]);
         let crc = checksum::crc32c(&frame.bytes()[8..]);
@@ -64,22 +65,22 @@ impl Log {
 
     /// Records a completed write. Returns whether the durable index advanced.
     pub fn on_written(&mut self, index: u64) -> bool {
-        let durable_before = self.durable;
+        let durable_before = self.durable_index;
         let first_index = self.in_flight.front().expect("a write is in flight").0.0;
         self.in_flight[(index - first_index) as usize].1 -= 1;
         while let Some((index, 0)) = self.in_flight.front().copied() {
             self.in_flight.pop_front();
-            self.durable = index;
+            self.durable_index = index;
         }
-        self.durable > durable_before
+        self.durable_index > durable_before
     }
 
-    /// Removes and returns the oldest retained batch, if its index is at most `commit_index`.
-    pub fn pop_committed(&mut self, commit_index: Index) -> Option<Batch> {
-        if self.committed >= commit_index.min(self.last_index) {
+    /// Removes and returns the oldest retained batch, if its index is at most `up_to`.
+    pub fn pop_committed(&mut self, up_to: Index) -> Option<Batch> {
+        if self.commit_index >= up_to.min(self.last_index) {
             return None;
         }
-        self.committed = self.committed.next();
+        self.commit_index = self.commit_index.next();
         self.batches.pop_front()
     }
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use quorate_base::ports::{DiskEvent, NetEvent, Turn};
 use quorate_base::{ConnId, Index, Nanos};
-use quorate_doors::native::wire::{self, BODY_MAX, ParseResult, RequestKind, Welcome};
+use quorate_doors::native::wire::{self, BODY_MAX, ParseResult, RequestKind, ResponseKind, Welcome};
 use quorate_pipeline::stage_group::{Ports, StageGroup};
 use quorate_realms::kv::ops::Record;
 use quorate_realms::reply::{self, Status};
@@ -36,15 +36,16 @@ pub struct Node {
     proposals: Vec<u8>,
     /// The length in bytes and the command count of each chunk of `proposals`. A batch consists of whole chunks.
     chunks: VecDeque<(usize, u32)>,
+    /// The number of commands in `proposals` that are not in a chunk yet.
     count: u32,
-    committed: Index,
+    commit_index: Index,
     reads: PendingReads,
     responses: CannedResponses,
 }
 
 struct Peer {
     conn: ConnId,
-    durable: Index,
+    durable_index: Index,
     sent_commit: Index,
 }
 
@@ -52,7 +53,7 @@ struct Peer {
 /// group of reads.
 #[derive(Default)]
 struct PendingReads {
-    unsent: Vec<(ConnId, u64)>,
+    unsent_reads: Vec<(ConnId, u64)>,
     in_flight: VecDeque<(u64, Vec<(ConnId, u64)>)>,
     round: u64,
 }
@@ -85,7 +86,7 @@ impl Node {
             proposals: Vec::new(),
             chunks: VecDeque::new(),
             count: 0,
-            committed: Index(0),
+            commit_index: Index(0),
             reads: PendingReads::default(),
             responses: CannedResponses { write, read },
         }
@@ -97,11 +98,11 @@ impl Node {
 
     fn on_bytes(&mut self, conn: ConnId, bytes: &[u8], ports: &mut impl Ports) {
         let Some(partial_frame) = self.links.partial_frame(conn) else { return };
-        let mut joined = std::mem::take(partial_frame);
+        let mut joined_bytes = std::mem::take(partial_frame);
         let mut rest = bytes;
-        if !joined.is_empty() {
-            joined.extend_from_slice(bytes);
-            rest = &joined;
+        if !joined_bytes.is_empty() {
+            joined_bytes.extend_from_slice(bytes);
+            rest = &joined_bytes;
         }
         if self.peers.iter().any(|peer| peer.conn == conn) {
             while let Some((kind, number, payload)) = links::take_frame(&mut rest) {
@@ -111,7 +112,7 @@ impl Node {
             && rest.get(4..8).is_some_and(|kind| kind == (MessageKind::Hello as u32).to_le_bytes())
         {
             links::take_frame(&mut rest);
-            self.peers.push(Peer { conn, durable: Index(0), sent_commit: Index(0) });
+            self.peers.push(Peer { conn, durable_index: Index(0), sent_commit: Index(0) });
         } else {
             self.take_frames(conn, &mut rest);
         }
@@ -135,22 +136,15 @@ impl Node {
                     self.proposals.resize(self.proposals.len().next_multiple_of(16), 0);
                     self.count += 1;
                 }
-                Some(RequestKind::Read) => self.reads.unsent.push((conn, header.request_id)),
+                Some(RequestKind::Read) => self.reads.unsent_reads.push((conn, header.request_id)),
                 Some(kind) => {
                     let Some(out) = self.links.out(conn) else { return };
-                    match kind {
-                        RequestKind::ReadLocal => wire::put_frame(
-                            out,
-                            wire::ResponseKind::Reply as u8,
-                            header.request_id,
-                            &self.responses.read,
-                        ),
-                        RequestKind::Hello => {
-                            let welcome = Welcome { body_max: BODY_MAX }.encode();
-                            wire::put_frame(out, wire::ResponseKind::Welcome as u8, header.request_id, &welcome);
-                        }
-                        _ => wire::put_frame(out, wire::ResponseKind::Pong as u8, header.request_id, &[]),
-                    }
+                    let (kind, body) = match kind {
+                        RequestKind::ReadLocal => (ResponseKind::Reply, &self.responses.read[..]),
+                        RequestKind::Hello => (ResponseKind::Welcome, &Welcome { body_max: BODY_MAX }.encode()[..]),
+                        _ => (ResponseKind::Pong, &[][..]),
+                    };
+                    wire::put_frame(out, kind as u8, header.request_id, body);
                 }
                 None => {}
             }
@@ -168,7 +162,7 @@ impl Node {
             MessageKind::Durable => {
                 let peer =
                     self.peers.iter_mut().find(|peer| peer.conn == conn).expect("the connection belongs to a peer");
-                peer.durable = Index(number);
+                peer.durable_index = Index(number);
             }
             MessageKind::ReadIndex => self.send(conn, MessageKind::ReadIndexResponse, number, &[]),
             MessageKind::ReadRound if self.is_leader() => self.confirm_reads(number),
@@ -176,9 +170,9 @@ impl Node {
             MessageKind::ReadIndexResponse => self.confirm_reads(number),
             MessageKind::Append => {
                 self.log.append_replicated(payload, ports);
-                self.committed = Index(number);
+                self.commit_index = Index(number);
             }
-            MessageKind::Committed => self.committed = Index(number),
+            MessageKind::Committed => self.commit_index = Index(number),
         }
     }
 
@@ -201,19 +195,19 @@ impl Node {
         while self.reads.in_flight.front().is_some_and(|entry| entry.0 <= round) {
             for (conn, request) in self.reads.in_flight.pop_front().expect("the queue is not empty").1 {
                 if let Some(out) = self.links.out(conn) {
-                    wire::put_frame(out, wire::ResponseKind::Reply as u8, request, &self.responses.read);
+                    wire::put_frame(out, ResponseKind::Reply as u8, request, &self.responses.read);
                 }
             }
         }
     }
 
     fn start_read_round(&mut self) {
-        if self.reads.unsent.is_empty() || self.peers.is_empty() {
+        if self.reads.unsent_reads.is_empty() || self.peers.is_empty() {
             return;
         }
         self.reads.round += 1;
-        let unsent = std::mem::take(&mut self.reads.unsent);
-        self.reads.in_flight.push_back((self.reads.round, unsent));
+        let unsent_reads = std::mem::take(&mut self.reads.unsent_reads);
+        self.reads.in_flight.push_back((self.reads.round, unsent_reads));
         let kind = if self.is_leader() { MessageKind::ReadRound } else { MessageKind::ReadIndex };
         for index in 0..self.peers.len() {
             self.send(self.peers[index].conn, kind, self.reads.round, &[]);
@@ -225,21 +219,22 @@ impl Node {
         self.close_chunk();
         let mut offset = 0;
         while !self.chunks.is_empty()
-            && self.log.last_index.0 - self.committed.0 < BATCHES_IN_FLIGHT_MAX
+            && self.log.last_index.0 - self.commit_index.0 < BATCHES_IN_FLIGHT_MAX
             && self.peers.len() == 2
         {
             let (mut bytes, mut count) = (0, 0);
             while let Some((chunk_len, commands)) = self.chunks.front()
                 && (bytes == 0 || bytes + chunk_len <= BATCH_BYTES_MAX)
             {
-                (bytes, count) = (bytes + chunk_len, count + commands);
+                bytes += chunk_len;
+                count += commands;
                 self.chunks.pop_front();
             }
             let block = self.log.seal(&self.proposals[offset..offset + bytes], count, now, ports);
             offset += bytes;
             for index in 0..self.peers.len() {
-                self.peers[index].sent_commit = self.committed;
-                self.send(self.peers[index].conn, MessageKind::Append, self.committed.0, &block);
+                self.peers[index].sent_commit = self.commit_index;
+                self.send(self.peers[index].conn, MessageKind::Append, self.commit_index.0, &block);
             }
         }
         self.proposals.drain(..offset);
@@ -247,29 +242,27 @@ impl Node {
 
     /// Commits the batches that are durable on the leader and on at least one follower.
     fn advance_commit(&mut self) {
-        let follower_durable = self.peers.iter().map(|peer| peer.durable).max().unwrap_or_default();
-        self.committed = self.committed.max(follower_durable.min(self.log.durable));
+        let follower_durable = self.peers.iter().map(|peer| peer.durable_index).max().unwrap_or_default();
+        self.commit_index = self.commit_index.max(follower_durable.min(self.log.durable_index));
         for index in 0..self.peers.len() {
-            if self.peers[index].sent_commit < self.committed {
-                self.peers[index].sent_commit = self.committed;
-                self.send(self.peers[index].conn, MessageKind::Committed, self.committed.0, &[]);
+            if self.peers[index].sent_commit < self.commit_index {
+                self.peers[index].sent_commit = self.commit_index;
+                self.send(self.peers[index].conn, MessageKind::Committed, self.commit_index.0, &[]);
             }
         }
     }
 
     fn respond_to_writes(&mut self) {
-        while let Some(batch) = self.log.pop_committed(self.committed) {
+        while let Some(batch) = self.log.pop_committed(self.commit_index) {
             let mut rest = batch.body();
             while let Some((prefix, frame)) = rest.split_first_chunk::<PREFIX_LEN>() {
-                let u32_at = |offset: usize| {
-                    u32::from_le_bytes([prefix[offset], prefix[offset + 1], prefix[offset + 2], prefix[offset + 3]])
-                };
+                let u32_at = |offset| links::u32_at(prefix, offset);
                 let length = u32_at(12) as usize;
                 if u32_at(8) == u32::from(self.node_id)
                     && let Some(out) = self.links.out(ConnId { slot: u32_at(0), generation: u32_at(4) })
                 {
                     let request = frame[8..16].try_into().map_or(0, u64::from_le_bytes);
-                    wire::put_frame(out, wire::ResponseKind::Reply as u8, request, &self.responses.write);
+                    wire::put_frame(out, ResponseKind::Reply as u8, request, &self.responses.write);
                 }
                 rest = &frame[length.next_multiple_of(16)..];
             }
@@ -289,7 +282,7 @@ impl StageGroup for Node {
             }
             NetEvent::Dialled { conn, .. } => {
                 self.links.open(conn);
-                self.peers.push(Peer { conn, durable: Index(0), sent_commit: Index(0) });
+                self.peers.push(Peer { conn, durable_index: Index(0), sent_commit: Index(0) });
                 self.send(conn, MessageKind::Hello, u64::from(self.node_id), &[]);
             }
             NetEvent::DialFailed { token, .. } => ports.dial(token, self.leader),
@@ -301,8 +294,8 @@ impl StageGroup for Node {
         let DiskEvent::Written { token, result } = event else { unreachable!("a node submits only writes") };
         result.expect("the disk works");
         if self.log.on_written(token) && !self.is_leader() {
-            let (leader, durable) = (self.peers[0].conn, self.log.durable.0);
-            self.send(leader, MessageKind::Durable, durable, &[]);
+            let (leader, durable_index) = (self.peers[0].conn, self.log.durable_index.0);
+            self.send(leader, MessageKind::Durable, durable_index, &[]);
         }
     }
 

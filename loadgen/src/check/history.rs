@@ -35,10 +35,10 @@ pub struct HistoryEntry {
     /// The stamp that identifies the value uniquely within the run, or 0 if the key did not exist.
     pub value: u64,
     pub start_ns: u64,
-    /// When the client learned the outcome, or gave up.
+    /// The time at which the client learned the outcome or gave up.
     pub end_ns: u64,
     pub outcome: Outcome,
-    /// 0 if the protocol reports no revision.
+    /// The revision of the value, or 0 if the protocol reports none.
     #[serde(default)]
     pub revision: u64,
 }
@@ -48,7 +48,6 @@ pub struct HistoryEntry {
 pub struct HistoryWriter {
     out: BufWriter<File>,
     read_op: HistoryOp,
-    buf: Vec<u8>,
     error: Option<io::Error>,
 }
 
@@ -56,48 +55,43 @@ impl HistoryWriter {
     pub fn create(path: &Path, mode: ReadMode) -> io::Result<HistoryWriter> {
         let read_op = if mode == ReadMode::Local { HistoryOp::LocalRead } else { HistoryOp::Read };
         let out = BufWriter::with_capacity(1 << 20, File::create(path)?);
-        Ok(HistoryWriter { out, read_op, buf: Vec::with_capacity(256), error: None })
+        Ok(HistoryWriter { out, read_op, error: None })
     }
 
-    pub fn on_end(&mut self, finished: &FinishedOp) {
+    pub fn on_end(&mut self, finished_op: &FinishedOp) {
         if self.error.is_some() {
             return;
         }
         let entry = HistoryEntry {
-            client: finished.client,
-            op: match finished.op.kind {
+            client: finished_op.client,
+            op: match finished_op.op.kind {
                 OpKind::Write => HistoryOp::Write,
                 OpKind::Read => self.read_op,
                 OpKind::VerifyRead => HistoryOp::Read,
-                // The history records only plain reads and writes. It can omit the set-up, whose values are overwritten before
-                // the first read.
-                OpKind::CreateRoot | OpKind::Create | OpKind::Rmw | OpKind::CompareAndSwap | OpKind::Scan => {
-                    return;
-                }
+                // The history records only plain reads and writes. It can omit the preload, because every preloaded value is
+                // overwritten before the first read.
+                OpKind::CreateRoot | OpKind::Create | OpKind::Rmw | OpKind::CompareAndSwap | OpKind::Scan => return,
             },
-            key: finished.op.key,
-            value: if finished.op.kind.is_read() { finished.stamp } else { finished.op.stamp },
-            start_ns: finished.sent_at,
-            end_ns: finished.finished_at,
-            outcome: match finished.verdict {
+            key: finished_op.op.key,
+            value: if finished_op.op.kind.is_read() { finished_op.stamp } else { finished_op.op.stamp },
+            start_ns: finished_op.sent_at,
+            end_ns: finished_op.finished_at,
+            outcome: match finished_op.verdict {
                 Verdict::Ok => Outcome::Ok,
                 Verdict::Failed(_) | Verdict::Retry(_) => Outcome::Fail,
                 Verdict::Unknown(_) => Outcome::Unknown,
             },
-            revision: finished.revision,
+            revision: finished_op.revision,
         };
-        self.buf.clear();
-        let result = serde_json::to_writer(&mut self.buf, &entry).map_err(io::Error::from).and_then(|()| {
-            self.buf.push(b'\n');
-            self.out.write_all(&self.buf)
-        });
-        self.error = result.err();
+        self.error = write_json_line(&mut self.out, &entry).err();
     }
 
     pub fn finish(mut self) -> io::Result<()> {
-        match self.error.take() {
-            Some(error) => Err(error),
-            None => self.out.flush(),
-        }
+        self.error.take().map_or_else(|| self.out.flush(), Err)
     }
+}
+
+fn write_json_line(out: &mut impl Write, entry: &HistoryEntry) -> io::Result<()> {
+    serde_json::to_writer(&mut *out, entry)?;
+    out.write_all(b"\n")
 }

@@ -41,39 +41,36 @@ mod tests {
         entry(HistoryOp::Read, value, start_ns, end_ns, Outcome::Ok)
     }
 
+    fn unknown_write(value: u64, start_ns: u64, end_ns: u64) -> HistoryEntry {
+        entry(HistoryOp::Write, value, start_ns, end_ns, Outcome::Unknown)
+    }
+
     #[test]
-    fn known_good_histories() {
+    fn linearizable_histories_are_accepted() {
         for history in [
             vec![],
             vec![read(0, 0, 1)],
             vec![write(1, 0, 10), read(0, 1, 2), read(1, 3, 4)],
             vec![write(1, 0, 10), write(2, 0, 10), read(2, 11, 12), read(2, 13, 14)],
-            vec![
-                write(1, 0, 10),
-                entry(HistoryOp::Write, 2, 20, 21, Outcome::Unknown),
-                read(1, 22, 23),
-                read(2, 50, 60),
-            ],
-            vec![write(1, 0, 10), entry(HistoryOp::Write, 2, 20, 21, Outcome::Unknown), read(1, 50, 60)],
+            vec![write(1, 0, 10), unknown_write(2, 20, 21), read(1, 22, 23), read(2, 50, 60)],
+            vec![write(1, 0, 10), unknown_write(2, 20, 21), read(1, 50, 60)],
         ] {
             assert!(check_key_history(&history).is_ok(), "{history:?}");
         }
     }
 
     #[test]
-    fn known_bad_histories() {
+    fn non_linearizable_histories_are_rejected() {
         for history in [
             vec![read(7, 0, 1)],
             vec![write(1, 0, 1), read(0, 2, 3)],
             vec![write(1, 0, 1), write(2, 2, 3), read(1, 4, 5)],
             vec![write(1, 0, 10), read(1, 1, 2), read(0, 3, 4)],
             vec![write(1, 0, 10), write(2, 0, 10), read(2, 11, 12), read(1, 13, 14)],
-            vec![write(1, 0, 1), entry(HistoryOp::Write, 2, 2, 3, Outcome::Unknown), read(2, 4, 5), read(1, 6, 7)],
+            vec![write(1, 0, 1), unknown_write(2, 2, 3), read(2, 4, 5), read(1, 6, 7)],
         ] {
-            assert!(
-                check_key_history(&history).is_err_and(|error| matches!(*error, CheckError::NotLinearizable { .. })),
-                "{history:?}"
-            );
+            let result = check_key_history(&history);
+            assert!(result.is_err_and(|error| matches!(*error, CheckError::NotLinearizable { .. })), "{history:?}");
         }
     }
 

@@ -13,9 +13,9 @@ use serde::Serialize;
 use crate::check::history::{HistoryEntry, HistoryOp, Outcome};
 use crate::check::search;
 
-/// The linearizability search covers the first `HOT_OPS` operations of the `HOT_KEYS` most frequently used keys.
-const HOT_KEYS: usize = 16;
-const HOT_OPS: usize = 2_000;
+/// The linearizability search covers the first `SEARCHED_OPS_MAX` operations of the `SEARCHED_KEYS_MAX` most used keys.
+const SEARCHED_KEYS_MAX: usize = 16;
+const SEARCHED_OPS_MAX: usize = 2_000;
 /// The maximum number of violations that a report describes. Further violations are only counted.
 const EXAMPLES_MAX: usize = 5;
 
@@ -24,12 +24,15 @@ pub struct Report {
     pub lines: u64,
     pub writes: u64,
     pub reads: u64,
-    pub unknown: u64,
+    #[serde(rename = "unknown")]
+    pub unknown_outcomes: u64,
     pub keys: u64,
     /// The number of keys on which the linearizability search ran.
-    pub searched: u64,
+    #[serde(rename = "searched")]
+    pub searched_keys: u64,
     /// The number of searched keys on which the search reached its state limit.
-    pub undecided: u64,
+    #[serde(rename = "undecided")]
+    pub undecided_keys: u64,
     pub violations: u64,
     pub examples: Vec<String>,
 }
@@ -51,10 +54,10 @@ impl Report {
             "history: {} writes, {} reads, {} unknown, {} keys; {} keys searched in full, {} undecided: {}\n",
             self.writes,
             self.reads,
-            self.unknown,
+            self.unknown_outcomes,
             self.keys,
-            self.searched,
-            self.undecided,
+            self.searched_keys,
+            self.undecided_keys,
             if self.passed() { "passed".into() } else { format!("FAILED, {} violations", self.violations) }
         );
         for example in &self.examples {
@@ -88,7 +91,7 @@ pub fn verify(mut entries: Vec<HistoryEntry>) -> Report {
     let mut report = Report { lines: entries.len() as u64, ..Report::default() };
     for entry in &entries {
         match (entry.op, entry.outcome) {
-            (_, Outcome::Unknown) => report.unknown += 1,
+            (_, Outcome::Unknown) => report.unknown_outcomes += 1,
             (HistoryOp::Write, _) => report.writes += 1,
             _ => report.reads += 1,
         }
@@ -97,18 +100,17 @@ pub fn verify(mut entries: Vec<HistoryEntry>) -> Report {
     check_write_order(&entries, &mut report);
     check_sessions(&mut entries, &mut report);
     entries.sort_by_key(|entry| (entry.key, entry.start_ns));
-    let mut by_key: Vec<&[HistoryEntry]> = Vec::new();
-    for key_history in entries.chunk_by(|a, b| a.key == b.key) {
-        report.keys += 1;
+    let mut by_key: Vec<&[HistoryEntry]> = entries.chunk_by(|a, b| a.key == b.key).collect();
+    report.keys = by_key.len() as u64;
+    for key_history in &by_key {
         check_key(key_history, &mut report);
-        by_key.push(key_history);
     }
     by_key.sort_by_key(|key_history| std::cmp::Reverse(key_history.len()));
-    for key_history in by_key.into_iter().take(HOT_KEYS) {
-        report.searched += 1;
+    for key_history in by_key.into_iter().take(SEARCHED_KEYS_MAX) {
+        report.searched_keys += 1;
         match search::check_key_history(&truncate_history(key_history)).map_err(|error| *error) {
             Ok(()) => {}
-            Err(CheckError::SearchLimitReached { .. }) => report.undecided += 1,
+            Err(CheckError::SearchLimitReached { .. }) => report.undecided_keys += 1,
             Err(_) => {
                 let key = key_history[0].key;
                 report.add_violation(|| format!("key {key}: no order of its operations is linearizable"));
@@ -118,12 +120,36 @@ pub fn verify(mut entries: Vec<HistoryEntry>) -> Report {
     report
 }
 
+/// Whether the operation succeeded and reported a revision.
+fn has_revision(entry: &&HistoryEntry) -> bool {
+    entry.outcome == Outcome::Ok && entry.revision > 0
+}
+
+/// Finds the revisions that go backwards in real time. Returns each entry of `by_start` that began after an entry of
+/// `predecessors` with a higher revision had ended, together with the predecessor that has the highest revision.
+fn find_regressions<'a>(
+    by_start: impl Iterator<Item = &'a HistoryEntry>,
+    predecessors: impl Iterator<Item = &'a HistoryEntry>,
+) -> Vec<(&'a HistoryEntry, &'a HistoryEntry)> {
+    let mut by_end: Vec<&HistoryEntry> = predecessors.collect();
+    by_end.sort_by_key(|entry| entry.end_ns);
+    let mut by_end = by_end.into_iter().peekable();
+    let (mut newest, mut regressions) = (None::<&HistoryEntry>, Vec::new());
+    for entry in by_start {
+        while let Some(earlier) = by_end.next_if(|earlier| earlier.end_ns < entry.start_ns) {
+            if newest.is_none_or(|newest| earlier.revision > newest.revision) {
+                newest = Some(earlier);
+            }
+        }
+        regressions.extend(newest.filter(|newest| newest.revision > entry.revision).map(|newest| (entry, newest)));
+    }
+    regressions
+}
+
 /// Fills in the missing revision of a write from a read that returned its value. Consul does not report the revisions of writes.
 fn infer_revisions(entries: &mut [HistoryEntry]) {
-    let is_read =
-        |entry: &&HistoryEntry| entry.op != HistoryOp::Write && entry.outcome == Outcome::Ok && entry.revision > 0;
-    let revisions: HashMap<(u64, u64), u64> =
-        entries.iter().filter(is_read).map(|entry| ((entry.key, entry.value), entry.revision)).collect();
+    let reads = entries.iter().filter(has_revision).filter(|entry| entry.op != HistoryOp::Write);
+    let revisions: HashMap<(u64, u64), u64> = reads.map(|read| ((read.key, read.value), read.revision)).collect();
     for write in entries.iter_mut().filter(|entry| entry.op == HistoryOp::Write && entry.revision == 0) {
         write.revision = revisions.get(&(write.key, write.value)).copied().unwrap_or(0);
     }
@@ -132,11 +158,9 @@ fn infer_revisions(entries: &mut [HistoryEntry]) {
 /// Checks that writes have unique revisions, and that a write that began after another was acknowledged has a higher revision.
 /// This holds across keys because all writes go through one log.
 fn check_write_order(entries: &[HistoryEntry], report: &mut Report) {
-    let has_revision =
-        |entry: &&HistoryEntry| entry.op == HistoryOp::Write && entry.outcome == Outcome::Ok && entry.revision > 0;
-    let mut by_start: Vec<&HistoryEntry> = entries.iter().filter(has_revision).collect();
-    let mut by_end = by_start.clone();
-    let mut by_revision: Vec<&HistoryEntry> = by_start.clone();
+    let writes = entries.iter().filter(has_revision).filter(|entry| entry.op == HistoryOp::Write);
+    let mut by_start: Vec<&HistoryEntry> = writes.clone().collect();
+    let mut by_revision = by_start.clone();
     by_revision.sort_by_key(|entry| entry.revision);
     for pair in by_revision.windows(2).filter(|pair| pair[0].revision == pair[1].revision) {
         report.add_violation(|| {
@@ -144,42 +168,19 @@ fn check_write_order(entries: &[HistoryEntry], report: &mut Report) {
         });
     }
     by_start.sort_by_key(|entry| entry.start_ns);
-    by_end.sort_by_key(|entry| entry.end_ns);
-    let (mut completed, mut newest) = (by_end.into_iter().peekable(), None::<&HistoryEntry>);
-    for entry in by_start {
-        while let Some(earlier) = completed.next_if(|earlier| earlier.end_ns < entry.start_ns) {
-            if newest.is_none_or(|newest| earlier.revision > newest.revision) {
-                newest = Some(earlier);
-            }
-        }
-        if let Some(earlier) = newest
-            && earlier.revision > entry.revision
-        {
-            report.add_violation(|| format!("real-time order: {entry:?} began after {earlier:?} was acknowledged"));
-        }
+    for (entry, earlier) in find_regressions(by_start.into_iter(), writes) {
+        report.add_violation(|| format!("real-time order: {entry:?} began after {earlier:?} was acknowledged"));
     }
 }
 
 /// Checks that no client sees a key's revision decrease, even with local reads.
 fn check_sessions(entries: &mut [HistoryEntry], report: &mut Report) {
     entries.sort_by_key(|entry| (entry.client, entry.key, entry.start_ns));
-    let has_revision = |entry: &&HistoryEntry| entry.outcome == Outcome::Ok && entry.revision > 0;
     for session in entries.chunk_by(|a, b| (a.client, a.key) == (b.client, b.key)) {
-        let mut by_end: Vec<&HistoryEntry> = session.iter().filter(has_revision).collect();
-        by_end.sort_by_key(|entry| entry.end_ns);
-        let (mut completed, mut newest) = (by_end.into_iter().peekable(), None::<&HistoryEntry>);
-        for entry in session.iter().filter(has_revision) {
-            while let Some(earlier) = completed.next_if(|earlier| earlier.end_ns < entry.start_ns) {
-                if newest.is_none_or(|newest| earlier.revision > newest.revision) {
-                    newest = Some(earlier);
-                }
-            }
-            if let Some(earlier) = newest
-                && earlier.revision > entry.revision
-                && entry.op != HistoryOp::Write
-            {
-                report.add_violation(|| format!("a client's revision went backwards: {entry:?} after {earlier:?}"));
-            }
+        let ops = session.iter().filter(has_revision);
+        let reads = ops.clone().filter(|entry| entry.op != HistoryOp::Write);
+        for (read, earlier) in find_regressions(reads, ops) {
+            report.add_violation(|| format!("a client's revision went backwards: {read:?} after {earlier:?}"));
         }
     }
 }
@@ -212,55 +213,33 @@ fn check_key(entries: &[HistoryEntry], report: &mut Report) {
 /// Checks that a linearizable read returns at least the highest revision that was acknowledged before the read began. A lower
 /// revision means a lost write or a stale read.
 fn check_read_freshness(entries: &[HistoryEntry], report: &mut Report) {
-    let is_relevant =
-        |entry: &&HistoryEntry| entry.outcome == Outcome::Ok && entry.revision > 0 && entry.op != HistoryOp::LocalRead;
-    let mut by_end: Vec<&HistoryEntry> = entries.iter().filter(is_relevant).collect();
-    by_end.sort_by_key(|entry| entry.end_ns);
-    let (mut completed, mut newest) = (by_end.into_iter().peekable(), None::<&HistoryEntry>);
-    for read in entries.iter().filter(|entry| entry.op == HistoryOp::Read && entry.outcome == Outcome::Ok) {
-        while let Some(earlier) = completed.next_if(|earlier| earlier.end_ns < read.start_ns) {
-            if newest.is_none_or(|newest| earlier.revision > newest.revision) {
-                newest = Some(earlier);
-            }
-        }
-        if let Some(earlier) = newest
-            && earlier.revision > read.revision
-            && (read.revision > 0 || read.value == 0)
-        {
-            report.add_violation(|| format!("lost or stale: {read:?} does not reflect {earlier:?}"));
-        }
+    let predecessors = entries.iter().filter(has_revision).filter(|entry| entry.op != HistoryOp::LocalRead);
+    let reads = entries.iter().filter(|entry| entry.op == HistoryOp::Read && entry.outcome == Outcome::Ok);
+    // A read of a missing key has revision 0. A read that returned a value without a revision cannot be checked.
+    let reads = reads.filter(|read| read.revision > 0 || read.value == 0);
+    for (read, earlier) in find_regressions(reads, predecessors) {
+        report.add_violation(|| format!("lost or stale: {read:?} does not reflect {earlier:?}"));
     }
 }
 
-/// Returns the first `HOT_OPS` operations of a key as a valid history. Writes that span the cutoff get an unknown outcome, and
-/// reads that span it are dropped.
+/// Returns the first `SEARCHED_OPS_MAX` operations of a key as a valid history. Writes that span the cutoff get an unknown
+/// outcome, and reads that span it are dropped.
 fn truncate_history(entries: &[HistoryEntry]) -> Vec<HistoryEntry> {
-    let Some(cutoff_ns) = entries.get(HOT_OPS).map(|entry| entry.start_ns) else { return entries.to_vec() };
-    let prefix = entries.iter().take(HOT_OPS).filter(|entry| entry.op == HistoryOp::Write || entry.end_ns < cutoff_ns);
+    let Some(cutoff_ns) = entries.get(SEARCHED_OPS_MAX).map(|entry| entry.start_ns) else { return entries.to_vec() };
+    let mut prefix = entries[..SEARCHED_OPS_MAX].to_vec();
+    prefix.retain(|entry| entry.op == HistoryOp::Write || entry.end_ns < cutoff_ns);
+    for entry in prefix.iter_mut().filter(|entry| entry.end_ns >= cutoff_ns && entry.outcome == Outcome::Ok) {
+        entry.outcome = Outcome::Unknown;
+    }
     prefix
-        .map(|entry| {
-            let mut entry = *entry;
-            if entry.end_ns >= cutoff_ns && entry.outcome == Outcome::Ok {
-                entry.outcome = Outcome::Unknown;
-            }
-            entry
-        })
-        .collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn entry(
-        client: u32,
-        op: HistoryOp,
-        value: u64,
-        times: (u64, u64),
-        outcome: Outcome,
-        revision: u64,
-    ) -> HistoryEntry {
-        HistoryEntry { client, op, key: 1, value, start_ns: times.0, end_ns: times.1, outcome, revision }
+    fn entry(client: u32, op: HistoryOp, value: u64, ns: (u64, u64), outcome: Outcome, revision: u64) -> HistoryEntry {
+        HistoryEntry { client, op, key: 1, value, start_ns: ns.0, end_ns: ns.1, outcome, revision }
     }
 
     fn valid_history() -> Vec<HistoryEntry> {
@@ -278,16 +257,16 @@ mod tests {
     fn a_good_history_passes() {
         let report = verify(valid_history());
         assert!(report.passed(), "{report:?}");
-        assert_eq!((report.writes, report.reads, report.unknown, report.searched), (2, 3, 1, 1));
+        assert_eq!((report.writes, report.reads, report.unknown_outcomes, report.searched_keys), (2, 3, 1, 1));
     }
 
     /// Injects each fault separately and checks that the report contains the expected message.
     #[test]
     fn every_kind_of_fault_is_found_and_named() {
         type Corruption = fn(&mut Vec<HistoryEntry>);
-        let corrupt: [(&str, Corruption); 8] = [
-            ("lost or stale", |entries| (entries[5].value, entries[5].revision) = (22, 4)),
-            ("lost or stale", |entries| (entries[3].value, entries[3].revision) = (0, 0)),
+        let corruptions: [(&str, Corruption); 8] = [
+            ("lost or stale", |entries| entries[5] = HistoryEntry { value: 22, revision: 4, ..entries[5] }),
+            ("lost or stale", |entries| entries[3] = HistoryEntry { value: 0, revision: 0, ..entries[3] }),
             ("never written", |entries| entries[3].value = 99),
             ("rejected write", |entries| entries[4].outcome = Outcome::Fail),
             ("real-time order", |entries| entries[0].revision = 9),
@@ -295,7 +274,7 @@ mod tests {
             ("revisions differ", |entries| entries[2].revision = 4),
             ("went backwards", |entries| entries.push(entry(2, HistoryOp::LocalRead, 11, (100, 110), Outcome::Ok, 5))),
         ];
-        for (expected, corrupt) in corrupt {
+        for (expected, corrupt) in corruptions {
             let mut entries = valid_history();
             corrupt(&mut entries);
             let report = verify(entries);
@@ -315,12 +294,12 @@ mod tests {
     #[test]
     fn a_truncated_history_is_still_valid() {
         let mut entries = Vec::new();
-        for index in 0..(HOT_OPS as u64 + 500) {
+        for index in 0..(SEARCHED_OPS_MAX as u64 + 500) {
             entries.push(entry(1, HistoryOp::Write, index + 1, (index * 10, index * 10 + 25), Outcome::Ok, 0));
             entries.push(entry(2, HistoryOp::Read, index + 1, (index * 10 + 25, index * 10 + 29), Outcome::Ok, 0));
         }
         let report = verify(entries);
         assert!(report.passed(), "{report:?}");
-        assert_eq!(report.undecided, 0);
+        assert_eq!(report.undecided_keys, 0);
     }
 }

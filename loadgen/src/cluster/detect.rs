@@ -63,12 +63,8 @@ fn detect_service(server: SocketAddr) -> Option<DetectedService> {
         if text.contains("etcdserver") {
             return Some(DetectedService::Protocol(Protocol::Etcd));
         }
-        let agent = get("/v1/status/leader")?;
-        return Some(if agent.starts_with(b"HTTP/1.1 200") {
-            DetectedService::Protocol(Protocol::Consul)
-        } else {
-            DetectedService::Http
-        });
+        let is_consul = get("/v1/status/leader")?.starts_with(b"HTTP/1.1 200");
+        return Some(if is_consul { DetectedService::Protocol(Protocol::Consul) } else { DetectedService::Http });
     }
     let zk = send_probe(server, b"srvr", |_| false)?;
     if zk.starts_with(b"Zookeeper version") || zk.starts_with(b"srvr is not executed") {

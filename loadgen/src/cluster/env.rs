@@ -5,7 +5,7 @@ use std::path::Path;
 
 use serde_json::{Map, Value, json};
 
-use crate::cluster::procfs;
+use crate::cluster::procfs::{self, read};
 
 /// The kernel boot options that affect results. Other options are omitted because they could identify the host.
 const BOOT_OPTIONS: [&str; 10] = [
@@ -36,9 +36,7 @@ const SYSCTLS: [&str; 9] = [
 pub fn describe(data_dir: &Path) -> Value {
     let info = read("/proc/cpuinfo");
     let cpu_field = |name: &str| {
-        info.lines()
-            .find_map(|line| line.strip_prefix(name)?.trim_start().strip_prefix(':'))
-            .map(|value| value.trim().to_string())
+        info.lines().find_map(|line| Some(line.strip_prefix(name)?.trim_start().strip_prefix(':')?.trim()))
     };
     let flags = cpu_field("flags").unwrap_or_default();
     json!({
@@ -68,14 +66,8 @@ pub fn describe(data_dir: &Path) -> Value {
     })
 }
 
-/// Returns the trimmed contents of a file, or an empty string if the file cannot be read.
-fn read(path: impl AsRef<Path>) -> String {
-    fs::read_to_string(path).unwrap_or_default().trim().to_string()
-}
-
 fn meminfo_kb(name: &str) -> Option<u64> {
-    let info = read("/proc/meminfo");
-    info.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok())
+    procfs::first_word_after(&read("/proc/meminfo"), name)?.parse().ok()
 }
 
 fn boot_options(line: &str) -> Vec<&str> {
@@ -84,10 +76,8 @@ fn boot_options(line: &str) -> Vec<&str> {
 
 fn mitigations() -> Map<String, Value> {
     let Ok(entries) = fs::read_dir("/sys/devices/system/cpu/vulnerabilities") else { return Map::new() };
-    let mut paths: Vec<_> = entries.flatten().map(|file| file.path()).collect();
-    paths.sort();
-    let name = |path: &Path| path.file_name().map(|name| name.to_string_lossy().into_owned());
-    paths.iter().filter_map(|path| Some((name(path)?, json!(read(path))))).collect()
+    // The map sorts the entries by name.
+    entries.flatten().map(|file| (file.file_name().to_string_lossy().into_owned(), json!(read(file.path())))).collect()
 }
 
 fn disk_info(data_dir: &Path) -> Value {
@@ -110,7 +100,7 @@ fn disk_info(data_dir: &Path) -> Value {
     })
 }
 
-/// Type and options of the file system that holds a path.
+/// Returns the type and the options of the file system that holds `data_dir`.
 fn mount_info(data_dir: &Path) -> Value {
     let path = fs::canonicalize(data_dir).unwrap_or_else(|_| data_dir.to_path_buf());
     let mounts = read("/proc/self/mounts");
@@ -126,12 +116,7 @@ fn mount_info(data_dir: &Path) -> Value {
 }
 
 fn limits(text: &str) -> Value {
-    let soft_limit = |name: &str| {
-        text.lines()
-            .find_map(|line| line.strip_prefix(name))
-            .and_then(|rest| rest.split_whitespace().next())
-            .map(str::to_string)
-    };
+    let soft_limit = |name: &str| procfs::first_word_after(text, name);
     json!({ "open_files": soft_limit("Max open files"), "locked_memory_bytes": soft_limit("Max locked memory") })
 }
 

@@ -12,8 +12,8 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::types::Protocol;
-use crate::wire::access::SecurityConfig;
 use crate::wire::consul::agent::token_header;
+use crate::wire::security::SecurityConfig;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
@@ -32,13 +32,13 @@ pub struct Node {
 }
 
 /// Returns the leader, waiting up to `ELECTION_TIMEOUT` for one to be elected.
-pub fn find_leader(target: Protocol, nodes: &[Node], access: &SecurityConfig) -> Result<Node> {
+pub fn find_leader(target: Protocol, nodes: &[Node], security: &SecurityConfig) -> Result<Node> {
     if let [node] = nodes {
         return Ok(node.clone());
     }
     let deadline = Instant::now() + ELECTION_TIMEOUT;
     loop {
-        if let Some(node) = nodes.iter().find(|node| is_leader(target, node, access)) {
+        if let Some(node) = nodes.iter().find(|node| is_leader(target, node, security)) {
             return Ok(node.clone());
         }
         if Instant::now() > deadline {
@@ -48,43 +48,41 @@ pub fn find_leader(target: Protocol, nodes: &[Node], access: &SecurityConfig) ->
     }
 }
 
-fn is_leader(target: Protocol, node: &Node, access: &SecurityConfig) -> bool {
+fn is_leader(target: Protocol, node: &Node, security: &SecurityConfig) -> bool {
     if let Some(admin) = node.admin {
-        let status = http_get(admin, "/status", &SecurityConfig::default())
-            .and_then(|text| serde_json::from_str::<Value>(&text).ok());
-        return status.is_some_and(|status| status["leader"].as_u64() == Some(node.id));
+        return get_json(admin, "/status", &SecurityConfig::default())
+            .is_some_and(|status| status["leader"] == node.id);
     }
-    let reports_leader = match target {
-        Protocol::Zk => exchange(node.address, b"srvr", access).map(|text| text.contains("Mode: leader")),
-        Protocol::Etcd => {
-            http_get(node.address, "/metrics", access).map(|text| text.contains("\netcd_server_is_leader 1\n"))
-        }
-        Protocol::Consul => http_get(node.address, "/v1/agent/self", access).map(|text| is_consul_leader(&text)),
-        Protocol::Dns => {
-            node.agent.and_then(|agent| http_get(agent, "/v1/agent/self", access)).map(|text| is_consul_leader(&text))
-        }
-        Protocol::Native => None,
+    let is_consul_leader = |agent| {
+        get_json(agent, "/v1/agent/self", security).is_some_and(|json| json["Stats"]["consul"]["leader"] == "true")
     };
-    reports_leader.unwrap_or(false)
+    match target {
+        Protocol::Zk => exchange(node.address, b"srvr", security).is_some_and(|text| text.contains("Mode: leader")),
+        Protocol::Etcd => http_get(node.address, "/metrics", security)
+            .is_some_and(|text| text.contains("\netcd_server_is_leader 1\n")),
+        Protocol::Consul => is_consul_leader(node.address),
+        Protocol::Dns => node.agent.is_some_and(is_consul_leader),
+        Protocol::Native => false,
+    }
 }
 
-fn is_consul_leader(text: &str) -> bool {
-    serde_json::from_str::<Value>(text).is_ok_and(|json| json["Stats"]["consul"]["leader"] == "true")
+pub fn get_json(address: SocketAddr, path: &str, security: &SecurityConfig) -> Option<Value> {
+    serde_json::from_str(&http_get(address, path, security)?).ok()
 }
 
-pub fn http_get(address: SocketAddr, path: &str, access: &SecurityConfig) -> Option<String> {
+pub fn http_get(address: SocketAddr, path: &str, security: &SecurityConfig) -> Option<String> {
     let request =
-        format!("GET {path} HTTP/1.0\r\nHost: localhost\r\nConnection: close\r\n{}\r\n", token_header(access));
-    let raw_response = exchange(address, request.as_bytes(), access)?;
+        format!("GET {path} HTTP/1.0\r\nHost: localhost\r\nConnection: close\r\n{}\r\n", token_header(security));
+    let raw_response = exchange(address, request.as_bytes(), security)?;
     let response = read_to_close(raw_response.as_bytes()).ok()?;
     (response.status == 200).then(|| String::from_utf8_lossy(&response.body).into_owned())
 }
 
 /// Sends a request and reads the response until the server closes the connection.
-pub fn exchange(address: SocketAddr, request: &[u8], access: &SecurityConfig) -> Option<String> {
+pub fn exchange(address: SocketAddr, request: &[u8], security: &SecurityConfig) -> Option<String> {
     let stream = TcpStream::connect_timeout(&address, TIMEOUT).ok()?;
     stream.set_read_timeout(Some(TIMEOUT)).ok()?;
-    let (name, tls) = match &access.tls {
+    let (name, tls) = match &security.tls {
         Some(tls) => (tls.server_name(address).to_str().into_owned(), Some(&tls.no_alpn_config)),
         None => (String::new(), None),
     };
@@ -122,18 +120,18 @@ mod tests {
 
     #[test]
     fn the_leader_is_detected_for_each_system() {
-        const OK: &str = "HTTP/1.1 200 OK\r\n\r\n";
+        const EMPTY_RESPONSE: &str = "HTTP/1.1 200 OK\r\n\r\n";
         let etcd = concat!("HTTP/1.1 200 OK\r\n\r\n", "# TYPE x\netcd_server_is_leader 1\n");
         let consul = concat!("HTTP/1.1 200 OK\r\n\r\n", r#"{"Stats":{"consul":{"leader":"true"}}}"#);
         for (target, follower_response, leader_response) in [
             (Protocol::Zk, "Zxid: 0x1\nMode: follower\n", "Zxid: 0x1\nMode: leader\n"),
-            (Protocol::Etcd, OK, etcd),
-            (Protocol::Consul, OK, consul),
+            (Protocol::Etcd, EMPTY_RESPONSE, etcd),
+            (Protocol::Consul, EMPTY_RESPONSE, consul),
         ] {
             let nodes = [node(1, follower_response), node(2, leader_response), node(3, follower_response)];
             assert_eq!(find_leader(target, &nodes, &SecurityConfig::default()).expect("a leader").id, 2, "{target:?}");
         }
-        let mut nodes = [node(1, OK), node(2, "HTTP/1.1 200 OK\r\n\r\n{\"leader\":2}")];
+        let mut nodes = [node(1, EMPTY_RESPONSE), node(2, "HTTP/1.1 200 OK\r\n\r\n{\"leader\":2}")];
         nodes.iter_mut().for_each(|node| node.admin = Some(node.address));
         assert_eq!(find_leader(Protocol::Native, &nodes, &SecurityConfig::default()).expect("a leader").id, 2);
     }

@@ -13,7 +13,7 @@ const TICKS_PER_SECOND: u64 = 100;
 pub struct Usage {
     pub cpu_us: u64,
     pub rss_kb: u64,
-    /// Bytes this process caused to be written to storage.
+    /// The number of bytes that the process has written to storage.
     pub disk_write_bytes: u64,
     pub context_switches: u64,
 }
@@ -24,34 +24,36 @@ impl Usage {
     pub fn cpu_since(&self, before: &Usage) -> u64 {
         self.cpu_us.saturating_sub(before.cpu_us)
     }
+
+    pub fn sum<'a>(usages: impl Iterator<Item = &'a Usage>) -> Usage {
+        usages.fold(Usage::default(), |total, usage| Usage {
+            cpu_us: total.cpu_us + usage.cpu_us,
+            rss_kb: total.rss_kb + usage.rss_kb,
+            disk_write_bytes: total.disk_write_bytes + usage.disk_write_bytes,
+            context_switches: total.context_switches + usage.context_switches,
+        })
+    }
 }
 
 /// Returns the resource usage of a process, or `None` if it does not exist or its `/proc` files are unreadable.
 pub fn usage(pid: u32) -> Option<Usage> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let mut usage = Usage { cpu_us: cpu_us(&stat)?, ..Usage::default() };
-    if let Ok(status) = fs::read_to_string(format!("/proc/{pid}/status")) {
-        usage.rss_kb = parse_field(&status, "VmRSS:");
-    }
+    usage.rss_kb = parse_field(&read(format!("/proc/{pid}/status")), "VmRSS:");
     // Sum over all threads, because the process-level files count only the main thread.
     let mut run_time_ns = 0;
-    if let Ok(tasks) = fs::read_dir(format!("/proc/{pid}/task")) {
-        for task in tasks.flatten() {
-            let schedstat = fs::read_to_string(task.path().join("schedstat")).unwrap_or_default();
-            run_time_ns += schedstat.split(' ').next().and_then(|ns| ns.parse().ok()).unwrap_or(0u64);
-            if let Ok(status) = fs::read_to_string(task.path().join("status")) {
-                usage.context_switches += parse_field(&status, "voluntary_ctxt_switches:")
-                    + parse_field(&status, "nonvoluntary_ctxt_switches:");
-            }
-        }
+    for task in fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten() {
+        let (schedstat, status) = (read(task.path().join("schedstat")), read(task.path().join("status")));
+        run_time_ns += schedstat.split(' ').next().and_then(|ns| ns.parse().ok()).unwrap_or(0u64);
+        usage.context_switches +=
+            parse_field(&status, "voluntary_ctxt_switches:") + parse_field(&status, "nonvoluntary_ctxt_switches:");
     }
     // Take the larger of the two CPU times. `schedstat`, if enabled, has nanosecond precision, but only the tick-based time
     // includes threads that have exited.
     usage.cpu_us = usage.cpu_us.max(run_time_ns / 1000);
-    if let Ok(io) = fs::read_to_string(format!("/proc/{pid}/io")) {
-        usage.disk_write_bytes =
-            parse_field(&io, "write_bytes:").saturating_sub(parse_field(&io, "cancelled_write_bytes:"));
-    }
+    let io = read(format!("/proc/{pid}/io"));
+    usage.disk_write_bytes =
+        parse_field(&io, "write_bytes:").saturating_sub(parse_field(&io, "cancelled_write_bytes:"));
     Some(usage)
 }
 
@@ -63,12 +65,18 @@ fn cpu_us(stat: &str) -> Option<u64> {
     Some(ticks * 1_000_000 / TICKS_PER_SECOND)
 }
 
-fn parse_field(text: &str, name: &str) -> u64 {
-    text.lines()
-        .find_map(|line| line.strip_prefix(name))
-        .and_then(|rest| rest.split_whitespace().next())
-        .and_then(|number| number.parse().ok())
-        .unwrap_or(0)
+/// Returns the trimmed contents of a file, or an empty string if the file cannot be read.
+pub fn read(path: impl AsRef<Path>) -> String {
+    fs::read_to_string(path).unwrap_or_default().trim().to_string()
+}
+
+/// Finds the line that begins with `label`, and returns the word that follows the label.
+pub fn first_word_after<'a>(text: &'a str, label: &str) -> Option<&'a str> {
+    text.lines().find_map(|line| line.strip_prefix(label))?.split_whitespace().next()
+}
+
+fn parse_field(text: &str, label: &str) -> u64 {
+    first_word_after(text, label).and_then(|number| number.parse().ok()).unwrap_or(0)
 }
 
 /// The I/O of a whole disk and of the loopback interface since boot, for all processes of the machine.
@@ -86,22 +94,15 @@ pub struct MachineStats {
 impl MachineStats {
     /// Reads the current counters. `disk` is a device number from `device_id`.
     pub fn now(disk: Option<&str>) -> MachineStats {
-        let mut machine = MachineStats::default();
-        if let Some(disk) = disk
-            && let Ok(stat) = fs::read_to_string(format!("/sys/dev/block/{disk}/stat"))
-        {
-            let field = |index: usize| stat.split_whitespace().nth(index).and_then(|word| word.parse().ok());
-            machine.disk_writes = field(4).unwrap_or(0);
-            machine.disk_write_bytes = field(6).unwrap_or(0) * 512;
-            machine.disk_flushes = field(15).unwrap_or(0);
+        let disk_stat = disk.map(|disk| read(format!("/sys/dev/block/{disk}/stat"))).unwrap_or_default();
+        let field = |index| disk_stat.split_whitespace().nth(index).and_then(|word| word.parse().ok()).unwrap_or(0u64);
+        MachineStats {
+            disk_writes: field(4),
+            disk_write_bytes: field(6) * 512,
+            disk_flushes: field(15),
+            loopback_bytes: parse_field(&read("/proc/net/dev").replace("lo:", "\nlo: "), "lo:"),
+            stolen_us: stolen_us(&read("/proc/stat")),
         }
-        if let Ok(net) = fs::read_to_string("/proc/net/dev") {
-            machine.loopback_bytes = parse_field(&net.replace("lo:", "\nlo: "), "lo:");
-        }
-        if let Ok(stat) = fs::read_to_string("/proc/stat") {
-            machine.stolen_us = stolen_us(&stat);
-        }
-        machine
     }
 
     pub fn since(&self, before: &MachineStats) -> MachineStats {
@@ -129,7 +130,7 @@ pub fn device_id(path: &Path) -> Option<String> {
     Path::new(&format!("/sys/dev/block/{name}/stat")).exists().then_some(name)
 }
 
-/// CPU time of this process in microseconds.
+/// Returns the CPU time of this process in microseconds.
 pub fn process_cpu_us() -> u64 {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     time.tv_sec as u64 * 1_000_000 + time.tv_nsec as u64 / 1_000

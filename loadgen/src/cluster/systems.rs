@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::ValueEnum;
+use rustix::process::{Pid, Signal, kill_process};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -31,7 +32,7 @@ pub enum System {
     Consul,
 }
 
-/// The locations of programs and data.
+/// The locations of the servers' programs and data.
 #[derive(clap::Args, Clone, Debug)]
 pub struct ProgramPaths {
     /// Directory for the data of the clusters that loadgen starts. The data is removed when they stop
@@ -73,28 +74,20 @@ impl System {
             System::Consul => "consul",
         }
     }
-}
 
-impl System {
-    /// The name and version that the system's own program reports; `None` if it reports none.
+    /// Returns the name and version that the system's own program reports, if any.
     pub fn version(self, paths: &ProgramPaths) -> Option<(&'static str, Value)> {
-        let stdout_of = |mut command: Command| {
+        let stdout_of = |command: &mut Command| {
             let output = command.stderr(Stdio::null()).output().ok().filter(|output| output.status.success())?;
             String::from_utf8(output.stdout).ok()
         };
-        match self {
-            system if system.is_quorate() => {
-                let mut command = Command::new(paths.quorate_program().ok()?);
-                command.arg("--version");
-                let output = stdout_of(command)?;
-                Some(("quorate", output.trim().trim_start_matches("quorate ").into()))
-            }
-            other => {
-                let mut command = Command::new(&paths.peers);
-                command.args(["versions", other.name()]).args(paths.peer_flags(other));
-                Some((other.name(), serde_json::from_str(&stdout_of(command)?).ok()?))
-            }
+        if self.is_quorate() {
+            let output = stdout_of(Command::new(paths.quorate_program().ok()?).arg("--version"))?;
+            return Some(("quorate", output.trim().trim_start_matches("quorate ").into()));
         }
+        let output =
+            stdout_of(Command::new(&paths.peers).args(["versions", self.name()]).args(paths.peer_flags(self)))?;
+        Some((self.name(), serde_json::from_str(&output).ok()?))
     }
 }
 
@@ -109,9 +102,9 @@ impl ProgramPaths {
     fn quorate_program(&self) -> Result<PathBuf> {
         match self.program.as_ref().or(self.quorate_bin.as_ref()) {
             Some(program) => Ok(program.clone()),
-            None => std::env::current_exe()
-                .map(|exe| exe.with_file_name("quorate"))
-                .context("cannot find the loadgen executable"),
+            None => {
+                Ok(std::env::current_exe().context("cannot find the loadgen executable")?.with_file_name("quorate"))
+            }
         }
     }
 }
@@ -134,9 +127,10 @@ impl RunningCluster {
         fs::create_dir_all(&data_dir).with_context(|| format!("cannot create {}", data_dir.display()))?;
         let (peers_script, peer_flags) = (paths.peers.clone(), paths.peer_flags(system));
         let mut cluster = RunningCluster { system, child: None, peers_script, peer_flags, data_dir };
-        match system {
-            system if system.is_quorate() => cluster.start_quorate(paths)?,
-            _ => cluster.run_peers_script(&["start"], &["--nodes", "3"])?,
+        if system.is_quorate() {
+            cluster.start_quorate(paths)?;
+        } else {
+            cluster.run_peers_script("start", &["--nodes", "3"])?;
         }
         Ok(cluster)
     }
@@ -170,33 +164,27 @@ impl RunningCluster {
         Ok(())
     }
 
-    fn run_peers_script(&self, verb: &[&str], flags: &[&str]) -> Result<()> {
+    fn run_peers_script(&self, subcommand: &str, flags: &[&str]) -> Result<()> {
         let status = Command::new(&self.peers_script)
-            .args(verb)
-            .arg(self.system.name())
-            .arg("--data")
+            .args([subcommand, self.system.name(), "--data"])
             .arg(&self.data_dir)
             .args(flags)
             .args(&self.peer_flags)
             .stdout(Stdio::null())
             .status()
             .map_err(|error| anyhow!("{}: {error}; pass --peers", self.peers_script.display()))?;
-        ensure!(status.success(), "{} {} failed", self.peers_script.display(), verb.join(" "));
+        ensure!(status.success(), "{} {subcommand} failed", self.peers_script.display());
         Ok(())
     }
 }
 
 impl Drop for RunningCluster {
     fn drop(&mut self) {
-        match &mut self.child {
-            Some(child) => {
-                let pid = rustix::process::Pid::from_child(child);
-                let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
-                let _ = child.wait();
-            }
-            None => {
-                let _ = self.run_peers_script(&["stop"], &[]);
-            }
+        if let Some(child) = &mut self.child {
+            let _ = kill_process(Pid::from_child(child), Signal::TERM);
+            let _ = child.wait();
+        } else {
+            let _ = self.run_peers_script("stop", &[]);
         }
         let _ = fs::remove_dir_all(&self.data_dir);
         // Also remove the parent directory. This succeeds only if it is empty.

@@ -27,8 +27,7 @@ use crate::load::shared;
 use crate::plan::args::{LoadArgs, TargetArgs};
 use crate::plan::{Phase, Plan};
 use crate::results::{self, output};
-use crate::types::Protocol;
-use crate::types::{Exit, Failure, OrExit};
+use crate::types::{Exit, Failure, OrExit, Protocol};
 
 const CONNECTIONS_MAX: usize = 100_000;
 const DIAL_RATE_MAX: f64 = 100_000.0;
@@ -227,16 +226,15 @@ pub fn run_command(args: &AbuseArgs) -> Result<Exit, Failure> {
     if let Some(dir) = &args.results {
         results::prepare_dir(dir).or_exit(Exit::Usage)?;
     }
-    let (plan, config) = (&scenario.plan, scenario.config.clone());
+    let plan = &scenario.plan;
     let start_sec = plan.warmup + args.baseline_secs;
-    let monitor = ServerMonitor::new(plan);
     let mut scheduler = AttackScheduler {
-        config: Some(config),
+        config: Some(scenario.config.clone()),
         start_sec,
         stop_sec: start_sec + args.load.secs,
         attack: None,
         stats: None,
-        monitor,
+        monitor: ServerMonitor::new(plan),
     };
     let measurement = run::run(plan, None, &mut scheduler);
     scheduler.stop_attack();
@@ -245,16 +243,9 @@ pub fn run_command(args: &AbuseArgs) -> Result<Exit, Failure> {
     let findings = Findings::new(&scenario, &measurement, stats, scheduler.monitor.report());
     let mut json = output::run_json(plan, &measurement, None);
     json["abuse"] = findings.to_json(&scenario);
-    if let Some(dir) = &args.results
-        && let Err(error) = results::write(dir, plan, &measurement, &json)
-    {
-        eprintln!("loadgen: {}: {error}; the results were not saved completely", dir.display());
+    if super::save_results(args.results.as_deref(), |dir| results::write(dir, plan, &measurement, &json)).is_some() {
         return Ok(Exit::Partial);
     }
-    if args.json {
-        println!("{json}");
-    } else {
-        print!("{}", findings.to_text(&scenario, &json));
-    }
+    super::print_result(args.json, &json, &findings.to_text(&scenario, &json));
     Ok(findings.exit_code())
 }

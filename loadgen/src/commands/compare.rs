@@ -115,13 +115,7 @@ pub fn run_order(pairs: usize) -> Vec<[bool; 2]> {
     (0..pairs).map(|pair| if pair % 2 == 0 { [true, false] } else { [false, true] }).collect()
 }
 
-pub struct Outcome {
-    pub json: Value,
-    pub text: String,
-    pub exit: Exit,
-}
-
-pub fn compare(args: &CompareArgs) -> Result<Outcome, Failure> {
+pub fn run_command(args: &CompareArgs) -> Result<Exit, Failure> {
     let side = |text: &str| Side::parse(text, &args.programs).or_exit(Exit::Usage);
     let (a, b) = (side(&args.a)?, side(&args.b)?);
     let folder = args.results.as_deref().map(|dir| folder::open(dir, args, &a, &b)).transpose().or_exit(Exit::Usage)?;
@@ -151,52 +145,42 @@ pub fn compare(args: &CompareArgs) -> Result<Outcome, Failure> {
         abort_reason = Some(format!("{:#}", failure.error));
         exit = Exit::Partial;
     }
-    let mut outcome = report(args, &pairs, noise.as_ref(), abort_reason, exit);
-    if let Some(Err(error)) = folder.map(|folder| folder.write_verdicts(&outcome.json)) {
+    let (json, text) = report(args, &pairs, noise.as_ref(), abort_reason, exit);
+    if let Some(Err(error)) = folder.map(|folder| folder.write_verdicts(&json)) {
         eprintln!("loadgen: {error:#}; the results were not saved completely");
-        outcome.exit = Exit::Partial;
+        exit = Exit::Partial;
     }
-    Ok(outcome)
+    super::print_result(args.json, &json, &text);
+    Ok(exit)
 }
 
 /// The warm-up time for both sides. If ZooKeeper is started for each run, the warm-up is extended to cover JIT compilation.
 fn warmup_secs(args: &CompareArgs) -> u64 {
-    let is_cold = |side: &String| matches!(Side::parse(side, &args.programs), Ok(Side::Managed(System::Zookeeper, _)));
-    if is_cold(&args.a) || is_cold(&args.b) { args.load.warmup.max(JVM_WARMUP_SECS) } else { args.load.warmup }
+    let needs_jit = |side| matches!(Side::parse(side, &args.programs), Ok(Side::Managed(System::Zookeeper, _)));
+    if needs_jit(&args.a) || needs_jit(&args.b) { args.load.warmup.max(JVM_WARMUP_SECS) } else { args.load.warmup }
 }
 
 /// Runs the workload once against `side` and returns the result as JSON.
 fn run_once(args: &CompareArgs, side: &Side, results_dir: Option<PathBuf>, exit: &mut Exit) -> Result<Value, Failure> {
-    let (target, cluster, _running) = match side {
+    let (target, cluster, _running_cluster) = match side {
         Side::Managed(system, programs) => {
-            let running =
+            let running_cluster =
                 RunningCluster::start(*system, programs).context(system.name()).or_exit(Exit::CannotConnect)?;
-            (system.protocol(), running.cluster_file(), Some(running))
+            (system.protocol(), running_cluster.cluster_file(), Some(running_cluster))
         }
         Side::Existing(target, cluster) => (*target, cluster.into(), None),
     };
-    let target_args = TargetArgs {
-        target: Some(target),
-        system: None,
-        cluster: Some(cluster),
-        servers: Vec::new(),
-        pids: Vec::new(),
-        credentials: Default::default(),
-    };
+    let target_args = TargetArgs { target: Some(target), cluster: Some(cluster), ..TargetArgs::default() };
     let mut plan = Plan::from_args(&target_args, &args.load).and_then(run::choose_servers).or_exit(Exit::Usage)?;
     plan.warmup = warmup_secs(args);
     if let Some(job) = plan.job {
         return run_job(&plan, job, results_dir, exit);
     }
-    let mut progress = Progress::new();
-    let measurement = run::run(&plan, None, &mut progress);
-    progress.clear();
-    let measurement = measurement?;
-    let problems = output::find_problems(&plan, &measurement);
-    if !problems.partial.is_empty() {
-        *exit = Exit::Partial;
-    } else if !problems.invalid.is_empty() && *exit == Exit::Success {
-        *exit = Exit::Invalid;
+    let measurement = run::run(&plan, None, &mut Progress::new())?;
+    match output::find_problems(&plan, &measurement).exit_code() {
+        Exit::Partial => *exit = Exit::Partial,
+        run_exit if *exit == Exit::Success => *exit = run_exit,
+        _ => {}
     }
     let json = output::run_json(&plan, &measurement, None);
     if let Some(dir) = results_dir {
@@ -226,13 +210,14 @@ fn run_job(plan: &Plan, job: Job, results_dir: Option<PathBuf>, exit: &mut Exit)
     Ok(json)
 }
 
+/// Returns the comparison as JSON and as a text table.
 fn report(
     args: &CompareArgs,
     pairs: &[(Value, Value)],
     noise: Option<&(Value, Value)>,
     abort_reason: Option<String>,
     exit: Exit,
-) -> Outcome {
+) -> (Value, String) {
     let load = &args.load;
     let secs = if load.phases.is_empty() { load.secs } else { load.phases.iter().map(|phase| phase.secs).sum() };
     let mut text = format!(
@@ -249,18 +234,19 @@ fn report(
         "", "A median", "B median", "A/B", "95 % interval", "A/A"
     );
     let mut rows = Vec::new();
-    for (metric, more_is_better) in METRICS {
+    for (metric, is_higher_better) in METRICS {
         let value_of = |result: &Value| result[metric].as_f64().filter(|value| *value > 0.0);
         let values: Vec<(f64, f64)> = pairs.iter().filter_map(|(a, b)| Some((value_of(a)?, value_of(b)?))).collect();
         let ratios: Vec<f64> = values.iter().map(|(a, b)| a / b).collect();
         let Some(ratio) = Ratio::bootstrap(&ratios, args.load.seed) else { continue };
         let noise_ratio = noise.and_then(|(a, b)| Some(value_of(a)? / value_of(b)?));
-        // A difference as small as that between two runs of one system is noise.
-        let within_noise = noise_ratio.is_some_and(|noise_ratio| (ratio.median.ln()).abs() <= noise_ratio.ln().abs());
-        let verdict = match more_is_better {
+        // A difference counts as noise if two runs of the same system differ at least as much.
+        let is_within_noise =
+            noise_ratio.is_some_and(|noise_ratio| (ratio.median.ln()).abs() <= noise_ratio.ln().abs());
+        let verdict = match is_higher_better {
             None => "",
-            Some(_) if !ratio.is_significant() || within_noise => "no difference",
-            Some(higher_wins) if (ratio.median > 1.0) == higher_wins => "A better",
+            Some(_) if !ratio.is_significant() || is_within_noise => "no difference",
+            Some(is_higher_better) if (ratio.median > 1.0) == is_higher_better => "A better",
             Some(_) => "B better",
         };
         let (mut values_a, mut values_b): (Vec<f64>, Vec<f64>) = values.into_iter().unzip();
@@ -286,8 +272,8 @@ fn report(
             pairs.len()
         );
     }
-    let is_behind = |result: &Value| result["behind"].as_array().is_some_and(|list| !list.is_empty());
-    if pairs.iter().any(|(a, b)| is_behind(a) || is_behind(b)) {
+    let has_shortfall = |result: &Value| result["behind"].as_array().is_some_and(|list| !list.is_empty());
+    if pairs.iter().any(|(a, b)| has_shortfall(a) || has_shortfall(b)) {
         text.push_str("BEHIND: a system did not sustain --rate, so its latencies reflect a growing queue\n");
     }
     if exit == Exit::Invalid || exit == Exit::Partial {
@@ -300,7 +286,7 @@ fn report(
     let json = json!({
         "figures": rows, "pairs": runs, "invalid": exit == Exit::Invalid, "partial": abort_reason,
     });
-    Outcome { json, text, exit }
+    (json, text)
 }
 
 #[cfg(test)]
@@ -308,14 +294,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sides_take_turns_to_go_first() {
+    fn run_order_alternates_between_pairs() {
         assert_eq!(run_order(3), [[true, false], [false, true], [true, false]]);
     }
 
     #[test]
     fn a_clear_difference_is_significant_and_noise_is_not() {
-        let clear = Ratio::bootstrap(&[2.0, 2.1, 1.9, 2.05, 1.95], 1).expect("pairs");
-        assert!(clear.is_significant() && clear.median == 2.0 && clear.low >= 1.9 && clear.high <= 2.1, "{clear:?}");
+        let clear_ratio = Ratio::bootstrap(&[2.0, 2.1, 1.9, 2.05, 1.95], 1).expect("pairs");
+        assert!(
+            clear_ratio.is_significant()
+                && clear_ratio.median == 2.0
+                && clear_ratio.low >= 1.9
+                && clear_ratio.high <= 2.1,
+            "{clear_ratio:?}"
+        );
         let noise = Ratio::bootstrap(&[0.9, 1.1, 1.02, 0.98, 1.0], 1).expect("pairs");
         assert!(!noise.is_significant(), "{noise:?}");
         assert_eq!(Ratio::bootstrap(&[], 1), None);

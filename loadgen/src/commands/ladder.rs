@@ -18,15 +18,18 @@ use crate::load::run;
 use crate::plan::Plan;
 use crate::results;
 use crate::results::output;
+use crate::types::Exit;
 
 const RATE_FRACTIONS: [f64; 7] = [0.1, 0.25, 0.5, 0.7, 0.8, 0.9, 0.95];
 const BISECTION_STEPS: usize = 3;
+const INVALID_REASON: &str = "the result depends on a step in which the client was too slow";
 
 #[derive(Clone, Debug, Serialize)]
 pub struct Objective {
     text: String,
     quantile: f64,
-    at_most_ns: u64,
+    #[serde(rename = "at_most_ns")]
+    max_latency_ns: u64,
 }
 
 impl FromStr for Objective {
@@ -53,7 +56,7 @@ impl FromStr for Objective {
         if !(0.0..=1.0).contains(&quantile) || limit_ns < 1e3 || !limit_ns.is_finite() {
             return Err(syntax_error());
         }
-        Ok(Objective { text: text.replace(' ', ""), quantile, at_most_ns: limit_ns as u64 })
+        Ok(Objective { text: text.replace(' ', ""), quantile, max_latency_ns: limit_ns as u64 })
     }
 }
 
@@ -63,14 +66,13 @@ struct RateStep {
     json: Value,
     /// The reasons why this rate misses the objective. Empty if it meets the objective.
     misses: Vec<String>,
-    invalid: bool,
+    is_invalid: bool,
 }
 
 pub struct LadderResult {
     pub json: Value,
     pub text: String,
-    pub is_partial: bool,
-    pub invalid: bool,
+    pub exit: Exit,
 }
 
 pub fn find_max_rate(
@@ -80,65 +82,61 @@ pub fn find_max_rate(
     observer: &mut dyn RunObserver,
 ) -> Result<LadderResult, RunError> {
     let closed_loop = run::run(plan, None, observer)?;
-    let max_rate = closed_loop.total.ok() as f64 * plan.batch as f64 / closed_loop.secs;
+    let max_rate = closed_loop.total.successes() as f64 * plan.batch as f64 / closed_loop.secs;
     let mut partial_reasons = output::find_problems(plan, &closed_loop).partial;
-    let closed_json = output::run_json(plan, &closed_loop, None);
+    let closed_loop_json = output::run_json(plan, &closed_loop, None);
     let mut steps: Vec<RateStep> = Vec::new();
     let mut index = 0;
-    let mut store = |plan: &Plan, measurement: &Measurement, json: &Value, name: &str| -> Option<String> {
+    let mut save_step = |plan: &Plan, measurement: &Measurement, json: &Value, name: &str| -> Option<String> {
         index += 1;
         let dir = dir?.join("steps").join(format!("{index:02}-{name}"));
         results::write(&dir, plan, measurement, json).err().map(|error| format!("{}: {error}", dir.display()))
     };
-    partial_reasons.extend(store(plan, &closed_loop, &closed_json, "closed"));
+    partial_reasons.extend(save_step(plan, &closed_loop, &closed_loop_json, "closed"));
     let mut try_rate = |rate: f64, steps: &mut Vec<RateStep>, partial_reasons: &mut Vec<String>| -> Option<bool> {
         let step_plan = Plan { rate, preload: false, ..plan.clone() };
         let measurement = match run::run(&step_plan, None, observer) {
             Ok(measurement) => measurement,
             Err(error) => {
-                partial_reasons.push(format!("at {rate:.0}/s: {}", error.into_message()));
+                partial_reasons.push(format!("at {rate:.0}/s: {error}"));
                 return None;
             }
         };
         let problems = output::find_problems(&step_plan, &measurement);
         let json = output::run_json(&step_plan, &measurement, None);
-        partial_reasons.extend(store(&step_plan, &measurement, &json, &format!("{rate:.0}")));
+        partial_reasons.extend(save_step(&step_plan, &measurement, &json, &format!("{rate:.0}")));
         let should_stop = !measurement.notes.is_empty();
         partial_reasons.extend(problems.partial);
         let mut misses = Vec::new();
         let stats = measurement.total.combined();
         let latency = stats.latency.value_at_quantile(objective.quantile);
-        if latency > objective.at_most_ns {
+        if latency > objective.max_latency_ns {
             misses.push(format!("{:.2} ms", latency as f64 / MILLI as f64));
         }
         if stats.errors > 0 {
             misses.push(format!("{} errors", stats.errors));
         }
-        let achieved_rate = stats.ok as f64 / measurement.secs;
-        if achieved_rate < output::min_sustained_rate(rate, measurement.secs, objective.at_most_ns) {
+        let achieved_rate = stats.successes as f64 / measurement.secs;
+        if achieved_rate < output::min_sustained_rate(rate, measurement.secs, objective.max_latency_ns) {
             misses.push(format!("{achieved_rate:.0}/s of {rate:.0}/s"));
         }
         let meets_objective = misses.is_empty();
-        steps.push(RateStep { rate, json, misses, invalid: !problems.invalid.is_empty() });
+        steps.push(RateStep { rate, json, misses, is_invalid: !problems.invalid.is_empty() });
         (!should_stop).then_some(meets_objective)
     };
     let (mut passing_rate, mut failing_rate) = (0.0, max_rate);
-    let mut misses = 0;
+    let mut miss_count = 0;
     if partial_reasons.is_empty() && max_rate > 0.0 {
         for fraction in RATE_FRACTIONS {
             let rate = round_rate(max_rate * fraction);
-            match try_rate(rate, &mut steps, &mut partial_reasons) {
-                Some(true) if misses == 0 => passing_rate = rate,
-                Some(true) => {}
-                Some(false) => {
-                    if misses == 0 {
-                        failing_rate = rate;
-                    }
-                    misses += 1;
-                }
-                None => break,
+            let Some(meets_objective) = try_rate(rate, &mut steps, &mut partial_reasons) else { break };
+            match (miss_count, meets_objective) {
+                (0, true) => passing_rate = rate,
+                (0, false) => failing_rate = rate,
+                _ => {}
             }
-            if misses == 2 {
+            miss_count += usize::from(!meets_objective);
+            if miss_count == 2 {
                 break; // The curve has enough points beyond the objective.
             }
         }
@@ -155,7 +153,7 @@ pub fn find_max_rate(
         }
     }
     steps.sort_by(|a, b| a.rate.total_cmp(&b.rate));
-    Ok(report(plan, objective, max_rate, passing_rate, steps, closed_json, partial_reasons))
+    Ok(report(plan, objective, max_rate, passing_rate, steps, closed_loop_json, partial_reasons))
 }
 
 /// Rounds a rate before it is tried, so that the reported rate is exactly the one that ran.
@@ -176,42 +174,35 @@ fn report(
     let _ = writeln!(text, "{:>12} {:>12} {:>10} {:>10} {:>10}", "rate/s", "ops/s", "p50 us", "p99 us", "p99.9 us");
     let mut steps_json = Vec::new();
     for step in &steps {
-        let cell = |field: &str| step.json[field].as_f64().unwrap_or(0.0);
-        let verdict = match (step.misses.is_empty(), step.invalid) {
+        let [rate, p50, p99, p999] =
+            ["ops_per_s", "p50_us", "p99_us", "p999_us"].map(|field| step.json[field].as_f64().unwrap_or(0.0));
+        let verdict = match (step.misses.is_empty(), step.is_invalid) {
             (_, true) => format!("INVALID: {}", step.json["invalid"][0].as_str().unwrap_or_default()),
             (true, _) => "met".into(),
             (false, _) => format!("missed: {}", step.misses.join(", ")),
         };
-        let _ = writeln!(
-            text,
-            "{:>12.0} {:>12.0} {:>10.0} {:>10.0} {:>10.0}  {verdict}",
-            step.rate,
-            cell("ops_per_s"),
-            cell("p50_us"),
-            cell("p99_us"),
-            cell("p999_us")
-        );
+        let _ = writeln!(text, "{:>12.0} {rate:>12.0} {p50:>10.0} {p99:>10.0} {p999:>10.0}  {verdict}", step.rate);
         steps_json.push(json!({ "rate": step.rate, "kept": step.misses.is_empty(), "misses": step.misses,
             "result": step.json }));
     }
     // A step in which the client was too slow invalidates the result only if the result depends on that step.
-    let invalid = steps.iter().any(|step| step.invalid && step.rate <= passing_rate.max(max_rate * RATE_FRACTIONS[0]));
+    let is_invalid =
+        steps.iter().any(|step| step.is_invalid && step.rate <= passing_rate.max(max_rate * RATE_FRACTIONS[0]));
     let best_rate = if passing_rate > 0.0 { output::round(passing_rate) } else { Value::Null };
     let _ = match passing_rate > 0.0 {
         true => writeln!(text, "highest rate found that meets {}: {passing_rate:.0}/s", objective.text),
         false => writeln!(text, "no tested rate meets {}", objective.text),
     };
-    if invalid {
-        text.push_str("INVALID: the result depends on a step in which the client was too slow\n");
+    if is_invalid {
+        let _ = writeln!(text, "INVALID: {INVALID_REASON}");
     }
-    partial_reasons.iter().for_each(|error| text.push_str(&format!("PARTIAL: {error}\n")));
-    let reason =
-        if invalid { vec!["the result depends on a step in which the client was too slow"] } else { Vec::new() };
+    text += &output::format_reasons("PARTIAL", &partial_reasons);
+    let reason = Vec::from_iter(is_invalid.then_some(INVALID_REASON));
     let json = json!({
         "objective": objective, "closed_ops_per_s": output::round(max_rate), "within_per_s": best_rate,
         "invalid": reason, "partial": partial_reasons, "steps": steps_json, "closed": closed_loop, "plan": plan,
     });
-    LadderResult { json, text, is_partial: !partial_reasons.is_empty(), invalid }
+    LadderResult { json, text, exit: Exit::for_run(!partial_reasons.is_empty(), is_invalid) }
 }
 
 #[cfg(test)]
@@ -222,7 +213,7 @@ mod tests {
     fn the_required_rate_allows_for_requests_in_flight_at_the_end() {
         let required_rate = |text: &str, secs| {
             let objective: Objective = text.parse().expect("an objective");
-            output::min_sustained_rate(1000.0, secs, objective.at_most_ns)
+            output::min_sustained_rate(1000.0, secs, objective.max_latency_ns)
         };
         assert!((required_rate("p99<=5ms", 1.0) - 985.0).abs() < 1e-6);
         assert!((required_rate("p99<=5ms", 10.0) - 989.5).abs() < 1e-6);
@@ -240,12 +231,12 @@ mod tests {
     #[test]
     fn objectives_are_parsed() {
         let parse =
-            |text: &str| text.parse::<Objective>().ok().map(|objective| (objective.quantile, objective.at_most_ns));
+            |text: &str| text.parse::<Objective>().ok().map(|objective| (objective.quantile, objective.max_latency_ns));
         assert_eq!(parse("p99<=5ms"), Some((0.99, 5_000_000)));
         assert_eq!(parse("p99.9 <= 250us"), Some((0.9990000000000001, 250_000)));
         assert_eq!(parse("max<=1.5s"), Some((1.0, 1_500_000_000)));
-        for invalid in ["p99", "p99<5ms", "p101<=5ms", "p99<=5", "p99<=0ms", "mean<=1ms"] {
-            assert!(parse(invalid).is_none(), "{invalid}");
+        for text in ["p99", "p99<5ms", "p101<=5ms", "p99<=5", "p99<=0ms", "mean<=1ms"] {
+            assert!(parse(text).is_none(), "{text}");
         }
     }
 }

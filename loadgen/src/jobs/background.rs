@@ -15,8 +15,8 @@ pub struct BackgroundWriter {
     client: usize,
     key: String,
     start: u64,
-    sent: u64,
-    completed: u64,
+    sent_count: u64,
+    completed_count: u64,
     /// Writes that were due before this time are not measured.
     pub measure_from: u64,
     pub latency: Histogram<u64>,
@@ -29,8 +29,8 @@ impl BackgroundWriter {
             client,
             key: key.into(),
             start,
-            sent: 0,
-            completed: 0,
+            sent_count: 0,
+            completed_count: 0,
             measure_from: 0,
             latency: histogram(),
             errors: 0,
@@ -43,37 +43,36 @@ impl BackgroundWriter {
 
     /// Sends the writes that are due. Returns when the next write is due.
     pub fn send_due<T: ClientProtocol>(&mut self, pool: &mut ClientPool<T>, now: u64) -> u64 {
-        while self.due_time(self.sent) <= now {
-            pool.send(self.client, Request::Put(&self.key), FIRST_TAG + self.sent as u32);
-            self.sent += 1;
+        while self.due_time(self.sent_count) <= now {
+            pool.send(self.client, Request::Put(&self.key), FIRST_TAG + self.sent_count as u32);
+            self.sent_count += 1;
         }
-        self.due_time(self.sent)
+        self.due_time(self.sent_count)
     }
 
-    /// Records the response to a background write. Returns false if the event is something else.
-    pub fn on_event(&mut self, received: &ClientEvent) -> bool {
-        let Event::Done { tag: tag @ FIRST_TAG.., code, .. } = received.event else { return false };
-        if received.client != self.client {
-            return false;
+    /// Records the response to a background write. Ignores all other events.
+    pub fn on_event(&mut self, client_event: &ClientEvent) {
+        let Event::Done { tag: tag @ FIRST_TAG.., code, .. } = client_event.event else { return };
+        if client_event.client != self.client {
+            return;
         }
-        self.completed += 1;
+        self.completed_count += 1;
         let due_time = self.due_time(u64::from(tag - FIRST_TAG));
         if due_time >= self.measure_from {
-            record(&mut self.latency, received.time - due_time);
+            record(&mut self.latency, client_event.time - due_time);
             self.errors += u64::from(code != 0);
         }
-        true
     }
 
     /// Waits for the outstanding writes, so that the slowest are measured too. Writes that time out count as errors.
     pub fn drain<T: ClientProtocol>(&mut self, ctx: &mut JobContext<'_, T>) {
         let deadline = ctx.clock.now() + ctx.plan.timeout();
-        if self.completed < self.sent {
-            let _ = ctx.run_until(deadline, |_, received| {
-                self.on_event(&received);
-                Ok(self.completed == self.sent)
+        if self.completed_count < self.sent_count {
+            let _ = ctx.run_until(deadline, |_, client_event| {
+                self.on_event(&client_event);
+                Ok(self.completed_count == self.sent_count)
             });
         }
-        self.errors += self.sent - self.completed;
+        self.errors += self.sent_count - self.completed_count;
     }
 }

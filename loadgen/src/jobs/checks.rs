@@ -6,7 +6,7 @@ use std::collections::HashSet;
 use serde_json::Map;
 
 use super::leases::renew_on_schedule;
-use super::{JobContext, JobResult, SESSION_MS};
+use super::{CONNECT_TIMEOUT, JobContext, JobResult, SESSION_MS};
 use crate::clock::{MILLI, SECOND, unique_run_id};
 use crate::load::error::RunError;
 use crate::load::pool::consul::ConsulRequest;
@@ -17,8 +17,9 @@ use crate::plan::Plan;
 /// The TTL of a check. A check is renewed three times per TTL.
 const TTL_S: u64 = 30;
 const RENEW_INTERVAL: u64 = 10 * SECOND;
-/// Registrations in flight on each connection.
+/// The number of registrations in flight on each connection.
 const IN_FLIGHT: usize = 4;
+const TIMEOUT: u64 = 60 * SECOND;
 
 /// The instances of one service. Each has a TTL check at the agent that its client is connected to.
 struct Checks {
@@ -28,14 +29,14 @@ struct Checks {
 }
 
 impl Checks {
-    fn register<T: ClientProtocol>(
-        ctx: &mut JobContext<'_, T>,
+    fn register(
+        ctx: &mut JobContext<'_, impl ClientProtocol>,
         first_client: usize,
         ttl_s: u64,
     ) -> Result<Checks, RunError> {
         let (service, count) = (format!("loadgen-{}", unique_run_id()), ctx.plan.clients());
         let mut clients = vec![first_client; count];
-        let send = |pool: &mut ClientPool<T>, client, index: usize, tag| {
+        let send = |pool: &mut ClientPool<_>, client, index: usize, tag| {
             clients[index] = client;
             let id = format!("{service}-{index}");
             pool.send(client, Request::Consul(ConsulRequest::Register { service: &service, id: &id, ttl_s }), tag);
@@ -50,19 +51,15 @@ impl Checks {
         pool.send(self.clients[index], Request::Consul(ConsulRequest::UpdateCheck { id: &id, is_healthy: true }), tag);
     }
 
-    /// Returns the number of passing checks according to the server of `client`.
-    fn count_passing<T: ClientProtocol>(&self, ctx: &mut JobContext<'_, T>, client: usize) -> Result<i64, RunError> {
-        ctx.query_number(client, Request::Consul(ConsulRequest::CountPassing(&self.service)))
+    /// Returns the number of passing checks according to the server of the first client.
+    fn count_passing<T: ClientProtocol>(&self, ctx: &mut JobContext<'_, T>) -> Result<i64, RunError> {
+        ctx.query_number(0, Request::Consul(ConsulRequest::CountPassing(&self.service)))
     }
 
     /// Waits until the catalog shows all checks as passing. Agents sync their checks to the catalog with a delay.
-    fn wait_until_passing<T: ClientProtocol>(
-        &self,
-        ctx: &mut JobContext<'_, T>,
-        client: usize,
-    ) -> Result<(), RunError> {
+    fn wait_until_passing(&self, ctx: &mut JobContext<'_, impl ClientProtocol>) -> Result<(), RunError> {
         let deadline = ctx.clock.now() + TIMEOUT;
-        while self.count_passing(ctx, client)? < self.clients.len() as i64 {
+        while self.count_passing(ctx)? < self.clients.len() as i64 {
             if ctx.clock.now() > deadline {
                 return Err(RunError::Prepare("the catalog does not show all checks in time".into()));
             }
@@ -78,20 +75,17 @@ impl Checks {
             ctx.pool.send(client, Request::Consul(ConsulRequest::Deregister(&id)), index as u32);
         }
         let mut remaining = self.clients.len();
-        let _ = ctx.run_until(ctx.clock.now() + TIMEOUT, |_, received| {
-            remaining -= usize::from(matches!(received.event, Event::Done { .. }));
+        let _ = ctx.run_until(ctx.clock.now() + TIMEOUT, |_, client_event| {
+            remaining -= usize::from(matches!(client_event.event, Event::Done { .. }));
             Ok(remaining == 0)
         });
     }
 }
 
-const TIMEOUT: u64 = 60 * SECOND;
-
 pub fn run_renewals<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
-    let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
-    let first_client = ctx.connect_clients(plan.conns)?;
-    let checks = Checks::register(&mut ctx, first_client, TTL_S)?;
-    checks.wait_until_passing(&mut ctx, first_client)?;
+    let mut ctx = JobContext::<T>::connect(plan, SESSION_MS)?;
+    let checks = Checks::register(&mut ctx, 0, TTL_S)?;
+    checks.wait_until_passing(&mut ctx)?;
     let parse_renewal = |event| match event {
         Event::Done { tag, code, .. } => Some((tag as usize, code == 0)),
         _ => None,
@@ -99,8 +93,8 @@ pub fn run_renewals<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunErro
     let send = |pool: &mut ClientPool<T>, index| checks.renew(pool, index, index as u32);
     let mut result = renew_on_schedule(&mut ctx, RENEW_INTERVAL, send, parse_renewal)?;
     if result.problems.is_empty() {
-        let critical = checks.clients.len() as i64 - checks.count_passing(&mut ctx, first_client)?;
-        result.metrics.insert("critical".into(), critical.into());
+        let critical_count = checks.clients.len() as i64 - checks.count_passing(&mut ctx)?;
+        result.metrics.insert("critical".into(), critical_count.into());
         checks.deregister(&mut ctx);
     }
     Ok(result)
@@ -121,7 +115,13 @@ pub fn run_failover<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunErro
     let first_poller = ctx.connect_clients(plan.servers.len())?;
     let pollers = first_poller..first_poller + plan.servers.len();
     let first_client = ctx.connect_clients(plan.conns)?;
-    ctx.open_sessions_with(first_client, plan.conns, Request::Consul(ConsulRequest::CreateSession(SHORT_TTL_S)))?;
+    let create_session = Request::Consul(ConsulRequest::CreateSession(SHORT_TTL_S));
+    ctx.send_all(
+        first_client..first_client + plan.conns,
+        create_session,
+        CONNECT_TIMEOUT,
+        "sessions could not be opened",
+    )?;
     let checks = Checks::register(&mut ctx, first_client, SHORT_TTL_S)?;
     let (start, count) = (clock.now(), plan.clients());
     let deadline = start + plan.secs * SECOND;
@@ -141,47 +141,44 @@ pub fn run_failover<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunErro
             renewals += 1;
         }
         if start + poll_rounds * POLL_INTERVAL <= now {
-            let passing = Request::Consul(ConsulRequest::CountPassing(&checks.service));
-            pollers.clone().for_each(|client| ctx.pool.send(client, passing, TAG_POLL));
+            let count_request = Request::Consul(ConsulRequest::CountPassing(&checks.service));
+            pollers.clone().for_each(|client| ctx.pool.send(client, count_request, TAG_POLL));
             poll_rounds += 1;
         }
-        ctx.pool.turn(now + 10 * MILLI, &mut ctx.events).map_err(super::local_error)?;
-        for received in std::mem::take(&mut ctx.events) {
-            match received.event {
+        for client_event in ctx.poll(now + 10 * MILLI)? {
+            match client_event.event {
                 Event::Disconnected => {
                     redials += 1;
-                    ctx.pool.redial(received.client, ctx.pool.server(received.client));
+                    ctx.pool.redial(client_event.client, ctx.pool.server(client_event.client));
                 }
                 // Only 404 means that the session ended. A server without a leader responds with 500, and the next renewal
                 // retries.
-                Event::Done { tag: TAG_SESSION, code: 404, .. } => drop(ended_sessions.insert(received.client)),
+                Event::Done { tag: TAG_SESSION, code: 404, .. } => drop(ended_sessions.insert(client_event.client)),
                 Event::Done { tag: TAG_CHECK, code: 404, .. } => lost_checks += 1,
                 Event::Done { tag: TAG_POLL, code: 0, value } => {
                     if value == count as i64 {
-                        synced_pollers.insert(received.client);
+                        synced_pollers.insert(client_event.client);
                     }
-                    if !synced_pollers.contains(&received.client) {
+                    if !synced_pollers.contains(&client_event.client) {
                         continue;
                     }
                     polls += 1;
                     min_passing = min_passing.min(value);
-                    record(&mut latency, received.time.saturating_sub(start + (poll_rounds - 1) * POLL_INTERVAL));
+                    record(&mut latency, client_event.time.saturating_sub(start + (poll_rounds - 1) * POLL_INTERVAL));
                 }
                 _ => {}
             }
         }
     }
     checks.deregister(&mut ctx);
-    let flapped = (count as i64 - min_passing) as u64 + lost_checks;
+    let flapped_checks = (count as i64 - min_passing) as u64 + lost_checks;
     let mut metrics = Map::new();
     metrics.insert("looks".into(), polls.into());
     metrics.insert("sessions_ended_early".into(), ended_sessions.len().into());
-    metrics.insert("checks_flapped".into(), flapped.into());
+    metrics.insert("checks_flapped".into(), flapped_checks.into());
     metrics.insert("redials".into(), redials.into());
-    metrics.insert("errors".into(), (ended_sessions.len() as u64 + flapped).into());
-    let mut problems = Vec::new();
-    if synced_pollers.len() < plan.servers.len() {
-        problems.push("not every server had seen all checks before the end".into());
-    }
+    metrics.insert("errors".into(), (ended_sessions.len() as u64 + flapped_checks).into());
+    let is_unsynced = synced_pollers.len() < plan.servers.len();
+    let problems = Vec::from_iter(is_unsynced.then(|| "not every server had seen all checks before the end".into()));
     Ok(JobResult { metrics, latency, problems })
 }

@@ -1,14 +1,10 @@
 //! Session churn. Each client repeatedly connects, creates an ephemeral key and closes its session.
 
-use serde_json::Map;
-
-use super::{JobContext, JobResult, SESSION_MS, UsageMeter};
-use crate::clock::SECOND;
+use super::{JobContext, JobResult, SESSION_MS, Window};
 use crate::load::error::RunError;
 use crate::load::pool::{ClientProtocol, Event, Request};
 use crate::load::record::{histogram, record};
 use crate::plan::Plan;
-use crate::results::output::round;
 
 const TAG_CREATE: u32 = 1;
 const TAG_CLOSE: u32 = 2;
@@ -16,10 +12,9 @@ const TAG_CLOSE: u32 = 2;
 pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
     let setup_client = ctx.connect_clients(1)?;
-    let root = ctx.create_root(setup_client)?;
+    let root = ctx.create_root()?;
     let clock = ctx.clock;
-    let (window_start, window_end) =
-        (clock.now() + plan.warmup * SECOND, clock.now() + (plan.warmup + plan.secs) * SECOND);
+    let mut window = Window::new(plan, clock);
     let first_client = setup_client + 1;
     let mut start_times = vec![clock.now(); plan.conns];
     let mut session_counts = vec![0u64; plan.conns];
@@ -27,45 +22,37 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
         ctx.pool.add(plan.servers[index % plan.servers.len()]);
     }
     let mut latency = histogram();
-    let (mut sessions, mut errors, mut meter) = (0u64, 0u64, None);
-    let _ = ctx.run_until(window_end, |pool, received| {
-        if meter.is_none() && received.time >= window_start {
-            meter = Some(UsageMeter::start(plan, clock));
-        }
-        let Some(index) = received.client.checked_sub(first_client) else { return Ok(false) };
-        match received.event {
+    let (mut sessions, mut errors) = (0u64, 0u64);
+    let _ = ctx.run_until(window.end, |pool, client_event| {
+        window.advance(client_event.time);
+        let Some(index) = client_event.client.checked_sub(first_client) else { return Ok(false) };
+        match client_event.event {
             Event::Ready => {
                 session_counts[index] += 1;
                 let key = format!("{root}/churn-{index}-{}", session_counts[index]);
-                pool.send(received.client, Request::Create { key: &key, ephemeral: true }, TAG_CREATE);
+                pool.send(client_event.client, Request::Create { key: &key, ephemeral: true }, TAG_CREATE);
             }
             Event::Done { tag: TAG_CREATE, code, .. } => {
                 errors += u64::from(code != 0);
-                pool.send(received.client, Request::CloseSession, TAG_CLOSE);
+                pool.send(client_event.client, Request::CloseSession, TAG_CLOSE);
             }
             Event::Done { tag: TAG_CLOSE, .. } => {
-                if received.time >= window_start {
-                    record(&mut latency, received.time - start_times[index]);
+                if client_event.time >= window.start {
+                    record(&mut latency, client_event.time - start_times[index]);
                     sessions += 1;
                 }
                 start_times[index] = clock.now();
-                pool.disconnect(received.client);
-                pool.reset_session(received.client);
+                pool.disconnect(client_event.client);
+                pool.reset_session(client_event.client);
             }
             Event::Disconnected => {
                 errors += 1;
                 start_times[index] = clock.now();
-                pool.reset_session(received.client);
+                pool.reset_session(client_event.client);
             }
             _ => {}
         }
         Ok(false)
     });
-    let mut metrics = Map::new();
-    if let Some(meter) = &meter {
-        meter.stop(plan, clock, sessions, &mut metrics);
-    }
-    metrics.insert("ops_per_s".into(), round(sessions as f64 / plan.secs as f64));
-    metrics.insert("errors".into(), errors.into());
-    Ok(JobResult { metrics, latency, problems: Vec::new() })
+    Ok(JobResult { metrics: window.finish(sessions, errors), latency, problems: Vec::new() })
 }

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use hdrhistogram::Histogram;
 
-use super::{CONNECT_TIMEOUT, NODE_EXISTS, local_error};
+use super::{CONNECT_TIMEOUT, NODE_EXISTS};
 use crate::clock::{Clock, MILLI};
 use crate::load::error::RunError;
 use crate::load::pool::{ClientEvent, ClientPool, ClientProtocol, ClientSettings, Event, Request};
@@ -16,174 +16,190 @@ use crate::types::Protocol;
 const ATTEMPTS_MAX: usize = 10;
 const RETRY_PAUSE: u64 = 200 * MILLI;
 
-pub(crate) struct BatchResult {
-    /// Indices of the failed requests.
-    pub failed: Vec<usize>,
-    /// The number of watches that fired during the batch.
-    pub notifications: u64,
+/// The reason why `JobContext::run_until` ended before its callback was done.
+#[derive(Debug, thiserror::Error)]
+pub enum WaitError {
+    #[error("timed out")]
+    TimedOut,
+    #[error("{0}")]
+    Failed(String),
 }
 
-pub(crate) struct JobContext<'a, T> {
+/// Returns the problems to report after a measurement that ran until the end of its window, for which a timeout is normal.
+pub fn connection_problems(result: Result<(), WaitError>) -> Vec<String> {
+    match result {
+        Err(WaitError::Failed(error)) => vec![format!("a client lost its connection: {error}")],
+        Ok(()) | Err(WaitError::TimedOut) => Vec::new(),
+    }
+}
+
+pub struct BatchResult {
+    pub failed_indexes: Vec<usize>,
+    /// The number of watches that fired during the batch.
+    pub notifications: u64,
+    pub latency: Histogram<u64>,
+}
+
+pub struct JobContext<'a, T> {
     pub plan: &'a Plan,
     pub clock: Clock,
     pub pool: ClientPool<T>,
-    pub events: Vec<ClientEvent>,
 }
 
 impl<'a, T: ClientProtocol> JobContext<'a, T> {
-    pub(crate) fn new(plan: &'a Plan, session_ms: u32) -> Result<JobContext<'a, T>, RunError> {
+    pub fn new(plan: &'a Plan, session_ms: u32) -> Result<JobContext<'a, T>, RunError> {
         let clock = Clock::start();
-        let settings = ClientSettings { value: vec![b'v'; plan.value_size], session_ms, access: plan.access.clone() };
-        let pool = ClientPool::new(clock, settings).map_err(local_error)?;
-        Ok(JobContext { plan, clock, pool, events: Vec::new() })
+        let settings =
+            ClientSettings { value: vec![b'v'; plan.value_size], session_ms, security: plan.security.clone() };
+        Ok(JobContext { plan, clock, pool: ClientPool::new(clock, settings).map_err(RunError::epoll)? })
+    }
+
+    /// Like `new`, but also connects the plan's clients. Their indexes are `0..plan.conns`.
+    pub fn connect(plan: &'a Plan, session_ms: u32) -> Result<JobContext<'a, T>, RunError> {
+        let mut ctx = JobContext::new(plan, session_ms)?;
+        ctx.connect_clients(plan.conns)?;
+        Ok(ctx)
     }
 
     /// Connects `count` clients, spread evenly over the servers. Returns the index of the first client.
-    pub(crate) fn connect_clients(&mut self, count: usize) -> Result<usize, RunError> {
+    pub fn connect_clients(&mut self, count: usize) -> Result<usize, RunError> {
         let servers = &self.plan.servers;
         let first_client = (0..count).map(|index| self.pool.add(servers[index % servers.len()])).min().unwrap_or(0);
-        let deadline = self.clock.now() + CONNECT_TIMEOUT;
-        let mut pending = count;
-        self.run_until(deadline, |_, received| {
-            pending -= usize::from(received.event == Event::Ready);
-            if received.event == Event::Disconnected { Err(()) } else { Ok(pending == 0) }
-        })
-        .map_err(|error| RunError::Connect(error.unwrap_or("the handshake timed out for some clients".into())))?;
-        Ok(first_client)
+        let mut remaining = count;
+        let result = self.run_until(self.clock.now() + CONNECT_TIMEOUT, |_, client_event| {
+            remaining -= usize::from(client_event.event == Event::Ready);
+            if client_event.event == Event::Disconnected { Err(()) } else { Ok(remaining == 0) }
+        });
+        result.map(|()| first_client).map_err(handshake_error)
     }
 
     /// Waits until a reconnecting client has finished its handshake.
-    pub(crate) fn wait_until_ready(&mut self, client: usize) -> Result<(), RunError> {
-        let result = self.run_until(self.clock.now() + self.plan.timeout(), |_, received| match received.event {
-            Event::Ready if received.client == client => Ok(true),
-            Event::Disconnected if received.client == client => Err(()),
-            _ => Ok(false),
-        });
-        result.map_err(|error| RunError::Connect(error.unwrap_or("the handshake timed out".into())))
+    pub fn wait_until_ready(&mut self, client: usize) -> Result<(), RunError> {
+        let result =
+            self.run_until(self.clock.now() + self.plan.timeout(), |_, client_event| match client_event.event {
+                Event::Ready if client_event.client == client => Ok(true),
+                Event::Disconnected if client_event.client == client => Err(()),
+                _ => Ok(false),
+            });
+        result.map_err(handshake_error)
     }
 
-    /// Opens a session or lease for each of `count` clients, starting at `first_client`.
-    pub(crate) fn open_sessions(&mut self, first_client: usize, count: usize) -> Result<(), RunError> {
-        self.open_sessions_with(first_client, count, Request::OpenSession)
+    /// Opens a session or lease for each of `clients`.
+    pub fn open_sessions(&mut self, clients: Range<usize>) -> Result<(), RunError> {
+        self.send_all(clients, Request::OpenSession, CONNECT_TIMEOUT, "sessions or leases could not be opened")
     }
 
-    /// Like `open_sessions`, but sends `request` to open each session.
-    pub(crate) fn open_sessions_with(
+    /// Sends `request` from each of `clients`, and waits until all requests have succeeded.
+    pub fn send_all(
         &mut self,
-        first_client: usize,
-        count: usize,
+        clients: impl Iterator<Item = usize>,
         request: Request<'_>,
+        timeout: u64,
+        description: &str,
     ) -> Result<(), RunError> {
         const TAG: u32 = 0x7fff_0002;
-        (first_client..first_client + count).for_each(|client| self.pool.send(client, request, TAG));
-        let (mut pending, mut error_code) = (count, 0);
-        let deadline = self.clock.now() + CONNECT_TIMEOUT;
-        let result = self.run_until(deadline, |_, received| match received.event {
+        let (mut remaining, mut error_code) = (0, 0);
+        for client in clients {
+            self.pool.send(client, request, TAG);
+            remaining += 1;
+        }
+        let result = self.run_until(self.clock.now() + timeout, |_, client_event| match client_event.event {
             Event::Done { tag: TAG, code, .. } => {
                 error_code = code;
-                pending -= 1;
-                if code == 0 { Ok(pending == 0) } else { Err(()) }
+                remaining -= 1;
+                if code == 0 { Ok(remaining == 0) } else { Err(()) }
             }
             Event::Disconnected => Err(()),
             _ => Ok(false),
         });
         result.map_err(|error| {
-            let error = match error_code {
-                0 => error.unwrap_or("timed out".into()),
-                code => code_name(self.plan.target, code),
-            };
-            RunError::Prepare(format!("{pending} sessions or leases could not be opened: {error}"))
+            let reason = if error_code == 0 { error.to_string() } else { code_name(self.plan.target, error_code) };
+            RunError::Prepare(format!("{remaining} {description}: {reason}"))
         })
     }
 
-    /// Passes events to `on_event` until it returns true. Returns `Err(None)` at the deadline, and `Err(Some(_))` if `on_event`
-    /// or polling fails.
-    pub(crate) fn run_until(
+    /// Waits for events, at most until `deadline`, and returns them.
+    pub fn poll(&mut self, deadline: u64) -> Result<Vec<ClientEvent>, RunError> {
+        let mut events = Vec::new();
+        self.pool.turn(deadline, &mut events).map_err(RunError::epoll)?;
+        Ok(events)
+    }
+
+    /// Passes events to `on_event` until it returns true. If `on_event` fails, the result has the pool's last connection error.
+    pub fn run_until(
         &mut self,
         deadline: u64,
         mut on_event: impl FnMut(&mut ClientPool<T>, ClientEvent) -> Result<bool, ()>,
-    ) -> Result<(), Option<String>> {
+    ) -> Result<(), WaitError> {
         loop {
-            self.pool.turn(deadline, &mut self.events).map_err(|error| Some(error.to_string()))?;
-            for received in std::mem::take(&mut self.events) {
-                match on_event(&mut self.pool, received) {
+            for client_event in self.poll(deadline).map_err(|error| WaitError::Failed(error.to_string()))? {
+                match on_event(&mut self.pool, client_event) {
                     Ok(false) => {}
                     // Drop the remaining events of this turn, which belong to the finished step.
                     Ok(true) => return Ok(()),
-                    Err(()) => return Err(Some(self.pool.take_error())),
+                    Err(()) => return Err(WaitError::Failed(self.pool.take_error())),
                 }
             }
             if self.clock.now() >= deadline {
-                return Err(None);
+                return Err(WaitError::TimedOut);
             }
         }
     }
 
     /// Waits for `nanos` while the pool keeps sending heartbeats. Discards all events.
-    pub(crate) fn pause(&mut self, nanos: u64) {
+    pub fn pause(&mut self, nanos: u64) {
         let _ = self.run_until(self.clock.now() + nanos, |_, _| Ok(false));
     }
 
-    /// Sends a request, waits for the response and returns its arrival time. Any error code except `NODE_EXISTS` is a failure.
-    pub(crate) fn call(&mut self, client: usize, request: Request<'_>, description: &str) -> Result<u64, RunError> {
+    /// Sends a request, and returns the code and the numeric value of its response.
+    fn exchange(&mut self, client: usize, request: Request<'_>) -> Result<(i32, i64), WaitError> {
         const TAG: u32 = 0x7fff_0001;
         self.pool.send(client, request, TAG);
-        let deadline = self.clock.now() + self.plan.timeout();
-        let (mut result_code, mut done_at) = (0, 0);
-        let result = self.run_until(deadline, |_, received| match received.event {
-            Event::Done { tag: TAG, code, .. } if received.client == client => {
-                (result_code, done_at) = (code, received.time);
+        let mut response = (0, 0);
+        self.run_until(self.clock.now() + self.plan.timeout(), |_, client_event| match client_event.event {
+            Event::Done { tag: TAG, code, value } if client_event.client == client => {
+                response = (code, value);
                 Ok(true)
             }
-            Event::Disconnected if received.client == client => Err(()),
+            Event::Disconnected if client_event.client == client => Err(()),
             _ => Ok(false),
-        });
-        match result {
-            Ok(()) if result_code == 0 || result_code == NODE_EXISTS => Ok(done_at),
-            Ok(()) => {
-                let code = code_name(self.plan.target, result_code);
+        })?;
+        Ok(response)
+    }
+
+    /// Sends a request and waits for the response. Any error code except `NODE_EXISTS` is a failure.
+    pub fn call(&mut self, client: usize, request: Request<'_>, description: &str) -> Result<(), RunError> {
+        match self.exchange(client, request) {
+            Ok((0 | NODE_EXISTS, _)) => Ok(()),
+            Ok((code, _)) => {
+                let code = code_name(self.plan.target, code);
                 Err(RunError::Prepare(format!("cannot {description}: the server responded with {code}")))
             }
-            Err(error) => Err(RunError::Prepare(format!("{description}: {}", error.unwrap_or("timed out".into())))),
+            Err(error) => Err(RunError::Prepare(format!("{description}: {error}"))),
         }
     }
 
     /// Sends a request and returns the numeric value of its response.
-    pub(crate) fn query_number(&mut self, client: usize, request: Request<'_>) -> Result<i64, RunError> {
-        const TAG: u32 = 0x7fff_0003;
-        self.pool.send(client, request, TAG);
-        let mut number = None;
-        let result = self.run_until(self.clock.now() + self.plan.timeout(), |_, received| match received.event {
-            Event::Done { tag: TAG, value, .. } if received.client == client => {
-                number = Some(value);
-                Ok(true)
-            }
-            Event::Disconnected if received.client == client => Err(()),
-            _ => Ok(false),
-        });
-        let to_error = |error: Option<String>| RunError::Prepare(error.unwrap_or("timed out".into()));
-        result.map_err(to_error)?;
-        number.ok_or_else(|| to_error(None))
+    pub fn query_number(&mut self, client: usize, request: Request<'_>) -> Result<i64, RunError> {
+        self.exchange(client, request).map(|(_, value)| value).map_err(|error| RunError::Prepare(error.to_string()))
     }
 
-    /// Sends `count` requests from `clients`, with at most `in_flight` outstanding per client. `send` must tag each request with
-    /// its index.
-    pub(crate) fn run_batch(
+    /// Sends `count` requests from `clients`, with at most `in_flight` outstanding per client. `send` receives a client and the
+    /// index of a request, and must use that index as the tag.
+    pub fn run_batch(
         &mut self,
         clients: Range<usize>,
         count: usize,
         in_flight: usize,
         mut send: impl FnMut(&mut ClientPool<T>, usize, usize),
-        latency: &mut Histogram<u64>,
     ) -> Result<BatchResult, RunError> {
         let clock = self.clock;
-        let (mut sent_at, mut next, mut pending) = (vec![0; count], 0, count);
-        let mut result = BatchResult { failed: Vec::new(), notifications: 0 };
+        let (mut sent_at, mut remaining) = (Vec::with_capacity(count), count);
+        let mut result = BatchResult { failed_indexes: Vec::new(), notifications: 0, latency: histogram() };
         let mut send_next = |pool: &mut ClientPool<T>, client: usize, sent_at: &mut Vec<u64>| {
-            if next < count {
-                sent_at[next] = clock.now();
-                send(pool, client, next);
-                next += 1;
+            if sent_at.len() < count {
+                sent_at.push(clock.now());
+                send(pool, client, sent_at.len() - 1);
             }
         };
         let initial_count = in_flight.saturating_mul(clients.len()).min(count);
@@ -191,27 +207,26 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
             send_next(&mut self.pool, client, &mut sent_at);
         }
         let mut deadline = clock.now() + self.plan.timeout();
-        while pending > 0 {
-            let remaining = pending;
-            let to_error = |error: String| RunError::Prepare(format!("{remaining} of {count} requests: {error}"));
+        while remaining > 0 {
+            let to_run_error =
+                move |error: String| RunError::Prepare(format!("{remaining} of {count} requests: {error}"));
             if clock.now() >= deadline {
-                return Err(to_error("timed out".into()));
+                return Err(to_run_error("timed out".into()));
             }
-            self.pool.turn(deadline, &mut self.events).map_err(local_error)?;
             // Handle all events of the turn, because a watch may fire after the last response.
-            for received in std::mem::take(&mut self.events) {
-                match received.event {
-                    Event::Done { tag, code, .. } if (tag as usize) < count => {
-                        record(latency, received.time - sent_at[tag as usize]);
+            for client_event in self.poll(deadline)? {
+                match client_event.event {
+                    Event::Done { tag, code, .. } if (tag as usize) < sent_at.len() => {
+                        record(&mut result.latency, client_event.time - sent_at[tag as usize]);
                         if code != 0 && code != NODE_EXISTS {
-                            result.failed.push(tag as usize);
+                            result.failed_indexes.push(tag as usize);
                         }
-                        pending -= 1;
-                        deadline = received.time + self.plan.timeout();
-                        send_next(&mut self.pool, received.client, &mut sent_at);
+                        remaining -= 1;
+                        deadline = client_event.time + self.plan.timeout();
+                        send_next(&mut self.pool, client_event.client, &mut sent_at);
                     }
                     Event::WatchFired => result.notifications += 1,
-                    Event::Disconnected => return Err(to_error(self.pool.take_error())),
+                    Event::Disconnected => return Err(to_run_error(self.pool.take_error())),
                     _ => {}
                 }
             }
@@ -219,8 +234,9 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         Ok(result)
     }
 
-    /// Like `run_batch`, but retries failed requests, because the server may be busy. Fails after `ATTEMPTS_MAX` attempts.
-    pub(crate) fn run_batch_with_retries(
+    /// Like `run_batch`, but retries failed requests, because the server may be busy. Fails after `ATTEMPTS_MAX` attempts. `send`
+    /// receives the tag as its last argument.
+    pub fn run_batch_with_retries(
         &mut self,
         clients: Range<usize>,
         count: usize,
@@ -232,39 +248,42 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         for _ in 0..ATTEMPTS_MAX {
             let send_one =
                 |pool: &mut ClientPool<T>, client, index: usize| send(pool, client, remaining[index], index as u32);
-            let failed =
-                self.run_batch(clients.clone(), remaining.len(), in_flight, send_one, &mut histogram())?.failed;
-            remaining = failed.into_iter().map(|index| remaining[index]).collect();
+            let result = self.run_batch(clients.clone(), remaining.len(), in_flight, send_one)?;
+            remaining = result.failed_indexes.into_iter().map(|index| remaining[index]).collect();
             if remaining.is_empty() {
                 return Ok(());
             }
             self.pause(RETRY_PAUSE);
         }
-        let error = format!("{} of {count} {description} in {ATTEMPTS_MAX} attempts", remaining.len());
-        Err(RunError::Prepare(error))
+        Err(RunError::Prepare(format!("{} of {count} {description} in {ATTEMPTS_MAX} attempts", remaining.len())))
     }
 
-    /// Creates `count` keys, using all clients in parallel.
-    pub(crate) fn create_keys(
+    /// Creates `count` keys through the clients `0..plan.conns`, with at most `in_flight` outstanding requests per client.
+    pub fn create_keys(
         &mut self,
-        first_client: usize,
         count: usize,
+        in_flight: usize,
         key: impl Fn(usize) -> String,
     ) -> Result<(), RunError> {
-        let clients = first_client..first_client + self.plan.conns;
         let create = |pool: &mut ClientPool<T>, client, index, tag| {
             pool.send(client, Request::Create { key: &key(index), ephemeral: false }, tag);
         };
-        self.run_batch_with_retries(clients, count, 1, create, "keys could not be created")
+        self.run_batch_with_retries(0..self.plan.conns, count, in_flight, create, "keys could not be created")
     }
 
-    /// Returns the directory of the keys, and creates it if the protocol has directories.
-    pub(crate) fn create_root(&mut self, client: usize) -> Result<String, RunError> {
-        let prefix = &self.plan.prefix;
-        let root = prefix.rsplit_once('/').map_or("loadgen", |(root, _)| root).to_string();
+    /// Returns the directory of the keys. If the protocol has directories, the first client creates it.
+    pub fn create_root(&mut self) -> Result<String, RunError> {
+        let root = self.plan.prefix.rsplit_once('/').map_or("loadgen", |(root, _)| root).to_string();
         if self.plan.target == Protocol::Zk {
-            self.call(client, Request::Create { key: &root, ephemeral: false }, "create the parent of the keys")?;
+            self.call(0, Request::Create { key: &root, ephemeral: false }, "create the parent of the keys")?;
         }
         Ok(root)
+    }
+}
+
+fn handshake_error(error: WaitError) -> RunError {
+    match error {
+        WaitError::TimedOut => RunError::Connect("the handshake timed out".into()),
+        WaitError::Failed(reason) => RunError::Connect(reason),
     }
 }

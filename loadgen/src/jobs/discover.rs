@@ -1,9 +1,9 @@
 //! Service discovery. Each service has one subscriber and ten instances, whose heartbeats keep their ephemeral keys alive. While
 //! instances leave and rejoin, the job measures how long a subscriber's list is stale and what the heartbeats cost.
 
-use serde_json::{Map, Value};
+use serde_json::Value;
 
-use super::{JobContext, JobResult, UsageMeter};
+use super::{JobContext, JobResult, Window};
 use crate::clock::{SECOND, unique_run_id};
 use crate::load::error::RunError;
 use crate::load::pool::{ClientProtocol, Event, Request};
@@ -34,31 +34,23 @@ fn watch_request(key: &str) -> Request<'_> {
 
 pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let services = plan.conns.div_ceil(INSTANCES_PER_SERVICE);
-    let mut ctx = JobContext::<T>::new(plan, TTL_MS)?;
+    let mut ctx = JobContext::<T>::connect(plan, TTL_MS)?;
     let clock = ctx.clock;
-    let first_client = ctx.connect_clients(plan.conns)?;
-    let root = ctx.create_root(first_client)?;
+    let root = ctx.create_root()?;
     let run_id = unique_run_id();
     let service = |index: usize| format!("{root}/service-{run_id}-{index:05}");
     if plan.target == Protocol::Zk {
         for index in 0..services {
-            ctx.call(first_client, Request::Create { key: &service(index), ephemeral: false }, "create a service")?;
+            ctx.call(0, Request::Create { key: &service(index), ephemeral: false }, "create a service")?;
         }
     }
-    ctx.open_sessions(first_client, plan.conns)?;
+    ctx.open_sessions(0..plan.conns)?;
     let instance = |index: usize| format!("{}/instance-{index:06}", service(index % services));
-    let clients = first_client..first_client + plan.conns;
-    let mut join_latency = histogram();
-    let result = ctx.run_batch(
-        clients,
-        plan.conns,
-        1,
-        |pool, client, index| pool.send(client, join_request(&instance(client - first_client)), index as u32),
-        &mut join_latency,
-    )?;
-    if !result.failed.is_empty() {
-        let failed = result.failed.len();
-        return Err(RunError::Prepare(format!("{failed} of {} instances could not join", plan.conns)));
+    let result = ctx.run_batch(0..plan.conns, plan.conns, 1, |pool, client, index| {
+        pool.send(client, join_request(&instance(client)), index as u32)
+    })?;
+    if let failures @ 1.. = result.failed_indexes.len() {
+        return Err(RunError::Prepare(format!("{failures} of {} instances could not join", plan.conns)));
     }
     let first_watcher = ctx.connect_clients(services)?;
     for index in 0..services {
@@ -66,64 +58,59 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     }
     ctx.pause(SETTLE_TIME);
 
-    let start = clock.now();
-    let window_start = start + plan.warmup * SECOND;
-    let window_end = window_start + plan.secs * SECOND;
+    let mut window = Window::new(plan, clock);
+    let start = window.warmup_start;
     // For each service, the time of the oldest change that its subscriber has not yet been notified of.
     let mut unnotified_since: Vec<Option<u64>> = vec![None; services];
     let mut is_registered = vec![true; plan.conns];
-    let mut heartbeat_due: Vec<u64> =
+    let mut heartbeat_due_at: Vec<u64> =
         (0..plan.conns as u64).map(|index| start + HEARTBEAT_INTERVAL * index / plan.conns as u64).collect();
-    let mut heartbeat_sent = vec![0; plan.conns];
+    let mut heartbeat_sent_at = vec![0; plan.conns];
     let (mut latency, mut heartbeats) = (histogram(), histogram());
-    let (mut notifications, mut changes, mut merged, mut errors, mut meter) = (0u64, 0u64, 0u64, 0u64, None);
+    let (mut notifications, mut changes, mut merged_changes, mut errors) = (0u64, 0u64, 0u64, 0u64);
     let (mut next_change, mut next_heartbeat) = (start, 0);
     let mut problems = Vec::new();
-    'window: while clock.now() < window_end {
+    'window: while clock.now() < window.end {
         let now = clock.now();
-        if meter.is_none() && now >= window_start {
-            meter = Some(UsageMeter::start(plan, clock));
-        }
-        while heartbeat_due[next_heartbeat] <= now {
-            heartbeat_sent[next_heartbeat] = now;
-            heartbeat_due[next_heartbeat] += HEARTBEAT_INTERVAL;
-            ctx.pool.send(first_client + next_heartbeat, Request::KeepAlive, TAG_HEARTBEAT);
+        window.advance(now);
+        while heartbeat_due_at[next_heartbeat] <= now {
+            heartbeat_sent_at[next_heartbeat] = now;
+            heartbeat_due_at[next_heartbeat] += HEARTBEAT_INTERVAL;
+            ctx.pool.send(next_heartbeat, Request::KeepAlive, TAG_HEARTBEAT);
             next_heartbeat = (next_heartbeat + 1) % plan.conns;
         }
         while next_change <= now {
             // Change the first instance of every service, then the second of every service, and so on.
             let index = changes as usize % plan.conns;
             changes += 1;
-            let pending = &mut unnotified_since[index % services];
-            merged += u64::from(pending.is_some());
-            pending.get_or_insert(next_change);
+            let oldest_change = &mut unnotified_since[index % services];
+            merged_changes += u64::from(oldest_change.is_some());
+            oldest_change.get_or_insert(next_change);
             next_change += SECOND / CHANGES_PER_S;
             let key = instance(index);
             let (request, tag) =
                 if is_registered[index] { (Request::Delete(&key), TAG_LEAVE) } else { (join_request(&key), TAG_JOIN) };
             is_registered[index] = !is_registered[index];
-            ctx.pool.send(first_client + index, request, tag);
+            ctx.pool.send(index, request, tag);
         }
-        let wake_at = next_change.min(heartbeat_due[next_heartbeat]).min(window_end);
-        ctx.pool.turn(wake_at, &mut ctx.events).map_err(super::local_error)?;
-        for received in std::mem::take(&mut ctx.events) {
-            match received.event {
-                Event::WatchFired if received.client >= first_watcher => {
-                    let index = received.client - first_watcher;
+        for client_event in ctx.poll(next_change.min(heartbeat_due_at[next_heartbeat]).min(window.end))? {
+            match client_event.event {
+                Event::WatchFired if client_event.client >= first_watcher => {
+                    let index = client_event.client - first_watcher;
                     if let Some(sent_at) = unnotified_since[index].take()
-                        && sent_at >= window_start
+                        && sent_at >= window.start
                     {
-                        record(&mut latency, received.time - sent_at);
+                        record(&mut latency, client_event.time - sent_at);
                         notifications += 1;
                     }
                     if T::ONE_SHOT {
-                        ctx.pool.send(received.client, watch_request(&service(index)), TAG_WATCH);
+                        ctx.pool.send(client_event.client, watch_request(&service(index)), TAG_WATCH);
                     }
                 }
                 Event::Done { tag: TAG_HEARTBEAT, code, .. } => {
-                    let sent_at = heartbeat_sent[received.client - first_client];
-                    if sent_at >= window_start {
-                        record(&mut heartbeats, received.time - sent_at);
+                    let sent_at = heartbeat_sent_at[client_event.client];
+                    if sent_at >= window.start {
+                        record(&mut heartbeats, client_event.time - sent_at);
                     }
                     errors += u64::from(code != 0);
                 }
@@ -136,11 +123,9 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
             }
         }
     }
-    let mut metrics = Map::new();
-    if let Some(meter) = &meter {
-        meter.stop(plan, clock, notifications + heartbeats.len(), &mut metrics);
-    }
-    let late_count = unnotified_since.iter().flatten().filter(|sent_at| **sent_at + SECOND < window_end).count();
+    let late_count = unnotified_since.iter().flatten().filter(|sent_at| **sent_at + SECOND < window.end).count();
+    // The cost per operation includes the heartbeats, but the throughput counts only notifications.
+    let mut metrics = window.finish(notifications + heartbeats.len(), errors);
     if late_count > 0 && problems.is_empty() {
         problems.push(format!("{late_count} subscribers were not notified within a second"));
     }
@@ -150,7 +135,6 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     metrics.insert("ops_per_s".into(), round(notifications as f64 / plan.secs as f64));
     metrics.insert("changes_per_s".into(), CHANGES_PER_S.into());
     metrics.insert("services".into(), services.into());
-    metrics.insert("merged".into(), merged.into());
-    metrics.insert("errors".into(), errors.into());
+    metrics.insert("merged".into(), merged_changes.into());
     Ok(JobResult { metrics, latency, problems })
 }

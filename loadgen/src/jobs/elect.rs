@@ -3,8 +3,7 @@
 
 use std::collections::HashSet;
 
-use serde_json::Map;
-
+use super::context::WaitError;
 use super::{JobContext, JobResult, UsageMeter, median, millis};
 use crate::clock::{MILLI, SECOND, unique_run_id};
 use crate::load::error::RunError;
@@ -20,23 +19,24 @@ const TAG_WATCH: u32 = 2;
 const TAG_RESIGN: u32 = 3;
 
 /// The state of the election lock, as the candidates have observed it.
+#[derive(Default)]
 struct Election {
     key: String,
     holder: Option<usize>,
     /// The time at which the last candidate learned that the lock is held.
-    known_at: u64,
-    informed: HashSet<usize>,
-    watching: HashSet<usize>,
+    last_informed_at: u64,
+    informed_clients: HashSet<usize>,
+    watching_clients: HashSet<usize>,
 }
 
 impl Election {
     /// Handles an event of a candidate. A watch reports only that the key changed, so the candidate then tries to acquire the
     /// lock again.
-    fn on_event<T: ClientProtocol>(&mut self, pool: &mut ClientPool<T>, received: ClientEvent) -> Result<(), ()> {
-        let ClientEvent { client, event, time } = received;
+    fn on_event<T: ClientProtocol>(&mut self, pool: &mut ClientPool<T>, client_event: ClientEvent) -> Result<(), ()> {
+        let ClientEvent { client, event, time } = client_event;
         match event {
             Event::WatchFired | Event::Done { tag: TAG_WATCH, code: WATCH_KEY_MISSING, .. } => {
-                self.watching.remove(&client);
+                self.watching_clients.remove(&client);
                 pool.send(client, Request::Acquire(&self.key), TAG_ACQUIRE);
             }
             Event::Done { tag: TAG_ACQUIRE, code: code @ (0 | LOCK_HELD), .. } => {
@@ -45,32 +45,35 @@ impl Election {
                 } else {
                     pool.send(client, Request::WatchOnce(&self.key), TAG_WATCH);
                 }
-                if self.informed.insert(client) {
-                    self.known_at = time;
+                if self.informed_clients.insert(client) {
+                    self.last_informed_at = time;
                 }
             }
-            Event::Done { tag: TAG_WATCH, .. } => drop(self.watching.insert(client)),
+            Event::Done { tag: TAG_WATCH, .. } => drop(self.watching_clients.insert(client)),
             Event::Done { tag: TAG_ACQUIRE, .. } | Event::Disconnected => return Err(()),
             _ => {}
         }
         Ok(())
     }
 
-    /// Waits until one candidate holds the lock and all others watch it. Returns the holder and `known_at`.
+    /// Waits until one candidate holds the lock and all others watch it. Returns the holder and `last_informed_at`.
     fn wait_for_leader<T: ClientProtocol>(
         &mut self,
         ctx: &mut JobContext<'_, T>,
         candidates: &[usize],
     ) -> Result<(usize, u64), RunError> {
-        let result = ctx.run_until(ctx.clock.now() + TIMEOUT, |pool, received| {
-            self.on_event(pool, received)?;
-            let is_settled = |client: &usize| self.holder == Some(*client) || self.watching.contains(client);
-            let all_informed = candidates.iter().all(|client| self.informed.contains(client) && is_settled(client));
+        let result = ctx.run_until(ctx.clock.now() + TIMEOUT, |pool, client_event| {
+            self.on_event(pool, client_event)?;
+            let is_settled = |client: &usize| self.holder == Some(*client) || self.watching_clients.contains(client);
+            let all_informed =
+                candidates.iter().all(|client| self.informed_clients.contains(client) && is_settled(client));
             Ok(self.holder.is_some() && all_informed)
         });
         match (result, self.holder) {
-            (Ok(()), Some(holder)) => Ok((holder, self.known_at)),
-            (Err(Some(error)), _) => Err(RunError::Prepare(format!("a candidate lost its connection: {error}"))),
+            (Ok(()), Some(holder)) => Ok((holder, self.last_informed_at)),
+            (Err(WaitError::Failed(error)), _) => {
+                Err(RunError::Prepare(format!("a candidate lost its connection: {error}")))
+            }
             _ => {
                 let secs = TIMEOUT / SECOND;
                 Err(RunError::Prepare(format!("no leader was elected and known to all candidates within {secs} s")))
@@ -80,13 +83,12 @@ impl Election {
 }
 
 pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
-    let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
+    let mut ctx = JobContext::<T>::connect(plan, SESSION_MS)?;
     let clock = ctx.clock;
-    let first_client = ctx.connect_clients(plan.conns)?;
-    let key = format!("{}/elect-{}", ctx.create_root(first_client)?, unique_run_id());
-    ctx.open_sessions(first_client, plan.conns)?;
-    let candidates: Vec<usize> = (first_client..first_client + plan.conns).collect();
-    let mut election = Election { key, holder: None, known_at: 0, informed: HashSet::new(), watching: HashSet::new() };
+    let key = format!("{}/elect-{}", ctx.create_root()?, unique_run_id());
+    ctx.open_sessions(0..plan.conns)?;
+    let candidates: Vec<usize> = (0..plan.conns).collect();
+    let mut election = Election { key, ..Election::default() };
     candidates.iter().for_each(|&client| ctx.pool.send(client, Request::Acquire(&election.key), TAG_ACQUIRE));
     let mut holder = election.wait_for_leader(&mut ctx, &candidates)?.0;
     let meter = UsageMeter::start(plan, clock);
@@ -99,32 +101,31 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
         let should_crash = can_crash && resign_times.len() > crash_times.len();
         let start = clock.now();
         let expires_at = ctx.pool.last_send(holder) + u64::from(SESSION_MS) * MILLI;
-        let others: Vec<usize> = candidates.iter().copied().filter(|client| *client != holder).collect();
+        let other_candidates: Vec<usize> = candidates.iter().copied().filter(|client| *client != holder).collect();
         election.holder = None;
-        election.informed.clear();
+        election.informed_clients.clear();
         if should_crash {
             ctx.pool.disconnect(holder);
         } else {
             ctx.pool.send(holder, Request::Delete(&election.key), TAG_RESIGN);
         }
-        let (next_holder, known_at) = election.wait_for_leader(&mut ctx, &others)?;
+        let (next_holder, last_informed_at) = election.wait_for_leader(&mut ctx, &other_candidates)?;
         if should_crash {
-            crash_times.push(known_at - start);
-            expiry_delays.push(known_at.saturating_sub(expires_at));
+            crash_times.push(last_informed_at - start);
+            expiry_delays.push(last_informed_at.saturating_sub(expires_at));
             ctx.pool.reset_session(holder);
             ctx.wait_until_ready(holder)?;
-            ctx.open_sessions(holder, 1)?;
+            ctx.open_sessions(holder..holder + 1)?;
         } else {
-            record(&mut latency, known_at - start);
-            resign_times.push(known_at - start);
+            record(&mut latency, last_informed_at - start);
+            resign_times.push(last_informed_at - start);
         }
         // The former holder becomes a candidate again.
         ctx.pool.send(holder, Request::Acquire(&election.key), TAG_ACQUIRE);
         election.wait_for_leader(&mut ctx, &candidates)?;
         holder = next_holder;
     }
-    let mut metrics = Map::new();
-    meter.stop(plan, clock, (resign_times.len() + crash_times.len()) as u64, &mut metrics);
+    let mut metrics = meter.stop((resign_times.len() + crash_times.len()) as u64);
     metrics.insert("elections".into(), (resign_times.len() + crash_times.len()).into());
     metrics.insert("resigned_ms".into(), millis(median(&mut resign_times)));
     if !crash_times.is_empty() {

@@ -1,8 +1,6 @@
 //! Disconnects half of all clients without closing their sessions. Measures when their ephemeral keys are deleted, and the impact
 //! on other clients.
 
-use serde_json::Map;
-
 use super::background::BackgroundWriter;
 use super::{JobContext, JobResult, UsageMeter, millis};
 use crate::clock::{MILLI, SECOND};
@@ -22,57 +20,58 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let clock = ctx.clock;
     let writer = ctx.connect_clients(2)?;
     let counting_client = writer + 1;
-    let root = format!("{}/expire", ctx.create_root(writer)?);
+    let root = format!("{}/expire", ctx.create_root()?);
     ctx.call(writer, Request::Create { key: &root, ephemeral: false }, "create the parent key")?;
     let first_client = ctx.connect_clients(plan.conns)?;
     create_ephemerals(&mut ctx, first_client, &root)?;
 
-    let disconnected: Vec<usize> =
+    let disconnected_clients: Vec<usize> =
         (first_client..first_client + plan.conns).filter(|client| (client - first_client) % 2 == 0).collect();
-    let surviving_keys = ((plan.conns - disconnected.len()) * EPHEMERALS_PER_SESSION) as i64;
+    let surviving_keys = ((plan.conns - disconnected_clients.len()) * EPHEMERALS_PER_SESSION) as i64;
     let session_timeout = u64::from(SESSION_MS) * MILLI;
-    let (first_expiry, last_expiry) = disconnected.iter().fold((u64::MAX, 0), |(low, high), &client| {
+    let (first_expiry, last_expiry) = disconnected_clients.iter().fold((u64::MAX, 0), |(low, high), &client| {
         let expiry = ctx.pool.last_send(client) + session_timeout;
         (low.min(expiry), high.max(expiry))
     });
-    disconnected.iter().for_each(|&client| ctx.pool.disconnect(client));
+    disconnected_clients.iter().for_each(|&client| ctx.pool.disconnect(client));
     let meter = UsageMeter::start(plan, clock);
     let start = clock.now();
     let deadline = last_expiry + 60 * SECOND;
     let mut background = BackgroundWriter::new(writer, &root, start);
-    let (mut next_count, mut counting) = (start, false);
-    let (mut first_deleted_at, mut all_deleted_at, mut remaining) = (0, 0, i64::MAX);
+    let (mut next_count, mut is_counting) = (start, false);
+    let (mut first_deleted_at, mut all_deleted_at, mut remaining_keys) = (0, 0, i64::MAX);
     let total = (plan.conns * EPHEMERALS_PER_SESSION) as i64;
     while all_deleted_at == 0 && clock.now() < deadline {
         let now = clock.now();
         let next_write = background.send_due(&mut ctx.pool, now);
-        if !counting && next_count <= now {
+        if !is_counting && next_count <= now {
             ctx.pool.send(counting_client, Request::Count(&root), TAG_COUNT);
-            (counting, next_count) = (true, now + COUNT_INTERVAL);
+            is_counting = true;
+            next_count = now + COUNT_INTERVAL;
         }
-        ctx.pool.turn(next_write.min(next_count.max(now + MILLI)), &mut ctx.events).map_err(super::local_error)?;
-        for received in std::mem::take(&mut ctx.events) {
-            match received.event {
+        for client_event in ctx.poll(next_write.min(next_count.max(now + MILLI)))? {
+            match client_event.event {
                 Event::Done { tag: TAG_COUNT, value, .. } => {
-                    (counting, remaining) = (false, value);
-                    if remaining < total && first_deleted_at == 0 {
-                        first_deleted_at = received.time;
+                    is_counting = false;
+                    remaining_keys = value;
+                    if remaining_keys < total && first_deleted_at == 0 {
+                        first_deleted_at = client_event.time;
                     }
-                    if remaining <= surviving_keys {
-                        all_deleted_at = received.time;
+                    if remaining_keys <= surviving_keys {
+                        all_deleted_at = client_event.time;
                     }
                 }
                 Event::Disconnected => return Err(RunError::Prepare(ctx.pool.take_error())),
-                _ => drop(background.on_event(&received)),
+                _ => background.on_event(&client_event),
             }
         }
     }
     background.drain(&mut ctx);
-    let mut metrics = Map::new();
-    meter.stop(plan, clock, (disconnected.len() * EPHEMERALS_PER_SESSION) as u64, &mut metrics);
+    let mut metrics = meter.stop((disconnected_clients.len() * EPHEMERALS_PER_SESSION) as u64);
     let mut problems = Vec::new();
     if all_deleted_at == 0 {
-        problems.push(format!("{} ephemeral znodes of disconnected sessions still exist", remaining - surviving_keys));
+        problems
+            .push(format!("{} ephemeral znodes of disconnected sessions still exist", remaining_keys - surviving_keys));
     } else {
         metrics.insert("gone_after_due_ms".into(), millis(all_deleted_at.saturating_sub(last_expiry)));
         metrics.insert("all_gone_ms".into(), millis(all_deleted_at - start));
@@ -93,29 +92,26 @@ fn create_ephemerals<T: ClientProtocol>(
 ) -> Result<(), RunError> {
     let count = ctx.plan.conns;
     // Each client creates one key at a time, so that no server reaches its limit of outstanding requests.
-    let mut created = vec![0; count];
+    let mut created_counts = vec![0; count];
     let create = |pool: &mut crate::load::pool::ClientPool<T>, client: usize, index: usize| {
         let key = format!("{root}/e-{}-{index}", client - first_client);
         pool.send(client, Request::Create { key: &key, ephemeral: true }, TAG_CREATE);
     };
     (first_client..first_client + count).for_each(|client| create(&mut ctx.pool, client, 0));
-    let mut pending = count * EPHEMERALS_PER_SESSION;
+    let mut remaining_creates = count * EPHEMERALS_PER_SESSION;
     let deadline = ctx.clock.now() + CREATE_TIMEOUT;
-    let result = ctx.run_until(deadline, |pool, received| match received.event {
+    let result = ctx.run_until(deadline, |pool, client_event| match client_event.event {
         Event::Done { tag: TAG_CREATE, code: 0, .. } => {
-            let index = &mut created[received.client - first_client];
+            let index = &mut created_counts[client_event.client - first_client];
             *index += 1;
             if *index < EPHEMERALS_PER_SESSION {
-                create(pool, received.client, *index);
+                create(pool, client_event.client, *index);
             }
-            pending -= 1;
-            Ok(pending == 0)
+            remaining_creates -= 1;
+            Ok(remaining_creates == 0)
         }
         Event::Done { tag: TAG_CREATE, .. } | Event::Disconnected => Err(()),
         _ => Ok(false),
     });
-    result.map_err(|error| {
-        let error = error.unwrap_or("timed out".into());
-        RunError::Prepare(format!("{pending} ephemerals could not be created: {error}"))
-    })
+    result.map_err(|error| RunError::Prepare(format!("{remaining_creates} ephemerals could not be created: {error}")))
 }

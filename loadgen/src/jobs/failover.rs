@@ -33,6 +33,11 @@ struct Watcher {
 }
 
 impl Watcher {
+    /// Counts the acknowledged writes that this watcher has not been notified of.
+    fn missed_events(&self, acked_keys: &HashSet<u64>) -> usize {
+        acked_keys.difference(&self.seen_keys).count()
+    }
+
     fn resume_watch<T: ClientProtocol>(&self, pool: &mut ClientPool<T>, client: usize, prefix: &str) {
         // Resume after the newest revision seen, which is initially the revision at which the watch was created.
         let revision = if self.revision > 0 { self.revision + 1 } else { 0 };
@@ -44,7 +49,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
     let clock = ctx.clock;
     let (writer, servers) = (ctx.connect_clients(1)?, plan.servers.clone());
-    let prefix = format!("{}/failover-{}", ctx.create_root(writer)?, unique_run_id());
+    let prefix = format!("{}/failover-{}", ctx.create_root()?, unique_run_id());
     let mut watchers: Vec<Watcher> = servers.iter().map(|_| Watcher::default()).collect();
     let first_watcher = ctx.connect_clients(servers.len())?;
     for (index, watcher) in watchers.iter_mut().enumerate() {
@@ -65,43 +70,40 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let start = clock.now();
     let window_end = start + plan.secs * SECOND;
     // For each lease: when its outstanding renewal was sent, and when its last acknowledged renewal expires.
-    let mut renewal_sent = vec![None; count];
+    let mut renewal_sent_at = vec![None; count];
     let mut valid_until = vec![start; count];
-    let (mut written, mut renewals) = (0, 0);
-    let mut acked = HashSet::new();
+    let (mut write_count, mut renewals) = (0, 0);
+    let mut acked_keys = HashSet::new();
     let (mut early_expiries, mut redials, mut latency) = (0u64, 0u64, histogram());
-    let all_delivered = |watchers: &[Watcher], acked: &HashSet<u64>| {
-        watchers.iter().all(|watcher| acked.iter().all(|key_number| watcher.seen_keys.contains(key_number)))
-    };
     loop {
         let now = clock.now();
-        if now > window_end + DRAIN_TIMEOUT || now > window_end + SECOND && all_delivered(&watchers, &acked) {
+        let is_drained = || watchers.iter().all(|watcher| acked_keys.is_subset(&watcher.seen_keys));
+        if now > window_end + DRAIN_TIMEOUT || now > window_end + SECOND && is_drained() {
             break;
         }
-        while now < window_end && start + written * WRITE_INTERVAL <= now {
-            let key = format!("{prefix}/{:010}", FIRST_WRITE_KEY + written);
-            ctx.pool.send(writer, Request::Put(&key), FIRST_WRITE_KEY as u32 + written as u32);
-            written += 1;
+        while now < window_end && start + write_count * WRITE_INTERVAL <= now {
+            let key = format!("{prefix}/{:010}", FIRST_WRITE_KEY + write_count);
+            ctx.pool.send(writer, Request::Put(&key), FIRST_WRITE_KEY as u32 + write_count as u32);
+            write_count += 1;
         }
         while start + renewals * RENEW_INTERVAL / count as u64 <= now {
             let index = renewals as usize % count;
-            renewal_sent[index] = renewal_sent[index].or(Some(now));
+            renewal_sent_at[index] = renewal_sent_at[index].or(Some(now));
             leases.renew(&mut ctx.pool, index);
             renewals += 1;
         }
-        ctx.pool.turn(now + MILLI, &mut ctx.events).map_err(super::local_error)?;
-        for received in std::mem::take(&mut ctx.events) {
-            let watcher = received.client.checked_sub(first_watcher).filter(|index| *index < watchers.len());
-            match received.event {
+        for client_event in ctx.poll(now + MILLI)? {
+            let watcher = client_event.client.checked_sub(first_watcher).filter(|index| *index < watchers.len());
+            match client_event.event {
                 Event::Disconnected => {
-                    let current_server = ctx.pool.server(received.client);
+                    let current_server = ctx.pool.server(client_event.client);
                     let index = servers.iter().position(|server| *server == current_server).unwrap_or(0);
                     redials += 1;
-                    ctx.pool.redial(received.client, servers[(index + 1) % servers.len()]);
+                    ctx.pool.redial(client_event.client, servers[(index + 1) % servers.len()]);
                 }
                 Event::Ready => {
                     if let Some(index) = watcher {
-                        watchers[index].resume_watch(&mut ctx.pool, received.client, &prefix);
+                        watchers[index].resume_watch(&mut ctx.pool, client_event.client, &prefix);
                     }
                 }
                 Event::KeyChanged { key_number, revision, is_deleted } => {
@@ -111,19 +113,21 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
                     watcher.revision = revision.max(watcher.revision);
                     if is_deleted {
                         let expiry = valid_until.get(key_number as usize).copied().unwrap_or(0);
-                        early_expiries += u64::from(received.time < expiry);
+                        early_expiries += u64::from(client_event.time < expiry);
                     } else if !watcher.seen_keys.insert(key_number) {
                         watcher.duplicates += 1;
                     } else if let Some(index) = key_number.checked_sub(FIRST_WRITE_KEY) {
-                        record(&mut latency, received.time.saturating_sub(start + index * WRITE_INTERVAL));
+                        record(&mut latency, client_event.time.saturating_sub(start + index * WRITE_INTERVAL));
                     }
                 }
-                Event::Done { tag, code: 0, .. } if u64::from(tag) >= FIRST_WRITE_KEY && received.client == writer => {
-                    acked.insert(u64::from(tag));
+                Event::Done { tag, code: 0, .. }
+                    if u64::from(tag) >= FIRST_WRITE_KEY && client_event.client == writer =>
+                {
+                    acked_keys.insert(u64::from(tag));
                 }
                 event => {
                     if let Some((index, true)) = leases.parse_renewal(event)
-                        && let Some(sent_at) = renewal_sent[index].take()
+                        && let Some(sent_at) = renewal_sent_at[index].take()
                     {
                         valid_until[index] = sent_at + TTL_S * SECOND;
                     }
@@ -131,21 +135,15 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
             }
         }
     }
-    let missed: usize = watchers
-        .iter()
-        .map(|watcher| acked.iter().filter(|key_number| !watcher.seen_keys.contains(key_number)).count())
-        .sum();
+    let missed_count: usize = watchers.iter().map(|watcher| watcher.missed_events(&acked_keys)).sum();
     let duplicates: u64 = watchers.iter().map(|watcher| watcher.duplicates).sum();
     let mut metrics = Map::new();
-    metrics.insert("acknowledged".into(), acked.len().into());
-    metrics.insert("missed_events".into(), missed.into());
+    metrics.insert("acknowledged".into(), acked_keys.len().into());
+    metrics.insert("missed_events".into(), missed_count.into());
     metrics.insert("repeated_events".into(), duplicates.into());
     metrics.insert("leases_ended_early".into(), early_expiries.into());
     metrics.insert("redials".into(), redials.into());
-    metrics.insert("errors".into(), (missed as u64 + duplicates + early_expiries).into());
-    let mut problems = Vec::new();
-    if acked.is_empty() {
-        problems.push("no write was acknowledged".into());
-    }
+    metrics.insert("errors".into(), (missed_count as u64 + duplicates + early_expiries).into());
+    let problems = Vec::from_iter(acked_keys.is_empty().then(|| "no write was acknowledged".into()));
     Ok(JobResult { metrics, latency, problems })
 }

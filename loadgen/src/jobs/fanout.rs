@@ -11,6 +11,7 @@ use crate::load::error::RunError;
 use crate::load::pool::{ClientProtocol, Event, Request};
 use crate::load::record::{histogram, record};
 use crate::plan::Plan;
+use crate::results::output::round;
 
 const WATCH_TIMEOUT: u64 = 60 * SECOND;
 /// The pause between setting the watches and the write. It lets the watches reach the server, because Consul does not acknowledge
@@ -21,7 +22,7 @@ const NOTIFICATION_TIMEOUT: u64 = 20 * SECOND;
 pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
     let writer = ctx.connect_clients(1)?;
-    let key = format!("{}/fanout", ctx.create_root(writer)?);
+    let key = format!("{}/fanout", ctx.create_root()?);
     ctx.call(writer, Request::Create { key: &key, ephemeral: false }, "create the key")?;
     measure_fanout(&mut ctx, writer, Request::Watch(&key), |_| Request::Put(&key))
 }
@@ -39,52 +40,54 @@ pub(super) fn measure_fanout<'a, T: ClientProtocol>(
     let connect_ns = ctx.clock.now() - start;
 
     let mut latency = histogram();
-    let (mut fanout_times, mut lost, mut events) = (Vec::new(), 0u64, 0u64);
+    let (mut fanout_times, mut lost_notifications, mut events) = (Vec::new(), 0u64, 0u64);
     let mut metrics = Map::new();
-    let mut cpu = (0.0, 0.0);
+    let (mut server_cpu_us, mut client_cpu_us) = (0.0, 0.0);
     // At most two rounds are warm-up.
     let rounds = plan.warmup.min(2) + plan.secs;
-    for round in 0..rounds {
-        if round == 0 || T::ONE_SHOT {
+    for round_index in 0..rounds {
+        if round_index == 0 || T::ONE_SHOT {
             set_watches(ctx, first_watcher, watch)?;
         }
         ctx.pause(SETTLE_TIME);
-        if round == 0 && !plan.pids.is_empty() {
-            metrics.insert("watches_mb".into(), crate::results::output::round(memory_mb(plan) - memory_before));
+        if round_index == 0 && !plan.pids.is_empty() {
+            metrics.insert("watches_mb".into(), round(memory_mb(plan) - memory_before));
         }
-        let is_measured = round >= plan.warmup.min(2);
+        let is_measured = round_index >= plan.warmup.min(2);
         let meter = UsageMeter::start(plan, ctx.clock);
         let write_time = ctx.clock.now();
-        let notifications = write_and_wait(ctx, writer, change(round), write_time, is_measured.then_some(&mut latency));
+        let notifications =
+            write_and_wait(ctx, writer, change(round_index), write_time, is_measured.then_some(&mut latency));
         if is_measured {
-            let mut costs = Map::new();
-            meter.stop(plan, ctx.clock, notifications.count, &mut costs);
+            let costs = meter.stop(notifications.count);
             let cost_of = |name: &str| costs.get(name).and_then(|cost| cost.as_f64()).unwrap_or(0.0);
-            cpu.0 += cost_of("server_cpu_us_per_op") * notifications.count as f64;
-            cpu.1 += cost_of("client_cpu_us_per_op") * notifications.count as f64;
+            server_cpu_us += cost_of("server_cpu_us_per_op") * notifications.count as f64;
+            client_cpu_us += cost_of("client_cpu_us_per_op") * notifications.count as f64;
             metrics.extend(costs);
             fanout_times.push(notifications.last_at - write_time);
-            lost += plan.clients() as u64 - notifications.count;
+            lost_notifications += plan.clients() as u64 - notifications.count;
             events += notifications.count;
         }
-        let next_round = write_time + SECOND;
-        let now = ctx.clock.now();
-        ctx.pause(next_round.saturating_sub(now));
+        ctx.pause((write_time + SECOND).saturating_sub(ctx.clock.now()));
     }
     metrics.remove("server_cpu_percent");
     if events > 0 && !plan.pids.is_empty() {
-        metrics.insert("server_cpu_us_per_op".into(), crate::results::output::round(cpu.0 / events as f64));
+        metrics.insert("server_cpu_us_per_op".into(), round(server_cpu_us / events as f64));
     }
     if events > 0 {
-        metrics.insert("client_cpu_us_per_op".into(), crate::results::output::round(cpu.1 / events as f64));
+        metrics.insert("client_cpu_us_per_op".into(), round(client_cpu_us / events as f64));
     }
     metrics.insert("last_ms".into(), millis(median(&mut fanout_times)));
     metrics.insert("last_ms_best".into(), millis(fanout_times.first().copied().unwrap_or(0)));
     metrics.insert("last_ms_worst".into(), millis(fanout_times.last().copied().unwrap_or(0)));
     metrics.insert("writes".into(), fanout_times.len().into());
     metrics.insert("connect_ms".into(), millis(connect_ns));
-    metrics.insert("errors".into(), lost.into());
-    let problems = if lost > 0 { vec![format!("{lost} notifications did not arrive")] } else { Vec::new() };
+    metrics.insert("errors".into(), lost_notifications.into());
+    let problems = if lost_notifications > 0 {
+        vec![format!("{lost_notifications} notifications did not arrive")]
+    } else {
+        Vec::new()
+    };
     Ok(JobResult { metrics, latency, problems })
 }
 
@@ -94,27 +97,14 @@ pub(super) fn memory_mb(plan: &Plan) -> f64 {
     usages.map(|usage| usage.rss_kb as f64 / 1024.0).sum()
 }
 
-fn set_watches<T: ClientProtocol>(
+/// Sets one watch for each logical client. The connections, which begin at `first_client`, share the watches evenly.
+pub(super) fn set_watches<T: ClientProtocol>(
     ctx: &mut JobContext<'_, T>,
     first_client: usize,
     watch: Request<'_>,
 ) -> Result<(), RunError> {
-    let (conns, mut pending) = (ctx.plan.conns, ctx.plan.clients());
-    for index in 0..pending {
-        ctx.pool.send(first_client + index % conns, watch, 1);
-    }
-    let deadline = ctx.clock.now() + WATCH_TIMEOUT;
-    let result = ctx.run_until(deadline, |_, received| match received.event {
-        Event::Done { tag: 1, code: 0, .. } => {
-            pending -= 1;
-            Ok(pending == 0)
-        }
-        Event::Done { tag: 1, .. } | Event::Disconnected => Err(()),
-        _ => Ok(false),
-    });
-    result.map_err(|error| {
-        RunError::Prepare(format!("{pending} watches could not be set: {}", error.unwrap_or("no response".into())))
-    })
+    let clients = (first_client..first_client + ctx.plan.conns).cycle().take(ctx.plan.clients());
+    ctx.send_all(clients, watch, WATCH_TIMEOUT, "watches could not be set")
 }
 
 struct Notifications {
@@ -129,19 +119,19 @@ fn write_and_wait<T: ClientProtocol>(
     write_time: u64,
     mut latency: Option<&mut Histogram<u64>>,
 ) -> Notifications {
-    let expected = ctx.plan.clients() as u64;
+    let expected_count = ctx.plan.clients() as u64;
     ctx.pool.send(writer, change, 2);
     let mut notifications = Notifications { count: 0, last_at: write_time };
     // Ignore a timeout: the caller counts the watchers that were not notified in time.
-    let _ = ctx.run_until(write_time + NOTIFICATION_TIMEOUT, |_, received| {
-        if received.event == Event::WatchFired {
+    let _ = ctx.run_until(write_time + NOTIFICATION_TIMEOUT, |_, client_event| {
+        if client_event.event == Event::WatchFired {
             notifications.count += 1;
-            notifications.last_at = received.time;
+            notifications.last_at = client_event.time;
             if let Some(latency) = latency.as_deref_mut() {
-                record(latency, received.time - write_time);
+                record(latency, client_event.time - write_time);
             }
         }
-        Ok(notifications.count == expected)
+        Ok(notifications.count == expected_count)
     });
     notifications
 }

@@ -1,14 +1,11 @@
 //! Jobs that register service instances in Consul's catalog and watch the health of a service.
 
-use serde_json::Map;
-
 use super::fanout::{measure_fanout, memory_mb};
 use super::{JobContext, JobResult, SESSION_MS, UsageMeter};
 use crate::clock::{SECOND, unique_run_id};
 use crate::load::error::RunError;
 use crate::load::pool::consul::ConsulRequest;
 use crate::load::pool::{ClientPool, ClientProtocol, Request};
-use crate::load::record::histogram;
 use crate::plan::Plan;
 use crate::results::output::round;
 
@@ -16,10 +13,10 @@ use crate::results::output::round;
 const INSTANCES: usize = 10;
 /// The check TTL. It is longer than any run, so an instance fails only when it reports a failure.
 const TTL_S: u64 = 3600;
-/// Connections that fill the catalog, and the requests in flight on each.
+/// The number of connections that fill the catalog. Each has `IN_FLIGHT` outstanding requests.
 const PRELOAD_CLIENTS: usize = 50;
 const IN_FLIGHT: usize = 4;
-/// Matches Consul's own benchmark, which ran 172,000 instances on 10,000 nodes.
+/// This ratio matches Consul's own benchmark, which ran 172,000 instances on 10,000 nodes.
 const INSTANCES_PER_NODE: usize = 17;
 
 /// Measures the fan-out latency while one of ten instances alternately fails and recovers.
@@ -51,13 +48,8 @@ pub fn run_deregistrations<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, 
         let join = ConsulRequest::CatalogRegister { node: &node, service: &service, id: &id, checks: 1 };
         pool.send(client, Request::Consul(join), tag);
     };
-    ctx.run_batch_with_retries(
-        agent..agent + PRELOAD_CLIENTS,
-        other_instances,
-        IN_FLIGHT,
-        fill,
-        "instances could not be registered",
-    )?;
+    let clients = agent..agent + PRELOAD_CLIENTS;
+    ctx.run_batch_with_retries(clients, other_instances, IN_FLIGHT, fill, "instances could not be registered")?;
     let service = format!("loadgen-{}", unique_run_id());
     let nodes: Vec<String> = (0..INSTANCES).map(|index| format!("{service}-{index}")).collect();
     let join = |node| Request::Consul(ConsulRequest::CatalogRegister { node, service: &service, id: node, checks: 1 });
@@ -74,25 +66,23 @@ pub fn run_deregistrations<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, 
 
 /// Measures the time and memory needed to register services with three checks each.
 pub fn run_registrations<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
-    let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
-    let first_client = ctx.connect_clients(plan.conns)?;
-    let (meter, mut latency) = (UsageMeter::start(plan, ctx.clock), histogram());
+    let mut ctx = JobContext::<T>::connect(plan, SESSION_MS)?;
+    let meter = UsageMeter::start(plan, ctx.clock);
     let join = |pool: &mut ClientPool<T>, client, index: usize| {
         let (node, name) = (format!("loadgen-host-{}", index / 10), format!("loadgen-service-{index}"));
         let join = ConsulRequest::CatalogRegister { node: &node, service: &name, id: &name, checks: 3 };
         pool.send(client, Request::Consul(join), index as u32);
     };
     let start = ctx.clock.now();
-    let result = ctx.run_batch(first_client..first_client + plan.conns, plan.clients(), 1, join, &mut latency)?;
-    let (secs, failed) = ((ctx.clock.now() - start) as f64 / 1e9, result.failed.len());
-    let mut metrics = Map::new();
-    meter.stop(plan, ctx.clock, (plan.clients() - failed) as u64, &mut metrics);
-    metrics.insert("ops_per_s".into(), round((plan.clients() - failed) as f64 / secs));
-    metrics.insert("errors".into(), failed.into());
+    let result = ctx.run_batch(0..plan.conns, plan.clients(), 1, join)?;
+    let (secs, failures) = ((ctx.clock.now() - start) as f64 / 1e9, result.failed_indexes.len());
+    let mut metrics = meter.stop((plan.clients() - failures) as u64);
+    metrics.insert("ops_per_s".into(), round((plan.clients() - failures) as f64 / secs));
+    metrics.insert("errors".into(), failures.into());
     ctx.pause(SECOND);
     if !plan.pids.is_empty() {
         metrics.insert("rss_mb_per_node".into(), round(memory_mb(plan) / plan.pids.len() as f64));
     }
-    let problems = if failed > 0 { vec![format!("{failed} services were rejected")] } else { Vec::new() };
-    Ok(JobResult { metrics, latency, problems })
+    let problems = if failures > 0 { vec![format!("{failures} services were rejected")] } else { Vec::new() };
+    Ok(JobResult { metrics, latency: result.latency, problems })
 }

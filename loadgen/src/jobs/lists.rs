@@ -1,13 +1,13 @@
 //! Models restarting Kubernetes API servers. A client lists all objects once a second, alternating between streaming and
 //! pagination. A second client requests all objects but never reads the response.
 
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use super::{JobContext, JobResult, SESSION_MS, UsageMeter};
 use crate::clock::SECOND;
 use crate::load::error::RunError;
 use crate::load::pool::etcd::requests::EtcdRequest;
-use crate::load::pool::{ClientPool, ClientProtocol, Event, Request};
+use crate::load::pool::{ClientProtocol, Event, Request};
 use crate::load::record::{histogram, record};
 use crate::plan::Plan;
 use crate::plan::workload::Scale;
@@ -16,23 +16,18 @@ use crate::results::output::{histogram_json, round};
 /// The number of objects at full scale. Other scales use a hundredth, because all objects must be written first.
 const OBJECTS: u64 = 100_000;
 const PAGE_SIZE: u32 = 500;
-/// Creates in flight on each connection. This many fit into its initial flow-control window.
+/// The number of creates in flight on each connection. They must fit into the connection's initial flow-control window.
 const IN_FLIGHT: usize = 16;
 const TAG_STALLED: u32 = 1;
 
 pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
-    let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
+    let mut ctx = JobContext::<T>::connect(plan, SESSION_MS)?;
     let clock = ctx.clock;
-    let first_client = ctx.connect_clients(plan.conns)?;
-    let prefix = format!("{}/registry/pods", ctx.create_root(first_client)?);
+    let prefix = format!("{}/registry/pods", ctx.create_root()?);
     let objects = if plan.scale == Some(Scale::Full) { OBJECTS } else { OBJECTS / 100 };
     let key = |index: u64| format!("{prefix}/ns-{:02}/pod-{index:08}", index * 10 / objects);
     if plan.preload {
-        let create = |pool: &mut ClientPool<T>, client, index: usize, tag| {
-            pool.send(client, Request::Create { key: &key(index as u64), ephemeral: false }, tag);
-        };
-        let clients = first_client..first_client + plan.conns;
-        ctx.run_batch_with_retries(clients, objects as usize, IN_FLIGHT, create, "objects could not be created")?;
+        ctx.create_keys(objects as usize, IN_FLIGHT, |index| key(index as u64))?;
     }
     let stalled_client = ctx.connect_clients(1)?;
     ctx.pool.send(stalled_client, Request::Etcd(EtcdRequest::ListStream(&prefix)), TAG_STALLED);
@@ -45,18 +40,18 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let mut was_disconnected = false;
     for index in 0..plan.secs {
         let due_time = start + index * SECOND;
-        let _ = ctx.run_until(due_time.max(clock.now()), |_, received| {
-            was_disconnected |= received.client == stalled_client && received.event == Event::Disconnected;
+        let _ = ctx.run_until(due_time.max(clock.now()), |_, client_event| {
+            was_disconnected |= client_event.client == stalled_client && client_event.event == Event::Disconnected;
             Ok(false)
         });
         let records = if index % 2 == 0 {
-            ctx.query_number(first_client, Request::Etcd(EtcdRequest::ListStream(&prefix)))? as u64
+            ctx.query_number(0, Request::Etcd(EtcdRequest::ListStream(&prefix)))? as u64
         } else {
             let mut records = 0;
             loop {
                 let (start, is_first) = (key(records), records == 0);
                 let page = EtcdRequest::ListPage { prefix: &prefix, start: &start, limit: PAGE_SIZE, is_first };
-                let page_len = ctx.query_number(first_client, Request::Etcd(page))? as u64;
+                let page_len = ctx.query_number(0, Request::Etcd(page))? as u64;
                 records += page_len;
                 if page_len < u64::from(PAGE_SIZE) || records >= objects {
                     break records;
@@ -67,8 +62,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
         lists += u64::from(records == objects);
         errors += u64::from(records != objects);
     }
-    let mut metrics = Map::new();
-    meter.stop(plan, clock, lists, &mut metrics);
+    let mut metrics = meter.stop(lists);
     let mut latency = histogram();
     for (name, mode_latency) in &latencies {
         latency.add(mode_latency).expect("same bounds");

@@ -1,10 +1,9 @@
 //! Lock contention jobs. In the chain variant, each contender watches its predecessor's key, so a release wakes one contender. In
 //! the herd variant, all contenders watch the same key, so a release wakes them all.
 
-use serde_json::Map;
-
-use super::{JobContext, JobResult, SESSION_MS, UsageMeter};
-use crate::clock::{SECOND, unique_run_id};
+use super::context::{WaitError, connection_problems};
+use super::{JobContext, JobResult, SESSION_MS, Window};
+use crate::clock::unique_run_id;
 use crate::load::error::RunError;
 use crate::load::pool::{ClientEvent, ClientProtocol, Event, LOCK_HELD, Request, WATCH_KEY_MISSING};
 use crate::load::record::{histogram, record};
@@ -17,59 +16,43 @@ const TAG_RELEASE: u32 = 3;
 const TAG_ACQUIRE: u32 = 4;
 
 /// Statistics of the lock handovers within the measurement window.
-struct HandoverStats {
-    window_start: u64,
-    window_end: u64,
-    handovers: u64,
+struct HandoverStats<'a> {
+    window: Window<'a>,
     requests: u64,
     errors: u64,
+    /// For each handover, the time for which the new holder had waited.
     wait_times: Vec<u64>,
     latency: hdrhistogram::Histogram<u64>,
 }
 
-impl HandoverStats {
-    fn new(window_start: u64, window_end: u64) -> HandoverStats {
-        HandoverStats {
-            window_start,
-            window_end,
-            handovers: 0,
-            requests: 0,
-            errors: 0,
-            wait_times: Vec::new(),
-            latency: histogram(),
+impl HandoverStats<'_> {
+    fn new(window: Window<'_>) -> HandoverStats<'_> {
+        HandoverStats { window, requests: 0, errors: 0, wait_times: Vec::new(), latency: histogram() }
+    }
+
+    /// Discards the requests of the warm-up once it is over.
+    fn advance(&mut self, now: u64) {
+        if self.window.advance(now) {
+            self.requests = 0;
         }
     }
 
     fn on_handover(&mut self, now: u64, released_at: u64, waiting_since: u64) {
-        if (self.window_start..self.window_end).contains(&now) {
-            self.handovers += 1;
+        if self.window.contains(now) {
             record(&mut self.latency, now - released_at);
             self.wait_times.push(now - waiting_since);
         }
     }
 
-    fn into_result(
-        self,
-        plan: &Plan,
-        meter: Option<UsageMeter>,
-        ctx: &JobContext<'_, impl ClientProtocol>,
-        result: Result<(), Option<String>>,
-    ) -> JobResult {
-        let mut metrics = Map::new();
-        if let Some(meter) = &meter {
-            meter.stop(plan, ctx.clock, self.handovers, &mut metrics);
-        }
-        metrics.insert("ops_per_s".into(), round(self.handovers as f64 / plan.secs as f64));
-        metrics.insert("asked_per_handover".into(), round(self.requests as f64 / self.handovers.max(1) as f64));
-        let mean = self.wait_times.iter().sum::<u64>() as f64 / self.wait_times.len().max(1) as f64;
+    fn into_result(self, result: Result<(), WaitError>) -> JobResult {
+        let handovers = self.wait_times.len() as u64;
+        let mut metrics = self.window.finish(handovers, self.errors);
+        metrics.insert("asked_per_handover".into(), round(self.requests as f64 / handovers.max(1) as f64));
+        let mean = self.wait_times.iter().sum::<u64>() as f64 / handovers.max(1) as f64;
         let max_wait = self.wait_times.iter().max().copied().unwrap_or(0) as f64;
         metrics.insert("max_wait_over_mean".into(), round(if mean > 0.0 { max_wait / mean } else { 0.0 }));
-        metrics.insert("errors".into(), self.errors.into());
-        let mut problems = Vec::new();
-        if let Err(Some(error)) = result {
-            problems.push(format!("a contender lost its connection: {error}"));
-        }
-        if self.handovers == 0 {
+        let mut problems = connection_problems(result);
+        if handovers == 0 {
             problems.push("the lock was never handed over".into());
         }
         JobResult { metrics, latency: self.latency, problems }
@@ -110,10 +93,8 @@ enum LockAction {
 impl LockQueue {
     /// Creates a queue of `count` contenders whose sequence numbers begin at `next_sequence`.
     fn new(count: usize, next_sequence: u64, now: u64) -> LockQueue {
-        let contender = Contender { sequence: 0, waiting_since: now, is_watching: false };
-        let contenders = vec![contender; count];
         LockQueue {
-            contenders,
+            contenders: vec![Contender { sequence: 0, waiting_since: now, is_watching: false }; count],
             next_sequence,
             released_sequence: next_sequence - 1,
             releaser: usize::MAX,
@@ -130,8 +111,11 @@ impl LockQueue {
     }
 
     fn release(&mut self, index: usize, now: u64) -> u64 {
-        (self.released_sequence, self.releaser, self.released_at) = (self.contenders[index].sequence, index, now);
-        (self.is_key_deleted, self.late_watcher) = (false, None);
+        self.released_sequence = self.contenders[index].sequence;
+        self.releaser = index;
+        self.released_at = now;
+        self.is_key_deleted = false;
+        self.late_watcher = None;
         self.released_sequence
     }
 
@@ -159,7 +143,7 @@ impl LockQueue {
             // Ignore a stale watch from the contender's previous place in the queue.
             Event::WatchFired if !contender.is_watching => LockAction::Wait,
             Event::WatchFired if is_next && now >= self.released_at => LockAction::Acquire(index),
-            // A server that lags has reported the creation of the key, not its deletion.
+            // A lagging server has reported the creation of the predecessor's key, not its deletion.
             Event::WatchFired => {
                 contender.is_watching = false;
                 LockAction::Watch
@@ -169,40 +153,26 @@ impl LockQueue {
     }
 }
 
-/// Connects the contenders and opens their sessions or leases. Returns the context, the first client's index and the lock's
-/// directory.
-fn connect_contenders<T: ClientProtocol>(plan: &Plan) -> Result<(JobContext<'_, T>, usize, String), RunError> {
-    let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
-    let first_client = ctx.connect_clients(plan.conns)?;
-    let root = ctx.create_root(first_client)?;
-    ctx.open_sessions(first_client, plan.conns)?;
-    Ok((ctx, first_client, root))
-}
-
-/// Returns the start and end of the measurement window, which follows the warm-up, and empty statistics.
-fn measurement_window(ctx: &JobContext<'_, impl ClientProtocol>) -> (u64, u64, HandoverStats) {
-    let window_start = ctx.clock.now() + ctx.plan.warmup * SECOND;
-    let window_end = window_start + ctx.plan.secs * SECOND;
-    (window_start, window_end, HandoverStats::new(window_start, window_end))
+/// Connects the contenders and opens their sessions or leases. Returns the context and the lock's directory.
+fn connect_contenders<T: ClientProtocol>(plan: &Plan) -> Result<(JobContext<'_, T>, String), RunError> {
+    let mut ctx = JobContext::<T>::connect(plan, SESSION_MS)?;
+    let root = ctx.create_root()?;
+    ctx.open_sessions(0..plan.conns)?;
+    Ok((ctx, root))
 }
 
 pub fn run_chain<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
-    let (mut ctx, first_client, root) = connect_contenders::<T>(plan)?;
+    let (mut ctx, root) = connect_contenders::<T>(plan)?;
     let clock = ctx.clock;
     let key = |sequence: u64| format!("{root}/chain-{sequence:010}");
     let mut queue = LockQueue::new(plan.conns, unique_run_id(), clock.now());
     for index in 0..plan.conns {
         let sequence = queue.enqueue(index, clock.now());
-        ctx.pool.send(first_client + index, Request::Create { key: &key(sequence), ephemeral: true }, TAG_ENQUEUE);
+        ctx.pool.send(index, Request::Create { key: &key(sequence), ephemeral: true }, TAG_ENQUEUE);
     }
-    let (window_start, window_end, mut stats) = measurement_window(&ctx);
-    let mut meter = None;
-    let result = ctx.run_until(window_end, |pool, received| {
-        if meter.is_none() && received.time >= window_start {
-            meter = Some(UsageMeter::start(plan, clock));
-            stats.requests = 0;
-        }
-        let ClientEvent { client, event, time } = received;
+    let mut stats = HandoverStats::new(Window::new(plan, clock));
+    let result = ctx.run_until(stats.window.end, |pool, ClientEvent { client, event, time }| {
+        stats.advance(time);
         match event {
             // A failed watch, for example on a missing key, is not an error.
             Event::Done { tag: TAG_WATCH, .. } => {}
@@ -213,17 +183,16 @@ pub fn run_chain<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> 
             Event::Disconnected => return Err(()),
             _ => {}
         }
-        match queue.on_event(client - first_client, event, time) {
+        match queue.on_event(client, event, time) {
             LockAction::Acquire(index) => {
-                let Contender { waiting_since, .. } = queue.contenders[index];
-                stats.on_handover(time, queue.released_at, waiting_since);
-                pool.send(first_client + index, Request::Delete(&key(queue.release(index, clock.now()))), TAG_RELEASE);
+                stats.on_handover(time, queue.released_at, queue.contenders[index].waiting_since);
+                pool.send(index, Request::Delete(&key(queue.release(index, clock.now()))), TAG_RELEASE);
                 let next_key = key(queue.enqueue(index, clock.now()));
-                pool.send(first_client + index, Request::Create { key: &next_key, ephemeral: true }, TAG_ENQUEUE);
+                pool.send(index, Request::Create { key: &next_key, ephemeral: true }, TAG_ENQUEUE);
                 stats.requests += 3;
             }
             LockAction::Watch => {
-                let predecessor = queue.contenders[client - first_client].sequence - 1;
+                let predecessor = queue.contenders[client].sequence - 1;
                 pool.send(client, Request::WatchOnce(&key(predecessor)), TAG_WATCH);
                 stats.requests += u64::from(!matches!(event, Event::Done { tag: TAG_ENQUEUE, .. }));
             }
@@ -231,38 +200,33 @@ pub fn run_chain<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> 
         }
         Ok(false)
     });
-    Ok(stats.into_result(plan, meter, &ctx, result))
+    Ok(stats.into_result(result))
 }
 
 pub fn run_herd<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
-    let (mut ctx, first_client, root) = connect_contenders::<T>(plan)?;
+    let (mut ctx, root) = connect_contenders::<T>(plan)?;
     let key = format!("{root}/herd-{}", unique_run_id());
     let clock = ctx.clock;
-    let (window_start, window_end, mut stats) = measurement_window(&ctx);
-    let mut meter = None;
+    let mut stats = HandoverStats::new(Window::new(plan, clock));
     let (mut holder, mut released_at) = (None, clock.now());
-    let mut watching = vec![false; plan.conns];
+    let mut is_watching = vec![false; plan.conns];
     let mut waiting_since = vec![clock.now(); plan.conns];
-    for client in first_client..first_client + plan.conns {
+    for client in 0..plan.conns {
         ctx.pool.send(client, Request::Acquire(&key), TAG_ACQUIRE);
     }
-    let result = ctx.run_until(window_end, |pool, received| {
-        if meter.is_none() && received.time >= window_start {
-            meter = Some(UsageMeter::start(plan, clock));
-            stats.requests = 0;
-        }
-        let ClientEvent { client, event, time } = received;
+    let result = ctx.run_until(stats.window.end, |pool, ClientEvent { client, event, time }| {
+        stats.advance(time);
         match event {
             Event::Done { tag: TAG_ACQUIRE, code: 0, .. } => {
                 holder = Some(client);
-                stats.on_handover(time, released_at, waiting_since[client - first_client]);
-                waiting_since[client - first_client] = time;
+                stats.on_handover(time, released_at, waiting_since[client]);
+                waiting_since[client] = time;
             }
             Event::Done { tag: TAG_ACQUIRE, code: LOCK_HELD, .. } => {
                 stats.requests += 1;
                 pool.send(client, Request::WatchOnce(&key), TAG_WATCH);
             }
-            Event::Done { tag: TAG_WATCH, code: 0, .. } => watching[client - first_client] = true,
+            Event::Done { tag: TAG_WATCH, code: 0, .. } => is_watching[client] = true,
             // The holder released the lock between the attempt and the watch.
             Event::Done { tag: TAG_WATCH, .. } => {
                 stats.requests += 1;
@@ -270,7 +234,7 @@ pub fn run_herd<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
             }
             Event::WatchFired => {
                 stats.requests += 1;
-                watching[client - first_client] = false;
+                is_watching[client] = false;
                 pool.send(client, Request::Acquire(&key), TAG_ACQUIRE);
             }
             Event::Done { code, .. } => stats.errors += u64::from(code != 0),
@@ -279,17 +243,18 @@ pub fn run_herd<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
         }
         // Release the lock only when all other contenders are watching, so that every release wakes the same number of them.
         if let Some(client) = holder
-            && watching.iter().filter(|watching| **watching).count() + 1 == plan.conns
+            && is_watching.iter().filter(|is_watching| **is_watching).count() + 1 == plan.conns
         {
-            (holder, released_at) = (None, clock.now());
-            watching.fill(false);
+            holder = None;
+            released_at = clock.now();
+            is_watching.fill(false);
             stats.requests += 2;
             pool.send(client, Request::Delete(&key), TAG_RELEASE);
             pool.send(client, Request::Acquire(&key), TAG_ACQUIRE);
         }
         Ok(false)
     });
-    Ok(stats.into_result(plan, meter, &ctx, result))
+    Ok(stats.into_result(result))
 }
 
 #[cfg(test)]
@@ -321,11 +286,7 @@ mod tests {
         assert_eq!(queue.on_event(1, Event::WatchFired, 20), LockAction::Acquire(1));
         queue.release(1, 21);
         queue.enqueue(1, 21);
-        assert_eq!(
-            queue.on_event(0, done(TAG_RELEASE), 22),
-            LockAction::Wait,
-            "the next contender has already been notified"
-        );
+        assert_eq!(queue.on_event(0, done(TAG_RELEASE), 22), LockAction::Wait, "contender 1 was already notified");
         assert_eq!(queue.on_event(0, done(TAG_ENQUEUE), 22), LockAction::Watch);
         assert_eq!(queue.on_event(2, Event::WatchFired, 30), LockAction::Acquire(2));
     }
@@ -362,10 +323,6 @@ mod tests {
         queue.release(1, 15);
         queue.enqueue(1, 15);
         assert_eq!(queue.on_event(1, done(TAG_RELEASE), 16), LockAction::Wait);
-        assert_eq!(
-            queue.on_event(2, done(TAG_ENQUEUE), 17),
-            LockAction::Acquire(2),
-            "answered after the key before it was gone"
-        );
+        assert_eq!(queue.on_event(2, done(TAG_ENQUEUE), 17), LockAction::Acquire(2), "the preceding key is deleted");
     }
 }

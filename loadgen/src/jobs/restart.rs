@@ -17,25 +17,24 @@ use crate::load::probe;
 use crate::load::record::histogram;
 use crate::load::run;
 use crate::plan::Plan;
+use crate::wire::OpKind;
 
 const TIMEOUT: u64 = 300 * SECOND;
 const DEPTH: usize = 32;
 const KEYS: u64 = 10_000;
 
 pub fn run(plan: &Plan) -> Result<JobResult, RunError> {
-    let command = plan.restart.as_ref().expect("the plan requires --restart-cmd");
+    let command = plan.restart_cmd.as_ref().expect("the plan requires --restart-cmd");
     let fill_plan = Plan { job: None, depth: DEPTH, keys: KEYS, reads: 0.0, warmup: 0, ..plan.clone() };
     let fill_result = run::run(&fill_plan, None, &mut NoopObserver)?;
     let log_bytes: u64 =
         fill_result.servers.iter().map(|(_, before, after)| after.disk_write_bytes - before.disk_write_bytes).sum();
-    if let Some(command) = &plan.snapshot {
+    if let Some(command) = &plan.snapshot_cmd {
         fault::run_shell("--snapshot-cmd", command, None).map_err(RunError::local)?;
     }
-    for &pid in &plan.pids {
-        if let Some(pid) = Pid::from_raw(pid as i32) {
-            // A failure means that the process has ended already.
-            let _ = kill_process(pid, Signal::KILL);
-        }
+    for pid in plan.pids.iter().filter_map(|&pid| Pid::from_raw(pid as i32)) {
+        // A failure means that the process has already exited.
+        let _ = kill_process(pid, Signal::KILL);
     }
     std::thread::sleep(Duration::from_millis(500));
     let is_cache_cold = fs::write("/proc/sys/vm/drop_caches", "3").is_ok();
@@ -47,28 +46,14 @@ pub fn run(plan: &Plan) -> Result<JobResult, RunError> {
         .stdout(Stdio::null())
         .spawn()
         .map_err(|error| RunError::Local(format!("--restart-cmd: {error}")))?;
-    let probe_plan = |reads: f64| Plan {
-        job: None,
-        conns: 1,
-        depth: 1,
-        threads: 1,
-        procs: 1,
-        keys: 1,
-        reads,
-        preload: false,
-        warmup: 0,
-        secs: 1,
-        timeout_ms: 1000,
-        fault: None,
-        ..plan.clone()
-    };
+    let probe_plan = Plan { keys: 1, ..plan.clone() };
     let (mut first_read_at, mut first_write_at, mut attempts) = (0, 0, 0u64);
     while clock.now() < TIMEOUT && (first_read_at == 0 || first_write_at == 0) {
         attempts += 1;
-        if first_read_at == 0 && probe::is_serving(&probe_plan(100.0)) {
+        if first_read_at == 0 && probe::is_serving(&probe_plan, OpKind::Read) {
             first_read_at = clock.now();
         }
-        if first_write_at == 0 && probe::is_serving(&probe_plan(0.0)) {
+        if first_write_at == 0 && probe::is_serving(&probe_plan, OpKind::Write) {
             first_write_at = clock.now();
         }
         std::thread::sleep(Duration::from_millis(5));
@@ -86,7 +71,7 @@ pub fn run(plan: &Plan) -> Result<JobResult, RunError> {
             metrics.insert(name.into(), millis(time));
         }
     }
-    metrics.insert("written_ops".into(), fill_result.total.write.ok.into());
+    metrics.insert("written_ops".into(), fill_result.total.write.successes.into());
     metrics.insert("written_bytes_all_servers".into(), log_bytes.into());
     metrics.insert("cold".into(), Value::Bool(is_cache_cold));
     metrics.insert("tries".into(), attempts.into());

@@ -2,7 +2,6 @@
 //! counts the lost sessions.
 
 use rustix::process::{Pid, Signal, kill_process};
-use serde_json::Map;
 
 use super::{JobContext, JobResult, SESSION_MS, UsageMeter, millis};
 use crate::clock::SECOND;
@@ -16,56 +15,56 @@ const TAG_KEEP_ALIVE: u32 = 1;
 const TIMEOUT: u64 = 60 * SECOND;
 
 pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
-    let leader =
-        find_leader(plan.target, &plan.nodes, &plan.access).map_err(|error| RunError::Prepare(format!("{error:#}")))?;
+    let leader = find_leader(plan.target, &plan.nodes, &plan.security)
+        .map_err(|error| RunError::Prepare(format!("{error:#}")))?;
     let follower = plan.nodes.iter().find(|node| node.id != leader.id && node.pid > 0);
     let victim = follower.ok_or_else(|| RunError::Prepare("the cluster file has no pid of a follower".into()))?.clone();
-    let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
+    let mut ctx = JobContext::<T>::connect(plan, SESSION_MS)?;
     let clock = ctx.clock;
-    let first_client = ctx.connect_clients(plan.conns)?;
-    ctx.open_sessions(first_client, plan.conns)?;
+    ctx.open_sessions(0..plan.conns)?;
     ctx.pause(plan.warmup * SECOND);
-    let affected =
-        (first_client..first_client + plan.conns).filter(|client| ctx.pool.server(*client) == victim.address).count();
+    let affected_count = (0..plan.conns).filter(|client| ctx.pool.server(*client) == victim.address).count();
     let other_servers: Vec<_> = plan.servers.iter().copied().filter(|server| *server != victim.address).collect();
-    if affected == 0 || other_servers.is_empty() {
+    if affected_count == 0 || other_servers.is_empty() {
         return Err(RunError::Prepare("the follower has no clients, or it is the only server".into()));
     }
     let meter = UsageMeter::start(plan, clock);
     let pid = Pid::from_raw(victim.pid as i32).expect("the pid is not 0");
     kill_process(pid, Signal::KILL).map_err(|error| RunError::Local(format!("pid {}: {error}", victim.pid)))?;
     let killed_at = clock.now();
-    let (mut latency, mut reconnected, mut lost_sessions, mut redials) = (histogram(), 0usize, 0u64, 0u64);
+    let (mut latency, mut reconnected_count, mut lost_sessions, mut redials) = (histogram(), 0usize, 0u64, 0u64);
     let mut reconnect_times = Vec::new();
-    let _ = ctx.run_until(killed_at + TIMEOUT, |pool, received| {
-        match received.event {
+    let _ = ctx.run_until(killed_at + TIMEOUT, |pool, client_event| {
+        match client_event.event {
             Event::Disconnected => {
                 redials += 1;
-                pool.redial(received.client, other_servers[(received.client + redials as usize) % other_servers.len()]);
+                pool.redial(
+                    client_event.client,
+                    other_servers[(client_event.client + redials as usize) % other_servers.len()],
+                );
             }
-            Event::Ready => pool.send(received.client, Request::KeepAlive, TAG_KEEP_ALIVE),
+            Event::Ready => pool.send(client_event.client, Request::KeepAlive, TAG_KEEP_ALIVE),
             Event::Done { tag: TAG_KEEP_ALIVE, code, .. } => {
                 lost_sessions += u64::from(code != 0);
-                reconnected += 1;
-                record(&mut latency, received.time - killed_at);
-                reconnect_times.push(received.time - killed_at);
+                reconnected_count += 1;
+                record(&mut latency, client_event.time - killed_at);
+                reconnect_times.push(client_event.time - killed_at);
             }
             _ => {}
         }
-        Ok(reconnected == affected)
+        Ok(reconnected_count == affected_count)
     });
     reconnect_times.sort_unstable();
-    let mut metrics = Map::new();
-    meter.stop(plan, clock, reconnected as u64, &mut metrics);
-    metrics.insert("held".into(), affected.into());
+    let mut metrics = meter.stop(reconnected_count as u64);
+    metrics.insert("held".into(), affected_count.into());
     metrics.insert("sessions_lost".into(), lost_sessions.into());
     metrics.insert("redials".into(), redials.into());
     let mut problems = Vec::new();
-    match reconnect_times.get((affected * 99).div_ceil(100) - 1) {
+    match reconnect_times.get((affected_count * 99).div_ceil(100) - 1) {
         Some(&time) => drop(metrics.insert("back_99_ms".into(), millis(time))),
         None => problems.push(format!(
-            "{} of {affected} clients did not reconnect within {} s",
-            affected - reconnected,
+            "{} of {affected_count} clients did not reconnect within {} s",
+            affected_count - reconnected_count,
             TIMEOUT / SECOND
         )),
     }

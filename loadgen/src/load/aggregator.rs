@@ -7,7 +7,7 @@ use crate::clock::SECOND;
 use crate::load::observer::RunObserver;
 use crate::load::packed::PackedHistograms;
 use crate::load::record::Stats;
-use crate::load::recorder::Tick;
+use crate::load::recorder::SecondReport;
 use crate::plan::Plan;
 
 /// The summary of one second of the measurement window.
@@ -23,12 +23,13 @@ pub struct SecondStats {
 
 /// Merges per-second measurements into the totals of the run.
 pub struct Aggregator<'a> {
-    pub plan: &'a Plan,
-    /// The number of threads in all processes. A second is complete when each thread has reported it.
-    pub thread_count: usize,
-    pub origin: u64,
-    pub start: u64,
-    pub pending: BTreeMap<u64, (usize, Stats)>,
+    plan: &'a Plan,
+    /// The start of the warm-up.
+    origin: u64,
+    /// The start of the measurement window.
+    start: u64,
+    /// The incomplete seconds by their start time, each with the number of threads that have reported it.
+    pending_seconds: BTreeMap<u64, (usize, Stats)>,
     pub total: Stats,
     /// The statistics of each phase of the plan.
     pub phases: Vec<Stats>,
@@ -38,13 +39,12 @@ pub struct Aggregator<'a> {
 }
 
 impl<'a> Aggregator<'a> {
-    pub fn new(plan: &'a Plan, thread_count: usize, origin: u64) -> Aggregator<'a> {
+    pub fn new(plan: &'a Plan, origin: u64) -> Aggregator<'a> {
         Aggregator {
             plan,
-            thread_count,
             origin,
             start: origin + plan.warmup * SECOND,
-            pending: BTreeMap::new(),
+            pending_seconds: BTreeMap::new(),
             total: Stats::default(),
             phases: vec![Stats::default(); plan.phases.len()],
             series: Vec::new(),
@@ -52,18 +52,19 @@ impl<'a> Aggregator<'a> {
         }
     }
 
-    pub fn drain(&mut self, ticks: &Receiver<Tick>, observer: &mut dyn RunObserver) {
+    pub fn drain(&mut self, ticks: &Receiver<SecondReport>, observer: &mut dyn RunObserver) {
         while let Ok(tick) = ticks.try_recv() {
             self.add(tick, observer);
         }
     }
 
-    pub fn add(&mut self, tick: Tick, observer: &mut dyn RunObserver) {
-        let entry = self.pending.entry(tick.start).or_default();
-        entry.0 += 1;
-        entry.1.merge(&tick.stats);
-        while let Some(first) = self.pending.first_entry()
-            && first.get().0 == self.thread_count
+    pub fn add(&mut self, tick: SecondReport, observer: &mut dyn RunObserver) {
+        let (report_count, stats) = self.pending_seconds.entry(tick.start).or_default();
+        *report_count += 1;
+        stats.merge(&tick.stats);
+        // A second is complete when every thread of every process has reported it.
+        while let Some(first) = self.pending_seconds.first_entry()
+            && first.get().0 == self.plan.total_threads()
         {
             let (tick_start, (_, stats)) = first.remove_entry();
             self.close_second(tick_start, stats, observer);
@@ -71,7 +72,7 @@ impl<'a> Aggregator<'a> {
     }
 
     pub fn finish(&mut self, observer: &mut dyn RunObserver) {
-        while let Some((tick_start, (_, stats))) = self.pending.pop_first() {
+        while let Some((tick_start, (_, stats))) = self.pending_seconds.pop_first() {
             self.close_second(tick_start, stats, observer);
         }
     }
@@ -92,7 +93,7 @@ impl<'a> Aggregator<'a> {
             let combined = stats.combined();
             self.series.push(SecondStats {
                 index,
-                ops: combined.ok,
+                ops: combined.successes,
                 errors: combined.errors,
                 p50: combined.latency.value_at_quantile(0.5),
                 p99: combined.latency.value_at_quantile(0.99),
@@ -101,7 +102,8 @@ impl<'a> Aggregator<'a> {
         } else {
             // Operations that ended after the window count in latencies and errors, not in throughput.
             let mut late_stats = stats;
-            (late_stats.read.ok, late_stats.write.ok) = (0, 0);
+            late_stats.read.successes = 0;
+            late_stats.write.successes = 0;
             self.total.merge(&late_stats);
             if let Some(phase) = self.phases.last_mut() {
                 phase.merge(&late_stats);

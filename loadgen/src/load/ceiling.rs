@@ -2,6 +2,7 @@
 //! above half of the ceiling may be limited by the client.
 
 use std::io::{BufRead, BufReader};
+use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
 
 use crate::load::error::RunError;
@@ -17,6 +18,19 @@ pub const CLIENT_BOUND_FRACTION: f64 = 0.5;
 /// A null server process, which is killed on drop.
 struct NullServer(Child);
 
+impl NullServer {
+    /// Starts a server for the plan's protocol, and returns it with its address.
+    fn start(plan: &Plan) -> anyhow::Result<(NullServer, SocketAddr)> {
+        let mut command = Command::new(std::env::current_exe()?);
+        command.args(["null", "--protocol", plan.target.name(), "--listen", "127.0.0.1:0"]);
+        command.args(["--value-size", &plan.value_size.to_string()]).stdout(Stdio::piped());
+        let mut server = NullServer(command.spawn()?);
+        let mut line = String::new();
+        BufReader::new(server.0.stdout.take().expect("piped")).read_line(&mut line)?;
+        Ok((server, plan::resolve(line.trim().strip_prefix("listening on ").unwrap_or_default())?))
+    }
+}
+
 impl Drop for NullServer {
     fn drop(&mut self) {
         let _ = self.0.kill();
@@ -29,23 +43,11 @@ pub fn measure(plan: &Plan, secs: u64) -> Result<Option<Ceiling>, RunError> {
     if secs == 0 || plan.job.is_some_and(|job| job != Job::Create) {
         return Ok(None);
     }
-    let local_error = |message: String| RunError::Local(format!("the null server: {message}"));
-    let program = std::env::current_exe().map_err(|error| local_error(error.to_string()))?;
-    let child = Command::new(program)
-        .args(["null", "--protocol", plan.target.name(), "--listen", "127.0.0.1:0"])
-        .args(["--value-size", &plan.value_size.to_string()])
-        .stdout(Stdio::piped())
-        .spawn()
-        .map_err(|error| local_error(error.to_string()))?;
-    let mut server = NullServer(child);
-    let mut line = String::new();
-    BufReader::new(server.0.stdout.take().expect("piped"))
-        .read_line(&mut line)
-        .map_err(|error| local_error(error.to_string()))?;
-    let address = line.trim().strip_prefix("listening on ").unwrap_or_default();
+    let (server, address) =
+        NullServer::start(plan).map_err(|error| RunError::local(error.context("the null server")))?;
     let probe_plan = Plan {
         job: None,
-        servers: vec![plan::resolve(address).map_err(|error| local_error(format!("{error:#}")))?],
+        servers: vec![address],
         pids: vec![server.0.id()],
         nodes: Vec::new(),
         fault: None,
@@ -60,7 +62,7 @@ pub fn measure(plan: &Plan, secs: u64) -> Result<Option<Ceiling>, RunError> {
         ..plan.clone()
     };
     let measurement = run::run(&probe_plan, None, &mut NoopObserver)?;
-    let ops = measurement.total.ok() * plan.batch as u64;
+    let ops = measurement.total.successes() * plan.batch as u64;
     let per_op = |cpu: u64| cpu as f64 / ops.max(1) as f64;
     let null_cpu: u64 = measurement.servers.iter().map(|(_, before, after)| after.cpu_since(before)).sum();
     Ok(Some(Ceiling {

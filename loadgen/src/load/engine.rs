@@ -4,7 +4,6 @@
 mod link;
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,9 +15,9 @@ use crate::clock::{Clock, MILLI, SECOND};
 use crate::load::record::{CODE_CONNECTION_LOST, CODE_MALFORMED, CODE_TIMEOUT, CODE_UNANSWERED};
 use crate::load::recorder::Recorder;
 use crate::load::source::{NextOp, Source};
-use crate::wire::access::TlsConfig;
-use crate::wire::pipe::{BufferedSocket, FillResult};
 use crate::wire::poll::{Poll, ReadyEvent};
+use crate::wire::security::TlsConfig;
+use crate::wire::socket::{BufferedSocket, DEFAULT_BUFFER_BYTES, FillResult};
 use crate::wire::{Completion, Driver, FinishedOp, Op, RequestSpec, Verdict};
 
 /// The minimum number of slots per connection, so that even a single client can pipeline the creation of its keys.
@@ -43,12 +42,13 @@ pub struct EngineSettings {
     pub first_conn: usize,
     pub depth: usize,
     pub timeout: u64,
-    /// Set to end the run early.
+    /// Setting this flag ends the run early.
     pub stop: Arc<AtomicBool>,
 }
 
 /// An error, with the server that caused it.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{server}: {reason}")]
 pub struct ServerError {
     pub server: SocketAddr,
     pub reason: String,
@@ -59,22 +59,24 @@ pub struct Engine<D> {
     poll: Poll,
     settings: EngineSettings,
     links: Vec<Link<D>>,
-    /// Outstanding operations allowed for each connection in this phase.
+    /// The maximum number of outstanding operations per connection. The preload uses a higher value than the measurement.
     depth: usize,
-    idle: VecDeque<usize>,
-    dirty: Vec<usize>,
-    outstanding: usize,
+    /// The indexes of the links that have a free slot, in the order in which they are used.
+    idle_links: VecDeque<usize>,
+    /// The indexes of the links that have unflushed output.
+    dirty_links: Vec<usize>,
+    outstanding_ops: usize,
     /// The last time at which a slot became free after all slots had been busy.
     unblocked_at: u64,
     /// The rejected operations, as (retry time, link index, link generation, slot).
     retry_queue: VecDeque<(u64, usize, u32, u32)>,
     next_scan: u64,
     next_reconnect: u64,
-    ready: Vec<ReadyEvent>,
+    ready_events: Vec<ReadyEvent>,
     completions: Vec<Completion>,
     last_error: Option<ServerError>,
-    wrong_protocol: bool,
-    /// Operations that have ended, with any outcome.
+    has_protocol_mismatch: bool,
+    /// The number of operations that have ended, with any outcome.
     finished_ops: u64,
     pub recorder: Recorder,
 }
@@ -85,44 +87,27 @@ impl<D: Driver> Engine<D> {
         settings: EngineSettings,
         spec: &Arc<RequestSpec>,
         recorder: Recorder,
-    ) -> io::Result<Engine<D>> {
+    ) -> io::Result<Self> {
         let slots = settings.depth.max(SLOTS_MIN);
-        let links = (0..settings.conns)
-            .map(|index| Link {
-                id: (settings.first_conn + index) as u32,
-                driver: D::new(spec, slots),
-                pipe: None,
-                state: State::Down { retry_at: 0 },
-                server: (settings.first_conn + index) % settings.servers.len(),
-                generation: 0,
-                slots: vec![FREE_SLOT; slots],
-                free_slots: (0..slots as u32).rev().collect(),
-                in_flight: 0,
-                is_in_idle_queue: false,
-                is_dirty: false,
-                wants_write: false,
-                backoff: 0,
-                last_send: 0,
-                oldest_sent_at: 0,
-            })
-            .collect();
+        let new_link = |id: usize| Link::new(id as u32, D::new(spec, slots), id % settings.servers.len(), slots);
+        let links = (settings.first_conn..settings.first_conn + settings.conns).map(new_link).collect();
         Ok(Engine {
             clock,
             poll: Poll::open()?,
             depth: settings.depth,
             settings,
             links,
-            idle: VecDeque::new(),
-            dirty: Vec::new(),
-            outstanding: 0,
+            idle_links: VecDeque::new(),
+            dirty_links: Vec::new(),
+            outstanding_ops: 0,
             unblocked_at: 0,
             retry_queue: VecDeque::new(),
             next_scan: 0,
             next_reconnect: 0,
-            ready: Vec::new(),
+            ready_events: Vec::new(),
             completions: Vec::new(),
             last_error: None,
-            wrong_protocol: false,
+            has_protocol_mismatch: false,
             finished_ops: 0,
             recorder,
         })
@@ -137,7 +122,7 @@ impl<D: Driver> Engine<D> {
             if self.links.iter().all(|link| link.state == State::Ready) {
                 return Ok(());
             }
-            if self.wrong_protocol || now >= deadline || self.settings.stop.load(Ordering::Relaxed) {
+            if self.has_protocol_mismatch || now >= deadline || self.settings.stop.load(Ordering::Relaxed) {
                 return Err(self.last_error.take().unwrap_or_else(|| self.unresponsive_error()));
             }
             if let Err(error) = self.turn(deadline) {
@@ -167,7 +152,8 @@ impl<D: Driver> Engine<D> {
             let now = self.clock.now();
             self.run_timers(now);
             if !is_exhausted && self.settings.stop.load(Ordering::Relaxed) {
-                (is_exhausted, give_up_at) = (true, give_up_at.min(now + STOP_TIMEOUT));
+                is_exhausted = true;
+                give_up_at = give_up_at.min(now + STOP_TIMEOUT);
             }
             let mut wake_at = issue_until;
             if !is_exhausted {
@@ -178,12 +164,12 @@ impl<D: Driver> Engine<D> {
                     NextOp::Op(..) => {}
                 }
             }
-            if (is_exhausted && self.outstanding == 0) || now >= give_up_at {
+            if (is_exhausted && self.outstanding_ops == 0) || now >= give_up_at {
                 return Ok(());
             }
             self.wait(if is_exhausted { give_up_at } else { wake_at.min(give_up_at) })?;
-            let mut ready = std::mem::take(&mut self.ready);
-            for event in ready.drain(..) {
+            let mut ready_events = std::mem::take(&mut self.ready_events);
+            for event in ready_events.drain(..) {
                 if let Some(now) = self.on_ready(event)
                     && !S::IS_OPEN_LOOP
                     && !is_exhausted
@@ -192,7 +178,7 @@ impl<D: Driver> Engine<D> {
                     is_exhausted = matches!(self.issue(source, now), NextOp::Exhausted);
                 }
             }
-            self.ready = ready;
+            self.ready_events = ready_events;
         }
     }
 
@@ -208,11 +194,9 @@ impl<D: Driver> Engine<D> {
 
     fn turn(&mut self, deadline: u64) -> io::Result<()> {
         self.wait(deadline)?;
-        let mut ready = std::mem::take(&mut self.ready);
-        for event in ready.drain(..) {
+        for event in std::mem::take(&mut self.ready_events) {
             self.on_ready(event);
         }
-        self.ready = ready;
         Ok(())
     }
 
@@ -221,19 +205,21 @@ impl<D: Driver> Engine<D> {
         let deadline =
             deadline.min(self.next_scan).min(self.next_reconnect).min(self.recorder.next_tick()).min(next_resend);
         let timeout = deadline.saturating_sub(self.clock.now());
-        self.poll.wait(Some(timeout), &mut self.ready)
+        self.poll.wait(Some(timeout), &mut self.ready_events)
     }
 
     /// Sends operations while slots are free. Returns `NextOp::Op` if all slots are busy, otherwise the last result of `source`.
     fn issue<S: Source>(&mut self, source: &mut S, now: u64) -> NextOp {
-        let mut last = NextOp::Op(FREE_SLOT.op, 0);
+        let mut last_result = NextOp::Op(FREE_SLOT.op, 0);
         let (mut position, mut used_links) = (0, 0);
-        while let Some(&index) = self.idle.get(position) {
+        // A closed loop fills the first link of the queue before it uses the next. An open loop goes round-robin over the first
+        // `CONNS_PER_TURN` links, and afterwards moves the links that it used to the end of the queue.
+        while let Some(&index) = self.idle_links.get(position) {
             let link = &mut self.links[index];
             if link.state != State::Ready || link.in_flight >= self.depth {
                 link.is_in_idle_queue = false;
-                self.idle.remove(position);
-                position = if position < self.idle.len() { position } else { 0 };
+                self.idle_links.remove(position);
+                position = if position < self.idle_links.len() { position } else { 0 };
                 continue;
             }
             match source.next(now) {
@@ -242,56 +228,57 @@ impl<D: Driver> Engine<D> {
                     if S::IS_OPEN_LOOP {
                         position += 1;
                         used_links = used_links.max(position);
-                        position = if position < self.idle.len().min(CONNS_PER_TURN) { position } else { 0 };
+                        position = if position < self.idle_links.len().min(CONNS_PER_TURN) { position } else { 0 };
                     }
                 }
                 other => {
-                    last = other;
+                    last_result = other;
                     break;
                 }
             }
         }
-        self.idle.rotate_left(used_links.min(self.idle.len()));
-        while let Some(index) = self.dirty.pop() {
+        self.idle_links.rotate_left(used_links.min(self.idle_links.len()));
+        while let Some(index) = self.dirty_links.pop() {
             self.links[index].is_dirty = false;
             self.flush(index, now);
         }
-        last
+        last_result
     }
 
     /// Queues an operation on a link. In an open loop, `due_at` is the time at which it should have been sent.
     fn send(&mut self, index: usize, op: Op, intended_at: u64, now: u64, due_at: Option<u64>) {
         let link = &mut self.links[index];
-        let pipe = link.pipe.as_mut().expect("a ready link has a pipe");
+        let socket = link.socket.as_mut().expect("a ready link has a pipe");
         let tag = link.free_slots.pop().expect("the link has a free slot");
-        link.slots[tag as usize] = Slot { op, intended_at, sent_at: now, last_sent_at: now, busy: true };
+        link.slots[tag as usize] = Slot { op, intended_at, sent_at: now, last_sent_at: now, is_busy: true };
         if link.in_flight == 0 {
             link.oldest_sent_at = now;
         }
         link.in_flight += 1;
         link.last_send = now;
-        self.outstanding += 1;
-        link.driver.encode(&op, tag, &mut pipe.out);
+        self.outstanding_ops += 1;
+        link.driver.encode(&op, tag, &mut socket.out);
         if !link.is_dirty {
             link.is_dirty = true;
-            self.dirty.push(index);
+            self.dirty_links.push(index);
         }
-        let blocked = due_at.is_some_and(|due_at| self.unblocked_at > due_at);
-        let late = due_at.is_some_and(|due_at| now.saturating_sub(due_at.max(self.unblocked_at)) > LATE_THRESHOLD);
-        self.recorder.on_send(intended_at, blocked, late);
+        // If all slots were busy when the operation became due, the delay is the server's fault. Otherwise it is the client's.
+        let was_queued = due_at.is_some_and(|due_at| self.unblocked_at > due_at);
+        let is_late = due_at.is_some_and(|due_at| now.saturating_sub(due_at.max(self.unblocked_at)) > LATE_THRESHOLD);
+        self.recorder.on_send(intended_at, was_queued, is_late);
     }
 
     fn flush(&mut self, index: usize, now: u64) {
         let link = &mut self.links[index];
-        let Some(pipe) = link.pipe.as_mut() else { return };
-        let is_flushed = match pipe.flush() {
+        let Some(socket) = link.socket.as_mut() else { return };
+        let is_flushed = match socket.flush() {
             Ok(is_flushed) => is_flushed,
             Err(error) => return self.fail_link(index, now, CODE_CONNECTION_LOST, error.to_string()),
         };
         if is_flushed == link.wants_write {
             link.wants_write = !is_flushed;
             let token = poll_token(index, link.generation);
-            if let Err(error) = self.poll.modify(pipe.socket(), token, !is_flushed) {
+            if let Err(error) = self.poll.modify(socket.stream(), token, !is_flushed) {
                 self.fail_link(index, now, CODE_CONNECTION_LOST, error.to_string());
             }
         }
@@ -300,28 +287,28 @@ impl<D: Driver> Engine<D> {
     /// Handles a poll event. Returns the time of the read if operations may have finished.
     fn on_ready(&mut self, event: ReadyEvent) -> Option<u64> {
         let index = event.token & 0xffff_ffff;
-        if self.links[index].generation as usize != event.token >> 32 || self.links[index].pipe.is_none() {
+        if self.links[index].generation as usize != event.token >> 32 || self.links[index].socket.is_none() {
             return None;
         }
         if matches!(self.links[index].state, State::Connecting { .. }) {
             self.start_handshake(index);
             return None;
         }
-        if event.writable && self.links[index].wants_write {
+        if event.is_writable && self.links[index].wants_write {
             let now = self.clock.now();
             self.flush(index, now);
         }
-        if event.readable { self.receive(index) } else { None }
+        if event.is_readable { self.receive(index) } else { None }
     }
 
     fn start_handshake(&mut self, index: usize) {
         let now = self.clock.now();
         let link = &mut self.links[index];
-        let pipe = link.pipe.as_mut().expect("a connecting link has a pipe");
-        if let Err(error) = pipe.check_connected() {
+        let socket = link.socket.as_mut().expect("a connecting link has a pipe");
+        if let Err(error) = socket.check_connected() {
             return self.fail_link(index, now, CODE_CONNECTION_LOST, error.to_string());
         }
-        link.driver.handshake(&mut pipe.out);
+        link.driver.handshake(&mut socket.out);
         link.state = State::Handshaking { since: now };
         link.wants_write = true; // `reconnect` registered the socket for writability. `flush` updates the registration.
         self.flush(index, now);
@@ -341,8 +328,8 @@ impl<D: Driver> Engine<D> {
 
     fn receive(&mut self, index: usize) -> Option<u64> {
         let link = &mut self.links[index];
-        let pipe = link.pipe.as_mut()?;
-        let read_result = pipe.fill();
+        let socket = link.socket.as_mut()?;
+        let read_result = socket.fill();
         let now = self.clock.now();
         match read_result {
             Ok(FillResult::Data) => {}
@@ -355,22 +342,22 @@ impl<D: Driver> Engine<D> {
                 // A TLS error in the first handshake is fatal, because an untrusted certificate would still be untrusted at the
                 // next attempt.
                 let is_tls_error = error.kind() == io::ErrorKind::Other;
-                self.wrong_protocol |= is_tls_error && link.is_first_handshake();
+                self.has_protocol_mismatch |= is_tls_error && link.is_first_handshake();
                 self.fail_link(index, now, CODE_CONNECTION_LOST, error.to_string());
                 return Some(now);
             }
         }
-        let (input, out) = pipe.buffers();
+        let (input, out) = socket.buffers();
         match link.driver.decode(input, out, &mut self.completions) {
-            Ok(consumed) => pipe.consume(consumed),
+            Ok(consumed) => socket.consume(consumed),
             Err(error) => {
-                self.wrong_protocol |= link.is_first_handshake();
+                self.has_protocol_mismatch |= link.is_first_handshake();
                 self.completions.clear();
                 self.fail_link(index, now, CODE_MALFORMED, error.0);
                 return Some(now);
             }
         }
-        let needs_flush = pipe.has_output() && !link.wants_write;
+        let needs_flush = socket.has_output() && !link.wants_write;
         let mut completions = std::mem::take(&mut self.completions);
         for completion in completions.drain(..) {
             self.finish(index, completion, now);
@@ -387,7 +374,7 @@ impl<D: Driver> Engine<D> {
     fn finish(&mut self, index: usize, completion: Completion, now: u64) {
         let link = &mut self.links[index];
         let slot = &mut link.slots[completion.tag as usize];
-        if !slot.busy {
+        if !slot.is_busy {
             return;
         }
         if let Verdict::Retry(code) = completion.verdict {
@@ -400,11 +387,11 @@ impl<D: Driver> Engine<D> {
             });
             return;
         }
-        slot.busy = false;
+        slot.is_busy = false;
         self.finished_ops += 1;
         link.in_flight -= 1;
         link.free_slots.push(completion.tag);
-        self.outstanding -= 1;
+        self.outstanding_ops -= 1;
         self.recorder.on_end(&FinishedOp {
             client: link.id,
             op: slot.op,
@@ -417,15 +404,15 @@ impl<D: Driver> Engine<D> {
         });
     }
 
-    /// Adds a link to the `idle` queue if it is ready and has a free slot.
+    /// Adds a link to `idle_links` if it is ready and has a free slot.
     fn mark_idle(&mut self, index: usize) {
         let link = &mut self.links[index];
         if link.state == State::Ready && link.in_flight < self.depth && !link.is_in_idle_queue {
-            if self.idle.is_empty() {
+            if self.idle_links.is_empty() {
                 self.unblocked_at = self.clock.now();
             }
             link.is_in_idle_queue = true;
-            self.idle.push_back(index);
+            self.idle_links.push_back(index);
         }
     }
 
@@ -437,15 +424,14 @@ impl<D: Driver> Engine<D> {
     /// Finishes the link's outstanding operations with an unknown outcome, and schedules a reconnect to the next server.
     fn on_disconnect(&mut self, index: usize, now: u64, code: i32) {
         for tag in 0..self.links[index].slots.len() {
-            if self.links[index].slots[tag].busy {
-                let completion = Completion { tag: tag as u32, verdict: Verdict::Unknown(code), revision: 0, stamp: 0 };
-                self.finish(index, completion, now);
+            if self.links[index].slots[tag].is_busy {
+                self.finish(index, Completion::new(tag as u32, Verdict::Unknown(code)), now);
             }
         }
         self.recorder.on_disconnect();
         let link = &mut self.links[index];
-        if let Some(pipe) = link.pipe.take() {
-            self.recorder.on_bytes(pipe.bytes_in, pipe.bytes_out);
+        if let Some(socket) = link.socket.take() {
+            self.recorder.on_bytes(socket.bytes_in, socket.bytes_out);
         }
         link.state = State::Down { retry_at: now + link.backoff };
         link.backoff = (link.backoff * 2).clamp(MILLI, BACKOFF_MAX);
@@ -456,10 +442,8 @@ impl<D: Driver> Engine<D> {
     fn run_timers(&mut self, now: u64) {
         if now >= self.recorder.next_tick() {
             for link in &mut self.links {
-                if let Some(pipe) = &mut link.pipe {
-                    self.recorder.on_bytes(pipe.bytes_in, pipe.bytes_out);
-                    pipe.bytes_in = 0;
-                    pipe.bytes_out = 0;
+                if let Some(socket) = &mut link.socket {
+                    self.recorder.on_bytes(std::mem::take(&mut socket.bytes_in), std::mem::take(&mut socket.bytes_out));
                 }
             }
             self.recorder.tick(now);
@@ -482,12 +466,13 @@ impl<D: Driver> Engine<D> {
             self.retry_queue.pop_front();
             let link = &mut self.links[index];
             let slot = &mut link.slots[tag as usize];
-            if link.generation != generation || link.state != State::Ready || !slot.busy {
+            if link.generation != generation || link.state != State::Ready || !slot.is_busy {
                 continue;
             }
-            let Some(pipe) = link.pipe.as_mut() else { continue };
-            (slot.last_sent_at, link.last_send) = (now, now);
-            link.driver.encode(&slot.op, tag, &mut pipe.out);
+            let Some(socket) = link.socket.as_mut() else { continue };
+            slot.last_sent_at = now;
+            link.last_send = now;
+            link.driver.encode(&slot.op, tag, &mut socket.out);
             self.flush(index, now);
         }
     }
@@ -504,18 +489,14 @@ impl<D: Driver> Engine<D> {
             link.generation = link.generation.wrapping_add(1);
             let tls = self.settings.tls.as_ref();
             let server = self.settings.servers[link.server];
-            let pipe = if D::USES_DATAGRAMS {
+            let socket = if D::USES_DATAGRAMS {
                 BufferedSocket::connect_udp(server)
             } else {
-                BufferedSocket::connect(server, tls)
+                BufferedSocket::connect(server, tls, DEFAULT_BUFFER_BYTES)
             };
-            let result = pipe.and_then(|pipe| {
-                self.poll.add(pipe.socket(), poll_token(index, link.generation), true)?;
-                Ok(pipe)
-            });
-            match result {
-                Ok(pipe) => {
-                    link.pipe = Some(pipe);
+            match socket.and_then(|socket| socket.register(&self.poll, poll_token(index, link.generation))) {
+                Ok(socket) => {
+                    link.socket = Some(socket);
                     link.state = State::Connecting { since: now };
                 }
                 Err(error) => self.fail_link(index, now, CODE_CONNECTION_LOST, error.to_string()),
@@ -527,36 +508,30 @@ impl<D: Driver> Engine<D> {
         let timeout = self.settings.timeout;
         for index in 0..self.links.len() {
             let link = &mut self.links[index];
-            let overdue = match link.state {
+            let is_overdue = match link.state {
                 State::Down { .. } => false,
                 State::Connecting { since } | State::Handshaking { since } => now - since > timeout,
                 State::Ready => link.is_overdue(now, timeout),
             };
-            if overdue {
+            if is_overdue {
                 self.fail_link(index, now, CODE_TIMEOUT, format!("no response within {} ms", timeout / MILLI));
             } else if link.state == State::Ready && link.in_flight == 0 && now - link.last_send > HEARTBEAT_INTERVAL {
                 link.last_send = now;
-                if let Some(pipe) = link.pipe.as_mut() {
-                    link.driver.heartbeat(&mut pipe.out);
+                if let Some(socket) = link.socket.as_mut() {
+                    link.driver.heartbeat(&mut socket.out);
                 }
                 self.flush(index, now);
             }
         }
     }
 
-    /// The last failure of a connection.
+    /// The most recent connection error.
     pub fn last_error(&self) -> Option<String> {
         self.last_error.as_ref().map(ServerError::to_string)
     }
 
     pub fn finished_ops(&self) -> u64 {
         self.finished_ops
-    }
-}
-
-impl fmt::Display for ServerError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.server, self.reason)
     }
 }
 

@@ -1,15 +1,18 @@
 //! The reasons why a run fails.
 
-use anyhow::anyhow;
 use serde::{Deserialize, Serialize};
 
 use crate::types::{Exit, Failure};
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum RunError {
+    #[error("{0}")]
     Connect(String),
+    /// A failure to create the keys, sessions or watches that the run needs.
+    #[error("{0}")]
     Prepare(String),
     /// A failure on this machine, for example of a file or of epoll.
+    #[error("{0}")]
     Local(String),
 }
 
@@ -18,20 +21,14 @@ impl RunError {
         RunError::Local(format!("{error:#}"))
     }
 
-    pub fn into_message(self) -> String {
-        match self {
-            RunError::Connect(message) | RunError::Prepare(message) | RunError::Local(message) => message,
-        }
+    pub fn epoll(error: std::io::Error) -> RunError {
+        RunError::Local(format!("epoll: {error}"))
     }
 }
 
 impl From<RunError> for Failure {
     fn from(error: RunError) -> Failure {
-        match error {
-            RunError::Connect(message) | RunError::Prepare(message) => {
-                Failure { exit: Exit::CannotConnect, error: anyhow!(message) }
-            }
-            RunError::Local(message) => Failure { exit: Exit::Partial, error: anyhow!(message) },
-        }
+        let exit = if matches!(error, RunError::Local(_)) { Exit::Partial } else { Exit::CannotConnect };
+        Failure { exit, error: error.into() }
     }
 }

@@ -12,7 +12,7 @@ use serde::Serialize;
 use crate::cluster::leader::{Node, find_leader};
 use crate::load::probe;
 use crate::plan::{Fault, Plan};
-use crate::types::{FaultKind, ReadMode};
+use crate::types::FaultKind;
 use crate::wire::{Op, OpKind};
 
 /// How long to wait for a restarted server to serve requests.
@@ -21,35 +21,38 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 /// The injected fault and its timing.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct FaultReport {
-    pub what: String,
+    #[serde(rename = "what")]
+    pub kind: String,
     pub node: Option<u64>,
     /// The time of the injection, in seconds since the start of the window.
     pub at_s: f64,
     /// The duration of the injection, such as the run time of the command or the length of the pause.
-    pub took_ms: f64,
+    #[serde(rename = "took_ms")]
+    pub duration_ms: f64,
     /// The time from the first fault until all servers were serving again, or `None` if no server was restarted.
-    pub whole_after_ms: Option<f64>,
+    #[serde(rename = "whole_after_ms")]
+    pub recovery_ms: Option<f64>,
     /// The time from the restart of a killed follower until it had caught up.
-    pub in_sync_ms: Option<f64>,
+    #[serde(rename = "in_sync_ms")]
+    pub catch_up_ms: Option<f64>,
 }
 
 /// Injects the fault and returns a report. Blocks until a paused server has resumed and all restarted servers are serving.
 pub fn inject(fault: &Fault, plan: &Plan, at_s: f64) -> Result<FaultReport> {
     let start = Instant::now();
-    let mut report = apply_fault(fault, plan)?;
-    (report.at_s, report.took_ms) = (at_s, start.elapsed().as_secs_f64() * 1e3);
-    Ok(report)
+    let report = apply_fault(fault, plan)?;
+    Ok(FaultReport { at_s, duration_ms: start.elapsed().as_secs_f64() * 1e3, ..report })
 }
 
 fn apply_fault(fault: &Fault, plan: &Plan) -> Result<FaultReport> {
-    let mut report = FaultReport { what: "command".into(), ..FaultReport::default() };
+    let mut report = FaultReport { kind: "command".into(), ..FaultReport::default() };
     if let Some(command) = &fault.command {
         run_shell("--fault-cmd", command, None)?;
         return Ok(report);
     }
     let fault_kind = fault.kind.expect("a fault has a kind or a command");
-    report.what = fault_kind.to_possible_value().expect("no variant is skipped").get_name().into();
-    let leader = find_leader(plan.target, &plan.nodes, &plan.access)?;
+    report.kind = fault_kind.to_possible_value().expect("no variant is skipped").get_name().into();
+    let leader = find_leader(plan.target, &plan.nodes, &plan.security)?;
     let followers = plan.nodes.iter().filter(|node| node.id != leader.id);
     let start = Instant::now();
     match fault_kind {
@@ -59,15 +62,9 @@ fn apply_fault(fault: &Fault, plan: &Plan) -> Result<FaultReport> {
             thread::sleep(Duration::from_secs_f64(fault.pause_secs));
             send_signal(&leader, Signal::CONT)?;
         }
-        FaultKind::RollingRestart => {
+        FaultKind::RollingRestart | FaultKind::RollingKill => {
             for node in followers.chain([&leader]) {
-                send_signal(node, Signal::TERM)?;
-                restart_node(plan, node)?;
-            }
-        }
-        FaultKind::RollingKill => {
-            for node in followers.chain([&leader]) {
-                send_signal(node, Signal::KILL)?;
+                send_signal(node, if fault_kind == FaultKind::RollingKill { Signal::KILL } else { Signal::TERM })?;
                 restart_node(plan, node)?;
             }
         }
@@ -75,14 +72,15 @@ fn apply_fault(fault: &Fault, plan: &Plan) -> Result<FaultReport> {
             let node = followers.into_iter().next().context("there is no follower")?;
             send_signal(node, Signal::KILL)?;
             thread::sleep(Duration::from_secs_f64(fault.pause_secs));
-            report.in_sync_ms = Some(measure_catch_up(plan, node)?);
+            report.catch_up_ms = Some(measure_catch_up(plan, node)?);
             report.node = Some(node.id);
         }
     }
     if fault_kind.needs_restart() {
-        report.whole_after_ms = Some(start.elapsed().as_secs_f64() * 1e3);
+        report.recovery_ms = Some(start.elapsed().as_secs_f64() * 1e3);
+    } else {
+        report.node = Some(leader.id);
     }
-    report.node = report.node.or((!fault_kind.needs_restart()).then_some(leader.id));
     Ok(report)
 }
 
@@ -105,7 +103,7 @@ fn send_signal(node: &Node, signal: Signal) -> Result<()> {
 
 /// Waits for a node's process to exit, restarts the node, and waits until it serves reads.
 fn restart_node(plan: &Plan, node: &Node) -> Result<()> {
-    let command = plan.restart.as_deref().context("--restart-cmd is missing")?;
+    let command = plan.restart_cmd.as_deref().context("--restart-cmd is missing")?;
     let deadline = Instant::now() + RESTART_TIMEOUT;
     // A zombie counts as exited, because it has released its ports and files.
     let is_running = || {
@@ -117,7 +115,7 @@ fn restart_node(plan: &Plan, node: &Node) -> Result<()> {
     }
     run_shell("--restart-cmd", command, Some(node.id))?;
     while Instant::now() < deadline {
-        if probe::is_serving(&probe::probe_plan(plan, node.address, ReadMode::Local)) {
+        if probe::is_serving(&probe::single_server_plan(plan, node.address), OpKind::Read) {
             return Ok(());
         }
         thread::sleep(Duration::from_millis(20));
@@ -128,19 +126,19 @@ fn restart_node(plan: &Plan, node: &Node) -> Result<()> {
 /// Writes a marker key through another node, restarts `node`, and waits until `node` has the key. Returns the elapsed
 /// milliseconds.
 fn measure_catch_up(plan: &Plan, node: &Node) -> Result<f64> {
-    let command = plan.restart.clone().context("--restart-cmd is missing")?;
+    let command = plan.restart_cmd.clone().context("--restart-cmd is missing")?;
     let other = plan.nodes.iter().find(|other| other.id != node.id).context("the cluster has only one server")?;
     let start = Instant::now();
-    // A value that no earlier run can have written.
+    // The current time is a stamp that no earlier run can have written.
     let stamp = SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |now| now.as_nanos() as u64);
     let marker = Op { kind: OpKind::Write, key: plan.keys, stamp };
-    let other_plan = probe::probe_plan(plan, other.address, ReadMode::Local);
+    let other_plan = probe::single_server_plan(plan, other.address);
     probe::run_op(&other_plan, Op { kind: OpKind::Create, ..marker });
     probe::run_op(&other_plan, marker)
         .context("cannot write the key that is used to check whether a node has caught up")?;
     let id = node.id;
     let restart_thread = thread::spawn(move || run_shell("--restart-cmd", &command, Some(id)));
-    let node_plan = probe::probe_plan(plan, node.address, ReadMode::Local);
+    let node_plan = probe::single_server_plan(plan, node.address);
     let read_marker = Op { kind: OpKind::Read, ..marker };
     while start.elapsed() < RESTART_TIMEOUT {
         if probe::run_op(&node_plan, read_marker) == Some(marker.stamp) {

@@ -37,14 +37,14 @@ pub struct Measurement {
     pub machine: MachineStats,
     /// The per-second breakdown of `machine`.
     pub machine_series: Vec<MachineStats>,
-    /// The fault that was injected, or why that failed.
+    /// The injected fault, or the error that prevented its injection.
     pub fault: Option<Result<fault::FaultReport>>,
     /// The watchers' statistics, if the plan has watchers.
     pub watcher_stats: Option<WatcherStats>,
     pub ceiling: Option<Ceiling>,
     /// The history files, one per thread.
     pub history: Vec<PathBuf>,
-    /// The last failure of a connection.
+    /// The most recent connection error.
     pub last_error: Option<String>,
     /// The reasons why the result is incomplete, if any.
     pub notes: Vec<String>,

@@ -1,9 +1,6 @@
 //! The histograms of one second, serialized to save memory because a long run has thousands of seconds.
 
-use hdrhistogram::Histogram;
-use hdrhistogram::serialization::{Serializer, V2Serializer};
-
-use crate::load::record::Stats;
+use crate::load::record::{Stats, pack};
 
 #[derive(Clone, Debug, Default)]
 pub struct PackedHistograms {
@@ -15,13 +12,6 @@ pub struct PackedHistograms {
 
 impl PackedHistograms {
     pub fn from_stats(stats: &Stats) -> PackedHistograms {
-        let pack = |histogram: &Histogram<u64>| {
-            let mut bytes = Vec::new();
-            if !histogram.is_empty() {
-                V2Serializer::new().serialize(histogram, &mut bytes).expect("writing to a vector cannot fail");
-            }
-            bytes
-        };
         PackedHistograms {
             read: pack(&stats.read.latency),
             read_service: pack(&stats.read.service_time),

@@ -12,9 +12,9 @@ use std::net::SocketAddr;
 
 use crate::clock::{Clock, MILLI, SECOND};
 use crate::wire::DecodeError;
-use crate::wire::access::SecurityConfig;
-use crate::wire::pipe::{BufferedSocket, FillResult};
 use crate::wire::poll::{Poll, ReadyEvent};
+use crate::wire::security::SecurityConfig;
+use crate::wire::socket::{BufferedSocket, FillResult};
 
 /// The maximum number of concurrent handshakes. It keeps a server's short accept backlog from overflowing.
 const HANDSHAKES_MAX: usize = 48;
@@ -95,11 +95,11 @@ fn prefix_range(key: &str) -> (Vec<u8>, Vec<u8>) {
 /// The tag for requests whose response is ignored.
 pub const NO_TAG: u32 = u32::MAX;
 
-/// Another client holds the lock.
+/// The error code of an `Acquire` if another client holds the lock.
 pub const LOCK_HELD: i32 = -110;
-/// `WatchOnce` found no key, and will not report its creation.
+/// The error code of a `WatchOnce` if the key does not exist. The watch will not report the key's creation.
 pub const WATCH_KEY_MISSING: i32 = 404;
-/// The key's revision differs from the one that `CompareAndSwap` expected.
+/// The error code of a `CompareAndSwap` if the key does not have the expected revision.
 pub const REVISION_MISMATCH: i32 = -103;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -120,7 +120,14 @@ pub enum Event {
 pub struct ClientSettings {
     pub value: Vec<u8>,
     pub session_ms: u32,
-    pub access: SecurityConfig,
+    pub security: SecurityConfig,
+}
+
+#[cfg(test)]
+impl ClientSettings {
+    fn for_test() -> ClientSettings {
+        ClientSettings { value: b"v".to_vec(), session_ms: 9000, security: SecurityConfig::default() }
+    }
 }
 
 /// The client side of a protocol for one connection. Unlike `Driver`, it is designed for coordination workloads rather than
@@ -128,7 +135,7 @@ pub struct ClientSettings {
 pub trait ClientProtocol {
     /// Whether a watch must be set again after it has fired.
     const ONE_SHOT: bool;
-    /// Whether each change is reported separately; otherwise several may be reported as one.
+    /// Whether the server reports each change separately. If not, one notification may cover several changes.
     const REPORTS_EVERY_CHANGE: bool;
 
     fn new(settings: &ClientSettings) -> Self;
@@ -141,7 +148,7 @@ pub trait ClientProtocol {
     fn decode(&mut self, input: &[u8], out: &mut Vec<u8>, events: &mut Vec<Event>) -> Result<usize, DecodeError>;
 
     /// Sends a heartbeat, which also renews the lease.
-    fn heartbeat(&mut self, out: &mut Vec<u8>);
+    fn heartbeat(&mut self, _out: &mut Vec<u8>) {}
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -155,7 +162,7 @@ enum State {
 
 struct Client<T> {
     protocol: T,
-    pipe: Option<BufferedSocket>,
+    socket: Option<BufferedSocket>,
     state: State,
     server: SocketAddr,
     wants_write: bool,
@@ -176,9 +183,9 @@ pub struct ClientPool<T> {
     settings: ClientSettings,
     clients: Vec<Client<T>>,
     dial_queue: VecDeque<usize>,
-    handshakes: usize,
+    handshake_count: usize,
     next_scan: u64,
-    ready: Vec<ReadyEvent>,
+    ready_events: Vec<ReadyEvent>,
     events: Vec<Event>,
     last_error: Option<String>,
 }
@@ -191,9 +198,9 @@ impl<T: ClientProtocol> ClientPool<T> {
             settings,
             clients: Vec::new(),
             dial_queue: VecDeque::new(),
-            handshakes: 0,
+            handshake_count: 0,
             next_scan: 0,
-            ready: Vec::new(),
+            ready_events: Vec::new(),
             events: Vec::new(),
             last_error: None,
         })
@@ -204,7 +211,7 @@ impl<T: ClientProtocol> ClientPool<T> {
         let index = self.clients.len();
         self.clients.push(Client {
             protocol: T::new(&self.settings),
-            pipe: None,
+            socket: None,
             state: State::Waiting,
             server,
             wants_write: false,
@@ -217,15 +224,13 @@ impl<T: ClientProtocol> ClientPool<T> {
     /// Reconnects a client with a new session.
     pub fn reset_session(&mut self, index: usize) {
         self.clients[index].protocol = T::new(&self.settings);
-        self.clients[index].pipe = None;
-        self.clients[index].state = State::Waiting;
-        self.dial_queue.push_back(index);
+        self.redial(index, self.server(index));
     }
 
     /// Reconnects a client to `server`. The client keeps its session if the protocol allows that.
     pub fn redial(&mut self, index: usize, server: SocketAddr) {
         self.clients[index].server = server;
-        self.clients[index].pipe = None;
+        self.clients[index].socket = None;
         self.clients[index].state = State::Waiting;
         self.dial_queue.push_back(index);
     }
@@ -237,14 +242,14 @@ impl<T: ClientProtocol> ClientPool<T> {
     /// Drops a connection without ending its session.
     pub fn disconnect(&mut self, index: usize) {
         self.end_handshake(index);
-        self.clients[index].pipe = None;
+        self.clients[index].socket = None;
         self.clients[index].state = State::Closed;
     }
 
     /// Stops reading from a client's connection. The pool still reports `Disconnected` if the server closes it.
     pub fn stop_reading(&mut self, index: usize) {
-        if let Some(pipe) = &self.clients[index].pipe {
-            let _ = self.poll.watch_close_only(pipe.socket(), index);
+        if let Some(socket) = &self.clients[index].socket {
+            let _ = self.poll.watch_close_only(socket.stream(), index);
         }
     }
 
@@ -260,8 +265,8 @@ impl<T: ClientProtocol> ClientPool<T> {
     /// Sends a request, or drops it if the client is not connected.
     pub fn send(&mut self, index: usize, request: Request<'_>, tag: u32) {
         let client = &mut self.clients[index];
-        if let (Some(pipe), State::Ready) = (&mut client.pipe, client.state) {
-            client.protocol.encode(request, tag, &mut pipe.out);
+        if let (Some(socket), State::Ready) = (&mut client.socket, client.state) {
+            client.protocol.encode(request, tag, &mut socket.out);
             self.flush(index);
         }
     }
@@ -275,29 +280,26 @@ impl<T: ClientProtocol> ClientPool<T> {
             self.send_heartbeats(now);
         }
         let wait = deadline.min(self.next_scan).saturating_sub(self.clock.now());
-        self.poll.wait(Some(wait), &mut self.ready)?;
-        let mut ready = std::mem::take(&mut self.ready);
-        for event in ready.drain(..) {
+        self.poll.wait(Some(wait), &mut self.ready_events)?;
+        let mut ready_events = std::mem::take(&mut self.ready_events);
+        for event in ready_events.drain(..) {
             self.on_ready(event, events);
         }
-        self.ready = ready;
+        self.ready_events = ready_events;
         Ok(())
     }
 
     fn dial(&mut self, events: &mut Vec<ClientEvent>) {
-        while self.handshakes < HANDSHAKES_MAX
+        while self.handshake_count < HANDSHAKES_MAX
             && let Some(index) = self.dial_queue.pop_front()
         {
             let client = &mut self.clients[index];
-            let tls = self.settings.access.tls.as_ref();
-            let result = BufferedSocket::connect_with_capacity(client.server, tls, BUFFER_BYTES).and_then(|pipe| {
-                self.poll.add(pipe.socket(), index, true)?;
-                Ok(pipe)
-            });
-            self.handshakes += 1;
+            let tls = self.settings.security.tls.as_ref();
+            let result = BufferedSocket::connect(client.server, tls, BUFFER_BYTES);
+            self.handshake_count += 1;
             client.state = State::Connecting;
-            match result {
-                Ok(pipe) => client.pipe = Some(pipe),
+            match result.and_then(|socket| socket.register(&self.poll, index)) {
+                Ok(socket) => client.socket = Some(socket),
                 Err(error) => self.on_disconnect(index, error.to_string(), events),
             }
         }
@@ -310,9 +312,9 @@ impl<T: ClientProtocol> ClientPool<T> {
             let client = &mut self.clients[index];
             if client.state == State::Ready
                 && now.saturating_sub(client.last_send) + HEARTBEAT_SCAN_INTERVAL > interval.min(8 * SECOND)
-                && let Some(pipe) = &mut client.pipe
+                && let Some(socket) = &mut client.socket
             {
-                client.protocol.heartbeat(&mut pipe.out);
+                client.protocol.heartbeat(&mut socket.out);
                 client.last_send = now;
                 self.flush(index);
             }
@@ -321,40 +323,40 @@ impl<T: ClientProtocol> ClientPool<T> {
 
     fn flush(&mut self, index: usize) {
         let client = &mut self.clients[index];
-        let Some(pipe) = &mut client.pipe else { return };
+        let Some(socket) = &mut client.socket else { return };
         client.last_send = self.clock.now();
         // Ignore a write error, because the next read detects the broken socket.
-        let is_flushed = pipe.flush().unwrap_or(true);
+        let is_flushed = socket.flush().unwrap_or(true);
         if is_flushed == client.wants_write {
             client.wants_write = !is_flushed;
-            let _ = self.poll.modify(pipe.socket(), index, !is_flushed);
+            let _ = self.poll.modify(socket.stream(), index, !is_flushed);
         }
     }
 
     fn on_ready(&mut self, event: ReadyEvent, events: &mut Vec<ClientEvent>) {
         let index = event.token;
         let client = &mut self.clients[index];
-        let Some(pipe) = &mut client.pipe else { return };
+        let Some(socket) = &mut client.socket else { return };
         if client.state == State::Connecting {
-            if let Err(error) = pipe.check_connected() {
+            if let Err(error) = socket.check_connected() {
                 return self.on_disconnect(index, error.to_string(), events);
             }
-            client.protocol.handshake(&mut pipe.out);
+            client.protocol.handshake(&mut socket.out);
             client.state = State::Handshaking;
             client.wants_write = true; // `dial` registered the socket for writability.
             return self.flush(index);
         }
-        if !event.writable && !event.readable {
+        if !event.is_writable && !event.is_readable {
             return self.on_disconnect(index, "the server closed the connection".into(), events);
         }
-        if event.writable && client.wants_write {
+        if event.is_writable && client.wants_write {
             self.flush(index);
         }
-        if !event.readable {
+        if !event.is_readable {
             return;
         }
-        let Some(pipe) = &mut self.clients[index].pipe else { return };
-        match pipe.fill() {
+        let Some(socket) = &mut self.clients[index].socket else { return };
+        match socket.fill() {
             Ok(FillResult::Data) => self.receive(index, events),
             Ok(FillResult::WouldBlock) => {}
             Ok(FillResult::Closed) => self.on_disconnect(index, "the server closed the connection".into(), events),
@@ -365,18 +367,18 @@ impl<T: ClientProtocol> ClientPool<T> {
     fn receive(&mut self, index: usize, events: &mut Vec<ClientEvent>) {
         let now = self.clock.now();
         let client = &mut self.clients[index];
-        let Some(pipe) = &mut client.pipe else { return };
-        let (input, out) = pipe.buffers();
+        let Some(socket) = &mut client.socket else { return };
+        let (input, out) = socket.buffers();
         match client.protocol.decode(input, out, &mut self.events) {
-            Ok(consumed) => pipe.consume(consumed),
+            Ok(consumed) => socket.consume(consumed),
             Err(error) => {
                 self.events.clear();
                 return self.on_disconnect(index, error.0, events);
             }
         }
-        let needs_flush = pipe.has_output() && !client.wants_write;
-        let mut decoded = std::mem::take(&mut self.events);
-        for event in decoded.drain(..) {
+        let needs_flush = socket.has_output() && !client.wants_write;
+        let mut decoded_events = std::mem::take(&mut self.events);
+        for event in decoded_events.drain(..) {
             if matches!(event, Event::Done { tag: NO_TAG, .. }) {
                 continue;
             }
@@ -386,7 +388,7 @@ impl<T: ClientProtocol> ClientPool<T> {
             }
             events.push(ClientEvent { client: index, event, time: now });
         }
-        self.events = decoded;
+        self.events = decoded_events;
         if needs_flush {
             self.flush(index);
         }
@@ -394,7 +396,7 @@ impl<T: ClientProtocol> ClientPool<T> {
 
     fn end_handshake(&mut self, index: usize) {
         if matches!(self.clients[index].state, State::Connecting | State::Handshaking) {
-            self.handshakes -= 1;
+            self.handshake_count -= 1;
         }
     }
 

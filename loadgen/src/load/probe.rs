@@ -6,7 +6,7 @@ use std::sync::mpsc::channel;
 
 use serde_json::json;
 
-use crate::clock::Clock;
+use crate::clock::{Clock, SECOND};
 use crate::cluster::leader::exchange;
 use crate::load::engine::{Engine, EngineSettings};
 use crate::load::error::RunError;
@@ -21,27 +21,15 @@ use crate::wire::native::NativeDriver;
 use crate::wire::zk::ZkDriver;
 use crate::wire::{Driver, Op, OpKind};
 
-/// Returns a plan for one client that probes `server`.
-pub fn probe_plan(plan: &Plan, server: SocketAddr, read_mode: ReadMode) -> Plan {
-    Plan {
-        job: None,
-        servers: vec![server],
-        conns: 1,
-        depth: 1,
-        threads: 1,
-        procs: 1,
-        reads: 100.0,
-        read_mode,
-        preload: false,
-        timeout_ms: 1000,
-        fault: None,
-        ..plan.clone()
-    }
+const TIMEOUT: u64 = SECOND;
+
+/// Returns a plan whose probes go only to `server` and read its local state.
+pub fn single_server_plan(plan: &Plan, server: SocketAddr) -> Plan {
+    Plan { servers: vec![server], read_mode: ReadMode::Local, ..plan.clone() }
 }
 
-/// Returns whether a single read succeeds, or a single write if the plan has no reads.
-pub fn is_serving(plan: &Plan) -> bool {
-    let kind = if plan.reads > 0.0 { OpKind::Read } else { OpKind::Write };
+/// Returns whether one operation on the first key succeeds.
+pub fn is_serving(plan: &Plan, kind: OpKind) -> bool {
     run_op(plan, Op { kind, key: 0, stamp: 1 }).is_some()
 }
 
@@ -61,19 +49,18 @@ fn run_op_with<D: Driver>(plan: &Plan, op: Op) -> Option<u64> {
     let clock = Clock::start();
     let settings = EngineSettings {
         servers: plan.servers.clone(),
-        tls: plan.access.tls.clone(),
+        tls: plan.security.tls.clone(),
         conns: 1,
         first_conn: 0,
         depth: 1,
-        timeout: plan.timeout(),
+        timeout: TIMEOUT,
         stop: Arc::default(),
     };
-    let (tick_tx, _ticks) = channel();
-    let recorder = Recorder::new(false, tick_tx, Arc::default(), None);
+    let recorder = Recorder::new(false, channel().0, Arc::default(), None);
     let mut engine = Engine::<D>::new(clock, settings, &plan.request_spec(true), recorder).ok()?;
-    engine.connect(plan.timeout()).ok()?;
+    engine.connect(TIMEOUT).ok()?;
     engine.recorder.failures = Some(Vec::new());
-    engine.run(&mut OpList([op].into_iter()), u64::MAX, clock.now() + plan.timeout()).ok()?;
+    engine.run(&mut OpList([op].into_iter()), u64::MAX, clock.now() + TIMEOUT).ok()?;
     engine.abandon();
     engine.recorder.failures.as_ref()?.is_empty().then_some(engine.recorder.last_stamp)
 }
@@ -92,7 +79,7 @@ pub fn register_instances(plan: &Plan) -> Result<(), RunError> {
         let request = format!(
             "PUT /v1/catalog/register HTTP/1.1\r\nHost: loadgen\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n{body}"
         );
-        let response = exchange(agent, request.as_bytes(), &plan.access).unwrap_or_default();
+        let response = exchange(agent, request.as_bytes(), &plan.security).unwrap_or_default();
         if response.split(' ').nth(1) != Some("200") {
             let last_line = response.lines().last().unwrap_or("no response");
             return Err(prepare_error(&format!("{agent} did not register an instance: {last_line}")));

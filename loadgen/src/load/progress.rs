@@ -21,8 +21,11 @@ impl Progress {
     pub fn new() -> Progress {
         Progress { is_terminal: io::stderr().is_terminal(), errors: 0, interval_stats: Stats::default() }
     }
+}
 
-    pub fn clear(&self) {
+/// Erases the progress line.
+impl Drop for Progress {
+    fn drop(&mut self) {
         if self.is_terminal {
             eprint!("\r\x1b[K");
         }
@@ -32,7 +35,9 @@ impl Progress {
 impl RunObserver for Progress {
     fn on_second(&mut self, plan: &Plan, elapsed_secs: u64, stats: &Stats) {
         if elapsed_secs == 1 {
-            (self.errors, self.interval_stats) = (0, Stats::default()); // The next run of a series begins.
+            // The next run of a series begins.
+            self.errors = 0;
+            self.interval_stats = Stats::default();
         }
         self.errors += stats.errors();
         if self.is_terminal {
@@ -56,7 +61,7 @@ fn format_line(plan: &Plan, elapsed_secs: u64, stats: &Stats, secs: u64, errors:
     };
     format!(
         "{second:>4} s of {total}{label}  {:>10} ops/s  p50 {:>8.0} us  p99 {:>8.0} us  {errors} errors",
-        combined.ok / secs,
+        combined.successes / secs,
         combined.latency.value_at_quantile(0.5) as f64 / 1e3,
         combined.latency.value_at_quantile(0.99) as f64 / 1e3,
     )
@@ -70,7 +75,7 @@ mod tests {
     fn a_progress_line_distinguishes_warm_up_from_measurement() {
         let plan = crate::plan::tests::plan("--warmup 3 --secs 20").expect("valid");
         let mut stats = Stats::default();
-        stats.read.ok = 70;
+        stats.read.successes = 70;
         assert!(format_line(&plan, 3, &stats, 1, 0).starts_with("   3 s of 3 warm-up          70 ops/s"));
         assert!(format_line(&plan, 14, &stats, 10, 2).starts_with("  11 s of 20           7 ops/s"));
         assert!(format_line(&plan, 14, &stats, 10, 2).ends_with("2 errors"));

@@ -20,22 +20,40 @@ pub fn record(histogram: &mut Histogram<u64>, nanos: u64) {
     histogram.saturating_record(nanos);
 }
 
+/// Serializes a histogram. An empty histogram takes no bytes.
+pub fn pack(histogram: &Histogram<u64>) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    if !histogram.is_empty() {
+        V2Serializer::new().serialize(histogram, &mut bytes).expect("writing to a vector cannot fail");
+    }
+    bytes
+}
+
+/// Adds the samples that `pack` has serialized to `histogram`.
+pub fn unpack_into(mut bytes: &[u8], histogram: &mut Histogram<u64>) {
+    if let Ok(unpacked) = Deserializer::new().deserialize::<u64, _>(&mut bytes) {
+        histogram.add(unpacked).expect("same bounds");
+    }
+}
+
 /// The statistics of either reads or writes.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct OpStats {
     /// The time from the intended start to completion. In a closed loop, the intended start is the actual send.
+    #[serde(with = "hex_histogram")]
     pub latency: Histogram<u64>,
     /// The time from the actual send to completion. Empty in a closed loop, where it would equal `latency`.
+    #[serde(with = "hex_histogram")]
     pub service_time: Histogram<u64>,
-    /// Successes that ended within the window.
-    pub ok: u64,
+    /// Operations that succeeded within the window.
+    pub successes: u64,
     /// Operations that began within the window and failed, timed out or got no response.
     pub errors: u64,
 }
 
 impl Default for OpStats {
     fn default() -> OpStats {
-        OpStats { latency: histogram(), service_time: histogram(), ok: 0, errors: 0 }
+        OpStats { latency: histogram(), service_time: histogram(), successes: 0, errors: 0 }
     }
 }
 
@@ -43,28 +61,34 @@ impl OpStats {
     pub fn merge(&mut self, other: &OpStats) {
         self.latency.add(&other.latency).expect("same bounds");
         self.service_time.add(&other.service_time).expect("same bounds");
-        self.ok += other.ok;
+        self.successes += other.successes;
         self.errors += other.errors;
+    }
+
+    pub fn sum<'a>(parts: impl IntoIterator<Item = &'a OpStats>) -> OpStats {
+        let mut sum = OpStats::default();
+        parts.into_iter().for_each(|part| sum.merge(part));
+        sum
     }
 }
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Stats {
     pub read: OpStats,
     pub write: OpStats,
     /// Open-loop operations sent more than 1 ms after they were due and a slot was free. They indicate a slow client.
     pub late_sends: u64,
     /// Open-loop operations that had to wait for a free slot. They indicate a slow server.
-    pub queued: u64,
+    pub queued_sends: u64,
     /// Operations that were due within the measurement window and were sent.
     pub sends: u64,
     /// Operations that were due within the measurement window but were never sent, because no connection had a free request slot.
-    pub unsent: u64,
+    pub unsent_ops: u64,
     pub reconnects: u64,
     /// Retries of conditional writes that conflicted with another client's write.
     pub retries: u64,
     /// Rejections by a server that had no leader. The operations are retried and do not count as errors.
-    pub rejected: u64,
+    pub rejections: u64,
     pub bytes_in: u64,
     pub bytes_out: u64,
     /// The number of errors per code. A code is either the protocol's or one of the `CODE_*` constants below.
@@ -96,12 +120,12 @@ impl Stats {
         self.read.merge(&other.read);
         self.write.merge(&other.write);
         self.late_sends += other.late_sends;
-        self.queued += other.queued;
+        self.queued_sends += other.queued_sends;
         self.sends += other.sends;
-        self.unsent += other.unsent;
+        self.unsent_ops += other.unsent_ops;
         self.reconnects += other.reconnects;
         self.retries += other.retries;
-        self.rejected += other.rejected;
+        self.rejections += other.rejections;
         self.bytes_in += other.bytes_in;
         self.bytes_out += other.bytes_out;
         for (&code, &count) in &other.error_codes {
@@ -110,13 +134,11 @@ impl Stats {
     }
 
     pub fn combined(&self) -> OpStats {
-        let mut combined = self.read.clone();
-        combined.merge(&self.write);
-        combined
+        OpStats::sum([&self.read, &self.write])
     }
 
-    pub fn ok(&self) -> u64 {
-        self.read.ok + self.write.ok
+    pub fn successes(&self) -> u64 {
+        self.read.successes + self.write.successes
     }
 
     pub fn errors(&self) -> u64 {
@@ -124,76 +146,22 @@ impl Stats {
     }
 }
 
-/// The serialized form of `Stats`, which a child process sends to its parent.
-#[derive(Serialize, Deserialize)]
-pub struct SerializedStats {
-    /// The hex-encoded histograms of read latency, write latency, read service time and write service time.
-    histograms: [String; 4],
-    ok: [u64; 2],
-    errors: [u64; 2],
-    counts: [u64; 9],
-    codes: Vec<(i32, u64)>,
-}
+/// Serializes a histogram as a hex string, for the messages of child processes.
+mod hex_histogram {
+    use hdrhistogram::Histogram;
+    use serde::{Deserialize, Deserializer, Serializer, de};
 
-impl SerializedStats {
-    pub fn from_stats(stats: &Stats) -> SerializedStats {
-        let (read, write) = (&stats.read, &stats.write);
-        let to_hex = |histogram: &Histogram<u64>| {
-            let mut bytes = Vec::new();
-            if !histogram.is_empty() {
-                V2Serializer::new().serialize(histogram, &mut bytes).expect("writing to a vector cannot fail");
-            }
-            hex::encode(bytes)
-        };
-        SerializedStats {
-            histograms: [&read.latency, &write.latency, &read.service_time, &write.service_time].map(to_hex),
-            ok: [read.ok, write.ok],
-            errors: [read.errors, write.errors],
-            counts: [
-                stats.late_sends,
-                stats.queued,
-                stats.sends,
-                stats.unsent,
-                stats.reconnects,
-                stats.retries,
-                stats.rejected,
-                stats.bytes_in,
-                stats.bytes_out,
-            ],
-            codes: stats.error_codes.iter().map(|(&code, &count)| (code, count)).collect(),
-        }
+    use super::{pack, unpack_into};
+
+    pub fn serialize<S: Serializer>(histogram: &Histogram<u64>, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&hex::encode(pack(histogram)))
     }
 
-    pub fn to_stats(&self) -> Stats {
-        let [late_sends, queued, sends, unsent, reconnects, retries, rejected, bytes_in, bytes_out] = self.counts;
-        let histogram = |index: usize| {
-            let mut merged = histogram();
-            let bytes = hex::decode(&self.histograms[index]).unwrap_or_default();
-            if let Ok(decoded) = Deserializer::new().deserialize(&mut &bytes[..]) {
-                merged.add(decoded).expect("same bounds");
-            }
-            merged
-        };
-        let op_stats = |index: usize| OpStats {
-            latency: histogram(index),
-            service_time: histogram(index + 2),
-            ok: self.ok[index],
-            errors: self.errors[index],
-        };
-        Stats {
-            read: op_stats(0),
-            write: op_stats(1),
-            late_sends,
-            queued,
-            sends,
-            unsent,
-            reconnects,
-            retries,
-            rejected,
-            bytes_in,
-            bytes_out,
-            error_codes: self.codes.iter().copied().collect(),
-        }
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Histogram<u64>, D::Error> {
+        let bytes = hex::decode(String::deserialize(deserializer)?).map_err(de::Error::custom)?;
+        let mut histogram = super::histogram();
+        unpack_into(&bytes, &mut histogram);
+        Ok(histogram)
     }
 }
 
@@ -201,25 +169,25 @@ impl SerializedStats {
 #[derive(Debug, Default)]
 pub struct GapTracker {
     last_write: AtomicU64,
-    longest: AtomicU64,
-    /// When the longest gap began.
-    longest_start: AtomicU64,
-    /// All gaps longer than `RECORDED_MIN`; `None` if only the longest is wanted.
+    longest_gap: AtomicU64,
+    /// The start time of the longest gap.
+    longest_gap_start: AtomicU64,
+    /// All gaps longer than `RECORDED_GAP_MIN`, or `None` if only the longest gap is tracked.
     gaps: Option<Mutex<Vec<(u64, u64)>>>,
 }
 
 impl GapTracker {
     /// The threshold in nanoseconds above which a gap is added to `gaps`.
-    pub const RECORDED_MIN: u64 = 200_000;
+    pub const RECORDED_GAP_MIN: u64 = 200_000;
 
     pub fn recording() -> GapTracker {
         GapTracker { gaps: Some(Mutex::default()), ..GapTracker::default() }
     }
 
     pub fn recorded_gaps(&self) -> Vec<(u64, u64)> {
-        let mut sorted = self.gaps.as_ref().map(|gaps| gaps.lock().expect("not poisoned").clone());
-        sorted.iter_mut().for_each(|sorted| sorted.sort_unstable());
-        sorted.unwrap_or_default()
+        let mut gaps = self.gaps.as_ref().map_or(Vec::new(), |gaps| gaps.lock().expect("not poisoned").clone());
+        gaps.sort_unstable();
+        gaps
     }
 
     /// Ends the current gap and starts the next. Called when a write is acknowledged, and when the measurement window begins and
@@ -227,24 +195,25 @@ impl GapTracker {
     pub fn on_write(&self, now: u64) {
         // Threads may report out of order. `fetch_max` keeps `last_write` monotonic, so exactly one thread sees each gap.
         let previous = self.last_write.fetch_max(now, Ordering::Relaxed);
+        if previous == 0 || now <= previous {
+            return;
+        }
         if let Some(gaps) = &self.gaps
-            && previous > 0
-            && now > previous + GapTracker::RECORDED_MIN
+            && now - previous > GapTracker::RECORDED_GAP_MIN
         {
             gaps.lock().expect("not poisoned").push((previous, now));
         }
-        if previous > 0 && now > previous && self.longest.fetch_max(now - previous, Ordering::Relaxed) < now - previous
-        {
-            self.longest_start.store(previous, Ordering::Relaxed);
+        if self.longest_gap.fetch_max(now - previous, Ordering::Relaxed) < now - previous {
+            self.longest_gap_start.store(previous, Ordering::Relaxed);
         }
     }
 
-    pub fn longest(&self) -> u64 {
-        self.longest.load(Ordering::Relaxed)
+    pub fn longest_gap(&self) -> u64 {
+        self.longest_gap.load(Ordering::Relaxed)
     }
 
-    pub fn longest_start(&self) -> u64 {
-        self.longest_start.load(Ordering::Relaxed)
+    pub fn longest_gap_start(&self) -> u64 {
+        self.longest_gap_start.load(Ordering::Relaxed)
     }
 }
 
@@ -258,32 +227,35 @@ mod tests {
         for now in [100, 130, 900, 950] {
             gap.on_write(now);
         }
-        assert_eq!((gap.longest(), gap.longest_start()), (770, 130));
+        assert_eq!((gap.longest_gap(), gap.longest_gap_start()), (770, 130));
     }
 
     #[test]
     fn stats_round_trip_through_serialization() {
-        let mut stats = Stats { sends: 9, rejected: 5, bytes_out: 77, ..Stats::default() };
+        let mut stats = Stats { sends: 9, rejections: 5, bytes_out: 77, ..Stats::default() };
         (1..5000).for_each(|index| record(&mut stats.write.latency, index * 3_000));
         record(&mut stats.read.service_time, 12_345);
-        (stats.write.ok, stats.read.errors) = (4999, 1);
+        stats.write.successes = 4999;
+        stats.read.errors = 1;
         stats.error_codes.insert(-4, 1);
-        let line = serde_json::to_string(&SerializedStats::from_stats(&stats)).expect("JSON");
-        let decoded = serde_json::from_str::<SerializedStats>(&line).expect("JSON").to_stats();
+        let decoded: Stats = serde_json::from_str(&serde_json::to_string(&stats).expect("JSON")).expect("JSON");
         assert_eq!((decoded.write.latency.clone(), decoded.read.service_time.len()), (stats.write.latency.clone(), 1));
-        assert_eq!((decoded.ok(), decoded.errors(), decoded.sends), (4999, 1, 9));
-        assert_eq!((decoded.rejected, decoded.bytes_out), (5, 77));
+        assert_eq!((decoded.successes(), decoded.errors(), decoded.sends), (4999, 1, 9));
+        assert_eq!((decoded.rejections, decoded.bytes_out), (5, 77));
         assert_eq!(decoded.error_codes, stats.error_codes);
     }
 
     #[test]
     fn merge_adds_up_stats() {
-        let mut single = Stats::default();
-        record(&mut single.read.latency, 5_000);
-        single.read.ok = 1;
-        single.error_codes.insert(-4, 2);
-        let mut doubled = single.clone();
-        doubled.merge(&single);
-        assert_eq!((doubled.combined().latency.len(), doubled.ok(), doubled.error_codes[&-4]), (2, 2, 4));
+        let mut stats = Stats::default();
+        record(&mut stats.read.latency, 5_000);
+        stats.read.successes = 1;
+        stats.error_codes.insert(-4, 2);
+        let mut doubled_stats = stats.clone();
+        doubled_stats.merge(&stats);
+        assert_eq!(
+            (doubled_stats.combined().latency.len(), doubled_stats.successes(), doubled_stats.error_codes[&-4]),
+            (2, 2, 4)
+        );
     }
 }

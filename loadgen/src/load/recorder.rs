@@ -5,13 +5,16 @@
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
 
+use serde::{Deserialize, Serialize};
+
 use crate::check::history::HistoryWriter;
 use crate::clock::SECOND;
 use crate::load::record::{CODE_UNSENT, GapTracker, OpStats, Stats, record};
 use crate::wire::{FinishedOp, Op, OpKind, Verdict};
 
 /// One thread's measurements for one second.
-pub struct Tick {
+#[derive(Serialize, Deserialize)]
+pub struct SecondReport {
     /// The start time of this second. During the warm-up, it precedes the window.
     pub start: u64,
     pub stats: Box<Stats>,
@@ -29,7 +32,7 @@ pub struct Recorder {
     window: (u64, u64),
     next_tick: u64,
     tick_start: u64,
-    ticks: Sender<Tick>,
+    ticks: Sender<SecondReport>,
     gap_tracker: Arc<GapTracker>,
     /// In an open loop, the service time (from the actual send) is recorded in addition to the latency (from the intended start).
     is_open_loop: bool,
@@ -43,7 +46,7 @@ pub struct Recorder {
 impl Recorder {
     pub fn new(
         is_open_loop: bool,
-        ticks: Sender<Tick>,
+        ticks: Sender<SecondReport>,
         gap_tracker: Arc<GapTracker>,
         history_writer: Option<HistoryWriter>,
     ) -> Recorder {
@@ -77,43 +80,42 @@ impl Recorder {
         (self.window.0..self.window.1).contains(&time)
     }
 
-    pub fn on_send(&mut self, intended_at: u64, queued: bool, late: bool) {
+    pub fn on_send(&mut self, intended_at: u64, was_queued: bool, is_late: bool) {
         if self.in_window(intended_at) {
             self.stats.sends += 1;
-            self.stats.queued += u64::from(queued);
-            self.stats.late_sends += u64::from(late);
+            self.stats.queued_sends += u64::from(was_queued);
+            self.stats.late_sends += u64::from(is_late);
         }
     }
 
-    pub fn on_end(&mut self, finished: &FinishedOp) {
-        let ok = finished.verdict == Verdict::Ok;
+    pub fn on_end(&mut self, finished_op: &FinishedOp) {
         if let Some(failures) = &mut self.failures {
-            self.last_stamp = finished.stamp;
-            if !ok {
-                failures.push(FailedOp { op: finished.op, verdict: finished.verdict });
+            self.last_stamp = finished_op.stamp;
+            if finished_op.verdict != Verdict::Ok {
+                failures.push(FailedOp { op: finished_op.op, verdict: finished_op.verdict });
             }
         }
         if let Some(history_writer) = &mut self.history_writer {
-            history_writer.on_end(finished);
+            history_writer.on_end(finished_op);
         }
         let (began_in_window, ended_in_window) =
-            (self.in_window(finished.intended_at), self.in_window(finished.finished_at));
-        let op_stats = stats_for(&mut self.stats, finished.op.kind);
+            (self.in_window(finished_op.intended_at), self.in_window(finished_op.finished_at));
+        let op_stats = stats_for(&mut self.stats, finished_op.op.kind);
         if began_in_window {
-            record(&mut op_stats.latency, finished.finished_at.saturating_sub(finished.intended_at));
+            record(&mut op_stats.latency, finished_op.finished_at.saturating_sub(finished_op.intended_at));
             if self.is_open_loop {
-                record(&mut op_stats.service_time, finished.finished_at - finished.sent_at);
+                record(&mut op_stats.service_time, finished_op.finished_at - finished_op.sent_at);
             }
         }
-        match finished.verdict {
+        match finished_op.verdict {
             Verdict::Ok => {
                 // Count successes during the warm-up too. Its rate is displayed, although its latencies are not recorded.
-                op_stats.ok += 1;
-                if began_in_window && matches!(finished.op.kind, OpKind::Rmw | OpKind::CompareAndSwap) {
-                    self.stats.retries += finished.stamp;
+                op_stats.successes += 1;
+                if began_in_window && matches!(finished_op.op.kind, OpKind::Rmw | OpKind::CompareAndSwap) {
+                    self.stats.retries += finished_op.stamp;
                 }
-                if ended_in_window && !finished.op.kind.is_read() {
-                    self.gap_tracker.on_write(finished.finished_at);
+                if ended_in_window && !finished_op.op.kind.is_read() {
+                    self.gap_tracker.on_write(finished_op.finished_at);
                 }
             }
             Verdict::Failed(code) | Verdict::Unknown(code) if began_in_window => {
@@ -126,7 +128,7 @@ impl Recorder {
 
     /// Records that a server temporarily rejected an operation, which will be retried.
     pub fn on_rejection(&mut self, intended_at: u64) {
-        self.stats.rejected += u64::from(self.in_window(intended_at));
+        self.stats.rejections += u64::from(self.in_window(intended_at));
     }
 
     /// Records an operation that was due but was never sent, because no slot became free.
@@ -135,7 +137,7 @@ impl Recorder {
             let op_stats = stats_for(&mut self.stats, op.kind);
             record(&mut op_stats.latency, now.saturating_sub(intended_at));
             op_stats.errors += 1;
-            self.stats.unsent += 1;
+            self.stats.unsent_ops += 1;
             *self.stats.error_codes.entry(CODE_UNSENT).or_default() += 1;
         }
     }
@@ -161,7 +163,7 @@ impl Recorder {
     pub fn flush(&mut self) {
         let stats = std::mem::take(&mut self.stats);
         // Ignore a send error, because the main thread drops the receiver only when the whole run has failed.
-        let _ = self.ticks.send(Tick { start: self.tick_start, stats });
+        let _ = self.ticks.send(SecondReport { start: self.tick_start, stats });
     }
 
     pub fn end(&mut self) {
@@ -181,18 +183,9 @@ mod tests {
 
     use super::*;
 
-    fn finished_op(intended_at: u64, now: u64, verdict: Verdict) -> FinishedOp {
+    fn finished_op(intended_at: u64, finished_at: u64, verdict: Verdict) -> FinishedOp {
         let op = Op { kind: OpKind::Write, key: 1, stamp: 1 };
-        FinishedOp {
-            client: 0,
-            op,
-            intended_at,
-            sent_at: intended_at,
-            finished_at: now,
-            verdict,
-            revision: 0,
-            stamp: 0,
-        }
+        FinishedOp { client: 0, op, intended_at, sent_at: intended_at, finished_at, verdict, revision: 0, stamp: 0 }
     }
 
     #[test]
@@ -200,9 +193,9 @@ mod tests {
         let (sender, receiver) = channel();
         let mut recorder = Recorder::new(true, sender, Arc::default(), None);
         recorder.begin(0, (SECOND, 2 * SECOND));
-        recorder.on_end(&finished_op(SECOND - 1, SECOND + 5, Verdict::Ok)); // In the warm-up.
+        recorder.on_end(&finished_op(SECOND - 1, SECOND + 5, Verdict::Ok)); // This operation starts during the warm-up.
         recorder.on_end(&finished_op(SECOND + 1, SECOND + 1_000_000, Verdict::Ok));
-        // Finishes after the window, but still counts.
+        // This operation finishes after the window, but still counts.
         recorder.on_end(&finished_op(2 * SECOND - 1, 3 * SECOND, Verdict::Unknown(-4)));
         recorder.on_end(&finished_op(2 * SECOND, 3 * SECOND, Verdict::Ok));
         recorder.end();

@@ -1,6 +1,6 @@
 //! Coordinates one run: connect, preload the keys, warm up, measure, and wait for late responses.
 
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, channel};
@@ -18,19 +18,13 @@ use crate::load::measurement::Measurement;
 use crate::load::observer::RunObserver;
 use crate::load::probe;
 use crate::load::record::GapTracker;
-use crate::load::recorder::Tick;
+use crate::load::recorder::SecondReport;
 use crate::load::shared::{Shared, stop_flag};
 use crate::load::subprocess::ProcessPool;
 use crate::load::watchers::WatcherPool;
-use crate::load::worker::{SETUP_STEPS, run_worker};
+use crate::load::worker::{RunContext, SETUP_STEPS, history_part_path, spawn_workers};
 use crate::plan::Plan;
 use crate::types::{Protocol, ServerSelection};
-use crate::wire::Driver;
-use crate::wire::consul::ConsulDriver;
-use crate::wire::dns::DnsDriver;
-use crate::wire::etcd::EtcdDriver;
-use crate::wire::native::NativeDriver;
-use crate::wire::zk::ZkDriver;
 
 /// Sleeps until `deadline`, or until the run is stopped.
 fn sleep(clock: Clock, deadline: u64, is_stopped: &impl Fn() -> bool) {
@@ -43,74 +37,45 @@ fn sleep(clock: Clock, deadline: u64, is_stopped: &impl Fn() -> bool) {
 pub fn choose_servers(mut plan: Plan) -> Result<Plan> {
     if plan.spread != ServerSelection::All && plan.servers.len() > 1 {
         plan.nodes = plan.all_nodes();
-        let leader = find_leader(plan.target, &plan.nodes, &plan.access)?.address;
+        let leader = find_leader(plan.target, &plan.nodes, &plan.security)?.address;
         plan.servers.retain(|&address| (address == leader) == (plan.spread == ServerSelection::Leader));
     }
     Ok(plan)
 }
 
 /// Runs the plan. If `history` is given, each thread records its history in a file derived from that path.
-pub fn run(plan: &Plan, history: Option<&PathBuf>, observer: &mut dyn RunObserver) -> Result<Measurement, RunError> {
-    match plan.target {
-        Protocol::Zk => run_with::<ZkDriver>(plan, history, observer),
-        Protocol::Native => run_with::<NativeDriver>(plan, history, observer),
-        Protocol::Etcd => run_with::<EtcdDriver>(plan, history, observer),
-        Protocol::Consul => run_with::<ConsulDriver>(plan, history, observer),
-        Protocol::Dns => {
-            if plan.preload {
-                probe::register_instances(plan)?;
-            }
-            run_with::<DnsDriver>(&Plan { preload: false, ..plan.clone() }, history, observer)
-        }
+pub fn run(plan: &Plan, history: Option<&Path>, observer: &mut dyn RunObserver) -> Result<Measurement, RunError> {
+    if plan.target == Protocol::Dns && plan.preload {
+        probe::register_instances(plan)?;
+        return run(&Plan { preload: false, ..plan.clone() }, history, observer);
     }
-}
-
-fn run_with<D: Driver>(
-    plan: &Plan,
-    history: Option<&PathBuf>,
-    observer: &mut dyn RunObserver,
-) -> Result<Measurement, RunError> {
     let clock = Clock::start();
     let gap_tracker = Arc::new(if plan.fault.is_some() { GapTracker::recording() } else { GapTracker::default() });
     let (tick_tx, ticks) = channel();
-    let history_parts: Vec<PathBuf> = (0..plan.total_threads())
-        .filter_map(|thread| history.map(|path| path.with_extension(format!("part{thread}"))))
-        .collect();
-    let processes = match plan.procs {
-        1 => None,
-        _ => Some(ProcessPool::spawn(plan, history, clock).map_err(RunError::local)?),
-    };
+    let processes = (plan.procs > 1).then(|| ProcessPool::spawn(plan, history, clock));
+    let processes = processes.transpose().map_err(RunError::local)?;
     let shared = Shared::new(1 + if processes.is_some() { plan.procs } else { plan.threads }, stop_flag());
-    thread::scope(|scope| {
+    let context = RunContext { plan, history, clock, gap_tracker: &gap_tracker, shared: &shared };
+    let measurement = thread::scope(|scope| {
         match &processes {
             Some(processes) => processes.spawn_proxies(scope, &shared, &tick_tx),
-            None => {
-                for thread in 0..plan.threads {
-                    let (gap_tracker, tick_tx, shared) = (gap_tracker.clone(), tick_tx.clone(), &shared);
-                    scope.spawn(move || run_worker::<D>(plan, history, clock, thread, gap_tracker, tick_tx, shared));
-                }
-            }
+            None => spawn_workers(scope, context, 0..plan.threads, &tick_tx),
         }
         drop(tick_tx);
-        let measurement = coordinate(plan, clock, &shared, &gap_tracker, &ticks, processes.as_ref(), observer);
+        let measurement = coordinate(context, &ticks, processes.as_ref(), observer);
         if let (None, Some(processes)) = (&measurement, &processes) {
             processes.kill_all();
         }
-        measurement.map(|measurement| Measurement { history: history_parts.clone(), ..measurement })
-    })
-    .ok_or_else(|| {
-        let error = shared.error.lock().expect("not poisoned").take();
-        error.unwrap_or_else(|| RunError::Local("a load thread ended early".into()))
-    })
+        measurement
+    });
+    measurement
+        .ok_or_else(|| shared.take_error().unwrap_or_else(|| RunError::Local("a load thread ended early".into())))
 }
 
 /// Coordinates the run from the main thread. Returns `None` on failure, with the error in `shared.error`.
 fn coordinate(
-    plan: &Plan,
-    clock: Clock,
-    shared: &Shared,
-    gap_tracker: &GapTracker,
-    ticks: &Receiver<Tick>,
+    RunContext { plan, history, clock, gap_tracker, shared }: RunContext<'_>,
+    ticks: &Receiver<SecondReport>,
     processes: Option<&ProcessPool>,
     observer: &mut dyn RunObserver,
 ) -> Option<Measurement> {
@@ -135,7 +100,7 @@ fn coordinate(
         watchers.set_window(start, end);
     }
 
-    let mut aggregator = Aggregator::new(plan, plan.total_threads(), origin);
+    let mut aggregator = Aggregator::new(plan, origin);
     let is_stopped = || shared.stop.load(Ordering::Relaxed);
     for second in 1..=plan.warmup {
         sleep(clock, origin + second * SECOND, &is_stopped);
@@ -144,16 +109,16 @@ fn coordinate(
     sleep(clock, start, &is_stopped);
     let before: Vec<Option<Usage>> = plan.pids.iter().map(|&pid| procfs::usage(pid)).collect();
     let client_cpu = || procfs::process_cpu_us() + processes.map_or(0, ProcessPool::cpu_us);
-    let client_before = client_cpu();
+    let client_cpu_before = client_cpu();
     let machine_before = MachineStats::now(plan.disk.as_deref());
     let fault = plan.fault.clone().map(|fault| {
         let plan = plan.clone();
         thread::spawn(move || {
-            clock.sleep_until(start + (fault.at * 1e9) as u64);
+            clock.sleep_until(start + (fault.at_secs * 1e9) as u64);
             fault::inject(&fault, &plan, (clock.now() - start) as f64 / 1e9)
         })
     });
-    let (mut server_series, mut machine_series, mut machine_last) = (Vec::new(), Vec::new(), machine_before);
+    let (mut server_series, mut machine_series, mut previous_machine_stats) = (Vec::new(), Vec::new(), machine_before);
     let mut last_usage = before.clone();
     for second in 1..=plan.secs {
         sleep(clock, start + second * SECOND, &is_stopped);
@@ -161,10 +126,10 @@ fn coordinate(
             // Keep the last sample of a server that has died.
             *usage = procfs::usage(pid).or(*usage);
         }
-        server_series.push(total_usage(&last_usage));
-        let machine_now = MachineStats::now(plan.disk.as_deref());
-        machine_series.push(machine_now.since(&machine_last));
-        machine_last = machine_now;
+        server_series.push(Usage::sum(last_usage.iter().flatten()));
+        let machine_stats = MachineStats::now(plan.disk.as_deref());
+        machine_series.push(machine_stats.since(&previous_machine_stats));
+        previous_machine_stats = machine_stats;
         if is_stopped() {
             break;
         }
@@ -172,13 +137,12 @@ fn coordinate(
             aggregator.drain(ticks, observer);
         }
     }
-    let client_cpu_us = client_cpu() - client_before;
+    let client_cpu_us = client_cpu() - client_cpu_before;
     let machine = MachineStats::now(plan.disk.as_deref()).since(&machine_before);
     let now = clock.now();
     if is_stopped() && now < end {
         if now < start + MILLI {
-            let error = RunError::Local("the run was interrupted before anything was measured".into());
-            shared.error.lock().expect("not poisoned").get_or_insert(error);
+            shared.set_error(RunError::Local("the run was interrupted before anything was measured".into()));
             return None;
         }
         if let Some(watchers) = &watchers {
@@ -197,13 +161,13 @@ fn coordinate(
     }
     aggregator.finish(observer);
     let (longest_gap, gap_start) =
-        processes.map_or((gap_tracker.longest(), gap_tracker.longest_start()), ProcessPool::longest_gap);
+        processes.map_or((gap_tracker.longest_gap(), gap_tracker.longest_gap_start()), ProcessPool::longest_gap);
     let watcher_stats = watchers.map(WatcherPool::stop);
     if let Some(message) = watcher_stats.as_ref().and_then(|watcher_stats| watcher_stats.error.as_ref()) {
         shared.add_note(format!("a watcher failed: {message}"));
     }
-    if let Some(error) = shared.error.lock().expect("not poisoned").take() {
-        shared.add_note(format!("a load thread failed: {}", error.into_message()));
+    if let Some(error) = shared.take_error() {
+        shared.add_note(format!("a load thread failed: {error}"));
     }
     let notes = std::mem::take(&mut *shared.notes.lock().expect("not poisoned"));
     let servers = plan.pids.iter().zip(before).zip(last_usage);
@@ -225,18 +189,9 @@ fn coordinate(
             .map(|thread| thread.join().unwrap_or_else(|_| Err(anyhow!("the fault injection thread panicked")))),
         watcher_stats,
         ceiling: None,
-        history: Vec::new(),
+        history: (0..plan.total_threads()).filter_map(|thread| Some(history_part_path(history?, thread))).collect(),
         last_error: shared.last_error.lock().expect("not poisoned").take(),
         notes,
-    })
-}
-
-fn total_usage(usages: &[Option<Usage>]) -> Usage {
-    usages.iter().flatten().fold(Usage::default(), |total, usage| Usage {
-        cpu_us: total.cpu_us + usage.cpu_us,
-        rss_kb: total.rss_kb + usage.rss_kb,
-        disk_write_bytes: total.disk_write_bytes + usage.disk_write_bytes,
-        context_switches: total.context_switches + usage.context_switches,
     })
 }
 
@@ -255,10 +210,12 @@ mod tests {
             // This thread acts as a worker that completes the set-up, waits for the start, and then fails.
             scope.spawn(move || {
                 (0..=SETUP_STEPS).for_each(|_| assert!(shared.finish_step(Ok(()))));
-                *shared.error.lock().unwrap() = Some(RunError::Local("epoll: bad file descriptor".into()));
+                shared.set_error(RunError::Local("epoll: bad file descriptor".into()));
                 drop(tick_tx);
             });
-            coordinate(&plan, Clock::start(), shared, &GapTracker::default(), &ticks, None, &mut NoopObserver)
+            let context =
+                RunContext { plan: &plan, history: None, clock: Clock::start(), gap_tracker: &Arc::default(), shared };
+            coordinate(context, &ticks, None, &mut NoopObserver)
         });
         let problems = find_problems(&plan, &measurement.unwrap());
         assert!(problems.partial.iter().any(|problem| problem.contains("bad file descriptor")), "{problems:?}");

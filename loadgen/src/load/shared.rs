@@ -26,9 +26,9 @@ pub fn stop_flag() -> Arc<AtomicBool> {
 /// State that the threads of a run share.
 pub struct Shared {
     barrier: Barrier,
-    failed: AtomicBool,
-    pub error: Mutex<Option<RunError>>,
-    /// When the warm-up begins.
+    has_failed: AtomicBool,
+    error: Mutex<Option<RunError>>,
+    /// The start time of the warm-up.
     pub origin: AtomicU64,
     pub stop: Arc<AtomicBool>,
     pub last_error: Mutex<Option<String>>,
@@ -39,7 +39,7 @@ impl Shared {
     pub fn new(participants: usize, stop: Arc<AtomicBool>) -> Shared {
         Shared {
             barrier: Barrier::new(participants),
-            failed: AtomicBool::new(false),
+            has_failed: AtomicBool::new(false),
             error: Mutex::new(None),
             origin: AtomicU64::new(0),
             stop,
@@ -62,18 +62,27 @@ impl Shared {
     ) -> bool {
         self.record_error(result);
         self.barrier.wait();
-        self.record_error(on_all_arrived(!self.failed.load(Ordering::SeqCst)));
+        self.record_error(on_all_arrived(!self.has_failed.load(Ordering::SeqCst)));
         self.barrier.wait();
-        let should_continue = !self.failed.load(Ordering::SeqCst);
+        let should_continue = !self.has_failed.load(Ordering::SeqCst);
         self.barrier.wait(); // No participant may fail the next step until all have read the flag.
         should_continue
     }
 
     fn record_error(&self, result: Result<(), RunError>) {
         if let Err(error) = result {
-            self.error.lock().expect("not poisoned").get_or_insert(error);
-            self.failed.store(true, Ordering::SeqCst);
+            self.set_error(error);
+            self.has_failed.store(true, Ordering::SeqCst);
         }
+    }
+
+    /// Stores the error, unless an earlier error is already stored.
+    pub fn set_error(&self, error: RunError) {
+        self.error.lock().expect("not poisoned").get_or_insert(error);
+    }
+
+    pub fn take_error(&self) -> Option<RunError> {
+        self.error.lock().expect("not poisoned").take()
     }
 
     pub fn add_note(&self, note: String) {

@@ -2,7 +2,7 @@
 
 use quorate_base::Rng;
 
-use crate::plan::Pace;
+use crate::plan::RateSegment;
 use crate::plan::keys::KeyPicker;
 use crate::types::WriteKind;
 use crate::wire::{Op, OpKind};
@@ -11,7 +11,7 @@ use crate::wire::{Op, OpKind};
 pub enum NextOp {
     /// An operation to send, with its intended start time.
     Op(Op, u64),
-    /// Nothing is due before that time.
+    /// The next operation is due at this time.
     WaitUntil(u64),
     /// No more operations will come.
     Exhausted,
@@ -41,7 +41,7 @@ pub struct OpGenerator {
     stamps: StampGenerator,
     write_kind: WriteKind,
     /// The number of keys that this generator has inserted.
-    inserted: u64,
+    insert_count: u64,
     /// The index of this generator among all `shard_count` generators.
     shard: u64,
     shard_count: u64,
@@ -79,7 +79,7 @@ impl OpGenerator {
             read_ratio,
             stamps,
             write_kind: WriteKind::Update,
-            inserted: 0,
+            insert_count: 0,
             shard: 0,
             shard_count: 1,
             in_flight: 0,
@@ -94,11 +94,11 @@ impl OpGenerator {
     /// newest completed insert.
     fn pick_inserted_key(&mut self, is_read: bool) -> u64 {
         if !is_read {
-            self.inserted += 1;
-            return self.picker.key_count() + (self.inserted - 1) * self.shard_count + self.shard;
+            self.insert_count += 1;
+            return self.picker.key_count() + (self.insert_count - 1) * self.shard_count + self.shard;
         }
         let rank = self.picker.rank(&mut self.rng);
-        match self.inserted.saturating_sub(self.in_flight).checked_sub(rank + 1) {
+        match self.insert_count.saturating_sub(self.in_flight).checked_sub(rank + 1) {
             Some(index) => self.picker.key_count() + index * self.shard_count + self.shard,
             None => self.picker.key_count() - 1 - rank % self.picker.key_count(),
         }
@@ -151,27 +151,28 @@ pub struct OpenLoop {
     generator: OpGenerator,
     pacing_rng: Rng,
     /// The remaining segments of the schedule, in reverse order.
-    paces: Vec<Pace>,
-    poisson: bool,
+    rate_segments: Vec<RateSegment>,
+    is_poisson: bool,
     next_start: f64,
-    /// Operations are handed out only at multiples of this time.
+    /// Operations are released only at multiples of this interval.
     tick: u64,
 }
 
 impl OpenLoop {
-    /// Creates a source that schedules operations from `start` until the end of the last pace. A pace is a period with a constant
-    /// rate, and `paces` is this source's share of the schedule.
+    /// Creates a source that schedules operations from `start` until the end of the last segment. `rate_segments` is this
+    /// source's share of the schedule.
     pub fn new(
         generator: OpGenerator,
         mut pacing_rng: Rng,
-        mut paces: Vec<Pace>,
-        poisson: bool,
+        mut rate_segments: Vec<RateSegment>,
+        is_poisson: bool,
         start: u64,
     ) -> OpenLoop {
         // Threads begin at different points of the period, so that they do not all send at once.
-        let next_start = start as f64 + pacing_rng.next_f64() * paces.first().map_or(0.0, |pace| pace.interval);
-        paces.reverse();
-        OpenLoop { generator, pacing_rng, paces, poisson, next_start, tick: 1 }
+        let next_start =
+            start as f64 + pacing_rng.next_f64() * rate_segments.first().map_or(0.0, |segment| segment.interval);
+        rate_segments.reverse();
+        OpenLoop { generator, pacing_rng, rate_segments, is_poisson, next_start, tick: 1 }
     }
 
     /// Delays each operation until the next multiple of `nanos`, and includes the delay in its latency. A value of 0 disables the
@@ -187,21 +188,21 @@ impl Source for OpenLoop {
     fn next(&mut self, now: u64) -> NextOp {
         let mut intended_at = self.next_start as u64;
         let interval = loop {
-            let Some(pace) = self.paces.last() else { return NextOp::Exhausted };
-            if intended_at < pace.until {
-                break pace.interval;
+            let Some(segment) = self.rate_segments.last() else { return NextOp::Exhausted };
+            if intended_at < segment.until {
+                break segment.interval;
             }
-            // This pace has ended. A slow pace may have scheduled the next start far beyond its own end, so limit that start to
-            // one interval into the following pace.
-            intended_at = intended_at
-                .min(pace.until + self.paces.iter().rev().nth(1).map_or(0, |next_start| next_start.interval as u64));
+            // This segment has ended. A slow segment may have scheduled the next start far beyond its own end, so limit that
+            // start to one interval into the following segment.
+            let next_interval = self.rate_segments.iter().rev().nth(1).map_or(0, |next| next.interval as u64);
+            intended_at = intended_at.min(segment.until + next_interval);
             self.next_start = self.next_start.min(intended_at as f64);
-            self.paces.pop();
+            self.rate_segments.pop();
         };
         if self.due_at(intended_at) > now {
             return NextOp::WaitUntil(self.due_at(intended_at));
         }
-        self.next_start += if self.poisson { -(1.0 - self.pacing_rng.next_f64()).ln() * interval } else { interval };
+        self.next_start += if self.is_poisson { -(1.0 - self.pacing_rng.next_f64()).ln() * interval } else { interval };
         NextOp::Op(self.generator.generate(), intended_at)
     }
 
@@ -217,10 +218,7 @@ impl<I: Iterator<Item = Op>> Source for OpList<I> {
     const IS_OPEN_LOOP: bool = false;
 
     fn next(&mut self, now: u64) -> NextOp {
-        match self.0.next() {
-            Some(op) => NextOp::Op(op, now),
-            None => NextOp::Exhausted,
-        }
+        self.0.next().map_or(NextOp::Exhausted, |op| NextOp::Op(op, now))
     }
 }
 
@@ -233,17 +231,17 @@ mod tests {
         OpGenerator::new(Rng::new(1), KeyPicker::new(Distribution::Uniform, 10, 0, 1), reads, StampGenerator::new(0))
     }
 
-    fn pace(rate: f64, until: u64) -> Vec<Pace> {
-        vec![Pace { interval: 1e9 / rate, until }]
+    fn segment(rate: f64, until: u64) -> Vec<RateSegment> {
+        vec![RateSegment { interval: 1e9 / rate, until }]
     }
 
     #[test]
     fn retried_write_gets_a_unique_value() {
-        let (mut stamps, mut seen) = (StampGenerator::new(0), std::collections::HashSet::new());
+        let (mut stamps, mut seen_stamps) = (StampGenerator::new(0), std::collections::HashSet::new());
         for key in 0..100 {
             let mut op = Op { kind: OpKind::Write, key, stamp: stamps.next() };
             for _ in 0..10 {
-                assert!(seen.insert(op.stamp), "key {key} repeats a value");
+                assert!(seen_stamps.insert(op.stamp), "key {key} repeats a value");
                 op = StampGenerator::restamp(op);
             }
         }
@@ -252,8 +250,9 @@ mod tests {
 
     #[test]
     fn each_phase_has_its_rate() {
-        let paces = [pace(1000.0, 1_000_000_000), pace(10.0, 2_000_000_000), pace(500.0, 3_000_000_000)].concat();
-        let mut source = OpenLoop::new(generator(0.0), Rng::new(9), paces, false, 0);
+        let rate_segments =
+            [segment(1000.0, 1_000_000_000), segment(10.0, 2_000_000_000), segment(500.0, 3_000_000_000)].concat();
+        let mut source = OpenLoop::new(generator(0.0), Rng::new(9), rate_segments, false, 0);
         let mut counts = [0; 3];
         while let NextOp::Op(_, time) = source.next(u64::MAX) {
             counts[(time / 1_000_000_000) as usize] += 1;
@@ -262,9 +261,9 @@ mod tests {
         assert!((498..=500).contains(&counts[2]), "{counts:?}");
     }
 
-    fn start_times(poisson: bool) -> Vec<u64> {
+    fn start_times(is_poisson: bool) -> Vec<u64> {
         let mut source =
-            OpenLoop::new(generator(0.0), Rng::new(9), pace(1000.0, 15_000_000_000), poisson, 5_000_000_000);
+            OpenLoop::new(generator(0.0), Rng::new(9), segment(1000.0, 15_000_000_000), is_poisson, 5_000_000_000);
         let mut times = Vec::new();
         while let NextOp::Op(_, time) = source.next(u64::MAX) {
             times.push(time);
@@ -292,14 +291,14 @@ mod tests {
 
     #[test]
     fn an_early_caller_gets_the_next_due_time() {
-        let mut source = OpenLoop::new(generator(0.0), Rng::new(9), pace(10.0, 1_000_000_000), false, 1_000);
+        let mut source = OpenLoop::new(generator(0.0), Rng::new(9), segment(10.0, 1_000_000_000), false, 1_000);
         let NextOp::WaitUntil(time) = source.next(0) else { panic!("too early for an operation") };
         assert!(matches!(source.next(time), NextOp::Op(_, intended_at) if intended_at == time));
     }
 
     #[test]
     fn ticks_delay_operations_but_not_their_intended_starts() {
-        let source = OpenLoop::new(generator(0.0), Rng::new(9), pace(1000.0, 15_000_000_000), true, 5_000_000_000);
+        let source = OpenLoop::new(generator(0.0), Rng::new(9), segment(1000.0, 15_000_000_000), true, 5_000_000_000);
         let (mut source, mut now, mut times) = (source.with_tick(10_000_000), 0, Vec::new());
         loop {
             match source.next(now) {
@@ -318,16 +317,16 @@ mod tests {
         let picker = KeyPicker::new(Distribution::Latest, 1000, 0, 1);
         let generator = OpGenerator::new(Rng::new(1), picker, 50.0, StampGenerator::new(0));
         let mut generator = generator.with_writes(WriteKind::Insert, 1, 3, 20);
-        let mut inserted = Vec::new();
+        let mut insert_count = Vec::new();
         let mut new_key_reads = 0;
         for _ in 0..10_000 {
             let op = generator.generate();
             if op.kind == OpKind::Create {
-                assert_eq!(op.key, 1000 + inserted.len() as u64 * 3 + 1);
-                inserted.push(op.key);
+                assert_eq!(op.key, 1000 + insert_count.len() as u64 * 3 + 1);
+                insert_count.push(op.key);
             } else {
-                let settled = &inserted[..inserted.len().saturating_sub(20)];
-                assert!(op.key < 1000 || settled.contains(&op.key), "{} is not there yet", op.key);
+                let completed_inserts = &insert_count[..insert_count.len().saturating_sub(20)];
+                assert!(op.key < 1000 || completed_inserts.contains(&op.key), "{} is not there yet", op.key);
                 new_key_reads += u64::from(op.key >= 1000);
             }
         }

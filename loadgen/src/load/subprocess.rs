@@ -4,7 +4,7 @@
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Sender, channel};
@@ -18,19 +18,12 @@ use serde::{Deserialize, Serialize};
 use crate::clock::{Clock, SECOND};
 use crate::cluster::procfs;
 use crate::load::error::RunError;
-use crate::load::record::{GapTracker, SerializedStats};
-use crate::load::recorder::Tick;
+use crate::load::record::GapTracker;
+use crate::load::recorder::SecondReport;
 use crate::load::shared::{Shared, stop_flag};
-use crate::load::worker::{SETUP_STEPS, run_worker};
+use crate::load::worker::{RunContext, SETUP_STEPS, spawn_workers};
 use crate::plan::Plan;
-use crate::types::Protocol;
-use crate::wire::Driver;
-use crate::wire::access::{Credentials, SecurityConfig};
-use crate::wire::consul::ConsulDriver;
-use crate::wire::dns::DnsDriver;
-use crate::wire::etcd::EtcdDriver;
-use crate::wire::native::NativeDriver;
-use crate::wire::zk::ZkDriver;
+use crate::wire::security::{Credentials, SecurityConfig};
 
 /// The first line that a child reads.
 #[derive(Serialize, Deserialize)]
@@ -57,22 +50,26 @@ enum ParentMessage {
 enum ChildMessage {
     StepDone,
     Failed(RunError),
-    Tick { start: u64, stats: SerializedStats },
+    SecondReport(SecondReport),
     Ended { gaps: Vec<(u64, u64)>, error: Option<RunError>, last_error: Option<String>, notes: Vec<String> },
 }
 
-type ChildOutput = BufReader<std::process::ChildStdout>;
+struct ChildProcess {
+    child: Child,
+    input: ChildStdin,
+    output: BufReader<std::process::ChildStdout>,
+}
 
 /// The parent's handles to its child processes.
 pub struct ProcessPool {
     pids: Vec<Pid>,
-    children: Mutex<Vec<(Child, ChildStdin, ChildOutput)>>,
+    children: Mutex<Vec<ChildProcess>>,
     /// For each finished child, its long intervals without an acknowledged write.
     gaps: Mutex<Vec<Vec<(u64, u64)>>>,
 }
 
 impl ProcessPool {
-    pub fn spawn(plan: &Plan, history: Option<&PathBuf>, clock: Clock) -> Result<ProcessPool> {
+    pub fn spawn(plan: &Plan, history: Option<&Path>, clock: Clock) -> Result<ProcessPool> {
         let program = std::env::current_exe().context("cannot find the loadgen executable")?;
         let mut children = Vec::new();
         for index in 0..plan.procs {
@@ -86,43 +83,37 @@ impl ProcessPool {
                 plan: plan.clone(),
                 credentials: plan.credentials.clone(),
                 names: plan.names.clone(),
-                history: history.cloned(),
+                history: history.map(Path::to_path_buf),
                 index,
                 epoch: clock.epoch(),
             };
             let mut input = child.stdin.take().expect("piped");
             let output = BufReader::new(child.stdout.take().expect("piped"));
             send_message(&mut input, &config).context("cannot send the plan to a worker process")?;
-            children.push((child, input, output));
+            children.push(ChildProcess { child, input, output });
         }
-        let pids = children.iter().map(|(child, ..)| Pid::from_child(child)).collect();
+        let pids = children.iter().map(|process| Pid::from_child(&process.child)).collect();
         Ok(ProcessPool { pids, children: Mutex::new(children), gaps: Mutex::new(Vec::new()) })
     }
 
     /// Starts a thread for each child. The thread represents the child at the barriers between the steps of the run.
-    pub fn spawn_proxies<'scope, 'env>(
+    pub fn spawn_proxies<'env>(
         &'env self,
-        scope: &'scope Scope<'scope, 'env>,
+        scope: &'env Scope<'env, '_>,
         shared: &'env Shared,
-        tick_tx: &Sender<Tick>,
+        tick_tx: &Sender<SecondReport>,
     ) {
-        for (child, input, lines) in self.children.lock().expect("not poisoned").drain(..) {
+        for process in self.children.lock().expect("not poisoned").drain(..) {
             let tick_tx = tick_tx.clone();
-            scope.spawn(move || self.proxy_child(child, input, lines, shared, tick_tx));
+            scope.spawn(move || self.proxy_child(process, shared, tick_tx));
         }
     }
 
-    fn proxy_child(
-        &self,
-        mut child: Child,
-        mut input: ChildStdin,
-        mut lines: ChildOutput,
-        shared: &Shared,
-        tick_tx: Sender<Tick>,
-    ) {
+    fn proxy_child(&self, process: ChildProcess, shared: &Shared, tick_tx: Sender<SecondReport>) {
+        let ChildProcess { mut child, mut input, mut output } = process;
         let child_died = || RunError::Local("a worker process died".into());
         for _ in 0..SETUP_STEPS {
-            let step = match receive_message(&mut lines) {
+            let step = match receive_message(&mut output) {
                 Some(ChildMessage::StepDone) => Ok(()),
                 Some(ChildMessage::Failed(error)) => Err(error),
                 _ => Err(child_died()),
@@ -136,14 +127,12 @@ impl ProcessPool {
         shared.finish_step(Ok(())); // After this barrier, the main thread has set the start time.
         let _ = send_message(&mut input, &ParentMessage::Begin { origin: shared.origin.load(Ordering::SeqCst) });
         loop {
-            match receive_message(&mut lines) {
-                Some(ChildMessage::Tick { start, stats }) => {
-                    let _ = tick_tx.send(Tick { start, stats: Box::new(stats.to_stats()) });
-                }
+            match receive_message(&mut output) {
+                Some(ChildMessage::SecondReport(tick)) => _ = tick_tx.send(tick),
                 Some(ChildMessage::Ended { gaps, error, last_error, notes }) => {
                     self.gaps.lock().expect("not poisoned").push(gaps);
                     if let Some(error) = error {
-                        shared.add_note(error.into_message());
+                        shared.add_note(error.to_string());
                     }
                     if last_error.is_some() {
                         *shared.last_error.lock().expect("not poisoned") = last_error;
@@ -174,7 +163,7 @@ impl ProcessPool {
 
     /// Kills all children after the run has failed.
     pub fn kill_all(&self) {
-        for (mut child, ..) in self.children.lock().expect("not poisoned").drain(..) {
+        for ChildProcess { mut child, .. } in self.children.lock().expect("not poisoned").drain(..) {
             let _ = (child.kill(), child.wait());
         }
     }
@@ -182,16 +171,12 @@ impl ProcessPool {
     /// Returns the length and the start of the longest interval in which no child had a write acknowledged.
     pub fn longest_gap(&self) -> (u64, u64) {
         let longest = self.gaps().into_iter().max_by_key(|(from, to)| to - from);
-        longest.map_or((GapTracker::RECORDED_MIN, 0), |(from, to)| (to - from, from))
+        longest.map_or((GapTracker::RECORDED_GAP_MIN, 0), |(from, to)| (to - from, from))
     }
 
     pub fn gaps(&self) -> Vec<(u64, u64)> {
         let per_child = self.gaps.lock().expect("not poisoned");
-        let mut common = per_child.first().cloned().unwrap_or_default();
-        for right in per_child.iter().skip(1) {
-            common = intersect(&common, right);
-        }
-        common
+        per_child.iter().cloned().reduce(|common, gaps| intersect(&common, &gaps)).unwrap_or_default()
     }
 }
 
@@ -202,8 +187,8 @@ fn intersect(left: &[(u64, u64)], right: &[(u64, u64)]) -> Vec<(u64, u64)> {
         while index < right.len() && right[index].1 <= from {
             index += 1;
         }
-        let overlapping = right[index..].iter().take_while(|(begin, _)| *begin < to);
-        intersection.extend(overlapping.map(|&(begin, end)| (begin.max(from), end.min(to))));
+        let overlaps = right[index..].iter().take_while(|(begin, _)| *begin < to);
+        intersection.extend(overlaps.map(|&(begin, end)| (begin.max(from), end.min(to))));
     }
     intersection
 }
@@ -226,37 +211,28 @@ pub fn run_child() -> Result<()> {
     let mut input = io::stdin().lock();
     let mut config: ChildConfig =
         receive_message(&mut input).context("this command is internal; use `loadgen run --procs`")?;
-    config.plan.access = SecurityConfig::load(&config.credentials, config.plan.target, &config.names)?;
-    match config.plan.target {
-        Protocol::Zk => run_child_with::<ZkDriver>(&config, &mut input),
-        Protocol::Native => run_child_with::<NativeDriver>(&config, &mut input),
-        Protocol::Etcd => run_child_with::<EtcdDriver>(&config, &mut input),
-        Protocol::Consul => run_child_with::<ConsulDriver>(&config, &mut input),
-        Protocol::Dns => run_child_with::<DnsDriver>(&config, &mut input),
-    }
+    config.plan.security = SecurityConfig::load(&config.credentials, config.plan.target, &config.names)?;
+    run_workers(&config, &mut input);
     Ok(())
 }
 
-fn run_child_with<D: Driver>(config: &ChildConfig, input: &mut impl BufRead) {
+fn run_workers(config: &ChildConfig, input: &mut impl BufRead) {
     let plan = &config.plan;
     let clock = Clock::from_epoch(config.epoch);
     let shared = Shared::new(plan.threads + 1, stop_flag());
     let gap_tracker = Arc::new(GapTracker::recording());
     let (tick_tx, ticks) = channel();
+    let context =
+        RunContext { plan, history: config.history.as_deref(), clock, gap_tracker: &gap_tracker, shared: &shared };
+    let first_thread = config.index * plan.threads;
     thread::scope(|scope| {
-        for index in 0..plan.threads {
-            let thread = config.index * plan.threads + index;
-            let (gap_tracker, tick_tx, shared) = (gap_tracker.clone(), tick_tx.clone(), &shared);
-            scope.spawn(move || {
-                run_worker::<D>(plan, config.history.as_ref(), clock, thread, gap_tracker, tick_tx, shared)
-            });
-        }
+        spawn_workers(scope, context, first_thread..first_thread + plan.threads, &tick_tx);
         drop(tick_tx);
         let mut out = io::stdout();
         let parent_died = || RunError::Local("the parent process has exited".into());
         for _ in 0..SETUP_STEPS {
             let should_continue = shared.finish_step_with(Ok(()), |all_ok| {
-                let error = shared.error.lock().expect("not poisoned").take();
+                let error = shared.take_error();
                 let message = if all_ok {
                     ChildMessage::StepDone
                 } else {
@@ -277,17 +253,13 @@ fn run_child_with<D: Driver>(config: &ChildConfig, input: &mut impl BufRead) {
         shared.origin.store(origin, Ordering::SeqCst);
         shared.finish_step(Ok(()));
         while let Ok(tick) = ticks.recv() {
-            let _ = send_message(
-                &mut out,
-                &ChildMessage::Tick { start: tick.start, stats: SerializedStats::from_stats(&tick.stats) },
-            );
+            let _ = send_message(&mut out, &ChildMessage::SecondReport(tick));
         }
         gap_tracker.on_write((origin + (plan.warmup + plan.secs) * SECOND).min(clock.now()));
-        let take = |slot: &Mutex<Option<String>>| slot.lock().expect("not poisoned").take();
         let final_message = ChildMessage::Ended {
             gaps: gap_tracker.recorded_gaps(),
-            error: shared.error.lock().expect("not poisoned").take(),
-            last_error: take(&shared.last_error),
+            error: shared.take_error(),
+            last_error: shared.last_error.lock().expect("not poisoned").take(),
             notes: std::mem::take(&mut *shared.notes.lock().expect("not poisoned")),
         };
         let _ = send_message(&mut out, &final_message);

@@ -72,7 +72,7 @@ impl WatcherPool {
         self.window.end.store(end, Ordering::Relaxed);
     }
 
-    /// Disconnects all watchers, and returns what they received.
+    /// Disconnects all watchers and returns their statistics.
     pub fn stop(self) -> WatcherStats {
         self.window.is_over.store(true, Ordering::Relaxed);
         self.thread.join().unwrap_or_else(|_| WatcherStats { events: 0, error: Some("the thread panicked".into()) })
@@ -81,25 +81,24 @@ impl WatcherPool {
 
 /// Connects all watchers, and sets their watches.
 fn connect_watchers<T: ClientProtocol>(plan: &Plan, clock: Clock) -> Result<ClientPool<T>, RunError> {
-    let local_error = |error: std::io::Error| RunError::Local(format!("epoll: {error}"));
-    let settings = ClientSettings { value: Vec::new(), session_ms: SESSION_MS, access: plan.access.clone() };
-    let mut pool = ClientPool::<T>::new(clock, settings).map_err(local_error)?;
+    let settings = ClientSettings { value: Vec::new(), session_ms: SESSION_MS, security: plan.security.clone() };
+    let mut pool = ClientPool::<T>::new(clock, settings).map_err(RunError::epoll)?;
     (0..plan.watchers).for_each(|index| _ = pool.add(plan.servers[index % plan.servers.len()]));
     let key_dir = plan.prefix.rsplit_once('/').map_or("", |(key_dir, _)| key_dir);
-    let (mut pending, mut events) = (plan.watchers, Vec::new());
+    let (mut remaining, mut events) = (plan.watchers, Vec::new());
     let deadline = clock.now() + TIMEOUT;
-    while pending > 0 {
-        pool.turn(deadline, &mut events).map_err(local_error)?;
+    while remaining > 0 {
+        pool.turn(deadline, &mut events).map_err(RunError::epoll)?;
         for ClientEvent { client, event, .. } in events.drain(..) {
             match event {
                 Event::Ready => pool.send(client, Request::WatchPrefix { key: key_dir, once: false }, 1),
-                Event::Done { code: 0, .. } => pending -= 1,
+                Event::Done { code: 0, .. } => remaining -= 1,
                 Event::Done { .. } | Event::Disconnected => return Err(RunError::Prepare(pool.take_error())),
                 _ => {}
             }
         }
         if clock.now() >= deadline {
-            return Err(RunError::Prepare(format!("{pending} watches were not established in time")));
+            return Err(RunError::Prepare(format!("{remaining} watches were not established in time")));
         }
     }
     Ok(pool)

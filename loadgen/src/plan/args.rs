@@ -9,7 +9,7 @@ use crate::plan::Phase;
 use crate::plan::keys::Distribution;
 use crate::plan::workload::Scale;
 use crate::types::{DnsRecordType, FaultKind, Protocol, ReadMode, ServerSelection};
-use crate::wire::access::Credentials;
+use crate::wire::security::Credentials;
 
 /// Flags for fault injection.
 #[derive(Args, Clone, Debug)]
@@ -42,7 +42,7 @@ impl TargetArgs {
 }
 
 /// Flags that select the servers under test.
-#[derive(Args, Clone, Debug)]
+#[derive(Args, Clone, Debug, Default)]
 pub struct TargetArgs {
     /// The protocol to speak
     #[arg(long, value_enum, required_unless_present = "system")]

@@ -17,6 +17,7 @@ pub enum Distribution {
     Sequential,
 }
 
+/// The skew of the Zipf distribution, as in YCSB.
 const THETA: f64 = 0.99;
 
 /// Generates Zipf-distributed ranks, where rank 0 is the most frequent. Like YCSB, it follows Gray et al., "Quickly generating
@@ -45,11 +46,11 @@ impl Zipf {
 
     fn rank(&self, rng: &mut Rng) -> u64 {
         let uniform = rng.next_f64();
-        let scaled = uniform * self.zeta;
-        if scaled < 1.0 {
+        let scaled_sample = uniform * self.zeta;
+        if scaled_sample < 1.0 {
             return 0;
         }
-        if scaled < self.zeta2 {
+        if scaled_sample < self.zeta2 {
             return 1.min(self.items - 1);
         }
         let rank = self.items as f64 * (self.eta * uniform - self.eta + 1.0).powf(self.alpha);
@@ -62,7 +63,7 @@ pub struct KeyPicker {
     dist: Distribution,
     key_count: u64,
     zipf: Option<Zipf>,
-    /// The last key written, for `Latest`; the last key used, for `Sequential`.
+    /// The last key that was written (`Latest`) or used (`Sequential`).
     last_key: u64,
     stride: u64,
 }
@@ -73,13 +74,8 @@ impl KeyPicker {
     pub fn new(dist: Distribution, key_count: u64, shard: u64, shard_count: u64) -> KeyPicker {
         assert!(key_count > 0);
         let zipf = matches!(dist, Distribution::Zipfian | Distribution::Latest).then(|| Zipf::new(key_count));
-        KeyPicker {
-            dist,
-            key_count,
-            zipf,
-            last_key: (key_count + shard).wrapping_sub(shard_count),
-            stride: shard_count,
-        }
+        let last_key = (key_count + shard).wrapping_sub(shard_count);
+        KeyPicker { dist, key_count, zipf, last_key, stride: shard_count }
     }
 
     pub fn key_count(&self) -> u64 {
@@ -93,7 +89,7 @@ impl KeyPicker {
 
     pub fn pick(&mut self, is_write: bool, rng: &mut Rng) -> u64 {
         match (self.dist, &self.zipf) {
-            (Distribution::Zipfian, Some(zipf)) => scatter(zipf.rank(rng)) % self.key_count,
+            (Distribution::Zipfian, Some(zipf)) => hash_rank(zipf.rank(rng)) % self.key_count,
             (Distribution::Latest, Some(zipf)) if !is_write => {
                 (self.last_key % self.key_count + self.key_count - zipf.rank(rng)) % self.key_count
             }
@@ -107,9 +103,9 @@ impl KeyPicker {
 }
 
 /// Hashes a rank, so that hot keys are not neighbours that share a page or a parent.
-fn scatter(rank: u64) -> u64 {
-    let z = (rank.wrapping_add(0x9e37_79b9_7f4a_7c15) ^ (rank >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb) >> 8
+fn hash_rank(rank: u64) -> u64 {
+    let hash = (rank.wrapping_add(0x9e37_79b9_7f4a_7c15) ^ (rank >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb) >> 8
 }
 
 #[cfg(test)]

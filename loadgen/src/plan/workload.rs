@@ -7,8 +7,7 @@ use anyhow::{Context, Result};
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-use crate::plan::catalogue::UNPUBLISHED;
-pub use crate::plan::catalogue::WORKLOADS;
+use crate::plan::catalogue::WORKLOADS;
 use crate::plan::keys::Distribution;
 use crate::types::{FaultKind, Job, ReadMode, ServerSelection, WriteKind};
 
@@ -35,7 +34,7 @@ pub struct LoadSpec {
     pub read_mode: Option<ReadMode>,
     pub spread: ServerSelection,
     /// Whether `--scale` is ignored.
-    pub unscaled: bool,
+    pub ignores_scale: bool,
     /// Operations per second, or 0 for a closed loop.
     pub rate: f64,
     pub fault_kind: Option<FaultKind>,
@@ -57,8 +56,19 @@ pub struct Workload {
     pub name: &'static str,
     pub description: &'static str,
     pub source: &'static str,
-    pub published: &'static str,
+    /// The results that the source has published, if any.
+    pub published: Option<&'static str>,
     pub kind: WorkloadKind,
+}
+
+impl Workload {
+    pub const fn description(self, description: &'static str) -> Workload {
+        Workload { description, ..self }
+    }
+
+    pub const fn published(self, results: &'static str) -> Workload {
+        Workload { published: Some(results), ..self }
+    }
 }
 
 impl LoadSpec {
@@ -98,16 +108,12 @@ impl LoadSpec {
         LoadSpec { fault_kind: Some(fault_kind), ..self }
     }
 
-    pub const fn unscaled(self) -> LoadSpec {
-        LoadSpec { unscaled: true, ..self }
-    }
-
-    pub const fn build(self) -> WorkloadKind {
-        WorkloadKind::LoadSpec(self)
+    pub const fn ignores_scale(self) -> LoadSpec {
+        LoadSpec { ignores_scale: true, ..self }
     }
 
     pub fn scaled(mut self, scale: Scale) -> LoadSpec {
-        if scale == Scale::Small && !self.unscaled {
+        if scale == Scale::Small && !self.ignores_scale {
             self.conns = self.conns.div_ceil(10);
             self.keys = self.keys.div_ceil(10);
         }
@@ -115,47 +121,35 @@ impl LoadSpec {
     }
 }
 
-pub fn find(name: &str) -> Result<WorkloadKind> {
+pub fn find(name: &str) -> Result<&'static Workload> {
     let workload = WORKLOADS.iter().find(|workload| workload.name == name);
-    Ok(workload.with_context(|| format!("there is no workload {name}; `loadgen list` shows all workloads"))?.kind)
-}
-
-pub fn description(name: &str) -> Option<&'static str> {
-    WORKLOADS.iter().find(|workload| workload.name == name).map(|workload| workload.description)
-}
-
-/// Returns the workload with this name if it has published results.
-pub fn find_published(name: &str) -> Option<&'static Workload> {
-    WORKLOADS.iter().find(|workload| workload.name == name && workload.published != UNPUBLISHED)
+    workload.with_context(|| format!("there is no workload {name}; `loadgen list` shows all workloads"))
 }
 
 pub fn list() -> String {
     let mut text = String::new();
     for workload in WORKLOADS {
-        let _ = writeln!(text, "{}", workload.name);
-        let _ = writeln!(text, "    {}", workload.description);
+        let _ = writeln!(text, "{}\n    {}", workload.name, workload.description);
         let describe_size = |scale: Scale, load: LoadSpec| {
             let load = load.scaled(scale);
             let name = format!("{scale:?}").to_lowercase();
             format!("{name}: {} connections x {}, {} keys", load.conns, load.depth, load.keys)
         };
         let _ = match workload.kind {
-            WorkloadKind::Job(_, clients) => {
-                writeln!(text, "    {clients} clients by default (--clients)")
-            }
+            WorkloadKind::Job(_, clients) => writeln!(text, "    {clients} clients by default (--clients)"),
             WorkloadKind::LoadSpec(load) if load.writes == WriteKind::Insert && load.reads == Some(0.0) => {
                 let small_load = load.scaled(Scale::Small);
                 let (small, full, depth) = (small_load.conns, load.conns, load.depth);
                 writeln!(text, "    small: {small} connections x {depth}; full: {full}; every write creates a new key")
             }
-            WorkloadKind::LoadSpec(load) if load.unscaled => {
+            WorkloadKind::LoadSpec(load) if load.ignores_scale => {
                 writeln!(text, "    {}; full: the same", describe_size(Scale::Small, load))
             }
             WorkloadKind::LoadSpec(load) => {
                 writeln!(text, "    {}; {}", describe_size(Scale::Small, load), describe_size(Scale::Full, load))
             }
         };
-        let _ = writeln!(text, "    source: {}; published: {}", workload.source, workload.published);
+        let _ = writeln!(text, "    source: {}; published: {}", workload.source, workload.published.unwrap_or("-"));
     }
     text
 }
@@ -169,14 +163,14 @@ mod tests {
         for (index, workload) in WORKLOADS.iter().enumerate() {
             assert!(WORKLOADS[index + 1..].iter().all(|other| other.name != workload.name), "{}", workload.name);
         }
-        let small = |name: &str| match find(name).expect("it is in the catalogue") {
+        let small = |name: &str| match find(name).expect("it is in the catalogue").kind {
             WorkloadKind::LoadSpec(load) => load.scaled(Scale::Small),
             other => panic!("{other:?}"),
         };
         let ratio = small("zk10-ratio");
         assert_eq!((ratio.conns, ratio.depth, ratio.keys), (25, 100, 1000));
         assert_eq!((small("etcd-put-1").conns, small("failover-kill").conns), (1, 9));
-        assert!(find("nothing").unwrap_err().to_string().contains("no workload"));
+        assert!(find("nothing").is_err_and(|error| error.to_string().contains("no workload")));
         let text = list();
         assert!(text.contains("    small: 25 connections x 100, 1000 keys; full: 250 connections x 100, 10000 keys\n"));
         assert!(text.contains("discover\n"));

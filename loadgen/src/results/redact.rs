@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use serde_json::Value;
 
-/// Folders and their replacements, the longest path first.
+/// Pairs of a directory and its replacement, sorted by decreasing path length.
 pub struct PathRedactor(Vec<(String, &'static str)>);
 
 impl PathRedactor {
@@ -76,12 +76,8 @@ mod tests {
     #[test]
     fn local_paths_are_replaced_by_placeholders() {
         let dir = |path: &str| Some(PathBuf::from(path));
-        let redactor = PathRedactor::new([
-            (dir("/src/q/target/data"), "DATA"),
-            (dir("/src/q"), "."),
-            (dir("/"), "~"),
-            (None, "TMP"),
-        ]);
+        let folders = [(dir("/src/q/target/data"), "DATA"), (dir("/src/q"), "."), (dir("/"), "~"), (None, "TMP")];
+        let redactor = PathRedactor::new(folders);
         for (text, expected) in [
             ("/src/q/target/release/quorate dev restart 1", "target/release/quorate dev restart 1"),
             ("--data /src/q/target/data/node-1; cd /src/q", "--data DATA/node-1; cd ."),

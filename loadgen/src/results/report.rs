@@ -62,10 +62,8 @@ pub fn run_command(args: &ReportArgs) -> Result<Exit, Failure> {
     if stale_files.is_empty() {
         return Ok(if read_errors.is_empty() { Exit::Success } else { Exit::Partial });
     }
-    eprintln!(
-        "loadgen: these files do not match the raw results: {}; run `loadgen report` again",
-        stale_files.join(", ")
-    );
+    let names = stale_files.join(", ");
+    eprintln!("loadgen: these files do not match the raw results: {names}; run `loadgen report` again");
     Ok(Exit::CheckFailed)
 }
 

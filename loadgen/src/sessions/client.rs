@@ -5,71 +5,61 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use crate::clock::{Clock, MILLI};
-use crate::wire::zk::session::{PING, XID_PING};
+use crate::wire::security::SecurityConfig;
+use crate::wire::zk::session::{PING, Session, XID_PING, i32_at};
 
 const PING_REPLY_LEN: usize = 20;
 const FRAME_MAX: usize = 1 << 20;
+/// The number of sessions whose handshakes run concurrently.
+const CONNECT_BATCH: usize = 256;
 
 pub struct Client {
     socket: TcpStream,
     pending_pings: usize,
 }
 
-fn connect_request(timeout_ms: i32) -> Vec<u8> {
-    let mut out = Vec::with_capacity(49);
-    out.extend_from_slice(&45i32.to_be_bytes());
-    out.extend_from_slice(&[0; 12]);
-    out.extend_from_slice(&timeout_ms.to_be_bytes());
-    out.extend_from_slice(&[0; 8]);
-    out.extend_from_slice(&16i32.to_be_bytes());
-    out.extend_from_slice(&[0; 17]);
-    out
-}
-
-/// Opens `count` sessions across `servers`, with `batch_size` handshakes in flight at a time.
-pub fn open_sessions(
-    servers: &[SocketAddr],
-    count: usize,
-    timeout_ms: i32,
-    batch_size: usize,
-) -> io::Result<Vec<Client>> {
+/// Opens `count` sessions, spread evenly over `servers`.
+pub fn open_sessions(servers: &[SocketAddr], count: usize, timeout_ms: i32) -> io::Result<Vec<Client>> {
+    let mut connect_request = Vec::new();
+    Session::new(&SecurityConfig::default(), timeout_ms).handshake(&mut connect_request);
     let mut clients: Vec<Client> = Vec::with_capacity(count);
-    let (clock, mut next) = (Clock::start(), 0);
+    let (clock, mut next_to_ping) = (Clock::start(), 0);
     let ping_interval = timeout_ms as u64 * MILLI / 3;
     let mut next_ping_round = ping_interval;
     while clients.len() < count {
         let start = clients.len();
-        for n in start..count.min(start + batch_size) {
-            clients.push(Client::dial(servers[n % servers.len()], timeout_ms)?);
+        for index in start..count.min(start + CONNECT_BATCH) {
+            clients.push(Client::dial(servers[index % servers.len()], &connect_request)?);
         }
         clients[start..].iter_mut().try_for_each(Client::finish_handshake)?;
         // The first sessions must be kept alive until the last one is open.
         if clock.now() > next_ping_round {
-            (next_ping_round, next) = (clock.now() + ping_interval, 0);
+            next_ping_round = clock.now() + ping_interval;
+            next_to_ping = 0;
         }
-        let end = clients.len().min(next + 2 * batch_size);
-        for client in clients.get_mut(next..end).into_iter().flatten().filter(|_| next_ping_round > ping_interval) {
+        let end = clients.len().min(next_to_ping + 2 * CONNECT_BATCH);
+        for client in clients[next_to_ping..end].iter_mut().filter(|_| next_ping_round > ping_interval) {
             client.read_ping_replies()?;
             client.ping()?;
         }
-        next = end;
+        next_to_ping = end;
     }
     Ok(clients)
 }
 
 impl Client {
-    fn dial(server: SocketAddr, timeout_ms: i32) -> io::Result<Client> {
-        let with_server = |e: io::Error| io::Error::new(e.kind(), format!("{server}: {e}"));
+    fn dial(server: SocketAddr, connect_request: &[u8]) -> io::Result<Client> {
+        let with_server = |error: io::Error| io::Error::new(error.kind(), format!("{server}: {error}"));
         let mut socket = TcpStream::connect(server).map_err(with_server)?;
         socket.set_nodelay(true)?;
         socket.set_read_timeout(Some(Duration::from_secs(60)))?;
-        socket.write_all(&connect_request(timeout_ms)).map_err(with_server)?;
+        socket.write_all(connect_request).map_err(with_server)?;
         Ok(Client { socket, pending_pings: 0 })
     }
 
     fn finish_handshake(&mut self) -> io::Result<()> {
-        let body = self.read_frame()?;
-        if i32::from_be_bytes(body[4..8].try_into().expect("four bytes")) <= 0 {
+        let granted_timeout_ms = i32_at(&self.read_frame()?, 4);
+        if granted_timeout_ms <= 0 {
             return Err(io::Error::other("the server refused a new session"));
         }
         Ok(())
@@ -79,36 +69,24 @@ impl Client {
         let mut header = [0; 4];
         self.socket.read_exact(&mut header)?;
         let length = u32::from_be_bytes(header) as usize;
-        if length > FRAME_MAX {
-            return Err(io::Error::other(format!("a frame of {length} bytes exceeds the limit")));
+        if !(16..=FRAME_MAX).contains(&length) {
+            return Err(io::Error::other(format!("a frame has the invalid length {length}")));
         }
         let mut body = vec![0; length];
         self.socket.read_exact(&mut body)?;
-        if body.len() < 16 {
-            return Err(io::Error::other("a frame is shorter than its header"));
-        }
         Ok(body)
     }
 
     pub fn ping(&mut self) -> io::Result<()> {
-        let mut out = [0; 12];
-        out[..4].copy_from_slice(&8u32.to_be_bytes());
-        out[4..8].copy_from_slice(&XID_PING.to_be_bytes());
-        out[8..].copy_from_slice(&PING.to_be_bytes());
         self.pending_pings += 1;
-        self.socket.write_all(&out)
+        self.socket.write_all([8, XID_PING, PING].map(i32::to_be_bytes).as_flattened())
     }
 
     /// Reads the replies to all outstanding pings, and returns their number.
     pub fn read_ping_replies(&mut self) -> io::Result<u64> {
-        let mut bytes = [0; PING_REPLY_LEN * 4];
-        let mut replies = 0;
-        while self.pending_pings > 0 {
-            let len = PING_REPLY_LEN * self.pending_pings.min(4);
-            self.socket.read_exact(&mut bytes[..len])?;
-            self.pending_pings -= len / PING_REPLY_LEN;
-            replies += (len / PING_REPLY_LEN) as u64;
+        for _ in 0..self.pending_pings {
+            self.socket.read_exact(&mut [0; PING_REPLY_LEN])?;
         }
-        Ok(replies)
+        Ok(std::mem::take(&mut self.pending_pings) as u64)
     }
 }

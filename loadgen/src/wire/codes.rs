@@ -3,7 +3,7 @@
 use quorate_protocol::wire::ErrorCode;
 
 use crate::types::Protocol;
-use crate::wire::dns::INCOMPLETE;
+use crate::wire::dns::INCOMPLETE_RESPONSE;
 
 /// ZooKeeper's `KeeperException.Code`.
 const ZK_CODES: [(i32, &str); 24] = [
@@ -53,35 +53,31 @@ const GRPC_CODES: [&str; 16] = [
     "unauthenticated: pass --user",
 ];
 
+const HTTP_CODES: [(i32, &str); 7] = [
+    (400, "bad request"),
+    (401, "no permission: pass --token"),
+    (403, "no permission: pass --token"),
+    (404, "not found: is this a Consul agent?"),
+    (429, "too many requests"),
+    (500, "internal error"),
+    (503, "unavailable"),
+];
+
+const DNS_CODES: [(i32, &str); 5] = [
+    (1, "format error"),
+    (2, "server failure"),
+    (3, "no such name"),
+    (5, "refused"),
+    (INCOMPLETE_RESPONSE, "empty or truncated answer"),
+];
+
 pub fn describe(protocol: Protocol, code: i32) -> Option<String> {
+    let look_up = |table: &[(i32, &str)]| table.iter().find(|entry| entry.0 == code).map(|entry| entry.1.into());
     match protocol {
-        Protocol::Zk => {
-            ZK_CODES.iter().find(|(candidate, _)| *candidate == code).map(|(_, description)| (*description).into())
-        }
+        Protocol::Zk => look_up(&ZK_CODES),
         Protocol::Etcd => GRPC_CODES.get(usize::try_from(code - 1).ok()?).map(|description| (*description).into()),
-        Protocol::Consul => Some(
-            match code {
-                400 => "bad request",
-                401 | 403 => "no permission: pass --token",
-                404 => "not found: is this a Consul agent?",
-                429 => "too many requests",
-                500 => "internal error",
-                503 => "unavailable",
-                _ => return None,
-            }
-            .into(),
-        ),
-        Protocol::Dns => Some(
-            match code {
-                1 => "format error",
-                2 => "server failure",
-                3 => "no such name",
-                5 => "refused",
-                INCOMPLETE => "empty or truncated answer",
-                _ => return None,
-            }
-            .into(),
-        ),
+        Protocol::Consul => look_up(&HTTP_CODES),
+        Protocol::Dns => look_up(&DNS_CODES),
         Protocol::Native => ErrorCode::from_code(u16::try_from(code).ok()?).map(|error_code| error_code.to_string()),
     }
 }

@@ -5,11 +5,12 @@ pub mod agent;
 use std::io::Write;
 use std::sync::Arc;
 
+use agent::AgentConnection;
 use base64::prelude::{BASE64_STANDARD, Engine};
 
-use agent::AgentConnection;
-
-use super::{Completion, DecodeError, Driver, Op, OpKind, RequestSpec, RmwState, STAMP_LEN, Verdict, stamp_of};
+use super::{
+    Completion, DecodeError, DecodeResult, Driver, Op, OpKind, RequestSpec, RmwState, STAMP_LEN, Verdict, stamp_of,
+};
 use crate::types::ReadMode;
 
 /// The errors that an agent returns if the leader is unknown, is unreachable, or has lost its leadership.
@@ -26,13 +27,9 @@ impl Driver for ConsulDriver {
     fn new(spec: &Arc<RequestSpec>, depth: usize) -> ConsulDriver {
         ConsulDriver {
             spec: spec.clone(),
-            agent: AgentConnection::new(&spec.access),
+            agent: AgentConnection::new(&spec.security),
             rmw_states: vec![RmwState::default(); depth],
         }
-    }
-
-    fn root_count(_spec: &RequestSpec) -> u64 {
-        0
     }
 
     fn handshake(&mut self, out: &mut Vec<u8>) {
@@ -40,12 +37,12 @@ impl Driver for ConsulDriver {
     }
 
     fn is_ready(&self) -> bool {
-        self.agent.ready
+        self.agent.is_ready
     }
 
     fn encode(&mut self, op: &Op, tag: u32, out: &mut Vec<u8>) {
         if op.kind == OpKind::Rmw {
-            self.rmw_states[tag as usize] = RmwState { key: op.key, stamp: op.stamp, ..RmwState::default() };
+            self.rmw_states[tag as usize] = RmwState::new(op);
         }
         if !op.kind.is_read() && op.kind != OpKind::Rmw {
             return self.put(op, None, tag, out);
@@ -67,22 +64,14 @@ impl Driver for ConsulDriver {
         self.agent.finish_request((tag, op.kind), None, out);
     }
 
-    fn decode(
-        &mut self,
-        input: &[u8],
-        out: &mut Vec<u8>,
-        completions: &mut Vec<Completion>,
-    ) -> Result<usize, DecodeError> {
+    fn decode(&mut self, input: &[u8], out: &mut Vec<u8>, completions: &mut Vec<Completion>) -> DecodeResult<usize> {
         let mut rest = input;
         while let Some(((tag, kind), response)) = self.agent.next_response(&mut rest)? {
             if kind != OpKind::Rmw {
                 completions.push(self.to_completion(tag, kind, response.status, &response.body));
             } else if response.status != 200 || self.on_rmw(tag, &response.body, out) {
-                let stamp = self.rmw_states[tag as usize].retries;
-                completions.push(Completion {
-                    stamp,
-                    ..self.to_completion(tag, OpKind::CreateRoot, response.status, &response.body)
-                });
+                let completion = self.to_completion(tag, kind, response.status, &response.body);
+                completions.push(Completion { stamp: self.rmw_states[tag as usize].retries, ..completion });
             }
             if response.should_close() {
                 let status = response.status;
@@ -91,8 +80,6 @@ impl Driver for ConsulDriver {
         }
         Ok(input.len() - rest.len())
     }
-
-    fn heartbeat(&mut self, _out: &mut Vec<u8>) {}
 }
 
 impl ConsulDriver {
@@ -110,7 +97,7 @@ impl ConsulDriver {
     /// Sends the next request of a read-modify-write. Returns true once the key is written.
     fn on_rmw(&mut self, tag: u32, body: &[u8], out: &mut Vec<u8>) -> bool {
         let rmw = self.rmw_states[tag as usize];
-        let op = Op { kind: OpKind::Rmw, key: rmw.key, stamp: rmw.stamp };
+        let op = rmw.op(OpKind::Rmw);
         if !rmw.is_writing {
             let index = number_after(body, b"\"ModifyIndex\":").unwrap_or(0);
             self.put(&op, Some(index), tag, out);
@@ -136,7 +123,7 @@ impl ConsulDriver {
             500..=599 => Verdict::Unknown(code),
             _ => Verdict::Failed(code),
         };
-        let mut completion = Completion { tag, verdict, revision: 0, stamp: 0 };
+        let mut completion = Completion::new(tag, verdict);
         if status == 200 && self.spec.records_history {
             if kind.is_read() {
                 completion.revision = number_after(body, b"\"ModifyIndex\":").unwrap_or(0);
@@ -180,24 +167,12 @@ fn stamp_after(body: &[u8], name: &[u8]) -> Option<u64> {
 mod tests {
     use super::*;
     use crate::types::Protocol;
-    use crate::wire::access::SecurityConfig;
+    use crate::wire::tests::outcomes;
 
     fn driver() -> ConsulDriver {
-        let spec = RequestSpec {
-            protocol: Protocol::Consul,
-            prefix: "k".into(),
-            digits: 3,
-            keys: 100,
-            value: vec![b'v'; 10],
-            read_mode: ReadMode::Leased,
-            dns_record_type: Default::default(),
-            records_history: true,
-            batch: 1,
-            seen_revisions: Default::default(),
-            access: SecurityConfig::default(),
-        };
+        let spec = RequestSpec::for_test(Protocol::Consul, "k", 3, 10);
         let mut consul = ConsulDriver::new(&Arc::new(spec), 4);
-        consul.agent.ready = true;
+        consul.agent.is_ready = true;
         consul
     }
 
@@ -207,9 +182,8 @@ mod tests {
         consul.handshake(&mut Vec::new());
         assert!(!consul.is_ready());
         let response = b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n";
-        assert!(
-            consul.decode(response, &mut Vec::new(), &mut Vec::new()).unwrap_err().0.contains("not a Consul agent")
-        );
+        let error = consul.decode(response, &mut Vec::new(), &mut Vec::new()).unwrap_err();
+        assert!(error.0.contains("not a Consul agent"), "{error}");
         let response = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n\"\"";
         assert!(consul.decode(response, &mut Vec::new(), &mut Vec::new()).is_ok() && consul.is_ready());
     }
@@ -271,10 +245,7 @@ mod tests {
             assert!(partial_driver.decode(&bytes[..split], &mut out, &mut Vec::new()).is_ok(), "cut at {split}");
         }
         assert_eq!(consul.decode(bytes, &mut out, &mut completions), Ok(bytes.len()));
-        let outcomes: Vec<_> = completions
-            .iter()
-            .map(|completion| (completion.tag, completion.verdict, completion.revision, completion.stamp))
-            .collect();
+        let outcomes = outcomes(&completions);
         let expected = [
             (3, Verdict::Ok, 0, 0),
             (1, Verdict::Ok, 31, 0x4d),

@@ -3,24 +3,25 @@
 
 use std::sync::Arc;
 
-use super::{Completion, DecodeError, Driver, Op, OpKind, RequestSpec, Verdict};
+use super::{Completion, DecodeError, DecodeResult, Driver, Op, OpKind, RequestSpec, Verdict};
 use crate::types::DnsRecordType;
 
 const HEADER_LEN: usize = 12;
 /// The header flags of a query. As in a stub resolver, only "recursion desired" is set.
 const QUERY_FLAGS: [u8; 2] = [1, 0];
-const TRUNCATED: u8 = 2;
+const TRUNCATED_FLAG: u8 = 2;
 /// The error code for a response that is truncated or has no answer records.
-pub const INCOMPLETE: i32 = 16;
+pub const INCOMPLETE_RESPONSE: i32 = 16;
 /// The maximum response size, advertised through EDNS. Ten instances need more than the default of 512 bytes.
 pub const RESPONSE_BYTES_MAX: u16 = 4096;
+/// The type of the pseudo-record that carries the EDNS options.
 const OPT: u8 = 41;
 
 pub struct DnsDriver {
     /// The encoded query. Only its id changes between requests.
-    question: Vec<u8>,
+    query: Vec<u8>,
     depth: usize,
-    ready: bool,
+    is_ready: bool,
 }
 
 impl Driver for DnsDriver {
@@ -28,44 +29,35 @@ impl Driver for DnsDriver {
 
     fn new(spec: &Arc<RequestSpec>, depth: usize) -> DnsDriver {
         assert!(depth < usize::from(u16::MAX));
-        let mut question = vec![0, 0, 0, 0, QUERY_FLAGS[0], QUERY_FLAGS[1], 0, 1, 0, 0, 0, 0, 0, 1];
+        let mut query = vec![0, 0, 0, 0, QUERY_FLAGS[0], QUERY_FLAGS[1], 0, 1, 0, 0, 0, 0, 0, 1];
         for label in spec.prefix.split('.').chain(["service", "consul"]) {
-            question.push(label.len() as u8);
-            question.extend_from_slice(label.as_bytes());
+            query.push(label.len() as u8);
+            query.extend_from_slice(label.as_bytes());
         }
-        question.extend_from_slice(&[0, 0, spec.dns_record_type.type_code(), 0, 1]);
+        query.extend_from_slice(&[0, 0, spec.dns_record_type.type_code(), 0, 1]);
         let [high, low] = RESPONSE_BYTES_MAX.to_be_bytes();
-        question.extend_from_slice(&[0, 0, OPT, high, low, 0, 0, 0, 0, 0, 0]);
-        let length = question.len() - 2;
-        question[..2].copy_from_slice(&(length as u16).to_be_bytes());
-        DnsDriver { question, depth, ready: false }
-    }
-
-    fn root_count(_spec: &RequestSpec) -> u64 {
-        0
+        query.extend_from_slice(&[0, 0, OPT, high, low, 0, 0, 0, 0, 0, 0]);
+        let length = query.len() - 2;
+        query[..2].copy_from_slice(&(length as u16).to_be_bytes());
+        DnsDriver { query, depth, is_ready: false }
     }
 
     /// Sends an initial query to check that the server is up, because DNS has no handshake.
     fn handshake(&mut self, out: &mut Vec<u8>) {
-        self.ready = false;
+        self.is_ready = false;
         self.encode(&Op { kind: OpKind::Read, key: 0, stamp: 0 }, self.depth as u32, out);
     }
 
     fn is_ready(&self) -> bool {
-        self.ready
+        self.is_ready
     }
 
     fn encode(&mut self, _op: &Op, tag: u32, out: &mut Vec<u8>) {
-        self.question[2..4].copy_from_slice(&(tag as u16).to_be_bytes());
-        out.extend_from_slice(&self.question);
+        self.query[2..4].copy_from_slice(&(tag as u16).to_be_bytes());
+        out.extend_from_slice(&self.query);
     }
 
-    fn decode(
-        &mut self,
-        input: &[u8],
-        _out: &mut Vec<u8>,
-        completions: &mut Vec<Completion>,
-    ) -> Result<usize, DecodeError> {
+    fn decode(&mut self, input: &[u8], _out: &mut Vec<u8>, completions: &mut Vec<Completion>) -> DecodeResult<usize> {
         let mut rest = input;
         while let Some((length, tail)) = rest.split_first_chunk()
             && let Some((response, tail)) = tail.split_at_checked(u16::from_be_bytes(*length).into())
@@ -75,21 +67,19 @@ impl Driver for DnsDriver {
                 return Err(DecodeError("the response is not a DNS message".into()));
             };
             let tag = usize::from(u16::from_be_bytes([header[0], header[1]]));
-            self.ready = true;
+            self.is_ready = true;
             if tag < self.depth {
-                let is_complete = header[2] & TRUNCATED == 0 && header[6..8] != [0, 0];
+                let is_complete = header[2] & TRUNCATED_FLAG == 0 && header[6..8] != [0, 0];
                 let verdict = match i32::from(header[3] & 15) {
                     0 if is_complete => Verdict::Ok,
-                    0 => Verdict::Failed(INCOMPLETE),
+                    0 => Verdict::Failed(INCOMPLETE_RESPONSE),
                     code => Verdict::Failed(code),
                 };
-                completions.push(Completion { tag: tag as u32, verdict, revision: 0, stamp: 0 });
+                completions.push(Completion::new(tag as u32, verdict));
             }
         }
         Ok(input.len() - rest.len())
     }
-
-    fn heartbeat(&mut self, _out: &mut Vec<u8>) {}
 }
 
 impl DnsRecordType {
@@ -104,24 +94,12 @@ impl DnsRecordType {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Protocol, ReadMode};
-    use crate::wire::access::SecurityConfig;
+    use crate::types::Protocol;
 
     #[test]
     fn queries_match_the_specification_and_only_complete_answers_count() {
-        let spec = RequestSpec {
-            protocol: Protocol::Dns,
-            prefix: "web".into(),
-            digits: 8,
-            keys: 1,
-            value: Vec::new(),
-            read_mode: ReadMode::Local,
-            dns_record_type: DnsRecordType::Srv,
-            records_history: false,
-            batch: 1,
-            seen_revisions: Default::default(),
-            access: SecurityConfig::default(),
-        };
+        let spec =
+            RequestSpec { dns_record_type: DnsRecordType::Srv, ..RequestSpec::for_test(Protocol::Dns, "web", 8, 0) };
         let mut dns = DnsDriver::new(&Arc::new(spec), 4);
         let (mut out, mut completions) = (Vec::new(), Vec::new());
         dns.encode(&Op { kind: OpKind::Read, key: 0, stamp: 0 }, 3, &mut out);
@@ -139,8 +117,8 @@ mod tests {
         assert_eq!(dns.decode(&input[..20], &mut out, &mut completions), Ok(14));
         assert!(dns.is_ready() && completions.is_empty(), "the handshake used the first");
         assert_eq!(dns.decode(&input[14..], &mut out, &mut completions), Ok(42));
-        let verdicts: Vec<_> = completions.iter().map(|completions| (completions.tag, completions.verdict)).collect();
-        assert_eq!(verdicts, [(0, Verdict::Ok), (1, Verdict::Failed(INCOMPLETE)), (2, Verdict::Failed(3))]);
+        let verdicts: Vec<_> = completions.iter().map(|completion| (completion.tag, completion.verdict)).collect();
+        assert_eq!(verdicts, [(0, Verdict::Ok), (1, Verdict::Failed(INCOMPLETE_RESPONSE)), (2, Verdict::Failed(3))]);
         assert!(dns.decode(b"\0\x02ab", &mut out, &mut completions).is_err());
     }
 }

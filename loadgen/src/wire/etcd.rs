@@ -13,17 +13,17 @@ use txn::ExpectedRevision;
 use super::grpc::NO_STATUS;
 use super::headers::HeaderField;
 use super::protobuf::{Value, fields, number_in, put_field, put_number, put_number_always, put_prefix};
-use super::{Completion, DecodeError, Driver, Op, OpKind, RequestSpec, RmwState, Verdict, stamp_of};
+use super::{Completion, DecodeResult, Driver, Op, OpKind, RequestSpec, RmwState, Verdict, stamp_of};
 use crate::types::ReadMode;
 
-/// gRPC codes after which a write may still have happened.
+// The gRPC status codes that leave the outcome of a write unknown.
 const CANCELLED: i32 = 1;
 const UNKNOWN: i32 = 2;
 const DEADLINE_EXCEEDED: i32 = 4;
 const INTERNAL: i32 = 13;
 const UNAVAILABLE: i32 = 14;
 
-/// One outstanding call.
+/// The state of one outstanding gRPC call.
 #[derive(Clone, Default)]
 struct Call {
     kind: Option<OpKind>,
@@ -36,7 +36,7 @@ pub struct EtcdDriver {
     spec: Arc<RequestSpec>,
     /// Whether response bodies are parsed rather than only counted.
     parses_responses: bool,
-    pending: Vec<Call>,
+    calls: Vec<Call>,
     /// The stream id and tag of each call, at index `stream / 2 % len`.
     streams: Vec<(u32, u32)>,
     connection: GrpcConnection,
@@ -48,31 +48,27 @@ impl Driver for EtcdDriver {
         EtcdDriver {
             spec: spec.clone(),
             parses_responses: spec.records_history || !spec.seen_revisions.is_empty(),
-            pending: vec![Call::default(); depth],
+            calls: vec![Call::default(); depth],
             streams: vec![(0, 0); (depth * 4).next_power_of_two()],
-            connection: GrpcConnection::new(&spec.access, spec.value.len() + spec.key_len() + 32),
+            connection: GrpcConnection::new(&spec.security, spec.value.len() + spec.key_len() + 32),
             message: Vec::with_capacity(spec.value.len() + spec.key_len() + 32),
         }
     }
 
-    fn root_count(_spec: &RequestSpec) -> u64 {
-        0
-    }
-
     fn handshake(&mut self, out: &mut Vec<u8>) {
-        self.pending.iter_mut().for_each(|call| call.kind = None);
+        self.calls.iter_mut().for_each(|call| call.kind = None);
         self.streams.fill((0, 0));
         self.connection.handshake(out);
     }
 
     fn is_ready(&self) -> bool {
-        self.connection.ready
+        self.connection.is_ready
     }
 
     fn encode(&mut self, op: &Op, tag: u32, out: &mut Vec<u8>) {
-        let call = &mut self.pending[tag as usize];
+        let call = &mut self.calls[tag as usize];
         call.kind = Some(op.kind);
-        call.rmw = RmwState { key: op.key, stamp: op.stamp, ..RmwState::default() };
+        call.rmw = RmwState::new(op);
         if op.kind == OpKind::CompareAndSwap {
             let revision = self.spec.seen_revisions[op.key as usize].load(Ordering::Relaxed);
             self.encode_cas(op.key, op.stamp, revision, true);
@@ -83,20 +79,15 @@ impl Driver for EtcdDriver {
         self.send(if is_read { HeaderField::Range } else { HeaderField::Put }, tag, out);
     }
 
-    fn decode(
-        &mut self,
-        input: &[u8],
-        out: &mut Vec<u8>,
-        completions: &mut Vec<Completion>,
-    ) -> Result<usize, DecodeError> {
+    fn decode(&mut self, input: &[u8], out: &mut Vec<u8>, completions: &mut Vec<Completion>) -> DecodeResult<usize> {
         let mut rest = input;
         while let Some(event) = self.connection.next_event(&mut rest, out)? {
             match event {
                 StreamEvent::Data(stream, bytes) => {
                     if let Some((_, tag)) = self.find_call(stream)
-                        && (self.parses_responses || self.pending[tag as usize].kind == Some(OpKind::Rmw))
+                        && (self.parses_responses || self.calls[tag as usize].kind == Some(OpKind::Rmw))
                     {
-                        self.pending[tag as usize].message.extend_from_slice(bytes);
+                        self.calls[tag as usize].message.extend_from_slice(bytes);
                     }
                 }
                 StreamEvent::Ended(stream, code) => self.finish_call(stream, verdict_of(code), out, completions),
@@ -118,7 +109,7 @@ impl EtcdDriver {
         while self.streams[self.stream_slot(self.connection.next_stream_id)].0 != 0 {
             self.connection.next_stream_id += 2;
         }
-        self.pending[tag as usize].message.clear();
+        self.calls[tag as usize].message.clear();
         let stream = self.connection.call(method, &self.message, true, out);
         let slot = self.stream_slot(stream);
         self.streams[slot] = (stream, tag);
@@ -135,22 +126,19 @@ impl EtcdDriver {
 
     /// Sends the next request of a read-modify-write. Returns true once the key is written.
     fn on_rmw(&mut self, tag: u32, out: &mut Vec<u8>) -> bool {
-        let call = &mut self.pending[tag as usize];
-        let mut rmw = call.rmw;
-        let response = std::mem::take(&mut call.message);
-        let response = response.get(5..).unwrap_or_default();
+        let call = &mut self.calls[tag as usize];
+        let rmw = call.rmw;
+        let response = call.message.get(5..).unwrap_or_default();
         if rmw.is_writing {
             if txn::succeeded(response) {
                 return true;
             }
-            let retries = rmw.retries + 1;
-            self.encode(&Op { kind: OpKind::Rmw, key: rmw.key, stamp: rmw.stamp }, tag, out);
-            self.pending[tag as usize].rmw.retries = retries;
+            self.encode(&rmw.op(OpKind::Rmw), tag, out);
+            self.calls[tag as usize].rmw.retries = rmw.retries + 1;
             return false;
         }
-        rmw.is_writing = true;
         call.kind = Some(OpKind::Rmw);
-        call.rmw = rmw;
+        call.rmw.is_writing = true;
         let (revision, _) = parse_response(OpKind::Read, response);
         self.encode_cas(rmw.key, rmw.stamp, revision, false);
         self.send(HeaderField::Txn, tag, out);
@@ -160,14 +148,14 @@ impl EtcdDriver {
     /// Handles the response to a compare-and-swap and saves the key's current revision. Returns true on success, and otherwise
     /// retries the write.
     fn on_cas(&mut self, tag: u32, out: &mut Vec<u8>) -> bool {
-        let call = &self.pending[tag as usize];
+        let call = &self.calls[tag as usize];
         let (rmw, response) = (call.rmw, call.message.get(5..).unwrap_or_default());
         self.spec.seen_revisions[rmw.key as usize].fetch_max(txn::revision(response), Ordering::Relaxed);
         if txn::succeeded(response) {
             return true;
         }
-        self.encode(&Op { kind: OpKind::CompareAndSwap, key: rmw.key, stamp: rmw.stamp }, tag, out);
-        self.pending[tag as usize].rmw.retries = rmw.retries + 1;
+        self.encode(&rmw.op(OpKind::CompareAndSwap), tag, out);
+        self.calls[tag as usize].rmw.retries = rmw.retries + 1;
         false
     }
 
@@ -183,13 +171,8 @@ impl EtcdDriver {
         put_field(&mut put, PutRequest::VALUE, &value);
         let get = if get_on_failure { txn::encode_op(RequestOp::RANGE, &get) } else { Vec::new() };
         self.message.clear();
-        txn::encode_cas(
-            &mut self.message,
-            &key_bytes,
-            ExpectedRevision::Modified(revision),
-            &txn::encode_op(RequestOp::PUT, &put),
-            &get,
-        );
+        let put = txn::encode_op(RequestOp::PUT, &put);
+        txn::encode_cas(&mut self.message, &key_bytes, ExpectedRevision::Modified(revision), &put, &get);
     }
 
     fn write_message(&mut self, op: &Op) {
@@ -214,7 +197,7 @@ impl EtcdDriver {
     fn finish_call(&mut self, stream: u32, verdict: Verdict, out: &mut Vec<u8>, completions: &mut Vec<Completion>) {
         let Some((slot, tag)) = self.find_call(stream) else { return };
         self.streams[slot] = (0, 0);
-        let call = &mut self.pending[tag as usize];
+        let call = &mut self.calls[tag as usize];
         let Some(kind) = call.kind.take() else { return };
         let mut completion = Completion { tag, verdict, revision: 0, stamp: call.rmw.retries };
         if verdict == Verdict::Ok && kind == OpKind::Rmw {
@@ -226,7 +209,8 @@ impl EtcdDriver {
                 return;
             }
         } else if verdict == Verdict::Ok && self.parses_responses {
-            (completion.revision, completion.stamp) = parse_response(kind, call.message.get(5..).unwrap_or_default());
+            let (revision, stamp) = parse_response(kind, call.message.get(5..).unwrap_or_default());
+            completion = Completion { revision, stamp, ..completion };
             if let (OpKind::Create, Some(seen_revision)) = (kind, self.spec.seen_revisions.get(call.rmw.key as usize)) {
                 seen_revision.fetch_max(completion.revision, Ordering::Relaxed);
             }
@@ -243,7 +227,7 @@ fn verdict_of(code: i32) -> Verdict {
     }
 }
 
-/// The revision that was written or read, and the stamp that was read.
+/// Returns the revision that was written or read, and the stamp of the value that was read.
 fn parse_response(kind: OpKind, message: &[u8]) -> (u64, u64) {
     let (mut revision, mut stamp) = (0, 0);
     for (field, value) in fields(message) {
@@ -267,4 +251,4 @@ fn parse_response(kind: OpKind, message: &[u8]) -> (u64, u64) {
 }
 
 #[cfg(test)]
-mod tests;
+pub mod tests;

@@ -10,7 +10,7 @@ pub const NO_STATUS: i32 = -1;
 pub const GRPC_STATUS_HUFFMAN: [u8; 8] = [0x9a, 0xca, 0xc8, 0xb2, 0x12, 0x34, 0xda, 0x8f];
 const GRPC_STATUS: &[u8] = b"grpc-status";
 
-/// The value of `grpc-status` in a header block that uses no dynamic table.
+/// Returns the value of `grpc-status` in a header block that uses no dynamic table.
 pub fn grpc_status(mut block: &[u8]) -> Result<i32, DecodeError> {
     let parse_error = || DecodeError("malformed header block".into());
     let mut code = NO_STATUS;
@@ -26,14 +26,14 @@ pub fn grpc_status(mut block: &[u8]) -> Result<i32, DecodeError> {
         let prefix = if first & 0x40 != 0 { 6 } else { 4 };
         let name_index = take_int(&mut block, prefix).ok_or_else(parse_error)?;
         let is_status = if name_index == 0 {
-            let (huffman, bytes) = take_raw_string(&mut block).ok_or_else(parse_error)?;
-            bytes == if huffman { &GRPC_STATUS_HUFFMAN[..] } else { GRPC_STATUS }
+            let (is_huffman, bytes) = take_raw_string(&mut block).ok_or_else(parse_error)?;
+            bytes == if is_huffman { &GRPC_STATUS_HUFFMAN[..] } else { GRPC_STATUS }
         } else {
             false
         };
-        let (huffman, value) = take_raw_string(&mut block).ok_or_else(parse_error)?;
+        let (is_huffman, value) = take_raw_string(&mut block).ok_or_else(parse_error)?;
         if is_status {
-            code = if huffman {
+            code = if is_huffman {
                 huffman_digit(value)
             } else {
                 std::str::from_utf8(value).ok().and_then(|text| text.parse().ok())
@@ -59,11 +59,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_name_is_found_plain_and_in_huffman_code() {
+    fn the_status_is_parsed_with_and_without_huffman_coding() {
         let plain = [&[0, 11], GRPC_STATUS, &[2], b"14"].concat();
         assert_eq!(grpc_status(&plain), Ok(14));
-        let huffman = [&[0x20, 0x40, 0x88][..], &GRPC_STATUS_HUFFMAN, &[1], b"0"].concat();
-        assert_eq!(grpc_status(&huffman), Ok(0));
+        let huffman_block = [&[0x20, 0x40, 0x88][..], &GRPC_STATUS_HUFFMAN, &[1], b"0"].concat();
+        assert_eq!(grpc_status(&huffman_block), Ok(0));
         let digit = [&[0x40, 0x88][..], &GRPC_STATUS_HUFFMAN, &[0x81, 0x1e << 2 | 3]].concat();
         assert_eq!(grpc_status(&digit), Ok(8));
         assert_eq!(grpc_status(&[0x88]), Ok(NO_STATUS));

@@ -10,12 +10,12 @@ use std::sync::atomic::Ordering;
 use quorate_protocol::ops::{
     Compare, CompareOp, Node, Op as KvOp, Put, Query, Range, RangeResult, Record, Step, Target, Txn, Write, reply_flag,
 };
-use quorate_protocol::reply::{Reply, Status};
-use quorate_protocol::wire::{
-    self, BODY_MAX, ErrorCode, HEADER_BYTES, Hello, ParseResult, RequestKind, ResponseKind, Welcome,
-};
+use quorate_protocol::reply::{self, Reply, Status};
+use quorate_protocol::wire::{self, BODY_MAX, ErrorCode, Hello, ParseResult, RequestKind, ResponseKind, Welcome};
 
-use super::{Completion, DecodeError, Driver, Op, OpKind, RequestSpec, RmwState, STAMP_LEN, Verdict, stamp_of};
+use super::{
+    Completion, DecodeError, DecodeResult, Driver, Op, OpKind, RequestSpec, RmwState, STAMP_LEN, Verdict, stamp_of,
+};
 use crate::types::ReadMode;
 
 /// A pre-encoded request frame, with the offsets at which keys, stamps and the revision are patched.
@@ -26,16 +26,37 @@ struct Template {
     revision_offset: Option<usize>,
 }
 
+impl Template {
+    /// Builds the template for the request that `encode` produces from a key, a value and a revision. Each field is located by
+    /// encoding the request again with all bits of that field flipped.
+    fn new(kind: RequestKind, spec: &RequestSpec, encode: impl Fn(&[u8], &[u8], u64) -> Vec<u8>) -> Template {
+        let frame_of = |key: &[u8], value: &[u8], revision| {
+            let mut frame = Vec::new();
+            wire::put_frame(&mut frame, kind as u8, 0, &encode(key, value, revision));
+            frame
+        };
+        let flip = |bytes: &[u8]| bytes.iter().map(|byte| !byte).collect::<Vec<u8>>();
+        let (key, value) = (vec![0; spec.key_len()], &spec.value);
+        let frame = frame_of(&key, value, 0);
+        Template {
+            key_offsets: diff_offsets(&frame, &frame_of(&flip(&key), value, 0), key.len()),
+            value_offsets: diff_offsets(&frame, &frame_of(&key, &flip(value), 0), value.len()),
+            revision_offset: diff_offsets(&frame, &frame_of(&key, value, u64::MAX), 8).first().copied(),
+            frame,
+        }
+    }
+}
+
 /// The handshake and framing of one connection. Both the driver and the client pool use it.
 #[derive(Default)]
 pub struct Connection {
     /// Whether the server has completed the handshake.
-    pub ready: bool,
+    pub is_ready: bool,
 }
 
 impl Connection {
     pub fn handshake(&mut self, out: &mut Vec<u8>) {
-        self.ready = false;
+        self.is_ready = false;
         wire::put_frame(out, RequestKind::Hello as u8, 0, &Hello::default().encode());
     }
 
@@ -45,12 +66,12 @@ impl Connection {
             match wire::take_frame(input, BODY_MAX) {
                 Ok(ParseResult::Incomplete(_)) => return Ok(None),
                 Ok(ParseResult::Frame(header, _)) if header.kind == ResponseKind::Pong as u8 => {}
-                Ok(ParseResult::Frame(header, body)) if self.ready => return Ok(Some((header, body))),
+                Ok(ParseResult::Frame(header, body)) if self.is_ready => return Ok(Some((header, body))),
                 Ok(ParseResult::Frame(header, body)) => {
                     if header.kind != ResponseKind::Welcome as u8 || Welcome::decode(body).is_none() {
                         return Err(DecodeError("the response is not in quorate's native protocol".into()));
                     }
-                    self.ready = true;
+                    self.is_ready = true;
                 }
                 Err(error) => return Err(DecodeError(error.to_string())),
             }
@@ -64,7 +85,7 @@ pub struct NativeDriver {
     read: Template,
     verify_read: Template,
     cas: Template,
-    kinds: Vec<OpKind>,
+    op_kinds: Vec<OpKind>,
     rmw_states: Vec<RmwState>,
     connection: Connection,
     key: Vec<u8>,
@@ -72,53 +93,18 @@ pub struct NativeDriver {
 
 impl Driver for NativeDriver {
     fn new(spec: &Arc<RequestSpec>, depth: usize) -> NativeDriver {
-        let (keys, values) = (vec![0; spec.key_len()], spec.value.clone());
-        let flipped_key = vec![0xff; spec.key_len()];
-        let write = |key: &[u8], value: &[u8]| {
+        let write = |key: &[u8], value: &[u8], _| {
             let put = Put { key: key.into(), value: value.into(), ..Put::default() };
             Write { ops: vec![KvOp::Put(put); spec.batch] }.encode()
         };
-        let read = |key: &[u8]| Query::Range(Range { key: key.into(), ..Range::default() }).encode();
-        let flipped_value: Vec<u8> = values.iter().map(|byte| !byte).collect();
-        let read_key_offsets = diff_offsets(&read(&keys), &read(&flipped_key), keys.len());
-        let template = |kind: RequestKind, body: Vec<u8>, keys: &[usize], values: &[usize]| {
-            let mut frame = Vec::new();
-            wire::put_frame(&mut frame, kind as u8, 0, &body);
-            let after_header = |offset: &[usize]| offset.iter().map(|offset| offset + HEADER_BYTES).collect();
-            Template {
-                frame,
-                key_offsets: after_header(keys),
-                value_offsets: after_header(values),
-                revision_offset: None,
-            }
-        };
+        let read = |key: &[u8], _: &[u8], _| Query::Range(Range { key: key.into(), ..Range::default() }).encode();
         let cas = |key: &[u8], value: &[u8], revision| encode_cas(key.into(), value.into(), revision, true);
-        let cas_body = cas(&keys, &values, 0);
-        let revision = diff_offsets(&cas_body, &cas(&keys, &values, u64::MAX), 8);
-        let cas = Template {
-            revision_offset: revision.first().map(|offset| offset + HEADER_BYTES),
-            ..template(
-                RequestKind::Write,
-                cas_body.clone(),
-                &diff_offsets(&cas_body, &cas(&flipped_key, &values, 0), keys.len()),
-                &diff_offsets(&cas_body, &cas(&keys, &flipped_value, 0), values.len()),
-            )
-        };
-        let read_kind = match spec.read_mode {
-            ReadMode::Local => RequestKind::ReadLocal,
-            ReadMode::Linearizable | ReadMode::Leased => RequestKind::Read,
-        };
         NativeDriver {
-            write: template(
-                RequestKind::Write,
-                write(&keys, &values),
-                &diff_offsets(&write(&keys, &values), &write(&flipped_key, &values), keys.len()),
-                &diff_offsets(&write(&keys, &values), &write(&keys, &flipped_value), values.len()),
-            ),
-            read: template(read_kind, read(&keys), &read_key_offsets, &[]),
-            verify_read: template(RequestKind::Read, read(&keys), &read_key_offsets, &[]),
-            cas,
-            kinds: vec![OpKind::Read; depth],
+            write: Template::new(RequestKind::Write, spec, write),
+            read: Template::new(read_kind(spec.read_mode == ReadMode::Local), spec, read),
+            verify_read: Template::new(RequestKind::Read, spec, read),
+            cas: Template::new(RequestKind::Write, spec, cas),
+            op_kinds: vec![OpKind::Read; depth],
             rmw_states: vec![RmwState::default(); depth],
             connection: Connection::default(),
             key: Vec::with_capacity(spec.key_len()),
@@ -126,37 +112,30 @@ impl Driver for NativeDriver {
         }
     }
 
-    fn root_count(_spec: &RequestSpec) -> u64 {
-        0
-    }
-
     fn handshake(&mut self, out: &mut Vec<u8>) {
         self.connection.handshake(out);
     }
 
     fn is_ready(&self) -> bool {
-        self.connection.ready
+        self.connection.is_ready
     }
 
     fn encode(&mut self, op: &Op, tag: u32, out: &mut Vec<u8>) {
-        self.kinds[tag as usize] = op.kind;
-        if op.kind == OpKind::Scan {
-            self.key.clear();
-            self.spec.push_key(op.key, &mut self.key);
-            let limit = op.stamp as u32;
-            let range = Range { key: self.key.clone(), end: vec![0], limit, ..Range::default() };
-            let kind = if self.spec.read_mode == ReadMode::Local { RequestKind::ReadLocal } else { RequestKind::Read };
-            return wire::put_frame(out, kind as u8, u64::from(tag), &Query::Range(range).encode());
-        }
+        self.op_kinds[tag as usize] = op.kind;
         let template = match op.kind {
             OpKind::CreateRoot | OpKind::Create | OpKind::Write => &self.write,
-            OpKind::Read => &self.read,
+            OpKind::Read | OpKind::Rmw => &self.read,
             OpKind::VerifyRead => &self.verify_read,
-            OpKind::Scan => unreachable!("sent above"),
             OpKind::CompareAndSwap => &self.cas,
-            OpKind::Rmw => &self.read,
+            OpKind::Scan => {
+                self.key.clear();
+                self.spec.push_key(op.key, &mut self.key);
+                let range = Range { key: self.key.clone(), end: vec![0], limit: op.stamp as u32, ..Range::default() };
+                let kind = read_kind(self.spec.read_mode == ReadMode::Local);
+                return wire::put_frame(out, kind as u8, u64::from(tag), &Query::Range(range).encode());
+            }
         };
-        self.rmw_states[tag as usize] = RmwState { key: op.key, stamp: op.stamp, ..RmwState::default() };
+        self.rmw_states[tag as usize] = RmwState::new(op);
         let start = out.len();
         out.extend_from_slice(&template.frame);
         let frame = &mut out[start..];
@@ -181,60 +160,47 @@ impl Driver for NativeDriver {
         }
     }
 
-    fn decode(
-        &mut self,
-        input: &[u8],
-        out: &mut Vec<u8>,
-        completions: &mut Vec<Completion>,
-    ) -> Result<usize, DecodeError> {
+    fn decode(&mut self, input: &[u8], out: &mut Vec<u8>, completions: &mut Vec<Completion>) -> DecodeResult<usize> {
         let mut rest = input;
         while let Some((header, body)) = self.connection.next_frame(&mut rest)? {
-            self.on_frame(&header, body, out, completions)?;
+            completions.extend(self.on_frame(&header, body, out)?);
         }
         Ok(input.len() - rest.len())
     }
 
     fn heartbeat(&mut self, out: &mut Vec<u8>) {
-        wire::put_frame(out, RequestKind::Ping as u8, self.kinds.len() as u64, &[]);
+        wire::put_frame(out, RequestKind::Ping as u8, self.op_kinds.len() as u64, &[]);
     }
 }
 
 impl NativeDriver {
-    fn on_frame(
-        &mut self,
-        header: &wire::Header,
-        body: &[u8],
-        out: &mut Vec<u8>,
-        completions: &mut Vec<Completion>,
-    ) -> Result<(), DecodeError> {
+    /// Handles a response. Returns `None` if the operation continues with another request.
+    fn on_frame(&mut self, header: &wire::Header, body: &[u8], out: &mut Vec<u8>) -> DecodeResult<Option<Completion>> {
         let unexpected_reply =
             || DecodeError(format!("a reply to request {}, which was never sent", header.request_id));
         let tag = header.request_id as u32;
-        let kind = *self.kinds.get(header.request_id as usize).ok_or_else(unexpected_reply)?;
-        let mut completion = Completion { tag, verdict: Verdict::Ok, revision: 0, stamp: 0 };
+        let kind = *self.op_kinds.get(header.request_id as usize).ok_or_else(unexpected_reply)?;
+        let mut completion = Completion::new(tag, Verdict::Ok);
         if header.kind == ResponseKind::Reply as u8 {
             let mut rest = body;
             let reply = Reply::decode(&mut rest).ok_or_else(|| DecodeError("malformed reply".into()))?;
             completion.revision = reply.revision;
             if reply.status != Status::Ok {
                 completion.verdict = Verdict::Failed(reply.status as i32);
-            } else if kind == OpKind::Rmw {
-                match self.on_rmw(tag, &reply, out) {
-                    Some(retries) => completion.stamp = retries,
-                    None => return Ok(()),
+            } else if matches!(kind, OpKind::Rmw | OpKind::CompareAndSwap) {
+                let is_written =
+                    if kind == OpKind::Rmw { self.on_rmw(tag, &reply, out) } else { self.on_cas(tag, &reply, out) };
+                if !is_written {
+                    return Ok(None);
                 }
-            } else if kind == OpKind::CompareAndSwap {
-                match self.on_cas(tag, &reply, out) {
-                    Some(retries) => completion.stamp = retries,
-                    None => return Ok(()),
-                }
+                completion.stamp = self.rmw_states[tag as usize].retries;
             } else if let (OpKind::Create, Some(seen_revision)) =
                 (kind, self.spec.seen_revisions.get(self.rmw_states[tag as usize].key as usize))
             {
                 seen_revision.fetch_max(reply.revision, Ordering::Relaxed);
             } else if kind.is_read() && self.spec.records_history {
-                // A history needs the revision of the key, not that of the realm.
-                let record = RangeResult::parse(reply.body).and_then(|result| Record::decode(&mut { result.bytes }));
+                // The history needs the key's revision, not the store's revision from the reply header.
+                let record = first_record(reply.body);
                 completion.revision = record.map_or(0, |record| record.mod_revision);
                 completion.stamp = record.map_or(0, |record| stamp_of(record.value));
             }
@@ -248,54 +214,72 @@ impl NativeDriver {
         } else {
             return Err(DecodeError(format!("an unexpected frame of kind {}", header.kind)));
         }
-        completions.push(completion);
-        Ok(())
+        Ok(Some(completion))
+    }
+
+    /// Sends the next request of a read-modify-write. Returns true once the key is written.
+    fn on_rmw(&mut self, tag: u32, reply: &Reply<'_>, out: &mut Vec<u8>) -> bool {
+        let rmw = self.rmw_states[tag as usize];
+        if rmw.is_writing {
+            return self.retry_on_conflict(OpKind::Rmw, tag, reply, out);
+        }
+        let (mut key, mut value) = (Vec::new(), Vec::new());
+        self.spec.push_key(rmw.key, &mut key);
+        self.spec.push_value(rmw.stamp, &mut value);
+        let body = encode_cas(key, value, first_record(reply.body).map_or(0, |record| record.mod_revision), false);
+        wire::put_frame(out, RequestKind::Write as u8, u64::from(tag), &body);
+        self.rmw_states[tag as usize].is_writing = true;
+        false
+    }
+
+    /// Saves the key's current revision from the reply to a compare-and-swap. Returns true if the key is written.
+    fn on_cas(&mut self, tag: u32, reply: &Reply<'_>, out: &mut Vec<u8>) -> bool {
+        let revision =
+            if reply.flags & reply_flag::SUCCEEDED != 0 { reply.revision } else { conflicting_revision(reply) };
+        self.spec.seen_revisions[self.rmw_states[tag as usize].key as usize].fetch_max(revision, Ordering::Relaxed);
+        self.retry_on_conflict(OpKind::CompareAndSwap, tag, reply, out)
+    }
+
+    /// Returns true if a conditional write has succeeded. Otherwise starts the operation again and returns false.
+    fn retry_on_conflict(&mut self, kind: OpKind, tag: u32, reply: &Reply<'_>, out: &mut Vec<u8>) -> bool {
+        if reply.flags & reply_flag::SUCCEEDED != 0 {
+            return true;
+        }
+        let rmw = self.rmw_states[tag as usize];
+        self.encode(&rmw.op(kind), tag, out);
+        self.rmw_states[tag as usize].retries = rmw.retries + 1;
+        false
     }
 }
 
-impl NativeDriver {
-    /// Advances a read-modify-write. Returns the retry count once the key is written, or `None` if another request was sent.
-    fn on_rmw(&mut self, tag: u32, reply: &Reply<'_>, out: &mut Vec<u8>) -> Option<u64> {
-        let mut rmw = self.rmw_states[tag as usize];
-        if !rmw.is_writing {
-            let record = RangeResult::parse(reply.body).and_then(|result| Record::decode(&mut { result.bytes }));
-            let (mut key, mut value) = (Vec::new(), Vec::new());
-            self.spec.push_key(rmw.key, &mut key);
-            self.spec.push_value(rmw.stamp, &mut value);
-            let body = encode_cas(key, value, record.map_or(0, |record| record.mod_revision), false);
-            wire::put_frame(out, RequestKind::Write as u8, u64::from(tag), &body);
-            rmw.is_writing = true;
-        } else if reply.flags & reply_flag::SUCCEEDED == 0 {
-            let retries = rmw.retries + 1;
-            self.encode(&Op { kind: OpKind::Rmw, key: rmw.key, stamp: rmw.stamp }, tag, out);
-            rmw = RmwState { retries, ..self.rmw_states[tag as usize] };
-        } else {
-            return Some(rmw.retries);
-        }
-        self.rmw_states[tag as usize] = rmw;
-        None
-    }
+pub fn read_kind(is_local: bool) -> RequestKind {
+    if is_local { RequestKind::ReadLocal } else { RequestKind::Read }
+}
 
-    /// Handles the reply to a compare-and-swap. Returns the retry count on success. On a conflict, retries with the new revision
-    /// and returns `None`.
-    fn on_cas(&mut self, tag: u32, reply: &Reply<'_>, out: &mut Vec<u8>) -> Option<u64> {
-        let rmw = self.rmw_states[tag as usize];
-        let succeeded = reply.flags & reply_flag::SUCCEEDED != 0;
-        let revision = if succeeded {
-            reply.revision
-        } else {
-            let range = Reply::decode(&mut { reply.body });
-            let record = range.and_then(|range| Record::decode(&mut RangeResult::parse(range.body)?.bytes));
-            record.map_or(0, |record| record.mod_revision)
-        };
-        self.spec.seen_revisions[rmw.key as usize].fetch_max(revision, Ordering::Relaxed);
-        if succeeded {
-            return Some(rmw.retries);
-        }
-        self.encode(&Op { kind: OpKind::CompareAndSwap, key: rmw.key, stamp: rmw.stamp }, tag, out);
-        self.rmw_states[tag as usize].retries = rmw.retries + 1;
-        None
-    }
+fn first_record(range_body: &[u8]) -> Option<Record<'_>> {
+    Record::decode(&mut RangeResult::parse(range_body)?.bytes)
+}
+
+/// Returns the key's current revision from the reply to a failed compare-and-swap, or 0 if the key does not exist.
+pub fn conflicting_revision(reply: &Reply<'_>) -> u64 {
+    let range = Reply::decode(&mut { reply.body });
+    range.and_then(|range| first_record(range.body)).map_or(0, |record| record.mod_revision)
+}
+
+/// Writes a successful reply, as a server would.
+pub fn put_reply(out: &mut Vec<u8>, flags: u16, revision: u64, body: &[u8]) {
+    let start = reply::begin(out);
+    out.extend_from_slice(body);
+    reply::finish(out, start, Status::Ok, flags, revision);
+}
+
+/// Builds the body of a range response that contains only the key `k`.
+pub fn range_body(mod_revision: u64, value: &[u8]) -> Vec<u8> {
+    // The number of matching keys is followed by the number of records in the response.
+    let mut body = [1u64.to_le_bytes(), 1u64.to_le_bytes()].concat();
+    Record { key: b"k", value, mod_revision, create_revision: 1, version: 1, lease: 0, flags: 0 }
+        .write(true, &mut body);
+    body
 }
 
 /// Encodes a transaction that writes the key if its mod revision equals `revision`. With `get_on_failure`, the failure branch
@@ -327,28 +311,27 @@ fn diff_offsets(left: &[u8], right: &[u8], length: usize) -> Vec<usize> {
 }
 
 #[cfg(test)]
-mod tests {
+pub mod tests {
     use quorate_protocol::ops::{ArchivedOp, ArchivedQuery, ArchivedStep, ArchivedTarget};
-    use quorate_protocol::reply;
 
     use super::*;
     use crate::types::Protocol;
-    use crate::wire::access::SecurityConfig;
 
-    fn driver(batch: usize, value: usize) -> NativeDriver {
-        let spec = RequestSpec {
-            protocol: Protocol::Native,
-            prefix: "loadgen/k".into(),
-            digits: 4,
-            keys: 1000,
-            value: vec![b'v'; value],
-            read_mode: ReadMode::Local,
-            dns_record_type: Default::default(),
-            records_history: true,
-            seen_revisions: Default::default(),
-            batch,
-            access: SecurityConfig::default(),
-        };
+    pub fn reply_frame(kind: ResponseKind, request_id: u64, flags: u16, revision: u64, body: &[u8]) -> Vec<u8> {
+        let mut frame = Vec::new();
+        wire::put_frame_with(&mut frame, kind as u8, request_id, |out| put_reply(out, flags, revision, body));
+        frame
+    }
+
+    /// Builds the body of the reply to a compare-and-swap that found the key at another revision.
+    pub fn conflict_body(mod_revision: u64) -> Vec<u8> {
+        let mut body = Vec::new();
+        put_reply(&mut body, 0, 5, &range_body(mod_revision, &[]));
+        body
+    }
+
+    fn driver(batch: usize, value_size: usize) -> NativeDriver {
+        let spec = RequestSpec { batch, ..RequestSpec::for_test(Protocol::Native, "loadgen/k", 4, value_size) };
         NativeDriver::new(&Arc::new(spec), 8)
     }
 
@@ -396,7 +379,7 @@ mod tests {
             ..RequestSpec::clone(&driver(1, 100).spec)
         };
         let mut native = NativeDriver::new(&Arc::new(spec), 8);
-        native.connection.ready = true;
+        native.connection.is_ready = true;
         native.spec.seen_revisions[7].store(0x0102_0304, Ordering::Relaxed);
         let (mut out, mut completions) = (Vec::new(), Vec::new());
         native.encode(&Op { kind: OpKind::CompareAndSwap, key: 7, stamp: 0x55 }, 3, &mut out);
@@ -414,25 +397,10 @@ mod tests {
             (revision.to_native(), stamp_of(&put.value), put.value.len())
         };
         assert_eq!(parse_request(&out), (0x0102_0304, 0x55, 100));
-        let response = |flags, inner: &[u8]| {
-            let mut frame = Vec::new();
-            wire::put_frame_with(&mut frame, ResponseKind::Reply as u8, 3, |out| {
-                let start = reply::begin(out);
-                out.extend_from_slice(inner);
-                reply::finish(out, start, Status::Ok, flags, 0x0102_0399);
-            });
-            frame
-        };
-        // Another client has changed the key, so the reply contains the current record.
-        let mut result = [1u64.to_le_bytes().to_vec(), vec![1, 0, 0, 0, 0, 0, 0, 0]].concat();
-        [0x0102_0388u64, 2, 1, 0].iter().for_each(|word| result.extend_from_slice(&word.to_le_bytes()));
-        result.extend_from_slice(&[1, 0, 0, 0, 0, 0, 0, 0, b'k', 0, 0, 0, 0, 0, 0, 0]);
-        let mut range = Vec::new();
-        let start = reply::begin(&mut range);
-        range.extend_from_slice(&result);
-        reply::finish(&mut range, start, Status::Ok, 0, 5);
+        let response = |flags, body: &[u8]| reply_frame(ResponseKind::Reply, 3, flags, 0x0102_0399, body);
         out.clear();
-        native.decode(&response(0, &range), &mut out, &mut completions).expect("valid");
+        // Another client has changed the key, so the reply contains the current record.
+        native.decode(&response(0, &conflict_body(0x0102_0388)), &mut out, &mut completions).expect("valid");
         assert_eq!((parse_request(&out).0, completions.len()), (0x0102_0388, 0));
         native.decode(&response(reply_flag::SUCCEEDED, &[]), &mut out, &mut completions).expect("valid");
         assert_eq!((completions[0].verdict, completions[0].stamp), (Verdict::Ok, 1));
@@ -449,21 +417,15 @@ mod tests {
         for tag in 0..3 {
             native.encode(&Op { kind: OpKind::Write, key: 1, stamp: 1 }, tag, &mut out);
         }
-        wire::put_frame_with(&mut input, ResponseKind::Reply as u8, 2, |body| {
-            reply::write_status(body, Status::Ok, 77)
-        });
+        input.extend(reply_frame(ResponseKind::Reply, 2, 0, 77, &[]));
         wire::put_frame(&mut input, ResponseKind::Error as u8, 0, &(ErrorCode::UnknownOutcome as u16).to_le_bytes());
         wire::put_frame(&mut input, ResponseKind::Error as u8, 1, &(ErrorCode::Unconfirmed as u16).to_le_bytes());
         assert_eq!(native.decode(&input, &mut out, &mut completions), Ok(input.len()));
-        let outcomes: Vec<_> =
-            completions.iter().map(|completion| (completion.tag, completion.verdict, completion.revision)).collect();
-        assert_eq!(
-            outcomes,
-            [
-                (2, Verdict::Ok, 77),
-                (0, Verdict::Unknown(ErrorCode::UnknownOutcome as i32), 0),
-                (1, Verdict::Failed(ErrorCode::Unconfirmed as i32), 0)
-            ]
-        );
+        let expected = [
+            (2, Verdict::Ok, 77, 0),
+            (0, Verdict::Unknown(ErrorCode::UnknownOutcome as i32), 0, 0),
+            (1, Verdict::Failed(ErrorCode::Unconfirmed as i32), 0, 0),
+        ];
+        assert_eq!(crate::wire::tests::outcomes(&completions), expected);
     }
 }

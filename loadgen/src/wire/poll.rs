@@ -10,12 +10,12 @@ use rustix::io::Errno;
 /// The maximum number of events per wait. It is small, so that the last event of a batch is not delayed for long.
 const EVENTS_MAX: usize = 64;
 
-/// A socket that is ready, with the token that its owner chose.
+/// A readiness event for the socket that was registered with `token`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadyEvent {
     pub token: usize,
-    pub readable: bool,
-    pub writable: bool,
+    pub is_readable: bool,
+    pub is_writable: bool,
 }
 
 pub struct Poll {
@@ -31,12 +31,12 @@ impl Poll {
         Ok(Poll { epoll: epoll::create(epoll::CreateFlags::CLOEXEC)?, events: Vec::with_capacity(EVENTS_MAX) })
     }
 
-    pub fn add(&self, socket: impl AsFd, token: usize, writable: bool) -> io::Result<()> {
-        Ok(epoll::add(&self.epoll, socket, epoll::EventData::new_u64(token as u64), interest_flags(writable))?)
+    pub fn add(&self, socket: impl AsFd, token: usize, is_writable: bool) -> io::Result<()> {
+        Ok(epoll::add(&self.epoll, socket, epoll::EventData::new_u64(token as u64), interest_flags(is_writable))?)
     }
 
-    pub fn modify(&self, socket: impl AsFd, token: usize, writable: bool) -> io::Result<()> {
-        Ok(epoll::modify(&self.epoll, socket, epoll::EventData::new_u64(token as u64), interest_flags(writable))?)
+    pub fn modify(&self, socket: impl AsFd, token: usize, is_writable: bool) -> io::Result<()> {
+        Ok(epoll::modify(&self.epoll, socket, epoll::EventData::new_u64(token as u64), interest_flags(is_writable))?)
     }
 
     /// Changes the registration so that only hang-ups and errors are reported.
@@ -46,7 +46,7 @@ impl Poll {
     }
 
     /// Waits at most `timeout_ns` (forever when `None`) and appends the sockets that are ready.
-    pub fn wait(&mut self, timeout_ns: Option<u64>, ready: &mut Vec<ReadyEvent>) -> io::Result<()> {
+    pub fn wait(&mut self, timeout_ns: Option<u64>, ready_events: &mut Vec<ReadyEvent>) -> io::Result<()> {
         let timeout =
             timeout_ns.map(|ns| Timespec { tv_sec: (ns / 1_000_000_000) as i64, tv_nsec: (ns % 1_000_000_000) as _ });
         self.events.clear();
@@ -58,17 +58,17 @@ impl Poll {
         for event in &self.events {
             let flags = event.flags;
             let is_broken = flags.intersects(epoll::EventFlags::ERR | epoll::EventFlags::HUP);
-            ready.push(ReadyEvent {
+            ready_events.push(ReadyEvent {
                 token: event.data.u64() as usize,
                 // Report a broken socket as readable and writable, so that the next I/O call returns the error.
-                readable: is_broken || flags.contains(epoll::EventFlags::IN),
-                writable: is_broken || flags.contains(epoll::EventFlags::OUT),
+                is_readable: is_broken || flags.contains(epoll::EventFlags::IN),
+                is_writable: is_broken || flags.contains(epoll::EventFlags::OUT),
             });
         }
         Ok(())
     }
 }
 
-fn interest_flags(writable: bool) -> epoll::EventFlags {
-    if writable { epoll::EventFlags::IN | epoll::EventFlags::OUT } else { epoll::EventFlags::IN }
+fn interest_flags(is_writable: bool) -> epoll::EventFlags {
+    if is_writable { epoll::EventFlags::IN | epoll::EventFlags::OUT } else { epoll::EventFlags::IN }
 }

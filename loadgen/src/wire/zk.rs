@@ -9,7 +9,7 @@ use session::{
     end_frame, i32_at, i64_at, put_acl, put_bytes, put_i32,
 };
 
-use super::{Completion, DecodeError, Driver, Op, OpKind, RequestSpec, RmwState, Verdict, stamp_of};
+use super::{Completion, DecodeError, DecodeResult, Driver, Op, OpKind, RequestSpec, RmwState, Verdict, stamp_of};
 use crate::types::ReadMode;
 
 /// Set in the xid of the `sync` that precedes a linearizable read. The other bits equal the read's xid.
@@ -31,7 +31,7 @@ const VERSION_OFFSET: usize = 32;
 /// The progress of a scan, which consists of several requests.
 #[derive(Clone, Copy)]
 struct ScanState {
-    replies_left: u32,
+    remaining_replies: u32,
     /// The verdict of the first request that failed, or `Ok`.
     verdict: Verdict,
 }
@@ -40,7 +40,7 @@ pub struct ZkDriver {
     spec: Arc<RequestSpec>,
     kinds: Vec<OpKind>,
     rmw_states: Vec<RmwState>,
-    /// Indexed by tag.
+    /// The state of each outstanding scan, indexed by tag.
     scans: Vec<ScanState>,
     /// The xids of pending reads whose preceding `sync` failed.
     failed_syncs: Vec<i32>,
@@ -54,9 +54,9 @@ impl Driver for ZkDriver {
             spec: spec.clone(),
             kinds: vec![OpKind::Read; depth],
             rmw_states: vec![RmwState::default(); depth],
-            scans: vec![ScanState { replies_left: 0, verdict: Verdict::Ok }; depth],
+            scans: vec![ScanState { remaining_replies: 0, verdict: Verdict::Ok }; depth],
             failed_syncs: Vec::new(),
-            session: Session::new(&spec.access, SESSION_MS),
+            session: Session::new(&spec.security, SESSION_MS),
         }
     }
 
@@ -71,7 +71,7 @@ impl Driver for ZkDriver {
     }
 
     fn is_ready(&self) -> bool {
-        self.session.ready
+        self.session.is_ready
     }
 
     fn encode(&mut self, op: &Op, tag: u32, out: &mut Vec<u8>) {
@@ -82,14 +82,14 @@ impl Driver for ZkDriver {
                 let frame = begin_frame(out, xid, CREATE);
                 put_bytes(out, nth_parent(&self.spec.prefix, op.key));
                 put_bytes(out, b"");
-                put_acl(out, &self.spec.access, PERSISTENT);
+                put_acl(out, &self.spec.security, PERSISTENT);
                 frame
             }
             OpKind::Create => {
                 let frame = begin_frame(out, xid, CREATE2);
                 self.put_path(op.key, out);
                 self.put_value(op.stamp, out);
-                put_acl(out, &self.spec.access, PERSISTENT);
+                put_acl(out, &self.spec.security, PERSISTENT);
                 frame
             }
             OpKind::Write => {
@@ -105,16 +105,13 @@ impl Driver for ZkDriver {
                     self.put_path(op.key, out);
                     end_frame(out, sync);
                 }
-                let frame = begin_frame(out, xid, GET_DATA);
-                self.put_path(op.key, out);
-                out.push(0);
-                frame
+                self.begin_get_data(op.key, xid, out)
             }
             // loadgen already knows the key names, but a real client would have to list the children. The scan therefore includes
             // that request.
             OpKind::Scan => {
                 let xid = xid | SCAN_BIT;
-                self.scans[tag as usize] = ScanState { replies_left: op.stamp as u32 + 1, verdict: Verdict::Ok };
+                self.scans[tag as usize] = ScanState { remaining_replies: op.stamp as u32 + 1, verdict: Verdict::Ok };
                 for index in 0..op.stamp {
                     let frame = self.begin_get_data((op.key + index) % self.spec.keys, xid, out);
                     end_frame(out, frame);
@@ -127,22 +124,17 @@ impl Driver for ZkDriver {
             }
             OpKind::CompareAndSwap => unreachable!("the plan rejects this operation for this protocol"),
             OpKind::Rmw => {
-                self.rmw_states[tag as usize] = RmwState { key: op.key, stamp: op.stamp, ..RmwState::default() };
+                self.rmw_states[tag as usize] = RmwState::new(op);
                 self.begin_get_data(op.key, xid, out)
             }
         };
         end_frame(out, frame);
     }
 
-    fn decode(
-        &mut self,
-        input: &[u8],
-        out: &mut Vec<u8>,
-        completions: &mut Vec<Completion>,
-    ) -> Result<usize, DecodeError> {
+    fn decode(&mut self, input: &[u8], out: &mut Vec<u8>, completions: &mut Vec<Completion>) -> DecodeResult<usize> {
         let mut rest = input;
         while let Some(reply) = self.session.next_reply(&mut rest)? {
-            self.on_reply(&reply, out, completions)?;
+            completions.extend(self.on_reply(&reply, out)?);
         }
         Ok(input.len() - rest.len())
     }
@@ -164,54 +156,45 @@ impl ZkDriver {
         self.spec.push_value(stamp, out);
     }
 
-    fn on_reply(
-        &mut self,
-        reply: &Reply<'_>,
-        out: &mut Vec<u8>,
-        completions: &mut Vec<Completion>,
-    ) -> Result<(), DecodeError> {
+    /// Handles a reply. Returns a completion if the reply is the last one of its operation.
+    fn on_reply(&mut self, reply: &Reply<'_>, out: &mut Vec<u8>) -> DecodeResult<Option<Completion>> {
         let Reply { xid, err, body } = *reply;
+        let unexpected_reply = || DecodeError(format!("a reply to xid {xid}, which was never sent"));
         if xid < 0 {
-            return Ok(()); // The reply to a ping.
+            return Ok(None); // Ignore the reply to a ping.
         }
         if xid & SYNC_BIT != 0 {
             if err != 0 {
                 self.failed_syncs.push(xid & !SYNC_BIT);
             }
-            return Ok(());
+            return Ok(None);
         }
         if xid & SCAN_BIT != 0 {
             let tag = (xid & !SCAN_BIT) as u32;
-            let unexpected_reply = || DecodeError(format!("a reply to xid {xid}, which was never sent"));
-            let scan =
-                self.scans.get_mut(tag as usize).filter(|scan| scan.replies_left > 0).ok_or_else(unexpected_reply)?;
-            scan.replies_left -= 1;
+            let scan = self
+                .scans
+                .get_mut(tag as usize)
+                .filter(|scan| scan.remaining_replies > 0)
+                .ok_or_else(unexpected_reply)?;
+            scan.remaining_replies -= 1;
             if scan.verdict == Verdict::Ok {
                 scan.verdict = verdict_of(OpKind::Scan, err);
             }
-            if scan.replies_left == 0 {
-                completions.push(Completion { tag, verdict: scan.verdict, revision: 0, stamp: 0 });
-            }
-            return Ok(());
+            return Ok((scan.remaining_replies == 0).then(|| Completion::new(tag, scan.verdict)));
         }
-        let Some(&kind) = self.kinds.get(xid as usize) else {
-            return Err(DecodeError(format!("a reply to xid {xid}, which was never sent")));
-        };
+        let kind = *self.kinds.get(xid as usize).ok_or_else(unexpected_reply)?;
         if kind == OpKind::Rmw {
-            return self.on_rmw(xid, err, body, out, completions);
+            return self.on_rmw(reply, out);
         }
-        let mut completion = Completion { tag: xid as u32, verdict: verdict_of(kind, err), revision: 0, stamp: 0 };
-        if !self.failed_syncs.is_empty()
-            && let Some(index) = self.failed_syncs.iter().position(|&failed_xid| failed_xid == xid)
-        {
+        let mut completion = Completion::new(xid as u32, verdict_of(kind, err));
+        if let Some(index) = self.failed_syncs.iter().position(|&failed_xid| failed_xid == xid) {
             self.failed_syncs.swap_remove(index);
             completion.verdict = Verdict::Unknown(CONNECTION_LOSS);
         }
         if err == 0 {
-            self.read_body(kind, body, &mut completion)?;
+            read_body(kind, body, &mut completion)?;
         }
-        completions.push(completion);
-        Ok(())
+        Ok(Some(completion))
     }
 
     fn begin_get_data(&self, key: u64, xid: i32, out: &mut Vec<u8>) -> usize {
@@ -221,54 +204,51 @@ impl ZkDriver {
         frame
     }
 
-    fn on_rmw(
-        &mut self,
-        xid: i32,
-        err: i32,
-        body: &[u8],
-        out: &mut Vec<u8>,
-        completions: &mut Vec<Completion>,
-    ) -> Result<(), DecodeError> {
-        let mut rmw = self.rmw_states[xid as usize];
+    /// Sends the next request of a read-modify-write. Returns a completion once the operation has ended.
+    fn on_rmw(&mut self, reply: &Reply<'_>, out: &mut Vec<u8>) -> DecodeResult<Option<Completion>> {
+        let Reply { xid, err, body } = *reply;
+        let rmw = self.rmw_states[xid as usize];
         if err == 0 && !rmw.is_writing {
-            let too_short = || DecodeError(format!("the body of a read has {} bytes, too few", body.len()));
-            let length = body.first_chunk().map(|header| i32::from_be_bytes(*header)).ok_or_else(too_short)?;
-            let stat = body.get(4 + length.max(0) as usize..).filter(|stat| stat.len() >= STAT_LEN);
-            let version = i32_at(stat.ok_or_else(too_short)?, VERSION_OFFSET);
+            let short_body_error = || DecodeError(format!("the body of a read has {} bytes, too few", body.len()));
+            let (_, stat) = split_data_and_stat(body).ok_or_else(short_body_error)?;
             let frame = begin_frame(out, xid, SET_DATA);
             self.put_path(rmw.key, out);
             self.put_value(rmw.stamp, out);
-            put_i32(out, version);
+            put_i32(out, i32_at(stat, VERSION_OFFSET));
             end_frame(out, frame);
-            rmw.is_writing = true;
+            self.rmw_states[xid as usize].is_writing = true;
         } else if err == BAD_VERSION {
             let frame = self.begin_get_data(rmw.key, xid, out);
             end_frame(out, frame);
-            (rmw.is_writing, rmw.retries) = (false, rmw.retries + 1);
+            self.rmw_states[xid as usize] = RmwState { is_writing: false, retries: rmw.retries + 1, ..rmw };
         } else {
             let verdict = verdict_of(OpKind::Write, err);
-            completions.push(Completion { tag: xid as u32, verdict, revision: 0, stamp: rmw.retries });
+            return Ok(Some(Completion { tag: xid as u32, verdict, revision: 0, stamp: rmw.retries }));
         }
-        self.rmw_states[xid as usize] = rmw;
-        Ok(())
+        Ok(None)
     }
+}
 
-    fn read_body(&self, kind: OpKind, body: &[u8], completion: &mut Completion) -> Result<(), DecodeError> {
-        let too_short = || DecodeError(format!("the body of a {kind:?} reply has {} bytes, too few", body.len()));
-        match kind {
-            OpKind::CreateRoot | OpKind::Rmw | OpKind::CompareAndSwap | OpKind::Scan => {}
-            OpKind::Write => completion.revision = mzxid(body.get(..STAT_LEN).ok_or_else(too_short)?),
-            OpKind::Read | OpKind::VerifyRead | OpKind::Create => {
-                let length = body.first_chunk().map(|header| i32::from_be_bytes(*header)).ok_or_else(too_short)?;
-                let (data, stat) = body[4..].split_at_checked(length.max(0) as usize).ok_or_else(too_short)?;
-                completion.revision = mzxid(stat.get(..STAT_LEN).ok_or_else(too_short)?);
-                if kind.is_read() {
-                    completion.stamp = stamp_of(data);
-                }
-            }
+/// Copies the revision and the stamp from the body of a successful reply to `completion`.
+fn read_body(kind: OpKind, body: &[u8], completion: &mut Completion) -> DecodeResult<()> {
+    let short_body_error = || DecodeError(format!("the body of a {kind:?} reply has {} bytes, too few", body.len()));
+    match kind {
+        OpKind::CreateRoot | OpKind::Rmw | OpKind::CompareAndSwap | OpKind::Scan => {}
+        OpKind::Write => completion.revision = mzxid(body.get(..STAT_LEN).ok_or_else(short_body_error)?),
+        OpKind::Read | OpKind::VerifyRead | OpKind::Create => {
+            let (data, stat) = split_data_and_stat(body).ok_or_else(short_body_error)?;
+            completion.revision = mzxid(stat);
+            completion.stamp = if kind.is_read() { stamp_of(data) } else { 0 };
         }
-        Ok(())
     }
+    Ok(())
+}
+
+/// Splits a reply body into a length-prefixed buffer and the Stat that follows it.
+fn split_data_and_stat(body: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (length, rest) = body.split_first_chunk()?;
+    let (data, stat) = rest.split_at_checked(i32::from_be_bytes(*length).max(0) as usize)?;
+    Some((data, stat.get(..STAT_LEN)?))
 }
 
 fn verdict_of(kind: OpKind, err: i32) -> Verdict {
@@ -294,30 +274,17 @@ fn nth_parent(prefix: &str, index: u64) -> &[u8] {
 }
 
 #[cfg(test)]
-mod tests {
+pub mod tests {
     use super::session::{XID_AUTH, put_i64};
     use super::*;
     use crate::types::Protocol;
-    use crate::wire::access::SecurityConfig;
 
     fn driver(read_mode: ReadMode) -> ZkDriver {
-        let spec = RequestSpec {
-            protocol: Protocol::Zk,
-            prefix: "/a/b/k".into(),
-            digits: 4,
-            keys: 100,
-            value: vec![b'v'; 8],
-            read_mode,
-            dns_record_type: Default::default(),
-            records_history: true,
-            batch: 1,
-            seen_revisions: Default::default(),
-            access: SecurityConfig::default(),
-        };
+        let spec = RequestSpec { read_mode, ..RequestSpec::for_test(Protocol::Zk, "/a/b/k", 4, 8) };
         ZkDriver::new(&Arc::new(spec), 4)
     }
 
-    fn reply(xid: i32, err: i32, body: &[u8]) -> Vec<u8> {
+    pub fn reply(xid: i32, err: i32, body: &[u8]) -> Vec<u8> {
         let mut out = Vec::new();
         put_i32(&mut out, 16 + body.len() as i32);
         put_i32(&mut out, xid);
@@ -355,7 +322,7 @@ mod tests {
     fn authentication_precedes_all_requests() {
         let mut zk = driver(ReadMode::Local);
         let user = Some(("bob".to_string(), "secret".to_string()));
-        Arc::make_mut(&mut zk.spec).access.user = user;
+        Arc::make_mut(&mut zk.spec).security.user = user;
         zk = ZkDriver::new(&zk.spec, 4);
         let mut out = Vec::new();
         zk.handshake(&mut out);

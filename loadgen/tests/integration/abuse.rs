@@ -3,10 +3,11 @@
 
 use std::process::{Command, Output};
 
+use anyhow::{Context, bail};
 use serde_json::Value;
 use testkit::Cluster;
 
-use crate::{LOADGEN, NullServer};
+use crate::{LOADGEN, NullServer, assert_output, json, stderr_of};
 
 const ATTEMPTS: usize = 3;
 
@@ -30,18 +31,17 @@ fn run_abuse(target_args: &[&str], flags: &str) -> Output {
 }
 
 /// Runs one attack. Fails if the attack did not run properly, or if it caused harm in every attempt.
-fn check_attack(cluster: &Cluster, target: &str, flags: &str) -> Result<(), String> {
+fn check_attack(cluster: &Cluster, target: &str, flags: &str) -> anyhow::Result<()> {
     let mut last_failure = String::new();
     for _ in 0..ATTEMPTS {
         cluster.await_ready(&[1, 2, 3]);
         let file = cluster.file();
         let output = run_abuse(&["--target", target, "--cluster", file.to_str().expect("text")], flags);
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        let result: Value = serde_json::from_slice(&output.stdout).map_err(|error| format!("{error}: {stderr}"))?;
+        let result: Value = serde_json::from_slice(&output.stdout).with_context(|| stderr_of(&output))?;
         let report = &result["abuse"];
         println!("{target} {flags}: {} {}", report["attack"], report["servers"]);
         if report["attack"]["opened"].as_u64() < Some(3) || report["partial"][0].is_string() {
-            return Err(format!("the attack opened too few connections: {report}"));
+            bail!("the attack opened too few connections: {report}");
         }
         // Exit code 5 means that the client sent late, which does not matter here.
         if matches!(output.status.code(), Some(0 | 5)) {
@@ -49,7 +49,7 @@ fn check_attack(cluster: &Cluster, target: &str, flags: &str) -> Result<(), Stri
         }
         last_failure = format!("{} {}", report["violations"], result["error_codes"]);
     }
-    Err(last_failure)
+    bail!(last_failure)
 }
 
 /// Checks that a server stall of 1.5 s is reported as a violation, even though the attack did not cause it.
@@ -57,8 +57,8 @@ fn check_attack(cluster: &Cluster, target: &str, flags: &str) -> Result<(), Stri
 fn stall_is_reported() {
     let null_server = NullServer::start_with("zk", &["--stall-at", "2.5", "--stall-ms", "1500"]);
     let flags = "--kind idle --attack-conns 20 --timeout-ms 1000";
-    let output = run_abuse(&["--target", "zk", "--servers", &null_server.1], flags);
-    let result: Value = serde_json::from_slice(&output.stdout).expect("a JSON report");
+    let output = run_abuse(&["--target", "zk", "--servers", &null_server.address], flags);
+    let result = json(&output);
     let violation = result["abuse"]["violations"][0].as_str().unwrap_or_default();
     let is_reported = output.status.code() == Some(1) && violation.contains("requests of well-behaved clients failed");
     assert!(is_reported, "{:?}: {}", output.status, result["abuse"]);
@@ -67,8 +67,7 @@ fn stall_is_reported() {
 #[test]
 fn remote_server_is_rejected() {
     let output = run_abuse(&["--target", "etcd", "--servers", "192.0.2.1:2379"], "--kind flood");
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.code() == Some(2) && stderr.contains("--allow-remote"), "{stderr}");
+    assert_output(&output, 2, &["--allow-remote"]);
 }
 
 #[test]
@@ -77,8 +76,9 @@ fn quorate_withstands_each_attack() {
     let (cluster, mut failures) = (Cluster::start(), Vec::new());
     for target in ["native", "zk"] {
         for flags in ATTACKS {
-            failures
-                .extend(check_attack(&cluster, target, flags).err().map(|error| format!("{target} {flags}: {error}")));
+            if let Err(error) = check_attack(&cluster, target, flags) {
+                failures.push(format!("{target} {flags}: {error:#}"));
+            }
         }
     }
     assert!(failures.is_empty(), "{failures:#?}");

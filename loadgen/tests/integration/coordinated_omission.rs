@@ -1,40 +1,29 @@
-//! Coordinated omission: a stall of one second in a window of ten must show in the latencies of all operations that were
-//! due during it.
+//! Checks that loadgen avoids coordinated omission. A stall of one second in a window of ten seconds must appear in the latencies
+//! of all operations that were due during the stall.
 
-use std::process::{Command, Stdio};
 use std::thread;
 
 use serde_json::Value;
 
-use crate::{LOADGEN, NullServer};
-
-fn run(server: &str, flags: &str) -> Value {
-    let output = Command::new(LOADGEN)
-        .args(["run", "--target", "zk", "--json", "--servers", server])
-        .args(flags.split_whitespace())
-        .stderr(Stdio::inherit())
-        .output()
-        .expect("loadgen runs");
-    serde_json::from_slice(&output.stdout).expect("one JSON object")
-}
+use crate::{NullServer, json, run};
 
 /// The test always asserts the lower bounds, which a client with coordinated omission would miss. A busy machine adds its own
 /// stalls, so the upper bounds apply only if a concurrent control run against a healthy server saw no stall.
 #[test]
 #[ignore = "slow: measures for 10 to 30 seconds"]
 fn open_loop_latency_includes_the_full_stall() {
-    const LOAD_FLAGS: &str = "--rate 2000 --conns 8 --depth 16 --keys 100 --secs 10 --warmup 0";
+    const LOAD_FLAGS: &str = "--rate 2000 --conns 8 --depth 16 --keys 100 --secs 10";
     let metrics = |result: &Value| {
         ["p99_us", "p90_us", "service_p99_us", "max_gap_ms"]
             .map(|name| result[name].as_f64().unwrap_or_else(|| panic!("no {name}: {result}")))
     };
     let mut noise = Vec::new();
     for _ in 0..3 {
-        let (null_server, steady) =
+        let (null_server, healthy_server) =
             (NullServer::start_with("zk", &["--stall-at", "4", "--stall-ms", "1000"]), NullServer::start("zk"));
         let (result, control) = thread::scope(|scope| {
-            let control = scope.spawn(|| run(&steady.1, LOAD_FLAGS));
-            (run(&null_server.1, LOAD_FLAGS), control.join().expect("the run ends"))
+            let control = scope.spawn(|| json(&run("zk", &healthy_server.address, LOAD_FLAGS)));
+            (json(&run("zk", &null_server.address, LOAD_FLAGS)), control.join().expect("the run ends"))
         });
         let [p99, p90, service, gap] = metrics(&result);
         assert_eq!(result["samples"], 20_000, "no slot of the schedule is skipped");

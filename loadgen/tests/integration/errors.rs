@@ -3,41 +3,23 @@
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpListener;
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Output};
 use std::thread;
 use std::time::Duration;
 
+use rustix::process::{Pid, Signal, kill_process};
 use testkit::{TIMEOUT, poll_until};
 
-use crate::{LOADGEN, NullServer};
+use crate::{LOADGEN, NullServer, assert_output, json, run_command};
 
+/// Returns the command for a small load. It has 50 keys, unless `flags` sets their number.
 fn command(target: &str, server: &str, flags: &str) -> Command {
-    let mut command = Command::new(LOADGEN);
-    command.args(["run", "--json", "--conns", "2", "--depth", "4", "--warmup", "0"]);
-    if !flags.contains("--keys") {
-        command.args(["--keys", "50"]);
-    }
-    command.args(["--target", target, "--servers", server]).args(flags.split_whitespace());
-    command.stdout(Stdio::piped()).stderr(Stdio::piped());
-    command
+    let keys = if flags.contains("--keys") { "" } else { "--keys 50" };
+    run_command(target, server, &format!("--conns 2 --depth 4 {keys} {flags}"))
 }
 
 fn run(target: &str, server: &str, flags: &str) -> Output {
     command(target, server, flags).output().expect("loadgen runs")
-}
-
-#[track_caller]
-fn assert_output(output: &Output, code: i32, fragments: &[&str]) {
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    let stdout = String::from_utf8_lossy(&output.stdout);
-    assert_eq!(output.status.code(), Some(code), "{stderr}{stdout}");
-    for fragment in fragments {
-        assert!(stderr.contains(fragment) || stdout.contains(fragment), "{fragment:?} is not in: {stderr}{stdout}");
-    }
-}
-
-fn json(output: &Output) -> serde_json::Value {
-    serde_json::from_slice(&output.stdout).expect("one JSON object")
 }
 
 #[test]
@@ -61,8 +43,9 @@ fn a_protocol_mismatch_suggests_the_right_flag() {
                     let flag = format!("--target {actual}");
                     // Expect no suggestion for ZooKeeper. loadgen recognises it by its four-letter admin commands, which the null
                     // server does not support.
-                    let fragments: &[&str] = if actual == "zk" { &[&null_server.1] } else { &[&null_server.1, &flag] };
-                    assert_output(&run(requested, &null_server.1, "--secs 1"), 3, fragments);
+                    let fragments: &[&str] =
+                        if actual == "zk" { &[&null_server.address] } else { &[&null_server.address, &flag] };
+                    assert_output(&run(requested, &null_server.address, "--secs 1"), 3, fragments);
                 });
             }
         }
@@ -99,7 +82,7 @@ fn measurements_are_kept_when_the_server_dies() {
     let folder = tempfile::tempdir().expect("scratch");
     let results = folder.path().join("run");
     let null_server = NullServer::start("zk");
-    let mut command = command("zk", &null_server.1, "--secs 5 --check --timeout-ms 1000");
+    let mut command = command("zk", &null_server.address, "--secs 5 --check --timeout-ms 1000");
     let child = command.arg("--results").arg(&results).spawn().expect("loadgen runs");
     null_server.await_load();
     drop(null_server);
@@ -110,15 +93,15 @@ fn measurements_are_kept_when_the_server_dies() {
     let partial = result["partial"].to_string();
     assert!(result["ops"].as_u64().expect("a number") > 100, "{result}");
     assert!(partial.contains("nothing succeeded in the last second") && partial.contains("refused"), "{partial}");
-    let stored = fs::read_to_string(results.join("result.json")).expect("stored");
-    assert_eq!(serde_json::from_str::<serde_json::Value>(&stored).expect("JSON"), result);
+    let stored_result = fs::read_to_string(results.join("result.json")).expect("stored");
+    assert_eq!(serde_json::from_str::<serde_json::Value>(&stored_result).expect("JSON"), result);
 }
 
 #[test]
 fn a_failed_history_check_is_reported_with_the_figures() {
     // A null server ignores writes and returns the same value for every read.
     let null_server = NullServer::start("zk");
-    let output = run("zk", &null_server.1, "--secs 1 --check --reads 50");
+    let output = run("zk", &null_server.address, "--secs 1 --check --reads 50");
     assert_output(&output, 1, &[]);
     let result = json(&output);
     assert!(result["ops"].as_u64() > Some(0) && result["check"]["passed"] == false, "{result}");
@@ -127,13 +110,11 @@ fn a_failed_history_check_is_reported_with_the_figures() {
 #[test]
 fn late_sends_invalidate_the_run() {
     let null_server = NullServer::start("zk");
-    let child = command("zk", &null_server.1, "--secs 2 --rate 1000").spawn().expect("loadgen runs");
-    let pid = rustix::process::Pid::from_child(&child);
-    let signal = |signal| rustix::process::kill_process(pid, signal).expect("the process runs");
+    let child = command("zk", &null_server.address, "--secs 2 --rate 1000").spawn().expect("loadgen runs");
     thread::sleep(Duration::from_millis(1000));
-    signal(rustix::process::Signal::STOP);
+    kill_process(Pid::from_child(&child), Signal::STOP).expect("the process runs");
     thread::sleep(Duration::from_millis(400));
-    signal(rustix::process::Signal::CONT);
+    kill_process(Pid::from_child(&child), Signal::CONT).expect("the process runs");
     let output = child.wait_with_output().expect("the run ends");
     assert_output(&output, 5, &["of the sends were more than 1 ms late"]);
     assert_eq!(json(&output)["samples"], 2000, "no start is skipped");
@@ -142,14 +123,14 @@ fn late_sends_invalidate_the_run() {
 #[test]
 fn a_rate_too_high_for_the_server_is_reported_but_does_not_fail_the_run() {
     let null_server = NullServer::start_with("etcd", &["--stall-at", "0.5", "--stall-ms", "1000"]);
-    let output = run("etcd", &null_server.1, "--secs 1 --rate 500");
+    let output = run("etcd", &null_server.address, "--secs 1 --rate 500");
     let result = json(&output);
     assert!(result["behind"][0].as_str().is_some_and(|error| error.contains("of 500 operations")), "{result}");
     let is_late = result["late_percent"].as_f64() > Some(0.1);
     assert_output(&output, if is_late { 5 } else { 0 }, &[]);
 
     let null_server = NullServer::start("etcd");
-    let result = json(&run("etcd", &null_server.1, "--secs 1 --rate 500"));
+    let result = json(&run("etcd", &null_server.address, "--secs 1 --rate 500"));
     // Compare the report with the actual throughput, because on a busy machine even a null server may fall behind.
     let is_behind = result["ops"].as_u64() < Some(470);
     assert_eq!(result["behind"] == serde_json::json!([]), !is_behind, "{result}");
@@ -159,7 +140,7 @@ fn a_rate_too_high_for_the_server_is_reported_but_does_not_fail_the_run() {
 fn server_death_during_preload_ends_the_run() {
     let null_server = NullServer::start("consul");
     let flags = "--secs 1 --timeout-ms 500 --keys 20000000";
-    let mut child = command("consul", &null_server.1, flags).spawn().expect("loadgen runs");
+    let mut child = command("consul", &null_server.address, flags).spawn().expect("loadgen runs");
     null_server.await_load();
     drop(null_server);
     poll_until(TIMEOUT, || child.try_wait().expect("a child process"));
@@ -168,13 +149,12 @@ fn server_death_during_preload_ends_the_run() {
 }
 
 #[test]
-fn an_interrupt_keeps_what_was_measured() {
+fn measurements_are_kept_after_an_interrupt() {
     let null_server = NullServer::start("etcd");
-    let child = command("etcd", &null_server.1, "--secs 30").spawn().expect("loadgen runs");
+    let child = command("etcd", &null_server.address, "--secs 30").spawn().expect("loadgen runs");
     null_server.await_load();
     thread::sleep(Duration::from_millis(1000));
-    let pid = rustix::process::Pid::from_child(&child);
-    rustix::process::kill_process(pid, rustix::process::Signal::INT).expect("the process runs");
+    kill_process(Pid::from_child(&child), Signal::INT).expect("the process runs");
     let output = child.wait_with_output().expect("the run ends");
     assert_output(&output, 4, &["was interrupted after", "of 30 s"]);
     let result = json(&output);
@@ -188,25 +168,25 @@ fn unwritable_folder_is_rejected_before_the_load() {
     let null_server = NullServer::start("zk");
     let file = tempfile::NamedTempFile::new().expect("scratch");
     let dir = file.path().join("run").display().to_string();
-    assert_output(&run("zk", &null_server.1, &format!("--secs 1 --results {dir}")), 2, &[&dir, "nothing was measured"]);
+    assert_output(
+        &run("zk", &null_server.address, &format!("--secs 1 --results {dir}")),
+        2,
+        &[&dir, "nothing was measured"],
+    );
 }
 
 /// The full disk is a 12 KiB tmpfs in a private mount namespace.
 #[test]
 #[ignore = "needs root or user namespaces"]
 fn results_are_printed_when_the_disk_is_full() {
-    let script = |dir: &str, server: &str| {
-        format!(
-            "mount -t tmpfs -o size=12k none {dir} && exec {LOADGEN} run --json --target zk --servers {server} \
-             --keys 50 --conns 2 --warmup 0 --secs 2 --rate 500 --results {dir}/run"
-        )
-    };
-    let folder = tempfile::tempdir().expect("scratch");
-    let dir = folder.path().display().to_string();
-    let shell =
-        |line: &str| Command::new("unshare").args(["--user", "--map-root-user", "--mount", "sh", "-c", line]).output();
-    let null_server = NullServer::start("zk");
-    let output = shell(&script(&dir, &null_server.1)).expect("a shell");
+    let (folder, null_server) = (tempfile::tempdir().expect("scratch"), NullServer::start("zk"));
+    let (dir, server) = (folder.path().display(), &null_server.address);
+    let script = format!(
+        "mount -t tmpfs -o size=12k none {dir} && exec {LOADGEN} run --json --target zk --servers {server} \
+        --keys 50 --conns 2 --warmup 0 --secs 2 --rate 500 --results {dir}/run"
+    );
+    let output = Command::new("unshare").args(["--user", "--map-root-user", "--mount", "sh", "-c", &script]).output();
+    let output = output.expect("a shell");
     assert_output(&output, 4, &["No space left", "not saved completely"]);
     assert_eq!(json(&output)["samples"], 1000);
 }

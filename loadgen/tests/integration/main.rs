@@ -11,14 +11,45 @@ mod tls;
 mod workloads;
 
 use std::io::{BufRead, BufReader};
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 
 use testkit::{Process, wait_until};
 
 pub const LOADGEN: &str = env!("CARGO_BIN_EXE_loadgen");
 
-/// The process and the address of a null server.
-pub struct NullServer(pub Process, pub String);
+/// Returns the command for a run without warm-up that prints its result as JSON.
+pub fn run_command(target: &str, server: &str, flags: &str) -> Command {
+    let mut command = Command::new(LOADGEN);
+    command.args(["run", "--json", "--warmup", "0", "--target", target, "--servers", server]);
+    command.args(flags.split_whitespace()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+}
+
+pub fn run(target: &str, server: &str, flags: &str) -> Output {
+    run_command(target, server, flags).output().expect("loadgen runs")
+}
+
+pub fn stderr_of(output: &Output) -> String {
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+#[track_caller]
+pub fn json(output: &Output) -> serde_json::Value {
+    serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}: {}", stderr_of(output)))
+}
+
+/// Asserts the exit code, and that each of `fragments` appears on standard error or standard output.
+#[track_caller]
+pub fn assert_output(output: &Output, code: i32, fragments: &[&str]) {
+    let text = stderr_of(output) + &String::from_utf8_lossy(&output.stdout);
+    assert_eq!(output.status.code(), Some(code), "{text}");
+    testkit::assert_contains(&text, fragments);
+}
+
+pub struct NullServer {
+    pub process: Process,
+    pub address: String,
+}
 
 impl NullServer {
     pub fn start(protocol: &str) -> NullServer {
@@ -32,13 +63,13 @@ impl NullServer {
         let out = process.0.stdout.take().expect("piped");
         BufReader::new(out).read_line(&mut line).expect("the server prints its address");
         let address = line.trim().strip_prefix("listening on ").expect("an address").to_string();
-        NullServer(process, address)
+        NullServer { process, address }
     }
 
     /// Waits until the server has used 100 ms of CPU time, which shows that the load has begun.
     pub fn await_load(&self) {
         let cpu_ticks = || {
-            let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.0.pid())).unwrap_or_default();
+            let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.process.pid())).unwrap_or_default();
             let fields = stat.rsplit_once(") ").map_or("", |(_, rest)| rest).split(' ');
             fields.skip(11).take(2).filter_map(|field| field.parse::<u64>().ok()).sum::<u64>()
         };

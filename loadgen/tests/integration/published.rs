@@ -3,14 +3,14 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::{LOADGEN, NullServer};
+use crate::{LOADGEN, NullServer, run_command, stderr_of};
 
 #[test]
 fn committed_tables_match_the_raw_files() {
     let results = Path::new(env!("CARGO_MANIFEST_DIR")).join("../results");
     let output =
         Command::new(LOADGEN).args(["report", "--claims", "--check"]).arg(&results).output().expect("loadgen runs");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success(), "{}", stderr_of(&output));
 }
 
 fn list_files(dir: &Path) -> Vec<PathBuf> {
@@ -29,13 +29,9 @@ fn results_contain_no_local_paths() {
         let bytes = std::fs::read(&path).expect("it is there");
         let text = String::from_utf8_lossy(&bytes);
         for home in ["/home/", "/root/", "/tmp/", "/work/", "/Users/", "/usr/local/"] {
-            let offset = text.find(home);
-            assert!(
-                offset.is_none(),
-                "{} names {:?}",
-                path.display(),
-                offset.and_then(|offset| text.get(offset..offset + 60))
-            );
+            if let Some(offset) = text.find(home) {
+                panic!("{} contains {:?}", path.display(), text.get(offset..offset + 60));
+            }
         }
     }
 }
@@ -44,18 +40,14 @@ fn results_contain_no_local_paths() {
 fn a_user_command_is_stored_without_its_local_paths() {
     let (null_server, scratch) = (NullServer::start("zk"), tempfile::tempdir().expect("scratch"));
     let (work_dir, results) = (scratch.path().canonicalize().expect("there"), scratch.path().join("results"));
-    std::fs::write(work_dir.join("harm"), "").expect("a file");
-    let fault_cmd = format!("test -e {}/harm", work_dir.display());
-    let output = Command::new(LOADGEN)
-        .current_dir(&work_dir)
-        .args(["run", "--json", "--target", "zk", "--servers", &null_server.1, "--secs", "1", "--warmup", "0"])
-        .args(["--keys", "10", "--fault-at", "0.1", "--fault-cmd", &fault_cmd, "--results"])
-        .arg(&results)
-        .output()
-        .expect("loadgen runs");
-    assert!(output.status.code().is_some_and(|code| code != 2), "{}", String::from_utf8_lossy(&output.stderr));
-    let stored = std::fs::read_to_string(results.join("result.json")).expect("a result");
-    assert!(stored.contains("\"command\": \"test -e harm\""), "{stored}");
+    std::fs::write(work_dir.join("marker"), "").expect("a file");
+    let fault_cmd = format!("test -e {}/marker", work_dir.display());
+    let mut command = run_command("zk", &null_server.address, "--secs 1 --keys 10 --fault-at 0.1");
+    command.current_dir(&work_dir).args(["--fault-cmd", &fault_cmd, "--results"]).arg(&results);
+    let output = command.output().expect("loadgen runs");
+    assert!(output.status.code().is_some_and(|code| code != 2), "{}", stderr_of(&output));
+    let stored_result = std::fs::read_to_string(results.join("result.json")).expect("a result");
+    assert!(stored_result.contains("\"command\": \"test -e marker\""), "{stored_result}");
     assert!(list_files(&results).iter().all(|path| {
         !String::from_utf8_lossy(&std::fs::read(path).expect("there")).contains(&work_dir.display().to_string())
     }));
@@ -71,5 +63,5 @@ fn scripts_redact_local_paths() {
     let output = Command::new("bash").args(["-c", script]).arg(common).output().expect("bash runs");
     let stdout = String::from_utf8_lossy(&output.stdout);
     let expected = "BIN/quorate dev --data DATA; cp README.md OUT/x SCRATCH/y; ls . ~/z\n";
-    assert_eq!(stdout, expected, "{}", String::from_utf8_lossy(&output.stderr));
+    assert_eq!(stdout, expected, "{}", stderr_of(&output));
 }

@@ -2,22 +2,17 @@
 
 use std::process::{Command, Output};
 
-use crate::{LOADGEN, NullServer};
+use crate::{LOADGEN, NullServer, assert_output, json, stderr_of};
 
 fn run(target: &str, server: &str, flags: &str) -> Output {
-    let args = ["run", "--json", "--warmup", "0", "--keys", "100", "--target", target, "--servers", server];
-    Command::new(LOADGEN).args(args).args(flags.split_whitespace()).output().expect("loadgen runs")
-}
-
-fn json(output: &Output) -> serde_json::Value {
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}: {stderr}"))
+    crate::run(target, server, &format!("--keys 100 {flags}"))
 }
 
 #[test]
 fn processes_share_the_load_and_their_metrics_add_up() {
     let null_server = NullServer::start("zk");
-    let open_loop = json(&run("zk", &null_server.1, "--procs 2 --threads 2 --conns 6 --depth 8 --rate 2000 --secs 2"));
+    let open_loop =
+        json(&run("zk", &null_server.address, "--procs 2 --threads 2 --conns 6 --depth 8 --rate 2000 --secs 2"));
     assert_eq!((&open_loop["samples"], &open_loop["errors"]), (&4000.into(), &0.into()), "{open_loop}");
     assert_eq!(open_loop["series"].as_array().map(Vec::len), Some(2));
     let gap = open_loop["max_gap_ms"].as_f64().expect("a number");
@@ -26,7 +21,7 @@ fn processes_share_the_load_and_their_metrics_add_up() {
     let folder = tempfile::tempdir().expect("scratch");
     let history = folder.path().join("h.jsonl");
     let flags = format!("--procs 3 --conns 3 --depth 1 --secs 1 --check --history {}", history.display());
-    let closed_loop = json(&run("zk", &null_server.1, &flags));
+    let closed_loop = json(&run("zk", &null_server.address, &flags));
     assert!(closed_loop["client_cores"].as_f64() > Some(0.0), "{closed_loop}");
     let lines = std::fs::read_to_string(&history).expect("kept");
     for client in 0..3 {
@@ -41,26 +36,24 @@ fn processes_share_the_load_and_their_metrics_add_up() {
 fn dns_lookups_use_udp() {
     let null_server = NullServer::start("dns");
     let flags = "--no-preload --record srv --conns 4 --depth 8 --rate 2000 --secs 1";
-    let result = json(&run("dns", &null_server.1, flags));
+    let result = json(&run("dns", &null_server.address, flags));
     assert_eq!((&result["samples"], &result["errors"]), (&2000.into(), &0.into()), "{result}");
     // A response after the window counts as a sample but not towards `ops`. A busy machine produces some such responses.
     let ops = result["read"]["ops"].as_u64().expect("a number");
     assert!((1000..=2000).contains(&ops), "{result}");
-    let stderr = run("dns", "127.0.0.1:1", "--no-preload --secs 1").stderr;
-    assert!(String::from_utf8_lossy(&stderr).contains("refused"), "{}", String::from_utf8_lossy(&stderr));
+    let stderr = stderr_of(&run("dns", "127.0.0.1:1", "--no-preload --secs 1"));
+    assert!(stderr.contains("refused"), "{stderr}");
 }
 
 #[test]
 fn child_processes_report_errors_to_their_parent() {
-    let output = run("zk", "127.0.0.1:1", "--procs 2 --secs 1");
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.code() == Some(3) && stderr.contains("refused"), "{stderr}");
+    assert_output(&run("zk", "127.0.0.1:1", "--procs 2 --secs 1"), 3, &["refused"]);
 }
 
 #[test]
 fn each_phase_reports_its_own_metrics() {
     let null_server = NullServer::start("etcd");
-    let result = json(&run("etcd", &null_server.1, "--conns 2 --depth 16 --phases 1@500,2@2000,1@100"));
+    let result = json(&run("etcd", &null_server.address, "--conns 2 --depth 16 --phases 1@500,2@2000,1@100"));
     assert_eq!((&result["secs"], &result["errors"]), (&4.0.into(), &0.into()));
     let samples: Vec<u64> =
         result["phases"].as_array().expect("a list").iter().filter_map(|phase| phase["samples"].as_u64()).collect();
@@ -80,21 +73,21 @@ fn ladder_finds_the_highest_passing_rate_or_none() {
     let folder = tempfile::tempdir().expect("scratch");
     let dir = folder.path().join("ladder");
     let flags = format!("--conns 4 --depth 4 --secs 1 --ladder p99<=5s --results {}", dir.display());
-    let result = json(&run("consul", &null_server.1, &flags));
+    let result = json(&run("consul", &null_server.address, &flags));
     let (max_rate, best_rate) = (result["closed_ops_per_s"].as_f64(), result["within_per_s"].as_f64());
     let steps = result["steps"].as_array().expect("a list");
     let steps_where = |passed: bool| steps.iter().filter(move |step| step["kept"] == passed);
     let rate = |step: &serde_json::Value| step["rate"].as_f64().expect("a number");
     // Derive the expected rate from the steps' own results, because on a busy machine every step may miss the latency objective.
-    let lowest_missed = steps_where(false).map(rate).fold(f64::INFINITY, f64::min);
-    let expected = steps_where(true).map(rate).filter(|rate| *rate < lowest_missed).reduce(f64::max);
+    let lowest_failing_rate = steps_where(false).map(rate).fold(f64::INFINITY, f64::min);
+    let expected = steps_where(true).map(rate).filter(|rate| *rate < lowest_failing_rate).reduce(f64::max);
     assert_eq!(best_rate, expected, "{result}");
     assert!(best_rate < max_rate && steps.len() > 2, "{best_rate:?} of {max_rate:?}");
     assert!(steps.iter().all(|step| (step["kept"] == true) == step["misses"].as_array().is_some_and(Vec::is_empty)));
     assert!(dir.join("result.json").exists());
     assert_eq!(std::fs::read_dir(dir.join("steps")).expect("there").count(), steps.len() + 1);
 
-    let result = json(&run("consul", &null_server.1, "--conns 4 --depth 4 --secs 1 --ladder max<=1us"));
+    let result = json(&run("consul", &null_server.address, "--conns 4 --depth 4 --secs 1 --ladder max<=1us"));
     assert!(result["within_per_s"].is_null(), "{}", result["within_per_s"]);
 }
 
@@ -104,8 +97,8 @@ fn compare_results_can_be_reported() {
     let servers = ["zk", "consul"].map(|protocol| {
         let null_server = NullServer::start(protocol);
         let file = scratch.path().join(format!("{protocol}.json"));
-        let cluster =
-            serde_json::json!({ "nodes": [{ "id": 1, "pid": (null_server.0.pid()), protocol: (null_server.1) }] });
+        let node = serde_json::json!({ "id": 1, "pid": (null_server.process.pid()), protocol: (null_server.address) });
+        let cluster = serde_json::json!({ "nodes": [node] });
         std::fs::write(&file, cluster.to_string()).expect("written");
         (null_server, format!("{protocol}={}", file.display()))
     });
@@ -146,14 +139,14 @@ esac
 fn two_versions_are_started_from_their_own_programs() {
     let (null_server, scratch) = (NullServer::start("etcd"), tempfile::tempdir().expect("scratch"));
     let file = |name: &str| scratch.path().join(name);
-    let cluster = serde_json::json!({ "nodes": [{ "id": 1, "etcd": (null_server.1) }] }).to_string();
+    let cluster = serde_json::json!({ "nodes": [{ "id": 1, "etcd": (null_server.address) }] }).to_string();
     for (name, text) in [("script", FAKE_PEERS_SCRIPT), ("cluster.json", &cluster), ("old", ""), ("new", "")] {
         std::fs::write(file(name), text).expect("written");
     }
     // Copy the script with `install`. A file that this process wrote may still be open in a forked child, which prevents its
     // execution.
-    let installed = Command::new("install").arg(file("script")).arg(file("peers")).status();
-    assert!(installed.expect("install runs").success());
+    let install_status = Command::new("install").arg(file("script")).arg(file("peers")).status();
+    assert!(install_status.expect("install runs").success());
     let compare = |b: &str| {
         Command::new(LOADGEN)
             .current_dir(scratch.path())
@@ -164,7 +157,7 @@ fn two_versions_are_started_from_their_own_programs() {
             .expect("loadgen runs")
     };
     let output = compare("etcd@absent");
-    assert!(String::from_utf8_lossy(&output.stderr).contains("\"absent\" does not exist"), "{output:?}");
+    assert!(stderr_of(&output).contains("\"absent\" does not exist"), "{output:?}");
     let output = compare("etcd@new");
     assert!(output.status.success(), "{output:?}");
     let read = |name: &str| std::fs::read_to_string(file(name)).expect("written");

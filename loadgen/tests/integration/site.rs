@@ -6,7 +6,7 @@ use std::process::{Command, Output};
 
 use serde_json::{Value, json};
 
-use crate::LOADGEN;
+use crate::{LOADGEN, assert_output};
 
 const PAGES: [&str; 5] = ["index", "latency", "connections", "state", "failover"];
 
@@ -28,10 +28,8 @@ fn write_series(dir: &Path, versions: &Value) {
     let names = ["few", "many", "large", "kill"];
     let workloads = names.map(|name| json!({ "name": name, "what": "<b>writes</b>" }));
     let systems = ["quorate-etcd", "etcd"];
-    write(
-        &dir.join("series.json"),
-        json!({ "title": "T", "command": "c", "systems": systems, "workloads": workloads }),
-    );
+    let series = json!({ "title": "T", "command": "c", "systems": systems, "workloads": workloads });
+    write(&dir.join("series.json"), series);
     write(&dir.join("env.json"), env());
     write(&dir.join("versions.json"), versions);
     for (name, conns, size) in [("few", 1, 100), ("many", 50, 100), ("large", 70, 4096), ("kill", 9, 100)] {
@@ -102,7 +100,7 @@ fn charts_show_the_figures_of_the_raw_files() {
 }
 
 #[test]
-fn a_spectrum_has_every_round_and_the_median_one_is_bold() {
+fn a_latency_chart_shows_every_round_and_the_median_in_bold() {
     let project = project();
     let page = page(project.path(), "latency");
     assert!(page.contains("&lt;b&gt;writes") && !page.contains("<b>writes"), "texts are escaped");
@@ -127,8 +125,11 @@ fn charts_name_their_commit_and_machine() {
             assert!(chart.contains("Machine: 4 cores of Testium"), "{chart}");
         }
     }
-    let featured = charts(&page(project.path(), "index"));
-    assert!(featured.len() == 4 && featured.iter().all(|chart| !chart.contains("1-old")), "{featured:?}");
+    let featured_charts = charts(&page(project.path(), "index"));
+    assert!(
+        featured_charts.len() == 4 && featured_charts.iter().all(|chart| !chart.contains("1-old")),
+        "{featured_charts:?}"
+    );
 }
 
 #[test]
@@ -144,10 +145,8 @@ fn generated_site_is_self_contained() {
             assert!(!page.contains(forbidden), "{name} contains {forbidden}");
         }
         for link in between(&page, "href=\"", "\"") {
-            assert!(
-                !link.starts_with(['/', '.']) && scratch.path().join("site").join(link).is_file(),
-                "{name}: {link}"
-            );
+            let is_relative = !link.starts_with(['/', '.']);
+            assert!(is_relative && scratch.path().join("site").join(link).is_file(), "{name}: {link}");
         }
         for figure in between(&page, "<figure>", "</figure>") {
             assert!(figure.contains("<td class=\"files\"><a href=\"raw/"), "{figure}");
@@ -166,23 +165,14 @@ fn a_check_finds_a_stale_chart_of_the_readme() {
 
     let chart = dir.join("results/failover.svg");
     write(&chart, fs::read_to_string(&chart).expect("made").replace("median 14 ms", "median 4 ms"));
-    let output = report(dir, &["--claims", "--check", "results"]);
-    assert_eq!(output.status.code(), Some(1));
-    assert!(String::from_utf8_lossy(&output.stderr).contains("failover.svg"), "{output:?}");
+    assert_output(&report(dir, &["--claims", "--check", "results"]), 1, &["failover.svg"]);
 }
 
 #[test]
 fn usage_errors_are_explained() {
     let project = project();
-    for (flags, advice) in
-        [(&["--site", "results"][..], "name another folder"), (&["--site", "out", "nothing"], "has no results to draw")]
-    {
-        let output = report(project.path(), flags);
-        assert_eq!(output.status.code(), Some(2), "{output:?}");
-        assert!(String::from_utf8_lossy(&output.stderr).contains(advice), "{output:?}");
-    }
+    assert_output(&report(project.path(), &["--site", "results"]), 2, &["name another folder"]);
+    assert_output(&report(project.path(), &["--site", "out", "nothing"]), 2, &["has no results to draw"]);
     write(&project.path().join("results/3-state/9.cell.json"), "{");
-    let output = report(project.path(), &["--site", "site"]);
-    assert_eq!(output.status.code(), Some(4), "{output:?}");
-    assert!(String::from_utf8_lossy(&output.stderr).contains("9.cell.json is corrupt"), "{output:?}");
+    assert_output(&report(project.path(), &["--site", "site"]), 4, &["9.cell.json is corrupt"]);
 }

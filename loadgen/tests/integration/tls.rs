@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::Output;
 use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use quorate_tls::{Credentials, TlsOptions};
 use rustls::{ServerConfig, ServerConnection};
 use testkit::certificates::Authority;
 
-use crate::{LOADGEN, NullServer};
+use crate::{NullServer, assert_output, json, run_command};
 
 /// Starts a TLS-terminating proxy and returns its address. Each connection has a thread that polls both sides in turn.
 fn spawn_tls_proxy(config: Arc<ServerConfig>, backend_address: String) -> String {
@@ -40,9 +40,7 @@ fn relay(mut session: ServerConnection, mut client: &TcpStream, mut backend: &Tc
     loop {
         match session.read_tls(&mut client) {
             Ok(0) => return Ok(()),
-            Ok(_) => {
-                session.process_new_packets().map_err(std::io::Error::other)?;
-            }
+            Ok(_) => _ = session.process_new_packets().map_err(std::io::Error::other)?,
             Err(error) if would_block(&error) => {}
             Err(error) => return Err(error),
         }
@@ -62,10 +60,7 @@ fn relay(mut session: ServerConnection, mut client: &TcpStream, mut backend: &Tc
 }
 
 fn run(target: &str, server: &str, flags: &[&str]) -> Output {
-    let args = ["--secs", "1", "--warmup", "0", "--keys", "50", "--conns", "2", "--depth", "16", "--json"];
-    let mut command = Command::new(LOADGEN);
-    command.args(["run", "--target", target, "--servers", server]).args(args).args(flags);
-    command.output().expect("loadgen runs")
+    run_command(target, server, "--secs 1 --keys 50 --conns 2 --depth 16").args(flags).output().expect("loadgen runs")
 }
 
 #[test]
@@ -81,24 +76,20 @@ fn every_protocol_goes_through_tls() {
         let null_server = NullServer::start(protocol);
         let mut config = ServerConfig::clone(&credentials.server_config(false, false).expect("a door"));
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        let server = spawn_tls_proxy(Arc::new(config), null_server.1.clone());
-        let stderr = |output: &Output| String::from_utf8_lossy(&output.stderr).into_owned();
+        let server = spawn_tls_proxy(Arc::new(config), null_server.address.clone());
 
         // Use values larger than a TLS record, so that a response spans several records.
         let output =
             run(protocol, &server, &["--tls-ca", &path_of("ours/ca.pem"), "--reads", "50", "--value-size", "20000"]);
-        assert_eq!(output.status.code(), Some(0), "{protocol}: {}", stderr(&output));
-        let json: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
+        assert_output(&output, 0, &[]);
+        let json = json(&output);
         assert!(json["ops"].as_u64() > Some(0) && json["errors"] == 0, "{protocol}: {json}");
         assert_eq!((&json["plan"]["tls"], &json["plan"]["authenticated"]), (&true.into(), &false.into()));
 
-        let output = run(protocol, &server, &["--tls-ca", &path_of("other/ca.pem")]);
-        assert_eq!(output.status.code(), Some(3));
-        assert!(stderr(&output).contains("unknown CA"), "{protocol}: {}", stderr(&output));
+        assert_output(&run(protocol, &server, &["--tls-ca", &path_of("other/ca.pem")]), 3, &["unknown CA"]);
         let output = run(protocol, &server, &["--tls-ca", &path_of("ours/ca.pem"), "--tls-name", "example.org"]);
-        assert_eq!(output.status.code(), Some(3), "{protocol}: {}", stderr(&output));
-        let output = run(protocol, &server, &["--tls-ca", &path_of("ours/server.key")]);
-        assert_eq!(output.status.code(), Some(2), "{protocol}: {}", stderr(&output));
+        assert_output(&output, 3, &[]);
+        assert_output(&run(protocol, &server, &["--tls-ca", &path_of("ours/server.key")]), 2, &[]);
     }
 }
 
@@ -108,19 +99,16 @@ fn secrets_are_not_stored_and_mismatched_credentials_are_rejected() {
     let folder = tempfile::tempdir().expect("scratch");
     let results = folder.path().join("run").display().to_string();
     // Credentials for another protocol are rejected before connecting.
-    let output = run("consul", &null_server.1, &["--user", "bob:secret"]);
-    assert_eq!(output.status.code(), Some(2));
-    let output = run("zk", &null_server.1, &["--token", "secret"]);
-    assert_eq!(output.status.code(), Some(2));
-    let output = run("zk", &null_server.1, &["--user", "bob"]);
-    assert_eq!(output.status.code(), Some(2));
+    for (target, flags) in
+        [("consul", ["--user", "bob:secret"]), ("zk", ["--token", "secret"]), ("zk", ["--user", "bob"])]
+    {
+        assert_output(&run(target, &null_server.address, &flags), 2, &[]);
+    }
     let consul = NullServer::start("consul");
-    let mut child = Command::new(LOADGEN);
-    child.args(["run", "--target", "consul", "--servers", &consul.1, "--secs", "1", "--warmup", "0"]);
-    child.args(["--keys", "9", "--results", &results]).env("LOADGEN_TOKEN", "s3cret");
-    let output = child.output().expect("loadgen runs");
-    let stored = std::fs::read_to_string(Path::new(&results).join("result.json")).expect("stored");
-    assert!(stored.contains("\"authenticated\": true"), "{output:?}");
+    let mut command = run_command("consul", &consul.address, "--secs 1 --keys 9");
+    let output = command.args(["--results", &results]).env("LOADGEN_TOKEN", "s3cret").output().expect("loadgen runs");
+    let stored_result = std::fs::read_to_string(Path::new(&results).join("result.json")).expect("stored");
+    assert!(stored_result.contains("\"authenticated\": true"), "{output:?}");
     for file in std::fs::read_dir(&results).expect("a folder").flatten() {
         let text = std::fs::read(file.path()).expect("a file");
         assert!(!text.windows(6).any(|window| window == b"s3cret"), "{}", file.path().display());

@@ -12,12 +12,12 @@ use testkit::{Cluster, Node, program};
 
 use crate::{LOADGEN, NullServer};
 
-/// Errors that a slow machine causes.
+/// The errors that a slow machine can cause even if the servers work correctly.
 const SLOW_ERRORS: [&str; 2] = ["not sent at the end", "unanswered at the end"];
 
 /// The server that a case runs against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Door {
+enum Target {
     Native,
     Zk,
     Etcd,
@@ -25,7 +25,7 @@ enum Door {
     NullConsul,
 }
 
-use Door::{Etcd, Native, NullConsul, Zk};
+use Target::{Etcd, Native, NullConsul, Zk};
 
 /// A condition that a result must meet.
 enum Condition {
@@ -39,7 +39,7 @@ use Condition::{Shares, Within};
 
 struct Case {
     name: &'static str,
-    door: Door,
+    target: Target,
     flags: &'static str,
     /// The number of concurrent requests. The end of the window may cut off this many of any kind.
     in_flight: f64,
@@ -50,16 +50,16 @@ struct Case {
 
 const fn case(
     name: &'static str,
-    door: Door,
+    target: Target,
     flags: &'static str,
     in_flight: f64,
     conditions: &'static [Condition],
 ) -> Case {
-    Case { name, door, flags, in_flight, conditions, injects_fault: false }
+    Case { name, target, flags, in_flight, conditions, injects_fault: false }
 }
 
-const fn fault_case(name: &'static str, door: Door, flags: &'static str, conditions: &'static [Condition]) -> Case {
-    Case { name, door, flags, in_flight: 2000.0, conditions, injects_fault: true }
+const fn fault_case(name: &'static str, target: Target, flags: &'static str, conditions: &'static [Condition]) -> Case {
+    Case { name, target, flags, in_flight: 2000.0, conditions, injects_fault: true }
 }
 
 const ALL_READS: Condition = Shares(&[("read", 100.0), ("write", 0.0)]);
@@ -176,12 +176,12 @@ const CASES: &[Case] = &[
     // In a chain, only the next contender sends requests for a handover. In a herd, all contenders do.
     case("lock-chain", Native, "--clients 20", 20.0, &[HAS_SAMPLES, Within("asked_per_handover", 1.0, 8.0)]),
     case("lock-herd", Native, "--clients 20", 20.0, &[HAS_SAMPLES, Within("asked_per_handover", 15.0, 60.0)]),
-    // A second run, while the key and the sessions of the first still exist.
+    // This case runs `lock-herd` again, while the key and the sessions of the first run still exist.
     case("lock-herd", Native, "--clients 2", 2.0, &[HAS_SAMPLES]),
     case("elect", Native, "", 10.0, &[HAS_SAMPLES, Within("elections", 1.0, f64::INFINITY)]),
     case("fanout", Zk, "--clients 50", 50.0, &[Within("samples", 50.0, 50.0), Within("writes", 1.0, 1.0)]),
     case("fanout", Etcd, "--clients 50 --connections 5", 50.0, &[Within("samples", 50.0, 50.0)]),
-    // A third of the leases is renewed each second.
+    // Each second, a third of the leases are renewed.
     case("lease-renew", Etcd, "--clients 300 --connections 3", 300.0, &[Within("samples", 1.0, 101.0)]),
     case(
         "lease-expiry",
@@ -203,7 +203,7 @@ const CASES: &[Case] = &[
         Etcd,
         "--clients 10 --connections 2",
         10.0,
-        // Two hundred writes a second, and three watchers.
+        // The job makes 200 writes per second, and has three watchers.
         &[Within("acknowledged", 1.0, 201.0), Within("samples", 3.0, 603.0), Within("missed_events", 0.0, 0.0)],
     ),
     case(
@@ -211,7 +211,7 @@ const CASES: &[Case] = &[
         Native,
         "--clients 60",
         60.0,
-        // A heartbeat every three seconds, ten changes a second.
+        // Each instance sends a heartbeat every three seconds, and the job makes ten changes per second.
         &[Within("heartbeat/samples", 1.0, 40.0), Within("samples", 1.0, 11.0)],
     ),
     case("session-churn", Zk, "--clients 8", 8.0, &[HAS_SAMPLES]),
@@ -268,9 +268,9 @@ impl Condition {
                     let share = percent / 100.0;
                     // Allow six standard deviations of the binomial distribution, which chance exceeds once in 500 million runs.
                     let tolerance = 6.0 * (total * share * (1.0 - share)).sqrt();
-                    let allowed = if tolerance > 0.0 { tolerance + in_flight } else { 0.0 };
+                    let max_deviation = if tolerance > 0.0 { tolerance + in_flight } else { 0.0 };
                     let deviation = (count(op_name) - share * total).abs();
-                    (deviation.is_nan() || deviation > allowed)
+                    (deviation.is_nan() || deviation > max_deviation)
                         .then(|| format!("{} of {total} are {op_name}, not {percent} %", count(op_name)))
                 })
             }
@@ -285,7 +285,7 @@ const ATTEMPTS: usize = 5;
 const LEADERLESS_ERRORS: [&str; 4] =
     ["connection lost", "the server closed the connection", "the outcome is unknown", "no quorum confirmed the read"];
 
-/// Why a run did not meet its conditions.
+/// The reason why a run did not meet its conditions.
 enum CaseError {
     /// Requests failed with errors that suggest a lost leader.
     LeaderLost(String),
@@ -322,7 +322,7 @@ fn restart_dead_nodes(cluster: &Cluster) {
 /// Runs a case, with retries. On a busy machine, a node may lose its leader and disconnect its clients. If the nodes' counters
 /// confirm that, the case is retried with new keys. A run without any response is retried with a longer duration. Any other error
 /// fails the case.
-fn run_case(case: &Case, cluster: &Cluster, consul: &str) -> Result<(), String> {
+fn run_case(case: &Case, cluster: &Cluster, consul: &str) -> anyhow::Result<()> {
     let (mut errors, mut secs) = (Vec::new(), 1);
     for attempt in 0..ATTEMPTS {
         cluster.await_ready(&[1, 2, 3]);
@@ -337,7 +337,7 @@ fn run_case(case: &Case, cluster: &Cluster, consul: &str) -> Result<(), String> 
                 reason
             }
             Err(CaseError::LeaderLost(reason) | CaseError::NoResponse(reason) | CaseError::Failed(reason)) => {
-                return Err(reason);
+                anyhow::bail!(reason);
             }
         };
         println!("{:<22} again, after try {}: {reason}", case.name, attempt + 1);
@@ -346,20 +346,20 @@ fn run_case(case: &Case, cluster: &Cluster, consul: &str) -> Result<(), String> 
             restart_dead_nodes(cluster);
         }
     }
-    Err(errors.join("; "))
+    anyhow::bail!(errors.join("; "))
 }
 
 fn run_case_once(case: &Case, attempt: usize, secs: u32, cluster: &Cluster, consul: &str) -> Result<(), CaseError> {
     let mut command = Command::new(LOADGEN);
     command.args(["run", "--json", "--warmup", "0", "--workload", case.name, "--secs", &secs.to_string()]);
-    let (target, prefix) = match case.door {
+    let (protocol, prefix) = match case.target {
         Native => ("native", ""),
         Zk => ("zk", "/"),
         Etcd => ("etcd", ""),
         NullConsul => ("consul", ""),
     };
-    command.args(["--target", target, "--prefix", &format!("{prefix}{}-{attempt}/k", case.name)]);
-    match case.door {
+    command.args(["--target", protocol, "--prefix", &format!("{prefix}{}-{attempt}/k", case.name)]);
+    match case.target {
         NullConsul => command.args(["--servers", consul]),
         _ => command.arg("--cluster").arg(cluster.file()),
     };
@@ -392,8 +392,8 @@ fn run_case_once(case: &Case, attempt: usize, secs: u32, cluster: &Cluster, cons
 #[test]
 fn each_listed_workload_has_a_case() {
     let text = testkit::run_ok(Command::new(LOADGEN).arg("list"));
-    let listed: BTreeSet<&str> = text.lines().filter(|line| !line.starts_with(' ')).collect();
-    assert_eq!(listed, CASES.iter().map(|case| case.name).collect());
+    let listed_names: BTreeSet<&str> = text.lines().filter(|line| !line.starts_with(' ')).collect();
+    assert_eq!(listed_names, CASES.iter().map(|case| case.name).collect());
 }
 
 #[test]
@@ -404,13 +404,9 @@ fn each_workload_has_its_request_mix() {
     let failures = Mutex::new(Vec::new());
     let check = |case: &Case| {
         let start = Instant::now();
-        let result = run_case(case, &cluster, &consul.1);
-        println!(
-            "{:<22} {:>5} ms {}",
-            case.name,
-            start.elapsed().as_millis(),
-            result.as_ref().map_or("failed", |()| "ok")
-        );
+        let result = run_case(case, &cluster, &consul.address);
+        let verdict = if result.is_ok() { "ok" } else { "failed" };
+        println!("{:<22} {:>5} ms {verdict}", case.name, start.elapsed().as_millis());
         if let Err(reason) = result {
             failures.lock().expect("the mutex is not poisoned").push(format!("{}: {reason}", case.name));
         }
@@ -419,17 +415,10 @@ fn each_workload_has_its_request_mix() {
         CASES.iter().filter(move |case| case.injects_fault == injects_fault && case.name.contains(filter))
     };
     let queue = Mutex::new(select_cases(false).rev());
+    let next_case = || queue.lock().expect("the mutex is not poisoned").next();
     thread::scope(|scope| {
         for _ in 0..4 {
-            scope.spawn(|| {
-                loop {
-                    let next = queue.lock().expect("the mutex is not poisoned").next();
-                    match next {
-                        Some(case) => check(case),
-                        None => break,
-                    }
-                }
-            });
+            scope.spawn(|| std::iter::from_fn(next_case).for_each(check));
         }
     });
     for case in select_cases(true) {

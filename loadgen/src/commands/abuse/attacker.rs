@@ -16,8 +16,8 @@ use crate::clock::{Clock, MILLI, SECOND};
 use crate::load::pool::{ClientProtocol, ClientSettings, Event};
 use crate::plan::Plan;
 use crate::types::Protocol;
-use crate::wire::pipe::{BufferedSocket, FillResult};
 use crate::wire::poll::{Poll, ReadyEvent};
+use crate::wire::socket::{BufferedSocket, FillResult};
 
 const BUFFER_BYTES: usize = 1 << 10;
 /// The maximum schedule lag that the attacker catches up on.
@@ -31,7 +31,7 @@ pub struct AttackConfig {
     pub target: Protocol,
     pub servers: Vec<SocketAddr>,
     pub connections: usize,
-    /// Connections opened per second.
+    /// The number of connections to open per second.
     pub dial_rate: f64,
     pub seed: u64,
     pub settings: ClientSettings,
@@ -47,7 +47,7 @@ impl AttackConfig {
             connections,
             dial_rate,
             seed: plan.seed,
-            settings: ClientSettings { value: b"v".to_vec(), session_ms: 30_000, access: plan.access.clone() },
+            settings: ClientSettings { value: b"v".to_vec(), session_ms: 30_000, security: plan.security.clone() },
             traffic: AttackTraffic::new(plan),
         }
     }
@@ -56,13 +56,16 @@ impl AttackConfig {
 /// Connection and traffic counters of an attack.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct AttackStats {
-    pub opened: u64,
-    /// Connections that could not be opened.
-    pub refused: u64,
+    #[serde(rename = "opened")]
+    pub opened_connections: u64,
+    #[serde(rename = "refused")]
+    pub refused_connections: u64,
     /// Connections that the servers closed, or whose input could not be decoded.
     pub closed_by_server: u64,
-    pub held_max: usize,
-    pub held_at_end: usize,
+    #[serde(rename = "held_max")]
+    pub peak_connections: usize,
+    #[serde(rename = "held_at_end")]
+    pub final_connections: usize,
     /// Responses received, including the error responses that `errors` counts.
     pub responses: u64,
     pub errors: u64,
@@ -72,16 +75,18 @@ pub struct AttackStats {
 
 /// Raises the limit on open files if it is too low for `connections`.
 pub fn raise_file_limit(connections: usize) -> Result<()> {
-    let required = (connections + RESERVED_FILES) as u64;
+    let required_files = (connections + RESERVED_FILES) as u64;
     let limit = getrlimit(Resource::Nofile);
-    if limit.current.is_none_or(|current| current >= required) {
+    if limit.current.is_none_or(|current| current >= required_files) {
         return Ok(());
     }
-    let new_limit =
-        Rlimit { current: Some(required), maximum: limit.maximum.map(|hard_limit| hard_limit.max(required)) };
+    let new_limit = Rlimit {
+        current: Some(required_files),
+        maximum: limit.maximum.map(|hard_limit| hard_limit.max(required_files)),
+    };
     setrlimit(Resource::Nofile, new_limit).map_err(|_| {
         let hard_limit = limit.maximum.unwrap_or(0);
-        anyhow!("the run needs {required} open files, but the limit is {hard_limit}; run `ulimit -Hn {required}`, or lower --attack-conns")
+        anyhow!("the run needs {required_files} open files, but the limit is {hard_limit}; run `ulimit -Hn {required_files}`, or lower --attack-conns")
     })
 }
 
@@ -96,7 +101,7 @@ enum State {
 
 struct Connection<T> {
     protocol: T,
-    pipe: BufferedSocket,
+    socket: BufferedSocket,
     state: State,
     /// Whether the connection begins with a valid handshake.
     sends_handshake: bool,
@@ -115,9 +120,9 @@ pub struct Attacker<T> {
     /// The slot to close next, in attacks where each new connection replaces the oldest.
     oldest_slot: usize,
     next_dial: u64,
-    /// The round-robin cursor for `trickle`, which visits each slot once per second.
-    trickle_slot: usize,
-    next_trickle: u64,
+    /// The round-robin cursor for `send_slowly`, which visits each slot once per second.
+    slow_send_slot: usize,
+    next_slow_send: u64,
     dial_count: u64,
     events: Vec<Event>,
     stats: AttackStats,
@@ -134,22 +139,22 @@ impl<T: ClientProtocol> Attacker<T> {
             free_slots: (0..config.connections).collect(),
             oldest_slot: 0,
             next_dial: 0,
-            trickle_slot: 0,
-            next_trickle: 0,
+            slow_send_slot: 0,
+            next_slow_send: 0,
             dial_count: 0,
             events: Vec::new(),
             stats: AttackStats::default(),
             config,
         };
-        let mut ready: Vec<ReadyEvent> = Vec::new();
+        let mut ready_events: Vec<ReadyEvent> = Vec::new();
         while !should_stop() {
             attacker.run_timers();
-            let deadline = attacker.next_dial.min(attacker.next_trickle).min(attacker.clock.now() + 20 * MILLI);
-            attacker.poll.wait(Some(deadline.saturating_sub(attacker.clock.now())), &mut ready)?;
+            let deadline = attacker.next_dial.min(attacker.next_slow_send).min(attacker.clock.now() + 20 * MILLI);
+            attacker.poll.wait(Some(deadline.saturating_sub(attacker.clock.now())), &mut ready_events)?;
             // A slot freed here is not reused before the next turn, so no event reaches the wrong connection.
-            ready.drain(..).for_each(|event| attacker.on_ready(event));
+            ready_events.drain(..).for_each(|event| attacker.on_ready(event));
         }
-        attacker.stats.held_at_end = attacker.open_count();
+        attacker.stats.final_connections = attacker.open_count();
         (0..attacker.slots.len()).for_each(|slot| attacker.close(slot));
         Ok(attacker.stats)
     }
@@ -167,14 +172,14 @@ impl<T: ClientProtocol> Attacker<T> {
             self.dial();
         }
         if !matches!(self.config.kind, AbuseKind::Slow | AbuseKind::NoRead) {
-            self.next_trickle = u64::MAX;
+            self.next_slow_send = u64::MAX;
             return;
         }
-        self.next_trickle = self.next_trickle.max(now.saturating_sub(LAG_MAX));
-        while self.next_trickle <= now {
-            self.next_trickle += SECOND / self.slots.len() as u64;
-            self.trickle_slot = (self.trickle_slot + 1) % self.slots.len();
-            self.trickle(self.trickle_slot);
+        self.next_slow_send = self.next_slow_send.max(now.saturating_sub(LAG_MAX));
+        while self.next_slow_send <= now {
+            self.next_slow_send += SECOND / self.slots.len() as u64;
+            self.slow_send_slot = (self.slow_send_slot + 1) % self.slots.len();
+            self.send_slowly(self.slow_send_slot);
         }
     }
 
@@ -188,36 +193,23 @@ impl<T: ClientProtocol> Attacker<T> {
         let server = self.config.servers[self.dial_count as usize % self.config.servers.len()];
         let sends_handshake = self.dial_count as usize / self.config.servers.len() % 2 == 1;
         self.dial_count += 1;
-        let tls = self.config.settings.access.tls.as_ref();
-        let result = BufferedSocket::connect_with_capacity(server, tls, BUFFER_BYTES).and_then(|pipe| {
-            self.poll.add(pipe.socket(), slot, true)?;
-            Ok(pipe)
-        });
-        match result {
-            Ok(pipe) => {
-                let protocol = T::new(&self.config.settings);
-                let state = State::Dialling;
-                self.slots[slot] = Some(Connection {
-                    protocol,
-                    pipe,
-                    state,
-                    sends_handshake,
-                    slow_request: Vec::new(),
-                    sent_bytes: 0,
-                });
-                self.stats.held_max = self.stats.held_max.max(self.open_count());
-            }
-            Err(_) => {
-                self.stats.refused += 1;
-                self.free_slots.push_back(slot);
-            }
-        }
+        let tls = self.config.settings.security.tls.as_ref();
+        let Ok(socket) =
+            BufferedSocket::connect(server, tls, BUFFER_BYTES).and_then(|socket| socket.register(&self.poll, slot))
+        else {
+            self.stats.refused_connections += 1;
+            return self.free_slots.push_back(slot);
+        };
+        let (protocol, state) = (T::new(&self.config.settings), State::Dialling);
+        self.slots[slot] =
+            Some(Connection { protocol, socket, state, sends_handshake, slow_request: Vec::new(), sent_bytes: 0 });
+        self.stats.peak_connections = self.stats.peak_connections.max(self.open_count());
     }
 
     fn close(&mut self, slot: usize) {
         if let Some(conn) = self.slots[slot].take() {
-            self.stats.bytes_out += conn.pipe.bytes_out;
-            self.stats.bytes_in += conn.pipe.bytes_in;
+            self.stats.bytes_out += conn.socket.bytes_out;
+            self.stats.bytes_in += conn.socket.bytes_in;
             self.free_slots.push_back(slot);
         }
     }
@@ -226,8 +218,8 @@ impl<T: ClientProtocol> Attacker<T> {
         let slot = event.token;
         let Some(conn) = &mut self.slots[slot] else { return };
         match conn.state {
-            State::Dialling if conn.pipe.check_connected().is_err() => {
-                self.stats.refused += 1;
+            State::Dialling if conn.socket.check_connected().is_err() => {
+                self.stats.refused_connections += 1;
                 return self.close(slot);
             }
             State::Dialling => return self.on_connected(slot),
@@ -238,18 +230,18 @@ impl<T: ClientProtocol> Attacker<T> {
             }
             State::Open => {}
         }
-        if event.writable {
+        if event.is_writable {
             self.flush(slot);
         }
-        if event.readable {
+        if event.is_readable {
             self.receive(slot);
         }
     }
 
-    /// Sends the first bytes on an open connection.
+    /// Sends the first bytes of the attack on a newly established connection.
     fn on_connected(&mut self, slot: usize) {
-        self.stats.opened += 1;
-        let Some(Connection { protocol, pipe, state, sends_handshake, slow_request, .. }) = &mut self.slots[slot]
+        self.stats.opened_connections += 1;
+        let Some(Connection { protocol, socket, state, sends_handshake, slow_request, .. }) = &mut self.slots[slot]
         else {
             return;
         };
@@ -262,17 +254,17 @@ impl<T: ClientProtocol> Attacker<T> {
                 self.flush(slot); // Starts the TLS handshake, if any.
             }
             AbuseKind::Idle | AbuseKind::Flood if !*sends_handshake => {
-                let _ = self.poll.modify(pipe.socket(), slot, false);
+                let _ = self.poll.modify(socket.stream(), slot, false);
             }
             AbuseKind::Malformed => {
                 if *sends_handshake {
-                    protocol.handshake(&mut pipe.out);
+                    protocol.handshake(&mut socket.out);
                 }
-                traffic.send_malformed(protocol, &mut self.rng, &mut pipe.out);
+                traffic.send_malformed(protocol, &mut self.rng, &mut socket.out);
                 self.flush(slot);
             }
             AbuseKind::Idle | AbuseKind::Flood | AbuseKind::NoRead | AbuseKind::Expensive => {
-                protocol.handshake(&mut pipe.out);
+                protocol.handshake(&mut socket.out);
                 self.flush(slot);
             }
         }
@@ -284,18 +276,18 @@ impl<T: ClientProtocol> Attacker<T> {
     fn flush(&mut self, slot: usize) {
         let Some(conn) = &mut self.slots[slot] else { return };
         // Ignore a write error, because the next read detects the broken socket.
-        let is_flushed = conn.pipe.flush().unwrap_or(true);
+        let is_flushed = conn.socket.flush().unwrap_or(true);
         if conn.state == State::Open {
-            let _ = self.poll.modify(conn.pipe.socket(), slot, !is_flushed);
+            let _ = self.poll.modify(conn.socket.stream(), slot, !is_flushed);
         }
     }
 
     fn receive(&mut self, slot: usize) {
         let Some(conn) = &mut self.slots[slot] else { return };
-        match conn.pipe.fill() {
+        match conn.socket.fill() {
             Ok(FillResult::Data) if matches!(self.config.kind, AbuseKind::Slow | AbuseKind::Malformed) => {
-                let count = conn.pipe.buffers().0.len();
-                conn.pipe.consume(count);
+                let count = conn.socket.buffers().0.len();
+                conn.socket.consume(count);
             }
             Ok(FillResult::Data) => self.handle_input(slot),
             Ok(FillResult::WouldBlock) => {}
@@ -308,14 +300,14 @@ impl<T: ClientProtocol> Attacker<T> {
 
     /// Decodes the input and sends the next request that the kind of attack calls for.
     fn handle_input(&mut self, slot: usize) {
-        let Some(Connection { protocol, pipe, state, .. }) = &mut self.slots[slot] else { return };
-        let (input, out) = pipe.buffers();
+        let Some(Connection { protocol, socket, state, .. }) = &mut self.slots[slot] else { return };
+        let (input, out) = socket.buffers();
         let Ok(consumed) = protocol.decode(input, out, &mut self.events) else {
             self.events.clear();
             self.stats.closed_by_server += 1;
             return self.close(slot);
         };
-        pipe.consume(consumed);
+        socket.consume(consumed);
         let mut should_stall = false;
         for event in self.events.drain(..) {
             if let Event::Done { code, .. } = event {
@@ -324,42 +316,43 @@ impl<T: ClientProtocol> Attacker<T> {
             }
             match (self.config.kind, event) {
                 (AbuseKind::NoRead, Event::Ready) => {
-                    self.config.traffic.send_watch(protocol, &mut pipe.out);
+                    self.config.traffic.send_watch(protocol, &mut socket.out);
                     should_stall = true;
                 }
                 (AbuseKind::Expensive, Event::Ready | Event::Done { .. }) => {
-                    self.config.traffic.send_expensive(protocol, self.rng.next_u64(), &mut pipe.out);
+                    self.config.traffic.send_expensive(protocol, self.rng.next_u64(), &mut socket.out);
                 }
                 _ => {}
             }
         }
         if should_stall {
             *state = State::Stalled;
-            let _ = self.poll.watch_close_only(pipe.socket(), slot);
+            let _ = self.poll.watch_close_only(socket.stream(), slot);
         }
-        if pipe.has_output() {
+        if socket.has_output() {
             self.flush(slot);
         }
     }
 
-    /// Called once a second for each connection: sends one more byte of a slow request, or one more request of a client
+    /// Runs once a second for each connection. It sends one more byte of a slow request, or one more request from a client
     /// that never reads.
-    fn trickle(&mut self, slot: usize) {
-        let Some(Connection { protocol, pipe, state, slow_request, sent_bytes, .. }) = &mut self.slots[slot] else {
+    fn send_slowly(&mut self, slot: usize) {
+        let Some(Connection { protocol, socket, state, slow_request, sent_bytes, .. }) = &mut self.slots[slot] else {
             return;
         };
         match (self.config.kind, *state) {
             (AbuseKind::Slow, State::Open) => {
                 if *sent_bytes == slow_request.len() {
-                    (*sent_bytes, *slow_request) = (0, Vec::new());
+                    *sent_bytes = 0;
+                    slow_request.clear();
                     self.config.traffic.send_get(protocol, slow_request);
                 }
-                pipe.out.push(slow_request[*sent_bytes]);
+                socket.out.push(slow_request[*sent_bytes]);
                 *sent_bytes += 1;
             }
             // Stop queueing requests once the server no longer reads them.
-            (AbuseKind::NoRead, State::Stalled) if !pipe.has_output() => {
-                self.config.traffic.send_list(protocol, &mut pipe.out)
+            (AbuseKind::NoRead, State::Stalled) if !socket.has_output() => {
+                self.config.traffic.send_list(protocol, &mut socket.out)
             }
             (AbuseKind::NoRead, State::Stalled) => {}
             _ => return,

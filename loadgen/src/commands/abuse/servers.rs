@@ -1,13 +1,12 @@
 //! Monitors the servers' resident memory and election counts during an attack.
 
 use serde::Serialize;
-use serde_json::Value;
 
-use crate::cluster::leader::{Node, exchange, http_get};
+use crate::cluster::leader::{Node, exchange, get_json, http_get};
 use crate::cluster::procfs;
 use crate::plan::Plan;
 use crate::types::Protocol;
-use crate::wire::access::SecurityConfig;
+use crate::wire::security::SecurityConfig;
 
 /// One server's resident memory in MB.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
@@ -22,7 +21,7 @@ pub struct MemoryUsage {
 pub struct ServerMonitor {
     target: Protocol,
     nodes: Vec<Node>,
-    access: SecurityConfig,
+    security: SecurityConfig,
     memory: Vec<MemoryUsage>,
     term: Option<u64>,
 }
@@ -37,7 +36,13 @@ pub struct Report {
 impl ServerMonitor {
     pub fn new(plan: &Plan) -> ServerMonitor {
         let memory = plan.pids.iter().map(|&pid| MemoryUsage { pid, ..MemoryUsage::default() }).collect();
-        ServerMonitor { target: plan.target, nodes: plan.all_nodes(), access: plan.access.clone(), memory, term: None }
+        ServerMonitor {
+            target: plan.target,
+            nodes: plan.all_nodes(),
+            security: plan.security.clone(),
+            memory,
+            term: None,
+        }
     }
 
     /// Samples each server's memory, once per second. `is_baseline` is true until the attack begins.
@@ -47,7 +52,8 @@ impl ServerMonitor {
             let Some(usage) = procfs::usage(memory.pid) else { continue };
             memory.after_mb = usage.rss_kb / 1024;
             if is_baseline {
-                (memory.before_mb, memory.peak_mb) = (memory.after_mb, memory.after_mb);
+                memory.before_mb = memory.after_mb;
+                memory.peak_mb = memory.after_mb;
             }
             memory.peak_mb = memory.peak_mb.max(memory.after_mb);
         }
@@ -63,22 +69,20 @@ impl ServerMonitor {
     }
 
     fn newest_term(&self) -> Option<u64> {
-        self.nodes.iter().filter_map(|node| fetch_term(self.target, node, &self.access)).max()
+        self.nodes.iter().filter_map(|node| fetch_term(self.target, node, &self.security)).max()
     }
 }
 
 /// Fetches the node's term, or an equivalent number that grows with each election.
-fn fetch_term(target: Protocol, node: &Node, access: &SecurityConfig) -> Option<u64> {
+fn fetch_term(target: Protocol, node: &Node, security: &SecurityConfig) -> Option<u64> {
     if let Some(admin) = node.admin {
-        let status: Value = serde_json::from_str(&http_get(admin, "/status", &SecurityConfig::default())?).ok()?;
-        return status["epoch"].as_u64();
+        return get_json(admin, "/status", &SecurityConfig::default())?["epoch"].as_u64();
     }
     match target {
-        Protocol::Zk => zk_epoch(&exchange(node.address, b"srvr", access)?),
-        Protocol::Etcd => etcd_leader_changes(&http_get(node.address, "/metrics", access)?),
+        Protocol::Zk => zk_epoch(&exchange(node.address, b"srvr", security)?),
+        Protocol::Etcd => etcd_leader_changes(&http_get(node.address, "/metrics", security)?),
         Protocol::Consul => {
-            let agent: Value = serde_json::from_str(&http_get(node.address, "/v1/agent/self", access)?).ok()?;
-            agent["Stats"]["raft"]["term"].as_str()?.parse().ok()
+            get_json(node.address, "/v1/agent/self", security)?["Stats"]["raft"]["term"].as_str()?.parse().ok()
         }
         Protocol::Native | Protocol::Dns => None,
     }

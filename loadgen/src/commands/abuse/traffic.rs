@@ -16,7 +16,7 @@ const TAG: u32 = 1;
 const LONG_KEY_LEN: usize = 420;
 /// The opcode of ZooKeeper's `addWatch`, and its persistent recursive mode.
 const ADD_WATCH: i32 = 106;
-const RECURSIVE: i32 = 1;
+const PERSISTENT_RECURSIVE: i32 = 1;
 /// The maximum number of changed bytes in a lightly corrupted frame.
 const CORRUPTED_BYTES_MAX: u64 = 8;
 
@@ -27,7 +27,7 @@ pub struct AttackTraffic {
     parent: String,
     /// A key that only the attacker uses.
     key: String,
-    /// The keys for the largest allowed read transaction. `write_keys` is the equivalent for writes.
+    /// The keys of the largest read transaction that the server allows. `write_keys` is the equivalent for writes.
     read_keys: Vec<String>,
     write_keys: Vec<String>,
 }
@@ -66,7 +66,7 @@ impl AttackTraffic {
         if self.spec.protocol == Protocol::Zk {
             let frame = begin_frame(out, TAG as i32, ADD_WATCH);
             put_bytes(out, self.parent.as_bytes());
-            put_i32(out, RECURSIVE);
+            put_i32(out, PERSISTENT_RECURSIVE);
             return end_frame(out, frame);
         }
         protocol.encode(Request::WatchPrefix { key: &self.parent, once: false }, TAG, out);

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::Scenario;
 use super::attacker::AttackStats;
-use super::servers::Report;
+use super::servers::{MemoryUsage, Report};
 use crate::load::measurement::Measurement;
 use crate::load::record::Stats;
 use crate::results::output::{self, Problems};
@@ -47,11 +47,8 @@ impl Findings {
         }
         // Compare latencies only if the run is valid. If loadgen itself fell behind schedule, they do not reflect the servers.
         if problems.invalid.is_empty() {
-            violations.extend(
-                CHECKED_PHASES
-                    .iter()
-                    .filter_map(|&phase| check_slowdown(scenario.max_slowdown, &measurement.phases, phase)),
-            );
+            let check = |&phase| check_slowdown(scenario.max_slowdown, &measurement.phases, phase);
+            violations.extend(CHECKED_PHASES.iter().filter_map(check));
         }
         if let Some(elections @ 1..) = servers.elections {
             violations.push(format!("{elections} elections"));
@@ -59,22 +56,15 @@ impl Findings {
         for memory in &servers.memory {
             let growth_mb = memory.peak_mb - memory.before_mb;
             if growth_mb > scenario.max_growth_mb {
-                violations.push(format!(
-                    "process {} grew by {growth_mb} MB; the limit is {} MB",
-                    memory.pid, scenario.max_growth_mb
-                ));
+                let (pid, limit_mb) = (memory.pid, scenario.max_growth_mb);
+                violations.push(format!("process {pid} grew by {growth_mb} MB; the limit is {limit_mb} MB"));
             }
         }
         Findings { stats, servers, violations, problems }
     }
 
     pub fn exit_code(&self) -> Exit {
-        match (&self.violations[..], &self.problems.partial[..], &self.problems.invalid[..]) {
-            ([_, ..], _, _) => Exit::CheckFailed,
-            (_, [_, ..], _) => Exit::Partial,
-            (_, _, [_, ..]) => Exit::Invalid,
-            _ => Exit::Success,
-        }
+        if self.violations.is_empty() { self.problems.exit_code() } else { Exit::CheckFailed }
     }
 
     pub fn to_json(&self, scenario: &Scenario) -> Value {
@@ -105,53 +95,35 @@ impl Findings {
             plan.servers.len(),
             plan.reads
         );
-        let _ = writeln!(
-            text,
-            "{:<15} {:>5} {:>10} {:>8} {:>10} {:>10} {:>10}",
-            "phase", "secs", "ops/s", "errors", "p50 us", "p99 us", "max us"
-        );
+        let format_row = |name: &str, [secs, rate, errors, p50, p99, max]: [&str; 6]| {
+            format!("{name:<15} {secs:>5} {rate:>10} {errors:>8} {p50:>10} {p99:>10} {max:>10}\n")
+        };
+        text += &format_row("phase", ["secs", "ops/s", "errors", "p50 us", "p99 us", "max us"]);
         for (name, phase) in PHASES.iter().zip(json["phases"].as_array().into_iter().flatten()) {
-            let metric = |name: &str| phase[name].as_f64().map_or("-".into(), |metric| format!("{metric:.0}"));
-            let _ = writeln!(
-                text,
-                "{name:<15} {:>5} {:>10} {:>8} {:>10} {:>10} {:>10}",
-                metric("secs"),
-                metric("ops_per_s"),
-                metric("errors"),
-                metric("p50_us"),
-                metric("p99_us"),
-                metric("max_us")
-            );
+            let cells = output::format_cells(phase, ["secs", "ops_per_s", "errors", "p50_us", "p99_us", "max_us"]);
+            text += &format_row(name, cells.each_ref().map(String::as_str));
         }
         let _ = writeln!(
             text,
             "attack: {} connections opened, {} open at the peak, {} at the end; {} refused, {} closed by the servers; \
              {} responses, {} of them errors; {} bytes sent",
-            stats.opened,
-            stats.held_max,
-            stats.held_at_end,
-            stats.refused,
+            stats.opened_connections,
+            stats.peak_connections,
+            stats.final_connections,
+            stats.refused_connections,
             stats.closed_by_server,
             stats.responses,
             stats.errors,
             stats.bytes_out
         );
-        for memory in &self.servers.memory {
-            let _ = writeln!(
-                text,
-                "process {}: {} MB before, {} at the peak, {} after",
-                memory.pid, memory.before_mb, memory.peak_mb, memory.after_mb
-            );
+        for MemoryUsage { pid, before_mb, peak_mb, after_mb } in &self.servers.memory {
+            let _ = writeln!(text, "process {pid}: {before_mb} MB before, {peak_mb} at the peak, {after_mb} after");
         }
         let elections = self.servers.elections.map_or("unknown".into(), |count| count.to_string());
         let _ = writeln!(text, "elections: {elections}");
-        for (label, reasons) in
-            [("PARTIAL", &self.problems.partial), ("INVALID", &self.problems.invalid), ("FAILED", &self.violations)]
-        {
-            for reason in reasons {
-                let _ = writeln!(text, "{label}: {reason}");
-            }
-        }
+        text += &output::format_reasons("PARTIAL", &self.problems.partial);
+        text += &output::format_reasons("INVALID", &self.problems.invalid);
+        text += &output::format_reasons("FAILED", &self.violations);
         if self.exit_code() == Exit::Success {
             text.push_str("passed: the well-behaved clients were not affected\n");
         }

@@ -40,10 +40,10 @@ pub fn open(dir: &Path, args: &CompareArgs, a: &Side, b: &Side) -> Result<Result
 
 impl ResultsDir {
     fn write_metadata(&self, args: &CompareArgs, sides: [&Side; 2]) -> Result<()> {
-        let summary = args.load.workload.as_deref().and_then(workload::description);
+        let workload = args.load.workload.as_deref().and_then(|name| workload::find(name).ok());
         let scale = if args.load.scale == Scale::Small { "small" } else { "full" };
         let description =
-            summary.map_or("custom workload".into(), |description| format!("{description}, {scale} scale"));
+            workload.map_or("custom workload".into(), |workload| format!("{}, {scale} scale", workload.description));
         let command: Vec<String> = std::env::args().skip(1).collect();
         let series = json!({
             "title": format!("{} against {}: {}", self.sides[0], self.sides[1], self.workload),
@@ -67,7 +67,7 @@ impl ResultsDir {
         self.write("versions.json", &versions.into())
     }
 
-    /// The folder for one run of A (0) or B (1).
+    /// Returns the directory for one run of A (`side` 0) or B (`side` 1).
     pub fn run_dir(&self, side: usize, round: &str) -> PathBuf {
         self.dir.join("runs").join(&self.workload).join(&self.sides[side]).join(round)
     }

@@ -1,44 +1,35 @@
 //! A workload in which each client alternately registers and deregisters a service instance in Consul's catalog.
 
-use super::{MixedWorkload, Outcome, TAG_REQUEST};
+use super::{MixedWorkload, TAG_REQUEST};
 use crate::jobs::JobContext;
 use crate::load::error::RunError;
 use crate::load::pool::consul::ConsulRequest;
 use crate::load::pool::{ClientPool, ClientProtocol, Request};
+use crate::types::Job;
 
-/// Registers and deregisters one service instance per client. Each instance has `CHECKS` health checks.
-pub struct CatalogWorkload<const CHECKS: usize> {
+pub struct CatalogWorkload {
+    checks_per_instance: usize,
     /// Whether each client's instance is registered.
     is_registered: Vec<bool>,
 }
 
-impl<T: ClientProtocol, const CHECKS: usize> MixedWorkload<T> for CatalogWorkload<CHECKS> {
+impl<T: ClientProtocol> MixedWorkload<T> for CatalogWorkload {
     const OP_NAMES: &'static [&'static str] = &["register", "deregister"];
 
-    fn prepare(ctx: &mut JobContext<'_, T>, _first_client: usize) -> Result<Self, RunError> {
-        Ok(CatalogWorkload { is_registered: vec![false; ctx.plan.conns] })
+    fn prepare(ctx: &mut JobContext<'_, T>) -> Result<CatalogWorkload, RunError> {
+        let checks_per_instance = usize::from(ctx.plan.job == Some(Job::CatalogWithChecks));
+        Ok(CatalogWorkload { checks_per_instance, is_registered: vec![false; ctx.plan.conns] })
     }
 
-    fn send_next(&mut self, pool: &mut ClientPool<T>, first_client: usize, index: usize) -> usize {
-        let (name, is_registered) = (format!("load-{index}"), self.is_registered[index]);
-        let join = ConsulRequest::CatalogRegister { node: &name, service: "load", id: &name, checks: CHECKS };
-        pool.send(
-            first_client + index,
-            Request::Consul(if is_registered { ConsulRequest::CatalogDeregister(&name) } else { join }),
-            TAG_REQUEST,
-        );
-        self.is_registered[index] = !is_registered;
+    fn send_next(&mut self, pool: &mut ClientPool<T>, client: usize) -> usize {
+        let (name, is_registered) = (format!("load-{client}"), self.is_registered[client]);
+        let request = if is_registered {
+            ConsulRequest::CatalogDeregister(&name)
+        } else {
+            ConsulRequest::CatalogRegister { node: &name, service: "load", id: &name, checks: self.checks_per_instance }
+        };
+        pool.send(client, Request::Consul(request), TAG_REQUEST);
+        self.is_registered[client] = !is_registered;
         usize::from(is_registered)
-    }
-
-    fn on_done(
-        &mut self,
-        _: &mut ClientPool<T>,
-        _first_client: usize,
-        _index: usize,
-        code: i32,
-        _value: i64,
-    ) -> Outcome {
-        Outcome::from_code(code)
     }
 }

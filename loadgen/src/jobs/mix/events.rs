@@ -16,7 +16,7 @@ pub struct EventsWorkload {
     root: String,
     clock: Clock,
     run_id: u64,
-    created: u64,
+    event_count: u64,
     /// The index of the current lease. Its id is `run_id + lease_index`.
     lease_index: u64,
     lease_events: u64,
@@ -27,28 +27,26 @@ pub struct EventsWorkload {
 
 impl EventsWorkload {
     fn create<T: ClientProtocol>(&mut self, pool: &mut ClientPool<T>, client: usize) {
-        let key = format!("{}/registry/events/default/{}.{:08}", self.root, self.run_id, self.created);
-        (self.created, self.lease_events) = (self.created + 1, self.lease_events + 1);
-        pool.send(
-            client,
-            Request::Etcd(EtcdRequest::Create { key: &key, lease: self.run_id + self.lease_index }),
-            TAG_REQUEST,
-        );
+        let key = format!("{}/registry/events/default/{}.{:08}", self.root, self.run_id, self.event_count);
+        self.event_count += 1;
+        self.lease_events += 1;
+        let create = EtcdRequest::Create { key: &key, lease: self.run_id + self.lease_index };
+        pool.send(client, Request::Etcd(create), TAG_REQUEST);
     }
 }
 
 impl<T: ClientProtocol> MixedWorkload<T> for EventsWorkload {
     const OP_NAMES: &'static [&'static str] = &["create"];
 
-    fn prepare(ctx: &mut JobContext<'_, T>, first_client: usize) -> Result<EventsWorkload, RunError> {
-        let (root, run_id) = (ctx.create_root(first_client)?, unique_run_id());
-        ctx.call(first_client, Request::Etcd(EtcdRequest::Grant { lease: run_id, ttl_s: TTL_S }), "grant a lease")?;
+    fn prepare(ctx: &mut JobContext<'_, T>) -> Result<EventsWorkload, RunError> {
+        let (root, run_id) = (ctx.create_root()?, unique_run_id());
+        ctx.call(0, Request::Etcd(EtcdRequest::Grant { lease: run_id, ttl_s: TTL_S }), "grant a lease")?;
         let (clock, granted_at) = (ctx.clock, ctx.clock.now());
         Ok(EventsWorkload {
             root,
             clock,
             run_id,
-            created: 0,
+            event_count: 0,
             lease_index: 0,
             lease_events: 0,
             granted_at,
@@ -56,35 +54,30 @@ impl<T: ClientProtocol> MixedWorkload<T> for EventsWorkload {
         })
     }
 
-    fn send_next(&mut self, pool: &mut ClientPool<T>, first_client: usize, index: usize) -> usize {
+    fn send_next(&mut self, pool: &mut ClientPool<T>, client: usize) -> usize {
         let needs_new_lease =
             self.lease_events >= EVENTS_PER_LEASE || self.clock.now() > self.granted_at + LEASE_REUSE_TIME;
         if needs_new_lease && self.granting_client.is_none() {
-            self.granting_client = Some(index);
+            self.granting_client = Some(client);
             let lease = self.run_id + self.lease_index + 1;
-            pool.send(first_client + index, Request::Etcd(EtcdRequest::Grant { lease, ttl_s: TTL_S }), TAG_REQUEST);
+            pool.send(client, Request::Etcd(EtcdRequest::Grant { lease, ttl_s: TTL_S }), TAG_REQUEST);
         } else {
-            self.create(pool, first_client + index);
+            self.create(pool, client);
         }
         0
     }
 
-    fn on_done(
-        &mut self,
-        pool: &mut ClientPool<T>,
-        first_client: usize,
-        index: usize,
-        code: i32,
-        _value: i64,
-    ) -> Outcome {
-        if self.granting_client == Some(index) {
-            self.granting_client = None;
-            if code == 0 {
-                (self.lease_index, self.lease_events, self.granted_at) = (self.lease_index + 1, 0, self.clock.now());
-            }
-            self.create(pool, first_client + index);
-            return Outcome::Retry;
+    fn on_done(&mut self, pool: &mut ClientPool<T>, client: usize, code: i32, _value: i64) -> Outcome {
+        if self.granting_client != Some(client) {
+            return Outcome::from_code(code);
         }
-        Outcome::from_code(code)
+        self.granting_client = None;
+        if code == 0 {
+            self.lease_index += 1;
+            self.lease_events = 0;
+            self.granted_at = self.clock.now();
+        }
+        self.create(pool, client);
+        Outcome::Retry
     }
 }

@@ -3,15 +3,15 @@
 //! directory that is never listed.
 
 use std::collections::VecDeque;
-use std::marker::PhantomData;
 
 use quorate_base::Rng;
 
-use super::{MixedWorkload, Outcome, TAG_REQUEST};
+use super::{MixedWorkload, Outcome, TAG_REQUEST, pick_weighted};
 use crate::clock::unique_run_id;
 use crate::jobs::{JobContext, NODE_EXISTS};
 use crate::load::error::RunError;
 use crate::load::pool::{ClientPool, ClientProtocol, MultiOp, Request};
+use crate::types::Job;
 
 const TREE_WIDTH: u64 = 10;
 /// The share of creates that remove an older node instead.
@@ -19,41 +19,44 @@ const REMOVE_PROBABILITY: f64 = 0.8;
 const GETS_PER_MULTI: usize = 10;
 
 /// The parameters of a keeper-bench workload.
-pub trait KeeperProfile {
+struct Profile {
     /// The relative weights of list, create, set and multi requests.
-    const WEIGHTS: [u64; 4];
-    const NAME_LEN: usize;
+    weights: [u64; 4],
+    name_len: usize,
     /// Whether a multi writes twice instead of reading ten times.
-    const MULTI_WRITES: bool;
+    has_write_multis: bool,
 }
 
-pub struct KeeperWorkload<M> {
+const READ_HEAVY: Profile = Profile { weights: [20, 2, 2, 75], name_len: 10, has_write_multis: false };
+const WRITE_HEAVY: Profile = Profile { weights: [20, 5, 5, 70], name_len: 50, has_write_multis: true };
+
+pub struct KeeperWorkload {
+    profile: Profile,
     root: String,
     rng: Rng,
     next_id: u64,
     /// For each client, the nodes that it has created and not yet removed, oldest first.
-    created: Vec<VecDeque<String>>,
-    creating: Vec<Option<String>>,
-    profile: PhantomData<M>,
+    created_keys: Vec<VecDeque<String>>,
+    pending_creates: Vec<Option<String>>,
 }
 
-impl<M: KeeperProfile> KeeperWorkload<M> {
+impl KeeperWorkload {
     fn random_node(&mut self) -> String {
         format!("{}/dir-{}/node-{}", self.root, self.rng.below(TREE_WIDTH), self.rng.below(TREE_WIDTH))
     }
 
     fn next_name(&mut self, dir: &str) -> String {
         self.next_id += 1;
-        format!("{}/{dir}/{:0width$}", self.root, self.next_id, width = M::NAME_LEN)
+        format!("{}/{dir}/{:0width$}", self.root, self.next_id, width = self.profile.name_len)
     }
 }
 
-impl<T: ClientProtocol, M: KeeperProfile> MixedWorkload<T> for KeeperWorkload<M> {
+impl<T: ClientProtocol> MixedWorkload<T> for KeeperWorkload {
     const OP_NAMES: &'static [&'static str] = &["list", "create", "set", "multi"];
 
-    fn prepare(ctx: &mut JobContext<'_, T>, first_client: usize) -> Result<KeeperWorkload<M>, RunError> {
+    fn prepare(ctx: &mut JobContext<'_, T>) -> Result<KeeperWorkload, RunError> {
         // Each run has its own tree, so that its lists contain no nodes of earlier runs.
-        let root = format!("{}/keeper-{}", ctx.create_root(first_client)?, unique_run_id());
+        let root = format!("{}/keeper-{}", ctx.create_root()?, unique_run_id());
         let mut tree = vec![root.clone(), format!("{root}/multi")];
         tree.extend((0..TREE_WIDTH).map(|leaf| format!("{root}/leaf-{leaf}")));
         for dir in 0..TREE_WIDTH {
@@ -61,49 +64,39 @@ impl<T: ClientProtocol, M: KeeperProfile> MixedWorkload<T> for KeeperWorkload<M>
             tree.extend((0..TREE_WIDTH).map(|node| format!("{root}/dir-{dir}/node-{node}")));
         }
         for key in &tree {
-            ctx.call(first_client, Request::Create { key, ephemeral: false }, "create the tree")?;
+            ctx.call(0, Request::Create { key, ephemeral: false }, "create the tree")?;
         }
-        let clients = ctx.plan.conns;
         Ok(KeeperWorkload {
+            profile: if ctx.plan.job == Some(Job::KeeperWrite) { WRITE_HEAVY } else { READ_HEAVY },
             root,
             rng: Rng::new(ctx.plan.seed),
             next_id: 0,
-            created: vec![VecDeque::new(); clients],
-            creating: vec![None; clients],
-            profile: PhantomData,
+            created_keys: vec![VecDeque::new(); ctx.plan.conns],
+            pending_creates: vec![None; ctx.plan.conns],
         })
     }
 
-    fn send_next(&mut self, pool: &mut ClientPool<T>, first_client: usize, index: usize) -> usize {
-        let client = first_client + index;
-        let mut sample = self.rng.below(M::WEIGHTS.iter().sum());
-        let kind = M::WEIGHTS.iter().position(|weight| {
-            let found = sample < *weight;
-            sample = sample.saturating_sub(*weight);
-            found
-        });
-        let kind = kind.expect("the sample is below the total weight");
+    fn send_next(&mut self, pool: &mut ClientPool<T>, client: usize) -> usize {
+        let kind = pick_weighted(&mut self.rng, &self.profile.weights);
         match kind {
             0 => {
                 let dir = format!("{}/dir-{}", self.root, self.rng.below(TREE_WIDTH));
                 pool.send(client, Request::List { prefix: &dir, limit: 0, stale: false }, TAG_REQUEST);
             }
             1 => {
-                let removed = if self.rng.chance(REMOVE_PROBABILITY) { self.created[index].pop_front() } else { None };
-                if let Some(key) = removed {
+                if self.rng.chance(REMOVE_PROBABILITY)
+                    && let Some(key) = self.created_keys[client].pop_front()
+                {
                     pool.send(client, Request::Delete(&key), TAG_REQUEST);
                 } else {
                     let dir = format!("dir-{}", self.rng.below(TREE_WIDTH));
                     let key = self.next_name(&dir);
                     pool.send(client, Request::Create { key: &key, ephemeral: false }, TAG_REQUEST);
-                    self.creating[index] = Some(key);
+                    self.pending_creates[client] = Some(key);
                 }
             }
-            2 => {
-                let key = self.random_node();
-                pool.send(client, Request::Put(&key), TAG_REQUEST);
-            }
-            _ if M::MULTI_WRITES => {
+            2 => pool.send(client, Request::Put(&self.random_node()), TAG_REQUEST),
+            _ if self.profile.has_write_multis => {
                 let sample: Vec<(bool, String)> = (0..2)
                     .map(|_| match self.rng.chance(0.5) {
                         true => (true, self.next_name("multi")),
@@ -128,18 +121,11 @@ impl<T: ClientProtocol, M: KeeperProfile> MixedWorkload<T> for KeeperWorkload<M>
         kind
     }
 
-    fn on_done(
-        &mut self,
-        _: &mut ClientPool<T>,
-        _first_client: usize,
-        index: usize,
-        code: i32,
-        _value: i64,
-    ) -> Outcome {
-        if let Some(key) = self.creating[index].take()
+    fn on_done(&mut self, _pool: &mut ClientPool<T>, client: usize, code: i32, _value: i64) -> Outcome {
+        if let Some(key) = self.pending_creates[client].take()
             && matches!(code, 0 | NODE_EXISTS)
         {
-            self.created[index].push_back(key);
+            self.created_keys[client].push_back(key);
         }
         Outcome::from_code(code)
     }

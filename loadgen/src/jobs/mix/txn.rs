@@ -3,7 +3,7 @@
 
 use quorate_base::Rng;
 
-use super::{MixedWorkload, Outcome, TAG_REQUEST};
+use super::{MixedWorkload, TAG_REQUEST};
 use crate::jobs::JobContext;
 use crate::load::error::RunError;
 use crate::load::pool::{ClientPool, ClientProtocol, MultiOp, Request};
@@ -31,23 +31,23 @@ impl TxnWorkload {
 impl<T: ClientProtocol> MixedWorkload<T> for TxnWorkload {
     const OP_NAMES: &'static [&'static str] = &["read", "write"];
 
-    fn prepare(ctx: &mut JobContext<'_, T>, first_client: usize) -> Result<TxnWorkload, RunError> {
+    fn prepare(ctx: &mut JobContext<'_, T>) -> Result<TxnWorkload, RunError> {
         let plan = ctx.plan;
         let read_ratio = match plan.job {
             Some(Job::TxnPut) => 0.0,
             _ if plan.reads > 0.0 => plan.reads / 100.0,
             _ => 0.5,
         };
-        let root = ctx.create_root(first_client)?;
+        let root = ctx.create_root()?;
         let workload = TxnWorkload { root, rng: Rng::new(plan.seed), key_count: plan.scale_up(KEYS), read_ratio };
-        // Only reads need keys that exist.
+        // Preload the keys only if the workload reads them.
         if read_ratio > 0.0 {
-            ctx.create_keys(first_client, workload.key_count as usize, |index| workload.key(index as u64))?;
+            ctx.create_keys(workload.key_count as usize, 1, |index| workload.key(index as u64))?;
         }
         Ok(workload)
     }
 
-    fn send_next(&mut self, pool: &mut ClientPool<T>, first_client: usize, client: usize) -> usize {
+    fn send_next(&mut self, pool: &mut ClientPool<T>, client: usize) -> usize {
         let index = self.rng.below(self.key_count);
         let key = self.key(index);
         let (op, kind) = if self.rng.chance(self.read_ratio) {
@@ -55,18 +55,7 @@ impl<T: ClientProtocol> MixedWorkload<T> for TxnWorkload {
         } else {
             (MultiOp::Put(&key), 1)
         };
-        pool.send(first_client + client, Request::Multi(&[op]), TAG_REQUEST);
+        pool.send(client, Request::Multi(&[op]), TAG_REQUEST);
         kind
-    }
-
-    fn on_done(
-        &mut self,
-        _: &mut ClientPool<T>,
-        _first_client: usize,
-        _index: usize,
-        code: i32,
-        _value: i64,
-    ) -> Outcome {
-        Outcome::from_code(code)
     }
 }

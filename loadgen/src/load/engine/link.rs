@@ -1,6 +1,6 @@
 //! The engine's per-connection state, including the outstanding operations.
 
-use crate::wire::pipe::BufferedSocket;
+use crate::wire::socket::BufferedSocket;
 use crate::wire::{Op, OpKind};
 
 /// Holds one outstanding operation. The slot's index is the tag that the driver returns with the response.
@@ -11,11 +11,16 @@ pub struct Slot {
     pub sent_at: u64,
     /// The time of the latest send. It differs from `sent_at` if the operation was rejected and retried.
     pub last_sent_at: u64,
-    pub busy: bool,
+    pub is_busy: bool,
 }
 
-pub const FREE_SLOT: Slot =
-    Slot { op: Op { kind: OpKind::Read, key: 0, stamp: 0 }, intended_at: 0, sent_at: 0, last_sent_at: 0, busy: false };
+pub const FREE_SLOT: Slot = Slot {
+    op: Op { kind: OpKind::Read, key: 0, stamp: 0 },
+    intended_at: 0,
+    sent_at: 0,
+    last_sent_at: 0,
+    is_busy: false,
+};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
@@ -29,7 +34,7 @@ pub enum State {
 pub struct Link<D> {
     pub id: u32,
     pub driver: D,
-    pub pipe: Option<BufferedSocket>,
+    pub socket: Option<BufferedSocket>,
     pub state: State,
     pub server: usize,
     /// Incremented on every connection attempt, so that stale events from an earlier socket can be ignored.
@@ -47,13 +52,33 @@ pub struct Link<D> {
 }
 
 impl<D> Link<D> {
+    pub fn new(id: u32, driver: D, server: usize, slot_count: usize) -> Link<D> {
+        Link {
+            id,
+            driver,
+            socket: None,
+            state: State::Down { retry_at: 0 },
+            server,
+            generation: 0,
+            slots: vec![FREE_SLOT; slot_count],
+            free_slots: (0..slot_count as u32).rev().collect(),
+            in_flight: 0,
+            is_in_idle_queue: false,
+            is_dirty: false,
+            wants_write: false,
+            backoff: 0,
+            last_send: 0,
+            oldest_sent_at: 0,
+        }
+    }
+
     /// Returns whether an outstanding operation has timed out. Scans the slots only if `oldest_sent_at` is older than the
     /// timeout.
     pub fn is_overdue(&mut self, now: u64, timeout: u64) -> bool {
         if self.in_flight == 0 || now.saturating_sub(self.oldest_sent_at) <= timeout {
             return false;
         }
-        let send_times = self.slots.iter().filter(|slot| slot.busy).map(|slot| slot.last_sent_at);
+        let send_times = self.slots.iter().filter(|slot| slot.is_busy).map(|slot| slot.last_sent_at);
         self.oldest_sent_at = send_times.min().unwrap_or(now);
         now.saturating_sub(self.oldest_sent_at) > timeout
     }

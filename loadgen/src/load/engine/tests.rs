@@ -8,26 +8,10 @@ use std::thread;
 use super::*;
 use crate::load::source::OpList;
 use crate::null;
-use crate::types::{Protocol, ReadMode};
+use crate::types::Protocol;
 use crate::wire::OpKind;
 use crate::wire::consul::ConsulDriver;
 use crate::wire::native::NativeDriver;
-
-fn spec(protocol: Protocol) -> Arc<RequestSpec> {
-    Arc::new(RequestSpec {
-        protocol,
-        prefix: "loadgen/k".into(),
-        digits: 8,
-        keys: 1000,
-        value: vec![b'v'; 8],
-        read_mode: ReadMode::Leased,
-        dns_record_type: Default::default(),
-        records_history: false,
-        batch: 1,
-        seen_revisions: Default::default(),
-        access: crate::wire::access::SecurityConfig::default(),
-    })
-}
 
 fn engine<D: Driver>(listener: &TcpListener, protocol: Protocol, conns: usize) -> Engine<D> {
     let settings = EngineSettings {
@@ -41,10 +25,11 @@ fn engine<D: Driver>(listener: &TcpListener, protocol: Protocol, conns: usize) -
     };
     let mut recorder = Recorder::new(true, channel().0, Arc::default(), None);
     recorder.failures = Some(Vec::new());
-    Engine::new(Clock::start(), settings, &spec(protocol), recorder).expect("epoll")
+    let spec = Arc::new(RequestSpec::for_test(protocol, "loadgen/k", 8, 8));
+    Engine::new(Clock::start(), settings, &spec, recorder).expect("epoll")
 }
 
-/// A source with this many operations, all overdue.
+/// A source that produces the given number of operations, all of which are overdue.
 struct OverdueSource(u64);
 
 impl Source for OverdueSource {
@@ -79,10 +64,10 @@ fn due_requests_rotate_over_groups_of_connections() {
     assert_eq!((count(&second, 10), count(&second, 1)), (64, 5), "{second:?}");
     // If more operations are due than `CONNS_PER_TURN` connections can take, other connections are used as well.
     engine.issue(&mut OverdueSource(70 * 64), now);
-    assert_eq!(engine.outstanding, 80 * 64 + 5);
+    assert_eq!(engine.outstanding_ops, 80 * 64 + 5);
     assert!(in_flight(&engine).iter().all(|in_flight| *in_flight <= 64));
     engine.run(&mut OverdueSource(0), 0, engine.clock.now() + 60 * SECOND).expect("the engine runs");
-    assert_eq!((engine.outstanding, engine.finished_ops()), (0, 80 * 64 + 5));
+    assert_eq!((engine.outstanding_ops, engine.finished_ops()), (0, 80 * 64 + 5));
 }
 
 /// Regression: Consul without a leader rejects requests immediately, so a closed loop counted 79,000 errors within seconds.
@@ -110,7 +95,7 @@ fn no_leader_rejection_is_retried_and_not_counted_as_an_error() {
     engine.recorder.begin(start, (start, u64::MAX));
     let mut source = OpList([Op { kind: OpKind::Write, key: 1, stamp: 1 }].into_iter());
     engine.run(&mut source, u64::MAX, start + 60 * SECOND).expect("the engine runs");
-    assert_eq!((engine.outstanding, engine.finished_ops()), (0, 1));
+    assert_eq!((engine.outstanding_ops, engine.finished_ops()), (0, 1));
     assert!(engine.recorder.failures.as_ref().is_some_and(Vec::is_empty), "{:?}", engine.recorder.failures);
     assert!(engine.clock.now() - start >= 2 * RETRY_PAUSE, "the engine pauses before each retry");
     assert!(engine.last_error().is_some_and(|error| error.contains("500")));

@@ -17,7 +17,7 @@ const TTL_S: u64 = 600;
 #[derive(Clone, Debug)]
 enum ResponseKind {
     Plain,
-    /// Only the status matters, as with `Plain`, but 404 counts as an error.
+    /// Like `Plain`, but status 404 counts as an error.
     Renewal,
     /// The body is a JSON list. `Event::Done` reports its length as `value`.
     Count,
@@ -79,7 +79,7 @@ impl ClientProtocol for ConsulClient {
     const REPORTS_EVERY_CHANGE: bool = false;
 
     fn new(settings: &ClientSettings) -> ConsulClient {
-        let agent = AgentConnection::new(&settings.access);
+        let agent = AgentConnection::new(&settings.security);
         ConsulClient { value: settings.value.clone(), session: String::new(), agent }
     }
 
@@ -91,6 +91,7 @@ impl ClientProtocol for ConsulClient {
         let get = |path: String| ("GET", path, None, ResponseKind::Plain);
         let put = |path: String, body: Vec<u8>, kind| ("PUT", path, Some(body), kind);
         let watch = |path: String, once| ("GET", path.clone(), None, ResponseKind::InitialQuery { path, once });
+        let put_json = |path: &str, body: Value| put(path.into(), body.to_string().into(), ResponseKind::Plain);
         let (method, path, body, kind) = match request {
             Request::OpenSession => {
                 return self.encode(Request::Consul(ConsulRequest::CreateSession(TTL_S)), tag, out);
@@ -118,15 +119,12 @@ impl ClientProtocol for ConsulClient {
             Request::Multi(ops) => {
                 let value = BASE64_STANDARD.encode(&self.value);
                 let to_json = |op: &MultiOp<'_>| match *op {
-                    MultiOp::Get(key) | MultiOp::Page(key, _) => {
-                        json!({ "KV": { "Verb": "get", "Key": key } })
-                    }
+                    MultiOp::Get(key) | MultiOp::Page(key, _) => json!({ "KV": { "Verb": "get", "Key": key } }),
                     MultiOp::Create(key) | MultiOp::Put(key) => {
                         json!({ "KV": { "Verb": "set", "Key": key, "Value": value } })
                     }
                 };
-                let body = Value::from_iter(ops.iter().map(to_json)).to_string();
-                put("txn".into(), body.into(), ResponseKind::Plain)
+                put_json("txn", ops.iter().map(to_json).collect())
             }
             Request::Consul(request) => match request {
                 ConsulRequest::CatalogRegister { node, service, id, checks } => {
@@ -137,16 +135,12 @@ impl ClientProtocol for ConsulClient {
                     let checks: Vec<Value> = (0..checks).map(check).collect();
                     let service = json!({ "Service": service, "ID": id, "Port": 80 });
                     let body = json!({ "Node": node, "Address": "10.0.0.1", "Service": service, "Checks": checks });
-                    put("catalog/register".into(), body.to_string().into(), ResponseKind::Plain)
+                    put_json("catalog/register", body)
                 }
-                ConsulRequest::CatalogDeregister(name) => {
-                    let body = json!({ "Node": name }).to_string();
-                    put("catalog/deregister".into(), body.into(), ResponseKind::Plain)
-                }
+                ConsulRequest::CatalogDeregister(name) => put_json("catalog/deregister", json!({ "Node": name })),
                 ConsulRequest::Register { service, id, ttl_s } => {
                     let check = json!({ "TTL": format!("{ttl_s}s"), "Status": "passing" });
-                    let body = json!({ "Name": service, "ID": id, "Port": 80, "Check": check }).to_string();
-                    put("agent/service/register".into(), body.into(), ResponseKind::Plain)
+                    put_json("agent/service/register", json!({ "Name": service, "ID": id, "Port": 80, "Check": check }))
                 }
                 ConsulRequest::Deregister(id) => {
                     put(format!("agent/service/deregister/{id}"), Vec::new(), ResponseKind::Plain)
@@ -170,11 +164,13 @@ impl ClientProtocol for ConsulClient {
                 return;
             }
         };
-        self.send_request(method, &path, body.as_deref(), (tag, kind), out);
+        let _ = write!(out, "{method} /v1/{path}");
+        self.agent.finish_request((tag, kind), body.as_ref().map(Vec::len), out);
+        out.extend_from_slice(&body.unwrap_or_default());
     }
 
     fn decode(&mut self, input: &[u8], out: &mut Vec<u8>, events: &mut Vec<Event>) -> Result<usize, DecodeError> {
-        let (mut rest, was_ready) = (input, self.agent.ready);
+        let (mut rest, was_ready) = (input, self.agent.is_ready);
         while let Some(((tag, kind), response)) = self.agent.next_response(&mut rest)? {
             let status = response.status;
             let code = if matches!(status, 200 | 404) { 0 } else { i32::from(status) };
@@ -217,33 +213,18 @@ impl ClientProtocol for ConsulClient {
                 }
             });
         }
-        if !was_ready && self.agent.ready {
+        if !was_ready && self.agent.is_ready {
             events.push(Event::Ready);
         }
         Ok(input.len() - rest.len())
     }
-
-    fn heartbeat(&mut self, _out: &mut Vec<u8>) {}
 }
 
 impl ConsulClient {
     fn send_blocking_query(&mut self, tag: u32, path: String, once: bool, index: u64, out: &mut Vec<u8>) {
         let separator = if path.contains('?') { '&' } else { '?' };
-        let target = format!("{path}{separator}index={index}&wait=10m");
-        self.send_request("GET", &target, None, (tag, ResponseKind::BlockingQuery { path, once }), out);
-    }
-
-    fn send_request(
-        &mut self,
-        method: &str,
-        path: &str,
-        body: Option<&[u8]>,
-        pending: (u32, ResponseKind),
-        out: &mut Vec<u8>,
-    ) {
-        let _ = write!(out, "{method} /v1/{path}");
-        self.agent.finish_request(pending, body.map(<[u8]>::len), out);
-        out.extend_from_slice(body.unwrap_or_default());
+        let _ = write!(out, "GET /v1/{path}{separator}index={index}&wait=10m");
+        self.agent.finish_request((tag, ResponseKind::BlockingQuery { path, once }), None, out);
     }
 }
 
@@ -256,13 +237,18 @@ mod tests {
         format!("HTTP/1.1 {status}\r\nX-Consul-Index: {index}\r\nContent-Length: {length}\r\n\r\n{body}").into_bytes()
     }
 
-    #[test]
-    fn a_session_acquires_and_a_query_waits_once() {
-        let mut consul =
-            ConsulClient::new(&ClientSettings { value: b"v".to_vec(), session_ms: 9, access: Default::default() });
+    /// Returns a client that has finished its handshake, with its output and its events so far.
+    fn connect() -> (ConsulClient, Vec<u8>, Vec<Event>) {
+        let mut consul = ConsulClient::new(&ClientSettings::for_test());
         let (mut out, mut events) = (Vec::new(), Vec::new());
         consul.handshake(&mut out);
         consul.decode(&response("200 OK", 0, "\"10.0.0.1:8300\""), &mut out, &mut events).expect("valid");
+        (consul, out, events)
+    }
+
+    #[test]
+    fn a_lock_uses_the_session_and_a_one_shot_watch_blocks_once() {
+        let (mut consul, mut out, mut events) = connect();
         consul.encode(Request::OpenSession, 1, &mut out);
         consul.decode(&response("200 OK", 1, r#"{"ID":"abc"}"#), &mut out, &mut events).expect("valid");
         out.clear();
@@ -286,12 +272,8 @@ mod tests {
     /// Regression test: a contender that watched a lock just after its deletion blocked forever, and its later requests queued
     /// behind that query.
     #[test]
-    fn a_key_that_is_gone_is_not_waited_for() {
-        let mut consul =
-            ConsulClient::new(&ClientSettings { value: Vec::new(), session_ms: 9, access: Default::default() });
-        let (mut out, mut events) = (Vec::new(), Vec::new());
-        consul.handshake(&mut out);
-        consul.decode(&response("200 OK", 0, "\"10.0.0.1:8300\""), &mut out, &mut events).expect("valid");
+    fn a_one_shot_watch_does_not_block_on_a_missing_key() {
+        let (mut consul, mut out, mut events) = connect();
         consul.encode(Request::WatchOnce("a/lock"), 4, &mut out);
         consul.encode(Request::WatchPrefix { key: "a", once: true }, 5, &mut out);
         out.clear();

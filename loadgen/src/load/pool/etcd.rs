@@ -6,20 +6,21 @@ use std::collections::{HashMap, VecDeque};
 
 use quorate_wire::etcd::{
     DeleteRangeRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseId, LeaseKeepAliveResponse, PutRequest,
-    RangeRequest, RequestOp, TxnRequest, WatchCancelRequest, WatchCreateRequest, WatchRequest, WatchResponse,
-    header_revision,
+    RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, TxnRequest, WatchCancelRequest, WatchCreateRequest,
+    WatchRequest, WatchResponse, header_revision,
 };
 
 use super::{
     ClientProtocol, ClientSettings, Event, LOCK_HELD, MultiOp, NO_TAG, REVISION_MISMATCH, Request, prefix_range,
 };
-use crate::wire::DecodeError;
 use crate::wire::etcd::connection::{GrpcConnection, StreamEvent};
 use crate::wire::etcd::txn::{self, ExpectedRevision};
 use crate::wire::headers::HeaderField;
 use crate::wire::protobuf::{
-    Value, fields, number_in, put_bytes, put_field, put_message, put_number, put_number_always, repeated_field,
+    Value, bytes_field, fields, number_in, put_bytes, put_field, put_message, put_number, put_number_always,
+    repeated_field,
 };
+use crate::wire::{DecodeError, DecodeResult};
 
 /// The gRPC status code NOT_FOUND. It is also reported for the renewal of an expired lease.
 pub const NOT_FOUND: i32 = 5;
@@ -33,7 +34,7 @@ enum ResponseKind {
     CompareAndSwap,
     /// The response to a lease grant. `Event::Done` reports the granted TTL as `value`.
     GrantedTtl,
-    /// Records, which are counted as they arrive.
+    /// A range response, whose records are counted as they arrive.
     Records {
         is_streamed: bool,
     },
@@ -42,19 +43,19 @@ enum ResponseKind {
 struct Call {
     tag: u32,
     kind: ResponseKind,
-    /// The response received so far. For `Records`, only the last incomplete message.
+    /// The response received so far. For `Records`, this holds only the last incomplete message.
     response: Vec<u8>,
     records: u64,
 }
 
-/// Which events of a watch are reported.
+/// Determines which events of a watch are reported.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum WatchMode {
     #[default]
     Continuous,
-    /// Only the first event. The watch is then cancelled.
+    /// The client reports the first event and then cancels the watch.
     Once,
-    /// Every event, with its key and revision.
+    /// The client reports every event with its key and revision.
     Detailed,
 }
 
@@ -64,15 +65,15 @@ struct BidiStream {
     /// The HTTP/2 stream id, or 0 until the stream is opened.
     stream_id: u32,
     /// The received bytes of an incomplete message.
-    partial: Vec<u8>,
+    partial_message: Vec<u8>,
     /// The tag and watch mode of each request that awaits a response, oldest first.
-    pending: VecDeque<(u32, WatchMode)>,
+    pending_requests: VecDeque<(u32, WatchMode)>,
 }
 
 pub struct EtcdClient {
     settings: ClientSettings,
     connection: GrpcConnection,
-    pending: HashMap<u32, Call>,
+    pending_calls: HashMap<u32, Call>,
     watch: BidiStream,
     /// The active watches, by server-assigned watch id.
     watches: HashMap<u64, WatchMode>,
@@ -89,8 +90,8 @@ impl ClientProtocol for EtcdClient {
     fn new(settings: &ClientSettings) -> EtcdClient {
         EtcdClient {
             settings: settings.clone(),
-            connection: GrpcConnection::new(&settings.access, 0),
-            pending: HashMap::new(),
+            connection: GrpcConnection::new(&settings.security, 0),
+            pending_calls: HashMap::new(),
             watch: BidiStream::default(),
             watches: HashMap::new(),
             keep_alive: BidiStream::default(),
@@ -122,9 +123,7 @@ impl ClientProtocol for EtcdClient {
                 (HeaderField::Put, ResponseKind::Plain)
             }
             Request::Acquire(key) => {
-                let mut put = Vec::new();
-                self.encode_put(&mut put, key, self.lease);
-                let on_success = txn::encode_op(RequestOp::PUT, &put);
+                let on_success = self.encode_put_op(key, self.lease);
                 txn::encode_cas(&mut message, key.as_bytes(), ExpectedRevision::Created(0), &on_success, &[]);
                 (HeaderField::Txn, ResponseKind::Lock)
             }
@@ -143,7 +142,9 @@ impl ClientProtocol for EtcdClient {
                 }
                 put_field(&mut message, WatchRequest::CREATE, &create);
                 let once = matches!(request, Request::WatchOnce(_) | Request::WatchPrefix { once: true, .. });
-                self.watch.pending.push_back((tag, if once { WatchMode::Once } else { WatchMode::Continuous }));
+                self.watch
+                    .pending_requests
+                    .push_back((tag, if once { WatchMode::Once } else { WatchMode::Continuous }));
                 return self.send_on_stream(HeaderField::Watch, &message, out);
             }
             Request::Get { key, revision, stale } => {
@@ -159,14 +160,11 @@ impl ClientProtocol for EtcdClient {
                 ops.iter().for_each(|op| put_field(&mut message, TxnRequest::SUCCESS, &self.encode_txn_op(op)));
                 (HeaderField::Txn, ResponseKind::Plain)
             }
-            Request::CompareAndSwap { key, revision, is_put: put } => {
+            Request::CompareAndSwap { key, revision, is_put } => {
                 let mut delete = Vec::new();
                 put_field(&mut delete, DeleteRangeRequest::KEY, key.as_bytes());
-                let on_success = if put {
-                    self.encode_txn_op(&MultiOp::Put(key))
-                } else {
-                    txn::encode_op(RequestOp::DELETE_RANGE, &delete)
-                };
+                let on_success =
+                    if is_put { self.encode_put_op(key, 0) } else { txn::encode_op(RequestOp::DELETE_RANGE, &delete) };
                 let get = self.encode_txn_op(&MultiOp::Get(key));
                 txn::encode_cas(&mut message, key.as_bytes(), ExpectedRevision::Modified(revision), &on_success, &get);
                 (HeaderField::Txn, ResponseKind::CompareAndSwap)
@@ -179,11 +177,11 @@ impl ClientProtocol for EtcdClient {
             Request::Consul(_) | Request::Count(_) | Request::CloseSession => return,
         };
         let stream = self.connection.call(method, &message, true, out);
-        self.pending.insert(stream, Call { tag, kind, response: Vec::new(), records: 0 });
+        self.pending_calls.insert(stream, Call { tag, kind, response: Vec::new(), records: 0 });
     }
 
     fn decode(&mut self, input: &[u8], out: &mut Vec<u8>, events: &mut Vec<Event>) -> Result<usize, DecodeError> {
-        let (mut rest, was_ready) = (input, self.connection.ready);
+        let (mut rest, was_ready) = (input, self.connection.is_ready);
         while let Some(event) = self.connection.next_event(&mut rest, out)? {
             match event {
                 StreamEvent::Data(stream, bytes) => self.on_data(stream, bytes, out, events)?,
@@ -191,7 +189,7 @@ impl ClientProtocol for EtcdClient {
                 StreamEvent::Reset(..) => return Err(DecodeError("the server ended a stream".into())),
             }
         }
-        if !was_ready && self.connection.ready {
+        if !was_ready && self.connection.is_ready {
             events.push(Event::Ready);
         }
         Ok(input.len() - rest.len())
@@ -202,7 +200,7 @@ impl ClientProtocol for EtcdClient {
             return self.encode(Request::KeepAlive, NO_TAG, out);
         }
         // gRPC servers close a connection that pings while no stream is open.
-        if !self.pending.is_empty() || self.watch.stream_id > 0 || self.keep_alive.stream_id > 0 {
+        if !self.pending_calls.is_empty() || self.watch.stream_id > 0 || self.keep_alive.stream_id > 0 {
             self.connection.ping(out);
         }
     }
@@ -211,38 +209,36 @@ impl ClientProtocol for EtcdClient {
 impl EtcdClient {
     /// Sends a message on the watch or keep-alive stream, and opens the stream if necessary.
     fn send_on_stream(&mut self, method: HeaderField, message: &[u8], out: &mut Vec<u8>) {
-        let bidi = if matches!(method, HeaderField::Watch) { &mut self.watch } else { &mut self.keep_alive };
-        if bidi.stream_id > 0 {
-            return self.connection.send_message(bidi.stream_id, message, out);
+        let stream = if matches!(method, HeaderField::Watch) { &mut self.watch } else { &mut self.keep_alive };
+        if stream.stream_id > 0 {
+            return self.connection.send_message(stream.stream_id, message, out);
         }
-        bidi.stream_id = self.connection.call(method, message, false, out);
+        stream.stream_id = self.connection.call(method, message, false, out);
     }
 
     fn renew(&mut self, lease: u64, tag: u32, out: &mut Vec<u8>) {
         let mut message = Vec::new();
         put_number_always(&mut message, LeaseId::ID, lease);
-        self.keep_alive.pending.push_back((tag, WatchMode::Continuous));
+        self.keep_alive.pending_requests.push_back((tag, WatchMode::Continuous));
         self.send_on_stream(HeaderField::KeepAlive, &message, out);
     }
 
     /// Encodes `op` as a RequestOp of a transaction.
     fn encode_txn_op(&self, op: &MultiOp<'_>) -> Vec<u8> {
-        let mut inner = Vec::new();
-        let field = match *op {
-            MultiOp::Get(key) => {
-                put_range(&mut inner, key.as_bytes(), &[], 0, 0, false);
-                RequestOp::RANGE
-            }
-            MultiOp::Page(key, limit) => {
-                put_range(&mut inner, key.as_bytes(), &[0], limit, 0, false);
-                RequestOp::RANGE
-            }
-            MultiOp::Create(key) | MultiOp::Put(key) => {
-                self.encode_put(&mut inner, key, 0);
-                RequestOp::PUT
-            }
-        };
-        txn::encode_op(field, &inner)
+        let mut range = Vec::new();
+        match *op {
+            MultiOp::Get(key) => put_range(&mut range, key.as_bytes(), &[], 0, 0, false),
+            MultiOp::Page(key, limit) => put_range(&mut range, key.as_bytes(), &[0], limit, 0, false),
+            MultiOp::Create(key) | MultiOp::Put(key) => return self.encode_put_op(key, 0),
+        }
+        txn::encode_op(RequestOp::RANGE, &range)
+    }
+
+    /// Encodes a put as a RequestOp of a transaction.
+    fn encode_put_op(&self, key: &str, lease: u64) -> Vec<u8> {
+        let mut put = Vec::new();
+        self.encode_put(&mut put, key, lease);
+        txn::encode_op(RequestOp::PUT, &put)
     }
 
     fn encode_put(&self, message: &mut Vec<u8>, key: &str, lease: u64) {
@@ -251,39 +247,34 @@ impl EtcdClient {
         put_number(message, PutRequest::LEASE, lease);
     }
 
-    fn on_data(
-        &mut self,
-        stream: u32,
-        content: &[u8],
-        out: &mut Vec<u8>,
-        events: &mut Vec<Event>,
-    ) -> Result<(), DecodeError> {
+    fn on_data(&mut self, stream: u32, content: &[u8], out: &mut Vec<u8>, events: &mut Vec<Event>) -> DecodeResult<()> {
         if stream == self.watch.stream_id {
-            self.watch.partial.extend_from_slice(content);
-            while let Some(message) = take_message(&mut self.watch.partial) {
+            self.watch.partial_message.extend_from_slice(content);
+            while let Some(message) = take_message(&mut self.watch.partial_message) {
                 self.on_watch_response(&message, out, events)?;
             }
         } else if stream == self.keep_alive.stream_id {
-            self.keep_alive.partial.extend_from_slice(content);
-            while let Some(message) = take_message(&mut self.keep_alive.partial) {
+            self.keep_alive.partial_message.extend_from_slice(content);
+            while let Some(message) = take_message(&mut self.keep_alive.partial_message) {
                 let lease = number_in(&message, LeaseKeepAliveResponse::ID) as i64;
                 let ttl = number_in(&message, LeaseKeepAliveResponse::TTL);
-                if let Some((tag, _)) = self.keep_alive.pending.pop_front() {
+                if let Some((tag, _)) = self.keep_alive.pending_requests.pop_front() {
                     events.push(Event::Done { tag, code: if ttl > 0 { 0 } else { NOT_FOUND }, value: lease });
                 }
             }
-        } else if let Some(call) = self.pending.get_mut(&stream)
+        } else if let Some(call) = self.pending_calls.get_mut(&stream)
             && call.kind != ResponseKind::Plain
         {
             call.response.extend_from_slice(content);
             if let ResponseKind::Records { is_streamed } = call.kind {
-                let mut partial = std::mem::take(&mut call.response);
-                let mut records = 0;
-                while let Some(message) = take_message(&mut partial) {
-                    records += self.count_records(&message, is_streamed);
+                while let Some(message) = take_message(&mut call.response) {
+                    let range =
+                        if is_streamed { bytes_field(&message, RangeStreamResponse::RANGE_RESPONSE) } else { &message };
+                    if !is_streamed {
+                        self.page_revision = header_revision(range);
+                    }
+                    call.records += repeated_field(range, RangeResponse::KVS).count() as u64;
                 }
-                let call = self.pending.get_mut(&stream).expect("found above");
-                (call.response, call.records) = (partial, call.records + records);
             }
         }
         Ok(())
@@ -294,7 +285,7 @@ impl EtcdClient {
         if stream == self.watch.stream_id || stream == self.keep_alive.stream_id {
             return Err(DecodeError("the server ended a stream of watches or leases".into()));
         }
-        let Some(call) = self.pending.remove(&stream) else { return Ok(()) };
+        let Some(call) = self.pending_calls.remove(&stream) else { return Ok(()) };
         let message = call.response.get(5..).unwrap_or_default();
         let number = |field| number_in(message, field);
         let mut value = 0;
@@ -313,28 +304,23 @@ impl EtcdClient {
         Ok(())
     }
 
-    fn on_watch_response(
-        &mut self,
-        message: &[u8],
-        out: &mut Vec<u8>,
-        events: &mut Vec<Event>,
-    ) -> Result<(), DecodeError> {
-        let (mut id, mut created, mut cancelled, mut changes) = (0, false, false, 0);
+    fn on_watch_response(&mut self, message: &[u8], out: &mut Vec<u8>, events: &mut Vec<Event>) -> DecodeResult<()> {
+        let (mut id, mut is_created, mut is_cancelled, mut changes) = (0, false, false, 0);
         for (field, value) in fields(message) {
             match (field, value) {
                 (WatchResponse::WATCH_ID, value) => id = value.number(),
-                (WatchResponse::CREATED, Value::Varint(1)) => created = true,
-                (WatchResponse::CANCELED, Value::Varint(1)) => cancelled = true,
+                (WatchResponse::CREATED, Value::Varint(1)) => is_created = true,
+                (WatchResponse::CANCELED, Value::Varint(1)) => is_cancelled = true,
                 (WatchResponse::EVENTS, Value::Bytes(_)) => changes += 1,
                 _ => {}
             }
         }
-        if created && let Some((tag, mode)) = self.watch.pending.pop_front() {
+        if is_created && let Some((tag, mode)) = self.watch.pending_requests.pop_front() {
             self.watches.insert(id, mode);
             let value = header_revision(message) as i64;
             events.push(Event::Done { tag, code: 0, value });
         }
-        if cancelled && self.watches.contains_key(&id) {
+        if is_cancelled && self.watches.contains_key(&id) {
             return Err(DecodeError("the server ended a watch".into()));
         }
         if changes == 0 {
@@ -352,10 +338,7 @@ impl EtcdClient {
             }
             Some(WatchMode::Continuous) => events.extend((0..changes).map(|_| Event::WatchFired)),
             Some(WatchMode::Detailed) => {
-                events.extend(repeated_field(message, WatchResponse::EVENTS).map(|event| {
-                    let (number, revision, is_deleted) = requests::parse_event(event);
-                    Event::KeyChanged { key_number: number, revision, is_deleted }
-                }));
+                events.extend(repeated_field(message, WatchResponse::EVENTS).map(requests::parse_event))
             }
             None => {} // The server sent these events before it saw the cancellation.
         }
@@ -363,7 +346,7 @@ impl EtcdClient {
     }
 }
 
-/// Writes a range request; fields that are zero or empty are left out.
+/// Writes a range request. Omits the fields that are zero or empty.
 fn put_range(out: &mut Vec<u8>, key: &[u8], end: &[u8], limit: u32, revision: u64, stale: bool) {
     put_field(out, RangeRequest::KEY, key);
     put_bytes(out, RangeRequest::RANGE_END, end);
@@ -372,12 +355,12 @@ fn put_range(out: &mut Vec<u8>, key: &[u8], end: &[u8], limit: u32, revision: u6
     put_number(out, RangeRequest::SERIALIZABLE, stale.into());
 }
 
-/// Takes the first complete message of a stream.
-fn take_message(partial: &mut Vec<u8>) -> Option<Vec<u8>> {
-    let (header, rest) = partial.split_first_chunk::<5>()?;
+/// Removes the first complete gRPC message from a stream's buffer and returns it.
+fn take_message(partial_message: &mut Vec<u8>) -> Option<Vec<u8>> {
+    let (header, rest) = partial_message.split_first_chunk::<5>()?;
     let length = u32::from_be_bytes([header[1], header[2], header[3], header[4]]) as usize;
     let message = rest.get(..length)?.to_vec();
-    partial.drain(..5 + length);
+    partial_message.drain(..5 + length);
     Some(message)
 }
 

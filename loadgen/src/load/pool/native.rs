@@ -4,8 +4,8 @@
 use std::collections::HashMap;
 
 use quorate_protocol::ops::{
-    Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, RangeResult, Record, Step, Target,
-    Txn, reply_flag as flags,
+    Compare, CompareOp, Delete, Grant, HistoryQuery, Node, Op, Put, Query, Range, Step, Target, Txn,
+    reply_flag as flags,
 };
 use quorate_protocol::reply::{Reply, Status};
 use quorate_protocol::wire::{self, RequestKind as Kind, ResponseKind};
@@ -14,7 +14,8 @@ use super::{
     ClientProtocol, ClientSettings, Event, LOCK_HELD, MultiOp, NO_TAG, REVISION_MISMATCH, Request, prefix_range,
 };
 use crate::wire::DecodeError;
-use crate::wire::native::Connection;
+use crate::wire::native::read_kind;
+use crate::wire::native::{Connection, conflicting_revision};
 
 /// The first request id for watches. Other requests use their 32-bit tag as the id.
 const FIRST_WATCH_ID: u64 = 1 << 32;
@@ -51,12 +52,21 @@ impl ClientProtocol for NativeClient {
 
     fn handshake(&mut self, out: &mut Vec<u8>) {
         self.watches.clear();
-        (self.grant_tags, self.lock_tags, self.cas_tags) = Default::default();
+        self.grant_tags.clear();
+        self.lock_tags.clear();
+        self.cas_tags.clear();
         self.connection.handshake(out);
     }
 
     fn encode(&mut self, request: Request<'_>, tag: u32, out: &mut Vec<u8>) {
         let put = |key: &str, lease| Put { key: key.into(), value: self.settings.value.clone(), lease, flags: 0 };
+        let get = |key: &str| Step::Range(Range { key: key.into(), ..Range::default() });
+        let delete = |key: &str| Delete { key: key.into(), ..Delete::default() };
+        let compare_equal =
+            |key: &str, target| Compare { key: key.into(), end: Vec::new(), op: CompareOp::Equal, target };
+        let txn = |compares, then, otherwise| {
+            (Kind::Write, Op::Txn(Txn { nodes: vec![Node { compares, then, otherwise }] }).encode())
+        };
         let mut request_id = u64::from(tag);
         let (kind, body) = match request {
             Request::OpenSession => {
@@ -70,17 +80,10 @@ impl ClientProtocol for NativeClient {
                 (Kind::Write, Op::Put(put(key, 0)).encode())
             }
             Request::Acquire(key) => {
-                let (end, compare_op) = (Vec::new(), CompareOp::Equal);
-                let is_absent = Compare { key: key.into(), end, op: compare_op, target: Target::Create(0) };
-                let then = vec![Step::Put(put(key, self.lease))];
                 self.lock_tags.push(tag);
-                let node = Node { compares: vec![is_absent], then, otherwise: Vec::new() };
-                (Kind::Write, Op::Txn(Txn { nodes: vec![node] }).encode())
+                txn(vec![compare_equal(key, Target::Create(0))], vec![Step::Put(put(key, self.lease))], Vec::new())
             }
-            Request::Delete(key) => {
-                let delete = Delete { key: key.into(), ..Delete::default() };
-                (Kind::Write, Op::Delete(delete).encode())
-            }
+            Request::Delete(key) => (Kind::Write, Op::Delete(delete(key)).encode()),
             Request::Watch(key) | Request::WatchOnce(key) | Request::WatchPrefix { key, .. } => {
                 request_id = self.next_watch;
                 self.next_watch += 1;
@@ -102,27 +105,18 @@ impl ClientProtocol for NativeClient {
             }
             Request::Multi(ops) => {
                 let step = |op: &MultiOp<'_>| match *op {
-                    MultiOp::Get(key) => Step::Range(Range { key: key.into(), ..Range::default() }),
+                    MultiOp::Get(key) => get(key),
                     MultiOp::Page(key, limit) => {
                         Step::Range(Range { key: key.into(), end: vec![0], limit, ..Range::default() })
                     }
                     MultiOp::Create(key) | MultiOp::Put(key) => Step::Put(put(key, 0)),
                 };
-                let then = ops.iter().map(step).collect();
-                let node = Node { compares: Vec::new(), then, otherwise: Vec::new() };
-                (Kind::Write, Op::Txn(Txn { nodes: vec![node] }).encode())
+                txn(Vec::new(), ops.iter().map(step).collect(), Vec::new())
             }
             Request::CompareAndSwap { key, revision, is_put } => {
                 self.cas_tags.push(tag);
-                let (target, end) = (Target::Mod(revision), Vec::new());
-                let is_unchanged = Compare { key: key.into(), end, op: CompareOp::Equal, target };
-                let then = match is_put {
-                    true => Step::Put(put(key, 0)),
-                    false => Step::Delete(Delete { key: key.into(), ..Delete::default() }),
-                };
-                let get = Step::Range(Range { key: key.into(), ..Range::default() });
-                let node = Node { compares: vec![is_unchanged], then: vec![then], otherwise: vec![get] };
-                (Kind::Write, Op::Txn(Txn { nodes: vec![node] }).encode())
+                let write = if is_put { Step::Put(put(key, 0)) } else { Step::Delete(delete(key)) };
+                txn(vec![compare_equal(key, Target::Mod(revision))], vec![write], vec![get(key)])
             }
             // Unsupported. Jobs that need these requests are rejected for this protocol.
             Request::Consul(_) | Request::Etcd(_) => return,
@@ -132,7 +126,7 @@ impl ClientProtocol for NativeClient {
     }
 
     fn decode(&mut self, input: &[u8], out: &mut Vec<u8>, events: &mut Vec<Event>) -> Result<usize, DecodeError> {
-        let (mut rest, was_ready) = (input, self.connection.ready);
+        let (mut rest, was_ready) = (input, self.connection.is_ready);
         while let Some((header, body)) = self.connection.next_frame(&mut rest)? {
             let watch = self.watches.get(&header.request_id).copied();
             let tag = watch.map_or(header.request_id as u32, |(tag, _)| tag);
@@ -154,7 +148,7 @@ impl ClientProtocol for NativeClient {
                         events.push(Event::WatchFired);
                     }
                     Some((_, false)) => events.push(Event::WatchFired),
-                    None => {} // Sent before the server knew of the cancellation.
+                    None => {} // The server sent this event before it saw the cancellation.
                 },
                 Some(ResponseKind::WatchEnded) if watch.is_none() => {}
                 Some(ResponseKind::WatchEnded) => return Err(DecodeError("the server ended a watch".into())),
@@ -162,7 +156,7 @@ impl ClientProtocol for NativeClient {
                 _ => return Err(DecodeError("the response is not in quorate's native protocol".into())),
             }
         }
-        if !was_ready && self.connection.ready {
+        if !was_ready && self.connection.is_ready {
             events.push(Event::Ready);
         }
         Ok(input.len() - rest.len())
@@ -185,21 +179,15 @@ impl NativeClient {
         if reply.status != Status::Ok {
             return (reply.status as i32, 0);
         }
-        let failed = reply.flags & flags::SUCCEEDED == 0;
-        if is_cas && failed {
-            let range = Reply::decode(&mut { reply.body });
-            let record = range.and_then(|range| Record::decode(&mut RangeResult::parse(range.body)?.bytes));
-            return (REVISION_MISMATCH, record.map_or(0, |record| record.mod_revision as i64));
+        let has_failed = reply.flags & flags::SUCCEEDED == 0;
+        if is_cas && has_failed {
+            return (REVISION_MISMATCH, conflicting_revision(reply) as i64);
         }
         if is_grant {
             self.lease = reply.body.first_chunk().map_or(0, |lease| u64::from_le_bytes(*lease));
         }
-        (if is_lock && failed { LOCK_HELD } else { 0 }, reply.revision as i64)
+        (if is_lock && has_failed { LOCK_HELD } else { 0 }, reply.revision as i64)
     }
-}
-
-fn read_kind(stale: bool) -> Kind {
-    if stale { Kind::ReadLocal } else { Kind::Read }
 }
 
 fn remove_tag(tags: &mut Vec<u32>, tag: u32) -> bool {
@@ -210,29 +198,24 @@ fn remove_tag(tags: &mut Vec<u32>, tag: u32) -> bool {
 #[cfg(test)]
 mod tests {
     use quorate_protocol::ops::{ArchivedOp, Write};
-    use quorate_protocol::reply;
 
     use super::*;
+    use crate::wire::native::tests::{conflict_body, reply_frame};
 
-    fn frame(kind: ResponseKind, request_id: u64, status: Status, flags: u16, body: &[u8]) -> Vec<u8> {
-        let mut out = Vec::new();
-        wire::put_frame_with(&mut out, kind as u8, request_id, |out| {
-            let start = reply::begin(out);
-            out.extend_from_slice(body);
-            reply::finish(out, start, status, flags, 5);
-        });
-        out
+    fn connected_client() -> NativeClient {
+        NativeClient { connection: Connection { is_ready: true }, ..NativeClient::new(&ClientSettings::for_test()) }
+    }
+
+    fn reply(request_id: u64, flags: u16, body: &[u8]) -> Vec<u8> {
+        reply_frame(ResponseKind::Reply, request_id, flags, 5, body)
     }
 
     #[test]
     fn a_lock_is_attached_to_the_lease_and_a_fired_watch_is_cancelled() {
-        let mut native =
-            NativeClient::new(&ClientSettings { value: Vec::new(), session_ms: 4500, access: Default::default() });
-        native.connection.ready = true;
-        let (mut out, mut events) = (Vec::new(), Vec::new());
+        let (mut native, mut out, mut events) = (connected_client(), Vec::new(), Vec::new());
         native.encode(Request::OpenSession, 1, &mut out);
-        let granted = frame(ResponseKind::Reply, 1, Status::Ok, 0, &[7u64.to_le_bytes(), 5u64.to_le_bytes()].concat());
-        native.decode(&granted, &mut out, &mut events).expect("valid");
+        let grant_reply = reply(1, 0, &[7u64.to_le_bytes(), 5u64.to_le_bytes()].concat());
+        native.decode(&grant_reply, &mut out, &mut events).expect("valid");
         out.clear();
         native.encode(Request::Acquire("lock"), 2, &mut out);
         let write = Write::open(&out[wire::HEADER_BYTES..]).expect("an archive");
@@ -240,46 +223,27 @@ mod tests {
         let quorate_protocol::ops::ArchivedStep::Put(put) = &txn.nodes[0].then[0] else { panic!("no put") };
         assert_eq!((put.lease.to_native(), txn.nodes[0].compares.len()), (7, 1));
         native.encode(Request::Acquire("lock"), 3, &mut out);
-        let responses = [
-            frame(ResponseKind::Reply, 2, Status::Ok, flags::SUCCEEDED, &[]),
-            frame(ResponseKind::Reply, 3, Status::Ok, 0, &[]),
-        ];
+        let responses = [reply(2, flags::SUCCEEDED, &[]), reply(3, 0, &[])];
         native.decode(&responses.concat(), &mut out, &mut events).expect("valid");
         native.encode(Request::WatchOnce("lock"), 4, &mut out);
-        native
-            .decode(&frame(ResponseKind::Reply, FIRST_WATCH_ID, Status::Ok, 0, &[]), &mut out, &mut events)
-            .expect("valid");
+        native.decode(&reply(FIRST_WATCH_ID, 0, &[]), &mut out, &mut events).expect("valid");
         out.clear();
-        let event = frame(ResponseKind::Event, FIRST_WATCH_ID, Status::Ok, 0, &[]);
+        let event = reply_frame(ResponseKind::Event, FIRST_WATCH_ID, 0, 5, &[]);
         native.decode(&[event.clone(), event].concat(), &mut out, &mut events).expect("valid");
         assert_eq!(out[5], Kind::CancelWatch as u8);
-        assert_eq!(out.len(), wire::HEADER_BYTES + 8, "once");
-        native
-            .decode(&frame(ResponseKind::WatchEnded, FIRST_WATCH_ID, Status::Ok, 0, &[]), &mut out, &mut events)
-            .expect("valid");
+        assert_eq!(out.len(), wire::HEADER_BYTES + 8, "the watch is cancelled only once");
+        let watch_ended = reply_frame(ResponseKind::WatchEnded, FIRST_WATCH_ID, 0, 5, &[]);
+        native.decode(&watch_ended, &mut out, &mut events).expect("valid");
         let done = |tag, code| Event::Done { tag, code, value: 5 };
         assert_eq!(events, [done(1, 0), done(2, 0), done(3, LOCK_HELD), done(4, 0), Event::WatchFired]);
     }
 
     #[test]
     fn failed_cas_returns_the_current_revision() {
-        let mut native =
-            NativeClient::new(&ClientSettings { value: Vec::new(), session_ms: 4500, access: Default::default() });
-        native.connection.ready = true;
-        let (mut out, mut events) = (Vec::new(), Vec::new());
+        let (mut native, mut out, mut events) = (connected_client(), Vec::new(), Vec::new());
         native.encode(Request::CompareAndSwap { key: "k", revision: 3, is_put: true }, 1, &mut out);
         native.encode(Request::CompareAndSwap { key: "k", revision: 0, is_put: false }, 2, &mut out);
-        let mut range_body = [1u64.to_le_bytes().to_vec(), vec![1, 0, 0, 0, 0, 0, 0, 0]].concat();
-        [9u64, 2, 1, 0].iter().for_each(|word| range_body.extend_from_slice(&word.to_le_bytes()));
-        range_body.extend_from_slice(&[1, 0, 0, 0, 0, 0, 0, 0, b'k', 0, 0, 0, 0, 0, 0, 0]);
-        let mut range = Vec::new();
-        let start = reply::begin(&mut range);
-        range.extend_from_slice(&range_body);
-        reply::finish(&mut range, start, Status::Ok, 0, 5);
-        let responses = [
-            frame(ResponseKind::Reply, 1, Status::Ok, 0, &range),
-            frame(ResponseKind::Reply, 2, Status::Ok, flags::SUCCEEDED, &[]),
-        ];
+        let responses = [reply(1, 0, &conflict_body(9)), reply(2, flags::SUCCEEDED, &[])];
         native.decode(&responses.concat(), &mut out, &mut events).expect("valid");
         let expected =
             [Event::Done { tag: 1, code: REVISION_MISMATCH, value: 9 }, Event::Done { tag: 2, code: 0, value: 5 }];

@@ -11,11 +11,13 @@ use crate::wire::zk::session::{
 
 /// The byte offset of `numChildren` within a Stat.
 const NUM_CHILDREN_OFFSET: usize = 56;
+/// The expected version that makes a write unconditional.
+const ANY_VERSION: i32 = -1;
 
 pub struct ZkClient {
     settings: ClientSettings,
     session: Session,
-    pending: VecDeque<(u32, i32)>,
+    pending_requests: VecDeque<(u32, i32)>,
     /// The outstanding pings. A ping has a tag if its reply must be reported as an event.
     pings: VecDeque<Option<u32>>,
 }
@@ -26,15 +28,15 @@ impl ClientProtocol for ZkClient {
 
     fn new(settings: &ClientSettings) -> ZkClient {
         ZkClient {
-            session: Session::new(&settings.access, settings.session_ms as i32),
+            session: Session::new(&settings.security, settings.session_ms as i32),
             settings: settings.clone(),
-            pending: VecDeque::new(),
+            pending_requests: VecDeque::new(),
             pings: VecDeque::new(),
         }
     }
 
     fn handshake(&mut self, out: &mut Vec<u8>) {
-        self.pending.clear();
+        self.pending_requests.clear();
         self.pings.clear();
         self.session.handshake(out);
     }
@@ -55,35 +57,23 @@ impl ClientProtocol for ZkClient {
             Request::Count(_) | Request::WatchOnce(_) => EXISTS,
             Request::CloseSession => CLOSE,
         };
-        self.pending.push_back((tag, kind));
+        self.pending_requests.push_back((tag, kind));
         let frame = begin_frame(out, tag as i32, kind);
         match request {
-            Request::Acquire(key) => {
-                put_bytes(out, key.as_bytes());
-                put_bytes(out, &self.settings.value);
-                put_acl(out, &self.settings.access, EPHEMERAL);
-            }
+            Request::Acquire(key) => self.put_create(key, EPHEMERAL, out),
             Request::Create { key, ephemeral } => {
-                put_bytes(out, key.as_bytes());
-                put_bytes(out, &self.settings.value);
-                put_acl(out, &self.settings.access, if ephemeral { EPHEMERAL } else { PERSISTENT });
+                self.put_create(key, if ephemeral { EPHEMERAL } else { PERSISTENT }, out)
             }
-            Request::Put(key) => {
-                put_bytes(out, key.as_bytes());
-                put_bytes(out, &self.settings.value);
-                put_i32(out, -1);
-            }
+            Request::Put(key) => self.put_set_data(key, out),
             Request::Delete(key) => {
                 put_bytes(out, key.as_bytes());
-                put_i32(out, -1);
+                put_i32(out, ANY_VERSION);
             }
-            Request::Watch(key) | Request::WatchOnce(key) | Request::Count(key) => {
-                put_bytes(out, key.as_bytes());
-                out.push(u8::from(matches!(request, Request::Watch(_) | Request::WatchOnce(_))));
+            Request::Watch(key) | Request::WatchOnce(key) | Request::WatchPrefix { key, .. } => {
+                put_read(key, true, out)
             }
-            Request::Get { key, .. } | Request::List { prefix: key, .. } | Request::WatchPrefix { key, .. } => {
-                put_bytes(out, key.as_bytes());
-                out.push(u8::from(matches!(request, Request::WatchPrefix { .. })));
+            Request::Get { key, .. } | Request::List { prefix: key, .. } | Request::Count(key) => {
+                put_read(key, false, out)
             }
             Request::Multi(ops) => {
                 ops.iter().for_each(|op| self.put_multi_op(op, out));
@@ -95,7 +85,7 @@ impl ClientProtocol for ZkClient {
     }
 
     fn decode(&mut self, input: &[u8], _out: &mut Vec<u8>, events: &mut Vec<Event>) -> Result<usize, DecodeError> {
-        let (mut rest, was_ready) = (input, self.session.ready);
+        let (mut rest, was_ready) = (input, self.session.is_ready);
         while let Some(Reply { xid, err: mut code, body }) = self.session.next_reply(&mut rest)? {
             match xid {
                 XID_PING => {
@@ -106,7 +96,7 @@ impl ClientProtocol for ZkClient {
                 XID_NOTIFICATION => events.push(Event::WatchFired),
                 _ => {
                     let unexpected_reply = || DecodeError("an unexpected reply".into());
-                    let (tag, kind) = self.pending.pop_front().ok_or_else(unexpected_reply)?;
+                    let (tag, kind) = self.pending_requests.pop_front().ok_or_else(unexpected_reply)?;
                     if code == 0 && kind == MULTI {
                         code = first_error(body);
                     }
@@ -116,7 +106,7 @@ impl ClientProtocol for ZkClient {
                 }
             }
         }
-        if !was_ready && self.session.ready {
+        if !was_ready && self.session.is_ready {
             events.push(Event::Ready);
         }
         Ok(input.len() - rest.len())
@@ -125,6 +115,12 @@ impl ClientProtocol for ZkClient {
     fn heartbeat(&mut self, out: &mut Vec<u8>) {
         self.ping(None, out);
     }
+}
+
+/// Writes the body of a getData, getChildren or exists request.
+fn put_read(path: &str, sets_watch: bool, out: &mut Vec<u8>) {
+    put_bytes(out, path.as_bytes());
+    out.push(u8::from(sets_watch));
 }
 
 /// Writes the MultiHeader that precedes an operation or, with `is_last`, terminates the multi.
@@ -150,18 +146,23 @@ impl ZkClient {
             MultiOp::Put(key) => (SET_DATA, key),
         };
         put_multi_header(kind, false, out);
-        put_bytes(out, key.as_bytes());
         match kind {
-            GET_DATA => out.push(0),
-            CREATE => {
-                put_bytes(out, &self.settings.value);
-                put_acl(out, &self.settings.access, PERSISTENT);
-            }
-            _ => {
-                put_bytes(out, &self.settings.value);
-                put_i32(out, -1);
-            }
+            GET_DATA => put_read(key, false, out),
+            CREATE => self.put_create(key, PERSISTENT, out),
+            _ => self.put_set_data(key, out),
         }
+    }
+
+    fn put_create(&self, path: &str, flags: i32, out: &mut Vec<u8>) {
+        put_bytes(out, path.as_bytes());
+        put_bytes(out, &self.settings.value);
+        put_acl(out, &self.settings.security, flags);
+    }
+
+    fn put_set_data(&self, path: &str, out: &mut Vec<u8>) {
+        put_bytes(out, path.as_bytes());
+        put_bytes(out, &self.settings.value);
+        put_i32(out, ANY_VERSION);
     }
 
     fn ping(&mut self, tag: Option<u32>, out: &mut Vec<u8>) {
@@ -174,17 +175,7 @@ impl ZkClient {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::zk::session::put_i64;
-
-    fn frame(xid: i32, err: i32, body: &[u8]) -> Vec<u8> {
-        let mut out = Vec::new();
-        put_i32(&mut out, 16 + body.len() as i32);
-        put_i32(&mut out, xid);
-        put_i64(&mut out, 9);
-        put_i32(&mut out, err);
-        out.extend_from_slice(body);
-        out
-    }
+    use crate::wire::zk::tests::reply;
 
     #[test]
     fn a_multi_fails_with_the_code_of_the_failed_operation() {
@@ -205,8 +196,7 @@ mod tests {
 
     #[test]
     fn decodes_replies_notifications_and_counts() {
-        let mut zk =
-            ZkClient::new(&ClientSettings { value: vec![b'v'; 3], session_ms: 9000, access: Default::default() });
+        let mut zk = ZkClient::new(&ClientSettings::for_test());
         let (mut out, mut events) = (Vec::new(), Vec::new());
         zk.handshake(&mut out);
         let mut input = Vec::new();
@@ -219,7 +209,7 @@ mod tests {
         zk.encode(Request::Count("/a"), 8, &mut out);
         let mut stat = [0; 68];
         stat[NUM_CHILDREN_OFFSET + 3] = 5;
-        let input = [frame(XID_NOTIFICATION, 0, &[0; 8]), frame(7, -101, &[]), frame(8, 0, &stat)].concat();
+        let input = [reply(XID_NOTIFICATION, 0, &[0; 8]), reply(7, -101, &[]), reply(8, 0, &stat)].concat();
         zk.decode(&input, &mut out, &mut events).expect("valid");
         let expected = [
             Event::Ready,

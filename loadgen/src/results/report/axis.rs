@@ -27,21 +27,22 @@ pub struct Axis {
 impl Axis {
     pub fn fit(scale: Scale, values: impl Iterator<Item = f64>, start: f64, end: f64) -> Option<Axis> {
         let is_plottable = |value: &f64| value.is_finite() && (scale == Scale::Linear || *value > 0.0);
-        let (mut low, mut high) = (f64::MAX, f64::MIN);
-        values.filter(is_plottable).for_each(|value| (low, high) = (low.min(value), high.max(value)));
+        let (low, high) = values
+            .filter(is_plottable)
+            .fold((f64::MAX, f64::MIN), |(low, high), value| (low.min(value), high.max(value)));
         if low > high {
             return None;
         }
-        match scale {
+        let (low, high) = match scale {
             Scale::Linear => {
-                low = low.min(0.0);
-                high = if high > low { high + (high - low) * 0.05 } else { low + 1.0 };
+                let low = low.min(0.0);
+                (low, if high > low { high + (high - low) * 0.05 } else { low + 1.0 })
             }
             Scale::Log => {
-                low = 10f64.powf(low.log10().floor());
-                high = 10f64.powf((high * 0.999).log10().ceil()).max(low * 10.0);
+                let low = 10f64.powf(low.log10().floor());
+                (low, 10f64.powf((high * 0.999).log10().ceil()).max(low * 10.0))
             }
-        }
+        };
         Some(Axis { scale, low, high, start, end })
     }
 
@@ -74,15 +75,17 @@ impl Axis {
     pub fn draw_horizontal(&self, name: &str, ticks: &[(f64, String)], (top, bottom): (f64, f64), svg: &mut String) {
         let numbers: Vec<_> = self.ticks().into_iter().map(|tick| (tick, format_short(tick))).collect();
         let ticks = if ticks.is_empty() { &numbers[..] } else { ticks };
-        let mut free_from = f64::MIN;
+        let mut previous_label_end = f64::MIN;
         for (tick, text) in ticks.iter().filter(|(tick, _)| (self.low..=self.high * 1.002).contains(tick)) {
-            let (pos, half_width) = (self.position(*tick), text.chars().count() as f64 * CHAR_WIDTH / 2.0);
-            let _ =
-                writeln!(svg, "<line x1=\"{pos:.1}\" x2=\"{pos:.1}\" y1=\"{top}\" y2=\"{bottom}\" class=\"grid\"/>");
-            // A label that would touch the previous one is left out.
-            if pos - half_width >= free_from {
-                draw_label((pos, bottom + 16.0), "middle", text, svg);
-                free_from = pos + half_width + 2.0;
+            let (position, half_width) = (self.position(*tick), text.chars().count() as f64 * CHAR_WIDTH / 2.0);
+            let _ = writeln!(
+                svg,
+                "<line x1=\"{position:.1}\" x2=\"{position:.1}\" y1=\"{top}\" y2=\"{bottom}\" class=\"grid\"/>"
+            );
+            // Omit a label that would overlap the previous label.
+            if position - half_width >= previous_label_end {
+                draw_label((position, bottom + 16.0), "middle", text, svg);
+                previous_label_end = position + half_width + 2.0;
             }
         }
         draw_label(((self.start + self.end) / 2.0, bottom + 33.0), "middle", name, svg);
@@ -99,10 +102,12 @@ impl Axis {
     /// Draws a vertical axis at `left`, with grid lines to `right`, and its name above it.
     pub fn draw_vertical(&self, name: &str, (left, right): (f64, f64), svg: &mut String) {
         for tick in self.ticks() {
-            let pos = self.position(tick);
-            let _ =
-                writeln!(svg, "<line x1=\"{left}\" x2=\"{right}\" y1=\"{pos:.1}\" y2=\"{pos:.1}\" class=\"grid\"/>");
-            draw_label((left - 6.0, pos + 4.0), "end", &format_short(tick), svg);
+            let position = self.position(tick);
+            let _ = writeln!(
+                svg,
+                "<line x1=\"{left}\" x2=\"{right}\" y1=\"{position:.1}\" y2=\"{position:.1}\" class=\"grid\"/>"
+            );
+            draw_label((left - 6.0, position + 4.0), "end", &format_short(tick), svg);
         }
         draw_label((MARGIN, self.end - 14.0), "start", name, svg);
     }

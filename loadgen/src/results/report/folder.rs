@@ -15,8 +15,8 @@ use serde_json::Value;
 #[derive(Clone, Debug, Deserialize)]
 pub struct Series {
     pub title: String,
-    #[serde(default)]
-    pub about: String,
+    #[serde(default, rename = "about")]
+    pub description: String,
     #[serde(default)]
     pub date: String,
     pub command: String,
@@ -30,31 +30,38 @@ pub struct Series {
 #[derive(Clone, Debug, Deserialize)]
 pub struct Workload {
     pub name: String,
-    pub what: String,
+    #[serde(rename = "what")]
+    pub description: String,
     /// The name of the underlying workload in `loadgen list`, used to look up published results.
-    #[serde(default)]
-    pub of: String,
+    #[serde(default, rename = "of")]
+    pub base: String,
 }
 
 /// A performance target for one metric, or for its ratio between two systems.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Claim {
-    pub what: String,
+    #[serde(rename = "what")]
+    pub description: String,
     pub workload: String,
     /// The metric's field in `result.json`. A `/` separates the keys of nested objects.
-    pub figure: String,
+    #[serde(rename = "figure")]
+    pub metric: String,
     pub system: String,
-    /// The baseline system. If absent, the target applies to the metric's absolute value.
-    pub over: Option<String>,
-    /// The baseline system's workload, if it differs from `workload`.
-    pub over_workload: Option<String>,
-    pub over_figure: Option<String>,
-    pub least: Option<f64>,
-    pub most: Option<f64>,
-    /// An upper limit that applies to every round.
-    pub worst: Option<f64>,
-    /// A more ambitious target.
-    pub aim: Option<f64>,
+    /// If there is no baseline, the target applies to the metric's absolute value.
+    #[serde(rename = "over")]
+    pub baseline_system: Option<String>,
+    #[serde(rename = "over_workload")]
+    pub baseline_workload: Option<String>,
+    #[serde(rename = "over_figure")]
+    pub baseline_metric: Option<String>,
+    #[serde(rename = "least")]
+    pub min_median: Option<f64>,
+    #[serde(rename = "most")]
+    pub max_median: Option<f64>,
+    #[serde(rename = "worst")]
+    pub max_per_round: Option<f64>,
+    #[serde(rename = "aim")]
+    pub stretch_goal: Option<f64>,
 }
 
 #[derive(Clone, Debug)]
@@ -87,7 +94,7 @@ pub struct ResultsFolder {
     pub verdicts: Option<Value>,
     /// Error messages for the result files that could not be read.
     pub read_errors: Vec<String>,
-    unpacked: Option<Rc<UnpackedArchive>>,
+    unpacked_archive: Option<Rc<UnpackedArchive>>,
 }
 
 impl ResultsFolder {
@@ -108,23 +115,23 @@ impl ResultsFolder {
             cells: Vec::new(),
             verdicts: path.join(VERDICTS_FILE).exists().then(|| read_json(&path.join(VERDICTS_FILE))).transpose()?,
             read_errors: Vec::new(),
-            unpacked: UnpackedArchive::open(path)?.map(Rc::new),
+            unpacked_archive: UnpackedArchive::open(path)?.map(Rc::new),
             series,
         };
         let path = folder.file_path("");
         for workload in &folder.series.workloads {
             for system in &folder.series.systems {
-                let relative = format!("runs/{}/{system}", workload.name);
+                let relative_path = format!("runs/{}/{system}", workload.name);
                 let (workload, system) = (workload.name.clone(), system.clone());
                 let mut cell = Cell { workload, system, runs: Vec::new(), failed_rounds: Vec::new() };
-                for round in list_dir(&path.join(&relative)) {
-                    let file = format!("{relative}/{round}/result.json");
+                for round in list_dir(&path.join(&relative_path)) {
+                    let file = format!("{relative_path}/{round}/result.json");
                     match read_json(&path.join(&file)) {
                         Ok(result) => cell.runs.push(Run { path: file, round, result }),
                         Err(error) if path.join(&file).exists() => folder.read_errors.push(format!("{error:#}")),
                         // The run started but never finished. It counts as failed only if it left a `failed.txt`.
                         Err(_) => {
-                            let log = fs::read_to_string(path.join(&relative).join(&round).join("failed.txt"));
+                            let log = fs::read_to_string(path.join(&relative_path).join(&round).join("failed.txt"));
                             let last_line = log.ok().and_then(|log| Some(log.trim().lines().last()?.to_string()));
                             cell.failed_rounds.extend(last_line.map(|last_line| (round, last_line)));
                         }
@@ -137,8 +144,8 @@ impl ResultsFolder {
     }
 
     /// Resolves a path below `runs`, using the unpacked archive if necessary.
-    pub fn file_path(&self, relative: &str) -> PathBuf {
-        self.unpacked.as_ref().map_or(&self.path, |unpacked| &unpacked.0).join(relative)
+    pub fn file_path(&self, relative_path: &str) -> PathBuf {
+        self.unpacked_archive.as_ref().map_or(&self.path, |unpacked_archive| &unpacked_archive.0).join(relative_path)
     }
 
     /// Reads a run's percentile distribution (its spectrum). A point (x, y) means that one in x samples took at least y
@@ -199,13 +206,14 @@ impl UnpackedArchive {
         }
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let index = COUNT.fetch_add(1, Ordering::Relaxed);
-        let unpacked =
+        let unpacked_archive =
             UnpackedArchive(std::env::temp_dir().join(format!("loadgen-report-{}-{index}", std::process::id())));
-        fs::create_dir_all(&unpacked.0).with_context(|| format!("cannot create {}", unpacked.0.display()))?;
-        let tar = Command::new("tar").arg("-xzf").arg(&archive).arg("-C").arg(&unpacked.0).status();
+        fs::create_dir_all(&unpacked_archive.0)
+            .with_context(|| format!("cannot create {}", unpacked_archive.0.display()))?;
+        let tar = Command::new("tar").arg("-xzf").arg(&archive).arg("-C").arg(&unpacked_archive.0).status();
         let status = tar.with_context(|| format!("cannot run `tar` to unpack {}", archive.display()))?;
         ensure!(status.success(), "tar cannot unpack {} ({status})", archive.display());
-        Ok(Some(unpacked))
+        Ok(Some(unpacked_archive))
     }
 }
 
@@ -215,7 +223,7 @@ impl Drop for UnpackedArchive {
     }
 }
 
-/// The sorted names in a directory.
+/// Returns the sorted names of the entries in a directory.
 pub fn list_dir(dir: &Path) -> Vec<String> {
     let Ok(entries) = fs::read_dir(dir) else { return Vec::new() };
     let mut names: Vec<String> =

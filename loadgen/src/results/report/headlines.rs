@@ -14,7 +14,7 @@ use super::tables::{describe_hardware, format_number};
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Headlines {
-    /// Sentences for the top of `results/README.md`, below the charts.
+    /// The sentences that follow the charts at the top of `results/README.md`.
     pub notes: Vec<String>,
     rows: Vec<Row>,
 }
@@ -23,13 +23,14 @@ pub struct Headlines {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Row {
-    what: String,
+    #[serde(rename = "what")]
+    description: String,
     folder: String,
     workload: String,
     /// The metric's field in `result.json`.
     metric: String,
     unit: String,
-    /// Converts the metric to `unit`.
+    /// Dividing the metric by this number converts it to `unit`.
     divisor: Option<f64>,
     rival: String,
 }
@@ -53,9 +54,9 @@ impl Headlines {
             let folder = folders.iter().find(|folder| folder.path.ends_with(&row.folder));
             let folder =
                 folder.with_context(|| format!("headlines.json names {}, which does not exist", row.folder))?;
-            let (ours, theirs) = (row.median(folder, 0)?, row.median(folder, 1)?);
+            let (quorate_median, rival_median) = (row.median(folder, 0)?, row.median(folder, 1)?);
             let link = format!("results/{}/README.md#{}", row.folder, row.workload);
-            writeln!(text, "| [{}]({link}) | {ours} | {theirs} | {} |", row.what, row.rival)?;
+            writeln!(text, "| [{}]({link}) | {quorate_median} | {rival_median} | {} |", row.description, row.rival)?;
             machines.insert(describe_hardware(&folder.env));
         }
         for machine in machines {
@@ -71,10 +72,8 @@ impl Row {
         let cell = folder.series.systems.get(system).and_then(|system| folder.cell(&self.workload, system));
         let summary = cell.and_then(|cell| Summary::from_values(&cell.metric_values(&self.metric)));
         let summary = summary.with_context(|| {
-            format!(
-                "{} has no `{}` of `{}` for two systems; correct headlines.json",
-                self.folder, self.metric, self.workload
-            )
+            let Row { folder, metric, workload, .. } = self;
+            format!("{folder} has no `{metric}` of `{workload}` for two systems; correct headlines.json")
         })?;
         Ok(format!("{} {}", format_number(summary.median / self.divisor.unwrap_or(1.0)), self.unit))
     }

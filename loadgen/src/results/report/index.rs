@@ -16,14 +16,11 @@ const FIGURES_BEGIN: &str = "<!-- figures: made by `loadgen report --claims resu
 const FIGURES_END: &str = "<!-- end of figures -->";
 
 pub fn generate(dir: &Path) -> Result<ReportFiles> {
-    let mut folders: Vec<ResultsFolder> = Vec::new();
     let entries = fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))?;
     let mut paths: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
     paths.sort();
     let (series, rest): (Vec<_>, Vec<_>) = paths.into_iter().partition(|path| path.join("series.json").exists());
-    for path in series {
-        folders.push(ResultsFolder::read(&path)?);
-    }
+    let folders = series.iter().map(|path| ResultsFolder::read(path)).collect::<Result<Vec<_>>>()?;
     let headlines = Headlines::read(dir)?;
     let (mut files, mut top) = (Vec::new(), String::new());
     for (file, title, svg) in site::readme_charts(&folders) {
@@ -46,10 +43,6 @@ pub fn generate(dir: &Path) -> Result<ReportFiles> {
     Ok(ReportFiles::from_texts(files, read_errors))
 }
 
-fn folder_name(folder: &ResultsFolder) -> String {
-    folder.path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
-}
-
 /// Describes the commit and the machine on which a folder was measured.
 fn provenance(folder: &ResultsFolder) -> String {
     let commit = folder.versions["commit"].as_str().unwrap_or("not recorded");
@@ -66,7 +59,7 @@ fn overview(top: &str, folders: &[ResultsFolder]) -> String {
         text.push_str("\nNothing is published yet.\n");
     }
     for folder in folders {
-        let name = folder_name(folder);
+        let name = site::folder_name(&folder.path);
         let _ = writeln!(text, "\n## [{}]({name}/README.md)\n", folder.series.title);
         let runs: usize = folder.cells.iter().map(|cell| cell.runs.len()).sum();
         let (command, date) = (&folder.series.command, &folder.series.date);

@@ -37,7 +37,7 @@ pub struct Chart {
     pub ticks: Vec<(f64, String)>,
 }
 
-/// SVG elements, and the height that they take.
+/// A list of SVG elements and their total height.
 pub struct Drawing {
     pub body: String,
     pub height: f64,
@@ -63,13 +63,14 @@ impl Chart {
         Some(Drawing { body, height })
     }
 
-    /// Draws the legend below `top`, and returns where it ends.
+    /// Draws the legend below `top`, and returns the y coordinate of its bottom edge.
     fn legend(&self, width: f64, mut top: f64, svg: &mut String) -> f64 {
         let mut left = MARGIN;
         for line in self.lines.iter().filter(|line| line.line_style != LineStyle::Faint) {
             let length = 36.0 + line.name.chars().count() as f64 * CHAR_WIDTH;
             if left > MARGIN && left + length > width {
-                (left, top) = (MARGIN, top + LEGEND_ROW);
+                left = MARGIN;
+                top += LEGEND_ROW;
             }
             line.stroke(&[(left, top + 6.0), (left + 20.0, top + 6.0)], svg);
             if line.line_style == LineStyle::Points {

@@ -33,7 +33,7 @@ struct Section {
 impl Section {
     fn from_folder(folder: &ResultsFolder) -> Section {
         let name = folder_name(&folder.path);
-        let (title, description) = (folder.series.title.clone(), folder.series.about.clone());
+        let (title, description) = (folder.series.title.clone(), folder.series.description.clone());
         Section { figures: runs::figures(folder, &name), name, path: folder.path.clone(), title, description }
     }
 
@@ -46,7 +46,7 @@ impl Section {
     }
 }
 
-fn folder_name(path: &Path) -> String {
+pub fn folder_name(path: &Path) -> String {
     let path = path::absolute(path).unwrap_or_else(|_| path.into());
     path.file_name().map_or("results".into(), |name| name.to_string_lossy().into_owned())
 }
@@ -59,7 +59,7 @@ fn featured_figure(sections: &[Section], topic: Topic) -> Option<(&Section, &Fig
     candidates().find(|(_, figure)| figure.is_representative).or_else(|| candidates().next())
 }
 
-/// The charts of `results/README.md`: file name, title and SVG.
+/// Returns the file name, title and SVG of each chart in `results/README.md`.
 pub fn readme_charts(folders: &[ResultsFolder]) -> Vec<(String, String, String)> {
     let sections: Vec<Section> = folders.iter().map(Section::from_folder).collect();
     let chart = |topic: Topic| {
@@ -73,11 +73,8 @@ pub fn readme_charts(folders: &[ResultsFolder]) -> Vec<(String, String, String)>
 pub fn generate(dir: &Path, out: &Path) -> Result<ReportFiles> {
     let absolute = |path: &Path| path::absolute(path).with_context(|| path.display().to_string());
     if absolute(out)?.starts_with(absolute(dir)?) {
-        bail!(
-            "--site {} would write into the results in {}; name another folder for the site",
-            out.display(),
-            dir.display()
-        );
+        let (out, dir) = (out.display(), dir.display());
+        bail!("--site {out} would write into the results in {dir}; name another folder for the site");
     }
     let mut paths = vec![dir.to_path_buf()];
     paths.extend(folder::list_dir(dir).iter().map(|name| dir.join(name)));

@@ -1,5 +1,6 @@
 //! Writes a folder's README.md: the claims with their outcome, then a table for each workload.
 
+use std::collections::HashSet;
 use std::fmt::Write;
 
 use serde_json::Value;
@@ -48,7 +49,7 @@ const COLUMNS: [(&str, &str, f64); 34] = [
 pub fn readme(folder: &ResultsFolder) -> String {
     let series = &folder.series;
     let mut text = format!("# {}\n\n", series.title);
-    for paragraph in [series.about.as_str(), &describe_machine(&folder.env), &format_versions(&folder.versions)] {
+    for paragraph in [series.description.as_str(), &describe_machine(&folder.env), &format_versions(&folder.versions)] {
         if !paragraph.is_empty() {
             let _ = writeln!(text, "{paragraph}\n");
         }
@@ -62,18 +63,14 @@ pub fn readme(folder: &ResultsFolder) -> String {
         series.date,
     );
     if !series.claims.is_empty() {
-        text.push_str("## Wanted and measured\n\n");
-        text.push_str(&claims_table(folder));
-        text.push('\n');
+        let _ = writeln!(text, "## Wanted and measured\n\n{}", claims_table(folder));
     }
     if let Some(comparison) = &folder.verdicts {
-        text.push_str("## A over B\n\n");
-        text.push_str(&verdicts_table(comparison));
-        text.push('\n');
+        let _ = writeln!(text, "## A over B\n\n{}", verdicts_table(comparison));
     }
     text.push_str("## Rows\n\n");
     text.push_str(LEGEND);
-    if folder.cells.iter().any(|cell| cell_flags(cell).contains(FLAG_BEHIND)) {
+    if folder.cells.iter().any(|cell| cell_flags(cell).contains(FLAG_RATE_SHORTFALL)) {
         text.push_str(
             "Mark `b`: an open loop whose servers did less than it asked for; latencies are of a queue that grows.\n",
         );
@@ -81,33 +78,32 @@ pub fn readme(folder: &ResultsFolder) -> String {
     if folder.cells.iter().any(|cell| cell.rounds().any(|run| run.result["stolen_percent"].is_number())) {
         text.push_str(STEAL_NOTE);
     }
-    let mut unmeasured = Vec::new();
+    let mut unmeasured_workloads = Vec::new();
     for workload in &series.workloads {
         let cells: Vec<&Cell> = cells_with_runs(folder, &workload.name).collect();
         if cells.is_empty() {
-            unmeasured.push(workload.name.as_str());
+            unmeasured_workloads.push(workload.name.as_str());
             continue;
         }
-        let _ = writeln!(text, "\n### {}\n\n{}.", workload.name, workload.what);
-        if let Some(entry) = workload::find_published(&workload.of) {
-            let _ = writeln!(text, "Published: {} ({}).", entry.published, entry.source);
+        let _ = writeln!(text, "\n### {}\n\n{}.", workload.name, workload.description);
+        if let Ok(workload::Workload { published: Some(results), source, .. }) = workload::find(&workload.base) {
+            let _ = writeln!(text, "Published: {results} ({source}).");
         }
-        text.push('\n');
-        text.push_str(&format_table(&cells));
+        let _ = write!(text, "\n{}", format_table(&cells));
         for cell in cells {
             for (round, last_line) in &cell.failed_rounds {
                 let _ = writeln!(text, "\n{}, round {round}: failed, `{}`.", cell.system, last_line.replace('`', "'"));
             }
         }
     }
-    if !unmeasured.is_empty() {
-        let _ = writeln!(text, "\nNot measured in this folder: {}.", unmeasured.join(", "));
+    if !unmeasured_workloads.is_empty() {
+        let _ = writeln!(text, "\nNot measured in this folder: {}.", unmeasured_workloads.join(", "));
     }
     if !folder.read_errors.is_empty() {
         text.push_str("\n## Files that could not be read\n\n");
-        folder.read_errors.iter().for_each(|error| {
+        for error in &folder.read_errors {
             let _ = writeln!(text, "- {}", error.replace(&format!("{}/", folder.path.display()), ""));
-        });
+        }
     }
     text
 }
@@ -126,7 +122,7 @@ failed its check. A/A: two runs of one system, one right behind the other, and t
 const STEAL_NOTE: &str = "CPU stolen: the share of this machine's CPU time that its host withheld while programs had work to do. Nothing \
 runs in such a moment, neither servers nor client, so in a row with more than a few percent the tails are the host's.\n";
 
-const FLAG_BEHIND: char = 'b';
+const FLAG_RATE_SHORTFALL: char = 'b';
 
 /// Returns the one-character warning flags that apply to any round of a cell.
 pub fn cell_flags(cell: &Cell) -> String {
@@ -139,46 +135,29 @@ pub fn cell_flags(cell: &Cell) -> String {
     let is_client_bound = ceiling.is_some_and(|ceiling| {
         cell.metric_values("ops_per_s").iter().any(|ops| *ops > ceiling * crate::load::ceiling::CLIENT_BOUND_FRACTION)
     });
-    let mut flags = String::new();
-    for (flag, is_set) in [
+    let conditions = [
         ('c', is_client_bound),
         ('!', any_round(&has_entries("invalid"))),
         ('p', any_round(&has_entries("partial"))),
-        (FLAG_BEHIND, any_round(&has_entries("behind"))),
+        (FLAG_RATE_SHORTFALL, any_round(&has_entries("behind"))),
         ('x', any_round(&|result| result["check"]["passed"] == false)),
-    ] {
-        if is_set {
-            flags.push(flag);
-        }
-    }
-    flags
+    ];
+    conditions.into_iter().filter_map(|(flag, is_set)| is_set.then_some(flag)).collect()
 }
 
 fn format_table(cells: &[&Cell]) -> String {
-    let columns: Vec<_> = COLUMNS
-        .iter()
-        .filter(|(field, ..)| {
-            let is_shown = |value: &f64| *value > 0.0 || *field != "errors";
-            cells.iter().any(|cell| cell.metric_values(field).iter().any(is_shown))
-        })
-        .collect();
-    let mut text = "| system | marks | rounds x s |".to_string();
-    columns.iter().for_each(|(_, heading, _)| {
-        let _ = write!(text, " {heading} |");
-    });
-    text.push_str("\n|---|---|---|");
-    columns.iter().for_each(|_| text.push_str("---:|"));
-    text.push('\n');
+    let is_shown = |field: &str| {
+        let mut values = cells.iter().flat_map(|cell| cell.metric_values(field));
+        values.any(|value| value > 0.0 || field != "errors")
+    };
+    let columns: Vec<_> = COLUMNS.iter().filter(|(field, ..)| is_shown(field)).collect();
+    let headings: String = columns.iter().map(|(_, heading, _)| format!(" {heading} |")).collect();
+    let mut text =
+        format!("| system | marks | rounds x s |{headings}\n|---|---|---|{}\n", "---:|".repeat(columns.len()));
     for cell in cells {
         let secs = cell.runs.first().and_then(|run| run.metric("plan/secs").or(run.metric("secs")));
-        let _ = write!(
-            text,
-            "| {} | {} | {} x {} |",
-            cell.system,
-            cell_flags(cell),
-            cell.rounds().count(),
-            secs.map_or("-".into(), format_number)
-        );
+        let (rounds, secs) = (cell.rounds().count(), secs.map_or("-".into(), format_number));
+        let _ = write!(text, "| {} | {} | {rounds} x {secs} |", cell.system, cell_flags(cell));
         for (field, _, divisor) in &columns {
             let values: Vec<f64> = cell.metric_values(field).iter().map(|value| value / divisor).collect();
             let _ = write!(text, " {} |", Summary::from_values(&values).map_or("-".into(), format_summary));
@@ -197,19 +176,10 @@ fn verdicts_table(comparison: &Value) -> String {
         |---|---:|---:|---:|---:|---:|---|\n"
         .to_string();
     for row in comparison["figures"].as_array().into_iter().flatten() {
-        let cell = |field: &str| row[field].as_f64().map_or("-".into(), format_number);
-        let _ = writeln!(
-            text,
-            "| {} | {} | {} | {} | {} to {} | {} | {} |",
-            row["figure"].as_str().unwrap_or_default(),
-            cell("a"),
-            cell("b"),
-            cell("ratio"),
-            cell("low"),
-            cell("high"),
-            cell("noise"),
-            row["verdict"].as_str().unwrap_or_default()
-        );
+        let [a, b, ratio, low, high, noise] = ["a", "b", "ratio", "low", "high", "noise"]
+            .map(|field| row[field].as_f64().map_or("-".into(), format_number));
+        let [metric, verdict] = ["figure", "verdict"].map(|field| row[field].as_str().unwrap_or_default());
+        let _ = writeln!(text, "| {metric} | {a} | {b} | {ratio} | {low} to {high} | {noise} | {verdict} |");
     }
     if let Some(error) = comparison["partial"].as_str() {
         let _ = writeln!(text, "\nPartial: {error}.");
@@ -228,45 +198,40 @@ fn format_noise(cell: &Cell) -> Option<String> {
 }
 
 /// The measured value of a claim, and whether it meets the target.
-pub struct ClaimOutcome {
-    pub ratio: Option<Summary>,
-    pub is_met: Option<bool>,
-    pub flags: String,
+struct ClaimOutcome {
+    ratio: Option<Summary>,
+    is_met: Option<bool>,
+    flags: String,
 }
 
-pub fn evaluate_claim(folder: &ResultsFolder, claim: &Claim) -> ClaimOutcome {
+fn evaluate_claim(folder: &ResultsFolder, claim: &Claim) -> ClaimOutcome {
     let cell = folder.cell(&claim.workload, &claim.system);
-    let other_workload = claim.over_workload.as_ref().unwrap_or(&claim.workload);
-    let other = claim.over.as_ref().and_then(|system| folder.cell(other_workload, system));
-    let other_metric = claim.over_figure.as_ref().unwrap_or(&claim.figure);
-    let values: Vec<f64> = match (&claim.over, cell, other) {
-        (None, Some(cell), _) => cell.metric_values(&claim.figure),
+    let baseline_workload = claim.baseline_workload.as_ref().unwrap_or(&claim.workload);
+    let baseline = claim.baseline_system.as_ref().and_then(|system| folder.cell(baseline_workload, system));
+    let baseline_metric = claim.baseline_metric.as_ref().unwrap_or(&claim.metric);
+    let values: Vec<f64> = match (&claim.baseline_system, cell, baseline) {
+        (None, Some(cell), _) => cell.metric_values(&claim.metric),
         // Pair the runs by round, because runs of the same round were measured back to back.
-        (Some(_), Some(cell), Some(other)) => cell
+        (Some(_), Some(cell), Some(baseline)) => cell
             .rounds()
             .filter_map(|run| {
-                let pair = other.rounds().find(|other| other.round == run.round)?;
-                let denominator = pair.metric(other_metric).filter(|value| *value > 0.0)?;
-                Some(run.metric(&claim.figure)? / denominator)
+                let baseline_run = baseline.rounds().find(|other| other.round == run.round)?;
+                let denominator = baseline_run.metric(baseline_metric).filter(|value| *value > 0.0)?;
+                Some(run.metric(&claim.metric)? / denominator)
             })
             .collect(),
         _ => Vec::new(),
     };
     let ratio = Summary::from_values(&values);
-    let has_target = claim.least.is_some() || claim.most.is_some() || claim.worst.is_some();
+    let has_target = claim.min_median.is_some() || claim.max_median.is_some() || claim.max_per_round.is_some();
     let is_met = ratio.filter(|_| has_target).map(|ratio| {
-        claim.least.is_none_or(|min| ratio.median >= min)
-            && claim.most.is_none_or(|max| ratio.median <= max)
-            && claim.worst.is_none_or(|worst| ratio.max <= worst)
+        claim.min_median.is_none_or(|min| ratio.median >= min)
+            && claim.max_median.is_none_or(|max| ratio.median <= max)
+            && claim.max_per_round.is_none_or(|max| ratio.max <= max)
     });
-    let mut flags: String = [cell, other].into_iter().flatten().map(self::cell_flags).collect();
-    let mut seen = Vec::new();
-    flags.retain(|flag| {
-        !seen.contains(&flag) && {
-            seen.push(flag);
-            true
-        }
-    });
+    let mut flags: String = [cell, baseline].into_iter().flatten().map(cell_flags).collect();
+    let mut seen_flags = HashSet::new();
+    flags.retain(|flag| seen_flags.insert(flag));
     ClaimOutcome { ratio, is_met, flags }
 }
 
@@ -274,39 +239,23 @@ pub fn evaluate_claim(folder: &ResultsFolder, claim: &Claim) -> ClaimOutcome {
 pub fn claims_table(folder: &ResultsFolder) -> String {
     let mut text = "| what | wanted | measured (least to greatest) | | marks |\n|---|---|---|---|---|\n".to_string();
     for claim in folder.series.claims.iter().filter(|claim| cells_with_runs(folder, &claim.workload).next().is_some()) {
-        let outcome = evaluate_claim(folder, claim);
-        let _ = writeln!(
-            text,
-            "| {} | {} | {} | {} | {} |",
-            claim.what,
-            format_target(claim),
-            outcome.ratio.map_or("not measured".into(), format_ratio),
-            match outcome.is_met {
-                None => "-",
-                Some(true) => "reached",
-                Some(false) => "**missed**",
-            },
-            outcome.flags
-        );
+        let ClaimOutcome { ratio, is_met, flags } = evaluate_claim(folder, claim);
+        let (target, ratio) = (format_target(claim), ratio.map_or("not measured".into(), format_ratio));
+        let verdict = is_met.map_or("-", |is_met| if is_met { "reached" } else { "**missed**" });
+        let _ = writeln!(text, "| {} | {target} | {ratio} | {verdict} | {flags} |", claim.description);
     }
     text
 }
 
-pub fn format_target(claim: &Claim) -> String {
-    let mut parts = Vec::new();
-    if let Some(min) = claim.least {
-        parts.push(format!(">= {}", format_number(min)));
-    }
-    if let Some(max) = claim.most {
-        parts.push(format!("<= {}", format_number(max)));
-    }
-    if let Some(worst) = claim.worst {
-        parts.push(format!("worst <= {}", format_number(worst)));
-    }
-    if let Some(aim) = claim.aim {
-        parts.push(format!("aim {}", format_number(aim)));
-    }
-    parts.join(", ")
+fn format_target(claim: &Claim) -> String {
+    let bounds = [
+        (">=", claim.min_median),
+        ("<=", claim.max_median),
+        ("worst <=", claim.max_per_round),
+        ("aim", claim.stretch_goal),
+    ];
+    let parts = bounds.into_iter().filter_map(|(label, bound)| Some(format!("{label} {}", format_number(bound?))));
+    parts.collect::<Vec<_>>().join(", ")
 }
 
 fn format_ratio(summary: Summary) -> String {
@@ -335,23 +284,19 @@ pub fn format_number(value: f64) -> String {
         }
         return text;
     }
-    let decimals = if magnitude >= 100.0 || value.fract() == 0.0 {
-        0
-    } else if magnitude >= 10.0 {
-        1
-    } else if magnitude >= 1.0 {
-        2
-    } else {
-        3
+    let decimals = match magnitude {
+        _ if value.fract() == 0.0 => 0,
+        100.0.. => 0,
+        10.0.. => 1,
+        1.0.. => 2,
+        _ => 3,
     };
     format!("{value:.decimals$}")
 }
 
 fn describe_machine(env: &Value) -> String {
-    format!(
-        "One machine for servers and clients: {}. Absolute figures are not those of a cluster.",
-        describe_hardware(env)
-    )
+    let hardware = describe_hardware(env);
+    format!("One machine for servers and clients: {hardware}. Absolute figures are not those of a cluster.")
 }
 
 /// Describes the machine of an `env.json`.
@@ -412,20 +357,14 @@ mod tests {
         write(path, "versions.json", &json!({ "quorate": "0.1" }));
         let claim = json!({ "what": "throughput", "workload": "w", "figure": "ops_per_s", "system": "a",
             "over": "b", "least": 12 });
-        write(
-            path,
-            "series.json",
-            &json!({ "title": "T", "command": "c", "systems": ["a", "b"],
-                "workloads": [{ "name": "w", "what": "writes", "of": "etcd-put-1" }], "claims": [claim] }),
-        );
+        let workload = json!({ "name": "w", "what": "writes", "of": "etcd-put-1" });
+        let series =
+            json!({ "title": "T", "command": "c", "systems": ["a", "b"], "workloads": [workload], "claims": [claim] });
+        write(path, "series.json", &series);
         for (round, a, b) in [("1", 1000, 100), ("2", 1300, 100), ("3", 1200, 80)] {
-            let ceiling = json!({ "ops_per_s": 2500 });
-            let ceiling = if round == "1" { ceiling } else { Value::Null };
-            write(
-                path,
-                &format!("runs/w/a/{round}/result.json"),
-                &json!({ "ops_per_s": a, "ceiling": ceiling, "invalid": [], "plan": { "secs": 5 } }),
-            );
+            let ceiling = if round == "1" { json!({ "ops_per_s": 2500 }) } else { Value::Null };
+            let result = json!({ "ops_per_s": a, "ceiling": ceiling, "invalid": [], "plan": { "secs": 5 } });
+            write(path, &format!("runs/w/a/{round}/result.json"), &result);
             let lagging_result = json!({ "ops_per_s": b, "behind": ["80 of 100"] });
             write(path, &format!("runs/w/b/{round}/result.json"), &lagging_result);
         }
@@ -447,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn a_corrupt_file_is_named_and_the_rest_counts() {
+    fn a_corrupt_result_is_reported_and_skipped() {
         let (dir, _) = folder();
         fs::write(dir.path().join("runs/w/a/2/result.json"), "{\"ops_per_s\": 1").expect("written");
         let folder = ResultsFolder::read(dir.path()).expect("the rest");
@@ -457,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_that_failed_is_named() {
+    fn a_failed_round_is_reported() {
         let (dir, _) = folder();
         let path = dir.path().join("runs/w/b/4");
         fs::create_dir_all(&path).expect("a folder");

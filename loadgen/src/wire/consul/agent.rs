@@ -6,7 +6,7 @@ use std::io::Write;
 use quorate_wire::response::{Response, take_response};
 
 use crate::wire::DecodeError;
-use crate::wire::access::SecurityConfig;
+use crate::wire::security::SecurityConfig;
 
 const BODY_MAX: usize = 16 << 20;
 
@@ -14,25 +14,25 @@ const BODY_MAX: usize = 16 << 20;
 pub struct AgentConnection<T> {
     /// The HTTP version and the headers that follow each request's method and target.
     common_headers: Vec<u8>,
-    pending: VecDeque<T>,
+    pending_requests: VecDeque<T>,
     /// Whether the handshake has confirmed that the server is a Consul agent.
-    pub ready: bool,
+    pub is_ready: bool,
 }
 
-pub fn token_header(access: &SecurityConfig) -> String {
-    access.token.as_ref().map(|token| format!("X-Consul-Token: {token}\r\n")).unwrap_or_default()
+pub fn token_header(security: &SecurityConfig) -> String {
+    security.token.as_ref().map(|token| format!("X-Consul-Token: {token}\r\n")).unwrap_or_default()
 }
 
 impl<T> AgentConnection<T> {
-    pub fn new(access: &SecurityConfig) -> AgentConnection<T> {
-        let common_headers = format!(" HTTP/1.1\r\nHost: loadgen\r\n{}", token_header(access)).into_bytes();
-        AgentConnection { common_headers, pending: VecDeque::new(), ready: false }
+    pub fn new(security: &SecurityConfig) -> AgentConnection<T> {
+        let common_headers = format!(" HTTP/1.1\r\nHost: loadgen\r\n{}", token_header(security)).into_bytes();
+        AgentConnection { common_headers, pending_requests: VecDeque::new(), is_ready: false }
     }
 
     /// Sends a Consul-specific request to identify the server, because HTTP has no handshake.
     pub fn handshake(&mut self, out: &mut Vec<u8>) {
-        self.pending.clear();
-        self.ready = false;
+        self.pending_requests.clear();
+        self.is_ready = false;
         out.extend_from_slice(b"GET /v1/status/leader");
         out.extend_from_slice(&self.common_headers);
         out.extend_from_slice(b"\r\n");
@@ -45,15 +45,15 @@ impl<T> AgentConnection<T> {
             let _ = write!(out, "Content-Length: {length}\r\n");
         }
         out.extend_from_slice(b"\r\n");
-        self.pending.push_back(context);
+        self.pending_requests.push_back(context);
     }
 
     /// Takes the next complete response from `input` and returns it with its request's context.
     pub fn next_response<'a>(&mut self, input: &mut &'a [u8]) -> Result<Option<(T, Response<'a>)>, DecodeError> {
         while let Some(response) = take_response(input, BODY_MAX)? {
-            if self.ready {
+            if self.is_ready {
                 let unexpected_reply = || DecodeError("an unexpected response".into());
-                return Ok(Some((self.pending.pop_front().ok_or_else(unexpected_reply)?, response)));
+                return Ok(Some((self.pending_requests.pop_front().ok_or_else(unexpected_reply)?, response)));
             }
             if response.status != 200 {
                 let status = response.status;
@@ -61,7 +61,7 @@ impl<T> AgentConnection<T> {
                     "/v1/status/leader returned status {status}: this is not a Consul agent"
                 )));
             }
-            self.ready = true;
+            self.is_ready = true;
         }
         Ok(None)
     }

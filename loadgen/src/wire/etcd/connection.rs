@@ -7,7 +7,6 @@ use std::collections::VecDeque;
 use quorate_wire::etcd::{AuthenticateRequest, AuthenticateResponse};
 
 use crate::types::Protocol;
-use crate::wire::access::SecurityConfig;
 use crate::wire::grpc::grpc_status;
 use crate::wire::headers::{HeaderEncoder, HeaderField};
 use crate::wire::http2::{
@@ -15,26 +14,27 @@ use crate::wire::http2::{
     setting,
 };
 use crate::wire::protobuf::{Message, Value, fields};
+use crate::wire::security::SecurityConfig;
 use crate::wire::{DecodeError, codes};
 
 /// The number of received bytes after which the client sends a WINDOW_UPDATE.
 const WINDOW_REFILL_BYTES: u32 = 1 << 29;
 
 pub struct GrpcConnection {
-    access: SecurityConfig,
+    security: SecurityConfig,
     /// The length of the longest request, which must fit into the server's stream window.
     max_message_len: usize,
     header_encoder: HeaderEncoder,
     /// The stream id for the next call.
     pub next_stream_id: u32,
-    pub ready: bool,
+    pub is_ready: bool,
     /// The stream id and the partial response of the pending Authenticate call.
     auth_call: Option<(u32, Vec<u8>)>,
     /// The bytes remaining in the connection's flow-control window.
     send_window: i64,
     received_bytes: u32,
     /// The messages blocked by flow control, each as its encoded frames and the window bytes that it needs.
-    blocked: VecDeque<(Vec<u8>, usize)>,
+    blocked_messages: VecDeque<(Vec<u8>, usize)>,
     message: Vec<u8>,
     /// The encoded trailers of the first successful call. Identical trailers need not be parsed again.
     success_trailers: Vec<u8>,
@@ -52,25 +52,25 @@ pub enum StreamEvent<'a> {
 }
 
 impl GrpcConnection {
-    pub fn new(access: &SecurityConfig, max_message_len: usize) -> GrpcConnection {
+    pub fn new(security: &SecurityConfig, max_message_len: usize) -> GrpcConnection {
         GrpcConnection {
-            access: access.clone(),
+            security: security.clone(),
             max_message_len,
-            header_encoder: HeaderEncoder::new(access.tls.is_some()),
+            header_encoder: HeaderEncoder::new(security.tls.is_some()),
             next_stream_id: 1,
-            ready: false,
+            is_ready: false,
             auth_call: None,
             send_window: i64::from(INITIAL_WINDOW),
             received_bytes: 0,
-            blocked: VecDeque::new(),
+            blocked_messages: VecDeque::new(),
             message: Vec::new(),
             success_trailers: Vec::new(),
         }
     }
 
-    /// Starts a new connection.
+    /// Resets the state and writes the HTTP/2 preface and settings of a new connection.
     pub fn handshake(&mut self, out: &mut Vec<u8>) {
-        *self = GrpcConnection::new(&self.access, self.max_message_len);
+        *self = GrpcConnection::new(&self.security, self.max_message_len);
         out.extend_from_slice(PREFACE);
         let settings =
             [(setting::HEADER_TABLE_SIZE, 0), (setting::ENABLE_PUSH, 0), (setting::INITIAL_WINDOW_SIZE, WINDOW_MAX)];
@@ -99,9 +99,9 @@ impl GrpcConnection {
         self.message.extend_from_slice(message);
         let flow_bytes = self.message.len();
         // HPACK blocks must reach the server in encoding order, so a blocked message also blocks all later ones.
-        let must_wait = !self.blocked.is_empty() || self.send_window < flow_bytes as i64;
-        let mut deferred = Vec::new();
-        let out = if must_wait { &mut deferred } else { out };
+        let must_wait = !self.blocked_messages.is_empty() || self.send_window < flow_bytes as i64;
+        let mut deferred_frames = Vec::new();
+        let out = if must_wait { &mut deferred_frames } else { out };
         if opens_stream {
             let block = self.header_encoder.block();
             put_frame_header(out, block.len(), frame::HEADERS, frame::END_HEADERS, stream);
@@ -114,7 +114,7 @@ impl GrpcConnection {
             out.extend_from_slice(chunk);
         }
         if must_wait {
-            self.blocked.push_back((deferred, flow_bytes));
+            self.blocked_messages.push_back((deferred_frames, flow_bytes));
         } else {
             self.send_window -= flow_bytes as i64;
         }
@@ -168,29 +168,25 @@ impl GrpcConnection {
                     None => return Ok(Some(StreamEvent::Ended(frame.stream, code))),
                 }
             }
-            frame::RST_STREAM => {
-                return Ok(Some(StreamEvent::Reset(frame.stream, frame.read_u32(0)? as i32)));
-            }
+            frame::RST_STREAM => return Ok(Some(StreamEvent::Reset(frame.stream, frame.read_u32(0)? as i32))),
             frame::SETTINGS if frame.flags & frame::ACK == 0 => self.on_settings(frame, out)?,
             frame::PING if frame.flags & frame::ACK == 0 => {
                 put_frame_header(out, frame.body.len(), frame::PING, frame::ACK, 0);
                 out.extend_from_slice(frame.body);
             }
             frame::GOAWAY => {
-                let text = String::from_utf8_lossy(frame.body.get(8..).unwrap_or_default()).into_owned();
-                return Err(DecodeError(format!(
-                    "the server closed the connection with code {} {text}",
-                    frame.read_u32(4)?
-                )));
+                let (code, text) =
+                    (frame.read_u32(4)?, String::from_utf8_lossy(frame.body.get(8..).unwrap_or_default()));
+                return Err(DecodeError(format!("the server closed the connection with code {code} {text}")));
             }
             frame::WINDOW_UPDATE if frame.stream == 0 => {
                 self.send_window += i64::from(frame.read_u32(0)?);
-                while let Some((frames, flow_bytes)) = self.blocked.front()
+                while let Some((frames, flow_bytes)) = self.blocked_messages.front()
                     && self.send_window >= *flow_bytes as i64
                 {
                     self.send_window -= *flow_bytes as i64;
                     out.extend_from_slice(frames);
-                    self.blocked.pop_front();
+                    self.blocked_messages.pop_front();
                 }
             }
             frame::CONTINUATION => return Err(continuation_error()),
@@ -214,14 +210,15 @@ impl GrpcConnection {
             }
         }
         put_frame_header(out, 0, frame::SETTINGS, frame::ACK, 0);
-        match self.access.user.clone() {
+        match self.security.user.clone() {
             // Authenticate first. The connection becomes ready only when the response delivers the token.
-            Some((name, password)) if !self.ready && self.auth_call.is_none() => {
-                let stream = self.call(HeaderField::Authenticate, &auth_request(&name, &password), true, out);
+            Some((name, password)) if !self.is_ready && self.auth_call.is_none() => {
+                let request = AuthenticateRequest { name: name.as_str().into(), password: password.as_str().into() };
+                let stream = self.call(HeaderField::Authenticate, &request.encode_to_vec(), true, out);
                 self.auth_call = Some((stream, Vec::new()));
             }
             Some(_) => {}
-            None => self.ready = true,
+            None => self.is_ready = true,
         }
         Ok(())
     }
@@ -233,14 +230,9 @@ impl GrpcConnection {
         }
         let token = parse_token(response).ok_or_else(|| DecodeError("malformed token".into()))?;
         self.header_encoder.set_token(token);
-        self.ready = true;
+        self.is_ready = true;
         Ok(())
     }
-}
-
-/// Encodes an AuthenticateRequest.
-fn auth_request(name: &str, password: &str) -> Vec<u8> {
-    AuthenticateRequest { name: name.into(), password: password.into() }.encode_to_vec()
 }
 
 /// Extracts the token from an AuthenticateResponse that includes gRPC's five-byte prefix.
@@ -256,12 +248,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_window_holds_messages_back_until_it_opens() {
+    fn messages_wait_until_the_flow_control_window_opens() {
         let (mut connection, mut out) = (GrpcConnection::new(&SecurityConfig::default(), 0), Vec::new());
-        let long = vec![b'v'; 40_000];
-        connection.call(HeaderField::Put, &long, true, &mut out);
+        let long_message = vec![b'v'; 40_000];
+        connection.call(HeaderField::Put, &long_message, true, &mut out);
         out.clear();
-        assert_eq!(connection.call(HeaderField::Put, &long, true, &mut out), 3);
+        assert_eq!(connection.call(HeaderField::Put, &long_message, true, &mut out), 3);
         // This message would fit, but it must wait because its header block depends on the earlier ones.
         assert_eq!(connection.call(HeaderField::Put, b"short", true, &mut out), 5);
         assert!(out.is_empty());
@@ -275,7 +267,7 @@ mod tests {
             streams.push((frame.stream, frame.kind, frame.flags & frame::END_STREAM != 0));
         }
         let (header, data) = (frame::HEADERS, frame::DATA);
-        let long = [(3, header, false), (3, data, false), (3, data, false), (3, data, true)];
-        assert_eq!(streams, [&long[..], &[(5, header, false), (5, data, true)]].concat());
+        let long_frames = [(3, header, false), (3, data, false), (3, data, false), (3, data, true)];
+        assert_eq!(streams, [&long_frames[..], &[(5, header, false), (5, data, true)]].concat());
     }
 }

@@ -4,24 +4,17 @@ use std::sync::atomic::AtomicU64;
 
 use super::*;
 use crate::types::Protocol;
-use crate::wire::access::SecurityConfig;
 use crate::wire::grpc::GRPC_STATUS_HUFFMAN;
 use crate::wire::http2::{INITIAL_WINDOW, frame, parse_frame, put_frame_header, put_settings, setting};
+use crate::wire::tests::outcomes;
+
+/// A failed transaction at revision 20, whose range response has one record with mod revision 9.
+pub const CAS_FAILED: &[u8] = &[0x0a, 2, 0x18, 20, 0x1a, 6, 0x0a, 4, 0x12, 2, 0x18, 9];
+/// A successful transaction at revision 21.
+pub const CAS_SUCCEEDED: &[u8] = &[0x0a, 2, 0x18, 21, 0x10, 1];
 
 fn spec() -> RequestSpec {
-    RequestSpec {
-        protocol: Protocol::Etcd,
-        prefix: "k".into(),
-        digits: 7,
-        keys: 100,
-        value: vec![b'v'; 16],
-        read_mode: ReadMode::Linearizable,
-        dns_record_type: Default::default(),
-        records_history: true,
-        batch: 1,
-        seen_revisions: Default::default(),
-        access: SecurityConfig::default(),
-    }
+    RequestSpec::for_test(Protocol::Etcd, "k", 7, 16)
 }
 
 fn driver() -> EtcdDriver {
@@ -48,6 +41,17 @@ fn trailers(stream: u32, block: &[u8]) -> Vec<u8> {
     out
 }
 
+pub fn ok_trailers(stream: u32) -> Vec<u8> {
+    trailers(stream, b"\x00\x0bgrpc-status\x010")
+}
+
+/// Builds a DATA frame that contains one gRPC message.
+pub fn data_frame(stream: u32, message: &[u8]) -> Vec<u8> {
+    let mut out = Vec::new();
+    put_frame_header(&mut out, message.len() + 5, frame::DATA, 0, stream);
+    [&out[..], &[0], &(message.len() as u32).to_be_bytes(), message].concat()
+}
+
 #[test]
 fn later_requests_use_indexed_headers() {
     let mut etcd = driver();
@@ -62,8 +66,8 @@ fn later_requests_use_indexed_headers() {
     let mut third = Vec::new();
     etcd.encode(&Op { kind: OpKind::Read, key: 1, stamp: 0 }, 2, &mut third);
     etcd.encode(&put, 3, &mut third);
-    let frames: Vec<_> = std::iter::successors(parse_frame(&third).unwrap(), |_| None).collect();
-    assert!(frames[0].body.ends_with(&[0xc1, 0xc0, 0xbf]), "the range's path pushed them down by one");
+    let block = parse_frame(&third).unwrap().unwrap();
+    assert!(block.body.ends_with(&[0xc1, 0xc0, 0xbf]), "the range's path pushed them down by one");
 }
 
 #[test]
@@ -73,31 +77,21 @@ fn response_completes_with_its_revision() {
     etcd.encode(&Op { kind: OpKind::Write, key: 1, stamp: 9 }, 2, &mut out);
     etcd.encode(&Op { kind: OpKind::Read, key: 1, stamp: 0 }, 1, &mut out);
     let header = [0x08, 1, 0x18, 0x85, 0x01]; // cluster 1, revision 133
-    let mut put = vec![0, 0, 0, 0, 7, 0x0a, 5];
-    put.extend_from_slice(&header);
-    let mut record = vec![0x18, 7, 0x2a, 16]; // mod_revision 7, value
-    record.extend_from_slice(&77u64.to_le_bytes());
-    record.extend_from_slice(&[b'v'; 8]);
-    let mut range = vec![0, 0, 0, 0, 0, 0x0a, 5];
-    range.extend_from_slice(&header);
-    range.extend_from_slice(&[0x12, record.len() as u8]);
-    range.extend_from_slice(&record);
+    let put = [&[0x0a, 5][..], &header].concat();
+    // The record has mod revision 7 and a value of 16 bytes with stamp 77.
+    let record = [[0x18, 7, 0x2a, 16].as_slice(), &77u64.to_le_bytes(), &[b'v'; 8]].concat();
+    let range = [&put[..], &[0x12, record.len() as u8], &record].concat();
     let mut input = Vec::new();
     for (stream, message) in [(1, &put), (3, &range)] {
         put_frame_header(&mut input, 1, frame::HEADERS, frame::END_HEADERS, stream);
         input.push(0x88);
-        put_frame_header(&mut input, message.len(), frame::DATA, 0, stream);
-        input.extend_from_slice(message);
+        input.extend(data_frame(stream, message));
     }
     let ok = [&[0x40, 0x88][..], &GRPC_STATUS_HUFFMAN, &[1], b"0"].concat();
     input.extend(trailers(3, &ok));
     input.extend(trailers(1, &ok));
     assert_eq!(etcd.decode(&input, &mut out, &mut completions), Ok(input.len()));
-    let outcomes: Vec<_> = completions
-        .iter()
-        .map(|completion| (completion.tag, completion.verdict, completion.revision, completion.stamp))
-        .collect();
-    assert_eq!(outcomes, [(1, Verdict::Ok, 7, 77), (2, Verdict::Ok, 133, 0)]);
+    assert_eq!(outcomes(&completions), [(1, Verdict::Ok, 7, 77), (2, Verdict::Ok, 133, 0)]);
 }
 
 #[test]
@@ -115,21 +109,13 @@ fn cas_uses_the_last_seen_revision_and_retries_on_failure() {
     let has_revision =
         |out: &[u8], revision: u8| out.windows(10).any(|part| part == [b"k0000002\x30", &[revision][..]].concat());
     assert!(has_revision(&out, 2), "{out:?}");
-    // A failed transaction at revision 20, whose range response has one record with mod revision 9.
-    let failed = [0, 0, 0, 0, 12, 0x0a, 2, 0x18, 20, 0x1a, 6, 0x0a, 4, 0x12, 2, 0x18, 9];
-    let succeeded = [0, 0, 0, 0, 6, 0x0a, 2, 0x18, 21, 0x10, 1];
     out.clear();
-    for (stream, message) in [(1, &failed[..]), (3, &succeeded[..])] {
+    for (stream, message) in [(1, CAS_FAILED), (3, CAS_SUCCEEDED)] {
         assert!(completions.is_empty());
-        let mut input = Vec::new();
-        put_frame_header(&mut input, message.len(), frame::DATA, 0, stream);
-        input.extend_from_slice(message);
-        input.extend(trailers(stream, b"\x00\x0bgrpc-status\x010"));
+        let input = [data_frame(stream, message), ok_trailers(stream)].concat();
         assert_eq!(etcd.decode(&input, &mut out, &mut completions), Ok(input.len()));
     }
     assert!(has_revision(&out, 9), "the retry uses the current revision: {out:?}");
-    let outcomes: Vec<_> =
-        completions.iter().map(|completion| (completion.tag, completion.verdict, completion.stamp)).collect();
-    assert_eq!(outcomes, [(1, Verdict::Ok, 1)], "one repetition");
+    assert_eq!(outcomes(&completions), [(1, Verdict::Ok, 0, 1)], "the write was retried once");
     assert_eq!(etcd.spec.seen_revisions[2].load(Ordering::Relaxed), 21);
 }

@@ -1,7 +1,7 @@
 //! ZooKeeper's framing, and a session that can resume on a new connection. Both the driver and the client pool use them.
 
 use crate::wire::DecodeError;
-use crate::wire::access::SecurityConfig;
+use crate::wire::security::SecurityConfig;
 
 pub const CREATE: i32 = 1;
 pub const DELETE: i32 = 2;
@@ -27,7 +27,7 @@ const FRAME_MAX: usize = 64 << 20;
 const REPLY_HEADER_LEN: usize = 16;
 
 pub struct Session {
-    access: SecurityConfig,
+    security: SecurityConfig,
     timeout_ms: i32,
     /// The session id, or 0 to request a new session.
     id: i64,
@@ -35,7 +35,7 @@ pub struct Session {
     last_zxid: i64,
     is_handshake_done: bool,
     /// Whether the session is open and the user, if any, is authenticated.
-    pub ready: bool,
+    pub is_ready: bool,
 }
 
 /// A response or a watch notification from the server.
@@ -47,14 +47,23 @@ pub struct Reply<'a> {
 }
 
 impl Session {
-    pub fn new(access: &SecurityConfig, timeout_ms: i32) -> Session {
-        let access = access.clone();
-        Session { access, timeout_ms, id: 0, password: [0; 16], last_zxid: 0, is_handshake_done: false, ready: false }
+    pub fn new(security: &SecurityConfig, timeout_ms: i32) -> Session {
+        let security = security.clone();
+        Session {
+            security,
+            timeout_ms,
+            id: 0,
+            password: [0; 16],
+            last_zxid: 0,
+            is_handshake_done: false,
+            is_ready: false,
+        }
     }
 
     /// Writes the connect request of a new connection. It resumes the session, if there is one.
     pub fn handshake(&mut self, out: &mut Vec<u8>) {
-        (self.is_handshake_done, self.ready) = (false, false);
+        self.is_handshake_done = false;
+        self.is_ready = false;
         put_i32(out, 45);
         put_i32(out, 0);
         put_i64(out, self.last_zxid);
@@ -62,7 +71,7 @@ impl Session {
         put_i64(out, self.id);
         put_bytes(out, &self.password);
         out.push(0);
-        put_auth(out, &self.access);
+        put_auth(out, &self.security);
     }
 
     pub fn next_reply<'a>(&mut self, input: &mut &'a [u8]) -> Result<Option<Reply<'a>>, DecodeError> {
@@ -73,18 +82,14 @@ impl Session {
                 continue;
             }
             if frame.len() < REPLY_HEADER_LEN {
-                return Err(DecodeError(format!(
-                    "a reply of {} bytes, the header alone has {REPLY_HEADER_LEN}",
-                    frame.len()
-                )));
+                let length = frame.len();
+                return Err(DecodeError(format!("a reply of {length} bytes, the header alone has {REPLY_HEADER_LEN}")));
             }
             let (xid, err) = (i32_at(frame, 0), i32_at(frame, 12));
             self.last_zxid = self.last_zxid.max(i64_at(frame, 4));
             match xid {
-                XID_AUTH if err == 0 => self.ready = true,
-                XID_AUTH => {
-                    return Err(DecodeError("the server refuses --user: authentication failed".into()));
-                }
+                XID_AUTH if err == 0 => self.is_ready = true,
+                XID_AUTH => return Err(DecodeError("the server refuses --user: authentication failed".into())),
                 _ => return Ok(Some(Reply { xid, err, body: &frame[REPLY_HEADER_LEN..] })),
             }
         }
@@ -98,13 +103,14 @@ impl Session {
         if i32_at(frame, 4) <= 0 {
             // A timeout of 0 or less means that the session has expired. Forget it, so that the next `handshake` requests a new
             // session.
-            (self.id, self.password) = (0, [0; 16]);
+            self.id = 0;
+            self.password = [0; 16];
             return Err(DecodeError("the session has expired".into()));
         }
         self.id = i64_at(frame, 8);
         self.password.copy_from_slice(&frame[20..36]);
         self.is_handshake_done = true;
-        self.ready = self.access.user.is_none();
+        self.is_ready = self.security.user.is_none();
         Ok(())
     }
 }
@@ -119,7 +125,7 @@ pub fn take_frame(input: &[u8]) -> Result<Option<&[u8]>, DecodeError> {
     Ok(rest.get(..length))
 }
 
-/// Starts a request; `end_frame` fills in its length.
+/// Writes the header of a request and returns its offset, which `end_frame` needs to fill in the length.
 pub fn begin_frame(out: &mut Vec<u8>, xid: i32, kind: i32) -> usize {
     let start = out.len();
     put_i32(out, 0);
@@ -134,8 +140,8 @@ pub fn end_frame(out: &mut [u8], start: usize) {
 }
 
 /// Authenticates with a digest, if a user was given. The server accepts this right after the connect request.
-fn put_auth(out: &mut Vec<u8>, access: &SecurityConfig) {
-    let Some((name, password)) = &access.user else { return };
+fn put_auth(out: &mut Vec<u8>, security: &SecurityConfig) {
+    let Some((name, password)) = &security.user else { return };
     let frame = begin_frame(out, XID_AUTH, AUTH);
     put_i32(out, 0);
     put_bytes(out, b"digest");
@@ -145,8 +151,8 @@ fn put_auth(out: &mut Vec<u8>, access: &SecurityConfig) {
 
 /// Writes the ACL and the flags of a create request. The ACL admits only the authenticated user if there is one, and otherwise
 /// everyone.
-pub fn put_acl(out: &mut Vec<u8>, access: &SecurityConfig, flags: i32) {
-    let (scheme, id): (&[u8], &[u8]) = if access.user.is_some() { (b"auth", b"") } else { (b"world", b"anyone") };
+pub fn put_acl(out: &mut Vec<u8>, security: &SecurityConfig, flags: i32) {
+    let (scheme, id): (&[u8], &[u8]) = if security.user.is_some() { (b"auth", b"") } else { (b"world", b"anyone") };
     put_i32(out, 1);
     put_i32(out, 31);
     put_bytes(out, scheme);

@@ -2,15 +2,14 @@
 //! lists.
 
 use quorate_wire::etcd::{
-    Event, EventType, KeyValue, LeaseGrantRequest, LeaseId, RangeResponse, RangeStreamResponse, RequestOp, TxnRequest,
-    WatchCreateRequest, WatchRequest, header_revision,
+    self as etcd, EventType, KeyValue, LeaseGrantRequest, LeaseId, TxnRequest, WatchCreateRequest, WatchRequest,
 };
 
 use super::{EtcdClient, ResponseKind, WatchMode, put_range};
-use crate::load::pool::prefix_range;
+use crate::load::pool::{Event, prefix_range};
 use crate::wire::etcd::txn::{self, ExpectedRevision};
 use crate::wire::headers::HeaderField;
-use crate::wire::protobuf::{bytes_field, number_in, put_field, put_number_always, repeated_field};
+use crate::wire::protobuf::{bytes_field, number_in, put_field, put_number_always};
 
 #[derive(Clone, Copy, Debug)]
 pub enum EtcdRequest<'a> {
@@ -77,22 +76,17 @@ impl EtcdClient {
             }
             EtcdRequest::AttachKeys { prefix, first, count, lease } => {
                 for number in first..first + count {
-                    let mut put = Vec::new();
-                    self.encode_put(&mut put, &format!("{prefix}/{number:010}"), lease);
-                    put_field(message, TxnRequest::SUCCESS, &txn::encode_op(RequestOp::PUT, &put));
+                    put_field(
+                        message,
+                        TxnRequest::SUCCESS,
+                        &self.encode_put_op(&format!("{prefix}/{number:010}"), lease),
+                    );
                 }
                 (HeaderField::Txn, ResponseKind::Plain)
             }
             EtcdRequest::Create { key, lease } => {
-                let mut put = Vec::new();
-                self.encode_put(&mut put, key, lease);
-                txn::encode_cas(
-                    message,
-                    key.as_bytes(),
-                    ExpectedRevision::Modified(0),
-                    &txn::encode_op(RequestOp::PUT, &put),
-                    &[],
-                );
+                let on_success = self.encode_put_op(key, lease);
+                txn::encode_cas(message, key.as_bytes(), ExpectedRevision::Modified(0), &on_success, &[]);
                 (HeaderField::Txn, ResponseKind::Lock)
             }
             EtcdRequest::WatchFrom { prefix: key, revision } => {
@@ -101,7 +95,7 @@ impl EtcdClient {
                 put_field(&mut create, WatchCreateRequest::RANGE_END, &end);
                 put_number_always(&mut create, WatchCreateRequest::START_REVISION, revision);
                 put_field(message, WatchRequest::CREATE, &create);
-                self.watch.pending.push_back((tag, WatchMode::Detailed));
+                self.watch.pending_requests.push_back((tag, WatchMode::Detailed));
                 self.send_on_stream(HeaderField::Watch, message, out);
                 return None;
             }
@@ -117,22 +111,13 @@ impl EtcdClient {
             }
         })
     }
-
-    /// Counts the records in a range response. For a page, it also saves the revision for the next page.
-    pub(super) fn count_records(&mut self, message: &[u8], is_streamed: bool) -> u64 {
-        let response = if is_streamed { bytes_field(message, RangeStreamResponse::RANGE_RESPONSE) } else { message };
-        if !is_streamed {
-            self.page_revision = header_revision(response);
-        }
-        repeated_field(response, RangeResponse::KVS).count() as u64
-    }
 }
 
-/// Returns the number at the end of an event's key, the revision, and whether the key was deleted.
-pub(super) fn parse_event(event: &[u8]) -> (u64, u64, bool) {
-    let record = bytes_field(event, Event::KV);
+/// Converts an event of a watch response to `Event::KeyChanged`.
+pub(super) fn parse_event(event: &[u8]) -> Event {
+    let record = bytes_field(event, etcd::Event::KV);
     let digits = bytes_field(record, KeyValue::KEY).rsplit(|byte| !byte.is_ascii_digit()).next().unwrap_or_default();
-    let number = digits.iter().fold(0u64, |acc, digit| acc.wrapping_mul(10).wrapping_add(u64::from(digit - b'0')));
-    let is_deleted = number_in(event, Event::TYPE) == EventType::Delete as u64;
-    (number, number_in(record, KeyValue::MOD_REVISION), is_deleted)
+    let key_number = digits.iter().fold(0u64, |acc, digit| acc.wrapping_mul(10).wrapping_add(u64::from(digit - b'0')));
+    let is_deleted = number_in(event, etcd::Event::TYPE) == EventType::Delete as u64;
+    Event::KeyChanged { key_number, revision: number_in(record, KeyValue::MOD_REVISION), is_deleted }
 }

@@ -2,36 +2,21 @@
 
 use super::requests::EtcdRequest;
 use super::*;
-use crate::wire::http2::{frame, put_frame_header};
+use crate::wire::etcd::tests::{CAS_FAILED, CAS_SUCCEEDED, data_frame as message, ok_trailers as trailers};
 
-fn message(stream: u32, message: &[u8]) -> Vec<u8> {
-    let mut out = Vec::new();
-    put_frame_header(&mut out, message.len() + 5, frame::DATA, 0, stream);
-    out.push(0);
-    out.extend_from_slice(&(message.len() as u32).to_be_bytes());
-    out.extend_from_slice(message);
-    out
-}
-
-fn trailers(stream: u32) -> Vec<u8> {
-    let block = b"\x00\x0bgrpc-status\x010";
-    let mut out = Vec::new();
-    put_frame_header(&mut out, block.len(), frame::HEADERS, frame::END_HEADERS | frame::END_STREAM, stream);
-    out.extend_from_slice(block);
-    out
+/// Returns a client that has sent its handshake, with its output and an empty list of events.
+fn connect() -> (EtcdClient, Vec<u8>, Vec<Event>) {
+    let (mut etcd, mut out) = (EtcdClient::new(&ClientSettings::for_test()), Vec::new());
+    etcd.handshake(&mut out);
+    (etcd, out, Vec::new())
 }
 
 #[test]
 fn failed_cas_returns_the_current_revision() {
-    let mut etcd = EtcdClient::new(&ClientSettings { value: b"v".to_vec(), session_ms: 9, access: Default::default() });
-    let (mut out, mut events) = (Vec::new(), Vec::new());
-    etcd.handshake(&mut out);
+    let (mut etcd, mut out, mut events) = connect();
     etcd.encode(Request::CompareAndSwap { key: "k", revision: 7, is_put: true }, 1, &mut out);
     etcd.encode(Request::CompareAndSwap { key: "k", revision: 9, is_put: false }, 2, &mut out);
-    // A failed transaction at revision 20, whose range response has one record with mod revision 9.
-    let failed = [0x0a, 2, 0x18, 20, 0x1a, 6, 0x0a, 4, 0x12, 2, 0x18, 9];
-    let succeeded = [0x0a, 2, 0x18, 21, 0x10, 1];
-    let input = [message(1, &failed), trailers(1), message(3, &succeeded), trailers(3)].concat();
+    let input = [message(1, CAS_FAILED), trailers(1), message(3, CAS_SUCCEEDED), trailers(3)].concat();
     etcd.decode(&input, &mut out, &mut events).expect("valid");
     let expected =
         [Event::Done { tag: 1, code: REVISION_MISMATCH, value: 9 }, Event::Done { tag: 2, code: 0, value: 21 }];
@@ -40,15 +25,12 @@ fn failed_cas_returns_the_current_revision() {
 
 #[test]
 fn responses_are_matched_by_stream_id() {
-    let mut etcd =
-        EtcdClient::new(&ClientSettings { value: b"v".to_vec(), session_ms: 9000, access: Default::default() });
-    let (mut out, mut events) = (Vec::new(), Vec::new());
+    let (mut etcd, mut out, mut events) = connect();
     let decode = |etcd: &mut EtcdClient, input: Vec<Vec<u8>>, events: &mut Vec<Event>| {
         let mut out = Vec::new();
         etcd.decode(&input.concat(), &mut out, events).expect("valid");
         out
     };
-    etcd.handshake(&mut out);
     etcd.encode(Request::OpenSession, 1, &mut out);
     assert!(out.ends_with(&[0, 0, 0, 0, 2, 0x08, 9]), "a lease of nine seconds");
     decode(&mut etcd, vec![message(1, &[0x10, 0x2a, 0x18, 9]), trailers(1)], &mut events);
@@ -72,8 +54,8 @@ fn responses_are_matched_by_stream_id() {
     ];
     decode(&mut etcd, responses, &mut events);
     let done = |tag, code| Event::Done { tag, code, value: 0 };
-    let renewed = Event::Done { tag: 4, code: 0, value: 42 };
-    assert_eq!(events, [done(1, 0), done(2, 0), done(3, LOCK_HELD), renewed, done(5, 0), done(6, 0)]);
+    let renewal = Event::Done { tag: 4, code: 0, value: 42 };
+    assert_eq!(events, [done(1, 0), done(2, 0), done(3, LOCK_HELD), renewal, done(5, 0), done(6, 0)]);
     events.clear();
     // Each watch reports its events. The first watch is then cancelled, and its later events are ignored.
     let frames = vec![message(9, &[0x5a, 0]), message(9, &[0x5a, 0]), message(9, &[0x10, 1, 0x5a, 0, 0x5a, 0])];
@@ -84,28 +66,27 @@ fn responses_are_matched_by_stream_id() {
 
 #[test]
 fn a_watch_event_reports_the_key_number_and_revision() {
-    let mut etcd = EtcdClient::new(&ClientSettings { value: b"v".to_vec(), session_ms: 9, access: Default::default() });
-    let (mut out, mut events) = (Vec::new(), Vec::new());
-    etcd.handshake(&mut out);
+    let (mut etcd, mut out, mut events) = connect();
     etcd.encode(Request::Etcd(EtcdRequest::WatchFrom { prefix: "a", revision: 7 }), 1, &mut out);
     assert!(out.ends_with(b"\x0a\x0a\x0a\x02a/\x12\x02a0\x18\x07"), "{out:?}");
-    // Created at revision 20; then a put of a/12, and a deletion of a/3.
-    let created = [0x0a, 2, 0x18, 20, 0x18, 1];
+    // The server creates the watch at revision 20, and then reports a put of a/12 and a deletion of a/3.
+    let watch_created = [0x0a, 2, 0x18, 20, 0x18, 1];
     let put = b"\x5a\x0a\x12\x08\x0a\x04a/12\x18\x15";
     let delete = b"\x5a\x0b\x08\x01\x12\x07\x0a\x03a/3\x18\x16";
-    let input = [message(1, &created), message(1, &[&put[..], delete].concat())].concat();
+    let input = [message(1, &watch_created), message(1, &[&put[..], delete].concat())].concat();
     etcd.decode(&input, &mut out, &mut events).expect("valid");
-    let changed = |number, revision, is_deleted| Event::KeyChanged { key_number: number, revision, is_deleted };
-    assert_eq!(events, [Event::Done { tag: 1, code: 0, value: 20 }, changed(12, 21, false), changed(3, 22, true)]);
+    let key_changed = |number, revision, is_deleted| Event::KeyChanged { key_number: number, revision, is_deleted };
+    assert_eq!(
+        events,
+        [Event::Done { tag: 1, code: 0, value: 20 }, key_changed(12, 21, false), key_changed(3, 22, true)]
+    );
     // A cancellation by the server is an error, because the client would miss later events.
     assert!(etcd.decode(&message(1, &[0x20, 1]), &mut out, &mut events).is_err());
 }
 
 #[test]
 fn lists_count_all_records_and_pages_share_a_revision() {
-    let mut etcd = EtcdClient::new(&ClientSettings { value: b"v".to_vec(), session_ms: 9, access: Default::default() });
-    let (mut out, mut events) = (Vec::new(), Vec::new());
-    etcd.handshake(&mut out);
+    let (mut etcd, mut out, mut events) = connect();
     etcd.encode(Request::Etcd(EtcdRequest::ListStream("a")), 1, &mut out);
     let page = |is_first| Request::Etcd(EtcdRequest::ListPage { prefix: "a", start: "a/1", limit: 2, is_first });
     etcd.encode(page(true), 2, &mut out);

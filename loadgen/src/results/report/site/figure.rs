@@ -67,7 +67,7 @@ pub struct Figure {
     /// Whether the chart is a candidate for its topic on the overview page. This depends on the workload, never on the results.
     pub is_representative: bool,
     pub drawing: Drawing,
-    /// Paragraphs below the drawing.
+    /// The paragraphs of text below the drawing.
     pub notes: Vec<String>,
     /// The headings of the rows' `cells`.
     pub columns: Vec<&'static str>,

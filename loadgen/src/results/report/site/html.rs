@@ -48,11 +48,13 @@ pub fn raw_path(section: &Section, file: &str) -> String {
 
 /// Returns the file name and HTML of each page. A topic without charts has no page.
 pub fn pages(sections: &[Section]) -> Vec<(String, String)> {
-    let featured: Vec<_> = Topic::ALL.into_iter().filter_map(|topic| featured_figure(sections, topic)).collect();
+    let featured_figures: Vec<_> =
+        Topic::ALL.into_iter().filter_map(|topic| featured_figure(sections, topic)).collect();
     let mut menu = vec![("index", "Overview")];
-    menu.extend(featured.iter().map(|(_, figure)| (figure.topic.slug(), topic_texts(figure.topic).0)));
-    let mut pages = vec![render_page("index", "Measurements", INTRO, &menu, &render_overview(sections, &featured))];
-    for topic in featured.iter().map(|(_, figure)| figure.topic) {
+    menu.extend(featured_figures.iter().map(|(_, figure)| (figure.topic.slug(), topic_texts(figure.topic).0)));
+    let mut pages =
+        vec![render_page("index", "Measurements", INTRO, &menu, &render_overview(sections, &featured_figures))];
+    for topic in featured_figures.iter().map(|(_, figure)| figure.topic) {
         let (_, heading, description) = topic_texts(topic);
         pages.push(render_page(topic.slug(), heading, description, &menu, &render_folders(sections, topic)));
     }
@@ -73,9 +75,9 @@ fn render_page(slug: &str, heading: &str, description: &str, menu: &[(&str, &str
     (format!("{slug}.html"), html)
 }
 
-fn render_overview(sections: &[Section], featured: &[(&Section, &Figure)]) -> String {
+fn render_overview(sections: &[Section], featured_figures: &[(&Section, &Figure)]) -> String {
     let mut html = "<div class=\"charts\">\n".to_string();
-    for (section, figure) in featured {
+    for (section, figure) in featured_figures {
         let count: usize = sections.iter().map(|section| section.figures(figure.topic).count()).sum();
         let (slug, label) = (figure.topic.slug(), topic_texts(figure.topic).0);
         let _ = writeln!(

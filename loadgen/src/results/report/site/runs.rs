@@ -109,7 +109,8 @@ impl ChartBuilder<'_> {
         if !row.plan("fault").is_null() {
             return None;
         }
-        let (mut faint, mut bold, mut rows, mut flags) = (Vec::new(), Vec::new(), Vec::new(), String::new());
+        let (mut faint_lines, mut bold_lines, mut rows, mut flags) =
+            (Vec::new(), Vec::new(), Vec::new(), String::new());
         for cell in &row.cells {
             let mut rounds: Vec<_> = cell.rounds().map(|run| (run, self.folder.spectrum(run, op_name))).collect();
             rounds.retain(|(_, points)| points.len() > 1);
@@ -132,26 +133,26 @@ impl ChartBuilder<'_> {
             let p99 = |points: &[(f64, f64)]| percentile(points, 100.0).unwrap_or(0.0);
             rounds.sort_by(|a, b| p99(&a.1).total_cmp(&p99(&b.1)));
             let (_, points) = rounds.remove(rounds.len() / 2);
-            bold.push(Line { name, colour, points, line_style });
+            bold_lines.push(Line { name, colour, points, line_style });
             let faint_line = |(_, points)| Line { name: String::new(), colour, points, line_style: LineStyle::Faint };
-            faint.extend(rounds.into_iter().map(faint_line));
+            faint_lines.extend(rounds.into_iter().map(faint_line));
         }
-        if bold.len() < 2 {
+        if bold_lines.len() < 2 {
             return None;
         }
-        faint.append(&mut bold);
+        faint_lines.append(&mut bold_lines);
         let load = match (op_name, row.is_open_loop()) {
             ("job", _) => "Scripted workload.",
             (_, true) => "Latency counts from the scheduled start.",
             (_, false) => "Closed loop: each system runs at its own highest rate.",
         };
         let suffix = if op_name == "job" { String::new() } else { format!(" of {op_name}s") };
-        let description = &row.workload.what;
+        let description = &row.workload.description;
         Some(Figure {
             topic: Topic::Latency,
             title: format!("Latency{suffix}: {}", row.workload.name),
             is_representative: row.is_open_loop() && op_name == "write",
-            drawing: figure::draw_curves("percentile", plot::percentile_ticks(), ("ms", Scale::Log), faint)?,
+            drawing: figure::draw_curves("percentile", plot::percentile_ticks(), ("ms", Scale::Log), faint_lines)?,
             notes: vec![
                 format!("Load: {description}. {load} Bold: the round with the median p99. Thin: the other rounds."),
                 figure::flag_legend(&flags),

@@ -15,7 +15,7 @@ use crate::results::report::tables::format_number;
 /// A run is flagged if other processes used more than this fraction of a core. The folder's own tables use the same limit.
 const OTHER_CORES_MAX: f64 = 0.2;
 
-/// One run at full load.
+/// The result of one run at full load, which is one point of a chart.
 struct Point {
     file: String,
     size_gb: f64,

@@ -75,12 +75,8 @@ impl SecurityConfig {
         if token.is_some() && target != Protocol::Consul {
             bail!("--token is only for Consul; zk and etcd take --user NAME:PASSWORD");
         }
-        let user = user
-            .map(|user| {
-                let (name, password) = user.split_once(':').context("--user must be NAME:PASSWORD")?;
-                anyhow::Ok((name.to_string(), password.to_string()))
-            })
-            .transpose()?;
+        let user = user.as_deref().map(|user| user.split_once(':').context("--user must be NAME:PASSWORD"));
+        let user = user.transpose()?.map(|(name, password)| (name.to_string(), password.to_string()));
         let tls = args.tls_ca.as_ref().map(|ca| TlsConfig::load(ca, args, target, servers)).transpose()?;
         Ok(SecurityConfig { tls, user, token })
     }
@@ -103,7 +99,7 @@ impl TlsConfig {
             let host = text.rsplit_once(':').map_or(text, |(host, _)| host);
             host.trim_start_matches('[').trim_end_matches(']').to_string()
         };
-        let names = servers.iter().map(|(args, address)| Ok((*address, name(&host(args))?)));
+        let names = servers.iter().map(|(server, address)| Ok((*address, name(&host(server))?)));
         Ok(TlsConfig {
             config: Arc::new(config),
             no_alpn_config,
@@ -128,11 +124,7 @@ impl TlsConfig {
 /// Omits all secrets, so that they cannot appear in a panic message.
 impl fmt::Debug for SecurityConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "SecurityConfig {{ tls: {}, user: {} }}",
-            self.tls.is_some(),
-            self.user.is_some() || self.token.is_some()
-        )
+        let has_user = self.user.is_some() || self.token.is_some();
+        write!(f, "SecurityConfig {{ tls: {}, user: {has_user} }}", self.tls.is_some())
     }
 }

@@ -2,14 +2,16 @@
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::os::fd::OwnedFd;
 
-use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, sockopt};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use rustls::ClientConnection;
 
-use crate::wire::access::TlsConfig;
 use crate::wire::dns::RESPONSE_BYTES_MAX;
+use crate::wire::poll::Poll;
+use crate::wire::security::TlsConfig;
 
-const INITIAL_BUFFER_BYTES: usize = 32 << 10;
+pub const DEFAULT_BUFFER_BYTES: usize = 32 << 10;
 const FREE_SPACE_MIN: usize = 1 << 10;
 /// The size of the length prefix of a buffered datagram.
 const PREFIX_LEN: usize = 2;
@@ -24,7 +26,7 @@ pub struct BufferedSocket {
     input: Vec<u8>,
     read_pos: usize,
     write_pos: usize,
-    /// Bytes to be sent; drivers append to it.
+    /// The bytes to send. Drivers append their requests to this buffer.
     pub out: Vec<u8>,
     sent_bytes: usize,
     pub bytes_in: u64,
@@ -39,12 +41,8 @@ pub enum FillResult {
 }
 
 impl BufferedSocket {
-    pub fn new(stream: TcpStream) -> io::Result<BufferedSocket> {
-        BufferedSocket::with_capacity(stream, INITIAL_BUFFER_BYTES)
-    }
-
     /// Wraps `stream` with buffers of `capacity` bytes initially. Pools with thousands of connections use small buffers.
-    pub fn with_capacity(stream: TcpStream, capacity: usize) -> io::Result<BufferedSocket> {
+    pub fn new(stream: TcpStream, capacity: usize) -> io::Result<BufferedSocket> {
         stream.set_nonblocking(true)?;
         stream.set_nodelay(true)?;
         Ok(BufferedSocket::from_stream(stream, capacity))
@@ -66,44 +64,32 @@ impl BufferedSocket {
     }
 
     pub fn connect_udp(address: SocketAddr) -> io::Result<BufferedSocket> {
-        let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
-        let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-        let socket = rustix::net::socket_with(family, SocketType::DGRAM, flags, None)?;
-        rustix::net::connect(&socket, &address)?;
-        Ok(BufferedSocket {
-            is_datagram: true,
-            ..BufferedSocket::from_stream(TcpStream::from(socket), INITIAL_BUFFER_BYTES)
-        })
+        let fd = open_socket(address, SocketType::DGRAM)?;
+        rustix::net::connect(&fd, &address)?;
+        Ok(BufferedSocket { is_datagram: true, ..BufferedSocket::from_stream(fd.into(), DEFAULT_BUFFER_BYTES) })
     }
 
     /// Starts to connect and returns at once. When the socket is writable, `check_connected` returns the outcome.
-    pub fn connect(address: SocketAddr, tls: Option<&TlsConfig>) -> io::Result<BufferedSocket> {
-        BufferedSocket::connect_with_capacity(address, tls, INITIAL_BUFFER_BYTES)
-    }
-
-    pub fn connect_with_capacity(
-        address: SocketAddr,
-        tls: Option<&TlsConfig>,
-        capacity: usize,
-    ) -> io::Result<BufferedSocket> {
-        let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
-        let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-        let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, Some(ipproto::TCP))?;
-        let mut pipe = match rustix::net::connect(&socket, &address) {
-            Ok(()) | Err(rustix::io::Errno::INPROGRESS) => {
-                BufferedSocket::with_capacity(TcpStream::from(socket), capacity)?
-            }
+    pub fn connect(address: SocketAddr, tls: Option<&TlsConfig>, capacity: usize) -> io::Result<BufferedSocket> {
+        let fd = open_socket(address, SocketType::STREAM)?;
+        let mut socket = match rustix::net::connect(&fd, &address) {
+            Ok(()) | Err(rustix::io::Errno::INPROGRESS) => BufferedSocket::new(fd.into(), capacity)?,
             Err(other) => return Err(other.into()),
         };
-        pipe.tls = tls.map(|tls| tls.new_session(address)).transpose()?.map(Box::new);
-        Ok(pipe)
+        socket.tls = tls.map(|tls| tls.new_session(address)).transpose()?.map(Box::new);
+        Ok(socket)
+    }
+
+    /// Registers a connecting socket with `poll`, which reports it as writable once the attempt has ended.
+    pub fn register(self, poll: &Poll, token: usize) -> io::Result<BufferedSocket> {
+        poll.add(&self.stream, token, true).map(|()| self)
     }
 
     pub fn check_connected(&self) -> io::Result<()> {
         sockopt::socket_error(&self.stream)?.map_err(io::Error::from)
     }
 
-    pub fn socket(&self) -> &TcpStream {
+    pub fn stream(&self) -> &TcpStream {
         &self.stream
     }
 
@@ -143,15 +129,15 @@ impl BufferedSocket {
     /// Reads from the socket and drains all decrypted data, because epoll cannot report data that the TLS session has buffered.
     fn fill_tls(&mut self) -> io::Result<FillResult> {
         let tls = self.tls.as_mut().expect("checked by the caller");
-        let mut closed = false;
+        let mut is_closed = false;
         match tls.read_tls(&mut self.stream) {
-            Ok(0) => closed = true,
+            Ok(0) => is_closed = true,
             Ok(count) => self.bytes_in += count as u64,
             Err(error) if is_retryable(&error) => return Ok(FillResult::WouldBlock),
             Err(error) => return Err(error),
         }
         let state = tls.process_new_packets();
-        // Sends handshake responses. Bytes that do not fit into the socket go out with the next request.
+        // Send the handshake responses. Bytes that do not fit into the socket go out with the next request.
         while tls.wants_write() {
             match tls.write_tls(&mut self.stream) {
                 Ok(count) => self.bytes_out += count as u64,
@@ -174,12 +160,12 @@ impl BufferedSocket {
                 Err(error) => return Err(error),
             }
         }
-        if closed && tls.is_handshaking() {
+        if is_closed && tls.is_handshaking() {
             return Err(io::Error::other("the server closed the connection during the TLS handshake"));
         }
         match self.write_pos > start {
             true => Ok(FillResult::Data),
-            false if closed => Ok(FillResult::Closed),
+            false if is_closed => Ok(FillResult::Closed),
             false => Ok(FillResult::WouldBlock),
         }
     }
@@ -214,11 +200,12 @@ impl BufferedSocket {
             return Ok(true);
         }
         while self.sent_bytes < self.out.len() {
-            let (mut prefix_len, mut rest) = (0, &self.out[self.sent_bytes..]);
-            if self.is_datagram {
-                let length = usize::from(u16::from_be_bytes([rest[0], rest[1]]));
-                (prefix_len, rest) = (PREFIX_LEN, &rest[PREFIX_LEN..PREFIX_LEN + length]);
-            }
+            let (prefix_len, rest) = match &self.out[self.sent_bytes..] {
+                [high, low, rest @ ..] if self.is_datagram => {
+                    (PREFIX_LEN, &rest[..u16::from_be_bytes([*high, *low]).into()])
+                }
+                rest => (0, rest),
+            };
             match self.stream.write(rest) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
                 Ok(count) => {
@@ -234,6 +221,11 @@ impl BufferedSocket {
         self.sent_bytes = 0;
         Ok(true)
     }
+}
+
+fn open_socket(address: SocketAddr, kind: SocketType) -> io::Result<OwnedFd> {
+    let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    Ok(rustix::net::socket_with(family, kind, SocketFlags::NONBLOCK | SocketFlags::CLOEXEC, None)?)
 }
 
 fn is_retryable(error: &io::Error) -> bool {
