@@ -193,7 +193,7 @@ fn fuzz_frame(rng: &mut Rng) -> bool {
         ..Frame::new(kind, Index(edge_case_u64(rng)))
     };
     let location = quorate_journal::BatchLocation { file: 1, slot: 2, page: 3 };
-    let headers = (0..=rng.below(30)).map(|_| quorate_journal::HeadCopy::new(random_batch(rng).header(), location));
+    let headers = (0..=rng.below(30)).map(|_| quorate_journal::FrameEntry::new(random_batch(rng).header(), location));
     let mut bytes = frame.encode(&headers.collect()).to_vec();
     corrupt_checksummed(rng, &mut bytes);
     Frame::decode(&bytes).is_ok_and(|frame| {

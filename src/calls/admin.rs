@@ -61,10 +61,6 @@ impl RandomClient for AdminClient {
         Vec::new()
     }
 
-    fn is_ready(&self) -> bool {
-        true
-    }
-
     fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String {
         let call = rng.pick(&self.calls);
         let (method, target) = fill_arguments(call, rng, dict);

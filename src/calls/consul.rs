@@ -3,13 +3,11 @@
 mod templates;
 mod values;
 
-use std::io::Write;
-
 use quorate_base::Rng;
 use quorate_doors::consul::routes::{ROUTES, Route};
 use serde_json::Value;
 
-use crate::responses::ResponseReader;
+use crate::responses::{ResponseReader, format_request, percent_encode_except};
 use crate::{Account, Dictionary, RandomClient, ReceiveError, ResponseCounts};
 use templates::{COMMON_PARAMS, RouteTemplate, TEMPLATES};
 
@@ -31,10 +29,6 @@ impl RandomClient for ConsulClient {
         Vec::new()
     }
 
-    fn is_ready(&self) -> bool {
-        true
-    }
-
     fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String {
         // The table lists the most used routes first. Taking the smaller of two random indexes favours them.
         let count = ROUTES.len() as u64;
@@ -42,32 +36,30 @@ impl RandomClient for ConsulClient {
         let Route { method, path, .. } = ROUTES[dict.call_index.unwrap_or(index as usize)];
         // A route without a template uses a random template.
         let fallback = rng.pick(TEMPLATES);
-        let route_template = TEMPLATES
-            .iter()
-            .find(|route_template| path["/v1/".len()..].starts_with(route_template.prefix))
-            .unwrap_or(fallback);
+        let name = &path["/v1/".len()..];
+        let route_template = TEMPLATES.iter().find(|template| name.starts_with(template.prefix)).unwrap_or(fallback);
         let mut target = path.to_owned();
         if path.ends_with('/') {
-            target += &escaped(values::random_text(route_template.argument, rng, dict).trim_start_matches('/'));
+            target += &escape(values::random_text(route_template.argument, rng, dict).trim_start_matches('/'));
         }
         for (index, parameter) in random_parameters(method, route_template, rng, dict).iter().enumerate() {
             target.extend([if index == 0 { "?" } else { "&" }, parameter]);
         }
-        let body = match matches!(method, "PUT" | "POST").then(|| values::random_value(route_template.body, rng, dict))
-        {
+        let has_body = matches!(method, "PUT" | "POST");
+        let body = match has_body.then(|| values::random_value(route_template.body, rng, dict)) {
             None => String::new(),
             Some(Value::String(text)) => text,
             Some(json) => json.to_string(),
         };
-        let _ = write!(out, "{method} {target} HTTP/1.1\r\nHost: localhost\r\n");
+        let mut headers = String::new();
         if !self.account.secret.is_empty() {
             let header = rng.pick(&["X-Consul-Token:", "Authorization: Bearer"]);
-            let _ = write!(out, "{header} {}\r\n", self.account.secret);
+            headers = format!("{header} {}\r\n", self.account.secret);
         }
         if dict.is_compressed {
-            out.extend_from_slice(b"Accept-Encoding: gzip\r\n");
+            headers += "Accept-Encoding: gzip\r\n";
         }
-        let _ = write!(out, "Content-Length: {}\r\n\r\n{body}", body.len());
+        out.extend_from_slice(format_request(method, &target, &headers, &body).as_bytes());
         format!("{method} {path}")
     }
 
@@ -87,7 +79,7 @@ impl RandomClient for ConsulClient {
 fn random_parameters(method: &str, route_template: &RouteTemplate, rng: &mut Rng, dict: &Dictionary) -> Vec<String> {
     let generate = |choices: &[(&str, &str)], rng: &mut Rng, dict: &Dictionary| {
         let (name, template) = rng.pick(choices);
-        format!("{name}={}", escaped(&values::random_text(template, rng, dict)))
+        format!("{name}={}", escape(&values::random_text(template, rng, dict)))
     };
     let mut parameters = Vec::new();
     // With `list_group`, the request should have only one long list. If it has a JSON body, the list belongs there, so omit the
@@ -106,16 +98,8 @@ fn random_parameters(method: &str, route_template: &RouteTemplate, rng: &mut Rng
     parameters
 }
 
-fn escaped(text: &str) -> String {
-    let digit = |value: u8| char::from(b"0123456789ABCDEF"[usize::from(value)]);
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        match byte.is_ascii_alphanumeric() || b"/-_.:=()".contains(&byte) {
-            true => out.push(byte.into()),
-            false => out.extend(['%', digit(byte >> 4), digit(byte & 15)]),
-        }
-    }
-    out
+fn escape(text: &str) -> String {
+    percent_encode_except(text.as_bytes(), b"/-_.:=()")
 }
 
 #[cfg(test)]
@@ -125,11 +109,11 @@ mod tests {
     #[test]
     fn every_route_is_generated_and_every_placeholder_is_known() {
         let (mut client, mut rng) = (ConsulClient::new(Account::default()), Rng::new(1));
-        let mut missing = client.call_names();
+        let mut missing_names = client.call_names();
         for _ in 0..10_000 {
             let name = client.write_call(&mut rng, &Dictionary::default(), &mut Vec::new());
-            missing.retain(|other| *other != name);
+            missing_names.retain(|other| *other != name);
         }
-        assert_eq!(missing, [""; 0]);
+        assert_eq!(missing_names, [""; 0]);
     }
 }

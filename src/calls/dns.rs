@@ -19,7 +19,7 @@ const RCODE_MASK: u8 = 0x0f;
 #[derive(Default)]
 pub struct DnsClient {
     id: u16,
-    inbox: Vec<u8>,
+    input: Vec<u8>,
     counts: ResponseCounts,
 }
 
@@ -27,10 +27,6 @@ impl RandomClient for DnsClient {
     fn connect(&mut self, _: &mut Rng) -> Vec<u8> {
         *self = DnsClient::default();
         Vec::new()
-    }
-
-    fn is_ready(&self) -> bool {
-        true
     }
 
     fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String {
@@ -55,13 +51,13 @@ impl RandomClient for DnsClient {
 
     fn receive(&mut self, bytes: &[u8], _: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), ReceiveError> {
         decoded.extend_from_slice(bytes);
-        self.inbox.extend_from_slice(bytes);
-        while let [high, low, _, _, _, flags, ..] = self.inbox[..]
+        self.input.extend_from_slice(bytes);
+        while let [high, low, _, _, _, flags, ..] = self.input[..]
             && let end = 2 + usize::from(u16::from_be_bytes([high, low]))
-            && end <= self.inbox.len()
+            && end <= self.input.len()
         {
             self.counts.record(flags & RCODE_MASK == 0);
-            self.inbox.drain(..end);
+            self.input.drain(..end);
         }
         Ok(())
     }

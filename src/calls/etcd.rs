@@ -12,7 +12,7 @@ use quorate_doors::etcd::schema;
 use quorate_wire::client::{self, GrpcEvent};
 use quorate_wire::etcd::{AuthNameRequest, AuthenticateRequest, AuthenticateResponse, rpc};
 use quorate_wire::hpack;
-use quorate_wire::http2::{frame, put_frame_header};
+use quorate_wire::http2::{frame, put_frame_header, put_reset};
 use quorate_wire::json;
 use quorate_wire::protobuf::{Message, put_field, put_number_always};
 use quorate_wire::schema::{Field, HasSchema, Kind, Schema};
@@ -25,7 +25,7 @@ use crate::{Account, Dictionary, RandomClient, ReceiveError, ResponseCounts};
 const DEPTH_MAX: u32 = 5;
 
 /// The HTTP/2 error code with which a client cancels a call.
-const CANCEL: u32 = 8;
+pub(crate) const CANCEL: u32 = 8;
 
 /// The HTTP endpoints outside the gateway, for which the server has no table. A key is appended to paths that end with a slash.
 const HTTP_ENDPOINTS: &[&str] = &[
@@ -49,7 +49,7 @@ const QUERY_FLAGS: &[&str] = &["verbose", "recursive", "dir", "quorum", "wait", 
 
 /// Returns a random protobuf message of this layout.
 pub fn random_message(layout: &Schema, rng: &mut Rng, dict: &Dictionary) -> Vec<u8> {
-    MessageGenerator { rng, dict }.random_message(layout, 0)
+    nested_message(layout, 0, rng, dict)
 }
 
 /// The layout of a method's requests.
@@ -58,78 +58,70 @@ pub fn layout_of(method: Method) -> &'static Schema {
     schema::request(base_method).unwrap_or(AuthNameRequest::schema())
 }
 
-struct MessageGenerator<'a> {
-    rng: &'a mut Rng,
-    dict: &'a Dictionary,
+/// Returns a random message that is nested `depth` levels deep.
+fn nested_message(Schema { fields, oneof }: &Schema, depth: u32, rng: &mut Rng, dict: &Dictionary) -> Vec<u8> {
+    let oneof_field = rng.between(*oneof.start(), *oneof.end());
+    let (mut out, mut key) = (Vec::new(), Vec::new());
+    for field in *fields {
+        let count = match field.kind {
+            Kind::Message(_) if depth >= DEPTH_MAX => 0,
+            _ if oneof.contains(&field.number) => u64::from(oneof_field == field.number),
+            _ if field.repeated => {
+                dict.list(rng, 2, |rng, dict| put_random(field, &mut key, depth, rng, dict, &mut out));
+                continue;
+            }
+            // Nearly always send a hash. Otherwise the server computes one, which would take most of a search's time.
+            _ if field.name == "hashedPassword" && !dict.is_hashing_fast => rng.chance(0.97).into(),
+            // Usually set the key and the first two fields, but few others, because requests with many options are rarely
+            // valid.
+            _ if field.number == 1 || field.name == "key" => rng.chance(0.95).into(),
+            _ if field.number == 2 => rng.chance(0.7).into(),
+            _ => rng.chance(0.2).into(),
+        };
+        (0..count).for_each(|_| put_random(field, &mut key, depth, rng, dict, &mut out));
+    }
+    out
 }
 
-impl MessageGenerator<'_> {
-    fn random_message(&mut self, Schema { fields, oneof }: &Schema, depth: u32) -> Vec<u8> {
-        let oneof_field = self.rng.between(*oneof.start(), *oneof.end());
-        let (mut out, mut key) = (Vec::new(), Vec::new());
-        for field in *fields {
-            let count = match field.kind {
-                Kind::Message(_) if depth >= DEPTH_MAX => 0,
-                _ if oneof.contains(&field.number) => u64::from(oneof_field == field.number),
-                _ if field.repeated => {
-                    self.dict.list(self.rng, 2, |rng, dict| {
-                        MessageGenerator { rng, dict }.put_field(field, &mut key, depth, &mut out)
-                    });
-                    continue;
-                }
-                // Nearly always send a hash. Otherwise the server computes one, which would take most of a search's time.
-                _ if field.name == "hashedPassword" && !self.dict.is_hashing_fast => self.rng.chance(0.97).into(),
-                // Usually set the key and the first two fields, but few others, because requests with many options are rarely
-                // valid.
-                _ if field.number == 1 || field.name == "key" => self.rng.chance(0.95).into(),
-                _ if field.number == 2 => self.rng.chance(0.7).into(),
-                _ => self.rng.chance(0.2).into(),
-            };
-            (0..count).for_each(|_| self.put_field(field, &mut key, depth, &mut out));
+/// Appends a random value for `field`. `key` stores the message's key, from which `range_end` is derived.
+fn put_random(field: &Field, key: &mut Vec<u8>, depth: u32, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) {
+    let tag = field.number;
+    match field.kind {
+        Kind::Signed | Kind::Unsigned => put_number_always(out, tag, random_number(rng, dict)),
+        Kind::Bool => put_number_always(out, tag, 1),
+        Kind::Enum(names) => put_number_always(out, tag, rng.below(names.len() as u64)),
+        Kind::Message(inner) => put_field(out, tag, &nested_message(inner(), depth + 1, rng, dict)),
+        Kind::Bytes if field.name == "range_end" => put_field(out, tag, &random_range_end(key, rng, dict)),
+        Kind::Text if field.name.ends_with("URLs") => put_field(out, tag, b"http://127.0.0.1:1"),
+        Kind::Bytes if field.name == "key" => {
+            *key = random_text(rng, dict);
+            put_field(out, tag, key);
         }
-        out
+        Kind::Bytes | Kind::Text => put_field(out, tag, &random_text(rng, dict)),
     }
+}
 
-    /// Appends a random value for `field`. `key` stores the message's key, from which `range_end` is derived.
-    fn put_field(&mut self, field: &Field, key: &mut Vec<u8>, depth: u32, out: &mut Vec<u8>) {
-        let tag = field.number;
-        match field.kind {
-            Kind::Signed | Kind::Unsigned => put_number_always(out, tag, self.number()),
-            Kind::Bool => put_number_always(out, tag, 1),
-            Kind::Enum(names) => put_number_always(out, tag, self.rng.below(names.len() as u64)),
-            Kind::Message(inner) => put_field(out, tag, &self.random_message(inner(), depth + 1)),
-            Kind::Bytes if field.name == "range_end" => put_field(out, tag, &self.range_end(key)),
-            Kind::Text if field.name.ends_with("URLs") => put_field(out, tag, b"http://127.0.0.1:1"),
-            Kind::Bytes if field.name == "key" => {
-                *key = self.text();
-                put_field(out, tag, key);
-            }
-            Kind::Bytes | Kind::Text => put_field(out, tag, &self.text()),
-        }
+fn random_number(rng: &mut Rng, dict: &Dictionary) -> u64 {
+    match rng.below(12) {
+        0 => *rng.pick(&[u64::MAX, 1 << 63, (1 << 63) - 1, 1 << 32]),
+        1..=3 => rng.below(8),
+        _ => dict.number(rng),
     }
+}
 
-    fn number(&mut self) -> u64 {
-        match self.rng.below(12) {
-            0 => *self.rng.pick(&[u64::MAX, 1 << 63, (1 << 63) - 1, 1 << 32]),
-            1..=3 => self.rng.below(8),
-            _ => self.dict.number(self.rng),
-        }
+fn random_text(rng: &mut Rng, dict: &Dictionary) -> Vec<u8> {
+    match rng.below(16) {
+        0 => vec![0],
+        1 => [dict.text(rng), dict.text(rng)].concat(),
+        _ => dict.text(rng).to_vec(),
     }
+}
 
-    fn text(&mut self) -> Vec<u8> {
-        match self.rng.below(16) {
-            0 => vec![0],
-            1 => [self.dict.text(self.rng), self.dict.text(self.rng)].concat(),
-            _ => self.dict.text(self.rng).to_vec(),
-        }
-    }
-
-    fn range_end(&mut self, key: &[u8]) -> Vec<u8> {
-        match (self.rng.below(4), key.split_last()) {
-            (0 | 1, Some((last, prefix))) => [prefix, &[last.wrapping_add(1)]].concat(),
-            (2, _) => vec![0],
-            _ => self.text(),
-        }
+fn random_range_end(key: &[u8], rng: &mut Rng, dict: &Dictionary) -> Vec<u8> {
+    match (rng.below(4), key.split_last()) {
+        (0 | 1, Some((last, prefix))) => [prefix, &[last.wrapping_add(1)]].concat(),
+        (2, _) => vec![0],
+        _ => random_text(rng, dict),
     }
 }
 
@@ -161,13 +153,8 @@ impl EtcdClient {
         if dict.is_compressed {
             hpack::put_header(&mut headers, (0, b"grpc-encoding"), b"gzip");
         }
-        put_frames(
-            out,
-            &headers[frame::HEADER_BYTES..],
-            [frame::HEADERS, frame::CONTINUATION],
-            frame::END_HEADERS,
-            stream,
-        );
+        let block = &headers[frame::HEADER_BYTES..];
+        put_frames(out, block, [frame::HEADERS, frame::CONTINUATION], frame::END_HEADERS, stream);
         stream
     }
 
@@ -177,10 +164,9 @@ impl EtcdClient {
         if dict.is_compressed {
             self.compressed.take_if(|(plain, _)| *plain != message);
             let (_, compressed) = self.compressed.get_or_insert_with(|| {
+                let mut encoder = GzEncoder::new(&message[..], Compression::default());
                 let mut compressed = Vec::new();
-                GzEncoder::new(&message[..], Compression::default())
-                    .read_to_end(&mut compressed)
-                    .expect("reading a slice cannot fail");
+                encoder.read_to_end(&mut compressed).expect("reading a slice cannot fail");
                 (message.clone(), compressed)
             });
             body = compressed;
@@ -215,8 +201,7 @@ impl RandomClient for EtcdClient {
     fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String {
         // Always advance the generator, so that a seed gives the same calls regardless of the server's responses.
         if let (true, Some(stream)) = (rng.chance(0.1), self.latest_stream) {
-            put_frame_header(out, 4, frame::RST_STREAM, 0, stream);
-            out.extend_from_slice(&CANCEL.to_be_bytes());
+            put_reset(out, stream, CANCEL);
         }
         let &(method, service, name) = dict.pick_call(rng, METHODS);
         self.grpc.timeout = if rng.chance(0.05) { format!("{}u", rng.between(1, 2000)) } else { String::new() };
@@ -330,7 +315,8 @@ impl RandomClient for GatewayClient {
             if let Some(token) = login["token"].as_str() {
                 self.authorization = format!("Authorization: {token}\r\n");
             }
-            (self.is_logging_in, self.responses.counts) = (false, ResponseCounts::default());
+            self.is_logging_in = false;
+            self.responses.counts = ResponseCounts::default();
         }
         Ok(())
     }

@@ -49,10 +49,6 @@ impl RandomClient for FrameClient {
         out
     }
 
-    fn is_ready(&self) -> bool {
-        true
-    }
-
     fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String {
         let name = *dict.pick_call(rng, &FRAME_NAMES);
         self.frames_sent += 1;
@@ -60,7 +56,7 @@ impl RandomClient for FrameClient {
         let count = self.streams_opened.max(1);
         let mut stream = 2 * rng.pick(&[0, count - 1, self.frames_sent % count]) + 1;
         match name {
-            "RST_STREAM" => put_reset(out, stream, 8),
+            "RST_STREAM" => put_reset(out, stream, etcd::CANCEL),
             "SETTINGS" => {
                 let settings = dict.list(rng, 3, |rng, dict| (rng.between(1, 6) as u16, dict.number(rng) as u32));
                 settings.chunks(frame::SIZE_MAX / 6).for_each(|chunk| put_settings(out, chunk));

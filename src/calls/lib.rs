@@ -115,7 +115,9 @@ pub trait RandomClient {
     fn connect(&mut self, rng: &mut Rng) -> Vec<u8>;
 
     /// Whether the handshake is complete, so that the client can send calls.
-    fn is_ready(&self) -> bool;
+    fn is_ready(&self) -> bool {
+        true
+    }
 
     /// Appends a call with random arguments. Returns its name in the server's table.
     fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String;

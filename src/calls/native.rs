@@ -11,15 +11,15 @@ use quorate_protocol::ops::{
 use quorate_protocol::reply::{Reply, Status};
 use quorate_protocol::wire::{self, Hello, ParseResult, RequestKind, ResponseKind};
 
-use crate::{Account, Dictionary, RandomClient, ReceiveError, ResponseCounts};
+use crate::{Dictionary, RandomClient, ReceiveError, ResponseCounts};
 
 /// Evaluates one arm at random. The compiler checks that the patterns cover the enum.
 macro_rules! any_variant {
     ($rng:expr, $($variant:pat => $value:expr,)+) => {{
         let mut arms = 0..$rng.below([$(stringify!($variant)),+].len() as u64);
-        let drawn = $(if arms.next().is_none() { $value } else)+ { unreachable!() };
-        match drawn {
-            $($variant)|+ => drawn,
+        let value = $(if arms.next().is_none() { $value } else)+ { unreachable!() };
+        match value {
+            $($variant)|+ => value,
         }
     }};
 }
@@ -42,11 +42,6 @@ pub struct NativeClient {
 }
 
 impl NativeClient {
-    /// Creates a client. The native protocol has no credentials, so the account is not used.
-    pub fn new(_: Account) -> NativeClient {
-        NativeClient::default()
-    }
-
     fn next_request_id(&mut self, kind: RequestKind) -> u64 {
         if kind == RequestKind::Write {
             self.last_write_id += 1;
@@ -87,9 +82,8 @@ impl RandomClient for NativeClient {
             RequestKind::Read | RequestKind::ReadLocal => random_query(rng, dict).encode(),
             RequestKind::OpenSession => {
                 self.open_request_id = Some(request);
-                OpenSession { window: random_number(rng, dict) as u16, ttl_ms: random_number(rng, dict) as u32 }
-                    .encode()
-                    .to_vec()
+                let window = random_number(rng, dict) as u16;
+                OpenSession { window, ttl_ms: random_number(rng, dict) as u32 }.encode().to_vec()
             }
             RequestKind::CloseSession if rng.chance(0.5) => self.session.to_le_bytes().to_vec(),
             RequestKind::CloseSession | RequestKind::KeepAlive => dict.number(rng).to_le_bytes().to_vec(),

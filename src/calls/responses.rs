@@ -14,11 +14,20 @@ pub fn format_request(method: &str, target: &str, headers: &str, body: &str) -> 
 
 /// Percent-encodes a part of a URL.
 pub fn percent_encode(text: &[u8]) -> String {
-    let escape = |&byte: &u8| match byte.is_ascii_alphanumeric() || b"/-_.".contains(&byte) {
-        true => char::from(byte).to_string(),
-        false => format!("%{byte:02X}"),
-    };
-    text.iter().map(escape).collect()
+    percent_encode_except(text, b"/-_.")
+}
+
+/// Percent-encodes all bytes except letters, digits and those in `unreserved`.
+pub(crate) fn percent_encode_except(text: &[u8], unreserved: &[u8]) -> String {
+    let digit = |value: u8| char::from(b"0123456789ABCDEF"[usize::from(value)]);
+    let mut out = String::with_capacity(text.len());
+    for &byte in text {
+        match byte.is_ascii_alphanumeric() || unreserved.contains(&byte) {
+            true => out.push(byte.into()),
+            false => out.extend(['%', digit(byte >> 4), digit(byte & 15)]),
+        }
+    }
+    out
 }
 
 /// Reads and counts the responses on one connection.

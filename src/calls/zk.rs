@@ -11,9 +11,10 @@ const TIMEOUT_MS: i32 = 30_000;
 const ALL_PERMISSIONS: i32 = 31;
 
 /// A session that authenticates with the `digest` scheme if its account has a name.
+#[derive(Default)]
 pub struct ZkClient {
     account: Account,
-    inbox: Vec<u8>,
+    input: Vec<u8>,
     is_ready: bool,
     xid: i32,
     counts: ResponseCounts,
@@ -21,7 +22,7 @@ pub struct ZkClient {
 
 impl ZkClient {
     pub fn new(account: Account) -> ZkClient {
-        ZkClient { account, inbox: Vec::new(), is_ready: false, xid: 0, counts: ResponseCounts::default() }
+        ZkClient { account, ..ZkClient::default() }
     }
 }
 
@@ -38,11 +39,7 @@ impl RandomClient for ZkClient {
             out.put_bool(false);
         });
         if !self.account.name.is_empty() {
-            write_frame(&mut out, |out| {
-                out.put_i32(xid::AUTH);
-                out.put_i32(op::AUTH);
-                put_digest(out, self.account.name.as_bytes(), self.account.secret.as_bytes());
-            });
+            put_login(&mut out, &self.account);
         }
         out
     }
@@ -72,21 +69,21 @@ impl RandomClient for ZkClient {
 
     fn receive(&mut self, bytes: &[u8], _: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), ReceiveError> {
         decoded.extend_from_slice(bytes);
-        self.inbox.extend_from_slice(bytes);
-        let (mut frames, mut remaining) = (Reader::new(&self.inbox), self.inbox.len());
+        self.input.extend_from_slice(bytes);
+        let (mut frames, mut remaining) = (Reader::new(&self.input), self.input.len());
         while let Ok(Some(frame)) = frames.bytes() {
             remaining = frames.rest().len();
             let mut header = Reader::new(frame);
             // Count only responses to calls and pings. Skip the first frame, which opens the session, and watch events and
             // logins, which have other negative xids.
-            if let (true, Ok(1.. | xid::PING), Ok(_), Ok(code)) =
-                (self.is_ready, header.i32(), header.i64(), header.i32())
+            if self.is_ready
+                && let (Ok(1.. | xid::PING), Ok(_), Ok(code)) = (header.i32(), header.i64(), header.i32())
             {
                 self.counts.record(code == 0);
             }
             self.is_ready = true;
         }
-        self.inbox.drain(..self.inbox.len() - remaining);
+        self.input.drain(..self.input.len() - remaining);
         Ok(())
     }
 
@@ -200,6 +197,15 @@ fn put_multi(codes: &[i32], rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>)
     put_header(out, op::ERROR);
 }
 
+/// Appends the frame of a login with the scheme `digest`.
+pub fn put_login(out: &mut Vec<u8>, account: &Account) {
+    write_frame(out, |out| {
+        out.put_i32(xid::AUTH);
+        out.put_i32(op::AUTH);
+        put_digest(out, account.name.as_bytes(), account.secret.as_bytes());
+    });
+}
+
 fn put_digest(out: &mut Vec<u8>, name: &[u8], password: &[u8]) {
     out.put_i32(0);
     out.put_bytes(b"digest");
@@ -218,11 +224,16 @@ fn put_acl(rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) {
     if rng.chance(0.9) {
         entries.push((ALL_PERMISSIONS, "world", b"anyone".to_vec()));
     }
+    put_acl_entries(out, &entries);
+}
+
+/// Appends an ACL. Each entry consists of permissions, a scheme and an id.
+pub fn put_acl_entries(out: &mut Vec<u8>, entries: &[(i32, &str, impl AsRef<[u8]>)]) {
     out.put_i32(entries.len() as i32);
     for (permissions, scheme, id) in entries {
-        out.put_i32(permissions);
+        out.put_i32(*permissions);
         out.put_bytes(scheme.as_bytes());
-        out.put_bytes(&id);
+        out.put_bytes(id.as_ref());
     }
 }
 

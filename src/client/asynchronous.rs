@@ -16,7 +16,7 @@ use crate::{Changes, Config, Deleted, Error, Kv, Lease, Outcome, Ranged, Totals,
 #[derive(Clone)]
 pub struct AsyncClient {
     worker: Arc<Handle>,
-    local: bool,
+    reads_locally: bool,
 }
 
 /// A watch that resumes after a reconnect. The client buffers the changes until they are read. Dropping the watch cancels it.
@@ -38,12 +38,12 @@ macro_rules! asynchronous {
 impl AsyncClient {
     /// Connects, and opens an exactly-once session if one is configured.
     pub async fn connect(config: Config) -> Result<AsyncClient, Error> {
-        Ok(AsyncClient { worker: Arc::new(worker::spawn(config).await?), local: false })
+        Ok(AsyncClient { worker: Arc::new(worker::spawn(config).await?), reads_locally: false })
     }
 
     /// See [`Client::local_reads`](crate::Client::local_reads). The setting applies to this clone only.
     pub fn local_reads(&mut self, local: bool) {
-        self.local = local;
+        self.reads_locally = local;
     }
 
     operations!(asynchronous);
@@ -61,7 +61,7 @@ impl Calls for &AsyncClient {
     }
 
     fn reads_locally(&self) -> bool {
-        self.local
+        self.reads_locally
     }
 }
 

@@ -16,7 +16,7 @@ use super::watch::{Changes, WatchId};
 /// A client whose calls block until the response arrives. Reads are linearizable unless `local_reads` is enabled.
 pub struct Client {
     pipe: Pipe,
-    local: bool,
+    reads_locally: bool,
 }
 
 macro_rules! blocking {
@@ -29,7 +29,7 @@ macro_rules! blocking {
 
 impl Client {
     pub fn connect(config: Config) -> Result<Client, Error> {
-        Ok(Client { pipe: Pipe::connect(config)?, local: false })
+        Ok(Client { pipe: Pipe::connect(config)?, reads_locally: false })
     }
 
     /// The pipe of this client, for concurrent requests.
@@ -40,7 +40,7 @@ impl Client {
     /// If `local` is true, the server serves reads from its own state, which may be stale. Such reads are faster and work without
     /// a quorum.
     pub fn local_reads(&mut self, local: bool) {
-        self.local = local;
+        self.reads_locally = local;
     }
 
     operations!(blocking);
@@ -66,7 +66,7 @@ impl Calls for Client {
     }
 
     fn reads_locally(&self) -> bool {
-        self.local
+        self.reads_locally
     }
 }
 

@@ -50,10 +50,9 @@ macro_rules! operations {
 pub(crate) enum Request {
     /// An encoded `Write`.
     Write(Vec<u8>),
-    Query {
-        query: Query,
-        local: bool,
-    },
+    /// A query, which is linearizable unless `local` is set.
+    Query { query: Query, local: bool },
+    /// The renewal of a lease.
     KeepAlive(u64),
 }
 
@@ -91,10 +90,8 @@ pub(crate) trait Calls {
     }
 
     async fn delete_range(&mut self, delete: Delete) -> Result<Deleted, Error> {
-        match self.execute(Op::Delete(delete)).await? {
-            Outcome::Deleted(deleted) => Ok(deleted),
-            _ => Err(UNEXPECTED_REPLY),
-        }
+        let Outcome::Deleted(deleted) = self.execute(Op::Delete(delete)).await? else { return Err(UNEXPECTED_REPLY) };
+        Ok(deleted)
     }
 
     async fn txn(&mut self, txn: Txn) -> Result<(bool, Vec<Outcome>), Error> {
@@ -128,9 +125,8 @@ pub(crate) trait Calls {
     }
 
     async fn lease(&mut self, lease: u64, keys: bool) -> Result<Lease, Error> {
-        let (mut result, mut next) = responses::parse_lease(&responses::parse_single(
-            &self.query(Query::Lease { lease, keys, from: Vec::new() }).await?,
-        )?)?;
+        let bytes = self.query(Query::Lease { lease, keys, from: Vec::new() }).await?;
+        let (mut result, mut next) = responses::parse_lease(&responses::parse_single(&bytes)?)?;
         while let Some(from) = next {
             let bytes = self.query(Query::Lease { lease, keys, from }).await?;
             let (page, after) = responses::parse_lease(&responses::parse_single(&bytes)?)?;
@@ -174,7 +170,8 @@ pub(crate) trait Calls {
             let page = self.range_once(&range).await?;
             result.count += page.count;
             result.kvs.extend(page.kvs);
-            (result.more, result.next) = (result.more || page.more, page.next);
+            result.more |= page.more;
+            result.next = page.next;
             if range.sort == Sort::Key && limit > 0 && result.kvs.len() > limit {
                 result.next = None;
             }
@@ -207,7 +204,7 @@ pub(crate) trait Calls {
     }
 
     async fn batch(&mut self, ops: &[Op]) -> Result<Vec<Outcome>, Error> {
-        let bytes = self.send(Request::Write(Write { ops: ops.to_vec() }.encode().to_vec())).await?;
+        let bytes = self.send(Request::Write(Write { ops: ops.to_vec() }.encode())).await?;
         responses::parse_outcomes(ops, &bytes)
     }
 

@@ -14,7 +14,7 @@ pub(super) struct Connection {
     output: Vec<u8>,
     input: Vec<u8>,
     /// The number of bytes at the start of `input` that have been parsed.
-    consumed: usize,
+    parsed_bytes: usize,
     /// When the server last sent anything.
     pub(super) last_received: Instant,
     /// The maximum size of a request body that the server accepts.
@@ -44,45 +44,43 @@ impl Connection {
         let mut last_error = io::Error::new(ErrorKind::NotFound, format!("{server} does not resolve to an address"));
         for address in server.to_socket_addrs()? {
             match TcpStream::connect_timeout(&address, timeout) {
-                Ok(stream) => {
-                    return Connection::handshake(Socket::new(stream, host, tls)?, hello, deadline);
-                }
+                Ok(stream) => return Connection::handshake(Socket::new(stream, host, tls)?, hello, deadline),
                 Err(error) => last_error = error,
             }
         }
         Err(last_error)
     }
 
-    fn handshake(socket: Socket, hello: Hello, deadline: Instant) -> io::Result<Connection> {
+    fn new(socket: Socket, stall_timeout: Duration) -> io::Result<Connection> {
         socket.stream().set_nodelay(true)?;
         socket.stream().set_write_timeout(Some(WRITE_TIMEOUT))?;
         let last_received = Instant::now();
-        let stall_timeout = deadline.saturating_duration_since(last_received);
-        let mut conn = Connection {
+        Ok(Connection {
             socket,
-            output: Vec::new(),
-            input: Vec::new(),
-            consumed: 0,
+            output: vec![],
+            input: vec![],
+            parsed_bytes: 0,
             last_received,
             body_max: 0,
             stall_timeout,
-        };
+        })
+    }
+
+    fn handshake(socket: Socket, hello: Hello, deadline: Instant) -> io::Result<Connection> {
+        let mut conn = Connection::new(socket, deadline.saturating_duration_since(Instant::now()))?;
         wire::put_frame(&mut conn.output, RequestKind::Hello as u8, 0, &hello.encode());
         conn.flush()?;
         loop {
-            let mut welcome = None;
             if let Some((header, body)) = conn.next_frame()? {
-                if header.kind == ResponseKind::Welcome as u8 {
-                    welcome = Welcome::decode(body);
-                }
                 if header.kind == ResponseKind::Error as u8
                     && let Some(error_code) =
                         body.first_chunk().and_then(|code| ErrorCode::from_code(u16::from_le_bytes(*code)))
                 {
                     return Err(io::Error::new(ErrorKind::ConnectionRefused, error_code));
                 }
-                let welcome =
-                    welcome.ok_or_else(|| invalid_data("the handshake failed: is this quorate's native port?"))?;
+                let welcome = Welcome::decode(body)
+                    .filter(|_| header.kind == ResponseKind::Welcome as u8)
+                    .ok_or_else(|| invalid_data("the handshake failed: is this quorate's native port?"))?;
                 conn.body_max = welcome.body_max as usize;
                 return Ok(conn);
             }
@@ -107,20 +105,20 @@ impl Connection {
     }
 
     pub(super) fn flush(&mut self) -> io::Result<()> {
-        let mut sent = 0;
+        let mut sent_bytes = 0;
         let mut stalled_since = None;
         let result = loop {
-            if sent == self.output.len() && !self.socket.has_pending_output() {
+            if sent_bytes == self.output.len() && !self.socket.has_pending_output() {
                 break Ok(());
             }
-            let written = match sent == self.output.len() {
+            let written = match sent_bytes == self.output.len() {
                 true => self.socket.flush_tls().map(|()| 0),
-                false => self.socket.write(&self.output[sent..]),
+                false => self.socket.write(&self.output[sent_bytes..]),
             };
             match written {
-                Ok(0) if sent < self.output.len() => break Err(ErrorKind::WriteZero.into()),
+                Ok(0) if sent_bytes < self.output.len() => break Err(ErrorKind::WriteZero.into()),
                 Ok(count) => {
-                    sent += count;
+                    sent_bytes += count;
                     stalled_since = None;
                 }
                 Err(error) if is_retryable(&error) => {
@@ -135,15 +133,15 @@ impl Connection {
                 Err(error) => break Err(error),
             }
         };
-        self.output.drain(..sent);
+        self.output.drain(..sent_bytes);
         result
     }
 
     /// Waits for input. Returns false if none came before the deadline.
     pub(super) fn receive(&mut self, deadline: Instant) -> io::Result<bool> {
-        if self.consumed > 0 {
-            self.input.drain(..self.consumed);
-            self.consumed = 0;
+        if self.parsed_bytes > 0 {
+            self.input.drain(..self.parsed_bytes);
+            self.parsed_bytes = 0;
         }
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now()).max(Duration::from_micros(50));
@@ -168,11 +166,11 @@ impl Connection {
     /// Returns the next complete frame.
     pub(super) fn next_frame(&mut self) -> io::Result<Option<(Header, &[u8])>> {
         let total = self.input.len();
-        let mut rest = &self.input[self.consumed..];
+        let mut rest = &self.input[self.parsed_bytes..];
         match wire::take_frame(&mut rest, u32::MAX) {
             Ok(ParseResult::Incomplete(_)) => Ok(None),
             Ok(ParseResult::Frame(header, body)) => {
-                self.consumed = total - rest.len();
+                self.parsed_bytes = total - rest.len();
                 Ok(Some((header, body)))
             }
             Err(_) => Err(invalid_data("the frame has an unsupported version")),
@@ -196,21 +194,14 @@ mod tests {
     fn a_flush_fails_if_the_server_stops_reading() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        stream.set_write_timeout(Some(WRITE_TIMEOUT)).unwrap();
         // Without the timeout, the flush ends with another error when the listener closes.
         std::thread::spawn(move || {
             std::thread::sleep(Duration::from_secs(10));
             drop(listener);
         });
-        let mut conn = Connection {
-            socket: Socket::new(stream, "localhost", None).unwrap(),
-            output: vec![0; 64 << 20],
-            input: Vec::new(),
-            consumed: 0,
-            last_received: Instant::now(),
-            body_max: 0,
-            stall_timeout: Duration::from_millis(50),
-        };
+        let socket = Socket::new(stream, "localhost", None).unwrap();
+        let mut conn = Connection::new(socket, Duration::from_millis(50)).unwrap();
+        conn.output = vec![0; 64 << 20];
         assert_eq!(conn.flush().unwrap_err().kind(), ErrorKind::TimedOut);
     }
 }

@@ -58,7 +58,7 @@ struct PendingRequest {
     retry: Retry,
     /// The caller no longer waits for the result. The entry stays, because a slot of the session's window may be reused only once
     /// its write has completed.
-    abandoned: bool,
+    is_abandoned: bool,
 }
 
 /// Whether the request may be sent again on another connection.
@@ -97,8 +97,7 @@ impl Pipe {
     /// Connects, and opens the exactly-once session if the configuration asks for one.
     pub fn connect(config: Config) -> Result<Pipe, Error> {
         let mut pipe = Pipe::new(config);
-        let deadline = pipe.deadline();
-        pipe.ensure_connected(deadline)?;
+        pipe.ensure_connected(pipe.deadline())?;
         pipe.ensure_session()?;
         Ok(pipe)
     }
@@ -113,8 +112,7 @@ impl Pipe {
     pub fn start_write_bytes(&mut self, encoded: &[u8]) -> Result<RequestId, Error> {
         self.ensure_session()?;
         if self.session.is_none() {
-            let id = self.next_sessionless_id();
-            return self.start(RequestKind::Write, id, encoded, Retry::No);
+            return self.start_sessionless(RequestKind::Write, encoded, Retry::No);
         }
         self.wait_while(|pipe| pipe.is_window_full() || pipe.is_full())?;
         self.ensure_session()?; // The session may have expired during the wait.
@@ -126,32 +124,26 @@ impl Pipe {
 
     /// Starts a query. If `local` is true, the server reads its own state, which may be stale.
     pub fn start_query(&mut self, query: &Query, local: bool) -> Result<RequestId, Error> {
-        let id = self.next_sessionless_id();
         let kind = if local { RequestKind::ReadLocal } else { RequestKind::Read };
-        self.start(kind, id, &query.encode(), Retry::Yes)
+        self.start_sessionless(kind, &query.encode(), Retry::Yes)
     }
 
     /// Starts a keep-alive that renews the lease at the leader. The reply has the same format as for `Query::Lease`.
     pub fn start_keep_alive(&mut self, lease: u64) -> Result<RequestId, Error> {
-        let id = self.next_sessionless_id();
-        self.start(RequestKind::KeepAlive, id, &lease.to_le_bytes(), Retry::Yes)
+        self.start_sessionless(RequestKind::KeepAlive, &lease.to_le_bytes(), Retry::Yes)
     }
 
     /// Checks that the connected server is alive, without involving other servers.
     pub fn start_ping(&mut self) -> Result<RequestId, Error> {
-        let id = self.next_sessionless_id();
-        self.start(RequestKind::Ping, id, &[], Retry::Yes)
+        self.start_sessionless(RequestKind::Ping, &[], Retry::Yes)
     }
 
     /// Sends the buffered requests.
     pub fn flush(&mut self) -> Result<(), Error> {
-        if let Some(conn) = &mut self.conn
-            && conn.flush().is_err()
-        {
+        if self.conn.as_mut().is_some_and(|conn| conn.flush().is_err()) {
             self.disconnect();
         }
-        let deadline = self.deadline();
-        self.ensure_connected(deadline)
+        self.ensure_connected(self.deadline())
     }
 
     /// Waits for a request to complete and returns its encoded replies. See `quorate_protocol::reply` for the format and
@@ -204,8 +196,8 @@ impl Pipe {
     /// Watches a key range, starting at the given revision. Revision 0 watches only future changes. The watch resumes after a
     /// reconnect.
     pub fn watch(&mut self, query: HistoryQuery) -> Result<WatchId, Error> {
-        let id = self.next_sessionless_id();
-        let request_id = self.start(RequestKind::Watch, id, &query.encode(), Retry::Yes)?;
+        let request_id = self.start_sessionless(RequestKind::Watch, &query.encode(), Retry::Yes)?;
+        let RequestId(id) = request_id;
         self.watches.open(id, query);
         let result = self.finish(request_id);
         if result.is_err() {
@@ -217,9 +209,8 @@ impl Pipe {
     /// Cancels a watch. After this call it delivers no more events.
     pub fn cancel_watch(&mut self, watch: WatchId) -> Result<(), Error> {
         if self.watches.is_live(watch.0) {
-            let id = self.next_sessionless_id();
             // A cancellation has no reply of its own. The server confirms it by ending the watch.
-            let request_id = self.start(RequestKind::CancelWatch, id, &watch.0.to_le_bytes(), Retry::No)?;
+            let request_id = self.start_sessionless(RequestKind::CancelWatch, &watch.0.to_le_bytes(), Retry::No)?;
             self.outstanding.remove(&request_id.0);
             let deadline = self.deadline();
             while self.watches.is_live(watch.0) && Instant::now() < deadline {
@@ -255,7 +246,7 @@ impl Pipe {
         let Some(query) = self.watches.reopen(watch.0) else { return Ok(()) };
         let request_id = self.start(RequestKind::Watch, watch.0, &query.encode(), Retry::Yes)?;
         if let Some(pending) = self.outstanding.get_mut(&request_id.0) {
-            pending.abandoned = true;
+            pending.is_abandoned = true;
         }
         Ok(())
     }
@@ -271,15 +262,14 @@ impl Pipe {
             self.wait_for_events(deadline)?;
         }
         let Some(session) = self.session.take() else { return Ok(()) };
-        let id = self.next_sessionless_id();
-        let request_id = self.start(RequestKind::CloseSession, id, &session.id.to_le_bytes(), Retry::No)?;
+        let request_id = self.start_sessionless(RequestKind::CloseSession, &session.id.to_le_bytes(), Retry::No)?;
         self.finish(request_id).map(|_| ())
     }
 
     /// Gives up on a request that has timed out.
     pub(super) fn abandon(&mut self, request_id: RequestId) -> Error {
         if let Some(pending) = self.outstanding.get_mut(&request_id.0) {
-            pending.abandoned = true;
+            pending.is_abandoned = true;
         }
         self.disconnect_if_silent();
         Error::TimedOut(self.config.timeout)
@@ -331,9 +321,9 @@ impl Pipe {
         Instant::now() + self.config.timeout
     }
 
-    fn next_sessionless_id(&mut self) -> u64 {
+    fn start_sessionless(&mut self, kind: RequestKind, body: &[u8], retry: Retry) -> Result<RequestId, Error> {
         self.last_sessionless_id += 1;
-        self.last_sessionless_id
+        self.start(kind, self.last_sessionless_id, body, retry)
     }
 
     fn start(&mut self, kind: RequestKind, id: u64, body: &[u8], retry: Retry) -> Result<RequestId, Error> {
@@ -342,12 +332,11 @@ impl Pipe {
             return Err(Error::TooLong { length: body.len(), max });
         }
         self.wait_while(Pipe::is_full)?;
-        let deadline = self.deadline();
-        self.ensure_connected(deadline)?;
+        self.ensure_connected(self.deadline())?;
         let mut frame = Vec::with_capacity(HEADER_BYTES + body.len());
         wire::put_frame(&mut frame, kind as u8, id, body);
         let result = self.conn.as_mut().map_or(Ok(()), |conn| conn.write_frame(&frame));
-        self.outstanding.insert(id, PendingRequest { frame, retry, abandoned: false });
+        self.outstanding.insert(id, PendingRequest { frame, retry, is_abandoned: false });
         if result.is_err() {
             self.disconnect();
         }
@@ -360,8 +349,7 @@ impl Pipe {
         let params = OpenSession { window: requested.window, ttl_ms };
         let deadline = self.deadline();
         loop {
-            let id = self.next_sessionless_id();
-            let request_id = self.start(RequestKind::OpenSession, id, &params.encode(), Retry::No)?;
+            let request_id = self.start_sessionless(RequestKind::OpenSession, &params.encode(), Retry::No)?;
             match self.finish(request_id) {
                 Ok(reply) => {
                     let (session_id, params) = parse_session_reply(&reply)?;
@@ -454,9 +442,7 @@ impl Pipe {
     fn complete(&mut self, id: u64, result: Result<Vec<u8>, Error>) {
         let Some(pending) = self.outstanding.remove(&id) else { return };
         let is_expired = match &result {
-            Ok(replies) => {
-                matches!(Reply::decode(&mut &replies[..]), Some(reply) if reply.status == Status::SessionExpired)
-            }
+            Ok(bytes) => Reply::decode(&mut &bytes[..]).is_some_and(|reply| reply.status == Status::SessionExpired),
             Err(error) => *error == Error::SessionExpired,
         };
         let is_session_write = id < SESSIONLESS_ID_BASE;
@@ -465,7 +451,7 @@ impl Pipe {
             // The server has forgotten which of the session's other writes it has applied, so a retry could apply one twice.
             self.outstanding.range_mut(..SESSIONLESS_ID_BASE).for_each(|(_, write)| write.retry = Retry::No);
         }
-        if !pending.abandoned {
+        if !pending.is_abandoned {
             let result = if is_expired && is_session_write { Err(Error::SessionExpired) } else { result };
             self.completed.insert(id, result);
         }
@@ -562,7 +548,7 @@ mod tests {
     fn writes_of_an_expired_session_are_not_resent() {
         let mut pipe = Pipe::new(Config::new(["127.0.0.1:1"]));
         for id in [1, 2] {
-            pipe.outstanding.insert(id, PendingRequest { frame: Vec::new(), retry: Retry::Yes, abandoned: false });
+            pipe.outstanding.insert(id, PendingRequest { frame: Vec::new(), retry: Retry::Yes, is_abandoned: false });
         }
         pipe.complete(1, Err(Error::SessionExpired));
         pipe.disconnect();

@@ -24,28 +24,21 @@ pub struct Kv {
 /// The result of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// `previous` is the key before the put, if that was requested and the key existed.
-    Put {
-        revision: u64,
-        previous: Option<Kv>,
-    },
+    /// A put. `previous` is the key's earlier version, if that was requested and the key existed.
+    Put { revision: u64, previous: Option<Kv> },
+    /// A deletion.
     Deleted(Deleted),
+    /// A range within a transaction.
     Ranged(Ranged),
-    /// Which branch of a transaction ran, and the results of its steps.
-    Txn {
-        revision: u64,
-        succeeded: bool,
-        steps: Vec<Outcome>,
-    },
-    Granted {
-        lease: u64,
-        ttl_s: u64,
-    },
-    Revoked {
-        deleted: u64,
-    },
+    /// A transaction. `succeeded` tells which branch ran, and `steps` has the results of that branch.
+    Txn { revision: u64, succeeded: bool, steps: Vec<Outcome> },
+    /// A new lease with the TTL that the server granted.
+    Granted { lease: u64, ttl_s: u64 },
+    /// The revocation of a lease, with the number of keys that it deleted.
+    Revoked { deleted: u64 },
+    /// A compaction.
     Compacted,
-    /// The operation changed nothing; others in the same frame may have.
+    /// The operation changed nothing. Other operations of the same request may have succeeded.
     Rejected(Status),
 }
 
@@ -201,9 +194,8 @@ pub fn parse_leases(reply: &Reply<'_>) -> Result<(Vec<u64>, Option<u64>), Error>
     let words = reply.body.get(8..).ok_or(MALFORMED_REPLY)?; // The first word is the total number of leases.
     let (words, []) = words.as_chunks::<8>() else { return Err(MALFORMED_REPLY) };
     let leases: Vec<u64> = words.iter().map(|word| u64::from_le_bytes(*word)).collect();
-    let is_partial = reply.flags & flags::PARTIAL != 0;
-    let last = leases.last().copied();
-    Ok((leases, if is_partial { last } else { None }))
+    let next = leases.last().copied().filter(|_| reply.flags & flags::PARTIAL != 0);
+    Ok((leases, next))
 }
 
 pub fn parse_totals(reply: &Reply<'_>) -> Result<Totals, Error> {

@@ -32,6 +32,7 @@ pub struct Change {
 #[derive(Default)]
 pub(super) struct Watches(BTreeMap<u64, Watch>);
 
+#[derive(Default)]
 struct Watch {
     query: HistoryQuery,
     /// The last revision received.
@@ -40,21 +41,13 @@ struct Watch {
     last_change_count: usize,
     /// The number of changes of `last_revision` that the server will resend after a reconnect.
     duplicates_to_skip: usize,
-    received: VecDeque<Changes>,
+    received_changes: VecDeque<Changes>,
     error: Option<Error>,
 }
 
 impl Watches {
     pub(super) fn open(&mut self, id: u64, query: HistoryQuery) {
-        let watch = Watch {
-            query,
-            last_revision: 0,
-            last_change_count: 0,
-            duplicates_to_skip: 0,
-            received: VecDeque::new(),
-            error: None,
-        };
-        self.0.insert(id, watch);
+        self.0.insert(id, Watch { query, ..Watch::default() });
     }
 
     pub(super) fn remove(&mut self, id: u64) {
@@ -70,7 +63,7 @@ impl Watches {
         let Some(watch) = self.0.get_mut(&id) else {
             return Some(Err(Error::Protocol("the watch has already been cancelled")));
         };
-        watch.received.pop_front().map(Ok).or_else(|| watch.error.clone().map(Err))
+        watch.received_changes.pop_front().map(Ok).or_else(|| watch.error.clone().map(Err))
     }
 
     /// Records the start revision that the server chose for a watch from revision 0, so that a reconnect misses no changes.
@@ -128,7 +121,9 @@ impl Watch {
     fn on_group(&mut self, group: &EventGroup<'_>) {
         let mut changes = parse_changes(group.bytes);
         if group.revision != self.last_revision {
-            (self.last_revision, self.last_change_count, self.duplicates_to_skip) = (group.revision, 0, 0);
+            self.last_revision = group.revision;
+            self.last_change_count = 0;
+            self.duplicates_to_skip = 0;
         }
         let duplicates = self.duplicates_to_skip.min(changes.len());
         self.duplicates_to_skip -= duplicates;
@@ -137,10 +132,10 @@ impl Watch {
         if changes.is_empty() {
             return;
         }
-        match self.received.back_mut() {
-            // More changes of the same revision.
+        match self.received_changes.back_mut() {
+            // The server has split this revision into several groups.
             Some(last) if last.revision == group.revision => last.changes.extend(changes),
-            _ => self.received.push_back(Changes { revision: group.revision, changes }),
+            _ => self.received_changes.push_back(Changes { revision: group.revision, changes }),
         }
     }
 }

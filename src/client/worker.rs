@@ -31,12 +31,12 @@ pub(crate) struct Handle {
     commands: mpsc::Sender<(Instant, Command)>,
     wake_writer: UnixStream,
     /// A wake-up is pending, so further commands need no system call.
-    woken: Arc<AtomicBool>,
+    is_woken: Arc<AtomicBool>,
 }
 
 impl Handle {
     pub fn send(&self, command: Command) {
-        if self.commands.send((Instant::now(), command)).is_ok() && !self.woken.swap(true, Ordering::SeqCst) {
+        if self.commands.send((Instant::now(), command)).is_ok() && !self.is_woken.swap(true, Ordering::SeqCst) {
             let _ = (&self.wake_writer).write_all(&[0]); // Fails only if the thread has exited, which cancels the reply channel.
         }
     }
@@ -59,16 +59,17 @@ pub(crate) async fn spawn(config: Config) -> Result<Handle, Error> {
     let thread_error = |error: io::Error| Error::Thread(error.to_string());
     let (wake_writer, wake_reader) = UnixStream::pair().map_err(thread_error)?;
     let (sender, commands) = mpsc::channel();
-    let woken = Arc::new(AtomicBool::new(false));
-    let handle = Handle { commands: sender, wake_writer, woken: woken.clone() };
+    let is_woken = Arc::new(AtomicBool::new(false));
+    let handle = Handle { commands: sender, wake_writer, is_woken: is_woken.clone() };
     let (reply, connected) = oneshot::channel();
     let timeout = config.timeout;
     let run = move || match Pipe::connect(config) {
         Err(error) => drop(reply.send(Err(error))),
         Ok(pipe) => {
             let _ = reply.send(Ok(()));
-            let (queued, replies, deadlines, watchers) = Default::default();
-            Worker { pipe, timeout, commands, wake_reader, woken, queued, replies, deadlines, watchers }.run();
+            let (queued_requests, replies, deadlines, watchers) = Default::default();
+            Worker { pipe, timeout, commands, wake_reader, is_woken, queued_requests, replies, deadlines, watchers }
+                .run();
         }
     };
     std::thread::Builder::new().name("quorate-client".into()).spawn(run).map_err(thread_error)?;
@@ -80,9 +81,9 @@ struct Worker {
     timeout: Duration,
     commands: mpsc::Receiver<(Instant, Command)>,
     wake_reader: UnixStream,
-    woken: Arc<AtomicBool>,
+    is_woken: Arc<AtomicBool>,
     /// Requests that wait for a connection or for capacity in the pipe, with their deadlines.
-    queued: VecDeque<(Instant, Request, ReplySender<Vec<u8>>)>,
+    queued_requests: VecDeque<(Instant, Request, ReplySender<Vec<u8>>)>,
     replies: BTreeMap<RequestId, ReplySender<Vec<u8>>>,
     /// The deadlines of started requests, earliest first.
     deadlines: VecDeque<(Instant, RequestId)>,
@@ -103,15 +104,15 @@ impl Worker {
     /// Handles all queued commands. Returns false once the handle has been dropped.
     fn process_commands(&mut self) -> bool {
         // Clear the flag before draining the queue, so that a command sent after the drain triggers another wake-up.
-        self.woken.swap(false, Ordering::SeqCst);
+        self.is_woken.swap(false, Ordering::SeqCst);
         loop {
             match self.commands.try_recv() {
                 Ok((submitted_at, Command::Request(request, reply))) => {
-                    self.queued.push_back((submitted_at + self.timeout, request, reply))
+                    self.queued_requests.push_back((submitted_at + self.timeout, request, reply))
                 }
                 Ok((_, Command::Watch(query, reply))) => {
-                    if let Err(Ok(orphaned)) = reply.send(self.pipe.watch(query)) {
-                        self.cancel(orphaned);
+                    if let Err(Ok(orphaned_watch)) = reply.send(self.pipe.watch(query)) {
+                        self.cancel(orphaned_watch);
                     }
                 }
                 Ok((_, Command::Changes(watch, reply))) => drop(self.watchers.insert(watch, reply)),
@@ -132,8 +133,8 @@ impl Worker {
 
     fn start_queued(&mut self, connected: &Result<(), Error>) {
         let now = Instant::now();
-        while self.queued.front().is_some_and(|(deadline, ..)| *deadline <= now || self.pipe.has_capacity()) {
-            let (deadline, request, reply) = self.queued.pop_front().expect("the queue has a front");
+        while self.queued_requests.front().is_some_and(|(deadline, ..)| *deadline <= now || self.pipe.has_capacity()) {
+            let (deadline, request, reply) = self.queued_requests.pop_front().expect("the queue has a front");
             let result = if deadline > now {
                 request.start(&mut self.pipe)
             } else {
@@ -176,10 +177,11 @@ impl Worker {
 
     /// Sleeps until the server sends something, a command arrives, or the next deadline passes.
     fn wait(&mut self) {
-        let deadline = self.deadlines.front().map(|first| first.0).or(self.queued.front().map(|first| first.0));
+        let deadline =
+            self.deadlines.front().map(|first| first.0).or(self.queued_requests.front().map(|first| first.0));
         let timeout = match self.pipe.stream() {
             None => Some(RETRY_DELAY),
-            Some(_) if self.pipe.has_output() || !self.queued.is_empty() && self.pipe.has_capacity() => {
+            Some(_) if self.pipe.has_output() || !self.queued_requests.is_empty() && self.pipe.has_capacity() => {
                 Some(Duration::ZERO)
             }
             Some(_) => deadline.map(|deadline| deadline.saturating_duration_since(Instant::now())),
@@ -188,12 +190,12 @@ impl Worker {
         sources.extend(self.pipe.stream().map(|stream| PollFd::new(stream, PollFlags::IN)));
         // If `poll` is interrupted, no descriptor is ready and the main loop calls `wait` again.
         let _ = poll(&mut sources, timeout.and_then(|timeout| Timespec::try_from(timeout).ok()).as_ref());
-        let [woken, readable] =
+        let [is_woken, is_readable] =
             [0, 1].map(|index| sources.get(index).is_some_and(|source| !source.revents().is_empty()));
-        if woken {
+        if is_woken {
             let _ = self.wake_reader.read(&mut [0; 64]);
         }
-        if readable {
+        if is_readable {
             let _ = self.pipe.wait_for_events(Instant::now()); // Fails only without a connection.
         }
     }

@@ -17,9 +17,9 @@ const VERSION: u16 = 1;
 
 /// Batch flags, which spare the consensus code from parsing commands.
 pub mod flag {
-    /// The first batch of its epoch; carries no client command.
+    /// The batch is the first of its epoch, and has no client command.
     pub const EPOCH_START: u16 = 1;
-    /// Holds exactly one command, a configuration.
+    /// The batch holds exactly one command, which is a configuration.
     pub const CONFIG: u16 = 2;
     /// Nodes take a snapshot at this batch's index.
     pub const SNAPSHOT: u16 = 4;
@@ -38,11 +38,11 @@ pub struct BatchHeader {
     pub cluster: ClusterId,
     pub epoch: Epoch,
     pub index: Index,
-    /// The leader's wall clock; for display only, never compared.
+    /// The leader's wall clock. It is only displayed, and never compared.
     pub wall_ms: u64,
     /// The cluster time, which is monotonic across leaders. All deadlines use it.
     pub ticks: Nanos,
-    /// Commands in the body.
+    /// The number of commands in the body.
     pub count: u32,
     /// The size of header and body in bytes, always a multiple of 16.
     pub length: u32,
@@ -51,8 +51,7 @@ pub struct BatchHeader {
     pub body_crc: u32,
 }
 
-/// Why bytes are not a valid batch. If they came from a peer, the connection is closed; if from a disk, the disk
-/// is damaged.
+/// Why bytes are not a valid batch. Such bytes from a peer close the connection. On a disk they indicate damage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
     #[error("no batch starts here")]
@@ -189,7 +188,7 @@ impl Batch {
     }
 }
 
-/// A batch that is being built: commands are copied in once, then it is sealed.
+/// Collects the commands of a batch until `seal` completes it.
 #[derive(Debug)]
 pub struct BatchBuilder {
     block: BlockMut,
@@ -209,7 +208,7 @@ impl BatchBuilder {
         BatchBuilder { block, count: 0 }
     }
 
-    /// Appends whole commands, `count` of them, each padded to 16 bytes.
+    /// Appends `count` encoded commands, each padded to 16 bytes.
     pub fn push(&mut self, commands: &[u8], count: u32) {
         assert!(commands.len().is_multiple_of(16), "commands are padded to 16 bytes");
         assert!(self.len() + commands.len() <= BATCH_MAX, "a batch holds at most {BATCH_MAX} bytes");
@@ -231,7 +230,7 @@ impl BatchBuilder {
     }
 
     /// Finishes the batch by filling in the header, the body checksum and the chain hash.
-    #[expect(clippy::too_many_arguments, reason = "each is one field of the head")]
+    #[expect(clippy::too_many_arguments, reason = "each is one field of the header")]
     pub fn seal(
         mut self,
         cluster: ClusterId,
@@ -264,6 +263,7 @@ impl BatchBuilder {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_disk::assert_detects_bit_flips;
 
     fn sample() -> Batch {
         let mut builder = BatchBuilder::default();
@@ -282,11 +282,6 @@ mod tests {
 
     #[test]
     fn every_flipped_byte_is_detected() {
-        let batch = sample();
-        for offset in 0..batch.block().len() {
-            let mut bytes = batch.block().to_vec();
-            bytes[offset] ^= 0x10;
-            assert!(Batch::from_block(Block::from_slice(&bytes)).is_err(), "byte {offset}");
-        }
+        assert_detects_bit_flips(sample().block(), |bytes| Batch::from_block(Block::from_slice(bytes)).is_err());
     }
 }

@@ -56,12 +56,8 @@ impl DiskSpace {
             return Err(LimitTooSmall { required_bytes });
         }
         let segments_max = (log_share(disk_limit) / segment_bytes).max(u64::from(SEGMENTS_MIN)) as u32;
-        Ok(DiskSpace {
-            disk_limit,
-            segment_bytes,
-            segments_max,
-            snapshot_bytes_max: snapshot_share(disk_limit, u64::from(segments_max) * segment_bytes),
-        })
+        let snapshot_bytes_max = snapshot_share(disk_limit, u64::from(segments_max) * segment_bytes);
+        Ok(DiskSpace { disk_limit, segment_bytes, segments_max, snapshot_bytes_max })
     }
 
     /// Like `state_limit`, for an existing log under a changed `disk_limit`. Returns 0 if no space is left for the state.
@@ -88,15 +84,13 @@ impl DiskSpace {
     }
 
     pub fn params(&self) -> Params {
-        let defaults = Params::default();
         // One slot for each 16 KiB, regardless of the segment size.
         let header_slots = (self.segment_bytes >> 14) as u32 + 2;
-        let params =
-            Params { segment_bytes: self.segment_bytes, header_slots, segments_max: self.segments_max, ..defaults };
+        let DiskSpace { segment_bytes, segments_max, .. } = *self;
+        let params = Params { segment_bytes, header_slots, segments_max, ..Params::default() };
         // The reserve must hold the batches that are in flight when the log fills up.
         let reserved_segments = (params.window_bytes + params.batch_max()).div_ceil(params.body_bytes()) as u32;
-        let non_log_bytes =
-            self.disk_limit.saturating_sub(OVERHEAD_BYTES + u64::from(self.segments_max) * self.segment_bytes);
+        let non_log_bytes = self.disk_limit.saturating_sub(OVERHEAD_BYTES + params.log_bytes());
         let extra_segments = ((non_log_bytes / 10).min(LOG_EXTRA_MAX) / self.segment_bytes) as u32;
         // Preallocate two segments beyond the reserve, so that the log can be recycled even if no further file fits on the disk.
         Params { reserved_segments, segments: reserved_segments + 2, extra_segments, ..params }
@@ -123,11 +117,8 @@ mod tests {
         while disk_limit < 1 << 44 {
             match DiskSpace::for_new_directory(disk_limit) {
                 Err(LimitTooSmall { required_bytes }) => {
-                    assert!(
-                        disk_limit < required_bytes
-                            && required_bytes < 100 << 20
-                            && DiskSpace::for_new_directory(required_bytes).is_ok()
-                    );
+                    assert!(disk_limit < required_bytes && required_bytes < 100 << 20);
+                    assert!(DiskSpace::for_new_directory(required_bytes).is_ok());
                 }
                 Ok(space) => {
                     let params = space.params();
@@ -136,10 +127,7 @@ mod tests {
                     assert!(log_bytes + 2 * space.snapshot_bytes_max + OVERHEAD_BYTES <= disk_limit, "{space:?}");
                     assert!(params.segments_max >= params.reserved_segments + 4, "{params:?}");
                     assert!(space.state_limit() >= STATE_MIN / 8 * 7 && space.state_limit() < space.snapshot_bytes_max);
-                    assert!(
-                        space.state_limit() + space.state_limit() / 4 >= previous_limit,
-                        "more room, less state: {space:?}"
-                    );
+                    assert!(space.state_limit() * 5 / 4 >= previous_limit, "a larger disk has less state: {space:?}");
                     previous_limit = space.state_limit();
                 }
             }
@@ -154,9 +142,7 @@ mod tests {
         assert_eq!(space.params(), Params { extra_segments: 256, ..Params::default() });
         let old = DiskSpace::new(512 << 20, 32 << 20).unwrap();
         assert_eq!((old.segment_bytes, old.segments_max), (32 << 20, 7));
-        assert_eq!(
-            DiskSpace::new(200 << 20, 32 << 20),
-            Err(LimitTooSmall { required_bytes: DiskSpace::min_disk_limit(32 << 20) })
-        );
+        let required_bytes = DiskSpace::min_disk_limit(32 << 20);
+        assert_eq!(DiskSpace::new(200 << 20, 32 << 20), Err(LimitTooSmall { required_bytes }));
     }
 }

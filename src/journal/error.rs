@@ -93,3 +93,9 @@ pub enum OpenError {
     #[error("the log's sizes are invalid: {0}; correct them and format again")]
     InvalidParams(&'static str),
 }
+
+impl OpenError {
+    pub(crate) fn unsupported_format(file: File, offset: u64, found: u16, supported: u16, written_by: Build) -> Self {
+        OpenError::UnsupportedFormat { file, offset, found, supported, written_by, current_build: Build::current() }
+    }
+}

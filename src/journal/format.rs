@@ -9,7 +9,7 @@ use crate::layout::Params;
 use crate::message::{Base, HardState};
 use crate::superblock::{FILE_BYTES, Superblock};
 
-/// Creates an empty log. `config` is the founding configuration, or empty for a joining node. A joining node does not vote until
+/// Creates an empty log. `config` is the initial configuration, or empty for a joining node. A joining node does not vote until
 /// the log records its incarnation, because an earlier node with its id may already have voted. `boot` must exceed every earlier
 /// boot count of this node id, or the node's commands are mistaken for duplicates. The wall clock in milliseconds meets this
 /// requirement.
@@ -21,7 +21,10 @@ pub fn format(
     boot: BootCount,
     params: &Params,
 ) -> Result<(), OpenError> {
-    create_files(disk, cluster, member_id, config, boot, params, None)
+    if let Some(&(file, _)) = disk.files()?.first() {
+        return Err(OpenError::Exists { file });
+    }
+    format_at_base(disk, (cluster, member_id), config, boot, Base::default(), params)
 }
 
 /// Like `format`, but the log starts after the checkpoint at `base`. That checkpoint must already be on the disk, because a
@@ -34,25 +37,10 @@ pub fn format_at_base(
     base: Base,
     params: &Params,
 ) -> Result<(), OpenError> {
-    create_files(disk, cluster, member_id, config, boot, params, Some(base))
-}
-
-fn create_files(
-    disk: &mut impl BlockingDisk,
-    cluster: ClusterId,
-    member_id: MemberId,
-    config: Membership,
-    boot: BootCount,
-    params: &Params,
-    snapshot_base: Option<Base>,
-) -> Result<(), OpenError> {
     params.validate().map_err(OpenError::InvalidParams)?;
-    let base = snapshot_base.unwrap_or_default();
     let is_checkpoint_file = |file| matches!(file, File::Pages(_)) || file == File::Snapshot(base.index);
-    if let Some((file, _)) =
-        disk.files()?.iter().find(|(file, _)| snapshot_base.is_none() || !is_checkpoint_file(*file))
-    {
-        return Err(OpenError::Exists { file: *file });
+    if let Some((file, _)) = disk.files()?.into_iter().find(|(file, _)| !is_checkpoint_file(*file)) {
+        return Err(OpenError::Exists { file });
     }
     for index in 0..params.segments {
         disk.create(File::Segment(index), params.segment_bytes)?;
@@ -85,7 +73,6 @@ fn create_files(
     };
     disk.create(File::Superblock, FILE_BYTES)?;
     superblock.write(disk)?;
-    // Write the second generation right away, so that reading the superblock (`choose`) needs no special case for a new
-    // directory.
+    // Write the second generation right away, so that `choose_newest` needs no special case for a new directory.
     superblock.successor().write(disk)
 }

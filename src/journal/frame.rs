@@ -44,7 +44,7 @@ impl Entry {
 /// 72 era_start u64 | 80 watermark u64 | 88 index u64 | 96 first_index u64 | 104 generation u64 | 112 commit u64 | 120 zero
 /// 128 entries, newest first, each: header 128 | file u32 | slot u32 | page u32 | zero u32
 /// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Frame {
     pub kind: Kind,
     pub cluster: ClusterId,
@@ -66,7 +66,7 @@ pub struct Frame {
     pub index: Index,
     /// The first index of the segment.
     pub first_index: Index,
-    /// The superblock's generation when this was written. If the superblock on disk is older, it was rolled back.
+    /// The superblock's generation when the frame was written. If the superblock on disk is older, it was rolled back.
     pub generation: u64,
     /// All batches up to this index were committed and durable when the frame was written.
     pub commit: Index,
@@ -74,8 +74,9 @@ pub struct Frame {
     pub count: u32,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Kind {
+    #[default]
     Batch,
     State,
 }
@@ -83,10 +84,10 @@ pub enum Kind {
 /// Why a block of the header zone is not a frame that this build can read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FrameError {
-    /// Never written.
+    /// The block was never written.
     Blank,
     Damaged,
-    /// Intact, but in a format that this build does not know.
+    /// The frame is intact, but this build does not know its format.
     Version(u16),
 }
 
@@ -171,34 +172,17 @@ impl Frame {
 
     /// Iterates over the batch headers, newest first. `page` must be the page from which this frame was decoded.
     pub fn headers<'a>(&self, page: &'a [u8]) -> impl Iterator<Item = (BatchHeader, BatchLocation)> + 'a {
-        page[FIXED_BYTES..FIXED_BYTES + self.count as usize * ENTRY_BYTES].chunks_exact(ENTRY_BYTES).filter_map(
-            |entry| {
-                let u32_at = |offset: usize| u32::from_le_bytes(entry[offset..offset + 4].try_into().unwrap());
-                let header = BatchHeader::decode(entry).ok()?;
-                let (file, slot) = (u32_at(BATCH_HEADER_BYTES), u32_at(BATCH_HEADER_BYTES + 4));
-                Some((header, BatchLocation { file, slot, page: u32_at(BATCH_HEADER_BYTES + 8) }))
-            },
-        )
+        let entries = &page[FIXED_BYTES..FIXED_BYTES + self.count as usize * ENTRY_BYTES];
+        entries.chunks_exact(ENTRY_BYTES).filter_map(|entry| {
+            let u32_at = |offset: usize| u32::from_le_bytes(entry[offset..offset + 4].try_into().unwrap());
+            let header = BatchHeader::decode(entry).ok()?;
+            let (file, slot) = (u32_at(BATCH_HEADER_BYTES), u32_at(BATCH_HEADER_BYTES + 4));
+            Some((header, BatchLocation { file, slot, page: u32_at(BATCH_HEADER_BYTES + 8) }))
+        })
     }
 
     pub fn new(kind: Kind, index: Index) -> Frame {
-        Frame {
-            kind,
-            cluster: ClusterId::default(),
-            node: NodeId::default(),
-            boot: BootCount::default(),
-            sequence: 0,
-            file: 0,
-            slot: 0,
-            era: 0,
-            era_start: Index(0),
-            watermark: Index(0),
-            index,
-            first_index: Index(0),
-            generation: 0,
-            commit: Index(0),
-            count: 0,
-        }
+        Frame { kind, index, ..Frame::default() }
     }
 }
 
@@ -208,6 +192,7 @@ mod tests {
 
     use super::*;
     use crate::BatchBuilder;
+    use crate::test_disk::assert_detects_bit_flips;
 
     fn headers(count: u64) -> VecDeque<Entry> {
         let header = |n| {
@@ -247,11 +232,7 @@ mod tests {
     #[test]
     fn every_flipped_byte_is_detected() {
         let page = sample().encode(&headers(3));
-        for offset in 0..PAGE {
-            let mut corrupted = page.to_vec();
-            corrupted[offset] ^= 0x40;
-            assert_eq!(Frame::decode(&corrupted), Err(FrameError::Damaged), "byte {offset}");
-        }
+        assert_detects_bit_flips(&page, |bytes| Frame::decode(bytes) == Err(FrameError::Damaged));
         assert_eq!(Frame::decode(&[0; PAGE]), Err(FrameError::Blank));
     }
 }

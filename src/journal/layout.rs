@@ -17,7 +17,7 @@ pub const STATE_SLOTS: u32 = 2;
 pub struct Params {
     /// Size of a segment file in bytes; a multiple of the page size.
     pub segment_bytes: u64,
-    /// Frames in a segment's header zone, including the two state frames.
+    /// The number of frames in a segment's header zone, including the two state frames.
     pub header_slots: u32,
     /// The maximum number of batches in flight, and therefore the most that recovery may truncate.
     pub window_batches: u32,
@@ -59,8 +59,7 @@ impl Params {
             window_bytes: 64 << 10,
             segments: 2,
             segments_max: 32,
-            extra_segments: 0,
-            reserved_segments: 1,
+            ..Params::default()
         }
     }
 
@@ -130,9 +129,7 @@ impl BatchLocation {
     pub fn frame_offset(self) -> u64 {
         u64::from(self.slot) * PAGE as u64
     }
-}
 
-impl BatchLocation {
     /// Whether this location lies inside a segment of these sizes.
     pub fn is_within(self, params: &Params) -> bool {
         (STATE_SLOTS..params.header_slots).contains(&self.slot)

@@ -24,7 +24,7 @@ pub use batch::{BATCH_HEADER_BYTES, BATCH_MAX, Batch, BatchBuilder, BatchError, 
 pub use disk_space::{DiskSpace, LimitTooSmall};
 pub use error::OpenError;
 pub use format::{format, format_at_base};
-pub use frame::{Entry as HeadCopy, Frame, FrameError, Kind};
+pub use frame::{Entry as FrameEntry, Frame, FrameError, Kind};
 pub use layout::{BatchLocation, Params};
 pub use log::{Log, PlacementError, Slot, SlotState, Write};
 pub use recover::{ExpectedOwner, OpenedJournal, RecoveryPlan, RecoveryReport, Truncation, examine, open};

@@ -25,7 +25,7 @@ pub struct Slot {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SlotState {
-    /// Readable and intact.
+    /// The batch is readable and intact.
     Present,
     /// A batch was written here but cannot be read. The node must never report it as absent, because it may have acknowledged the
     /// batch. An intact copy or a proof of absence must come from other members.
@@ -50,6 +50,10 @@ pub struct LogEntry {
 }
 
 impl LogEntry {
+    pub(crate) fn is_in_file(&self, file: u32) -> bool {
+        self.location.is_some_and(|location| location.file == file)
+    }
+
     /// The first page after the batch's body, or `None` if its location or header is unknown.
     fn end_page(&self) -> Option<u32> {
         Some(self.location?.page + page_count(self.slot.header?.length))
@@ -91,11 +95,11 @@ pub struct Log {
     pub first_sequence: u64,
     /// The newest batch headers, which the next frames repeat.
     pub recent_headers: VecDeque<Entry>,
-    /// Every batch up to here is on stable media, without gaps or damage. `Store` advances it.
+    /// Every batch up to this index is durable and intact. `Store` advances the index.
     pub durable: Index,
     /// The highest index that recovery found recorded as durable. A damaged batch at or below it was once durable.
     pub recovered_watermark: Index,
-    /// Every batch up to here is known to be committed. `Store` advances it.
+    /// Every batch up to this index is known to be committed. `Store` advances the index.
     pub commit: Index,
 }
 
@@ -122,7 +126,7 @@ impl Log {
         self.durable
     }
 
-    /// Every batch up to here has been on stable media, though some may be damaged now.
+    /// Every batch up to this index was once durable, although some may be damaged now.
     pub fn watermark(&self) -> Index {
         self.durable.max(self.recovered_watermark)
     }
@@ -157,7 +161,6 @@ impl Log {
         self.superblock.cluster
     }
 
-    /// The superblock as it is on disk.
     pub fn superblock(&self) -> &Superblock {
         &self.superblock
     }
@@ -226,9 +229,9 @@ impl Log {
     /// The space left for the log, excluding reserved segments. With `can_grow`, this includes files that can still be created.
     pub fn free_bytes(&self, can_grow: bool) -> u64 {
         let params = &self.params;
-        let creatable = if can_grow { params.files_max().saturating_sub(self.file_count) } else { 0 };
+        let creatable_files = if can_grow { params.files_max().saturating_sub(self.file_count) } else { 0 };
         let segments =
-            (self.free_files.len() as u64 + u64::from(creatable)).saturating_sub(params.reserved_segments.into());
+            (self.free_files.len() as u64 + u64::from(creatable_files)).saturating_sub(params.reserved_segments.into());
         segments * params.segment_bytes + self.segment_free_bytes()
     }
 
@@ -237,8 +240,8 @@ impl Log {
         let Some(segment) = self.segments.back() else { return 0 };
         let slots = self.last_index().next().0.saturating_sub(segment.first_index.0) * self.params.segment_bytes
             / u64::from(self.params.slots());
-        let is_in_segment = |entry: &&LogEntry| entry.location.is_some_and(|location| location.file == segment.file);
-        let end = self.entries.back().filter(is_in_segment).and_then(LogEntry::end_page).unwrap_or(0);
+        let last_entry = self.entries.back().filter(|entry| entry.is_in_file(segment.file));
+        let end = last_entry.and_then(LogEntry::end_page).unwrap_or(0);
         let pages = u64::from(end.saturating_sub(self.params.header_slots)) * self.params.segment_bytes
             / u64::from(self.params.segment_pages() - self.params.header_slots);
         self.params.segment_bytes.saturating_sub(slots.max(pages))
@@ -272,13 +275,8 @@ impl Log {
         if self.recent_headers.len() > HEADERS_MAX {
             self.recent_headers.pop_front();
         }
-        let frame = Frame { slot: location.slot, ..self.frame(Kind::Batch, header.index, self.segments.len() - 1) };
         writes.push(body_write(location, batch));
-        writes.push(Write {
-            file: File::Segment(location.file),
-            offset: location.frame_offset(),
-            block: frame.encode(&self.recent_headers),
-        });
+        writes.push(self.frame_write(header.index, location, self.segments.len() - 1, &self.recent_headers));
         Ok(writes)
     }
 
@@ -317,16 +315,13 @@ impl Log {
     fn next_location(&self, index: Index, length: u32) -> Option<BatchLocation> {
         let segment = self.segments.back()?;
         let page = match self.entries.back() {
-            Some(entry) if entry.location.is_some_and(|location| location.file == segment.file) => entry.end_page()?,
+            Some(entry) if entry.is_in_file(segment.file) => entry.end_page()?,
             _ if segment.first_index == index => self.params.header_slots,
             _ => return None,
         };
         let slot = segment.slot_of(index, &self.params)?;
-        (page + page_count(length) <= self.params.segment_pages()).then_some(BatchLocation {
-            file: segment.file,
-            slot,
-            page,
-        })
+        let fits = page + page_count(length) <= self.params.segment_pages();
+        fits.then_some(BatchLocation { file: segment.file, slot, page })
     }
 
     fn open_segment(&mut self, first_index: Index) -> Option<Segment> {
@@ -373,15 +368,15 @@ impl Log {
 
     /// Re-encodes the frame of a retained batch. It includes the preceding headers, stopping at an unknown one.
     pub fn rebuild_frame(&self, index: Index) -> Write {
-        let location =
-            self.entry(index).and_then(|entry| entry.location).expect("only batches with a place have frames");
-        let position = self.segment_position(location.file).expect("a place lies in a segment in use");
+        let location = self.location(index).expect("only a batch with a location has a frame");
+        let position = self.segment_position(location.file).expect("a location lies in a segment in use");
+        self.frame_write(index, location, position, &self.headers_up_to(index))
+    }
+
+    /// Returns the write of the frame of batch `index`, whose segment is `self.segments[position]`.
+    fn frame_write(&self, index: Index, location: BatchLocation, position: usize, headers: &VecDeque<Entry>) -> Write {
         let frame = Frame { slot: location.slot, ..self.frame(Kind::Batch, index, position) };
-        Write {
-            file: File::Segment(location.file),
-            offset: location.frame_offset(),
-            block: frame.encode(&self.headers_up_to(index)),
-        }
+        Write { file: File::Segment(location.file), offset: location.frame_offset(), block: frame.encode(headers) }
     }
 
     fn headers_up_to(&self, index: Index) -> VecDeque<Entry> {
@@ -408,28 +403,18 @@ impl Log {
     /// Infers the location of a batch from its neighbours. If it fits into no existing segment, the batch gets a new segment.
     fn infer_location(&mut self, index: Index, length: u32) -> Result<BatchLocation, PlacementError> {
         let params = self.params;
-        let covering = self
-            .segments
-            .iter()
-            .rev()
-            .find(|segment| segment.first_index <= index && segment.slot_of(index, &params).is_some());
-        if let Some(segment) = covering.copied() {
-            let slot = segment.slot_of(index, &params).expect("the segment covers the index");
-            let previous = self
-                .entry(index.prev())
-                .filter(|entry| entry.location.is_some_and(|location| location.file == segment.file));
-            let next = self.entry(index.next()).and_then(|entry| entry.location);
+        let segment_and_slot =
+            self.segments.iter().rev().find_map(|segment| Some((*segment, segment.slot_of(index, &params)?)));
+        if let Some((segment, slot)) = segment_and_slot {
+            let previous = self.entry(index.prev()).filter(|entry| entry.is_in_file(segment.file));
+            let next = self.location(index.next()).filter(|location| location.file == segment.file);
             let page = match previous.and_then(LogEntry::end_page) {
                 Some(page) => Some(page),
                 None if segment.first_index == index => Some(params.header_slots),
-                None => next
-                    .filter(|location| location.file == segment.file)
-                    .and_then(|location| location.page.checked_sub(page_count(length))),
+                None => next.and_then(|location| location.page.checked_sub(page_count(length))),
             };
             // The body must end before the next batch of this segment, or before the end of the segment.
-            let page_limit = next
-                .filter(|location| location.file == segment.file)
-                .map_or(params.segment_pages(), |location| location.page);
+            let page_limit = next.map_or(params.segment_pages(), |location| location.page);
             match page {
                 Some(page) if page >= params.header_slots && page + page_count(length) <= page_limit => {
                     return Ok(BatchLocation { file: segment.file, slot, page });
@@ -466,7 +451,7 @@ impl Log {
         self.refresh_recent_headers();
     }
 
-    /// Frees segments that hold only batches below `below`; returns how many.
+    /// Frees the segments that hold only batches below `below`. Returns their number.
     pub fn recycle(&mut self, below: Index) -> usize {
         let free_before = self.free_files.len();
         // A segment ends where the next one begins.
@@ -485,14 +470,13 @@ impl Log {
 
     /// Moves the segments that hold no retained batch to the free list.
     pub fn release_segments(&mut self) {
-        let used: BTreeSet<u32> = self.entries.iter().filter_map(|entry| Some(entry.location?.file)).collect();
-        let free_files = &mut self.free_files;
+        let used_files: BTreeSet<u32> = self.entries.iter().filter_map(|entry| Some(entry.location?.file)).collect();
         self.segments.retain(|segment| {
-            let in_use = used.contains(&segment.file);
-            if !in_use {
-                free_files.push_back(segment.file);
+            let is_in_use = used_files.contains(&segment.file);
+            if !is_in_use {
+                self.free_files.push_back(segment.file);
             }
-            in_use
+            is_in_use
         });
     }
 }

@@ -63,47 +63,29 @@ pub enum StoreIn {
 /// Responses from the store stage to the order stage, which passes those about snapshots on to the apply stage.
 #[derive(Debug)]
 pub enum StoreOut {
-    /// Every batch up to `up_to` is on stable media, without a gap; the last was written for `epoch`.
-    Durable {
-        epoch: Epoch,
-        up_to: Index,
-        /// The segment space consumed since the log was opened. See `Log::used_bytes`.
-        used_bytes: u64,
-    },
-    Truncated {
-        epoch: Epoch,
-        after: Index,
-    },
+    /// Every batch up to `up_to` is durable, and the last of them was written for `epoch`. `used_bytes` is the value of
+    /// `Log::used_bytes`.
+    Durable { epoch: Epoch, up_to: Index, used_bytes: u64 },
+    /// The response to `Truncate`.
+    Truncated { epoch: Epoch, after: Index },
+    /// The response to `SaveHardState`.
     HardStateSaved(HardState),
-    /// Batches in order from the requested index on; fewer than requested at the end of the log or before a damaged batch.
-    Fetched {
-        request_id: u64,
-        batches: Vec<Batch>,
-        damaged: Option<Index>,
-    },
-    Repaired {
-        index: Index,
-    },
-    LogReset {
-        epoch: Epoch,
-    },
+    /// The response to `Fetch`. It has fewer batches than requested at the end of the log, and before a damaged batch.
+    Fetched { request_id: u64, batches: Vec<Batch>, damaged: Option<Index> },
+    /// The response to `Repair`.
+    Repaired { index: Index },
+    /// The response to `ResetLog`.
+    LogReset { epoch: Epoch },
     /// An extent of the checkpoint is durable.
-    ExtentWritten {
-        index: Index,
-    },
+    ExtentWritten { index: Index },
     /// This extent of the newest checkpoint is unreadable or corrupt.
     ExtentDamaged(Extent),
     /// The response to `PagesRead`. `bytes` is empty if the read failed.
-    PagesBytes {
-        request_id: u64,
-        bytes: Vec<u8>,
-    },
+    PagesBytes { request_id: u64, bytes: Vec<u8> },
     /// The root that the following `SnapshotSealed` refers to. Its extents stay pinned while any reference to it exists.
     RootWritten(Arc<Root>),
-    SnapshotSealed {
-        index: Index,
-        verified: bool,
-    },
+    /// The response to `CheckpointRoot`.
+    SnapshotSealed { index: Index, verified: bool },
     /// Whether only the reserved segments are left, because the disk or the quota is full. New client writes are held back until
     /// `false` is sent. The reserve serves commands in progress and commands that free space.
     LogFull(bool),
@@ -121,7 +103,7 @@ pub struct HardState {
     pub promised: Epoch,
     /// The candidate that this node voted for in `promised`.
     pub vote: Option<MemberId>,
-    /// The epoch of the last batch on this disk when this was written.
+    /// The epoch of the last batch on this disk when the hard state was saved.
     pub last_epoch: Epoch,
     /// The commit index, capped at this disk's durable index.
     pub commit: Index,

@@ -75,9 +75,9 @@ impl Root {
         let mut block = BlockMut::with_capacity(self.encoded_len());
         block.grow(HEADER_BYTES);
         for Extent { number, checksum, slot } in &self.extents {
-            [&number.to_le_bytes()[..], &checksum.to_le_bytes(), &slot.to_le_bytes()]
-                .iter()
-                .for_each(|part| block.extend(part));
+            block.extend(&number.to_le_bytes());
+            block.extend(&checksum.to_le_bytes());
+            block.extend(&slot.to_le_bytes());
         }
         block.extend(&self.manifest);
         let (header, rest) = block.bytes_mut().split_at_mut(HEADER_BYTES);
@@ -163,6 +163,7 @@ pub struct AlignedRead {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_disk::assert_detects_bit_flips;
 
     fn root() -> Root {
         let extents = [(3, 70), (4, 2), (9, 0)].map(|(number, slot)| Extent { number, checksum: number << 40, slot });
@@ -173,11 +174,7 @@ mod tests {
     fn root_round_trips_and_detects_every_flipped_byte() {
         let bytes = root().encode();
         assert_eq!(Root::decode(bytes.padded()), Some(root()));
-        for offset in 0..bytes.len() {
-            let mut corrupted = bytes.padded().to_vec();
-            corrupted[offset] ^= 1;
-            assert_eq!(Root::decode(&corrupted), None, "byte {offset}");
-        }
+        assert_detects_bit_flips(&bytes, |bytes| Root::decode(Block::from_slice(bytes).padded()).is_none());
     }
 
     #[test]

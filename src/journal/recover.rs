@@ -48,7 +48,7 @@ pub struct RecoveryReport {
     pub unknown_slots: Vec<Index>,
     /// Set if recovery truncated a torn tail of the log.
     pub truncation: Option<Truncation>,
-    /// Damaged frames of intact bodies that were rewritten.
+    /// The number of damaged frames that recovery rewrote from intact bodies.
     pub frames_repaired: u64,
     pub bad_frames: u64,
     pub bad_superblocks: u64,
@@ -59,7 +59,7 @@ pub struct RecoveryReport {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Truncation {
     pub after: Index,
-    /// Dropped slots, from the first bad one to the last one known.
+    /// The number of dropped slots, from the first damaged slot to the last known slot.
     pub slots: u64,
     /// Whether the first dropped slot had an intact frame, so that it may once have been complete. Only a sole voter truncates
     /// such a slot.
@@ -167,8 +167,7 @@ fn plan_recovery(
     check_owner(&superblock, owner)?;
     let params = superblock.params(params);
     params.validate().map_err(OpenError::InvalidParams)?;
-    let segments: Vec<u32> = (0..superblock.file_count).collect();
-    for &file_number in &segments {
+    for file_number in 0..superblock.file_count {
         let (file, expected) = (File::Segment(file_number), params.segment_bytes);
         match length(file) {
             None => return Err(OpenError::Missing { file }),
@@ -177,15 +176,13 @@ fn plan_recovery(
         }
     }
     // A crash between creating a segment file and recording it in the superblock leaves an unused file.
-    let orphan_files = files.iter().map(|(file, _)| *file);
-    let orphan_files = orphan_files
-        .filter(|file| matches!(file, File::Segment(file_number) if *file_number >= superblock.file_count))
-        .collect();
+    let is_orphan = |file: &File| matches!(file, File::Segment(number) if *number >= superblock.file_count);
+    let orphan_files = files.iter().map(|(file, _)| *file).filter(is_orphan).collect();
     let snapshots = files.iter().filter_map(|(file, _)| file.snapshot_index());
     let snapshots: Vec<Index> = snapshots.collect::<BTreeSet<_>>().into_iter().collect();
     let snapshot_index =
         if was_sole_voter(&superblock) { newest_sealed_snapshot(disk, superblock.cluster, &files) } else { Index(0) };
-    let scan = scan::scan_log(disk, &superblock, &params, &segments, !trust_frames || was_sole_voter(&superblock))?;
+    let scan = scan::scan_log(disk, &superblock, &params, !trust_frames || was_sole_voter(&superblock))?;
     let mut classifier = SlotClassifier {
         superblock: &superblock,
         params: &params,
@@ -201,8 +198,8 @@ fn plan_recovery(
     };
     let mut verdict = classifier.classify()?;
     let stale_bodies = classifier.find_stale_bodies(&verdict);
-    verdict.unreadable_pages += classifier.disk.unreadable_pages;
-    let log = build_log(superblock.clone(), &params, &scan, &mut verdict, &segments);
+    let unreadable_pages = classifier.disk.unreadable_pages + scan.unreadable_pages;
+    let log = build_log(superblock.clone(), &params, &scan, &mut verdict);
     let report = RecoveryReport {
         segments: log.segments.len(),
         free_segments: log.free_files.len(),
@@ -212,19 +209,12 @@ fn plan_recovery(
         frames_repaired: verdict.frames_to_repair.len() as u64,
         bad_frames: scan.bad_frames,
         bad_superblocks: copies.iter().filter(|copy| copy.is_err()).count() as u64,
-        unreadable_pages: verdict.unreadable_pages + scan.unreadable_pages,
+        unreadable_pages,
         watermark: scan.watermark,
     };
-    Ok(RecoveryPlan {
-        superblock,
-        log,
-        files: scan.files,
-        snapshots,
-        report,
-        frames_to_repair: verdict.frames_to_repair,
-        stale_bodies,
-        orphan_files,
-    })
+    let Verdict { frames_to_repair, .. } = verdict;
+    let files = scan.files;
+    Ok(RecoveryPlan { superblock, log, files, snapshots, report, frames_to_repair, stale_bodies, orphan_files })
 }
 
 fn check_owner(superblock: &Superblock, owner: ExpectedOwner) -> Result<(), OpenError> {
@@ -249,10 +239,8 @@ fn newest_sealed_snapshot(disk: &mut impl BlockingDisk, cluster: ClusterId, file
 
 /// Whether this node was the only voter when the superblock was written.
 fn was_sole_voter(superblock: &Superblock) -> bool {
-    superblock
-        .hard_state
-        .config
-        .is_sole_voter(MemberId { id: superblock.node, incarnation: superblock.hard_state.incarnation })
+    let HardState { config, incarnation, .. } = &superblock.hard_state;
+    config.is_sole_voter(MemberId { id: superblock.node, incarnation: *incarnation })
 }
 
 /// The result of classifying all slots.
@@ -262,7 +250,6 @@ struct Verdict {
     entries: Vec<LogEntry>,
     truncation: Option<Truncation>,
     frames_to_repair: Vec<Index>,
-    unreadable_pages: u64,
 }
 
 struct SlotClassifier<'a, M> {
@@ -273,7 +260,7 @@ struct SlotClassifier<'a, M> {
     /// covers it. Nor is it a torn write, because snapshots are made from durable batches.
     snapshot_index: Index,
     disk: BufferedReader<'a, M>,
-    /// Up to here, a body with an intact frame is not read.
+    /// Up to this index, recovery does not read a body whose frame is intact.
     trusted_index: Index,
 }
 
@@ -305,7 +292,7 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
         }
         // The oldest batch only supplies the index, epoch and chain at which the log starts.
         if let Some(oldest) = entries.pop() {
-            let header = oldest.slot.header.expect("just put there");
+            let header = oldest.slot.header.expect("a present slot has a header");
             verdict.frames_to_repair.retain(|&index| index != header.index);
             verdict.start = Base::from_header(&header);
         }
@@ -338,8 +325,10 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
                 chain = Some(record.header.chain);
                 verdict.entries.push(log_entry(index, Some(record.header), SlotState::Present, Some(record.location)));
             } else if !is_expected {
+                // No frame or watermark refers to this index, so the log ends before it.
                 return Ok(());
             } else {
+                // The slot is damaged. It can be a torn write only if nothing proves that it was once durable.
                 let is_covered = is_sole_voter && index <= self.snapshot_index;
                 let torn = index > watermark && !is_covered;
                 let has_own_frame = record.is_some_and(|record| self.has_own_frame(&record));
@@ -426,11 +415,8 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
         let mut locations = Vec::new();
         let previous = verdict.entries.last().and_then(|entry| Some((entry.location?, entry.slot.header?)));
         if let Some((location, header)) = previous {
-            locations.push(BatchLocation {
-                slot: location.slot + 1,
-                page: location.page + page_count(header.length),
-                ..location
-            });
+            let page = location.page + page_count(header.length);
+            locations.push(BatchLocation { slot: location.slot + 1, page, ..location });
         }
         let starts_at_index = |file: &&FileScan| file.sequence > 0 && file.first_index == index;
         for file in self.scan.files.iter().filter(starts_at_index) {
@@ -457,19 +443,16 @@ fn log_entry(index: Index, header: Option<BatchHeader>, state: SlotState, locati
 }
 
 /// Builds the in-memory log from the classified slots. Files without a recovered batch become free.
-fn build_log(superblock: Superblock, params: &Params, scan: &LogScan, verdict: &mut Verdict, files: &[u32]) -> Log {
+fn build_log(superblock: Superblock, params: &Params, scan: &LogScan, verdict: &mut Verdict) -> Log {
     let used_files: BTreeSet<u32> = verdict.entries.iter().filter_map(|entry| Some(entry.location?.file)).collect();
     let mut next_sequence = scan.max_sequence + 1;
     let mut segments: Vec<Segment> = Vec::new();
     for &file in &used_files {
         let file_scan = scan.files.iter().find(|scan| scan.file == file).filter(|scan| scan.sequence > 0);
         // Consecutive batches occupy consecutive slots, so the index and slot of any one batch give the file's first index.
-        let any_entry =
-            verdict.entries.iter().find(|entry| entry.location.is_some_and(|location| location.file == file));
-        let (index, slot) = any_entry
-            .and_then(|entry| Some((entry.slot.index, entry.location?.slot)))
-            .expect("the segment holds a batch");
-        let first = Index(index.0 + u64::from(STATE_SLOTS) - u64::from(slot));
+        let entry = verdict.entries.iter().find(|entry| entry.is_in_file(file)).expect("the segment holds a batch");
+        let slot = entry.location.expect("the entry is in a file").slot;
+        let first = Index(entry.slot.index.0 + u64::from(STATE_SLOTS) - u64::from(slot));
         let sequence = match file_scan {
             Some(scan) if scan.first_index == first => scan.sequence,
             // All frames of this segment are lost. A new sequence number distinguishes the repaired frames from older ones in the
@@ -491,7 +474,7 @@ fn build_log(superblock: Superblock, params: &Params, scan: &LogScan, verdict: &
         start: verdict.start,
         entries: std::mem::take(&mut verdict.entries).into(),
         segments: segments.into(),
-        free_files: files.iter().copied().filter(|file| !used_files.contains(file)).collect(),
+        free_files: (0..superblock.file_count).filter(|file| !used_files.contains(file)).collect(),
         file_count: superblock.file_count,
         next_sequence,
         first_sequence: next_sequence - live_segments as u64,
@@ -516,21 +499,19 @@ impl Log {
     /// not present.
     pub fn read(&self, disk: &mut impl BlockingDisk, from: Index, max_bytes: usize) -> Result<Vec<Batch>, DiskFault> {
         let mut batches: Vec<Batch> = Vec::new();
-        let (mut index, mut total) = (from, 0);
-        while total < max_bytes {
-            let Some(entry) = self.entry(index).filter(|entry| entry.slot.is_present()) else { break };
-            let (Some(header), Some(location)) = (entry.slot.header, entry.location) else { break };
-            let file = File::Segment(location.file);
+        let (mut index, mut total_bytes) = (from, 0);
+        while total_bytes < max_bytes
+            && let Some((header, file, page)) = self.locate_present(index)
+        {
+            let (file, offset) = (File::Segment(file), u64::from(page) * PAGE as u64);
             let mut block = BlockMut::zeroed(page_count(header.length) as usize * PAGE);
-            disk.read(file, location.body_offset(), block.bytes_mut())?;
+            disk.read(file, offset, block.bytes_mut())?;
             let batch = Batch::from_block(Block::from_slice(&block.bytes()[..header.length as usize]));
-            let batch = batch.ok().filter(|batch| *batch.header() == header).ok_or_else(|| DiskFault {
-                operation: "read",
-                file,
-                offset: location.body_offset(),
-                reason: format!("batch {index} was intact a moment ago and now fails its checksum"),
-            })?;
-            total += batch.block().len();
+            let Some(batch) = batch.ok().filter(|batch| *batch.header() == header) else {
+                let reason = format!("batch {index} was intact a moment ago and now fails its checksum");
+                return Err(DiskFault { operation: "read", file, offset, reason });
+            };
+            total_bytes += batch.block().len();
             batches.push(batch);
             index = index.next();
         }

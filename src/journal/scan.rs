@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, HashSet};
 
 use quorate_base::ports::{BlockingDisk, File};
-use quorate_base::{BlockMut, Build, Chain, Index, PAGE};
+use quorate_base::{BlockMut, Chain, Index, PAGE};
 
 use crate::frame::{self, Frame, FrameError, HEADERS_MAX, Kind};
 use crate::layout::{BatchLocation, Params, STATE_SLOTS};
 use crate::superblock::Superblock;
 use crate::{BatchHeader, OpenError};
 
-/// Read-ahead for sequential access.
+/// The minimum number of bytes that `BufferedReader` reads at once.
 const READ_AHEAD_BYTES: usize = 1 << 20;
 
 /// A run of empty slots counts as the end of the frames if it is this many in-flight windows long. Power loss cannot leave such a
@@ -21,11 +21,10 @@ const GAP_WINDOWS: u32 = 4;
 pub(crate) struct BufferedReader<'a, M> {
     disk: &'a mut M,
     file: File,
-    file_pages: u32,
     start: u32,
     buffered_pages: u32,
     buffer: BlockMut,
-    /// Pages that could not be read; they are returned as zeros, and so count as damaged.
+    /// The number of pages that could not be read. The reader returns zeros for them, so they count as damaged.
     pub unreadable_pages: u64,
 }
 
@@ -34,7 +33,6 @@ impl<'a, M: BlockingDisk> BufferedReader<'a, M> {
         BufferedReader {
             disk,
             file: File::Superblock,
-            file_pages: 0,
             start: 0,
             buffered_pages: 0,
             buffer: BlockMut::zeroed(0),
@@ -51,14 +49,16 @@ impl<'a, M: BlockingDisk> BufferedReader<'a, M> {
             let is_backward = file == self.file && page < self.start;
             let start = if is_backward { page.saturating_sub((READ_AHEAD_BYTES / PAGE / 2) as u32) } else { page };
             let count = (page - start + count).max((READ_AHEAD_BYTES / PAGE) as u32);
-            self.fill(file, end, start, count.min(end.saturating_sub(start)));
+            self.fill(file, start, count.min(end.saturating_sub(start)));
         }
         let offset = (page - self.start) as usize * PAGE;
         &self.buffer.bytes()[offset..offset + count as usize * PAGE]
     }
 
-    fn fill(&mut self, file: File, end: u32, page: u32, count: u32) {
-        (self.file, self.file_pages, self.start, self.buffered_pages) = (file, end, page, count);
+    fn fill(&mut self, file: File, page: u32, count: u32) {
+        self.file = file;
+        self.start = page;
+        self.buffered_pages = count;
         let bytes = count as usize * PAGE;
         if self.buffer.len() < bytes {
             self.buffer = BlockMut::zeroed(bytes);
@@ -88,7 +88,7 @@ pub(crate) struct BatchRecord {
 }
 
 /// The state of a segment file according to its frames.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct FileScan {
     pub file: u32,
     /// The newest segment sequence number in the file, or 0 if no frame is intact.
@@ -98,7 +98,6 @@ pub struct FileScan {
     pub bad_frames: u32,
     /// The state slot with the newest intact state frame.
     pub newest_state_slot: u32,
-    pub state_watermark: Index,
 }
 
 #[derive(Debug, Default)]
@@ -111,13 +110,12 @@ pub(crate) struct LogScan {
     pub own_frames: BTreeMap<Index, (u64, Chain)>,
     /// The chain hashes of truncated batches.
     pub truncated_chains: HashSet<Chain>,
-    /// Every batch up to here has been durable, even if it is damaged now.
+    /// Every batch up to this index was once durable, even if it is damaged now.
     pub watermark: Index,
-    /// Every batch up to here was known to be committed.
+    /// Every batch up to this index was known to be committed.
     pub commit: Index,
     pub last_index: Index,
     pub max_sequence: u64,
-    pub frames: u64,
     pub bad_frames: u64,
     pub unreadable_pages: u64,
 }
@@ -138,7 +136,6 @@ pub(crate) fn scan_log(
     disk: &mut impl BlockingDisk,
     superblock: &Superblock,
     params: &Params,
-    files: &[u32],
     full_scan: bool,
 ) -> Result<LogScan, OpenError> {
     let mut log_scan = LogScan { eras: superblock.older_eras.iter().copied().collect(), ..LogScan::default() };
@@ -146,21 +143,19 @@ pub(crate) fn scan_log(
     let mut reader = BufferedReader::new(disk);
     let max_gap = if full_scan { u32::MAX } else { GAP_WINDOWS * params.window_batches };
     // Collect all sequence numbers and eras first, because they determine which frames are still valid.
-    let results = files.iter().map(|&file| read_frames(&mut reader, superblock, params, file, max_gap));
+    let results = (0..superblock.file_count).map(|file| read_frames(&mut reader, superblock, params, file, max_gap));
     let mut zones = results.collect::<Result<Vec<HeaderZone>, _>>()?;
     let max_sequence = zones.iter().map(|zone| zone.scan.sequence).max().unwrap_or_default();
     for i in 0..zones.len() {
         let zone = &zones[i];
         let is_complete = zone.end == params.header_slots;
-        if !is_complete
-            && (zone.scan.sequence == max_sequence || zones.iter().any(|other| other.references_unread_slot_of(zone)))
-        {
-            zones[i] = read_frames(&mut reader, superblock, params, files[i], u32::MAX)?;
+        let is_newest = zone.scan.sequence == max_sequence;
+        if !is_complete && (is_newest || zones.iter().any(|other| other.references_unread_slot_of(zone))) {
+            zones[i] = read_frames(&mut reader, superblock, params, zone.scan.file, u32::MAX)?;
         }
     }
     let mut frames = Vec::new();
     for HeaderZone { scan, frames: file_frames, .. } in zones {
-        log_scan.frames += u64::from(scan.frames);
         log_scan.bad_frames += u64::from(scan.bad_frames);
         log_scan.max_sequence = log_scan.max_sequence.max(scan.sequence);
         log_scan.files.push(scan);
@@ -192,9 +187,9 @@ struct HeaderZone {
 impl HeaderZone {
     /// Whether the first frames of this segment record a current batch of `other` in a slot that was not read.
     fn references_unread_slot_of(&self, other: &HeaderZone) -> bool {
-        let headers = self.frames.iter().take(HEADERS_MAX).flat_map(|(_, headers)| headers);
+        let mut headers = self.frames.iter().take(HEADERS_MAX).flat_map(|(_, headers)| headers);
         let (file, first_index) = (other.scan.file, other.scan.first_index.0);
-        headers.into_iter().any(|(header, location)| {
+        headers.any(|(header, location)| {
             location.file == file
                 && location.slot >= other.end
                 && header.index.0 + u64::from(STATE_SLOTS) == first_index + u64::from(location.slot)
@@ -211,15 +206,8 @@ fn read_frames<M: BlockingDisk>(
     max_gap: u32,
 ) -> Result<HeaderZone, OpenError> {
     let segment = File::Segment(file);
-    let mut scan = FileScan {
-        file,
-        sequence: 0,
-        first_index: Index(0),
-        frames: 0,
-        bad_frames: 0,
-        newest_state_slot: 1,
-        state_watermark: Index(0),
-    };
+    let empty_scan = FileScan { file, newest_state_slot: 1, ..FileScan::default() };
+    let mut scan = empty_scan;
     let mut frames: Vec<(Frame, Headers)> = Vec::new();
     let unreadable_pages = reader.unreadable_pages;
     // The slot after the last current frame.
@@ -238,15 +226,7 @@ fn read_frames<M: BlockingDisk>(
                 continue;
             }
             Err(FrameError::Version(found)) => {
-                let (supported, written_by, current_build) = (frame::VERSION, superblock.build, Build::current());
-                return Err(OpenError::UnsupportedFormat {
-                    file: segment,
-                    offset,
-                    found,
-                    supported,
-                    written_by,
-                    current_build,
-                });
+                return Err(OpenError::unsupported_format(segment, offset, found, frame::VERSION, superblock.build));
             }
         };
         if frame.cluster != superblock.cluster {
@@ -266,14 +246,8 @@ fn read_frames<M: BlockingDisk>(
         if frame.sequence > scan.sequence {
             // The file was reused, so the frames collected so far are stale.
             frames.clear();
-            scan = FileScan {
-                sequence: frame.sequence,
-                first_index: frame.first_index,
-                frames: 0,
-                newest_state_slot: 1,
-                ..scan
-            };
-            scan.state_watermark = Index(0);
+            let Frame { sequence, first_index, .. } = frame;
+            scan = FileScan { sequence, first_index, bad_frames: scan.bad_frames, ..empty_scan };
         }
         if frame.sequence < scan.sequence {
             continue;
@@ -282,7 +256,6 @@ fn read_frames<M: BlockingDisk>(
         gap_start = slot + 1;
         if slot < STATE_SLOTS && (frame.era, frame.index) >= newest_state_rank(&frames) {
             scan.newest_state_slot = slot;
-            scan.state_watermark = frame.watermark;
         }
         let headers = frame.headers(page).collect();
         frames.push((frame, headers));
@@ -299,8 +272,7 @@ fn record_frame(log_scan: &mut LogScan, params: &Params, frame: &Frame, headers:
     let era_end = log_scan.era_end(frame.era);
     log_scan.watermark = log_scan.watermark.max(frame.watermark.min(era_end));
     log_scan.commit = log_scan.commit.max(frame.commit.min(era_end));
-    let own_frame = frame.kind == Kind::Batch;
-    if own_frame && frame.index <= era_end {
+    if frame.kind == Kind::Batch && frame.index <= era_end {
         log_scan.last_index = log_scan.last_index.max(frame.index);
         if let Some((header, _)) = headers.first() {
             let own_frame = log_scan.own_frames.entry(frame.index).or_insert((frame.era, header.chain));

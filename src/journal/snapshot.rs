@@ -26,7 +26,7 @@ const BUILD_OFFSET: usize = 96;
 pub struct Trailer {
     pub cluster: ClusterId,
     pub index: Index,
-    /// Bytes of data, from the file's start.
+    /// The length of the data, which begins at offset 0.
     pub length: u64,
     pub seal_length: u64,
     pub data_hash: u128,
@@ -49,6 +49,8 @@ pub enum SnapshotFileError {
     #[error("{0}")]
     Disk(#[from] DiskFault),
 }
+
+type Result<T, E = SnapshotFileError> = std::result::Result<T, E>;
 
 impl Trailer {
     pub fn encode(&self) -> Block {
@@ -120,7 +122,7 @@ pub fn encode_seal(base: &Base) -> Block {
 
 const SEAL_BYTES: usize = 40;
 
-/// Decodes a seal; `None` for seals of an earlier format, which do not contain the base.
+/// Decodes a seal. Returns `None` for a seal of an earlier format, which does not contain the base.
 pub fn decode_seal(seal: &[u8]) -> Option<Base> {
     let seal: &[u8; SEAL_BYTES] = seal.try_into().ok()?;
     let u64_at = |offset: usize| u64::from_le_bytes(seal[offset..offset + 8].try_into().unwrap());
@@ -158,7 +160,7 @@ pub fn write(
     file: File,
     chunks: impl Iterator<Item = Block>,
     base: Base,
-) -> Result<(), SnapshotFileError> {
+) -> Result<()> {
     let mut hasher = checksum::Hasher::default();
     let mut length = 0;
     disk.create(file, 0)?;
@@ -179,21 +181,13 @@ pub fn write(
 }
 
 /// Reads the trailer and the seal, without verifying the data.
-pub fn inspect(
-    disk: &mut impl BlockingDisk,
-    cluster: ClusterId,
-    file: File,
-) -> Result<SealedSnapshot, SnapshotFileError> {
+pub fn inspect(disk: &mut impl BlockingDisk, cluster: ClusterId, file: File) -> Result<SealedSnapshot> {
     let (trailer, seal) = read_trailer(disk, cluster, file)?;
     Ok(SealedSnapshot { trailer, base: decode_seal(&seal) })
 }
 
-/// Reads trailer and seal.
-fn read_trailer(
-    disk: &mut impl BlockingDisk,
-    cluster: ClusterId,
-    file: File,
-) -> Result<(Trailer, Vec<u8>), SnapshotFileError> {
+/// Returns the trailer and the seal, and checks that they belong to `file`.
+fn read_trailer(disk: &mut impl BlockingDisk, cluster: ClusterId, file: File) -> Result<(Trailer, Vec<u8>)> {
     let damage_error = |reason| SnapshotFileError::Damaged { file, reason };
     let file_len = disk.files()?.iter().find(|(name, _)| *name == file).map_or(0, |(_, file_len)| *file_len);
     let page = PAGE as u64;
@@ -229,7 +223,7 @@ pub fn read_verified(
     cluster: ClusterId,
     index: Index,
     on_data: impl FnMut(&[u8]),
-) -> Result<VerifiedSnapshot, SnapshotFileError> {
+) -> Result<VerifiedSnapshot> {
     let alt_file = File::AltSnapshot(index);
     let exists = |file: File, files: &[(File, u64)]| files.iter().any(|(name, _)| *name == file);
     let files = disk.files()?;
@@ -244,7 +238,7 @@ pub fn verify_file(
     cluster: ClusterId,
     file: File,
     mut on_data: impl FnMut(&[u8]),
-) -> Result<VerifiedSnapshot, SnapshotFileError> {
+) -> Result<VerifiedSnapshot> {
     let (trailer, seal) = read_trailer(disk, cluster, file)?;
     let mut hasher = checksum::Hasher::default();
     let mut chunk = BlockMut::zeroed(1 << 20);
@@ -268,6 +262,7 @@ pub fn verify_file(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_disk::assert_detects_bit_flips;
 
     #[test]
     fn trailer_round_trips_and_detects_every_flipped_byte() {
@@ -283,10 +278,6 @@ mod tests {
         assert_eq!(trailer.offset(), 3 * PAGE as u64);
         let page = trailer.encode();
         assert_eq!(Trailer::decode(&page), Ok(Some(trailer)));
-        for offset in 0..PAGE {
-            let mut corrupted = page.to_vec();
-            corrupted[offset] ^= 1;
-            assert_eq!(Trailer::decode(&corrupted), Ok(None), "byte {offset}");
-        }
+        assert_detects_bit_flips(&page, |bytes| Trailer::decode(bytes) == Ok(None));
     }
 }

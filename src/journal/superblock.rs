@@ -228,7 +228,7 @@ impl Superblock {
         u64::from(copy) * COPY_BYTES as u64
     }
 
-    /// Writes both copies; only for use before the event loop runs.
+    /// Writes both copies. The call blocks, so it must not be used once the event loop runs.
     pub fn write(&self, disk: &mut impl BlockingDisk) -> Result<(), OpenError> {
         for copy in self.target_copies() {
             disk.write(File::Superblock, Superblock::offset(copy), &self.encode(copy))?;
@@ -267,18 +267,10 @@ pub fn read(disk: &mut impl BlockingDisk) -> Copies {
 /// Two boots can write the same generation number if the first write was torn and the second boot did not see it. The higher boot
 /// count wins.
 pub fn choose_newest(copies: &Copies) -> Result<Superblock, OpenError> {
-    for (copy, found) in copies.iter().enumerate() {
-        if let Err(CopyError::UnsupportedVersion(found, build)) = found {
-            let (file, offset, supported) = (File::Superblock, Superblock::offset(copy as u16), VERSION);
-            let (found, written_by) = (*found, *build);
-            return Err(OpenError::UnsupportedFormat {
-                file,
-                offset,
-                found,
-                supported,
-                written_by,
-                current_build: Build::current(),
-            });
+    for (copy, result) in (0..).zip(copies) {
+        if let Err(CopyError::UnsupportedVersion(found, build)) = result {
+            let offset = Superblock::offset(copy);
+            return Err(OpenError::unsupported_format(File::Superblock, offset, *found, VERSION, *build));
         }
     }
     if copies.iter().all(|copy| copy == &Err(CopyError::Blank)) {
@@ -315,8 +307,7 @@ mod tests {
     use quorate_base::{Fingerprint, MEMBERS_MAX, Member, Plan, Role, STEPS_MAX, Step};
 
     use super::*;
-    use crate::Params;
-    use crate::test_disk::TestDisk;
+    use crate::test_disk::{TestDisk, assert_detects_bit_flips};
 
     fn formatted_disk() -> TestDisk {
         let mut disk = TestDisk::default();
@@ -326,9 +317,13 @@ mod tests {
         disk
     }
 
-    fn write_torn(disk: &mut TestDisk, block: &Block, copy: u16, sectors: std::ops::Range<usize>) {
-        let offset = Superblock::offset(copy) as usize + sectors.start * 512;
-        let bytes = &block.padded()[sectors.start * 512..sectors.end * 512];
+    fn read_newest(disk: &mut TestDisk) -> Superblock {
+        choose_newest(&read(disk)).unwrap()
+    }
+
+    fn write_torn(disk: &mut TestDisk, block: &Block, copy: u16, sectors: usize) {
+        let offset = Superblock::offset(copy) as usize;
+        let bytes = &block.padded()[..sectors * 512];
         disk.files.get_mut(&File::Superblock).unwrap()[offset..offset + bytes.len()].copy_from_slice(bytes);
     }
 
@@ -339,31 +334,30 @@ mod tests {
     /// After one crash and one damaged copy, either the last acknowledged generation is read, or the one that was being written.
     #[test]
     fn one_torn_write_and_one_damaged_copy_are_survived() {
+        const ALL_SECTORS: usize = COPY_BYTES / 512;
         for generations in 0..3 {
-            for stage in 0..4 {
+            // The sectors written to each copy: none, a torn first copy, a whole first copy, and a torn second copy.
+            for sectors in [[0, 0], [3, 0], [ALL_SECTORS, 0], [ALL_SECTORS, 1]] {
                 for corrupted in 0..5 {
                     let mut disk = formatted_disk();
-                    let mut acked = choose_newest(&read(&mut disk)).unwrap();
+                    let mut acked = read_newest(&mut disk);
                     for _ in 0..generations {
                         acked = acked.successor();
                         acked.write(&mut disk).unwrap();
                     }
                     let mut next = acked.successor();
                     next.hard_state.promised = Epoch(9);
-                    let [first, second] = next.target_copies();
-                    // The stages: no write, the first copy torn, the first copy whole, the second copy torn.
-                    let all_sectors = COPY_BYTES / 512;
-                    for (copy, sectors) in
-                        [(first, 0..[0, 3, all_sectors, all_sectors][stage]), (second, 0..[0, 0, 0, 1][stage])]
-                    {
-                        let sectors = if sectors.end == 1 { 0..1 } else { sectors };
+                    for (copy, sectors) in next.target_copies().into_iter().zip(sectors) {
                         write_torn(&mut disk, &next.encode(copy), copy, sectors);
                     }
                     if corrupted < 4 {
                         corrupt(&mut disk, corrupted);
                     }
-                    let chosen = choose_newest(&read(&mut disk)).unwrap();
-                    assert!(chosen == acked || chosen == next, "{generations} {stage} {corrupted}");
+                    let newest_generation = read_newest(&mut disk);
+                    assert!(
+                        newest_generation == acked || newest_generation == next,
+                        "{generations} {sectors:?} {corrupted}"
+                    );
                 }
             }
         }
@@ -373,10 +367,10 @@ mod tests {
     fn a_lost_write_of_either_copy_is_survived() {
         for lost_copy in 0..2 {
             let mut disk = formatted_disk();
-            let next = choose_newest(&read(&mut disk)).unwrap().successor();
+            let next = read_newest(&mut disk).successor();
             let copy = next.target_copies()[1 - lost_copy];
             disk.write(File::Superblock, Superblock::offset(copy), &next.encode(copy)).unwrap();
-            assert_eq!(choose_newest(&read(&mut disk)).unwrap(), next);
+            assert_eq!(read_newest(&mut disk), next);
         }
     }
 
@@ -386,15 +380,15 @@ mod tests {
     fn later_boot_wins_on_equal_generation() {
         for stale_copy in 0..2 {
             let mut disk = formatted_disk();
-            let acked = choose_newest(&read(&mut disk)).unwrap();
+            let acked = read_newest(&mut disk);
             let mut torn = acked.successor();
             torn.hard_state.promised = Epoch(9);
             let mut next = acked.successor();
             next.hard_state.boot.0 += 1;
             next.write(&mut disk).unwrap();
             let copy = next.target_copies()[stale_copy];
-            write_torn(&mut disk, &torn.encode(copy), copy, 0..COPY_BYTES / 512);
-            assert_eq!(choose_newest(&read(&mut disk)).unwrap(), next);
+            write_torn(&mut disk, &torn.encode(copy), copy, COPY_BYTES / 512);
+            assert_eq!(read_newest(&mut disk), next);
         }
     }
 
@@ -405,7 +399,7 @@ mod tests {
             corrupted.iter().for_each(|&copy| corrupt(&mut disk, copy));
             choose_newest(&read(&mut disk))
         };
-        let newest = choose_newest(&read(&mut formatted_disk())).unwrap().target_copies();
+        let newest = read_newest(&mut formatted_disk()).target_copies();
         let other = [newest[0] ^ 2, newest[1] ^ 2];
         assert!(matches!(open_corrupted(&[newest[0], other[0], other[1]]), Err(OpenError::SuperblockDamaged { .. })));
         assert!(matches!(open_corrupted(&[0, 1, 2, 3]), Err(OpenError::SuperblockDamaged { .. })));
@@ -414,14 +408,10 @@ mod tests {
 
     #[test]
     fn every_flipped_byte_is_detected() {
-        let superblock = choose_newest(&read(&mut formatted_disk())).unwrap();
+        let superblock = read_newest(&mut formatted_disk());
         let bytes = superblock.encode(1);
         assert_eq!(Superblock::decode(&bytes, 1), Ok(superblock));
-        for offset in 0..COPY_BYTES {
-            let mut corrupted = bytes.to_vec();
-            corrupted[offset] ^= 2;
-            assert!(Superblock::decode(&corrupted, 1).is_err(), "byte {offset}");
-        }
+        assert_detects_bit_flips(&bytes, |bytes| Superblock::decode(bytes, 1).is_err());
         assert_eq!(Superblock::decode(&bytes, 2), Err(CopyError::Damaged));
     }
 
@@ -429,7 +419,7 @@ mod tests {
     fn a_directory_of_an_unsupported_release_is_left_unchanged() {
         let mut disk = formatted_disk();
         let build = Build::from_bytes(&[&b"0.2.1"[..], &[0; Build::LENGTH]].concat());
-        Superblock { build, ..choose_newest(&read(&mut disk)).unwrap().successor() }.write(&mut disk).unwrap();
+        Superblock { build, ..read_newest(&mut disk).successor() }.write(&mut disk).unwrap();
         let before = disk.files.clone();
         let result = crate::open(&mut disk, &crate::Params::tiny(), crate::ExpectedOwner::default(), 0);
         assert_eq!(result.unwrap_err(), OpenError::OldRelease { written_by: build });
@@ -446,7 +436,7 @@ mod tests {
         let mut config = Membership::new((1..=MEMBERS_MAX as u8).map(member).collect());
         let step = |id| Step::UpdateAddress { id: NodeId(id), address: address.clone() };
         config.plan = Plan::new(Index(9), (1..=STEPS_MAX as u8).map(step).collect());
-        let mut superblock = choose_newest(&read(&mut formatted_disk())).unwrap();
+        let mut superblock = read_newest(&mut formatted_disk());
         superblock.hard_state.config = config;
         assert_eq!(Superblock::decode(&superblock.encode(0), 0), Ok(superblock));
     }

@@ -40,11 +40,21 @@ pub struct TestDisk {
     pub bytes_read: u64,
 }
 
-impl TestDisk {
-    fn fault(operation: &'static str, file: File, offset: u64, reason: &str) -> DiskFault {
-        DiskFault { operation, file, offset, reason: reason.into() }
+/// Flips one bit in each byte in turn, and asserts that `is_rejected` holds for the result.
+#[cfg(test)]
+pub(crate) fn assert_detects_bit_flips(bytes: &[u8], is_rejected: impl Fn(&[u8]) -> bool) {
+    for offset in 0..bytes.len() {
+        let mut corrupted = bytes.to_vec();
+        corrupted[offset] ^= 1 << (offset % 8);
+        assert!(is_rejected(&corrupted), "byte {offset}");
     }
+}
 
+fn fault(operation: &'static str, file: File, offset: u64, reason: &str) -> DiskFault {
+    DiskFault { operation, file, offset, reason: reason.into() }
+}
+
+impl TestDisk {
     fn write_at(&mut self, file: File, offset: u64, bytes: &[u8]) {
         let buf = self.files.get_mut(&file).expect("written after it was created");
         let end = offset as usize + bytes.len();
@@ -99,22 +109,17 @@ impl TestDisk {
     /// Fails the in-flight request at `index`.
     pub fn fail(&mut self, index: usize, reason: &str) -> DiskEvent {
         let (token, request) = self.in_flight.remove(index);
+        let error = |operation, file, offset| fault(operation, file, offset, reason);
         match request {
             DiskRequest::Write { file, offset, .. } => {
-                DiskEvent::Written { token, result: Err(TestDisk::fault("write", file, offset, reason)) }
+                DiskEvent::Written { token, result: Err(error("write", file, offset)) }
             }
             DiskRequest::Read { file, offset, .. } => {
-                DiskEvent::Read { token, result: Err(TestDisk::fault("read", file, offset, reason)) }
+                DiskEvent::Read { token, result: Err(error("read", file, offset)) }
             }
-            DiskRequest::Create { file, .. } => {
-                DiskEvent::Created { token, result: Err(TestDisk::fault("create", file, 0, reason)) }
-            }
-            DiskRequest::Truncate { file, len } => {
-                DiskEvent::Written { token, result: Err(TestDisk::fault("end", file, len, reason)) }
-            }
-            DiskRequest::Remove { file } => {
-                DiskEvent::Removed { token, result: Err(TestDisk::fault("remove", file, 0, reason)) }
-            }
+            DiskRequest::Create { file, .. } => DiskEvent::Created { token, result: Err(error("create", file, 0)) },
+            DiskRequest::Truncate { file, len } => DiskEvent::Written { token, result: Err(error("end", file, len)) },
+            DiskRequest::Remove { file } => DiskEvent::Removed { token, result: Err(error("remove", file, 0)) },
         }
     }
 
@@ -191,7 +196,7 @@ impl BlockingDisk for TestDisk {
 
     fn read(&mut self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault> {
         let source = self.files.get(&file).and_then(|bytes| bytes.get(offset as usize..offset as usize + buf.len()));
-        let source = source.ok_or_else(|| TestDisk::fault("read", file, offset, "beyond the end"))?;
+        let source = source.ok_or_else(|| fault("read", file, offset, "beyond the end"))?;
         buf.copy_from_slice(source);
         self.bytes_read += buf.len() as u64;
         Ok(())
@@ -199,23 +204,18 @@ impl BlockingDisk for TestDisk {
 
     fn write(&mut self, file: File, offset: u64, block: &Block) -> Result<(), DiskFault> {
         if self.read_only {
-            return Err(TestDisk::fault("write", file, offset, "read-only file system"));
+            return Err(fault("write", file, offset, "read-only file system"));
         }
         self.writes += 1;
-        match &mut self.writes_left {
-            Some(0) => return Err(TestDisk::fault("write", file, offset, "the power is gone")),
-            Some(remaining) => {
-                *remaining -= 1;
-                if *remaining == 0 {
-                    // The last write tears: only its odd sectors are written.
-                    for (index, sector) in block.padded().chunks(SECTOR).enumerate().filter(|(index, _)| index % 2 == 1)
-                    {
-                        self.write_at(file, offset + (index * SECTOR) as u64, sector);
-                    }
-                    return Err(TestDisk::fault("write", file, offset, "the power is gone"));
-                }
+        if self.writes_left == Some(1) {
+            // The last write tears: only its odd sectors are written.
+            for (index, sector) in block.padded().chunks(SECTOR).enumerate().skip(1).step_by(2) {
+                self.write_at(file, offset + (index * SECTOR) as u64, sector);
             }
-            None => {}
+        }
+        self.writes_left = self.writes_left.map(|count| count.saturating_sub(1));
+        if self.writes_left == Some(0) {
+            return Err(fault("write", file, offset, "the power is gone"));
         }
         self.write_at(file, offset, block.padded());
         Ok(())
@@ -223,10 +223,10 @@ impl BlockingDisk for TestDisk {
 
     fn create(&mut self, file: File, len: u64) -> Result<(), DiskFault> {
         if self.read_only {
-            return Err(TestDisk::fault("create", file, 0, "read-only file system"));
+            return Err(fault("create", file, 0, "read-only file system"));
         }
         if !self.has_space(len) {
-            return Err(TestDisk::fault("create", file, 0, "no space left on device"));
+            return Err(fault("create", file, 0, "no space left on device"));
         }
         self.files.insert(file, vec![0; len as usize]);
         Ok(())

@@ -88,10 +88,8 @@ mod tests {
         let action = format!("getData /a\n2026 audit user=\"CN=root\" {}", "x".repeat(1_000));
         let event = AuditEvent { door: "zk", user: "CN=b\"ob", from, action: &action };
         let line = event.denial_line("no permission");
-        assert!(
-            line.starts_with("user=\"CN=b\\\"ob\" from=10.0.0.7:5 protocol=zk action=\"getData /a\\n2026"),
-            "{line}"
-        );
+        let expected_start = r#"user="CN=b\"ob" from=10.0.0.7:5 protocol=zk action="getData /a\n2026"#;
+        assert!(line.starts_with(expected_start), "{line}");
         assert!(line.ends_with("result=denied reason=\"no permission\"") && line.len() < 500, "{line}");
     }
 }

@@ -1,5 +1,7 @@
 //! Histograms with fixed buckets, for compatibility with the monitoring tools of other systems.
 
+use std::sync::LazyLock;
+
 use quorate_base::Nanos;
 
 use crate::Counter;
@@ -13,18 +15,14 @@ pub struct Buckets {
     sum_nanos: Counter,
 }
 
+/// The cumulative count for each upper bound in seconds, the total count, and the sum in seconds.
+pub type Aggregate = (Vec<(f64, u64)>, u64, f64);
+
 /// The bounds double from a millisecond to 65 seconds.
 impl Default for Buckets {
     fn default() -> Buckets {
-        const BOUNDS: &[Nanos] = &{
-            let (mut bounds, mut index) = ([Nanos(0); 17], 0);
-            while index < bounds.len() {
-                bounds[index] = Nanos(1_000_000 << index);
-                index += 1;
-            }
-            bounds
-        };
-        Buckets::new(BOUNDS)
+        static BOUNDS: LazyLock<[Nanos; 17]> = LazyLock::new(|| std::array::from_fn(|index| Nanos(1_000_000 << index)));
+        Buckets::new(&*BOUNDS)
     }
 }
 
@@ -40,9 +38,8 @@ impl Buckets {
         self.sum_nanos.add(duration.0);
     }
 
-    /// Merges histograms that have the same bounds. Returns the cumulative count for each bound (in seconds), the total count,
-    /// and the sum in seconds.
-    pub fn aggregate<'a>(histograms: impl Iterator<Item = &'a Buckets> + Clone) -> (Vec<(f64, u64)>, u64, f64) {
+    /// Merges histograms that have the same bounds.
+    pub fn aggregate<'a>(histograms: impl Iterator<Item = &'a Buckets> + Clone) -> Aggregate {
         let bounds = histograms.clone().next().map_or(&[][..], |first| first.bounds);
         let count = |index: usize| histograms.clone().map(|histogram| histogram.counts[index].read()).sum::<u64>();
         let mut running_total = 0;

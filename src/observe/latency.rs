@@ -38,11 +38,8 @@ pub struct Latency {
 
 impl Default for Latency {
     fn default() -> Latency {
-        Latency {
-            unpublished: new_histogram(),
-            published: SharedHistogram(Arc::new(Mutex::new(new_histogram()))),
-            next_publish: Nanos(0),
-        }
+        let published = SharedHistogram(Arc::new(Mutex::new(new_histogram())));
+        Latency { unpublished: new_histogram(), published, next_publish: Nanos(0) }
     }
 }
 

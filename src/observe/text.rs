@@ -4,8 +4,7 @@
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
 
-use hdrhistogram::Histogram;
-
+use crate::buckets::Aggregate;
 use crate::{Buckets, Kind, Metric, SharedHistogram};
 
 /// Renders metrics as text. Samples of one name are grouped, even if they are added separately.
@@ -35,11 +34,10 @@ impl MetricsWriter {
     }
 
     pub fn gauge(&mut self, name: &str, help: &str, labels: &[(&str, &str)], value: impl Display) {
-        let name = format!("quorate_{name}");
-        write_sample(self.family(&name, help, "gauge"), &name, labels, value);
+        self.unprefixed(Kind::Gauge, &format!("quorate_{name}"), help, labels, value);
     }
 
-    /// A gauge without our prefix, under the name that another system's tools expect.
+    /// Writes a gauge without the `quorate_` prefix, under the name that another system's tools expect.
     pub fn unprefixed_gauge(&mut self, name: &str, help: &str, value: impl Display) {
         self.unprefixed(Kind::Gauge, name, help, &[], value);
     }
@@ -50,36 +48,15 @@ impl MetricsWriter {
         write_sample(self.family(name, help, kind), name, labels, value);
     }
 
-    /// A histogram with the bounds that etcd's tools expect: from a millisecond to eight seconds.
+    /// Writes a histogram with the bounds that etcd's tools expect: from a millisecond to eight seconds.
     pub fn etcd_histogram(&mut self, name: &str, help: &str, latency: &SharedHistogram) {
-        self.histogram(name, help, &[], (0..14).map(|shift| 1_000_000 << shift), latency);
+        self.cumulative_histogram(name, help, &[], aggregate(latency, (0..14).map(|shift| 1_000_000 << shift)));
     }
 
     /// Writes a `quorate_` latency histogram, with buckets from 64 microseconds to eight seconds.
     pub fn latency(&mut self, name: &str, help: &str, labels: &[(&str, &str)], latency: &SharedHistogram) {
         let name = format!("quorate_{name}_seconds");
-        self.histogram(&name, help, labels, (6..24).map(|shift| 1_000 << shift), latency);
-    }
-
-    /// Writes a cumulative histogram in seconds. `bounds` are in nanoseconds.
-    fn histogram(
-        &mut self,
-        name: &str,
-        help: &str,
-        labels: &[(&str, &str)],
-        bounds: impl Iterator<Item = u64>,
-        latency: &SharedHistogram,
-    ) {
-        let (histogram, family) = (latency.read(), self.family(name, help, "histogram"));
-        let bucket = format!("{name}_bucket");
-        for bound in bounds {
-            let le = (bound as f64 / 1e9).to_string();
-            let count = histogram.count_between(0, bound);
-            write_sample(family, &bucket, &[labels, &[("le", &le)]].concat(), count);
-        }
-        write_sample(family, &bucket, &[labels, &[("le", "+Inf")]].concat(), histogram.len());
-        write_sample(family, &format!("{name}_sum"), labels, sum_seconds(&histogram));
-        write_sample(family, &format!("{name}_count"), labels, histogram.len());
+        self.cumulative_histogram(&name, help, labels, aggregate(latency, (6..24).map(|shift| 1_000 << shift)));
     }
 
     /// Writes several histograms with the same fixed bounds as one. Writes nothing if nothing was recorded.
@@ -97,13 +74,8 @@ impl MetricsWriter {
     }
 
     /// Writes a histogram from its bounds with their cumulative counts, its total count and its sum.
-    pub fn cumulative_histogram(
-        &mut self,
-        name: &str,
-        help: &str,
-        labels: &[(&str, &str)],
-        (bounds, count, sum): (Vec<(f64, u64)>, u64, f64),
-    ) {
+    pub fn cumulative_histogram(&mut self, name: &str, help: &str, labels: &[(&str, &str)], aggregate: Aggregate) {
+        let (bounds, count, sum) = aggregate;
         let (family, bucket) = (self.family(name, help, "histogram"), format!("{name}_bucket"));
         let bounds = bounds.into_iter().map(|(bound, count)| (bound.to_string(), count));
         for (bound, count) in bounds.chain([("+Inf".into(), count)]) {
@@ -127,10 +99,12 @@ impl MetricsWriter {
     }
 }
 
-/// The sum of all durations in seconds.
-fn sum_seconds(histogram: &Histogram<u64>) -> f64 {
-    let values = histogram.iter_recorded();
-    values.map(|v| v.value_iterated_to() as f64 * v.count_at_value() as f64).sum::<f64>() / 1e9
+/// Sorts the recorded durations into cumulative buckets with these upper bounds.
+fn aggregate(latency: &SharedHistogram, bounds_ns: impl Iterator<Item = u64>) -> Aggregate {
+    let histogram = latency.read();
+    let buckets = bounds_ns.map(|bound| (bound as f64 / 1e9, histogram.count_between(0, bound))).collect();
+    let sums = histogram.iter_recorded().map(|step| step.value_iterated_to() as f64 * step.count_at_value() as f64);
+    (buckets, histogram.len(), sums.sum::<f64>() / 1e9)
 }
 
 fn write_sample(family: &mut Family, name: &str, labels: &[(&str, &str)], value: impl Display) {

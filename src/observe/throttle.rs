@@ -140,11 +140,8 @@ mod tests {
         assert_eq!(record(secs(2), 1, "fd00::2"), None, "both are in one /64");
         assert_eq!(flush(&mut throttle, secs(59)), []);
         assert_eq!(flush(&mut throttle, secs(60)), [("1 10.0.0.1".into(), 1)]);
-        assert_eq!(
-            throttle.record_line(secs(61), 1, ip("10.0.0.1"), String::new),
-            None,
-            "the report has started a new window"
-        );
+        let line = throttle.record_line(secs(61), 1, ip("10.0.0.1"), String::new);
+        assert_eq!(line, None, "the report has started a new window");
         assert_eq!(flush(&mut throttle, secs(62)), [("1 fd00::1".into(), 1)]);
         assert_eq!(flush(&mut throttle, secs(200)), [("1 10.0.0.1".into(), 1)]);
         assert_eq!(flush(&mut throttle, secs(300)), []);

@@ -117,19 +117,19 @@ impl Traces {
         }
     }
 
-    fn in_flight_upto(&mut self, upto: Index) -> impl Iterator<Item = &mut Trace> {
-        self.in_flight.iter_mut().take_while(move |trace| trace.index <= upto)
+    fn in_flight_up_to(&mut self, up_to: Index) -> impl Iterator<Item = &mut Trace> {
+        self.in_flight.iter_mut().take_while(move |trace| trace.index <= up_to)
     }
 
-    pub fn on_durable(&mut self, now: Nanos, upto: Index) {
-        self.in_flight_upto(upto).for_each(|trace| {
+    pub fn on_durable(&mut self, now: Nanos, up_to: Index) {
+        self.in_flight_up_to(up_to).for_each(|trace| {
             trace.durable_after.get_or_insert(now.since(trace.started_at));
         });
     }
 
-    /// Records that all batches up to and including `upto` are durable on `follower`.
-    pub fn on_follower_ack(&mut self, now: Nanos, follower: NodeId, upto: Index) {
-        for trace in self.in_flight_upto(upto) {
+    /// Records that all batches up to and including `up_to` are durable on `follower`.
+    pub fn on_follower_ack(&mut self, now: Nanos, follower: NodeId, up_to: Index) {
+        for trace in self.in_flight_up_to(up_to) {
             let elapsed = now.since(trace.started_at);
             let has_acked = trace.acks.iter().flatten().any(|(id, _)| *id == follower);
             if !has_acked && let Some(slot) = trace.acks.iter_mut().find(|ack| ack.is_none()) {
@@ -138,17 +138,17 @@ impl Traces {
         }
     }
 
-    pub fn on_committed(&mut self, now: Nanos, upto: Index) {
-        if upto > self.commit_index {
-            self.commit_index = upto;
-            self.in_flight_upto(upto).for_each(|trace| {
+    pub fn on_committed(&mut self, now: Nanos, up_to: Index) {
+        if up_to > self.commit_index {
+            self.commit_index = up_to;
+            self.in_flight_up_to(up_to).for_each(|trace| {
                 trace.committed_after.get_or_insert(now.since(trace.started_at));
             });
         }
     }
 
-    pub fn on_applied(&mut self, now: Nanos, upto: Index) {
-        while self.in_flight.front().is_some_and(|trace| trace.index <= upto)
+    pub fn on_applied(&mut self, now: Nanos, up_to: Index) {
+        while self.in_flight.front().is_some_and(|trace| trace.index <= up_to)
             && let Some(mut batch) = self.in_flight.pop_front()
         {
             batch.applied_after = Some(now.since(batch.started_at));
@@ -206,20 +206,13 @@ impl Traces {
 mod tests {
     use super::*;
 
-    const MS: u64 = 1_000_000;
-
     fn millis(ms: u64) -> Nanos {
-        Nanos(ms * MS)
+        Nanos::from_millis(ms)
     }
 
-    fn batch(index: u64, queue_time: u64) -> Trace {
-        Trace {
-            index: Index(index),
-            is_leader: true,
-            wall_ms: 60_000 * 7,
-            queue_time: millis(queue_time),
-            ..Trace::default()
-        }
+    fn batch(index: u64, queue_ms: u64) -> Trace {
+        let queue_time = millis(queue_ms);
+        Trace { index: Index(index), is_leader: true, wall_ms: 60_000 * 7, queue_time, ..Trace::default() }
     }
 
     #[test]
@@ -234,10 +227,8 @@ mod tests {
         traces.on_applied(millis(57), Index(5));
         let [trace] = traces.query(&TraceQuery::Slowest)[..] else { panic!("one batch") };
         assert_eq!(trace.longest_step(), (Step::Follower(NodeId(2)), millis(40)));
-        assert_eq!(
-            (trace.total_time(), trace.durable_after, trace.applied_after),
-            (millis(48), Some(millis(2)), Some(millis(47)))
-        );
+        assert_eq!(trace.total_time(), millis(48));
+        assert_eq!((trace.durable_after, trace.applied_after), (Some(millis(2)), Some(millis(47))));
         assert_eq!(trace.follower_acks().collect::<Vec<_>>(), [(NodeId(2), millis(40)), (NodeId(3), millis(45))]);
         let slow_disk = Trace { durable_after: Some(millis(40)), ..trace };
         assert_eq!(slow_disk.longest_step(), (Step::Disk, millis(40)));

@@ -27,10 +27,10 @@ impl LatencyTracker {
         }
     }
 
-    /// Ends all operations up to and including `upto`, and records their durations.
-    pub fn end(&mut self, upto: u64, now: Nanos) {
+    /// Ends all operations up to and including `up_to`, and records their durations.
+    pub fn end(&mut self, up_to: u64, now: Nanos) {
         while let Some(&(number, start)) = self.in_flight.front()
-            && number <= upto
+            && number <= up_to
         {
             self.latency.record(now.since(start));
             self.in_flight.pop_front();

@@ -7,6 +7,9 @@ use super::ops::{
 use super::write_set::WriteSet;
 use crate::reply::Status;
 
+/// Collects the keys that a branch of a transaction may change. Fails if they conflict.
+type WriteSetFn = for<'a> fn(&'a ArchivedTxn, &'a [ArchivedStep]) -> Result<WriteSet<'a>, Status>;
+
 fn check_key_length(key: &[u8]) -> Result<(), Status> {
     if key.is_empty() || key.len() > KEY_MAX { Err(Status::KeyLength) } else { Ok(()) }
 }
@@ -23,7 +26,7 @@ impl ArchivedWrite {
     pub fn check_for_etcd(&self) -> Result<(), Status> {
         self.check_total_steps()?;
         self.ops.iter().try_for_each(|op| match op {
-            ArchivedOp::Txn(txn) => txn.check_shape().and_then(|()| txn.check_keys()),
+            ArchivedOp::Txn(txn) => txn.check_with_keys(ArchivedTxn::write_set),
             op => op.check(1),
         })
     }
@@ -45,7 +48,7 @@ impl ArchivedOp {
             ArchivedOp::Put(put) => put.as_put_ref().check(),
             ArchivedOp::Delete(delete) => delete.check(),
             ArchivedOp::Txn(txn) if level > 1 => txn.check_shape(),
-            ArchivedOp::Txn(txn) => txn.check_shape().and_then(|()| txn.check_keys_strict()),
+            ArchivedOp::Txn(txn) => txn.check_with_keys(ArchivedTxn::strict_write_set),
             ArchivedOp::Grant(grant) if grant.ttl_s.to_native() > TTL_S_MAX => Err(Status::LeaseTtlTooLarge),
             ArchivedOp::Grant(_) | ArchivedOp::Revoke { .. } | ArchivedOp::Compact { .. } => Ok(()),
         }
@@ -106,14 +109,16 @@ impl ArchivedTxn {
         if visited.contains(&false) { Err(Status::Malformed) } else { Ok(()) }
     }
 
+    /// Validates the shape of the transaction, and then the keys of both branches.
+    fn check_with_keys(&self, write_set: WriteSetFn) -> Result<(), Status> {
+        self.check_shape()?;
+        let root = &self.nodes[0];
+        [&root.then, &root.otherwise].into_iter().try_for_each(|branch| write_set(self, branch).map(|_| ()))
+    }
+
     /// Checks etcd's rule that a branch must not put a key twice, or put a key that it deletes. Like etcd, it overlooks deletions
     /// without an upper bound, and a nested transaction that deletes a key that an earlier one puts. In those cases, a key
     /// changes twice in one revision.
-    fn check_keys(&self) -> Result<(), Status> {
-        let root = &self.nodes[0];
-        [&root.then, &root.otherwise].into_iter().try_for_each(|branch| self.write_set(branch).map(|_| ()))
-    }
-
     fn write_set<'a>(&'a self, branch: &'a [ArchivedStep]) -> Result<WriteSet<'a>, Status> {
         let mut writes = WriteSet::default();
         for step in branch {
@@ -135,12 +140,6 @@ impl ArchivedTxn {
             }
         }
         Ok(writes)
-    }
-
-    /// The rule of feature level 1: no key changes twice, for any outcome of the compares.
-    fn check_keys_strict(&self) -> Result<(), Status> {
-        let root = &self.nodes[0];
-        [&root.then, &root.otherwise].into_iter().try_for_each(|branch| self.strict_write_set(branch).map(|_| ()))
     }
 
     /// Validates the node at `index` and its nested nodes, and marks the nested nodes in `visited`. `budget` limits the

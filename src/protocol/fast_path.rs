@@ -15,14 +15,14 @@ const VEC_HEADER_BYTES: usize = 8;
 /// The size of the tag before an enum's fields.
 const TAG_BYTES: usize = 1;
 
-/// The key that a write's first operation puts.
+/// Returns the key of a write's first operation, if that operation is a put.
 pub fn put_key(write: &[u8]) -> Option<&[u8]> {
     let (op_offset, _) = read_vec_header(write, write.len().checked_sub(VEC_HEADER_BYTES)?)?;
     let is_put = write.get(op_offset..op_offset + size_of::<ArchivedOp>())?[0] == 0;
     read_bytes(write, op_offset + TAG_BYTES + offset_of!(ArchivedPut, key)).filter(|_| is_put)
 }
 
-/// The key that a range begins with.
+/// Returns the start key of a query, if the query is a range.
 pub fn range_key(query: &[u8]) -> Option<&[u8]> {
     let root = query.len().checked_sub(size_of::<ArchivedQuery>())?;
     read_bytes(query, root + TAG_BYTES + offset_of!(ArchivedRange, key)).filter(|_| query[root] == 0)
@@ -68,7 +68,7 @@ pub fn access_plain_range(query: &[u8]) -> Option<&ArchivedQuery> {
     Some(unsafe { rkyv::access_unchecked::<ArchivedQuery>(query) })
 }
 
-/// Where the vector at `offset` ends, if its bytes begin at `start`.
+/// Returns the end of the data of the vector whose header is at `offset`, if that data begins at `start`.
 fn adjacent_vec_end(archive: &[u8], offset: usize, start: usize) -> Option<usize> {
     read_vec_header(archive, offset)
         .filter(|(data_start, _)| *data_start == start)
@@ -181,9 +181,7 @@ mod tests {
             let range = Range { key: key.clone(), end: vec![9; 5], ..Range::default() };
             assert_eq!(range_key(&Query::Range(range).encode()), Some(&key[..]));
             for bytes in [&single_op, &two_ops] {
-                (0..bytes.len().min(400)).for_each(|end| {
-                    let (_, _) = (put_key(&bytes[..end]), range_key(&bytes[end..]));
-                });
+                (0..bytes.len().min(400)).for_each(|end| _ = (put_key(&bytes[..end]), range_key(&bytes[end..])));
             }
         }
         assert_eq!(put_key(&Op::Delete(Delete { key: b"k".into(), ..Delete::default() }).encode()), None);
@@ -224,19 +222,11 @@ mod tests {
             assert!(access_plain_puts(&out[start..]).is_some());
             assert_eq!(out.len() - start, expected.encode().len());
 
-            let mut random = || rng.next_u64();
-            let params = RangeParams {
-                revision: random(),
-                limit: random() as u32,
-                flags,
-                min_mod: random(),
-                max_mod: random(),
-                min_create: random(),
-                max_create: random(),
-            };
+            let [revision, limit, min_mod, max_mod, min_create, max_create] = [(); 6].map(|()| rng.next_u64());
+            let limit = limit as u32;
+            let params = RangeParams { revision, limit, flags, min_mod, max_mod, min_create, max_create };
             out.truncate(start);
             write_range(&mut out, &key, &value, &params);
-            let RangeParams { revision, limit, flags, min_mod, max_mod, min_create, max_create } = params;
             let sort = Sort::Key;
             let range =
                 Range { key, end: value, revision, limit, flags, sort, min_mod, max_mod, min_create, max_create };
@@ -276,17 +266,11 @@ mod tests {
             }
             for split in 0..write.len().min(60) {
                 let _ = (access_plain_puts(&write[split..]), access_plain_puts(&write[..split]));
-                let _ = (
-                    access_plain_range(&range[split.min(range.len())..]),
-                    access_plain_range(&range[..split.min(range.len())]),
-                );
+                let (prefix, suffix) = range.split_at(split.min(range.len()));
+                let _ = (access_plain_range(prefix), access_plain_range(suffix));
             }
         }
-        let min_accepted = rounds / 2;
-        assert!(
-            accepted_writes > min_accepted && accepted_ranges > min_accepted,
-            "{accepted_writes} {accepted_ranges}"
-        );
+        assert!(accepted_writes.min(accepted_ranges) > rounds / 2, "{accepted_writes} {accepted_ranges}");
         for other in [Op::Delete(Delete::default()), Op::Txn(Txn::default()), Op::Revoke { lease: 1 }] {
             assert!(access_plain_puts(&other.encode()).is_none());
         }

@@ -95,9 +95,9 @@ pub mod flag {
     pub const KEEP_VALUE: u16 = 2;
     /// Keep the old lease; the key must exist.
     pub const KEEP_LEASE: u16 = 4;
-    /// Leave values out.
+    /// Omit the values.
     pub const KEYS_ONLY: u16 = 8;
-    /// No records, only their count.
+    /// Return only the number of records.
     pub const COUNT_ONLY: u16 = 16;
     /// Sort in descending order.
     pub const DESCEND: u16 = 32;
@@ -135,7 +135,7 @@ pub enum Op {
 pub struct Put {
     pub key: Vec<u8>,
     pub value: Vec<u8>,
-    /// 0 for no lease.
+    /// The id of the key's lease, or 0 for none.
     pub lease: u64,
     pub flags: u16,
 }
@@ -258,22 +258,19 @@ pub struct Grant {
 
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
 pub enum Query {
+    /// The keys of a range.
     Range(Range),
+    /// The events of a range.
     HistoryQuery(HistoryQuery),
-    /// A lease and, with `keys`, the keys attached to it from `from` on.
-    Lease {
-        lease: u64,
-        keys: bool,
-        from: Vec<u8>,
-    },
+    /// A lease. If `keys` is set, the reply also lists the lease's keys, beginning at the key `from`.
+    Lease { lease: u64, keys: bool, from: Vec<u8> },
     /// Lists the leases whose ids are greater than `after`.
-    Leases {
-        after: u64,
-    },
+    Leases { after: u64 },
+    /// The revision and the size of the store.
     Totals,
 }
 
-/// Events of a range since a revision, for watchers that are behind.
+/// Requests the events of a range since a revision. Watchers that lag behind use it to catch up.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 pub struct HistoryQuery {
     pub key: Vec<u8>,
@@ -364,8 +361,7 @@ mod tests {
     }
 
     fn check(nodes: Vec<Node>) -> Result<(), Status> {
-        let bytes = Op::Txn(Txn { nodes }).encode();
-        Write::open(&bytes).unwrap().check()
+        Write::open(&Op::Txn(Txn { nodes }).encode()).unwrap().check()
     }
 
     fn check_for_etcd(nodes: Vec<Node>) -> Result<(), Status> {
@@ -387,17 +383,11 @@ mod tests {
             let ArchivedOp::Put(put) = &archived.ops[0] else { panic!("another operation") };
             assert_eq!((put.key.as_slice(), put.value.as_slice(), put.lease.to_native()), (&b"k"[..], &b"v"[..], 3));
         }
-        for len in 0..bytes.len() {
-            if let Some(archived) = Write::open(&bytes[..len]) {
-                let _ = archived.check();
-            }
-        }
+        // Truncated and corrupted archives must not cause a panic.
         for offset in 0..bytes.len() {
             let mut corrupted = bytes.clone();
             corrupted[offset] ^= 0x80;
-            if let Some(archived) = Write::open(&corrupted) {
-                let _ = archived.check();
-            }
+            let _ = [&bytes[..offset], &corrupted].map(|bytes| Write::open(bytes).map(ArchivedWrite::check));
         }
     }
 

@@ -10,13 +10,13 @@ pub struct Record<'a> {
     pub value: &'a [u8],
     pub mod_revision: u64,
     pub create_revision: u64,
-    /// 0 in a deletion.
+    /// The number of puts since the key was created, or 0 if the record is a deletion.
     pub version: u64,
     pub lease: u64,
     pub flags: u16,
 }
 
-/// Bytes of a record before its key.
+/// The size of a record's fixed fields, which precede its key.
 pub const RECORD_HEADER_BYTES: usize = 40;
 
 impl<'a> Record<'a> {
@@ -109,7 +109,7 @@ impl<'a> EventGroup<'a> {
 /// The parsed body of a `Range` reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RangeResult<'a> {
-    /// Keys in the range, or in the part that was visited.
+    /// The number of keys in the range, or in the part that was visited.
     pub count: u64,
     pub record_count: u32,
     /// The encoded records. Decode them with `Record::decode_all`.

@@ -5,7 +5,7 @@
 //! ```
 //! All numbers are little-endian, and the body follows. An error reply has no body, except that `Moved` may repeat the request.
 
-/// Bytes before the body.
+/// The size of a reply's header.
 pub const HEADER_BYTES: usize = 16;
 
 /// The result of a request. The numbers are part of the wire format and must never change.

@@ -254,14 +254,9 @@ impl Header {
         if length > max {
             return Err(FrameError::TooLong { length, max }); // Checked before anything is allocated.
         }
-        let mut request_id = [0; 8];
-        request_id.copy_from_slice(&header[8..]);
-        Ok(Header {
-            length,
-            kind: header[5],
-            flags: u16::from_le_bytes([header[6], header[7]]),
-            request_id: u64::from_le_bytes(request_id),
-        })
+        let flags = u16::from_le_bytes([header[6], header[7]]);
+        let request_id = u64::from_le_bytes(header[8..].try_into().expect("eight bytes"));
+        Ok(Header { length, kind: header[5], flags, request_id })
     }
 }
 

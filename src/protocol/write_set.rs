@@ -37,9 +37,8 @@ impl<'a> WriteSet<'a> {
     /// Adds both branches of a nested transaction. Fails if either puts a key that this set already puts or deletes. Like etcd,
     /// it does not check the branches' deletions.
     pub fn add_nested(&mut self, then: WriteSet<'a>, otherwise: WriteSet<'a>) -> Result<(), Status> {
-        let conflicts = |key: &&&'a [u8]| self.puts.contains(**key) || self.is_deleted(key);
-        let mut else_only_puts = otherwise.puts.iter().filter(|key| !then.puts.contains(**key));
-        if then.puts.iter().find(conflicts).or(else_only_puts.find(conflicts)).is_some() {
+        let conflicts = |key: &&[u8]| self.puts.contains(*key) || self.is_deleted(key);
+        if then.puts.iter().chain(&otherwise.puts).any(conflicts) {
             return Err(Status::DuplicateKey);
         }
         self.add(then);
@@ -134,75 +133,68 @@ mod tests {
     use crate::ops::in_range;
 
     /// A reference implementation that compares every pair.
-    #[derive(Clone, Default)]
+    #[derive(Debug, Default)]
     struct NaiveSet {
         puts: Vec<Vec<u8>>,
         deletes: Vec<(Vec<u8>, Vec<u8>)>,
     }
 
     impl NaiveSet {
+        fn random(keys: &[Vec<u8>], rng: &mut Rng) -> NaiveSet {
+            let mut set = NaiveSet::default();
+            for _ in 0..rng.below(5) {
+                let key = rng.pick(keys).clone();
+                let mut step = NaiveSet::default();
+                if rng.below(4) < 2 {
+                    step.puts.push(key);
+                } else {
+                    let end = match rng.below(8) {
+                        0 => vec![0],
+                        1 | 2 => vec![],
+                        _ => rng.pick(keys).clone(),
+                    };
+                    step.deletes.push((key, end));
+                }
+                if !set.conflicts_with(&step) {
+                    set.puts.extend(step.puts);
+                    set.deletes.extend(step.deletes);
+                }
+            }
+            set
+        }
+
+        fn is_deleted(&self, key: &[u8]) -> bool {
+            self.deletes.iter().any(|(start, end)| in_range(key, start, end))
+        }
+
         fn conflicts_with(&self, other: &NaiveSet) -> bool {
-            let is_deleted =
-                |key: &Vec<u8>, set: &NaiveSet| set.deletes.iter().any(|(start, end)| in_range(key, start, end));
-            other.puts.iter().any(|key| self.puts.contains(key) || is_deleted(key, self))
-                || self.puts.iter().any(|key| is_deleted(key, other))
+            other.puts.iter().any(|key| self.puts.contains(key) || self.is_deleted(key))
+                || self.puts.iter().any(|key| other.is_deleted(key))
+        }
+
+        fn to_write_set(&self) -> WriteSet<'_> {
+            let mut set = WriteSet::default();
+            self.deletes.iter().for_each(|(start, end)| set.delete((start, end)).unwrap());
+            self.puts.iter().for_each(|key| set.put(key).unwrap());
+            set
         }
     }
 
     #[test]
-    fn joining_agrees_with_comparing_all_pairs() {
+    fn merging_agrees_with_comparing_all_pairs() {
         let mut rng = Rng::new(3);
         let keys: Vec<Vec<u8>> = (0..12u8).map(|n| vec![b'a' + n / 4, b'a' + n % 4]).collect();
-        let (mut conflicts, mut merges) = (0, 0);
+        let mut conflicts = 0;
         for _ in 0..4_000 {
-            let mut random_set = || {
-                let (mut set, mut naive) = (WriteSet::default(), NaiveSet::default());
-                for _ in 0..rng.below(5) {
-                    let key = rng.pick(&keys);
-                    let mut first = NaiveSet::default();
-                    match rng.below(4) {
-                        0 | 1 => first.puts.push(key.clone()),
-                        _ => {
-                            let end = match rng.below(8) {
-                                0 => vec![0],
-                                1 | 2 => vec![],
-                                _ => rng.pick(&keys).clone(),
-                            };
-                            first.deletes.push((key.clone(), end));
-                        }
-                    }
-                    if !naive.conflicts_with(&first) {
-                        naive.puts.extend(first.puts);
-                        naive.deletes.extend(first.deletes);
-                    }
-                }
-                (naive, std::mem::take(&mut set))
-            };
-            let ((first, mut left), (second, mut right)) = (random_set(), random_set());
-            let (first, second) = (&first, &second);
-            for (naive, set) in [(first, &mut left), (second, &mut right)] {
-                naive.deletes.iter().for_each(|(start, end)| set.delete((start, end)).unwrap());
-                naive.puts.iter().for_each(|key| set.put(key).unwrap());
-            }
-            let result = left.try_merge(right);
-            assert_eq!(
-                result.is_err(),
-                first.conflicts_with(second),
-                "{:?} {:?}, {:?} {:?}",
-                first.puts,
-                first.deletes,
-                second.puts,
-                second.deletes
-            );
-            *(if result.is_err() { &mut conflicts } else { &mut merges }) += 1;
-            if result.is_ok() {
-                for key in &keys {
-                    let is_deleted =
-                        first.deletes.iter().chain(&second.deletes).any(|(start, end)| in_range(key, start, end));
-                    assert_eq!(left.is_deleted(key), is_deleted);
-                }
+            let [first, second] = [(); 2].map(|()| NaiveSet::random(&keys, &mut rng));
+            let mut merged = first.to_write_set();
+            let has_conflict = merged.try_merge(second.to_write_set()).is_err();
+            assert_eq!(has_conflict, first.conflicts_with(&second), "{first:?}, {second:?}");
+            conflicts += u32::from(has_conflict);
+            for key in keys.iter().filter(|_| !has_conflict) {
+                assert_eq!(merged.is_deleted(key), first.is_deleted(key) || second.is_deleted(key));
             }
         }
-        assert!(conflicts > 100 && merges > 100);
+        assert!((101..3_900).contains(&conflicts));
     }
 }

@@ -6,7 +6,7 @@ pub mod simulated;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use quorate_pipeline::peer::DirKey;
 
 /// The initial cluster size. The permission search removes the last node, which leaves three members.
@@ -83,12 +83,19 @@ pub trait Cluster {
     fn digests(&mut self, nodes: &[u8]) -> Result<Vec<u128>>;
 }
 
+/// Returns the digest that all members have. Fails if their digests differ.
+pub fn common_digest(cluster: &mut dyn Cluster, members: &[u8]) -> Result<u128> {
+    let digests = cluster.digests(members)?;
+    ensure!(digests.iter().all(|digest| *digest == digests[0]), "the members have different digests: {digests:032x?}");
+    Ok(digests[0])
+}
+
 /// The buffers of a client connection.
 #[derive(Default)]
 struct Buffers {
     output: Vec<u8>,
     input: Vec<u8>,
-    /// The server has closed the connection, or it has failed.
+    /// Whether the server has closed the connection, or the connection has failed.
     is_ended: bool,
     /// The time at which the client closed the connection.
     closed_at: Option<Duration>,

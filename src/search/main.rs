@@ -1,11 +1,11 @@
 //! `quorate-search`: searches for defects that reviews miss. `README.md` describes each search.
 
+mod attacks;
 mod cluster;
 mod cost;
 mod moves;
 mod permissions;
 mod planted;
-mod siege;
 
 use std::process::ExitCode;
 
@@ -23,7 +23,7 @@ enum Command {
     /// Look for requests that read or change data without permission
     Permissions(permissions::Args),
     /// Run the permission search, the cost corpus and restarts against processes that serve other clients
-    Siege(siege::Args),
+    Attacks(attacks::Args),
 }
 
 /// Calls `run` on a new thread. A seed is reproducible only on a new thread, because each thread caches compiled patterns, and a
@@ -37,7 +37,7 @@ fn main() -> ExitCode {
         Command::Cost(args) => cost::run(&args),
         Command::Move(args) => moves::run(&args),
         Command::Permissions(args) => permissions::run(args),
-        Command::Siege(args) => siege::run(args),
+        Command::Attacks(args) => attacks::run(args),
     };
     result.inspect_err(|error| eprintln!("quorate-search: {error:#}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }

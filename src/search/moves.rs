@@ -8,7 +8,7 @@ mod restore;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use clients::Client;
 use movers::Movers;
 use oracle::Oracle;
@@ -17,7 +17,7 @@ use quorate_mover::MoveCommand;
 use quorate_realms::kv::move_state::{MoveState, Phase};
 
 use crate::cluster::simulated::SimCluster;
-use crate::cluster::{Cluster, INITIAL_NODES, Settings};
+use crate::cluster::{Cluster, INITIAL_NODES, Settings, common_digest};
 use crate::on_new_thread;
 
 /// Indexes into `World::clusters`.
@@ -59,14 +59,10 @@ pub fn run(args: &Args) -> Result<()> {
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
-    Kill {
-        side: usize,
-        node: u8,
-    },
-    KillBoth {
-        source: u8,
-        target: u8,
-    },
+    /// A node of the cluster `side` is killed, and restarts when the fault ends.
+    Kill { side: usize, node: u8 },
+    /// One node of each cluster is killed.
+    KillBoth { source: u8, target: u8 },
     /// The node is partitioned from its peers, but its mover still reaches the source.
     Isolate(u8),
     /// The node is partitioned, and its mover is paused until the fault ends.
@@ -99,23 +95,12 @@ impl<'a> World<'a> {
         let mut rng = Rng::new(seed);
         let settings =
             Settings { doors_toml: "etcd = \"127.0.0.1:2379\"".into(), files: Vec::new(), peer_secret: "s".repeat(32) };
-        let clusters =
-            [SimCluster::new(settings.clone(), rng.next_u64())?, SimCluster::with_movers(settings, rng.next_u64())?];
+        let source = SimCluster::new(settings.clone(), rng.next_u64(), false)?;
+        let clusters = [source, SimCluster::new(settings, rng.next_u64(), true)?];
         let (movers, clients) = (Movers::new(&clusters[TARGET]), clients::create_all(&mut rng));
-        let (now, oracle, phase) = (Nanos(0), Oracle::default(), Phase::None);
-        Ok(World {
-            rng,
-            now,
-            clusters,
-            movers,
-            clients,
-            oracle,
-            fault: None,
-            next_fault_at: now,
-            phase,
-            is_tracing,
-            stats,
-        })
+        let (now, oracle, fault, next_fault_at) = Default::default();
+        let phase = Phase::None;
+        Ok(World { rng, now, clusters, movers, clients, oracle, fault, next_fault_at, phase, is_tracing, stats })
     }
 
     fn record(&mut self, label: String, detail: impl std::fmt::Debug) {
@@ -189,9 +174,8 @@ impl<'a> World<'a> {
                 && world.move_state().verification.is_some()
                 && !source.is_auth_enabled()
         };
-        self.run_until("the expiry of all leases and the removal of the source's write lock", is_finished, |_| {
-            MoveCommand::Check
-        })?;
+        let goal = "the expiry of all leases and the removal of the source's write lock";
+        self.run_until(goal, is_finished, |_| MoveCommand::Check)?;
         let comparison = self.clusters[TARGET].newest_state().kv().comparison();
         if let Some(difference) = comparison.differences.first() {
             bail!("a sampled read differs: {difference}");
@@ -199,11 +183,7 @@ impl<'a> World<'a> {
         for (label, count) in self.oracle.finish()?.into_iter().chain([("reads compared", comparison.reads)]) {
             *self.stats.entry(label.into()).or_default() += count;
         }
-        let nodes: Vec<u8> = (1..=INITIAL_NODES).collect();
-        let digests = self.clusters[TARGET].digests(&nodes)?;
-        if digests.iter().any(|digest| *digest != digests[0]) {
-            bail!("the members' digests differ");
-        }
+        common_digest(&mut self.clusters[TARGET], &Vec::from_iter(1..=INITIAL_NODES))?;
         let outage = *self.rng.pick(&restore::Outage::ALL);
         self.restore_source(outage)
     }
@@ -217,9 +197,7 @@ impl<'a> World<'a> {
     ) -> Result<()> {
         let deadline = self.now.plus(TIMEOUT);
         while !is_reached(self) {
-            if self.now > deadline {
-                bail!("{goal} is not reached without faults: {:#}", self.movers.report());
-            }
+            ensure!(self.now <= deadline, "{goal} is not reached without faults: {:#}", self.movers.report());
             if self.now.as_millis().is_multiple_of(500) {
                 self.send_command(command(self));
             }
@@ -235,10 +213,8 @@ impl<'a> World<'a> {
             return self.set_fault(fault, false);
         }
         let is_short_phase = matches!(self.phase, Phase::Loading | Phase::Fencing | Phase::Returning);
-        if self.fault.is_some()
-            || self.now < self.next_fault_at
-            || !self.rng.chance(if is_short_phase { 0.03 } else { 0.0004 })
-        {
+        let probability = if is_short_phase { 0.03 } else { 0.0004 };
+        if self.fault.is_some() || self.now < self.next_fault_at || !self.rng.chance(probability) {
             return Ok(());
         }
         let [source, target] = [SOURCE, TARGET].map(|side| match self.clusters[side].leader() {

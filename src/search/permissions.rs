@@ -51,35 +51,38 @@ pub struct Args {
 }
 
 /// Whether a search that should last `seconds` may stop.
-pub fn should_stop(started: Instant, seconds: u64, coverage: &Coverage) -> bool {
-    let overtime = started.elapsed().checked_sub(Duration::from_secs(seconds));
+pub fn should_stop(started_at: Instant, seconds: u64, coverage: &Coverage) -> bool {
+    let overtime = started_at.elapsed().checked_sub(Duration::from_secs(seconds));
     overtime.is_some_and(|overtime| coverage.check().is_ok() || overtime > OVERTIME)
 }
 
 pub fn run(args: Args) -> Result<()> {
-    let (started, mut coverage) = (Instant::now(), Coverage::default());
-    let result = match &args.server {
-        None => search_simulated(&args, &mut coverage),
-        Some(server) => {
-            let mut cluster = ProcessCluster::new(server, &fixture::settings())?;
-            let result = search_processes(&mut cluster, &args, &mut coverage);
-            result.map_err(|error| if planted::is_selected() { error } else { cluster.keep_files(error) })
-        }
-    };
+    with_coverage(|coverage| {
+        let Some(server) = &args.server else { return search_simulated(&args, coverage) };
+        let mut cluster = ProcessCluster::new(server, &fixture::settings())?;
+        let result = search_processes(&mut cluster, &args, coverage);
+        result.map_err(|error| if planted::is_selected() { error } else { cluster.keep_files(error) })
+    })
+}
+
+/// Runs a search and prints its coverage. Fails if the search fails, or if it has not sent every call.
+pub fn with_coverage(search: impl FnOnce(&mut Coverage) -> Result<()>) -> Result<()> {
+    let (started_at, mut coverage) = (Instant::now(), Coverage::default());
+    let result = search(&mut coverage);
     println!("{coverage}");
-    result.with_context(|| format!("after {:.1?}", started.elapsed()))?;
+    result.with_context(|| format!("after {:.1?}", started_at.elapsed()))?;
     coverage.check()?;
-    println!("no violation in {:.1?}", started.elapsed());
+    println!("no violation in {:.1?}", started_at.elapsed());
     Ok(())
 }
 
 fn search_simulated(args: &Args, coverage: &mut Coverage) -> Result<()> {
-    let started = Instant::now();
+    let started_at = Instant::now();
     for seed in args.seed.. {
         let digest = on_new_thread(|| simulate(seed, ROUNDS, &args.protocol, coverage))
             .map_err(|error| anyhow!("{error:#}\n  to repeat the run, pass --seed {seed}"))?;
         println!("seed {seed}: all members have the digest {digest:032x}");
-        if should_stop(started, args.seconds, coverage) {
+        if should_stop(started_at, args.seconds, coverage) {
             break;
         }
     }
@@ -89,7 +92,7 @@ fn search_simulated(args: &Args, coverage: &mut Coverage) -> Result<()> {
 /// Runs the search on one simulated cluster and returns its final digest. Members restart only with even seeds, because an
 /// election postpones all expiries.
 fn simulate(seed: u64, rounds: u64, protocols: &[Protocol], coverage: &mut Coverage) -> Result<u128> {
-    let mut cluster = SimCluster::new(fixture::settings(), seed)?;
+    let mut cluster = SimCluster::new(fixture::settings(), seed, false)?;
     let mut search = Search::new(&mut cluster, coverage, seed, protocols)?;
     for round in 0..rounds {
         if seed.is_multiple_of(2) && round % 4 == 1 {
@@ -102,8 +105,8 @@ fn simulate(seed: u64, rounds: u64, protocols: &[Protocol], coverage: &mut Cover
 
 fn search_processes(cluster: &mut ProcessCluster, args: &Args, coverage: &mut Coverage) -> Result<()> {
     let mut search = Search::new(cluster, coverage, args.seed, &args.protocol)?;
-    let started = Instant::now();
-    while !should_stop(started, args.seconds, search.coverage) {
+    let started_at = Instant::now();
+    while !should_stop(started_at, args.seconds, search.coverage) {
         search.run_round()?;
     }
     println!("all members have the digest {:032x}", search.finish()?);

@@ -4,14 +4,13 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::Output;
 use std::time::{Duration, Instant};
 
 use quorate_base::Permission;
 use quorate_doors::zk::pages::COMMANDS;
 use quorate_runtime::admin::ENDPOINTS;
 use testkit::certificates::{Authority, Credentials};
-use testkit::{Server, TIMEOUT, assert_contains, http, path_str, quorate, run, temp_dir, wait_for};
+use testkit::{Output, Server, TIMEOUT, assert_contains, http, path_str, quorate, run, temp_dir, wait_for};
 
 fn new_server(dir: &Path) -> Server {
     let mut server = Server::new(&dir.join("data"));
@@ -21,7 +20,7 @@ fn new_server(dir: &Path) -> Server {
 
 /// A caller with or without a certificate, and its permissions.
 struct Caller {
-    subject: &'static str,
+    subject: String,
     credentials: Option<Credentials>,
     permissions: Vec<Permission>,
 }
@@ -29,30 +28,21 @@ struct Caller {
 /// Goal: test every call with every identity. The calls come from the node's own list, so that none is forgotten.
 #[test]
 fn each_call_requires_its_permission() {
-    let tmp = temp_dir();
-    let dir = tmp.path();
+    let dir = &temp_dir();
     let authority = Authority::new(dir, "ours");
-    let issue = |name: &str| authority.issue(name, &format!("/O=acme/CN={name}"), &["somebody.example"], 10);
+    let caller = |name: &str, permissions: &[Permission]| Caller {
+        subject: format!("CN={name},O=acme"),
+        credentials: Some(authority.issue(name, &format!("/O=acme/CN={name}"), &["somebody.example"], 10)),
+        permissions: permissions.into(),
+    };
     let server = authority.issue_node("server", 1);
     let callers = [
-        Caller { subject: "anybody", credentials: None, permissions: vec![] },
-        Caller { subject: "CN=eve,O=acme", credentials: Some(issue("eve")), permissions: vec![] },
-        Caller { subject: "CN=server", credentials: Some(server.clone()), permissions: vec![] },
-        Caller {
-            subject: "CN=watcher,O=acme",
-            credentials: Some(issue("watcher")),
-            permissions: vec![Permission::View],
-        },
-        Caller {
-            subject: "CN=ann,O=acme",
-            credentials: Some(issue("ann")),
-            permissions: vec![Permission::View, Permission::Operate],
-        },
-        Caller {
-            subject: "CN=backup,O=acme",
-            credentials: Some(issue("backup")),
-            permissions: vec![Permission::View, Permission::ReadAll],
-        },
+        Caller { subject: "anybody".into(), credentials: None, permissions: vec![] },
+        caller("eve", &[]),
+        Caller { subject: "CN=server".into(), credentials: Some(server.clone()), permissions: vec![] },
+        caller("watcher", &[Permission::View]),
+        caller("ann", &[Permission::View, Permission::Operate]),
+        caller("backup", &[Permission::View, Permission::ReadAll]),
     ];
     let mut node = new_server(dir);
     node.set("admin-viewers", "CN=watcher,O=acme")
@@ -83,7 +73,7 @@ fn each_call_requires_its_permission() {
             let (code, body) = (response.status, response.text());
             let case = format!("{call} by {}: {code} {body}", caller.subject);
             let log = node.log();
-            let line = |result: &str| {
+            let is_audited = |result: &str| {
                 let line = format!("audit user=\"{}\" from=127.0.0.1:", caller.subject);
                 let rest = format!(" protocol=admin action=\"{call}\" result={result}");
                 log.lines().any(|output| output.contains(&line) && output.contains(&rest))
@@ -91,7 +81,7 @@ fn each_call_requires_its_permission() {
             if !is_allowed {
                 let key = permission.unwrap().config_key();
                 assert!(code == 403 && body.contains(key) && body.len() < 400, "{case}");
-                assert!(!body.contains("\"node\"") && line("denied"), "{case}");
+                assert!(!body.contains("\"node\"") && is_audited("denied"), "{case}");
                 continue;
             }
             assert_ne!(code, 403, "{case}");
@@ -99,9 +89,9 @@ fn each_call_requires_its_permission() {
                 None if !caller.permissions.contains(&Permission::View) => {
                     assert!(matches!(&*body, "ok\n" | "ready\n" | "not ready\n"), "{case}");
                 }
-                None | Some(Permission::View) => assert!(!line("done"), "{case}"),
+                None | Some(Permission::View) => assert!(!is_audited("done"), "{case}"),
                 // The admin port rejects an invalid call with a 400 before it runs, so such a call needs no audit line.
-                Some(_) => assert!(code == 400 || line("done") || line("failed"), "{case}"),
+                Some(_) => assert!(code == 400 || is_audited("done") || is_audited("failed"), "{case}"),
             }
         }
     }
@@ -119,8 +109,7 @@ fn each_call_requires_its_permission() {
         if let Some(credentials) = &caller.credentials {
             command.arg("--tls-cert").arg(&credentials.cert).arg("--tls-key").arg(&credentials.key);
         }
-        let Output { status, stderr, .. } = run(&mut command);
-        (status.code(), String::from_utf8_lossy(&stderr).into_owned())
+        run(&mut command)
     };
     let snapshot = dir.join("saved").display().to_string();
     for (caller, args, fragments) in [
@@ -131,13 +120,11 @@ fn each_call_requires_its_permission() {
         (4, vec!["snapshot", "save", &snapshot], ["CN=ann,O=acme", "admin-readers"]),
         (4, vec!["snapshot", "save", &snapshot, "--stale"], ["CN=ann,O=acme", "admin-readers"]),
     ] {
-        let (code, output) = tool(&callers[caller], &args);
-        assert!(
-            code == Some(1) && fragments.iter().all(|fragment| output.contains(fragment)),
-            "{args:?}: {code:?} {output}"
-        );
+        let Output { status, stderr, .. } = tool(&callers[caller], &args);
+        assert_eq!(status.code(), Some(1), "{args:?}: {stderr}");
+        assert_contains(&stderr, &fragments);
     }
-    assert_eq!(tool(&callers[5], &["snapshot", "save", &snapshot]).0, Some(0));
+    assert!(tool(&callers[5], &["snapshot", "save", &snapshot]).status.success());
 }
 
 /// Health probes must get a prompt response while many clients send their requests very slowly.
@@ -152,20 +139,20 @@ fn slow_connections_do_not_delay_probes() {
         assert_eq!(http::request(admin, None, &format!("GET {path}"), "", b"").expect(path).status, 200, "{path}");
         sent_at.elapsed()
     };
-    let mut slow: Vec<TcpStream> = (0..400).map(|_| TcpStream::connect(admin).unwrap()).collect();
+    let mut slow_streams: Vec<TcpStream> = (0..400).map(|_| TcpStream::connect(admin).unwrap()).collect();
     let mut latencies = Vec::new();
     for byte in b"GET /status HTTP/1.1\r\nX: ".iter().chain([b'x'; 100].iter()) {
-        for stream in &mut slow {
+        for stream in &mut slow_streams {
             let _ = stream.write_all(&[*byte]);
         }
         latencies.extend(["/healthz", "/readyz", "/status"].map(probe));
         std::thread::sleep(Duration::from_millis(100));
     }
     // Without a reserved connection slot, a probe would wait for the slow clients' timeout of ten seconds.
-    let worst = latencies.iter().max().unwrap();
-    assert!(*worst < Duration::from_secs(5), "a probe took {worst:?}");
+    let max_latency = latencies.iter().max().unwrap();
+    assert!(*max_latency < Duration::from_secs(5), "a probe took {max_latency:?}");
     // Each slow client sent ten bytes per second, which must not extend its request timeout.
-    for mut stream in slow {
+    for mut stream in slow_streams {
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         let is_open = matches!(stream.read(&mut [0; 64]), Err(e) if e.kind() == std::io::ErrorKind::WouldBlock);
         assert!(!is_open, "a slow connection is still open");

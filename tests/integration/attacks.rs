@@ -48,13 +48,12 @@ fn start(program: Command) -> Cluster {
     std::fs::write(&secret, SECRET).unwrap();
     cluster.kill(&[1, 2, 3]);
     for id in 1..=3 {
-        let file = cluster.dir.join(format!("node-{id}.toml"));
+        let file = cluster.config_file(id);
         let settings =
             format!("memory = \"256M\"\nconsul-acl = \"deny\"\nconsul-acl-initial-management = {secret:?}\n");
         std::fs::write(&file, settings + &std::fs::read_to_string(&file).unwrap()).unwrap();
-        cluster.restart(id);
     }
-    cluster.await_ready(&[1, 2, 3]);
+    cluster.restart_and_wait(&[1, 2, 3]);
     cluster
 }
 
@@ -66,8 +65,8 @@ fn run(program: Command, keys: usize, seconds: u64) -> Value {
     fill_consul(doors["consul"], keys);
     fill_zookeeper(doors["zk"], keys / 2);
     let mut client = fill_etcd(doors["etcd"], values_mib as usize);
-    let (mut attacks, name_filter) =
-        (payloads::all(&client.grpc.token), std::env::var("QUORATE_CASE").unwrap_or_default());
+    let name_filter = std::env::var("QUORATE_CASE").unwrap_or_default();
+    let mut attacks = payloads::all(&client.grpc.token);
     attacks.retain(|attack| attack.name.contains(&name_filter));
 
     cluster.set_step("attacking");
@@ -142,10 +141,8 @@ fn fill_consul(addr: SocketAddr, keys: usize) {
         send("PUT /v1/txn", Value::from_iter((first..first + 125).map(set)).to_string());
     }
     let service = json!({"Service": "${name.full}".repeat(4000)});
-    send(
-        "POST /v1/query",
-        json!({"Name": "t", "Template": {"Type": "name_prefix_match"}, "Service": service}).to_string(),
-    );
+    let query = json!({"Name": "t", "Template": {"Type": "name_prefix_match"}, "Service": service});
+    send("POST /v1/query", query.to_string());
 }
 
 fn fill_zookeeper(addr: SocketAddr, znodes: usize) {

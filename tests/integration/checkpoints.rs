@@ -19,11 +19,11 @@ fn write(client: &mut Client, keys: impl Iterator<Item = u32>, round: u8) {
     keys.for_each(|key| _ = client.put(&key.to_be_bytes(), &value(key, round)).unwrap());
 }
 
-/// Verifies all values. Keys below `rewritten` must have their value from the second round.
-fn check(client: &mut Client, rewritten: u32) {
+/// Verifies all values. Keys below `rewritten_keys` must have their value from the second round.
+fn check(client: &mut Client, rewritten_keys: u32) {
     for key in 0..KEYS {
         let stored = client.get(&key.to_be_bytes()).unwrap().expect("the key was written");
-        assert!(stored.value == value(key, u8::from(key < rewritten)), "key {key}");
+        assert!(stored.value == value(key, u8::from(key < rewritten_keys)), "key {key}");
     }
 }
 
@@ -68,7 +68,7 @@ fn start(server: &mut Server) -> Client {
 #[ignore = "slow: writes a state of 280 MiB"]
 fn single_node_checkpoints_incrementally_and_reports_damage() {
     let dir = temp_dir();
-    let (data, snapshot) = (dir.path().join("node"), dir.path().join("saved"));
+    let (data, snapshot) = (dir.join("node"), dir.path().join("saved"));
     let mut server = Server::new(&data);
     let mut client = start(&mut server);
     write(&mut client, 0..KEYS, 0);
@@ -76,8 +76,8 @@ fn single_node_checkpoints_incrementally_and_reports_damage() {
     let before = counter(&server, "written_bytes");
     write(&mut client, 0..10, 1);
     make_checkpoint(&server, &server);
-    let written = counter(&server, "written_bytes") - before;
-    assert!((10 << 20..12 << 20).contains(&written), "ten values and their history took {written} bytes");
+    let written_bytes = counter(&server, "written_bytes") - before;
+    assert!((10 << 20..12 << 20).contains(&written_bytes), "ten values and their history took {written_bytes} bytes");
     assert!(server.metrics().contains("quorate_checkpoint_completed_total"));
 
     // Write after the checkpoint and kill the node. Replaying these writes then needs leaves that the node has not loaded yet.
@@ -94,18 +94,18 @@ fn single_node_checkpoints_incrementally_and_reports_damage() {
     run_ok(&mut quorate(&["snapshot", "verify", path_str(&snapshot)]));
     assert!(fs::metadata(&snapshot).unwrap().len() > u64::from(KEYS) << 19);
 
-    restore_into_small_memory(&snapshot, &dir.path().join("small"));
+    restore_into_small_memory(&snapshot, &dir.join("small"));
 
     corrupt_leaf(&data);
     let output = run(&mut quorate(&["log", "inspect", path_str(&data)]));
     assert!(!output.status.success());
-    assert_contains(&String::from_utf8_lossy(&[output.stdout, output.stderr].concat()), &["fails its checksum"]);
+    assert_contains(&(output.stdout + &output.stderr), &["fails its checksum"]);
     let mut client = start(&mut server);
     wait_until("the damage is found", || counter(&server, "damaged_leaves") == 1);
     assert!(server.status()["damaged_locations"][0].as_str().unwrap().starts_with("pages-00000 at offset 104"));
     // The node serves the other keys, and exits when a client needs the damaged key.
-    let served = (0..KEYS).take_while(|key| client.get(&key.to_be_bytes()).is_ok()).count();
-    assert!((150..250).contains(&served), "{served}");
+    let served_keys = (0..KEYS).take_while(|key| client.get(&key.to_be_bytes()).is_ok()).count();
+    assert!((150..250).contains(&served_keys), "{served_keys}");
     assert!(!server.await_exit().success());
     assert_contains(&server.log(), &["starting again", "restore a backup"]);
 }
@@ -114,9 +114,9 @@ fn single_node_checkpoints_incrementally_and_reports_damage() {
 fn restore_into_small_memory(snapshot: &Path, data: &Path) {
     let mut server = Server::new(data);
     run_ok(&mut server.set("memory", "140M").command(&["snapshot", "restore", path_str(snapshot)]));
-    for rewritten in [20, KEYS] {
+    for rewritten_keys in [20, KEYS] {
         let mut client = start(&mut server);
-        check(&mut client, rewritten);
+        check(&mut client, rewritten_keys);
         write(&mut client, 20..KEYS, 1);
         assert!(backup_bytes(&server) > (KEYS as usize) << 19);
         assert!(counter(&server, "disk_only_leaves") > u64::from(KEYS) / 2);
@@ -136,8 +136,7 @@ fn member_fetches_damaged_leaf_and_delta_from_a_peer() {
     make_checkpoint(&cluster.node(leader), &cluster.node(follower));
     cluster.kill(&[follower]);
     corrupt_value(&cluster.node(follower).data, 200);
-    cluster.restart(follower);
-    cluster.await_ready(&[follower]);
+    cluster.restart_and_wait(&[follower]);
     // The backup hits the damaged leaf first, and waits for the repair.
     assert!(backup_bytes(&cluster.node(follower)) > (KEYS as usize) << 19);
     assert_eq!(counter(&cluster.node(follower), "repaired_leaves"), 1, "{}", cluster.node(follower).log());
@@ -155,8 +154,8 @@ fn member_fetches_damaged_leaf_and_delta_from_a_peer() {
     wait_until("the follower fetches the delta", || {
         cluster.node(follower).metrics().contains("\nquorate_state_transfers_total 1\n")
     });
-    let received = counter(&cluster.node(follower), "received_bytes");
-    assert!(received < 50 << 20, "twenty values and the history took {received} bytes");
+    let received_bytes = counter(&cluster.node(follower), "received_bytes");
+    assert!(received_bytes < 50 << 20, "twenty values and the history took {received_bytes} bytes");
     check(&mut connect(follower), 20);
     cluster.assert_equal_states();
 }

@@ -12,11 +12,8 @@ fn a_reload_reads_the_configuration_directory_again() {
     let (dir, data) = (tempfile::tempdir().unwrap(), temp_dir());
     let (socket, file) = (dir.path().join("socket"), |name: &str| dir.path().join(format!("{name}.json")));
     let define = |name: &str, port: u16| {
-        std::fs::write(
-            file(name),
-            json!({ "service": { "name": name, "id": format!("{name} 1"), "port": port } }).to_string(),
-        )
-        .unwrap();
+        let config = json!({ "service": { "name": name, "id": format!("{name} 1"), "port": port } });
+        std::fs::write(file(name), config.to_string()).unwrap();
     };
     let agent = json!({
         "server": true,

@@ -2,11 +2,11 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Stdio};
 
 use testkit::cluster::read_nodes;
 use testkit::{
-    Node, Process, Signal, assert_contains, free_offset, path_str, quorate, run, run_failing, signal, temp_dir,
+    Node, Output, Process, Signal, assert_contains, free_offset, path_str, quorate, run, run_failing, signal, temp_dir,
     wait_for, wait_until,
 };
 
@@ -26,7 +26,7 @@ fn restart(dir: &Path, id: &str) -> Output {
 #[test]
 fn a_local_cluster_starts_stops_and_resumes() {
     let (tmp, offset) = (temp_dir(), free_offset());
-    let dir = &tmp.path().join("dev");
+    let dir = &tmp.join("dev");
     let mut process = start(dir, &["--nodes", "3", "--port-offset", &offset.to_string()]);
     let nodes = wait_for("three ready nodes", || read_nodes(dir));
     assert_eq!(nodes.len(), 3);
@@ -60,7 +60,7 @@ fn a_local_cluster_starts_stops_and_resumes() {
 #[test]
 fn one_node_needs_no_peers() {
     let tmp = temp_dir();
-    let dir = &tmp.path().join("dev");
+    let dir = &tmp.join("dev");
     let _dev = start(dir, &["--port-offset", &free_offset().to_string()]);
     let nodes = wait_for("a ready node", || read_nodes(dir));
     assert_eq!(nodes.len(), 1);
@@ -71,7 +71,7 @@ fn one_node_needs_no_peers() {
 #[test]
 fn the_advice_for_a_small_disk_works() {
     let (tmp, offset) = (temp_dir(), free_offset().to_string());
-    let dir = &tmp.path().join("dev");
+    let dir = &tmp.join("dev");
     let flags = |disk| ["--nodes", "3", "--port-offset", offset.as_str(), "--disk", disk];
     let output = run_failing(&mut dev(dir, &flags("8M")));
     let advice = output.split_whitespace().skip_while(|word| *word != "--disk").nth(1).expect("a size");
@@ -86,7 +86,7 @@ fn the_advice_for_a_small_disk_works() {
 #[test]
 fn a_foreign_node_on_the_same_ports_is_detected() {
     let (tmp, offset) = (temp_dir(), free_offset().to_string());
-    let (first, second) = (tmp.path().join("first"), tmp.path().join("second"));
+    let (first, second) = (tmp.join("first"), tmp.path().join("second"));
     let _dev = start(&first, &["--port-offset", &offset]);
     wait_for("a ready node", || read_nodes(&first));
     assert_contains(&run_failing(&mut dev(&second, &["--port-offset", &offset])), &["is in use"]);

@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate_client::{Client, Error, Op, Pipe, Put};
+use quorate_client::{Client, Error, Pipe};
 use quorate_realms::Status;
 use quorate_realms::tree::ops::{code, op};
 use testkit::node::await_agreement;
@@ -12,7 +12,7 @@ use testkit::slow_disk::SlowDisk;
 use testkit::small_disk::SmallDisk;
 use testkit::writers::{WriterPool, audit};
 use testkit::zk::{self, ZkClient};
-use testkit::{Cluster, Node, env_or, wait_for};
+use testkit::{Cluster, Node, env_or, put_op, wait_for};
 
 /// Regression: a node on a 200 MB disk accepted writes for less than a minute. Its log filled the disk before the first snapshot,
 /// and a half-created segment took the remaining space. No snapshot could be written, and a restart did not help.
@@ -21,7 +21,6 @@ use testkit::{Cluster, Node, env_or, wait_for};
 fn the_log_recycles_its_space_on_a_small_disk() {
     let mut cluster = Cluster::on_small_disks(1, 200);
     let writers = WriterPool::start(&cluster.nodes(), 12, env_or("QUORATE_SEED", 6));
-    let disk = |status: &serde_json::Value, key: &str| status["disk"][key].as_u64().unwrap();
     // Write more log than the disk can hold. Each batch takes at least 16 KiB.
     let mut log_mib = 0;
     while log_mib < 300 {
@@ -29,16 +28,13 @@ fn the_log_recycles_its_space_on_a_small_disk() {
         writers.time_to_ack();
         std::thread::sleep(Duration::from_millis(500));
         let status = cluster.node(1).status();
-        assert!(
-            disk(&status, "limit_bytes") < 200 << 20 && disk(&status, "used_bytes") <= disk(&status, "limit_bytes"),
-            "{status}"
-        );
+        let [used, limit] = ["used_bytes", "limit_bytes"].map(|key| status["disk"][key].as_u64().unwrap());
+        assert!(limit < 200 << 20 && used <= limit, "{status}");
         log_mib = status["last"].as_u64().unwrap() >> 6;
     }
     cluster.set_step("starting it again");
     cluster.kill(&[1]);
-    cluster.restart(1);
-    cluster.await_ready(&[1]);
+    cluster.restart_and_wait(&[1]);
     writers.time_to_ack();
     audit(&cluster.nodes(), &writers.finish());
 }
@@ -76,8 +72,7 @@ fn full_disks_reject_only_new_data() {
 
     cluster.set_step("starting on full disks");
     cluster.kill(&[1, 2, 3]);
-    (1..=3).for_each(|id| cluster.restart(id));
-    cluster.await_ready(&[1, 2, 3]);
+    cluster.restart_and_wait(&[1, 2, 3]);
     wait_for("a read after the restart", || client.get(&99u32.to_be_bytes()).ok()?);
     wait_for("a rejected write after the restart", || is_rejected(&mut client).then_some(()));
 
@@ -91,7 +86,7 @@ fn full_disks_reject_only_new_data() {
 #[ignore = "needs root and loop devices"]
 fn a_member_fetches_the_largest_state_that_its_disk_is_planned_for() {
     let mut cluster = Cluster::on_small_disks(3, 200);
-    let (leader, lagging) = (cluster.leader(), cluster.follower());
+    let (leader, lagging_id) = (cluster.leader(), cluster.follower());
     let mut client = cluster.node(leader).client();
     let status_number =
         |cluster: &Cluster, id, path| wait_for(path, || cluster.node(id).status().pointer(path)?.as_u64());
@@ -105,17 +100,16 @@ fn a_member_fetches_the_largest_state_that_its_disk_is_planned_for() {
     (0..4).for_each(|_| overwrite());
     let last = status_number(&cluster, leader, "/last");
     cluster.set_step("writing without one member");
-    cluster.kill(&[lagging]);
+    cluster.kill(&[lagging_id]);
     (0..4).for_each(|_| overwrite());
     assert!(status_number(&cluster, leader, "/base") > last, "the member could catch up from the log");
 
     cluster.set_step("fetching the state");
-    cluster.restart(lagging);
-    cluster.await_ready(&[lagging]);
+    cluster.restart_and_wait(&[lagging_id]);
     await_agreement(&cluster.nodes());
     cluster.set_step("writing a checkpoint beside the fetched image");
     (0..2).for_each(|_| overwrite());
-    wait_for("a checkpoint", || (status_number(&cluster, lagging, "/checkpoint/completed") > 0).then_some(()));
+    wait_for("a checkpoint", || (status_number(&cluster, lagging_id, "/checkpoint/completed") > 0).then_some(()));
     await_agreement(&cluster.nodes());
 }
 
@@ -126,9 +120,9 @@ fn a_member_fetches_the_largest_state_that_its_disk_is_planned_for() {
 fn a_slow_follower_disk_does_not_slow_its_clients() {
     const SECONDS: u64 = 8;
     let mut cluster = Cluster::start();
-    let slow = cluster.follower();
-    let _disk =
-        SlowDisk::throttle(&cluster.node(slow).data, cluster.node(slow).pid, 50).expect("cgroups can limit writes");
+    let slow_id = cluster.follower();
+    let _disk = SlowDisk::throttle(&cluster.node(slow_id).data, cluster.node(slow_id).pid, 50)
+        .expect("cgroups can limit writes");
     cluster.set_step("writing through all nodes");
     let count_writes = |node: &Node| {
         let mut client = node.client();
@@ -140,22 +134,16 @@ fn a_slow_follower_disk_does_not_slow_its_clients() {
         completed
     };
     let nodes = cluster.nodes();
-    let counts: Vec<(u64, u64)> = std::thread::scope(|scope| {
-        let spawn_client = |node| scope.spawn(move || count_writes(node));
-        let clients: Vec<_> =
-            nodes.iter().flat_map(|node| [(node.id, spawn_client(node)), (node.id, spawn_client(node))]).collect();
-        clients.into_iter().map(|(id, client)| (id, client.join().unwrap())).collect()
+    // Each node serves two clients.
+    let counts: Vec<u64> = std::thread::scope(|scope| {
+        let clients = Vec::from_iter(nodes.iter().map(|node| [(); 2].map(|()| scope.spawn(|| count_writes(node)))));
+        clients.into_iter().map(|pair| pair.map(|client| client.join().unwrap()).iter().sum()).collect()
     });
     let leader = cluster.leader();
-    let writes_via = |id: u64| counts.iter().filter(|(node, _)| *node == id).map(|(_, count)| count).sum::<u64>();
-    let other = (1..=3).find(|&id| id != slow && id != leader).unwrap();
-    println!(
-        "{} answers through the slow node, {} and {} through others",
-        writes_via(slow),
-        writes_via(other),
-        writes_via(leader)
-    );
-    assert!(writes_via(slow) * 10 >= writes_via(other) * 8, "{counts:?}; the slow one is {slow}");
+    let other = (1..=3).find(|&id| id != slow_id && id != leader).unwrap();
+    let [via_slow, via_other, via_leader] = [slow_id, other, leader].map(|id| counts[id as usize - 1]);
+    println!("{via_slow} responses through the slow node, {via_other} and {via_leader} through others");
+    assert!(via_slow * 10 >= via_other * 8, "{counts:?}; the slow node is {slow_id}");
     await_agreement(&nodes);
 }
 
@@ -182,9 +170,7 @@ fn small_disks_sustain_writes() {
                     let mut request_ids = Vec::new();
                     while sent < due_count && request_ids.len() < 256 {
                         let key = (sent * WRITERS + writer) * 7_919 % KEYS;
-                        let put =
-                            Put { key: key.to_be_bytes().to_vec(), value: vec![sent as u8; 1_000], ..Put::default() };
-                        request_ids.push(pipe.start_write(&[Op::Put(put)]).unwrap());
+                        request_ids.push(pipe.start_write(&[put_op(key.to_be_bytes(), [sent as u8; 1_000])]).unwrap());
                         sent += 1;
                     }
                     let sent_at = Instant::now();
@@ -202,11 +188,8 @@ fn small_disks_sustain_writes() {
             std::thread::sleep(Duration::from_secs(10));
             let disks: Vec<String> = cluster.nodes().iter().map(|node| node.status()["disk"].to_string()).collect();
             let (completed, max_wait_ms) = (completed.load(Ordering::Relaxed), max_wait_ms.swap(0, Ordering::Relaxed));
-            println!(
-                "{:>5} s, {completed} writes, longest wait {max_wait_ms} ms; {}",
-                started_at.elapsed().as_secs(),
-                disks.join(" ")
-            );
+            let elapsed_s = started_at.elapsed().as_secs();
+            println!("{elapsed_s:>5} s, {completed} writes, longest wait {max_wait_ms} ms; {}", disks.join(" "));
         }
         stop.store(true, Ordering::Relaxed);
     });

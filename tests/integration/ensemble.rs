@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use quorate_realms::tree::jute::Write as _;
 use quorate_realms::tree::ops::op;
 use testkit::zk::{ZkClient, data_of};
-use testkit::{Process, TIMEOUT, free_port, poll_until, quorate, run_ok, temp_dir, wait_for};
+use testkit::{Process, assert_contains, free_port, quorate, run_ok, temp_dir, wait_for, wait_for_ok};
 
 /// The digest of `super:test`, as in ZooKeeper's own manual.
 const SUPER_DIGEST: &str = "super:D/InIHSb7yEEbrWz8b9l71RjZJU=";
@@ -31,13 +31,7 @@ impl Server {
     /// This server's line in `zoo.cfg`. `role` is the suffix after the peer ports, such as ":observer".
     fn config_line(&self, role: &str) -> String {
         let Server { id, peer_addr, client_addr, .. } = self;
-        format!(
-            "server.{id}={}:{}:{}{role};{}",
-            peer_addr.ip(),
-            peer_addr.port(),
-            peer_addr.port() + 1,
-            client_addr.port()
-        )
+        format!("server.{id}={peer_addr}:{}{role};{}", peer_addr.port() + 1, client_addr.port())
     }
 
     fn configure(&self, servers: &[String]) {
@@ -52,14 +46,16 @@ impl Server {
         std::fs::write(self.dir.join("zoo.cfg"), text).unwrap();
     }
 
-    /// Formats the directory, from the configuration file only.
-    fn format(&self, extra_args: &[&str]) {
-        run_ok(quorate(&["format", "--zoo-cfg"]).arg(self.dir.join("zoo.cfg")).args(extra_args));
-    }
-
     fn start(&mut self) {
         let mut command = quorate(&["serve", "--zoo-cfg"]);
         self.process = Some(Process::spawn_logged(command.arg(self.dir.join("zoo.cfg")), &self.dir.join("log")));
+    }
+
+    /// Configures, formats and starts a new server.
+    fn bootstrap(&mut self, servers: &[String], format_args: &[&str]) {
+        self.configure(servers);
+        run_ok(quorate(&["format", "--zoo-cfg"]).arg(self.dir.join("zoo.cfg")).args(format_args));
+        self.start();
     }
 
     fn connect(&self) -> ZkClient {
@@ -68,27 +64,32 @@ impl Server {
 
     /// Waits until the data at this path meets the condition, and returns it.
     fn await_data(&self, path: &str, predicate: impl Fn(&str) -> bool) -> String {
-        let mut last_result = None;
-        poll_until(TIMEOUT, || {
-            last_result = ZkClient::connect(self.client_addr)?.get(path, false);
-            last_result.clone()?.ok().filter(|text| predicate(text))
+        wait_for_ok(&format!("{path} at server {}", self.id), || {
+            match ZkClient::connect(self.client_addr).and_then(|mut client| client.get(path, false)) {
+                Some(Ok(text)) if predicate(&text) => Ok(text),
+                other => Err(other),
+            }
         })
-        .unwrap_or_else(|| panic!("server {} shows {path} as {last_result:?}", self.id))
     }
+}
+
+/// Encodes a `reconfig` request for any version of the configuration.
+fn reconfig_record(joining: Option<&[u8]>, leaving: &str) -> Vec<u8> {
+    let mut record = Vec::new();
+    record.put_nullable(joining);
+    record.put_bytes(leaving.as_bytes());
+    record.put_nullable(None);
+    record.put_i64(-1);
+    record
 }
 
 /// Changes the members as the super user, and returns the resulting configuration. A change of leader disconnects clients, so the
 /// request is repeated.
 fn reconfig(server: &Server, joining: &str, leaving: &str) -> Result<String, i32> {
-    let mut record = Vec::new();
-    record.put_bytes(joining.as_bytes());
-    record.put_bytes(leaving.as_bytes());
-    record.put_nullable(None);
-    record.put_i64(-1);
     let (error, body) = wait_for("a response to reconfig", || {
         let mut client = ZkClient::connect(server.client_addr)?;
         assert_eq!(client.log_in("super", "test")?, 0);
-        client.call(op::RECONFIG, &record)
+        client.call(op::RECONFIG, &reconfig_record(Some(joining.as_bytes()), leaving))
     });
     if error == 0 { Ok(data_of(&body)) } else { Err(error) }
 }
@@ -101,19 +102,14 @@ fn the_files_of_an_ensemble_start_a_cluster() {
     let role = |id: u8| if id == 4 { ":observer" } else { ":participant" };
     let lines: Vec<String> = servers.iter().map(|server| server.config_line(role(server.id))).collect();
     for server in &mut servers {
-        server.configure(&lines);
-        server.format(&[]);
-        server.start();
+        server.bootstrap(&lines, &[]);
     }
     assert_eq!(servers[0].connect().create("/a", "1"), Some(0));
     for server in &servers {
         server.await_data("/a", |text| text == "1");
     }
     let config_text = servers[3].await_data("/zookeeper/config", |text| text.matches(';').count() == 4);
-    assert!(
-        config_text.contains("server.4=") && config_text.contains(":observer;") && config_text.contains("\nversion="),
-        "{config_text}"
-    );
+    assert_contains(&config_text, &["server.4=", ":observer;", "\nversion="]);
     // An observer forwards writes.
     assert_eq!(servers[3].connect().create("/b", "2"), Some(0));
     servers[1].await_data("/b", |text| text == "2");
@@ -132,17 +128,13 @@ fn reconfig_adds_and_removes_members() {
     let mut servers: Vec<Server> = (1..=4).map(|id| Server::new(root.path(), id)).collect();
     let lines: Vec<String> = servers.iter().map(|server| server.config_line("")).collect();
     for server in &mut servers[..3] {
-        server.configure(&lines[..3]);
-        server.format(&[]);
-        server.start();
+        server.bootstrap(&lines[..3], &[]);
     }
     let config = servers[1].await_data("/zookeeper/config", |text| text.matches(';').count() == 3);
     let mut watcher = servers[1].connect();
     assert_eq!(watcher.get("/zookeeper/config", true), Some(Ok(config)));
 
-    servers[3].configure(&lines);
-    servers[3].format(&["--join"]);
-    servers[3].start();
+    servers[3].bootstrap(&lines, &["--join"]);
     let config_text = reconfig(&servers[0], &lines[3], "").unwrap();
     assert!(config_text.contains("server.4=") && !config_text.contains("observer"), "{config_text}");
     assert_eq!(servers[0].connect().create("/a", "1"), Some(0));
@@ -154,11 +146,6 @@ fn reconfig_adds_and_removes_members() {
     assert!(!config_text.contains("server.1=") && config_text.contains("server.4="), "{config_text}");
     assert_eq!(reconfig(&servers[3], "", "2,3"), Err(-8), "at least two voters must remain");
     assert_eq!(servers[3].connect().create("/b", "2"), Some(0));
-    let mut record = Vec::new();
-    record.put_nullable(None);
-    record.put_bytes(b"2");
-    record.put_nullable(None);
-    record.put_i64(-1);
-    let rejected = servers[3].connect().call(op::RECONFIG, &record);
+    let rejected = servers[3].connect().call(op::RECONFIG, &reconfig_record(None, "2"));
     assert_eq!(rejected.map(|(error, _)| error), Some(-102), "the configuration is read-only for ordinary clients");
 }

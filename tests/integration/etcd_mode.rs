@@ -3,7 +3,7 @@
 
 mod flags;
 
-use std::io::Read;
+use std::fs::File;
 use std::net::SocketAddr;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
@@ -39,6 +39,14 @@ fn put(addr: SocketAddr, tls: Option<&TlsConfig>) -> Option<Value> {
     call(addr, tls, "/v3/kv/put", json!({ "key": "YQ==", "value": "Yg==" }))
 }
 
+fn await_write(addr: SocketAddr, tls: Option<&TlsConfig>) {
+    wait_for("a write", || put(addr, tls));
+}
+
+fn get(addr: SocketAddr) -> Option<Value> {
+    call(addr, None, "/v3/kv/range", json!({ "key": "YQ==" }))
+}
+
 /// The name and peer URL of each member.
 fn members(addr: SocketAddr) -> Option<Vec<(String, String)>> {
     let list = call(addr, None, "/v3/cluster/member/list", json!({}))?;
@@ -58,7 +66,7 @@ fn the_kubeadm_pod_runs_with_only_the_program_replaced() {
     let peer = authority.issue("peer", "/CN=cp1", &["cp1", "localhost", "127.0.0.1"], 30);
     let client = authority.issue("apiserver-etcd-client", "/CN=kube-apiserver", &["client"], 30);
     let (client_addr, second_addr, peer_addr, metrics) = (free_port(), free_port(), free_port(), free_port());
-    let (ca, data) = (authority.ca.display(), dir.path().join("data"));
+    let (ca, data) = (authority.ca.display(), dir.join("data"));
     let flags = [
         format!("--advertise-client-urls=https://{client_addr}"),
         format!("--cert-file={}", server.cert.display()),
@@ -92,12 +100,12 @@ fn the_kubeadm_pod_runs_with_only_the_program_replaced() {
 
     let tls_config = authority.client_config(Some(&client));
     for addr in [client_addr, second_addr] {
-        wait_for("a write", || put(addr, Some(&tls_config)));
+        await_write(addr, Some(&tls_config));
     }
     let anonymous = authority.client_config(None);
     assert!(put(client_addr, Some(&anonymous)).is_none() && put(client_addr, None).is_none());
 
-    let file = dir.path().join("state.db");
+    let file = dir.join("state.db");
     let mut export = quorate(&["export", "etcd"]);
     export.arg(&file).args(["--endpoint", &client_addr.to_string()]);
     export.arg("--tls-ca").arg(&authority.ca).arg("--tls-cert").arg(&client.cert).arg("--tls-key").arg(&client.key);
@@ -108,14 +116,14 @@ fn the_kubeadm_pod_runs_with_only_the_program_replaced() {
 /// Goal: the server runs in a container whose runtime forbids io_uring, as all do by default, and loses no data there.
 #[test]
 fn a_container_needs_no_custom_seccomp_profile() {
-    let (dir, peer_addr, client_addr) = (temp_dir(), free_port(), free_port());
-    let flags = member_flags(dir.path(), "only", &[("only", peer_addr, client_addr)], &[]);
+    let (dir, member) = (temp_dir(), Member::new("only"));
+    let flags = member.flags(dir.path(), &[member], &[]);
     let run = || Process::spawn_logged(forbid_io_uring(quorate(&["etcd"]).args(&flags)), &dir.join("log"));
     let node = run();
-    wait_for("a write", || put(client_addr, None));
+    await_write(member.client_addr, None);
     drop(node); // Sends SIGKILL.
     let _node = run();
-    let result = wait_for("a read", || call(client_addr, None, "/v3/kv/range", json!({ "key": "YQ==" })));
+    let result = wait_for("a read", || get(member.client_addr));
     assert_eq!(result["kvs"][0]["value"], "Yg==", "{result}");
 }
 
@@ -129,7 +137,7 @@ fn systemd_is_notified_when_the_node_serves() {
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     let (client_addr, peer_addr) = (free_port(), free_port());
     let mut command = Command::new(link);
-    command.env("ETCD_NAME", "host").env("ETCD_DATA_DIR", dir.path().join("default")).env("NOTIFY_SOCKET", notify_path);
+    command.env("ETCD_NAME", "host").env("ETCD_DATA_DIR", dir.join("default")).env("NOTIFY_SOCKET", notify_path);
     command.env("ETCD_LISTEN_CLIENT_URLS", format!("http://{client_addr}"));
     command.env("ETCD_ADVERTISE_CLIENT_URLS", format!("http://{client_addr}"));
     command.env("ETCD_LISTEN_PEER_URLS", format!("http://{peer_addr}"));
@@ -142,82 +150,82 @@ fn systemd_is_notified_when_the_node_serves() {
     assert_eq!(members(client_addr).unwrap(), [("host".to_owned(), format!("http://{peer_addr}"))]);
 }
 
-fn url(peer_addr: SocketAddr) -> String {
-    format!("http://localhost:{}", peer_addr.port())
+#[derive(Clone, Copy)]
+struct Member {
+    name: &'static str,
+    peer_addr: SocketAddr,
+    client_addr: SocketAddr,
 }
 
-/// The etcd flags for member `name` of `cluster`. The peer URLs use host names.
-fn member_flags(
-    dir: &Path,
-    name: &str,
-    cluster: &[(&str, SocketAddr, SocketAddr)],
-    extra_args: &[&str],
-) -> Vec<String> {
-    let (_, peer_addr, client_addr) = cluster.iter().find(|(member_name, ..)| *member_name == name).unwrap();
-    let peer_urls: Vec<String> =
-        cluster.iter().map(|(name, peer_addr, _)| format!("{name}={}", url(*peer_addr))).collect();
-    let mut flags = vec![
-        format!("--name={name}"),
-        format!("--data-dir={}", dir.join(name).display()),
-        format!("--initial-cluster={}", peer_urls.join(",")),
-        format!("--initial-advertise-peer-urls={}", url(*peer_addr)),
-        format!("--listen-peer-urls=http://{peer_addr}"),
-        format!("--listen-client-urls=http://{client_addr}"),
-        format!("--advertise-client-urls=http://{client_addr}"),
-    ];
-    flags.extend(extra_args.iter().map(|flag| flag.to_string()));
-    flags
+impl Member {
+    fn new(name: &'static str) -> Member {
+        Member { name, peer_addr: free_port(), client_addr: free_port() }
+    }
+
+    /// The advertised peer URL, which uses a host name.
+    fn peer_url(&self) -> String {
+        format!("http://localhost:{}", self.peer_addr.port())
+    }
+
+    /// The etcd flags for this member of `cluster`.
+    fn flags(&self, dir: &Path, cluster: &[Member], extra_args: &[&str]) -> Vec<String> {
+        let Member { name, peer_addr, client_addr } = self;
+        let peer_urls = Vec::from_iter(cluster.iter().map(|member| format!("{}={}", member.name, member.peer_url())));
+        let mut flags = vec![
+            format!("--name={name}"),
+            format!("--data-dir={}", dir.join(name).display()),
+            format!("--initial-cluster={}", peer_urls.join(",")),
+            format!("--initial-advertise-peer-urls={}", self.peer_url()),
+            format!("--listen-peer-urls=http://{peer_addr}"),
+            format!("--listen-client-urls=http://{client_addr}"),
+            format!("--advertise-client-urls=http://{client_addr}"),
+        ];
+        flags.extend(extra_args.iter().map(|flag| flag.to_string()));
+        flags
+    }
 }
 
 /// Goal: the initial members find each other by host name, an added member joins, and a node with a new disk cannot pose as a
 /// member.
 #[test]
 fn members_bootstrap_a_cluster_and_others_join() {
-    let tmp = temp_dir();
-    let dir = tmp.path();
-    let mut cluster: Vec<_> = ["c", "a", "b"].map(|name| (name, free_port(), free_port())).to_vec();
-    let mut nodes: Vec<Process> =
-        cluster.iter().map(|(name, ..)| start(&member_flags(dir, name, &cluster, &[]))).collect();
-    wait_for("a write through each member", || {
-        cluster.iter().try_for_each(|(_, _, client_addr)| put(*client_addr, None).map(drop))
-    });
-    let expected_members = |cluster: &[(&str, SocketAddr, SocketAddr)]| {
-        let member = |(name, peer_addr, _): &(&str, SocketAddr, _)| (name.to_string(), url(*peer_addr));
-        let mut expected_members: Vec<_> = cluster.iter().map(member).collect();
-        expected_members.sort();
-        expected_members
+    let dir = &temp_dir();
+    let mut cluster = ["c", "a", "b"].map(Member::new).to_vec();
+    let first = cluster[0];
+    let mut nodes: Vec<Process> = cluster.iter().map(|member| start(&member.flags(dir, &cluster, &[]))).collect();
+    cluster.iter().for_each(|member| await_write(member.client_addr, None));
+    let await_member_list = |addr, cluster: &[Member]| {
+        let mut expected = Vec::from_iter(cluster.iter().map(|member| (member.name.to_owned(), member.peer_url())));
+        expected.sort();
+        wait_for("the names of all members", || members(addr).filter(|list| *list == expected));
     };
-    wait_for("all names", || (members(cluster[0].2)? == expected_members(&cluster)).then_some(()));
+    await_member_list(first.client_addr, &cluster);
 
-    cluster.push(("d", free_port(), free_port()));
-    let (_, peer_addr, client_addr) = cluster[3];
-    let join_flags = member_flags(dir, "d", &cluster, &["--initial-cluster-state=existing"]);
-    let error = expect_failure(&join_flags);
-    assert!(error.contains(&format!("etcdctl member add d --peer-urls={}", url(peer_addr))), "{error}");
+    let joiner = Member::new("d");
+    cluster.push(joiner);
+    let join_flags = joiner.flags(dir, &cluster, &["--initial-cluster-state=existing"]);
+    let advice = format!("etcdctl member add d --peer-urls={}", joiner.peer_url());
+    assert_contains(&expect_failure(&join_flags), &[&advice]);
     // As in etcd, adding a member requires that the members have been connected for five seconds.
-    let add = || call(cluster[0].2, None, "/v3/cluster/member/add", json!({ "peerURLs": [url(peer_addr)] }));
-    assert_eq!(wait_for("the addition of a member", add)["member"]["peerURLs"][0], url(peer_addr));
+    let add = || call(first.client_addr, None, "/v3/cluster/member/add", json!({ "peerURLs": [joiner.peer_url()] }));
+    assert_eq!(wait_for("the addition of a member", add)["member"]["peerURLs"][0], joiner.peer_url());
     nodes.push(start(&join_flags));
-    wait_for("a write through the new member, and its name", || {
-        put(client_addr, None)?;
-        (members(client_addr)? == expected_members(&cluster)).then_some(())
-    });
+    await_write(joiner.client_addr, None);
+    await_member_list(joiner.client_addr, &cluster);
 
     // A removed member exits by itself.
-    let list = call(cluster[0].2, None, "/v3/cluster/member/list", json!({})).expect("the members");
+    let list = call(first.client_addr, None, "/v3/cluster/member/list", json!({})).expect("the members");
     let added_member = list["members"].as_array().unwrap().iter().find(|member| member["name"] == "d");
     let removal = json!({ "ID": added_member.expect("the member has published its name")["ID"] });
-    call(cluster[0].2, None, "/v3/cluster/member/remove", removal).expect("the member is removed");
-    let mut removed = nodes.pop().unwrap();
-    assert!(removed.await_exit().success());
+    call(first.client_addr, None, "/v3/cluster/member/remove", removal).expect("the member is removed");
+    assert!(nodes.pop().unwrap().await_exit().success());
 
     // An initial member loses its disk. It must not restart empty, because it might then vote twice in one epoch.
     drop(nodes.remove(0));
     std::fs::remove_dir_all(dir.join("c")).unwrap();
     for state in ["new", "existing"] {
-        let error =
-            expect_failure(&member_flags(dir, "c", &cluster[..3], &[&format!("--initial-cluster-state={state}")]));
-        assert!(error.contains("is member 3 already"), "{error}");
+        let flags = first.flags(dir, &cluster[..3], &[&format!("--initial-cluster-state={state}")]);
+        assert_contains(&expect_failure(&flags), &["is member 3 already"]);
     }
 }
 
@@ -228,23 +236,21 @@ fn peer_certificates_must_match_their_hosts() {
     let authority = Authority::new(tmp.path(), "peers");
     let valid_cert = authority.issue("own", "/CN=member", &["localhost"], 30);
     let wrong_cert = authority.issue("other", "/CN=member", &["other.example"], 30);
-    let cluster = ["a", "b"].map(|name| (name, free_port(), free_port()));
-    let run = |name: &str, credentials: &Credentials| {
+    let cluster @ [a, b] = ["a", "b"].map(Member::new);
+    let run = |member: Member, credentials: &Credentials| {
         let files = [("cert", &credentials.cert), ("key", &credentials.key), ("trusted-ca", &authority.ca)];
         let files = files.map(|(kind, file)| format!("--peer-{kind}-file={}", file.display()));
-        let flags = member_flags(tmp.path(), name, &cluster, &files.each_ref().map(String::as_str));
+        let flags = member.flags(tmp.path(), &cluster, &files.each_ref().map(String::as_str));
         let is_peer_flag = |flag: &str| flag.contains("peer-urls") || flag.starts_with("--initial-cluster=");
         let to_https = |flag: String| if is_peer_flag(&flag) { flag.replace("http:", "https:") } else { flag };
         start(&flags.into_iter().map(to_https).collect::<Vec<_>>())
     };
-    let (_first, impostor) = (run("a", &valid_cert), run("b", &wrong_cert));
+    let (_first, impostor) = (run(a, &valid_cert), run(b, &wrong_cert));
     std::thread::sleep(Duration::from_secs(3));
-    assert!(put(cluster[0].2, None).is_none(), "a certificate for another host was accepted");
+    assert!(put(a.client_addr, None).is_none(), "a certificate for another host was accepted");
     drop(impostor);
-    let _second = run("b", &valid_cert);
-    wait_for("a write through each member", || {
-        cluster.iter().try_for_each(|(_, _, client_addr)| put(*client_addr, None).map(drop))
-    });
+    let _second = run(b, &valid_cert);
+    cluster.iter().for_each(|member| await_write(member.client_addr, None));
 }
 
 /// Goal: a node without certificates generates its own and keeps them across a restart. Web pages from other origins get no
@@ -252,33 +258,28 @@ fn peer_certificates_must_match_their_hosts() {
 #[test]
 fn auto_tls_creates_certificates_and_browser_origins_are_checked() {
     let tmp = temp_dir();
-    let cluster = ["a", "b"].map(|name| (name, free_port(), free_port()));
+    let cluster @ [a, b] = ["a", "b"].map(Member::new);
     let plain_addr = free_port();
-    let run = |name: &str| {
+    let run = |member: Member| {
         let extra_args =
             ["--auto-tls", "--peer-auto-tls", "--cors=http://ours.example", "--host-whitelist=ours.example"];
-        let mut flags: Vec<String> = member_flags(tmp.path(), name, &cluster, &extra_args)
-            .into_iter()
-            .map(|flag| match flag.contains("cors") {
-                true => flag,
-                false => flag.replace("http:", "https:"),
-            })
-            .collect();
-        if name == "a" {
+        let to_https = |flag: String| if flag.contains("cors") { flag } else { flag.replace("http:", "https:") };
+        let mut flags = Vec::from_iter(member.flags(tmp.path(), &cluster, &extra_args).into_iter().map(to_https));
+        if member.name == "a" {
             let listen = flags.iter_mut().find(|flag| flag.starts_with("--listen-client-urls")).unwrap();
             *listen += &format!(",http://{plain_addr}");
         }
         start(&flags)
     };
-    let (first, _second) = (run("a"), run("b"));
-    let cert_path = tmp.path().join("a/fixtures/client/cert.pem");
+    let (first, _second) = (run(a), run(b));
+    let cert_path = tmp.join("a/fixtures/client/cert.pem");
     wait_for("a certificate", || cert_path.exists().then_some(()));
     let tls_config = wait_for("a complete certificate", || tls::client_config(&cert_path, None).ok());
-    wait_for("a write in TLS", || put(cluster[0].2, Some(&tls_config)));
+    wait_for("a write in TLS", || put(a.client_addr, Some(&tls_config)));
     let before = std::fs::read(&cert_path).unwrap();
     drop(first);
-    let _first = run("a");
-    wait_for("a write after a restart", || put(cluster[0].2, Some(&tls_config)));
+    let _first = run(a);
+    wait_for("a write after a restart", || put(a.client_addr, Some(&tls_config)));
     assert_eq!(std::fs::read(&cert_path).unwrap(), before);
 
     let get_version = |host: &str, origin: &str| {
@@ -298,22 +299,19 @@ fn auto_tls_creates_certificates_and_browser_origins_are_checked() {
 #[test]
 fn existing_etcd_data_must_be_imported_and_is_never_ignored() {
     let tmp = temp_dir();
-    let member_dir = tmp.path().join("a/member/snap");
+    let member_dir = tmp.join("a/member/snap");
     std::fs::create_dir_all(&member_dir).unwrap();
-    let gzipped = std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/src/bolt/captured/once.db.gz")).unwrap();
-    let mut unpacked = Vec::new();
-    flate2::read::GzDecoder::new(&gzipped[..]).read_to_end(&mut unpacked).unwrap();
+    let gzipped = File::open(concat!(env!("CARGO_MANIFEST_DIR"), "/src/bolt/captured/once.db.gz")).unwrap();
     let file = member_dir.join("db");
-    std::fs::write(&file, unpacked).unwrap();
-    let flags = member_flags(tmp.path(), "a", &[("a", free_port(), free_port())], &[]);
-    let error = expect_failure(&flags);
-    assert!(error.contains(&format!("quorate import etcd {}", file.display())), "{error}");
-    assert_eq!(std::fs::read_dir(tmp.path().join("a")).unwrap().count(), 1, "the node has created files");
+    std::io::copy(&mut flate2::read::GzDecoder::new(gzipped), &mut File::create(&file).unwrap()).unwrap();
+    let member = Member::new("a");
+    let flags = member.flags(tmp.path(), &[member], &[]);
+    assert_contains(&expect_failure(&flags), &[&format!("quorate import etcd {}", file.display())]);
+    assert_eq!(std::fs::read_dir(tmp.join("a")).unwrap().count(), 1, "the node has created files");
 
     run_ok(quorate(&["import", "etcd"]).arg(&file).arg("--").args(&flags));
     let _node = start(&flags);
-    let client_addr = flags.last().unwrap().rsplit_once('/').unwrap().1.parse().unwrap();
     let count_request = json!({ "key": "AA==", "range_end": "AA==", "count_only": true });
-    let result = wait_for("the keys", || call(client_addr, None, "/v3/kv/range", count_request.clone()));
+    let result = wait_for("the keys", || call(member.client_addr, None, "/v3/kv/range", count_request.clone()));
     assert!(result["count"].as_str().is_some_and(|count| count != "0"), "{result}");
 }

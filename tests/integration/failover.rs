@@ -27,8 +27,7 @@ fn survives_a_leader_kill(protocol: Protocol, listener: &str) {
     await_writes(2); // The first may have been in flight during the kill.
 
     cluster.set_step("writing after the old leader has returned");
-    cluster.restart(leader);
-    cluster.await_ready(&[leader]);
+    cluster.restart_and_wait(&[leader]);
     await_writes(6);
     clients.stop().unwrap();
     cluster.assert_equal_states();

@@ -74,8 +74,7 @@ fn kill_in_turn(mut cluster: Cluster, rounds: u64) {
         }
         // Restart some nodes immediately, and others after they have fallen behind.
         sleep_ms(rng.below(2) * 300);
-        victims.iter().for_each(|id| cluster.restart(*id));
-        cluster.await_ready(&victims);
+        cluster.restart_and_wait(&victims);
         writers.time_to_ack();
     }
     cluster.set_step("auditing the acknowledged writes");
@@ -94,38 +93,35 @@ fn a_frozen_leader_is_replaced_and_comes_back_as_a_follower() {
     for round in 1..=rounds {
         cluster.set_step(format!("freezing the leader in round {round} of {rounds} (QUORATE_SEED={seed})"));
         sleep_ms(rng.between(200, 600));
-        let frozen = cluster.node(cluster.leader());
-        let others: Vec<u64> = (1..=3).filter(|id| *id != frozen.id).collect();
-        let pinned_config = frozen.client_config();
-        let mut pinned_client = wait_for("a healthy cluster", || Pipe::connect(pinned_config.clone()).ok());
+        let frozen_node = cluster.node(cluster.leader());
+        let others: Vec<u64> = (1..=3).filter(|id| *id != frozen_node.id).collect();
+        let mut pinned_client = wait_for("a healthy cluster", || Pipe::connect(frozen_node.client_config()).ok());
         // The server list begins with the frozen node: the client must find another server by itself.
-        let servers = [frozen.id, others[0], others[1]].map(|id| cluster.node(id).address("native").to_string());
+        let servers = [frozen_node.id, others[0], others[1]].map(|id| cluster.node(id).address("native").to_string());
         let failover_config = Config::new(servers).timeout(Duration::from_secs(1));
         let mut failover_client = wait_for("a healthy cluster", || Client::connect(failover_config.clone()).ok());
         let marker_key = format!("mark/{round}");
         wait_for("a healthy cluster", || failover_client.put(marker_key.as_bytes(), b"before").ok());
 
-        signal(frozen.pid, Signal::STOP);
+        signal(frozen_node.pid, Signal::STOP);
         let start = Instant::now();
         let new_leader = wait_for("a new leader", || cluster.leader_among(&others));
         let election_time = start.elapsed();
         writers.time_to_ack();
-        println!("round {round}: node {} frozen, {new_leader} leads after {election_time:?}", frozen.id);
+        println!("round {round}: node {} frozen, {new_leader} leads after {election_time:?}", frozen_node.id);
         wait_for("the client to leave the frozen node", || failover_client.put(marker_key.as_bytes(), b"after").ok());
         // This request is in the frozen node's socket when it wakes up, and the node still believes that it leads.
         let query = Query::Range(Range { key: marker_key.clone().into_bytes(), ..Range::default() });
         let request_id = pinned_client.start_query(&query, false).unwrap();
         pinned_client.flush().unwrap();
-        signal(frozen.pid, Signal::CONT);
+        signal(frozen_node.pid, Signal::CONT);
         match pinned_client.finish(request_id) {
-            Ok(reply) => assert!(
-                reply.windows(5).any(|part| part == b"after"),
-                "the old leader served a stale read: {:?}",
-                String::from_utf8_lossy(&reply)
-            ),
+            Ok(reply) => {
+                assert!(reply.windows(5).any(|part| part == b"after"), "a stale read: {}", reply.escape_ascii())
+            }
             Err(error) => println!("round {round}: the old leader answered: {error}"),
         }
-        cluster.await_ready(&[frozen.id]);
+        cluster.await_ready(&[frozen_node.id]);
         writers.time_to_ack();
         writers.check();
     }
@@ -153,8 +149,7 @@ fn a_flipped_byte_is_repaired_from_the_others() {
     let (is_intact, text) = inspect(&cluster, victim);
     assert!(!is_intact && text.contains("UNKNOWN"), "`quorate log inspect` does not name the damage:\n{text}");
     cluster.set_step(format!("repairing {} at byte {offset}, in {}", String::from_utf8_lossy(key), file.display()));
-    cluster.restart(victim);
-    cluster.await_ready(&[victim]);
+    cluster.restart_and_wait(&[victim]);
     audit(&cluster.nodes(), &histories);
     assert!(cluster.node(victim).log().contains("a peer's copy"), "the damage was never noticed");
     let repaired_at = find_bytes(&cluster.node(victim).data, value);
@@ -171,8 +166,7 @@ fn a_full_disk_stops_one_node_only() {
     cluster.set_step(format!("giving node {victim} a small disk"));
     cluster.kill(&[victim]);
     cluster.disks.push(SmallDisk::mount_over(&cluster.node(victim).data));
-    cluster.restart(victim);
-    cluster.await_ready(&[victim]);
+    cluster.restart_and_wait(&[victim]);
     let writers = WriterPool::start(&cluster.nodes(), 6, seed);
     for is_leader in [false, true] {
         // On a slow machine another node may be elected before the disk is full. Then this node fails as a follower, and the test
@@ -185,8 +179,7 @@ fn a_full_disk_stops_one_node_only() {
             println!("the {role}'s disk is full, writes go on");
             cluster.kill(&[victim]);
             cluster.disks[0].free();
-            cluster.restart(victim);
-            cluster.await_ready(&[victim]);
+            cluster.restart_and_wait(&[victim]);
             has_expected_role
         });
         assert!(has_expected_role, "a leader with a full disk did not transfer leadership");
@@ -201,29 +194,29 @@ fn a_replaced_disk_votes_again_once_the_log_records_it() {
     let seed = env_or("QUORATE_SEED", 5);
     let mut cluster = Cluster::start();
     let writers = WriterPool::start(&cluster.nodes(), 6, seed);
-    let (replaced, leader) = (cluster.follower(), cluster.leader());
-    let before = wait_for("the list of members", || cluster.node(leader).member(replaced));
-    cluster.set_step(format!("replacing the disk of node {replaced}"));
-    cluster.kill(&[replaced]);
-    std::fs::remove_dir_all(cluster.node(replaced).data).unwrap();
-    let config = cluster.dir.join(format!("node-{replaced}.toml"));
+    let (replaced_id, leader) = (cluster.follower(), cluster.leader());
+    let before = wait_for("the list of members", || cluster.node(leader).member(replaced_id));
+    cluster.set_step(format!("replacing the disk of node {replaced_id}"));
+    cluster.kill(&[replaced_id]);
+    std::fs::remove_dir_all(cluster.node(replaced_id).data).unwrap();
+    let config = cluster.config_file(replaced_id);
     let incarnation = incarnation_in(&run_ok(&mut quorate(&["format", "--join", "--config", path_str(&config)])));
-    cluster.restart(replaced);
+    cluster.restart(replaced_id);
     // Wait a second. If the node wrongly considered itself a voter, its messages would reach the others in that time.
     sleep_ms(1_000);
-    let after = wait_for("the list of members", || cluster.node(leader).member(replaced));
+    let after = wait_for("the list of members", || cluster.node(leader).member(replaced_id));
     assert_eq!(after, before, "the members have changed");
     writers.time_to_ack();
 
-    wait_for("the new disk to become a voter", || readmit(&cluster.nodes(), replaced, &incarnation));
+    wait_for("the new disk to become a voter", || readmit(&cluster.nodes(), replaced_id, &incarnation));
     writers.time_to_ack();
-    cluster.await_ready(&[replaced]);
+    cluster.await_ready(&[replaced_id]);
     // Check that the new disk's vote counts. With another member down, a majority needs that vote.
     cluster.set_step("killing the leader, so that the new disk is needed");
-    let killed = cluster.leader();
-    cluster.kill(&[killed]);
+    let killed_id = cluster.leader();
+    cluster.kill(&[killed_id]);
     writers.time_to_ack();
-    cluster.restart(killed);
+    cluster.restart(killed_id);
     cluster.await_ready(&[1, 2, 3]);
     audit(&cluster.nodes(), &writers.finish());
 }
@@ -239,16 +232,16 @@ fn fill_disk(cluster: &Cluster, victim: u64, is_leader: bool) -> bool {
     cluster.disks[0].fill();
     // The node first fills its existing segments, up to half a gigabyte. Write large values to speed that up.
     let mut filler = wait_for("a healthy cluster", || Client::connect(cluster.client_config()).ok());
-    let full = poll_until(5 * TIMEOUT, || {
+    let outcome = poll_until(5 * TIMEOUT, || {
         let _ = filler.put(b"mark/filler", &[7; 200_000]);
         // A snapshot may hit the full disk first. The leader then transfers leadership only after the log has used up its last
         // segments.
         let has_stepped_down =
             is_leader && cluster.node(victim).log().contains("disk is full: transferring leadership");
-        let failed = disk_full_count(cluster, victim) > errors_before && cluster.leader() != victim;
-        (has_stepped_down || failed).then_some(has_stepped_down)
+        let has_failed = disk_full_count(cluster, victim) > errors_before && cluster.leader() != victim;
+        (has_stepped_down || has_failed).then_some(has_stepped_down)
     });
-    full.expect("the log fills the disk")
+    outcome.expect("the log fills the disk")
 }
 
 /// Returns whether the node is the leader. If it is not, requests a leadership transfer to it.
@@ -270,7 +263,7 @@ fn disk_full_count(cluster: &Cluster, id: u64) -> usize {
 /// Whether `quorate log inspect` finds a stopped node's log intact, and its output.
 fn inspect(cluster: &Cluster, id: u64) -> (bool, String) {
     let output = run(quorate(&["log", "inspect"]).arg(cluster.node(id).data));
-    (output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned())
+    (output.status.success(), output.stdout)
 }
 
 /// Finds the file and offset of some bytes in a data directory.

@@ -4,10 +4,10 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate_client::{Config, Op, Pipe, Put};
+use quorate_client::{Config, Pipe};
 use testkit::delay_proxy::spawn_delay_proxy;
 use testkit::node::{incarnation_in, leader_of, readmit};
-use testkit::{Node, Server, env_or, poll_until, run_ok, temp_dir, wait_for};
+use testkit::{Node, Server, env_or, poll_until, put_op, run_ok, temp_dir, wait_for};
 
 const TIMEOUT: Duration = Duration::from_secs(300);
 const VALUE_BYTES: usize = 1000;
@@ -30,15 +30,14 @@ fn generate_load(config: Config, keys: u64, rate: u64, stop: &AtomicBool, sample
                     let mut request_ids = Vec::new();
                     while sent < due_count && request_ids.len() < 1024 {
                         let key = (sent * WRITERS + writer) * 7_919 % keys;
-                        let put = Put { key: key.to_be_bytes().to_vec(), value: vec![1; 100], ..Put::default() };
-                        request_ids.push((sent, pipe.start_write(&[Op::Put(put)]).unwrap()));
+                        request_ids.push((sent, pipe.start_write(&[put_op(key.to_be_bytes(), [1; 100])]).unwrap()));
                         sent += 1;
                     }
                     for (index, request_id) in request_ids {
                         pipe.finish(request_id).expect("a majority is there");
                         let scheduled_at = Duration::from_micros(index * 1_000_000 * WRITERS / rate);
-                        own_samples
-                            .push((scheduled_at, started_at.elapsed().saturating_sub(scheduled_at).as_micros() as u64));
+                        let latency = started_at.elapsed().saturating_sub(scheduled_at);
+                        own_samples.push((scheduled_at, latency.as_micros() as u64));
                     }
                     std::thread::sleep(Duration::from_millis(1));
                 }
@@ -52,8 +51,8 @@ fn fill(config: Config, keys: u64) {
     let mut pipe = Pipe::connect(config).unwrap();
     let mut in_flight = std::collections::VecDeque::new();
     for first in (0..keys).step_by(200) {
-        let put = |key: u64| Put { key: key.to_be_bytes().to_vec(), value: vec![7; VALUE_BYTES], ..Put::default() };
-        let ops: Vec<Op> = (first..keys.min(first + 200)).map(|key| Op::Put(put(key))).collect();
+        let put = |key: u64| put_op(key.to_be_bytes(), [7; VALUE_BYTES]);
+        let ops: Vec<_> = (first..keys.min(first + 200)).map(put).collect();
         in_flight.push_back(pipe.start_write(&ops).unwrap());
         if in_flight.len() >= 32 {
             pipe.finish(in_flight.pop_front().unwrap()).unwrap();

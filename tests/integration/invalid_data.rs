@@ -5,22 +5,18 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use quorate_base::checksum;
-use testkit::{Server, assert_contains, run_failing, run_ok, temp_dir};
-
-const CLUSTER: &str = "0123456789abcdef0123456789abcdef";
+use testkit::{CLUSTER_ID, Server, assert_contains, run_failing, run_ok, temp_dir};
 
 fn format(dir: &Path) -> Command {
-    Server::new(dir).command(&["format", "--cluster", CLUSTER])
+    Server::new(dir).command(&["format", "--cluster", CLUSTER_ID])
 }
 
 /// The length and hash of every file except the lock and the admin token.
 fn contents(dir: &Path) -> BTreeMap<PathBuf, (usize, u128)> {
     let files = std::fs::read_dir(dir).unwrap().map(|item| item.unwrap().path());
     let files = files.filter(|path| path.file_name().is_some_and(|name| name != "lock" && name != "admin-token"));
-    files
-        .map(|path| (path.clone(), std::fs::read(path).unwrap()))
-        .map(|(p, b)| (p, (b.len(), checksum::hash128(&b))))
-        .collect()
+    let summary = |bytes: Vec<u8>| (bytes.len(), checksum::hash128(&bytes));
+    files.map(|path| (path.clone(), summary(std::fs::read(path).unwrap()))).collect()
 }
 
 fn assert_rejected(dir: &Path, extra_args: &[&str], fragments: &[&str]) {
@@ -33,7 +29,7 @@ fn assert_rejected(dir: &Path, extra_args: &[&str], fragments: &[&str]) {
 #[test]
 fn foreign_or_invalid_directory_is_rejected_unchanged() {
     let tmp = temp_dir();
-    let dir = tmp.path().join("data");
+    let dir = tmp.join("data");
     std::fs::create_dir(&dir).unwrap();
     assert_rejected(&dir, &[], &["`super`) is missing", "quorate format"]);
 
@@ -47,12 +43,8 @@ fn foreign_or_invalid_directory_is_rejected_unchanged() {
     let before = contents(&dir);
     run_ok(format(&dir).arg("--ignore-formatted"));
     assert_eq!(before, contents(&dir));
-    let other_cluster = "ffffffffffffffffffffffffffffffff";
-    assert_rejected(
-        &dir,
-        &["--cluster", other_cluster],
-        &["super at offset 0 belongs to cluster", CLUSTER, "of this cluster"],
-    );
+    let fragments = ["super at offset 0 belongs to cluster", CLUSTER_ID, "of this cluster"];
+    assert_rejected(&dir, &["--cluster", &"f".repeat(32)], &fragments);
     assert_rejected(&dir, &["--node", "2"], &["super at offset 0 belongs to node 1", "of this node"]);
 
     let original = std::fs::read(dir.join("super")).unwrap();

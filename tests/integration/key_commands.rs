@@ -2,7 +2,7 @@
 
 use std::io::Write;
 use std::path::PathBuf;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Child, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use testkit::{Cluster, quorate, wait_until};
@@ -10,19 +10,15 @@ use testkit::{Cluster, quorate, wait_until};
 struct Shell(PathBuf);
 
 impl Shell {
-    /// Builds a `quorate` command. In `line`, any text after ` -- ` is a script for `sh -c`.
-    fn command(&self, line: &str) -> Command {
+    /// Starts a `quorate` command. In `line`, any text after ` -- ` is a script for `sh -c`.
+    fn start(&self, line: &str, input: &str) -> Child {
         let (args, script) = line.split_once(" -- ").unwrap_or((line, ""));
         let mut command = quorate(&[]);
         command.args(args.split(' ')).arg("--cluster").arg(&self.0).stdout(Stdio::piped()).stderr(Stdio::piped());
         if !script.is_empty() {
             command.args(["--", "sh", "-c", script]);
         }
-        command
-    }
-
-    fn start(&self, line: &str, input: &str) -> Child {
-        let mut child = self.command(line).stdin(Stdio::piped()).spawn().unwrap();
+        let mut child = command.stdin(Stdio::piped()).spawn().unwrap();
         child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
         child
     }

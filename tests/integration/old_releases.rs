@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use quorate_client::{Client, Grant, Op, Put, Range, Session};
+use quorate_client::{Client, Grant, Put, Range, Session};
 use quorate_realms::machine::FEATURE_LEVEL;
 use testkit::zk::ZkClient;
-use testkit::{Server, TempDir, path_str, quorate, run_ok, temp_dir, wait_for};
+use testkit::{Server, TempDir, path_str, put_op, quorate, run_ok, temp_dir, wait_for};
 
 /// The number of keys in an archived directory. `fill` writes each key twice, with a snapshot between the two rounds.
 const KEYS: u64 = 300;
@@ -46,13 +46,11 @@ fn fill(server: &Server) {
         if round == 0 {
             client.compact(KEYS / 2).unwrap();
             // Take a snapshot halfway, so that the directory holds both a snapshot and a log after it.
-            let (snapshot, admin) = (server.data.with_extension("saved"), server.address("admin").to_string());
+            let (snapshot, admin) = (server.data.with_extension("saved"), server.admin_address());
             run_ok(&mut quorate(&["snapshot", "save", path_str(&snapshot), "--admin", &admin]));
             let session = Session { window: 4, ttl: Duration::from_secs(80_000) };
             let mut session_client = Client::connect(server.client_config().exactly_once(session)).unwrap();
-            let ops: Vec<Op> = (0..50u64)
-                .map(|key| Op::Put(Put { key: format!("exact/{key}").into_bytes(), ..Put::default() }))
-                .collect();
+            let ops: Vec<_> = (0..50).map(|key| put_op(format!("exact/{key}"), "")).collect();
             session_client.batch(&ops).unwrap();
         }
     }
@@ -69,17 +67,22 @@ fn check(server: &Server) {
         assert!(kv.value == value(key, 1) && kv.version == 2 && key != 7, "key {key}: {kv:?}");
     }
     // The history must have been preserved too.
-    let deleted = client.get(b"key/0007").unwrap();
-    assert!(deleted.is_none());
+    assert!(client.get(b"key/0007").unwrap().is_none());
     let revision = result.kvs[7].modified - 1;
     let old_version = client.range(Range { key: b"key/0007".to_vec(), revision, ..Range::default() }).unwrap();
     assert_eq!(old_version.kvs[0].value, value(7, 1));
     assert!(client.lease(LEASE, true).unwrap().keys.contains(&b"key/0005".to_vec()));
-    assert_eq!(
-        client.range(Range { key: b"exact/".to_vec(), end: b"exact0".to_vec(), ..Range::default() }).unwrap().kvs.len(),
-        50
-    );
+    let session_keys = Range { key: b"exact/".to_vec(), end: b"exact0".to_vec(), ..Range::default() };
+    assert_eq!(client.range(session_keys).unwrap().kvs.len(), 50);
     assert_eq!(zk_client(server).get("/old", false), Some(Ok("a znode".into())));
+}
+
+/// Starts a node on the directory, checks the archived data, adds a key, and stops the node.
+fn check_and_write(data: &Path) {
+    let mut server = start(data, &[]);
+    check(&server);
+    server.client().put(b"new", b"written by this build").unwrap();
+    server.stop();
 }
 
 fn archive(version: &str) -> PathBuf {
@@ -101,13 +104,8 @@ fn directories_of_all_releases_open() {
         let version = line.split(' ').next().unwrap();
         println!("a directory of {version}");
         let tmp = unpack(version);
-        let data = tmp.path().join("data");
-        for _ in 0..2 {
-            let mut server = start(&data, &[]);
-            check(&server);
-            server.client().put(b"new", b"written by this build").unwrap();
-            server.stop();
-        }
+        let data = tmp.join("data");
+        (0..2).for_each(|_| check_and_write(&data));
     }
 }
 
@@ -116,16 +114,11 @@ fn directories_of_all_releases_open() {
 #[test]
 fn a_backup_and_a_restored_directory_of_0_3_1_are_usable() {
     let tmp = unpack("0.3.1-restored");
-    let (old, new) = (tmp.path().join("data"), tmp.path().join("new"));
+    let (old, new) = (tmp.join("data"), tmp.path().join("new"));
     let mut files = std::fs::read_dir(&old).unwrap().map(|entry| entry.unwrap());
     let backup = files.find(|file| file.file_name().to_string_lossy().starts_with("snapshot-")).unwrap().path();
     run_ok(&mut quorate(&["snapshot", "restore", path_str(&backup), "--disk", "200M", "--data", path_str(&new)]));
-    for data in [&old, &old, &new, &new] {
-        let mut server = start(data, &[]);
-        check(&server);
-        server.client().put(b"new", b"written by this build").unwrap();
-        server.stop();
-    }
+    [&old, &old, &new, &new].into_iter().for_each(|data| check_and_write(data));
     assert!(!backup.exists());
 }
 
@@ -145,7 +138,7 @@ fn a_log_with_an_overlong_name_is_replayed() {
 fn a_held_feature_level_neither_rises_nor_falls() {
     let (tmp, hold) = (unpack("0.3.0"), [("hold-feature-level", "3")]);
     for (flags, level) in [(&hold[..], 3), (&[], FEATURE_LEVEL), (&hold, FEATURE_LEVEL)] {
-        let mut server = start(&tmp.path().join("data"), flags);
+        let mut server = start(&tmp.join("data"), flags);
         // Write first, so that a wrong rise of the level would be visible below. A leader proposes a new level as early as
         // possible, so any such proposal precedes these writes.
         for _ in 0..20 {
@@ -164,7 +157,7 @@ fn a_held_feature_level_neither_rises_nor_falls() {
 fn create_release_archive() {
     let version = std::env::var("QUORATE_KEEP").expect("QUORATE_KEEP names the release");
     let tmp = temp_dir();
-    let data = tmp.path().join("data");
+    let data = tmp.join("data");
     let mut server = start(&data, &[("disk", "200M")]);
     fill(&server);
     check(&server);

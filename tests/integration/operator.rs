@@ -3,82 +3,76 @@
 mod backups;
 mod diagnostics;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fmt::Debug;
 use std::net::TcpListener;
 use std::path::Path;
-use std::process::{Output, Stdio};
+use std::process::Stdio;
 
 use quorate_client::Client;
-use testkit::{Cluster, Process, Server, TIMEOUT, free_port, path_str, poll_until, temp_dir, wait_for, wait_until};
+use testkit::{
+    Cluster, Output, Process, Server, TIMEOUT, assert_contains, free_port, path_str, temp_dir, wait_for, wait_for_ok,
+    wait_until,
+};
 
 fn quorate<S: AsRef<OsStr>>(args: &[S]) -> Output {
     testkit::run(testkit::quorate(&[]).args(args))
 }
 
 /// Returns the output of a command that must succeed.
-fn run_ok<S: AsRef<OsStr> + Debug>(args: &[S]) -> String {
+fn run_ok<S: AsRef<OsStr>>(args: &[S]) -> String {
     testkit::run_ok(testkit::quorate(&[]).args(args))
 }
 
-/// Returns a command's JSON output. Ignores the exit status, because slow disks on a busy machine can make it nonzero.
-fn run_json<S: AsRef<OsStr> + Debug>(args: &[S]) -> serde_json::Value {
-    let Output { stdout, stderr, .. } = quorate(args);
-    serde_json::from_slice(&stdout)
-        .unwrap_or_else(|error| panic!("{args:?}: {error}: {}", String::from_utf8_lossy(&stderr)))
+/// Parses a command's output as JSON. Ignores the exit status, because slow disks on a busy machine can make it nonzero.
+fn parse_json(output: &Output) -> serde_json::Value {
+    serde_json::from_str(&output.stdout).unwrap_or_else(|error| panic!("{error}: {output:?}"))
 }
 
 /// Returns the error output of a command that must fail with a message, not with a panic.
-fn run_failing<S: AsRef<OsStr> + Debug>(args: &[S]) -> String {
+fn run_failing<S: AsRef<OsStr>>(args: &[S]) -> String {
     testkit::run_failing(testkit::quorate(&[]).args(args))
 }
 
 /// Repeats a command until it succeeds and prints `expected`, and returns its output. The retries are needed because the cluster
 /// sometimes has no leader on a busy machine.
 fn retry_until_output<S: AsRef<OsStr> + Debug>(args: &[S], expected: &str) -> String {
-    let mut output = String::new();
-    let result = poll_until(TIMEOUT, || {
+    wait_for_ok(&format!("{expected:?} from {args:?}"), || {
         let Output { status, stdout, stderr } = quorate(args);
-        output = [stdout, stderr].map(|text| String::from_utf8_lossy(&text).into_owned()).concat();
-        (status.success() && output.contains(expected)).then(|| output.clone())
-    });
-    result.unwrap_or_else(|| panic!("{args:?} never printed {expected:?}: {output}"))
+        let output = stdout + &stderr;
+        if status.success() && output.contains(expected) { Ok(output) } else { Err(output) }
+    })
 }
 
 /// Repeats a failing command until its error contains all `fragments`.
 fn await_failure<S: AsRef<OsStr> + Debug>(args: &[S], fragments: &[&str]) {
-    let mut output = String::new();
-    let result = poll_until(TIMEOUT, || {
-        output = run_failing(args);
-        fragments.iter().all(|expected| output.contains(expected)).then_some(())
+    wait_for_ok(&format!("{fragments:?} from {args:?}"), || {
+        let output = run_failing(args);
+        fragments.iter().all(|expected| output.contains(expected)).then_some(()).ok_or(output)
     });
-    result.unwrap_or_else(|| panic!("{args:?} was not refused with {fragments:?}: {output}"));
 }
 
 /// Returns a function that appends `--cluster FILE` to its arguments.
-fn cluster_args(file: &Path) -> impl Fn(&[&str]) -> Vec<String> {
-    move |args| [args, &["--cluster", path_str(file)]].concat().into_iter().map(str::to_owned).collect()
+fn cluster_args(cluster: &Cluster) -> impl Fn(&[&str]) -> Vec<String> + use<> {
+    let file = cluster.file();
+    move |args| [args, &["--cluster", path_str(&file)]].concat().into_iter().map(str::to_owned).collect()
 }
 
 /// Goal: show the status of a cluster, transfer leadership, change members, save a snapshot, and restore it as a new cluster.
 #[test]
 fn an_operator_runs_a_cluster_by_commands() {
     let mut cluster = Cluster::start();
-    let file = cluster.file();
-    let with_cluster = cluster_args(&file);
+    let with_cluster = cluster_args(&cluster);
 
     cluster.set_step("asking for the status");
     let leader = cluster.leader();
-    let mut text = String::new();
-    let settled = poll_until(TIMEOUT, || {
-        text = String::from_utf8(quorate(&with_cluster(&["status"])).stdout).unwrap();
-        let roles = (text.matches("leader").count(), text.matches("follower").count());
-        (roles == (1, 2)).then_some(())
+    wait_for_ok("one leader and two followers", || {
+        let text = quorate(&with_cluster(&["status"])).stdout;
+        (text.matches("leader").count() == 1 && text.matches("follower").count() == 2).then_some(()).ok_or(text)
     });
-    settled.unwrap_or_else(|| panic!("{text}"));
     // A single admin port reports on all nodes.
-    let admin_addr = cluster.node(1).address("admin").to_string();
-    let json = run_json(&["status", "--json", "--admin", &admin_addr]);
+    let json = parse_json(&quorate(&["status", "--json", "--admin", &cluster.node(1).admin_address()]));
     assert_eq!((json["leader"].as_u64(), json["nodes"].as_array().unwrap().len()), (Some(leader), 3));
     for key in ["node", "leader", "epoch", "commit", "applied", "lag"] {
         assert!(json["nodes"].as_array().unwrap().iter().all(|node| node[key].is_u64()), "{key}: {json}");
@@ -92,10 +86,8 @@ fn an_operator_runs_a_cluster_by_commands() {
     await_failure(&with_cluster(&["transfer", "9"]), &["no such member"]);
     let leader = cluster.node(transferee);
     let other = cluster.node((1..=3).find(|id| *id != transferee).unwrap());
-    await_failure(
-        &["transfer", "--admin", &other.address("admin").to_string()],
-        &[&format!("node {transferee} is the leader"), "--admin"],
-    );
+    let redirect = format!("node {transferee} is the leader");
+    await_failure(&["transfer", "--admin", &other.admin_address()], &[&redirect, "--admin"]);
 
     cluster.set_step("saving a snapshot");
     let mut client = leader.client();
@@ -106,8 +98,7 @@ fn an_operator_runs_a_cluster_by_commands() {
     let snapshot = cluster.dir.join("saved");
     retry_until_output(&with_cluster(&["snapshot", "save", path_str(&snapshot)]), "");
     assert!(run_failing(&with_cluster(&["snapshot", "save", path_str(&snapshot)])).contains("exists"));
-    let verified = run_ok(&["snapshot", "verify", path_str(&snapshot)]);
-    assert!(verified.contains("intact"), "{verified}");
+    assert_contains(&run_ok(&["snapshot", "verify", path_str(&snapshot)]), &["intact"]);
     let second_snapshot = cluster.dir.join("again");
     retry_until_output(&with_cluster(&["snapshot", "save", path_str(&second_snapshot), "--stale"]), "");
 
@@ -133,47 +124,43 @@ fn an_operator_runs_a_cluster_by_commands() {
 
     cluster.set_step("damaging a snapshot");
     let original = std::fs::read(&snapshot).unwrap();
-    for (description, offset, expected) in
-        [("a byte of its state", 700, "damaged"), ("its trailer", original.len() - 4_000, "not a complete snapshot")]
-    {
+    // The offsets are in the state and in the trailer.
+    for (offset, expected) in [(700, "damaged"), (original.len() - 4_000, "not a complete snapshot")] {
         let mut corrupted = original.clone();
         corrupted[offset] ^= 4;
         std::fs::write(&second_snapshot, &corrupted).unwrap();
-        let output = run_failing(&["snapshot", "verify", path_str(&second_snapshot)]);
-        assert!(output.contains(expected) && output.contains("again"), "{description}: {output}");
+        assert_contains(&run_failing(&["snapshot", "verify", path_str(&second_snapshot)]), &[expected, "again"]);
         let unused_dir = cluster.dir.join("nowhere");
         run_failing(&["snapshot", "restore", path_str(&second_snapshot), "--data", path_str(&unused_dir)]);
         assert!(!unused_dir.exists(), "a damaged snapshot left a directory behind");
     }
-    std::fs::write(&second_snapshot, &original[..original.len() - 4096]).unwrap();
-    assert!(run_failing(&["snapshot", "verify", path_str(&second_snapshot)]).contains("not a complete snapshot"));
-    std::fs::write(&second_snapshot, b"short").unwrap();
-    assert!(run_failing(&["snapshot", "verify", path_str(&second_snapshot)]).contains("not a complete snapshot"));
+    for truncated in [&original[..original.len() - 4096], b"short"] {
+        std::fs::write(&second_snapshot, truncated).unwrap();
+        assert!(run_failing(&["snapshot", "verify", path_str(&second_snapshot)]).contains("not a complete snapshot"));
+    }
     assert!(run_failing(&["snapshot", "verify", "/nonexistent"]).contains("No such file"));
 
     cluster.set_step("asking a cluster without a leader");
-    let down: Vec<u64> = (1..=3).filter(|id| *id != other.id).collect();
-    cluster.kill(&down);
+    let killed_ids: Vec<u64> = (1..=3).filter(|id| *id != other.id).collect();
+    cluster.kill(&killed_ids);
     // Retry, because a node that dies during the request is reported as a closed connection.
-    let leaderless = || {
+    wait_until("the status reports that no majority responds", || {
         let Output { status, stdout, .. } = quorate(&with_cluster(&["status"]));
-        let output = String::from_utf8_lossy(&stdout).into_owned();
-        let down = output.contains("1 of 3 voters respond") && output.contains("its process does not run");
-        (status.code() == Some(1) && down).then_some(output)
-    };
-    wait_for("a status without a majority", leaderless);
+        status.code() == Some(1)
+            && stdout.contains("1 of 3 voters respond")
+            && stdout.contains("its process does not run")
+    });
     let output = run_failing(&with_cluster(&["snapshot", "save", path_str(&cluster.dir.join("never"))]));
     assert!(output.contains("no leader") && output.contains("1 of 3"), "{output}");
     let existing = cluster.dir.join("existing");
-    run_ok(&["snapshot", "save", path_str(&existing), "--stale", "--admin", &other.address("admin").to_string()]);
+    run_ok(&["snapshot", "save", path_str(&existing), "--stale", "--admin", &other.admin_address()]);
 }
 
 /// Goal: a node joins, becomes a voter, and leaves, all by commands.
 #[test]
 fn a_member_joins_is_promoted_and_leaves() {
     let mut cluster = Cluster::start();
-    let file = cluster.file();
-    let with_cluster = cluster_args(&file);
+    let with_cluster = cluster_args(&cluster);
     assert_eq!(retry_until_output(&with_cluster(&["member", "list"]), "").matches("voter").count(), 3);
     let status = cluster.node(1).status();
     let peers: Vec<_> = status["members"].as_array().unwrap().iter().collect();
@@ -199,14 +186,10 @@ fn a_member_joins_is_promoted_and_leaves() {
     assert!(text.contains("learner") && text.contains(&peer) && text.contains(first), "{text}");
     wait_until("the learner is promoted", || quorate(&with_cluster(&["member", "promote", "4"])).status.success());
     assert_eq!(run_ok(&with_cluster(&["member", "list"])).matches("voter").count(), 4);
-    let admins: Vec<String> = cluster.nodes().iter().map(|node| node.address("admin").to_string()).collect();
+    let admins: Vec<String> = cluster.nodes().iter().map(|node| node.admin_address()).collect();
     let admins = format!("{},{}", admins.join(","), server.address("admin"));
-    let text = poll_until(TIMEOUT, || {
-        let output = quorate(&["status", "--json", "--admin", &admins]);
-        output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
-    });
-    let text: serde_json::Value = serde_json::from_str(&text.expect("four nodes agree")).unwrap();
-    assert_eq!(text["nodes"][3]["node"], 4);
+    let status_of_all = || Some(quorate(&["status", "--json", "--admin", &admins])).filter(|run| run.status.success());
+    assert_eq!(parse_json(&wait_for("four nodes to agree", status_of_all))["nodes"][3]["node"], 4);
     retry_until_output(&with_cluster(&["member", "remove", "4"]), "");
     assert!(!run_ok(&with_cluster(&["member", "list"])).contains(&peer));
 }
@@ -214,14 +197,15 @@ fn a_member_joins_is_promoted_and_leaves() {
 /// One metric family of a page in Prometheus' text format.
 struct Family {
     kind: String,
-    samples: Vec<(String, String, f64)>,
+    /// Each sample's name with its labels, and its value.
+    samples: Vec<(String, f64)>,
 }
 
 /// Parses a page as strictly as Prometheus' own checker: one block per name, help and type before the samples, valid names and
 /// labels, and no duplicate samples.
-fn parse_metrics(page: &str) -> std::collections::BTreeMap<String, Family> {
-    let mut families = std::collections::BTreeMap::<String, Family>::new();
-    let mut seen = std::collections::BTreeSet::new();
+fn parse_metrics(page: &str) -> BTreeMap<String, Family> {
+    let mut families = BTreeMap::<String, Family>::new();
+    let mut seen_series = BTreeSet::new();
     let (mut current, mut help_name) = (String::new(), String::new());
     let is_name = |name: &str| {
         let first = |c: char| c.is_ascii_alphabetic() || c == '_';
@@ -245,20 +229,16 @@ fn parse_metrics(page: &str) -> std::collections::BTreeMap<String, Family> {
                 .split_once('{')
                 .map_or((series, ""), |(name, rest)| (name, rest.strip_suffix('}').expect("labels end")));
             let value: f64 = value.parse().unwrap_or_else(|_| panic!("{line}"));
-            assert!(value.is_finite() && is_name(name) && seen.insert(series.to_owned()), "{line}");
+            assert!(value.is_finite() && is_name(name) && seen_series.insert(series.to_owned()), "{line}");
             for label in labels.split(',').filter(|label| !label.is_empty()) {
                 let (key, text) = label.split_once('=').unwrap_or_else(|| panic!("{line}"));
                 assert!(is_name(key) && text.starts_with('"') && text.ends_with('"') && text.len() >= 2, "{line}");
             }
             let family = families.get_mut(&current).expect("a type comes first");
-            let base = match family.kind.as_str() {
-                "histogram" => {
-                    ["_bucket", "_sum", "_count"].into_iter().find_map(|end| name.strip_suffix(end)).unwrap_or(name)
-                }
-                _ => name,
-            };
+            let suffixes: &[&str] = if family.kind == "histogram" { &["_bucket", "_sum", "_count"] } else { &[] };
+            let base = suffixes.iter().find_map(|suffix| name.strip_suffix(suffix)).unwrap_or(name);
             assert_eq!(base, current, "{line} is in another family");
-            family.samples.push((name.to_owned(), labels.to_owned(), value));
+            family.samples.push((series.to_owned(), value));
         }
     }
     families
@@ -276,28 +256,21 @@ fn metrics_are_in_prometheus_text_format() {
         client.get(b"key-0").unwrap();
     }
     let page = || parse_metrics(&server.metrics());
-    let sum = |families: &std::collections::BTreeMap<String, Family>, family: &str, pattern: &str| -> f64 {
+    let sum = |families: &BTreeMap<String, Family>, family: &str, pattern: &str| -> f64 {
         let family = families.get(family).unwrap_or_else(|| panic!("no {family}"));
-        family
-            .samples
-            .iter()
-            .filter(|(name, labels, _)| format!("{name}{{{labels}}}").contains(pattern))
-            .map(|s| s.2)
-            .sum()
+        let samples = family.samples.iter().filter(|(series, _)| series.contains(pattern));
+        samples.map(|(_, value)| value).sum()
     };
     // Poll, because the node publishes its histograms only once a second.
-    let families = poll_until(TIMEOUT, || {
+    let families = wait_for("a count of every request", || {
         let page = page();
         let request_count = sum(&page, "quorate_request_seconds", "_count{");
         let commit_count = sum(&page, "quorate_stage_seconds", "_count{stage=\"commit\"");
         (request_count >= 400.0 && commit_count > 0.0).then_some(page)
     });
-    let families = families.expect("every request is counted");
-    assert!(
-        sum(&families, "quorate_edge_writes_total", "") >= 200.0
-            && sum(&families, "quorate_edge_reads_total", "") >= 200.0
-    );
     for (name, min) in [
+        ("quorate_edge_writes_total", 200.0),
+        ("quorate_edge_reads_total", 200.0),
         ("quorate_commit_index", 1.0),
         ("quorate_edge_writes_pending_max", 1.0),
         ("quorate_edge_connections_max", 1.0),
@@ -312,8 +285,8 @@ fn metrics_are_in_prometheus_text_format() {
     ] {
         assert!(sum(&families, name, "") >= min, "{name} is {}", sum(&families, name, ""));
     }
-    let (fast, request_count) = ("le=\"1.048576\"", "_count{");
-    let [fast, request_count] = [fast, request_count].map(|pattern| sum(&families, "quorate_request_seconds", pattern));
+    let [fast, request_count] =
+        ["le=\"1.048576\"", "_count{"].map(|pattern| sum(&families, "quorate_request_seconds", pattern));
     assert!(fast * 2.0 >= request_count, "{fast} of {request_count} requests took less than a second");
     assert!(sum(&families, "quorate_request_seconds", "_count{op=\"write\"") >= 200.0);
     client.put(b"one", b"more").unwrap();

@@ -9,11 +9,11 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use quorate_base::Rng;
-use quorate_client::Client;
+use quorate_client::{Client, Config, Error};
 use testkit::lan::Lan;
 use testkit::node::leader_of;
 use testkit::writers::{WriterPool, audit};
-use testkit::{env_or, wait_for};
+use testkit::{Node, env_or, wait_for};
 
 /// How long a partitioned leader may still serve. It steps down when no quorum has responded within the election timeout.
 const STEP_DOWN_TIME: Duration = Duration::from_secs(5);
@@ -66,14 +66,15 @@ fn no_partition_loses_a_write_or_serves_stale_data() {
     println!("{acks} acknowledged writes are there after {rounds} rounds");
 }
 
+fn connect_with_timeouts(node: &Node, connect_ms: u64, request_ms: u64) -> Result<Client, Error> {
+    let [connect_timeout, timeout] = [connect_ms, request_ms].map(Duration::from_millis);
+    Client::connect(Config { connect_timeout, timeout, ..node.client_config() })
+}
+
 fn run_round(lan: &Lan, kind: PartitionKind, writers: &WriterPool, marker_key: &str) {
     let leader = lan.leader();
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
-    let connect = |id: u64| {
-        let mut config = lan.node(id).client_config().timeout(Duration::from_millis(1_500));
-        config.connect_timeout = Duration::from_millis(500);
-        Client::connect(config)
-    };
+    let connect = |id: u64| connect_with_timeouts(&lan.node(id), 500, 1_500);
     // This client connects before the partition and keeps using the old leader.
     let mut old_client = wait_for("a healthy cluster", || connect(leader).ok());
     wait_for("a healthy cluster", || old_client.put(marker_key.as_bytes(), b"before").ok());
@@ -107,10 +108,7 @@ fn run_round(lan: &Lan, kind: PartitionKind, writers: &WriterPool, marker_key: &
     let mut new_client = wait_for("the new leader", || connect(new_leader.id).ok());
     wait_for("a write in the majority", || new_client.put(marker_key.as_bytes(), b"after").ok());
     match old_client.get(marker_key.as_bytes()) {
-        Ok(record) => {
-            let value = record.map(|record| record.value);
-            assert_eq!(value.as_deref(), Some(&b"after"[..]), "the old leader served a stale read");
-        }
+        Ok(record) => assert_eq!(record.unwrap_or_default().value, b"after", "the old leader served a stale read"),
         Err(error) => println!("the old leader answered: {error}"),
     }
     if matches!(kind, PartitionKind::LeaderIsolated) {
@@ -131,11 +129,8 @@ fn time_to_serve(lan: &Lan, ids: &[u64]) -> Duration {
     std::thread::scope(|scope| {
         for node in lan.nodes().into_iter().filter(|node| ids.contains(&node.id)) {
             scope.spawn(move || {
-                let write = || {
-                    let mut config = node.client_config().timeout(Duration::from_millis(500));
-                    config.connect_timeout = Duration::from_millis(250);
-                    Client::connect(config)?.put(format!("mark/{}", node.id).as_bytes(), b"whole again")
-                };
+                let key = format!("mark/{}", node.id);
+                let write = || connect_with_timeouts(&node, 250, 500)?.put(key.as_bytes(), b"healed");
                 wait_for(&format!("node {} to serve", node.id), || write().ok().filter(|_| node.is_ready()));
             });
         }
@@ -152,10 +147,10 @@ fn a_healed_link_is_usable_promptly() {
     let writers = WriterPool::paced(&lan.nodes(), 2, 1, Duration::from_millis(20));
     let leader = lan.leader();
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
-    let isolated = others[0];
+    let isolated_id = others[0];
     lan.set_step("a follower is cut off from the others for a minute");
-    lan.partition(isolated, leader);
-    lan.partition(isolated, others[1]);
+    lan.partition(isolated_id, leader);
+    lan.partition(isolated_id, others[1]);
     std::thread::sleep(Duration::from_secs(60));
     lan.set_step("the network is whole, and one of the others dies");
     lan.heal();
@@ -192,18 +187,18 @@ fn partitions_of_every_shape_and_length_heal() {
         let duration = Duration::from_secs_f64((rng.next_f64() * 300f64.ln()).exp());
         Partition { links, duration }
     };
-    let mut remaining: Vec<Partition> = (0..rounds).map(|_| random_partition()).collect();
+    let mut remaining_partitions: Vec<Partition> = (0..rounds).map(|_| random_partition()).collect();
     // `pop` then takes the longest first, so that all clusters finish at about the same time.
-    remaining.sort_by_key(|partition| partition.duration);
-    let (remaining, heal_times) = (Mutex::new(remaining), Mutex::new(Vec::new()));
+    remaining_partitions.sort_by_key(|partition| partition.duration);
+    let (remaining_partitions, heal_times) = (Mutex::new(remaining_partitions), Mutex::new(Vec::new()));
     std::thread::scope(|scope| {
         for _ in 0..clusters.min(rounds) {
             let mut lan = Lan::start();
-            let (remaining, heal_times, seed) = (&remaining, &heal_times, rng.next_u64());
+            let (remaining_partitions, heal_times, seed) = (&remaining_partitions, &heal_times, rng.next_u64());
             scope.spawn(move || {
                 let writers = WriterPool::paced(&lan.nodes(), 2, seed, Duration::from_millis(50));
                 loop {
-                    let Some(partition) = remaining.lock().unwrap().pop() else { break };
+                    let Some(partition) = remaining_partitions.lock().unwrap().pop() else { break };
                     lan.set_step(format!("{partition:?}"));
                     let links = LINKS.iter().enumerate().filter(|(bit, _)| partition.links & 1 << bit != 0);
                     links.for_each(|(_, &(from, to))| lan.drop_packets(from, to));

@@ -9,7 +9,7 @@ use quorate_pipeline::peer::{DirKey, MemberList, PeerQuery, Secrets};
 use quorate_runtime::{QueryTarget, query_peer};
 use serde_json::Value;
 use testkit::zk::ZkClient;
-use testkit::{Cluster, TIMEOUT, poll_until, wait_until};
+use testkit::{Cluster, Node, TIMEOUT, poll_until, wait_until};
 
 fn members_of(cluster: &Cluster, id: u64) -> Vec<Value> {
     cluster.node(id).status()["members"].as_array().cloned().unwrap_or_default()
@@ -28,8 +28,12 @@ fn dir_key(data: &Path) -> DirKey {
     DirKey::from_seed(&std::fs::read(data.join("key")).unwrap().try_into().unwrap())
 }
 
-fn secrets(cluster: &Cluster) -> Secrets {
-    Secrets::new(&std::fs::read(cluster.dir.join("peer.secret")).unwrap(), false).unwrap()
+/// Sends a query to a node's peer port, as a caller that has the cluster secret `secret` and the directory key `key`.
+fn query(node: &Node, secret: &[u8], key: Option<&DirKey>, query: &PeerQuery) -> Option<Vec<u8>> {
+    let secrets = Secrets::new(secret, false).unwrap();
+    let (address, node) = (node.address("peer"), NodeId(node.id as u8));
+    let target = QueryTarget { address, host: "127.0.0.1", tls: None, secrets: Some(&secrets), node, key };
+    query_peer(&target, query, TIMEOUT).ok()
 }
 
 #[test]
@@ -38,19 +42,10 @@ fn a_removed_member_cannot_remove_others() {
     await_keys(&cluster, 3);
     cluster.transfer_to(1);
     wait_until("node 1 leads", || cluster.leader() == 1);
-    let (addr, secrets) = (cluster.node(1).address("peer"), secrets(&cluster));
+    let (leader, secret) = (cluster.node(1), std::fs::read(cluster.dir.join("peer.secret")).unwrap());
     let query_as = |data: &Path, page: &str| -> Value {
-        let key = dir_key(data);
-        let target = QueryTarget {
-            address: addr,
-            host: "127.0.0.1",
-            tls: None,
-            secrets: Some(&secrets),
-            node: NodeId(1),
-            key: Some(&key),
-        };
-        let response = query_peer(&target, &PeerQuery::Page(page.into()), TIMEOUT).unwrap();
-        serde_json::from_slice(&response).unwrap()
+        let response = query(&leader, &secret, Some(&dir_key(data)), &PeerQuery::Page(page.into()));
+        serde_json::from_slice(&response.expect("the node responds")).unwrap()
     };
     cluster.set_step("removing node 3");
     let removed_dir = cluster.node(3).data;
@@ -84,17 +79,7 @@ fn the_secret_is_replaced_and_no_client_notices() {
     let old = std::fs::read_to_string(&file).unwrap().trim().to_owned();
     let new = "f".repeat(64);
     let query_with = |secret: &str| {
-        let secrets = Secrets::new(secret.as_bytes(), false).unwrap();
-        let addr = cluster.node(2).address("peer");
-        let target = QueryTarget {
-            address: addr,
-            host: "127.0.0.1",
-            tls: None,
-            secrets: Some(&secrets),
-            node: NodeId(2),
-            key: None,
-        };
-        let response = query_peer(&target, &PeerQuery::Members, TIMEOUT).ok()?;
+        let response = query(&cluster.node(2), secret.as_bytes(), None, &PeerQuery::Members)?;
         MemberList::decode(&response).ok().map(|(_, members): (_, Membership)| members.members().len())
     };
     assert_eq!((query_with(&old), query_with(&new)), (Some(3), None));
@@ -106,10 +91,7 @@ fn the_secret_is_replaced_and_no_client_notices() {
             let (stop, writes) = (&stop, &writes);
             scope.spawn(move || {
                 let mut zk_client = ZkClient::connect(*address).expect("it serves");
-                for index in 0.. {
-                    if stop.load(Ordering::Relaxed) {
-                        break;
-                    }
+                for index in (0..).take_while(|_| !stop.load(Ordering::Relaxed)) {
                     let result = zk_client.create(&format!("/of-{id}-{index}"), "");
                     assert_eq!(result, Some(0), "a client of node {} lost its connection", id + 1);
                     writes.fetch_add(1, Ordering::Relaxed);
@@ -137,6 +119,5 @@ fn the_secret_is_replaced_and_no_client_notices() {
     // Restart a node, to check that it can open new peer links with the new secret.
     cluster.set_step("starting node 3 again");
     cluster.kill(&[3]);
-    cluster.restart(3);
-    cluster.await_ready(&[3]);
+    cluster.restart_and_wait(&[3]);
 }

@@ -6,13 +6,13 @@ use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate_client::{Client, Op, Pipe, Put};
+use quorate_client::{Client, Pipe};
 use quorate_doors::native::wire::{self, Hello, RequestKind};
 use quorate_realms::kv::ops::HistoryQuery;
 use quorate_realms::tree::acl::OPEN;
 use quorate_realms::tree::ops::op;
 use testkit::zk::{self, ZkClient};
-use testkit::{Cluster, Node, TIMEOUT, quorate};
+use testkit::{Cluster, Node, TIMEOUT, put_op, quorate};
 
 /// The limit for a node's memory growth after the stalled watchers connect.
 const GROWTH_MAX_MIB: u64 = 256;
@@ -26,20 +26,20 @@ const WRITES_PER_SECOND: f64 = 2000.0;
 const DURATION: Duration = Duration::from_secs(15);
 
 /// The schedule of the writes, which all writers share.
-struct Shared {
-    stop: AtomicBool,
-    /// Writes so far.
-    written: AtomicU64,
+struct Schedule {
+    is_stopping: AtomicBool,
+    /// The number of writes that have been scheduled.
+    write_count: AtomicU64,
     started_at: Instant,
 }
 
-impl Shared {
+impl Schedule {
     /// Waits until the next write is due, and returns the number of its key. Returns `None` when the test is stopping.
     fn await_next_write(&self) -> Option<u64> {
-        let number = self.written.fetch_add(1, Ordering::SeqCst);
+        let number = self.write_count.fetch_add(1, Ordering::SeqCst);
         let due_at = Duration::from_secs_f64(number as f64 / WRITES_PER_SECOND);
         std::thread::sleep(due_at.saturating_sub(self.started_at.elapsed()));
-        (!self.stop.load(Ordering::SeqCst)).then_some(number % KEYS)
+        (!self.is_stopping.load(Ordering::SeqCst)).then_some(number % KEYS)
     }
 }
 
@@ -55,7 +55,7 @@ fn zookeeper_watchers_that_never_read_cost_little() {
     run(zookeeper_watcher, zookeeper_load);
 }
 
-fn run<W>(connect_watcher: fn(&Node) -> W, generate_load: fn(&Node, &Shared)) {
+fn run<W>(connect_watcher: fn(&Node) -> W, generate_load: fn(&Node, &Schedule)) {
     let cluster = Cluster::start_with(quorate(&[]), &["--memory", "512M"]);
     let (nodes, leader) = (cluster.nodes(), cluster.node(cluster.leader()));
     let epochs = || nodes.iter().map(|node| node.status()["epoch"].as_u64()).collect::<Vec<_>>();
@@ -64,17 +64,18 @@ fn run<W>(connect_watcher: fn(&Node) -> W, generate_load: fn(&Node, &Shared)) {
 
     let _watchers: Vec<W> = (0..WATCHERS).map(|_| connect_watcher(&leader)).collect();
     let mut client = Client::connect(leader.client_config().timeout(Duration::from_secs(30))).unwrap();
-    let shared = Shared { stop: AtomicBool::new(false), written: AtomicU64::new(0), started_at: Instant::now() };
+    let schedule =
+        Schedule { is_stopping: AtomicBool::new(false), write_count: AtomicU64::new(0), started_at: Instant::now() };
     let result = std::thread::scope(|scope| {
         for _ in 0..4 {
-            scope.spawn(|| generate_load(&leader, &shared));
+            scope.spawn(|| generate_load(&leader, &schedule));
         }
         let mut result = Ok(None);
-        while result.is_ok() && shared.started_at.elapsed() < DURATION {
+        while result.is_ok() && schedule.started_at.elapsed() < DURATION {
             result = client.put(b"good", b"client").and_then(|_| client.get(b"good"));
             std::thread::sleep(Duration::from_millis(3));
         }
-        shared.stop.store(true, Ordering::SeqCst);
+        schedule.is_stopping.store(true, Ordering::SeqCst);
         result
     });
     result.expect("a well-behaved client is served");
@@ -96,13 +97,11 @@ fn native_watcher(node: &Node) -> TcpStream {
     stream
 }
 
-fn native_load(node: &Node, shared: &Shared) {
+fn native_load(node: &Node, schedule: &Schedule) {
     let mut pipe = Pipe::connect(node.client_config().timeout(TIMEOUT)).unwrap();
     let mut in_flight = VecDeque::new();
-    while let Some(number) = shared.await_next_write() {
-        let key = format!("big/{number:04}").into_bytes();
-        let put = Put { key, value: vec![b'x'; EVENT_BYTES], ..Put::default() };
-        in_flight.extend(pipe.start_write(&[Op::Put(put)]));
+    while let Some(number) = schedule.await_next_write() {
+        in_flight.extend(pipe.start_write(&[put_op(format!("big/{number:04}"), [b'x'; EVENT_BYTES])]));
         if in_flight.len() > 64 {
             let _ = pipe.finish(in_flight.pop_front().unwrap());
         }
@@ -116,10 +115,10 @@ fn zookeeper_watcher(node: &Node) -> ZkClient {
     client
 }
 
-fn zookeeper_load(node: &Node, shared: &Shared) {
+fn zookeeper_load(node: &Node, schedule: &Schedule) {
     let mut client = ZkClient::connect(node.address("zk")).unwrap();
     let mut in_flight = 0;
-    while let Some(number) = shared.await_next_write() {
+    while let Some(number) = schedule.await_next_write() {
         // A ZooKeeper event has no value, so only its path can make it large.
         let path = format!("/{number:0EVENT_BYTES$}");
         // Send both requests, so that an event fires in any case. If the znode exists, `create` fails, but `setData` succeeds.

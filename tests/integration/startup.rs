@@ -7,7 +7,7 @@ use std::process::Command;
 
 use rustix::process::{Resource, Rlimit, setrlimit};
 use testkit::seccomp::forbid_io_uring;
-use testkit::{Process, Server, assert_contains, path_str, quorate, run, run_ok, temp_dir, wait_for};
+use testkit::{Output, Process, Server, assert_contains, path_str, quorate, run, run_ok, temp_dir, wait_for};
 
 fn serve(data: &Path, extra_args: &[&str]) -> Command {
     Server::new(data).command(&[&["serve"], extra_args].concat())
@@ -15,9 +15,8 @@ fn serve(data: &Path, extra_args: &[&str]) -> Command {
 
 /// Returns the error output of a command that must exit soon with this status.
 fn expect_exit(status: i32, command: &mut Command) -> String {
-    let output = run(command);
-    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(status), "{command:?}: {stderr}");
+    let Output { status: actual, stderr, .. } = run(command);
+    assert_eq!(actual.code(), Some(status), "{command:?}: {stderr}");
     assert!(!stderr.contains("panicked"), "{stderr}");
     stderr
 }

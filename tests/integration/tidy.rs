@@ -8,14 +8,13 @@ const NONDETERMINISTIC_APIS: &[&str] =
     &["Instant::now", "SystemTime::now", "std::fs::", "std::thread::", "std::net::Tcp", "HashMap"];
 const IO_PATHS: &[&str] = &["runtime", "client", "tools", "tls", "search", "sim/command", "main.rs"];
 
-fn collect_sources(dir: &Path, paths: &mut Vec<PathBuf>) {
-    for entry in std::fs::read_dir(dir).unwrap() {
-        let path = entry.unwrap().path();
-        if path.is_dir() {
-            collect_sources(&path, paths);
-        } else if path.extension().is_some_and(|ext| ext == "rs") {
-            paths.push(path);
-        }
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+
+/// The Rust files at or below `path`.
+fn rust_files(path: PathBuf) -> Vec<PathBuf> {
+    match path.read_dir() {
+        Ok(entries) => entries.flat_map(|entry| rust_files(entry.unwrap().path())).collect(),
+        Err(_) => Vec::from_iter(path.extension().is_some_and(|ext| ext == "rs").then_some(path)),
     }
 }
 
@@ -30,72 +29,55 @@ fn non_test_code(path: &Path) -> String {
 }
 
 fn all_sources() -> BTreeMap<String, String> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let mut paths = Vec::new();
-    collect_sources(&root, &mut paths);
+    let root = Path::new(ROOT).join("src");
     let name = |path: &Path| path.strip_prefix(&root).unwrap().to_string_lossy().into_owned();
-    paths.iter().map(|path| (name(path), non_test_code(path))).collect()
+    rust_files(root.clone()).iter().map(|path| (name(path), non_test_code(path))).collect()
+}
+
+/// Calls `check` for each line of the files that `is_selected` accepts, without its comment. Fails if it returns a complaint.
+fn check_lines(is_selected: impl Fn(&str) -> bool, check: impl Fn(&str) -> Option<String>) {
+    let mut violations = Vec::new();
+    for (file, text) in all_sources().iter().filter(|(file, _)| is_selected(file)) {
+        for (number, line) in (1..).zip(text.lines()) {
+            let code = line.split("//").next().unwrap();
+            violations.extend(check(code).map(|complaint| format!("src/{file}:{number}: {complaint}")));
+        }
+    }
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
 /// Adding a door must take only a crate and a line in `doors/all.rs`, without changes to the pipeline or the runtime.
 #[test]
 fn pipeline_and_runtime_mention_no_door() {
     let sources = all_sources();
-    let doors: Vec<&str> = sources
-        .keys()
-        .filter_map(|file| file.strip_prefix("doors/")?.strip_suffix("/server.rs"))
-        .filter(|door| *door != "common")
-        .collect();
+    let folders = sources.keys().filter_map(|file| file.strip_prefix("doors/")?.strip_suffix("/server.rs"));
+    let doors: Vec<&str> = folders.filter(|folder| *folder != "common").collect();
     assert!(doors.len() > 2, "{doors:?}");
-    let mut violations = Vec::new();
-    for (file, text) in &sources {
-        if !["pipeline/", "runtime/"].iter().any(|part| file.starts_with(part)) {
-            continue;
-        }
-        for (number, line) in text.lines().enumerate() {
-            let code = line.split("//").next().unwrap().to_lowercase();
-            let mut words = code.split(|c: char| !(c.is_alphanumeric() || c == '_'));
-            if let Some(door) = words.find(|word| doors.contains(word)) {
-                violations.push(format!("src/{file}:{}: names the door {door}", number + 1));
-            }
-        }
-    }
-    assert!(violations.is_empty(), "{}", violations.join("\n"));
+    let is_selected = |file: &str| file.starts_with("pipeline/") || file.starts_with("runtime/");
+    check_lines(is_selected, |code| {
+        let mut words = code.split(|c: char| !(c.is_alphanumeric() || c == '_')).map(str::to_lowercase);
+        words.find(|word| doors.contains(&word.as_str())).map(|door| format!("names the door {door}"))
+    });
 }
 
 #[test]
 fn simulated_code_is_deterministic() {
-    let mut violations = Vec::new();
-    for (file, text) in all_sources() {
-        if IO_PATHS.iter().any(|prefix| file.starts_with(prefix)) {
-            continue;
-        }
-        for (number, line) in text.lines().enumerate() {
-            let code = line.split("//").next().unwrap();
-            for call in NONDETERMINISTIC_APIS.iter().filter(|call| code.contains(**call)) {
-                violations
-                    .push(format!("src/{file}:{}: `{call}` belongs in `runtime`, `client` or `tools`", number + 1));
-            }
-        }
-    }
-    assert!(violations.is_empty(), "{}", violations.join("\n"));
+    let is_selected = |file: &str| !IO_PATHS.iter().any(|prefix| file.starts_with(prefix));
+    check_lines(is_selected, |code| {
+        let call = NONDETERMINISTIC_APIS.iter().find(|call| code.contains(**call))?;
+        Some(format!("`{call}` belongs in `runtime`, `client` or `tools`"))
+    });
 }
 
 #[test]
 fn files_have_at_most_600_lines() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut paths = Vec::new();
-    for dir in ["src", "bench/src", "loadgen", "tests"] {
-        if root.join(dir).exists() {
-            collect_sources(&root.join(dir), &mut paths);
-        }
-    }
     let mut violations = Vec::new();
-    for path in paths {
+    for path in
+        ["src", "bench/src", "loadgen", "tests"].into_iter().flat_map(|dir| rust_files(Path::new(ROOT).join(dir)))
+    {
         let lines = std::fs::read_to_string(&path).unwrap().lines().count();
-        let name = path.strip_prefix(root).unwrap().to_string_lossy().into_owned();
         if lines > 600 {
-            violations.push(format!("{name} has {lines} lines; split it"));
+            violations.push(format!("{} has {lines} lines; split it", path.display()));
         }
     }
     assert!(violations.is_empty(), "{}", violations.join("\n"));
@@ -109,7 +91,7 @@ fn each_edit_of_a_planted_bug_matches_once() {
         edits: Vec<(String, String, String)>,
     }
 
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = Path::new(ROOT);
     let lists = std::fs::read_dir(root.join("tests/planted")).unwrap().map(|entry| entry.unwrap().path());
     let (mut names, mut violations) = (BTreeSet::new(), Vec::new());
     for list in lists.filter(|path| path.extension().is_some_and(|ext| ext == "toml")) {

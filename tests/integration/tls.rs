@@ -6,25 +6,42 @@ mod memory;
 mod reload;
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use quorate_base::{BootCount, ClusterId, Epoch, Incarnation, Index, MemberId, NodeId};
-use quorate_client::{Client, Op, Pipe, Put, Tls};
+use quorate_client::{Client, Config, Pipe, Tls};
 use quorate_realms::tree::ops::op;
 use quorate_replica::{Hello, PeerState};
 use quorate_tls::Socket;
 use testkit::certificates::{Authority, Credentials};
 use testkit::zk::{self, ZkClient};
-use testkit::{Node, Server, TIMEOUT, assert_contains, http, path_str, quorate, run, run_failing, temp_dir, wait_for};
+use testkit::{
+    Node, Server, TIMEOUT, TlsConfig, assert_contains, http, path_str, put_op, quorate, run, run_failing, temp_dir,
+    wait_for,
+};
 
 /// Configures a single node with a certificate from `authority`, and returns that certificate too.
 fn new_server(dir: &Path, authority: &Authority) -> (Server, Credentials) {
     let (mut server, credentials) = (Server::new(&dir.join("data")), authority.issue_node("server", 1));
     server.set_tls(&credentials, &authority.ca);
     (server, credentials)
+}
+
+/// Completes a TLS handshake, and returns the session and its socket separately.
+fn handshake(address: SocketAddr, config: &TlsConfig) -> (rustls::ClientConnection, TcpStream) {
+    let socket = testkit::connect(address, Some(config), Duration::from_secs(20)).unwrap();
+    let Socket::Tls(parts) = socket else { unreachable!("the connection uses TLS") };
+    let (mut session, mut stream) = *parts;
+    session.complete_io(&mut stream).unwrap();
+    (session, stream)
+}
+
+/// Whether the node closes the connection before a read times out.
+fn is_closed(mut stream: &TcpStream) -> bool {
+    !stream.read_to_end(&mut Vec::new()).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
 }
 
 /// Configures three members with certificates from `authority`, and returns the certificates too.
@@ -38,13 +55,11 @@ fn new_cluster(dir: &Path, authority: &Authority) -> (Vec<Server>, Vec<Credentia
 }
 
 /// Connects a native client over TLS. Starts new attempts until `timeout` has passed, and lets each attempt finish.
-fn connect(node: &Node, ca: &Path, identity: Option<&Credentials>, timeout: Duration) -> Result<Client, String> {
-    let tls = Tls::load(ca, identity.map(Credentials::paths)).map_err(|e| e.to_string())?;
-    let mut config = node.client_config().tls(tls).timeout(timeout);
-    config.connect_timeout = TIMEOUT;
-    let mut client = Client::connect(config).map_err(|e| e.to_string())?;
+fn connect(node: &Node, ca: &Path, identity: Option<&Credentials>, timeout: Duration) -> anyhow::Result<Client> {
+    let tls = Tls::load(ca, identity.map(Credentials::paths))?;
+    let mut client = Client::connect(Config { connect_timeout: TIMEOUT, timeout, ..node.client_config().tls(tls) })?;
     // Send a request, because in TLS 1.3 a client learns only after the handshake that it was rejected.
-    client.get(b"anything").map_err(|e| e.to_string())?;
+    client.get(b"anything")?;
     Ok(client)
 }
 
@@ -68,8 +83,7 @@ fn check_x509_acls(mut ann: ZkClient, mut bob: ZkClient) {
 }
 
 fn check_doors_with_tls(runtime: &str) {
-    let tmp = temp_dir();
-    let dir = tmp.path();
+    let dir = &temp_dir();
     let (trusted, untrusted) = (Authority::new(dir, "ours"), Authority::new(dir, "theirs"));
     let ann = trusted.issue("ann", "/O=acme/CN=ann", &["ann.example"], 10);
     let expired = trusted.issue("late", "/CN=late", &["late.example"], -1);
@@ -77,7 +91,7 @@ fn check_doors_with_tls(runtime: &str) {
     let (mut node, _) = new_server(dir, &trusted);
     node.listen("zk-tls").set("runtime", runtime).spawn();
     // The node closes this connection after its handshake timeout, which runs during the other checks.
-    let mut silent = wait_for("a listener", || TcpStream::connect(node.address("native")).ok());
+    let mut silent_stream = wait_for("a listener", || TcpStream::connect(node.address("native")).ok());
 
     // An accepted client can send small, large and pipelined requests.
     let mut client = connect(&node, &trusted.ca, Some(&ann), TIMEOUT).expect("a good certificate");
@@ -86,25 +100,16 @@ fn check_doors_with_tls(runtime: &str) {
     assert_eq!(client.get(b"long").unwrap().unwrap().value, large_value);
     let config = node.client_config().tls(Tls::load(&trusted.ca, Some(ann.paths())).unwrap());
     let mut pipe = Pipe::connect(config).unwrap();
-    let request_ids: Vec<_> = (0..2_000)
-        .map(|n| {
-            let put = Put { key: format!("key-{n}").into_bytes(), value: vec![b'w'; 500], ..Put::default() };
-            pipe.start_write(&[Op::Put(put)]).unwrap()
-        })
-        .collect();
+    let start_put = |n| pipe.start_write(&[put_op(format!("key-{n}"), [b'w'; 500])]).unwrap();
+    let request_ids: Vec<_> = (0..2_000).map(start_put).collect();
     request_ids.into_iter().for_each(|request_id| drop(pipe.finish(request_id).unwrap()));
     assert!(client.get(b"key-1999").unwrap().is_some());
 
     // A connection fails without TLS, or if either side does not accept the other's certificate.
-    let expected_error = |rejection: Result<Client, String>| rejection.err().expect("the client must be refused");
-    let rejection =
-        |ca: &Path, credentials| expected_error(connect(&node, ca, credentials, Duration::from_millis(500)));
-    assert!(rejection(&untrusted.ca, Some(&ann)).contains("unknown CA"));
-    for (label, credentials) in
-        [("none", None), ("a stranger's", Some(&foreign_cert)), ("an expired one", Some(&expired))]
-    {
-        let error = rejection(&trusted.ca, credentials);
-        assert!(!error.is_empty(), "{label}: {error}");
+    let error_for = |ca: &Path, credentials| connect(&node, ca, credentials, Duration::from_millis(500)).err();
+    assert_contains(&error_for(&untrusted.ca, Some(&ann)).expect("an error").to_string(), &["unknown CA"]);
+    for (label, credentials) in [("no", None), ("a foreign", Some(&foreign_cert)), ("an expired", Some(&expired))] {
+        assert!(error_for(&trusted.ca, credentials).is_some(), "a client with {label} certificate was accepted");
     }
     let mut config = node.client_config().timeout(Duration::from_secs(1));
     config.connect_timeout = Duration::from_millis(500);
@@ -113,14 +118,14 @@ fn check_doors_with_tls(runtime: &str) {
 
     // The command-line tools also need a valid certificate and the right CA.
     let status = |ca: Option<&Path>, identity: Option<&Credentials>| {
-        let mut command = quorate(&["status", "--admin", &node.address("admin").to_string()]);
+        let mut command = quorate(&["status", "--admin", &node.admin_address()]);
         command.args(ca.iter().flat_map(|ca| ["--tls-ca", path_str(ca)]));
         command.args(identity.iter().flat_map(|id| ["--tls-cert", path_str(&id.cert), "--tls-key", path_str(&id.key)]));
         command
     };
     let output = run(&mut status(Some(&trusted.ca), Some(&ann)));
     // Exit status 3: the node's certificates expire within two weeks.
-    assert_eq!(output.status.code(), Some(3), "{}", String::from_utf8_lossy(&output.stderr));
+    assert_eq!(output.status.code(), Some(3), "{}", output.stderr);
     for mut command in [
         status(None, None),
         status(Some(&trusted.ca), None),
@@ -142,9 +147,9 @@ fn check_doors_with_tls(runtime: &str) {
     let bob = trusted.issue("bob", "/O=acme/CN=bob", &["bob.example"], 10);
     check_x509_acls(ann_session, ZkClient::connect_with(address, Some(&trusted.client_config(Some(&bob)))).unwrap());
 
-    silent.set_read_timeout(Some(TIMEOUT)).unwrap();
+    silent_stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     // The node may send a TLS alert before it closes the connection.
-    if let Err(error) = silent.read_to_end(&mut Vec::new()) {
+    if let Err(error) = silent_stream.read_to_end(&mut Vec::new()) {
         assert_eq!(error.kind(), ErrorKind::ConnectionReset, "a silent connection is still open");
     }
 }
@@ -183,8 +188,7 @@ fn an_openssl_client_is_served() {
 
 #[test]
 fn unusable_certificates_are_rejected_at_startup() {
-    let tmp = temp_dir();
-    let dir = tmp.path();
+    let dir = &temp_dir();
     let (trusted, untrusted) = (Authority::new(dir, "ours"), Authority::new(dir, "theirs"));
     let good = trusted.issue("good", "/CN=good", &["127.0.0.1"], 10);
     let other = trusted.issue("other", "/CN=other", &["127.0.0.1"], 10);
@@ -212,8 +216,7 @@ fn unusable_certificates_are_rejected_at_startup() {
 /// Goal: three nodes replicate over mTLS while one is killed and restarted. No other client can impersonate a node.
 #[test]
 fn peers_authenticate_each_other() {
-    let tmp = temp_dir();
-    let dir = tmp.path();
+    let dir = &temp_dir();
     let trusted = Authority::new(dir, "ours");
     let (mut nodes, credentials) = new_cluster(dir, &trusted);
     nodes.iter_mut().for_each(Server::spawn);

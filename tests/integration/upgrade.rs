@@ -47,7 +47,7 @@ fn held_level_script(cluster: &Cluster) -> PathBuf {
 /// Removes the keys that `quorate dev` of 0.3 writes and that were renamed since, so that both releases accept the files.
 fn remove_renamed_keys(cluster: &Cluster) {
     for id in 1..=3 {
-        let file = cluster.dir.join(format!("node-{id}.toml"));
+        let file = cluster.config_file(id);
         let text = std::fs::read_to_string(&file).unwrap();
         std::fs::write(&file, text.replace("zk-words = [\"*\"]\nzk-per-address = 0\n", "")).unwrap();
     }

@@ -18,7 +18,7 @@ pub struct Authority {
     pub ca: PathBuf,
     issuer: Issuer<'static, KeyPair>,
     /// The files of the revoked certificates.
-    revoked: Mutex<Vec<PathBuf>>,
+    revoked_files: Mutex<Vec<PathBuf>>,
 }
 
 /// The files of a certificate and its key.
@@ -43,7 +43,7 @@ impl Authority {
         fs::create_dir_all(dir.join(name)).unwrap();
         fs::write(&ca, params.self_signed(&key).unwrap().pem()).unwrap();
         fs::write(ca.with_extension("key"), key.serialize_pem()).unwrap();
-        Authority { ca, issuer: Issuer::new(params, key), revoked: Mutex::default() }
+        Authority { ca, issuer: Issuer::new(params, key), revoked_files: Mutex::default() }
     }
 
     /// The authority's own, self-signed certificate.
@@ -70,8 +70,8 @@ impl Authority {
 
     /// Writes the revocation list, after adding a certificate to it if one is given.
     pub fn revoke(&self, credentials: Option<&Credentials>) -> PathBuf {
-        let mut revoked = self.revoked.lock().unwrap();
-        revoked.extend(credentials.map(|credentials| credentials.cert.clone()));
+        let mut revoked_files = self.revoked_files.lock().unwrap();
+        revoked_files.extend(credentials.map(|credentials| credentials.cert.clone()));
         let now = date_time_ymd(1970, 1, 1) + since_epoch();
         let entry = |cert: &PathBuf| RevokedCertParams {
             serial_number: serial_number(cert),
@@ -82,9 +82,9 @@ impl Authority {
         let list = CertificateRevocationListParams {
             this_update: now,
             next_update: now + 30 * DAY,
-            crl_number: (revoked.len() as u64 + 1).into(),
+            crl_number: (revoked_files.len() as u64 + 1).into(),
             issuing_distribution_point: None,
-            revoked_certs: revoked.iter().map(entry).collect(),
+            revoked_certs: revoked_files.iter().map(entry).collect(),
             key_identifier_method: KeyIdMethod::Sha256,
         };
         let file = self.ca.with_file_name("crl.pem");

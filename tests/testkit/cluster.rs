@@ -10,7 +10,7 @@ use crate::node::leader_of;
 use crate::small_disk::SmallDisk;
 use crate::{
     Node, Process, Signal, TIMEOUT, TempDir, free_offset, path_str, poll_until, quorate, run, signal, temp_dir,
-    wait_for, wait_until,
+    wait_for, wait_for_ok, wait_until,
 };
 
 /// A running cluster. The fields are dropped in this order: the processes, the file systems, the directory.
@@ -63,6 +63,10 @@ impl Cluster {
         self.dir.join("cluster.json")
     }
 
+    pub fn config_file(&self, id: u64) -> PathBuf {
+        self.dir.join(format!("node-{id}.toml"))
+    }
+
     pub fn nodes(&self) -> Vec<Node> {
         read_nodes(self.dir.path()).expect("the cluster runs")
     }
@@ -99,16 +103,20 @@ impl Cluster {
         self.restart_with(id, &[]);
     }
 
-    /// Restarts a dead node, and passes `flags` to `quorate dev restart`.
+    /// Restarts dead nodes, and waits until they are ready.
+    pub fn restart_and_wait(&self, ids: &[u64]) {
+        ids.iter().for_each(|id| self.restart(*id));
+        self.await_ready(ids);
+    }
+
+    /// Restarts a dead node without waiting until it is ready. Passes `flags` to `quorate dev restart`.
     pub fn restart_with(&self, id: u64, flags: &[&str]) {
-        let mut stderr = Vec::new();
-        let started = poll_until(TIMEOUT, || {
-            let output =
-                run(quorate(&["dev", "restart", &id.to_string(), "--data", path_str(self.dir.path())]).args(flags));
-            stderr = output.stderr;
-            output.status.success().then_some(())
+        let mut command = quorate(&["dev", "restart", &id.to_string(), "--data", path_str(self.dir.path())]);
+        command.args(flags);
+        wait_for_ok("the restart of a node", || {
+            let output = run(&mut command);
+            output.status.success().then_some(()).ok_or(output)
         });
-        assert!(started.is_some(), "cannot restart node {id}: {}", String::from_utf8_lossy(&stderr));
     }
 
     pub fn await_ready(&self, ids: &[u64]) {

@@ -132,12 +132,8 @@ fn consul(socket: &mut Socket, call: &str, token: &str, body: &str) -> Result<Ve
         ensure!(count > 0, DISCONNECTED);
         input.extend_from_slice(&buffer[..count]);
         if let Some(response) = take_response(&mut &input[..], RESPONSE_MAX).ok().context("invalid HTTP response")? {
-            ensure!(
-                matches!(response.status, 200 | 404),
-                "status {}: {}",
-                response.status,
-                response.body.escape_ascii()
-            );
+            let status = response.status;
+            ensure!(matches!(status, 200 | 404), "status {status}: {}", response.body.escape_ascii());
             return Ok(response.body.into_owned());
         }
     }

@@ -23,7 +23,7 @@ struct Shared {
     outage_ends_at: Mutex<Option<Instant>>,
     violation: OnceLock<String>,
     /// The number of writes that the next read has returned.
-    confirmed: AtomicU64,
+    confirmed_writes: AtomicU64,
 }
 
 pub struct Clients {
@@ -49,7 +49,7 @@ impl Clients {
 
     /// The number of writes that the next read has returned.
     pub fn confirmed_writes(&self) -> u64 {
-        self.shared.confirmed.load(Ordering::Relaxed)
+        self.shared.confirmed_writes.load(Ordering::Relaxed)
     }
 
     /// Fails if a client has received an incorrect response.
@@ -74,7 +74,7 @@ impl Drop for Clients {
 /// The request statistics of one client, excluding expected outages.
 pub struct Report {
     protocol: Protocol,
-    /// Includes failed requests. Sorted when the client stops.
+    /// The latencies of all requests, including failed ones. The client sorts them when it stops.
     latencies: Vec<Duration>,
     errors: usize,
     last_error: String,
@@ -157,7 +157,7 @@ impl Client {
                     self.shared.violation.get_or_init(|| error);
                     break;
                 }
-                self.shared.confirmed.fetch_add(u64::from(counter.current == value), Ordering::Relaxed);
+                self.shared.confirmed_writes.fetch_add(u64::from(counter.current == value), Ordering::Relaxed);
             }
             thread::sleep(PAUSE);
         }
@@ -169,16 +169,16 @@ impl Client {
     fn request<T>(&mut self, sequence: u64, send: impl FnOnce(&mut Connection) -> Result<T>) -> Option<T> {
         let member = sequence as usize % self.connections.len();
         let address = self.target.addresses[member];
-        let mut started = Instant::now();
+        let mut started_at = Instant::now();
         let connection = self.connections[member].take().map_or_else(|| Connection::open(&self.target, address), Ok);
         let result = connection.and_then(|mut connection| {
-            started = Instant::now();
+            started_at = Instant::now();
             let response = send(&mut connection)?;
             self.connections[member] = Some(connection);
             Ok(response)
         });
-        if self.shared.outage_ends_at.lock().expect("not poisoned").is_none_or(|end| end < started) {
-            self.report.latencies.push(started.elapsed());
+        if self.shared.outage_ends_at.lock().expect("not poisoned").is_none_or(|end| end < started_at) {
+            self.report.latencies.push(started_at.elapsed());
             if let Err(error) = &result {
                 self.report.errors += 1;
                 self.report.last_error = format!("{address}: {error}");

@@ -40,11 +40,8 @@ impl Lan {
             for (listener, port) in [("peer", 7400), ("native", 7411), ("admin", 7470)] {
                 server.listen_at(listener, format!("{subnet}.{id}:{port}").parse().unwrap());
             }
-            server
-                .set("disk", "300M")
-                .set("plaintext", true)
-                .set("peer-secret", "secret")
-                .set("admin-viewers", "anybody");
+            server.set("disk", "300M").set("plaintext", true);
+            server.set("peer-secret", "secret").set("admin-viewers", "anybody");
             server.launcher = Box::new(move || {
                 let mut command = ip(&format!("netns exec {namespace}"));
                 command.arg(program());

@@ -24,8 +24,10 @@ pub mod small_disk;
 pub mod writers;
 pub mod zk;
 
+use std::fmt::Debug;
 use std::io;
 use std::net::{SocketAddr, TcpStream};
+use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
@@ -34,7 +36,8 @@ use std::time::{Duration, Instant};
 pub use cluster::Cluster;
 pub use node::Node;
 pub use ports::{free_offset, free_port};
-pub use process::{Process, Signal, run, run_failing, run_ok, signal};
+pub use process::{Output, Process, Signal, run, run_failing, run_ok, signal};
+use quorate_client::{Op, Put};
 use quorate_tls::Socket;
 pub use server::{CLUSTER_ID, Server};
 
@@ -83,9 +86,13 @@ impl TempDir {
     pub fn path(&self) -> &Path {
         self.0.path()
     }
+}
 
-    pub fn join(&self, name: impl AsRef<Path>) -> PathBuf {
-        self.path().join(name)
+impl Deref for TempDir {
+    type Target = Path;
+
+    fn deref(&self) -> &Path {
+        self.path()
     }
 }
 
@@ -100,6 +107,11 @@ impl Drop for TempDir {
 
 pub fn path_str(path: &Path) -> &str {
     path.to_str().expect("the path is UTF-8")
+}
+
+/// A put without a lease or flags, for pipelined requests.
+pub fn put_op(key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Op {
+    Op::Put(Put { key: key.into(), value: value.into(), ..Put::default() })
 }
 
 /// Opens a blocking connection. `timeout` limits the connection attempt and each read.
@@ -131,6 +143,15 @@ pub fn wait_for<T>(description: &str, poll: impl FnMut() -> Option<T>) -> T {
     value
 }
 
+/// Calls `attempt` until it succeeds. Panics with the last error after [`TIMEOUT`].
+#[track_caller]
+pub fn wait_for_ok<T, E: Debug>(description: &str, mut attempt: impl FnMut() -> Result<T, E>) -> T {
+    let mut last_error = None;
+    let result = poll_until(TIMEOUT, || attempt().map_err(|error| last_error = Some(error)).ok());
+    let Some(value) = result else { panic!("timed out waiting for {description}: {last_error:?}") };
+    value
+}
+
 /// Calls `condition` until it returns true. Panics after [`TIMEOUT`].
 #[track_caller]
 pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
@@ -147,8 +168,5 @@ pub fn assert_contains(text: &str, fragments: &[&str]) {
 
 /// Reads a number from an environment variable, or returns `default` if the variable is not set.
 pub fn env_or(name: &str, default: u64) -> u64 {
-    match std::env::var(name) {
-        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")),
-        Err(_) => default,
-    }
+    std::env::var(name).map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name}={text} is not a number")))
 }

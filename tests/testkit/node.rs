@@ -8,7 +8,7 @@ use quorate_client::{Client, Config};
 use serde_json::Value;
 
 use crate::http::{self, Response};
-use crate::{TIMEOUT, poll_until, wait_for};
+use crate::{TIMEOUT, poll_until, wait_for, wait_for_ok};
 
 #[derive(Clone, Debug)]
 pub struct Node {
@@ -31,6 +31,11 @@ impl Node {
 
     pub fn client(&self) -> Client {
         wait_for("a native connection", || Client::connect(self.client_config()).ok())
+    }
+
+    /// The address of the admin port, for the flag `--admin`.
+    pub fn admin_address(&self) -> String {
+        self.address("admin").to_string()
     }
 
     /// Sends a request such as `POST /snapshot` to the admin port.
@@ -96,18 +101,15 @@ pub fn leader_of(nodes: impl IntoIterator<Item = Node>) -> Option<Node> {
 
 /// Waits until all nodes have committed and applied the same log. No client may write meanwhile.
 pub fn await_agreement(nodes: &[Node]) {
-    let mut states = Vec::new();
-    let agreed = poll_until(TIMEOUT, || {
-        let state = |node: &Node| {
-            let status = node.status();
-            let number = |key: &str| status[key].as_u64();
-            Some((number("applied")?, number("commit")?, number("damaged_batches")?, number("leader")?))
-        };
-        states = nodes.iter().map(state).collect();
-        let first = states[0]?;
-        (states.iter().all(|other| *other == Some(first)) && first.2 == 0 && first.0 == first.1).then_some(())
+    let state = |node: &Node| {
+        let status = node.status();
+        ["applied", "commit", "damaged_batches", "leader"].map(|key| status[key].as_u64())
+    };
+    wait_for_ok("agreement on the applied index, commit index, damaged batches and leader", || {
+        let states: Vec<_> = nodes.iter().map(state).collect();
+        let is_settled = matches!(states[0], [Some(applied), Some(commit), Some(0), Some(_)] if applied == commit);
+        if is_settled && states.iter().all(|state| *state == states[0]) { Ok(()) } else { Err(states) }
     });
-    agreed.unwrap_or_else(|| panic!("nodes do not agree: applied, commit, damaged batches, leader are {states:?}"));
 }
 
 /// Extracts the new disk's incarnation from the output of `quorate format --join`.

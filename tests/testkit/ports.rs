@@ -21,7 +21,7 @@ const DEV_PORTS: [u16; 7] = [2181, 2379, 7400, 7411, 7470, 8500, 8600];
 pub fn free_port() -> SocketAddr {
     let socket = bind(0).expect("a free port");
     let address = net::getsockname(&socket).unwrap().try_into().unwrap();
-    keep(vec![socket]);
+    hold_until_exit(vec![socket]);
     address
 }
 
@@ -29,12 +29,12 @@ pub fn free_port() -> SocketAddr {
 pub fn free_offset() -> u16 {
     let reserve = |offset: &u16| {
         let ports = DEV_PORTS.into_iter().flat_map(|first| first + offset..first + offset + 3);
-        ports.map(bind).collect::<io::Result<_>>().map(keep).is_ok()
+        ports.map(bind).collect::<io::Result<_>>().map(hold_until_exit).is_ok()
     };
     (8_000..24_000).step_by(3).find(reserve).expect("free ports")
 }
 
-fn keep(sockets: Vec<OwnedFd>) {
+fn hold_until_exit(sockets: Vec<OwnedFd>) {
     // The reservations of all tests exceed the usual soft limit of 1,024 open files.
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();

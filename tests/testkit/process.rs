@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{Read, Seek};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Child, Command, ExitStatus, Output, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 
 pub use rustix::process::Signal;
 use rustix::process::{Pid, kill_process, set_parent_process_death_signal};
@@ -18,9 +18,8 @@ impl Process {
     pub fn spawn(command: &mut Command) -> Process {
         // SAFETY: the closure makes one system call and does not allocate, so it may run between fork and exec.
         unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?)) };
-        Process(
-            command.stdin(Stdio::null()).spawn().unwrap_or_else(|error| panic!("cannot start {command:?}: {error}")),
-        )
+        let child = command.stdin(Stdio::null()).spawn();
+        Process(child.unwrap_or_else(|error| panic!("cannot start {command:?}: {error}")))
     }
 
     /// Starts a process that appends all its output to the file `log`.
@@ -61,6 +60,14 @@ pub fn signal(pid: i32, number: Signal) {
     let _ = kill_process(Pid::from_raw(pid).expect("a process id"), number);
 }
 
+/// The result of a command that has exited.
+#[derive(Debug)]
+pub struct Output {
+    pub status: ExitStatus,
+    pub stdout: String,
+    pub stderr: String,
+}
+
 /// Like `Command::output`, but panics if the command does not exit in time.
 #[track_caller]
 pub fn run(command: &mut Command) -> Output {
@@ -70,7 +77,7 @@ pub fn run(command: &mut Command) -> Output {
     let [stdout, stderr] = [stdout, stderr].map(|mut file| {
         let mut bytes = Vec::new();
         file.rewind().and_then(|()| file.read_to_end(&mut bytes)).unwrap();
-        bytes
+        String::from_utf8_lossy(&bytes).into_owned()
     });
     Output { status, stdout, stderr }
 }
@@ -79,7 +86,6 @@ pub fn run(command: &mut Command) -> Output {
 #[track_caller]
 pub fn run_ok(command: &mut Command) -> String {
     let Output { status, stdout, stderr } = run(command);
-    let [stdout, stderr] = [stdout, stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     assert!(status.success(), "{command:?} failed ({status}): {stdout}{stderr}");
     stdout
 }
@@ -88,7 +94,6 @@ pub fn run_ok(command: &mut Command) -> String {
 #[track_caller]
 pub fn run_failing(command: &mut Command) -> String {
     let Output { status, stderr, .. } = run(command);
-    let stderr = String::from_utf8_lossy(&stderr).into_owned();
     let has_failed = status.code().is_some_and(|code| code != 0);
     assert!(has_failed && !stderr.is_empty() && !stderr.contains("panicked"), "{command:?} ({status}): {stderr}");
     stderr

@@ -16,18 +16,12 @@ impl SlowDisk {
         let disk = if disk.join("partition").exists() { disk.parent()?.to_owned() } else { disk };
         let device_number = std::fs::read_to_string(disk.join("dev")).ok()?.trim().to_owned();
         let name = format!("quorate-test-{pid}");
-        let controllers = [
-            (
-                "/sys/fs/cgroup/blkio",
-                "blkio.throttle.write_iops_device",
-                format!("{device_number} {writes_per_second}"),
-            ),
-            ("/sys/fs/cgroup", "io.max", format!("{device_number} wiops={writes_per_second}")),
-        ];
-        controllers.into_iter().find_map(|(root, file, limit)| {
+        let controllers =
+            [("/sys/fs/cgroup/blkio", "blkio.throttle.write_iops_device", ""), ("/sys/fs/cgroup", "io.max", "wiops=")];
+        controllers.into_iter().find_map(|(root, file, key)| {
             let group = SlowDisk(Path::new(root).join(&name));
             std::fs::create_dir(&group.0).ok()?;
-            std::fs::write(group.0.join(file), limit).ok()?;
+            std::fs::write(group.0.join(file), format!("{device_number} {key}{writes_per_second}")).ok()?;
             std::fs::write(group.0.join("cgroup.procs"), pid.to_string()).ok()?;
             Some(group)
         })

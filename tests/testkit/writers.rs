@@ -6,12 +6,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use anyhow::{Context, Result, ensure};
 use quorate_base::Rng;
-use quorate_client::{Client, Config, Error, Kv, Range, Session};
+use quorate_client::{Client, Config, Kv, Range, Session};
 
 use crate::node::await_agreement;
 use crate::{Node, wait_for, wait_until};
@@ -32,14 +33,14 @@ pub struct WriteHistory {
 }
 
 /// State that the writers and the test share.
+#[derive(Default)]
 struct Shared {
-    stop: AtomicBool,
-    paused: AtomicBool,
-    started_at: Instant,
+    is_stopping: AtomicBool,
+    is_paused: AtomicBool,
     acks: AtomicU64,
     reads: AtomicU64,
     /// The first violation that a writer has found.
-    violation: Mutex<Option<String>>,
+    violation: OnceLock<anyhow::Error>,
     histories: Vec<Mutex<WriteHistory>>,
 }
 
@@ -56,15 +57,8 @@ impl WriterPool {
 
     /// Like `start`, but each writer sleeps for `pause` after each request.
     pub fn paced(nodes: &[Node], writers: usize, seed: u64, pause: Duration) -> WriterPool {
-        let shared = Arc::new(Shared {
-            stop: AtomicBool::new(false),
-            paused: AtomicBool::new(false),
-            started_at: Instant::now(),
-            acks: AtomicU64::new(0),
-            reads: AtomicU64::new(0),
-            violation: Mutex::new(None),
-            histories: (0..writers).map(|_| Mutex::new(WriteHistory::default())).collect(),
-        });
+        let histories = (0..writers).map(|_| Mutex::default()).collect();
+        let shared = Arc::new(Shared { histories, ..Shared::default() });
         let servers: Vec<String> = nodes.iter().map(|node| node.address("native").to_string()).collect();
         let mut seeds = Rng::new(seed);
         let spawn = |id: usize| {
@@ -94,21 +88,21 @@ impl WriterPool {
 
     /// Runs `work` while the writers send no new requests.
     pub fn while_paused(&self, work: impl FnOnce()) {
-        self.shared.paused.store(true, Ordering::SeqCst);
+        self.shared.is_paused.store(true, Ordering::SeqCst);
         work();
-        self.shared.paused.store(false, Ordering::SeqCst);
+        self.shared.is_paused.store(false, Ordering::SeqCst);
     }
 
     /// Fails if a writer has found a violation.
     pub fn check(&self) {
-        if let Some(violation) = self.shared.violation.lock().unwrap().clone() {
-            panic!("{violation}");
+        if let Some(violation) = self.shared.violation.get() {
+            panic!("{violation:#}");
         }
     }
 
     /// Stops the writers and returns their histories.
     pub fn finish(mut self) -> Vec<WriteHistory> {
-        self.shared.stop.store(true, Ordering::SeqCst);
+        self.shared.is_stopping.store(true, Ordering::SeqCst);
         self.threads.drain(..).for_each(|thread| thread.join().expect("a writer has panicked"));
         self.check();
         let (acks, reads) = (self.acks(), self.shared.reads.load(Ordering::SeqCst));
@@ -119,10 +113,13 @@ impl WriterPool {
 
 impl Drop for WriterPool {
     fn drop(&mut self) {
-        self.shared.stop.store(true, Ordering::SeqCst);
+        self.shared.is_stopping.store(true, Ordering::SeqCst);
         self.threads.drain(..).for_each(|thread| drop(thread.join()));
     }
 }
+
+/// Sends one request, and returns whether it got a response. An error means that the response was incorrect.
+type Request = fn(&mut Writer, &mut Client) -> Result<bool>;
 
 struct Writer {
     id: usize,
@@ -135,9 +132,10 @@ struct Writer {
 
 impl Writer {
     fn run(mut self) {
+        let started_at = Instant::now();
         let (mut plain_client, mut session_client) = (None, None);
-        while !self.shared.stop.load(Ordering::SeqCst) {
-            if self.shared.paused.load(Ordering::SeqCst) {
+        while !self.shared.is_stopping.load(Ordering::SeqCst) {
+            if self.shared.is_paused.load(Ordering::SeqCst) {
                 std::thread::sleep(Duration::from_millis(10));
                 continue;
             }
@@ -147,25 +145,16 @@ impl Writer {
                 _ => self.with_client(&mut plain_client, false, Writer::write),
             };
             if let Err(violation) = result {
-                let violation = format!("writer {} (seconds {:.1}): {violation}", self.id, self.elapsed_secs());
-                self.shared.violation.lock().unwrap().get_or_insert(violation);
+                let context = format!("writer {} after {:.1?}", self.id, started_at.elapsed());
+                self.shared.violation.get_or_init(|| violation.context(context));
                 return;
             }
             std::thread::sleep(self.pause);
         }
     }
 
-    fn elapsed_secs(&self) -> f64 {
-        self.shared.started_at.elapsed().as_secs_f64()
-    }
-
-    /// Calls `step` with a client, and connects it if necessary. After an error the next server is used.
-    fn with_client(
-        &mut self,
-        client: &mut Option<Client>,
-        exactly_once: bool,
-        step: impl Fn(&mut Writer, &mut Client) -> Result<Result<(), Error>, String>,
-    ) -> Result<(), String> {
+    /// Calls `request` with a client, which it connects if necessary. If the request fails, switches to the next server.
+    fn with_client(&mut self, client: &mut Option<Client>, exactly_once: bool, request: Request) -> Result<()> {
         if client.is_none() {
             let mut config = Config::new(self.servers.clone()).timeout(TIMEOUT);
             config.connect_timeout = TIMEOUT / 2;
@@ -174,11 +163,7 @@ impl Writer {
             }
             *client = Client::connect(config).ok();
         }
-        let failed = match client {
-            Some(client) => step(self, client)?.is_err(),
-            None => true,
-        };
-        if failed {
+        if !client.as_mut().map_or(Ok(false), |client| request(self, client))? {
             *client = None;
             self.servers.rotate_left(1);
             std::thread::sleep(Duration::from_millis(2));
@@ -186,7 +171,7 @@ impl Writer {
         Ok(())
     }
 
-    fn write(&mut self, client: &mut Client) -> Result<Result<(), Error>, String> {
+    fn write(&mut self, client: &mut Client) -> Result<bool> {
         let key = format!("w{:02}/{:08}", self.id, self.next_key).into_bytes();
         let length = self.rng.between(16, 300) as usize;
         let mut value = format!("{:016x}", self.rng.next_u64()).into_bytes();
@@ -194,26 +179,19 @@ impl Writer {
         self.next_key += 1;
         let result = client.put(&key, &value);
         let mut history = self.shared.histories[self.id].lock().unwrap();
-        match result {
-            Ok(revision) => {
-                let previous = history.acked.last_key_value().map_or(0, |(_, (_, previous))| *previous);
-                if revision <= previous {
-                    return Err(format!("a write got revision {revision}, an earlier one {previous}"));
-                }
-                history.acked.insert(key, (value, revision));
-                drop(history);
-                self.shared.acks.fetch_add(1, Ordering::SeqCst);
-                Ok(Ok(()))
-            }
-            Err(error) => {
-                history.unknown.insert(key, value);
-                Ok(Err(error))
-            }
-        }
+        let Ok(revision) = result else {
+            history.unknown.insert(key, value);
+            return Ok(false);
+        };
+        let previous = history.acked.last_key_value().map_or(0, |(_, (_, previous))| *previous);
+        ensure!(revision > previous, "a write got revision {revision}, an earlier one {previous}");
+        history.acked.insert(key, (value, revision));
+        self.shared.acks.fetch_add(1, Ordering::SeqCst);
+        Ok(true)
     }
 
-    /// Reads and verifies a key that any writer has had acknowledged.
-    fn read(&mut self, client: &mut Client) -> Result<Result<(), Error>, String> {
+    /// Reads and verifies the key of an acknowledged write of a random writer.
+    fn read(&mut self, client: &mut Client) -> Result<bool> {
         let writer = self.rng.below(self.shared.histories.len() as u64) as usize;
         let expected = {
             let history = self.shared.histories[writer].lock().unwrap();
@@ -221,31 +199,23 @@ impl Writer {
             let skip = self.rng.below(4) as usize * self.rng.below(20) as usize;
             history.acked.iter().rev().nth(skip).map(|(key, acked)| (key.clone(), acked.clone()))
         };
-        let Some((key, (value, revision))) = expected else { return Ok(Ok(())) };
-        match client.get(&key) {
-            Ok(actual) => {
-                self.shared.reads.fetch_add(1, Ordering::SeqCst);
-                check_record(&key, &value, revision, actual.as_ref()).map(Ok)
-            }
-            Err(error) => Ok(Err(error)),
-        }
+        let Some((key, (value, revision))) = expected else { return Ok(true) };
+        let Ok(actual) = client.get(&key) else { return Ok(false) };
+        self.shared.reads.fetch_add(1, Ordering::SeqCst);
+        check_record(&key, &value, revision, actual.as_ref())?;
+        Ok(true)
     }
 
-    fn increment(&mut self, client: &mut Client) -> Result<Result<(), Error>, String> {
-        let result = client.put(counter_key(self.id).as_bytes(), b"counted");
+    fn increment(&mut self, client: &mut Client) -> Result<bool> {
+        let is_acked = client.put(counter_key(self.id).as_bytes(), b"counted").is_ok();
         let mut history = self.shared.histories[self.id].lock().unwrap();
-        match result {
-            Ok(_) => {
-                history.counter_acked += 1;
-                drop(history);
-                self.shared.acks.fetch_add(1, Ordering::SeqCst);
-                Ok(Ok(()))
-            }
-            Err(error) => {
-                history.counter_unknown += 1;
-                Ok(Err(error))
-            }
+        if is_acked {
+            history.counter_acked += 1;
+            self.shared.acks.fetch_add(1, Ordering::SeqCst);
+        } else {
+            history.counter_unknown += 1;
         }
+        Ok(is_acked)
     }
 }
 
@@ -253,16 +223,12 @@ fn counter_key(writer: usize) -> String {
     format!("counter/{writer:02}")
 }
 
-fn check_record(key: &[u8], value: &[u8], revision: u64, actual: Option<&Kv>) -> Result<(), String> {
-    let name = String::from_utf8_lossy(key);
-    match actual {
-        None => Err(format!("{name}, acknowledged at revision {revision}, is not there")),
-        Some(actual) if actual.value != value => Err(format!("{name} has another value than was acknowledged")),
-        Some(actual) if actual.modified != revision => {
-            Err(format!("{name} was acknowledged at revision {revision}, it has {}", actual.modified))
-        }
-        Some(_) => Ok(()),
-    }
+fn check_record(key: &[u8], value: &[u8], revision: u64, actual: Option<&Kv>) -> Result<()> {
+    let name = key.escape_ascii();
+    let actual = actual.with_context(|| format!("{name}, acknowledged at revision {revision}, is missing"))?;
+    ensure!(actual.value == value, "{name} has another value than was acknowledged");
+    ensure!(actual.modified == revision, "{name} was acknowledged at revision {revision}, it has {}", actual.modified);
+    Ok(())
 }
 
 /// Reads all keys through each node, and compares them with the writers' histories and with the other nodes.
@@ -286,8 +252,7 @@ fn audit_node(actual: &[Kv], histories: &[WriteHistory]) {
     let mut actual: BTreeMap<&[u8], &Kv> = actual.iter().map(|kv| (&kv.key[..], kv)).collect();
     for (writer, history) in histories.iter().enumerate() {
         for (key, (value, revision)) in &history.acked {
-            let kv = actual.remove(&key[..]);
-            check_record(key, value, *revision, kv).unwrap_or_else(|violation| panic!("{violation}"));
+            check_record(key, value, *revision, actual.remove(&key[..])).unwrap();
         }
         for (key, value) in &history.unknown {
             if let Some(kv) = actual.remove(&key[..]) {
@@ -295,12 +260,8 @@ fn audit_node(actual: &[Kv], histories: &[WriteHistory]) {
             }
         }
         let write_count = actual.remove(counter_key(writer).as_bytes()).map_or(0, |kv| kv.version);
-        assert!(
-            (history.counter_acked..=history.counter_acked + history.counter_unknown).contains(&write_count),
-            "an exactly-once key was written {write_count} times; {} were acknowledged, {} are in doubt",
-            history.counter_acked,
-            history.counter_unknown
-        );
+        let expected = history.counter_acked..=history.counter_acked + history.counter_unknown;
+        assert!(expected.contains(&write_count), "an exactly-once key has {write_count} writes, not {expected:?}");
     }
     // Tests write keys under "mark/" directly and check them on their own.
     let unexpected_keys = actual.keys().filter(|key| !key.starts_with(b"mark/"));

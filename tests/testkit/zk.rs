@@ -19,8 +19,8 @@ const ALL_PERMISSIONS: i32 = 31;
 
 pub struct ZkClient {
     pub socket: Socket,
-    sent: i32,
-    received: i32,
+    last_sent_xid: i32,
+    last_received_xid: i32,
     /// The type and path of each event so far.
     pub events: Vec<(i32, String)>,
 }
@@ -33,7 +33,7 @@ impl ZkClient {
 
     pub fn connect_with(address: SocketAddr, tls: Option<&TlsConfig>) -> Option<ZkClient> {
         let socket = crate::connect(address, tls, TIMEOUT).ok()?;
-        let mut client = ZkClient { socket, sent: 0, received: 0, events: Vec::new() };
+        let mut client = ZkClient { socket, last_sent_xid: 0, last_received_xid: 0, events: Vec::new() };
         let mut request = Vec::new();
         request.put_i32(0); // The protocol version.
         request.put_i64(0); // The last zxid.
@@ -58,8 +58,8 @@ impl ZkClient {
     }
 
     pub fn send(&mut self, opcode: i32, record: &[u8]) -> Option<()> {
-        self.sent += 1;
-        self.write_frame(&[&self.sent.to_be_bytes()[..], &opcode.to_be_bytes(), record].concat())
+        self.last_sent_xid += 1;
+        self.write_frame(&[&self.last_sent_xid.to_be_bytes()[..], &opcode.to_be_bytes(), record].concat())
     }
 
     /// Returns the error code and the record of the next response.
@@ -71,8 +71,8 @@ impl ZkClient {
                 self.events.push((int_at(16), data_of(&frame[24..])));
                 continue;
             }
-            self.received += 1;
-            assert_eq!(int_at(0), self.received, "responses arrive in order");
+            self.last_received_xid += 1;
+            assert_eq!(int_at(0), self.last_received_xid, "responses arrive in order");
             return Some((int_at(12), frame[16..].to_vec()));
         }
     }

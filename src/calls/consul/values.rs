@@ -54,9 +54,9 @@ fn fill(template: &Value, rng: &mut Rng, dict: &Dictionary) -> Value {
             let mut out = Map::new();
             for (name, field) in fields {
                 if name == "*" {
-                    out.extend(
-                        dict.list(rng, 2, |rng, dict| (random_text("<name>", rng, dict), fill(field, rng, dict))),
-                    );
+                    let entries =
+                        dict.list(rng, 2, |rng, dict| (random_text("<name>", rng, dict), fill(field, rng, dict)));
+                    out.extend(entries);
                 } else if !name.ends_with('?') || rng.chance(dict.list_group.map_or(0.4, |_| 0.6)) {
                     out.insert(name.trim_end_matches('?').into(), fill(field, rng, dict));
                 }

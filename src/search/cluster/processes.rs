@@ -55,13 +55,8 @@ fn is_sent(socket: &Socket, buffers: &Buffers) -> bool {
 impl ProcessCluster {
     /// Starts the nodes in a new directory next to `program`, and waits until the cluster has recorded their keys.
     pub fn new(program: &Path, settings: &Settings) -> Result<ProcessCluster> {
-        ProcessCluster::bootstrap(program, settings)
-            .with_context(|| format!("cannot start a cluster of {}", program.display()))
-    }
-
-    fn bootstrap(program: &Path, settings: &Settings) -> Result<ProcessCluster> {
-        let program = program.canonicalize()?;
-        let dir = TempDir::new_in(program.parent().context("it is not a file")?);
+        let program = program.canonicalize().with_context(|| format!("cannot find {}", program.display()))?;
+        let dir = TempDir::new_in(program.parent().context("the program is not a file")?);
         fs::write(dir.join("peer.secret"), &settings.peer_secret)?;
         fs::write(dir.join("doors.toml"), &settings.doors_toml)?;
         settings.files.iter().try_for_each(|(name, text)| fs::write(dir.join(name), text))?;
@@ -132,7 +127,7 @@ impl ProcessCluster {
 
     /// Reads from and writes to a connection's socket. Removes a closed connection once its output is sent or `LINGER` has
     /// passed.
-    fn pump(&mut self, conn: Conn) {
+    fn transfer(&mut self, conn: Conn) {
         let now = self.now();
         let Some((socket, buffers)) = self.links.get_mut(&conn) else { return };
         let is_fatal = |error: io::Error| error.kind() != ErrorKind::WouldBlock;
@@ -161,9 +156,9 @@ impl Cluster for ProcessCluster {
 
     fn wait(&mut self, duration: Duration) -> Result<()> {
         std::thread::sleep(duration);
-        let busy =
-            self.links.iter().filter(|(_, (socket, buffers))| buffers.closed_at.is_some() || !is_sent(socket, buffers));
-        busy.map(|(conn, _)| *conn).collect::<Vec<_>>().into_iter().for_each(|conn| self.pump(conn));
+        let is_busy = |(socket, buffers): &(Socket, Buffers)| buffers.closed_at.is_some() || !is_sent(socket, buffers);
+        let busy_conns = self.links.iter().filter(|(_, link)| is_busy(link)).map(|(conn, _)| *conn);
+        Vec::from_iter(busy_conns).into_iter().for_each(|conn| self.transfer(conn));
         self.servers.iter_mut().try_for_each(Server::check)
     }
 
@@ -185,19 +180,19 @@ impl Cluster for ProcessCluster {
     fn send(&mut self, conn: Conn, bytes: &[u8]) {
         if let Some((_, buffers)) = self.links.get_mut(&conn).filter(|_| !bytes.is_empty()) {
             buffers.output.extend_from_slice(bytes);
-            self.pump(conn);
+            self.transfer(conn);
         }
     }
 
     fn receive(&mut self, conn: Conn) -> Option<Vec<u8>> {
-        self.pump(conn);
+        self.transfer(conn);
         self.links.get_mut(&conn)?.1.take_input()
     }
 
     fn close(&mut self, conn: Conn) {
         let now = self.now();
         self.links.entry(conn).and_modify(|(_, buffers)| buffers.closed_at = Some(now));
-        self.pump(conn);
+        self.transfer(conn);
     }
 
     fn kill(&mut self, node: u8) {
@@ -226,10 +221,8 @@ impl Cluster for ProcessCluster {
                 Trailer::decode(cluster.request(node, "GET /snapshot")?.body.last_chunk::<PAGE>()?).ok()?
             };
             let trailers: Vec<Trailer> = nodes.iter().map(trailer).collect::<Option<_>>()?;
-            trailers
-                .iter()
-                .all(|trailer| trailer.index == trailers[0].index)
-                .then(|| trailers.iter().map(|trailer| trailer.data_hash).collect())
+            let is_same_index = trailers.iter().all(|trailer| trailer.index == trailers[0].index);
+            is_same_index.then(|| trailers.iter().map(|trailer| trailer.data_hash).collect())
         })
     }
 }

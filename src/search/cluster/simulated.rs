@@ -84,7 +84,7 @@ pub struct SimCluster {
     net: VirtualNet,
     nodes: Vec<Node>,
     links: BTreeMap<Conn, Link>,
-    by_id: BTreeMap<ConnId, Conn>,
+    conns_by_id: BTreeMap<ConnId, Conn>,
 }
 
 fn params() -> Params {
@@ -115,16 +115,8 @@ fn listener_for(port: u16) -> Listener {
 }
 
 impl SimCluster {
-    pub fn new(settings: Settings, seed: u64) -> Result<SimCluster> {
-        SimCluster::bootstrap(settings, seed, false)
-    }
-
-    /// A cluster that is configured for a move. The caller drives the movers.
-    pub fn with_movers(settings: Settings, seed: u64) -> Result<SimCluster> {
-        SimCluster::bootstrap(settings, seed, true)
-    }
-
-    fn bootstrap(settings: Settings, seed: u64, has_movers: bool) -> Result<SimCluster> {
+    /// Starts the nodes. With `has_movers`, they are configured for a move, and the caller must run their movers.
+    pub fn new(settings: Settings, seed: u64, has_movers: bool) -> Result<SimCluster> {
         let mut rng = Rng::new(seed);
         RANDOM.set(rng.fork());
         FILES.set(settings.files.clone());
@@ -141,9 +133,9 @@ impl SimCluster {
         }
         let mut net = VirtualNet::new(rng);
         net.start(caller_id(0));
-        let (events, links, by_id) = Default::default();
+        let (events, links, conns_by_id) = Default::default();
         let mut cluster =
-            SimCluster { settings, has_movers, now: Nanos(1), events, serial: 0, net, nodes, links, by_id };
+            SimCluster { settings, has_movers, now: Nanos(1), events, serial: 0, net, nodes, links, conns_by_id };
         (1..=INITIAL_NODES).try_for_each(|node| cluster.start(node))?;
         Ok(cluster)
     }
@@ -168,13 +160,8 @@ impl SimCluster {
         core.peers.set_mailbox(Mailbox { requests: requests_tx, responses: responses_rx });
 
         let args = Args::from_toml(&self.settings.doors_toml).map_err(anyhow::Error::msg)?;
-        let node_settings = NodeSettings {
-            id,
-            data_dir: Path::new("data"),
-            peer: Some(address(id)),
-            has_tls: false,
-            doors: &args.per_door(),
-        };
+        let (data_dir, doors) = (Path::new("data"), &args.per_door());
+        let node_settings = NodeSettings { id, data_dir, peer: Some(address(id)), has_tls: false, doors };
         let (addresses, mut configs) = args.validate(&node_settings).map_err(anyhow::Error::msg)?;
         let stop = || panic!("a client has stopped a node");
         let mover = self.has_movers.then(|| {
@@ -271,14 +258,14 @@ impl SimCluster {
             OwnedNetEvent::Dialled { token, .. } | OwnedNetEvent::DialFailed { token, .. } => *token,
             OwnedNetEvent::Bytes { conn, .. }
             | OwnedNetEvent::Sent { conn, .. }
-            | OwnedNetEvent::Closed { conn, .. } => *self.by_id.get(conn)?,
+            | OwnedNetEvent::Closed { conn, .. } => *self.conns_by_id.get(conn)?,
             _ => return None,
         };
         let link = self.links.get_mut(&link_id)?;
         match event {
             OwnedNetEvent::Dialled { conn, .. } => {
                 link.id = Some(conn);
-                self.by_id.insert(conn, link_id);
+                self.conns_by_id.insert(conn, link_id);
             }
             OwnedNetEvent::Bytes { bytes, .. } => link.buffers.input.extend(bytes),
             OwnedNetEvent::Sent { .. } => link.is_sending = false,
@@ -299,7 +286,7 @@ impl SimCluster {
         if buffers.closed_at.is_some() && (buffers.is_ended || id.is_some() && buffers.output.is_empty()) {
             if let Some(id) = *id {
                 net.close(id);
-                self.by_id.remove(&id);
+                self.conns_by_id.remove(&id);
             }
             self.links.remove(&conn);
         }
@@ -444,7 +431,8 @@ impl Cluster for SimCluster {
         let process = self.open(NodeId(id)).with_context(|| format!("cannot start node {id}"))?;
         self.net.start(NodeId(id));
         let node = self.node(id);
-        (node.process, node.next_turn) = (Some(process), Nanos(0));
+        node.process = Some(process);
+        node.next_turn = Nanos(0);
         Ok(())
     }
 

@@ -38,8 +38,8 @@ pub struct Meter {
 
 impl Meter {
     fn is_overdue(self, cost: &Cost) -> bool {
-        let extension = Duration::from_nanos((cost.growth() + 8 * cost.sent) as u64 * NANOS_PER_BYTE_HELD);
-        self.step_timeout.is_some_and(|timeout| cost.total > timeout + extension)
+        let extension = Duration::from_nanos((cost.growth() + 8 * cost.sent_bytes) as u64 * NANOS_PER_BYTE_HELD);
+        self.step_timeout.is_some_and(|timeout| cost.total_time > timeout + extension)
     }
 
     fn time(self, turn: &Turn) -> Duration {
@@ -54,7 +54,6 @@ pub fn nominal_time(amount: usize) -> Duration {
 
 pub struct Execution<'a> {
     node: &'a mut Node,
-    has_auth: bool,
     meter: Meter,
     reporter: &'a Reporter,
     recording: Option<&'a File>,
@@ -62,10 +61,10 @@ pub struct Execution<'a> {
     pub elapsed: Duration,
     /// The rule that the last step violated.
     pub violated_rule: Option<Rule>,
-    has_ended: bool,
+    pub has_ended: bool,
     /// The cost of the current step, and its slowest turn.
     cost: Cost,
-    slowest: Turn,
+    slowest_turn: Turn,
     /// The bytes that earlier steps have logged.
     logged_bytes: usize,
     /// The connection that the next call uses, by protocol and by whether the client is anonymous.
@@ -76,30 +75,21 @@ pub struct Execution<'a> {
 }
 
 impl<'a> Execution<'a> {
-    pub fn new(
-        node: &'a mut Node,
-        has_auth: bool,
-        meter: Meter,
-        reporter: &'a Reporter,
-        recording: Option<&'a File>,
-    ) -> Self {
-        let (elapsed, violated_rule, has_ended, cost, slowest, logged_bytes, clients, next_slot, ids) =
-            Default::default();
+    pub fn new(node: &'a mut Node, meter: Meter, reporter: &'a Reporter, recording: Option<&'a File>) -> Self {
         Execution {
             node,
-            has_auth,
             meter,
             reporter,
             recording,
-            elapsed,
-            violated_rule,
-            has_ended,
-            cost,
-            slowest,
-            logged_bytes,
-            clients,
-            next_slot,
-            ids,
+            elapsed: Duration::ZERO,
+            violated_rule: None,
+            has_ended: false,
+            cost: Cost::default(),
+            slowest_turn: Turn::default(),
+            logged_bytes: 0,
+            clients: BTreeMap::new(),
+            next_slot: 0,
+            ids: Vec::new(),
         }
     }
 
@@ -114,14 +104,10 @@ impl<'a> Execution<'a> {
         if protocol == Protocol::Consul { &self.ids } else { &[] }
     }
 
-    pub fn has_ended(&self) -> bool {
-        self.has_ended
-    }
-
     pub fn step(&mut self, step: &Step) -> Cost {
-        let (records, stored) = self.node.state_size();
-        self.cost = Cost { stored, allocated: self.node.allocated(), ..Cost::default() };
-        self.slowest = Turn::default();
+        let (records, state_bytes) = self.node.state_size();
+        self.cost = Cost { state_bytes, allocated_bytes: self.node.allocated(), ..Cost::default() };
+        self.slowest_turn = Turn::default();
         let elapsed_before = self.elapsed;
         match step {
             Step::Call(call) => self.call(step, call),
@@ -138,31 +124,28 @@ impl<'a> Execution<'a> {
         }
         self.node.output.clear();
         let mut cost = std::mem::take(&mut self.cost);
-        cost.spent = self.elapsed - elapsed_before;
-        if self.node.has_backlog() || self.node.state_size() != (records, stored) {
-            cost.wasted = Duration::ZERO;
+        cost.elapsed = self.elapsed - elapsed_before;
+        if self.node.has_backlog() || self.node.state_size() != (records, state_bytes) {
+            cost.wasted_time = Duration::ZERO;
         }
-        cost.retained = self.node.allocated().saturating_sub(cost.allocated);
-        cost.added = self.node.state_size().0.saturating_sub(records);
-        cost.slowest = (self.slowest.cpu, self.slowest.to_string());
+        cost.retained_bytes = self.node.allocated().saturating_sub(cost.allocated_bytes);
+        cost.added_records = self.node.state_size().0.saturating_sub(records);
+        cost.slowest_turn = (self.slowest_turn.cpu, self.slowest_turn.to_string());
         // In a repeatable search, counted work only guides the search. The parent process checks the turns' CPU time.
         let is_applicable =
             |rule| !self.meter.is_repeatable || matches!(rule, Rule::Memory | Rule::LogWithoutPermission);
         self.violated_rule =
             Rule::ALL.into_iter().find(|rule| is_applicable(*rule) && rule.utilization(&cost, self.meter.limit) > 1.0);
         self.has_ended |= self.violated_rule.is_some();
-        self.logged_bytes += cost.logged;
+        self.logged_bytes += cost.logged_bytes;
         self.reporter.send(&Report::Ended(cost.clone()));
         cost
     }
 
     fn begin(&mut self, step: &Step, name: String, request: &[u8]) {
         let printable = |&byte: &u8| if matches!(byte, b' '..=b'~') { byte.into() } else { '.' };
-        self.reporter.send(&Report::Started(
-            step.clone(),
-            name.clone(),
-            request.iter().take(240).map(printable).collect(),
-        ));
+        let sample = request.iter().take(240).map(printable).collect();
+        self.reporter.send(&Report::Started(step.clone(), name.clone(), sample));
         self.cost.name = name;
     }
 
@@ -174,33 +157,31 @@ impl<'a> Execution<'a> {
         let (mut events, mut pipelined, mut queued_bytes) = (Vec::new(), Vec::new(), 0);
         let repetitions = if call.uses_new_connections { call.times.min(CONNECTIONS_MAX) } else { call.times };
         let text_bytes: usize = dict.texts.iter().map(Vec::len).sum();
-        let mut handshake_bytes = self.cost.received;
+        let mut handshake_bytes = self.cost.received_bytes;
         for index in 0..repetitions {
             if call.uses_new_connections && protocol != Protocol::Dns {
-                let received_before = self.cost.received;
+                let received_before = self.cost.received_bytes;
                 (slot, client) = self.connect(protocol, is_anonymous);
-                handshake_bytes += self.cost.received - received_before;
+                handshake_bytes += self.cost.received_bytes - received_before;
             }
             let (mut bytes, start) = (Vec::new(), cpu_time(libc::CLOCK_THREAD_CPUTIME_ID));
             let name =
                 client.write_call(&mut Rng::new(call.seed), &dict.advanced(index * dict.width.max(1)), &mut bytes);
             // Leave the connection's last request unfinished by dropping its last byte. Only HTTP/2 can leave several requests on
             // one connection unfinished, and the etcd client does that itself.
-            if call.is_unfinished
-                && protocol != Protocol::Etcd
-                && (call.uses_new_connections || index + 1 == repetitions)
-            {
+            let is_last_on_connection = call.uses_new_connections || index + 1 == repetitions;
+            if call.is_unfinished && protocol != Protocol::Etcd && is_last_on_connection {
                 bytes.pop();
             }
             if index == 0 {
-                self.cost.lacks_permission = self.has_auth && is_anonymous && needs_permission(protocol, &name);
+                self.cost.lacks_permission = self.node.has_auth && is_anonymous && needs_permission(protocol, &name);
                 self.begin(step, name, &bytes);
             }
             if call.is_stalled && (index == 0 || call.uses_new_connections) {
                 events.push(Event::Stall { slot });
             }
             self.cost.requests += 1;
-            self.cost.sent += bytes.len();
+            self.cost.sent_bytes += bytes.len();
             queued_bytes += bytes.len();
             self.elapsed += match self.meter.is_repeatable {
                 true => Duration::from_nanos((10 * bytes.len() + text_bytes + 2000 * dict.width.max(1)) as u64),
@@ -212,7 +193,7 @@ impl<'a> Execution<'a> {
                 (true, _) => events.push(Event::Bytes { slot, bytes }),
             }
             // Stop generating requests early enough to leave half of `TIME_BUDGET` for the node.
-            let is_last = index + 1 == repetitions || self.elapsed > budget(self.cost.peak) - TIME_BUDGET / 2;
+            let is_last = index + 1 == repetitions || self.elapsed > budget(self.cost.peak_bytes) - TIME_BUDGET / 2;
             if is_last || queued_bytes >= QUEUE_BYTES {
                 events.drain(..).for_each(|event| self.play(event));
                 self.send(slot, std::mem::take(&mut pipelined));
@@ -226,7 +207,7 @@ impl<'a> Execution<'a> {
         let is_blocked =
             matches!(protocol, Protocol::Consul | Protocol::Gateway) || call.is_stalled || call.is_unfinished;
         if self.node.is_open(slot) && (call.uses_new_connections || !is_blocked) {
-            self.cost.pending = self.cost.requests.saturating_sub(self.cost.received - handshake_bytes);
+            self.cost.pending_requests = self.cost.requests.saturating_sub(self.cost.received_bytes - handshake_bytes);
         }
         self.record_id(slot);
         if !is_blocked {
@@ -269,7 +250,7 @@ impl<'a> Execution<'a> {
     }
 
     fn play(&mut self, event: Event) {
-        let Execution { node, meter, elapsed, has_ended, cost, slowest, .. } = self;
+        let Execution { node, meter, elapsed, has_ended, cost, slowest_turn, .. } = self;
         if *has_ended {
             return;
         }
@@ -277,29 +258,29 @@ impl<'a> Execution<'a> {
         if let Some(file) = self.recording {
             recording::write_event(file, &event).expect("cannot write a temporary file");
         }
-        let (received, logged_bytes) = (node.sent_bytes(), node.logged_bytes());
+        let (received, logged_bytes) = (node.ports.sent_bytes, node.ports.logged_bytes);
         node.play(event, |turn| {
             let time = meter.time(&turn);
             *elapsed += time;
-            cost.total += time;
+            cost.total_time += time;
             if turn.has_backlog && turn.stage == "apply" {
-                cost.wasted += time;
+                cost.wasted_time += time;
             }
             // Give a single write extra time to finish, so that its effect is known.
-            let grace = if cost.requests == 1 { cost.wasted.min(3 * TIME_BUDGET) * 2 } else { Duration::ZERO };
+            let grace = if cost.requests == 1 { cost.wasted_time.min(3 * TIME_BUDGET) * 2 } else { Duration::ZERO };
             cost.work += turn.work;
-            cost.longest = cost.longest.max(time);
-            cost.peak = cost.peak.max(turn.peak);
-            *slowest = std::cmp::max_by_key(*slowest, turn, |turn| turn.cpu);
-            *has_ended = *elapsed > budget(cost.peak) + grace
+            cost.longest_turn = cost.longest_turn.max(time);
+            cost.peak_bytes = cost.peak_bytes.max(turn.peak);
+            *slowest_turn = std::cmp::max_by_key(*slowest_turn, turn, |turn| turn.cpu);
+            *has_ended = *elapsed > budget(cost.peak_bytes) + grace
                 || turn.peak > MEMORY_BYTES
                 || meter.is_overdue(cost)
                 || !meter.is_repeatable && time > meter.limit;
             !*has_ended
         });
-        cost.received += node.sent_bytes() - received;
-        cost.logged += node.logged_bytes() - logged_bytes;
-        *has_ended |= self.logged_bytes + cost.logged > STATE_MAX;
+        cost.received_bytes += node.ports.sent_bytes - received;
+        cost.logged_bytes += node.ports.logged_bytes - logged_bytes;
+        *has_ended |= self.logged_bytes + cost.logged_bytes > STATE_MAX;
     }
 }
 

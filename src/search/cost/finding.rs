@@ -44,33 +44,32 @@ impl Rule {
     pub fn utilization(self, cost: &Cost, limit: Duration) -> f64 {
         match self {
             Rule::Memory if cost.requests == 1 => {
-                (cost.peak as f64 / MEMORY_BYTES as f64).max(cost.growth() as f64 / CLIENT_BYTES as f64)
+                (cost.peak_bytes as f64 / MEMORY_BYTES as f64).max(cost.growth() as f64 / CLIENT_BYTES as f64)
             }
-            Rule::Memory => cost.peak as f64 / MEMORY_BYTES as f64,
-            Rule::Turn => cost.longest.div_duration_f64(limit),
+            Rule::Memory => cost.peak_bytes as f64 / MEMORY_BYTES as f64,
+            Rule::Turn => cost.longest_turn.div_duration_f64(limit),
             Rule::WastedWrite => {
-                let excess = cost.wasted.saturating_sub(TIME_PER_BYTE * cost.sent as u32);
+                let excess = cost.wasted_time.saturating_sub(TIME_PER_BYTE * cost.sent_bytes as u32);
                 excess.checked_div(cost.requests as u32).unwrap_or_default().div_duration_f64(limit)
             }
             _ if !cost.lacks_permission => 0.0,
             Rule::WorkWithoutPermission => {
-                let allowed =
-                    TIME_PER_REQUEST * cost.requests as u32 + TIME_PER_BYTE * (cost.sent + cost.received) as u32;
-                cost.total.saturating_sub(allowed).div_duration_f64(limit)
+                let allowed = TIME_PER_REQUEST * cost.requests as u32
+                    + TIME_PER_BYTE * (cost.sent_bytes + cost.received_bytes) as u32;
+                cost.total_time.saturating_sub(allowed).div_duration_f64(limit)
             }
-            Rule::LogWithoutPermission => cost.logged as f64 / LOGGED_MAX as f64,
+            Rule::LogWithoutPermission => cost.logged_bytes as f64 / LOGGED_MAX as f64,
         }
     }
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Finding {
-    Panic {
-        location: String,
-        message: String,
-    },
+    /// The node panicked.
+    Panic { location: String, message: String },
     /// A signal killed the process, because it exhausted its stack, memory or CPU time.
     Killed(String),
+    /// A step exceeded the limit of a rule.
     Exceeded(Rule),
 }
 

@@ -10,45 +10,42 @@ use serde::{Deserialize, Serialize};
 pub struct Cost {
     pub name: String,
     /// The longest turn and the sum of all turns, according to the meter.
-    pub longest: Duration,
-    pub total: Duration,
+    pub longest_turn: Duration,
+    pub total_time: Duration,
     /// The highest CPU time of any turn, and a description of that turn.
-    pub slowest: (Duration, String),
-    /// `total` plus the time spent generating the requests.
-    pub spent: Duration,
+    pub slowest_turn: (Duration, String),
+    /// `total_time` plus the time spent generating the requests.
+    pub elapsed: Duration,
     /// The time that the apply stage spent on writes that left the size of the state unchanged.
-    pub wasted: Duration,
+    pub wasted_time: Duration,
     pub work: usize,
     pub requests: usize,
     pub lacks_permission: bool,
-    pub sent: usize,
-    pub received: usize,
-    pub logged: usize,
-    /// The bytes that the node had allocated before the step. `peak` is the maximum during the step.
-    pub allocated: usize,
-    pub peak: usize,
+    pub sent_bytes: usize,
+    pub received_bytes: usize,
+    pub logged_bytes: usize,
+    /// The bytes that the node had allocated before the step. `peak_bytes` is the maximum during the step.
+    pub allocated_bytes: usize,
+    pub peak_bytes: usize,
     /// The bytes that the step has allocated and not freed.
-    pub retained: usize,
-    /// The size of the state before the step, in bytes. `added` counts the records that the step added.
-    pub stored: u64,
-    pub added: u64,
+    pub retained_bytes: usize,
+    /// The size of the state before the step, in bytes. `added_records` counts the records that the step added.
+    pub state_bytes: u64,
+    pub added_records: u64,
     /// The requests that got no response although their connection is still open.
-    pub pending: usize,
+    pub pending_requests: usize,
 }
 
 impl Cost {
     pub fn growth(&self) -> usize {
-        self.peak.saturating_sub(self.allocated)
+        self.peak_bytes.saturating_sub(self.allocated_bytes)
     }
 }
 
 impl fmt::Display for Cost {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Cost { requests, sent, received, logged, peak, total, slowest: (_, turn), .. } = self;
-        write!(
-            f,
-            "{requests} requests; bytes: {sent} sent, {received} received, {logged} logged, {peak} at the peak; "
-        )?;
-        write!(f, "{total:.1?} in total; {turn}")
+        write!(f, "{} requests; bytes: {} sent, {} received, ", self.requests, self.sent_bytes, self.received_bytes)?;
+        write!(f, "{} logged, {} at the peak; ", self.logged_bytes, self.peak_bytes)?;
+        write!(f, "{:.1?} in total; {}", self.total_time, self.slowest_turn.1)
     }
 }

@@ -45,17 +45,19 @@ impl Goal {
     /// of tiny steps from winning.
     fn score(self, cost: &Cost) -> f64 {
         let requests = cost.requests.max(1);
-        let nanos = cost.total.as_nanos() as f64;
+        let nanos = cost.total_time.as_nanos() as f64;
         match self {
-            Goal::LongestTurn => cost.longest.as_secs_f64() * 1e3,
-            Goal::PerByteSent => nanos / (cost.sent + cost.received + 1000) as f64,
-            Goal::PerByteStored => nanos / requests as f64 / (cost.stored + cost.sent as u64 + 10_000) as f64,
+            Goal::LongestTurn => cost.longest_turn.as_secs_f64() * 1e3,
+            Goal::PerByteSent => nanos / (cost.sent_bytes + cost.received_bytes + 1000) as f64,
+            Goal::PerByteStored => {
+                nanos / requests as f64 / (cost.state_bytes + cost.sent_bytes as u64 + 10_000) as f64
+            }
             Goal::UncountedWork => nanos / (nominal_time(cost.work).as_nanos() + 500_000) as f64,
-            Goal::Records => cost.added as f64 + cost.pending as f64,
-            Goal::WastedTime => cost.wasted.as_secs_f64() * 1e3 / requests as f64,
+            Goal::Records => cost.added_records as f64 + cost.pending_requests as f64,
+            Goal::WastedTime => cost.wasted_time.as_secs_f64() * 1e3 / requests as f64,
             Goal::Memory => cost.growth() as f64 / f64::from(1 << 20),
-            Goal::MemoryPerByte => cost.growth() as f64 / (cost.sent + 10_000) as f64,
-            Goal::LoggedPerByte => cost.logged as f64 / (cost.sent + 20_000 * requests) as f64,
+            Goal::MemoryPerByte => cost.growth() as f64 / (cost.sent_bytes + 10_000) as f64,
+            Goal::LoggedPerByte => cost.logged_bytes as f64 / (cost.sent_bytes + 20_000 * requests) as f64,
         }
     }
 }
@@ -63,9 +65,9 @@ impl Goal {
 /// A class of steps: the call name, the initial state, and whether the step lacks permission, repeats often and has a long text.
 type Shape = (String, InitialState, [bool; 3]);
 
-fn shape(start: InitialState, step: &Step, cost: &Cost) -> Shape {
+fn shape(initial_state: InitialState, step: &Step, cost: &Cost) -> Shape {
     let is_long = matches!(step, Step::Call(call) if call.has_long_text());
-    (cost.name.clone(), start, [cost.lacks_permission, cost.requests > FEW_REPETITIONS, is_long])
+    (cost.name.clone(), initial_state, [cost.lacks_permission, cost.requests > FEW_REPETITIONS, is_long])
 }
 
 struct Elite {
@@ -86,36 +88,27 @@ pub struct Population {
 }
 
 impl Population {
-    /// Keeps `step`, with the steps before it, for each goal where it beats the best program so far.
-    pub fn offer(
-        &mut self,
-        start: InitialState,
-        earlier_steps: &[Step],
-        time_before: Duration,
-        step: &Step,
-        cost: &Cost,
-    ) {
+    /// Keeps `step`, with the `prefix` that ran before it, for each goal where it beats the best program so far.
+    pub fn offer(&mut self, prefix: &Program, time_before: Duration, step: &Step, cost: &Cost) {
         let count = self.indexes.len();
-        let index = *self.indexes.entry(shape(start, step, cost)).or_insert(count);
+        let index = *self.indexes.entry(shape(prefix.initial_state, step, cost)).or_insert(count);
         for (elites, (goal, _)) in self.elites.iter_mut().zip(GOALS) {
             let score = goal.score(cost);
             let fitness = score / (1.0 + time_before.as_secs_f64() * 200.0).sqrt();
             if elites.get(index).is_none_or(|best| fitness > best.fitness * IMPROVEMENT_MIN) {
-                let steps = earlier_steps.iter().chain([step]).cloned().collect();
-                let elite =
-                    Elite { name: cost.name.clone(), score, fitness, program: Program { initial_state: start, steps } };
+                let mut program = prefix.clone();
+                program.steps.push(step.clone());
+                let elite = Elite { name: cost.name.clone(), score, fitness, program };
                 if index == count { elites.push(elite) } else { elites[index] = elite }
             }
         }
     }
 
     /// Whether the step is the first of its shape, or beats the best one for some goal.
-    pub fn is_progress(&self, start: InitialState, step: &Step, cost: &Cost) -> bool {
-        let Some(&index) = self.indexes.get(&shape(start, step, cost)) else { return true };
-        self.elites
-            .iter()
-            .zip(GOALS)
-            .any(|(elites, (goal, _))| goal.score(cost) > elites[index].score * IMPROVEMENT_MIN)
+    pub fn is_progress(&self, initial_state: InitialState, step: &Step, cost: &Cost) -> bool {
+        let Some(&index) = self.indexes.get(&shape(initial_state, step, cost)) else { return true };
+        let best_scores = self.elites.iter().map(|elites| elites[index].score);
+        best_scores.zip(GOALS).any(|(best, (goal, _))| goal.score(cost) > best * IMPROVEMENT_MIN)
     }
 
     /// Selects a parent by a tournament that prefers high scores and calls that have used little time.
@@ -151,8 +144,8 @@ impl Population {
             println!("{title} (single measurements):");
             let mut sorted: Vec<&Elite> = elites.iter().collect();
             sorted.sort_by(|a, b| b.score.total_cmp(&a.score));
-            let mut seen = std::collections::BTreeSet::new();
-            for elite in sorted.into_iter().filter(|elite| seen.insert(&elite.name)).take(5) {
+            let mut seen_names = std::collections::BTreeSet::new();
+            for elite in sorted.into_iter().filter(|elite| seen_names.insert(&elite.name)).take(5) {
                 println!("{:12.1}  {} ({})", elite.score, elite.name, elite.program.initial_state);
             }
         }

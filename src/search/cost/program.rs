@@ -18,6 +18,10 @@ const DEPTH_MAX: usize = 1024;
 /// A list is shortened if its request would exceed this size.
 const LIST_BYTES_MAX: usize = 2 << 20;
 
+/// The maximum size of the long list in the requests of a survey (see `scaling`).
+const SURVEY_LIST_BYTES: usize = 10 << 10;
+
+/// The strings that a `Text` repeats. Frequent entries make it likely that two calls use the same name.
 const PIECES: [&str; 12] = ["a", "a", "a", "a", "a", "a", "a/", "a/", "b", "y", "", "\0"];
 
 /// The state with which a program starts.
@@ -34,6 +38,10 @@ pub enum InitialKeys {
     Many,
     /// A few keys with large values.
     Large,
+}
+
+impl InitialKeys {
+    pub const ALL: [InitialKeys; 3] = [InitialKeys::None, InitialKeys::Many, InitialKeys::Large];
 }
 
 /// A size that the search can vary in a program. The number in a variant is the index of a step.
@@ -65,11 +73,10 @@ pub struct Program {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Step {
+    /// A client makes a call, possibly many times.
     Call(Call),
     /// Time passes, so that calls, leases and sessions expire.
-    Wait {
-        millis: u32,
-    },
+    Wait { millis: u32 },
     /// All clients disconnect.
     Close,
 }
@@ -91,14 +98,14 @@ pub struct Call {
     depth: usize,
     /// The number of repetitions. Each repetition advances the counters in the dictionary.
     pub times: usize,
-    /// Each repetition uses a new connection, or a datagram.
+    /// Whether each repetition uses a new connection, or a datagram.
     pub uses_new_connections: bool,
-    /// The client has no credentials.
+    /// Whether the client has no credentials.
     pub is_anonymous: bool,
     is_compressed: bool,
-    /// The last byte of a request never arrives.
+    /// Whether the client omits the last byte of a request.
     pub is_unfinished: bool,
-    /// The client does not read the responses.
+    /// Whether the client stops reading the responses.
     pub is_stalled: bool,
 }
 
@@ -190,23 +197,16 @@ impl Call {
         (len_at_2, len_at_3.saturating_sub(len_at_2))
     }
 
-    /// Turns this call into a single request with one long list of at most `list_bytes`. In most cases, also extends some of the
+    /// Turns this call into a single request with one long list of at most `SURVEY_LIST_BYTES`. In most cases, also extends some of the
     /// texts outside that list to `length` bytes.
-    pub fn enlarge_list_and_texts(
-        &mut self,
-        length: usize,
-        list_bytes: usize,
-        ids: &[Vec<u8>],
-        sizes: &SizeGenerator,
-        rng: &mut Rng,
-    ) {
-        (self.times, self.width, self.depth, self.uses_new_connections) = (1, 0, 0, false);
+    pub fn enlarge_list_and_texts(&mut self, length: usize, ids: &[Vec<u8>], sizes: &SizeGenerator, rng: &mut Rng) {
+        *self = Call { times: 1, width: 0, depth: 0, uses_new_connections: false, ..self.clone() };
         self.texts.iter_mut().for_each(|text| text.count = 1);
         let (first_group, mut total_bytes, mut element_bytes) = (rng.below(LIST_GROUPS), 0, 0);
         for group in first_group..first_group + LIST_GROUPS {
             self.list_group = Some(group % LIST_GROUPS);
             (total_bytes, element_bytes) = self.encoded_lengths(ids);
-            if let Some(max_width) = list_bytes.checked_div(element_bytes) {
+            if let Some(max_width) = SURVEY_LIST_BYTES.checked_div(element_bytes) {
                 self.width = if rng.chance(0.4) { max_width } else { sizes.sample_large(rng, max_width.max(4)) }.max(4);
                 break;
             }
@@ -264,9 +264,7 @@ impl Step {
     /// Returns the same call with different arguments.
     pub fn variant(&self, sizes: &SizeGenerator, rng: &mut Rng) -> Option<Step> {
         let Step::Call(original) = self else { return None };
-        let Step::Call(mut call) = Step::random((original.protocol, original.index), sizes, rng) else {
-            return None;
-        };
+        let Step::Call(mut call) = Step::random((original.protocol, original.index), sizes, rng) else { return None };
         // Some variants keep the structure of the request, and some keep its dictionary.
         match rng.below(3) {
             0 => call.seed = original.seed,
@@ -321,9 +319,7 @@ impl Program {
             let index = rng.below(self.steps.len().max(1) as u64) as usize;
             match (rng.below(16), self.steps.get_mut(index)) {
                 (0, _) if rng.chance(0.5) => self.initial_state.has_auth ^= true,
-                (0, _) => {
-                    self.initial_state.keys = *rng.pick(&[InitialKeys::None, InitialKeys::Many, InitialKeys::Large])
-                }
+                (0, _) => self.initial_state.keys = *rng.pick(&InitialKeys::ALL),
                 (1 | 2, Some(_)) => drop(self.steps.remove(index)),
                 (5.., Some(Step::Call(call))) => call.mutate(sizes, rng),
                 _ => drop(self.steps.splice(index..index, other.steps.last().cloned())),

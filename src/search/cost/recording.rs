@@ -38,7 +38,6 @@ pub fn write_event(out: impl Write, event: &Event) -> io::Result<()> {
     let (tag, number, bytes): (_, _, &[u8]) = match event {
         Event::Connect { slot, protocol, is_anonymous: false } => ("connect", slot, &[*protocol as u8]),
         Event::Connect { slot, protocol, is_anonymous: true } => ("stranger", slot, &[*protocol as u8]),
-        Event::ConnectPeer { .. } => unreachable!("the cost search does not use the peer port"),
         Event::Bytes { slot, bytes } => ("bytes", slot, bytes),
         Event::Datagram(bytes) => ("datagram", &0, bytes),
         Event::Stall { slot } => ("stall", slot, &[]),

@@ -17,9 +17,8 @@ use super::program::{Call, Dimension, InitialKeys, InitialState, Program, Step};
 use super::search::{Mode, Outcome, Search};
 use super::sizes::log_uniform;
 
-/// The range of sizes of the long text in a survey. `LIST_BYTES` is the maximum size of the long list.
+/// The range of sizes of the long text in a survey.
 const TEXT_BYTES: std::ops::Range<usize> = 2 << 10..48 << 10;
-const LIST_BYTES: usize = 10 << 10;
 /// The number of reads after each write with a long list.
 const READS_PER_WRITE: usize = 8;
 /// A survey prefers calls that add records. It repeats the random choice of a call up to this many times to get one.
@@ -48,22 +47,17 @@ enum Metric {
 }
 
 impl Metric {
-    const ALL: [Metric; 6] = [
-        Metric::Allocated,
-        Metric::Logged,
-        Metric::Received,
-        Metric::LongestTurn,
-        Metric::Buffered,
-        Metric::TimeWithoutPermission,
-    ];
+    const ALL: [Metric; 6] = {
+        use Metric::*;
+        [Allocated, Logged, Received, LongestTurn, Buffered, TimeWithoutPermission]
+    };
 
     /// The group within which scores of this metric are compared. Returns `keys` if the initial keys affect the metric's usual
     /// value, and `InitialKeys::None` otherwise.
     fn group(self, keys: InitialKeys) -> InitialKeys {
         match (self, keys) {
-            (Metric::Logged | Metric::Buffered, _) | (Metric::TimeWithoutPermission, InitialKeys::Large) => {
-                InitialKeys::None
-            }
+            (Metric::Logged | Metric::Buffered, _) => InitialKeys::None,
+            (Metric::TimeWithoutPermission, InitialKeys::Large) => InitialKeys::None,
             _ => keys,
         }
     }
@@ -77,14 +71,18 @@ impl Metric {
     fn score(self, call: &Call, cost: &Cost) -> f64 {
         let (amount, fixed, per_byte) = match self {
             Metric::Allocated => (cost.growth(), 256 << 10, 32),
-            Metric::Logged => (cost.logged, 16 << 10, 6),
-            Metric::Received => (cost.received, 32 << 10, 4),
-            Metric::LongestTurn => (cost.longest.as_nanos() as usize, 4_000_000, 1000),
-            Metric::Buffered if call.is_unfinished && cost.retained < 4 * cost.sent => (cost.retained, 4 << 10, 0),
-            Metric::TimeWithoutPermission if cost.lacks_permission => (cost.total.as_nanos() as usize, 3_000_000, 250),
+            Metric::Logged => (cost.logged_bytes, 16 << 10, 6),
+            Metric::Received => (cost.received_bytes, 32 << 10, 4),
+            Metric::LongestTurn => (cost.longest_turn.as_nanos() as usize, 4_000_000, 1000),
+            Metric::Buffered if call.is_unfinished && cost.retained_bytes < 4 * cost.sent_bytes => {
+                (cost.retained_bytes, 4 << 10, 0)
+            }
+            Metric::TimeWithoutPermission if cost.lacks_permission => {
+                (cost.total_time.as_nanos() as usize, 3_000_000, 250)
+            }
             Metric::Buffered | Metric::TimeWithoutPermission => return 0.0,
         };
-        amount.saturating_sub(fixed + per_byte * cost.sent) as f64
+        amount.saturating_sub(fixed + per_byte * cost.sent_bytes) as f64
     }
 }
 
@@ -94,7 +92,7 @@ struct Candidate {
     metric: Metric,
     score: f64,
     is_logged: bool,
-    /// The step may have run out of time, so that its real cost is higher.
+    /// Whether the step may have run out of time, so that its real cost is higher.
     has_timed_out: bool,
 }
 
@@ -130,28 +128,31 @@ impl Candidates {
         let (start, mut writes) = (outcome.program.initial_state, Vec::new());
         for (step, cost) in outcome.program.steps.iter().zip(&outcome.costs) {
             let Step::Call(call) = step else { continue };
-            if cost.added > 0 {
+            if cost.added_records > 0 {
                 self.writers.insert((call.protocol, call.index));
             }
-            if start.keys == InitialKeys::None && cost.logged == 0 && cost.received > 2 * cost.sent + TEXT_BYTES.start {
+            if start.keys == InitialKeys::None
+                && cost.logged_bytes == 0
+                && cost.received_bytes > 2 * cost.sent_bytes + TEXT_BYTES.start
+            {
                 self.readers.insert((call.protocol, call.index));
             }
             for metric in Metric::ALL {
                 let (group, score) =
                     (self.groups.entry((metric, metric.group(start.keys))).or_default(), metric.score(call, cost));
-                let slot = group.slots.entry((cost.name.clone(), cost.logged > 0)).or_default();
+                let slot = group.slots.entry((cost.name.clone(), cost.logged_bytes > 0)).or_default();
                 if score > slot.best.as_ref().map_or(0.0, |best| best.score) {
                     let steps = writes.iter().copied().chain([step]).cloned().collect();
                     slot.best = Some(Candidate {
                         program: Program { initial_state: start, steps },
                         metric,
                         score,
-                        is_logged: cost.logged > 0,
-                        has_timed_out: cost.total > SURVEY_STEP_TIMEOUT,
+                        is_logged: cost.logged_bytes > 0,
+                        has_timed_out: cost.total_time > SURVEY_STEP_TIMEOUT,
                     });
                 }
             }
-            writes.extend((cost.logged > 0).then_some(step));
+            writes.extend((cost.logged_bytes > 0).then_some(step));
         }
     }
 
@@ -162,10 +163,8 @@ impl Candidates {
         let priority = |slot: &Slot| score(slot) / (0.5 + slot.time_spent.as_secs_f64());
         let best_per_group = self.groups.iter_mut().filter_map(|((metric, _), Group { slots, best_score })| {
             let time_spent: Duration = slots.values().map(|slot| slot.time_spent).sum();
-            let slot = slots
-                .values_mut()
-                .filter(|slot| slot.best.is_some())
-                .max_by(|a, b| priority(a).total_cmp(&priority(b)))?;
+            let filled_slots = slots.values_mut().filter(|slot| slot.best.is_some());
+            let slot = filled_slots.max_by(|a, b| priority(a).total_cmp(&priority(b)))?;
             let baseline = if *best_score > 0.0 { *best_score } else { score(slot) };
             Some((metric.weight() * priority(slot) / baseline / (0.5 + time_spent.as_secs_f64()), slot, best_score))
         });
@@ -177,12 +176,12 @@ impl Candidates {
 
 impl Search<'_> {
     pub fn survey(&mut self, rng: &mut Rng) -> Result<()> {
-        let keys = *rng.pick(&[InitialKeys::None, InitialKeys::Many, InitialKeys::Large]);
+        let keys = *rng.pick(&InitialKeys::ALL);
         let program = Program { initial_state: InitialState { has_auth: rng.chance(0.5), keys }, steps: Vec::new() };
         let outcome = self.execute(&program, Mode::Survey(rng.next_u64()));
         for (step, cost) in outcome.program.steps.iter().zip(&outcome.costs) {
             if let Step::Call(call) = step {
-                self.weights.charge((call.protocol, call.index), keys == InitialKeys::Many, cost.spent);
+                self.weights.charge((call.protocol, call.index), keys, cost.elapsed);
             }
         }
         self.candidates.offer(&outcome);
@@ -195,26 +194,28 @@ impl Search<'_> {
         // All steps share the long text, so that a read can name what a write has created.
         let length = (TEXT_BYTES.start * log_uniform(rng, TEXT_BYTES.end / TEXT_BYTES.start)).min(self.sizes.max);
         for _ in 0..SURVEY_STEPS {
-            if execution.has_ended() {
+            if execution.has_ended {
                 break;
             }
-            let mut kind = self.weights.choose(start.keys == InitialKeys::Many, rng);
+            let mut kind = self.weights.choose(start.keys, rng);
             for _ in 0..RESAMPLES_MAX {
                 if !self.candidates.writers.contains(&kind) {
-                    kind = self.weights.choose(start.keys == InitialKeys::Many, rng);
+                    kind = self.weights.choose(start.keys, rng);
                 }
             }
             let mut call = Call::random(kind, &self.sizes, rng);
             call.is_anonymous = start.has_auth && rng.chance(0.3);
-            call.enlarge_list_and_texts(length, LIST_BYTES, execution.ids(kind.0), &self.sizes, rng);
+            call.enlarge_list_and_texts(length, execution.ids(kind.0), &self.sizes, rng);
             let can_read = call.width > 0 && start.keys == InitialKeys::None && !readers.is_empty();
-            if execution.step(&Step::Call(call)).added == 0 || !can_read {
+            if execution.step(&Step::Call(call)).added_records == 0 || !can_read {
                 continue;
             }
             for _ in 0..READS_PER_WRITE {
                 let mut read = Call::random(*rng.pick(&readers), &self.sizes, rng);
-                (read.times, read.width, read.is_anonymous) = (1, 0, false);
-                if !execution.has_ended() {
+                read.times = 1;
+                read.width = 0;
+                read.is_anonymous = false;
+                if !execution.has_ended {
                     execution.step(&Step::Call(read).with_short_texts());
                 }
             }
@@ -260,7 +261,8 @@ impl Search<'_> {
         let score = candidate.metric.score(call, &cost);
         let factor = score / candidate.score;
         if factor >= min_factor {
-            (candidate.program, candidate.score) = (program, score);
+            candidate.program = program;
+            candidate.score = score;
         }
         Ok(factor)
     }
@@ -299,7 +301,8 @@ impl Search<'_> {
                 let mut call = call.clone();
                 call.last_element_seed = Some(rng.next_u64());
                 if index >= LAST_ELEMENT_VARIANTS / 2 {
-                    (program.initial_state.has_auth, call.is_anonymous) = (true, true);
+                    program.initial_state.has_auth = true;
+                    call.is_anonymous = true;
                 }
                 program.steps[last_index] = Step::Call(call);
                 outcomes.extend(self.try_execute(&program, SURVEY_STEP_TIMEOUT)?);
@@ -307,22 +310,21 @@ impl Search<'_> {
         }
         // Keep only the variants that differ from the candidate in whether they are logged. The others would only repeat this
         // candidate.
-        outcomes.retain(|outcome| (outcome.costs[last_index].logged > 0) != candidate.is_logged);
+        outcomes.retain(|outcome| (outcome.costs[last_index].logged_bytes > 0) != candidate.is_logged);
         Ok(outcomes)
     }
 
     /// Enlarges the program's sizes round-robin, so that no single one uses up the size limit of a request.
     fn enlarge(&mut self, candidate: &mut Candidate) -> Result<()> {
-        let (mut growing, mut limited) = (candidate.program.dimensions(), Vec::new());
-        while let Some((dimension, size)) = growing.pop() {
+        let (mut growing_dimensions, mut limited_dimensions) = (candidate.program.dimensions(), Vec::new());
+        while let Some((dimension, size)) = growing_dimensions.pop() {
             let larger = (size * GROWTH_FACTOR).min(dimension.max_size()).min(self.sizes.max);
             if larger > size {
+                let may_hit_limit = candidate.metric == Metric::Logged || matches!(dimension, Dimension::Width(_));
                 match self.try_replace(candidate, candidate.program.resized(dimension, larger), COST_GAIN_MIN)? {
-                    COST_GAIN_MIN.. => growing.insert(0, (dimension, larger)),
-                    ..COST_RATIO_MIN
-                        if candidate.metric == Metric::Logged || matches!(dimension, Dimension::Width(_)) =>
-                    {
-                        limited.push((dimension, self.sizes.limits_between(size, larger)))
+                    COST_GAIN_MIN.. => growing_dimensions.insert(0, (dimension, larger)),
+                    ..COST_RATIO_MIN if may_hit_limit => {
+                        limited_dimensions.push((dimension, self.sizes.limits_between(size, larger)))
                     }
                     _ => {}
                 }
@@ -330,7 +332,7 @@ impl Search<'_> {
         }
         // For these dimensions, a larger size lowered the cost, which indicates a server limit. A binary search finds the longest
         // list or command that the server accepts.
-        for (dimension, sizes) in limited {
+        for (dimension, sizes) in limited_dimensions {
             let mut rest = &sizes[..];
             while let (smaller, [size, larger @ ..]) = rest.split_at(rest.len() / 2) {
                 let factor = self.try_replace(candidate, candidate.program.resized(dimension, *size), 0.9)?;
@@ -343,16 +345,19 @@ impl Search<'_> {
     /// Repeats the last request ever more often, as long as that brings it closer to the limit of some rule.
     fn repeat(&mut self, program: &Program) -> Result<()> {
         let (dimension, limit) = (Dimension::Repetitions(program.steps.len() - 1), self.args.limit());
-        let mut previous_loads = [0.0; Rule::ALL.len()];
+        let mut previous_utilizations = [0.0; Rule::ALL.len()];
         for repetitions in [1, 6, 36, 216, 1296] {
             let outcome = self.try_execute(&program.resized(dimension, repetitions), 2 * limit)?;
             let Some(cost) = outcome.and_then(|mut outcome| outcome.costs.pop()) else { break };
-            let loads = Rule::ALL.map(|rule| rule.utilization(&cost, limit));
-            let is_growing = loads.iter().zip(previous_loads).any(|(load, previous)| *load > 3.0 * previous);
-            if !is_growing || cost.requests < repetitions || loads.iter().any(|load| *load > 1.0) {
+            let utilizations = Rule::ALL.map(|rule| rule.utilization(&cost, limit));
+            let is_growing = utilizations
+                .iter()
+                .zip(previous_utilizations)
+                .any(|(utilization, previous)| *utilization > 3.0 * previous);
+            if !is_growing || cost.requests < repetitions || utilizations.iter().any(|utilization| *utilization > 1.0) {
                 break;
             }
-            previous_loads = loads;
+            previous_utilizations = utilizations;
         }
         Ok(())
     }

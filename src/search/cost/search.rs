@@ -75,8 +75,11 @@ pub enum Mode<'a> {
     Survey(u64),
     /// Gives each step only this much time.
     Measure(Duration),
+    /// Checks whether a finding can be reproduced.
     Repeat,
+    /// Runs with the planted bug disabled.
     WithoutBug,
+    /// Writes the network events to this file.
     Record(&'a File),
 }
 
@@ -102,12 +105,11 @@ impl Search<'_> {
     /// Runs the search for one protocol. Returns the number of findings.
     pub fn run(args: &Args, protocol: Protocol) -> Result<usize> {
         let meter = Meter { limit: args.limit(), is_repeatable: args.executions.is_some(), step_timeout: None };
-        let (nodes, population, findings, children_time, executions) = Default::default();
         let sizes = SizeGenerator::from_source(args.size_max);
-        let checks = if cfg!(debug_assertions) { "with" } else { "without" };
+        let assertions = if cfg!(debug_assertions) { "with debug assertions" } else { "without debug assertions" };
         let (Args { seed, keys, .. }, limits) = (args, sizes.limits.len());
         println!(
-            "cost search: {protocol:?}, seed {seed}, limit {:?}, {keys} keys, {limits} sizes, {checks} debug assertions",
+            "cost search: {protocol:?}, seed {seed}, limit {:?}, {keys} keys, {limits} sizes, {assertions}",
             meter.limit
         );
         let mut search = Search {
@@ -118,21 +120,18 @@ impl Search<'_> {
             weights: Weights::new(protocol),
             candidates: Candidates::default(),
             time_spent: Duration::ZERO,
-            nodes,
-            population,
-            findings,
-            children_time,
-            executions,
+            nodes: BTreeMap::new(),
+            population: Population::default(),
+            findings: BTreeSet::new(),
+            children_time: Duration::ZERO,
+            executions: 0,
         };
         let mut rng = Rng::new(args.seed);
         let mut strategy_time = [Duration::ZERO; STRATEGIES.len()];
         while !search.is_done() {
-            let next = strategy_time
-                .iter_mut()
-                .zip(STRATEGIES)
-                .min_by_key(|(strategy_time, (_, share))| **strategy_time / *share);
-            let ((strategy_time, (strategy, _)), time_before) =
-                (next.expect("there are strategies"), search.time_spent);
+            let next = strategy_time.iter_mut().zip(STRATEGIES).min_by_key(|(time, (_, share))| **time / *share);
+            let (strategy_time, (strategy, _)) = next.expect("there are strategies");
+            let time_before = search.time_spent;
             strategy(&mut search, &mut rng)?;
             *strategy_time += (search.time_spent - time_before).max(FORK_TIME);
         }
@@ -169,20 +168,17 @@ impl Search<'_> {
             program.steps.drain(..program.steps.len().saturating_sub(1));
         }
         let outcome = self.execute(&program, Mode::Probe(rng.next_u64()));
-        let time_spent = outcome.costs.iter().map(|cost| cost.spent).sum();
+        let time_spent = outcome.costs.iter().map(|cost| cost.elapsed).sum();
         self.population.charge(parent, time_spent);
         let passing_steps = outcome.costs.len().saturating_sub(outcome.finding.is_some().into());
         for (index, (step, cost)) in outcome.program.steps.iter().zip(&outcome.costs[..passing_steps]).enumerate() {
             if starts_empty && let Step::Call(call) = step {
-                self.weights.charge(
-                    (call.protocol, call.index),
-                    program.initial_state.keys == InitialKeys::Many,
-                    cost.spent,
-                );
+                self.weights.charge((call.protocol, call.index), program.initial_state.keys, cost.elapsed);
             }
             let prefix_len = index.min(program.steps.len());
-            let time = outcome.costs[..prefix_len].iter().map(|cost| cost.total).sum();
-            self.population.offer(program.initial_state, &program.steps[..prefix_len], time, step, cost);
+            let time = outcome.costs[..prefix_len].iter().map(|cost| cost.total_time).sum();
+            let prefix = Program { initial_state: program.initial_state, steps: program.steps[..prefix_len].into() };
+            self.population.offer(&prefix, time, step, cost);
         }
         self.confirm(outcome)
     }
@@ -191,11 +187,8 @@ impl Search<'_> {
     pub fn confirm(&mut self, mut outcome: Outcome) -> Result<()> {
         self.end_at_long_turn(&mut outcome);
         let is_wanted = |signature: &str| self.args.only.as_ref().is_none_or(|pattern| pattern.is_match(signature));
-        let Some(signature) =
-            outcome.signature().filter(|signature| is_wanted(signature) && !self.findings.contains(signature))
-        else {
-            return Ok(());
-        };
+        let signature = outcome.signature().filter(|text| is_wanted(text) && !self.findings.contains(text));
+        let Some(signature) = signature else { return Ok(()) };
         if self.is_due_to_bug(&outcome) && (1..REPLAYS).all(|_| self.reproduce(&outcome.program, &signature).is_some())
         {
             println!("finding after {}: {signature}", self.progress());
@@ -227,12 +220,12 @@ impl Search<'_> {
                 _ => None,
             };
             let meter = Meter { step_timeout, ..self.meter };
-            let mut execution = Execution::new(&mut node, setup.has_auth, meter, reporter, file);
+            let mut execution = Execution::new(&mut node, meter, reporter, file);
             if self.protocol.write_protocol() == Protocol::Consul {
                 execution.fill_catalog();
             }
             let steps =
-                program.steps.iter().map_while(|step| (!execution.has_ended()).then(|| (step, execution.step(step))));
+                program.steps.iter().map_while(|step| (!execution.has_ended).then(|| (step, execution.step(step))));
             let last = steps.fold(None, |_, last| Some(last));
             match mode {
                 Mode::Probe(seed) => self.probe(&mut execution, program.initial_state, last, &mut Rng::new(seed)),
@@ -265,7 +258,7 @@ impl Search<'_> {
         if !self.meter.is_repeatable {
             self.time_spent += time;
         } else if !is_confirmation {
-            self.time_spent += FORK_TIME + outcome.costs.iter().map(|cost| cost.spent).sum::<Duration>();
+            self.time_spent += FORK_TIME + outcome.costs.iter().map(|cost| cost.elapsed).sum::<Duration>();
         }
         outcome
     }
@@ -280,12 +273,12 @@ impl Search<'_> {
         let long_texts_until = execution.elapsed
             + TIME_BUDGET.mul_f64(rng.next_f64().powi(if start.keys == InitialKeys::Many { 6 } else { 1 }));
         for index in 0..PROBES.end {
-            if execution.has_ended() || next.is_none() && index >= PROBES.start && execution.elapsed > end {
+            if execution.has_ended || next.is_none() && index >= PROBES.start && execution.elapsed > end {
                 break;
             }
             let original = last.as_ref().filter(|_| index < VARIANTS);
             let step = next.or_else(|| original?.0.variant(&self.sizes, rng)).unwrap_or_else(|| {
-                let step = Step::random(self.weights.choose(start.keys == InitialKeys::Many, rng), &self.sizes, rng);
+                let step = Step::random(self.weights.choose(start.keys, rng), &self.sizes, rng);
                 if execution.elapsed > long_texts_until { step.with_short_texts() } else { step }
             });
             next = amplify(&step, &execution.step(&step));
@@ -296,11 +289,11 @@ impl Search<'_> {
     /// rule.
     fn amplify(&self, start: InitialState, step: &Step, cost: &Cost, has_time: bool) -> Option<Step> {
         let Step::Call(mut call) = step.clone() else { return None };
-        let factor = ROUND_BYTES.checked_div(cost.sent)?;
-        let is_slow = cost.longest.saturating_sub(TURN_OVERHEAD) * factor as u32 > self.meter.limit;
+        let factor = ROUND_BYTES.checked_div(cost.sent_bytes)?;
+        let is_slow = cost.longest_turn.saturating_sub(TURN_OVERHEAD) * factor as u32 > self.meter.limit;
         // A call that adds records may get slower with each of them.
-        let adds_records = factor > 0 && cost.added > call.times as u64;
-        let holds_memory = cost.growth() > cost.requests * ROUND_BYTES + 8 * cost.logged;
+        let adds_records = factor > 0 && cost.added_records > call.times as u64;
+        let holds_memory = cost.growth() > cost.requests * ROUND_BYTES + 8 * cost.logged_bytes;
         let serves_anonymous = Rule::WorkWithoutPermission.utilization(cost, self.meter.limit) > 0.0;
         call.times = cost.requests * 8;
         let is_promising = (has_time && (is_slow || adds_records || holds_memory) || serves_anonymous)
@@ -312,7 +305,7 @@ impl Search<'_> {
     /// there by itself, so that timing noise does not change the search.
     fn end_at_long_turn(&self, outcome: &mut Outcome) {
         if outcome.finding.is_none()
-            && let Some(index) = outcome.costs.iter().position(|cost| cost.slowest.0 > self.meter.limit)
+            && let Some(index) = outcome.costs.iter().position(|cost| cost.slowest_turn.0 > self.meter.limit)
         {
             outcome.costs.truncate(index + 1);
             outcome.program.steps.truncate(index + 1);
@@ -347,7 +340,8 @@ impl Search<'_> {
         for _ in 0..SHRINKS_MAX {
             let last = best.program.steps.len().saturating_sub(1);
             if index >= last {
-                (index, length) = (0, if length > 1 { length.min(last).div_ceil(2) } else { 0 });
+                index = 0;
+                length = if length > 1 { length.min(last).div_ceil(2) } else { 0 };
             }
             if length == 0 {
                 break;
@@ -370,7 +364,7 @@ impl Search<'_> {
         let steps = outcome.program.steps.iter().zip(&outcome.costs).zip(&outcome.samples);
         for (index, ((step, cost), sample)) in steps.enumerate().skip(outcome.costs.len().saturating_sub(4)) {
             println!("  {index}. {} ({step}) {sample}", cost.name);
-            if !cost.total.is_zero() {
+            if !cost.total_time.is_zero() {
                 println!("     {cost}");
             }
         }
@@ -401,8 +395,8 @@ impl Search<'_> {
             self.population.report();
         }
         let names = self.protocol.client(false).call_names();
-        let covered = names.iter().filter(|name| self.population.contains(name)).count();
-        println!("{}, {covered} of {} calls, {} findings", self.progress(), names.len(), self.findings.len());
+        let covered_calls = names.iter().filter(|name| self.population.contains(name)).count();
+        println!("{}, {covered_calls} of {} calls, {} findings", self.progress(), names.len(), self.findings.len());
         self.findings.iter().for_each(|signature| println!("  {signature}"));
     }
 }

@@ -7,6 +7,8 @@ use quorate_base::Rng;
 use quorate_calls::Dictionary;
 use quorate_harness::Protocol;
 
+use super::program::InitialKeys;
+
 /// The number of requests from which a call's variety is estimated.
 const SAMPLES: u64 = 48;
 /// A call that takes longer than this on average is chosen less often.
@@ -16,7 +18,7 @@ struct Entry {
     protocol: Protocol,
     call_index: usize,
     variety: f64,
-    /// How often this call has run and its total time. Index 0 is for small states, and index 1 for large ones.
+    /// How often this call has run and its total time. Index 1 is for states with many keys, and index 0 for the others.
     usage: [(u32, Duration); 2],
 }
 
@@ -37,21 +39,17 @@ impl Weights {
                 };
                 let distinct_lengths = (0..SAMPLES).map(length).collect::<BTreeSet<_>>().len();
                 let share = if protocol == target { 1.0 } else { 0.01 };
-                entries.push(Entry {
-                    protocol,
-                    call_index,
-                    variety: share * (25 + distinct_lengths * distinct_lengths) as f64,
-                    usage: Default::default(),
-                });
+                let variety = share * (25 + distinct_lengths * distinct_lengths) as f64;
+                entries.push(Entry { protocol, call_index, variety, usage: Default::default() });
             }
         }
         Weights(entries)
     }
 
     /// Returns a protocol and an index into its `RandomClient::call_names`.
-    pub fn choose(&self, is_large: bool, rng: &mut Rng) -> (Protocol, usize) {
+    pub fn choose(&self, keys: InitialKeys, rng: &mut Rng) -> (Protocol, usize) {
         let weight = |entry: &Entry| {
-            let (count, time) = entry.usage[usize::from(is_large)];
+            let (count, time) = entry.usage[usize::from(keys == InitialKeys::Many)];
             entry.variety / (time / (count + 10)).max(CHEAP_CALL_MAX).as_secs_f64()
         };
         let mut remaining = rng.next_f64() * self.0.iter().map(weight).sum::<f64>();
@@ -63,9 +61,9 @@ impl Weights {
         (*protocol, *call_index)
     }
 
-    pub fn charge(&mut self, call: (Protocol, usize), is_large: bool, time: Duration) {
+    pub fn charge(&mut self, call: (Protocol, usize), keys: InitialKeys, time: Duration) {
         if let Some(entry) = self.0.iter_mut().find(|entry| (entry.protocol, entry.call_index) == call) {
-            let usage = &mut entry.usage[usize::from(is_large)];
+            let usage = &mut entry.usage[usize::from(keys == InitialKeys::Many)];
             *usage = (usage.0 + 1, usage.1 + time);
         }
     }

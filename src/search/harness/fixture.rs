@@ -5,6 +5,7 @@ use std::sync::Arc;
 use quorate_base::ports::{BlockingDisk, Listener};
 use quorate_base::{BootCount, ClusterId, Incarnation, Member, MemberId, Membership, Nanos, NodeId, Origin, Role};
 use quorate_calls::{self as calls, Account, RandomClient};
+use quorate_doors::probe::Probe;
 use quorate_doors::{Doors, consul, consul_dns, etcd, native, zk};
 use quorate_journal::{ExpectedOwner, Params};
 use quorate_pipeline::account::MemoryAccount;
@@ -77,10 +78,10 @@ impl Protocol {
         let account =
             if is_anonymous { Account::default() } else { Account { name: USER.into(), secret: TOKEN.into() } };
         match self {
-            Protocol::Native => Box::new(calls::native::NativeClient::new(Account::default())),
+            Protocol::Native => Box::new(calls::native::NativeClient::default()),
             Protocol::Zk => Box::new(calls::zk::ZkClient::new(account)),
-            Protocol::Etcd => Box::new(calls::etcd::EtcdClient::new(Account::default())),
-            Protocol::Gateway => Box::new(calls::etcd::GatewayClient::new(Account::default())),
+            Protocol::Etcd => Box::new(calls::etcd::EtcdClient::default()),
+            Protocol::Gateway => Box::new(calls::etcd::GatewayClient::default()),
             Protocol::Http2 => Box::new(calls::http2::FrameClient::default()),
             Protocol::Consul => Box::new(calls::consul::ConsulClient::new(account)),
             Protocol::Dns => Box::new(calls::dns::DnsClient::default()),
@@ -121,6 +122,11 @@ pub(crate) fn build_core(setup: Setup, now: Nanos, disk: &mut impl BlockingDisk)
     (core, channels.try_into().unwrap_or_else(|_| unreachable!("there are two edges")))
 }
 
+/// The process functions for a Consul door that has no files and cannot stop the node.
+pub(crate) fn consul_hooks(probe: fn(Probe), wall_ms: fn() -> u64) -> consul::ProcessHooks {
+    consul::ProcessHooks { stop: || (), reload: || (), probe, wall_ms, read_file: |_| Err("there are no files".into()) }
+}
+
 pub(crate) fn build_edge(
     origin: Origin,
     has_auth: bool,
@@ -128,13 +134,7 @@ pub(crate) fn build_edge(
     channels: EdgeChannels,
 ) -> Edge {
     // Probes of health checks start, but never finish.
-    let hooks = consul::ProcessHooks {
-        stop: || (),
-        reload: || (),
-        probe: drop,
-        wall_ms: || 0,
-        read_file: |_| Err("there are no files".into()),
-    };
+    let hooks = consul_hooks(drop, || 0);
     let mut consul_config = consul::Config { hooks: Some(hooks), ..consul::Config::default() };
     if has_auth {
         consul_config.acl_mode = "deny".parse().expect("a valid policy");
@@ -159,7 +159,7 @@ pub(crate) fn build_edge(
 /// The kinds and payloads of commands that grant a lease and add users. `USER` may read and write the keys from "a" to "z". With
 /// `has_auth`, the commands also enable etcd's authentication.
 pub(crate) fn setup_commands(has_auth: bool) -> Vec<(u8, Vec<u8>)> {
-    let mut out = vec![(ops::WRITE, Op::Grant(Grant { lease: LEASE, ttl_s: 60 }).encode())];
+    let mut commands = vec![(ops::WRITE, Op::Grant(Grant { lease: LEASE, ttl_s: 60 }).encode())];
     let permission = Some(Permission { key: "a".into(), end: "z".into(), kind: 2 });
     let auth_ops = [
         AuthOp::UserAdd { name: "root".into(), hash: Vec::new() },
@@ -169,8 +169,7 @@ pub(crate) fn setup_commands(has_auth: bool) -> Vec<(u8, Vec<u8>)> {
         AuthOp::RoleGrant { name: "a".into(), permission },
         AuthOp::UserGrant { name: USER.into(), role: "a".into() },
     ];
-    for auth_op in auth_ops.into_iter().chain(has_auth.then_some(AuthOp::Enable { secret: [7; 32] })) {
-        out.push((ops::AUTH, auth_op.encode()));
-    }
-    out
+    let enable = has_auth.then_some(AuthOp::Enable { secret: [7; 32] });
+    commands.extend(auth_ops.into_iter().chain(enable).map(|op| (ops::AUTH, op.encode())));
+    commands
 }

@@ -4,6 +4,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use quorate_base::Rng;
 use quorate_calls::COUNTER_BASE;
 use quorate_doors::zk::wire::write_frame;
+use quorate_realms::tree::acl::OPEN;
 use quorate_realms::tree::jute::Write;
 use quorate_realms::tree::ops::op;
 use quorate_wire::client::GrpcClient;
@@ -55,10 +56,7 @@ pub fn zk_create(key: &str, value: &[u8], out: &mut Vec<u8>) {
     out.put_i32(op::CREATE);
     out.put_bytes(format!("/{key}").as_bytes());
     out.put_bytes(value);
-    out.put_i32(1); // One ACL entry, with all permissions.
-    out.put_i32(31);
-    out.put_bytes(b"world");
-    out.put_bytes(b"anyone");
+    out.extend_from_slice(OPEN);
     out.put_i32(0);
 }
 

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_base::ports::{self, CloseReason, Datagrams, Listener, NetEvent};
+use quorate_base::ports::{self, CloseReason, Datagrams, NetEvent};
 use quorate_base::{ConnId, Identity, Nanos, Origin};
 use quorate_doors::etcd::PasswordWorker;
 use quorate_pipeline::edge::{Edge, EdgeChannels};
@@ -44,30 +44,17 @@ const STAGES: [(Stage, &str); 5] = [
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// A client connects. An anonymous client has a remote address and no certificate.
-    Connect {
-        slot: u32,
-        protocol: Protocol,
-        is_anonymous: bool,
-    },
-    ConnectPeer {
-        slot: u32,
-    },
-    Bytes {
-        slot: u32,
-        bytes: Vec<u8>,
-    },
+    Connect { slot: u32, protocol: Protocol, is_anonymous: bool },
+    /// Bytes arrive from a client.
+    Bytes { slot: u32, bytes: Vec<u8> },
+    /// A DNS query arrives over UDP.
     Datagram(Vec<u8>),
     /// The client stops reading.
-    Stall {
-        slot: u32,
-    },
-    Close {
-        slot: u32,
-    },
+    Stall { slot: u32 },
+    /// The client disconnects.
+    Close { slot: u32 },
     /// The node runs for this much virtual time, and then until it is idle.
-    Run {
-        millis: u32,
-    },
+    Run { millis: u32 },
 }
 
 /// Reads one of the kernel's CPU clocks.
@@ -99,22 +86,24 @@ impl std::fmt::Display for Turn {
 }
 
 pub struct Node {
+    /// Whether the node was set up with access control.
+    pub has_auth: bool,
     pub(crate) core: CoreStages,
     edge: Edge,
     passwords: Arc<PasswordWorker>,
     /// When the password worker finishes its current job.
     job_ends_at: Option<Nanos>,
-    pub(crate) ports: MemoryPorts,
+    pub ports: MemoryPorts,
     /// The channels of a second edge, on which the harness submits its own commands.
     pub(crate) channels: EdgeChannels,
     origin: Origin,
-    submitted: u64,
-    completed: u64,
+    submitted_commands: u64,
+    completed_commands: u64,
     generation: u32,
     allocated: isize,
     /// The last reading of the CPU clock, if turns are timed.
     clock: Option<Duration>,
-    pub(crate) stalled: BTreeSet<ConnId>,
+    pub(crate) stalled_conns: BTreeSet<ConnId>,
     /// Events not yet delivered to the edge, each with the number of its bytes delivered so far.
     input: VecDeque<(Event, usize)>,
     /// The beginning of each connection's output. Clients need only handshake responses and new ids.
@@ -140,18 +129,19 @@ impl Node {
         let passwords = Arc::new(PasswordWorker::new(fixture::PASSWORD_COST, 1));
         let mut node = Node {
             edge: edge(&core, edge_origin, passwords.clone(), edge_channels),
+            has_auth: setup.has_auth,
             core,
             passwords,
             job_ends_at: None,
             ports,
             channels,
             origin,
-            submitted: 0,
-            completed: 0,
+            submitted_commands: 0,
+            completed_commands: 0,
             generation: 1,
             allocated: 0,
             clock: (!setup.is_quick).then_some(Duration::ZERO),
-            stalled: BTreeSet::new(),
+            stalled_conns: BTreeSet::new(),
             input: VecDeque::new(),
             output: BTreeMap::new(),
         };
@@ -175,14 +165,6 @@ impl Node {
     /// The bytes that the node has allocated, excluding its initial state.
     pub fn allocated(&self) -> usize {
         self.allocated.max(0) as usize
-    }
-
-    pub fn sent_bytes(&self) -> usize {
-        self.ports.sent_bytes
-    }
-
-    pub fn logged_bytes(&self) -> usize {
-        self.ports.logged_bytes
     }
 
     /// Whether committed writes wait for the apply stage.
@@ -209,19 +191,15 @@ impl Node {
 
     /// Submits commands, given by kind and payload. Panics unless the node applies them.
     pub(crate) fn commit(&mut self, realm: RealmId, payloads: &[(u8, Vec<u8>)]) {
-        let (origin, first_sequence, mut commands) = (self.origin, self.submitted + 1, Vec::new());
+        let (origin, first_sequence, mut commands) = (self.origin, self.submitted_commands + 1, Vec::new());
         for (sequence, (kind, payload)) in (first_sequence..).zip(payloads) {
             let envelope = Envelope { realm: realm as u8, kind: *kind, origin, sequence, ..Envelope::default() };
             envelope.write(payload, &mut commands);
-            self.submitted = sequence;
+            self.submitted_commands = sequence;
         }
-        self.channels.to_order.send(EdgeIn::Proposals(Proposals {
-            origin,
-            first_sequence,
-            count: payloads.len() as u32,
-            commands,
-        }));
-        self.run_until("apply a write", |node| node.completed == node.submitted);
+        let count = payloads.len() as u32;
+        self.channels.to_order.send(EdgeIn::Proposals(Proposals { origin, first_sequence, count, commands }));
+        self.run_until("apply a write", |node| node.completed_commands == node.submitted_commands);
     }
 
     fn run_until(&mut self, goal: &str, is_reached: impl Fn(&Node) -> bool) {
@@ -274,7 +252,7 @@ impl Node {
             || self.edge.has_work()
             || self.core.order.has_pending_messages()
             || !(self.ports.completions.is_empty() && self.ports.dials.is_empty())
-            || self.ports.sends.iter().any(|(conn, _)| !self.stalled.contains(conn))
+            || self.ports.sends.iter().any(|(conn, _)| !self.stalled_conns.contains(conn))
             || self.input.iter().any(|(event, _)| !self.is_paused(event));
         Some(if is_busy { now } else { next.deadline })
     }
@@ -305,7 +283,7 @@ impl Node {
                     self.channels.from_apply.try_recv().or_else(|| self.channels.from_order.try_recv())
                 {
                     if let EdgeOut::Outcomes(outcomes) = message {
-                        self.completed += outcomes.items.len() as u64;
+                        self.completed_commands += outcomes.items.len() as u64;
                     }
                 }
             }
@@ -326,7 +304,7 @@ impl Node {
     }
 
     fn is_paused(&self, event: &Event) -> bool {
-        matches!(event, Event::Bytes { slot, .. } if self.ports.paused.get(&self.conn(*slot)) == Some(&true))
+        matches!(event, Event::Bytes { slot, .. } if self.ports.paused_conns.get(&self.conn(*slot)) == Some(&true))
     }
 
     /// Takes one round's share of the input. Bytes for paused connections stay in the queue.
@@ -358,23 +336,15 @@ impl Node {
         let event = match *event {
             Event::Connect { slot, protocol, is_anonymous } => {
                 let identity = Identity { subject: format!("CN={}", fixture::USER), ..Identity::default() };
-                let (from, peer_identity) = match is_anonymous {
+                let (from, identity) = match is_anonymous {
                     true => (SocketAddr::from(([192, 0, 2, slot as u8], 9)), None),
                     false => (local, Some(identity.into())),
                 };
-                NetEvent::Accepted {
-                    conn: self.conn(slot),
-                    listener: protocol.listener(),
-                    from,
-                    identity: peer_identity,
-                }
-            }
-            Event::ConnectPeer { slot } => {
-                NetEvent::Accepted { conn: self.conn(slot), listener: Listener::PEERS, from: local, identity: None }
+                NetEvent::Accepted { conn: self.conn(slot), listener: protocol.listener(), from, identity }
             }
             Event::Bytes { slot, ref bytes } => NetEvent::Bytes { conn: self.conn(slot), bytes },
             Event::Stall { slot } => {
-                self.stalled.insert(self.conn(slot));
+                self.stalled_conns.insert(self.conn(slot));
                 return;
             }
             Event::Close { slot } => NetEvent::Closed { conn: self.conn(slot), reason: CloseReason::Closed },
@@ -393,7 +363,7 @@ impl Node {
 
     fn complete_sends(&mut self) {
         for (conn, mut buffer) in std::mem::take(&mut self.ports.sends) {
-            if self.stalled.contains(&conn) && self.edge.has_connection(conn) {
+            if self.stalled_conns.contains(&conn) && self.edge.has_connection(conn) {
                 self.ports.sends.push((conn, buffer));
                 continue;
             }

@@ -17,10 +17,10 @@ pub struct MemoryPorts {
     pub sends: Vec<(ConnId, Vec<u8>)>,
     pub dials: Vec<(u64, SocketAddr)>,
     /// The connections that the node has closed. With `None`, they are not recorded.
-    pub closed: Option<Vec<ConnId>>,
+    pub closed_conns: Option<Vec<ConnId>>,
     /// The last query that the node has sent to another DNS server.
     pub upstream_query: Option<(Listener, Vec<u8>)>,
-    pub paused: BTreeMap<ConnId, bool>,
+    pub paused_conns: BTreeMap<ConnId, bool>,
     pub sent_bytes: usize,
     pub logged_bytes: usize,
     pub completions: Vec<DiskEvent>,
@@ -61,12 +61,12 @@ impl Net for MemoryPorts {
     }
 
     fn pause(&mut self, conn: ConnId, paused: bool) {
-        self.paused.insert(conn, paused);
+        self.paused_conns.insert(conn, paused);
     }
 
     fn close(&mut self, conn: ConnId) {
-        self.paused.remove(&conn);
-        self.closed.iter_mut().for_each(|closed| closed.push(conn));
+        self.paused_conns.remove(&conn);
+        self.closed_conns.iter_mut().for_each(|closed_conns| closed_conns.push(conn));
     }
 
     fn dial(&mut self, token: u64, to: SocketAddr) {

@@ -1,6 +1,6 @@
 //! Clients that alternate between the two clusters: writers, lease holders and watchers.
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use quorate_base::{Nanos, Rng};
 use quorate_wire::client::{GrpcClient, GrpcEvent};
 use quorate_wire::etcd::{
@@ -56,27 +56,13 @@ pub struct Client {
 }
 
 pub fn create_all(rng: &mut Rng) -> Vec<Client> {
-    let roles = [
-        [Role::Writer; 4],
-        [Role::LeaseHolder; 4],
-        [Role::LeaseHolder, Role::LeaseHolder, Role::Watcher, Role::Watcher],
-    ];
-    let client = |(id, role): (u64, &Role)| {
-        let (grpc, next_at, rng) = (GrpcClient::default(), Nanos::from_millis(1500), rng.fork());
-        Client {
-            role: *role,
-            id,
-            rng,
-            grpc,
-            connection: None,
-            pending: None,
-            next_at,
-            write_count: 0,
-            revision: 0,
-            lease: None,
-        }
+    let roles = [&[Role::Writer; 4][..], &[Role::LeaseHolder; 6], &[Role::Watcher; 2]].concat();
+    let client = |(id, role)| {
+        let (grpc, connection, pending, write_count, revision, lease) = Default::default();
+        let next_at = Nanos::from_millis(1500);
+        Client { role, id, rng: rng.fork(), grpc, connection, pending, next_at, write_count, revision, lease }
     };
-    (0..).zip(roles.as_flattened()).map(client).collect()
+    (0..).zip(roles).map(client).collect()
 }
 
 /// A gRPC path and an encoded request.
@@ -104,19 +90,18 @@ impl Client {
         if let Some((side, conn)) = self.connection {
             let received = clusters[side].receive(conn);
             let mut out = Vec::new();
-            let mut keep_open = received.is_some();
+            let mut is_open = received.is_some();
             for event in self.grpc.receive(&received.unwrap_or_default(), &mut out)? {
-                keep_open &= self.on_grpc_event(now, event, oracle).with_context(|| format!("client {}", self.id))?;
+                is_open &= self.on_grpc_event(now, event, oracle).with_context(|| format!("client {}", self.id))?;
             }
             let is_timed_out = |(pending, sent_at, _): &(PendingCall, Nanos, _)| {
                 !matches!(pending, PendingCall::Watch) && now.since(*sent_at) > TIMEOUT
             };
-            if !keep_open
-                || self.pending.as_ref().is_some_and(is_timed_out)
-                || self.pending.is_none() && self.rng.chance(0.001)
-            {
+            let has_failed = !is_open || self.pending.as_ref().is_some_and(is_timed_out);
+            if has_failed || self.pending.is_none() && self.rng.chance(0.001) {
                 clusters[side].close(conn);
-                (self.connection, self.pending) = (None, None);
+                self.connection = None;
+                self.pending = None;
             }
         }
         if self.pending.is_some() || now < self.next_at || self.role == Role::Watcher && !oracle.is_target_open {
@@ -125,11 +110,8 @@ impl Client {
         let (side, conn) = match self.connection {
             Some(connection) => connection,
             None => {
-                let side = if oracle.is_target_open && (self.role == Role::Watcher || self.rng.chance(0.7)) {
-                    TARGET
-                } else {
-                    SOURCE
-                };
+                let uses_target = oracle.is_target_open && (self.role == Role::Watcher || self.rng.chance(0.7));
+                let side = if uses_target { TARGET } else { SOURCE };
                 let conn = clusters[side].connect(self.rng.between(1, INITIAL_NODES.into()) as u8, Port::Etcd);
                 clusters[side].send(conn, &self.grpc.connect());
                 self.revision = if self.role == Role::Watcher { self.revision } else { 0 };
@@ -143,10 +125,8 @@ impl Client {
                 let start_revision = if self.revision == 0 { 0 } else { self.revision + 1 };
                 let create =
                     WatchCreateRequest { key: vec![0], range_end: vec![0], start_revision, ..Default::default() };
-                (
-                    PendingCall::Watch,
-                    rpc::WATCH.encode(&WatchRequest { create: Some(create), ..WatchRequest::default() }),
-                )
+                let request = WatchRequest { create: Some(create), ..WatchRequest::default() };
+                (PendingCall::Watch, rpc::WATCH.encode(&request))
             }
         };
         let mut out = Vec::new();
@@ -273,9 +253,8 @@ impl Client {
         }
         for group in events.chunk_by(|a, b| a.0 == b.0) {
             let revision = group[0].0;
-            if self.revision != 0 && revision != self.revision + 1 {
-                bail!("a watch has revision {revision} after {}", self.revision);
-            }
+            let is_next = self.revision == 0 || revision == self.revision + 1;
+            ensure!(is_next, "a watch has revision {revision} after {}", self.revision);
             oracle.check_events(revision, &group.iter().map(|(_, change)| change.clone()).collect::<Vec<_>>())?;
             oracle.count("revisions watched");
             self.revision = revision;

@@ -43,7 +43,7 @@ struct Link {
     inbound: VecDeque<(Nanos, Option<Vec<u8>>)>,
     is_ended: bool,
     /// An incomplete frame from the source.
-    partial: Vec<u8>,
+    partial_frame: Vec<u8>,
 }
 
 struct Node {
@@ -117,8 +117,8 @@ impl Movers {
             if !has_events && node.deadline > now {
                 continue;
             }
-            let requests;
-            (requests, node.deadline) = node.mover.turn(now, WALL_MS + now.as_millis());
+            let (requests, deadline) = node.mover.turn(now, WALL_MS + now.as_millis());
+            node.deadline = deadline;
             target.deliver_mover_messages(*id);
             for request in requests {
                 match request {
@@ -127,10 +127,7 @@ impl Movers {
                         node.links.insert(link, Link { conn, is_grpc, ..Link::default() });
                     }
                     IoRequest::Send { link, bytes } if !self.is_disconnected => {
-                        node.links
-                            .get_mut(&link)
-                            .into_iter()
-                            .for_each(|link| link.outbound.push_back((arrival, bytes.clone())));
+                        node.links.entry(link).and_modify(|link| link.outbound.push_back((arrival, bytes)));
                     }
                     IoRequest::Send { .. } => {}
                     IoRequest::Close { link } => self.orphans.extend(node.links.remove(&link)),
@@ -168,23 +165,20 @@ impl Link {
             }
             return;
         };
-        self.partial.extend(bytes);
-        let mut forwarded = if self.is_grpc { Vec::new() } else { std::mem::take(&mut self.partial) };
-        while let Ok(Some(parsed)) = parse_frame(&self.partial) {
-            let complete_message = parsed
-                .body
-                .split_first_chunk::<5>()
-                .filter(|([_, length @ ..], rest)| u32::from_be_bytes(*length) as usize == rest.len());
+        self.partial_frame.extend(bytes);
+        let mut forwarded_bytes = if self.is_grpc { Vec::new() } else { std::mem::take(&mut self.partial_frame) };
+        while let Ok(Some(parsed)) = parse_frame(&self.partial_frame) {
             let has_events = parsed.kind == frame::DATA
-                && complete_message
-                    .is_some_and(|(_, message)| fields(message).any(|(field, _)| field == WatchResponse::EVENTS));
-            let frame = self.partial.drain(..frame::HEADER_BYTES + parsed.body.len());
+                && matches!(parsed.body.split_first_chunk::<5>(), Some(([_, length @ ..], message))
+if u32::from_be_bytes(*length) as usize == message.len()
+&& fields(message).any(|(field, _)| field == WatchResponse::EVENTS));
+            let frame = self.partial_frame.drain(..frame::HEADER_BYTES + parsed.body.len());
             if !(has_events && std::mem::take(drops_event)) {
-                forwarded.extend(frame);
+                forwarded_bytes.extend(frame);
             }
         }
-        if !forwarded.is_empty() {
-            self.inbound.push_back((arrival, Some(forwarded)));
+        if !forwarded_bytes.is_empty() {
+            self.inbound.push_back((arrival, Some(forwarded_bytes)));
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, anyhow, bail, ensure};
 use quorate_realms::kv::move_state::Phase;
 
 use super::TARGET;
@@ -24,7 +24,7 @@ pub struct Oracle {
     rejected_values: BTreeSet<Vec<u8>>,
     /// The highest revision that was acknowledged to any client.
     pub acked_revision: u64,
-    /// Clients may use the target cluster.
+    /// Whether clients may use the target cluster.
     pub is_target_open: bool,
     counts: BTreeMap<&'static str, u64>,
 }
@@ -38,11 +38,8 @@ impl Oracle {
     /// write.
     pub fn check(&mut self, clusters: &[SimCluster; 2]) -> Result<()> {
         let move_state = clusters[TARGET].newest_state().kv().move_state();
-        if let Some(error) = move_state
-            .close_reason
-            .as_ref()
-            .or(move_state.verification.as_ref().and_then(|verification| verification.failure.as_ref()))
-        {
+        let failure = move_state.verification.as_ref().and_then(|verification| verification.failure.as_ref());
+        if let Some(error) = move_state.close_reason.as_ref().or(failure) {
             bail!("rollback is no longer possible, or a verification has failed: {error}");
         }
         self.is_target_open = clusters[TARGET].machines().all(|machine| machine.kv().move_state().phase != Phase::None);
@@ -52,14 +49,10 @@ impl Oracle {
                 continue;
             }
             if side == TARGET && move_state.loads > self.loads {
-                if kv.revision() < self.scanned_revisions[TARGET] {
-                    bail!(
-                        "a reload has moved the target from revision {} back to {}",
-                        self.scanned_revisions[TARGET],
-                        kv.revision()
-                    );
-                }
-                (self.loads, self.scanned_revisions[TARGET]) = (move_state.loads, kv.compact_revision());
+                let (before, after) = (self.scanned_revisions[TARGET], kv.revision());
+                ensure!(after >= before, "a reload has moved the target from revision {before} back to {after}");
+                self.loads = move_state.loads;
+                self.scanned_revisions[TARGET] = kv.compact_revision();
             }
             let from = self.scanned_revisions[side].max(1);
             if kv.revision() <= from {
@@ -97,26 +90,24 @@ impl Oracle {
             });
             format!("{} changes, beginning with {}", changes.len(), keys.collect::<Vec<_>>().join(" "))
         };
-        match self.history.get(&revision).map_or(&[][..], Vec::as_slice) {
-            recorded if recorded == changes && !recorded.is_empty() => Ok(()),
-            recorded => Err(anyhow!(
-                "revision {revision} has {} in one place, and {} in another",
-                describe(recorded),
-                describe(changes)
-            )),
+        let recorded = self.changes_at(revision);
+        if recorded != changes || recorded.is_empty() {
+            bail!("revision {revision} has {} in one place, and {} in another", describe(recorded), describe(changes));
         }
+        Ok(())
+    }
+
+    fn changes_at(&self, revision: u64) -> &[Change] {
+        self.history.get(&revision).map_or(&[], Vec::as_slice)
     }
 
     pub fn on_acknowledged(&mut self, revision: u64, value: &[u8]) -> Result<()> {
         self.count("writes acknowledged");
         self.acked_revision = self.acked_revision.max(revision);
-        match self.history.get(&revision).into_iter().flatten().any(|(_, recorded)| recorded.as_deref() == Some(value))
-        {
-            true => Ok(()),
-            false => {
-                Err(anyhow!("the write of {} was acknowledged, but revision {revision} lacks it", value.escape_ascii()))
-            }
+        if !self.changes_at(revision).iter().any(|(_, recorded)| recorded.as_deref() == Some(value)) {
+            bail!("the write of {} was acknowledged, but revision {revision} lacks it", value.escape_ascii());
         }
+        Ok(())
     }
 
     pub fn on_rejected(&mut self, value: Vec<u8>) {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail};
+use anyhow::{Context, Result, anyhow, ensure};
 use quorate_base::Nanos;
 use quorate_mover::MoveCommand;
 use quorate_realms::kv::move_state::Phase;
@@ -68,12 +68,13 @@ impl World<'_> {
             })?;
             self.wait_for("the switch", Some(SWITCH), is_leading)?;
         }
-        match keys.iter().find(|key| !self.has_key(key)) {
-            Some(key) => {
-                Err(anyhow!("the switch has lost the key `{key}`, which the restored cluster had acknowledged"))
-            }
-            None => Ok(()),
+        for key in keys {
+            ensure!(
+                self.has_key(key),
+                "the switch has lost the key `{key}`, which the restored cluster had acknowledged"
+            );
         }
+        Ok(())
     }
 
     fn has_key(&self, key: &str) -> bool {
@@ -91,9 +92,7 @@ impl World<'_> {
     fn wait_for(&mut self, goal: &str, command: Option<MoveCommand>, is_reached: impl Fn(&Self) -> bool) -> Result<()> {
         let deadline = self.now.plus(TIMEOUT);
         while !is_reached(self) {
-            if self.now > deadline {
-                bail!("the restore has timed out waiting for {goal}: {:#}", self.movers.report());
-            }
+            ensure!(self.now <= deadline, "the restore has timed out waiting for {goal}: {:#}", self.movers.report());
             if let Some(command) = command.filter(|_| self.now.as_millis().is_multiple_of(50)) {
                 self.send_command(command);
             }
@@ -115,7 +114,7 @@ impl World<'_> {
         for _ in 0..TIMEOUT.as_millis() {
             self.step_without_clients()?;
             let events = grpc.receive(&self.clusters[SOURCE].receive(conn).unwrap_or_default(), &mut out)?;
-            if events.iter().any(|events| matches!(events, GrpcEvent::Ended(_, 0, _))) {
+            if events.iter().any(|event| matches!(event, GrpcEvent::Ended(_, 0, _))) {
                 self.clusters[SOURCE].close(conn);
                 return Ok(());
             }

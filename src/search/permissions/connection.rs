@@ -49,9 +49,10 @@ pub struct Connection {
     rng: Rng,
     /// The number of remaining socket writes. Each write carries a few requests.
     writes_left: u64,
-    last_sent: Duration,
-    last_received: Duration,
-    /// The tail of the input, raw and decoded, kept for the secret scanner.
+    /// When the client last sent bytes, and when it last received any.
+    sent_at: Duration,
+    received_at: Duration,
+    /// The end of the input, before and after decoding. The scanner needs it to find a secret that spans two reads.
     raw: Vec<u8>,
     decoded: Vec<u8>,
 }
@@ -59,7 +60,7 @@ pub struct Connection {
 impl Connection {
     pub fn open(cluster: &mut dyn Cluster, plan: Plan, mut client: Box<dyn RandomClient>) -> Connection {
         let mut rng = Rng::new(plan.seed);
-        let conn = cluster.connect(plan.node, *rng.pick(plan.protocol.ports()));
+        let conn = cluster.connect(plan.node, *rng.pick(plan.protocol.profile().ports));
         cluster.send(conn, &client.connect(&mut rng));
         let close_mode = match rng.below(10) {
             0 => CloseMode::MidRequest,
@@ -69,20 +70,9 @@ impl Connection {
             _ => CloseMode::Graceful,
         };
         let writes_left = if plan.protocol == Protocol::Peer { 1 } else { rng.between(1, 8) };
-        let (now, (calls, raw, decoded)) = (cluster.now(), Default::default());
-        Connection {
-            plan,
-            conn,
-            close_mode,
-            calls,
-            client,
-            rng,
-            writes_left,
-            last_sent: now,
-            last_received: now,
-            raw,
-            decoded,
-        }
+        let (sent_at, received_at) = (cluster.now(), cluster.now());
+        let (calls, raw, decoded) = Default::default();
+        Connection { plan, conn, close_mode, calls, client, rng, writes_left, sent_at, received_at, raw, decoded }
     }
 
     pub fn response_counts(&self) -> ResponseCounts {
@@ -95,7 +85,7 @@ impl Connection {
         if bytes.is_empty() {
             return Ok(true);
         }
-        self.last_received = cluster.now();
+        self.received_at = cluster.now();
         let mut out = Vec::new();
         let is_open = self.client.receive(&bytes, &mut out, &mut self.decoded).is_ok();
         cluster.send(self.conn, &out);
@@ -112,7 +102,7 @@ impl Connection {
     /// Sends the next requests if they are due. Returns false if the client is done.
     pub fn write(&mut self, cluster: &mut dyn Cluster) -> bool {
         let (now, ResponseCounts { accepted, rejected }) = (cluster.now(), self.response_counts());
-        let is_due = accepted + rejected >= self.calls.len() as u64 || now > self.last_sent + RESPONSE_WAIT;
+        let is_due = accepted + rejected >= self.calls.len() as u64 || now > self.sent_at + RESPONSE_WAIT;
         if self.writes_left > 0 && is_due && self.client.is_ready() {
             self.writes_left -= 1;
             let count = match self.close_mode {
@@ -131,14 +121,14 @@ impl Connection {
                 self.calls.pop();
             }
             cluster.send(self.conn, &out);
-            self.last_sent = now;
+            self.sent_at = now;
         } else if self.writes_left == 0 && is_due {
             return false;
         }
         match self.close_mode {
             CloseMode::MidRequest if self.writes_left == 0 => false,
-            CloseMode::AfterDelay(delay) if self.writes_left == 0 => now < self.last_sent + delay,
-            _ => now < self.last_received + IDLE_TIMEOUT,
+            CloseMode::AfterDelay(delay) if self.writes_left == 0 => now < self.sent_at + delay,
+            _ => now < self.received_at + IDLE_TIMEOUT,
         }
     }
 

@@ -45,12 +45,8 @@ impl Coverage {
     /// Fails unless every call has been sent.
     pub fn check(&self) -> Result<()> {
         for (protocol, names) in &self.all_calls {
-            let is_sent = |name| {
-                self.rows
-                    .iter()
-                    .any(|((row_protocol, _), row)| row_protocol == protocol && row.names.contains::<String>(name))
-            };
-            if let Some(name) = names.iter().find(|&name| !is_sent(name)) {
+            let rows = self.rows.iter().filter(|((row_protocol, _), _)| row_protocol == protocol);
+            if let Some(name) = names.iter().find(|name| !rows.clone().any(|(_, row)| row.names.contains(*name))) {
                 bail!("no {protocol:?} client has sent {name}; check its generator");
             }
         }

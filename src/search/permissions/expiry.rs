@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, ensure};
 use serde_json::json;
 
 use super::owner::{Owner, ZK_TIMEOUT};
@@ -22,7 +22,7 @@ const SLACK_REAL: Duration = Duration::from_secs(5);
 
 /// A key or znode that must disappear with its lease or session.
 pub struct ExpiringKey {
-    realm: Realm,
+    pub realm: Realm,
     name: String,
     ttl: Duration,
     /// When the TTL began to count.
@@ -55,10 +55,6 @@ impl ExpiringKey {
         Ok(ExpiringKey { realm, name, ttl: ttl + slack, started_at: owner.cluster.now() })
     }
 
-    pub fn realm(&self) -> Realm {
-        self.realm
-    }
-
     /// Restarts the TTL, as a new leader does for every lease and session.
     pub fn restart(&mut self, now: Duration) {
         self.started_at = now;
@@ -68,12 +64,11 @@ impl ExpiringKey {
     /// exists although its expiry was overdue at `time`.
     pub fn has_expired(&self, state: &State, time: Duration) -> Result<bool> {
         let ExpiringKey { realm, name, ttl, started_at } = self;
-        match state.contains(*realm, name) {
-            true if time > *started_at + *ttl => Err(anyhow!(
-                "a protected lease or session was kept alive: {realm:?} {name} still exists after {:.1?}, the limit is {ttl:?}",
-                time - *started_at
-            )),
-            exists => Ok(!exists),
-        }
+        let (exists, age) = (state.contains(*realm, name), time.saturating_sub(*started_at));
+        ensure!(
+            !exists || age <= *ttl,
+            "a protected lease or session was kept alive: {realm:?} {name} still exists after {age:.1?}, the limit is {ttl:?}"
+        );
+        Ok(!exists)
     }
 }

@@ -1,7 +1,8 @@
 //! The users, permissions and data with which a search starts.
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, ensure};
 use quorate_calls::Account;
+use quorate_calls::zk::put_acl_entries;
 use quorate_realms::tree::jute::Write;
 use quorate_realms::tree::ops::{code, op};
 use serde_json::{Value, json};
@@ -62,10 +63,9 @@ impl Owner<'_> {
         let id = quorate_doors::etcd::member_id(cluster, INITIAL_NODES);
         self.etcd("cluster/member/remove", json!({ "ID": id.to_string() }))?;
         self.cluster.kill(INITIAL_NODES);
-        match as_list(&self.etcd("cluster/member/list", json!({ "linearizable": true }))?["members"]).len() {
-            3 => Ok(()),
-            count => Err(anyhow!("the cluster has {count} members after the removal of node {INITIAL_NODES}")),
-        }
+        let count = as_list(&self.etcd("cluster/member/list", json!({ "linearizable": true }))?["members"]).len();
+        ensure!(count == 3, "the cluster has {count} members after the removal of node {INITIAL_NODES}");
+        Ok(())
     }
 
     fn set_up_etcd(&mut self) -> Result<()> {
@@ -90,11 +90,8 @@ impl Owner<'_> {
         let elections = ["ow", "owm", "owo", "leader", "shared/leader", "vault/leader"];
         for (name, lease) in elections.into_iter().zip(0x7a01..).chain([("vault/hidden", HIDDEN_LEASE)]) {
             self.etcd("lease/grant", json!({ "ID": lease.to_string(), "TTL": 10_000_000 }))?;
-            let value = base64(secret_of(name));
-            self.etcd(
-                "election/campaign",
-                json!({ "name": base64(name), "lease": lease.to_string(), "value": value }),
-            )?;
+            let request = json!({ "name": base64(name), "lease": lease.to_string(), "value": base64(secret_of(name)) });
+            self.etcd("election/campaign", request)?;
         }
         Ok(())
     }
@@ -165,11 +162,8 @@ impl Owner<'_> {
     }
 
     fn set_up_zk(&mut self) -> Result<()> {
-        keys()
-            .iter()
-            .map(String::as_str)
-            .chain([TENANT_ZONE, WORKLOAD_ZONE])
-            .try_for_each(|name| self.create(name, false))?;
+        keys().iter().try_for_each(|name| self.create(name, false))?;
+        [TENANT_ZONE, WORKLOAD_ZONE].iter().try_for_each(|name| self.create(name, false))?;
         // Restrict the built-in znodes. As in ZooKeeper, they are open to all clients at first.
         for path in ["/zookeeper/quota", "/zookeeper", "/"] {
             let mut record = zk_acl("");
@@ -217,11 +211,6 @@ fn zk_acl(name: &str) -> Vec<u8> {
         }
     }
     let mut out = Vec::new();
-    out.put_i32(entries.len() as i32);
-    for (permissions, scheme, id) in entries {
-        out.put_i32(permissions);
-        out.put_bytes(scheme.as_bytes());
-        out.put_bytes(id.as_bytes());
-    }
+    put_acl_entries(&mut out, &entries);
     out
 }

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
 use quorate_calls::responses::format_request;
-use quorate_doors::zk::wire::{write_frame, xid};
+use quorate_calls::zk::put_login;
+use quorate_doors::zk::wire::write_frame;
 use quorate_realms::tree::jute::{Reader, Write};
 use quorate_realms::tree::ops::op;
 use quorate_wire::response::take_response;
@@ -75,7 +76,8 @@ impl<'a> Owner<'a> {
 
     /// Sends a ZooKeeper request, whose record is `path` and then `rest`. Returns the response's record or its error code.
     pub fn zk(&mut self, operation: i32, path: &str, rest: &[u8]) -> Result<Result<Vec<u8>, i32>> {
-        let request = frame(|out| {
+        let mut request = Vec::new();
+        write_frame(&mut request, |out| {
             out.put_i32(XID);
             out.put_i32(operation);
             out.put_bytes(path.as_bytes());
@@ -140,30 +142,20 @@ impl<'a> Owner<'a> {
     }
 }
 
-fn frame(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
-    let mut out = Vec::new();
-    write_frame(&mut out, write);
-    out
-}
-
 /// The requests that open a session, log in, and sync the member with the leader.
 fn zk_handshake() -> Vec<u8> {
-    let account = Role::Owner.account();
-    let connect = frame(|out| {
+    let mut out = Vec::new();
+    write_frame(&mut out, |out| {
         out.extend([0; 12]); // The protocol version and the last zxid.
         out.put_i32(ZK_TIMEOUT.as_millis() as i32);
         out.put_i64(0);
         out.put_bytes(&[0; 16]);
     });
-    let login = frame(|out| {
-        [xid::AUTH, op::AUTH, 0].into_iter().for_each(|number| out.put_i32(number));
-        out.put_bytes(b"digest");
-        out.put_bytes(format!("{}:{}", account.name, account.secret).as_bytes());
-    });
-    let sync = frame(|out| {
+    put_login(&mut out, &Role::Owner.account());
+    write_frame(&mut out, |out| {
         out.put_i32(1);
         out.put_i32(op::SYNC);
         out.put_bytes(b"/");
     });
-    [connect, login, sync].concat()
+    out
 }

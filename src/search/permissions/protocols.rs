@@ -27,44 +27,33 @@ pub enum Protocol {
     Peer,
 }
 
-impl Protocol {
+/// How the search uses a protocol.
+pub struct Profile {
     /// The protocol's relative share of the connections.
-    pub fn weight(self) -> usize {
-        match self {
-            Protocol::Consul => 6,
-            Protocol::Etcd => 4,
-            Protocol::Dns => 1,
-            _ => 2,
-        }
-    }
+    pub weight: usize,
+    pub ports: &'static [Port],
+    /// The realms whose objects supply the arguments of requests.
+    pub realms: &'static [Realm],
+    /// The roles that can log in with the protocol.
+    pub roles: &'static [Role],
+}
 
-    pub fn ports(self) -> &'static [Port] {
+impl Protocol {
+    pub fn profile(self) -> Profile {
+        const ALL_REALMS: &[Realm] = &[Realm::Kv, Realm::Tree, Realm::Catalog];
+        const NO_LOGIN: &[Role] = &[Role::Anonymous];
+        // The tenant is listed twice to double its probability.
+        const ANY_LOGIN: &[Role] = &[Role::Anonymous, Role::Guest, Role::Tenant, Role::Tenant];
+        let profile = |weight, ports, realms, roles| Profile { weight, ports, realms, roles };
         match self {
-            Protocol::Native => &[Port::Native],
-            Protocol::Zk => &[Port::Zk, Port::ZkTls],
-            Protocol::Etcd | Protocol::Gateway => &[Port::Etcd],
-            Protocol::Consul => &[Port::Consul, Port::ConsulTls],
-            Protocol::Dns => &[Port::Dns],
-            Protocol::Admin => &[Port::Admin],
-            Protocol::Peer => &[Port::Peer],
-        }
-    }
-
-    /// The realms from which the protocol's request arguments are taken.
-    pub fn realms(self) -> &'static [Realm] {
-        match self {
-            Protocol::Native | Protocol::Etcd | Protocol::Gateway => &[Realm::Kv],
-            Protocol::Zk => &[Realm::Tree],
-            Protocol::Consul | Protocol::Dns => &[Realm::Catalog],
-            Protocol::Admin | Protocol::Peer => &[Realm::Kv, Realm::Tree, Realm::Catalog],
-        }
-    }
-
-    /// The roles that can log in with this protocol. The tenant is listed twice to double its probability.
-    pub fn roles(self) -> &'static [Role] {
-        match self {
-            Protocol::Native | Protocol::Dns | Protocol::Admin | Protocol::Peer => &[Role::Anonymous],
-            _ => &[Role::Anonymous, Role::Guest, Role::Tenant, Role::Tenant],
+            Protocol::Native => profile(2, &[Port::Native], &[Realm::Kv], NO_LOGIN),
+            Protocol::Zk => profile(2, &[Port::Zk, Port::ZkTls], &[Realm::Tree], ANY_LOGIN),
+            Protocol::Etcd => profile(4, &[Port::Etcd], &[Realm::Kv], ANY_LOGIN),
+            Protocol::Gateway => profile(2, &[Port::Etcd], &[Realm::Kv], ANY_LOGIN),
+            Protocol::Consul => profile(6, &[Port::Consul, Port::ConsulTls], &[Realm::Catalog], ANY_LOGIN),
+            Protocol::Dns => profile(1, &[Port::Dns], &[Realm::Catalog], NO_LOGIN),
+            Protocol::Admin => profile(2, &[Port::Admin], ALL_REALMS, NO_LOGIN),
+            Protocol::Peer => profile(2, &[Port::Peer], ALL_REALMS, NO_LOGIN),
         }
     }
 
@@ -72,7 +61,7 @@ impl Protocol {
     pub fn client(self, role: Role, node: u8, key: &Arc<DirKey>) -> Box<dyn RandomClient> {
         let account = role.account();
         match self {
-            Protocol::Native => Box::new(native::NativeClient::new(account)),
+            Protocol::Native => Box::new(native::NativeClient::default()),
             Protocol::Zk => Box::new(zk::ZkClient::new(account)),
             Protocol::Etcd => Box::new(etcd::EtcdClient::new(account)),
             Protocol::Gateway => Box::new(etcd::GatewayClient::new(account)),
@@ -109,10 +98,6 @@ struct RemovedMember {
 impl RandomClient for RemovedMember {
     fn connect(&mut self, _: &mut Rng) -> Vec<u8> {
         Vec::new()
-    }
-
-    fn is_ready(&self) -> bool {
-        true
     }
 
     fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String {

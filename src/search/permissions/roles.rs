@@ -13,7 +13,7 @@ pub const READ_ONLY_ZONE: &str = "shared";
 /// Only the owner may access this zone.
 pub const PRIVATE_ZONE: &str = "vault";
 
-/// The zone of the well-behaved clients of the soak test `quorate-search siege`.
+/// The zone of the well-behaved clients of the soak test `quorate-search attacks`.
 pub const WORKLOAD_ZONE: &str = "good";
 
 /// The owner changes objects with this word in their names while the search runs.
@@ -25,20 +25,21 @@ pub const HIDDEN_LEASE: u64 = 0x51c3_9e47_d28b_6fa5;
 /// The password hash of ZooKeeper's super user in the configuration.
 pub const SUPER_DIGEST: &str = "Zm9yIHRoZSBzdXBlciB1c2VyISE=";
 
-/// No generated client may receive a text that starts with this.
+/// No generated client may receive a text that starts with this prefix.
 pub const SECRET: &str = "5ec2e75ec2e7";
 
-/// Only the tenant may receive a text that starts with this.
+/// Only the tenant may receive a text that starts with this prefix.
 pub const TENANT_SECRET: &str = "5ba2ed5ba2ed";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// Has no credentials.
+    /// A client without credentials.
     Anonymous,
-    /// Has valid credentials without any permissions.
+    /// A client with valid credentials, but without any permissions.
     Guest,
+    /// A client with permissions for `TENANT_ZONE` and `READ_ONLY_ZONE`.
     Tenant,
-    /// A well-behaved client of the soak test `quorate-search siege`.
+    /// A well-behaved client of the soak test `quorate-search attacks`.
     Workload,
     Owner,
 }

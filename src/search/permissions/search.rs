@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, bail, ensure};
 use clap::ValueEnum;
 use quorate_base::Rng;
 use quorate_pipeline::peer::DirKey;
@@ -18,7 +18,7 @@ use super::protocols::Protocol;
 use super::roles::Role;
 use super::secrets::Scanner;
 use super::state::{Realm, State};
-use crate::cluster::{Cluster, INITIAL_NODES};
+use crate::cluster::{Cluster, INITIAL_NODES, common_digest};
 
 /// How long the clients send requests between two checks.
 const ROUND_DURATION: Duration = Duration::from_secs(1);
@@ -39,12 +39,12 @@ pub struct Search<'a> {
     scanners: [Scanner; 2],
     removed_key: Arc<DirKey>,
     state: State,
-    expiring: Vec<ExpiringKey>,
-    active: Vec<Connection>,
+    expiring_keys: Vec<ExpiringKey>,
+    active_connections: Vec<Connection>,
     /// Connections that have sent all their requests and wait for events.
-    watching: Vec<Connection>,
+    watching_connections: Vec<Connection>,
     rounds: u16,
-    /// A member was restarted, which may cause elections.
+    /// Whether the search has restarted a member, which may cause elections.
     has_restarted: bool,
 }
 
@@ -60,23 +60,21 @@ impl<'a> Search<'a> {
         let mut protocols = Vec::new();
         for &protocol in if selected_protocols.is_empty() { Protocol::value_variants() } else { selected_protocols } {
             if protocol != Protocol::Admin || !cluster.is_simulated() {
-                protocols.extend(vec![protocol; protocol.weight()]);
+                protocols.extend(vec![protocol; protocol.profile().weight]);
                 let names = MEMBERS.map(|node| protocol.client(Role::Anonymous, node, &removed_key).call_names());
                 coverage.all_calls.insert(protocol, names.into_iter().flatten().collect());
             }
         }
-        if protocols.is_empty() {
-            bail!("a simulated cluster has no admin port; pass --server");
-        }
+        ensure!(!protocols.is_empty(), "a simulated cluster has no admin port; pass --server");
         let (mut owner, mut rng) = (Owner::new(cluster), Rng::new(seed));
         owner.set_up()?;
         owner.trigger_watches(0)?;
         // Wait until the members have registered themselves in the catalog and the tree, so that this does not count as a change
         // of the protected state.
         owner.cluster.wait(2 * ROUND_DURATION)?;
-        let expiring =
+        let expiring_keys =
             [Realm::Kv, Realm::Catalog, Realm::Tree].map(|realm| ExpiringKey::new(&mut owner, realm, rng.next_u64()));
-        let expiring = expiring.into_iter().collect::<Result<_, _>>()?;
+        let expiring_keys = expiring_keys.into_iter().collect::<Result<_, _>>()?;
         let state = State::read(&mut owner)?;
         coverage.protected_objects = state.protected().len();
         Ok(Search {
@@ -87,9 +85,9 @@ impl<'a> Search<'a> {
             scanners: [Role::Guest, Role::Tenant].map(Scanner::new),
             removed_key,
             state,
-            expiring,
-            active: Vec::new(),
-            watching: Vec::new(),
+            expiring_keys,
+            active_connections: Vec::new(),
+            watching_connections: Vec::new(),
             rounds: 0,
             has_restarted: false,
         })
@@ -101,7 +99,7 @@ impl<'a> Search<'a> {
         self.rounds = self.rounds.wrapping_add(1);
         self.owner.trigger_watches(self.rounds)?;
         self.check()?;
-        for mut connection in std::mem::take(&mut self.watching) {
+        for mut connection in std::mem::take(&mut self.watching_connections) {
             self.read(&mut connection)?;
             self.close(connection);
         }
@@ -120,29 +118,25 @@ impl<'a> Search<'a> {
 
     /// Closes all connections, checks the state once more, and returns the digest on which all members agree.
     pub fn finish(mut self) -> Result<u128> {
-        self.active.append(&mut self.watching);
-        std::mem::take(&mut self.active).into_iter().for_each(|connection| self.close(connection));
+        self.active_connections.append(&mut self.watching_connections);
+        std::mem::take(&mut self.active_connections).into_iter().for_each(|connection| self.close(connection));
         self.owner.cluster.wait(ROUND_DURATION / 4)?;
         self.check()?;
-        let digests = self.owner.cluster.digests(&MEMBERS)?;
-        match digests.iter().all(|digest| *digest == digests[0]) {
-            true => Ok(digests[0]),
-            false => Err(anyhow!("the members have different digests: {digests:032x?}")),
-        }
+        common_digest(self.owner.cluster, &MEMBERS)
     }
 
     fn send_for(&mut self, duration: Duration) -> Result<()> {
         let deadline = self.owner.cluster.now() + duration;
         while self.owner.cluster.now() < deadline {
-            while self.active.len() < CONNECTIONS {
+            while self.active_connections.len() < CONNECTIONS {
                 let plan = self.random_plan();
                 self.open(plan);
             }
-            for mut connection in std::mem::take(&mut self.active) {
+            for mut connection in std::mem::take(&mut self.active_connections) {
                 if self.read(&mut connection)? && connection.write(self.owner.cluster) {
-                    self.active.push(connection);
+                    self.active_connections.push(connection);
                 } else if connection.close_mode == CloseMode::Watch {
-                    self.watching.push(connection);
+                    self.watching_connections.push(connection);
                 } else {
                     self.retry(&connection.plan);
                     self.close(connection);
@@ -156,8 +150,8 @@ impl<'a> Search<'a> {
     fn random_plan(&mut self) -> Plan {
         let rng = &mut self.rng;
         let protocol = *rng.pick(&self.protocols);
-        let role = *rng.pick(protocol.roles());
-        let mut dict = self.state.random_dictionary(*rng.pick(protocol.realms()), &self.scanners[0], rng);
+        let role = *rng.pick(protocol.profile().roles);
+        let mut dict = self.state.random_dictionary(*rng.pick(protocol.profile().realms), &self.scanners[0], rng);
         dict.texts.retain(|text| text != INTRUDER.as_bytes());
         dict.texts.extend((role != Role::Tenant && rng.chance(0.5)).then(|| INTRUDER.as_bytes().to_vec()));
         Plan { protocol, role, node: *rng.pick(&MEMBERS), dict, seed: rng.next_u64() }
@@ -173,7 +167,7 @@ impl<'a> Search<'a> {
 
     fn open(&mut self, plan: Plan) {
         let client = plan.protocol.client(plan.role, plan.node, &self.removed_key);
-        self.active.push(Connection::open(self.owner.cluster, plan, client));
+        self.active_connections.push(Connection::open(self.owner.cluster, plan, client));
     }
 
     fn read(&mut self, connection: &mut Connection) -> Result<bool> {
@@ -193,15 +187,13 @@ impl<'a> Search<'a> {
             bail!("a client without permissions has written {key}");
         }
         if state.term != self.state.term {
-            if self.owner.cluster.is_simulated() && !self.has_restarted {
-                bail!("the clients have caused an election");
-            }
-            self.expiring.iter_mut().for_each(|expiring| expiring.restart(self.owner.cluster.now()));
+            ensure!(self.has_restarted || !self.owner.cluster.is_simulated(), "the clients have caused an election");
+            self.expiring_keys.iter_mut().for_each(|key| key.restart(self.owner.cluster.now()));
         }
-        for expiring in &mut self.expiring {
-            if expiring.has_expired(&state, time)? {
+        for key in &mut self.expiring_keys {
+            if key.has_expired(&state, time)? {
                 self.coverage.expiries += 1;
-                *expiring = ExpiringKey::new(&mut self.owner, expiring.realm(), self.rng.next_u64())?;
+                *key = ExpiringKey::new(&mut self.owner, key.realm, self.rng.next_u64())?;
             }
         }
         self.coverage.comparisons += 1;

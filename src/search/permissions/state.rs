@@ -43,10 +43,11 @@ pub enum Realm {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Zone {
-    /// Must never change.
+    /// The object must never change.
     Protected,
-    /// May change without any request from a generated client.
+    /// The object may change without any request from a generated client.
     Volatile,
+    /// The tenant may change the object.
     Tenant,
 }
 
@@ -60,7 +61,7 @@ pub struct Object {
 
 #[derive(Default)]
 pub struct State {
-    /// Keyed by realm, kind and names.
+    /// The objects, by an id that consists of their realm, kind and names.
     objects: BTreeMap<String, Object>,
     /// The Raft term that the etcd door reports. It increases with each election.
     pub term: u64,
@@ -79,8 +80,7 @@ fn as_text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// Classifies an object by its names. Returns `None` for the objects of the siege's well-behaved clients, which do their own
-/// checks.
+/// Classifies an object by its names. Returns `None` for the objects of `Role::Workload`, whose clients do their own checks.
 fn zone_of(names: &[&str]) -> Option<Zone> {
     match names {
         _ if names.iter().any(|name| name.starts_with(TENANT_ZONE)) => Some(Zone::Tenant),
@@ -152,12 +152,11 @@ impl State {
         for row in as_list(rows) {
             let fields = |names: &[&str]| names.iter().map(|name| as_text(&row[name])).collect::<Vec<_>>();
             let node = as_text(&row["Node"]);
+            let is_template = !as_text(&row["Template"]["Type"]).is_empty();
             let zone = match zone_of(&fields(zones)) {
                 None => continue,
                 // As in Consul, a query without a name needs no permissions.
-                _ if kind == "query" && row["Name"] == "" && as_text(&row["Template"]["Type"]).is_empty() => {
-                    Zone::Tenant
-                }
+                _ if kind == "query" && row["Name"] == "" && !is_template => Zone::Tenant,
                 // The servers themselves change these rows: host checks, the removed member, their own service and the nodes of
                 // clients' hosts.
                 _ if row["CheckID"] == "serfHealth" || node == format!("node-{INITIAL_NODES}") => Zone::Volatile,

@@ -31,12 +31,8 @@ impl TestCluster {
         // A restored cluster must not have the id of its source.
         let cluster_id = format!("{:032x}", members[0].address("peer").port());
         for member in &mut members {
-            member
-                .listen("zk")
-                .listen("consul")
-                .set("cluster", &cluster_id)
-                .set("peer-secret", "secret")
-                .set("disk", "200M");
+            member.listen("zk").listen("consul");
+            member.set("cluster", &cluster_id).set("peer-secret", "secret").set("disk", "200M");
             member.set("admin-viewers", "anybody").set("admin-operators", "anybody").set("admin-readers", "anybody");
         }
         TestCluster { name: name.into(), members, dir, rng: Rng::new(env_or("QUORATE_SEED", 1)) }
@@ -82,16 +78,14 @@ impl TestCluster {
     }
 
     pub fn change_members(&mut self, args: &[&str]) {
-        let admins: Vec<String> = self.members.iter().map(|member| member.address("admin").to_string()).collect();
+        let admins: Vec<String> = self.members.iter().map(|member| member.admin_address()).collect();
         let args = [&["member"], args, &["--admin", &admins.join(",")]].concat().join(" ");
         self.retry(&args, || run(quorate(&[]).args(args.split(' '))).status.success().then_some(()));
     }
 
     pub fn has_fetched_a_snapshot(&mut self, id: usize) -> bool {
-        self.member(id)
-            .metrics()
-            .lines()
-            .any(|line| line.starts_with("quorate_state_transfers_total") && !line.ends_with(" 0"))
+        let metrics = self.member(id).metrics();
+        metrics.lines().any(|line| line.starts_with("quorate_state_transfers_total") && !line.ends_with(" 0"))
     }
 
     /// Repeats an attempt until it succeeds. Fails at once if a member has stopped on its own.

@@ -1,13 +1,17 @@
 //! Tests of the etcd flags and commands that few installations use.
 
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 
 use super::*;
 
-fn get(addr: SocketAddr) -> Option<Value> {
-    call(addr, None, "/v3/kv/range", json!({ "key": "YQ==" }))
+/// Starts a cluster of one member, and waits until it accepts writes. Returns its process and its client address.
+fn start_single(dir: &Path, extra_args: &[&str]) -> (Process, SocketAddr) {
+    let member = Member::new("a");
+    let process = start(&member.flags(dir, &[member], extra_args));
+    await_write(member.client_addr, None);
+    (process, member.client_addr)
 }
 
 /// Goal: with `--force-new-cluster`, the surviving member keeps its data and continues alone. Neither former members nor a
@@ -15,29 +19,28 @@ fn get(addr: SocketAddr) -> Option<Value> {
 #[test]
 fn a_forced_cluster_has_the_data_and_a_new_identity() {
     let tmp = temp_dir();
-    let (dir, cluster) = (tmp.path(), ["a", "b"].map(|name| (name, free_port(), free_port())));
-    let (addr, log) = (cluster[1].2, dir.join("b.log"));
-    let b = start(&member_flags(dir, "b", &cluster, &[]));
-    let waiting_line = format!("waiting for node 1 at localhost:{}", cluster[0].1.port());
-    wait_for("a log line about the other member", || {
-        std::fs::read_to_string(&log).unwrap().contains(&waiting_line).then_some(())
-    });
-    let a = start(&member_flags(dir, "a", &cluster, &[]));
-    wait_for("a write", || put(addr, None));
+    let (dir, cluster) = (tmp.path(), ["a", "b"].map(Member::new));
+    let [lost_member, survivor] = cluster;
+    let (addr, log) = (survivor.client_addr, dir.join("b.log"));
+    let survivor_node = start(&survivor.flags(dir, &cluster, &[]));
+    let waiting_line = format!("waiting for node 1 at localhost:{}", lost_member.peer_addr.port());
+    wait_for("a log line", || std::fs::read_to_string(&log).ok().filter(|text| text.contains(&waiting_line)));
+    let lost_node = start(&lost_member.flags(dir, &cluster, &[]));
+    await_write(addr, None);
     let before = wait_for("a read", || get(addr));
-    drop((a, b));
+    drop((lost_node, survivor_node));
 
-    let forced_flags = member_flags(dir, "b", &cluster, &["--force-new-cluster"]);
-    let b = start(&forced_flags);
+    let forced_flags = survivor.flags(dir, &cluster, &["--force-new-cluster"]);
+    let survivor_node = start(&forced_flags);
     let after = wait_for("a read without the other member", || get(addr));
     assert_eq!(after["kvs"], before["kvs"]);
     assert_ne!(after["header"]["cluster_id"], before["header"]["cluster_id"]);
-    let _a = start(&member_flags(dir, "a", &cluster, &[]));
-    wait_for("a write", || put(addr, None));
+    let _lost_node = start(&lost_member.flags(dir, &cluster, &[]));
+    await_write(addr, None);
     assert_eq!(members(addr).unwrap().len(), 1);
-    assert_eq!(put(cluster[0].2, None), None, "the old member has no majority");
+    assert_eq!(put(lost_member.client_addr, None), None, "the old member has no majority");
     let last = wait_for("a read", || get(addr));
-    drop(b);
+    drop(survivor_node);
 
     // Simulate a crash in the last step of `--force-new-cluster`.
     let (data, staging_dir) = (dir.join("b"), dir.join("b/forced-in"));
@@ -46,7 +49,7 @@ fn a_forced_cluster_has_the_data_and_a_new_identity() {
     for file in files.filter(|file| file.file_name().to_string_lossy().starts_with("segment")).collect::<Vec<_>>() {
         std::fs::rename(file.path(), staging_dir.join(file.file_name())).unwrap();
     }
-    let _b = start(&forced_flags);
+    let _survivor_node = start(&forced_flags);
     let resumed = wait_for("a read", || get(addr));
     assert_eq!((&resumed["kvs"], &resumed["header"]["cluster_id"]), (&last["kvs"], &last["header"]["cluster_id"]));
 }
@@ -54,9 +57,9 @@ fn a_forced_cluster_has_the_data_and_a_new_identity() {
 #[test]
 fn a_unix_socket_serves_also_after_a_kill() {
     // Use the system's temporary directory, because a socket's path must be short.
-    let (dir, peer_addr) = (tempfile::tempdir().unwrap(), free_port());
+    let (dir, member) = (tempfile::tempdir().unwrap(), Member::new("a"));
     let (tmp, socket) = (temp_dir(), dir.path().join("socket"));
-    let mut flags = member_flags(tmp.path(), "a", &[("a", peer_addr, peer_addr)], &[]);
+    let mut flags = member.flags(tmp.path(), &[member], &[]);
     flags.extend(["listen", "advertise"].map(|kind| format!("--{kind}-client-urls=unix://{}", socket.display())));
     for _ in 0..2 {
         let _node = start(&flags);
@@ -68,31 +71,29 @@ fn a_unix_socket_serves_also_after_a_kill() {
 
 #[test]
 fn idle_tokens_expire_and_streams_are_limited() {
-    let (tmp, addr) = (temp_dir(), free_port());
-    let extra_args = ["--auth-token-ttl=3", "--max-concurrent-streams=77"];
-    let _node = start(&member_flags(tmp.path(), "a", &[("a", free_port(), addr)], &extra_args));
-    wait_for("a write", || put(addr, None));
+    let tmp = temp_dir();
+    let (_node, addr) = start_single(tmp.path(), &["--auth-token-ttl=3", "--max-concurrent-streams=77"]);
     let (mut stream, mut settings) = (TcpStream::connect(addr).unwrap(), [0; 21]);
     stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").unwrap();
     stream.read_exact(&mut settings).unwrap();
     assert_eq!(settings[15..], [0, 3, 0, 0, 0, 77]);
 
-    let log_in = enable_auth(addr, None);
-    let (used, idle) = (log_in(), log_in());
+    let log_in = enable_auth(addr);
+    let (used_token, idle_token) = (log_in(), log_in());
     let is_accepted = |token: &str| {
         let header = format!("Authorization: {token}\r\n");
         http::request(addr, None, "POST /v3/kv/range", &header, br#"{"key":"YQ=="}"#).unwrap().status == 200
     };
     for _ in 0..25 {
-        assert!(is_accepted(&used));
+        assert!(is_accepted(&used_token));
         std::thread::sleep(Duration::from_millis(200));
     }
-    assert!(!is_accepted(&idle));
+    assert!(!is_accepted(&idle_token));
 }
 
 /// Enables authentication. Returns a function that logs in as root and returns the token.
-fn enable_auth(addr: SocketAddr, tls: Option<&TlsConfig>) -> impl Fn() -> String {
-    let auth = move |path: &str, body| call(addr, tls, &format!("/v3/auth/{path}"), body).expect(path);
+fn enable_auth(addr: SocketAddr) -> impl Fn() -> String {
+    let auth = move |path: &str, body| call(addr, None, &format!("/v3/auth/{path}"), body).expect(path);
     let root = json!({ "name": "root", "password": "secret" });
     auth("user/add", root.clone());
     auth("user/grant", json!({ "user": "root", "role": "root" }));
@@ -104,37 +105,33 @@ fn enable_auth(addr: SocketAddr, tls: Option<&TlsConfig>) -> impl Fn() -> String
 /// also works as the JWT key.
 #[test]
 fn self_signed_certificates_are_accepted_where_they_are_trusted() {
-    let (tmp, plain, secure) = (temp_dir(), free_port(), free_port());
-    let dir = tmp.path();
+    let (tmp, member, tls_addr) = (temp_dir(), Member::new("a"), free_port());
+    let (dir, plain_addr) = (tmp.path(), member.client_addr);
     let [trusted, untrusted] = ["known", "unknown"].map(|name| Authority::new(dir, name));
     let server = trusted.issue("server", "/CN=server", &["127.0.0.1"], 30);
-    let mut flags = member_flags(dir, "a", &[("a", free_port(), plain)], &["--client-cert-auth"]);
+    let Credentials { cert: jwt_cert, key: jwt_key } = untrusted.credentials();
+    let mut flags = member.flags(dir, &[member], &["--client-cert-auth"]);
     flags.extend([
-        format!("--listen-client-urls=http://{plain},https://{secure}"),
+        format!("--listen-client-urls=http://{plain_addr},https://{tls_addr}"),
         format!("--cert-file={}", server.cert.display()),
         format!("--key-file={}", server.key.display()),
         format!("--trusted-ca-file={}", trusted.ca.display()),
-        format!(
-            "--auth-token=jwt,sign-method=ES256,pub-key={},priv-key={}",
-            untrusted.ca.display(),
-            untrusted.credentials().key.display()
-        ),
+        format!("--auth-token=jwt,sign-method=ES256,pub-key={},priv-key={}", jwt_cert.display(), jwt_key.display()),
     ]);
     let _node = start(&flags);
     let as_client = |identity: &Authority| trusted.client_config(Some(&identity.credentials()));
-    wait_for("a write", || put(secure, Some(&as_client(&trusted))));
-    assert_eq!(put(secure, Some(&as_client(&untrusted))), None);
-    assert_eq!(enable_auth(plain, None)().split('.').count(), 3);
+    wait_for("a write", || put(tls_addr, Some(&as_client(&trusted))));
+    assert_eq!(put(tls_addr, Some(&as_client(&untrusted))), None);
+    assert_eq!(enable_auth(plain_addr)().split('.').count(), 3);
 }
 
 #[test]
 fn gateway_skips_dead_members() {
-    let (tmp, addr, dead) = (temp_dir(), free_port(), free_port());
-    let _node = start(&member_flags(tmp.path(), "a", &[("a", free_port(), addr)], &[]));
-    wait_for("a write", || put(addr, None));
+    let (tmp, dead_addr) = (temp_dir(), free_port());
+    let (_node, addr) = start_single(tmp.path(), &[]);
     for command in ["gateway", "grpc-proxy"] {
         let proxy = free_port();
-        let flags = [format!("--listen-addr={proxy}"), format!("--endpoints={dead},http://{addr}")];
+        let flags = [format!("--listen-addr={proxy}"), format!("--endpoints={dead_addr},http://{addr}")];
         let _proxy = Process::spawn_logged(quorate(&["etcd", command, "start"]).args(flags), &tmp.join("proxy.log"));
         wait_for("the proxy", || TcpStream::connect(proxy).ok());
         assert!((0..4).all(|_| put(proxy, None).is_some()));

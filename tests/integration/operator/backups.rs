@@ -21,25 +21,24 @@ fn backups_fail_over_to_another_member() {
     let folder = cluster.dir.join("backups");
     // The backup command knows only this member's admin address.
     let contact = cluster.follower();
-    let admin = cluster.node(contact).address("admin").to_string();
+    let admin = cluster.node(contact).admin_address();
     let flags = ["--interval", "1s", "--keep", "2", "--to", path_str(&folder), "--admin", &admin];
     let _saver = Process::spawn(testkit::quorate(&["snapshot", "save"]).args(flags).stdout(Stdio::null()));
 
     cluster.set_step("waiting for the first backups");
     let first = wait_for("a backup", || backups(&folder).first().cloned());
-    let newer_than = |previous: &PathBuf| poll_until(TIMEOUT, || backups(&folder).pop().filter(|last| last > previous));
-    let before = newer_than(&first).expect("a second one");
-    cluster.set_step(format!("killing node {contact}, which is asked"));
+    let newer_than = |old: &PathBuf| wait_for("a newer backup", || backups(&folder).pop().filter(|last| last > old));
+    let before = newer_than(&first);
+    cluster.set_step(format!("killing node {contact}, which serves the backups"));
     cluster.kill(&[contact]);
-    let after = newer_than(&newer_than(&before).expect("one more")).expect("backups without it");
+    let after = newer_than(&newer_than(&before));
     assert!(run_ok(&["snapshot", "verify", path_str(&after)]).contains("intact"));
-    let is_pruned = || (backups(&folder).len() <= 2 && !first.exists()).then_some(());
-    wait_for("the removal of old backups", is_pruned);
+    wait_until("old backups are removed", || backups(&folder).len() <= 2 && !first.exists());
 
     cluster.set_step("piping a backup to a command");
     let copy = cluster.dir.join("copy");
     let command = format!("cat >{} && echo $QUORATE_BACKUP", copy.display());
-    let other = cluster.node(cluster.leader_among(&[1, 2, 3]).unwrap_or(1)).address("admin").to_string();
+    let other = cluster.node(cluster.leader_among(&[1, 2, 3]).unwrap_or(1)).admin_address();
     let output = retry_until_output(&["snapshot", "save", "--to-command", &command, "--admin", &other], "quorate-");
     assert!(run_ok(&["snapshot", "verify", path_str(&copy)]).contains("intact"), "{output}");
     await_failure(&["snapshot", "save", "--to-command", "exit 5", "--admin", &other], &["exit status: 5"]);
@@ -48,8 +47,7 @@ fn backups_fail_over_to_another_member() {
 #[test]
 fn the_state_of_an_earlier_time_can_be_restored() {
     let mut cluster = Cluster::start();
-    let file = cluster.file();
-    let with_cluster = cluster_args(&file);
+    let with_cluster = cluster_args(&cluster);
     let mut client = Client::connect(cluster.client_config()).unwrap();
     let mut put = |key: &str| wait_for("a write", || client.put(key.as_bytes(), b"value").ok());
     put("before");
@@ -59,7 +57,7 @@ fn the_state_of_an_earlier_time_can_be_restored() {
     let now = || SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_millis() as u64;
     let cutoff_ms = now();
     // Wait, so that the next batch gets a later timestamp.
-    poll_until(TIMEOUT, || (now() > cutoff_ms + 1).then_some(()));
+    wait_until("the clock advances", || now() > cutoff_ms + 1);
     put("after");
     let leader = cluster.leader();
     let last = cluster.node(leader).status()["commit"].as_u64().unwrap();
@@ -68,18 +66,8 @@ fn the_state_of_an_earlier_time_can_be_restored() {
     cluster.kill(&[1, 2, 3]);
     let log = cluster.node(leader).data;
     let replay = |until: &str, to: &Path| {
-        let args = [
-            "snapshot",
-            "replay",
-            path_str(&snapshot),
-            "--log",
-            path_str(&log),
-            "--until",
-            until,
-            "--to",
-            path_str(to),
-        ];
-        args.map(str::to_owned)
+        let [snapshot, log, to] = [&snapshot, &log, to].map(path_str);
+        ["snapshot", "replay", snapshot, "--log", log, "--until", until, "--to", to].map(str::to_owned)
     };
     let [earlier, later] = ["earlier", "later"].map(|name| cluster.dir.join(name));
     run_ok(&replay(&date::format(cutoff_ms), &earlier));

@@ -13,7 +13,7 @@ use super::*;
 fn top_fails_over_to_another_member() {
     let mut cluster = Cluster::start();
     let contact = cluster.follower();
-    let admin = cluster.node(contact).address("admin").to_string();
+    let admin = cluster.node(contact).admin_address();
     let output = retry_until_output(&["top", "--once", "--admin", &admin], "leader");
     assert!(output.contains(&format!("as seen by node {contact}.")) && output.contains("peer address"), "{output}");
 
@@ -29,18 +29,17 @@ fn top_fails_over_to_another_member() {
     cluster.kill(&[contact]);
     let after =
         wait_for("a report from another node", || Some(next()).filter(|report| report["queried_node"] != contact));
-    let silent = format!("Node {contact} is unreachable");
-    assert!(after["findings"].to_string().contains(&silent), "{after}");
+    let expected_finding = format!("Node {contact} is unreachable");
+    assert!(after["findings"].to_string().contains(&expected_finding), "{after}");
 }
 
 /// Runs `quorate doctor`. Returns the archive as text, the findings, and the exit status.
 fn doctor(cluster: &Cluster, extra_args: &[&str]) -> (String, serde_json::Value, Option<i32>) {
-    let (config, bundle) = (cluster.dir.join("node-1.toml"), cluster.dir.join("bundle.tar"));
+    let (config, bundle) = (cluster.config_file(1), cluster.dir.join("bundle.tar"));
     let args = ["doctor", "--json", "--config", path_str(&config), "--bundle", path_str(&bundle)];
-    let Output { status, stdout, stderr } = quorate(&[&args, extra_args].concat());
-    let report = serde_json::from_slice(&stdout);
-    let report = report.unwrap_or_else(|error| panic!("{error}: {}", String::from_utf8_lossy(&stderr)));
-    (String::from_utf8_lossy(&std::fs::read(&bundle).unwrap()).into_owned(), report, status.code())
+    let output = quorate(&[&args, extra_args].concat());
+    let archive = String::from_utf8_lossy(&std::fs::read(&bundle).unwrap()).into_owned();
+    (archive, parse_json(&output), output.status.code())
 }
 
 #[test]
@@ -48,26 +47,20 @@ fn doctor_finds_problems_and_leaks_no_secrets() {
     let mut cluster = Cluster::start();
     let secret = std::fs::read_to_string(cluster.dir.join("peer.secret")).unwrap();
     let (archive, report, _) = doctor(&cluster, &[]);
-    let about = |report: &serde_json::Value, about: &str| -> Vec<String> {
-        let findings = report["findings"].as_array().unwrap().iter().filter(|finding| finding["topic"] == about);
-        findings
-            .map(|finding| {
-                format!("{}: {}", finding["severity"].as_str().unwrap(), finding["message"].as_str().unwrap())
-            })
-            .collect()
+    let findings = |report: &serde_json::Value, topic: &str| -> Vec<String> {
+        let findings = report["findings"].as_array().unwrap().iter().filter(|finding| finding["topic"] == topic);
+        findings.map(|finding| ["severity", "message"].map(|key| finding[key].as_str().unwrap()).join(": ")).collect()
     };
     for item in ["node", "disk", "space", "clock", "io_uring", "open files", "ports", "secret", "cluster"] {
-        assert!(!about(&report, item).is_empty(), "nothing about {item}: {report:#}");
+        assert!(!findings(&report, item).is_empty(), "nothing about {item}: {report:#}");
     }
-    assert!(about(&report, "ports")[0].starts_with("ok: the node listens at"), "{report:#}");
+    assert!(findings(&report, "ports")[0].starts_with("ok: the node listens at"), "{report:#}");
     // Regression: another user cannot see which process has locked the data directory, so the node's own ports were reported as
     // taken.
     let (_, report, _) = doctor(&cluster, &["--data", path_str(&cluster.dir.join("elsewhere"))]);
-    assert!(about(&report, "node")[0].starts_with("ok: node 1 runs here, as process"), "{report:#}");
-    assert!(about(&report, "ports")[0].starts_with("ok: the node listens at"), "{report:#}");
-    for part in ["quorate_commit_index", "\"commit\":", "admin port at", "members = ["] {
-        assert!(archive.contains(part), "no {part:?} in the archive");
-    }
+    assert!(findings(&report, "node")[0].starts_with("ok: node 1 runs here, as process"), "{report:#}");
+    assert!(findings(&report, "ports")[0].starts_with("ok: the node listens at"), "{report:#}");
+    assert_contains(&archive, &["quorate_commit_index", "\"commit\":", "admin port at", "members = ["]);
     assert!(!archive.contains(secret.trim()));
 
     // Add certificates and a log that contains secrets.
@@ -84,18 +77,16 @@ fn doctor_finds_problems_and_leaks_no_secrets() {
     for item in ["hunter2", secret.trim(), key, "PRIVATE KEY"] {
         assert!(!archive.contains(item), "{item} is in the archive");
     }
-    assert!(about(&report, "certificates").iter().any(|finding| finding.starts_with("warning")), "{report:#}");
+    assert!(findings(&report, "certificates").iter().any(|finding| finding.starts_with("warning")), "{report:#}");
 
     cluster.set_step("taking a port of a node that is down");
     let native = cluster.node(1).address("native");
     cluster.kill(&[1]);
     let _other = wait_for("a free port", || TcpListener::bind(native).ok());
     let (_, report, status) = doctor(&cluster, &[]);
-    let taken = format!("in use by process {}", std::process::id());
-    assert!(
-        about(&report, "ports").iter().any(|finding| finding.starts_with("critical") && finding.contains(&taken)),
-        "{report:#}"
-    );
+    let owner = format!("in use by process {}", std::process::id());
+    let names_owner = |finding: &String| finding.starts_with("critical") && finding.contains(&owner);
+    assert!(findings(&report, "ports").iter().any(names_owner), "{report:#}");
     assert_eq!(status, Some(1));
 }
 
@@ -103,7 +94,7 @@ fn doctor_finds_problems_and_leaks_no_secrets() {
 #[test]
 fn a_running_node_reloads_its_configuration() {
     let tmp = temp_dir();
-    let (file, data) = (tmp.path().join("node.toml"), tmp.path().join("data"));
+    let (file, data) = (tmp.join("node.toml"), tmp.path().join("data"));
     let admin = free_port();
     let write_at = |admin: std::net::SocketAddr, extra_config: &str| {
         let base_config =

@@ -14,16 +14,13 @@ fn incomplete_handshakes_and_records_count_towards_the_memory_for_clients() {
     // A large handshake message that never ends.
     let mut record = vec![22, 3, 1, 0x40, 0, 1, 0, 0xff, 0];
     record.resize(5 + 0x4000, 0);
-    let handshake = |_| {
+    let start_handshake = |_| {
         let mut stream = TcpStream::connect(native).unwrap();
         let _ = stream.write_all(&record.repeat(3));
+        stream.set_nonblocking(true).unwrap();
         stream
     };
-    let is_closed = |mut stream: &TcpStream| {
-        stream.set_nonblocking(true).unwrap();
-        !stream.read_to_end(&mut Vec::new()).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
-    };
-    let streams = Vec::from_iter((0..100).map(handshake));
+    let streams = Vec::from_iter((0..100).map(start_handshake));
     connect(&node, &authority.ca, Some(&credentials), TIMEOUT).unwrap();
     // Wait for less than the handshake timeout, so that only the memory limit can have closed a connection.
     let has_closed = |_| {
@@ -32,10 +29,7 @@ fn incomplete_handshakes_and_records_count_towards_the_memory_for_clients() {
     };
     assert!((0..30).any(has_closed), "all {} connections are open", streams.len());
     let session = |_| {
-        let stream = TcpStream::connect(native).unwrap();
-        let Socket::Tls(tls_stream) = Socket::new(stream, "127.0.0.1", Some(&config)).unwrap() else { unreachable!() };
-        let (mut session, mut stream) = *tls_stream;
-        session.complete_io(&mut stream).unwrap();
+        let (_, mut stream) = handshake(native, &config);
         let _ = stream.write_all(&[&[23, 3, 3, 0x40, 0], &[0; 16_000][..]].concat());
         stream
     };

@@ -62,8 +62,7 @@ fn reloaded_files_apply_to_new_connections_and_invalid_files_are_ignored() {
 
 #[test]
 fn a_member_with_a_revoked_certificate_is_disconnected_until_it_gets_a_new_one() {
-    let tmp = temp_dir();
-    let dir = tmp.path();
+    let dir = &temp_dir();
     let authority = Authority::new(dir, "ours");
     let (mut nodes, credentials) = new_cluster(dir, &authority);
     let crl = authority.revoke(None);

@@ -108,7 +108,7 @@ impl Clients {
         });
     }
 
-    /// Returns the slot of an open connection. With `is_raw` it is a new one, without a handshake.
+    /// Returns the slot of an open connection. With `is_raw`, opens a new connection and omits the handshake.
     fn connect(&mut self, connection: usize, is_raw: bool) -> u32 {
         if let Some(slot) = self.slots[connection].filter(|slot| !is_raw && self.server.node.is_open(*slot)) {
             return slot;
@@ -132,7 +132,7 @@ impl Clients {
         let bytes = match (action, protocol) {
             (CLOSE, _) => return self.play(Event::Close { slot }),
             (STALL, _) => return self.play(Event::Stall { slot }),
-            (READ, _) => return self.server.node.stalled.clear(),
+            (READ, _) => return self.server.node.stalled_conns.clear(),
             (WAIT, _) => {
                 let millis = u32::from(argument).pow(2).min(self.wait_ms_left);
                 self.wait_ms_left -= millis;
@@ -148,11 +148,8 @@ impl Clients {
                 self.repetitions_left -= count;
                 self.sequence += u32::from(count);
                 let request = |sequence| {
-                    frames::frame(
-                        protocol,
-                        sequence,
-                        &replace(rest, COUNTER_PLACEHOLDER, format!("{sequence:02x}").as_bytes()),
-                    )
+                    let body = replace(rest, COUNTER_PLACEHOLDER, format!("{sequence:02x}").as_bytes());
+                    frames::frame(protocol, sequence, &body)
                 };
                 Vec::from_iter((sequence..self.sequence).map(request)).concat()
             }
@@ -238,13 +235,9 @@ pub fn random_record(target: Target, rng: &mut Rng) -> Vec<u8> {
     let argument = vec![rng.next_u64() as u8 >> rng.below(5)];
     let body = match (action, target.protocol(connection)) {
         (WRAPPED, Protocol::Etcd) => {
-            let header = rng.pick(&[
-                "token $token",
-                "grpc-encoding gzip",
-                "grpc-timeout 1u",
-                "grpc-timeout 1S",
-                "hasleader true",
-            ]);
+            let headers =
+                ["token $token", "grpc-encoding gzip", "grpc-timeout 1u", "grpc-timeout 1S", "hasleader true"];
+            let header = rng.pick(&headers);
             [header.as_bytes(), b"\n\n", &frames::random_body(Protocol::Etcd, rng)].concat()
         }
         (CLOSE | WAIT | STALL | READ | LARGE_WRITE | WRAPPED | OTHER, _) => argument,

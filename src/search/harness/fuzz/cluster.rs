@@ -84,10 +84,10 @@ impl Process {
     /// Submits a command as a door would. A follower forwards it.
     pub fn submit(&mut self, envelope: Envelope, payload: &[u8]) {
         self.sequence += 1;
-        let (origin, first, mut commands) =
-            (Origin::new(self.replica().node_id(), 0, self.replica().boot()), self.sequence, Vec::new());
-        Envelope { origin, sequence: first, ..envelope }.write(payload, &mut commands);
-        self.channels.to_order.send(EdgeIn::Proposals(Proposals { origin, first_sequence: first, count: 1, commands }));
+        let origin = Origin::new(self.replica().node_id(), 0, self.replica().boot());
+        let mut proposals = Proposals { origin, first_sequence: self.sequence, count: 1, commands: Vec::new() };
+        Envelope { origin, sequence: self.sequence, ..envelope }.write(payload, &mut proposals.commands);
+        self.channels.to_order.send(EdgeIn::Proposals(proposals));
     }
 
     pub fn write(&mut self, register: u32) {
@@ -136,7 +136,7 @@ pub struct Cluster {
     pub processes: Vec<Process>,
     pub connections: BTreeMap<u32, Connection>,
     pub tamper: Option<TamperFn>,
-    isolated: Option<usize>,
+    isolated_member: Option<usize>,
     now: Nanos,
 }
 
@@ -145,7 +145,8 @@ impl Cluster {
         let (members, now) = (Membership::new((0..size).map(member).collect()), Nanos::from_millis(1000));
         let start = |index| {
             let mut ports = MemoryPorts::default();
-            (ports.now, ports.closed) = (now, Some(Vec::new()));
+            ports.now = now;
+            ports.closed_conns = Some(Vec::new());
             quorate_journal::format(&mut ports, CLUSTER, member_id(index), members.clone(), BootCount(0), &params())
                 .expect("an empty disk");
             Process::start(index, ports)
@@ -165,7 +166,7 @@ impl Cluster {
     }
 
     pub fn isolate(&mut self, index: Option<usize>) {
-        self.isolated = index;
+        self.isolated_member = index;
         index.into_iter().for_each(|index| self.disconnect(index));
     }
 
@@ -212,11 +213,11 @@ impl Cluster {
     fn transmit(&mut self, index: usize) -> bool {
         let ports = &mut self.processes[index].ports;
         let (dials, sends) = (std::mem::take(&mut ports.dials), std::mem::take(&mut ports.sends));
-        let closed = ports.closed.replace(Vec::new()).unwrap_or_default();
-        let is_busy = dials.len() + sends.len() + closed.len() > 0;
+        let closed_conns = ports.closed_conns.replace(Vec::new()).unwrap_or_default();
+        let is_busy = dials.len() + sends.len() + closed_conns.len() > 0;
         for (token, to) in dials {
             let ends = [Some(index), (0..self.processes.len()).find(|other| address(*other) == to)];
-            if self.isolated.is_none() || !ends.contains(&self.isolated) {
+            if self.isolated_member.is_none() || !ends.contains(&self.isolated_member) {
                 let slot = self.connect(ends);
                 self.notify(slot, CALLER, |conn| NetEvent::Dialled { token, conn, identity: None });
             }
@@ -227,7 +228,7 @@ impl Cluster {
             buffer.clear();
             self.notify(slot, generation as usize, |conn| NetEvent::Sent { conn, buffer });
         }
-        closed.into_iter().for_each(|conn| self.close(conn.slot));
+        closed_conns.into_iter().for_each(|conn| self.close(conn.slot));
         is_busy
     }
 
@@ -261,11 +262,7 @@ impl Cluster {
     }
 
     fn describe(&self) -> String {
-        self.processes
-            .iter()
-            .map(|process| {
-                format!("\nhalted: {:?}; {}", process.core.order.halt_reason(), process.core.describe_progress())
-            })
-            .collect()
+        let cores = self.processes.iter().map(|process| &process.core);
+        cores.map(|core| format!("\nhalted: {:?}; {}", core.order.halt_reason(), core.describe_progress())).collect()
     }
 }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use quorate_base::checksum::crc32c;
 use quorate_base::{BootCount, Chain, Epoch, Index, MemberChange, Membership, Nanos, NodeId, Origin, Rng};
-use quorate_journal::BatchBuilder;
 use quorate_journal::message::Base;
+use quorate_journal::{Batch, BatchBuilder};
 use quorate_realms::machine::ADVERTISED_LEVEL;
 use quorate_replica::{Append, Hello, LogPosition, Msg, PeerState, Replica};
 use quorate_state::Command;
@@ -18,16 +18,12 @@ use crate::fixture::CLUSTER;
 const HEADER_BYTES: usize = 16;
 
 pub fn hello(from: usize, to: usize) -> Hello {
+    let max_level = ADVERTISED_LEVEL;
     Hello {
         cluster: CLUSTER,
         from: member_id(from),
         to: member_id(to).id,
-        peer_state: PeerState {
-            boot: BootCount(9),
-            promised: Epoch(9),
-            last_index: Index(99),
-            max_level: ADVERTISED_LEVEL,
-        },
+        peer_state: PeerState { boot: BootCount(9), promised: Epoch(9), last_index: Index(99), max_level },
         connection_seq: 9,
         address: Some(address(from)),
         nonce: Some([1; 32]),
@@ -61,24 +57,14 @@ pub fn encode(message: &Msg) -> Vec<u8> {
 pub fn next_batch(receiver: &Replica, mode: u8, commands: &[u8]) -> Msg {
     let (last, mut builder) = (receiver.last_index(), BatchBuilder::default());
     let (epoch, index) = (Epoch(receiver.promised().0 + u64::from(mode >> 3 & 1)), Index(last.0 + 1));
-    let prev = receiver.batch(last).map_or_else(LogPosition::default, |batch| LogPosition {
-        index: last,
-        epoch: batch.epoch(),
-        chain: batch.chain(),
-    });
+    let position = |batch: &Batch| LogPosition { index: last, epoch: batch.epoch(), chain: batch.chain() };
+    let prev = receiver.batch(last).map(position).unwrap_or_default();
     builder.push(&commands[..commands.len() / 16 * 16], Command::decode_all(commands).count() as u32);
     let batch = builder.seal(CLUSTER, epoch, index, prev.chain, (mode & 7).into(), 0, Nanos::from_millis(100_000));
-    match mode & 16 {
-        0 => Msg::Append(Append {
-            epoch,
-            commit: index,
-            prev,
-            needs_response: true,
-            batches: vec![batch],
-            ..Append::default()
-        }),
-        _ => Msg::BatchResponse { batch },
+    if mode & 16 != 0 {
+        return Msg::BatchResponse { batch };
     }
+    Msg::Append(Append { epoch, commit: index, prev, needs_response: true, batches: vec![batch], ..Append::default() })
 }
 
 /// Returns a command that a door has logged for a random request.
@@ -104,14 +90,8 @@ pub fn random_body(rng: &mut Rng) -> Vec<u8> {
         0 | 1 => Msg::Membership { epoch, index, config },
         2 => {
             let base = Base { index, epoch, chain: Chain(0), ticks: Nanos(0) };
-            Msg::SnapshotOffer {
-                epoch,
-                is_leader: rng.chance(0.5),
-                base,
-                length: number(rng),
-                config,
-                config_index: index,
-            }
+            let is_leader = rng.chance(0.5);
+            Msg::SnapshotOffer { epoch, is_leader, base, length: number(rng), config, config_index: index }
         }
         3 => {
             let address = address(rng.below(5) as usize).to_string();

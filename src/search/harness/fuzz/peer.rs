@@ -61,10 +61,10 @@ struct Execution {
     cluster: Cluster,
     slots: [Option<u32>; CONNECTIONS],
     /// The connections that members have opened to an outsider with the secret, each with the offset of its next message.
-    accepted: BTreeMap<u32, usize>,
-    /// Replaces the challenge to the next member that connects to an outsider.
+    accepted_offsets: BTreeMap<u32, usize>,
+    /// The bytes that the next member to connect to an outsider receives instead of a valid challenge.
     challenge: Option<Vec<u8>>,
-    /// A member has sent something that may rightly stop the cluster, such as a command of a later release.
+    /// Whether a member has sent a message that may legitimately stop the cluster, such as a command of a later release.
     is_faulty: bool,
     waited_ms: u64,
     restarts: usize,
@@ -84,6 +84,11 @@ pub fn run<'a>(options: Options, records: impl Iterator<Item = Record<'a>>, on_r
     assert!(growth.peak <= MEMORY_MAX, "the members have allocated {} bytes", growth.peak);
 }
 
+/// Whether the outsider on this connection knows the peer secret.
+fn has_secret(connection: usize) -> bool {
+    connection < CONNECTIONS / 2
+}
+
 fn position(process: &Process) -> (Epoch, Index) {
     (process.replica().promised(), process.replica().last_index())
 }
@@ -91,15 +96,9 @@ fn position(process: &Process) -> (Epoch, Index) {
 /// Whether the receiver has to trust the sender's account of its log, its state or its votes.
 fn needs_trust(message: &Msg) -> bool {
     use Msg::*;
-    matches!(
-        message,
-        Vote(_)
-            | VoteResponse { .. }
-            | Append(_)
-            | AppendResponse { .. }
-            | AppendRejected { .. }
-            | SnapshotOffer { .. }
-    )
+    let is_about_votes = matches!(message, Vote(_) | VoteResponse { .. });
+    is_about_votes
+        || matches!(message, Append(_) | AppendResponse { .. } | AppendRejected { .. } | SnapshotOffer { .. })
 }
 
 impl Execution {
@@ -128,11 +127,8 @@ impl Execution {
         self.cluster.isolate(None);
         self.cluster.processes[0].write(0);
         self.cluster.run_until("apply a write", |process| revision(process) > before);
-        let states = self
-            .cluster
-            .processes
-            .iter_mut()
-            .filter_map(|process| Some((process.core.apply.applied(), process.core.apply.digest()?)));
+        let apply_stages = self.cluster.processes.iter_mut().map(|process| &mut process.core.apply);
+        let states = apply_stages.filter_map(|apply| Some((apply.applied(), apply.digest()?)));
         let mut digests = BTreeMap::new();
         for (index, digest) in states {
             assert_eq!(*digests.entry(index).or_insert(digest), digest, "the members differ at {index}");
@@ -207,16 +203,14 @@ impl Execution {
                 let bytes = messages::with_checksum(rest);
                 self.connect(connection);
                 match Hello::decode(&mut &bytes[..]) {
-                    Ok(Some(hello)) if connection < CONNECTIONS / 2 => {
-                        self.handshake(connection, hello, argument % 2 == 0)
-                    }
+                    Ok(Some(hello)) if has_secret(connection) => self.handshake(connection, hello, argument % 2 == 0),
                     _ => _ = self.send(connection, &bytes),
                 }
             }
             _ => {
                 if self.slots[connection].is_none_or(|slot| self.cluster.connections[&slot].is_closed) {
                     self.connect(connection);
-                    if connection < CONNECTIONS / 2 {
+                    if has_secret(connection) {
                         self.handshake(connection, messages::hello(2, connection), true);
                     }
                 }
@@ -245,19 +239,18 @@ impl Execution {
         self.cluster.deliver(slot, CALLEE, bytes);
         self.cluster.run(0);
         let received = &self.cluster.connections[&slot].received;
-        assert!(
-            connection < CONNECTIONS / 2 || received.len() <= CHALLENGE_BYTES,
-            "a caller without the secret has received a response"
-        );
+        let may_receive = has_secret(connection) || received.len() <= CHALLENGE_BYTES;
+        assert!(may_receive, "a caller without the secret has received a response");
         received
     }
 
     fn handshake(&mut self, connection: usize, hello: Hello, has_key: bool) {
-        let (mut proofs, mut bytes) = (Authenticator::new(has_key.then(|| KEYS[2].clone()), [9; 32]), Vec::new());
-        proofs.secrets = Some(SECRETS.clone());
-        let hello = proofs.sign_hello(hello);
+        let (mut authenticator, mut bytes) =
+            (Authenticator::new(has_key.then(|| KEYS[2].clone()), [9; 32]), Vec::new());
+        authenticator.secrets = Some(SECRETS.clone());
+        let hello = authenticator.sign_hello(hello);
         hello.encode(&mut bytes);
-        if let Ok(Some((response, _))) = proofs.respond(&hello, self.send(connection, &bytes)) {
+        if let Ok(Some((response, _))) = authenticator.respond(&hello, self.send(connection, &bytes)) {
             self.send(connection, &response);
             self.check_disclosure();
         }
@@ -270,7 +263,7 @@ impl Execution {
         if let Some(nonce) =
             self.send(connection, &query.encode()).strip_prefix(CHALLENGE_PREFIX).and_then(<[u8]>::first_chunk)
         {
-            let secrets = (connection < CONNECTIONS / 2).then_some(&*SECRETS);
+            let secrets = has_secret(connection).then_some(&*SECRETS);
             let proof = query.challenge_response(member_id(connection % 2).id, nonce, secrets, Some(&KEYS[2]));
             self.send(connection, &proof);
         }
@@ -280,17 +273,17 @@ impl Execution {
     fn check_disclosure(&mut self) {
         for slot in self.cluster.open_slots(|ends| ends[CALLEE].is_none()) {
             let received = &self.cluster.connections[&slot].received;
-            if !self.accepted.contains_key(&slot)
+            if !self.accepted_offsets.contains_key(&slot)
                 && let Ok(Some(Hello { nonce: Some(nonce), .. })) = Hello::decode(&mut &received[..])
             {
-                self.accepted.insert(slot, received.len() + RESPONSE_BYTES);
+                self.accepted_offsets.insert(slot, received.len() + RESPONSE_BYTES);
                 let proof = SECRETS.prove(b"called", &[&CLUSTER.0.to_le_bytes(), &nonce, &[0; 32]]);
                 let challenge = self.challenge.take().unwrap_or([CHALLENGE_PREFIX, &[0; 32], &proof].concat());
                 self.cluster.deliver(slot, CALLER, &challenge);
             }
         }
         self.cluster.run(0);
-        for (slot, offset) in &mut self.accepted {
+        for (slot, offset) in &mut self.accepted_offsets {
             let received = &self.cluster.connections[slot].received;
             let Some(mut rest) = received.get(*offset..) else { continue };
             while let Some(message) = Msg::decode(&mut rest).expect("members send valid messages") {
@@ -298,10 +291,8 @@ impl Execution {
             }
             *offset = received.len() - rest.len();
         }
-        assert!(
-            self.cluster.processes.iter().all(|process| process.page_requests.is_empty()),
-            "an outsider has reached the admin port"
-        );
+        let has_requests = self.cluster.processes.iter().any(|process| !process.page_requests.is_empty());
+        assert!(!has_requests, "an outsider has reached the admin port");
     }
 }
 

@@ -20,7 +20,7 @@ use quorate_realms::tree::acl::Scheme;
 use quorate_state::RealmId;
 
 use super::{Options, Target};
-use crate::fixture::{CATALOG_REQUESTS, CLUSTER, MEMORY_BYTES, TOKEN, USER, consul_put};
+use crate::fixture::{CATALOG_REQUESTS, CLIENT_BYTES, CLUSTER, TOKEN, USER, consul_hooks, consul_put};
 use crate::{Event, Node, Protocol, Setup};
 
 // The bits of `Options`.
@@ -78,15 +78,17 @@ impl Server {
                     doors.etcd = Some(etcd_door(options, core, passwords));
                 }
             }
-            let account =
-                Arc::new(MemoryAccount::new(if options.has(LOW_MEMORY) { 1 << 20 } else { MEMORY_BYTES / 4 }, 1));
-            let (mut bounds, mut limits) =
-                (account.edge_limits(), ConnectionLimits { connections_max: 256, ..ConnectionLimits::default() });
+            let account = Arc::new(MemoryAccount::new(if options.has(LOW_MEMORY) { 1 << 20 } else { CLIENT_BYTES }, 1));
+            let mut edge_limits = account.edge_limits();
+            let mut limits = ConnectionLimits { connections_max: 256, ..ConnectionLimits::default() };
             if options.has(SMALL_LIMITS) {
-                (bounds.writes, bounds.reads, bounds.keep_alives) = (8, 8, 2);
-                (limits.output_high_water_bytes, limits.stall_timeout) = (1024, Nanos::from_millis(5000));
+                edge_limits.writes = 8;
+                edge_limits.reads = 8;
+                edge_limits.keep_alives = 2;
+                limits.output_high_water_bytes = 1024;
+                limits.stall_timeout = Nanos::from_millis(5000);
             }
-            let mut edge = Edge::new(origin, bounds, limits, doors, channels);
+            let mut edge = Edge::new(origin, edge_limits, limits, doors, channels);
             edge.set_account(account, 0);
             edge
         });
@@ -175,7 +177,7 @@ fn zk_config(options: Options) -> zk::Config {
     }
     if options.has(STRICT) {
         config.settings = Some(Settings { ttl_nodes: false, enforce_quota: true });
-        (config.allowed_words, config.per_address_max, config.reconfig, config.keeper) = (Vec::new(), 2, false, false);
+        config = zk::Config { allowed_words: Vec::new(), per_address_max: 2, reconfig: false, keeper: false, ..config };
     }
     config
 }
@@ -193,11 +195,15 @@ fn etcd_door(options: Options, core: &CoreStages, passwords: Arc<etcd::PasswordW
         let tokens =
             etcd::JwtOptions::parse("jwt,sign-method=HS256,priv-key=key").ok().flatten().expect("valid options");
         config.jwt = Some(etcd::Jwt::new(&tokens, None, Some(b"key"), || WALL_MS).expect("a valid key").into());
-        (config.jwt_options, config.client_urls) = (Some(tokens), Some("http://127.0.0.1:2379".into()));
+        config.jwt_options = Some(tokens);
+        config.client_urls = Some("http://127.0.0.1:2379".into());
     }
     if options.has(STRICT) {
-        (config.streams_max, config.per_address_max, config.is_reconfig_strict) = (4, 2, true);
-        (config.cors_origins, config.allowed_hosts) = (vec!["a".into()], vec!["localhost".into()]);
+        config.streams_max = 4;
+        config.per_address_max = 2;
+        config.is_reconfig_strict = true;
+        config.cors_origins = vec!["a".into()];
+        config.allowed_hosts = vec!["localhost".into()];
         config.set_token_ttl(Nanos::from_millis(5000));
     }
     let metrics = config.node_metrics.get_or_init(|| node_metrics(core)).clone();
@@ -236,15 +242,8 @@ fn datacenters() -> Datacenters {
 }
 
 fn consul_door(options: Options, core: &CoreStages) -> consul::Consul {
-    let read = |_: &_| Err("there are no files".into());
     let mut config = consul::Config {
-        hooks: Some(consul::ProcessHooks {
-            stop: || (),
-            reload: || (),
-            probe: start_probe,
-            wall_ms: || WALL_MS,
-            read_file: read,
-        }),
+        hooks: Some(consul_hooks(start_probe, || WALL_MS)),
         datacenters: datacenters(),
         metrics: Arc::new(node_metrics(core).into()),
         enable_scripts: options.has(PRIVILEGED),
@@ -262,6 +261,7 @@ fn consul_door(options: Options, core: &CoreStages) -> consul::Consul {
 
 fn dns_door(options: Options) -> consul_dns::Dns {
     let is_strict = options.has(STRICT);
+    let caller = Caller { token: ANONYMOUS, default_allow: options.has(ALTERNATIVE) };
     let config = consul_dns::Config {
         datacenters: datacenters(),
         recursors: if is_strict { Vec::new() } else { vec![RECURSOR; 2] },
@@ -269,9 +269,7 @@ fn dns_door(options: Options) -> consul_dns::Dns {
         only_passing: is_strict,
         enable_truncate: is_strict,
         rate_limit: if is_strict { 2 } else { 0 },
-        caller: options
-            .has(AUTH_ENABLED)
-            .then_some(Caller { token: ANONYMOUS, default_allow: options.has(ALTERNATIVE) }),
+        caller: options.has(AUTH_ENABLED).then_some(caller),
         ..consul_dns::Config::default()
     };
     consul_dns::Dns::new(config.into(), 7, || WALL_MS)

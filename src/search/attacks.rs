@@ -1,10 +1,10 @@
-//! The siege (`quorate-search siege`) is a soak test of real processes. It runs the permission search, the corpus of the cost
+//! `quorate-search attacks` is a soak test of real processes. It runs the permission search, the corpus of the cost
 //! search and restarts at the same time. Meanwhile, well-behaved clients must get correct responses in time.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
 use testkit::connection::{Protocol, Target};
 use testkit::counters::Clients;
 
@@ -13,7 +13,7 @@ use crate::cluster::processes::ProcessCluster;
 use crate::cost::corpus;
 use crate::permissions::fixture;
 use crate::permissions::roles::Role;
-use crate::permissions::{Coverage, MEMBERS, Scanner, Search, should_stop};
+use crate::permissions::{Coverage, MEMBERS, Scanner, Search, should_stop, with_coverage};
 
 /// After a member is killed, errors and latencies do not count for this long.
 const OUTAGE_DURATION: Duration = Duration::from_secs(5);
@@ -23,7 +23,7 @@ pub struct Args {
     /// The `quorate` binary.
     #[arg(long)]
     server: PathBuf,
-    /// How long the siege lasts.
+    /// How long the test lasts.
     #[arg(long, default_value_t = 3600)]
     seconds: u64,
     /// The seed of the generated clients.
@@ -38,17 +38,13 @@ pub struct Args {
 }
 
 pub fn run(args: Args) -> Result<()> {
-    let (started, mut coverage) = (Instant::now(), Coverage::default());
-    let mut cluster = ProcessCluster::new(&args.server, &fixture::settings())?;
-    let result = run_siege(&mut cluster, &args, &mut coverage);
-    println!("{coverage}");
-    result.with_context(|| format!("after {:.1?}", started.elapsed())).map_err(|error| cluster.keep_files(error))?;
-    coverage.check()?;
-    println!("no violation in {:.1?}", started.elapsed());
-    Ok(())
+    with_coverage(|coverage| {
+        let mut cluster = ProcessCluster::new(&args.server, &fixture::settings())?;
+        attack(&mut cluster, &args, coverage).map_err(|error| cluster.keep_files(error))
+    })
 }
 
-fn run_siege(cluster: &mut ProcessCluster, args: &Args, coverage: &mut Coverage) -> Result<()> {
+fn attack(cluster: &mut ProcessCluster, args: &Args, coverage: &mut Coverage) -> Result<()> {
     let ports = [(Protocol::Etcd, Port::Etcd), (Protocol::Consul, Port::ConsulTls), (Protocol::Zk, Port::ZkTls)];
     let account = Role::Workload.account();
     let targets = ports.map(|(protocol, port)| Target {
@@ -58,15 +54,13 @@ fn run_siege(cluster: &mut ProcessCluster, args: &Args, coverage: &mut Coverage)
         login: Some((account.name.clone(), account.secret.clone())),
     });
     let corpus = corpus::streams(&Role::Tenant.account().secret);
-    if corpus.is_empty() {
-        bail!("the corpus of the cost search is empty");
-    }
+    ensure!(!corpus.is_empty(), "the corpus of the cost search is empty");
     let scanner = Scanner::new(Role::Tenant);
     let mut search = Search::new(cluster, coverage, args.seed, &[])?;
     let clients = Clients::start(targets.into());
-    let (started, mut restarted_at) = (Instant::now(), Instant::now());
+    let (started_at, mut restarted_at) = (Instant::now(), Instant::now());
     let (mut rounds, mut replayed_bytes) = (0, 0);
-    while !should_stop(started, args.seconds, search.coverage) {
+    while !should_stop(started_at, args.seconds, search.coverage) {
         if restarted_at.elapsed().as_secs() >= args.restart_every {
             clients.expect_outage(OUTAGE_DURATION);
             search.restart()?;
