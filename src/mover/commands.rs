@@ -28,11 +28,11 @@ pub async fn run(shared: &Shared) {
 /// Executes a command. Returns the duration of the write pause, if there was one.
 async fn execute(shared: &Shared, command: MoveCommand) -> Result<Option<Nanos>> {
     if shared.move_state().phase != Phase::None {
-        let claimed = async {
+        let wait_for_claim = async {
             shared.wait_until(|| shared.leader.borrow().owner != 0).await;
             drop(shared.copy_lock.lock(shared).await);
         };
-        shared.timeout(ms(5000), claimed).await.ok_or(Error::NotClaimed)?;
+        shared.timeout(ms(5000), wait_for_claim).await.ok_or(Error::NotClaimed)?;
     }
     let phase = shared.move_state().phase;
     match (command, phase) {
@@ -63,34 +63,32 @@ async fn execute(shared: &Shared, command: MoveCommand) -> Result<Option<Nanos>>
 async fn check(shared: &Shared, compare_hashes: bool) -> Result<u64> {
     let servers = &shared.config.servers;
     join_all((0..servers.len()).map(|member| shared.refresh_status(member))).await;
-    let (mut problems, mut reachable) = (Vec::new(), Vec::<(usize, MemberStatus)>::new());
+    let (mut problems, mut statuses) = (Vec::new(), Vec::<(usize, MemberStatus)>::new());
     for (index, member) in shared.members.borrow().iter().enumerate() {
         match &member.status {
-            Ok(status) => reachable.push((index, status.clone())),
+            Ok(status) => statuses.push((index, status.clone())),
             Err(error) => problems.push(format!("{}: {error}", servers[index].url())),
         }
     }
-    let Some((first_voter, MemberStatus { cluster_id, .. })) =
-        reachable.iter().find(|(_, status)| !status.is_learner).cloned()
-    else {
+    let voters = || statuses.iter().filter(|(_, status)| !status.is_learner);
+    let Some(&(first_voter, MemberStatus { cluster_id, .. })) = voters().next() else {
         return Err(Error::Blocked(problems));
     };
     let (revision, mut hashes) = (shared.source_revision(first_voter).await?, Vec::new());
-    for (member, status) in reachable.iter().filter(|(_, status)| !status.is_learner) {
+    for (member, status) in voters() {
         let (url, MemberStatus { id, version, db_size, .. }) = (servers[*member].url(), status);
         let minor = version.strip_prefix("3.").and_then(|rest| rest.split('.').next()?.parse::<u32>().ok());
         if minor.is_none_or(|minor| minor < 5) {
-            problems
-                .push(format!("{url} runs etcd {version}: upgrade it to 3.5 or later, or use `quorate import etcd`"));
+            let advice = "upgrade it to 3.5 or later, or use `quorate import etcd`";
+            problems.push(format!("{url} runs etcd {version}: {advice}"));
         } else if status.cluster_id != cluster_id {
             problems.push(format!("{url} belongs to another cluster; correct `move-servers`"));
         } else {
             let hash =
                 if compare_hashes { verification::fetch_hash(shared, *member, revision).await.ok() } else { None };
             let hash_text = hash.map_or(String::new(), |hash| format!(", hash {} at revision {revision}", hash.value));
-            shared
-                .mailbox
-                .add_note(format!("{url}: member {id:x}, etcd {version}, {:.1} MB{hash_text}", *db_size as f64 / 1e6));
+            let size_mb = *db_size as f64 / 1e6;
+            shared.mailbox.add_note(format!("{url}: member {id:x}, etcd {version}, {size_mb:.1} MB{hash_text}"));
             hashes.extend(hash);
         }
     }
@@ -99,16 +97,14 @@ async fn check(shared: &Shared, compare_hashes: bool) -> Result<u64> {
     }
     let member_list = shared.call(first_voter, rpc::MEMBER_LIST, &MemberListRequest::default()).await?;
     for Member { id, .. } in member_list.members {
-        if reachable.iter().all(|(_, status)| status.id != id) {
+        if statuses.iter().all(|(_, status)| status.id != id) {
             shared.mailbox.add_note(format!(
                 "member {id:x} has not responded, or is not in `move-servers`: its clients cannot be counted"
             ));
         }
     }
     if shared.auth_status(first_voter).await?.enabled && !shared.move_state().is_sealed {
-        shared
-            .mailbox
-            .add_note("authentication is on: close etcd's client port to other clients before the switch".into());
+        shared.mailbox.add_note("authentication is on: close etcd's client port to other clients before the switch");
     }
     fence::lift(shared, first_voter, 0).await?;
     problems.extend(report::alarms(shared));
@@ -124,17 +120,16 @@ async fn start(shared: &Shared, restart: bool) -> Result<()> {
     if phase != Phase::None && !restart {
         return Ok(());
     }
-    let cluster = check(shared, false).await?;
+    let cluster_id = check(shared, false).await?;
     if phase == Phase::None {
         claim(shared).await?;
     }
-    shared.commit(&MoveOp::Start { cluster_id: cluster }).await.map(drop)
+    shared.commit(&MoveOp::Start { cluster_id }).await.map(drop)
 }
 
 async fn finish(shared: &Shared) -> Result<()> {
     shared.commit(&MoveOp::CloseRollback { reason: "the move is being finished".into() }).await?;
-    let fence_number = shared.move_state().fences + 1;
-    shared.mailbox.add_note(match async { fence::raise(shared, shared.best_member()?, fence_number).await }.await {
+    shared.mailbox.add_note(match fence::raise_final(shared).await {
         Ok(_) => "etcd is fenced by a CORRUPT alarm, and can be shut down".into(),
         Err(error) => format!("etcd could not be fenced ({error}): make sure that it stays shut down"),
     });

@@ -82,7 +82,7 @@ async fn compare_sample(shared: &Shared, queued_at: Nanos, request: &[u8], local
     request.serializable = true; // The revision is fixed, so any member that has reached it may respond.
     while shared.now().since(queued_at) < WAIT_MAX {
         match shared.call(shared.best_member().ok()?, rpc::RANGE, &request).await {
-            Err(failure) if failure.contains("future revision") => shared.sleep(ms(20)).await,
+            Err(error) if error.contains("future revision") => shared.sleep(ms(20)).await,
             remote => return Some(find_mismatch(&request, &RangeResponse::decode(local).ok()?, &remote.ok()?)),
         }
     }
@@ -139,8 +139,8 @@ mod tests {
 
     #[test]
     fn a_mismatch_shows_the_key_both_responses_and_both_revisions() {
-        let (request, local) =
-            (RangeRequest { key: "a".into(), ..RangeRequest::default() }, response(7, &["same", "new"]));
+        let request = RangeRequest { key: "a".into(), ..RangeRequest::default() };
+        let local = response(7, &["same", "new"]);
         assert_eq!(find_mismatch(&request, &local, &response(9, &["same", "new"])), None, "etcd may be ahead");
         let mismatch = find_mismatch(&request, &local, &response(9, &["same", "old"])).unwrap();
         let side = |name: &str| (mismatch[name]["revision"].as_u64(), mismatch[name]["record"]["value"].as_str());

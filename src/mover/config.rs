@@ -24,12 +24,11 @@ impl Endpoint {
             Some(_) => (false, ""),
             None => (is_tls, url.trim()),
         };
-        match Member::is_valid_address(address) {
-            true => Ok(Endpoint { address: address.to_owned(), is_tls }),
-            false => {
-                Err(config_error("move-servers", format!("{url:?} is not a client URL such as http://10.0.0.1:2379")))
-            }
+        if !Member::is_valid_address(address) {
+            let text = format!("{url:?} is not a client URL such as http://10.0.0.1:2379");
+            return Err(config_error("move-servers", text));
         }
+        Ok(Endpoint { address: address.to_owned(), is_tls })
     }
 
     pub fn url(&self) -> String {
@@ -42,15 +41,11 @@ impl Config {
     pub fn new(source_kind: Option<&str>, servers: &[String], has_tls: bool) -> Result<Option<Config>, ConfigError> {
         match (source_kind, servers) {
             (None, []) => return Ok(None),
-            (Some("etcd"), []) => {
-                return Err(config_error("move-servers", "name the client URLs of all etcd members"));
-            }
+            (Some("etcd"), []) => return Err(config_error("move-servers", "name the client URLs of all etcd members")),
             (Some("etcd"), _) => {}
             _ => {
-                return Err(config_error(
-                    "move-from",
-                    "only \"etcd\" can be followed; for other systems use `quorate import`",
-                ));
+                let text = "only \"etcd\" can be followed; for other systems use `quorate import`";
+                return Err(config_error("move-from", text));
             }
         }
         let servers = servers.iter().map(|url| Endpoint::parse(url, has_tls)).collect::<Result<Vec<_>, _>>()?;

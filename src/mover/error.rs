@@ -18,6 +18,12 @@ pub struct CallError {
     pub text: String,
 }
 
+impl CallError {
+    pub fn timed_out(url: Rc<str>) -> CallError {
+        CallError { url, text: "it does not respond in time".into() }
+    }
+}
+
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     // Calls to etcd.

@@ -34,10 +34,14 @@ async fn call_alarm(shared: &Shared, member: usize, action: AlarmAction, member_
 /// Raises fence `number`. Returns etcd's final revision.
 pub async fn raise(shared: &Shared, member: usize, number: u64) -> Result<u64> {
     let response = call_alarm(shared, member, AlarmAction::Activate, FENCE_ID_BASE + number).await?;
-    match response.alarms.iter().any(|alarm| alarm.member_id == FENCE_ID_BASE + number) {
-        true => Ok(response.header.unwrap_or_default().revision),
-        false => Err(Error::FenceUnconfirmed),
-    }
+    let is_raised = response.alarms.iter().any(|alarm| alarm.member_id == FENCE_ID_BASE + number);
+    if is_raised { Ok(response.header.unwrap_or_default().revision) } else { Err(Error::FenceUnconfirmed) }
+}
+
+/// Raises a fence that belongs to no switch, and that the mover therefore never lifts.
+pub async fn raise_final(shared: &Shared) -> Result<()> {
+    let number = shared.move_state().fences + 1;
+    raise(shared, shared.best_member()?, number).await.map(drop)
 }
 
 /// Sends a request that passes through etcd's log like `raise`, but has no effect. Returns etcd's revision.
@@ -52,7 +56,7 @@ pub async fn lift(shared: &Shared, member: usize, last_finished: u64) -> Result<
         let is_corrupt = alarm == AlarmType::Corrupt as i32;
         match id.checked_sub(FENCE_ID_BASE).filter(|_| is_corrupt) {
             Some(number) if number <= last_finished => {
-                drop(call_alarm(shared, member, AlarmAction::Deactivate, id).await?)
+                _ = call_alarm(shared, member, AlarmAction::Deactivate, id).await?
             }
             Some(number) if number <= shared.move_state().fences => {}
             _ => foreign_alarms.push(format!("{} of member {id:x}", if is_corrupt { "CORRUPT" } else { "NOSPACE" })),
@@ -64,9 +68,9 @@ pub async fn lift(shared: &Shared, member: usize, last_finished: u64) -> Result<
 
 /// Deletes a user if it exists.
 async fn delete_user(shared: &Shared, member: usize, name: &str) -> Result<()> {
-    let result =
-        shared.call_within(member, rpc::USER_DELETE, &AuthNameRequest { name: name.into() }, AUTH_TIMEOUT).await;
-    Ok(result.map(drop).or_else(|failure| failure.ignore("not found"))?)
+    let request = AuthNameRequest { name: name.into() };
+    let result = shared.call_within(member, rpc::USER_DELETE, &request, AUTH_TIMEOUT).await;
+    Ok(result.map(drop).or_else(|error| error.ignore("not found"))?)
 }
 
 async fn grant_root_role(shared: &Shared, member: usize, user: &str) -> Result<()> {
@@ -77,7 +81,7 @@ async fn grant_root_role(shared: &Shared, member: usize, user: &str) -> Result<(
 /// Creates the etcd users that `seal` needs to enable authentication. This is slow, so it runs before writes are paused.
 pub async fn prepare_seal(shared: &Shared, member: usize) -> Result<()> {
     let root = shared.call_within(member, rpc::USER_GET, &AuthNameRequest { name: "root".into() }, AUTH_TIMEOUT).await;
-    let creates_root = root.map(Some).or_else(|failure| failure.ignore("not found"))?.is_none();
+    let creates_root = root.map(Some).or_else(|error| error.ignore("not found"))?.is_none();
     let password = hex::encode(shared.random_bytes::<16>());
     shared.commit(&MoveOp::Prepare { password: password.clone(), creates_root }).await?;
     delete_user(shared, member, SEAL_USER).await?;
@@ -88,7 +92,7 @@ pub async fn prepare_seal(shared: &Shared, member: usize) -> Result<()> {
         let options = Some(UserAddOptions { no_password: true });
         let root = AuthUserAddRequest { name: "root".into(), options, ..AuthUserAddRequest::default() };
         let result = shared.call_within(member, rpc::USER_ADD, &root, AUTH_TIMEOUT).await;
-        result.or_else(|failure| failure.ignore("already exists"))?;
+        result.or_else(|error| error.ignore("already exists"))?;
     }
     grant_root_role(shared, member, "root").await
 }

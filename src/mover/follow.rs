@@ -25,7 +25,7 @@ pub async fn run(shared: &Shared) {
         shared.leader.borrow_mut().watch_member = None;
         result
     });
-    let lag = shared.run_periodically("reading etcd's revision", ms(200), async || measure_lag(shared).await);
+    let lag = shared.run_periodically("reading etcd's revision", ms(200), || measure_lag(shared));
     let lease_copy = shared.run_periodically("copying leases", ms(1000), async || {
         let (member, start) = (shared.best_member()?, shared.now());
         let guard = shared.copy_lock.lock(shared).await;
@@ -80,10 +80,10 @@ async fn watch(shared: &Shared, member: usize) -> Result<()> {
     let call = shared.watch(member, (&[0], &[0]), revision + 1);
     let mut expected = Position { revision: revision + 1, index: 0 };
     let (mut batch, mut complete_revision) = (ChangeBatcher::default(), revision);
-    // Where the last proposed command ends: a complete revision, and the number of changes beyond it.
-    let mut proposed = (revision, applied_changes);
+    // The end of the last proposed command: a complete revision, and the number of changes beyond it.
+    let mut proposed_end = (revision, applied_changes);
     let mut make_command = |complete_revision: u64, partial_changes: u32| {
-        let after = std::mem::replace(&mut proposed, (complete_revision, partial_changes));
+        let after = std::mem::replace(&mut proposed_end, (complete_revision, partial_changes));
         move |changes| MoveOp::Follow { after, changes, complete_revision }
     };
     loop {
@@ -91,16 +91,14 @@ async fn watch(shared: &Shared, member: usize) -> Result<()> {
             batch.wait_for_pending(0).await?;
             std::future::pending().await
         };
-        let response =
-            or(async { Ok::<_, Error>(shared.next_message::<WatchResponse>(&call).await?) }, proposal_failure).await?;
+        let next_response = async { Ok::<_, Error>(shared.next_message::<WatchResponse>(&call).await?) };
+        let response = or(next_response, proposal_failure).await?;
         let response = response.ok_or_else(|| Error::WatchEnded(call.url.clone()))?;
         if response.compact_revision != 0 {
-            tracing::warn!(
-                "move: etcd has compacted revision {} before it was copied, so it is loaded again",
-                complete_revision + 1
-            );
-            let cluster = shared.move_state().cluster_id;
-            return shared.commit(&MoveOp::Start { cluster_id: cluster }).await.map(drop);
+            let revision = complete_revision + 1;
+            tracing::warn!("move: etcd has compacted revision {revision} before it was copied, so it is loaded again");
+            let cluster_id = shared.move_state().cluster_id;
+            return shared.commit(&MoveOp::Start { cluster_id }).await.map(drop);
         }
         if response.canceled {
             return Err(Error::WatchCancelled { url: call.url.clone(), reason: response.cancel_reason });
@@ -143,7 +141,7 @@ async fn watch(shared: &Shared, member: usize) -> Result<()> {
 /// Fails when the copy lags and makes no progress, or when the member stops responding.
 async fn detect_stall(shared: &Shared, member: usize) -> Result<()> {
     let position = || (shared.applied().revision, shared.applied().move_state.partial_changes);
-    let stalled = async {
+    let stall = async {
         loop {
             let (old_position, start) = (position(), shared.now());
             shared.sleep(STALL_TIMEOUT).await;
@@ -152,11 +150,11 @@ async fn detect_stall(shared: &Shared, member: usize) -> Result<()> {
             }
         }
     };
-    let member_lost = async {
+    let member_loss = async {
         shared.wait_until(|| shared.usable_members().all(|other| other != member)).await;
         Err(Error::MemberLost(shared.config.servers[member].url()))
     };
-    or(stalled, member_lost).await
+    or(stall, member_loss).await
 }
 
 /// Measures how long the copy needs to reach etcd's current revision.
@@ -165,9 +163,8 @@ async fn measure_lag(shared: &Shared) -> Result<()> {
     let revision = async { Ok::<_, Error>(shared.source_revision(shared.best_member()?).await?) }.await;
     let revision = revision.inspect_err(|_| shared.leader.borrow_mut().lag = None)?;
     if revision < local_revision {
-        let failure =
-            Some(format!("etcd is at revision {revision}, behind its copy: it has lost data or was restored"));
-        shared.commit(&MoveOp::Verified { revision: local_revision, failure }).await?;
+        let reason = format!("etcd is at revision {revision}, behind its copy: it has lost data or was restored");
+        shared.commit(&MoveOp::Verified { revision: local_revision, failure: Some(reason) }).await?;
     }
     shared.record_lag(|| shared.applied().revision >= revision).await;
     Ok(())
@@ -180,7 +177,8 @@ impl Shared {
         self.leader.borrow_mut().lagging_since = Some(start);
         self.wait_until(has_caught_up).await;
         let leader = &mut *self.leader.borrow_mut();
-        (leader.lag, leader.lagging_since) = (Some(self.now().since(start)), None);
+        leader.lag = Some(self.now().since(start));
+        leader.lagging_since = None;
     }
 }
 
@@ -189,19 +187,16 @@ impl Shared {
 pub async fn copy_compaction(shared: &Shared, member: usize) -> Result<()> {
     let compact_revision = shared.applied().compacted.max(1);
     match shared.call(member, rpc::RANGE, &probe_request(compact_revision)).await {
-        Err(failure) if failure.is_compacted() => {}
-        Err(failure) if failure.contains("future revision") => return Ok(()), // etcd is the secondary and lags.
+        Err(error) if error.is_compacted() => {}
+        Err(error) if error.contains("future revision") => return Ok(()), // etcd is the secondary and lags.
         result => return Ok(result.map(drop)?),
     }
     let call = shared.watch(member, (PROBE_KEY, &[]), compact_revision);
-    while let Some(WatchResponse { compact_revision: revision, .. }) =
-        shared.next_message_within(&call, CALL_TIMEOUT).await?
-    {
+    while let Some(response) = shared.next_message_within::<WatchResponse>(&call, CALL_TIMEOUT).await? {
+        let revision = response.compact_revision;
         if revision > 0 {
-            shared
-                .timeout(CALL_TIMEOUT, shared.wait_until(|| shared.applied().revision >= revision))
-                .await
-                .ok_or(Error::CopyBehind)?;
+            let catch_up = shared.wait_until(|| shared.applied().revision >= revision);
+            shared.timeout(CALL_TIMEOUT, catch_up).await.ok_or(Error::CopyBehind)?;
             shared.commit(&MoveOp::Compact { revision }).await?;
             shared.wait_until(|| shared.applied().compacted >= revision).await;
             return Ok(());

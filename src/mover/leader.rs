@@ -1,6 +1,8 @@
 //! The part of the mover that runs on the leader. It claims the move, runs the tasks of the current phase, and executes operator
 //! commands.
 
+use std::collections::BTreeMap;
+
 use futures_lite::future::or;
 use quorate_base::Nanos;
 use quorate_realms::kv::move_state::Phase;
@@ -63,8 +65,7 @@ async fn run_as_leader(shared: &Shared) -> Result<()> {
         };
         let renewals = shared.run_periodically("renewing etcd's leases", ms(20), async || {
             // The scan for due leases takes linear time, so scan less often if there are many leases.
-            let lease_count =
-                shared.leader.borrow().lease_renewals.as_ref().map_or(0, |renewals| renewals.len() as u64);
+            let lease_count = shared.leader.borrow().lease_renewals.as_ref().map_or(0, BTreeMap::len) as u64;
             shared.sleep(Nanos(lease_count * 500)).await;
             leases::renew_due(shared).await
         });
@@ -81,11 +82,11 @@ async fn infallible(task: impl Future<Output = ()>) -> Result<()> {
 
 async fn run_modes(shared: &Shared) {
     loop {
-        let current = current_mode(shared);
+        let mode = current_mode(shared);
         {
             let leader = &mut *shared.leader.borrow_mut();
             let LeaderState { owner, is_paused, restart_count, lease_sync_requests, .. } = *leader;
-            let lease_renewals = leader.lease_renewals.take().filter(|_| current == Mode::ReverseReplicating);
+            let lease_renewals = leader.lease_renewals.take().filter(|_| mode == Mode::ReverseReplicating);
             let lag_history = std::mem::take(&mut leader.lag_history);
             *leader = LeaderState {
                 owner,
@@ -100,7 +101,7 @@ async fn run_modes(shared: &Shared) {
         let phase = crate::report::phase_name(shared.move_state().phase);
         tracing::info!("move: {phase}");
         let span = tracing::error_span!("move", %phase);
-        or(shared.wait_until(|| current_mode(shared) != current), run_mode(shared, current)).instrument(span).await;
+        or(shared.wait_until(|| current_mode(shared) != mode), run_mode(shared, mode)).instrument(span).await;
     }
 }
 
@@ -116,24 +117,18 @@ async fn run_mode(shared: &Shared, mode: Mode) {
         // removed, the operator reopened etcd on purpose.
         Mode::RollbackClosed if !shared.move_state().password.is_empty() => std::future::pending().await,
         Mode::Loading(_) => {
-            shared
-                .run_periodically("loading", ms(0), async || {
-                    let result = load::run(shared).await;
-                    // Back off after a failure, because a snapshot is expensive.
-                    shared.sleep(ms(if result.is_err() && shared.best_member().is_ok() { 2000 } else { 0 })).await;
-                    result
-                })
-                .await;
+            let load = async || {
+                let result = load::run(shared).await;
+                // Back off after a failure, because a snapshot is expensive.
+                shared.sleep(ms(if result.is_err() && shared.best_member().is_ok() { 2000 } else { 0 })).await;
+                result
+            };
+            shared.run_periodically("loading", ms(0), load).await;
         }
         Mode::Following => or(follow::run(shared), or(verification::run(shared), count_clients)).await,
         Mode::ReverseReplicating => or(reverse_replication::run(shared), count_clients).await,
         Mode::RollbackClosed => {
-            shared
-                .run_periodically("fencing etcd", ms(10_000), async || {
-                    let fence_number = shared.move_state().fences + 1;
-                    fence::raise(shared, shared.best_member()?, fence_number).await.map(drop)
-                })
-                .await;
+            shared.run_periodically("fencing etcd", ms(10_000), || fence::raise_final(shared)).await
         }
     }
 }

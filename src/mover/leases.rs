@@ -72,16 +72,17 @@ pub async fn create_missing(shared: &Shared) -> Result<()> {
         let _ = copy(shared, member).await; // Ignore errors, so that the move can end without etcd.
     }
     let view = shared.read_view().await?;
-    let attached = std::iter::successors(view.next_attached_lease(0), |lease| view.next_attached_lease(*lease));
-    let missing = attached.filter(|lease| !view.has_lease(*lease)).map(|lease| (lease, ENDED_TTL_S));
-    commit(shared, &missing.collect::<Vec<_>>()).await
+    let attached_leases = std::iter::successors(view.next_attached_lease(0), |lease| view.next_attached_lease(*lease));
+    let missing_leases = attached_leases.filter(|lease| !view.has_lease(*lease)).map(|lease| (lease, ENDED_TTL_S));
+    commit(shared, &missing_leases.collect::<Vec<_>>()).await
 }
 
 /// Replaces the set of leases that the mover keeps alive on etcd. New leases are due for renewal immediately.
 pub fn keep_alive(shared: &Shared, leases: &BTreeSet<u64>) {
     let renewals = &mut shared.leader.borrow_mut().lease_renewals;
-    let previous = renewals.take().unwrap_or_default();
-    *renewals = Some(leases.iter().map(|lease| (*lease, previous.get(lease).copied().unwrap_or_default())).collect());
+    let old_renewals = renewals.take().unwrap_or_default();
+    *renewals =
+        Some(leases.iter().map(|&lease| (lease, old_renewals.get(&lease).copied().unwrap_or_default())).collect());
 }
 
 /// Waits until every lease in `LeaderState::lease_renewals` has been renewed once.
@@ -91,27 +92,24 @@ pub async fn await_renewals(shared: &Shared) {
     }
 }
 
+/// Returns the leases that the mover keeps alive on etcd and that satisfy `predicate`, given their id and next renewal time.
+fn find_leases(shared: &Shared, predicate: impl Fn(u64, Nanos) -> bool) -> Vec<u64> {
+    let renewals = &shared.leader.borrow().lease_renewals;
+    renewals.iter().flatten().filter_map(|(&lease, &renew_at)| predicate(lease, renew_at).then_some(lease)).collect()
+}
+
 /// Renews the leases that are due, and schedules each next renewal after a quarter of the TTL.
 pub async fn renew_due(shared: &Shared) -> Result<()> {
     let now = shared.now();
-    let due: Vec<u64> = shared
-        .leader
-        .borrow()
-        .lease_renewals
-        .iter()
-        .flatten()
-        .filter(|(_, due)| **due <= now)
-        .map(|(lease, _)| *lease)
-        .collect();
-    if due.is_empty() {
+    let due_leases = find_leases(shared, |_, renew_at| renew_at <= now);
+    if due_leases.is_empty() {
         return Ok(());
     }
-    let (renewed, result) = renew(shared, shared.best_member()?, &due).await;
-    for (lease, ttl_s) in &renewed {
-        if let Some(due) =
-            shared.leader.borrow_mut().lease_renewals.as_mut().and_then(|renewals| renewals.get_mut(lease))
-        {
-            *due = if *ttl_s == 0 { Nanos::MAX } else { now.plus(Nanos(ttl_s.saturating_mul(1_000_000_000) / 4)) };
+    let (ttls, result) = renew(shared, shared.best_member()?, &due_leases).await;
+    let renewals = &mut shared.leader.borrow_mut().lease_renewals;
+    for (lease, ttl_s) in ttls {
+        if let Some(renew_at) = renewals.as_mut().and_then(|renewals| renewals.get_mut(&lease)) {
+            *renew_at = if ttl_s == 0 { Nanos::MAX } else { now.plus(Nanos(ttl_s.saturating_mul(1_000_000_000) / 4)) };
         }
     }
     result
@@ -124,17 +122,15 @@ pub async fn renew(shared: &Shared, member: usize, leases: &[u64]) -> (Vec<(u64,
         let requests: Vec<Vec<u8>> = chunk.iter().map(|&id| LeaseId { id }.encode_to_vec()).collect();
         let requests: Vec<&[u8]> = requests.iter().map(Vec::as_slice).collect();
         let responses = shared.call_many(member, rpc::LEASE_KEEP_ALIVE.path, &requests, CALL_TIMEOUT).await?;
-        responses
-            .iter()
-            .map(|response| shared.decode(member, response))
-            .collect::<Result<Vec<LeaseKeepAliveResponse>, _>>()
+        let responses = responses.iter().map(|response| shared.decode(member, response));
+        responses.collect::<Result<Vec<LeaseKeepAliveResponse>, _>>()
     };
-    let (mut renewed, mut result) = (Vec::new(), Ok(()));
+    let (mut ttls, mut result) = (Vec::new(), Ok(()));
     for round in leases.chunks(LEASES_PER_STREAM * STREAMS_MAX) {
         for responses in join_all(round.chunks(round.len().div_ceil(STREAMS_MAX)).map(renew_chunk)).await {
             match responses {
                 Ok(responses) => {
-                    renewed.extend(responses.iter().map(|response| (response.id, response.ttl.max(0) as u64)))
+                    ttls.extend(responses.iter().map(|response| (response.id, response.ttl.max(0) as u64)))
                 }
                 Err(failure) => result = result.and(Err(failure.into())),
             }
@@ -143,7 +139,7 @@ pub async fn renew(shared: &Shared, member: usize, leases: &[u64]) -> (Vec<(u64,
             break;
         }
     }
-    (renewed, result)
+    (ttls, result)
 }
 
 /// Grants each of `leases` on etcd, unless etcd already has it.
@@ -152,42 +148,34 @@ pub async fn grant(shared: &Shared, member: usize, view: &ReadView, leases: impl
         *lease != 0
             && shared.leader.borrow().lease_renewals.as_ref().is_none_or(|renewals| !renewals.contains_key(lease))
     };
-    let missing: BTreeSet<u64> = leases.filter(is_missing).collect();
+    let missing_leases: BTreeSet<u64> = leases.filter(is_missing).collect();
     let grant = async |lease: &u64| {
         let request = LeaseGrantRequest { id: *lease, ttl: view.ttl_s(*lease).unwrap_or(ENDED_TTL_S) };
-        shared
-            .call(member, rpc::LEASE_GRANT, &request)
-            .await
-            .or_else(|failure| failure.ignore("lease already exists"))?;
+        let result = shared.call(member, rpc::LEASE_GRANT, &request).await;
+        result.or_else(|error| error.ignore("lease already exists"))?;
         shared.leader.borrow_mut().lease_renewals.get_or_insert_default().insert(*lease, shared.now().plus(ms(500)));
-        Ok::<_, Error>(())
+        Ok(())
     };
-    for chunk in Vec::from_iter(missing).chunks(CALLS_MAX) {
-        join_all(chunk.iter().map(grant)).await.into_iter().collect::<Result<()>>()?;
+    call_for_each(&Vec::from_iter(missing_leases), grant).await
+}
+
+/// Runs `call` for each lease, with at most `CALLS_MAX` calls in flight.
+async fn call_for_each(leases: &[u64], call: impl AsyncFn(&u64) -> Result<()>) -> Result<()> {
+    for chunk in leases.chunks(CALLS_MAX) {
+        join_all(chunk.iter().map(|lease| call(lease))).await.into_iter().collect::<Result<()>>()?;
     }
     Ok(())
 }
 
 /// Makes etcd's leases match those of `view`. etcd must be at the view's revision, so that revoking a lease deletes no keys.
 pub async fn sync_to_source(shared: &Shared, member: usize, view: &ReadView) -> Result<()> {
-    let revoked: Vec<u64> = shared
-        .leader
-        .borrow()
-        .lease_renewals
-        .iter()
-        .flatten()
-        .map(|(lease, _)| *lease)
-        .filter(|lease| !view.has_lease(*lease))
-        .collect();
     let revoke = async |lease: &u64| {
         let request = LeaseId { id: *lease };
-        shared.call(member, rpc::LEASE_REVOKE, &request).await.or_else(|failure| failure.ignore("lease not found"))?;
+        shared.call(member, rpc::LEASE_REVOKE, &request).await.or_else(|error| error.ignore("lease not found"))?;
         shared.leader.borrow_mut().lease_renewals.get_or_insert_default().remove(lease);
-        Ok::<_, Error>(())
+        Ok(())
     };
-    for chunk in revoked.chunks(CALLS_MAX) {
-        join_all(chunk.iter().map(revoke)).await.into_iter().collect::<Result<()>>()?;
-    }
+    call_for_each(&find_leases(shared, |lease, _| !view.has_lease(lease)), revoke).await?;
     // A lease without keys may have expired on etcd during a disconnect. Forget it, so that it is granted again.
     shared.leader.borrow_mut().lease_renewals.get_or_insert_default().retain(|_, renew_at| *renew_at != Nanos::MAX);
     grant(shared, member, view, view.leases().map(|(lease, _)| lease)).await

@@ -154,8 +154,8 @@ impl Links {
     pub fn start_call(links: &Rc<RefCell<Links>>, now: Nanos, server: usize, spec: &CallSpec<'_>) -> Call {
         let inner = &mut *links.borrow_mut();
         let is_shared = spec.timeout.is_some();
-        let existing = inner.servers[server].shared_link.filter(|link| is_shared && inner.by_id.contains_key(link));
-        let id = existing.unwrap_or_else(|| inner.dial(now, server, true, is_shared));
+        let id =
+            inner.shared_id(server).filter(|_| is_shared).unwrap_or_else(|| inner.dial(now, server, true, is_shared));
         if is_shared {
             inner.servers[server].shared_link = Some(id);
         }
@@ -312,12 +312,13 @@ mod tests {
         let servers = vec![Server { url: "etcd".into(), address: "etcd".into(), shared_link: None }];
         let links = Rc::new(RefCell::new(Links { servers, by_id: BTreeMap::new(), last_id: 0, requests: Vec::new() }));
         let request = CallSpec { path: "/etcdserverpb.KV/Txn", messages: &[b""], token: b"", timeout: Some(ms(1)) };
-        let [huge, other] = [(); 2].map(|()| Links::start_call(&links, Nanos(0), 0, &request));
+        let [huge_call, other_call] = [(); 2].map(|()| Links::start_call(&links, Nanos(0), 0, &request));
         let mut data = Vec::new();
-        put_frame_header(&mut data, frame::SIZE_MAX, frame::DATA, 0, huge.stream);
+        put_frame_header(&mut data, frame::SIZE_MAX, frame::DATA, 0, huge_call.stream);
         data.extend([0x7f; frame::SIZE_MAX]);
-        (0..=WRITE_RESPONSES_MAX / frame::SIZE_MAX)
-            .for_each(|_| links.borrow_mut().on_bytes(Nanos(0), huge.link, &data));
-        assert!(matches!((huge.take_result(), other.take_result()), (Some(Err(_)), None)));
+        for _ in 0..=WRITE_RESPONSES_MAX / frame::SIZE_MAX {
+            links.borrow_mut().on_bytes(Nanos(0), huge_call.link, &data);
+        }
+        assert!(matches!((huge_call.take_result(), other_call.take_result()), (Some(Err(_)), None)));
     }
 }

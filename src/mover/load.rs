@@ -125,15 +125,13 @@ async fn commit_users(shared: &Shared, database: &mut Database<Box<dyn Spool>>) 
 async fn download(shared: &Shared, member: usize) -> Result<(Database<Box<dyn Spool>>, u64)> {
     // A snapshot reflects only the member's local state, so a linearizable read first makes the member catch up.
     shared.source_revision(member).await?;
-    let (mut spool, mut checksum) =
-        ((shared.services.create_spool)().map_err(Error::Spool)?, ChecksumVerifier::default());
+    let mut spool = (shared.services.create_spool)().map_err(Error::Spool)?;
+    let mut checksum = ChecksumVerifier::default();
     let call = shared.open_stream(member, rpc::SNAPSHOT, &EmptyRequest {});
-    while let Some(SnapshotResponse { blob, remaining_bytes, .. }) =
-        shared.next_message_within(&call, ms(10_000)).await?
-    {
-        spool.append(&blob).map_err(Error::Spool)?;
-        checksum.update(&blob);
-        let (bytes, total_bytes) = (spool.length(), spool.length() + remaining_bytes);
+    while let Some(response) = shared.next_message_within::<SnapshotResponse>(&call, ms(10_000)).await? {
+        spool.append(&response.blob).map_err(Error::Spool)?;
+        checksum.update(&response.blob);
+        let (bytes, total_bytes) = (spool.length(), spool.length() + response.remaining_bytes);
         shared.leader.borrow_mut().load_progress = LoadProgress { step: "downloading", bytes, total_bytes };
     }
     if !checksum.is_valid() {

@@ -141,7 +141,9 @@ impl Mailbox {
 
     pub(crate) fn publish(&self, is_leader: bool, report: Value, sensitive_data: Value) {
         let mut state = self.lock();
-        (state.is_leader, state.report, state.sensitive_data) = (is_leader, report, sensitive_data);
+        state.is_leader = is_leader;
+        state.report = report;
+        state.sensitive_data = sensitive_data;
     }
 
     pub(crate) fn take_command(&self) -> Option<MoveCommand> {
@@ -156,8 +158,8 @@ impl Mailbox {
         self.push("steps", json!({ "name": name, "ms": duration.0 as f64 / 1e6 }));
     }
 
-    pub(crate) fn add_note(&self, text: String) {
-        self.push("notes", text.into());
+    pub(crate) fn add_note(&self, text: impl Into<String>) {
+        self.push("notes", text.into().into());
     }
 
     /// Completes the current command. On success, `result` holds the duration of the write pause, if there was one.

@@ -93,11 +93,8 @@ impl Relay<'_> {
         let (shared, is_auth_enabled) = (self.shared, self.request.is_auth_enabled);
         loop {
             let is_following = || shared.applied().move_state.phase == Phase::Following;
-            let member = shared
-                .wait_for(|| {
-                    self.abort_result().map(Err).or(shared.best_member().ok().filter(|_| is_following()).map(Ok))
-                })
-                .await?;
+            let ready_member = || shared.best_member().ok().filter(|_| is_following());
+            let member = shared.wait_for(|| self.abort_result().map(Err).or(ready_member().map(Ok))).await?;
             let switches = shared.applied().move_state.switches;
             // Send the mover's token only if the request was authorized with authentication on. Otherwise a late request could
             // reach etcd after a switch has locked clients out, or an unauthenticated request could act as root.
@@ -130,17 +127,15 @@ impl Relay<'_> {
         let (path, request) = translate::encode_request(&op);
         let SourceResponse { responses, switches } = self.send(path, &[&request]).await?;
         let response = responses.concat();
-        let (revision, compacted) =
-            (header_revision(&response), if let Op::Compact { revision } = op { revision } else { 0 });
+        let revision = header_revision(&response);
+        let compact_revision = if let Op::Compact { revision } = op { revision } else { 0 };
         // Acknowledge the write only once the local copy has its revision. If this cluster has become the primary meanwhile, it
         // has etcd's revisions only up to `switch_revision`, and a later write is lost.
         let is_copied = || {
             let applied = shared.applied();
+            let has_write = applied.revision >= revision && applied.compacted >= compact_revision;
             match applied.move_state.switches.wrapping_sub(switches) {
-                0 => (applied.move_state.is_following()
-                    && applied.revision >= revision
-                    && applied.compacted >= compacted)
-                    .then_some(true),
+                0 => (applied.move_state.is_following() && has_write).then_some(true),
                 switch_count => Some(switch_count == 1 && revision <= applied.move_state.switch_revision),
             }
         };
@@ -154,28 +149,21 @@ impl Relay<'_> {
         let words: Vec<u64> = self.request.payload.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word)).collect();
         // Each renewal is a lease id and the result of its permission check.
         let renewals = words.as_chunks::<2>().0;
-        let permitted = renewals.iter().filter(|[_, permission]| *permission != ops::DENIED);
-        let requests: Vec<Vec<u8>> = permitted.map(|[lease, _]| LeaseId { id: *lease }.encode_to_vec()).collect();
-        let responses = match requests.is_empty() {
-            true => Vec::new(),
-            false => {
-                self.send(rpc::LEASE_KEEP_ALIVE.path, &requests.iter().map(Vec::as_slice).collect::<Vec<_>>())
-                    .await?
-                    .responses
-            }
-        };
+        let leases = renewals.iter().filter(|[_, permission]| *permission != ops::DENIED).map(|[lease, _]| *lease);
+        let requests: Vec<Vec<u8>> = leases.map(|id| LeaseId { id }.encode_to_vec()).collect();
+        let requests: Vec<&[u8]> = requests.iter().map(Vec::as_slice).collect();
+        let path = rpc::LEASE_KEEP_ALIVE.path;
+        let responses = if requests.is_empty() { Vec::new() } else { self.send(path, &requests).await?.responses };
         if responses.len() != requests.len() {
             return Err(RelayResult::Unknown);
         }
         let responses = responses.iter().map(|response| LeaseKeepAliveResponse::decode(&response[..]));
         let responses: Vec<_> = responses.collect::<Result<_, _>>().map_err(|_| RelayResult::Unknown)?;
         let mut ttls = responses.iter().map(|response| response.ttl.max(0) as u64);
-        let results = renewals
-            .iter()
-            .map(|[_, permission]| if *permission == ops::DENIED { Some(*permission) } else { ttls.next() });
-        Ok(RelayResult::Reply(build_reply(Status::Ok, self.shared.applied().revision, |out| {
-            put_u64s(out, results.flatten())
-        })))
+        let result =
+            |&[_, permission]: &[u64; 2]| if permission == ops::DENIED { Some(permission) } else { ttls.next() };
+        let body = |out: &mut Vec<u8>| put_u64s(out, renewals.iter().filter_map(result));
+        Ok(RelayResult::Reply(build_reply(Status::Ok, self.shared.applied().revision, body)))
     }
 
     async fn query(&self) -> Result<RelayResult, RelayResult> {
@@ -199,15 +187,14 @@ impl Relay<'_> {
         let shared = self.shared;
         // A round that has already started may miss a write that was acknowledged before this read, so wait for the next round.
         let next_round = shared.barrier.borrow().last_started + 1;
-        let revision = shared
-            .wait_for(|| {
-                let barrier = &mut *shared.barrier.borrow_mut();
-                let ready_revision = (barrier.last_succeeded >= next_round).then_some(barrier.revision);
-                barrier.is_requested |= ready_revision.is_none()
-                    && (barrier.last_started < next_round || barrier.last_started == barrier.last_finished);
-                ready_revision
-            })
-            .await;
+        let poll_barrier = || {
+            let barrier = &mut *shared.barrier.borrow_mut();
+            let ready_revision = (barrier.last_succeeded >= next_round).then_some(barrier.revision);
+            barrier.is_requested |= ready_revision.is_none()
+                && (barrier.last_started < next_round || barrier.last_started == barrier.last_finished);
+            ready_revision
+        };
+        let revision = shared.wait_for(poll_barrier).await;
         shared.wait_until(|| shared.applied().move_state.is_following() && shared.applied().revision >= revision).await;
         RelayResult::CaughtUp
     }
@@ -222,11 +209,8 @@ fn was_not_executed(failure: &CallError) -> bool {
 /// Reads etcd's revision whenever a client's read waits for it.
 pub async fn run_read_barrier(shared: &Shared) {
     loop {
-        let member = shared
-            .wait_for(|| {
-                shared.best_member().ok().filter(|_| std::mem::take(&mut shared.barrier.borrow_mut().is_requested))
-            })
-            .await;
+        let take_request = || std::mem::take(&mut shared.barrier.borrow_mut().is_requested);
+        let member = shared.wait_for(|| shared.best_member().ok().filter(|_| take_request())).await;
         let round = shared.barrier.borrow().last_started + 1;
         shared.barrier.borrow_mut().last_started = round;
         match shared.source_revision(member).await {

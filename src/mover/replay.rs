@@ -81,8 +81,8 @@ impl ReplayRequest {
             && next.is_small
             && next.required_revision <= replicated_revision.max(self.required_revision);
         if can_join {
-            let earlier = std::mem::replace(&mut self.request, next.request.clone());
-            put_message(&mut self.request, TxnRequest::FAILURE, |out| put_field(out, RequestOp::TXN, &earlier));
+            let earlier_request = std::mem::replace(&mut self.request, next.request.clone());
+            put_message(&mut self.request, TxnRequest::FAILURE, |out| put_field(out, RequestOp::TXN, &earlier_request));
             self.revisions = *self.revisions.start()..=*next.revisions.end();
         }
         can_join
@@ -117,34 +117,17 @@ impl RevisionChanges {
     /// Builds the request for this revision. Reads the previous revision's guards from `order_guards` and updates them for the
     /// next revision.
     pub fn into_request(self, view: &ReadView, order_guards: &mut OrderGuards) -> ReplayRequest {
-        let RevisionChanges {
-            number,
-            mut steps,
-            first_key,
-            deleted_create_revision: create_revision,
-            revoked_lease,
-            has_duplicate_key,
-        } = self;
+        let RevisionChanges { number, mut steps, first_key, revoked_lease, has_duplicate_key, .. } = self;
         let put_revision = order_guards.last_put.as_ref().map_or(0, |put| put.revision);
         let deletion = order_guards.last_deletion.take().filter(|_| put_revision + 1 < number);
         // The guard for a deletion also holds before the key was created. Unless the last put rules that out, wait for the
         // creation.
-        let required_revision = deletion
-            .as_ref()
-            .map(|deletion| deletion.revision)
-            .filter(|create_revision| *create_revision > put_revision)
-            .unwrap_or(0);
-        let guards = [
-            order_guards.last_put.clone(),
-            deletion.map(|deletion| KeyAt { revision: 0, ..deletion }),
-            Some(first_key),
-        ];
-        let compare = |KeyAt { key, revision }| Compare {
-            key,
-            end: Vec::new(),
-            op: CompareOp::Equal,
-            target: Target::Mod(revision),
-        };
+        let create_revision = deletion.as_ref().map_or(0, |deletion| deletion.revision);
+        let required_revision = if create_revision > put_revision { create_revision } else { 0 };
+        let deletion_guard = deletion.map(|deletion| KeyAt { revision: 0, ..deletion });
+        let guards = [order_guards.last_put.clone(), deletion_guard, Some(first_key)];
+        let op = CompareOp::Equal;
+        let compare = |KeyAt { key, revision }| Compare { key, end: Vec::new(), op, target: Target::Mod(revision) };
         let mut nodes = vec![Node { compares: guards.into_iter().flatten().map(compare).collect(), ..Node::default() }];
         for step in &steps {
             match step {
@@ -154,7 +137,8 @@ impl RevisionChanges {
             }
         }
         if let Some(Step::Delete(delete)) = steps.last() {
-            order_guards.last_deletion = Some(KeyAt { key: delete.key.clone(), revision: create_revision });
+            order_guards.last_deletion =
+                Some(KeyAt { key: delete.key.clone(), revision: self.deleted_create_revision });
         }
         if has_duplicate_key {
             steps = nest_steps(steps, 1, &mut nodes); // etcd accepts a duplicate key only in separate nested transactions.
@@ -197,25 +181,25 @@ fn merge_deletions(steps: Vec<Step>, view: &ReadView, previous_revision: u64) ->
     let is_ascending = |a: &Step, b: &Step| matches!((a, b), (Step::Delete(a), Step::Delete(b)) if a.key < b.key);
     // A stack of the runs still to be examined. A run that does not form one range is split in half.
     let mut runs: Vec<&[Step]> = steps.chunk_by(is_ascending).rev().collect();
-    let mut merged = Vec::new();
+    let mut merged_steps = Vec::new();
     while let Some(run) = runs.pop() {
         let (Some(key), Some(last), true) =
             (deleted_key(&run[0]), deleted_key(&run[run.len() - 1]), run.len() > STEPS_PER_LEVEL)
         else {
-            merged.extend_from_slice(run);
+            merged_steps.extend_from_slice(run);
             continue;
         };
         let end = [&last[..], &[0]].concat();
         let has_put = puts.get(puts.partition_point(|put| **put < *key)).is_some_and(|put| **put < *end);
         // Limit how many entries `count` may visit, because a range that contains other keys may be huge.
-        let (bounds, mut visits) =
-            (RangeParams { revision: previous_revision, ..RangeParams::default() }, 8 * run.len());
-        if !has_put && view.count((&key, &end), &bounds, &mut visits) == (run.len() as u64, None) {
-            merged.push(Step::Delete(Delete { key, end, flags: 0 }));
+        let mut visit_budget = 8 * run.len();
+        let params = RangeParams { revision: previous_revision, ..RangeParams::default() };
+        if !has_put && view.count((&key, &end), &params, &mut visit_budget) == (run.len() as u64, None) {
+            merged_steps.push(Step::Delete(Delete { key, end, flags: 0 }));
         } else {
             let (first, second) = run.split_at(run.len() / 2);
             runs.extend([second, first]);
         }
     }
-    merged
+    merged_steps
 }

@@ -40,13 +40,8 @@ pub fn is_lag_too_high(shared: &Shared) -> bool {
 }
 
 pub fn alarms(shared: &Shared) -> Vec<String> {
-    shared
-        .leader
-        .borrow()
-        .foreign_alarms
-        .iter()
-        .map(|alarm| format!("etcd has the alarm {alarm}: remove its cause, and disarm it"))
-        .collect()
+    let describe = |alarm| format!("etcd has the alarm {alarm}: remove its cause, and disarm it");
+    shared.leader.borrow().foreign_alarms.iter().map(describe).collect()
 }
 
 /// Returns the reasons why a switch, a rehearsal or a rollback cannot begin.
@@ -59,18 +54,16 @@ pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
     }
     match &state.verification {
         None => add(true, "the data of both systems has not been verified yet"),
-        Some(verification) => match &verification.failure {
-            Some(reason) => {
-                add(false, &format!("verification has failed: {reason}. Run `quorate move start --reload`"))
-            }
-            None if shared.wall_ms.get().abs_diff(verification.wall_ms) > AGE_MAX_MS => {
-                add(true, "the last verification is too old")
-            }
-            None if verification::is_missing(shared) => {
-                add(true, "the data has not been verified since the last reconnect to etcd")
-            }
-            None => {}
-        },
+        Some(verification) if let Some(reason) = &verification.failure => {
+            add(false, &format!("verification has failed: {reason}. Run `quorate move start --reload`"))
+        }
+        Some(verification) if shared.wall_ms.get().abs_diff(verification.wall_ms) > AGE_MAX_MS => {
+            add(true, "the last verification is too old")
+        }
+        Some(_) if verification::is_missing(shared) => {
+            add(true, "the data has not been verified since the last reconnect to etcd")
+        }
+        Some(_) => {}
     }
     match (shared.best_member(), lag(shared)) {
         (Err(error), _) => add(true, &error.to_string()),
@@ -89,37 +82,26 @@ pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
     }
     let MoveCommand::Switch { ignore_clients, is_port_closed, .. } = command else { return blockers };
     if applied.is_nearly_full {
-        add(
-            false,
-            "the history or the data is near this cluster's limit: compact etcd, or raise --etcd-retention and --etcd-quota",
-        );
+        let advice = "compact etcd, or raise --etcd-retention and --etcd-quota";
+        add(false, &format!("the history or the data is near this cluster's limit: {advice}"));
     }
     if applied.is_auth_enabled && !is_port_closed {
-        add(
-            false,
-            "etcd's users could write there after the switch: close its client port to them, and pass --port-closed",
-        );
+        let advice = "close its client port to them, and pass --port-closed";
+        add(false, &format!("etcd's users could write there after the switch: {advice}"));
     }
-    for (server, member) in shared.config.servers.iter().zip(shared.members.borrow().iter()).filter(|_| !ignore_clients)
-    {
+    if ignore_clients {
+        return blockers;
+    }
+    for (server, member) in shared.config.servers.iter().zip(shared.members.borrow().iter()) {
+        let url = server.url();
         match member.client_counts {
             Some(ClientCounts { watches: 0, .. }) => {}
-            None if !member.is_counted => {
-                add(true, &format!("the clients of {} have not been counted yet", server.url()))
-            }
-            Some(ClientCounts { watches, .. }) => {
-                add(
-                    false,
-                    &format!(
-                        "{} has {watches} watches of other clients: move them, or pass --ignore-clients",
-                        server.url()
-                    ),
-                );
-            }
-            None => add(
+            Some(ClientCounts { watches, .. }) => add(
                 false,
-                &format!("{} shows no metrics, so its clients are unknown: pass --ignore-clients", server.url()),
+                &format!("{url} has {watches} watches of other clients: move them, or pass --ignore-clients"),
             ),
+            None if !member.is_counted => add(true, &format!("the clients of {url} have not been counted yet")),
+            None => add(false, &format!("{url} shows no metrics, so its clients are unknown: pass --ignore-clients")),
         }
     }
     blockers
@@ -138,8 +120,8 @@ pub async fn publish(shared: &Shared) {
         }
         publish_now(shared);
         let phase_and_epoch = || (shared.move_state().phase, shared.applied().leader_epoch);
-        let published = phase_and_epoch();
-        shared.timeout(ms(250), shared.wait_until(|| phase_and_epoch() != published)).await;
+        let published_state = phase_and_epoch();
+        shared.timeout(ms(250), shared.wait_until(|| phase_and_epoch() != published_state)).await;
     }
 }
 
@@ -147,11 +129,8 @@ pub fn publish_now(shared: &Shared) {
     let (state, applied) = (shared.move_state(), shared.applied());
     let mismatches = applied.comparison.differences.iter().filter_map(|text| serde_json::from_str::<Value>(text).ok());
     let seal = (!state.password.is_empty()).then(|| format!("{SEAL_USER}:{}", state.password));
-    shared.mailbox.publish(
-        applied.leader_epoch.is_some(),
-        report(shared),
-        json!({ "differences": mismatches.collect::<Vec<_>>(), "seal": seal }),
-    );
+    let sensitive_data = json!({ "differences": mismatches.collect::<Vec<_>>(), "seal": seal });
+    shared.mailbox.publish(applied.leader_epoch.is_some(), report(shared), sensitive_data);
 }
 
 fn members(shared: &Shared) -> Vec<Value> {

@@ -52,12 +52,8 @@ pub async fn run(shared: &Shared) {
     });
     let progress = shared.run_periodically("recording etcd's revision", ms(500), async || {
         let failure = shared.move_state().verification.as_ref().and_then(|verification| verification.failure.clone());
-        let replicated = shared
-            .leader
-            .borrow()
-            .replicated_revision
-            .filter(|replicated| *replicated > shared.move_state().replicated_revision);
-        match (failure, replicated) {
+        let replicated_revision = shared.leader.borrow().replicated_revision;
+        match (failure, replicated_revision.filter(|revision| *revision > shared.move_state().replicated_revision)) {
             (Some(reason), _) => close_rollback(shared, format!("verification has failed: {reason}")).await,
             (_, Some(revision)) => shared.commit(&MoveOp::Replicated { revision }).await.map(drop),
             _ => Ok(()),
@@ -87,16 +83,16 @@ impl ReverseReplicator<'_> {
         let (shared, member) = (self.shared, self.member);
         let fences = shared.move_state().fences;
         fence::lift(shared, member, fences).await?;
-        let (etcd_revision, replicated) =
-            (shared.source_revision(member).await?, shared.move_state().replicated_revision);
+        let etcd_revision = shared.source_revision(member).await?;
+        let replicated_revision = shared.move_state().replicated_revision;
         leases::keep_alive(shared, &leases::list(shared, member).await?);
         // Requests of an earlier attempt may have succeeded. Only a new verification can show that all of etcd's revisions came
         // from this cluster.
         shared.leader.borrow_mut().restart_count += 1;
         let local_revision = shared.commit(&MoveOp::ClearVerification).await?.revision;
-        if !(replicated..=local_revision).contains(&etcd_revision) {
+        if !(replicated_revision..=local_revision).contains(&etcd_revision) {
             return Err(Error::Diverged(format!(
-                "etcd is at revision {etcd_revision}, but it should be between {replicated} and {local_revision}"
+                "etcd is at revision {etcd_revision}, but it should be between {replicated_revision} and {local_revision}"
             )));
         }
         shared.leader.borrow_mut().replicated_revision = Some(etcd_revision);
@@ -105,15 +101,14 @@ impl ReverseReplicator<'_> {
 
     /// Queues a request for each revision after `last_queued`, and periodically synchronizes leases and compactions.
     async fn enqueue_loop(&self, mut last_queued: u64) -> Result<()> {
-        let (shared, mut guards, mut compacted, mut next_sync_at) = (self.shared, OrderGuards::default(), 0, Nanos(0));
+        let (shared, mut guards) = (self.shared, OrderGuards::default());
+        let (mut compact_revision, mut next_sync_at) = (0, Nanos(0));
         let is_sync_requested =
             || shared.leader.borrow().lease_sync_requests > shared.leader.borrow().last_lease_sync.request;
         loop {
-            shared
-                .wait_until(|| {
-                    shared.applied().revision > last_queued || is_sync_requested() || shared.is_past(next_sync_at)
-                })
-                .await;
+            let has_work =
+                || shared.applied().revision > last_queued || is_sync_requested() || shared.is_past(next_sync_at);
+            shared.wait_until(has_work).await;
             let (sync_request, start) = (shared.leader.borrow().lease_sync_requests, shared.now());
             let must_sync = is_sync_requested() || next_sync_at <= start;
             let view = shared.read_view().await?;
@@ -123,13 +118,11 @@ impl ReverseReplicator<'_> {
                 shared.wait_until(|| self.queue.borrow().is_empty()).await;
                 let start = shared.now();
                 leases::sync_to_source(shared, self.member, &view).await?;
-                if view.compacted() > compacted {
-                    compacted = view.compacted();
-                    let request = CompactionRequest { revision: compacted, physical: false };
-                    shared
-                        .call(self.member, rpc::COMPACT, &request)
-                        .await
-                        .or_else(|failure| failure.ignore("has been compacted"))?;
+                if view.compacted() > compact_revision {
+                    compact_revision = view.compacted();
+                    let request = CompactionRequest { revision: compact_revision, physical: false };
+                    let result = shared.call(self.member, rpc::COMPACT, &request).await;
+                    result.or_else(|error| error.ignore("has been compacted"))?;
                 }
                 shared.leader.borrow_mut().last_lease_sync = LeaseSync { request: sync_request, revision: last_queued };
                 shared.clear_error("replicating to etcd");
@@ -142,7 +135,10 @@ impl ReverseReplicator<'_> {
 
     async fn enqueue_revisions(&self, view: &ReadView, last_queued: u64, guards: &mut OrderGuards) -> Result<()> {
         let (shared, mut cursor, mut next_revision) = (self.shared, view.walk_after(last_queued), last_queued + 1);
-        let (mut revisions, mut is_done, mut pending) = (Vec::<RevisionChanges>::new(), false, None::<ReplayRequest>);
+        let (mut revisions, mut is_done) = (Vec::<RevisionChanges>::new(), false);
+        // The request that later revisions may still join.
+        let mut open_request = None::<ReplayRequest>;
+        let has_capacity = || self.queue.borrow().len() < QUEUE_MAX && self.queued_bytes.get() < QUEUE_BYTES_MAX;
         while !is_done {
             is_done = view.walk(&mut cursor, &mut 256, |change| {
                 if revisions.last().is_none_or(|last| last.number != change.revision.0) {
@@ -151,22 +147,18 @@ impl ReverseReplicator<'_> {
                 revisions.last_mut().into_iter().for_each(|revision| revision.add(change));
             });
             // Hold back the last revision, because the next slice of the walk may add changes to it.
-            let complete: Vec<RevisionChanges> =
-                revisions.drain(..revisions.len().saturating_sub(usize::from(!is_done))).collect();
-            leases::grant(shared, self.member, view, complete.iter().flat_map(RevisionChanges::leases)).await?;
-            for revision in complete {
+            let complete_count = revisions.len().saturating_sub(usize::from(!is_done));
+            let leases = revisions[..complete_count].iter().flat_map(RevisionChanges::leases);
+            leases::grant(shared, self.member, view, leases).await?;
+            for revision in revisions.drain(..complete_count) {
                 if revision.number != next_revision {
                     break;
                 }
                 let replay = revision.into_request(view, guards);
-                let replicated = shared.leader.borrow().replicated_revision.unwrap_or(0);
-                if !pending.as_mut().is_some_and(|pending| pending.try_join(&replay, replicated)) {
-                    pending.replace(replay).into_iter().for_each(|request| self.push(request));
-                    shared
-                        .wait_until(|| {
-                            self.queue.borrow().len() < QUEUE_MAX && self.queued_bytes.get() < QUEUE_BYTES_MAX
-                        })
-                        .await;
+                let replicated_revision = shared.leader.borrow().replicated_revision.unwrap_or(0);
+                if !open_request.as_mut().is_some_and(|request| request.try_join(&replay, replicated_revision)) {
+                    open_request.replace(replay).into_iter().for_each(|request| self.push(request));
+                    shared.wait_until(has_capacity).await;
                 }
                 next_revision += 1;
             }
@@ -174,13 +166,11 @@ impl ReverseReplicator<'_> {
                 shared.yield_now().await;
             }
         }
-        pending.into_iter().for_each(|last| self.push(last));
-        match next_revision > view.revision() {
-            true => Ok(()),
-            false => {
-                Err(Error::Diverged(format!("this cluster no longer has the changes of revision {next_revision}")))
-            }
+        open_request.into_iter().for_each(|request| self.push(request));
+        if next_revision <= view.revision() {
+            return Err(Error::Diverged(format!("this cluster no longer has the changes of revision {next_revision}")));
         }
+        Ok(())
     }
 
     fn push(&self, replay: ReplayRequest) {
@@ -192,10 +182,9 @@ impl ReverseReplicator<'_> {
     async fn send_loop(&self) -> Result<()> {
         let mut sender = Sender::new(self.shared, self.member);
         loop {
-            let mut step = || {
-                sender.step(&mut self.queue.borrow_mut()).map(|freed_bytes| (freed_bytes > 0).then_some(freed_bytes))
-            };
-            let freed_bytes = self.shared.wait_for(|| step().transpose()).await?;
+            let step =
+                || sender.step(&mut self.queue.borrow_mut()).map(|bytes| (bytes > 0).then_some(bytes)).transpose();
+            let freed_bytes = self.shared.wait_for(step).await?;
             self.queued_bytes.set(self.queued_bytes.get() - freed_bytes);
         }
     }

@@ -12,7 +12,7 @@ use quorate_wire::etcd::{ResponseOp, TxnResponse, header_revision, rpc};
 use quorate_wire::protobuf::{bytes_field, number_in};
 
 use crate::error::{CallError, Error, Result};
-use crate::links::Call;
+use crate::links::{Call, CallSpec};
 use crate::ms;
 use crate::replay::ReplayRequest;
 use crate::shared::Shared;
@@ -20,11 +20,13 @@ use crate::source::CALL_TIMEOUT;
 
 /// The maximum number of calls in flight.
 const CALLS_MAX: usize = 256;
+const ECHO: CallSpec<'_> =
+    CallSpec { path: rpc::HEALTH_CHECK.path, messages: &[&[]], token: &[], timeout: Some(CALL_TIMEOUT) };
 
 pub struct QueuedRequest {
     replay: ReplayRequest,
     /// The number of the request's revisions that etcd has not confirmed. `calls` is never longer than this.
-    unconfirmed: usize,
+    unconfirmed_count: usize,
     calls: Vec<Call>,
     sent_at: Nanos,
     round: u64,
@@ -32,13 +34,8 @@ pub struct QueuedRequest {
 
 impl QueuedRequest {
     pub fn new(replay: ReplayRequest) -> QueuedRequest {
-        QueuedRequest {
-            unconfirmed: replay.revisions.clone().count(),
-            replay,
-            calls: Vec::new(),
-            sent_at: Nanos(0),
-            round: 0,
-        }
+        let unconfirmed_count = replay.revisions.clone().count();
+        QueuedRequest { replay, unconfirmed_count, calls: Vec::new(), sent_at: Nanos(0), round: 0 }
     }
 
     /// Returns the revision that `call` created, 0 if it executed too early, or `None` while it is pending.
@@ -93,14 +90,14 @@ impl<'a> Sender<'a> {
             self.collect_responses(entry)?;
             in_flight += entry.calls.len();
         }
-        while let Some(entry) = queue.front().filter(|entry| entry.unconfirmed == 0) {
+        while let Some(entry) = queue.front().filter(|entry| entry.unconfirmed_count == 0) {
             freed_bytes += entry.replay.request.len();
             queue.pop_front();
         }
         // An entry from an earlier round blocks all later entries until its calls have completed.
         let next = queue
             .iter_mut()
-            .find(|entry| entry.unconfirmed > 0 && (entry.calls.is_empty() || entry.round != self.round));
+            .find(|entry| entry.unconfirmed_count > 0 && (entry.calls.is_empty() || entry.round != self.round));
         let (shared, member) = (self.shared, self.member);
         if let Some(entry) = next.filter(|entry| entry.calls.is_empty() && in_flight < CALLS_MAX)
             && self.echo.as_ref().is_none_or(|echo| echo.peek(|_| ()).is_some())
@@ -108,9 +105,10 @@ impl<'a> Sender<'a> {
             && shared.links.borrow().has_capacity(member)
         {
             let ReplayRequest { path, request, .. } = &entry.replay;
-            let send = |_| shared.start_call(member, path, &[request], &shared.token.borrow(), Some(ms(10_000)));
-            self.echo = Some(shared.start_call(member, rpc::HEALTH_CHECK.path, &[&[]], &[], Some(CALL_TIMEOUT)));
-            entry.calls = (0..entry.unconfirmed).map(send).collect();
+            let token = shared.token.borrow();
+            let spec = CallSpec { path, messages: &[request], token: &token, timeout: Some(ms(10_000)) };
+            self.echo = Some(shared.start_call(member, &ECHO));
+            entry.calls = (0..entry.unconfirmed_count).map(|_| shared.start_call(member, &spec)).collect();
             entry.sent_at = shared.now();
             entry.round = self.round;
         }
@@ -122,16 +120,14 @@ impl<'a> Sender<'a> {
             match entry.outcome(&call).transpose()? {
                 Some(0) => self.round = self.round.max(entry.round + 1),
                 Some(revision) => {
-                    entry.unconfirmed -= 1;
-                    let replicated = &mut self.shared.leader.borrow_mut().replicated_revision;
-                    *replicated = (*replicated).max(Some(revision));
+                    entry.unconfirmed_count -= 1;
+                    let replicated_revision = &mut self.shared.leader.borrow_mut().replicated_revision;
+                    *replicated_revision = (*replicated_revision).max(Some(revision));
                 }
                 None => {
                     let timeout = CALL_TIMEOUT.plus(Nanos(entry.replay.request.len() as u64 * 2000));
                     if self.shared.is_past(entry.sent_at.plus(timeout)) {
-                        return Err(
-                            CallError { url: call.url.clone(), text: "it does not respond in time".into() }.into()
-                        );
+                        return Err(CallError::timed_out(call.url.clone()).into());
                     }
                     entry.calls.push(call);
                 }

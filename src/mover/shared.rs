@@ -83,7 +83,7 @@ pub struct LoadProgress {
 /// A completed synchronization of etcd's leases.
 #[derive(Clone, Copy, Default)]
 pub struct LeaseSync {
-    /// The value of `LeaderState::lease_sync_requests` when it began.
+    /// The value of `LeaderState::lease_sync_requests` when the synchronization began.
     pub request: u64,
     pub revision: u64,
 }

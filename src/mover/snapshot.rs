@@ -94,14 +94,7 @@ pub fn read_users<S: Source>(database: &mut Database<S>) -> Result<AuthSnapshot,
 }
 
 pub fn to_key_change<'a>(change: &Change<'a>) -> KeyChange<'a> {
-    let record = Record {
-        key: change.key,
-        value: change.value,
-        mod_revision: change.revision.main,
-        create_revision: change.create_revision,
-        version: change.version,
-        lease: change.lease,
-        flags: 0,
-    };
-    KeyChange::new((change.revision.main, change.revision.sub as u32), record)
+    let Change { revision, key, value, create_revision, version, lease, .. } = *change;
+    let record = Record { key, value, mod_revision: revision.main, create_revision, version, lease, flags: 0 };
+    KeyChange::new((revision.main, revision.sub as u32), record)
 }

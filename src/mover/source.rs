@@ -74,9 +74,8 @@ impl CallError {
     }
 
     pub fn needs_login(&self) -> bool {
-        ["user name is empty", "invalid auth token", "revision of auth store is old", "permission denied"]
-            .iter()
-            .any(|text| self.contains(text))
+        let texts = ["user name is empty", "invalid auth token", "revision of auth store is old", "permission denied"];
+        texts.iter().any(|text| self.contains(text))
     }
 
     pub fn is_compacted(&self) -> bool {
@@ -108,33 +107,20 @@ impl Shared {
         self.usable_members().min_by_key(|member| self.is_leader(*member) != Some(true)).ok_or(Error::NoMember)
     }
 
-    pub fn start_call(
-        &self,
-        member: usize,
-        path: &str,
-        messages: &[&[u8]],
-        token: &[u8],
-        timeout: Option<Nanos>,
-    ) -> Call {
-        Links::start_call(&self.links, self.now(), member, &CallSpec { path, messages, token, timeout })
+    pub fn start_call(&self, member: usize, spec: &CallSpec<'_>) -> Call {
+        Links::start_call(&self.links, self.now(), member, spec)
     }
 
     /// Opens a stream with the current token.
-    pub fn open_stream<Request: Message, Response>(
-        &self,
-        member: usize,
-        rpc: Rpc<Request, Response>,
-        request: &Request,
-    ) -> Call {
-        self.start_call(member, rpc.path, &[&request.encode_to_vec()], &self.token.borrow(), None)
+    pub fn open_stream<M: Message, R>(&self, member: usize, rpc: Rpc<M, R>, request: &M) -> Call {
+        let (request, token) = (request.encode_to_vec(), self.token.borrow());
+        self.start_call(member, &CallSpec { path: rpc.path, messages: &[&request], token: &token, timeout: None })
     }
 
     /// Waits for the next message of a stream. Returns `None` at its end.
     pub async fn next_message<M: Message + Default>(&self, call: &Call) -> Result<Option<M>, CallError> {
-        let message = self.wait_for(|| call.next_message()).await?;
-        message
-            .map(|message| M::decode(&message[..]).map_err(|error| CallError::malformed(&call.url, &error)))
-            .transpose()
+        let Some(message) = self.wait_for(|| call.next_message()).await? else { return Ok(None) };
+        M::decode(&message[..]).map(Some).map_err(|error| CallError::malformed(&call.url, &error))
     }
 
     pub async fn next_message_within<M: Message + Default>(
@@ -143,7 +129,7 @@ impl Shared {
         timeout: Nanos,
     ) -> Result<Option<M>, CallError> {
         let message = self.timeout(timeout, self.next_message(call)).await;
-        message.unwrap_or_else(|| Err(CallError { url: call.url.clone(), text: "it does not respond in time".into() }))
+        message.unwrap_or_else(|| Err(CallError::timed_out(call.url.clone())))
     }
 
     /// Decodes a response from `member`.
@@ -162,22 +148,22 @@ impl Shared {
     ) -> Result<Vec<Vec<u8>>, CallError> {
         let attempt = async {
             self.wait_until(|| self.links.borrow().has_capacity(member)).await;
-            let call = self.start_call(member, path, messages, token, Some(timeout));
+            let call = self.start_call(member, &CallSpec { path, messages, token, timeout: Some(timeout) });
             self.wait_for(|| call.take_result()).await
         };
-        let failure = |text: &str| Err(CallError { url: self.config.servers[member].url().into(), text: text.into() });
+        let url = || self.config.servers[member].url().into();
         // etcd never responds to a request that it forwarded to a failed leader, so give up soon after a leader change.
-        let leader_changed = async {
+        let leader_change = async {
             let leader =
                 || self.members.borrow()[member].status.as_ref().ok().map(|status| status.leader).filter(|id| *id != 0);
             let initial_leader = self.wait_for(leader).await;
             self.wait_until(|| leader().is_some_and(|current| current != initial_leader)).await;
             self.sleep(ELECTION_GRACE).await;
-            failure("etcd's leader has changed during the request")
+            Err(CallError { url: url(), text: "etcd's leader has changed during the request".into() })
         };
-        self.timeout(timeout, or(attempt, leader_changed)).await.unwrap_or_else(|| {
+        self.timeout(timeout, or(attempt, leader_change)).await.unwrap_or_else(|| {
             self.links.borrow_mut().close_if_silent(self.now(), member);
-            failure("it does not respond in time")
+            Err(CallError::timed_out(url()))
         })
     }
 
@@ -193,9 +179,9 @@ impl Shared {
         loop {
             let token = self.token.borrow().clone();
             match self.call_once(member, path, messages, &token, timeout).await {
-                Err(failure) if failure.needs_login() && retries == 0 => self.log_in(member, &token, failure).await?,
+                Err(error) if error.needs_login() && retries == 0 => self.log_in(member, &token, error).await?,
                 // A new token is valid at a member only once that member has applied the login.
-                Err(failure) if failure.contains("invalid auth token") && retries < 5 => self.sleep(ms(50)).await,
+                Err(error) if error.contains("invalid auth token") && retries < 5 => self.sleep(ms(50)).await,
                 result => return result,
             }
             retries += 1;
@@ -234,14 +220,12 @@ impl Shared {
             .filter(|(_, password)| !password.is_empty());
         let Some((name, password)) = seal_user.or_else(|| self.services.user.clone()) else {
             self.token.borrow_mut().clear();
-            return Err(CallError {
-                text: format!("{}; name a user with the role root in `move-user`", error.text),
-                ..error
-            });
+            let text = format!("{}; name a user with the role root in `move-user`", error.text);
+            return Err(CallError { text, ..error });
         };
         let request = AuthenticateRequest { name, password }.encode_to_vec();
         let result = self.call_once(member, rpc::AUTHENTICATE.path, &[&request], &[], ms(5000)).await;
-        let responses = result.or_else(|failure| failure.ignore("authentication is not enabled"))?;
+        let responses = result.or_else(|error| error.ignore("authentication is not enabled"))?;
         let AuthenticateResponse { token, .. } = self.decode(member, &responses.concat())?;
         self.token.replace(token.into());
         Ok(())
@@ -270,7 +254,7 @@ impl Shared {
 
     pub async fn refresh_status(&self, member: usize) {
         let result = self.call(member, rpc::STATUS, &EmptyRequest {}).await;
-        self.members.borrow_mut()[member].status = result.map_err(|failure| failure.text).map(|status| {
+        self.members.borrow_mut()[member].status = result.map_err(|error| error.text).map(|status| {
             let header = status.header.unwrap_or_default();
             MemberStatus {
                 cluster_id: header.cluster_id,

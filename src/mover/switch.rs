@@ -45,10 +45,9 @@ async fn wait_until_unblocked(shared: &Shared, command: MoveCommand) -> Result<(
             && shared.leader.borrow().replicated_revision.is_some()
         {
             if !std::mem::replace(&mut has_throttled, true) {
-                shared.mailbox.add_note(format!(
-                    "etcd lags: until it has caught up, writes are held for {} ms at a time",
-                    THROTTLE_PAUSE.as_millis()
-                ));
+                let pause_ms = THROTTLE_PAUSE.as_millis();
+                let note = format!("etcd lags: until it has caught up, writes are held for {pause_ms} ms at a time");
+                shared.mailbox.add_note(note);
             }
             throttle_writes(shared, deadline).await?;
         } else {
@@ -59,11 +58,13 @@ async fn wait_until_unblocked(shared: &Shared, command: MoveCommand) -> Result<(
 
 /// Pauses writes briefly so that etcd can catch up, then resumes them. Fails if etcd is too slow to catch up by `deadline`.
 async fn throttle_writes(shared: &Shared, deadline: Nanos) -> Result<()> {
-    let replicated = || shared.leader.borrow().replicated_revision.unwrap_or(0);
-    let (start_revision, revision) = (replicated(), shared.commit(&MoveOp::Return).await?.revision);
-    let has_caught_up = shared.timeout(THROTTLE_PAUSE, shared.wait_until(|| replicated() >= revision)).await.is_some();
+    let replicated_revision = || shared.leader.borrow().replicated_revision.unwrap_or(0);
+    let (start_revision, revision) = (replicated_revision(), shared.commit(&MoveOp::Return).await?.revision);
+    let has_caught_up =
+        shared.timeout(THROTTLE_PAUSE, shared.wait_until(|| replicated_revision() >= revision)).await.is_some();
     abort(shared).await?;
-    let (progress, backlog) = (replicated().saturating_sub(start_revision), revision.saturating_sub(replicated()));
+    let (progress, backlog) =
+        (replicated_revision().saturating_sub(start_revision), revision.saturating_sub(replicated_revision()));
     if has_caught_up {
         shared.leader.borrow_mut().lag = Some(Nanos(0));
     } else if backlog > SMALL_BACKLOG
@@ -76,7 +77,7 @@ async fn throttle_writes(shared: &Shared, deadline: Nanos) -> Result<()> {
 }
 
 /// Aborts the switch or rollback in progress. If that fails, gives up this mover's ownership of the move, because the next
-/// `leader::claim` performs the abort too.
+/// `commands::claim` performs the abort too.
 async fn abort(shared: &Shared) -> Result<()> {
     shared.commit(&MoveOp::Abort).await.map(drop).inspect_err(|_| shared.leader.borrow_mut().owner = 0)
 }
@@ -114,11 +115,11 @@ pub async fn switch(shared: &Shared, command: MoveCommand) -> Result<Nanos> {
         }
     }
     if !is_real {
-        report::find_blockers(shared, MoveCommand::SWITCH)
-            .into_iter()
-            .for_each(|blocker| shared.mailbox.add_note(blocker.text));
+        for blocker in report::find_blockers(shared, MoveCommand::SWITCH) {
+            shared.mailbox.add_note(blocker.text);
+        }
         if result.as_ref().is_ok_and(|pause| *pause > MoveCommand::PAUSE_MAX) {
-            shared.mailbox.add_note("a switch that takes so long is undone, unless you raise --max-pause-ms".into());
+            shared.mailbox.add_note("a switch that takes so long is undone, unless you raise --max-pause-ms");
         }
     }
     result
@@ -143,14 +144,13 @@ async fn take_over(shared: &Shared, member: usize, is_real: bool, pause_max: Nan
     .await?;
     let start = shared.now();
     with_writes_paused(shared, pause_max, async {
-        timed_step(shared, "holding writes", shared.commit(if is_real { &MoveOp::Fence } else { &MoveOp::GetState }))
-            .await?;
+        let first_op = if is_real { MoveOp::Fence } else { MoveOp::GetState };
+        timed_step(shared, "holding writes", shared.commit(&first_op)).await?;
         let fence_number = shared.move_state().fences;
-        let revision = match is_real {
-            true => timed_step(shared, "fencing etcd", fence::raise(shared, member, fence_number)).await?,
-            false => {
-                timed_step(shared, "reading from etcd in place of the fence", fence::dry_run(shared, member)).await?
-            }
+        let revision = if is_real {
+            timed_step(shared, "fencing etcd", fence::raise(shared, member, fence_number)).await?
+        } else {
+            timed_step(shared, "reading from etcd in place of the fence", fence::dry_run(shared, member)).await?
         };
         timed_step(shared, &format!("catching up to revision {revision}"), async {
             shared.wait_until(|| shared.applied().revision >= revision).await;
@@ -163,10 +163,7 @@ async fn take_over(shared: &Shared, member: usize, is_real: bool, pause_max: Nan
                 leases::keep_alive(shared, &etcd_leases);
             }
             follow::copy_compaction(shared, member).await?;
-            match follow::has_same_users(shared, member).await? {
-                true => Ok(()),
-                false => Err(Error::UsersChanged),
-            }
+            if follow::has_same_users(shared, member).await? { Ok(()) } else { Err(Error::UsersChanged) }
         })
         .await?;
         if verification::verified_connection(shared, member) != Some(connection) {

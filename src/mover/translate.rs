@@ -70,7 +70,7 @@ fn to_etcd_compare(compare: &Compare) -> etcd::Compare {
         CompareOp::Less => CompareResult::Less,
         CompareOp::NotEqual => CompareResult::NotEqual,
     };
-    let of = |target: CompareTarget| etcd::Compare {
+    let base = |target: CompareTarget| etcd::Compare {
         result: result.into(),
         target: target.into(),
         key: compare.key.clone(),
@@ -78,11 +78,11 @@ fn to_etcd_compare(compare: &Compare) -> etcd::Compare {
         ..etcd::Compare::default()
     };
     match &compare.target {
-        &Target::Version(version) => etcd::Compare { version: Some(version), ..of(CompareTarget::Version) },
-        &Target::Create(revision) => etcd::Compare { create_revision: Some(revision), ..of(CompareTarget::Create) },
-        &Target::Mod(revision) => etcd::Compare { mod_revision: Some(revision), ..of(CompareTarget::Mod) },
-        Target::Value(value) => etcd::Compare { value: Some(value.clone()), ..of(CompareTarget::Value) },
-        &Target::Lease(lease) => etcd::Compare { lease: Some(lease), ..of(CompareTarget::Lease) },
+        &Target::Version(version) => etcd::Compare { version: Some(version), ..base(CompareTarget::Version) },
+        &Target::Create(revision) => etcd::Compare { create_revision: Some(revision), ..base(CompareTarget::Create) },
+        &Target::Mod(revision) => etcd::Compare { mod_revision: Some(revision), ..base(CompareTarget::Mod) },
+        Target::Value(value) => etcd::Compare { value: Some(value.clone()), ..base(CompareTarget::Value) },
+        &Target::Lease(lease) => etcd::Compare { lease: Some(lease), ..base(CompareTarget::Lease) },
     }
 }
 
@@ -138,12 +138,10 @@ pub fn translate_response(op: &Op, response: &[u8]) -> Vec<u8> {
         Op::Delete(_) => ResponseOp::DELETE_RANGE,
         Op::Txn(_) => ResponseOp::TXN,
         Op::Grant(_) => {
-            let granted = [LeaseGrantResponse::ID, LeaseGrantResponse::TTL].map(|field| number_in(response, field));
-            return build_reply(Status::Ok, header_revision(response), |out| put_u64s(out, granted));
+            let words = [LeaseGrantResponse::ID, LeaseGrantResponse::TTL].map(|field| number_in(response, field));
+            return build_reply(Status::Ok, header_revision(response), |out| put_u64s(out, words));
         }
-        Op::Revoke { .. } | Op::Compact { .. } => {
-            return build_reply(Status::Ok, header_revision(response), |_| {});
-        }
+        Op::Revoke { .. } | Op::Compact { .. } => return build_reply(Status::Ok, header_revision(response), |_| {}),
     };
     let mut out = Vec::new();
     put_reply(&mut out, op_field, response);
@@ -156,8 +154,8 @@ fn put_reply(out: &mut Vec<u8>, op_field: u64, response: &[u8]) {
         |out: &mut Vec<u8>, field| repeated_field(response, field).for_each(|kv| decode_record(kv).write(true, out));
     match op_field {
         ResponseOp::RANGE => {
-            let returned = repeated_field(response, RangeResponse::KVS).count() as u64;
-            put_u64s(out, [number_in(response, RangeResponse::COUNT), returned]);
+            let record_count = repeated_field(response, RangeResponse::KVS).count() as u64;
+            put_u64s(out, [number_in(response, RangeResponse::COUNT), record_count]);
             put_records(out, RangeResponse::KVS);
         }
         ResponseOp::PUT => put_records(out, PutResponse::PREV_KV),
@@ -167,11 +165,8 @@ fn put_reply(out: &mut Vec<u8>, op_field: u64, response: &[u8]) {
         }
         _ => {
             flags = u16::from(number_in(response, TxnResponse::SUCCEEDED) != 0) * reply_flag::SUCCEEDED;
-            for (op_field, step) in
-                repeated_field(response, TxnResponse::RESPONSES).filter_map(|step| fields(step).next())
-            {
-                put_reply(out, op_field, step.bytes());
-            }
+            let steps = repeated_field(response, TxnResponse::RESPONSES).filter_map(|step| fields(step).next());
+            steps.for_each(|(op_field, step)| put_reply(out, op_field, step.bytes()));
         }
     }
     reply::finish(out, start, Status::Ok, flags, header_revision(response));
@@ -199,7 +194,7 @@ pub fn leases_reply(response: &[u8]) -> Vec<u8> {
     })
 }
 
-/// The record of a watch event. That of a deletion has only the key and the mod revision.
+/// Converts a watch event into a record. The record of a deletion has only the key and the mod revision.
 pub fn event_record(event: &Event) -> Record<'_> {
     let Some(kv) = &event.kv else { return Record::from_key(&[]) };
     let KeyValue { create_revision, mod_revision, version, lease, .. } = *kv;

@@ -73,28 +73,28 @@ pub async fn fetch_hash(shared: &Shared, member: usize, revision: u64) -> Result
 
 /// Runs a verification whenever none is valid or the last one is older than `INTERVAL_MS`.
 pub async fn run(shared: &Shared) {
-    shared
-        .run_periodically("verification", ms(50), async || {
-            let is_due = shared.move_state().verification.as_ref().is_none_or(|verification| {
-                verification.failure.is_none()
-                    && (is_missing(shared) || shared.wall_ms.get().abs_diff(verification.wall_ms) >= INTERVAL_MS)
-            });
-            if is_due && shared.best_member().is_ok_and(|member| current_connection(shared, member).is_some()) {
-                let start = shared.now();
-                let result = verify(shared).await;
-                // A hash is expensive for etcd, so a failed attempt is not repeated at once.
-                shared.sleep(Nanos(shared.now().since(start).0 * u64::from(result.is_err()))).await;
-                result?;
-            }
-            Ok(())
-        })
-        .await;
+    shared.run_periodically("verification", ms(50), || verify_if_due(shared)).await;
+}
+
+async fn verify_if_due(shared: &Shared) -> Result<()> {
+    let is_due = shared.move_state().verification.as_ref().is_none_or(|verification| {
+        verification.failure.is_none()
+            && (is_missing(shared) || shared.wall_ms.get().abs_diff(verification.wall_ms) >= INTERVAL_MS)
+    });
+    if !is_due || !shared.best_member().is_ok_and(|member| current_connection(shared, member).is_some()) {
+        return Ok(());
+    }
+    let start = shared.now();
+    let result = verify(shared).await;
+    // A hash is expensive for etcd, so a failed attempt is not repeated at once.
+    shared.sleep(if result.is_err() { shared.now().since(start) } else { Nanos(0) }).await;
+    result
 }
 
 /// Whether `revision` is the member's compaction revision. Two reads determine this much faster than a hash.
 async fn has_compacted_to(shared: &Shared, member: usize, revision: u64) -> Result<bool> {
     let is_compacted = async |revision| match shared.call(member, rpc::RANGE, &probe_request(revision)).await {
-        Err(failure) if !failure.is_compacted() => Err(failure),
+        Err(error) if !error.is_compacted() => Err(error),
         result => Ok(result.is_err()),
     };
     Ok(!is_compacted(revision.max(1)).await? && (revision < 2 || is_compacted(revision - 1).await?))
@@ -116,27 +116,23 @@ async fn verify(shared: &Shared) -> Result<()> {
     }
     // If `revision` is the compaction revision, ask for the current revision (0) instead. Otherwise etcd would return the hash
     // that it stored during that compaction.
-    let requests = members
-        .iter()
-        .map(|member| fetch_hash(shared, *member, if revision == compact_revision { 0 } else { revision }));
+    let requested_revision = if revision == compact_revision { 0 } else { revision };
+    let requests = members.iter().map(|member| fetch_hash(shared, *member, requested_revision));
     let etcd_hashes = join_all(requests).await.into_iter().collect::<Result<Vec<MemberHash>>>()?;
     if etcd_hashes.is_empty()
         || etcd_hashes.iter().any(|hash| (hash.revision, hash.compact_revision) != (revision, compact_revision))
     {
         return Err(Error::CompactionsDiffer);
     }
-    let (mut hash, mut cursor) =
-        (HashKv::new(Some(compact_revision).filter(|revision| *revision > 0), revision), HistoryCursor::default());
+    let mut hash = HashKv::new(Some(compact_revision).filter(|revision| *revision > 0), revision);
+    let mut cursor = HistoryCursor::default();
     while !hash_slice(&view, &mut cursor, &mut hash, revision) {
         shared.yield_now().await;
     }
     let local_hash = hash.finish();
     let failure = members.iter().zip(&etcd_hashes).find(|(_, hash)| hash.value != local_hash).map(|(member, hash)| {
-        format!(
-            "at revision {revision}, {} has the hash {} and this cluster has {local_hash}",
-            shared.config.servers[*member].url(),
-            hash.value
-        )
+        let url = shared.config.servers[*member].url();
+        format!("at revision {revision}, {url} has the hash {} and this cluster has {local_hash}", hash.value)
     });
     if let Some(error) = &failure {
         tracing::error!("move: verification has failed: {error}");

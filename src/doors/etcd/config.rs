@@ -86,7 +86,7 @@ impl Config {
 
     /// Whether this `Host` is accepted without TLS.
     pub(crate) fn allows_host(&self, host: &str) -> bool {
-        self.allowed_hosts.is_empty() || self.allowed_hosts.iter().any(|allowed| allowed == host_of(host))
+        self.allowed_hosts.is_empty() || self.allowed_hosts.iter().any(|allowed_host| allowed_host == host_of(host))
     }
 
     /// The value of `Access-Control-Allow-Origin` for a request from `origin`. Empty if the origin is not allowed.

@@ -9,11 +9,11 @@ use quorate_door::{
     ClientInfo, Consumed, Cx, Door, ListenerSpec, Outcome, ReadResult, RevokedViews, SessionAccess, TlsMode, Usage,
 };
 use quorate_realms::kv::ops::reply_flag;
-use quorate_realms::reply::{Reply, Status};
 use quorate_state::RealmId;
 
-use crate::realm::{TOKEN_IGNORED, TOKEN_MOVER, TOKEN_RECIPE_KEY, TOKEN_V2_API, announce};
+use crate::realm::{TOKEN_IGNORED, TOKEN_MOVER, TOKEN_RECIPE_KEY, TOKEN_V2_API, announce, ok_reply, reply_of};
 use crate::services::status;
+use crate::state::call::Phase;
 use crate::state::edge::Etcd;
 use crate::state::recipe::{OrphanedKey, PendingKey};
 use crate::state::relays::Caller;
@@ -52,16 +52,13 @@ impl Door for Etcd {
     }
 
     fn on_outcome(&mut self, session: &mut Session, cx: &mut Cx<'_>, token: u64, outcome: Outcome<'_>) {
-        let caller = Caller { conn: Some(cx.conn), token };
-        if !matches!(outcome, Outcome::Done { reply, .. } if token & TOKEN_V2_API == 0 && self.try_forward(caller, reply))
-        {
+        if !matches!(outcome, Outcome::Done { reply, .. } if self.try_forward_call(cx.conn, token, reply)) {
             session.on_outcome(self, cx, token, outcome);
         }
     }
 
     fn on_read_result(&mut self, session: &mut Session, cx: &mut Cx<'_>, token: u64, result: ReadResult<'_>) {
-        let caller = Caller { conn: Some(cx.conn), token };
-        if !matches!(result, ReadResult::Reply(reply) if token & TOKEN_V2_API == 0 && self.try_forward(caller, reply)) {
+        if !matches!(result, ReadResult::Reply(reply) if self.try_forward_call(cx.conn, token, reply)) {
             session.on_read_result(self, cx, token, result);
         }
     }
@@ -143,7 +140,7 @@ impl Door for Etcd {
     }
 
     fn on_internal_outcome(&mut self, token: u64, outcome: Outcome<'_>, sessions: &mut impl SessionAccess<Session>) {
-        let reply = if let Outcome::Done { reply, .. } = outcome { Some(reply) } else { None };
+        let reply = reply_of(outcome);
         if token & TOKEN_MOVER != 0 {
             self.relays.send(ToMover::Outcome { id: token as u32, reply: reply.map(<[u8]>::to_vec) });
         } else if !reply.is_some_and(|reply| self.try_forward(Caller { conn: None, token }, reply)) {
@@ -174,7 +171,7 @@ impl Door for Etcd {
         self.watches.resync_all(sessions);
     }
 
-    // Nothing to do: a client learns of the expiry when it renews the lease.
+    // The door ignores an expiry, because the client learns of it when it renews the lease.
     fn on_expired(&mut self, _realm: RealmId, _id: u64, _sessions: &mut impl SessionAccess<Session>) {}
 
     fn serves(&self, realm: RealmId) -> bool {
@@ -183,6 +180,12 @@ impl Door for Etcd {
 }
 
 impl Etcd {
+    /// Forwards a client's call to the mover if necessary, and returns true if it did. Requests of the v2 API are never forwarded.
+    #[inline]
+    fn try_forward_call(&mut self, conn: ConnId, token: u64, reply: &[u8]) -> bool {
+        token & TOKEN_V2_API == 0 && self.try_forward(Caller { conn: Some(conn), token }, reply)
+    }
+
     /// Handles the result of the door's own write, from the realm or from the mover.
     pub(crate) fn on_internal_result(
         &mut self,
@@ -201,16 +204,19 @@ impl Etcd {
     fn on_key_created(&mut self, id: u32, outcome: Outcome<'_>, sessions: &mut impl SessionAccess<Session>) {
         let Some(PendingKey { conn, stream, user, key }) = self.pending_keys.remove(&id) else { return };
         let mut is_waiting = false;
-        sessions.with_session(conn, |session, cx| is_waiting = session.on_key_created(self, cx, stream, outcome));
-        if let Some(created) = created_revision(outcome).filter(|_| !is_waiting) {
-            sessions.with_door_context(|cx| OrphanedKey { key, create_revision: created, user }.remove(cx));
+        sessions.with_session(conn, |session, cx| {
+            let phase = session.call(stream).map(|call| &call.phase);
+            is_waiting = matches!(phase, Some(Phase::Recipe(recipe)) if recipe.is_creating_key());
+            if is_waiting {
+                session.on_outcome(self, cx, u64::from(stream), outcome);
+            }
+        });
+        // If the call has ended in the meantime, delete the key that the write has created.
+        if !is_waiting
+            && let Some(Ok(reply)) = reply_of(outcome).map(ok_reply)
+            && reply.flags & reply_flag::SUCCEEDED != 0
+        {
+            sessions.with_door_context(|cx| OrphanedKey { key, create_revision: reply.revision, user }.remove(cx));
         }
     }
-}
-
-/// The revision at which the write created its key, or `None` if it did not or the outcome is unknown.
-fn created_revision(outcome: Outcome<'_>) -> Option<u64> {
-    let Outcome::Done { mut reply, .. } = outcome else { return None };
-    let reply = Reply::decode(&mut reply)?;
-    (reply.status == Status::Ok && reply.flags & reply_flag::SUCCEEDED != 0).then_some(reply.revision)
 }

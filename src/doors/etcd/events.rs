@@ -8,7 +8,7 @@ use quorate_wire::server::Event;
 use crate::codec::grpc::{NO_LEADER, TIMED_OUT, code, rpc_error};
 use crate::codec::http1::{Http1, HttpRequest};
 use crate::codec::methods::RequestHeaders;
-use crate::realm::{TOKEN_IGNORED, TOKEN_LOGIN, TOKEN_PRECHECK, TOKEN_PROBE, TOKEN_RESOLVE, TOKEN_V2_API};
+use crate::realm::{TOKEN_IGNORED, TOKEN_LOGIN, TOKEN_PRECHECK, TOKEN_PROBE, TOKEN_RESOLVE, TOKEN_V2_API, reply_of};
 use crate::respond::output_capacity;
 use crate::services::watch::TOKEN_WATCH_MASK;
 use crate::state::call::{Phase, orphaned_key};
@@ -60,7 +60,7 @@ impl Session {
                         }
                     }
                 },
-                Ok(Event::Data { stream, bytes, end_stream }) if self.conn().http_streams.contains_key(&stream) => {
+                Ok(Event::Data { stream, bytes, end_stream }) if self.is_http(stream) => {
                     self.on_body(door, cx, stream, bytes, end_stream);
                 }
                 Ok(Event::Data { stream, bytes, end_stream }) => self.on_data(door, cx, stream, bytes, end_stream),
@@ -87,7 +87,7 @@ impl Session {
         if self.conn().server.flush(capacity, cx.out()) {
             cx.alarm_when_drained();
         }
-        if !self.conn().parked.is_empty() {
+        if !self.conn().parked_streams.is_empty() {
             self.unpark(door, cx);
         }
         door.watches.resume(self, cx);
@@ -108,7 +108,7 @@ impl Session {
             return;
         }
         let stream = token as u32;
-        let reply = if let Outcome::Done { reply, .. } = outcome { Some(reply) } else { None };
+        let reply = reply_of(outcome);
         if token & TOKEN_V2_API != 0 {
             return self.on_v2_reply(door, cx, stream, reply);
         }
@@ -171,18 +171,15 @@ impl Session {
         let (now, conn) = (cx.now, self.conn());
         let is_leader_lost = now.since(conn.leaderless_since) >= NO_LEADER_TIMEOUT && !cx.is_serving;
         let mut next_deadline = Nanos::MAX;
-        let (mut expired, mut visited) = (Vec::new(), 0);
+        let (mut expired_calls, mut call_count) = (Vec::new(), 0);
         for (stream, call) in conn.server.calls_mut() {
-            visited += 1;
-            if call.deadline <= now {
-                let text = "context deadline exceeded";
-                let is_server_deadline = !call.has_client_deadline;
-                expired.push((
-                    stream,
-                    if is_server_deadline { TIMED_OUT } else { rpc_error(code::DEADLINE_EXCEEDED, text) },
-                ));
+            call_count += 1;
+            if call.deadline <= now && call.has_client_deadline {
+                expired_calls.push((stream, rpc_error(code::DEADLINE_EXCEEDED, "context deadline exceeded")));
+            } else if call.deadline <= now {
+                expired_calls.push((stream, TIMED_OUT));
             } else if is_leader_lost && call.requires_leader {
-                expired.push((stream, NO_LEADER));
+                expired_calls.push((stream, NO_LEADER));
             } else {
                 let awaits_leader = call.requires_leader && !cx.is_serving;
                 let timeout = if awaits_leader { conn.leaderless_since.plus(NO_LEADER_TIMEOUT) } else { Nanos::MAX };
@@ -194,9 +191,9 @@ impl Session {
         }
         // This check visits every call, so run it less often on a connection with many calls. The delay is 39 ms at the stream
         // limit.
-        conn.next_timeout = next_deadline.max(now.plus(Nanos::from_millis(visited / 256)));
-        cx.spend(visited as usize * quorate_base::work::RECORD_COST / 8);
-        for (stream, rejection) in expired {
+        conn.next_timeout = next_deadline.max(now.plus(Nanos::from_millis(call_count / 256)));
+        cx.spend(call_count as usize * quorate_base::work::RECORD_COST / 8);
+        for (stream, rejection) in expired_calls {
             if self.conn().server.is_response_complete(stream) {
                 continue;
             }
@@ -214,22 +211,5 @@ impl Session {
             conn.next_timeout = conn.next_timeout.min(cx.now.plus(NO_LEADER_TIMEOUT));
             self.set_alarm(cx);
         }
-    }
-
-    /// Passes the outcome of writing a lock or election key to its call. Returns false if the call has already ended.
-    pub(crate) fn on_key_created(
-        &mut self,
-        door: &mut Etcd,
-        cx: &mut Cx<'_>,
-        stream: u32,
-        outcome: Outcome<'_>,
-    ) -> bool {
-        let call = self.conn().server.call_mut(stream);
-        let is_waiting =
-            call.is_some_and(|call| matches!(&call.phase, Phase::Recipe(recipe) if recipe.is_creating_key()));
-        if is_waiting {
-            self.on_outcome(door, cx, u64::from(stream), outcome);
-        }
-        is_waiting
     }
 }

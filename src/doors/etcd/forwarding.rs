@@ -9,7 +9,7 @@ use quorate_realms::kv::ops::{self, INTERNAL_USER};
 use quorate_realms::reply::{Reply, Status};
 use quorate_state::RealmId;
 
-use crate::realm::{TOKEN_MOVER, kv_command};
+use crate::realm::{TOKEN_MOVER, kv_command, request_full_view};
 use crate::state::edge::Etcd;
 use crate::state::relays::Caller;
 use crate::state::session::Session;
@@ -47,15 +47,14 @@ impl Etcd {
                 }),
                 Some(ToEdge::ReadView { id }) => sessions.with_door_context(|cx| {
                     cx.user = INTERNAL_USER;
-                    cx.read(RealmId::Kv, Consistency::Local, TOKEN_MOVER | u64::from(id), |out| {
-                        out.push(ops::READ_VIEW)
-                    });
+                    request_full_view(cx, TOKEN_MOVER | u64::from(id));
                 }),
                 None => break,
             }
         }
     }
 
+    /// Passes the mover's result to the caller, or issues the request again if the mover has not executed it.
     fn deliver(
         &mut self,
         caller: Caller,

@@ -19,7 +19,7 @@ use crate::codec::schema::{self, GatewayRoute};
 use crate::config::{CLIENT_PLAIN_LISTENER, VERSION, cluster_version};
 use crate::metrics::Scrape;
 use crate::passwords::Job;
-use crate::realm::{TOKEN_PROBE, Totals, ok_reply, read_totals};
+use crate::realm::{TOKEN_PROBE, Totals, ok_reply, read};
 use crate::respond::{JSON, TEXT};
 use crate::state::edge::Etcd;
 use crate::state::http::{HttpStream, Route, V2Request};
@@ -83,7 +83,7 @@ fn find_route(cx: &Cx<'_>, verb: &str, target: &str) -> Route {
 }
 
 /// etcd's error text for an unknown `Host`.
-fn unknown_host(host: &str) -> String {
+fn unknown_host_text(host: &str) -> String {
     format!(
         "\netcd received your request, but the Host header was unrecognized.\n\nTo fix this, choose one of the following \
          options:\n- Enable TLS, then any HTTPS request will be allowed.\n- Add the hostname you want to use to the whitelist \
@@ -155,11 +155,9 @@ impl Session {
         end_stream: bool,
     ) {
         let is_plaintext = self.listener == CLIENT_PLAIN_LISTENER;
-        let route = match (
-            host.filter(|host| is_plaintext && !door.config.allows_host(host)),
-            find_route(cx, &verb, &target),
-        ) {
-            (Some(host), _) => Route::Immediate(421, TEXT, unknown_host(host_of(&host))),
+        let unknown_host = host.filter(|host| is_plaintext && !door.config.allows_host(host));
+        let route = match (unknown_host, find_route(cx, &verb, &target)) {
+            (Some(host), _) => Route::Immediate(421, TEXT, unknown_host_text(host_of(&host))),
             (None, Route::Call { .. }) if !self.serves_calls() => not_found(),
             (None, Route::V2(_)) if !self.serves_calls() || !door.config.has_v2 => not_found(),
             (None, route) => route,
@@ -171,15 +169,14 @@ impl Session {
             Route::V2(v2) if v2.is_long_poll() => (Method::Watch, None),
             _ => (Method::Status, None),
         };
-        let read = match &route {
-            Route::Probe(probe) => Some(probe.is_linearizable()),
-            Route::Metrics => Some(false),
+        let consistency = match &route {
+            Route::Probe(probe) if probe.is_linearizable() => Some(Consistency::Linearizable),
+            Route::Probe(_) | Route::Metrics => Some(Consistency::Local),
             _ => None,
         };
-        let response = if let Route::Immediate(status, content_type, text) = &route {
-            Some((*status, *content_type, text.clone()))
-        } else {
-            None
+        let response = match &route {
+            Route::Immediate(status, content_type, text) => Some((*status, *content_type, text.clone())),
+            _ => None,
         };
         let http = HttpStream { route, body: Vec::new(), is_head: verb == "HEAD", headers: cors_headers(origin) };
         self.conn().http_streams.insert(stream, http);
@@ -187,19 +184,15 @@ impl Session {
         if let Some((status, content_type, text)) = response {
             self.respond_http(cx, stream, status, content_type, &text);
         }
-        if let Some(is_linearizable) = read {
+        if let Some(consistency) = consistency {
             self.conn().needs_permit |= !cx.can_admit();
             cx.user = ops::INTERNAL_USER;
-            read_totals(
-                cx,
-                if is_linearizable { Consistency::Linearizable } else { Consistency::Local },
-                TOKEN_PROBE | u64::from(stream),
-            );
+            read(cx, consistency, TOKEN_PROBE | u64::from(stream), ops::Query::Totals);
         }
     }
 
-    /// Handles a part of a request body, or one WebSocket message. `end` marks the last part.
-    pub(crate) fn on_body(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, bytes: &[u8], end: bool) {
+    /// Handles a part of a request body, or one WebSocket message.
+    pub(crate) fn on_body(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, bytes: &[u8], is_last: bool) {
         let conn = self.conn();
         let is_websocket = conn.http1.as_ref().is_some_and(|http1| http1.websocket.is_some());
         // As a side effect, `call_mut` makes the server measure the call's memory again.
@@ -216,21 +209,21 @@ impl Session {
             return self.reject(cx, stream, &rpc_error(code::RESOURCE_EXHAUSTED, "the request body exceeds 4 MiB"));
         }
         body.extend_from_slice(bytes);
-        if !end && !is_websocket {
+        if !is_last && !is_websocket {
             return;
         }
         let body = std::mem::take(body);
         conn.needs_permit |= call.is_none() && !cx.can_admit();
         let Some(GatewayRoute { method, request, .. }) = call else { return self.execute_v2(door, cx, stream, &body) };
         // Estimate the number of values from the punctuation. Keys and values are in base64, which has none of these characters.
-        let values = body.iter().filter(|byte| matches!(byte, b',' | b'[' | b'{')).count();
-        if values > JSON_VALUES_MAX {
+        let value_count = body.iter().filter(|byte| matches!(byte, b',' | b'[' | b'{')).count();
+        if value_count > JSON_VALUES_MAX {
             let text = format!("etcdserver: request is too large: more than {JSON_VALUES_MAX} JSON values");
             return self.fail(door, cx, stream, &rpc_error(code::INVALID_ARGUMENT, text));
         }
         match json_to_grpc(request, &body, method.is_bidi_stream()) {
             // On a WebSocket, a streaming method stays open for more messages.
-            Ok(content) => self.on_data(door, cx, stream, &content, end || !method.is_bidi_stream()),
+            Ok(content) => self.on_data(door, cx, stream, &content, is_last || !method.is_bidi_stream()),
             Err(error) => self.fail(door, cx, stream, &rpc_error(code::INVALID_ARGUMENT, error.0)),
         }
     }
@@ -240,8 +233,10 @@ impl Session {
         let Some(http) = self.conn().http_streams.get(&stream) else { return };
         if let Route::Metrics = http.route {
             let scrape = Scrape::new(cx.cluster_view(), cx.applied().0, response.unwrap_or_default());
-            let result = self.submit_job(door, cx, stream, Job::RenderMetrics(scrape.into()));
-            return result.err().into_iter().for_each(|rejection| self.reject_json(cx, stream, &rejection));
+            if let Err(rejection) = self.submit_job(door, cx, stream, Job::RenderMetrics(scrape.into())) {
+                self.reject_json(cx, stream, &rejection);
+            }
+            return;
         }
         let body = response.and_then(|response| ok_reply(response).ok()).map(|reply| reply.body);
         let alarms = body.map(|body| Totals::new(body).alarm_names().collect::<Vec<_>>());

@@ -110,9 +110,8 @@ impl JwtOptions {
             let (key, value) = part.split_once('=').unwrap_or((part, ""));
             match key {
                 "sign-method" => {
-                    options.method = method_names()
-                        .find(|name| *name == value)
-                        .ok_or_else(|| JwtError::UnknownMethod(value.into()))?;
+                    let method = method_names().find(|name| *name == value);
+                    options.method = method.ok_or_else(|| JwtError::UnknownMethod(value.into()))?;
                 }
                 "pub-key" => options.public_key_path = Some(value.into()),
                 "priv-key" => options.private_key_path = Some(value.into()),
@@ -120,15 +119,15 @@ impl JwtOptions {
                 _ => return Err(JwtError::UnknownOption(key.into())),
             }
         }
-        match &options {
-            JwtOptions { method: "", .. } => Err(JwtError::MissingMethod),
-            JwtOptions { private_key_path: None, public_key_path, method, .. }
-                if public_key_path.is_none() || method.starts_with('H') =>
-            {
-                Err(JwtError::MissingPrivateKey)
-            }
-            _ => Ok(Some(options)),
+        if options.method.is_empty() {
+            return Err(JwtError::MissingMethod);
         }
+        // A public key suffices to verify tokens, except with the HMAC methods.
+        if options.private_key_path.is_none() && (options.public_key_path.is_none() || options.method.starts_with('H'))
+        {
+            return Err(JwtError::MissingPrivateKey);
+        }
+        Ok(Some(options))
     }
 }
 
@@ -151,8 +150,7 @@ impl Jwt {
             let key = Key::Secret(hmac::Key::new(*algorithm, private.unwrap_or_default()));
             return Ok(Jwt { method, key, ttl_s, clock });
         }
-        let pair = ASYMMETRIC_METHODS.iter().find(|pair| pair.0 == method).expect("the options name a known method");
-        let (_, scheme) = *pair;
+        let &(_, scheme) = ASYMMETRIC_METHODS.iter().find(|(name, _)| *name == method).expect("the method is known");
         let private = private.map(|pem| {
             let key = PrivateKeyDer::from_pem_slice(pem).map_err(JwtError::UnreadablePrivateKey)?;
             let key = any_supported_type(&key).map_err(JwtError::UnsupportedPrivateKey)?;
@@ -236,7 +234,7 @@ impl fmt::Debug for Jwt {
 mod tests {
     use super::*;
 
-    const NOW: u64 = 1_800_000_000;
+    const NOW_S: u64 = 1_800_000_000;
 
     fn jwt(text: &str, public: Option<&[u8]>, private: Option<&[u8]>, clock: fn() -> u64) -> Jwt {
         Jwt::new(&JwtOptions::parse(text).unwrap().unwrap(), public, private, clock).unwrap()
@@ -251,26 +249,23 @@ mod tests {
             ("EdDSA", include_str!("tests/ed.pem"), include_str!("tests/ed.pub.pem")),
         ] {
             let (private, public) = (Some(private.as_bytes()), Some(public.as_bytes()));
-            let signer = jwt(&format!("jwt,sign-method={method},priv-key=f,pub-key=f"), public, private, || 1000 * NOW);
-            let verifier = jwt(&format!("jwt,sign-method={method},pub-key=f"), public, None, || 1000 * NOW);
+            let options = format!("jwt,sign-method={method},pub-key=f");
+            let signer = jwt(&format!("{options},priv-key=f"), public, private, || 1000 * NOW_S);
+            let verifier = jwt(&options, public, None, || 1000 * NOW_S);
             let token = signer.sign("ann", 7).unwrap();
-            let expected = Some(Claims { username: "ann".into(), revision: 7, expires_s: NOW + DEFAULT_TTL_S });
-            assert_eq!(
-                (verifier.verify(&token), signer.verify(&token)),
-                (expected, unverified_claims(&token)),
-                "{method}"
-            );
+            let expected = Some(Claims { username: "ann".into(), revision: 7, expires_s: NOW_S + DEFAULT_TTL_S });
+            assert_eq!(verifier.verify(&token), expected, "{method}");
+            assert_eq!(signer.verify(&token), unverified_claims(&token), "{method}");
             assert_eq!(verifier.sign("ann", 7), None);
-            let late_verifier =
-                jwt(&format!("jwt,sign-method={method},pub-key=f"), public, None, || 1000 * (NOW + DEFAULT_TTL_S));
+            let late_verifier = jwt(&options, public, None, || 1000 * (NOW_S + DEFAULT_TTL_S));
             assert_eq!(late_verifier.verify(&token), None, "the token has expired");
             for index in 0..token.len() {
-                let mut tampered = token.clone();
-                tampered[index] = if tampered[index] == b'A' { b'B' } else { b'A' };
-                assert!(verifier.verify(&tampered).is_none() || index + 1 == token.len(), "{method} {index}");
+                let mut bad_token = token.clone();
+                bad_token[index] = if bad_token[index] == b'A' { b'B' } else { b'A' };
+                assert!(verifier.verify(&bad_token).is_none() || index + 1 == token.len(), "{method} {index}");
             }
             // Algorithm confusion: an attacker uses the public key as an HMAC secret.
-            let forger = jwt("jwt,sign-method=HS256,priv-key=f", None, public, || 1000 * NOW);
+            let forger = jwt("jwt,sign-method=HS256,priv-key=f", None, public, || 1000 * NOW_S);
             assert_eq!(verifier.verify(&forger.sign("root", 7).unwrap()), None);
         }
     }

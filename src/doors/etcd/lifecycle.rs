@@ -14,7 +14,7 @@ use crate::codec::methods::{Method, RequestHeaders};
 use crate::jwt::{self, Claims};
 use crate::realm::{TOKEN_PRECHECK, TOKEN_RESOLVE, auth_command, kv_write, request_view};
 use crate::services::auth::decode_user;
-use crate::state::call::{Call, Phase, orphaned_key};
+use crate::state::call::{Call, Phase, Request, orphaned_key};
 use crate::state::edge::Etcd;
 use crate::state::session::Session;
 use crate::state::users::USER_CACHE_TTL;
@@ -31,11 +31,6 @@ const DECOMPRESS_RATIO_MAX: usize = 32;
 const DECOMPRESSOR_COST: usize = 16 << 10;
 /// The server's timeout for a unary call.
 const REQUEST_TIMEOUT: Nanos = Nanos(7_000_000_000);
-
-/// Whether authentication is enabled and the caller is anonymous.
-fn is_unauthenticated(cx: &Cx<'_>, user: u32) -> bool {
-    user == 0 && cx.cluster_view().is_auth_enabled()
-}
 
 impl Session {
     pub(crate) fn on_request(
@@ -94,7 +89,7 @@ impl Session {
     }
 
     pub(crate) fn on_data(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, bytes: &[u8], end_stream: bool) {
-        let Some(call) = self.conn().server.call_mut(stream) else { return };
+        let Some(call) = self.call(stream) else { return };
         if call.token.is_some() {
             if call.message.len() + bytes.len() > 2 * MESSAGE_MAX {
                 let text = "etcdserver: too much input before the token was checked; try again";
@@ -124,7 +119,7 @@ impl Session {
                 grpc::ParseResult::Incomplete(_) => break,
                 grpc::ParseResult::Complete(0, message) => self.on_message(door, cx, stream, method, message),
                 grpc::ParseResult::Complete(compression_flag, message) => {
-                    let is_allowed = !method.is_public() && !is_unauthenticated(cx, user);
+                    let is_allowed = user != 0 || !cx.cluster_view().is_auth_enabled();
                     let max = INLINE_DECOMPRESS_MAX.min(DECOMPRESS_RATIO_MAX * message.len());
                     cx.spend(DECOMPRESSOR_COST);
                     match grpc::decompress(compression_flag, accepts_gzip, message, max) {
@@ -143,7 +138,8 @@ impl Session {
                         }
                         Err(_) => {
                             cx.precheck(&kv_write(user), TOKEN_PRECHECK | u64::from(stream), &[]);
-                            self.hold_for_precheck(stream, message, true);
+                            self.store_request(stream, message);
+                            self.set_phase(stream, Phase::Authorizing { is_compressed: true });
                         }
                     }
                 }
@@ -153,7 +149,7 @@ impl Session {
             }
         }
         let remainder = (rest.len() != buffer.len()).then(|| rest.to_vec());
-        let Some(call) = self.conn().server.call_mut(stream) else { return };
+        let Some(call) = self.call(stream) else { return };
         call.message = remainder.unwrap_or(buffer);
         match method {
             _ if !end_stream => {}
@@ -195,7 +191,7 @@ impl Session {
         if cx.user != 0 {
             cx.mark_authenticated();
         }
-        if let Err(rejection) = self.check_and_execute(door, cx, stream, method, message) {
+        if let Err(rejection) = self.check_and_execute(door, cx, Request { stream, method, message }) {
             self.fail(door, cx, stream, &rejection);
         }
     }
@@ -203,9 +199,10 @@ impl Session {
     pub(crate) fn park_message(&mut self, stream: u32, message: &[u8], phase: Phase) {
         let conn = self.conn();
         let Some(call) = conn.server.call_mut(stream) else { return };
-        (call.message, call.phase) = (message.to_vec(), phase);
+        call.message = message.to_vec();
+        call.phase = phase;
         conn.server.withhold_credit(message.len());
-        conn.parked.push_back(stream);
+        conn.parked_streams.push_back(stream);
     }
 
     /// Cleans up after the client has cancelled a call.
@@ -227,10 +224,10 @@ impl Session {
     fn release_call(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32) {
         self.cancel_watches(door, stream);
         self.cancel_v2_watch(door, cx.conn, stream);
-        let Some(call) = self.conn().server.call_mut(stream) else { return };
-        if let Some(orphan_key) = orphaned_key(call) {
+        let Some(call) = self.call(stream) else { return };
+        if let Some(key) = orphaned_key(call) {
             call.phase = Phase::Pending;
-            orphan_key.remove(cx);
+            key.remove(cx);
         } else if matches!(call.phase, Phase::Parked | Phase::Compressed) {
             let withheld_bytes = std::mem::take(&mut call.message).len();
             self.conn().server.release_credit(withheld_bytes, cx.out());
@@ -239,18 +236,17 @@ impl Session {
 
     /// Handles the result of a user lookup and resumes the call that waited for it.
     pub(crate) fn on_user_resolved(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, reply: Option<&[u8]>) {
-        let parsed = reply.map(|mut bytes| Reply::decode(&mut bytes));
-        let has_certificate = self.cert_user.is_some() && self.conn().http_streams.contains_key(&stream);
-        let (user, revision) = match parsed {
-            Some(Some(Reply { status: Status::Ok, body, .. })) => decode_user(body),
-            Some(Some(_)) if has_certificate => return self.reject(cx, stream, &COMMON_NAME_IGNORED),
-            Some(Some(reply)) => return self.reject(cx, stream, &reply.status.into()),
-            _ => return self.reject(cx, stream, &TIMED_OUT),
+        let has_certificate = self.cert_user.is_some() && self.is_http(stream);
+        let (user, revision) = match reply.and_then(|mut bytes| Reply::decode(&mut bytes)) {
+            Some(Reply { status: Status::Ok, body, .. }) => decode_user(body),
+            Some(_) if has_certificate => return self.reject(cx, stream, &COMMON_NAME_IGNORED),
+            Some(reply) => return self.reject(cx, stream, &reply.status.into()),
+            None => return self.reject(cx, stream, &TIMED_OUT),
         };
         if has_certificate && user != 0 {
             return self.reject(cx, stream, &COMMON_NAME_IGNORED);
         }
-        let Some(call) = self.conn().server.call_mut(stream) else { return };
+        let Some(call) = self.call(stream) else { return };
         match (call.token.take(), &mut self.cert_user) {
             (Some(token), _) if !token.is_empty() => {
                 let is_stale = |claims: Claims| claims.revision < revision && user != 0;
@@ -262,17 +258,16 @@ impl Session {
                 if idle_tokens.is_some_and(|idle_tokens| !idle_tokens.renew(&token, Nanos(revision), cx.now)) {
                     return self.reject(cx, stream, &Status::BadToken.into());
                 }
-                door.tokens.insert(
-                    token,
-                    user,
-                    cx.now,
-                    idle_tokens.map_or(USER_CACHE_TTL, |idle_tokens| idle_tokens.cache_ttl()),
-                );
+                let ttl = idle_tokens.map_or(USER_CACHE_TTL, |idle_tokens| idle_tokens.cache_ttl());
+                door.tokens.insert(token, user, cx.now, ttl);
             }
-            (_, Some(cert_user)) => (cert_user.user, cert_user.expires_at) = (user, cx.now.plus(USER_CACHE_TTL)),
+            (_, Some(cert_user)) => {
+                cert_user.user = user;
+                cert_user.expires_at = cx.now.plus(USER_CACHE_TTL);
+            }
             _ => {}
         }
-        let Some(call) = self.conn().server.call_mut(stream) else { return };
+        let Some(call) = self.call(stream) else { return };
         call.user = user;
         let (bytes, end_stream) = (std::mem::take(&mut call.message), call.is_half_closed);
         self.on_data(door, cx, stream, &bytes, end_stream);
@@ -280,7 +275,7 @@ impl Session {
 
     /// Resumes parked calls, oldest first.
     pub(crate) fn unpark(&mut self, door: &mut Etcd, cx: &mut Cx<'_>) {
-        for _ in 0..self.conn().parked.len() {
+        for _ in 0..self.conn().parked_streams.len() {
             let conn = self.conn();
             if conn.is_congested(cx) {
                 return cx.alarm_when_drained();
@@ -288,7 +283,7 @@ impl Session {
             if !cx.can_admit() || cx.has_spent_turn() {
                 return cx.alarm_when_admitted();
             }
-            let Some(stream) = conn.parked.pop_front() else { return };
+            let Some(stream) = conn.parked_streams.pop_front() else { return };
             let Some(call) = conn.server.call_mut(stream) else { continue };
             if matches!(call.phase, Phase::RangeScan(_) | Phase::HistoryScan(_)) {
                 match self.can_continue_scan(cx, stream) {

@@ -72,9 +72,9 @@ const LATENCY_BUCKETS: &[Nanos] = &[
 ];
 
 /// The counters of one edge.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct EdgeMetrics {
-    calls: [MethodMetrics; METHODS.len()],
+    calls: CallMetrics,
     /// Message bytes, excluding HTTP/2 framing.
     pub received_bytes: Counter,
     pub sent_bytes: Counter,
@@ -90,72 +90,66 @@ pub struct EdgeMetrics {
 #[derive(Debug, Default)]
 struct CheckResults {
     has_passed_last: bool,
-    passed: u64,
-    failed: u64,
+    pass_count: u64,
+    fail_count: u64,
 }
+
+/// The counters of all methods, indexed by `Method`.
+#[derive(Debug)]
+struct CallMetrics([MethodMetrics; METHODS.len()]);
 
 /// The counters of one method.
 #[derive(Debug)]
 struct MethodMetrics {
-    started: Counter,
+    calls_started: Counter,
     /// Finished calls, by status code.
-    finished: [Counter; CODE_NAMES.len()],
+    calls_finished: [Counter; CODE_NAMES.len()],
     /// Call latency histograms: `[failed, succeeded]`.
     durations: [Buckets; 2],
     messages_received: Counter,
     messages_sent: Counter,
 }
 
-impl Default for EdgeMetrics {
-    fn default() -> EdgeMetrics {
-        let calls = std::array::from_fn(|_| MethodMetrics {
-            started: Counter::default(),
-            finished: Default::default(),
+impl Default for CallMetrics {
+    fn default() -> CallMetrics {
+        CallMetrics(std::array::from_fn(|_| MethodMetrics {
+            calls_started: Counter::default(),
+            calls_finished: Default::default(),
             durations: std::array::from_fn(|_| Buckets::new(LATENCY_BUCKETS)),
             messages_received: Counter::default(),
             messages_sent: Counter::default(),
-        });
-        let [received_bytes, sent_bytes, leader_changes, events] = std::array::from_fn(|_| Counter::default());
-        EdgeMetrics {
-            calls,
-            received_bytes,
-            sent_bytes,
-            leader_changes,
-            events,
-            probes: Mutex::default(),
-            limits: Limits::default(),
-        }
+        }))
     }
 }
 
 impl EdgeMetrics {
     pub fn on_call_start(&self, method: Method) {
-        self.calls[method as usize].started.add(1);
+        self.calls.0[method as usize].calls_started.add(1);
         self.limits.streams.set(self.limits.streams.read() + 1);
     }
 
     pub fn on_request(&self, method: Method, bytes: usize) {
         self.received_bytes.add(bytes as u64);
-        self.calls[method as usize].messages_received.add(1);
+        self.calls.0[method as usize].messages_received.add(1);
     }
 
     pub fn on_response(&self, method: Method) {
-        self.calls[method as usize].messages_sent.add(1);
+        self.calls.0[method as usize].messages_sent.add(1);
     }
 
     pub fn on_probe(&self, endpoint: &'static str, check: &'static str, has_passed: bool) {
         let mut probes = self.probes.lock().expect("the lock is not poisoned");
         let results = probes.entry((endpoint, check)).or_default();
         results.has_passed_last = has_passed;
-        results.passed += u64::from(has_passed);
-        results.failed += u64::from(!has_passed);
+        results.pass_count += u64::from(has_passed);
+        results.fail_count += u64::from(!has_passed);
     }
 
     pub fn on_call_end(&self, method: Method, code: u8, duration: Option<Nanos>) {
         if let Some(duration) = duration {
-            self.calls[method as usize].durations[usize::from(code == code::OK)].record(duration);
+            self.calls.0[method as usize].durations[usize::from(code == code::OK)].record(duration);
         }
-        self.calls[method as usize].finished[usize::from(code).min(CODE_NAMES.len() - 1)].add(1);
+        self.calls.0[method as usize].calls_finished[usize::from(code).min(CODE_NAMES.len() - 1)].add(1);
         self.limits.streams.set(self.limits.streams.read().saturating_sub(1));
     }
 }

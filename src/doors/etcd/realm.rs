@@ -3,13 +3,13 @@
 //! Each write or query carries a token that comes back with its reply. The low 32 bits hold the stream id, and the bits above
 //! select the handler. This token is unrelated to auth tokens.
 
-use quorate_door::{Consistency, Cx, WriteHeader};
+use quorate_door::{Consistency, Cx, Outcome, WriteHeader};
 use quorate_realms::core::{self, Announcement};
 use quorate_realms::kv::ops::{self, Alarm, Op, Query, alarm};
 use quorate_realms::reply::{Reply, Status};
 use quorate_state::RealmId;
 
-use crate::codec::grpc::{Rejection, code, rpc_error};
+use crate::codec::grpc::{Rejection, RpcResult, code, rpc_error};
 use crate::codec::write;
 use crate::config::Config;
 
@@ -36,7 +36,7 @@ pub const ALARMS: [(u64, &str); 2] = [(alarm::NO_SPACE, "NOSPACE"), (alarm::CORR
 
 /// Returns the header for a key-value write on behalf of `user`.
 pub(crate) fn kv_write(user: u32) -> WriteHeader {
-    WriteHeader { realm: RealmId::Kv, kind: ops::WRITE, feature: 0, principal: user, session: 0, request: 0 }
+    WriteHeader { principal: user, ..kv_command(ops::WRITE) }
 }
 
 /// Requests a read view of the key space. The realm checks that `cx.user` may read the given range.
@@ -47,13 +47,23 @@ pub(crate) fn request_view(cx: &mut Cx<'_>, consistency: Consistency, token: u64
     });
 }
 
-pub(crate) fn read_totals(cx: &mut Cx<'_>, consistency: Consistency, token: u64) {
-    let query = Query::Totals.encode();
+/// Requests a read view of all keys. The realm grants such a view only to root.
+pub(crate) fn request_full_view(cx: &mut Cx<'_>, token: u64) {
+    cx.read(RealmId::Kv, Consistency::Local, token, |out| out.push(ops::READ_VIEW));
+}
+
+pub(crate) fn read(cx: &mut Cx<'_>, consistency: Consistency, token: u64, query: Query) {
+    let query = query.encode();
     cx.read(RealmId::Kv, consistency, token, |out| out.extend_from_slice(&query));
 }
 
+/// The realm's reply to a write, or `None` if the outcome is unknown.
+pub(crate) fn reply_of(outcome: Outcome<'_>) -> Option<&[u8]> {
+    if let Outcome::Done { reply, .. } = outcome { Some(reply) } else { None }
+}
+
 /// Validates `op` (see `write::encode`) and proposes it on behalf of `cx.user`.
-pub(crate) fn propose(cx: &mut Cx<'_>, token: u64, op: Op) -> Result<(), Rejection> {
+pub(crate) fn propose(cx: &mut Cx<'_>, token: u64, op: Op) -> RpcResult {
     let payload = write::encode(op)?;
     cx.write(&kv_write(cx.user), token, |out| out.extend_from_slice(&payload));
     Ok(())
@@ -63,7 +73,7 @@ pub fn malformed_reply() -> Rejection {
     rpc_error(code::INTERNAL, "the state machine returned a malformed reply")
 }
 
-pub(crate) fn ok_reply(mut bytes: &[u8]) -> Result<Reply<'_>, Rejection> {
+pub(crate) fn ok_reply(mut bytes: &[u8]) -> RpcResult<Reply<'_>> {
     match Reply::decode(&mut bytes).ok_or(malformed_reply())? {
         reply if reply.status == Status::Ok => Ok(reply),
         reply => Err(reply.status.into()),

@@ -1,5 +1,6 @@
 //! Writes responses and errors in the protocol of the request: gRPC, or plain HTTP/1.1 or HTTP/2.
 
+use quorate_base::Nanos;
 use quorate_door::Cx;
 use quorate_door::watch::UNSENT_BYTES_MAX;
 use quorate_wire::protobuf::{Message, put_fields};
@@ -7,6 +8,7 @@ use quorate_wire::{hpack, json};
 use serde_json::json;
 
 use crate::codec::grpc::{self, Rejection, USER_EMPTY, code};
+use crate::codec::http1::{ExtraHeader, ResponseHead};
 use crate::codec::methods::Method;
 use crate::codec::records::Header;
 use crate::codec::v2_response::{self, V2Error};
@@ -16,6 +18,8 @@ use crate::state::session::Session;
 
 pub const TEXT: &str = "text/plain; charset=utf-8";
 pub const JSON: &str = "application/json";
+/// The head of a JSON response whose length is not known in advance.
+pub const STREAMED_JSON: ResponseHead<'static> = ResponseHead { status: 200, content_type: JSON, length: None };
 /// The cost of writing one byte of JSON, which is charged to the turn's work budget.
 pub const JSON_BYTE_COST: usize = 8;
 
@@ -24,7 +28,7 @@ impl Session {
     pub(crate) fn send_message(&mut self, cx: &mut Cx<'_>, stream: u32, write: impl FnOnce(&mut Vec<u8>)) {
         let conn = self.conn();
         conn.server.call_mut(stream).into_iter().for_each(|call| conn.metrics.on_response(call.method));
-        if self.conn().http_streams.contains_key(&stream) {
+        if self.is_http(stream) {
             let mut message = Vec::new();
             write(&mut message);
             return self.send_json(cx, stream, &message);
@@ -62,7 +66,7 @@ impl Session {
         self.finish_call(cx, stream);
     }
 
-    /// Like `respond`, with a prost message.
+    /// Sends a prost message as the response of a unary call, and ends the call.
     pub(crate) fn respond_with(&mut self, cx: &mut Cx<'_>, stream: u32, response: &impl Message) {
         self.respond(cx, stream, |out| put_fields(out, response));
     }
@@ -78,7 +82,7 @@ impl Session {
 
     pub(crate) fn reject(&mut self, cx: &mut Cx<'_>, stream: u32, rejection: &Rejection) {
         if let Some(cert_user) = self.cert_user.as_mut().filter(|_| *rejection == USER_EMPTY) {
-            cert_user.expire();
+            cert_user.expires_at = Nanos(0); // Authentication was enabled after the lookup, so look the user up again.
         }
         let conn = self.conn();
         if rejection.code == code::PERMISSION_DENIED {
@@ -99,7 +103,7 @@ impl Session {
     }
 
     /// Adds headers to a stream's response.
-    pub(crate) fn add_headers(&mut self, stream: u32, headers: Vec<(&'static str, String)>) {
+    pub(crate) fn add_headers(&mut self, stream: u32, headers: Vec<ExtraHeader>) {
         if let Some(http_stream) = self.conn().http_streams.get_mut(&stream) {
             http_stream.headers.extend(headers);
         }
@@ -139,7 +143,7 @@ impl Session {
             return;
         }
         if !std::mem::replace(headers_sent, true) {
-            self.send_http_head(cx, stream, 200, JSON, None);
+            self.send_http_head(cx, stream, STREAMED_JSON);
         }
         self.send_http_chunk(cx, stream, format!("{{\"result\":{value}}}\n").as_bytes());
     }
@@ -183,7 +187,7 @@ impl Session {
 
     /// Sends a complete HTTP response.
     pub(crate) fn respond_http(&mut self, cx: &mut Cx<'_>, stream: u32, status: u16, content_type: &str, text: &str) {
-        self.send_http_head(cx, stream, status, content_type, Some(text.len()));
+        self.send_http_head(cx, stream, ResponseHead { status, content_type, length: Some(text.len()) });
         let is_head = self.conn().http_streams.get(&stream).is_some_and(|http_stream| http_stream.is_head);
         if !is_head && !text.is_empty() {
             self.send_http_chunk(cx, stream, text.as_bytes());
@@ -191,27 +195,16 @@ impl Session {
         self.finish_http(cx, stream);
     }
 
-    pub(crate) fn send_http_head(
-        &mut self,
-        cx: &mut Cx<'_>,
-        stream: u32,
-        status: u16,
-        content_type: &str,
-        length: Option<usize>,
-    ) {
+    pub(crate) fn send_http_head(&mut self, cx: &mut Cx<'_>, stream: u32, head: ResponseHead<'_>) {
         let conn = self.conn();
-        let headers = conn
-            .http_streams
-            .get_mut(&stream)
-            .map(|http_stream| std::mem::take(&mut http_stream.headers))
-            .unwrap_or_default();
+        let headers = conn.http_streams.get_mut(&stream).map_or(Vec::new(), |http| std::mem::take(&mut http.headers));
         if let Some(http1) = &mut conn.http1 {
-            return http1.begin_response(cx.out(), status, content_type, length, &headers);
+            return http1.begin_response(cx.out(), head, &headers);
         }
         let mut block = Vec::new();
-        hpack::put_header(&mut block, (8, b":status"), status.to_string().as_bytes());
-        hpack::put_header(&mut block, (31, b"content-type"), content_type.as_bytes());
-        if let Some(length) = length {
+        hpack::put_header(&mut block, (8, b":status"), head.status.to_string().as_bytes());
+        hpack::put_header(&mut block, (31, b"content-type"), head.content_type.as_bytes());
+        if let Some(length) = head.length {
             hpack::put_header(&mut block, (28, b"content-length"), length.to_string().as_bytes());
         }
         for (name, value) in headers {
@@ -260,8 +253,6 @@ impl Session {
 pub fn output_capacity(cx: &Cx<'_>) -> usize {
     (2 * UNSENT_BYTES_MAX).saturating_sub(cx.out_len())
 }
-
-pub type ExtraHeader = (&'static str, String);
 
 pub fn cluster_header(cx: &Cx<'_>) -> ExtraHeader {
     ("X-Etcd-Cluster-Id", format!("{:x}", Header::new(cx.cluster_view()).cluster))

@@ -84,11 +84,8 @@ impl Args {
         let quota = self.etcd_quota.map_or(0, |Size(bytes)| bytes);
         let default_retention = if quota > 0 { Retention::All } else { Retention::Budget };
         let retention = self.etcd_retention.map_or(default_retention, |HistoryRetention(retention)| retention);
-        (self.etcd_quota.is_some() || self.etcd_retention.is_some()).then_some(StoragePolicy {
-            quota,
-            retention,
-            member: 0,
-        })
+        let is_configured = self.etcd_quota.is_some() || self.etcd_retention.is_some();
+        is_configured.then_some(StoragePolicy { quota, retention, member: 0 })
     }
 }
 

@@ -5,8 +5,8 @@ use quorate_observe::AuditEvent;
 use quorate_realms::tree::acl::{AuthIds, Scheme, split_denied_path};
 use quorate_realms::tree::ops::{code, op};
 
-use super::Zk;
 use super::session::Session;
+use super::{Zk, auth, wire};
 
 impl Zk {
     /// Logs a denial. `kind` is the operation or login method. `target` is what the client asked for, such as a path or a user
@@ -19,7 +19,7 @@ impl Zk {
         target: &[u8],
         reason: &str,
     ) {
-        let remote_addr = session.stats().remote_addr;
+        let remote_addr = session.stats.remote_addr;
         let subject = session.ids().iter().find(|(scheme, _)| *scheme == Scheme::X509).map_or(&b""[..], |(_, id)| id);
         self.audit.log_denial(now, (kind, subject), remote_addr, || {
             with_audit_event(session, kind, target, |event| event.denial_line(reason))
@@ -28,17 +28,11 @@ impl Zk {
 
     /// Logs the denial in a reply, if any. Returns the reply without the denied-path trailer that the realm appended.
     pub(super) fn audit_reply<'a>(&mut self, session: &Session, now: Nanos, opcode: i32, reply: &'a [u8]) -> &'a [u8] {
-        let err = reply.get(8..12).map_or(0, |err| i32::from_be_bytes(err.try_into().expect("four bytes")));
-        match (err, opcode) {
+        match (wire::error_code(reply), opcode) {
             (code::NO_AUTH, _) | (code::OK, op::MULTI | op::MULTI_READ) => {}
             (code::RECONFIG_DISABLED, _) => {
-                self.log_denial(
-                    session,
-                    now,
-                    op::name(opcode),
-                    b"",
-                    "zk-reconfig is off; change members with `quorate member`",
-                );
+                let reason = "zk-reconfig is off; change members with `quorate member`";
+                self.log_denial(session, now, op::name(opcode), b"", reason);
                 return reply;
             }
             _ => return reply,
@@ -51,28 +45,29 @@ impl Zk {
     }
 }
 
-/// Calls `f` with the audit record of an action. The record has user names, but no passwords or hashes.
-pub(super) fn with_audit_event<R>(
-    session: &Session,
-    kind: &str,
-    target: &[u8],
-    f: impl FnOnce(&AuditEvent<'_>) -> R,
-) -> R {
+/// Logs a privileged action that has succeeded.
+pub(super) fn log_success(session: &Session, kind: &str, target: &[u8], text: &str) {
+    with_audit_event(session, kind, target, |event| event.log("done", text));
+}
+
+/// Calls `visit` with the audit record of an action. The record has user names, but no passwords or hashes.
+fn with_audit_event<R>(session: &Session, kind: &str, target: &[u8], visit: impl FnOnce(&AuditEvent<'_>) -> R) -> R {
     let target = String::from_utf8_lossy(target);
     let action = format!("{kind} {target}");
     let principal = principal_names(session.ids());
-    f(&AuditEvent { door: "zk", user: &principal, from: session.stats().remote_addr, action: action.trim_end() })
+    visit(&AuditEvent { door: "zk", user: &principal, from: session.stats.remote_addr, action: action.trim_end() })
 }
 
 fn principal_names(ids: AuthIds<'_>) -> String {
     let mut names = Vec::new();
     for (scheme, id) in ids.iter() {
-        let user = id.split(|&b| b == b':').next().unwrap_or_default();
         match scheme {
             Scheme::Ip => {}
             Scheme::X509 => names.push(String::from_utf8_lossy(id).into_owned()),
             Scheme::Super => names.push("super".into()),
-            Scheme::Digest | Scheme::Sasl => names.push(format!("user:{}", String::from_utf8_lossy(user))),
+            Scheme::Digest | Scheme::Sasl => {
+                names.push(format!("user:{}", String::from_utf8_lossy(auth::user_name(id))))
+            }
         }
     }
     if names.is_empty() { ANYBODY.into() } else { names.join(" ") }

@@ -46,17 +46,17 @@ pub fn authenticate(
 
 /// Converts `user:password` to `user:base64(SHA-1(user:password))`.
 pub fn digest(credentials: &[u8]) -> Vec<u8> {
-    let user = credentials.split(|&b| b == b':').next().unwrap_or_default();
-    [user, b":", BASE64_STANDARD.encode(sha1(credentials)).as_bytes()].concat()
+    let hash = ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, credentials);
+    [user_name(credentials), b":", BASE64_STANDARD.encode(hash).as_bytes()].concat()
+}
+
+/// The user name in `user:password` or `user:hash`.
+pub fn user_name(id: &[u8]) -> &[u8] {
+    id.split(|&byte| byte == b':').next().unwrap_or_default()
 }
 
 pub fn constant_time_eq(a: &[u8], b: &[u8]) -> bool {
     a.len() == b.len() && a.iter().zip(b).fold(0, |diff, (a, b)| diff | (a ^ b)) == 0
-}
-
-fn sha1(bytes: &[u8]) -> [u8; 20] {
-    let digest = ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, bytes);
-    digest.as_ref().try_into().expect("SHA-1 gives 20 bytes")
 }
 
 #[cfg(test)]

@@ -75,19 +75,8 @@ pub fn is_list(opcode: i32) -> bool {
 pub fn class_of(opcode: i32) -> RequestClass {
     match opcode {
         op::SYNC => RequestClass::Quorum,
-        op::EXISTS
-        | op::GET_DATA
-        | op::GET_ACL
-        | op::GET_CHILDREN
-        | op::GET_CHILDREN2
-        | op::MULTI_READ
-        | op::SET_WATCHES
-        | op::SET_WATCHES2
-        | op::GET_EPHEMERALS
-        | op::GET_ALL_CHILDREN_NUMBER
-        | op::FILTERED_LIST
-        | op::LIST_WITH_DATA
-        | op::LIST_RECURSIVE => RequestClass::Read,
+        op::EXISTS | op::GET_DATA | op::GET_ACL | op::SET_WATCHES | op::SET_WATCHES2 => RequestClass::Read,
+        _ if is_list(opcode) => RequestClass::Read,
         _ => RequestClass::Write,
     }
 }
@@ -163,15 +152,9 @@ pub fn classify(opcode: i32, record: &[u8], ids: AuthIds<'_>) -> Result<RequestK
                 return Ok(RequestKind::TooManyWatches);
             }
         }
-        op::FILTERED_LIST | op::LIST_WITH_DATA | op::LIST_RECURSIVE => {
-            ListRequest::read(opcode, &mut reader)?;
-        }
-        op::EXISTS | op::GET_DATA | op::GET_CHILDREN | op::GET_CHILDREN2 => {
-            WatchedPath::read(&mut reader)?;
-        }
-        op::GET_ACL | op::SYNC | op::GET_EPHEMERALS | op::GET_ALL_CHILDREN_NUMBER => {
-            reader.bytes()?;
-        }
+        op::FILTERED_LIST | op::LIST_WITH_DATA | op::LIST_RECURSIVE => _ = ListRequest::read(opcode, &mut reader)?,
+        op::EXISTS | op::GET_DATA | op::GET_CHILDREN | op::GET_CHILDREN2 => _ = WatchedPath::read(&mut reader)?,
+        op::GET_ACL | op::SYNC | op::GET_EPHEMERALS | op::GET_ALL_CHILDREN_NUMBER => _ = reader.bytes()?,
         op::SET_WATCHES | op::SET_WATCHES2 => {
             reader.i64()?;
             for _ in 0..if opcode == op::SET_WATCHES2 { 5 } else { 3 } {

@@ -32,23 +32,47 @@ impl Counter {
 #[derive(Debug)]
 pub struct ConnStats {
     pub remote_addr: SocketAddr,
-    /// The session id, or 0 until the session is open.
-    pub session: Counter,
-    pub timeout_ms: Counter,
-    pub received: Counter,
-    pub sent: Counter,
-    /// The `last_` fields describe the last completed request. `last_response_ms` is a time on the monotonic clock.
-    last_opcode: Counter,
-    last_xid: Counter,
-    last_zxid: Counter,
-    last_response_ms: Counter,
-    last_latency_us: Counter,
     /// The monotonic time at which the connection was accepted.
     accepted_at_ms: u64,
-    responses: Counter,
+    /// The session id, or 0 until the session is open.
+    pub session: Counter,
+    timeout_ms: Counter,
+    pub packets_received: Counter,
+    pub packets_sent: Counter,
+    last_request: LastRequest,
+    latencies: Latencies,
+    latency_min_us: Counter,
+}
+
+/// The last completed request of a connection.
+#[derive(Debug, Default)]
+struct LastRequest {
+    opcode: Counter,
+    xid: Counter,
+    zxid: Counter,
+    /// A time on the monotonic clock.
+    completed_at_ms: Counter,
     latency_us: Counter,
-    latency_us_max: Counter,
-    latency_us_min: Counter,
+}
+
+/// The number of responses, with their total and maximum latency.
+#[derive(Debug, Default)]
+pub struct Latencies {
+    pub count: Counter,
+    pub total_us: Counter,
+    pub max_us: Counter,
+}
+
+impl Latencies {
+    pub fn record(&self, latency_us: u64) {
+        self.count.add(1);
+        self.total_us.add(latency_us);
+        self.max_us.set(self.max_us.get().max(latency_us));
+    }
+
+    pub fn reset(&self) {
+        [&self.count, &self.total_us, &self.max_us].into_iter().for_each(|counter| counter.set(0));
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -64,20 +88,14 @@ impl ConnStats {
     pub fn new(remote_addr: SocketAddr, accepted_at_ms: u64) -> ConnStats {
         let conn = ConnStats {
             remote_addr,
+            accepted_at_ms,
             session: Counter::default(),
             timeout_ms: Counter::default(),
-            received: Counter::default(),
-            sent: Counter::default(),
-            last_opcode: Counter::default(),
-            last_xid: Counter::default(),
-            last_zxid: Counter::default(),
-            last_response_ms: Counter::default(),
-            last_latency_us: Counter::default(),
-            accepted_at_ms,
-            responses: Counter::default(),
-            latency_us: Counter::default(),
-            latency_us_max: Counter::default(),
-            latency_us_min: Counter::default(),
+            packets_received: Counter::default(),
+            packets_sent: Counter::default(),
+            last_request: LastRequest::default(),
+            latencies: Latencies::default(),
+            latency_min_us: Counter::default(),
         };
         conn.reset();
         conn
@@ -89,75 +107,64 @@ impl ConnStats {
     }
 
     pub fn record_response(&self, request: CompletedRequest) {
-        self.sent.add(1);
-        self.last_opcode.set(request.opcode as i64 as u64);
+        self.packets_sent.add(1);
+        self.last_request.opcode.set(request.opcode as i64 as u64);
         // Pings and other special requests have negative xids, which do not count as the client's last xid.
         if request.xid >= 0 {
-            self.last_xid.set(request.xid as u64);
+            self.last_request.xid.set(request.xid as u64);
         }
-        self.last_zxid.set(request.zxid);
-        self.last_response_ms.set(request.now_ms);
-        self.last_latency_us.set(request.latency_us);
-        self.responses.add(1);
-        self.latency_us.add(request.latency_us);
-        self.latency_us_max.set(self.latency_us_max.get().max(request.latency_us));
-        self.latency_us_min.set(self.latency_us_min.get().min(request.latency_us));
+        self.last_request.zxid.set(request.zxid);
+        self.last_request.completed_at_ms.set(request.now_ms);
+        self.last_request.latency_us.set(request.latency_us);
+        self.latencies.record(request.latency_us);
+        self.latency_min_us.set(self.latency_min_us.get().min(request.latency_us));
     }
 
     /// Resets the counters, for the four-letter word `crst`.
     pub fn reset(&self) {
-        for counter in [&self.received, &self.sent, &self.responses, &self.latency_us, &self.latency_us_max] {
-            counter.set(0);
-        }
-        self.latency_us_min.set(u64::MAX);
-        self.last_opcode.set(NO_REQUEST as u64);
-        self.last_xid.set(u64::MAX);
-        self.last_zxid.set(u64::MAX);
-        self.last_response_ms.set(0);
-        self.last_latency_us.set(0);
+        self.packets_received.set(0);
+        self.packets_sent.set(0);
+        self.latencies.reset();
+        self.latency_min_us.set(u64::MAX);
+        self.last_request.opcode.set(NO_REQUEST as u64);
+        self.last_request.xid.set(u64::MAX);
+        self.last_request.zxid.set(u64::MAX);
+        self.last_request.completed_at_ms.set(0);
+        self.last_request.latency_us.set(0);
     }
 
     /// The number of requests that await a response. Four-letter words do not count.
-    pub fn outstanding(&self) -> u64 {
-        match self.session.get() {
-            0 => 0,
-            _ => self.received.get().saturating_sub(self.sent.get()),
-        }
+    fn outstanding_count(&self) -> u64 {
+        if self.session.get() == 0 { 0 } else { self.packets_received.get().saturating_sub(self.packets_sent.get()) }
     }
 
+    /// The minimum, mean and maximum latency.
     fn latencies_ms(&self) -> (u64, u64, u64) {
-        let responses = self.responses.get();
-        let mean = self.latency_us.get().checked_div(responses).unwrap_or(0);
-        let min = if responses == 0 { 0 } else { self.latency_us_min.get() };
-        (min / 1000, mean / 1000, self.latency_us_max.get() / 1000)
+        let count = self.latencies.count.get();
+        let mean = self.latencies.total_us.get().checked_div(count).unwrap_or(0);
+        let min = if count == 0 { 0 } else { self.latency_min_us.get() };
+        (min / 1000, mean / 1000, self.latencies.max_us.get() / 1000)
     }
 
     /// Writes the connection's line for `stat` or, with `is_detailed`, for `cons`. `wall_offset_ms` converts monotonic time to
     /// wall time.
     pub fn write_line(&self, is_detailed: bool, wall_offset_ms: u64, text: &mut String) {
         let has_session = self.session.get() != 0;
-        let _ = write!(
-            text,
-            " /{}[{}](queued={},recved={},sent={}",
-            self.remote_addr,
-            u8::from(has_session),
-            self.outstanding(),
-            self.received.get(),
-            self.sent.get()
-        );
+        let _ = write!(text, " /{}[{}](queued={}", self.remote_addr, u8::from(has_session), self.outstanding_count());
+        let _ = write!(text, ",recved={},sent={}", self.packets_received.get(), self.packets_sent.get());
         if is_detailed && has_session {
             let (min, mean, max) = self.latencies_ms();
             let _ = write!(
                 text,
                 ",sid=0x{:x},lop={},est={},to={},lcxid=0x{:x},lzxid=0x{:x},lresp={},llat={},minlat={min},avglat={mean},maxlat={max}",
                 self.session.get(),
-                op_abbreviation(self.last_opcode.get() as i64),
+                op_abbreviation(self.last_request.opcode.get() as i64),
                 self.accepted_at_ms.wrapping_add(wall_offset_ms),
                 self.timeout_ms.get(),
-                self.last_xid.get(),
-                self.last_zxid.get(),
-                self.last_response_ms.get(),
-                self.last_latency_us.get() / 1000,
+                self.last_request.xid.get(),
+                self.last_request.zxid.get(),
+                self.last_request.completed_at_ms.get(),
+                self.last_request.latency_us.get() / 1000,
             );
         }
         text.push_str(")\n");
@@ -168,29 +175,23 @@ impl ConnStats {
         let mut value = serde_json::json!({
             "remote_socket_address": self.remote_addr.to_string(),
             "interest_ops": u8::from(self.session.get() != 0),
-            "outstanding_requests": self.outstanding(),
-            "packets_received": self.received.get(),
-            "packets_sent": self.sent.get(),
+            "outstanding_requests": self.outstanding_count(),
+            "packets_received": self.packets_received.get(),
+            "packets_sent": self.packets_sent.get(),
         });
         if is_detailed {
             let (min, mean, max) = self.latencies_ms();
-            let details = serde_json::json!({
-                "session_id": self.session.get() as i64,
-                "last_operation": op_abbreviation(self.last_opcode.get() as i64),
-                "established": self.accepted_at_ms.wrapping_add(wall_offset_ms),
-                "session_timeout": self.timeout_ms.get(),
-                "last_cxid": self.last_xid.get() as i64,
-                "last_zxid": self.last_zxid.get() as i64,
-                "last_response_time": self.last_response_ms.get(),
-                "last_latency": self.last_latency_us.get() / 1000,
-                "min_latency": min,
-                "avg_latency": mean,
-                "max_latency": max,
-            });
-            let (Some(value), serde_json::Value::Object(details)) = (value.as_object_mut(), details) else {
-                unreachable!("both are objects")
-            };
-            value.extend(details);
+            value["session_id"] = (self.session.get() as i64).into();
+            value["last_operation"] = op_abbreviation(self.last_request.opcode.get() as i64).into();
+            value["established"] = self.accepted_at_ms.wrapping_add(wall_offset_ms).into();
+            value["session_timeout"] = self.timeout_ms.get().into();
+            value["last_cxid"] = (self.last_request.xid.get() as i64).into();
+            value["last_zxid"] = (self.last_request.zxid.get() as i64).into();
+            value["last_response_time"] = self.last_request.completed_at_ms.get().into();
+            value["last_latency"] = (self.last_request.latency_us.get() / 1000).into();
+            value["min_latency"] = min.into();
+            value["avg_latency"] = mean.into();
+            value["max_latency"] = max.into();
         }
         value
     }

@@ -10,18 +10,15 @@ use quorate_state::RealmId;
 use super::local_sessions::{LocalSessionMode, Scope};
 use super::passwords::Password;
 use super::session::{Phase, Session};
-use super::{Zk, idle_timeout, wire, words};
-
-fn write_header(kind: u8, session: u64) -> WriteHeader {
-    WriteHeader { realm: RealmId::Tree, kind, feature: 0, principal: 0, session, request: 0 }
-}
+use super::{Zk, idle_timeout, wire, words, write_header};
 
 impl Session {
     pub(super) fn on_word(&mut self, door: &mut Zk, cx: &mut Cx<'_>, word: words::Word) {
-        self.stats().received.add(1);
-        door.edge_stats().received.add(1);
+        self.stats.packets_received.add(1);
+        door.edge_stats().packets_received.add(1);
         if !door.config.allowed_words.iter().any(|allowed| allowed == word.name() || allowed == "*") {
-            words::write_not_allowed(word, cx.out());
+            let text = format!("{} is not executed because it is not in the whitelist.\n", word.name());
+            cx.out().extend_from_slice(text.as_bytes());
             door.log_denial(self, cx.now, "word", word.name().as_bytes(), "not listed in zk-four-letter-words");
             return cx.close("a four-letter word that is not allowed");
         }
@@ -31,8 +28,7 @@ impl Session {
         }
         self.phase = Phase::FourLetterWord(word);
         let opcode = if word == words::Word::Dump { internal_op::DUMP } else { internal_op::STATS };
-        let query = Query { session: 0, ids: self.ids.bytes(), opcode, record: &[] };
-        cx.read(RealmId::Tree, Consistency::Local, 0, |out| query.write(out));
+        self.read_internal(cx, Consistency::Local, opcode);
     }
 
     pub(super) fn on_connect(&mut self, door: &mut Zk, cx: &mut Cx<'_>, body: &[u8]) {
@@ -42,8 +38,8 @@ impl Session {
         if !cx.is_serving {
             return cx.close("this node has no leader with a quorum");
         }
-        let (low, high) = door.config.timeout_ms;
-        self.timeout_ms = connect.timeout_ms.max(low).min(high);
+        let (min_ms, max_ms) = door.config.timeout_ms;
+        self.timeout_ms = connect.timeout_ms.max(min_ms).min(max_ms);
         self.last_zxid = connect.last_zxid;
         self.has_read_only_flag = connect.read_only.is_some();
         let password = connect.password.and_then(|bytes| bytes.try_into().ok()).unwrap_or_default();
@@ -61,9 +57,14 @@ impl Session {
             cx.write(&write, 0, |out| out.extend_from_slice(&door.passwords.proposed_secret));
         } else {
             // The read must be linearizable, because this node may lag behind the node that opened the session.
-            let query = Query { session: 0, ids: self.ids.bytes(), opcode: internal_op::SECRET, record: &[] };
-            cx.read(RealmId::Tree, Consistency::Linearizable, 0, |out| query.write(out));
+            self.read_internal(cx, Consistency::Linearizable, internal_op::SECRET);
         }
+    }
+
+    /// Issues one of the door's own queries, which need no session.
+    pub(super) fn read_internal(&self, cx: &mut Cx<'_>, consistency: Consistency, opcode: i32) {
+        let query = Query { session: 0, ids: self.ids.bytes(), opcode, record: &[] };
+        cx.read(RealmId::Tree, consistency, 0, |out| query.write(out));
     }
 
     /// Handles the realm's reply to any step of the handshake.
@@ -99,10 +100,10 @@ impl Session {
             _ => return self.reject_password(door, cx),
         }
         // Close the session's previous connection on this edge, so that it sees no results of later requests.
-        if let Some((old, _)) = door.conns.insert(id, (cx.conn, self.has_secret))
-            && old != cx.conn
+        if let Some((old_conn, _)) = door.conns.insert(id, (cx.conn, self.has_secret))
+            && old_conn != cx.conn
         {
-            cx.evict(old, "the session has a new connection");
+            cx.evict(old_conn, "the session has a new connection");
         }
         if has_local_sessions && self.open_local(door, cx, id) {
             return;
@@ -147,8 +148,8 @@ impl Session {
         self.id = id;
         door.conns.insert(self.id, (cx.conn, self.has_secret));
         door.session_ids.insert(cx.conn, self.id);
-        self.stats().set_session(self.id, self.timeout_ms);
-        self.stats().sent.add(1);
+        self.stats.set_session(self.id, self.timeout_ms);
+        self.stats.packets_sent.add(1);
         if self.last_zxid > zxid as i64 {
             // The client has seen a zxid that this cluster has not reached. Either the client belongs to another cluster, or this
             // cluster's state is older than the one that the client saw.

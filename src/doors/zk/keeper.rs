@@ -80,9 +80,8 @@ impl Zk {
             op::MULTI_READ => {
                 for part in MultiOps::new(target).flatten() {
                     let err = results.as_mut().map_or(Ok(code::OK), |results| take_result(&part, results));
-                    if let Some((kind, path)) =
-                        watch_of(&part).filter(|_| err.is_ok_and(|err| sets_watch(part.opcode(), err)))
-                    {
+                    let succeeds = err.is_ok_and(|err| sets_watch(part.opcode(), err));
+                    if succeeds && let Some((kind, path)) = watch_of(&part) {
                         self.watches.add(kind, path, conn, mode::ONCE);
                     }
                 }

@@ -155,10 +155,11 @@ pub struct Zk {
     scans: scans::ScanScheduler,
     /// Connections that wait for `/zookeeper/config` to show a membership change, with their deadlines.
     pending_reconfigs: Vec<(ConnId, Nanos)>,
-    /// Where an interrupted `on_changes` resumes. `for_parent` means that only the watchers of that change's parent remain.
+    /// The position at which an interrupted `on_changes` resumes.
     changes_offset: usize,
-    for_parent: bool,
-    /// `announce` has already run since the node started.
+    /// Whether only the watchers of the parent remain to be notified of the change at `changes_offset`.
+    is_notifying_parent: bool,
+    /// Whether `announce` has run since the node started.
     has_announced: bool,
     /// When the door last received bytes.
     now: Nanos,
@@ -189,7 +190,7 @@ impl Zk {
             scans: scans::ScanScheduler::default(),
             pending_reconfigs: Vec::new(),
             changes_offset: 0,
-            for_parent: false,
+            is_notifying_parent: false,
             has_announced: false,
             now: Nanos(0),
             audit: Audit::default(),
@@ -209,11 +210,6 @@ impl Zk {
 
     pub fn edge_stats(&self) -> &EdgeStats {
         self.stats.edge(self.origin.edge_id())
-    }
-
-    /// The monotonic time in milliseconds.
-    fn now_ms(&self) -> u64 {
-        self.now.0 / 1_000_000
     }
 
     fn session_of(&self, conn: ConnId) -> u64 {
@@ -269,7 +265,6 @@ impl Zk {
                 self.recipients.dedup();
             }
             if !self.recipients.is_empty() {
-                self.edge_stats().events.add(self.recipients.len() as u64);
                 self.update_watch_stats();
                 self.event.clear();
                 wire::write_event(&mut self.event, zxid as i64, event_type, path);
@@ -312,7 +307,7 @@ impl Door for Zk {
     fn open(&mut self, cx: &mut Cx<'_>, _: Listener, remote_addr: SocketAddr, identity: Option<&Identity>) -> Session {
         let max = self.config.per_address_max;
         if self.stats.addresses.increment(remote_addr.ip()) > max && max > 0 {
-            self.edge_stats().rejected.add(1);
+            self.edge_stats().rejected_connections.add(1);
             cx.close("too many connections from this address");
         }
         self.edge_stats().connections.add(1);
@@ -320,9 +315,9 @@ impl Door for Zk {
         let mut session = Session::new(cx, remote_addr);
         session.is_reconfig_enabled = self.config.reconfig;
         if let Some(identity) = identity {
-            session.add_x509_id(identity.subject.as_bytes());
+            session.ids.add(Scheme::X509, identity.subject.as_bytes());
         }
-        self.edge_stats().add_conn(cx.conn, session.stats().clone());
+        self.edge_stats().add_conn(cx.conn, session.stats.clone());
         session
     }
 
@@ -341,8 +336,8 @@ impl Door for Zk {
         }
     }
 
-    fn on_read_result(&mut self, session: &mut Session, cx: &mut Cx<'_>, token: u64, result: ReadResult<'_>) {
-        session.on_read_result(self, cx, token, result);
+    fn on_read_result(&mut self, session: &mut Session, cx: &mut Cx<'_>, _token: u64, result: ReadResult<'_>) {
+        session.on_read_result(self, cx, result);
     }
 
     fn on_alarm(&mut self, session: &mut Session, cx: &mut Cx<'_>) {
@@ -372,18 +367,18 @@ impl Door for Zk {
         self.pending_reconfigs.retain(|(waiter, _)| *waiter != conn);
         self.session_ids.remove(&conn);
         self.passwords.pending_handshakes.remove(&conn);
-        if self.conns.get(&session.id()).is_some_and(|(current, _)| *current == conn) {
-            self.conns.remove(&session.id());
+        if self.conns.get(&session.id).is_some_and(|(current, _)| *current == conn) {
+            self.conns.remove(&session.id);
         }
-        self.stats.addresses.decrement(session.stats().remote_addr.ip());
+        self.stats.addresses.decrement(session.stats.remote_addr.ip());
         self.edge_stats().remove_conn(conn);
         self.edge_stats().connections.sub(1);
-        self.edge_stats().outstanding.sub(session.outstanding());
+        self.edge_stats().outstanding_requests.sub(session.queue.len() as u64);
         self.update_watch_stats();
     }
 
     fn client_info(&self, session: &Session, conn: ConnId) -> ClientInfo {
-        ClientInfo { watches: self.watches.path_count(conn), session: session.id() }
+        ClientInfo { watches: self.watches.path_count(conn), session: session.id }
     }
 
     /// Closes all connections, because their watches may have missed events. Clients receive those events when they reconnect and
@@ -415,14 +410,14 @@ impl Door for Zk {
                 Change::SessionMoved { .. } => {}
                 _ if self.watches.is_empty() && !self.is_notifying => {}
                 _ => {
-                    if !self.for_parent && !self.notify_watchers(sessions, zxid, &change, false) {
+                    if !self.is_notifying_parent && !self.notify_watchers(sessions, zxid, &change, false) {
                         return false;
                     }
-                    self.for_parent = true;
+                    self.is_notifying_parent = true;
                     if !self.notify_watchers(sessions, zxid, &change, true) {
                         return false;
                     }
-                    self.for_parent = false;
+                    self.is_notifying_parent = false;
                 }
             }
         }
@@ -432,14 +427,13 @@ impl Door for Zk {
 
     fn announce(&mut self, cx: &mut Cx<'_>) {
         if std::mem::replace(&mut self.has_announced, true) {
-            return; // Once is enough, because the pipeline retries accepted writes until they are applied.
+            return; // One attempt is enough, because the pipeline retries accepted writes until they are applied.
         }
-        let write = |kind| WriteHeader { realm: RealmId::Tree, kind, feature: 0, principal: 0, session: 0, request: 0 };
         if let Some(address) = &self.config.advertised_address {
-            cx.write(&write(kind::ANNOUNCE), 0, |out| out.extend_from_slice(address.as_bytes()));
+            cx.write(&write_header(kind::ANNOUNCE, 0), 0, |out| out.extend_from_slice(address.as_bytes()));
         }
         if let Some(settings) = self.config.settings {
-            cx.write(&write(kind::SETTINGS), 0, |out| out.push(settings.to_byte()));
+            cx.write(&write_header(kind::SETTINGS, 0), 0, |out| out.push(settings.to_byte()));
         }
     }
 
@@ -451,7 +445,7 @@ impl Door for Zk {
             slot.fill(lists.last_request(), || {
                 let text = |path: &[u8]| String::from_utf8_lossy(path).into_owned();
                 let by_conn = self.watches.by_conn();
-                by_conn.map(|(conn, watched)| (self.session_of(conn), watched.map(text).collect())).collect()
+                by_conn.map(|(conn, paths)| (self.session_of(conn), paths.map(text).collect())).collect()
             });
         }
     }
@@ -489,6 +483,10 @@ impl Door for Zk {
     fn serves(&self, realm: RealmId) -> bool {
         realm == RealmId::Tree
     }
+}
+
+fn write_header(kind: u8, session: u64) -> WriteHeader {
+    WriteHeader { realm: RealmId::Tree, kind, feature: 0, principal: 0, session, request: 0 }
 }
 
 /// How long a connection may be silent before it counts as dead: the session's timeout.

@@ -34,7 +34,8 @@ impl<T> Slot<T> {
         self.completed_request.load(Ordering::Acquire) >= request_id
     }
 
-    fn take(&self) -> Option<T> {
+    /// Takes the list. Each list can be taken only once.
+    pub fn take(&self) -> Option<T> {
         self.list.lock().expect("the lock is not poisoned").take()
     }
 }
@@ -67,15 +68,10 @@ impl Listings {
         self.dump.is_ready(request_id) && self.watches.iter().all(|slot| slot.is_ready(request_id))
     }
 
-    /// Takes the dump. Each list can be taken only once.
-    pub fn take_dump(&self) -> Option<Dump> {
-        self.dump.take()
-    }
-
     pub fn take_watches(&self) -> Option<SessionPaths> {
         let lists: Vec<Option<SessionPaths>> = self.watches.iter().map(Slot::take).collect();
-        let mut merged: SessionPaths = lists.into_iter().collect::<Option<Vec<_>>>()?.concat();
-        merged.sort_unstable();
-        Some(merged)
+        let mut watches: SessionPaths = lists.into_iter().collect::<Option<Vec<_>>>()?.concat();
+        watches.sort_unstable();
+        Some(watches)
     }
 }

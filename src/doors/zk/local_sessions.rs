@@ -13,8 +13,8 @@ use quorate_realms::tree::ops::{Change, MultiOp, MultiOps, kind, op};
 use quorate_realms::tree::read::{Query, internal_op};
 use quorate_state::RealmId;
 
-use super::Zk;
 use super::session::Session;
+use super::{Zk, write_header};
 
 /// Where a session is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,7 +104,8 @@ impl LocalSessions {
     /// Detaches a closed connection.
     pub fn detach(&self, id: u64, expires_at: Nanos) {
         if let Some(session) = self.table().sessions.get_mut(&id) {
-            (session.connections, session.expires_at) = (session.connections.saturating_sub(1), expires_at);
+            session.connections = session.connections.saturating_sub(1);
+            session.expires_at = expires_at;
         }
     }
 
@@ -115,16 +116,15 @@ impl LocalSessions {
 
 /// Whether a request creates an ephemeral znode.
 fn creates_ephemeral(opcode: i32, record: &[u8]) -> bool {
-    let is_ephemeral_create = |change: &Change<'_>| {
-        let is_plain_create = |op| matches!(op, op::CREATE | op::CREATE2 | op::CREATE_IF_NOT_EXISTS);
-        matches!(change, Change::Create(create) if is_plain_create(create.op) && matches!(create.flags, 1 | 3))
-    };
+    let is_plain_create = |op| matches!(op, op::CREATE | op::CREATE2 | op::CREATE_IF_NOT_EXISTS);
+    let is_ephemeral = |change: &Change<'_>| matches!(change, Change::Create(create) if is_plain_create(create.op) && matches!(create.flags, 1 | 3));
     match opcode {
-        op::CREATE | op::CREATE2 | op::CREATE_IF_NOT_EXISTS => {
-            matches!(Change::read(opcode, &mut Reader::new(record)), Ok(Some(change)) if is_ephemeral_create(&change))
+        op::MULTI => {
+            MultiOps::new(record).any(|part| matches!(part, Ok(MultiOp::Change(change)) if is_ephemeral(&change)))
         }
-        op::MULTI => MultiOps::new(record)
-            .any(|part| matches!(part, Ok(MultiOp::Change(change)) if is_ephemeral_create(&change))),
+        _ if is_plain_create(opcode) => {
+            matches!(Change::read(opcode, &mut Reader::new(record)), Ok(Some(change)) if is_ephemeral(&change))
+        }
         _ => false,
     }
 }
@@ -140,8 +140,7 @@ impl Session {
             _ => return false,
         };
         self.scope = Scope::Local;
-        let query = Query { session: 0, ids: self.ids.bytes(), opcode: internal_op::STATS, record: &[] };
-        cx.read(RealmId::Tree, Consistency::Local, 0, |out| query.write(out));
+        self.read_internal(cx, Consistency::Local, internal_op::STATS);
         true
     }
 
@@ -150,17 +149,9 @@ impl Session {
         if door.config.local_sessions != LocalSessionMode::Upgrade || !creates_ephemeral(opcode, record) {
             return;
         }
-        let write = WriteHeader {
-            realm: RealmId::Tree,
-            kind: kind::UPGRADE_SESSION,
-            feature: 0,
-            principal: 0,
-            session: self.id,
-            request: 0,
-        };
         self.scope = Scope::Upgrading;
         door.stats.local_sessions.close(self.id);
-        cx.write(&write, UPGRADE_TOKEN, |out| self.write_session_params(out));
+        cx.write(&write_header(kind::UPGRADE_SESSION, self.id), UPGRADE_TOKEN, |out| self.write_session_params(out));
     }
 
     /// The session id for command envelopes. It is 0 for a local session, which the realm does not know.

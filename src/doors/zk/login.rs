@@ -7,7 +7,7 @@ use quorate_realms::tree::jute::{Reader, Write as _};
 use quorate_realms::tree::ops::code;
 
 use super::Zk;
-use super::audit::with_audit_event;
+use super::audit::log_success;
 use super::auth::{self, AuthResult};
 use super::sasl::{SaslSuccess, challenge};
 use super::session::Session;
@@ -15,8 +15,8 @@ use super::session::Session;
 impl Session {
     /// Whether the client has an id of one of the required schemes, or none is required.
     pub(super) fn has_required_auth(&self, door: &Zk) -> bool {
-        let required = &door.config.required_schemes;
-        required.is_empty() || self.ids().iter().any(|(scheme, _)| required.contains(&scheme))
+        let schemes = &door.config.required_schemes;
+        schemes.is_empty() || self.ids().iter().any(|(scheme, _)| schemes.contains(&scheme))
     }
 
     pub(super) fn on_auth(&mut self, door: &mut Zk, now: Nanos, record: &[u8]) -> bool {
@@ -24,15 +24,13 @@ impl Session {
         let (Ok(_), Ok(scheme), Ok(credentials)) = (reader.i32(), reader.bytes(), reader.bytes()) else {
             return false;
         };
-        let address = self.stats().remote_addr.ip().to_canonical().to_string();
+        let address = self.stats.remote_addr.ip().to_canonical().to_string();
         let super_digest = door.config.super_digest.as_deref();
         let (scheme, credentials) = (scheme.unwrap_or_default(), credentials.unwrap_or_default());
         let result = auth::authenticate(scheme, credentials, address.as_bytes(), super_digest, &mut self.ids);
         match result {
             AuthResult::Accepted => {}
-            AuthResult::Superuser => {
-                with_audit_event(self, "auth", b"super", |event| event.log("done", "authenticated as superuser"))
-            }
+            AuthResult::Superuser => log_success(self, "auth", b"super", "authenticated as superuser"),
             AuthResult::WrongSuperPassword => {
                 door.log_denial(self, now, "auth", b"super", "wrong password for the superuser");
             }
@@ -65,20 +63,18 @@ impl Session {
         match result {
             Ok(SaslSuccess { user, reply }) if self.ids.add(Scheme::Sasl, user.as_bytes()) => {
                 if is_super(&user) && self.ids.add(Scheme::Super, b"") {
-                    with_audit_event(self, "sasl", user.as_bytes(), |event| {
-                        event.log("done", "authenticated as superuser")
-                    });
+                    log_success(self, "sasl", user.as_bytes(), "authenticated as superuser");
                 }
                 cx.mark_authenticated();
                 body.put_bytes(&reply);
                 (code::OK, body)
             }
-            failed => {
-                door.log_denial(self, now, "sasl", b"", failed.err().unwrap_or("too many ids"));
-                door.edge_stats().auth_failed.add(1);
+            result => {
+                door.log_denial(self, now, "sasl", b"", result.err().unwrap_or("too many ids"));
+                door.edge_stats().auth_failures.add(1);
                 body.put_nullable(None);
-                let required = door.config.required_schemes.contains(&Scheme::Sasl);
-                (if required { code::AUTH_REQUIRED } else { code::AUTH_FAILED }, body)
+                let is_required = door.config.required_schemes.contains(&Scheme::Sasl);
+                (if is_required { code::AUTH_REQUIRED } else { code::AUTH_FAILED }, body)
             }
         }
     }
@@ -88,10 +84,7 @@ impl Session {
         body.put_i32(self.ids().iter().count() as i32);
         for (scheme, id) in self.ids().iter() {
             body.put_bytes(scheme.name());
-            body.put_bytes(match scheme {
-                Scheme::Digest => id.split(|&b| b == b':').next().unwrap_or_default(),
-                _ => id,
-            });
+            body.put_bytes(if scheme == Scheme::Digest { auth::user_name(id) } else { id });
         }
         body
     }

@@ -10,6 +10,7 @@ use quorate_door::{Cx, PENDING_LISTS_MAX, RevokedViews};
 use quorate_realms::tree::ReadView;
 use quorate_realms::{Progress, QueryBudget};
 
+use super::queue::{QueuedRequest, RequestState};
 use super::session::Session;
 use super::{Zk, wire};
 
@@ -40,13 +41,13 @@ impl Session {
         }
     }
 
+    fn long_reads(&self) -> impl Iterator<Item = &LongRead> {
+        self.long_reads.iter().flat_map(|reads| reads.iter())
+    }
+
     /// The size of the unfinished long responses and the output queued behind them.
     pub(super) fn queued_output_len(&self) -> usize {
-        self.long_reads
-            .iter()
-            .flat_map(|reads| reads.iter())
-            .map(|read| read.reply.len() + read.queued_output.len())
-            .sum()
+        self.long_reads().map(|read| read.reply.len() + read.queued_output.len()).sum()
     }
 
     /// The memory that the long reads use, in bytes.
@@ -54,11 +55,11 @@ impl Session {
         let bytes = |read: &LongRead| {
             size_of::<ReadView>() + read.query.len() + read.reply.capacity() + read.queued_output.capacity()
         };
-        self.long_reads.iter().flat_map(|reads| reads.iter()).map(bytes).sum()
+        self.long_reads().map(bytes).sum()
     }
 
     pub(super) fn holds_revoked_view(&self, revoked: &RevokedViews) -> bool {
-        self.long_reads.iter().flat_map(|reads| reads.iter()).any(|read| revoked.contains(&read.view))
+        self.long_reads().any(|read| revoked.contains(&read.view))
     }
 
     pub(super) fn is_at_long_read_limit(&self) -> bool {
@@ -79,8 +80,9 @@ impl Session {
 
     /// Starts a long read on `view` for the request at the front of the queue.
     pub(super) fn start_long_read(&mut self, door: &mut Zk, cx: &mut Cx<'_>, view: &Arc<ReadView>, query: &[u8]) {
-        let (xid, opcode, watched) = self.take_long_read(door, cx.now);
-        if let Some(target) = watched {
+        let QueuedRequest { xid, opcode, state, .. } = self.complete_front(door, cx.now);
+        let RequestState::Issued(watch_target) = state else { unreachable!("only a plain read can be a long read") };
+        if let Some(target) = watch_target {
             door.set_read_watches(cx.conn, opcode, &target, None);
         }
         self.long_reads.get_or_insert_default().push_back(LongRead {
@@ -99,11 +101,11 @@ impl Session {
     /// Works on the oldest long read for one turn. Returns false when it is finished.
     pub(super) fn step_long_read(&mut self, door: &mut Zk, cx: &mut Cx<'_>) -> bool {
         let Some(reads) = &mut self.long_reads else { return false };
-        let read = reads.front_mut().expect("there is no row without one");
+        let read = reads.front_mut().expect("an empty queue is removed");
         if read.view.read_step(&read.query, &mut read.budget, &mut read.reply) == Progress::Pending {
             return true;
         }
-        let LongRead { xid, opcode, reply, queued_output, close_reason, .. } = reads.pop_front().expect("just seen");
+        let LongRead { xid, opcode, reply, queued_output, close_reason, .. } = reads.pop_front().expect("not empty");
         if reads.is_empty() {
             self.long_reads = None;
         }

@@ -90,8 +90,8 @@ fn page_body(command: &str, stats: &ServerStats, config: &Config, now_ms: u64) -
         "dirs" => json!({ "datadir_size": bytes, "logdir_size": bytes }),
         "dump" => dump(stats).ok_or(LISTING_TIMED_OUT)?,
         "watches" => {
-            let watched = stats.listings.take_watches().ok_or(LISTING_TIMED_OUT)?;
-            json!({ "session_id_to_watched_paths": by_session(watched) })
+            let watches = stats.listings.take_watches().ok_or(LISTING_TIMED_OUT)?;
+            json!({ "session_id_to_watched_paths": by_session(watches) })
         }
         "watches_by_path" => {
             let mut paths: BTreeMap<String, Vec<i64>> = BTreeMap::new();
@@ -158,7 +158,7 @@ fn by_session(paths: SessionPaths) -> Map<String, Value> {
 
 /// The `dump` page. Only the leader knows the sessions' expiry times.
 fn dump(stats: &ServerStats) -> Option<Value> {
-    let Dump { expiries, ephemerals } = stats.listings.take_dump()?;
+    let Dump { expiries, ephemerals } = stats.listings.dump.take()?;
     let mut ids: BTreeMap<u64, Vec<i64>> = BTreeMap::new();
     if matches!(stats.mode(), Mode::Leader | Mode::Standalone) {
         expiries.into_iter().for_each(|(session, expiry)| ids.entry(expiry).or_default().push(session as i64));
@@ -191,7 +191,7 @@ fn configuration(config: &Config) -> Value {
     ];
     let mut settings = Map::new();
     for (key, name) in KEYS {
-        if let Some((_, value)) = config.conf_entries.iter().find(|(settings, _)| settings == key) {
+        if let Some((_, value)) = config.conf_entries.iter().find(|(entry_key, _)| entry_key == key) {
             let value = value.parse::<i64>().map_or_else(|_| json!(value), |number| json!(number));
             settings.insert(name.into(), value);
         }
@@ -211,22 +211,22 @@ fn stats_page(stats: &ServerStats, now_ms: u64) -> Value {
         "version": VERSION,
         "read_only": false,
         "server_stats": {
-            "packets_sent": stats.sum(|edge| &edge.sent),
-            "packets_received": stats.sum(|edge| &edge.received),
+            "packets_sent": stats.sum(|edge| &edge.packets_sent),
+            "packets_received": stats.sum(|edge| &edge.packets_received),
             "fsync_threshold_exceed_count": 0,
             "client_response_stats": sizes,
             "provider_null": false,
             "data_dir_size": stats.tree.bytes.get(),
             "log_dir_size": stats.tree.bytes.get(),
             "last_processed_zxid": stats.tree.zxid.get(),
-            "outstanding_requests": stats.sum(|edge| &edge.outstanding),
+            "outstanding_requests": stats.sum(|edge| &edge.outstanding_requests),
             "server_state": stats.mode().name(),
             "avg_latency": round_mean(mean),
             "max_latency": max,
             "min_latency": 0,
             "num_alive_client_connections": stats.sum(|edge| &edge.connections),
             "uptime": now_ms.saturating_sub(stats.started_ms.get()),
-            "auth_failed_count": stats.sum(|edge| &edge.auth_failed),
+            "auth_failed_count": stats.sum(|edge| &edge.auth_failures),
             "non_mtlsremote_conn_count": 0,
             "non_mtlslocal_conn_count": 0,
         },
@@ -243,8 +243,9 @@ mod tests {
     #[test]
     fn pages_have_the_same_keys_as_in_zookeeper() {
         let stats = ServerStats::new(2);
+        let page = |name: &str| render(name, &stats, &Config::default(), 5);
         let keys = |name: &str| {
-            let page = render(name, &stats, &Config::default(), 5);
+            let page = page(name);
             let keys: Vec<&str> = page.as_object().unwrap().keys().map(String::as_str).collect();
             keys.join(" ")
         };
@@ -258,38 +259,29 @@ mod tests {
             "client_response command connections error node_count read_only secure_connections server_stats version"
         );
         let request = stats.listings.request();
-        stats
-            .listings
-            .dump
-            .fill(request, || Dump { expiries: vec![(7, 40)], ephemerals: vec![(7, vec!["/e".into()])] });
-        let watched = [vec![(9, vec!["/a".into()])], vec![(u64::MAX, vec!["/a".into(), "/b".into()])]];
-        for (slot, session_paths) in stats.listings.watches.iter().zip(&watched) {
-            assert!(!stats.listings.are_ready(request));
-            slot.fill(request, || session_paths.clone());
-        }
+        let dump = Dump { expiries: vec![(7, 40)], ephemerals: vec![(7, vec!["/e".into()])] };
+        stats.listings.dump.fill(request, || dump);
+        let fill_watches = |request| {
+            let watches = [vec![(9, vec!["/a".into()])], vec![(u64::MAX, vec!["/a".into(), "/b".into()])]];
+            for (slot, session_paths) in stats.listings.watches.iter().zip(watches) {
+                assert!(!stats.listings.are_ready(request));
+                slot.fill(request, || session_paths);
+            }
+        };
+        fill_watches(request);
         assert!(stats.listings.are_ready(request));
-        let dump = render("dump", &stats, &Config::default(), 5);
+        let dump = page("dump");
         assert_eq!(dump["expiry_time_to_session_ids"], json!({ "40": [7] }));
         assert_eq!(dump["session_id_to_ephemeral_paths"], json!({ "7": ["/e"] }));
-        let watches = render("wchc", &stats, &Config::default(), 5);
-        assert_eq!(watches["session_id_to_watched_paths"], json!({ "9": ["/a"], "-1": ["/a", "/b"] }));
-        assert_eq!(render("wchc", &stats, &Config::default(), 5)["error"], LISTING_TIMED_OUT, "given out once");
-        let request = stats.listings.request();
-        stats
-            .listings
-            .watches
-            .iter()
-            .zip(watched)
-            .for_each(|(slot, session_paths)| slot.fill(request, || session_paths));
-        let paths = render("watches_by_path", &stats, &Config::default(), 5);
-        assert_eq!(paths["path_to_session_ids"], json!({ "/a": [9, -1], "/b": [-1] }));
-        let unknown = render("nosuch", &stats, &Config::default(), 5);
-        assert_eq!(unknown["error"], "Unknown command: nosuch");
-        assert_eq!(render("lead", &stats, &Config::default(), 5)["error"], "server is not initialized");
-        assert_eq!(render("mntr", &stats, &Config::default(), 5)["server_state"], "standalone");
+        assert_eq!(page("wchc")["session_id_to_watched_paths"], json!({ "9": ["/a"], "-1": ["/a", "/b"] }));
+        assert_eq!(page("wchc")["error"], LISTING_TIMED_OUT, "a list can be taken only once");
+        fill_watches(stats.listings.request());
+        assert_eq!(page("watches_by_path")["path_to_session_ids"], json!({ "/a": [9, -1], "/b": [-1] }));
+        assert_eq!(page("nosuch")["error"], "Unknown command: nosuch");
+        assert_eq!(page("lead")["error"], "server is not initialized");
+        assert_eq!(page("mntr")["server_state"], "standalone");
         for (name, aliases, _) in COMMANDS {
-            let names = aliases.iter().chain([&name]);
-            names.for_each(|request| assert_eq!(render(request, &stats, &Config::default(), 0)["command"], name));
+            aliases.iter().chain([&name]).for_each(|alias| assert_eq!(page(alias)["command"], name));
             assert!(index_page().contains(&format!("/commands/{name}\"")));
         }
     }

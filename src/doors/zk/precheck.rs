@@ -35,11 +35,11 @@ impl PrecheckState {
 impl Session {
     /// Decides whether a new request must wait for a precheck.
     #[inline]
-    pub(super) fn hold_for_precheck(&mut self, door: &Zk, cx: &Cx<'_>, code: i32) -> bool {
+    pub(super) fn hold_for_precheck(&mut self, door: &Zk, cx: &Cx<'_>, opcode: i32) -> bool {
         let must_hold = self.precheck == PrecheckState::Needed
             && (door.has_denied_write || cx.cluster_view().live.has_acls.read() != 0)
-            && self.class_of(code) == RequestClass::Write
-            && code != op::CLOSE_SESSION;
+            && self.class_of(opcode) == RequestClass::Write
+            && opcode != op::CLOSE_SESSION;
         if must_hold {
             self.precheck = PrecheckState::Queued;
         }
@@ -76,16 +76,10 @@ impl Session {
 
     /// Like `Zk::audit_reply`, for a logged write. After a denial, the next write needs a precheck.
     #[inline]
-    pub(super) fn record_denial<'a>(
-        &mut self,
-        door: &mut Zk,
-        now: Nanos,
-        code: i32,
-        annotated_reply: &'a [u8],
-    ) -> &'a [u8] {
-        let reply = door.audit_reply(self, now, code, annotated_reply);
+    pub(super) fn record_denial<'a>(&mut self, door: &mut Zk, now: Nanos, opcode: i32, bytes: &'a [u8]) -> &'a [u8] {
+        let reply = door.audit_reply(self, now, opcode, bytes);
         // The reply is shorter only after a denial, because `audit_reply` then removes the denied path that the realm appended.
-        if reply.len() < annotated_reply.len() {
+        if reply.len() < bytes.len() {
             door.has_denied_write = true;
             if self.precheck == PrecheckState::Passed {
                 self.precheck = PrecheckState::Needed;

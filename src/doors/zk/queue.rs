@@ -15,7 +15,7 @@ pub(super) struct QueuedRequest {
     /// An upper bound on the memory that `state` uses.
     pub bytes: usize,
     pub state: RequestState,
-    /// The request is a write that scans a subtree.
+    /// Whether the request is a write that scans a subtree.
     pub is_scan: bool,
 }
 

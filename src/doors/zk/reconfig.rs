@@ -12,7 +12,7 @@ use quorate_realms::tree::read::{Query, internal_op};
 use quorate_realms::tree::servers::ServerSpec;
 use quorate_state::RealmId;
 
-use super::audit::with_audit_event;
+use super::audit::log_success;
 use super::session::Session;
 use super::{Zk, wire};
 
@@ -69,9 +69,7 @@ impl Reconfig {
         let mut reader = Reader::new(reply);
         let (Ok(is_allowed), Ok(data)) = (reader.bool(), reader.bytes()) else { return Action::Disconnect };
         // A standalone server has an empty configuration.
-        let Some((servers, version)) = data.and_then(parse_config) else {
-            return Action::Reject(code::UNIMPLEMENTED);
-        };
+        let Some((servers, version)) = data.and_then(parse_config) else { return Action::Reject(code::UNIMPLEMENTED) };
         let from: Vec<MemberInfo> = servers.iter().map(member_info).collect();
         if let Some(to) = &self.target {
             return match from == *to {
@@ -113,11 +111,8 @@ impl Reconfig {
     fn target_servers(&self, mut servers: Vec<ServerSpec>) -> Result<Vec<ServerSpec>, i32> {
         let bad_arguments = code::BAD_ARGUMENTS;
         // Limit the lists, because the checks below take quadratic time. There are only 255 valid ids.
-        if [&self.joining, &self.leaving, &self.members]
-            .into_iter()
-            .flatten()
-            .any(|list| list.len() > 32 << 10 || list.split([',', '\n']).count() > 256)
-        {
+        let is_too_long = |list: &String| list.len() > 32 << 10 || list.split([',', '\n']).count() > 256;
+        if [&self.joining, &self.leaving, &self.members].into_iter().flatten().any(is_too_long) {
             return Err(bad_arguments);
         }
         let parts = |text: &Option<String>| -> Vec<String> {
@@ -125,10 +120,8 @@ impl Reconfig {
             let parts = text.split([',', '\n']).map(str::trim).filter(|part| !part.is_empty());
             parts.map(str::to_owned).collect()
         };
-        let (additions, is_full_list) = match &self.members {
-            Some(_) => (parts(&self.members), true),
-            None => (parts(&self.joining), false),
-        };
+        let is_full_list = self.members.is_some();
+        let additions = parts(if is_full_list { &self.members } else { &self.joining });
         if is_full_list {
             servers.clear();
         } else {
@@ -182,7 +175,7 @@ impl Session {
 
     /// Continues a membership change with the result of a configuration read or with the leader's verdict.
     pub(super) fn continue_reconfig(&mut self, door: &mut Zk, cx: &mut Cx<'_>, response: ReadResult<'_>) {
-        let change = self.reconfig().expect("a change of members is what comes first");
+        let change = self.reconfig().expect("a membership change is at the front of the queue");
         let action = match response {
             ReadResult::Reply(reply) if reply.get(8..12) == Some(&[0; 4]) => change.on_config(cx.now, &reply[12..]),
             ReadResult::MemberChange(verdict) => change.on_verdict(cx.now, verdict),
@@ -196,11 +189,11 @@ impl Session {
             Action::Reply => None,
             Action::Reject(error_code) => Some(error_code),
         };
-        let xid = self.end_reconfig(door, cx.now);
+        let xid = self.complete_front(door, cx.now).xid;
         match (error, response) {
             (None, ReadResult::Reply(reply)) => {
                 door.observe_reply(reply);
-                with_audit_event(self, "reconfig", b"", |event| event.log("done", "the membership was changed"));
+                log_success(self, "reconfig", b"", "the membership was changed");
                 // Omit the byte that holds the client's permission.
                 wire::write_reply(self.out(cx), xid, &[&reply[..12], &reply[13..]].concat());
             }
@@ -208,10 +201,7 @@ impl Session {
                 if error == Some(code::NO_AUTH) {
                     door.log_denial(self, cx.now, "reconfig", config::PATH, "denied by the ACL");
                 }
-                let zxid = door.zxid as i64;
-                wire::write_frame(self.out(cx), |out| {
-                    wire::write_header(out, xid, zxid, error.unwrap_or(code::SYSTEM_ERROR))
-                });
+                wire::write_response(self.out(cx), xid, door.zxid as i64, error.unwrap_or(code::SYSTEM_ERROR), &[]);
             }
         }
         self.process_queue(door, cx);
@@ -225,10 +215,7 @@ impl Zk {
         sessions: &mut impl SessionAccess<Session>,
         is_due: impl Fn(Nanos) -> bool,
     ) {
-        let waiters = std::mem::take(&mut self.pending_reconfigs).into_iter();
-        let (ready, rest): (Vec<_>, Vec<_>) = waiters.partition(|(_, deadline)| is_due(*deadline));
-        self.pending_reconfigs = rest;
-        for (conn, _) in ready {
+        for (conn, _) in self.pending_reconfigs.extract_if(.., |(_, deadline)| is_due(*deadline)) {
             sessions.with_session(conn, |session, cx| session.read_config(cx));
         }
     }
@@ -306,13 +293,13 @@ mod tests {
     #[test]
     fn a_concurrent_change_causes_a_version_error_or_a_retry() {
         let current = config_reply(true, &format!("{THREE_SERVERS}version=1f"));
-        let proposed = |version| {
+        let propose = |version| {
             let mut change = request([None, Some("3"), None], version);
             assert!(matches!(change.on_config(Nanos(0), &current), Action::Propose(_)));
             change
         };
-        assert_eq!(proposed(0x1f).on_verdict(Nanos(0), Verdict::Outdated), Action::Reject(code::BAD_VERSION));
-        let mut change = proposed(-1);
+        assert_eq!(propose(0x1f).on_verdict(Nanos(0), Verdict::Outdated), Action::Reject(code::BAD_VERSION));
+        let mut change = propose(-1);
         assert_eq!(change.on_verdict(Nanos(0), Verdict::Outdated), Action::Wait(RETRY_DELAY));
         assert!(matches!(change.on_config(RETRY_DELAY, &current), Action::Propose(_)));
         assert_eq!(change.on_verdict(TIMEOUT, Verdict::Outdated), Action::Reject(code::RECONFIG_IN_PROGRESS));

@@ -72,14 +72,14 @@ impl Users {
         let password = self.passwords.get(user).ok_or("no such user")?;
         let secret =
             [encode_latin1(user), b":".to_vec(), encode_latin1(realm), b":".to_vec(), encode_latin1(password)].concat();
-        let mut ha1 = [&md5(&secret)[..], format!(":{nonce}:{cnonce}").as_bytes()].concat();
+        let mut ha1 = [&Md5::digest(&secret)[..], format!(":{nonce}:{cnonce}").as_bytes()].concat();
         if let Some(authzid) = get("authzid") {
             ha1.extend_from_slice(format!(":{authzid}").as_bytes());
         }
-        let ha1 = hex::encode(md5(&ha1));
+        let ha1 = hex::encode(Md5::digest(&ha1));
         let digest = |method: &str| {
-            let ha2 = hex::encode(md5(format!("{method}:{uri}").as_bytes()));
-            hex::encode(md5(format!("{ha1}:{nonce}:00000001:{cnonce}:auth:{ha2}").as_bytes()))
+            let ha2 = hex::encode(Md5::digest(format!("{method}:{uri}")));
+            hex::encode(Md5::digest(format!("{ha1}:{nonce}:00000001:{cnonce}:auth:{ha2}")))
         };
         if !constant_time_eq(digest("AUTHENTICATE").as_bytes(), client_digest.as_bytes()) {
             return Err("a wrong password");
@@ -135,10 +135,6 @@ fn encode_latin1(text: &str) -> Vec<u8> {
     bytes.unwrap_or_else(|| text.as_bytes().to_vec())
 }
 
-fn md5(bytes: &[u8]) -> [u8; 16] {
-    Md5::digest(bytes).into()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -146,12 +142,9 @@ mod tests {
     #[test]
     fn directives_are_read_with_their_quotes() {
         let directives = parse_directives(br#"username="a\"b, c", NC=1 , empty="" "#).unwrap();
-        assert_eq!(
-            (&directives["username"][..], &directives["nc"][..], &directives["empty"][..]),
-            ("a\"b, c", "1", "")
-        );
-        for bad in ["x", "a=1,a=2", "a=\"1", "a=\"1\"b=2", "a=\"\\"] {
-            assert_eq!(parse_directives(bad.as_bytes()), None, "{bad}");
+        assert_eq!(["username", "nc", "empty"].map(|key| &directives[key]), ["a\"b, c", "1", ""]);
+        for text in ["x", "a=1,a=2", "a=\"1", "a=\"1\"b=2", "a=\"\\"] {
+            assert_eq!(parse_directives(text.as_bytes()), None, "{text}");
         }
         assert_eq!(parse_directives(&[0xff, b'=']), None);
     }

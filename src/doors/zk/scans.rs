@@ -34,7 +34,8 @@ impl ScanScheduler {
         let can_begin = self.next_ready() == Some(conn);
         if can_begin {
             self.waiting.remove(&conn);
-            (self.last_conn, self.is_pending) = (Some(conn), true);
+            self.last_conn = Some(conn);
+            self.is_pending = true;
         }
         can_begin
     }

@@ -78,22 +78,10 @@ impl Args {
         }
         let frame_max = self.zk_max_request_bytes.unwrap_or(defaults.frame_max);
         if !(1024..=FRAME_LIMIT).contains(&frame_max) {
-            return Err(config_error(
-                "zk-max-request-bytes",
-                format!("must be from 1024 to {FRAME_LIMIT}, because a request must fit into a batch"),
-            ));
+            let text = format!("must be from 1024 to {FRAME_LIMIT}, because a request must fit into a batch");
+            return Err(config_error("zk-max-request-bytes", text));
         }
-        let required_schemes = self.zk_required_auth.iter().flatten().map(|name| match name.trim() {
-            "sasl" if self.zk_sasl.is_none() => {
-                Err(config_error("zk-required-auth", "sasl needs a file of users; set --zk-sasl"))
-            }
-            name => [Scheme::Sasl, Scheme::Digest, Scheme::X509, Scheme::Ip]
-                .into_iter()
-                .find(|scheme| scheme.name() == name.as_bytes())
-                .ok_or_else(|| {
-                    config_error("zk-required-auth", format!("{name:?} is not a scheme; use sasl, digest, x509 or ip"))
-                }),
-        });
+        let required_schemes = self.zk_required_auth.iter().flatten().map(|name| self.parse_scheme(name.trim()));
         let required_schemes = required_schemes.collect::<Result<_, _>>()?;
         let default_settings = Settings::default();
         let settings = (self.zk_ttl_nodes.is_some() || self.zk_enforce_quota.is_some()).then(|| Settings {
@@ -117,6 +105,18 @@ impl Args {
             advertised_address: address.map(|address| address.to_string()),
             settings,
         })
+    }
+
+    fn parse_scheme(&self, name: &str) -> Result<Scheme, ConfigError> {
+        let text = match name {
+            "sasl" if self.zk_sasl.is_some() => return Ok(Scheme::Sasl),
+            "digest" => return Ok(Scheme::Digest),
+            "x509" => return Ok(Scheme::X509),
+            "ip" => return Ok(Scheme::Ip),
+            "sasl" => "sasl needs a file of users; set --zk-sasl".into(),
+            _ => format!("{name:?} is not a scheme; use sasl, digest, x509 or ip"),
+        };
+        Err(config_error("zk-required-auth", text))
     }
 
     /// The settings that `conf` prints, with ZooKeeper's names and order.
@@ -171,7 +171,7 @@ impl quorate_door::Server for Server {
 
     fn open(config: &Config, host: &Host) -> Result<Server, ConfigError> {
         let stats = ServerStats::new(host.edge_count as u8);
-        let now_ms = host.now.0 / 1_000_000;
+        let now_ms = host.now.as_millis();
         stats.local_sessions.seed_ids((host.random)());
         stats.started_ms.set(now_ms);
         stats.wall_offset_ms.set((host.wall_ms)().saturating_sub(now_ms));
@@ -183,12 +183,8 @@ impl quorate_door::Server for Server {
         });
         let mut proposed_secret = [0; 32];
         proposed_secret.as_chunks_mut().0.fill_with(|| (host.random)().to_le_bytes());
-        Ok(Server {
-            config: Arc::new(config.clone()),
-            stats: Arc::new(stats),
-            users: users.transpose()?,
-            proposed_secret,
-        })
+        let users = users.transpose()?;
+        Ok(Server { config: Arc::new(config.clone()), stats: Arc::new(stats), users, proposed_secret })
     }
 
     fn new_door(&self, origin: Origin) -> Zk {
@@ -204,7 +200,7 @@ impl quorate_door::Server for Server {
 
     /// Writes the numeric values of the `monitor` page under the names that ZooKeeper's metrics provider uses.
     fn write_metrics(&self, now: Nanos, writer: &mut MetricsWriter) {
-        for (name, value) in pages::metrics(&self.stats, now.0 / 1_000_000) {
+        for (name, value) in pages::metrics(&self.stats, now.as_millis()) {
             if value.is_number() {
                 writer.unprefixed_gauge(&name, "The ZooKeeper metric of the same name.", value);
             }
@@ -228,7 +224,7 @@ impl quorate_door::Server for Server {
         if name.is_empty() {
             return Page { content_type: "text/html", body: pages::index_page() };
         }
-        let page = pages::render(name, &self.stats, &self.config, now.0 / 1_000_000);
+        let page = pages::render(name, &self.stats, &self.config, now.as_millis());
         Page { content_type: "application/json", body: format!("{page}\n") }
     }
 }

@@ -24,7 +24,7 @@ use super::long_reads::LongReads;
 use super::precheck::PrecheckState;
 use super::queue::{QueuedRequest, RequestState};
 use super::reconfig::Reconfig;
-use super::{Zk, keeper, scans, watch_ops, wire, words};
+use super::{Zk, keeper, scans, watch_ops, wire, words, write_header};
 
 /// The time limit for a new connection to open its session.
 const HANDSHAKE_TIMEOUT: Nanos = Nanos(10_000_000_000);
@@ -52,13 +52,13 @@ pub struct Session {
     pub(super) id: u64,
     pub(super) scope: Scope,
     pub(super) timeout_ms: i32,
-    stats: Arc<ConnStats>,
+    pub(super) stats: Arc<ConnStats>,
     pub(super) ids: AuthIdSet,
     /// The nonce of the SASL login in progress.
     pub(super) nonce: Option<Box<str>>,
     /// A copy of `Config::reconfig`.
     pub(super) is_reconfig_enabled: bool,
-    /// The client has read Keeper's feature flags, so it expects Keeper's form of `multiRead`.
+    /// Whether the client has read Keeper's feature flags, and therefore expects Keeper's form of `multiRead`.
     is_keeper: bool,
     pub(super) last_received_at: Nanos,
     pub(super) precheck: PrecheckState,
@@ -82,9 +82,9 @@ pub struct Session {
     /// The last zxid that the client has seen, from its handshake request.
     pub(super) last_zxid: i64,
     pub(super) has_read_only_flag: bool,
-    /// The session's password is derived from the cluster's secret.
+    /// Whether the session's password is derived from the cluster's secret.
     pub(super) has_secret: bool,
-    /// The session moved or ended before its handshake completed.
+    /// Whether the session moved or ended before its handshake completed.
     pub(super) is_lost: bool,
 }
 
@@ -98,7 +98,7 @@ impl Session {
             id: 0,
             scope: Scope::Global,
             timeout_ms: 0,
-            stats: Arc::new(ConnStats::new(remote_addr, cx.now.0 / 1_000_000)),
+            stats: Arc::new(ConnStats::new(remote_addr, cx.now.as_millis())),
             ids,
             nonce: None,
             is_reconfig_enabled: false,
@@ -119,19 +119,6 @@ impl Session {
             has_secret: false,
             is_lost: false,
         }
-    }
-
-    pub fn id(&self) -> u64 {
-        self.id
-    }
-
-    pub fn stats(&self) -> &Arc<ConnStats> {
-        &self.stats
-    }
-
-    /// Adds the subject of the client's certificate as an id.
-    pub fn add_x509_id(&mut self, subject: &[u8]) {
-        self.ids.add(Scheme::X509, subject);
     }
 
     pub fn ids(&self) -> AuthIds<'_> {
@@ -194,7 +181,7 @@ impl Session {
             }
             let (body, size) = frame;
             consumed += size;
-            self.stats.received.add(1);
+            self.stats.packets_received.add(1);
             match self.phase {
                 Phase::AwaitingHandshake => self.on_connect(door, cx, body),
                 _ => self.on_request(door, cx, body),
@@ -210,7 +197,7 @@ impl Session {
     }
 
     fn on_request(&mut self, door: &mut Zk, cx: &mut Cx<'_>, body: &[u8]) {
-        door.edge_stats().received.add(1);
+        door.edge_stats().packets_received.add(1);
         let Ok((header, record)) = wire::RequestHeader::split(body) else {
             return cx.close("the request header is incomplete");
         };
@@ -219,7 +206,7 @@ impl Session {
         if header.opcode == op::PING && is_authenticated && self.queue.is_empty() && self.long_reads.is_none() {
             return self.on_ping(door, cx, header.xid);
         }
-        door.edge_stats().outstanding.add(1);
+        door.edge_stats().outstanding_requests.add(1);
         let mut item = QueuedRequest {
             xid: header.xid,
             opcode: header.opcode,
@@ -265,7 +252,7 @@ impl Session {
             Ok(RequestKind::Auth) => match self.on_auth(door, cx.now, record) {
                 true => ready(code::OK, false),
                 false => {
-                    door.edge_stats().auth_failed.add(1);
+                    door.edge_stats().auth_failures.add(1);
                     ready(code::AUTH_FAILED, true)
                 }
             },
@@ -301,9 +288,9 @@ impl Session {
 
     /// The fast path for the most common request, a ping on an idle connection. It bypasses the queue.
     fn on_ping(&self, door: &Zk, cx: &mut Cx<'_>, xid: i32) {
-        door.edge_stats().sent.add(1);
-        door.edge_stats().record_latency(0);
-        let now_ms = cx.now.0 / 1_000_000;
+        door.edge_stats().packets_sent.add(1);
+        door.edge_stats().latencies.record(0);
+        let now_ms = cx.now.as_millis();
         self.stats.record_response(CompletedRequest { xid, opcode: op::PING, zxid: door.zxid, now_ms, latency_us: 0 });
         let mut reply = [0; 20];
         reply[3] = 16;
@@ -335,8 +322,7 @@ impl Session {
         }
         if class == RequestClass::Write {
             let kind = if opcode == op::CLOSE_SESSION { kind::CLOSE_SESSION } else { opcode as u8 };
-            let session = self.replicated_id();
-            let write = WriteHeader { realm: RealmId::Tree, kind, feature: 0, principal: 0, session, request: 0 };
+            let write = write_header(kind, self.replicated_id());
             if opcode == op::CLOSE_SESSION {
                 self.phase = Phase::Closing;
             }
@@ -396,8 +382,7 @@ impl Session {
         self.last_reply_zxid = door.observe_reply(reply);
         let item = self.complete_front(door, cx.now);
         let reply = self.record_denial(door, cx.now, item.opcode, reply);
-        let err = reply.get(8..12).map_or(0, |err| i32::from_be_bytes(err.try_into().expect("four bytes")));
-        if err == code::SESSION_MOVED {
+        if wire::error_code(reply) == code::SESSION_MOVED {
             return cx.close("the session has moved to another connection");
         }
         wire::write_reply(self.out(cx), item.xid, reply);
@@ -407,7 +392,7 @@ impl Session {
         self.process_queue(door, cx);
     }
 
-    pub fn on_read_result(&mut self, door: &mut Zk, cx: &mut Cx<'_>, _: u64, result: ReadResult<'_>) {
+    pub fn on_read_result(&mut self, door: &mut Zk, cx: &mut Cx<'_>, result: ReadResult<'_>) {
         if self.reconfig().is_some() {
             return self.continue_reconfig(door, cx, result);
         }
@@ -459,13 +444,8 @@ impl Session {
         }
     }
 
-    /// Removes the finished membership change from the queue and returns its xid.
-    pub(super) fn end_reconfig(&mut self, door: &Zk, now: Nanos) -> i32 {
-        self.complete_front(door, now).xid
-    }
-
     /// Removes the first request from the queue when its result has arrived.
-    fn complete_front(&mut self, door: &Zk, now: Nanos) -> QueuedRequest {
+    pub(super) fn complete_front(&mut self, door: &Zk, now: Nanos) -> QueuedRequest {
         let item = self.queue.pop_front().expect("a response to a request");
         self.request_bytes -= item.bytes;
         assert!(item.state.is_issued(), "a completed request never stays at the front");
@@ -476,25 +456,15 @@ impl Session {
         item
     }
 
-    /// Like `complete_front`, for a long read. Returns the xid, the opcode and the path to watch.
-    pub(super) fn take_long_read(&mut self, door: &Zk, now: Nanos) -> (i32, i32, Option<Box<[u8]>>) {
-        let item = self.complete_front(door, now);
-        let RequestState::Issued(watched) = item.state else {
-            unreachable!("watches that are set anew come in pieces")
-        };
-        (item.xid, item.opcode, watched)
-    }
-
     /// Responds to the ready items at the front of the queue, and issues as many deferred requests as possible.
     pub(super) fn process_queue(&mut self, door: &mut Zk, cx: &mut Cx<'_>) {
         loop {
-            while let Some(first) = self.queue.front() {
-                match &first.state {
-                    state if state.is_issued() => break,
-                    RequestState::Deferred(_) if !is_watch_op(first.opcode) => break,
-                    _ => {}
-                }
-                let item = self.queue.pop_front().expect("just seen");
+            // A watch operation is deferred only until it reaches the front.
+            let is_local = |item: &mut QueuedRequest| match item.state {
+                RequestState::Deferred(_) => is_watch_op(item.opcode),
+                _ => !item.state.is_issued(),
+            };
+            while let Some(item) = self.queue.pop_front_if(is_local) {
                 self.request_bytes -= item.bytes;
                 self.issued_count = self.issued_count.saturating_sub(1);
                 self.respond_locally(door, cx, item);
@@ -540,9 +510,7 @@ impl Session {
     fn respond_locally(&mut self, door: &mut Zk, cx: &mut Cx<'_>, item: QueuedRequest) {
         self.record_reply(door, &item, cx.now);
         let (err, body, close_after) = match item.state {
-            RequestState::Disconnect => {
-                return self.close_after_output(cx, "invalid length in a request record");
-            }
+            RequestState::Disconnect => return self.close_after_output(cx, "invalid length in a request record"),
             RequestState::Ready { err, body, close_after } => (err, body, close_after),
             RequestState::Deferred(record) => {
                 let (err, body) = self.on_watch_op(door, cx, item.opcode, &record);
@@ -561,33 +529,20 @@ impl Session {
             _ if self.in_flight > 0 => self.last_reply_zxid as i64,
             _ => door.zxid as i64,
         };
-        wire::write_frame(self.out(cx), |out| {
-            wire::write_header(out, item.xid, zxid, err);
-            out.extend_from_slice(&body);
-        });
+        wire::write_response(self.out(cx), item.xid, zxid, err, &body);
         if close_after {
             self.close_after_output(cx, "a request that ends the connection");
         }
     }
 
-    /// The number of requests that await a response.
-    pub(super) fn outstanding(&self) -> u64 {
-        self.queue.len() as u64
-    }
-
     pub(super) fn record_reply(&self, door: &Zk, item: &QueuedRequest, now: Nanos) {
         let edge = door.edge_stats();
         let latency_us = now.since(item.received_at).0 / 1000;
-        edge.sent.add(1);
-        edge.outstanding.sub(1);
-        edge.record_latency(latency_us);
+        edge.packets_sent.add(1);
+        edge.outstanding_requests.sub(1);
+        edge.latencies.record(latency_us);
         let QueuedRequest { xid, opcode, .. } = *item;
-        self.stats.record_response(CompletedRequest {
-            xid,
-            opcode,
-            zxid: door.zxid,
-            now_ms: now.0 / 1_000_000,
-            latency_us,
-        });
+        let now_ms = now.as_millis();
+        self.stats.record_response(CompletedRequest { xid, opcode, zxid: door.zxid, now_ms, latency_us });
     }
 }

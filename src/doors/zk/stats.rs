@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use quorate_base::ConnId;
 use quorate_door::{ConnectionCounts, NodeState};
 
-use super::conn_stats::{ConnStats, Counter};
+use super::conn_stats::{ConnStats, Counter, Latencies};
 use super::listings::{Dump, Listings};
 use super::local_sessions::LocalSessions;
 
@@ -37,18 +37,14 @@ impl Mode {
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub struct EdgeStats {
-    pub received: Counter,
-    pub sent: Counter,
+    pub packets_received: Counter,
+    pub packets_sent: Counter,
     pub connections: Counter,
-    pub rejected: Counter,
-    pub outstanding: Counter,
-    pub events: Counter,
+    pub rejected_connections: Counter,
+    pub outstanding_requests: Counter,
     pub watches: Counter,
-    pub auth_failed: Counter,
-    /// The number of responses. The next two fields hold their total and maximum latency in microseconds.
-    pub responses: Counter,
-    pub latency_us: Counter,
-    pub latency_us_max: Counter,
+    pub auth_failures: Counter,
+    pub latencies: Latencies,
     /// The number of data watches, of connections with watches, and of watched paths.
     pub data_watches: Counter,
     pub watching_conns: Counter,
@@ -58,14 +54,6 @@ pub struct EdgeStats {
 }
 
 impl EdgeStats {
-    pub fn record_latency(&self, latency_us: u64) {
-        self.responses.add(1);
-        self.latency_us.add(latency_us);
-        if latency_us > self.latency_us_max.get() {
-            self.latency_us_max.set(latency_us);
-        }
-    }
-
     pub fn add_conn(&self, conn: ConnId, stats: Arc<ConnStats>) {
         self.conns.lock().expect("the lock is not poisoned").insert(conn, stats);
     }
@@ -138,9 +126,10 @@ impl ServerStats {
 
     /// The mean and maximum request latency in milliseconds.
     pub fn latency_ms(&self) -> (f64, u64) {
-        let responses = self.sum(|edge| &edge.responses).max(1) as f64;
-        let mean = self.sum(|edge| &edge.latency_us) as f64 / responses / 1000.0;
-        (mean, (self.max(|edge| &edge.latency_us_max) + 500) / 1000)
+        let count = self.sum(|edge| &edge.latencies.count).max(1) as f64;
+        let mean = self.sum(|edge| &edge.latencies.total_us) as f64 / count / 1000.0;
+        let max_us = self.edges.iter().map(|edge| edge.latencies.max_us.get()).max().unwrap_or(0);
+        (mean, (max_us + 500) / 1000)
     }
 
     /// Updates the statistics. Called after each turn of the apply stage.
@@ -157,13 +146,13 @@ impl ServerStats {
                 (false, false) => Mode::Observer,
             };
             if mode != self.mode() {
-                self.ensemble.leading_since_ms.set(state.now.0 / 1_000_000);
+                self.ensemble.leading_since_ms.set(state.now.as_millis());
             }
             let voters = cluster_view.members.iter().filter(|member| member.is_voter).count();
             self.ensemble.leader.set(cluster_view.leader.map_or(0, |node| u64::from(node.0)));
             self.ensemble.voters.set(voters as u64);
             self.ensemble.followers.set(if is_leader { cluster_view.live.followers.read() } else { 0 });
-            self.set_mode(mode);
+            self.mode.store(mode as u8, Ordering::Relaxed);
         }
         let tree = state.machine.tree();
         let [nodes, ephemerals, bytes, sessions] = tree.stats();
@@ -174,19 +163,14 @@ impl ServerStats {
         self.tree.sessions.set(sessions);
         self.listings.dump.fill(self.listings.last_request(), || {
             let text = |path: &[u8]| String::from_utf8_lossy(path).into_owned();
-            let ephemeral_paths =
-                tree.ephemerals().map(|(session, ephemeral_paths)| (session, ephemeral_paths.map(text).collect()));
-            Dump { expiries: tree.session_deadlines().collect(), ephemerals: ephemeral_paths.collect() }
+            let ephemerals = tree.ephemerals().map(|(session, paths)| (session, paths.map(text).collect()));
+            Dump { expiries: tree.session_deadlines().collect(), ephemerals: ephemerals.collect() }
         });
     }
 
     /// The counters of an edge. An out-of-range index maps to the last edge.
     pub fn edge(&self, edge_index: u8) -> &EdgeStats {
         &self.edges[usize::from(edge_index).min(self.edges.len() - 1)]
-    }
-
-    pub fn set_mode(&self, mode: Mode) {
-        self.mode.store(mode as u8, Ordering::Relaxed);
     }
 
     pub fn mode(&self) -> Mode {
@@ -202,10 +186,6 @@ impl ServerStats {
         self.edges.iter().fold(0, |total, edge| total.wrapping_add(counter(edge).get()))
     }
 
-    pub fn max(&self, counter: impl Fn(&EdgeStats) -> &Counter) -> u64 {
-        self.edges.iter().map(|edge| counter(edge).get()).max().unwrap_or(0)
-    }
-
     /// Resets the per-connection statistics, for the four-letter word `crst`.
     pub fn reset_conns(&self) {
         self.conns().iter().for_each(|conn| conn.reset());
@@ -214,9 +194,9 @@ impl ServerStats {
     /// Resets the server statistics, for the four-letter word `srst`.
     pub fn reset(&self) {
         for edge in &self.edges {
-            for counter in [&edge.received, &edge.sent, &edge.responses, &edge.latency_us, &edge.latency_us_max] {
-                counter.set(0);
-            }
+            edge.packets_received.set(0);
+            edge.packets_sent.set(0);
+            edge.latencies.reset();
         }
     }
 }

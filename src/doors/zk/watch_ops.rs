@@ -80,15 +80,15 @@ impl Session {
             5 => &[(WatchKind::Data, mode::RECURSIVE)],
             _ => return (code::MARSHALLING_ERROR, Vec::new()),
         };
-        let mut found = false;
+        let mut has_watch = false;
         for &(kind, modes) in targets {
-            found |= match opcode {
+            has_watch |= match opcode {
                 op::REMOVE_WATCHES => watches.remove(kind, path, conn, modes),
                 _ => watches.modes(kind, path, conn) & modes != 0,
             };
         }
         door.update_watch_stats();
-        (if found { code::OK } else { code::NO_WATCHER }, Vec::new())
+        (if has_watch { code::OK } else { code::NO_WATCHER }, Vec::new())
     }
 
     /// Restores a reconnected client's watches. `missed` holds the event that each watch has missed, if any. A watch that missed

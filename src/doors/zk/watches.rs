@@ -57,10 +57,10 @@ pub struct Watches {
     data: Table,
     child: Table,
     /// The number of recursive watches by path length. Only ancestors with these lengths need a lookup.
-    recursive: BTreeMap<usize, usize>,
+    recursive_counts: BTreeMap<usize, usize>,
     by_conn: PathsByConn,
     /// The watched paths of closed connections that have not been removed yet.
-    closed: Vec<(ConnId, PathSet)>,
+    closed_conns: Vec<(ConnId, PathSet)>,
 }
 
 /// Each connection's watched paths. Indexed by slot, so that an event for thousands of watchers needs no search for each.
@@ -75,7 +75,7 @@ impl PathSet {
     fn get(&self, path: &[u8]) -> Option<&Arc<[u8]>> {
         match self {
             PathSet::None => None,
-            PathSet::One(single) => (**single == *path).then_some(single),
+            PathSet::One(only_path) => (**only_path == *path).then_some(only_path),
             PathSet::Many(set, _) => set.get(path),
         }
     }
@@ -83,14 +83,12 @@ impl PathSet {
     fn insert(&mut self, path: Arc<[u8]>) {
         match self {
             PathSet::None => *self = PathSet::One(path),
-            PathSet::One(single) if *single == path => {}
-            PathSet::One(single) => {
-                let length = single.len() + path.len();
-                *self = PathSet::Many(BTreeSet::from([single.clone(), path]), length);
+            PathSet::One(only_path) if *only_path == path => {}
+            PathSet::One(only_path) => {
+                let length = only_path.len() + path.len();
+                *self = PathSet::Many(BTreeSet::from([only_path.clone(), path]), length);
             }
-            PathSet::Many(set, length) => {
-                *length += path.len() * usize::from(set.insert(path));
-            }
+            PathSet::Many(set, length) => *length += path.len() * usize::from(set.insert(path)),
         }
     }
 
@@ -98,7 +96,7 @@ impl PathSet {
         match self {
             PathSet::Many(set, length) => set.pop_first().inspect(|path| *length -= path.len()),
             _ => match std::mem::take(self) {
-                PathSet::One(single) => Some(single),
+                PathSet::One(only_path) => Some(only_path),
                 _ => None,
             },
         }
@@ -108,7 +106,7 @@ impl PathSet {
     fn remove(&mut self, path: &[u8]) -> bool {
         match self {
             PathSet::None => return true,
-            PathSet::One(single) if **single != *path => return false,
+            PathSet::One(only_path) if **only_path != *path => return false,
             PathSet::One(_) => {}
             PathSet::Many(set, length) => {
                 *length -= path.len() * usize::from(set.remove(path));
@@ -122,19 +120,19 @@ impl PathSet {
     }
 
     fn iter(&self) -> impl Iterator<Item = &Arc<[u8]>> {
-        let (single, set) = match self {
+        let (only_path, set) = match self {
             PathSet::None => (None, None),
-            PathSet::One(single) => (Some(single), None),
+            PathSet::One(only_path) => (Some(only_path), None),
             PathSet::Many(set, _) => (None, Some(set)),
         };
-        single.into_iter().chain(set.into_iter().flatten())
+        only_path.into_iter().chain(set.into_iter().flatten())
     }
 }
 
 impl PathsByConn {
     fn get(&self, conn: ConnId) -> Option<&PathSet> {
-        let (generation, watched) = self.slots.get(conn.slot as usize)?;
-        (*generation == conn.generation).then_some(watched)
+        let (generation, paths) = self.slots.get(conn.slot as usize)?;
+        (*generation == conn.generation).then_some(paths)
     }
 
     fn insert(&mut self, conn: ConnId, path: Arc<[u8]>) {
@@ -142,37 +140,37 @@ impl PathsByConn {
         if self.slots.len() <= index {
             self.slots.resize_with(index + 1, Default::default);
         }
-        let (generation, watched) = &mut self.slots[index];
-        if matches!(watched, PathSet::None) {
+        let (generation, paths) = &mut self.slots[index];
+        if matches!(paths, PathSet::None) {
             self.count += 1;
             *generation = conn.generation;
         }
         assert_eq!(*generation, conn.generation, "the slot's last connection still watches");
-        watched.insert(path);
+        paths.insert(path);
     }
 
     /// Takes all paths of a connection.
     fn take(&mut self, conn: ConnId) -> Option<PathSet> {
-        let (generation, watched) = self.slots.get_mut(conn.slot as usize)?;
-        if *generation != conn.generation || matches!(watched, PathSet::None) {
+        let (generation, paths) = self.slots.get_mut(conn.slot as usize)?;
+        if *generation != conn.generation || matches!(paths, PathSet::None) {
             return None;
         }
         self.count -= 1;
-        Some(std::mem::take(watched))
+        Some(std::mem::take(paths))
     }
 
     fn remove(&mut self, conn: ConnId, path: &[u8]) {
-        if let Some((generation, watched)) = self.slots.get_mut(conn.slot as usize)
+        if let Some((generation, paths)) = self.slots.get_mut(conn.slot as usize)
             && *generation == conn.generation
-            && !matches!(watched, PathSet::None)
-            && watched.remove(path)
+            && !matches!(paths, PathSet::None)
+            && paths.remove(path)
         {
             self.count -= 1;
         }
     }
 
     fn iter(&self) -> impl Iterator<Item = (ConnId, &PathSet)> {
-        (0..).zip(&self.slots).map(|(slot, (generation, watched))| (ConnId { slot, generation: *generation }, watched))
+        (0..).zip(&self.slots).map(|(slot, (generation, paths))| (ConnId { slot, generation: *generation }, paths))
     }
 }
 
@@ -248,14 +246,7 @@ impl Table {
     }
 
     fn set(&mut self, path: Arc<[u8]>, conn: ConnId, modes: u8) {
-        match self.paths.get_mut(&path) {
-            Some(watchers) => {
-                watchers.set(conn, modes);
-            }
-            None => {
-                self.paths.insert(path, Watchers::One(conn, modes));
-            }
-        }
+        self.paths.entry(path).or_insert(Watchers::One(conn, modes)).set(conn, modes);
     }
 
     fn clear(&mut self, path: &[u8], conn: ConnId) {
@@ -279,7 +270,7 @@ impl Watches {
 
     /// How many paths a connection watches.
     pub fn path_count(&self, conn: ConnId) -> usize {
-        self.by_conn.get(conn).map_or(0, |watched| match watched {
+        self.by_conn.get(conn).map_or(0, |paths| match paths {
             PathSet::None => 0,
             PathSet::One(_) => 1,
             PathSet::Many(set, _) => set.len(),
@@ -288,7 +279,7 @@ impl Watches {
 
     /// The estimated memory use of a connection's watches. A shared path is charged in full to each of its watchers.
     pub fn conn_bytes(&self, conn: ConnId) -> usize {
-        self.by_conn.get(conn).map_or(0, |watched| match watched {
+        self.by_conn.get(conn).map_or(0, |paths| match paths {
             PathSet::None => 0,
             PathSet::One(path) => WATCH_BYTES + path.len(),
             PathSet::Many(set, length) => set.len() * WATCH_BYTES + length,
@@ -301,15 +292,9 @@ impl Watches {
         (self.data.count, self.by_conn.count, self.data.paths.len())
     }
 
-    fn table(&self, kind: WatchKind) -> &Table {
-        match kind {
-            WatchKind::Data => &self.data,
-            WatchKind::Child => &self.child,
-        }
-    }
-
     pub fn modes(&self, kind: WatchKind, path: &[u8], conn: ConnId) -> u8 {
-        self.table(kind).modes(path, conn)
+        let table = if kind == WatchKind::Data { &self.data } else { &self.child };
+        table.modes(path, conn)
     }
 
     fn set(&mut self, kind: WatchKind, path: &[u8], conn: ConnId, modes: u8) {
@@ -318,12 +303,12 @@ impl Watches {
             return;
         }
         match (old & mode::RECURSIVE != 0, modes & mode::RECURSIVE != 0) {
-            (false, true) => *self.recursive.entry(path.len()).or_default() += 1,
+            (false, true) => *self.recursive_counts.entry(path.len()).or_default() += 1,
             (true, false) => {
-                let count = self.recursive.get_mut(&path.len()).expect("it was counted");
+                let count = self.recursive_counts.get_mut(&path.len()).expect("the watch was counted");
                 *count -= 1;
                 if *count == 0 {
-                    self.recursive.remove(&path.len());
+                    self.recursive_counts.remove(&path.len());
                 }
             }
             _ => {}
@@ -332,12 +317,12 @@ impl Watches {
         table.count += usize::from(old == 0);
         table.count -= usize::from(modes == 0);
         if modes != 0 {
-            let existing = self.by_conn.get(conn).and_then(|watched| watched.get(path));
+            let conn_path = self.by_conn.get(conn).and_then(|paths| paths.get(path));
             // All watchers of a path share one copy of it.
-            let existing = existing.or_else(|| table.paths.get_key_value(path).map(|(shared, _)| shared));
-            let shared: Arc<[u8]> = existing.cloned().unwrap_or_else(|| path.into());
-            self.by_conn.insert(conn, shared.clone());
-            return table.set(shared, conn, modes);
+            let known_path = conn_path.or_else(|| table.paths.get_key_value(path).map(|(path, _)| path));
+            let shared_path: Arc<[u8]> = known_path.cloned().unwrap_or_else(|| path.into());
+            self.by_conn.insert(conn, shared_path.clone());
+            return table.set(shared_path, conn, modes);
         }
         table.clear(path, conn);
         if self.data.modes(path, conn) == 0 && self.child.modes(path, conn) == 0 {
@@ -348,9 +333,9 @@ impl Watches {
     /// Adds modes to a connection's watch on a path.
     pub fn add(&mut self, kind: WatchKind, path: &[u8], conn: ConnId, modes: u8) {
         // Free at least as much as is added, so that clients cannot add watches faster than closed ones are removed.
-        let mut freed = 0;
-        while freed < WATCH_BYTES + path.len() && self.has_pending_cleanup() {
-            freed += self.cleanup_step();
+        let mut freed_bytes = 0;
+        while freed_bytes < WATCH_BYTES + path.len() && self.has_pending_cleanup() {
+            freed_bytes += self.cleanup_step();
         }
         self.set(kind, path, conn, self.modes(kind, path, conn) | modes);
     }
@@ -364,19 +349,19 @@ impl Watches {
 
     /// Queues a closed connection's watches for gradual removal by `cleanup_step`, because there may be thousands.
     pub fn on_closed(&mut self, conn: ConnId) {
-        self.closed.extend(self.by_conn.take(conn).map(|watched| (conn, watched)));
+        self.closed_conns.extend(self.by_conn.take(conn).map(|paths| (conn, paths)));
     }
 
     /// Whether `cleanup_step` has work to do.
     pub fn has_pending_cleanup(&self) -> bool {
-        !self.closed.is_empty()
+        !self.closed_conns.is_empty()
     }
 
     /// Removes one watched path of a closed connection, and returns the number of bytes freed.
     pub fn cleanup_step(&mut self) -> usize {
-        let Some((conn, path)) = self.closed.last_mut().and_then(|(conn, watched)| Some((*conn, watched.pop()?)))
+        let Some((conn, path)) = self.closed_conns.last_mut().and_then(|(conn, paths)| Some((*conn, paths.pop()?)))
         else {
-            self.closed.pop();
+            self.closed_conns.pop();
             return 0;
         };
         self.set(WatchKind::Data, &path, conn, 0);
@@ -394,10 +379,10 @@ impl Watches {
         if let Some(watchers) = table.paths.get_mut(path) {
             // Collect and remove the watchers in one pass, because there may be thousands.
             let other_watchers = other.paths.get(path);
-            let (by_conn, mut removed) = (&mut self.by_conn, 0);
+            let (by_conn, mut removed_count) = (&mut self.by_conn, 0);
             let has_watchers = watchers.consume(|conn, is_removed| {
                 recipients.push(conn);
-                removed += usize::from(is_removed);
+                removed_count += usize::from(is_removed);
                 if is_removed && other_watchers.is_none_or(|watchers| watchers.modes(conn) == 0) {
                     by_conn.remove(conn, path);
                 }
@@ -405,14 +390,14 @@ impl Watches {
             if !has_watchers {
                 table.paths.remove(path);
             }
-            table.count -= removed;
+            table.count -= removed_count;
         }
-        if kind == WatchKind::Data && !self.recursive.is_empty() {
+        if kind == WatchKind::Data && !self.recursive_counts.is_empty() {
             self.fire_recursive(path, recipients);
-            let mut unique = recipients.split_off(start);
-            unique.sort_unstable();
-            unique.dedup();
-            recipients.append(&mut unique);
+            let mut conns = recipients.split_off(start);
+            conns.sort_unstable();
+            conns.dedup();
+            recipients.append(&mut conns);
         }
     }
 
@@ -420,7 +405,7 @@ impl Watches {
         if paths::is_root(path) {
             return;
         }
-        for &length in self.recursive.range(..path.len()).map(|(length, _)| length).rev() {
+        for &length in self.recursive_counts.range(..path.len()).map(|(length, _)| length).rev() {
             let is_ancestor = length == 1 || path[length] == b'/';
             if let Some(watchers) = self.data.paths.get(&path[..length]).filter(|_| is_ancestor) {
                 watchers.for_each(|conn, modes| {
@@ -434,8 +419,8 @@ impl Watches {
 
     /// Each connection with the paths that it watches in the data table.
     pub fn by_conn(&self) -> impl Iterator<Item = (ConnId, impl Iterator<Item = &[u8]>)> {
-        self.by_conn.iter().filter(|(_, watched)| !matches!(watched, PathSet::None)).map(move |(conn, watched)| {
-            (conn, watched.iter().map(|path| &path[..]).filter(move |path| self.data.modes(path, conn) != 0))
+        self.by_conn.iter().filter(|(_, paths)| !matches!(paths, PathSet::None)).map(move |(conn, paths)| {
+            (conn, paths.iter().map(|path| &path[..]).filter(move |path| self.data.modes(path, conn) != 0))
         })
     }
 
@@ -485,17 +470,17 @@ mod tests {
         let mut rng = quorate_base::Rng::new(5);
         let (mut watches, mut list) = (Watches::default(), BTreeMap::<(bool, String, u32), u8>::new());
         for _ in 0..20_000 {
-            let (data, path, slot) = (rng.below(2) == 0, format!("/{}", rng.below(3)), rng.below(6) as u32);
-            let kind = if data { WatchKind::Data } else { WatchKind::Child };
+            let (is_data, path, slot) = (rng.below(2) == 0, format!("/{}", rng.below(3)), rng.below(6) as u32);
+            let kind = if is_data { WatchKind::Data } else { WatchKind::Child };
             let modes = if rng.below(4) == 0 { mode::PERSISTENT } else { mode::ONCE };
             match rng.below(8) {
                 0..4 => {
                     watches.add(kind, path.as_bytes(), conn(slot), modes);
-                    *list.entry((data, path, slot)).or_default() |= modes;
+                    *list.entry((is_data, path, slot)).or_default() |= modes;
                 }
                 4 => {
                     watches.remove(kind, path.as_bytes(), conn(slot), modes);
-                    list.entry((data, path, slot)).and_modify(|registered| *registered &= !modes);
+                    list.entry((is_data, path, slot)).and_modify(|old_modes| *old_modes &= !modes);
                 }
                 5 => {
                     watches.on_closed(conn(slot));
@@ -505,15 +490,13 @@ mod tests {
                     list.retain(|(_, _, other), _| *other != slot);
                 }
                 _ => {
-                    let is_match = |key: &(bool, String, u32)| key.0 == data && key.1 == path;
+                    let is_match = |key: &(bool, String, u32)| key.0 == is_data && key.1 == path;
                     let recipients: Vec<u32> = list.keys().filter(|key| is_match(key)).map(|key| key.2).collect();
                     assert_eq!(fire(&mut watches, kind, &path), recipients);
-                    list.iter_mut()
-                        .filter(|(key, _)| is_match(key))
-                        .for_each(|(_, registered)| *registered &= !mode::ONCE);
+                    list.iter_mut().filter(|(key, _)| is_match(key)).for_each(|(_, modes)| *modes &= !mode::ONCE);
                 }
             }
-            list.retain(|_, registered| *registered != 0);
+            list.retain(|_, modes| *modes != 0);
             assert_eq!(watches.len(), list.len());
             let conns: BTreeSet<u32> = list.keys().map(|key| key.2).collect();
             assert_eq!(watches.summary().1, conns.len());
@@ -534,7 +517,7 @@ mod tests {
         while watches.has_pending_cleanup() {
             watches.cleanup_step();
         }
-        assert!(watches.recursive.is_empty());
+        assert!(watches.recursive_counts.is_empty());
         assert_eq!(fire(&mut watches, WatchKind::Data, "/a/b"), [0; 0]);
         assert_eq!(watches.len(), 1);
     }

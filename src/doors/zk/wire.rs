@@ -36,10 +36,7 @@ pub fn take_frame(input: &[u8], max: u32) -> Result<Option<(&[u8], usize)>, BadL
 
 /// The size of the first frame, or 4 if its length field is incomplete.
 pub fn frame_size(input: &[u8]) -> usize {
-    match input.split_first_chunk::<4>() {
-        Some((header, _)) => 4 + i32::from_be_bytes(*header).max(0) as usize,
-        None => 4,
-    }
+    4 + input.first_chunk().map_or(0, |header| i32::from_be_bytes(*header).max(0) as usize)
 }
 
 /// The header of every request.
@@ -119,10 +116,19 @@ pub fn write_reply(out: &mut Vec<u8>, xid: i32, rest: &[u8]) {
     out.extend_from_slice(rest);
 }
 
-pub fn write_header(out: &mut Vec<u8>, xid: i32, zxid: i64, err: i32) {
-    out.put_i32(xid);
-    out.put_i64(zxid);
-    out.put_i32(err);
+/// The error code in a reply of the realm.
+pub fn error_code(reply: &[u8]) -> i32 {
+    reply.get(8..12).map_or(0, |err| i32::from_be_bytes(err.try_into().expect("four bytes")))
+}
+
+/// Writes a response frame that the door builds itself.
+pub fn write_response(out: &mut Vec<u8>, xid: i32, zxid: i64, err: i32, body: &[u8]) {
+    write_frame(out, |out| {
+        out.put_i32(xid);
+        out.put_i64(zxid);
+        out.put_i32(err);
+        out.extend_from_slice(body);
+    });
 }
 
 /// Writes a watch event. `zxid` is -1 for a change that the client missed while it was disconnected.
@@ -188,12 +194,12 @@ mod tests {
     }
 
     #[test]
-    fn a_ping_and_its_reply() {
+    fn a_ping_is_parsed_and_answered() {
         let bytes = hex("00000008 fffffffe 0000000b");
         let (body, _) = take_frame(&bytes, DEFAULT_FRAME_MAX).unwrap().unwrap();
         assert_eq!(RequestHeader::split(body), Ok((RequestHeader { xid: xid::PING, opcode: 11 }, &[][..])));
         let mut out = Vec::new();
-        write_frame(&mut out, |out| write_header(out, xid::PING, 7, 0));
+        write_response(&mut out, xid::PING, 7, 0, &[]);
         assert_eq!(out, hex("00000010 fffffffe 0000000000000007 00000000"));
     }
 }

@@ -4,6 +4,8 @@
 
 use std::fmt::Write;
 
+use serde_json::Value;
+
 use super::Zk;
 use super::stats::{Mode, ServerStats};
 
@@ -11,7 +13,7 @@ use super::stats::{Mode, ServerStats};
 pub const VERSION: &str = concat!("3.9.5-quorate-", env!("CARGO_PKG_VERSION"), ", built on 2026-02-11 20:15 UTC");
 
 /// The response of a node that has no leader.
-pub const NOT_SERVING: &str = "This ZooKeeper instance is not currently serving requests";
+const NOT_SERVING: &str = "This ZooKeeper instance is not currently serving requests\n";
 
 macro_rules! words {
     ($($word:ident $name:literal),* $(,)?) => {
@@ -43,32 +45,21 @@ words! {
     Gtmk "gtmk", Stmk "stmk",
 }
 
-pub fn write_not_allowed(word: Word, out: &mut Vec<u8>) {
-    let text = format!("{} is not executed because it is not in the whitelist.\n", word.name());
-    out.extend_from_slice(text.as_bytes());
-}
-
 /// The response to a word, or `None` if it needs data from the realm.
 pub fn immediate_response(word: Word, door: &Zk, is_serving: bool) -> Option<String> {
-    match word {
-        Word::Ruok => return Some("imok".into()),
-        Word::Isro => return Some(if is_serving { "rw" } else { "null" }.into()),
-        Word::Gtmk => return Some("306".into()),
-        Word::Stmk => return Some(String::new()),
-        _ if !is_serving => return Some(format!("{NOT_SERVING}\n")),
-        _ => {}
-    }
     let mut text = String::new();
     match word {
+        Word::Ruok => text += "imok",
+        Word::Isro => text += if is_serving { "rw" } else { "null" },
+        Word::Gtmk => text += "306",
+        Word::Stmk => {}
+        _ if !is_serving => text += NOT_SERVING,
         Word::Conf => {
             for (key, value) in &door.config.conf_entries {
                 let _ = writeln!(text, "{key}={value}");
             }
         }
-        Word::Cons => {
-            write_connections(&door.stats, true, &mut text);
-            text.push('\n');
-        }
+        Word::Cons => write_connections(&door.stats, true, &mut text),
         Word::Crst => {
             door.stats.reset_conns();
             text += "Connection stats reset.\n";
@@ -125,21 +116,19 @@ pub fn write_response(word: Word, door: &Zk, zxid: u64, body: &[u8], out: &mut V
             if word == Word::Stat {
                 text += "Clients:\n";
                 write_connections(&door.stats, false, &mut text);
-                text.push('\n');
             }
             write_server_stats(&door.stats, zxid, nodes, &mut text);
         }
         Word::Mntr => {
-            for (key, value) in monitor_values(&door.stats, [nodes, ephemerals, bytes, sessions], door.now_ms()) {
+            for (key, value) in monitor_values(&door.stats, [nodes, ephemerals, bytes, sessions], door.now.as_millis())
+            {
                 let _ = match value.as_str() {
                     Some(word) => writeln!(text, "zk_{key}\t{word}"),
                     None => writeln!(text, "zk_{key}\t{value}"),
                 };
             }
         }
-        Word::Dirs => {
-            let _ = writeln!(text, "datadir_size: {bytes}\nlogdir_size: {bytes}");
-        }
+        Word::Dirs => _ = writeln!(text, "datadir_size: {bytes}\nlogdir_size: {bytes}"),
         Word::Dump => {
             out.extend_from_slice(body);
             let conns = door.stats.conns();
@@ -156,15 +145,16 @@ pub fn write_response(word: Word, door: &Zk, zxid: u64, body: &[u8], out: &mut V
 fn write_connections(stats: &ServerStats, is_detailed: bool, text: &mut String) {
     let wall_offset_ms = stats.wall_offset_ms.get();
     stats.conns().iter().for_each(|conn| conn.write_line(is_detailed, wall_offset_ms, text));
+    text.push('\n');
 }
 
 fn write_server_stats(stats: &ServerStats, zxid: u64, nodes: u64, text: &mut String) {
     let (mean, max) = stats.latency_ms();
     let _ = writeln!(text, "Latency min/avg/max: 0/{}/{max}", round_mean(mean));
-    let _ = writeln!(text, "Received: {}", stats.sum(|edge| &edge.received));
-    let _ = writeln!(text, "Sent: {}", stats.sum(|edge| &edge.sent));
+    let _ = writeln!(text, "Received: {}", stats.sum(|edge| &edge.packets_received));
+    let _ = writeln!(text, "Sent: {}", stats.sum(|edge| &edge.packets_sent));
     let _ = writeln!(text, "Connections: {}", stats.sum(|edge| &edge.connections));
-    let _ = writeln!(text, "Outstanding: {}", stats.sum(|edge| &edge.outstanding));
+    let _ = writeln!(text, "Outstanding: {}", stats.sum(|edge| &edge.outstanding_requests));
     let _ = writeln!(text, "Zxid: 0x{zxid:x}");
     let _ = writeln!(text, "Mode: {}", stats.mode().name());
     let _ = writeln!(text, "Node count: {nodes}");
@@ -174,37 +164,33 @@ fn write_server_stats(stats: &ServerStats, zxid: u64, nodes: u64, text: &mut Str
 }
 
 /// Rounds a mean to four decimal places, as ZooKeeper does.
-pub fn round_mean(mean: f64) -> serde_json::Value {
+pub fn round_mean(mean: f64) -> Value {
     serde_json::json!((mean * 10_000.0).round() / 10_000.0)
 }
 
 /// The values for `mntr`, with ZooKeeper's names and mostly in its order. `tree_stats` holds the counts of znodes, ephemeral znodes,
 /// bytes and sessions.
-pub fn monitor_values(
-    stats: &ServerStats,
-    tree_stats: [u64; 4],
-    now_ms: u64,
-) -> Vec<(&'static str, serde_json::Value)> {
+pub fn monitor_values(stats: &ServerStats, tree_stats: [u64; 4], now_ms: u64) -> Vec<(&'static str, Value)> {
     let [nodes, ephemerals, bytes, sessions] = tree_stats;
     let (mean, max) = stats.latency_ms();
-    let mut values: Vec<(&'static str, serde_json::Value)> =
+    let mut values: Vec<(&'static str, Value)> =
         vec![("version", VERSION.into()), ("server_state", stats.mode().name().into())];
     let counters = [
         ("ephemerals_count", ephemerals),
         ("num_alive_connections", stats.sum(|edge| &edge.connections)),
-        ("outstanding_requests", stats.sum(|edge| &edge.outstanding)),
+        ("outstanding_requests", stats.sum(|edge| &edge.outstanding_requests)),
         ("znode_count", nodes),
         ("global_sessions", sessions),
         ("local_sessions", stats.local_sessions.len() as u64),
-        ("packets_sent", stats.sum(|edge| &edge.sent)),
-        ("packets_received", stats.sum(|edge| &edge.received)),
+        ("packets_sent", stats.sum(|edge| &edge.packets_sent)),
+        ("packets_received", stats.sum(|edge| &edge.packets_received)),
         ("watch_count", stats.sum(|edge| &edge.watches)),
-        ("auth_failed_count", stats.sum(|edge| &edge.auth_failed)),
+        ("auth_failed_count", stats.sum(|edge| &edge.auth_failures)),
         ("min_latency", 0),
         ("max_latency", max),
         ("approximate_data_size", bytes),
         ("uptime", now_ms.saturating_sub(stats.started_ms.get())),
-        ("connection_rejected", stats.sum(|edge| &edge.rejected)),
+        ("connection_rejected", stats.sum(|edge| &edge.rejected_connections)),
     ];
     values.extend(counters.map(|(key, value)| (key, value.into())));
     values.insert(4, ("avg_latency", round_mean(mean)));

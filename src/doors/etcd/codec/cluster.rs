@@ -16,11 +16,13 @@ pub fn members(cluster_view: &ClusterView, scheme: &str, announcements: &[u8]) -
     let describe = |member: &Member| {
         let announcement =
             Announcement::decode_all(announcements).find(|announcement| announcement.node == member.node);
-        let name =
-            |announcement: &Announcement<'_>| announcement.name().map_or_else(|| format!("node-{}", member.node), text);
+        let name = announcement.as_ref().map(|announcement| match announcement.name() {
+            Some(name) => text(name),
+            None => format!("node-{}", member.node),
+        });
         etcd::Member {
             id: member_id(cluster, member.node.0),
-            name: announcement.as_ref().map(name).unwrap_or_default(),
+            name: name.unwrap_or_default(),
             peer_urls: vec![format!("{scheme}://{}", member.address)],
             client_urls: announcement.iter().flat_map(Announcement::urls).map(text).collect(),
             is_learner: !member.is_voter,
@@ -32,14 +34,14 @@ pub fn members(cluster_view: &ClusterView, scheme: &str, announcements: &[u8]) -
 /// Encodes the `members` bucket of an etcd snapshot file. A restore of the snapshot discards this bucket.
 pub fn members_bucket(cluster_view: &ClusterView) -> Vec<Pair> {
     let cluster = Header::new(cluster_view).cluster;
-    let member = |member: &Member| records::Member {
+    let to_record = |member: &Member| records::Member {
         id: member_id(cluster, member.node.0),
         peer_urls: vec![format!("http://{}", member.address)],
         is_learner: !member.is_voter,
         name: format!("node-{}", member.node),
         client_urls: Vec::new(),
     };
-    cluster_view.members.iter().map(|entry| member(entry).encode()).collect()
+    cluster_view.members.iter().map(|member| to_record(member).encode()).collect()
 }
 
 /// The Raft `ConfState` of a snapshot, in JSON.

@@ -40,6 +40,9 @@ pub struct Rejection {
     pub text: Cow<'static, str>,
 }
 
+/// The result of a step that can fail the call.
+pub type RpcResult<T = ()> = Result<T, Rejection>;
+
 pub fn rpc_error(code: u8, text: impl Into<Cow<'static, str>>) -> Rejection {
     Rejection { code, text: text.into() }
 }
@@ -64,6 +67,7 @@ rejections! {
     COMPACTED OUT_OF_RANGE "mvcc: required revision has been compacted"
     FUTURE_REVISION OUT_OF_RANGE "mvcc: required revision is a future revision"
     LEASE_TOO_LONG OUT_OF_RANGE "too large lease TTL"
+    TOO_MANY_REQUESTS RESOURCE_EXHAUSTED "too many requests"
     NO_SPACE RESOURCE_EXHAUSTED "mvcc: database space exceeded"
     LEASE_NOT_FOUND NOT_FOUND "requested lease not found"
     LEASE_EXISTS FAILED_PRECONDITION "lease already exists"
@@ -241,7 +245,7 @@ pub fn take_frame<'a>(input: &mut &'a [u8]) -> ParseResult<'a> {
 }
 
 /// Decompresses a message to at most `max` bytes. `is_gzip` is true if the request headers declared gzip.
-pub fn decompress(compression_flag: u8, is_gzip: bool, message: &[u8], max: usize) -> Result<Vec<u8>, Rejection> {
+pub fn decompress(compression_flag: u8, is_gzip: bool, message: &[u8], max: usize) -> RpcResult<Vec<u8>> {
     use std::io::Read;
     if compression_flag != 1 {
         return Err(rpc_error(code::INTERNAL, format!("grpc: received unexpected payload format {compression_flag}")));
@@ -263,7 +267,7 @@ pub fn decompress(compression_flag: u8, is_gzip: bool, message: &[u8], max: usiz
 }
 
 /// Decodes the request of a unary call that is not on the hot path.
-pub fn decode<M: HasSchema>(message: &[u8]) -> Result<M, Rejection> {
+pub fn decode<M: HasSchema>(message: &[u8]) -> RpcResult<M> {
     decode_untrusted(message).map_err(|error| unmarshal_error(false, error))
 }
 
@@ -276,8 +280,8 @@ pub fn unmarshal_error(is_stream: bool, error: InvalidMessage) -> Rejection {
     rpc_error(code::INTERNAL, format!("grpc: {context}: {error}"))
 }
 
-/// The error for a stream that ends with a missing or truncated message, of which `received` bytes have arrived.
-pub fn eof_error(is_stream: bool, received: usize) -> Rejection {
-    let text = if received < PREFIX_BYTES && !is_stream { "EOF" } else { "unexpected EOF" };
+/// The error for a stream that ends with a missing or truncated message, of which `received_bytes` bytes have arrived.
+pub fn eof_error(is_stream: bool, received_bytes: usize) -> Rejection {
+    let text = if received_bytes < PREFIX_BYTES && !is_stream { "EOF" } else { "unexpected EOF" };
     rpc_error(if is_stream { code::INTERNAL } else { code::UNKNOWN }, text)
 }

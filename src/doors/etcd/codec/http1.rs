@@ -36,6 +36,18 @@ pub struct HttpRequest {
     pub body: Vec<u8>,
 }
 
+/// The status and the content headers of an HTTP/1.1 or HTTP/2 response.
+#[derive(Clone, Copy)]
+pub struct ResponseHead<'a> {
+    pub status: u16,
+    pub content_type: &'a str,
+    /// `None` for a streamed body.
+    pub length: Option<usize>,
+}
+
+/// The name and the value of an additional response header.
+pub type ExtraHeader = (&'static str, String);
+
 /// The result of reading one request.
 pub enum ParseResult {
     /// The request is incomplete and needs at least this many bytes of input.
@@ -57,12 +69,8 @@ impl Http1 {
         let Request { method, target, headers, body, should_close, is_http10 } =
             match self.reader.take(input, &mut headers, BODY_MAX, out) {
                 http1::ParseResult::Complete(request) => request,
-                http1::ParseResult::Incomplete(bytes) if bytes <= REQUEST_MAX => {
-                    return ParseResult::Incomplete(bytes);
-                }
-                http1::ParseResult::Incomplete(_) => {
-                    return ParseResult::Invalid(413, "the request is too large");
-                }
+                http1::ParseResult::Incomplete(bytes @ ..=REQUEST_MAX) => return ParseResult::Incomplete(bytes),
+                http1::ParseResult::Incomplete(_) => return ParseResult::Invalid(413, "the request is too large"),
                 http1::ParseResult::Invalid(status, message) => return ParseResult::Invalid(status, message),
             };
         self.is_chunked = false;
@@ -82,20 +90,15 @@ impl Http1 {
                 return ParseResult::Invalid(400, "a WebSocket handshake needs a key and version 13");
             };
             self.websocket = Some(MessageReader::default());
-            (request.verb, request.token) = ("POST".into(), token.or(request.token));
+            request.verb = "POST".into();
+            request.token = token.or(request.token);
         }
         ParseResult::Complete(request)
     }
 
-    /// Writes a response head. `length` is `None` for a streamed body. `headers` are additional headers.
-    pub fn begin_response(
-        &mut self,
-        out: &mut Vec<u8>,
-        status: u16,
-        content_type: &str,
-        length: Option<usize>,
-        headers: &[(&str, String)],
-    ) {
+    /// Writes a response head.
+    pub fn begin_response(&mut self, out: &mut Vec<u8>, head: ResponseHead<'_>, headers: &[ExtraHeader]) {
+        let ResponseHead { status, content_type, length } = head;
         if self.websocket.is_some() {
             return;
         }
@@ -120,7 +123,7 @@ impl Http1 {
     /// Responds to an invalid request. The connection must close, because the start of the next request is unknown.
     pub fn reject(&mut self, out: &mut Vec<u8>, status: u16, content_type: &str, text: &str) {
         self.should_close = true;
-        self.begin_response(out, status, content_type, Some(text.len()), &[]);
+        self.begin_response(out, ResponseHead { status, content_type, length: Some(text.len()) }, &[]);
         self.write_body(out, text.as_bytes());
     }
 
@@ -144,7 +147,7 @@ impl Http1 {
 }
 
 /// The CORS headers that allow `origin`, or none if it is empty.
-pub fn cors_headers(origin: String) -> Vec<(&'static str, String)> {
+pub fn cors_headers(origin: String) -> Vec<ExtraHeader> {
     if origin.is_empty() {
         return Vec::new();
     }

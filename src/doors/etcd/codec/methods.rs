@@ -181,8 +181,8 @@ fn bad_content_type(value: &[u8]) -> Rejection {
 impl RequestHeaders {
     /// The headers of a call that arrived through the JSON gateway.
     pub fn from_gateway(method: Method, token: Option<Vec<u8>>) -> RequestHeaders {
-        let stripped = token.map(|token| strip_bearer(&token).to_vec());
-        RequestHeaders { method: Some(method), is_grpc: true, token: stripped, ..RequestHeaders::default() }
+        let token = token.map(|token| strip_bearer(&token).to_vec());
+        RequestHeaders { method: Some(method), is_grpc: true, token, ..RequestHeaders::default() }
     }
 
     /// Converts to a plain HTTP request if neither the content type nor the path belongs to gRPC.
@@ -206,21 +206,22 @@ impl RequestHeaders {
 
     /// Returns the error if the headers alone make the call fail.
     pub fn take_error(&mut self) -> Option<HeaderError> {
-        let error = self.error.take().map(|error| *error);
-        let missing_type =
-            || (!self.is_grpc).then(|| HeaderError { http_status: 415, rejection: bad_content_type(b"") });
-        let unknown =
-            || self.method.is_none().then(|| HeaderError { http_status: 200, rejection: self.unknown_method_error() });
-        let wrong_verb = || {
-            let text = "Received a HEADERS frame with :method";
-            let text = format!("{text} {} which should be POST", quoted(self.verb.as_ref()?));
-            Some(HeaderError { http_status: 405, rejection: rpc_error(code::INTERNAL, text) })
+        if let Some(error) = self.error.take() {
+            return Some(*error);
+        }
+        let (http_status, rejection) = if !self.is_grpc {
+            (415, bad_content_type(b""))
+        } else if let Some(verb) = &self.verb {
+            let text = format!("Received a HEADERS frame with :method {} which should be POST", quoted(verb));
+            (405, rpc_error(code::INTERNAL, text))
+        } else if self.method.is_none() {
+            (200, self.unknown_method_error())
+        } else if self.timeout == Some(Nanos(0)) {
+            (200, rpc_error(code::DEADLINE_EXCEEDED, "context deadline exceeded"))
+        } else {
+            return None;
         };
-        let expired = || {
-            let rejection = rpc_error(code::DEADLINE_EXCEEDED, "context deadline exceeded");
-            (self.timeout == Some(Nanos(0))).then_some(HeaderError { http_status: 200, rejection })
-        };
-        error.or_else(missing_type).or_else(wrong_verb).or_else(unknown).or_else(expired)
+        Some(HeaderError { http_status, rejection })
     }
 
     /// The error for an unknown method or service.

@@ -7,7 +7,7 @@ use quorate_door::ClusterView;
 pub struct Probe {
     checks: Vec<&'static str>,
     /// The alarms to ignore.
-    excluded: Vec<String>,
+    excluded_alarms: Vec<String>,
     is_verbose: bool,
     /// The endpoint's name: `health`, `livez` or `readyz`. Only `health` responds in JSON.
     endpoint: &'static str,
@@ -31,21 +31,21 @@ impl Probe {
         if path == "/health" {
             let check =
                 if values("serializable").first() == Some(&"true") { SERIALIZABLE_READ } else { LINEARIZABLE_READ };
-            let excluded = values("exclude").into_iter().map(str::to_owned).collect();
-            return Some(Probe { checks: vec![check], excluded, is_verbose: false, endpoint: "health" });
+            let excluded_alarms = values("exclude").into_iter().map(str::to_owned).collect();
+            return Some(Probe { checks: vec![check], excluded_alarms, is_verbose: false, endpoint: "health" });
         }
-        let (endpoint, available, rest) = match (path.strip_prefix("/livez"), path.strip_prefix("/readyz")) {
+        let (endpoint, all_checks, rest) = match (path.strip_prefix("/livez"), path.strip_prefix("/readyz")) {
             (Some(rest), _) => ("livez", LIVEZ_CHECKS, rest),
             (_, Some(rest)) => ("readyz", READYZ_CHECKS, rest),
             _ => return None,
         };
-        let excluded = values("exclude");
+        let excluded_checks = values("exclude");
         let checks: Vec<_> = match rest {
-            "" => available.iter().filter(|name| !excluded.contains(name)).copied().collect(),
-            _ => vec![*available.iter().find(|name| rest.strip_prefix('/') == Some(name))?],
+            "" => all_checks.iter().filter(|name| !excluded_checks.contains(name)).copied().collect(),
+            _ => vec![*all_checks.iter().find(|name| rest.strip_prefix('/') == Some(name))?],
         };
         let is_verbose = !values("verbose").is_empty();
-        Some(Probe { checks, excluded: Vec::new(), is_verbose, endpoint })
+        Some(Probe { checks, excluded_alarms: Vec::new(), is_verbose, endpoint })
     }
 
     /// Whether the probe needs a read that a quorum confirms.
@@ -64,7 +64,7 @@ impl Probe {
         let read_succeeded = alarms.is_some();
         let alarms = alarms.unwrap_or_default();
         if self.endpoint == "health" {
-            let is_included = |name: &&&str| !self.excluded.iter().any(|excluded| excluded == **name);
+            let is_included = |name: &&&str| !self.excluded_alarms.iter().any(|alarm| alarm == **name);
             let reason = match alarms.iter().find(is_included) {
                 _ if !read_succeeded => "RAFT NO LEADER".to_owned(),
                 Some(name) => format!("ALARM {name}"),
@@ -111,17 +111,14 @@ mod tests {
 
     #[test]
     fn checks_work_individually_and_combined() {
-        let healthy =
+        let verbose_page =
             "[+]data_corruption ok\n[+]serializable_read ok\n[+]linearizable_read ok\n[+]non_learner ok\nok\n";
+        let failed_read_page = "[-]linearizable_read failed: no quorum has confirmed a read\n";
         for (target, read_succeeded, expected) in [
             ("/readyz", true, Some((200, "ok\n"))),
-            ("/readyz?verbose", true, Some((200, healthy))),
+            ("/readyz?verbose", true, Some((200, verbose_page))),
             ("/readyz/non_learner?verbose", true, Some((200, "[+]non_learner ok\nok\n"))),
-            (
-                "/readyz/linearizable_read",
-                false,
-                Some((503, "[-]linearizable_read failed: no quorum has confirmed a read\n")),
-            ),
+            ("/readyz/linearizable_read", false, Some((503, failed_read_page))),
             ("/readyz?exclude=linearizable_read&exclude=x", false, Some((200, "ok\n"))),
             ("/livez?verbose", false, Some((200, "[+]serializable_read ok\nok\n"))),
             ("/livez/linearizable_read", true, None),

@@ -2,23 +2,22 @@
 //!
 //! The realm is always queried in key order. This module applies any other sort order.
 
-use std::cmp::Ordering;
-
+use quorate_door::Consistency;
 use quorate_realms::kv::ops::{self, KEY_MAX, RangeParams, Record, flag};
 use quorate_wire::etcd::{RangeRequest, RangeResponse, SortOrder, SortTarget};
 use quorate_wire::protobuf::{Fields, fields, put_number};
 use quorate_wire::schema::InvalidMessage;
 
-use crate::codec::grpc::{self, BAD_SORT, EMPTY_KEY, Rejection, TOO_LARGE, code, rpc_error};
+use crate::codec::grpc::{self, BAD_SORT, EMPTY_KEY, RpcResult, TOO_LARGE, code, rpc_error};
 use crate::codec::records::put_record;
 
 /// Fails if `reader` stopped at a malformed field.
-pub fn check_parsed(reader: &Fields<'_>) -> Result<(), Rejection> {
+pub fn check_parsed(reader: &Fields<'_>) -> RpcResult {
     if reader.is_valid() { Ok(()) } else { Err(grpc::unmarshal_error(false, InvalidMessage::WireFormat)) }
 }
 
 /// Rejects an empty or overlong key.
-pub fn check_key(key: &[u8]) -> Result<(), Rejection> {
+pub fn check_key(key: &[u8]) -> RpcResult {
     match key.len() {
         0 => Err(EMPTY_KEY),
         1..=KEY_MAX => Ok(()),
@@ -33,11 +32,11 @@ pub struct RangeOptions {
     pub revision: i64,
     sort_order: SortOrder,
     sort_target: SortTarget,
-    pub serializable: bool,
+    serializable: bool,
     /// Whether the response will be compared with the source cluster's during a move. This is not a request field.
     pub is_sampled: bool,
     keys_only: bool,
-    count_only: bool,
+    pub count_only: bool,
     min_mod: i64,
     max_mod: i64,
     min_create: i64,
@@ -45,7 +44,7 @@ pub struct RangeOptions {
 }
 
 /// Parses and validates a request. Returns its key, range end and options.
-pub fn parse(message: &[u8]) -> Result<(&[u8], &[u8], RangeOptions), Rejection> {
+pub fn parse(message: &[u8]) -> RpcResult<(&[u8], &[u8], RangeOptions)> {
     let (mut key, mut end, mut options) = (&[][..], &[][..], RangeOptions::default());
     let (mut sort_order, mut sort_target) = (0, 0);
     let mut reader = fields(message);
@@ -80,18 +79,19 @@ impl RangeOptions {
         [self.min_mod, self.max_mod, self.min_create, self.max_create] != [0; 4]
     }
 
-    /// Returns an error if `RangeStream` does not support these options.
-    pub fn stream_error(&self) -> Option<Rejection> {
-        let text = match self.sort_order {
-            SortOrder::Ascend | SortOrder::Descend
-                if self.sort_target != SortTarget::Key || self.sort_order == SortOrder::Descend =>
-            {
-                "RangeStream does not support custom sort orders"
-            }
-            _ if self.has_filters() => "RangeStream does not support revision filters",
-            _ => return None,
-        };
-        Some(rpc_error(code::UNIMPLEMENTED, text))
+    pub fn consistency(&self) -> Consistency {
+        if self.serializable { Consistency::Local } else { Consistency::Linearizable }
+    }
+
+    /// Fails if `RangeStream` does not support these options.
+    pub fn check_streamable(&self) -> RpcResult {
+        if self.is_descending() || self.sort_order == SortOrder::Ascend && !self.is_key_order() {
+            return Err(rpc_error(code::UNIMPLEMENTED, "RangeStream does not support custom sort orders"));
+        }
+        if self.has_filters() {
+            return Err(rpc_error(code::UNIMPLEMENTED, "RangeStream does not support revision filters"));
+        }
+        Ok(())
     }
 
     /// The limit on records, if there is one.
@@ -103,14 +103,12 @@ impl RangeOptions {
     pub fn range_params(&self) -> RangeParams {
         // The realm can apply the limit if the records are sorted by key. It can also do so without a sort order and filters,
         // because etcd then applies the limit before it sorts. Ask for one extra record, to learn whether there are more.
-        let can_limit =
-            self.sort_target == SortTarget::Key || self.sort_order == SortOrder::None && !self.has_filters();
+        let can_limit = self.is_key_order() || self.sort_order == SortOrder::None && !self.has_filters();
         let limit = self.limit().filter(|_| can_limit).map_or(0, |max| max.saturating_add(1));
-        let is_descending = self.sort_target == SortTarget::Key && self.sort_order == SortOrder::Descend;
         let flags = [
             (flag::COUNT_ONLY, self.count_only),
             (flag::KEYS_ONLY, self.keys_only && self.sort_target != SortTarget::Value),
-            (flag::DESCEND, is_descending),
+            (flag::DESCEND, self.is_key_order() && self.is_descending()),
             (flag::COUNT, limit > 0),
         ];
         let lower_bound = |min: i64, max: i64| if max < 0 { u64::MAX } else { min.max(0) as u64 };
@@ -144,39 +142,30 @@ impl RangeOptions {
         self.limit().map_or(u64::MAX, u64::from)
     }
 
-    pub fn is_count_only(&self) -> bool {
-        self.count_only
-    }
-
     /// Appends the response fields that follow the header.
     pub fn put_response(&self, out: &mut Vec<u8>, records: &[u8], count: u64) {
         let max = self.limit().map_or(usize::MAX, |max| max as usize);
-        let mut more = false;
-        if self.sort_target == SortTarget::Key {
+        let has_more = if self.is_key_order() {
             let mut entries = Record::decode_all(records);
             entries.by_ref().take(max).for_each(|record| self.put_kv(out, &record));
-            more = entries.next().is_some();
+            entries.next().is_some()
         } else {
             let mut entries: Vec<Record<'_>> = Record::decode_all(records).collect();
-            entries.sort_by(|a, b| match self.sort_order {
-                SortOrder::Descend => self.compare(b, a),
-                _ => self.compare(a, b),
+            entries.sort_by(|a, b| {
+                let order = self.sort_key(a).cmp(&self.sort_key(b));
+                if self.is_descending() { order.reverse() } else { order }
             });
-            more |= entries.len() > max;
             entries.iter().take(max).for_each(|record| self.put_kv(out, record));
-        }
-        put_number(out, RangeResponse::MORE, u64::from(more && !self.count_only));
+            entries.len() > max
+        };
+        put_number(out, RangeResponse::MORE, u64::from(has_more && !self.count_only));
         put_number(out, RangeResponse::COUNT, count);
     }
 
     pub fn put_kv(&self, out: &mut Vec<u8>, record: &Record<'_>) {
         let value = if self.keys_only { &[] } else { record.value };
-        let keeps_lease = !self.keys_only || self.sort_target == SortTarget::Value;
-        put_record(
-            out,
-            RangeResponse::KVS,
-            &Record { value, lease: if keeps_lease { record.lease } else { 0 }, ..*record },
-        );
+        let lease = if !self.keys_only || self.sort_target == SortTarget::Value { record.lease } else { 0 };
+        put_record(out, RangeResponse::KVS, &Record { value, lease, ..*record });
     }
 
     pub fn is_descending(&self) -> bool {
@@ -192,9 +181,5 @@ impl RangeOptions {
             SortTarget::Value => (0, record.value),
             _ => (0, record.key),
         }
-    }
-
-    fn compare(&self, a: &Record<'_>, b: &Record<'_>) -> Ordering {
-        self.sort_key(a).cmp(&self.sort_key(b))
     }
 }

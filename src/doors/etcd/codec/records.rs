@@ -1,6 +1,5 @@
 //! Encodes response headers, key-value records and events.
 
-use quorate_base::ClusterId;
 use quorate_door::ClusterView;
 use quorate_realms::kv::ops::Record;
 use quorate_wire::etcd::{EmptyResponse, Event, EventType, KeyValue, ResponseHeader};
@@ -16,7 +15,7 @@ pub struct Header {
 
 impl Header {
     pub fn new(cluster_view: &ClusterView) -> Header {
-        let cluster = cluster_id(cluster_view.cluster);
+        let cluster = (cluster_view.cluster.0 as u64).max(1); // etcd clients must never see the id 0.
         Header { cluster, member: member_id(cluster, cluster_view.node_id.0), term: cluster_view.epoch.0 }
     }
 
@@ -41,15 +40,10 @@ pub fn put_revision(out: &mut Vec<u8>, revision: u64) {
     put_message(out, EmptyResponse::HEADER, |out| put_number(out, ResponseHeader::REVISION, revision));
 }
 
-/// The cluster id that etcd clients see. It is never 0.
-pub fn cluster_id(cluster: ClusterId) -> u64 {
-    (cluster.0 as u64).max(1)
-}
-
 /// The member id that etcd clients see. It is never 0 and is stable for the lifetime of the cluster.
 pub fn member_id(cluster: u64, node: u8) -> u64 {
-    let mixed = (cluster ^ u64::from(node)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    (mixed ^ mixed >> 32).max(1)
+    let hash = (cluster ^ u64::from(node)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    (hash ^ hash >> 32).max(1)
 }
 
 /// Appends an `mvccpb.KeyValue` as field `field`.
@@ -108,9 +102,7 @@ mod tests {
 
     #[test]
     fn member_ids_are_unique() {
-        let mut ids: Vec<u64> = (1..=255).map(|node| member_id(77, node)).collect();
-        ids.sort_unstable();
-        ids.dedup();
+        let ids: std::collections::BTreeSet<u64> = (1..=255).map(|node| member_id(77, node)).collect();
         assert_eq!(ids.len(), 255);
     }
 }

@@ -52,15 +52,14 @@ fn percent_decode(text: &[u8], is_form: bool) -> Result<Vec<u8>, V2Error> {
         out.push(match byte {
             b'+' if is_form => b' ',
             b'%' => {
-                let digits = after.get(..2).and_then(|pair| std::str::from_utf8(pair).ok());
-                let byte = digits.filter(|pair| pair.bytes().all(|digit| digit.is_ascii_hexdigit()));
-                let Some(byte) = byte.and_then(|pair| u8::from_str_radix(pair, 16).ok()) else {
+                let digit = |index: usize| char::from(*after.get(index)?).to_digit(16);
+                let (Some(high), Some(low)) = (digit(0), digit(1)) else {
                     let escape = String::from_utf8_lossy(&text[text.len() - after.len() - 1..]);
                     let escape: String = escape.chars().take(3).collect();
                     return Err(V2Error::new(code::INVALID_FORM, format!("invalid URL escape {escape:?}")));
                 };
                 rest = &after[2..];
-                byte
+                (high << 4 | low) as u8
             }
             byte => byte,
         });
@@ -70,9 +69,9 @@ fn percent_decode(text: &[u8], is_form: bool) -> Result<Vec<u8>, V2Error> {
 
 /// Decodes and normalises a key's path, resolving empty, `.` and `..` segments.
 fn normalize_path(path: &str) -> Result<Vec<u8>, V2Error> {
-    let decoded = percent_decode(path.as_bytes(), false)?;
+    let raw_path = percent_decode(path.as_bytes(), false)?;
     let mut names: Vec<&[u8]> = Vec::new();
-    for name in decoded.split(|byte| *byte == b'/') {
+    for name in raw_path.split(|byte| *byte == b'/') {
         match name {
             b"" | b"." => {}
             b".." => _ = names.pop(),
@@ -81,10 +80,8 @@ fn normalize_path(path: &str) -> Result<Vec<u8>, V2Error> {
     }
     let path: Vec<u8> = names.iter().flat_map(|name| [&b"/"[..], name].concat()).collect();
     if path.len() > PATH_MAX || names.len() > DEPTH_MAX || path.contains(&0) {
-        return Err(V2Error::new(
-            code::INVALID_FORM,
-            format!("a path must not exceed {PATH_MAX} bytes or {DEPTH_MAX} levels, or contain a zero byte"),
-        ));
+        let cause = format!("a path must not exceed {PATH_MAX} bytes or {DEPTH_MAX} levels, or contain a zero byte");
+        return Err(V2Error::new(code::INVALID_FORM, cause));
     }
     Ok(path)
 }
@@ -95,15 +92,11 @@ struct Form(Vec<(Vec<u8>, Vec<u8>)>);
 impl Form {
     fn parse(parts: [&[u8]; 2]) -> Result<Form, V2Error> {
         let mut params = Vec::new();
-        for pair in parts.into_iter().flat_map(|part| part.split(|byte| *byte == b'&')) {
-            if pair.is_empty() {
-                continue;
-            }
+        let pairs = parts.into_iter().flat_map(|part| part.split(|byte| *byte == b'&'));
+        for pair in pairs.filter(|pair| !pair.is_empty()) {
             let end = pair.iter().position(|byte| *byte == b'=').unwrap_or(pair.len());
-            params.push((
-                percent_decode(&pair[..end], true)?,
-                percent_decode(pair.get(end + 1..).unwrap_or_default(), true)?,
-            ));
+            let (name, value) = (&pair[..end], pair.get(end + 1..).unwrap_or_default());
+            params.push((percent_decode(name, true)?, percent_decode(value, true)?));
         }
         Ok(Form(params))
     }
@@ -143,8 +136,8 @@ pub fn parse(verb: &str, path: &str, query: &str, body: &[u8]) -> Result<KeyRequ
     let has_form = matches!(verb, "PUT" | "POST");
     let form = Form::parse([if has_form { body } else { b"" }, query.as_bytes()])?;
     let path = normalize_path(path)?;
-    let (prev_index, wait_index) =
-        (form.get_u64("prevIndex", code::INDEX_NAN)?, form.get_u64("waitIndex", code::INDEX_NAN)?);
+    let prev_index = form.get_u64("prevIndex", code::INDEX_NAN)?;
+    let wait_index = form.get_u64("waitIndex", code::INDEX_NAN)?;
     let is_recursive = form.is_true("recursive")?;
     form.is_true("sorted")?; // Only validate this parameter, because results are always sorted.
     let (is_wait, is_dir) = (form.is_true("wait")?, form.is_true("dir")?);

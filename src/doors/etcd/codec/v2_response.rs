@@ -122,14 +122,14 @@ fn write_tree(out: &mut String, event: &Event<'_>) {
 
 /// Encodes a node without its closing brace.
 fn write_node(out: &mut String, path: &[u8], node: &Node<'_>, now: u64) {
-    let quoted = |bytes: &[u8]| Value::from(String::from_utf8_lossy(bytes)).to_string();
+    let quote = |bytes: &[u8]| Value::from(String::from_utf8_lossy(bytes)).to_string();
     if path.is_empty() {
         return out.push_str("{\"dir\":true"); // The root has no key and no indexes.
     }
     let _ = write!(out, "{{\"modifiedIndex\":{},\"createdIndex\":{}", node.modified_index, node.created_index);
-    let _ = write!(out, ",\"key\":{}", quoted(path));
+    let _ = write!(out, ",\"key\":{}", quote(path));
     match node.kind {
-        NodeKind::File => _ = write!(out, ",\"value\":{}", quoted(node.value)),
+        NodeKind::File => _ = write!(out, ",\"value\":{}", quote(node.value)),
         NodeKind::Dir => out.push_str(",\"dir\":true"),
         NodeKind::Deleted => {}
     }
@@ -157,10 +157,10 @@ pub fn members(cluster_view: &ClusterView, scheme: &str, announcements: &[u8]) -
 /// The body of `/v2/stats/store`.
 pub fn store_stats(counts: &ActionCounts, watchers: usize) -> Value {
     let mut body = json!({ "watchers": watchers, "expireCount": counts[Action::Expire as usize][0] });
-    for ((_, name), [succeeded, failed]) in ACTIONS.iter().zip(counts).take(7) {
+    for ((_, name), [success_count, failure_count]) in ACTIONS.iter().zip(counts).take(7) {
         let name = if matches!(*name, "get" | "set") { format!("{name}s") } else { (*name).to_owned() };
-        body[format!("{name}Success")] = json!(succeeded);
-        body[format!("{name}Fail")] = json!(failed);
+        body[format!("{name}Success")] = json!(success_count);
+        body[format!("{name}Fail")] = json!(failure_count);
     }
     body
 }

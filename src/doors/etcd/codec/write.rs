@@ -12,12 +12,12 @@ use quorate_wire::etcd::{
 use quorate_wire::protobuf::{Value, fields, put_message, put_number, repeated_field};
 
 use crate::codec::grpc::{
-    KEY_NOT_FOUND, LEASE_PROVIDED, LEASE_TOO_LONG, Rejection, TOO_MANY_OPS, VALUE_PROVIDED, code, rpc_error,
+    KEY_NOT_FOUND, LEASE_PROVIDED, LEASE_TOO_LONG, RpcResult, TOO_MANY_OPS, VALUE_PROVIDED, code, rpc_error,
 };
 use crate::codec::range::{self, RangeOptions, check_key, check_parsed};
 use crate::codec::records::{put_record, put_revision};
 
-pub fn parse_put(message: &[u8]) -> Result<PutRef<'_>, Rejection> {
+pub fn parse_put(message: &[u8]) -> RpcResult<PutRef<'_>> {
     let mut put = PutRef::default();
     let mut reader = fields(message);
     for (number, value) in &mut reader {
@@ -43,7 +43,7 @@ pub fn parse_put(message: &[u8]) -> Result<PutRef<'_>, Rejection> {
     Ok(put)
 }
 
-pub fn parse_delete(message: &[u8]) -> Result<Delete, Rejection> {
+pub fn parse_delete(message: &[u8]) -> RpcResult<Delete> {
     let mut delete = Delete::default();
     let mut reader = fields(message);
     for (number, value) in &mut reader {
@@ -60,7 +60,7 @@ pub fn parse_delete(message: &[u8]) -> Result<Delete, Rejection> {
 }
 
 /// Parses a `TxnRequest`. Adds the number of its compares and operations to `steps`, even if parsing fails.
-pub fn parse_txn(message: &[u8], steps: &mut usize) -> Result<Txn, Rejection> {
+pub fn parse_txn(message: &[u8], steps: &mut usize) -> RpcResult<Txn> {
     let mut nodes = Vec::new();
     parse_node(message, TXN_MAX, &mut nodes, steps)?;
     Ok(Txn { nodes })
@@ -116,7 +116,7 @@ pub fn parse_guarded(message: &[u8]) -> Option<GuardedPut<'_>> {
 }
 
 /// Appends a transaction to `nodes`, followed by its nested ones. `budget` limits the operations at this level.
-fn parse_node(message: &[u8], budget: usize, nodes: &mut Vec<Node>, steps: &mut usize) -> Result<u32, Rejection> {
+fn parse_node(message: &[u8], budget: usize, nodes: &mut Vec<Node>, steps: &mut usize) -> RpcResult<u32> {
     let mut reader = fields(message);
     // The number of compares and of operations in each branch, indexed by field number.
     let mut counts = [0; TxnRequest::FAILURE as usize + 1];
@@ -126,7 +126,7 @@ fn parse_node(message: &[u8], budget: usize, nodes: &mut Vec<Node>, steps: &mut 
         }
     }
     check_parsed(&reader)?;
-    let remaining = budget.checked_sub(counts.into_iter().max().unwrap_or(0)).ok_or(TOO_MANY_OPS)?;
+    let nested_budget = budget.checked_sub(counts.into_iter().max().unwrap_or(0)).ok_or(TOO_MANY_OPS)?;
     *steps += counts[1..].iter().sum::<usize>();
     if *steps > ops::TXN_STEPS_MAX {
         return Err(TOO_MANY_OPS);
@@ -138,7 +138,7 @@ fn parse_node(message: &[u8], budget: usize, nodes: &mut Vec<Node>, steps: &mut 
     }
     for field in [TxnRequest::SUCCESS, TxnRequest::FAILURE] {
         for op in repeated_field(message, field) {
-            let step = parse_step(op, remaining, nodes, steps)?;
+            let step = parse_step(op, nested_budget, nodes, steps)?;
             let node = &mut nodes[index];
             if field == TxnRequest::SUCCESS { &mut node.then } else { &mut node.otherwise }.push(step);
         }
@@ -152,7 +152,7 @@ fn parse_oneof(op: &[u8]) -> Option<(u64, &[u8])> {
     variants.last().map(|(number, value)| (number, value.bytes()))
 }
 
-fn parse_step(op: &[u8], budget: usize, nodes: &mut Vec<Node>, steps: &mut usize) -> Result<Step, Rejection> {
+fn parse_step(op: &[u8], budget: usize, nodes: &mut Vec<Node>, steps: &mut usize) -> RpcResult<Step> {
     Ok(match parse_oneof(op) {
         Some((RequestOp::RANGE, message)) => {
             let (key, end, options) = range::parse(message)?;
@@ -168,7 +168,7 @@ fn parse_step(op: &[u8], budget: usize, nodes: &mut Vec<Node>, steps: &mut usize
     })
 }
 
-fn parse_compare(message: &[u8]) -> Result<Compare, Rejection> {
+fn parse_compare(message: &[u8]) -> RpcResult<Compare> {
     let (mut key, mut end, mut result, mut target) = (&[][..], &[][..], 0, 0);
     let mut operand = (0, Value::Varint(0));
     let mut reader = fields(message);
@@ -193,7 +193,7 @@ fn parse_compare(message: &[u8]) -> Result<Compare, Rejection> {
         CompareResult::NotEqual => CompareOp::NotEqual,
     });
     // Versions and revisions are never negative, so a negative operand gives the same result for every key.
-    let unsigned = |op, field, make_target: fn(u64) -> Target| match value_in(field).number() {
+    let unsigned_compare = |op, field, make_target: fn(u64) -> Target| match value_in(field).number() {
         number if (number as i64) < 0 => constant_compare(matches!(op, CompareOp::Greater | CompareOp::NotEqual)),
         number => (op, make_target(number)),
     };
@@ -201,9 +201,9 @@ fn parse_compare(message: &[u8]) -> Result<Compare, Rejection> {
         // An unknown operator passes, but a value test still needs the key to exist.
         (Err(_), Ok(CompareTarget::Value)) => (CompareOp::NotEqual, Target::Version(0)),
         (Err(_), _) => constant_compare(true),
-        (Ok(op), Ok(CompareTarget::Version)) => unsigned(op, etcd::Compare::VERSION, Target::Version),
-        (Ok(op), Ok(CompareTarget::Create)) => unsigned(op, etcd::Compare::CREATE_REVISION, Target::Create),
-        (Ok(op), Ok(CompareTarget::Mod)) => unsigned(op, etcd::Compare::MOD_REVISION, Target::Mod),
+        (Ok(op), Ok(CompareTarget::Version)) => unsigned_compare(op, etcd::Compare::VERSION, Target::Version),
+        (Ok(op), Ok(CompareTarget::Create)) => unsigned_compare(op, etcd::Compare::CREATE_REVISION, Target::Create),
+        (Ok(op), Ok(CompareTarget::Mod)) => unsigned_compare(op, etcd::Compare::MOD_REVISION, Target::Mod),
         (Ok(op), Ok(CompareTarget::Value)) => (op, Target::Value(value_in(etcd::Compare::VALUE).bytes().to_vec())),
         (Ok(op), Ok(CompareTarget::Lease)) => (op, Target::Lease(value_in(etcd::Compare::LEASE).number())),
         (Ok(op), Err(_)) => constant_compare(op == CompareOp::Equal),
@@ -217,7 +217,7 @@ fn constant_compare(result: bool) -> (CompareOp, Target) {
 }
 
 /// Encodes an operation as a command payload, and runs the realm's static checks, such as that for duplicate keys.
-pub fn encode(op: Op) -> Result<Vec<u8>, Rejection> {
+pub fn encode(op: Op) -> RpcResult<Vec<u8>> {
     let payload = op.encode();
     match ops::Write::open(&payload).map(ops::ArchivedWrite::check_for_etcd) {
         Some(Ok(())) => Ok(payload),
@@ -227,7 +227,7 @@ pub fn encode(op: Op) -> Result<Vec<u8>, Rejection> {
 }
 
 /// Encodes a put, delete or transaction request as a command payload. `op_field` is its field number in a `RequestOp`.
-pub fn encode_command(op_field: u64, message: &[u8]) -> Result<Vec<u8>, Rejection> {
+pub fn encode_command(op_field: u64, message: &[u8]) -> RpcResult<Vec<u8>> {
     match op_field {
         RequestOp::PUT => {
             let PutRef { key, value, lease, flags } = parse_put(message)?;
@@ -240,7 +240,7 @@ pub fn encode_command(op_field: u64, message: &[u8]) -> Result<Vec<u8>, Rejectio
     }
 }
 
-pub fn parse_grant(message: &[u8]) -> Result<Grant, Rejection> {
+pub fn parse_grant(message: &[u8]) -> RpcResult<Grant> {
     let (mut ttl_s, mut lease) = (0, 0);
     let mut reader = fields(message);
     for (number, value) in &mut reader {
@@ -266,8 +266,8 @@ pub fn write_put_response(out: &mut Vec<u8>, reply: &Reply<'_>) {
 
 /// Appends the fields of a `DeleteRangeResponse` that follow the header.
 pub fn write_delete_response(out: &mut Vec<u8>, reply: &Reply<'_>) {
-    let (deleted, records) = reply.body.split_first_chunk::<8>().unwrap_or((&[0; 8], &[]));
-    put_number(out, DeleteRangeResponse::DELETED, u64::from_le_bytes(*deleted));
+    let (deleted_count, records) = reply.body.split_first_chunk::<8>().unwrap_or((&[0; 8], &[]));
+    put_number(out, DeleteRangeResponse::DELETED, u64::from_le_bytes(*deleted_count));
     Record::decode_all(records).for_each(|previous| put_record(out, DeleteRangeResponse::PREV_KVS, &previous));
 }
 
@@ -297,7 +297,7 @@ pub fn is_txn_partial(request: &[u8], reply: &Reply<'_>) -> bool {
     })
 }
 
-/// Like `write_txn_response`, for a transaction that `parse_guarded` has recognised.
+/// Appends the fields of the `TxnResponse` for a transaction that `parse_guarded` has recognised.
 pub fn write_guarded_response(out: &mut Vec<u8>, reply: &Reply<'_>) {
     let succeeded = reply.flags & reply_flag::SUCCEEDED != 0;
     put_number(out, TxnResponse::SUCCEEDED, u64::from(succeeded));
@@ -307,7 +307,7 @@ pub fn write_guarded_response(out: &mut Vec<u8>, reply: &Reply<'_>) {
         put_message(out, op_field, |out| {
             put_revision(out, step.revision);
             match RangeResult::parse(step.body).filter(|_| !succeeded) {
-                Some(parsed) => RangeOptions::default().put_response(out, parsed.bytes, parsed.count),
+                Some(result) => RangeOptions::default().put_response(out, result.bytes, result.count),
                 None => write_put_response(out, &step),
             }
         });
@@ -324,8 +324,8 @@ fn write_op_response(out: &mut Vec<u8>, op_field: u64, request: &[u8], step: &Re
         RequestOp::PUT => write_put_response(out, step),
         RequestOp::DELETE_RANGE => write_delete_response(out, step),
         _ => {
-            if let (Ok((_, _, options)), Some(parsed)) = (range::parse(request), RangeResult::parse(step.body)) {
-                options.put_response(out, parsed.bytes, parsed.count);
+            if let (Ok((_, _, options)), Some(result)) = (range::parse(request), RangeResult::parse(step.body)) {
+                options.put_response(out, result.bytes, result.count);
             }
         }
     }
@@ -382,34 +382,35 @@ mod tests {
         let (mut rng, mut guarded_count) = (Rng::new(8), 0);
         for _ in 0..20_000 {
             let message = random_txn(&mut rng);
-            let Some(parsed) = parse_guarded(&message) else { continue };
+            let Some(guarded_put) = parse_guarded(&message) else { continue };
             let txn = Op::Txn(parse_txn(&message, &mut 0).unwrap());
-            assert_eq!(GuardedPut::from_write(Write::open(&encode(txn).unwrap()).unwrap()), Some(parsed));
+            assert_eq!(GuardedPut::from_write(Write::open(&encode(txn).unwrap()).unwrap()), Some(guarded_put));
             guarded_count += 1;
 
             // Both encoders produce the same response, for either branch.
-            let (mut body, branch) = (Vec::new(), rng.chance(0.5));
+            let (mut body, has_succeeded) = (Vec::new(), rng.chance(0.5));
             let mut record = vec![0; RECORD_HEADER_BYTES];
             record.extend_from_slice(b"k");
-            (record[32], record[8]) = (1, 5);
+            record[32] = 1;
+            record[8] = 5;
             record.resize(RECORD_HEADER_BYTES + 8, 0);
-            if branch || parsed.get_on_failure {
+            if has_succeeded || guarded_put.get_on_failure {
                 let start = reply::begin(&mut body);
-                if !branch {
+                if !has_succeeded {
                     body.extend_from_slice(&[1, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0]);
                 }
-                if !branch || parsed.put.flags != 0 {
+                if !has_succeeded || guarded_put.put.flags != 0 {
                     body.extend_from_slice(&record);
                 }
                 reply::finish(&mut body, start, Status::Ok, 0, 9);
             }
-            let flags = if branch { reply_flag::SUCCEEDED } else { 0 };
+            let flags = if has_succeeded { reply_flag::SUCCEEDED } else { 0 };
             let reply = Reply { status: Status::Ok, flags, revision: 9, body: &body };
             let [mut actual, mut expected] = [Vec::new(), Vec::new()];
             write_guarded_response(&mut actual, &reply);
             write_txn_response(&mut expected, &message, &reply);
             assert_eq!(actual, expected);
         }
-        assert!((5_000..18_000).contains(&guarded_count), "{guarded_count} of them");
+        assert!((5_000..18_000).contains(&guarded_count), "{guarded_count} transactions were guarded puts");
     }
 }

@@ -36,20 +36,24 @@ impl AllEdges<'_> {
     }
 
     fn method_sum(&self, method: Method, counter: impl Fn(&MethodMetrics) -> &Counter) -> u64 {
-        self.sum(|edge| counter(&edge.calls[method as usize]))
+        self.sum(|edge| counter(&edge.calls.0[method as usize]))
     }
 
-    fn started(&self, method: Method) -> u64 {
-        self.method_sum(method, |calls| &calls.started)
+    fn started_count(&self, method: Method) -> u64 {
+        self.method_sum(method, |calls| &calls.calls_started)
+    }
+
+    fn finished_count(&self, method: Method, code: usize) -> u64 {
+        self.method_sum(method, |calls| &calls.calls_finished[code])
     }
 
     fn in_flight(&self, method: Method) -> u64 {
-        let finished = (0..CODE_NAMES.len()).map(|code| self.method_sum(method, |calls| &calls.finished[code])).sum();
-        self.started(method).saturating_sub(finished)
+        let finished_count = (0..CODE_NAMES.len()).map(|code| self.finished_count(method, code)).sum();
+        self.started_count(method).saturating_sub(finished_count)
     }
 
     fn durations(&self, method: Method, has_succeeded: bool) -> impl Iterator<Item = &Buckets> + Clone {
-        self.0.iter().map(move |edge| &edge.calls[method as usize].durations[usize::from(has_succeeded)])
+        self.0.iter().map(move |edge| &edge.calls.0[method as usize].durations[usize::from(has_succeeded)])
     }
 }
 
@@ -60,42 +64,30 @@ pub fn write(writer: &mut MetricsWriter, edges: &[Arc<EdgeMetrics>]) {
         edge.limits.all().for_each(|metric| writer.metric("etcd", metric, &label));
     }
     let edges = AllEdges(edges);
-    let succeeded = |method| edges.method_sum(method, |calls| &calls.finished[0]);
+    let success_count = |method| edges.finished_count(method, 0);
     let (buckets, reads, _) = Buckets::aggregate(edges.durations(Method::Range, true));
     let slow_reads = reads - buckets.iter().find(|bucket| bucket.0 >= 0.5).map_or(reads, |bucket| bucket.1);
-    for (name, help, value) in [
-        (
-            "server_leader_changes_seen_total",
-            "Leader changes that this node has seen.",
-            edges.sum(|edge| &edge.leader_changes),
-        ),
-        (
-            "network_client_grpc_received_bytes_total",
-            "Message bytes from clients.",
-            edges.sum(|edge| &edge.received_bytes),
-        ),
-        ("network_client_grpc_sent_bytes_total", "Message bytes to clients.", edges.sum(|edge| &edge.sent_bytes)),
-        ("debugging_mvcc_events_total", "Events sent to watchers.", edges.sum(|edge| &edge.events)),
-        (
-            "mvcc_range_total",
-            "Ranges that this member has served.",
-            succeeded(Method::Range) + succeeded(Method::RangeStream),
-        ),
-        ("mvcc_txn_total", "Transactions of this member's clients.", succeeded(Method::Txn)),
-        ("server_slow_read_indexes_total", "Ranges that took more than half a second.", slow_reads),
-        ("server_learner_promote_successes", "Promotions by this member's clients.", succeeded(Method::MemberPromote)),
-    ] {
-        writer.unprefixed(Kind::Total, &format!("etcd_{name}"), help, &[], value);
-    }
+    let mut total =
+        |name: &str, help, value: u64| writer.unprefixed(Kind::Total, &format!("etcd_{name}"), help, &[], value);
+    let leader_changes = edges.sum(|edge| &edge.leader_changes);
+    total("server_leader_changes_seen_total", "Leader changes that this node has seen.", leader_changes);
+    let received_bytes = edges.sum(|edge| &edge.received_bytes);
+    total("network_client_grpc_received_bytes_total", "Message bytes from clients.", received_bytes);
+    total("network_client_grpc_sent_bytes_total", "Message bytes to clients.", edges.sum(|edge| &edge.sent_bytes));
+    total("debugging_mvcc_events_total", "Events sent to watchers.", edges.sum(|edge| &edge.events));
+    let range_count = success_count(Method::Range) + success_count(Method::RangeStream);
+    total("mvcc_range_total", "Ranges that this member has served.", range_count);
+    total("mvcc_txn_total", "Transactions of this member's clients.", success_count(Method::Txn));
+    total("server_slow_read_indexes_total", "Ranges that took more than half a second.", slow_reads);
+    let promotions = success_count(Method::MemberPromote);
+    total("server_learner_promote_successes", "Promotions by this member's clients.", promotions);
+
     let read_methods = [Method::Range, Method::RangeStream, Method::Hash, Method::HashKv, Method::Snapshot];
+    let open_reads = read_methods.map(|method| edges.in_flight(method)).iter().sum();
     for (name, help, value) in [
         ("debugging_mvcc_watcher_total", "Number of watches.", edges.sum(|edge| &edge.limits.watches)),
         ("debugging_mvcc_watch_stream_total", "Number of watch streams.", edges.in_flight(Method::Watch)),
-        (
-            "mvcc_db_open_read_transactions",
-            "Reads in progress.",
-            read_methods.map(|method| edges.in_flight(method)).iter().sum(),
-        ),
+        ("mvcc_db_open_read_transactions", "Reads in progress.", open_reads),
     ] {
         writer.unprefixed_gauge(&format!("etcd_{name}"), help, value);
     }
@@ -108,12 +100,8 @@ fn write_durations(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
     let help = "From the arrival of a request to its response.";
     for (has_succeeded, success) in [(true, "true"), (false, "false")] {
         let durations = |method| edges.durations(method, has_succeeded);
-        writer.merged_histogram(
-            "etcd_server_range_duration_seconds",
-            help,
-            &[("success", success)],
-            durations(Method::Range),
-        );
+        let labels = [("success", success)];
+        writer.merged_histogram("etcd_server_range_duration_seconds", help, &labels, durations(Method::Range));
         for (method, op) in LOGGED_METHODS {
             let labels = [("op", op), ("success", success), ("version", "v3")];
             writer.merged_histogram("etcd_server_apply_duration_seconds", help, &labels, durations(method));
@@ -137,20 +125,17 @@ fn write_methods(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
             _ => "unary",
         };
         let mut labels = vec![("grpc_method", name), ("grpc_service", service), ("grpc_type", kind)];
-        let started = edges.started(method);
-        requests[usize::from(kind != "unary")] += started;
+        let started_count = edges.started_count(method);
+        requests[usize::from(kind != "unary")] += started_count;
+        let messages_received = edges.method_sum(method, |calls| &calls.messages_received);
         for (name, help, value) in [
-            ("grpc_server_started_total", "Calls started.", started),
-            (
-                "grpc_server_msg_received_total",
-                "Messages received.",
-                edges.method_sum(method, |calls| &calls.messages_received),
-            ),
+            ("grpc_server_started_total", "Calls started.", started_count),
+            ("grpc_server_msg_received_total", "Messages received.", messages_received),
             ("grpc_server_msg_sent_total", "Messages sent.", edges.method_sum(method, |calls| &calls.messages_sent)),
         ] {
             writer.unprefixed(Kind::Total, name, help, &labels, value);
         }
-        if started == 0 {
+        if started_count == 0 {
             continue; // Series for unused methods would fill most of the page.
         }
         let durations = edges.durations(method, true).chain(edges.durations(method, false));
@@ -158,8 +143,8 @@ fn write_methods(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
         labels.insert(0, ("grpc_code", ""));
         for (code, name) in CODE_NAMES.iter().enumerate() {
             labels[0].1 = name;
-            let finished = edges.method_sum(method, |calls| &calls.finished[code]);
-            writer.unprefixed(Kind::Total, "grpc_server_handled_total", "Calls completed.", &labels, finished);
+            let count = edges.finished_count(method, code);
+            writer.unprefixed(Kind::Total, "grpc_server_handled_total", "Calls completed.", &labels, count);
         }
     }
     for (kind, count) in ["unary", "stream"].into_iter().zip(requests) {
@@ -174,37 +159,20 @@ fn write_probes(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
         for (key, results) in edge.probes.lock().expect("the lock is not poisoned").iter() {
             let total = totals.entry(*key).or_default();
             total.has_passed_last = results.has_passed_last;
-            total.passed += results.passed;
-            total.failed += results.failed;
+            total.pass_count += results.pass_count;
+            total.fail_count += results.fail_count;
         }
     }
-    for ((endpoint, check), CheckResults { has_passed_last, passed, failed }) in totals {
+    for ((endpoint, check), CheckResults { has_passed_last, pass_count, fail_count }) in totals {
         if endpoint == "health" {
-            writer.unprefixed(
-                Kind::Total,
-                "etcd_server_health_success",
-                "Requests for /health that passed.",
-                &[],
-                passed,
-            );
-            writer.unprefixed(
-                Kind::Total,
-                "etcd_server_health_failures",
-                "Requests for /health that failed.",
-                &[],
-                failed,
-            );
+            let mut total = |name, help, count: u64| writer.unprefixed(Kind::Total, name, help, &[], count);
+            total("etcd_server_health_success", "Requests for /health that passed.", pass_count);
+            total("etcd_server_health_failures", "Requests for /health that failed.", fail_count);
             continue;
         }
-        let labels = [("name", check), ("type", endpoint)];
-        writer.unprefixed(
-            Kind::Gauge,
-            "etcd_server_healthcheck",
-            "1 if the check passed last.",
-            &labels,
-            u8::from(has_passed_last),
-        );
-        for (status, count) in [("success", passed), ("error", failed)] {
+        let (labels, help) = ([("name", check), ("type", endpoint)], "1 if the check passed last.");
+        writer.unprefixed(Kind::Gauge, "etcd_server_healthcheck", help, &labels, u8::from(has_passed_last));
+        for (status, count) in [("success", pass_count), ("error", fail_count)] {
             let labels = [("name", check), ("status", status), ("type", endpoint)];
             writer.unprefixed(Kind::Total, "etcd_server_healthchecks_total", "Results of the check.", &labels, count);
         }

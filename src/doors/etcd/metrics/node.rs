@@ -23,8 +23,7 @@ pub struct Scrape {
     has_leader: bool,
     is_leader: bool,
     is_learner: bool,
-    member: u64,
-    cluster: u64,
+    header: Header,
     nodes: Vec<NodeId>,
     applied_index: u64,
     revision: u64,
@@ -43,12 +42,12 @@ impl Scrape {
         let reply = Reply::decode(&mut totals);
         let totals = Totals::new(reply.map_or(&[], |reply| reply.body));
         let local_id = cluster_view.node_id;
+        let header = Header::new(cluster_view);
         Scrape {
             has_leader: cluster_view.leader.is_some(),
             is_leader: cluster_view.leader == Some(local_id),
             is_learner: cluster_view.members.iter().any(|member| member.node == local_id && !member.is_voter),
-            member: member_id(Header::new(cluster_view).cluster, local_id.0),
-            cluster: Header::new(cluster_view).cluster,
+            header,
             nodes: cluster_view.members.iter().map(|member| member.node).collect(),
             applied_index,
             revision: reply.map_or(0, |reply| reply.revision),
@@ -62,7 +61,7 @@ impl Scrape {
 
     /// Writes the node's gauges.
     pub fn write(&self, writer: &mut MetricsWriter) {
-        let (member, minor) = (format!("{:x}", self.member), cluster_version());
+        let (member, minor) = (format!("{:x}", self.header.member), cluster_version());
         let minor = minor.strip_suffix(".0").unwrap_or(&minor);
         for (name, help, label) in [
             ("etcd_server_id", "The id of this member.", ("server_id", &member[..])),
@@ -94,12 +93,12 @@ impl Scrape {
 /// Writes the counts of key and lease operations that this process has applied. `auth_revision` counts changes to users and
 /// roles.
 pub fn write_activity(writer: &mut MetricsWriter, activity: &Activity, auth_revision: u64) {
-    let granted = activity.leases_granted.iter().sum();
+    let grant_count = activity.leases_granted.iter().sum();
     for (name, help, value) in [
         ("mvcc_put_total", "Keys that were put.", activity.puts),
         ("mvcc_delete_total", "Keys that were deleted.", activity.deletions),
         ("debugging_mvcc_db_compaction_keys_total", "Versions that compactions have freed.", activity.freed_versions),
-        ("debugging_lease_granted_total", "Leases that were granted.", granted),
+        ("debugging_lease_granted_total", "Leases that were granted.", grant_count),
         ("debugging_lease_renewed_total", "Renewals of leases.", activity.leases_renewed),
         ("debugging_lease_revoked_total", "Leases that were revoked or have expired.", activity.leases_ended),
         ("debugging_server_lease_expired_total", "Leases that have expired.", activity.leases_expired),
@@ -109,7 +108,7 @@ pub fn write_activity(writer: &mut MetricsWriter, activity: &Activity, auth_revi
     writer.unprefixed_gauge("etcd_debugging_mvcc_total_put_size_in_bytes", "Bytes of all puts.", activity.put_bytes);
     writer.unprefixed_gauge("etcd_debugging_auth_revision", "The revision of users and roles.", auth_revision);
     let bucket = |index: usize| ((1u64 << index) as f64, activity.leases_granted[..=index].iter().sum());
-    let ttls = ((0..TTL_BUCKETS - 1).map(bucket).collect(), granted, activity.ttl_sum_s as f64);
+    let ttls = ((0..TTL_BUCKETS - 1).map(bucket).collect(), grant_count, activity.ttl_sum_s as f64);
     writer.cumulative_histogram("etcd_debugging_lease_ttl_total", "The TTLs of granted leases, in seconds.", &[], ttls);
 }
 
@@ -127,18 +126,14 @@ pub fn write_node(writer: &mut MetricsWriter, node: &NodeMetrics, scrape: &Scrap
     }
     let (totals, apply_latency) = ((node.totals)(), node.apply_latency.read());
     let slow_applies = apply_latency.len() - apply_latency.count_between(0, 100_000_000);
+    let is_receiving_state = totals.is_receiving_state.into();
     for (kind, name, help, value) in [
         (Kind::Gauge, "server_proposals_pending", "Pending writes.", totals.writes_pending),
         (Kind::Total, "server_proposals_failed_total", "Writes with an unknown outcome.", totals.writes_unknown),
         (Kind::Total, "server_read_indexes_failed_total", "Reads that no quorum confirmed.", totals.reads_failed),
         (Kind::Total, "server_slow_apply_total", "Batches that waited more than 100 ms to be applied.", slow_applies),
         (Kind::Gauge, "disk_wal_write_bytes_total", "Bytes of log that this node has applied.", totals.disk_bytes),
-        (
-            Kind::Gauge,
-            "server_snapshot_apply_in_progress_total",
-            "1 while a peer sends its state.",
-            totals.is_receiving_state.into(),
-        ),
+        (Kind::Gauge, "server_snapshot_apply_in_progress_total", "1 while a peer sends its state.", is_receiving_state),
     ] {
         writer.unprefixed(kind, &format!("etcd_{name}"), help, &[], value);
     }
@@ -147,22 +142,18 @@ pub fn write_node(writer: &mut MetricsWriter, node: &NodeMetrics, scrape: &Scrap
 }
 
 fn write_peer(writer: &mut MetricsWriter, node: &NodeMetrics, scrape: &Scrape, id: NodeId) {
-    let [local_id, peer_id] = [scrape.member, member_id(scrape.cluster, id.0)].map(|member| format!("{member:x}"));
+    let Header { cluster, member, .. } = scrape.header;
+    let [local_id, peer_id] = [member, member_id(cluster, id.0)].map(|member| format!("{member:x}"));
     let link_labels = [("Local", &*local_id), ("Remote", &*peer_id)];
     writer.unprefixed(Kind::Gauge, "etcd_network_known_peers", "1 for each member.", &link_labels, 1);
     if peer_id == local_id {
         return;
     }
-    let (traffic, round_trips) =
-        (&node.traffic[usize::from(id.0)], std::iter::once(&node.round_trips[usize::from(id.0)]));
+    let traffic = &node.traffic[usize::from(id.0)];
+    let round_trips = Buckets::aggregate(std::iter::once(&node.round_trips[usize::from(id.0)]));
     let (to_label, from_label) = ([("To", &*peer_id)], [("From", &*peer_id)]);
     let help = "Round-trip time from the leader to a member.";
-    writer.cumulative_histogram(
-        "etcd_network_peer_round_trip_time_seconds",
-        help,
-        &to_label,
-        Buckets::aggregate(round_trips),
-    );
+    writer.cumulative_histogram("etcd_network_peer_round_trip_time_seconds", help, &to_label, round_trips);
     for (kind, name, help, labels, value) in [
         (Kind::Gauge, "active_peers", "1 while the link is up.", &link_labels[..], &traffic.is_up),
         (Kind::Total, "disconnected_peers_total", "Times that the link was lost.", &link_labels, &traffic.links_lost),

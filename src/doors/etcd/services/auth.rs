@@ -11,12 +11,12 @@ use quorate_wire::etcd::{
 };
 use quorate_wire::protobuf::put_fields;
 
-use crate::codec::grpc::{Rejection, TOO_LARGE, code, decode, rpc_error};
+use crate::codec::grpc::{RpcResult, TOO_LARGE, TOO_MANY_REQUESTS, code, decode, rpc_error};
 use crate::codec::methods::Method;
-use crate::codec::records::Header;
 use crate::jwt::{Claims, Jwt};
 use crate::passwords::{Caller, Job, JobResult};
 use crate::realm::{TOKEN_LOGIN, auth_command};
+use crate::state::call::Request;
 use crate::state::edge::Etcd;
 use crate::state::session::Session;
 
@@ -41,12 +41,12 @@ pub fn to_realm_permission(permission: etcd::Permission) -> Option<Permission> {
 
 /// The user name and password in a request to log in, add a user or change a password. These requests all begin with the same two
 /// fields.
-fn credentials(message: &[u8]) -> Result<(Vec<u8>, Vec<u8>), Rejection> {
+fn credentials(message: &[u8]) -> RpcResult<(Vec<u8>, Vec<u8>)> {
     decode(message).map(|AuthenticateRequest { name, password }| (name.into(), password.into()))
 }
 
 /// Translates a request into the realm's operation. Returns `None` if a password must be hashed first.
-fn parse_auth_op(door: &Etcd, method: Method, message: &[u8]) -> Result<Option<AuthOp>, Rejection> {
+fn parse_auth_op(door: &Etcd, method: Method, message: &[u8]) -> RpcResult<Option<AuthOp>> {
     let name = || decode(message).map(|AuthNameRequest { name }| name.into_bytes());
     let role = || decode(message).map(|AuthRoleRequest { role }| role.into_bytes());
     Ok(Some(match method {
@@ -96,14 +96,14 @@ fn parse_auth_op(door: &Etcd, method: Method, message: &[u8]) -> Result<Option<A
 }
 
 /// The operation whose permission a request needs.
-pub(super) fn precheck_op(door: &Etcd, method: Method, message: &[u8]) -> Result<AuthOp, Rejection> {
+pub(super) fn precheck_op(door: &Etcd, method: Method, message: &[u8]) -> RpcResult<AuthOp> {
     if method == Method::Authenticate && message.len() > LOGIN_MAX {
         return Err(TOO_LARGE);
     }
     // `None` means that the request sets a password. Only root may do that, for any user, so an empty password change can stand
     // in for the request.
-    Ok(parse_auth_op(door, method, message)?
-        .unwrap_or(AuthOp::UserChangePassword { name: Vec::new(), hash: Vec::new() }))
+    let op = parse_auth_op(door, method, message)?;
+    Ok(op.unwrap_or(AuthOp::UserChangePassword { name: Vec::new(), hash: Vec::new() }))
 }
 
 impl Session {
@@ -141,14 +141,8 @@ impl Session {
         }
     }
 
-    pub(crate) fn execute_auth(
-        &mut self,
-        door: &mut Etcd,
-        cx: &mut Cx<'_>,
-        stream: u32,
-        method: Method,
-        message: &[u8],
-    ) -> Result<(), Rejection> {
+    pub(crate) fn execute_auth(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, request: Request<'_>) -> RpcResult {
+        let Request { stream, method, message } = request;
         self.store_request(stream, message);
         let Some(op) = parse_auth_op(door, method, message)? else {
             let (name, password) = credentials(message)?;
@@ -162,41 +156,22 @@ impl Session {
         Ok(())
     }
 
-    pub(crate) fn submit_job(&mut self, door: &mut Etcd, cx: &Cx<'_>, stream: u32, job: Job) -> Result<(), Rejection> {
+    pub(crate) fn submit_job(&mut self, door: &mut Etcd, cx: &Cx<'_>, stream: u32, job: Job) -> RpcResult {
         let (address, caller) = (self.remote_ip, Caller { edge_index: door.edge_index, conn: cx.conn, stream });
-        let Some(call) = self.conn().server.call_mut(stream) else { return Ok(()) };
-        match door.passwords.submit(address, caller, call.job.insert(job.into())) {
-            true => Ok(()),
-            false => Err(rpc_error(code::RESOURCE_EXHAUSTED, "etcdserver: too many requests")),
+        let Some(call) = self.call(stream) else { return Ok(()) };
+        if door.passwords.submit(address, caller, call.job.insert(job.into())) {
+            Ok(())
+        } else {
+            Err(TOO_MANY_REQUESTS)
         }
-    }
-
-    /// Responds to a successful login with a JWT that this node signs.
-    pub(crate) fn issue_jwt(
-        &mut self,
-        cx: &mut Cx<'_>,
-        stream: u32,
-        jwt: &Jwt,
-        request: &[u8],
-        reply: &Reply<'_>,
-    ) -> Result<(), Rejection> {
-        let AuthenticateRequest { name, .. } = decode(request)?;
-        let (_, revision) = decode_user(reply.body);
-        cx.spend(16 * SIGNATURE_COST); // Signing is much slower than verifying.
-        let token = jwt
-            .sign(&name, revision)
-            .ok_or_else(|| rpc_error(code::UNKNOWN, "auth: token signing attempted with verify-only key"))?;
-        let header = Header::new(cx.cluster_view()).at(reply.revision);
-        self.respond_with(cx, stream, &AuthenticateResponse { header, token: to_text(&token) });
-        Ok(())
     }
 
     /// Handles a result of the password thread. `issues_jwt` is true if this node issues JWTs.
     pub fn on_job_done(&mut self, cx: &mut Cx<'_>, stream: u32, result: JobResult, issues_jwt: bool) {
-        if self.conn().http_streams.contains_key(&stream) && self.on_metrics_page(cx, stream, result.as_deref()) {
+        if self.on_metrics_page(cx, stream, result.as_deref()) {
             return;
         }
-        let Some(call) = self.conn().server.call_mut(stream) else { return };
+        let Some(call) = self.call(stream) else { return };
         let (method, user) = (call.method, call.user);
         let (Ok((name, _)), Some(hash)) = (credentials(&call.message), result) else {
             return self.reject(cx, stream, &Status::AuthFailed.into());
@@ -216,14 +191,8 @@ impl Session {
     }
 
     /// Queues the comparison of the caller's password with the stored `hash`.
-    pub(crate) fn on_stored_hash(
-        &mut self,
-        door: &mut Etcd,
-        cx: &mut Cx<'_>,
-        stream: u32,
-        hash: &[u8],
-    ) -> Result<(), Rejection> {
-        let Some(call) = self.conn().server.call_mut(stream) else { return Ok(()) };
+    pub(crate) fn on_stored_hash(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, hash: &[u8]) -> RpcResult {
+        let Some(call) = self.call(stream) else { return Ok(()) };
         let (_, password) = credentials(&call.message)?;
         if hash.is_empty() {
             let text = "auth: authentication failed, password was given for no password user";
@@ -231,6 +200,15 @@ impl Session {
         }
         self.submit_job(door, cx, stream, Job::Verify { password, hash: hash.to_vec() })
     }
+}
+
+/// Signs the JWT for a successful login.
+pub(super) fn issue_jwt(cx: &mut Cx<'_>, jwt: &Jwt, request: &[u8], reply: &Reply<'_>) -> RpcResult<Vec<u8>> {
+    let AuthenticateRequest { name, .. } = decode(request)?;
+    let (_, revision) = decode_user(reply.body);
+    cx.spend(16 * SIGNATURE_COST); // Signing is much slower than verifying.
+    let token = jwt.sign(&name, revision);
+    token.ok_or_else(|| rpc_error(code::UNKNOWN, "auth: token signing attempted with verify-only key"))
 }
 
 /// Decodes the user id and auth revision from the reply to a lookup. For a simple token, the second value is the token's age.
@@ -241,21 +219,10 @@ pub fn decode_user(body: &[u8]) -> (u32, u64) {
     (user, revision.map_or(0, |revision| u64::from_le_bytes(*revision)))
 }
 
-/// A cursor over the body of a realm's reply.
-struct BodyReader<'a>(&'a [u8]);
-
-impl<'a> BodyReader<'a> {
-    pub fn take(&mut self, len: usize) -> Option<&'a [u8]> {
-        let (bytes, rest) = self.0.split_at_checked(len)?;
-        self.0 = rest;
-        Some(bytes)
-    }
-
-    /// Takes a length-prefixed string.
-    fn take_string(&mut self) -> Option<&'a [u8]> {
-        let length = u32::from_le_bytes(self.take(4)?.try_into().ok()?);
-        self.take(length as usize)
-    }
+/// Takes a length-prefixed string off the front of a reply's body.
+fn take_string<'a>(body: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let length = u32::from_le_bytes(body.split_off(..4)?.try_into().ok()?);
+    body.split_off(..length as usize)
 }
 
 fn to_text(bytes: &[u8]) -> String {
@@ -263,26 +230,23 @@ fn to_text(bytes: &[u8]) -> String {
 }
 
 /// Appends the response fields that follow the header.
-pub fn put_reply(out: &mut Vec<u8>, method: Method, body: &[u8]) {
-    let (mut reader, header) = (BodyReader(body), None);
-    let mut names = || Vec::from_iter(std::iter::from_fn(|| reader.take_string().map(to_text)));
+pub fn put_reply(out: &mut Vec<u8>, method: Method, mut body: &[u8]) {
+    let header = None;
+    let mut names = || Vec::from_iter(std::iter::from_fn(|| take_string(&mut body).map(to_text)));
     match method {
         Method::UserList => put_fields(out, &AuthUserListResponse { header, users: names() }),
         Method::UserGet | Method::RoleList => put_fields(out, &AuthRoleListResponse { header, roles: names() }),
         Method::RoleGet => {
             let permissions = std::iter::from_fn(|| {
-                let perm_type = reader.take(1)?[0].into();
-                Some(etcd::Permission {
-                    perm_type,
-                    key: reader.take_string()?.into(),
-                    range_end: reader.take_string()?.into(),
-                })
+                let perm_type = (*body.split_off_first()?).into();
+                let key = take_string(&mut body)?.into();
+                Some(etcd::Permission { perm_type, key, range_end: take_string(&mut body)?.into() })
             });
             put_fields(out, &AuthRoleGetResponse { header, perm: permissions.collect() });
         }
         Method::AuthStatus => {
-            let enabled = reader.take(1).is_some_and(|byte| byte != [0]);
-            let auth_revision = reader.0.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
+            let enabled = body.split_off_first().is_some_and(|byte| *byte != 0);
+            let auth_revision = body.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
             put_fields(out, &AuthStatusResponse { header, enabled, auth_revision });
         }
         Method::Authenticate => put_fields(out, &AuthenticateResponse { header, token: to_text(body) }),

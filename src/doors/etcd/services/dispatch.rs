@@ -15,16 +15,16 @@ use quorate_wire::etcd::{
 };
 use quorate_wire::protobuf::{number_in, put_field, put_message, put_number, repeated_field};
 
-use crate::codec::grpc::{self, Rejection, TOO_LARGE, code, decode, rpc_error};
+use crate::codec::grpc::{self, RpcResult, TOO_LARGE, TOO_MANY_REQUESTS, code, decode, rpc_error};
 use crate::codec::methods::Method;
 use crate::codec::range::{self, RangeOptions};
 use crate::codec::records::Header;
 use crate::codec::{cluster, schema, write};
 use crate::realm::{
-    TOKEN_IGNORED, kv_command, kv_write, malformed_reply, ok_reply, propose, read_totals, request_view,
+    TOKEN_IGNORED, kv_command, kv_write, malformed_reply, ok_reply, propose, read, request_full_view, request_view,
 };
-use crate::services::{auth, members, status};
-use crate::state::call::Phase;
+use crate::services::{auth, members, recipes, status};
+use crate::state::call::{Phase, Request};
 use crate::state::edge::Etcd;
 use crate::state::history_scan::HistoryScan;
 use crate::state::range_scan::{Pass, RangeScan};
@@ -37,14 +37,8 @@ const SNAPSHOTS_MAX: usize = 4;
 
 impl Session {
     /// Executes one complete request message.
-    pub(crate) fn execute(
-        &mut self,
-        door: &mut Etcd,
-        cx: &mut Cx<'_>,
-        stream: u32,
-        method: Method,
-        message: &[u8],
-    ) -> Result<(), Rejection> {
+    pub(crate) fn execute(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, request: Request<'_>) -> RpcResult {
+        let Request { stream, method, message } = request;
         let token = u64::from(stream);
         let mut phase = Phase::Pending;
         validate(method, message)?;
@@ -58,21 +52,18 @@ impl Session {
             Method::Range => {
                 let (key, end, mut options) = range::parse(message)?;
                 options.is_sampled = door.relays.should_sample();
-                let consistency = if options.serializable { Consistency::Local } else { Consistency::Linearizable };
+                let consistency = options.consistency();
                 let params = options.range_params();
                 cx.read(RealmId::Kv, consistency, token, |out| ops::write_range(out, key, end, &params));
-                phase = if end.is_empty() { Phase::Get(options) } else { Phase::Range(options) };
+                phase = Phase::Range(options);
                 if !end.is_empty() || options.is_sampled {
                     self.store_request(stream, message);
                 }
             }
             Method::RangeStream => {
                 let (key, end, options) = range::parse(message)?;
-                if let Some(error) = options.stream_error() {
-                    return Err(error);
-                }
-                let consistency = if options.serializable { Consistency::Local } else { Consistency::Linearizable };
-                request_view(cx, consistency, token, key, end);
+                options.check_streamable()?;
+                request_view(cx, options.consistency(), token, key, end);
                 self.store_request(stream, message);
             }
             Method::DeleteRange => propose(cx, token, Op::Delete(write::parse_delete(message)?))?,
@@ -99,22 +90,18 @@ impl Session {
             Method::Grant => propose(cx, token, Op::Grant(write::parse_grant(message)?))?,
             Method::Revoke => propose(cx, token, Op::Revoke { lease: number_in(message, LeaseId::ID) })?,
             Method::KeepAlive => {
-                let lease = number_in(message, LeaseId::ID);
-                self.renew(door, cx, stream, lease);
+                self.renew(door, cx, stream, number_in(message, LeaseId::ID));
                 return Ok(());
             }
             Method::TimeToLive => {
                 // Write an empty command first. It advances the realm's clock, so the query reports the lease's current remaining
                 // time.
                 let write = cx.write(&kv_command(ops::RENEW), TOKEN_IGNORED | token, |_| {});
-                let query = lease_query(message, Vec::new());
+                let query = lease_query(message, Vec::new()).encode();
                 cx.read_after(RealmId::Kv, write, token, |out| out.extend_from_slice(&query));
                 self.store_request(stream, message);
             }
-            Method::Leases => {
-                let query = Query::Leases { after: 0 }.encode();
-                cx.read(RealmId::Kv, Consistency::Linearizable, token, |out| out.extend_from_slice(&query));
-            }
+            Method::Leases => read(cx, Consistency::Linearizable, token, Query::Leases { after: 0 }),
             Method::Watch => {
                 self.on_watch_message(door, cx, stream, message);
                 return Ok(());
@@ -123,38 +110,32 @@ impl Session {
                 let is_linearizable = decode::<MemberListRequest>(message)?.linearizable;
                 let consistency = if is_linearizable { Consistency::Linearizable } else { Consistency::Local };
                 // Only valid users may list members. The query for lease 0 serves as that check.
-                let query = Query::Lease { lease: 0, keys: false, from: Vec::new() }.encode();
-                cx.read(RealmId::Kv, consistency, token, |out| out.extend_from_slice(&query));
+                read(cx, consistency, token, Query::Lease { lease: 0, keys: false, from: Vec::new() });
             }
-            change if change.is_member_change() => {
+            _ if method.is_member_change() => {
                 members::validate(method, message)?;
                 // Only root may change the membership. Requesting a read view of all keys performs that check.
-                cx.read(RealmId::Kv, Consistency::Local, token, |out| out.push(ops::READ_VIEW));
+                request_full_view(cx, token);
                 self.store_request(stream, message);
             }
-            Method::Status => read_totals(cx, Consistency::Local, token),
+            Method::Status => read(cx, Consistency::Local, token, Query::Totals),
             Method::Alarm | Method::Downgrade => {
                 status::propose_maintenance(cx, cx.user, token, &status::parse(method, message)?);
             }
             Method::Hash | Method::HashKv | Method::Snapshot | Method::Defragment => {
-                cx.read(RealmId::Kv, Consistency::Local, token, |out| out.push(ops::READ_VIEW));
+                request_full_view(cx, token);
                 self.store_request(stream, message);
             }
-            Method::Health | Method::HealthWatch | Method::HealthList => {
-                return self.execute_health(cx, stream, method, message);
+            Method::Health | Method::HealthWatch | Method::HealthList => return self.execute_health(cx, request),
+            Method::Unlock | Method::Resign | Method::Proclaim => {
+                propose(cx, token, recipes::first_write(method, message)?)?
             }
-            Method::Lock
-            | Method::Unlock
-            | Method::Campaign
-            | Method::Proclaim
-            | Method::Leader
-            | Method::Observe
-            | Method::Resign => phase = self.execute_recipe(door, cx, stream, method, message)?,
-            auth_method => self.execute_auth(door, cx, stream, auth_method, message)?,
+            Method::Lock | Method::Campaign | Method::Leader | Method::Observe => {
+                phase = door.start_recipe(cx, request)?
+            }
+            _ => self.execute_auth(door, cx, request)?,
         }
-        if let Some(call) = self.conn().server.call_mut(stream) {
-            call.phase = phase;
-        }
+        self.set_phase(stream, phase);
         Ok(())
     }
 
@@ -166,8 +147,8 @@ impl Session {
         stream: u32,
         is_login: bool,
         bytes: &[u8],
-    ) -> Result<(), Rejection> {
-        let Some(call) = self.conn().server.call_mut(stream) else { return Ok(()) };
+    ) -> RpcResult {
+        let Some(call) = self.call(stream) else { return Ok(()) };
         let method = call.method;
         let reply = ok_reply(bytes)?;
         if method == Method::Authenticate && !is_login {
@@ -176,15 +157,12 @@ impl Session {
         let request = std::mem::take(&mut call.message);
         let phase = std::mem::replace(&mut call.phase, Phase::Pending);
         let is_guarded = matches!(phase, Phase::GuardedPut);
-        match phase {
-            Phase::Recipe(recipe) => {
-                cx.user = call.user;
-                return self.on_recipe_reply(door, cx, stream, recipe, &reply);
-            }
-            _ if method == Method::Proclaim && reply.flags & reply_flag::SUCCEEDED == 0 => {
-                return Err(rpc_error(code::UNKNOWN, "election: not leader"));
-            }
-            _ => {}
+        if let Phase::Recipe(recipe) = phase {
+            cx.user = call.user;
+            return self.on_recipe_reply(door, cx, stream, recipe, &reply);
+        }
+        if method == Method::Proclaim && reply.flags & reply_flag::SUCCEEDED == 0 {
+            return Err(rpc_error(code::UNKNOWN, "election: not leader"));
         }
         // These etcd responses have no field that marks a truncated result, so return an error.
         if method == Method::DeleteRange && reply.flags & reply_flag::PARTIAL != 0
@@ -193,9 +171,8 @@ impl Session {
             let text = "the request took effect, but its result is too large to return; read large ranges with Range";
             return Err(rpc_error(code::RESOURCE_EXHAUSTED, text));
         }
-        if let Some(jwt) = door.config.jwt.as_ref().filter(|_| method == Method::Authenticate) {
-            return self.issue_jwt(cx, stream, jwt, &request, &reply);
-        }
+        let jwt = door.config.jwt.as_ref().filter(|_| method == Method::Authenticate);
+        let signed_token = jwt.map(|jwt| auth::issue_jwt(cx, jwt, &request, &reply)).transpose()?;
         let header = Header::new(cx.cluster_view());
         self.respond(cx, stream, |out| {
             header.put(out, reply.revision);
@@ -212,34 +189,26 @@ impl Session {
                 }
                 Method::Revoke | Method::Compact | Method::Unlock | Method::Proclaim | Method::Resign => {}
                 Method::Alarm | Method::Downgrade => status::put_maintenance_reply(out, method, reply.body),
-                auth_method => auth::put_reply(out, auth_method, reply.body),
+                _ => auth::put_reply(out, method, signed_token.as_deref().unwrap_or(reply.body)),
             }
         });
         Ok(())
     }
 
     /// Handles the realm's reply to a query.
-    pub(crate) fn on_query_reply(
-        &mut self,
-        door: &mut Etcd,
-        cx: &mut Cx<'_>,
-        stream: u32,
-        bytes: &[u8],
-    ) -> Result<(), Rejection> {
-        let Some(call) = self.conn().server.call_mut(stream) else { return Ok(()) };
+    pub(crate) fn on_query_reply(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, bytes: &[u8]) -> RpcResult {
+        let Some(call) = self.call(stream) else { return Ok(()) };
         let method = call.method;
         cx.user = call.user; // The call may continue with another query.
         match std::mem::replace(&mut call.phase, Phase::Pending) {
-            Phase::Get(options) | Phase::Range(options) => self.on_range(door, cx, stream, options, bytes),
-            Phase::Recipe(recipe) => {
-                match ok_reply(bytes) {
-                    Ok(reply) => self.on_contenders(door, cx, stream, recipe, &reply),
-                    Err(rejection) => {
-                        self.store_recipe(stream, recipe); // Restore the recipe so that failing the call deletes its key.
-                        Err(rejection)
-                    }
+            Phase::Range(options) => self.on_range(door, cx, stream, options, bytes),
+            Phase::Recipe(recipe) => match ok_reply(bytes) {
+                Ok(reply) => self.on_contenders(door, cx, stream, recipe, &reply),
+                Err(rejection) => {
+                    call.phase = Phase::Recipe(recipe); // Restore the recipe so that failing the call deletes its key.
+                    Err(rejection)
                 }
-            }
+            },
             Phase::Authorized if method == Method::MemberList => {
                 let members = cluster::members(cx.cluster_view(), door.config.peer_scheme(), ok_reply(bytes)?.body);
                 let header = Header::new(cx.cluster_view()).at(0);
@@ -273,9 +242,9 @@ impl Session {
         stream: u32,
         options: RangeOptions,
         bytes: &[u8],
-    ) -> Result<(), Rejection> {
+    ) -> RpcResult {
         let reply = ok_reply(bytes)?;
-        let Some(call) = self.conn().server.call_mut(stream) else { return Ok(()) };
+        let Some(call) = self.call(stream) else { return Ok(()) };
         if reply.flags & reply_flag::PARTIAL != 0 {
             let message = std::mem::take(&mut call.message);
             let (key, end, _) = range::parse(&message)?;
@@ -300,24 +269,24 @@ impl Session {
 
     /// Queries the members' names and client URLs, after the caller has passed the permission check.
     fn read_announcements(&mut self, cx: &mut Cx<'_>, stream: u32, consistency: Consistency) {
-        if let Some(call) = self.conn().server.call_mut(stream) {
+        if let Some(call) = self.call(stream) {
             call.phase = Phase::Authorized;
             cx.read(RealmId::Core, consistency, u64::from(stream), |out| out.push(core::ANNOUNCEMENTS));
         }
     }
 
     fn running_snapshots(&mut self, cx: &mut Cx<'_>) -> usize {
-        let mut running = 0;
+        let mut count = 0;
         for (_, call) in self.conn().server.calls_mut() {
             cx.spend(quorate_base::work::RECORD_COST / 8);
-            running += usize::from(call.method == Method::Snapshot && matches!(call.phase, Phase::HistoryScan(_)));
+            count += usize::from(call.method == Method::Snapshot && matches!(call.phase, Phase::HistoryScan(_)));
         }
-        running
+        count
     }
 
     /// Continues a call when the read view that it requested arrives.
-    pub(crate) fn on_view(&mut self, cx: &mut Cx<'_>, stream: u32, view: &Arc<ReadView>) -> Result<(), Rejection> {
-        let Some(call) = self.conn().server.call_mut(stream) else { return Ok(()) };
+    pub(crate) fn on_view(&mut self, cx: &mut Cx<'_>, stream: u32, view: &Arc<ReadView>) -> RpcResult {
+        let Some(call) = self.call(stream) else { return Ok(()) };
         if let Phase::RangeScan(scan) = &mut call.phase {
             scan.resume(view)?;
             self.conn().ready_scans.push_back(stream);
@@ -325,14 +294,14 @@ impl Session {
             return Ok(());
         }
         let (method, message) = (call.method, std::mem::take(&mut call.message));
-        let history_scan = match method {
-            Method::Hash => Some(HistoryScan::hash(view, 0)?),
-            Method::HashKv => Some(HistoryScan::hash(view, decode::<HashKvRequest>(&message)?.revision)?),
-            Method::Snapshot if self.running_snapshots(cx) >= SNAPSHOTS_MAX => {
-                return Err(rpc_error(code::RESOURCE_EXHAUSTED, "etcdserver: too many requests"));
+        let scan = match method {
+            Method::Hash => Phase::HistoryScan(HistoryScan::hash(view, 0)?.into()),
+            Method::HashKv => {
+                Phase::HistoryScan(HistoryScan::hash(view, decode::<HashKvRequest>(&message)?.revision)?.into())
             }
-            Method::Snapshot => Some(HistoryScan::snapshot(view, cx)),
-            change if change.is_member_change() => {
+            Method::Snapshot if self.running_snapshots(cx) >= SNAPSHOTS_MAX => return Err(TOO_MANY_REQUESTS),
+            Method::Snapshot => Phase::HistoryScan(HistoryScan::snapshot(view, cx).into()),
+            _ if method.is_member_change() => {
                 self.store_request(stream, &message);
                 self.read_announcements(cx, stream, Consistency::Linearizable);
                 return Ok(());
@@ -341,28 +310,28 @@ impl Session {
                 self.respond(cx, stream, |_| {}); // etcd sends no header here.
                 return Ok(());
             }
-            _ => None,
+            _ => {
+                let (key, end, options) = range::parse(&message)?;
+                let pass = match method {
+                    Method::RangeStream => Pass::Stream,
+                    _ if self.is_http(stream) => Pass::Json,
+                    _ => Pass::Measure,
+                };
+                Phase::RangeScan(RangeScan::new(view.clone(), key, end, options, cx.now, pass)?.into())
+            }
         };
-        if let Some(history_scan) = history_scan {
+        if let Phase::HistoryScan(_) = scan {
             // Charge a whole turn, because a snapshot starts by copying all leases and users.
             cx.spend(quorate_base::work::TURN_BUDGET);
-            self.start_history_scan(cx, stream, history_scan);
-            return Ok(());
         }
-        let (key, end, options) = range::parse(&message)?;
-        let pass = match method {
-            Method::RangeStream => Pass::Stream,
-            _ if self.conn().http_streams.contains_key(&stream) => Pass::Json,
-            _ => Pass::Measure,
-        };
-        let scan = RangeScan::new(view.clone(), key, end, options, cx.now, pass)?;
-        self.start_range_scan(cx, stream, scan);
+        self.schedule_scan(stream, scan);
+        self.set_alarm(cx);
         Ok(())
     }
 
     /// Handles a reply with a lease's remaining time and one page of its keys.
-    fn on_lease(&mut self, cx: &mut Cx<'_>, stream: u32, mut bytes: &[u8]) -> Result<(), Rejection> {
-        let Some(call) = self.conn().server.call_mut(stream) else { return Ok(()) };
+    fn on_lease(&mut self, cx: &mut Cx<'_>, stream: u32, mut bytes: &[u8]) -> RpcResult {
+        let Some(call) = self.call(stream) else { return Ok(()) };
         let mut request = std::mem::take(&mut call.message);
         let reply = Reply::decode(&mut bytes).ok_or(malformed_reply())?;
         let header = Header::new(cx.cluster_view());
@@ -370,15 +339,16 @@ impl Session {
         match reply.status {
             Status::Ok => {}
             Status::LeaseNotFound => {
-                let header = header.at(reply.revision);
-                self.respond_with(
-                    cx,
-                    stream,
-                    &LeaseTimeToLiveResponse { header, id: lease, ttl: -1, ..Default::default() },
-                );
+                let response = LeaseTimeToLiveResponse {
+                    header: header.at(reply.revision),
+                    id: lease,
+                    ttl: -1,
+                    ..Default::default()
+                };
+                self.respond_with(cx, stream, &response);
                 return Ok(());
             }
-            rejection => return Err(rejection.into()),
+            status => return Err(status.into()),
         }
         let (fixed_fields, rest) = reply.body.split_first_chunk::<32>().ok_or(malformed_reply())?;
         let [_, granted_s, remaining_ms, counts] =
@@ -389,8 +359,7 @@ impl Session {
         // Collect the keys by appending them to the stored request, under an unused field number.
         Record::decode_all(records).for_each(|record| put_field(&mut request, KEYS_FIELD, record.key));
         if reply.flags & reply_flag::PARTIAL != 0 {
-            let query = lease_query(&request, next_key.to_vec());
-            cx.read(RealmId::Kv, Consistency::Local, u64::from(stream), |out| out.extend_from_slice(&query));
+            read(cx, Consistency::Local, u64::from(stream), lease_query(&request, next_key.to_vec()));
             self.store_request(stream, &request);
             return Ok(());
         }
@@ -404,9 +373,9 @@ impl Session {
         Ok(())
     }
 
-    fn on_leases(&mut self, cx: &mut Cx<'_>, stream: u32, bytes: &[u8]) -> Result<(), Rejection> {
+    fn on_leases(&mut self, cx: &mut Cx<'_>, stream: u32, bytes: &[u8]) -> RpcResult {
         let reply = ok_reply(bytes)?;
-        let Some(call) = self.conn().server.call_mut(stream) else { return Ok(()) };
+        let Some(call) = self.call(stream) else { return Ok(()) };
         let (words, _) = reply.body.as_chunks::<8>();
         let leases = words.get(1..).unwrap_or_default();
         for lease in leases {
@@ -417,8 +386,7 @@ impl Session {
         if reply.flags & reply_flag::PARTIAL != 0
             && let Some(last) = leases.last()
         {
-            let query = Query::Leases { after: u64::from_le_bytes(*last) }.encode();
-            cx.read(RealmId::Kv, Consistency::Local, u64::from(stream), |out| out.extend_from_slice(&query));
+            read(cx, Consistency::Local, u64::from(stream), Query::Leases { after: u64::from_le_bytes(*last) });
             return Ok(());
         }
         let (header, leases_bytes) = (Header::new(cx.cluster_view()), std::mem::take(&mut call.message));
@@ -433,13 +401,13 @@ impl Session {
 /// A field number that `LeaseTimeToLiveRequest` does not use.
 const KEYS_FIELD: u64 = 15;
 
-fn lease_query(request: &[u8], start_key: Vec<u8>) -> Vec<u8> {
+fn lease_query(request: &[u8], start_key: Vec<u8>) -> Query {
     let lease = number_in(request, LeaseTimeToLiveRequest::ID);
-    Query::Lease { lease, keys: number_in(request, LeaseTimeToLiveRequest::KEYS) != 0, from: start_key }.encode()
+    Query::Lease { lease, keys: number_in(request, LeaseTimeToLiveRequest::KEYS) != 0, from: start_key }
 }
 
 /// Validates a message against its schema. The most frequent methods are skipped: their parsers validate them.
-pub(super) fn validate(method: Method, message: &[u8]) -> Result<(), Rejection> {
+pub(super) fn validate(method: Method, message: &[u8]) -> RpcResult {
     let is_self_validating =
         matches!(method, Method::Put | Method::Range | Method::Txn | Method::DeleteRange | Method::RangeStream);
     let schema = schema::request(method).filter(|_| !is_self_validating);
@@ -447,6 +415,6 @@ pub(super) fn validate(method: Method, message: &[u8]) -> Result<(), Rejection> 
     result.map_err(|error| grpc::unmarshal_error(method.is_bidi_stream(), error))
 }
 
-pub(super) fn check_size(message: &[u8]) -> Result<(), Rejection> {
+pub(super) fn check_size(message: &[u8]) -> RpcResult {
     if message.len() > REQUEST_MAX { Err(TOO_LARGE) } else { Ok(()) }
 }

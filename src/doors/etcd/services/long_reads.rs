@@ -11,10 +11,10 @@ use quorate_wire::json;
 use quorate_wire::protobuf::put_message;
 use quorate_wire::schema::HasSchema;
 
-use crate::codec::grpc::{code, rpc_error};
+use crate::codec::grpc::{TIMED_OUT, code, rpc_error};
 use crate::codec::methods::Method;
 use crate::codec::records::Header;
-use crate::respond::{JSON, JSON_BYTE_COST};
+use crate::respond::{JSON_BYTE_COST, STREAMED_JSON};
 use crate::state::call::Phase;
 use crate::state::history_scan::HistoryScan;
 use crate::state::range_scan::{Pass, RangeScan};
@@ -26,12 +26,11 @@ const SCAN_TIMEOUT: Nanos = Nanos(300_000_000_000);
 const MESSAGE_SIZE_MAX: u64 = u32::MAX as u64;
 
 impl Session {
-    /// Schedules the scan of a long range once its read view has arrived.
-    pub(crate) fn start_range_scan(&mut self, cx: &mut Cx<'_>, stream: u32, scan: RangeScan) {
-        if let Some(call) = self.conn().server.call_mut(stream) {
-            call.phase = Phase::RangeScan(Box::new(scan));
+    /// Stores a range or history scan in its call, and queues the scan's next step.
+    pub(crate) fn schedule_scan(&mut self, stream: u32, scan: Phase) {
+        if let Some(call) = self.call(stream) {
+            call.phase = scan;
             self.conn().ready_scans.push_back(stream);
-            self.set_alarm(cx);
         }
     }
 
@@ -39,7 +38,7 @@ impl Session {
     pub(crate) fn step_next_scan(&mut self, cx: &mut Cx<'_>) {
         let Some(stream) = self.conn().ready_scans.pop_front() else { return };
         let conn = self.conn();
-        let unsent = conn.server.stream_unsent_bytes(stream) + cx.out_len();
+        let unsent_bytes = conn.server.stream_unsent_bytes(stream) + cx.out_len();
         let is_congested = conn.is_congested(cx);
         let Some(call) = conn.server.call_mut(stream) else { return };
         let mut scan = match std::mem::replace(&mut call.phase, Phase::Pending) {
@@ -48,10 +47,9 @@ impl Session {
             _ => return,
         };
         if cx.now.since(scan.started_at) > SCAN_TIMEOUT {
-            let text = "etcdserver: request timed out";
-            return self.reject(cx, stream, &rpc_error(code::UNAVAILABLE, text));
+            return self.reject(cx, stream, &TIMED_OUT);
         }
-        if is_congested || unsent > UNSENT_BYTES_MAX && scan.pass != Pass::Measure && !scan.is_sorting {
+        if is_congested || unsent_bytes > UNSENT_BYTES_MAX && scan.pass != Pass::Measure && !scan.is_sorting {
             scan.stalled_since.get_or_insert(cx.now);
             conn.next_timeout = conn.next_timeout.min(scan.release_if_stalled(cx.now).unwrap_or(Nanos::MAX));
             call.phase = Phase::RangeScan(scan);
@@ -68,25 +66,17 @@ impl Session {
             Pass::Write => self.write_part(cx, stream, &mut scan),
             Pass::Stream => self.stream_part(cx, stream, &mut scan),
         };
-        if is_finished {
-            return;
-        }
-        if let Some(call) = self.conn().server.call_mut(stream) {
-            call.phase = Phase::RangeScan(scan);
-            self.conn().ready_scans.push_back(stream);
+        if !is_finished {
+            self.schedule_scan(stream, Phase::RangeScan(scan));
         }
     }
 
-    fn resume_history(&mut self, cx: &mut Cx<'_>, stream: u32, mut history_scan: Box<HistoryScan>) {
-        let can_continue = self.can_continue_scan(cx, stream);
-        if can_continue && self.step_history(cx, stream, &mut history_scan) {
-            return;
-        }
-        let Some(call) = self.conn().server.call_mut(stream) else { return };
-        call.phase = Phase::HistoryScan(history_scan);
-        match can_continue {
-            true => self.conn().ready_scans.push_back(stream),
-            false => self.park(cx, stream),
+    fn resume_history(&mut self, cx: &mut Cx<'_>, stream: u32, scan: Box<HistoryScan>) {
+        if !self.can_continue_scan(cx, stream) {
+            self.set_phase(stream, Phase::HistoryScan(scan));
+            self.park(cx, stream);
+        } else if let Some(scan) = self.step_history(cx, stream, *scan) {
+            self.schedule_scan(stream, Phase::HistoryScan(scan.into()));
         }
     }
 
@@ -183,11 +173,12 @@ impl Session {
 
     fn begin_json(&mut self, cx: &mut Cx<'_>, stream: u32, scan: &RangeScan) {
         self.conn().metrics.on_response(Method::Range);
-        self.send_http_head(cx, stream, 200, JSON, None);
-        if let Some(call) = self.conn().server.call_mut(stream) {
+        self.send_http_head(cx, stream, STREAMED_JSON);
+        if let Some(call) = self.call(stream) {
             // Extend the deadline, because the ordinary request timeout does not allow for the time that the client needs to
             // read.
-            (call.headers_sent, call.deadline) = (true, scan.started_at.plus(SCAN_TIMEOUT));
+            call.deadline = scan.started_at.plus(SCAN_TIMEOUT);
+            call.headers_sent = true;
         }
     }
 

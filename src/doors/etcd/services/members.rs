@@ -10,7 +10,7 @@ use quorate_wire::etcd::{
 };
 
 use crate::codec::cluster;
-use crate::codec::grpc::{self, Rejection, decode};
+use crate::codec::grpc::{self, RpcResult, decode};
 use crate::codec::methods::Method;
 use crate::codec::records::{Header, member_id};
 use crate::state::call::{PendingChange, Phase};
@@ -21,7 +21,7 @@ use crate::state::session::Session;
 const HEALTH_INTERVAL: Nanos = Nanos(5_000_000_000);
 
 /// Validates peer URLs and returns the address of the first.
-fn parse_peer_address(urls: &[String]) -> Result<String, Rejection> {
+fn parse_peer_address(urls: &[String]) -> RpcResult<String> {
     let mut addresses = urls.iter().map(|url| {
         let host = url.strip_prefix("http://").or(url.strip_prefix("https://"))?;
         base::Member::is_valid_address(host).then(|| host.to_owned())
@@ -34,7 +34,7 @@ fn parse_peer_address(urls: &[String]) -> Result<String, Rejection> {
 }
 
 /// Runs the checks that need no replicated state.
-pub fn validate(method: Method, message: &[u8]) -> Result<(), Rejection> {
+pub fn validate(method: Method, message: &[u8]) -> RpcResult {
     if method == Method::MemberAdd {
         parse_peer_address(&decode::<MemberAddRequest>(message)?.peer_urls)?;
     }
@@ -55,7 +55,7 @@ fn parse_change(
     method: Method,
     message: &[u8],
     announcements: &[u8],
-) -> Result<MemberChange, Rejection> {
+) -> RpcResult<MemberChange> {
     if method == Method::MemberAdd {
         let node = unused_node_id(cluster_view, announcements).ok_or(grpc::NOT_STARTED)?;
         let MemberAddRequest { peer_urls, is_learner } = decode(message)?;
@@ -88,8 +88,8 @@ fn parse_change(
 /// Applies a committed change to `members`, which may or may not reflect it already.
 fn apply(members: &mut Vec<Member>, change: &MemberChange) {
     let Some(node) = change.node() else { return };
-    let existing = members.iter_mut().find(|member| member.node == node);
-    match (change, existing) {
+    let member = members.iter_mut().find(|member| member.node == node);
+    match (change, member) {
         (MemberChange::Add { address, is_voter, .. }, None) => {
             members.push(Member { node, is_voter: *is_voter, address: address.clone() });
         }
@@ -130,8 +130,8 @@ impl Session {
         cx: &mut Cx<'_>,
         stream: u32,
         announcements: &[u8],
-    ) -> Result<(), Rejection> {
-        let Some(call) = self.conn().server.call_mut(stream) else { return Ok(()) };
+    ) -> RpcResult {
+        let Some(call) = self.call(stream) else { return Ok(()) };
         let message = std::mem::take(&mut call.message);
         let change = parse_change(cx.cluster_view(), call.method, &message, announcements)?;
         if let Some(metrics) = door.config.node_metrics.get().filter(|_| door.config.is_reconfig_strict) {
@@ -154,8 +154,8 @@ impl Session {
         cx: &mut Cx<'_>,
         stream: u32,
         verdict: Verdict,
-    ) -> Result<(), Rejection> {
-        let Some(call) = self.conn().server.call_mut(stream) else { return Ok(()) };
+    ) -> RpcResult {
+        let Some(call) = self.call(stream) else { return Ok(()) };
         let Phase::MemberChange(pending) = std::mem::replace(&mut call.phase, Phase::Pending) else {
             return Ok(());
         };
@@ -207,11 +207,7 @@ mod tests {
         assert_eq!(parse(&["http://10.0.0.7:2380"]), Ok("10.0.0.7:2380".to_owned()));
         assert_eq!(parse(&["https://[::1]:2380"]), Ok("[::1]:2380".to_owned()));
         for invalid_urls in [&[][..], &["10.0.0.7:2380"], &["http://10.0.0.7"], &["http://10.0.0.7:2380/path"]] {
-            assert_eq!(
-                parse(invalid_urls),
-                Err("etcdserver: given member URLs are invalid".to_owned()),
-                "{invalid_urls:?}"
-            );
+            assert_eq!(parse(invalid_urls), Err("etcdserver: given member URLs are invalid".to_owned()));
         }
         assert_eq!(parse(&["http://host:2380"]), Ok("host:2380".to_owned()));
     }
@@ -225,13 +221,13 @@ mod tests {
         let remove = |node| MemberChange::Remove { node: NodeId(node) };
         let changes = [add, remove(1), remove(2), remove(3), remove(4)];
         // The link to member 2 is healthy, and the link to the learner is down.
-        for (third_uptime, allowed) in [
+        for (third_uptime, expected) in [
             (Some(HEALTH_INTERVAL), [true; 5]),
             (Some(Nanos(1)), [false, false, false, false, true]),
             (None, [false, false, false, true, true]),
         ] {
             let link_uptime = |node: NodeId| [Some(HEALTH_INTERVAL), third_uptime, None][usize::from(node.0) - 2];
-            assert_eq!(changes.each_ref().map(|change| keeps_majority(&cluster_view, change, link_uptime)), allowed);
+            assert_eq!(changes.each_ref().map(|change| keeps_majority(&cluster_view, change, link_uptime)), expected);
         }
     }
 
@@ -242,10 +238,7 @@ mod tests {
         let mut announcements = Vec::new();
         assert_eq!(unused_node_id(&cluster_view, &announcements), Some(NodeId(3)));
         Announcement { node: NodeId(3), text: b"x" }.write(&mut announcements);
-        assert_eq!(
-            unused_node_id(&cluster_view, &announcements),
-            Some(NodeId(4)),
-            "3 was removed, and its disk may come back"
-        );
+        // Node 3 was removed, and its disk may come back.
+        assert_eq!(unused_node_id(&cluster_view, &announcements), Some(NodeId(4)));
     }
 }

@@ -11,23 +11,23 @@ use quorate_realms::precheck::PrecheckResult;
 use quorate_wire::etcd::{LeaseId, RequestOp};
 use quorate_wire::protobuf::number_in;
 
-use crate::codec::grpc::{BAD_TOKEN, Rejection};
+use crate::codec::grpc::{BAD_TOKEN, RpcResult};
 use crate::codec::methods::Method;
 use crate::codec::write;
 use crate::realm::{TOKEN_PRECHECK, TOKEN_RESOLVE, auth_command, kv_write, malformed_reply, ok_reply};
 use crate::services::dispatch::{check_size, validate};
 use crate::services::{auth, recipes, status};
-use crate::state::call::Phase;
+use crate::state::call::{Phase, Request};
 use crate::state::edge::Etcd;
 use crate::state::session::Session;
 
 /// The kind and the payload of the command whose permission a request needs.
-fn build_command(door: &Etcd, method: Method, message: &[u8]) -> Result<(u8, Vec<u8>), Rejection> {
+fn build_command(door: &Etcd, method: Method, message: &[u8]) -> RpcResult<(u8, Vec<u8>)> {
     validate(method, message)?;
     let payload = match method {
         Method::Put | Method::Txn => {
-            let payload =
-                write::encode_command(if method == Method::Put { RequestOp::PUT } else { RequestOp::TXN }, message)?;
+            let op_field = if method == Method::Put { RequestOp::PUT } else { RequestOp::TXN };
+            let payload = write::encode_command(op_field, message)?;
             check_size(message)?;
             payload
         }
@@ -35,12 +35,8 @@ fn build_command(door: &Etcd, method: Method, message: &[u8]) -> Result<(u8, Vec
         Method::Compact => Op::Compact { revision: 0 }.encode(),
         Method::Revoke => Op::Revoke { lease: number_in(message, LeaseId::ID) }.encode(),
         Method::Grant | Method::TimeToLive => Vec::new(), // Any user may call these.
-        Method::Alarm | Method::Downgrade => {
-            return Ok((ops::MAINTAIN, status::parse(method, message)?.encode()));
-        }
-        _ if method.is_auth_method() => {
-            return Ok((ops::AUTH, auth::precheck_op(door, method, message)?.encode()));
-        }
+        Method::Alarm | Method::Downgrade => return Ok((ops::MAINTAIN, status::parse(method, message)?.encode())),
+        _ if method.is_auth_method() => return Ok((ops::AUTH, auth::precheck_op(door, method, message)?.encode())),
         _ => write::encode(recipes::first_write(method, message)?)?,
     };
     Ok((ops::WRITE, payload))
@@ -61,15 +57,9 @@ impl Session {
 
     /// Executes a request for `cx.user`, after a precheck if it needs one.
     #[inline]
-    pub(crate) fn check_and_execute(
-        &mut self,
-        door: &mut Etcd,
-        cx: &mut Cx<'_>,
-        stream: u32,
-        method: Method,
-        message: &[u8],
-    ) -> Result<(), Rejection> {
+    pub(crate) fn check_and_execute(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, request: Request<'_>) -> RpcResult {
         use Method::*;
+        let Request { stream, method, message } = request;
         let needs_precheck = match method {
             Range | KeepAlive => false, // `renew` checks renewals.
             Put | Txn | DeleteRange | Grant | Revoke | TimeToLive => !self.can_skip_precheck(cx),
@@ -81,7 +71,7 @@ impl Session {
             _ => method.is_auth_method() && cx.cluster_view().is_auth_enabled(),
         };
         if !needs_precheck {
-            return self.execute(door, cx, stream, method, message);
+            return self.execute(door, cx, request);
         }
         if method == Txn {
             // Charge for parsing the transaction. Each step takes at least five bytes, so the message length bounds the number of
@@ -90,20 +80,15 @@ impl Session {
         }
         let (kind, payload) = build_command(door, method, message)?;
         cx.precheck(&WriteHeader { kind, ..kv_write(cx.user) }, TOKEN_PRECHECK | u64::from(stream), &payload);
-        self.hold_for_precheck(stream, message, false);
+        self.store_request(stream, message);
+        self.set_phase(stream, Phase::Authorizing { is_compressed: false });
         Ok(())
-    }
-
-    pub(crate) fn hold_for_precheck(&mut self, stream: u32, message: &[u8], is_compressed: bool) {
-        if let Some(call) = self.conn().server.call_mut(stream) {
-            (call.message, call.phase) = (message.to_vec(), Phase::Authorizing { is_compressed });
-        }
     }
 
     /// Adds a renewal to the next batch, after a precheck if it needs one. A stream's renewals stay in order.
     pub(crate) fn renew(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, lease: u64) {
         let can_skip = self.can_skip_precheck(cx);
-        let Some(call) = self.conn().server.call_mut(stream) else { return };
+        let Some(call) = self.call(stream) else { return };
         call.pending_renewals += 1;
         match call.unchecked_renewals.is_empty() {
             true if can_skip => return door.renewals.push(cx.conn, stream, lease, cx.user),
@@ -113,14 +98,8 @@ impl Session {
         call.unchecked_renewals.push_back(lease);
     }
 
-    pub(crate) fn on_precheck(
-        &mut self,
-        door: &mut Etcd,
-        cx: &mut Cx<'_>,
-        stream: u32,
-        response: &[u8],
-    ) -> Result<(), Rejection> {
-        let Some(call) = self.conn().server.call_mut(stream) else { return Ok(()) };
+    pub(crate) fn on_precheck(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, response: &[u8]) -> RpcResult {
+        let Some(call) = self.call(stream) else { return Ok(()) };
         cx.user = call.user;
         match PrecheckResult::decode(response).ok_or(malformed_reply())? {
             PrecheckResult::Reply(reply) => return self.on_write_reply(door, cx, stream, false, reply),
@@ -128,11 +107,11 @@ impl Session {
             PrecheckResult::Permitted => {}
         }
         let can_skip = self.can_skip_precheck(cx);
-        let Some(call) = self.conn().server.call_mut(stream) else { return Ok(()) };
+        let Some(call) = self.call(stream) else { return Ok(()) };
         if let Phase::Authorizing { is_compressed } = call.phase {
             let (method, message) = (call.method, std::mem::take(&mut call.message));
             if !is_compressed {
-                return self.execute(door, cx, stream, method, &message);
+                return self.execute(door, cx, Request { stream, method, message: &message });
             }
             self.park_message(stream, &message, Phase::Compressed);
             cx.alarm_when_admitted();
@@ -161,7 +140,7 @@ impl Session {
         let Some(PrecheckResult::Reply(reply)) = response.and_then(PrecheckResult::decode) else {
             return self.on_user_resolved(door, cx, stream, None);
         };
-        let Some(token) = self.conn().server.call_mut(stream).and_then(|call| call.token.as_ref()) else {
+        let Some(token) = self.call(stream).and_then(|call| call.token.as_ref()) else {
             return;
         };
         let (user, age) = ok_reply(reply).map_or((0, 0), |reply| auth::decode_user(reply.body));

@@ -12,13 +12,13 @@ use quorate_wire::etcd::{
 };
 use quorate_wire::protobuf::Message;
 
-use crate::codec::grpc::{Rejection, code, decode, rpc_error};
+use crate::codec::grpc::{RpcResult, code, decode, rpc_error};
 use crate::codec::methods::Method;
 use crate::codec::range::check_key;
 use crate::codec::records::{Header, put_record};
 use crate::codec::write;
 use crate::realm::{TOKEN_IGNORED, TOKEN_RECIPE_KEY, kv_write, malformed_reply, propose};
-use crate::state::call::Phase;
+use crate::state::call::{Phase, Request};
 use crate::state::edge::Etcd;
 use crate::state::recipe::{
     LeaderScan, OrphanedKey, PendingKey, Recipe, RecipeStep, prefix_range, read_contenders, txn_if_created_at,
@@ -29,7 +29,7 @@ use crate::state::session::Session;
 const LOCK_TTL_S: u64 = 60;
 
 /// Parses the request of `Lock`, `Campaign`, `Leader` or `Observe`.
-fn parse(method: Method, message: &[u8]) -> Result<Recipe, Rejection> {
+fn parse(method: Method, message: &[u8]) -> RpcResult<Recipe> {
     let recipe = Recipe::default();
     match method {
         Method::Lock => decode(message).map(|LockRequest { name, lease }| Recipe { name, lease, ..recipe }),
@@ -42,7 +42,7 @@ fn parse(method: Method, message: &[u8]) -> Result<Recipe, Rejection> {
 
 /// Returns the first write that a lock or election call makes. `Leader` and `Observe` only read, so they do not use this
 /// function.
-pub(super) fn first_write(method: Method, message: &[u8]) -> Result<Op, Rejection> {
+pub(super) fn first_write(method: Method, message: &[u8]) -> RpcResult<Op> {
     Ok(match method {
         Method::Unlock => {
             let UnlockRequest { key } = decode(message)?;
@@ -68,33 +68,6 @@ pub(super) fn first_write(method: Method, message: &[u8]) -> Result<Op, Rejectio
 }
 
 impl Session {
-    pub(crate) fn execute_recipe(
-        &mut self,
-        door: &mut Etcd,
-        cx: &mut Cx<'_>,
-        stream: u32,
-        method: Method,
-        message: &[u8],
-    ) -> Result<Phase, Rejection> {
-        if matches!(method, Method::Unlock | Method::Resign | Method::Proclaim) {
-            propose(cx, u64::from(stream), first_write(method, message)?)?;
-            return Ok(Phase::Pending);
-        }
-        let mut recipe = parse(method, message)?;
-        match method {
-            Method::Leader | Method::Observe => {
-                recipe.step = RecipeStep::Reading;
-                read_contenders(cx, stream, &recipe, Consistency::Linearizable, None);
-            }
-            _ if recipe.lease == 0 => propose(cx, u64::from(stream), first_write(method, message)?)?,
-            _ => {
-                let op = recipe.create_key()?;
-                door.propose_recipe_key(cx, stream, &recipe.key, op)?;
-            }
-        }
-        Ok(Phase::Recipe(Box::new(recipe)))
-    }
-
     /// Continues a call after its lease was granted or its key was written.
     pub(crate) fn on_recipe_reply(
         &mut self,
@@ -103,43 +76,31 @@ impl Session {
         stream: u32,
         mut recipe: Box<Recipe>,
         reply: &Reply<'_>,
-    ) -> Result<(), Rejection> {
+    ) -> RpcResult {
         if recipe.step == RecipeStep::GrantingLease {
             // The lease determines the key, so the call starts again as if the client had named that lease.
-            let Some(method) = self.conn().server.call_mut(stream).map(|call| call.method) else {
-                return Ok(());
-            };
+            let Some(method) = self.method(stream) else { return Ok(()) };
             let lease = u64::from_le_bytes(*reply.body.first_chunk().ok_or(malformed_reply())?);
             // Without a value, this message is also a valid `LockRequest`.
             let message = CampaignRequest { name: recipe.name, lease, value: recipe.value }.encode_to_vec();
-            return self.check_and_execute(door, cx, stream, method, &message);
+            return self.check_and_execute(door, cx, Request { stream, method, message: &message });
         }
-        let mut inner = reply.body;
-        let step_reply = Reply::decode(&mut inner).filter(|step| step.status == Status::Ok);
+        let step_reply = Reply::decode(&mut &reply.body[..]).filter(|step| step.status == Status::Ok);
         if reply.flags & reply_flag::SUCCEEDED != 0 {
-            (recipe.create_revision, recipe.is_creator) = (reply.revision, true);
-        } else if let Some(existing) = step_reply.and_then(|step| RangeResult::parse(step.body)?.first()) {
-            recipe.create_revision = existing.create_revision;
-            let is_campaign = self.conn().server.call_mut(stream).is_some_and(|call| call.method == Method::Campaign);
-            if is_campaign && existing.value != recipe.value {
+            recipe.create_revision = reply.revision;
+            recipe.is_creator = true;
+        } else if let Some(record) = step_reply.and_then(|step| RangeResult::parse(step.body)?.first()) {
+            recipe.create_revision = record.create_revision;
+            if self.method(stream) == Some(Method::Campaign) && record.value != recipe.value {
                 // A repeated campaign updates the candidate's value.
-                propose(
-                    cx,
-                    TOKEN_IGNORED,
-                    txn_if_created_at(&recipe.key, existing.create_revision, vec![recipe.put_step()], Vec::new()),
-                )?;
+                let op = txn_if_created_at(&recipe.key, record.create_revision, vec![recipe.put_step()], Vec::new());
+                propose(cx, TOKEN_IGNORED, op)?;
             }
         }
         recipe.step = RecipeStep::Reading;
         read_contenders(cx, stream, &recipe, Consistency::Linearizable, None);
-        self.store_recipe(stream, recipe);
+        self.set_phase(stream, Phase::Recipe(recipe));
         Ok(())
-    }
-
-    pub(crate) fn store_recipe(&mut self, stream: u32, recipe: Box<Recipe>) {
-        if let Some(call) = self.conn().server.call_mut(stream) {
-            call.phase = Phase::Recipe(recipe);
-        }
     }
 
     /// Handles one page of contender keys. After the last page, watches the caller's predecessor, or responds if there is none.
@@ -150,9 +111,8 @@ impl Session {
         stream: u32,
         mut recipe: Box<Recipe>,
         reply: &Reply<'_>,
-    ) -> Result<(), Rejection> {
-        let Some(call) = self.conn().server.call_mut(stream) else { return Ok(()) };
-        let method = call.method;
+    ) -> RpcResult {
+        let Some(method) = self.method(stream) else { return Ok(()) };
         let result = RangeResult::parse(reply.body)
             .ok_or(rpc_error(code::INTERNAL, "the state machine returned a malformed range"))?;
         if matches!(method, Method::Leader | Method::Observe) {
@@ -167,7 +127,7 @@ impl Session {
         }
         if reply.flags & reply_flag::PARTIAL != 0 {
             read_contenders(cx, stream, &recipe, Consistency::Local, Some(result.next_key));
-            self.store_recipe(stream, recipe);
+            self.set_phase(stream, Phase::Recipe(recipe));
             return Ok(());
         }
         if std::mem::take(&mut recipe.watch_number) != 0 {
@@ -200,38 +160,36 @@ impl Session {
         mut recipe: Box<Recipe>,
         reply: &Reply<'_>,
         result: &RangeResult<'_>,
-    ) -> Result<(), Rejection> {
-        let is_observe = self.conn().server.call_mut(stream).is_some_and(|call| call.method == Method::Observe);
+    ) -> RpcResult {
+        let is_observe = self.method(stream) == Some(Method::Observe);
         let scan =
             recipe.leader_scan.take().unwrap_or(LeaderScan { revision: reply.revision, ..LeaderScan::default() });
         let oldest = Record::decode_all(&scan.oldest)
             .chain(Record::decode_all(result.bytes))
             .min_by_key(|record| record.create_revision);
         if reply.flags & reply_flag::PARTIAL != 0 {
-            let mut encoded = Vec::new();
-            oldest.inspect(|record| record.write(true, &mut encoded));
-            recipe.leader_scan = Some(LeaderScan { oldest: encoded, ..scan });
+            let mut oldest_bytes = Vec::new();
+            oldest.inspect(|record| record.write(true, &mut oldest_bytes));
+            recipe.leader_scan = Some(LeaderScan { oldest: oldest_bytes, ..scan });
             read_contenders(cx, stream, &recipe, Consistency::Local, Some(result.next_key));
-            self.store_recipe(stream, recipe);
+            self.set_phase(stream, Phase::Recipe(recipe));
             return Ok(());
         }
         let header = Header::new(cx.cluster_view());
+        let put_leader = |out: &mut Vec<u8>, leader: &Record<'_>| {
+            header.put(out, reply.revision);
+            put_record(out, LeaderResponse::KV, leader);
+        };
         if !is_observe {
-            let oldest = oldest.ok_or(rpc_error(code::UNKNOWN, "election: no leader"))?;
-            self.respond(cx, stream, |out| {
-                header.put(out, reply.revision);
-                put_record(out, LeaderResponse::KV, &oldest);
-            });
+            let leader = oldest.ok_or(rpc_error(code::UNKNOWN, "election: no leader"))?;
+            self.respond(cx, stream, |out| put_leader(out, &leader));
             return Ok(());
         }
-        if let Some(oldest) =
-            oldest.filter(|oldest| (oldest.key, oldest.mod_revision) != (&recipe.last_sent.0, recipe.last_sent.1))
+        if let Some(leader) = oldest
+            && (leader.key, leader.mod_revision) != (&recipe.last_sent.0, recipe.last_sent.1)
         {
-            recipe.last_sent = (oldest.key.to_vec(), oldest.mod_revision);
-            self.send_message(cx, stream, |out| {
-                header.put(out, reply.revision);
-                put_record(out, LeaderResponse::KV, &oldest);
-            });
+            recipe.last_sent = (leader.key.to_vec(), leader.mod_revision);
+            self.send_message(cx, stream, |out| put_leader(out, &leader));
         }
         if recipe.watch_number == 0 {
             let (key, end) = prefix_range(&recipe.name);
@@ -245,17 +203,17 @@ impl Session {
     }
 
     /// Parks a call until its watch fires. A call that could not open its watch fails, which removes its key.
-    fn wait_for_watch(&mut self, stream: u32, mut recipe: Box<Recipe>) -> Result<(), Rejection> {
+    fn wait_for_watch(&mut self, stream: u32, mut recipe: Box<Recipe>) -> RpcResult {
         let has_watch = recipe.watch_number != 0;
         recipe.step = RecipeStep::Waiting;
-        self.store_recipe(stream, recipe);
+        self.set_phase(stream, Phase::Recipe(recipe));
         has_watch.then_some(()).ok_or(rpc_error(code::RESOURCE_EXHAUSTED, "too many watches: see the server's limits"))
     }
 }
 
 impl Recipe {
     /// Returns the write that creates the caller's key, unless the key for this lease already exists.
-    fn create_key(&mut self) -> Result<Op, Rejection> {
+    fn create_key(&mut self) -> RpcResult<Op> {
         self.key = [&self.name[..], format!("/{:x}", self.lease).as_bytes()].concat();
         self.step = RecipeStep::CreatingKey;
         check_key(&self.key)?;
@@ -265,21 +223,24 @@ impl Recipe {
 }
 
 impl Etcd {
-    /// Proposes `op`, which creates the key of a call, on behalf of the caller.
-    pub(crate) fn propose_recipe_key(
-        &mut self,
-        cx: &mut Cx<'_>,
-        stream: u32,
-        key: &[u8],
-        op: Op,
-    ) -> Result<(), Rejection> {
-        let payload = write::encode(op)?;
-        self.last_pending_key_id = self.last_pending_key_id.wrapping_add(1);
-        let token = TOKEN_RECIPE_KEY | u64::from(self.last_pending_key_id);
-        cx.write_for_door::<Session>(&kv_write(cx.user), token, |out| out.extend_from_slice(&payload));
-        self.pending_keys
-            .insert(self.last_pending_key_id, PendingKey { conn: cx.conn, stream, user: cx.user, key: key.to_vec() });
-        Ok(())
+    /// Starts a call of `Lock`, `Campaign`, `Leader` or `Observe`. Returns the call's next phase.
+    pub(crate) fn start_recipe(&mut self, cx: &mut Cx<'_>, request: Request<'_>) -> RpcResult<Phase> {
+        let Request { stream, method, message } = request;
+        let mut recipe = parse(method, message)?;
+        if matches!(method, Method::Leader | Method::Observe) {
+            recipe.step = RecipeStep::Reading;
+            read_contenders(cx, stream, &recipe, Consistency::Linearizable, None);
+        } else if recipe.lease == 0 {
+            propose(cx, u64::from(stream), first_write(method, message)?)?;
+        } else {
+            let payload = write::encode(recipe.create_key()?)?;
+            self.last_pending_key_id = self.last_pending_key_id.wrapping_add(1);
+            let token = TOKEN_RECIPE_KEY | u64::from(self.last_pending_key_id);
+            cx.write_for_door::<Session>(&kv_write(cx.user), token, |out| out.extend_from_slice(&payload));
+            let pending_key = PendingKey { conn: cx.conn, stream, user: cx.user, key: recipe.key.clone() };
+            self.pending_keys.insert(self.last_pending_key_id, pending_key);
+        }
+        Ok(Phase::Recipe(Box::new(recipe)))
     }
 }
 

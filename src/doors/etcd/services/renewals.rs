@@ -2,22 +2,19 @@
 
 use quorate_door::{Cx, Outcome, SessionAccess};
 use quorate_realms::kv::ops;
-use quorate_realms::reply::{Reply, Status};
 use quorate_wire::etcd::LeaseKeepAliveResponse;
 use quorate_wire::protobuf::put_number;
 
 use crate::codec::grpc::{self, TIMED_OUT};
 use crate::codec::records::Header;
+use crate::realm::{ok_reply, reply_of};
 use crate::state::renewals::{Renewal, RenewalBatcher};
 use crate::state::session::Session;
 
 impl RenewalBatcher {
     pub fn on_outcome(&mut self, token: u64, outcome: Outcome<'_>, sessions: &mut impl SessionAccess<Session>) {
-        let batch = self.pending.remove(&token).unwrap_or_default();
-        let reply = match outcome {
-            Outcome::Done { mut reply, .. } => Reply::decode(&mut reply).filter(|reply| reply.status == Status::Ok),
-            Outcome::Unknown => None,
-        };
+        let batch = self.pending_batches.remove(&token).unwrap_or_default();
+        let reply = reply_of(outcome).and_then(|reply| ok_reply(reply).ok());
         let mut ttls = reply.map_or(&[][..], |reply| reply.body.as_chunks::<8>().0).iter();
         for Renewal { lease, conn, stream, .. } in batch {
             let ttl_s = ttls.next().map(|ttl_s| u64::from_le_bytes(*ttl_s));
@@ -30,7 +27,7 @@ impl RenewalBatcher {
 impl Session {
     /// Responds to a renewal. `ttl_s` is 0 if the lease does not exist, and `None` if the outcome is unknown.
     pub fn send_renewal(&mut self, cx: &mut Cx<'_>, stream: u32, lease: u64, revision: u64, ttl_s: Option<u64>) {
-        let Some(call) = self.conn().server.call_mut(stream) else { return };
+        let Some(call) = self.call(stream) else { return };
         call.pending_renewals = call.pending_renewals.saturating_sub(1);
         let Some(ttl_s) = ttl_s else { return self.reject(cx, stream, &TIMED_OUT) };
         if ttl_s == ops::DENIED {
@@ -48,9 +45,9 @@ impl Session {
 
     /// Ends a keep-alive stream once the client has half-closed it and no renewals are pending.
     pub(crate) fn finish_keep_alive_if_done(&mut self, cx: &mut Cx<'_>, stream: u32) {
-        let Some(call) = self.conn().server.call_mut(stream) else { return };
+        let Some(call) = self.call(stream) else { return };
         if call.is_half_closed && call.pending_renewals == 0 {
-            if !self.conn().http_streams.contains_key(&stream) {
+            if !self.is_http(stream) {
                 self.send_data(cx, stream, |_| {}); // Sends the headers if they are still missing.
             }
             self.finish_call(cx, stream);

@@ -9,11 +9,12 @@ use quorate_wire::etcd::{
 };
 use quorate_wire::protobuf::put_fields;
 
-use crate::codec::grpc::{BAD_TARGET, BAD_TARGET_FORMAT, Rejection, code, decode, rpc_error};
+use crate::codec::grpc::{BAD_TARGET, BAD_TARGET_FORMAT, RpcResult, code, decode, rpc_error};
 use crate::codec::methods::Method;
 use crate::codec::records::{Header, member_id};
 use crate::config::{VERSION, cluster_version};
 use crate::realm::{ALARMS, Totals, decode_alarms, kv_command, ok_reply};
+use crate::state::call::Request;
 use crate::state::session::Session;
 
 /// Proposes this node's quota and history retention for the cluster.
@@ -28,7 +29,7 @@ pub fn propose_maintenance(cx: &mut Cx<'_>, user: u32, token: u64, request: &Mai
 }
 
 /// Translates an `AlarmRequest` or a `DowngradeRequest` into the realm's operation.
-pub fn parse(method: Method, message: &[u8]) -> Result<MaintenanceOp, Rejection> {
+pub fn parse(method: Method, message: &[u8]) -> RpcResult<MaintenanceOp> {
     let unknown_action = |_| rpc_error(code::UNKNOWN, "etcdserver: unknown method");
     if method == Method::Alarm {
         let AlarmRequest { action, member_id: member, alarm } = decode(message)?;
@@ -45,8 +46,8 @@ pub fn parse(method: Method, message: &[u8]) -> Result<MaintenanceOp, Rejection>
         return Ok(MaintenanceOp::Downgrade { minor: 0, validate_only: false });
     }
     let (major, minor) = parse_version(&version).ok_or(BAD_TARGET_FORMAT)?;
-    let current = parse_version(VERSION).expect("the version has three parts");
-    if (major, minor) != (current.0, current.1 - 1) {
+    let current_version = parse_version(VERSION).expect("the version has three parts");
+    if (major, minor) != (current_version.0, current_version.1 - 1) {
         return Err(BAD_TARGET);
     }
     Ok(MaintenanceOp::Downgrade { minor, validate_only: action == DowngradeAction::Validate })
@@ -76,7 +77,7 @@ pub fn put_maintenance_reply(out: &mut Vec<u8>, method: Method, body: &[u8]) {
 
 impl Session {
     /// Responds to a `Status` call.
-    pub(crate) fn on_totals(&mut self, cx: &mut Cx<'_>, stream: u32, bytes: &[u8]) -> Result<(), Rejection> {
+    pub(crate) fn on_totals(&mut self, cx: &mut Cx<'_>, stream: u32, bytes: &[u8]) -> RpcResult {
         let reply = ok_reply(bytes)?;
         let totals = Totals::new(reply.body);
         let cluster_view = cx.cluster_view();
@@ -117,13 +118,8 @@ impl Session {
     }
 
     /// Serves `grpc.health.v1.Health`. The only known service is the empty name, which stands for the whole server.
-    pub(crate) fn execute_health(
-        &mut self,
-        cx: &mut Cx<'_>,
-        stream: u32,
-        method: Method,
-        message: &[u8],
-    ) -> Result<(), Rejection> {
+    pub(crate) fn execute_health(&mut self, cx: &mut Cx<'_>, request: Request<'_>) -> RpcResult {
+        let Request { stream, method, message } = request;
         let is_known = method == Method::HealthList || decode::<HealthCheckRequest>(message)?.service.is_empty();
         let status = if is_known { ServingStatus::Serving } else { ServingStatus::ServiceUnknown };
         let response = HealthCheckResponse { status: status.into() };

@@ -10,17 +10,18 @@ use quorate_realms::v2::ops::{Event, Query, QueryKind, flag, kind, reply_flag};
 use quorate_state::RealmId;
 use serde_json::{Value, json};
 
+use crate::codec::http1::ExtraHeader;
 use crate::codec::records::{Header, member_id};
 use crate::codec::v2_request::{self, KeyRequest};
 use crate::codec::v2_response::{self, V2Error};
-use crate::realm::{TOKEN_IGNORED, TOKEN_V2_API, ok_reply};
-use crate::respond::{ExtraHeader, JSON, TEXT, cluster_header};
+use crate::realm::{TOKEN_IGNORED, TOKEN_V2_API, kv_command};
+use crate::respond::{JSON, STREAMED_JSON, TEXT, cluster_header};
 use crate::state::edge::Etcd;
 use crate::state::http::V2Request;
 use crate::state::session::Session;
 
 fn v2_write(kind: u8) -> WriteHeader {
-    WriteHeader { realm: RealmId::V2, kind, feature: 0, principal: 0, session: 0, request: 0 }
+    WriteHeader { realm: RealmId::V2, ..kv_command(kind) }
 }
 
 fn member_name(cluster_view: &ClusterView, node: NodeId) -> String {
@@ -46,11 +47,7 @@ impl Session {
         let token = TOKEN_V2_API | u64::from(stream);
         let Some(key) = key else { return self.execute_v2_info(door, cx, stream, path) };
         if !cx.can_admit() {
-            return self.fail_v2(
-                cx,
-                stream,
-                &V2Error::new(v2_response::code::RAFT_INTERNAL, "etcdserver: too many requests"),
-            );
+            return self.abort_v2(cx, stream, "etcdserver: too many requests");
         }
         let request = match v2_request::parse(&method, key, query, body) {
             Ok(request) => request,
@@ -121,7 +118,7 @@ impl Session {
         };
         let Some(request) = request else {
             let target = std::mem::take(target);
-            return self.send_v2_info(door, cx, stream, &target, bytes);
+            return self.send_v2_info(door, cx, stream, &target, &reply);
         };
         if reply.flags & reply_flag::ERROR != 0 && watch_start_index.is_none() {
             let (code, cause) = reply.body.split_first_chunk().unwrap_or((&[0, 0], &[]));
@@ -160,7 +157,7 @@ impl Session {
         if v2.watch_start_index.is_none() {
             v2.watch_start_index = Some(reply.revision + 1);
             self.add_headers(stream, index_headers(cx, reply.revision));
-            self.send_http_head(cx, stream, 200, JSON, None);
+            self.send_http_head(cx, stream, STREAMED_JSON);
         }
         if let Some(event) = event {
             self.send_http_chunk(cx, stream, v2_response::encode_event(&event, false).as_bytes());
@@ -191,8 +188,7 @@ impl Session {
     }
 
     /// Responds to a request outside `/v2/keys`.
-    fn send_v2_info(&mut self, door: &Etcd, cx: &mut Cx<'_>, stream: u32, path: &str, bytes: &[u8]) {
-        let Ok(reply) = ok_reply(bytes) else { return };
+    fn send_v2_info(&mut self, door: &Etcd, cx: &mut Cx<'_>, stream: u32, path: &str, reply: &Reply<'_>) {
         let cluster_view = cx.cluster_view();
         let members = v2_response::members(cluster_view, door.config.peer_scheme(), reply.body);
         let leader = cluster_view.leader.map(|leader| member_name(cluster_view, leader));

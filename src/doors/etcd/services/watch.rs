@@ -10,11 +10,11 @@ use quorate_wire::protobuf::{Value, fields, number_in, put_bytes, put_message, p
 
 use crate::codec::grpc;
 use crate::codec::records::{Header, put_event};
-use crate::realm::read_totals;
+use crate::realm::read;
 use crate::state::call::Phase;
 use crate::state::edge::Etcd;
 use crate::state::recipe::{RecipeStep, read_contenders};
-use crate::state::session::Session;
+use crate::state::session::{Connection, Session};
 use crate::state::watches::{DeferredResponse, WatchState};
 
 /// The maximum size of a fragment of a watch response.
@@ -31,7 +31,7 @@ impl Session {
     /// Handles the end of the watch on which a lock or election call waits, for example after a compaction. The call rereads the
     /// contenders' keys and opens a new watch.
     pub(crate) fn on_recipe_watch_ended(&mut self, cx: &mut Cx<'_>, stream: u32) {
-        if let Some(call) = self.conn().server.call_mut(stream)
+        if let Some(call) = self.call(stream)
             && let Phase::Recipe(recipe) = &mut call.phase
         {
             recipe.watch_number = 0;
@@ -41,7 +41,7 @@ impl Session {
 
     /// Makes a lock or election call reread the contenders' keys after a watched key has changed.
     pub(crate) fn wake_recipe(&mut self, cx: &mut Cx<'_>, stream: u32) {
-        let Some(call) = self.conn().server.call_mut(stream) else { return };
+        let Some(call) = self.call(stream) else { return };
         cx.user = call.user;
         let Phase::Recipe(recipe) = &mut call.phase else { return };
         if let Some(scan) = &mut recipe.leader_scan {
@@ -63,8 +63,7 @@ impl Session {
             }
             Some((etcd::WatchRequest::CANCEL, cancel)) => {
                 let id = number_in(cancel.bytes(), WatchCancelRequest::WATCH_ID) as i64;
-                let watches = &mut self.conn().watches;
-                if let Some(number) = watches.ids.remove(&(stream, id)) {
+                if let Some(&number) = self.conn().watches.ids.get(&(stream, id)) {
                     self.drop_watch(number);
                     door.watches.cancel(self, number);
                     self.defer(cx, DeferredResponse::Canceled { stream, id, created: false, reason: "".into() });
@@ -97,37 +96,22 @@ impl Session {
             return self.defer(cx, DeferredResponse::Canceled { stream, id: -1, created: true, reason: error.into() });
         }
         if watch.id == 0 {
-            let Some(call) = self.conn().server.call_mut(stream) else { return };
-            let mut next = call.next_watch_id;
-            while self.conn().watches.ids.contains_key(&(stream, next)) {
-                next += 1;
+            let Connection { server, watches, .. } = self.conn();
+            let Some(call) = server.call_mut(stream) else { return };
+            while watches.ids.contains_key(&(stream, call.next_watch_id)) {
+                call.next_watch_id += 1;
             }
-            watch.id = next;
-            if let Some(call) = self.conn().server.call_mut(stream) {
-                call.next_watch_id = next + 1;
-            }
+            watch.id = call.next_watch_id;
+            call.next_watch_id += 1;
         }
-        (watch.stream, watch.is_idle) = (stream, true);
         let watches = &mut self.conn().watches;
-        watches.last_number += 1;
-        let (number, id, progress) = (watches.last_number, watch.id, watch.progress_notify);
-        watches.ids.insert((stream, id), number);
-        watches.by_number.insert(number, watch);
-        if progress && watches.next_progress_at == Nanos(0) {
+        if watch.progress_notify && watches.next_progress_at == Nanos(0) {
             watches.next_progress_at = cx.now.plus(door.config.progress_interval);
             self.set_alarm(cx);
         }
-        let request = WatchRequest {
-            key,
-            end,
-            revision: start_revision as u64,
-            sub_revision: 0,
-            with_previous: prev_kv,
-            user: cx.user,
-        };
-        if !door.watches.open(self, cx, number, &request, Consistency::Local) {
-            self.drop_watch(number);
-            door.metrics.limits.watches_rejected.add(1);
+        let revision = start_revision as u64;
+        let request = WatchRequest { key, end, revision, sub_revision: 0, with_previous: prev_kv, user: cx.user };
+        if self.open_watch(door, cx, WatchState { stream, is_idle: true, ..watch }, &request) == 0 {
             let reason = "too many watches: see the server's limits".into();
             self.defer(cx, DeferredResponse::Canceled { stream, id: -1, created: true, reason });
         }
@@ -142,15 +126,20 @@ impl Session {
         (key, end): (&[u8], &[u8]),
         revision: u64,
     ) -> u64 {
+        let id = self.conn().watches.last_number as i64 + 1;
+        let request =
+            WatchRequest { key, end, revision: revision + 1, sub_revision: 0, with_previous: false, user: cx.user };
+        self.open_watch(door, cx, WatchState { stream, id, is_internal: true, ..WatchState::default() }, &request)
+    }
+
+    /// Returns the number of the new watch, or 0 if there are too many watches.
+    fn open_watch(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, watch: WatchState, request: &WatchRequest<'_>) -> u64 {
         let watches = &mut self.conn().watches;
         watches.last_number += 1;
         let number = watches.last_number;
-        let watch = WatchState { stream, id: number as i64, is_internal: true, ..WatchState::default() };
-        watches.ids.insert((stream, watch.id), number);
+        watches.ids.insert((watch.stream, watch.id), number);
         watches.by_number.insert(number, watch);
-        let request =
-            WatchRequest { key, end, revision: revision + 1, sub_revision: 0, with_previous: false, user: cx.user };
-        if !door.watches.open(self, cx, number, &request, Consistency::Local) {
+        if !door.watches.open(self, cx, number, request, Consistency::Local) {
             self.drop_watch(number);
             door.metrics.limits.watches_rejected.add(1);
             return 0;
@@ -167,15 +156,13 @@ impl Session {
     }
 
     fn defer(&mut self, cx: &mut Cx<'_>, response: DeferredResponse) {
-        self.conn().watches.deferred.push_back(response);
+        self.conn().watches.deferred_responses.push_back(response);
         read_revision(cx, TOKEN_DEFERRED);
     }
 
     /// Cancels all watches of a stream.
     pub(crate) fn cancel_watches(&mut self, door: &mut Etcd, stream: u32) {
-        let id_range = (stream, i64::MIN)..=(stream, i64::MAX);
-        let numbers: Vec<u64> = self.conn().watches.ids.range(id_range).map(|(_, number)| *number).collect();
-        for number in numbers {
+        for number in Vec::from_iter(self.conn().watches.numbers(stream)) {
             self.drop_watch(number);
             door.watches.cancel(self, number);
         }
@@ -199,38 +186,32 @@ impl Session {
         let Some(Reply { status: Status::Ok, revision, body, .. }) = Reply::decode(&mut bytes) else {
             return;
         };
-        let header = Header::new(cx.cluster_view());
         if token & TOKEN_COMPACTED != 0 {
             let Some(watch) = self.drop_watch(token & !TOKEN_COMPACTED) else { return };
             let compact_revision = body.first_chunk::<8>().map_or(0, |word| u64::from_le_bytes(*word));
-            return self.send_message(cx, watch.stream, |out| {
-                put_response(out, &header, 0, watch.id, |out| {
-                    put_number(out, WatchResponse::CANCELED, 1);
-                    put_number(out, WatchResponse::COMPACT_REVISION, compact_revision);
-                });
+            return self.send_watch_response(cx, watch.stream, 0, watch.id, |out| {
+                put_number(out, WatchResponse::CANCELED, 1);
+                put_number(out, WatchResponse::COMPACT_REVISION, compact_revision);
             });
         }
         if token & TOKEN_DEFERRED != 0 {
-            match self.conn().watches.deferred.pop_front() {
+            match self.conn().watches.deferred_responses.pop_front() {
                 Some(DeferredResponse::Canceled { stream, id, created, reason }) => {
-                    self.send_message(cx, stream, |out| {
-                        put_response(out, &header, revision, id, |out| {
-                            put_number(out, WatchResponse::CREATED, u64::from(created));
-                            put_number(out, WatchResponse::CANCELED, 1);
-                            put_bytes(out, WatchResponse::CANCEL_REASON, reason.as_bytes());
-                        });
-                    })
+                    self.send_watch_response(cx, stream, revision, id, |out| {
+                        put_number(out, WatchResponse::CREATED, u64::from(created));
+                        put_number(out, WatchResponse::CANCELED, 1);
+                        put_bytes(out, WatchResponse::CANCEL_REASON, reason.as_bytes());
+                    });
                 }
                 Some(DeferredResponse::Progress { stream, last_number }) => {
                     // The client applies the revision to all confirmed watches, including those confirmed after its request. All
                     // of them must therefore have caught up before the response is sent.
                     let watches = &self.conn().watches;
                     let is_covered = |number: &u64| *number <= last_number || watches.by_number[number].is_created;
-                    let ids = watches.ids.range((stream, i64::MIN)..=(stream, i64::MAX));
-                    let numbers: Vec<u64> = ids.map(|(_, number)| *number).filter(is_covered).collect();
+                    let numbers: Vec<u64> = watches.numbers(stream).filter(is_covered).collect();
                     let is_live = |number: &u64| door.watches.is_live(&self.watch_set, *number, revision);
                     if !numbers.is_empty() && numbers.iter().all(is_live) {
-                        self.send_message(cx, stream, |out| put_response(out, &header, revision, -1, |_| {}));
+                        self.send_watch_response(cx, stream, revision, -1, |_| {});
                     }
                 }
                 None => {}
@@ -245,9 +226,26 @@ impl Session {
         }
         for (number, stream, id) in idle_watches {
             if door.watches.is_live(&self.watch_set, number, revision) {
-                self.send_message(cx, stream, |out| put_response(out, &header, revision, id, |_| {}));
+                self.send_watch_response(cx, stream, revision, id, |_| {});
             }
         }
+    }
+
+    /// Sends a `WatchResponse`: the header, the watch id, and the fields that `write` appends.
+    fn send_watch_response(
+        &mut self,
+        cx: &mut Cx<'_>,
+        stream: u32,
+        revision: u64,
+        id: i64,
+        write: impl FnOnce(&mut Vec<u8>),
+    ) {
+        let header = Header::new(cx.cluster_view());
+        self.send_message(cx, stream, |out| {
+            header.put(out, revision);
+            put_number(out, WatchResponse::WATCH_ID, id as u64);
+            write(out);
+        });
     }
 
     /// Sends encoded events as one response, or in fragments if the client allows them.
@@ -258,7 +256,6 @@ impl Session {
         revision: u64,
         events: impl Iterator<Item = &'a [u8]> + Clone,
     ) {
-        let header = Header::new(cx.cluster_view());
         let Some(watch) = self.conn().watches.by_number.get_mut(&number) else { return };
         watch.is_idle = false;
         let (stream, id, fragment) = (watch.stream, watch.id, watch.fragment);
@@ -268,18 +265,16 @@ impl Session {
         let mut count = 0;
         let mut rest = events.inspect(|_| count += 1).peekable();
         while rest.peek().is_some() {
-            self.send_message(cx, stream, |out| {
-                put_response(out, &header, revision, id, |out| {
-                    let start = out.len();
-                    while let Some(event) = rest.next_if(|event| {
-                        !fragment || out.len() == start || out.len() - start + event.len() < FRAGMENT_SIZE_MAX
-                    }) {
-                        put_prefix(out, WatchResponse::EVENTS, event.len());
-                        out.extend_from_slice(event);
-                    }
-                    let has_more = rest.peek().is_some();
-                    put_number(out, WatchResponse::FRAGMENT, u64::from(has_more));
-                });
+            self.send_watch_response(cx, stream, revision, id, |out| {
+                let start = out.len();
+                while let Some(event) = rest.next_if(|event| {
+                    !fragment || out.len() == start || out.len() - start + event.len() < FRAGMENT_SIZE_MAX
+                }) {
+                    put_prefix(out, WatchResponse::EVENTS, event.len());
+                    out.extend_from_slice(event);
+                }
+                let has_more = rest.peek().is_some();
+                put_number(out, WatchResponse::FRAGMENT, u64::from(has_more));
             });
         }
         self.conn().metrics.events.add(count);
@@ -293,13 +288,6 @@ struct CreateRequest<'a> {
     start_revision: i64,
     prev_kv: bool,
     watch: WatchState,
-}
-
-/// Appends a `WatchResponse`: the header, the id, and the fields that `write` appends.
-fn put_response(out: &mut Vec<u8>, header: &Header, revision: u64, id: i64, write: impl FnOnce(&mut Vec<u8>)) {
-    header.put(out, revision);
-    put_number(out, WatchResponse::WATCH_ID, id as u64);
-    write(out);
 }
 
 fn parse_create(message: &[u8]) -> CreateRequest<'_> {
@@ -329,7 +317,7 @@ fn parse_create(message: &[u8]) -> CreateRequest<'_> {
 /// Queries the current revision and the compaction revision. The reply arrives after the events of all revisions that it covers.
 fn read_revision(cx: &mut Cx<'_>, token: u64) {
     cx.user = ops::INTERNAL_USER;
-    read_totals(cx, Consistency::Local, token);
+    read(cx, Consistency::Local, token, ops::Query::Totals);
 }
 
 impl Watcher for Session {
@@ -354,17 +342,14 @@ impl Watcher for Session {
     }
 
     fn send_created(&mut self, cx: &mut Cx<'_>, number: u64, _next: u64, current_revision: Option<u64>) {
-        let header = Header::new(cx.cluster_view());
         let Some(watch) = self.conn().watches.by_number.get_mut(&number) else { return };
         watch.is_created = true;
         if watch.is_internal {
             return;
         }
         let (stream, id) = (watch.stream, watch.id);
-        self.send_message(cx, stream, |out| {
-            put_response(out, &header, current_revision.unwrap_or(0), id, |out| {
-                put_number(out, WatchResponse::CREATED, 1)
-            });
+        self.send_watch_response(cx, stream, current_revision.unwrap_or(0), id, |out| {
+            put_number(out, WatchResponse::CREATED, 1)
         });
     }
 
@@ -381,24 +366,24 @@ impl Watcher for Session {
     fn send_history(&mut self, cx: &mut Cx<'_>, number: u64, page: &HistoryPage<'_>) {
         let watches = &mut self.conn().watches;
         let Some(watch) = watches.by_number.get_mut(&number) else { return };
-        let mut buffered = std::mem::take(&mut watch.buffered_events);
-        watches.buffered_bytes -= buffered.capacity();
+        let mut events_buffer = std::mem::take(&mut watch.buffered_events);
+        watches.buffered_bytes -= events_buffer.capacity();
         for group in page.iter() {
             let mut rest = group.bytes;
             while let Some((event, prev_kv)) = Record::decode_event(&mut rest) {
                 if watch.accepts(event.is_deletion()) {
-                    put_message(&mut buffered, WatchResponse::EVENTS, |out| {
+                    put_message(&mut events_buffer, WatchResponse::EVENTS, |out| {
                         put_event(out, &event, prev_kv.as_ref());
                     });
                 }
             }
         }
         if page.sub_revision > 0 {
-            watches.buffered_bytes += buffered.capacity();
-            watch.buffered_events = buffered; // Wait for the remaining events: a revision is never split.
+            watches.buffered_bytes += events_buffer.capacity();
+            watch.buffered_events = events_buffer; // Wait for the remaining events: a revision is never split.
             return;
         }
-        self.send_events(cx, number, page.revision, fields(&buffered).map(|(_, event)| event.bytes()));
+        self.send_events(cx, number, page.revision, fields(&events_buffer).map(|(_, event)| event.bytes()));
     }
 
     fn send_canceled(&mut self, cx: &mut Cx<'_>, number: u64, status: Option<Status>, _next: u64) {

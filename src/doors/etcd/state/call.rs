@@ -12,7 +12,15 @@ use crate::state::history_scan::HistoryScan;
 use crate::state::range_scan::RangeScan;
 use crate::state::recipe::{OrphanedKey, Recipe};
 
-/// The state of one call.
+/// A complete request message of a call.
+#[derive(Clone, Copy)]
+pub(crate) struct Request<'a> {
+    pub stream: u32,
+    pub method: Method,
+    pub message: &'a [u8],
+}
+
+/// A gRPC call, or a plain HTTP request, from its headers to the end of its response.
 pub(crate) struct Call {
     pub method: Method,
     pub started_at: Nanos,
@@ -49,7 +57,7 @@ pub(crate) enum Phase {
     Receiving,
     /// The request is complete and waits for an admission permit, or for the client to read its output.
     Parked,
-    /// Like `Parked`, for a request that is not decompressed yet.
+    /// The request is parked, and has not been decompressed yet.
     Compressed,
     /// The request is complete and waits for a permission check.
     Authorizing {
@@ -57,11 +65,9 @@ pub(crate) enum Phase {
     },
     /// The call awaits one reply from the realm.
     Pending,
-    /// The call awaits the read of a single key.
-    Get(RangeOptions),
     /// The call awaits a transaction that puts a key if it is unchanged, and reads it otherwise.
     GuardedPut,
-    /// The call awaits the first part of a range.
+    /// The call awaits a single key, or the first part of a range.
     Range(RangeOptions),
     RangeScan(Box<RangeScan>),
     HistoryScan(Box<HistoryScan>),

@@ -10,13 +10,8 @@ use quorate_realms::kv::{HistoryCursor, ReadView};
 use quorate_wire::etcd::{self, Lease, Role, User, UserAddOptions};
 
 use crate::codec::cluster;
-use crate::codec::grpc::Rejection;
+use crate::codec::grpc::RpcResult;
 use crate::config::cluster_version;
-
-/// The storage version of a snapshot. An older etcd can open the snapshot only if a downgrade was enabled.
-pub fn storage_version(view: &ReadView) -> String {
-    view.downgrade().map_or_else(cluster_version, |minor| format!("3.{minor}.0"))
-}
 
 /// A hash or snapshot in progress: a walk over the retained history.
 pub struct HistoryScan {
@@ -30,45 +25,40 @@ pub enum HistoryPass {
     Hash(HashKv, u64),
     /// The first walk of a snapshot computes the file's layout.
     Plan(Box<SnapshotExport>, Box<LayoutPlanner>),
-    /// The second walk writes the file. The number counts the bytes that are still to be sent.
-    Write(Box<SnapshotExport>, Box<Writer>, u64),
-    /// A placeholder while the pass is moved out.
-    Empty,
+    /// The second walk writes the file.
+    Write(Box<SnapshotExport>, Box<Writer>),
 }
 
 /// The bbolt buckets that a snapshot contains before and after the key bucket.
 pub struct SnapshotExport {
     pub leading_buckets: Vec<(&'static str, Vec<Pair>)>,
     pub trailing_buckets: Vec<(&'static str, Vec<Pair>)>,
-    /// Whether the writer has reached the key bucket.
-    pub has_started: bool,
+    /// The number of bytes of the file that are still to be sent. `HistoryPass::Plan` computes it.
+    pub remaining_bytes: u64,
     pub storage_version: String,
 }
 
 impl HistoryScan {
     /// Starts a hash of all keys at `revision`, or at the current revision if it is 0.
-    pub fn hash(view: &Arc<ReadView>, revision: u64) -> Result<HistoryScan, Rejection> {
+    pub fn hash(view: &Arc<ReadView>, revision: u64) -> RpcResult<HistoryScan> {
         let revision = view.resolve_revision(revision)?;
-        let hash = HashKv::new(compact_revision(view), revision);
-        Ok(HistoryScan {
-            view: view.clone(),
-            cursor: HistoryCursor::default(),
-            pass: HistoryPass::Hash(hash, revision),
-        })
+        let pass = HistoryPass::Hash(HashKv::new(compact_revision(view), revision), revision);
+        Ok(HistoryScan { view: view.clone(), cursor: HistoryCursor::default(), pass })
     }
 
     pub fn snapshot(view: &Arc<ReadView>, cx: &Cx<'_>) -> HistoryScan {
         let (mut plan, export) = (LayoutPlanner::default(), SnapshotExport::new(view, cx));
-        for (name, pairs) in &export.leading_buckets {
-            plan.begin_bucket(name);
-            pairs.iter().for_each(|(key, value)| plan.put(key, value.len()));
-        }
+        plan_buckets(&mut plan, &export.leading_buckets);
         plan.begin_bucket(records::KEY);
-        HistoryScan {
-            view: view.clone(),
-            cursor: HistoryCursor::default(),
-            pass: HistoryPass::Plan(Box::new(export), Box::new(plan)),
-        }
+        let pass = HistoryPass::Plan(Box::new(export), Box::new(plan));
+        HistoryScan { view: view.clone(), cursor: HistoryCursor::default(), pass }
+    }
+}
+
+pub fn plan_buckets(plan: &mut LayoutPlanner, buckets: &[(&'static str, Vec<Pair>)]) {
+    for (name, pairs) in buckets {
+        plan.begin_bucket(name);
+        pairs.iter().for_each(|(key, value)| plan.put(key, value.len()));
     }
 }
 
@@ -87,15 +77,17 @@ impl SnapshotExport {
         });
         let roles = auth.roles().map(|(name, permissions)| encode_role(name, permissions));
         let cluster_view = cx.cluster_view();
+        // An older etcd can open the snapshot only if a downgrade was enabled.
+        let storage_version = view.downgrade().map_or_else(cluster_version, |minor| format!("3.{minor}.0"));
         let meta = records::Meta {
             conf_state: Some(cluster::conf_state(cluster_view)),
             consistent_index: cx.applied().0.max(1),
             term: cluster_view.epoch.0.max(1),
             finished_compact: compact_revision(view),
             scheduled_compact: compact_revision(view),
-            storage_version: storage_version(view),
+            storage_version: storage_version.clone(),
         };
-        let versions = records::Cluster { version: storage_version(view), downgrade: None };
+        let versions = records::Cluster { version: storage_version.clone(), downgrade: None };
         let mut leases: Vec<Pair> =
             view.leases().map(|(id, ttl)| Lease { id, ttl, remaining_ttl: 0 }.to_entry()).collect();
         leases.sort();
@@ -115,8 +107,8 @@ impl SnapshotExport {
                 (records::MEMBERS_REMOVED, Vec::new()),
                 (records::META, meta.encode()),
             ],
-            has_started: false,
-            storage_version: storage_version(view),
+            remaining_bytes: 0,
+            storage_version,
         }
     }
 }

@@ -3,6 +3,7 @@
 use quorate_base::ConnId;
 use quorate_realms::v2::ops::flag;
 
+use crate::codec::http1::ExtraHeader;
 use crate::codec::probes::Probe;
 use crate::codec::schema::GatewayRoute;
 use crate::codec::v2_request::KeyRequest;
@@ -16,7 +17,7 @@ pub(crate) struct HttpStream {
     /// Whether this is a HEAD request.
     pub is_head: bool,
     /// Additional response headers.
-    pub headers: Vec<(&'static str, String)>,
+    pub headers: Vec<ExtraHeader>,
 }
 
 pub enum Route {

@@ -9,7 +9,7 @@ use quorate_realms::kv::{ReadView, continuation_key, remaining_range};
 use quorate_wire::etcd::RangeResponse;
 use quorate_wire::protobuf::put_number;
 
-use crate::codec::grpc::Rejection;
+use crate::codec::grpc::RpcResult;
 use crate::codec::range::RangeOptions;
 use crate::state::sorted::SortedRecords;
 
@@ -75,7 +75,7 @@ impl RangeScan {
         options: RangeOptions,
         now: Nanos,
         pass: Pass,
-    ) -> Result<RangeScan, Rejection> {
+    ) -> RpcResult<RangeScan> {
         let revision = view.resolve_revision(options.revision.max(0) as u64)?;
         let params = RangeParams { revision, ..options.range_params() };
         Ok(RangeScan {
@@ -100,7 +100,7 @@ impl RangeScan {
     }
 
     /// Resumes with a new read view. Fails if the range's revision has been compacted in the meantime.
-    pub fn resume(&mut self, view: &Arc<ReadView>) -> Result<(), Rejection> {
+    pub fn resume(&mut self, view: &Arc<ReadView>) -> RpcResult {
         view.resolve_revision(self.params.revision)?;
         self.view = Some(view.clone());
         Ok(())
@@ -109,8 +109,8 @@ impl RangeScan {
     /// Records that the client is reading again. Returns the key range if the scan needs a new read view.
     pub fn clear_stall(&mut self) -> Option<(&[u8], &[u8])> {
         self.stalled_since = None;
-        let scans = self.is_sorting || self.options.is_key_order();
-        (scans && self.view.is_none()).then_some((&self.key, &self.end))
+        let needs_view = self.is_sorting || self.options.is_key_order();
+        (needs_view && self.view.is_none()).then_some((&self.key, &self.end))
     }
 
     /// Releases the read view if the client has been stalled for `VIEW_STALL_TIMEOUT`. Returns the time of the next check.
@@ -126,51 +126,47 @@ impl RangeScan {
     pub fn scan_part(&mut self, bytes_max: usize, mut emit: impl FnMut(&Record<'_>) -> usize) -> bool {
         let Some(view) = self.view.clone() else { return false };
         let limit = if self.is_sorting { u64::MAX } else { self.options.records_max() };
-        let (counts_only, is_write_pass) = (self.options.is_count_only(), self.pass == Pass::Write);
-        let (mut count, mut returned_count, mut has_more, mut bytes) =
-            (self.count, self.returned_count, self.has_more, 0);
+        let (is_count_only, is_write_pass) = (self.options.count_only, self.pass == Pass::Write);
+        let mut bytes = 0;
         // `overflow_key` is where the output filled up. From `count_from` on, records are only counted.
         let (mut overflow_key, mut count_from, mut budget) = (None, None, view.visit_budget(RECORDS_PER_TURN));
         let (is_descending, has_filters) = (self.params.flags & flag::DESCEND != 0, self.params.has_filters());
         let range = remaining_range(&self.key, &self.end, is_descending, self.resume_key.as_deref());
         let mut next_key = view.scan(range, &self.params, &mut budget, |record, is_match| {
-            let is_included = is_match && !counts_only && returned_count < limit;
+            let is_included = is_match && !is_count_only && self.returned_count < limit;
             if is_included && bytes >= bytes_max {
                 overflow_key = Some(continuation_key(record.key, is_descending));
                 return false;
             }
-            has_more |= is_match && !is_included;
+            self.has_more |= is_match && !is_included;
             if !is_included && !has_filters {
                 count_from = Some(continuation_key(record.key, is_descending));
                 return false;
             }
-            count += 1;
+            self.count += 1;
             if is_included {
                 bytes += emit(record);
-                returned_count += 1;
+                self.returned_count += 1;
             }
-            !(is_write_pass && returned_count == limit) // The `Measure` pass has already counted the rest.
+            !(is_write_pass && self.returned_count == limit) // The `Measure` pass has already counted the rest.
         });
         if let Some(count_from) = count_from {
             let range = remaining_range(&self.key, &self.end, is_descending, Some(&count_from));
-            let (counted, resume_key) = view.count(range, &self.params, &mut budget);
-            count += counted;
+            let (count, resume_key) = view.count(range, &self.params, &mut budget);
+            self.count += count;
             next_key = resume_key;
         }
-        self.count = count;
-        self.returned_count = returned_count;
-        self.has_more = has_more;
         self.resume_key = overflow_key.or(next_key);
         self.resume_key.is_none()
     }
 
     /// Scans the next part of the range and adds its records to `sorted`.
     pub fn sort_part(&mut self) {
-        let (options, mut sorted, mut encoded) = (self.options, std::mem::take(&mut self.sorted), Vec::new());
+        let (options, mut sorted, mut kv_bytes) = (self.options, std::mem::take(&mut self.sorted), Vec::new());
         let is_last = self.scan_part(quorate_base::work::TURN_BUDGET, |record| {
-            encoded.clear();
-            options.put_kv(&mut encoded, record);
-            sorted.add(&options, record, &encoded)
+            kv_bytes.clear();
+            options.put_kv(&mut kv_bytes, record);
+            sorted.add(&options, record, &kv_bytes)
         });
         if is_last {
             self.is_sorting = false;
@@ -204,7 +200,7 @@ impl RangeScan {
 
     /// Appends the fields that follow the records.
     pub fn put_tail(&self, out: &mut Vec<u8>) {
-        put_number(out, RangeResponse::MORE, u64::from(self.has_more && !self.options.is_count_only()));
+        put_number(out, RangeResponse::MORE, u64::from(self.has_more && !self.options.count_only));
         put_number(out, RangeResponse::COUNT, self.count);
     }
 }

@@ -29,7 +29,7 @@ pub struct Relays {
     pub mover: Option<Arc<MoverChannels>>,
     edge_index: u8,
     /// Encoded `ForwardedRequest`s and their callers, by request id.
-    pending: BTreeMap<u64, (Caller, Vec<u8>, Charge)>,
+    pending_requests: BTreeMap<u64, (Caller, Vec<u8>, Charge)>,
     budget: Budget,
     pending_bytes: usize,
     last_request_id: u64,
@@ -50,7 +50,7 @@ impl Relays {
     }
 
     fn has_capacity(&self) -> bool {
-        self.pending.len() < PENDING_MAX && self.pending_bytes < PENDING_BYTES_MAX
+        self.pending_requests.len() < PENDING_MAX && self.pending_bytes < PENDING_BYTES_MAX
     }
 
     /// Forwards a request to the mover. Returns false if there is no mover, too many requests are pending, or the request is
@@ -65,7 +65,7 @@ impl Relays {
         }
         self.last_request_id += 1;
         self.pending_bytes += request.len();
-        self.pending.insert(self.last_request_id, (caller, request.to_vec(), charge));
+        self.pending_requests.insert(self.last_request_id, (caller, request.to_vec(), charge));
         self.send(ToMover::Relay {
             edge_index: self.edge_index,
             request_id: self.last_request_id,
@@ -74,7 +74,7 @@ impl Relays {
         true
     }
 
-    /// Like `Cx::write`, but bypasses the log if the realm would only return the write for forwarding.
+    /// Proposes a write, or forwards it directly to the mover if the realm would only return it for forwarding.
     #[inline]
     pub fn write(&mut self, cx: &mut Cx<'_>, write: &WriteHeader, token: u64, payload: impl FnOnce(&mut Vec<u8>)) {
         if self.mover.as_ref().is_some_and(|mover| mover.is_direct()) && self.has_capacity() {
@@ -92,7 +92,7 @@ impl Relays {
     }
 
     pub fn take(&mut self, request_id: u64) -> Option<(Caller, Vec<u8>)> {
-        let (caller, request, _) = self.pending.remove(&request_id)?;
+        let (caller, request, _) = self.pending_requests.remove(&request_id)?;
         self.pending_bytes -= request.len();
         Some((caller, request))
     }

@@ -26,9 +26,9 @@ pub struct Renewal {
 
 #[derive(Debug, Default)]
 pub struct RenewalBatcher {
-    pub queued: Vec<Renewal>,
+    pub next_batch: Vec<Renewal>,
     /// The renewals of each in-flight command, by token.
-    pub pending: BTreeMap<u64, Vec<Renewal>>,
+    pub pending_batches: BTreeMap<u64, Vec<Renewal>>,
     token: u32,
     /// The earliest time for the next command.
     next_flush_at: Nanos,
@@ -37,21 +37,21 @@ pub struct RenewalBatcher {
 impl RenewalBatcher {
     /// Adds a renewal on behalf of `user` to the next batch.
     pub fn push(&mut self, conn: ConnId, stream: u32, lease: u64, user: u32) {
-        self.queued.push(Renewal { lease, user, conn, stream });
+        self.next_batch.push(Renewal { lease, user, conn, stream });
     }
 
     /// Adds the renewals of a command that was not executed to the next batch.
     pub fn requeue(&mut self, token: u64) {
-        self.queued.extend(self.pending.remove(&token).unwrap_or_default());
+        self.next_batch.extend(self.pending_batches.remove(&token).unwrap_or_default());
     }
 
     /// When the next command is due.
     pub fn deadline(&self) -> Nanos {
-        if self.queued.is_empty() { Nanos::MAX } else { self.next_flush_at }
+        if self.next_batch.is_empty() { Nanos::MAX } else { self.next_flush_at }
     }
 
     pub fn flush(&mut self, cx: &mut Cx<'_>) {
-        for batch in std::mem::take(&mut self.queued).chunks(BATCH_MAX) {
+        for batch in std::mem::take(&mut self.next_batch).chunks(BATCH_MAX) {
             self.token = self.token.wrapping_add(1);
             cx.write(&kv_command(ops::RENEW), self.token.into(), |out| {
                 for Renewal { lease, user, .. } in batch {
@@ -59,7 +59,7 @@ impl RenewalBatcher {
                     out.extend_from_slice(&u64::from(*user).to_le_bytes());
                 }
             });
-            self.pending.insert(self.token.into(), batch.to_vec());
+            self.pending_batches.insert(self.token.into(), batch.to_vec());
         }
         self.next_flush_at = cx.now.plus(BATCH_INTERVAL);
     }

@@ -11,6 +11,7 @@ use quorate_door::{Cx, HasDoorId};
 use quorate_wire::server::Server;
 
 use crate::codec::http1::Http1;
+use crate::codec::methods::Method;
 use crate::config::{CLIENT_LISTENER, CLIENT_PLAIN_LISTENER, DOOR_ID};
 use crate::metrics::EdgeMetrics;
 use crate::state::call::{Call, Phase};
@@ -38,7 +39,7 @@ pub(crate) struct Connection {
     /// The stream id of the latest HTTP/1.1 request.
     pub last_http1_stream: u32,
     /// Streams that wait for an admission permit, or for their client to read its output.
-    pub parked: VecDeque<u32>,
+    pub parked_streams: VecDeque<u32>,
     /// Set when a request that cannot be parked has run without an admission permit. Input pauses until a permit is available.
     pub needs_permit: bool,
     /// The user whose writes skip the permission check before the log, and the auth revision at which that user last passed the
@@ -55,13 +56,36 @@ pub(crate) struct Connection {
 
 impl Session {
     pub fn new(remote_ip: IpAddr, identity: Option<&Identity>, listener: Listener) -> Session {
-        let identity = identity.and_then(CertificateUser::new).map(Box::new);
-        Session { remote_ip, watch_set: WatchSet::default(), cert_user: identity, listener, conn: None }
+        let cert_user = identity.and_then(CertificateUser::new).map(Box::new);
+        Session { remote_ip, watch_set: WatchSet::default(), cert_user, listener, conn: None }
     }
 
     /// The connection's state. Panics if no bytes have arrived yet.
     pub(crate) fn conn(&mut self) -> &mut Connection {
         self.conn.as_mut().expect("calls begin after the first byte")
+    }
+
+    /// The call on a stream, unless the call has ended.
+    #[inline]
+    pub(crate) fn call(&mut self, stream: u32) -> Option<&mut Call> {
+        self.conn().server.call_mut(stream)
+    }
+
+    pub(crate) fn method(&mut self, stream: u32) -> Option<Method> {
+        self.call(stream).map(|call| call.method)
+    }
+
+    #[inline]
+    pub(crate) fn set_phase(&mut self, stream: u32, phase: Phase) {
+        if let Some(call) = self.call(stream) {
+            call.phase = phase;
+        }
+    }
+
+    /// Whether a stream carries plain HTTP instead of gRPC.
+    #[inline]
+    pub(crate) fn is_http(&mut self, stream: u32) -> bool {
+        self.conn().http_streams.contains_key(&stream)
     }
 
     pub(crate) fn set_alarm(&mut self, cx: &mut Cx<'_>) {
@@ -72,7 +96,7 @@ impl Session {
 
     /// Stores the request in its call, because building the response needs it.
     pub(crate) fn store_request(&mut self, stream: u32, message: &[u8]) {
-        if let Some(call) = self.conn().server.call_mut(stream) {
+        if let Some(call) = self.call(stream) {
             call.message = message.to_vec();
         }
     }
@@ -89,7 +113,7 @@ impl Session {
 
     /// Suspends a scan until its client has read the previous part.
     pub(crate) fn park(&mut self, cx: &mut Cx<'_>, stream: u32) {
-        self.conn().parked.push_back(stream);
+        self.conn().parked_streams.push_back(stream);
         cx.alarm_when_drained();
     }
 }
@@ -103,7 +127,7 @@ impl Connection {
             needs_permit: false,
             verified_writer: None,
             server: Server::default(),
-            parked: VecDeque::new(),
+            parked_streams: VecDeque::new(),
             watches: WatchTable::default(),
             ready_scans: VecDeque::new(),
             next_timeout: Nanos::MAX,

@@ -33,24 +33,24 @@ impl SortedRecords {
     }
 
     /// Adds a record, and drops the last one if the limit is exceeded. Returns the bytes that it has copied.
-    pub fn add(&mut self, options: &RangeOptions, record: &Record<'_>, encoded: &[u8]) -> usize {
+    pub fn add(&mut self, options: &RangeOptions, record: &Record<'_>, kv_bytes: &[u8]) -> usize {
         let (number, bytes) = options.sort_key(record);
         let sequence = if options.is_descending() { !self.added_count } else { self.added_count };
-        self.records.insert((number, bytes.into(), sequence), encoded.into());
+        self.records.insert((number, bytes.into(), sequence), kv_bytes.into());
         self.added_count += 1;
-        self.encoded_len += encoded.len();
+        self.encoded_len += kv_bytes.len();
         self.key_bytes += bytes.len();
         if self.added_count > options.records_max() {
             self.pop(!options.is_descending());
         }
-        ENTRY_BYTES + bytes.len() + encoded.len()
+        ENTRY_BYTES + bytes.len() + kv_bytes.len()
     }
 
     /// Removes the greatest or the least record.
     pub fn pop(&mut self, from_back: bool) -> Option<Box<[u8]>> {
-        let (sort_key, encoded) = if from_back { self.records.pop_last() } else { self.records.pop_first() }?;
-        self.encoded_len -= encoded.len();
+        let (sort_key, kv_bytes) = if from_back { self.records.pop_last() } else { self.records.pop_first() }?;
+        self.encoded_len -= kv_bytes.len();
         self.key_bytes -= sort_key.1.len();
-        Some(encoded)
+        Some(kv_bytes)
     }
 }

@@ -24,7 +24,8 @@ impl Session {
     }
 
     pub fn usage(&mut self) -> Usage {
-        let Some(Connection { server, http_streams, http1, watches, parked, .. }) = self.conn.as_deref_mut() else {
+        let Some(Connection { server, http_streams, http1, watches, parked_streams, .. }) = self.conn.as_deref_mut()
+        else {
             return Usage::default();
         };
         let calls = server.memory_usage(|stream, call| {
@@ -34,10 +35,10 @@ impl Session {
         Usage {
             requests: calls.input
                 + http1.as_ref().map_or(0, Http1::memory_bytes)
-                + parked.capacity() * size_of::<u32>(),
+                + parked_streams.capacity() * size_of::<u32>(),
             responses: calls.output
                 + watches.buffered_bytes
-                + watches.deferred.capacity() * size_of::<DeferredResponse>(),
+                + watches.deferred_responses.capacity() * size_of::<DeferredResponse>(),
             // Each watch has entries in two B-trees, whose nodes may be half empty.
             watches: self.watch_set.bytes() + watches.by_number.len() * 3 * size_of::<WatchState>(),
             blocking_queries: 0,

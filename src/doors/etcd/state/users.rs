@@ -87,9 +87,4 @@ impl CertificateUser {
     pub fn new(identity: &Identity) -> Option<CertificateUser> {
         Some(CertificateUser { name: identity.common_name()?.into_bytes(), user: 0, expires_at: Nanos(0) })
     }
-
-    /// Expires the cached user. Needed when authentication was enabled after the lookup.
-    pub fn expire(&mut self) {
-        self.expires_at = Nanos(0);
-    }
 }

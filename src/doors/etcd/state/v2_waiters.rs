@@ -91,8 +91,8 @@ mod tests {
         let mut waiters = V2Waiters::default();
         let watches =
             [("", true), ("", false), ("/a", true), ("/a", false), ("/a/b", false), ("/a/b/c", true), ("/ab", true)];
-        for ((path, recursive), stream) in watches.into_iter().zip(1..) {
-            waiters.add((path.into(), recursive, CONN_MIN, stream));
+        for ((path, is_recursive), stream) in watches.into_iter().zip(1..) {
+            waiters.add((path.into(), is_recursive, CONN_MIN, stream));
         }
         waiters.on_changes(changes);
         let mut streams = Vec::new();

@@ -19,7 +19,7 @@ pub(crate) struct WatchTable {
     /// The time of the next progress notification, or 0 if no watch wants one.
     pub next_progress_at: Nanos,
     /// Responses that wait for a read of the current revision. The queue keeps them in order with each other and with events.
-    pub deferred: VecDeque<DeferredResponse>,
+    pub deferred_responses: VecDeque<DeferredResponse>,
 }
 
 #[derive(Debug)]
@@ -52,6 +52,11 @@ pub struct WatchState {
 impl WatchTable {
     pub fn deadline(&self) -> Nanos {
         if self.next_progress_at == Nanos(0) { Nanos::MAX } else { self.next_progress_at }
+    }
+
+    /// The numbers of a stream's watches.
+    pub fn numbers(&self, stream: u32) -> impl Iterator<Item = u64> {
+        self.ids.range((stream, i64::MIN)..=(stream, i64::MAX)).map(|(_, number)| *number)
     }
 }
 
