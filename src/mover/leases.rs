@@ -11,7 +11,7 @@ use quorate_wire::etcd::{
 };
 use quorate_wire::protobuf::Message;
 
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::ms;
 use crate::shared::{Shared, join_all};
 use crate::source::CALL_TIMEOUT;
@@ -162,7 +162,7 @@ pub async fn grant(shared: &Shared, member: usize, view: &ReadView, leases: impl
 /// Runs `call` for each lease, with at most `CALLS_MAX` calls in flight.
 async fn call_for_each(leases: &[u64], call: impl AsyncFn(&u64) -> Result<()>) -> Result<()> {
     for chunk in leases.chunks(CALLS_MAX) {
-        join_all(chunk.iter().map(|lease| call(lease))).await.into_iter().collect::<Result<()>>()?;
+        join_all(chunk.iter().map(async |lease| call(lease).await)).await.into_iter().collect::<Result<()>>()?;
     }
     Ok(())
 }

@@ -152,24 +152,24 @@ impl Links {
     }
 
     pub fn start_call(links: &Rc<RefCell<Links>>, now: Nanos, server: usize, spec: &CallSpec<'_>) -> Call {
-        let inner = &mut *links.borrow_mut();
+        let table = &mut *links.borrow_mut();
         let is_shared = spec.timeout.is_some();
         let id =
-            inner.shared_id(server).filter(|_| is_shared).unwrap_or_else(|| inner.dial(now, server, true, is_shared));
+            table.shared_id(server).filter(|_| is_shared).unwrap_or_else(|| table.dial(now, server, true, is_shared));
         if is_shared {
-            inner.servers[server].shared_link = Some(id);
+            table.servers[server].shared_link = Some(id);
         }
-        let Some(Link { grpc: Some(grpc), out, .. }) = inner.by_id.get_mut(&id) else {
+        let Some(Link { grpc: Some(grpc), out, .. }) = table.by_id.get_mut(&id) else {
             unreachable!("the link was found or created above")
         };
-        grpc.authority.clone_from(&inner.servers[server].address);
+        grpc.authority.clone_from(&table.servers[server].address);
         spec.token.clone_into(&mut grpc.token);
         grpc.timeout = spec.timeout.map(|duration| format!("{}m", duration.as_millis())).unwrap_or_default();
         grpc.needs_leader = true;
         let stream = grpc.start_call(out, spec.path);
         // Do not half-close a watch, because that would end it.
         grpc.send(out, stream, spec.messages, !spec.path.ends_with("/Watch"));
-        let call = inner.register_call(links, id, stream);
+        let call = table.register_call(links, id, stream);
         call.input.borrow_mut().is_write =
             ["/Put", "/Txn", "/DeleteRange"].iter().any(|name| spec.path.ends_with(name));
         call
@@ -178,12 +178,12 @@ impl Links {
     /// Sends an HTTP/1.1 GET request. The call's messages are fragments of the raw response. The call ends with an error when the
     /// server closes the connection.
     pub fn http_get(links: &Rc<RefCell<Links>>, now: Nanos, server: usize, path: &str) -> Call {
-        let inner = &mut *links.borrow_mut();
-        let id = inner.dial(now, server, false, false);
+        let table = &mut *links.borrow_mut();
+        let id = table.dial(now, server, false, false);
         let request =
-            format!("GET {path} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", inner.servers[server].address);
-        inner.requests.push(IoRequest::Send { link: id, bytes: request.into_bytes() });
-        inner.register_call(links, id, 0)
+            format!("GET {path} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", table.servers[server].address);
+        table.requests.push(IoRequest::Send { link: id, bytes: request.into_bytes() });
+        table.register_call(links, id, 0)
     }
 
     fn register_call(&mut self, links: &Rc<RefCell<Links>>, id: LinkId, stream: u32) -> Call {

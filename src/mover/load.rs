@@ -29,7 +29,7 @@ const PENDING_MAX: usize = 8;
 pub struct ChangeBatcher<'a> {
     changes: Vec<u8>,
     count: usize,
-    pending: VecDeque<Pin<Box<dyn Future<Output = Result<CommitReply>> + 'a>>>,
+    pending_commits: VecDeque<Pin<Box<dyn Future<Output = Result<CommitReply>> + 'a>>>,
 }
 
 impl<'a> ChangeBatcher<'a> {
@@ -57,17 +57,17 @@ impl<'a> ChangeBatcher<'a> {
     /// Builds a command from the collected changes and proposes it. Waits if too many commands are in flight.
     pub async fn propose(&mut self, shared: &'a Shared, make_command: impl FnOnce(Vec<u8>) -> MoveOp) -> Result<()> {
         self.count = 0;
-        self.pending.push_back(Box::pin(shared.commit(&make_command(std::mem::take(&mut self.changes)))));
+        self.pending_commits.push_back(Box::pin(shared.commit(&make_command(std::mem::take(&mut self.changes)))));
         self.wait_for_pending(PENDING_MAX - 1).await
     }
 
     /// Waits until at most `pending_max` commands are pending.
     pub async fn wait_for_pending(&mut self, pending_max: usize) -> Result<()> {
-        while self.pending.len() > pending_max
-            && let Some(oldest) = self.pending.front_mut()
+        while self.pending_commits.len() > pending_max
+            && let Some(oldest) = self.pending_commits.front_mut()
         {
             oldest.await?;
-            self.pending.pop_front();
+            self.pending_commits.pop_front();
         }
         Ok(())
     }

@@ -74,9 +74,9 @@ impl ReplayRequest {
     /// revision first and nests the earlier ones in its else branch, so its copies may arrive in any order. `replicated_revision`
     /// is the last revision that etcd has confirmed.
     pub fn try_join(&mut self, next: &ReplayRequest, replicated_revision: u64) -> bool {
-        let fits =
+        let is_within_limits =
             self.revisions.clone().count() < JOINED_MAX && self.request.len() + next.request.len() <= JOINED_BYTES_MAX;
-        let can_join = fits
+        let can_join = is_within_limits
             && self.is_small
             && next.is_small
             && next.required_revision <= replicated_revision.max(self.required_revision);

@@ -179,7 +179,7 @@ fn report(shared: &Shared) -> Value {
         shared.members.borrow().iter().filter_map(|member| Some(member.status.as_ref().ok()?.revision)).max();
     let lag_revisions = match state.is_following() {
         true => etcd_revision.map(|etcd_revision| etcd_revision.saturating_sub(applied.revision)),
-        false => leader.replicated_revision.map(|replicated| applied.revision.saturating_sub(replicated)),
+        false => leader.replicated_revision.map(|revision| applied.revision.saturating_sub(revision)),
     };
     let errors: Vec<String> = leader.task_errors.iter().map(|(task, reason)| format!("{task}: {reason}")).collect();
     let LoadProgress { step, bytes, total_bytes } = leader.load_progress;

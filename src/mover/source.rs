@@ -326,8 +326,8 @@ fn parse_client_counts(page: &str) -> Option<ClientCounts> {
         let lines = page.lines().filter(|line| line.starts_with(name) && line.contains(label));
         lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).reduce(|a, b| a + b)
     };
-    let [started, handled] = ["grpc_server_started_total", "grpc_server_handled_total"]
+    let [started_count, handled_count] = ["grpc_server_started_total", "grpc_server_handled_total"]
         .map(|name| sum_metric(name, "\"LeaseKeepAlive\"").unwrap_or(0.0));
     let watches = sum_metric("etcd_debugging_mvcc_watcher_total", "")? as u64;
-    Some(ClientCounts { watches, keep_alives: (started - handled) as u64 })
+    Some(ClientCounts { watches, keep_alives: (started_count - handled_count) as u64 })
 }
