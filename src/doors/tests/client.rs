@@ -17,24 +17,27 @@ use crate::world::World;
 /// A single-threaded test server that stops on drop.
 struct Server {
     address: SocketAddr,
-    stop: Arc<AtomicBool>,
-    /// The probability, in thousandths, that the server drops a connection in a round with input.
-    break_rate: Arc<AtomicU32>,
-    /// Whether commands are applied.
-    should_apply: Arc<AtomicBool>,
+    controls: Arc<Controls>,
     thread: Option<JoinHandle<World>>,
+}
+
+/// The settings with which a test steers its server's thread.
+#[derive(Default)]
+struct Controls {
+    should_stop: AtomicBool,
+    /// The probability, in thousandths, that the server drops a connection in a round with input.
+    break_rate: AtomicU32,
+    /// Whether the server holds commands instead of applying them.
+    is_paused: AtomicBool,
 }
 
 impl Server {
     fn start(seed: u64) -> Server {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        let (stop, break_rate) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU32::new(0)));
-        let should_apply = Arc::new(AtomicBool::new(true));
-        let (thread_stop, thread_break_rate, thread_apply) = (stop.clone(), break_rate.clone(), should_apply.clone());
-        let thread =
-            Some(std::thread::spawn(move || serve(listener, seed, &thread_stop, &thread_break_rate, &thread_apply)));
-        Server { address, stop, break_rate, should_apply, thread }
+        let controls = Arc::new(Controls::default());
+        let thread_controls = controls.clone();
+        Server { address, controls, thread: Some(std::thread::spawn(move || serve(listener, seed, &thread_controls))) }
     }
 
     fn config(&self) -> Config {
@@ -42,58 +45,52 @@ impl Server {
     }
 
     fn shutdown(mut self) -> World {
-        self.stop.store(true, Ordering::Relaxed);
+        self.controls.should_stop.store(true, Ordering::Relaxed);
         self.thread.take().unwrap().join().unwrap()
     }
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
+        self.controls.should_stop.store(true, Ordering::Relaxed);
     }
 }
 
-fn serve(
-    listener: TcpListener,
-    seed: u64,
-    stop: &AtomicBool,
-    break_rate: &AtomicU32,
-    should_apply: &AtomicBool,
-) -> World {
+fn serve(listener: TcpListener, seed: u64, controls: &Controls) -> World {
     let mut rng = Rng::new(seed);
     let mut world = World::new(RequestLimits::default());
     listener.set_nonblocking(true).unwrap();
     let mut sockets: Vec<(ConnId, TcpStream)> = Vec::new();
     let mut slot = 0;
     let mut buffer = [0; 4096];
-    while !stop.load(Ordering::Relaxed) {
+    while !controls.should_stop.load(Ordering::Relaxed) {
         if let Ok((socket, _)) = listener.accept() {
             socket.set_nonblocking(true).unwrap();
             sockets.push((world.connect(slot), socket));
             slot += 1;
         }
-        let mut busy = false;
+        let mut has_input = false;
         let mut open_sockets = Vec::new();
         for (conn, mut socket) in sockets {
             let is_open = match socket.read(&mut buffer) {
                 Ok(0) => false,
                 Ok(count) => {
-                    busy = true;
+                    has_input = true;
                     world.send_bytes(conn, &buffer[..count]);
                     true
                 }
                 Err(error) => error.kind() == ErrorKind::WouldBlock,
             };
             world.turn();
-            if should_apply.load(Ordering::Relaxed) {
+            if !controls.is_paused.load(Ordering::Relaxed) {
                 world.apply();
             }
             world.turn();
             // Disconnect before sending the replies, so that the client cannot know which writes were applied.
-            let break_rate = busy && rng.below(1000) < u64::from(break_rate.load(Ordering::Relaxed));
+            let should_break = has_input && rng.below(1000) < u64::from(controls.break_rate.load(Ordering::Relaxed));
             let out = world.take_bytes(conn);
             socket.set_nonblocking(false).unwrap();
-            if is_open && !break_rate && socket.write_all(&out).is_ok() && !world.net.closed.contains(&conn) {
+            if is_open && !should_break && socket.write_all(&out).is_ok() && !world.net.closed.contains(&conn) {
                 socket.set_nonblocking(true).unwrap();
                 open_sockets.push((conn, socket));
             } else {
@@ -101,7 +98,7 @@ fn serve(
             }
         }
         sockets = open_sockets;
-        if !busy {
+        if !has_input {
             std::thread::sleep(Duration::from_micros(100));
         }
     }
@@ -120,14 +117,14 @@ fn a_session_writes_once_however_often_connections_break() {
             Pipe::connect(server.config().exactly_once(Session { window: 4, ..Session::default() })).unwrap();
         let history = HistoryQuery { key: b"k".to_vec(), revision: 2, ..HistoryQuery::default() };
         let watch = pipeline.watch(history).unwrap();
-        server.break_rate.store(150, Ordering::Relaxed);
+        server.controls.break_rate.store(150, Ordering::Relaxed);
         let handles: Vec<RequestId> = (0..300).map(|n| pipeline.start_write(&[put(b"k", n)]).unwrap()).collect();
         for handle in handles {
             let reply = pipeline.finish(handle).unwrap();
             assert!(matches!(responses::parse_outcomes(&[put(b"k", 0)], &reply).unwrap()[..], [Outcome::Put { .. }]));
         }
         assert!(pipeline.reconnects() > 3, "seed {seed}: {} reconnections", pipeline.reconnects());
-        server.break_rate.store(0, Ordering::Relaxed);
+        server.controls.break_rate.store(0, Ordering::Relaxed);
         let mut revisions = Vec::new();
         while revisions.len() < 300 {
             let changes = pipeline.next_changes(watch, Duration::from_secs(60)).unwrap().expect("more changes");
@@ -145,21 +142,21 @@ fn a_session_writes_once_however_often_connections_break() {
 fn without_a_session_an_interrupted_write_has_an_unknown_outcome() {
     let server = Server::start(7);
     let mut pipeline = Pipe::connect(server.config()).unwrap();
-    server.break_rate.store(500, Ordering::Relaxed);
-    let (mut succeeded, mut unknown) = (0, 0);
+    server.controls.break_rate.store(500, Ordering::Relaxed);
+    let (mut success_count, mut unknown_count) = (0, 0);
     for n in 0..100 {
         let handle = pipeline.start_write(&[put(b"k", n)]).unwrap();
         match pipeline.finish(handle) {
-            Ok(_) => succeeded += 1,
+            Ok(_) => success_count += 1,
             Err(error) => {
                 assert!(error.is_ambiguous(), "{error}");
-                unknown += 1;
+                unknown_count += 1;
             }
         }
     }
-    assert!(succeeded > 10 && unknown > 10, "{succeeded} done, {unknown} unknown");
+    assert!(success_count > 10 && unknown_count > 10, "{success_count} succeeded, {unknown_count} unknown");
     let revision = server.shutdown().machine().kv().revision();
-    assert!((succeeded..=succeeded + unknown).contains(&(revision - 1)));
+    assert!((success_count..=success_count + unknown_count).contains(&(revision - 1)));
 }
 
 /// Regression: a client that reconnected to a lagging server read an older state than it had already seen.
@@ -175,9 +172,9 @@ fn reads_of_a_client_are_monotonic() {
         pipeline.finish(handle).unwrap();
     };
     get();
-    assert_eq!(first.shutdown().quorum_reads, 0, "the same server needs nobody for it");
+    assert_eq!(first.shutdown().quorum_reads, 0, "a current server reads locally");
     get();
-    assert_eq!(second.shutdown().quorum_reads, 1, "it is behind, and must ask the leader");
+    assert_eq!(second.shutdown().quorum_reads, 1, "a lagging server asks the leader");
 }
 
 #[test]
@@ -185,12 +182,12 @@ fn calls_time_out() {
     let server = Server::start(8);
     let timeout = Duration::from_millis(500);
     let mut client = Client::connect(server.config().timeout(timeout)).unwrap();
-    server.should_apply.store(false, Ordering::Relaxed);
+    server.controls.is_paused.store(true, Ordering::Relaxed);
     assert_eq!(client.put(b"k", b"v"), Err(Error::TimedOut(timeout)));
-    server.should_apply.store(true, Ordering::Relaxed);
+    server.controls.is_paused.store(false, Ordering::Relaxed);
     // Retry, because a response may miss the timeout on a busy machine.
     let next = (0..60).find_map(|_| client.get(b"other").ok());
-    assert!(next.expect("the connection goes on").is_none());
+    assert!(next.expect("the connection stays usable").is_none());
     let address = server.address;
     server.shutdown();
     let error = client.get(b"k").unwrap_err();
@@ -211,14 +208,13 @@ fn the_client_supports_all_operations_of_the_realm() {
     let result = client.range(full_range.clone()).unwrap();
     assert_eq!((result.kvs.len(), result.more, result.count), (2500, false, 2500));
     assert!(result.kvs.is_sorted_by(|a, b| a.key < b.key));
-    let descending = client.range(Range { flags: flag::DESCEND, limit: 1700, ..full_range.clone() }).unwrap();
-    assert_eq!((descending.kvs.len(), descending.more, &descending.kvs[0].key[..]), (1700, true, &b"n2499"[..]));
-    assert!(descending.kvs.is_sorted_by(|a, b| a.key > b.key));
-    let exact = client.range(Range { limit: 2500, ..full_range.clone() }).unwrap();
-    assert_eq!((exact.kvs.len(), exact.more), (2500, false));
-    let newest = Range { sort: Sort::Mod, flags: flag::DESCEND, limit: 3, ..full_range.clone() };
-    let newest: Vec<u64> = client.range(newest).unwrap().kvs.iter().map(|kv| kv.modified).collect();
-    assert_eq!(newest, [2501, 2500, 2499]);
+    let result = client.range(Range { flags: flag::DESCEND, limit: 1700, ..full_range.clone() }).unwrap();
+    assert_eq!((result.kvs.len(), result.more, &result.kvs[0].key[..]), (1700, true, &b"n2499"[..]));
+    assert!(result.kvs.is_sorted_by(|a, b| a.key > b.key));
+    let result = client.range(Range { limit: 2500, ..full_range.clone() }).unwrap();
+    assert_eq!((result.kvs.len(), result.more), (2500, false));
+    let result = client.range(Range { sort: Sort::Mod, flags: flag::DESCEND, limit: 3, ..full_range }).unwrap();
+    assert!(result.kvs.iter().map(|kv| kv.modified).eq([2501, 2500, 2499]));
 
     let (lease, ttl_s) = client.grant(Grant { lease: 0, ttl_s: 60 }).unwrap();
     client.put_with(Put { key: b"l".to_vec(), lease, ..Put::default() }).unwrap();
@@ -250,8 +246,8 @@ fn the_client_supports_all_operations_of_the_realm() {
     assert!(client.delete(b"t").unwrap());
     assert!(!client.delete(b"t").unwrap());
     assert_eq!(client.put(b"", b"v"), Err(Error::Rejected(Status::KeyLength)));
-    let large = client.put(b"k", &vec![0; 2 << 20]);
-    assert!(matches!(large, Err(Error::TooLong { .. })), "{large:?}");
+    let result = client.put(b"k", &vec![0; 2 << 20]);
+    assert!(matches!(result, Err(Error::TooLong { .. })), "{result:?}");
     client.local_reads(true);
     assert!(client.get(b"n0001").unwrap().is_some());
 }
@@ -261,7 +257,7 @@ fn full_window_times_out_without_response() {
     let server = Server::start(1);
     let config = server.config().exactly_once(Session { window: 1, ..Session::default() });
     let mut pipeline = Pipe::connect(config.timeout(Duration::from_secs(1))).unwrap();
-    server.should_apply.store(false, Ordering::Relaxed);
+    server.controls.is_paused.store(true, Ordering::Relaxed);
     let _ = pipeline.start_write(&[put(b"k", 0)]).unwrap();
     assert!(matches!(pipeline.start_write(&[put(b"k", 1)]), Err(Error::TimedOut(_))));
 }
@@ -273,7 +269,7 @@ fn async_tasks_share_a_connection_that_breaks() {
     let client = block_on(AsyncClient::connect(config)).unwrap();
     let mut watch = block_on(client.watch(HistoryQuery { key: b"k".to_vec(), ..HistoryQuery::default() })).unwrap();
     assert!(block_on(poll_once(watch.changes())).is_none(), "this dropped call must not take the first change");
-    server.break_rate.store(100, Ordering::Relaxed);
+    server.controls.break_rate.store(100, Ordering::Relaxed);
     std::thread::scope(|threads| {
         for _ in 0..8 {
             let task = async {
@@ -295,7 +291,7 @@ fn async_tasks_share_a_connection_that_breaks() {
 fn async_calls_time_out_and_do_not_delay_each_other() {
     let server = Server::start(4);
     let client = block_on(AsyncClient::connect(server.config().timeout(Duration::from_secs(2)))).unwrap();
-    server.should_apply.store(false, Ordering::Relaxed);
+    server.controls.is_paused.store(true, Ordering::Relaxed);
     let mut write = std::pin::pin!(client.put(b"k", b"v"));
     assert!(block_on(poll_once(&mut write)).is_none());
     assert_eq!(block_on(client.put(b"", b"v")), Err(Error::Rejected(Status::KeyLength)));

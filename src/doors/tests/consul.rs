@@ -3,10 +3,14 @@
 use std::cell::RefCell;
 
 use quorate_base::{ConnId, NodeId};
+use quorate_doors::consul::permissions::AclMode;
+use quorate_doors::consul::secrets::Secrets;
+use quorate_doors::consul::{Config, LISTENER, ProcessHooks};
 use quorate_doors::probe::Probe;
 use quorate_doors::{ClusterView, RequestLimits, etcd};
 use quorate_pipeline::message::EdgeOut;
 use quorate_realms::Member;
+use serde_json::Value;
 
 use crate::world::World;
 
@@ -28,44 +32,51 @@ thread_local! {
     pub static PROBES: RefCell<Vec<Probe>> = const { RefCell::new(Vec::new()) };
 }
 
-pub fn config() -> quorate_doors::consul::Config {
+pub fn config() -> Config {
     let probe = |probe| PROBES.with_borrow_mut(|probes| probes.push(probe));
-    let secrets = quorate_doors::consul::secrets::Secrets::default();
+    let secrets = Secrets::default();
     secrets.admin.set("admin");
-    quorate_doors::consul::Config {
-        secrets,
-        loopback_checks: true,
-        hooks: Some(quorate_doors::consul::ProcessHooks {
-            reload: || (),
-            stop: || {},
-            probe,
-            wall_ms: || 0,
-            read_file: |_| Err(String::new()),
-        }),
-        ..quorate_doors::consul::Config::default()
-    }
+    let hooks = ProcessHooks { reload: || (), stop: || {}, probe, wall_ms: || 0, read_file: |_| Err(String::new()) };
+    Config { secrets, loopback_checks: true, hooks: Some(hooks), ..Config::default() }
+}
+
+/// Enables ACLs that deny by default. The management token is `root`.
+fn acl_config() -> Config {
+    let secrets = Secrets { management: "root".into(), ..Secrets::default() };
+    Config { acl_mode: AclMode::Deny, secrets, ..config() }
 }
 
 pub fn world() -> World {
     world_with(config())
 }
 
-pub fn world_with(config: quorate_doors::consul::Config) -> World {
+pub fn world_with(config: Config) -> World {
     let mut world = World::with_configs(RequestLimits::default(), etcd::Config::default(), config);
-    world.send_to_edge(EdgeOut::ClusterView(single_node_view().into()));
+    world.send_to_edge(EdgeOut::ClusterView(cluster_view(1, 1, &[1]).into()));
     world.send_to_edge(EdgeOut::Serving(true));
     world.run_until_idle();
     world
 }
 
-/// The view of a single-node cluster.
-fn single_node_view() -> ClusterView {
-    let member = Member { node: NodeId(1), is_voter: true, address: "127.0.0.1:7400".into() };
-    ClusterView { node_id: NodeId(1), leader: Some(NodeId(1)), members: vec![member], ..ClusterView::default() }
+/// Returns a server and a connection to it.
+fn setup() -> (World, ConnId) {
+    setup_with(config())
+}
+
+fn setup_with(config: Config) -> (World, ConnId) {
+    let mut world = world_with(config);
+    let conn = connect(&mut world, 1);
+    (world, conn)
+}
+
+fn cluster_view(node: u8, leader: u8, members: &[u8]) -> ClusterView {
+    let member = |id: &u8| Member { node: NodeId(*id), is_voter: true, address: "127.0.0.1:7400".into() };
+    let members = members.iter().map(member).collect();
+    ClusterView { node_id: NodeId(node), leader: Some(NodeId(leader)), members, ..ClusterView::default() }
 }
 
 pub fn connect(world: &mut World, slot: u32) -> ConnId {
-    world.connect_to(slot, quorate_doors::consul::LISTENER)
+    world.connect_to(slot, LISTENER)
 }
 
 pub fn receive(world: &mut World, conn: ConnId) -> String {
@@ -73,9 +84,28 @@ pub fn receive(world: &mut World, conn: ConnId) -> String {
     String::from_utf8(world.take_bytes(conn)).unwrap()
 }
 
+/// Sends a GET request without waiting for the response.
+fn send_get(world: &mut World, conn: ConnId, path: &str) {
+    world.send_bytes(conn, format!("GET {path} HTTP/1.1\r\n\r\n").as_bytes());
+}
+
+/// Sends a GET request, and checks that the server holds its response back.
+fn start_blocking_query(world: &mut World, conn: ConnId, path: &str) {
+    send_get(world, conn, path);
+    assert_eq!(receive(world, conn), "", "{path}");
+}
+
+fn send(world: &mut World, conn: ConnId, request: &str, body: &str) {
+    world.send_bytes(conn, format!("{request} HTTP/1.1\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes());
+}
+
+fn parse_json(text: &str) -> Value {
+    serde_json::from_str(text).unwrap_or_else(|_| panic!("the body is not JSON: {text}"))
+}
+
 /// Sends a request and returns the response's status, body and index.
 pub fn call(world: &mut World, conn: ConnId, request: &str, body: &str) -> (u16, String, u64) {
-    world.send_bytes(conn, format!("{request} HTTP/1.1\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes());
+    send(world, conn, request, body);
     parse(&receive(world, conn))
 }
 
@@ -88,8 +118,7 @@ pub fn parse(response: &str) -> (u16, String, u64) {
 
 #[test]
 fn keys_are_written_and_read() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     assert_eq!(call(&mut world, conn, "PUT /v1/kv/a?flags=7", "hello").1, "true");
     let (status, body, index) = call(&mut world, conn, "GET /v1/kv/a", "");
     let entry = format!(
@@ -104,13 +133,10 @@ fn keys_are_written_and_read() {
 
 #[test]
 fn pipelined_requests_are_answered_in_order() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     let put = "PUT /v1/kv/a HTTP/1.1\r\nContent-Length: 1\r\n\r\n1";
-    world.send_bytes(
-        conn,
-        format!("{put}GET /v1/kv/a?raw HTTP/1.1\r\n\r\nGET /nix HTTP/1.1\r\nConnection: close\r\n\r\n").as_bytes(),
-    );
+    let gets = "GET /v1/kv/a?raw HTTP/1.1\r\n\r\nGET /nix HTTP/1.1\r\nConnection: close\r\n\r\n";
+    world.send_bytes(conn, format!("{put}{gets}").as_bytes());
     let output = receive(&mut world, conn);
     let statuses: Vec<&str> = output.split("HTTP/1.1 ").skip(1).map(|part| &part[..3]).collect();
     assert_eq!(statuses, ["200", "200", "404"]);
@@ -121,8 +147,7 @@ fn pipelined_requests_are_answered_in_order() {
 #[test]
 fn a_connection_in_http_1_0_ends_with_the_response() {
     for header in ["", "Connection: keep-alive\r\n"] {
-        let mut world = world();
-        let conn = connect(&mut world, 1);
+        let (mut world, conn) = setup();
         world.send_bytes(conn, format!("GET /v1/status/leader HTTP/1.0\r\n{header}\r\n").as_bytes());
         assert!(receive(&mut world, conn).starts_with("HTTP/1.1 200"));
         assert!(world.net.closed.contains(&conn), "{header}");
@@ -132,26 +157,24 @@ fn a_connection_in_http_1_0_ends_with_the_response() {
 #[test]
 fn a_blocking_query_wakes_only_on_relevant_changes() {
     let mut world = world();
-    let [writer, first, second, missing] = [1, 2, 3, 4].map(|slot| connect(&mut world, slot));
+    let [writer, first, second, missing_key_reader] = [1, 2, 3, 4].map(|slot| connect(&mut world, slot));
     call(&mut world, writer, "PUT /v1/kv/a/1", "x");
     let (_, _, index) = call(&mut world, first, "GET /v1/kv/a/?recurse", "");
     for conn in [first, second] {
-        world.send_bytes(conn, format!("GET /v1/kv/a/?recurse&index={index} HTTP/1.1\r\n\r\n").as_bytes());
-        assert_eq!(receive(&mut world, conn), "");
+        start_blocking_query(&mut world, conn, &format!("/v1/kv/a/?recurse&index={index}"));
     }
-    let (_, _, missing_index) = call(&mut world, missing, "GET /v1/kv/b", "");
-    world.send_bytes(missing, format!("GET /v1/kv/b?index={missing_index} HTTP/1.1\r\n\r\n").as_bytes());
-    assert_eq!(receive(&mut world, missing), "");
+    let (_, _, missing_index) = call(&mut world, missing_key_reader, "GET /v1/kv/b", "");
+    start_blocking_query(&mut world, missing_key_reader, &format!("/v1/kv/b?index={missing_index}"));
     call(&mut world, writer, "PUT /v1/kv/c", "x");
-    assert_eq!([first, second, missing].map(|conn| receive(&mut world, conn)), ["", "", ""]);
+    assert_eq!([first, second, missing_key_reader].map(|conn| receive(&mut world, conn)), ["", "", ""]);
     call(&mut world, writer, "DELETE /v1/kv/a/1", "");
     for conn in [first, second] {
         let (status, _, new_index) = parse(&receive(&mut world, conn));
-        assert!(status == 404 && new_index > index, "a deletion is news, too");
+        assert!(status == 404 && new_index > index, "a deletion wakes the query");
     }
-    assert_eq!(receive(&mut world, missing), "");
+    assert_eq!(receive(&mut world, missing_key_reader), "");
     call(&mut world, writer, "PUT /v1/kv/b", "x");
-    assert_eq!(parse(&receive(&mut world, missing)).0, 200);
+    assert_eq!(parse(&receive(&mut world, missing_key_reader)).0, 200);
 }
 
 #[test]
@@ -159,13 +182,11 @@ fn a_query_on_an_empty_folder_wakes_on_changes_in_sibling_folders() {
     let mut world = world();
     let [writer, reader] = [1, 2].map(|slot| connect(&mut world, slot));
     call(&mut world, writer, "PUT /v1/kv/config/app/a", "1");
-    for (other, should_wake) in [("config/app/a", true), ("config/b", true), ("other", false)] {
+    for (key, should_wake) in [("config/app/a", true), ("config/b", true), ("other", false)] {
         let (_, _, index) = call(&mut world, reader, "GET /v1/kv/config/empty/?recurse", "");
-        let blocking_request = format!("GET /v1/kv/config/empty/?recurse&index={index}&wait=1s HTTP/1.1\r\n\r\n");
-        world.send_bytes(reader, blocking_request.as_bytes());
-        assert_eq!(receive(&mut world, reader), "");
-        call(&mut world, writer, &format!("PUT /v1/kv/{other}"), "2");
-        assert_eq!(!receive(&mut world, reader).is_empty(), should_wake, "{other}");
+        start_blocking_query(&mut world, reader, &format!("/v1/kv/config/empty/?recurse&index={index}&wait=1s"));
+        call(&mut world, writer, &format!("PUT /v1/kv/{key}"), "2");
+        assert_eq!(!receive(&mut world, reader).is_empty(), should_wake, "{key}");
     }
 }
 
@@ -173,21 +194,15 @@ fn a_query_on_an_empty_folder_wakes_on_changes_in_sibling_folders() {
 fn a_blocking_query_wakes_when_its_record_is_deleted() {
     let mut world = world();
     let [writer, reader] = [1, 2].map(|slot| connect(&mut world, slot));
-    for path in ["kv/a", "session/info/"] {
-        let (path, delete_request) = match path {
-            "kv/a" => {
-                call(&mut world, writer, "PUT /v1/kv/a", "x");
-                (path.to_owned(), "DELETE /v1/kv/a".to_owned())
-            }
-            _ => {
-                let (_, created, _) = call(&mut world, writer, "PUT /v1/session/create", "");
-                let id = created.split('"').nth(3).unwrap();
-                (format!("{path}{id}"), format!("PUT /v1/session/destroy/{id}"))
-            }
-        };
+    call(&mut world, writer, "PUT /v1/kv/a", "x");
+    let (_, session, _) = call(&mut world, writer, "PUT /v1/session/create", "");
+    let id = session.split('"').nth(3).unwrap();
+    for (path, delete_request) in [
+        ("kv/a".into(), "DELETE /v1/kv/a".into()),
+        (format!("session/info/{id}"), format!("PUT /v1/session/destroy/{id}")),
+    ] {
         let (_, _, index) = call(&mut world, reader, &format!("GET /v1/{path}"), "");
-        world.send_bytes(reader, format!("GET /v1/{path}?index={index} HTTP/1.1\r\n\r\n").as_bytes());
-        assert_eq!(receive(&mut world, reader), "");
+        start_blocking_query(&mut world, reader, &format!("/v1/{path}?index={index}"));
         call(&mut world, writer, &delete_request, "");
         assert!(parse(&receive(&mut world, reader)).2 > index, "{path}");
     }
@@ -195,26 +210,23 @@ fn a_blocking_query_wakes_when_its_record_is_deleted() {
 
 #[test]
 fn a_blocking_query_without_changes_returns_at_its_timeout() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     let (_, _, index) = call(&mut world, conn, "GET /v1/catalog/nodes", "");
-    world.send_bytes(conn, format!("GET /v1/catalog/nodes?index={index}&wait=16s HTTP/1.1\r\n\r\n").as_bytes());
+    send_get(&mut world, conn, &format!("/v1/catalog/nodes?index={index}&wait=16s"));
     world.now.0 += 16 * SECOND - 1;
     assert_eq!(receive(&mut world, conn), "");
     world.now.0 += SECOND + 1;
     assert_eq!(parse(&receive(&mut world, conn)).2, index);
-    assert_eq!(call(&mut world, conn, "GET /v1/catalog/nodes", "").0, 200, "the connection goes on");
+    assert_eq!(call(&mut world, conn, "GET /v1/catalog/nodes", "").0, 200, "the connection stays usable");
 }
 
 #[test]
 fn a_service_is_registered_on_the_host_of_the_caller() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     let web = r#"{"name":"web","port":80,"Check":{"TTL":"10s"}}"#;
     assert_eq!(call(&mut world, conn, "PUT /v1/agent/service/register", web).1, "");
     assert_eq!(call(&mut world, conn, "GET /v1/catalog/services", "").1, r#"{"consul":[],"web":[]}"#);
-    let (_, body, _) = call(&mut world, conn, "GET /v1/health/service/web", "");
-    let instances: serde_json::Value = serde_json::from_str(&body).unwrap();
+    let instances = parse_json(&call(&mut world, conn, "GET /v1/health/service/web", "").1);
     assert_eq!((&instances[0]["Node"]["Node"], &instances[0]["Service"]["Port"]), (&"node-1".into(), &80.into()));
     assert_eq!(instances[0]["Checks"][1]["CheckID"], "service:web");
     assert_eq!(call(&mut world, conn, "GET /v1/health/service/web?passing", "").1, "[]");
@@ -224,8 +236,7 @@ fn a_service_is_registered_on_the_host_of_the_caller() {
 
 #[test]
 fn sessions_are_created_renewed_and_destroyed() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     let (_, body, _) = call(&mut world, conn, "PUT /v1/session/create", r#"{"TTL":"15s","LockDelay":"0s"}"#);
     let id = body[7..43].to_string();
     assert_eq!(call(&mut world, conn, &format!("PUT /v1/kv/l?acquire={id}"), "x").1, "true");
@@ -239,24 +250,20 @@ fn sessions_are_created_renewed_and_destroyed() {
 
 #[test]
 fn a_transaction_is_atomic() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     let run = |world: &mut World, body: &str| call(world, conn, "PUT /v1/txn", body);
     let set = r#"{"KV":{"Verb":"set","Key":"a","Value":"eA=="}}"#;
     assert_eq!(run(&mut world, &format!("[{set}]")).0, 200);
     let (status, body, _) = run(&mut world, &format!(r#"[{set},{{"KV":{{"Verb":"get","Key":"b"}}}}]"#));
-    assert_eq!(
-        (status, &body[..]),
-        (409, r#"{"Results":null,"Errors":[{"OpIndex":1,"What":"key \"b\" doesn't exist"}]}"#)
-    );
+    let errors = r#"{"Results":null,"Errors":[{"OpIndex":1,"What":"key \"b\" doesn't exist"}]}"#;
+    assert_eq!((status, &body[..]), (409, errors));
     let (status, body, _) = run(&mut world, r#"[{"KV":{"Verb":"get","Key":"a"}}]"#);
     assert!(status == 200 && body.contains(r#""Value":"eA==""#) && body.contains("KnownLeader"), "{body}");
 }
 
 #[test]
 fn request_without_leader_waits_then_fails() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     world.send_to_edge(EdgeOut::Serving(false));
     world.run_until_idle();
     world.send_bytes(conn, b"PUT /v1/kv/a HTTP/1.1\r\n\r\n");

@@ -18,8 +18,14 @@ use quorate_doors::etcd::CLIENT_LISTENER;
 use quorate_pipeline::account::{DEFAULT_LIMIT, MemoryAccount};
 use quorate_pipeline::message::EdgeOut;
 use quorate_wire::client::{GrpcClient, GrpcEvent};
+use quorate_wire::protobuf::{put_bytes, put_number};
 
 use crate::world::World;
+
+const PUT: &str = "/etcdserverpb.KV/Put";
+const RANGE: &str = "/etcdserverpb.KV/Range";
+const WATCH: &str = "/etcdserverpb.Watch/Watch";
+const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
 fn world() -> World {
     world_with_config(quorate_doors::etcd::Config::default())
@@ -30,6 +36,39 @@ pub(super) fn world_with_config(config: quorate_doors::etcd::Config) -> World {
     world.send_to_edge(EdgeOut::Serving(true));
     world.run_until_idle();
     world
+}
+
+/// Returns a server and a client that is connected to it.
+fn setup() -> (World, Client) {
+    let mut world = world();
+    let client = Client::new(&mut world, 0);
+    (world, client)
+}
+
+/// Encodes a protobuf field that holds bytes. Like `number`, it omits a default value.
+fn bytes(field: u64, value: &[u8]) -> Vec<u8> {
+    let mut message = Vec::new();
+    put_bytes(&mut message, field, value);
+    message
+}
+
+fn number(field: u64, value: u64) -> Vec<u8> {
+    let mut message = Vec::new();
+    put_number(&mut message, field, value);
+    message
+}
+
+/// Encodes the fields 1 and 2 of a message, such as a key and its value.
+fn pair(first: &[u8], second: &[u8]) -> Vec<u8> {
+    [bytes(1, first), bytes(2, second)].concat()
+}
+
+/// The status codes of the calls that have ended.
+fn status_codes(events: &[GrpcEvent]) -> Vec<u8> {
+    events
+        .iter()
+        .filter_map(|event| if let GrpcEvent::Ended(_, code, _) = event { Some(*code) } else { None })
+        .collect()
 }
 
 /// Counts the watches of all connections.
@@ -68,6 +107,33 @@ impl Client {
         events.expect("valid server output")
     }
 
+    /// Encodes `count` identical unary calls.
+    fn encode_calls(&mut self, path: &str, message: &[u8], count: usize) -> Vec<u8> {
+        let mut out = Vec::new();
+        for _ in 0..count {
+            self.grpc.call(&mut out, path, message);
+        }
+        out
+    }
+
+    /// Opens a stream and sends `messages`. With `is_last`, half-closes the stream afterwards.
+    fn stream(&mut self, world: &mut World, path: &str, messages: &[Vec<u8>], is_last: bool) -> Vec<GrpcEvent> {
+        let mut out = Vec::new();
+        let stream = self.grpc.start_call(&mut out, path);
+        for (index, message) in messages.iter().enumerate() {
+            self.grpc.write_message(&mut out, stream, message, is_last && index + 1 == messages.len());
+        }
+        self.exchange(world, &out)
+    }
+
+    /// Grants a lease with a TTL of 60 seconds, and returns the response.
+    fn grant_lease(&mut self, world: &mut World, lease: u64) -> Vec<u8> {
+        let request = [number(1, 60), number(2, lease)].concat();
+        let (response, code, text) = self.call(world, "/etcdserverpb.Lease/LeaseGrant", &request);
+        assert_eq!(code, 0, "{text}");
+        response
+    }
+
     /// Makes a unary call. Returns the response, the status code and the status text.
     fn call(&mut self, world: &mut World, path: &str, message: &[u8]) -> (Vec<u8>, u8, String) {
         let mut out = Vec::new();
@@ -76,9 +142,7 @@ impl Client {
         for event in self.exchange(world, &out) {
             match event {
                 GrpcEvent::Message(stream_id, message) if stream_id == stream => response = message,
-                GrpcEvent::Ended(stream_id, code, text) if stream_id == stream => {
-                    return (response, code, text);
-                }
+                GrpcEvent::Ended(stream_id, code, text) if stream_id == stream => return (response, code, text),
                 _ => {}
             }
         }

@@ -15,7 +15,7 @@ use quorate_base::{
     BootCount, Chain, ClusterId, ConnId, Epoch, Identity, Index, MemberChange, Nanos, NodeId, Origin, Rng, Verdict,
 };
 use quorate_doors::etcd::{self, Etcd, PasswordWorker, metrics};
-use quorate_doors::native::wire::{self, Header, ParseResult};
+use quorate_doors::native::wire::{self, Header, Hello, ParseResult, RequestKind};
 use quorate_doors::{Doors, RequestLimits, WeakView, consul, native, zk};
 use quorate_journal::message::Base;
 use quorate_journal::{BatchBuilder, flag};
@@ -192,6 +192,24 @@ impl World {
 
     pub fn send_bytes(&mut self, conn: ConnId, bytes: &[u8]) {
         self.on_net("receive", NetEvent::Bytes { conn, bytes });
+    }
+
+    /// Sends bytes, runs both stages until they are idle, and returns the connection's output.
+    pub fn exchange(&mut self, conn: ConnId, bytes: &[u8]) -> Vec<u8> {
+        self.send_bytes(conn, bytes);
+        self.run_until_idle();
+        self.take_bytes(conn)
+    }
+
+    /// Connects to the native door and completes the handshake.
+    pub fn connect_native(&mut self, slot: u32) -> ConnId {
+        let conn = self.connect(slot);
+        self.exchange(conn, &native_frame(RequestKind::Hello, 0, &Hello::default().encode()));
+        conn
+    }
+
+    pub fn send_frame(&mut self, conn: ConnId, kind: RequestKind, request_id: u64, body: &[u8]) {
+        self.send_bytes(conn, &native_frame(kind, request_id, body));
     }
 
     pub fn send_datagrams(&mut self, listener: Listener, datagrams: &Datagrams) {
@@ -399,6 +417,12 @@ impl World {
         assert!(rest.is_empty(), "the server sent an incomplete frame");
         frames
     }
+}
+
+pub fn native_frame(kind: RequestKind, request_id: u64, body: &[u8]) -> Vec<u8> {
+    let mut frame = Vec::new();
+    wire::put_frame(&mut frame, kind as u8, request_id, body);
+    frame
 }
 
 fn describe(Command { envelope, payload }: Command<'_>) -> String {

@@ -8,12 +8,11 @@ mod native;
 mod zookeeper;
 
 use quorate_base::ConnId;
-use quorate_base::ports::Listener;
-use quorate_doors::native::wire::{self, Hello, RequestKind};
+use quorate_doors::native::wire::RequestKind;
 use quorate_doors::zk;
 use quorate_pipeline::account::MemoryAccount;
 
-use crate::world::{Cost, World};
+use crate::world::{Cost, World, native_frame};
 
 /// The maximum number of bytes that the kernel delivers at a time.
 const RECEIVE_BYTES: usize = 8 << 10;
@@ -23,6 +22,8 @@ struct Harness {
     world: World,
     /// The factor by which the cases are scaled down.
     scale: usize,
+    /// The cost at the time of `stop_measuring`, if the case has called it.
+    final_cost: Option<Cost>,
 }
 
 impl Harness {
@@ -31,24 +32,16 @@ impl Harness {
         let mut world = crate::zk::setup::world_with(config);
         world.edge.set_account(MemoryAccount::new(1 << 30, 1).into(), 0);
         world.become_leader();
-        Harness { world, scale }
-    }
-
-    fn connect(&mut self, listener: Listener) -> ConnId {
-        self.world.connect_to(self.world.unused_slot(), listener)
+        Harness { world, scale, final_cost: None }
     }
 
     fn connect_native(&mut self) -> ConnId {
-        let client = self.connect(quorate_doors::native::LISTENER);
-        self.request(client, RequestKind::Hello, 0, &Hello::default().encode());
-        client
+        self.world.connect_native(self.world.unused_slot())
     }
 
     /// Sends a frame of the native protocol, and returns what the client receives.
     fn request(&mut self, client: ConnId, kind: RequestKind, request_id: u64, body: &[u8]) -> Vec<u8> {
-        let mut frame = Vec::new();
-        wire::put_frame(&mut frame, kind as u8, request_id, body);
-        self.send(client, &frame)
+        self.send(client, &native_frame(kind, request_id, body))
     }
 
     /// Sends bytes, and returns what the client receives in response. Discards its earlier input, such as watch events.
@@ -67,6 +60,11 @@ impl Harness {
     fn start_measuring(&mut self) {
         self.world.cost = Cost::default();
     }
+
+    /// Excludes the rest of the case from its cost.
+    fn stop_measuring(&mut self) {
+        self.final_cost = Some(self.world.cost.clone());
+    }
 }
 
 /// A test case that sets up its data and then measures one request or disconnect.
@@ -74,7 +72,15 @@ struct Case {
     name: &'static str,
     /// The minimum number of turns that the case must take in the scaled-down test.
     min_turns: usize,
-    run: fn(&mut Harness) -> Cost,
+    run: fn(&mut Harness),
+}
+
+impl Case {
+    fn measure(&self, scale: usize) -> Cost {
+        let mut harness = Harness::new(scale);
+        (self.run)(&mut harness);
+        harness.final_cost.unwrap_or(harness.world.cost)
+    }
 }
 
 fn cases() -> impl Iterator<Item = &'static Case> {
@@ -86,7 +92,7 @@ fn cases() -> impl Iterator<Item = &'static Case> {
 fn long_requests_are_split_into_many_turns() {
     let mut failures = Vec::new();
     for case in cases() {
-        let cost = (case.run)(&mut Harness::new(10));
+        let cost = case.measure(10);
         if cost.turns < case.min_turns {
             failures.push(format!("{}: {} turns, not {}", case.name, cost.turns, case.min_turns));
         }
@@ -107,11 +113,11 @@ const COPYING_CASES: [&str; 2] =
 fn no_request_holds_a_loop_for_long() {
     let mut failures = Vec::new();
     for case in cases() {
-        let cost = (case.run)(&mut Harness::new(1));
+        let cost = case.measure(1);
         println!("{:60} {cost}", case.name);
         if cost.longest_ms() > if COPYING_CASES.contains(&case.name) { COPY_MS } else { CALL_MS } {
             failures.push(case.name);
         }
     }
-    assert!(failures.is_empty(), "too long at a time: {failures:#?}");
+    assert!(failures.is_empty(), "these cases block the loop for too long: {failures:#?}");
 }

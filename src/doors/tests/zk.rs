@@ -10,5 +10,6 @@ mod members;
 mod passwords;
 mod permissions;
 mod precheck;
+pub mod records;
 mod requests;
 pub mod setup;

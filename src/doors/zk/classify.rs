@@ -161,7 +161,7 @@ pub fn classify(opcode: i32, record: &[u8], ids: AuthIds<'_>) -> Result<RequestK
                 reader.string_vector()?;
             }
         }
-        // This includes `check` outside a multi, and `deleteContainer`, which clients may not send.
+        // The unknown opcodes include `check` outside a multi, and `deleteContainer`, which clients may not send.
         _ => return Ok(RequestKind::Unknown),
     }
     Ok(RequestKind::Realm)

@@ -170,7 +170,7 @@ impl ConnStats {
         text.push_str(")\n");
     }
 
-    /// Like `write_line`, as JSON for the admin pages.
+    /// Returns the statistics of `write_line` as JSON, for the admin pages.
     pub fn to_json(&self, is_detailed: bool, wall_offset_ms: u64) -> serde_json::Value {
         let mut value = serde_json::json!({
             "remote_socket_address": self.remote_addr.to_string(),

@@ -16,7 +16,7 @@ impl Session {
     pub(super) fn on_word(&mut self, door: &mut Zk, cx: &mut Cx<'_>, word: words::Word) {
         self.stats.packets_received.add(1);
         door.edge_stats().packets_received.add(1);
-        if !door.config.allowed_words.iter().any(|allowed| allowed == word.name() || allowed == "*") {
+        if !door.config.allowed_words.iter().any(|name| name == word.name() || name == "*") {
             let text = format!("{} is not executed because it is not in the whitelist.\n", word.name());
             cx.out().extend_from_slice(text.as_bytes());
             door.log_denial(self, cx.now, "word", word.name().as_bytes(), "not listed in zk-four-letter-words");

@@ -367,7 +367,7 @@ impl Door for Zk {
         self.pending_reconfigs.retain(|(waiter, _)| *waiter != conn);
         self.session_ids.remove(&conn);
         self.passwords.pending_handshakes.remove(&conn);
-        if self.conns.get(&session.id).is_some_and(|(current, _)| *current == conn) {
+        if self.conns.get(&session.id).is_some_and(|(session_conn, _)| *session_conn == conn) {
             self.conns.remove(&session.id);
         }
         self.stats.addresses.decrement(session.stats.remote_addr.ip());

@@ -7,11 +7,10 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_base::{Nanos, NodeId};
-use quorate_door::{Consistency, Cx, WriteHeader};
+use quorate_door::{Consistency, Cx};
 use quorate_realms::tree::jute::Reader;
 use quorate_realms::tree::ops::{Change, MultiOp, MultiOps, kind, op};
-use quorate_realms::tree::read::{Query, internal_op};
-use quorate_state::RealmId;
+use quorate_realms::tree::read::internal_op;
 
 use super::session::Session;
 use super::{Zk, write_header};

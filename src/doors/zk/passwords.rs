@@ -41,9 +41,9 @@ impl Passwords {
     /// Returns whether the password was derived with the secret, or `None` if it matches neither scheme.
     pub fn verify(&self, session: u64, password: Password) -> Option<bool> {
         // Compare as integers, which takes constant time.
-        let matches = |with_secret: &bool| {
+        let is_match = |with_secret: &bool| {
             u128::from_ne_bytes(self.derive(session, *with_secret)) == u128::from_ne_bytes(password)
         };
-        [self.has_secret(), false].into_iter().find(matches)
+        [self.has_secret(), false].into_iter().find(is_match)
     }
 }

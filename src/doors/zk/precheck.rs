@@ -74,7 +74,7 @@ impl Session {
         wire::write_reply(self.out(cx), item.xid, reply);
     }
 
-    /// Like `Zk::audit_reply`, for a logged write. After a denial, the next write needs a precheck.
+    /// Audits the reply to a logged write, and returns it without the denied path. After a denial, the next write needs a precheck.
     #[inline]
     pub(super) fn record_denial<'a>(&mut self, door: &mut Zk, now: Nanos, opcode: i32, bytes: &'a [u8]) -> &'a [u8] {
         let reply = door.audit_reply(self, now, opcode, bytes);

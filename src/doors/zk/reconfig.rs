@@ -251,7 +251,7 @@ mod tests {
 
     #[test]
     fn invalid_changes_are_rejected_as_in_zookeeper() {
-        let current = config_reply(true, &format!("{THREE_SERVERS}version=1f"));
+        let current_config = config_reply(true, &format!("{THREE_SERVERS}version=1f"));
         let joining = |text| [Some(text), None, None];
         for (parts, version, code) in [
             (joining("server.4=d:1:2;3"), 0x1e, code::BAD_VERSION),
@@ -264,27 +264,28 @@ mod tests {
             ([None, None, Some("server.1=a:1:2:observer;3")], -1, code::MARSHALLING_ERROR),
             ([None, None, Some("server.1=a:1:2;3,weight.1=2")], -1, code::BAD_ARGUMENTS),
         ] {
-            let action = request(parts, version).on_config(Nanos(0), &current);
+            let action = request(parts, version).on_config(Nanos(0), &current_config);
             assert_eq!(action, Action::Reject(code), "{parts:?}");
         }
         let mut change = request(joining("server.4=d:1:2;3"), 0x1f);
         assert_eq!(change.on_config(Nanos(0), &config_reply(true, "")), Action::Reject(code::UNIMPLEMENTED));
-        let denied = config_reply(false, &format!("{THREE_SERVERS}version=1f"));
-        assert_eq!(change.on_config(Nanos(0), &denied), Action::Reject(code::NO_AUTH));
+        let denied_config = config_reply(false, &format!("{THREE_SERVERS}version=1f"));
+        assert_eq!(change.on_config(Nanos(0), &denied_config), Action::Reject(code::NO_AUTH));
     }
 
     #[test]
     fn a_change_completes_when_the_configuration_shows_it() {
-        let current = config_reply(true, &format!("{THREE_SERVERS}version=1f"));
+        let current_config = config_reply(true, &format!("{THREE_SERVERS}version=1f"));
         let mut change = request([Some("server.4=d:1:2:observer;3, 2=e:1:2;3"), Some("3"), None], -1);
-        let Action::Propose(MemberChange::Reconfigure { from, to }) = change.on_config(Nanos(0), &current) else {
+        let Action::Propose(MemberChange::Reconfigure { from, to }) = change.on_config(Nanos(0), &current_config)
+        else {
             panic!("no request is sent to the leader")
         };
         assert_eq!(from, [member_info(1, true, "a:1"), member_info(2, true, "b:1"), member_info(3, true, "c:1")]);
         assert_eq!(to, [member_info(1, true, "a:1"), member_info(2, true, "e:1"), member_info(4, false, "d:1")]);
         assert_eq!(change.on_verdict(Nanos(0), Verdict::Done), Action::ReadConfig);
-        assert_eq!(change.on_config(Nanos(0), &current), Action::Wait(TIMEOUT));
-        assert_eq!(change.on_config(TIMEOUT, &current), Action::Reject(code::NEW_CONFIG_NO_QUORUM));
+        assert_eq!(change.on_config(Nanos(0), &current_config), Action::Wait(TIMEOUT));
+        assert_eq!(change.on_config(TIMEOUT, &current_config), Action::Reject(code::NEW_CONFIG_NO_QUORUM));
         let final_config =
             "server.1=a:1:1:participant;a:9\nserver.2=e:1:1:participant\nserver.4=d:1:1:observer\nversion=20";
         assert_eq!(change.on_config(Nanos(0), &config_reply(true, final_config)), Action::Reply);
@@ -292,16 +293,16 @@ mod tests {
 
     #[test]
     fn a_concurrent_change_causes_a_version_error_or_a_retry() {
-        let current = config_reply(true, &format!("{THREE_SERVERS}version=1f"));
+        let current_config = config_reply(true, &format!("{THREE_SERVERS}version=1f"));
         let propose = |version| {
             let mut change = request([None, Some("3"), None], version);
-            assert!(matches!(change.on_config(Nanos(0), &current), Action::Propose(_)));
+            assert!(matches!(change.on_config(Nanos(0), &current_config), Action::Propose(_)));
             change
         };
         assert_eq!(propose(0x1f).on_verdict(Nanos(0), Verdict::Outdated), Action::Reject(code::BAD_VERSION));
         let mut change = propose(-1);
         assert_eq!(change.on_verdict(Nanos(0), Verdict::Outdated), Action::Wait(RETRY_DELAY));
-        assert!(matches!(change.on_config(RETRY_DELAY, &current), Action::Propose(_)));
+        assert!(matches!(change.on_config(RETRY_DELAY, &current_config), Action::Propose(_)));
         assert_eq!(change.on_verdict(TIMEOUT, Verdict::Outdated), Action::Reject(code::RECONFIG_IN_PROGRESS));
     }
 

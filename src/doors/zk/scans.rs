@@ -17,23 +17,23 @@ pub struct ScanScheduler {
     /// The connection that submitted the latest scan. `is_pending` is set until the scan's outcome arrives.
     last_conn: Option<ConnId>,
     is_pending: bool,
-    waiting: BTreeSet<ConnId>,
+    waiting_conns: BTreeSet<ConnId>,
 }
 
 impl ScanScheduler {
     /// The waiting connection that may submit its write now.
     pub fn next_ready(&self) -> Option<ConnId> {
-        let first = self.waiting.first().filter(|_| !self.is_pending)?;
+        let first = self.waiting_conns.first().filter(|_| !self.is_pending)?;
         let after = self.last_conn.map_or(Bound::Unbounded, Bound::Excluded);
-        Some(*self.waiting.range((after, Bound::Unbounded)).next().unwrap_or(first))
+        Some(*self.waiting_conns.range((after, Bound::Unbounded)).next().unwrap_or(first))
     }
 
     /// Returns true if the connection may submit its scan now. Otherwise queues the connection.
     pub fn try_begin(&mut self, conn: ConnId) -> bool {
-        self.waiting.insert(conn);
+        self.waiting_conns.insert(conn);
         let can_begin = self.next_ready() == Some(conn);
         if can_begin {
-            self.waiting.remove(&conn);
+            self.waiting_conns.remove(&conn);
             self.last_conn = Some(conn);
             self.is_pending = true;
         }
@@ -53,7 +53,7 @@ impl Zk {
         if let Some(conn) = self.scans.next_ready() {
             sessions.with_session(conn, |session, cx| session.process_queue(self, cx));
             if !self.scans.is_pending {
-                self.scans.waiting.remove(&conn); // The connection has closed.
+                self.scans.waiting_conns.remove(&conn); // The connection has closed.
             }
         }
     }

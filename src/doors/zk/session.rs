@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use quorate_base::Nanos;
 use quorate_door::watch::UNSENT_BYTES_MAX;
-use quorate_door::{Consistency, Consumed, Cx, Outcome, PENDING_LISTS_MAX, ReadResult, StopReason, WriteHeader};
+use quorate_door::{Consistency, Consumed, Cx, Outcome, PENDING_LISTS_MAX, ReadResult, StopReason};
 use quorate_realms::tree::acl::{AuthIdSet, AuthIds, Scheme};
 use quorate_realms::tree::jute::DecodeError;
 use quorate_realms::tree::ops::{code, kind, op};
@@ -46,7 +46,7 @@ pub(super) enum Phase {
     Closing,
 }
 
-/// One connection's state.
+/// The state of one client connection, including its queue of requests.
 pub struct Session {
     pub(super) phase: Phase,
     pub(super) id: u64,
@@ -65,8 +65,7 @@ pub struct Session {
     pub(super) queue: VecDeque<QueuedRequest>,
     /// Reads in progress that take several turns. Their responses precede those of all items in `queue`.
     pub(super) long_reads: LongReads,
-    /// The number of items at the front of `queue` that have been issued or need not be. This is also the index of the next item
-    /// to issue.
+    /// The index in `queue` of the next request to issue. All earlier requests have been issued or are answered by the door.
     issued_count: usize,
     /// The class of the first issued request, which decides what can be issued along with it.
     in_flight_class: RequestClass,
@@ -139,11 +138,11 @@ impl Session {
     }
 
     pub fn on_bytes(&mut self, door: &mut Zk, cx: &mut Cx<'_>, bytes: &[u8]) -> Consumed {
-        let mut consumed = 0;
+        let mut consumed_bytes = 0;
         let stop = loop {
-            let rest = &bytes[consumed..];
+            let rest = &bytes[consumed_bytes..];
             if cx.is_closing() || self.phase == Phase::Closing {
-                consumed = bytes.len();
+                consumed_bytes = bytes.len();
                 break StopReason::NeedBytes(1);
             }
             if (cx.is_serving || self.phase == Phase::Open) && self.awaits_leader(door, cx) {
@@ -153,7 +152,7 @@ impl Session {
                 && let Some(word) = rest.first_chunk::<4>().and_then(words::Word::parse)
             {
                 self.on_word(door, cx, word);
-                consumed = bytes.len();
+                consumed_bytes = bytes.len();
                 break StopReason::SessionBusy;
             }
             let frame = match wire::take_frame(rest, door.config.frame_max) {
@@ -180,20 +179,20 @@ impl Session {
                 break StopReason::NoPermits;
             }
             let (body, size) = frame;
-            consumed += size;
+            consumed_bytes += size;
             self.stats.packets_received.add(1);
             match self.phase {
                 Phase::AwaitingHandshake => self.on_connect(door, cx, body),
                 _ => self.on_request(door, cx, body),
             }
         };
-        if consumed > 0 && self.phase == Phase::Open {
+        if consumed_bytes > 0 && self.phase == Phase::Open {
             self.last_received_at = cx.now;
             if self.scope == Scope::Global {
                 cx.keep_alive(RealmId::Tree, self.id);
             }
         }
-        Consumed { bytes: consumed, stop }
+        Consumed { bytes: consumed_bytes, stop }
     }
 
     fn on_request(&mut self, door: &mut Zk, cx: &mut Cx<'_>, body: &[u8]) {
@@ -460,11 +459,13 @@ impl Session {
     pub(super) fn process_queue(&mut self, door: &mut Zk, cx: &mut Cx<'_>) {
         loop {
             // A watch operation is deferred only until it reaches the front.
-            let is_local = |item: &mut QueuedRequest| match item.state {
+            let is_local = |item: &QueuedRequest| match item.state {
                 RequestState::Deferred(_) => is_watch_op(item.opcode),
                 _ => !item.state.is_issued(),
             };
-            while let Some(item) = self.queue.pop_front_if(is_local) {
+            while self.queue.front().is_some_and(is_local)
+                && let Some(item) = self.queue.pop_front()
+            {
                 self.request_bytes -= item.bytes;
                 self.issued_count = self.issued_count.saturating_sub(1);
                 self.respond_locally(door, cx, item);

@@ -15,7 +15,7 @@ use super::local_sessions::LocalSessions;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Mode {
-    /// One node, no peers.
+    /// The node has no peers.
     Standalone = 0,
     Leader = 1,
     Follower = 2,
@@ -135,7 +135,7 @@ impl ServerStats {
     /// Updates the statistics. Called after each turn of the apply stage.
     pub fn observe(&self, state: &NodeState<'_>) {
         let cluster_view = state.cluster_view;
-        // A cluster of one has no ensemble to show.
+        // A single node reports itself as standalone.
         if cluster_view.members.len() > 1 {
             let is_leader = cluster_view.leader == Some(cluster_view.node_id);
             let is_voter =

@@ -91,7 +91,7 @@ impl Session {
         (if has_watch { code::OK } else { code::NO_WATCHER }, Vec::new())
     }
 
-    /// Restores a reconnected client's watches. `missed` holds the event that each watch has missed, if any. A watch that missed
+    /// Restores a reconnected client's watches. `missed_events` holds the event that each watch has missed, if any. A watch that missed
     /// an event fires at once, and the others are registered.
     pub(super) fn restore_watches(
         &mut self,
@@ -99,7 +99,7 @@ impl Session {
         cx: &mut Cx<'_>,
         opcode: i32,
         record: &[u8],
-        missed: &[u8],
+        missed_events: &[u8],
     ) {
         let mut reader = Reader::new(record);
         let _since = reader.i64();
@@ -111,11 +111,11 @@ impl Session {
             (WatchKind::Data, mode::RECURSIVE),
         ];
         let count = if opcode == op::SET_WATCHES2 { 5 } else { 3 };
-        let mut missed = missed.iter();
+        let mut missed_events = missed_events.iter();
         for &(kind, modes) in &tables[..count] {
             let Ok(vector) = reader.string_vector() else { return };
             for path in strings(vector) {
-                match missed.next() {
+                match missed_events.next() {
                     None | Some(&event::NONE) => {
                         cx.spend(WATCH_COST);
                         door.watches.add(kind, path, cx.conn, modes);

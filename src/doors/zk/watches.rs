@@ -186,13 +186,13 @@ impl Watchers {
     /// Sets a connection's modes. Returns true if no watchers remain.
     fn set(&mut self, conn: ConnId, modes: u8) -> bool {
         match self {
-            Watchers::One(watcher, old) if *watcher == conn => {
-                *old = modes;
+            Watchers::One(watcher, old_modes) if *watcher == conn => {
+                *old_modes = modes;
                 modes == 0
             }
-            Watchers::One(watcher, old) => {
+            Watchers::One(watcher, old_modes) => {
                 if modes != 0 {
-                    *self = Watchers::Many(BTreeMap::from([(*watcher, *old), (conn, modes)]));
+                    *self = Watchers::Many(BTreeMap::from([(*watcher, *old_modes), (conn, modes)]));
                 }
                 false
             }
@@ -207,24 +207,24 @@ impl Watchers {
         }
     }
 
-    /// Consumes the one-time watches. Calls `f` with each connection and whether it has no modes left. Returns false if no
+    /// Consumes the one-time watches. Calls `visit` with each connection and whether it has no modes left. Returns false if no
     /// watchers remain.
-    fn consume(&mut self, mut f: impl FnMut(ConnId, bool)) -> bool {
+    fn consume(&mut self, mut visit: impl FnMut(ConnId, bool)) -> bool {
         match self {
             Watchers::One(conn, modes) => {
                 *modes &= !mode::ONCE;
-                f(*conn, *modes == 0);
+                visit(*conn, *modes == 0);
                 *modes != 0
             }
             // Usually all watches are one-time. Dropping the whole map avoids rebalancing it for each.
             Watchers::Many(map) if map.values().all(|modes| *modes == mode::ONCE) => {
-                std::mem::take(map).into_keys().for_each(|conn| f(conn, true));
+                std::mem::take(map).into_keys().for_each(|conn| visit(conn, true));
                 false
             }
             Watchers::Many(map) => {
                 map.retain(|&conn, modes| {
                     *modes &= !mode::ONCE;
-                    f(conn, *modes == 0);
+                    visit(conn, *modes == 0);
                     *modes != 0
                 });
                 true
@@ -232,10 +232,10 @@ impl Watchers {
         }
     }
 
-    fn for_each(&self, mut f: impl FnMut(ConnId, u8)) {
+    fn for_each(&self, mut visit: impl FnMut(ConnId, u8)) {
         match self {
-            Watchers::One(conn, modes) => f(*conn, *modes),
-            Watchers::Many(map) => map.iter().for_each(|(&conn, &modes)| f(conn, modes)),
+            Watchers::One(conn, modes) => visit(*conn, *modes),
+            Watchers::Many(map) => map.iter().for_each(|(&conn, &modes)| visit(conn, modes)),
         }
     }
 }
@@ -298,11 +298,11 @@ impl Watches {
     }
 
     fn set(&mut self, kind: WatchKind, path: &[u8], conn: ConnId, modes: u8) {
-        let old = self.modes(kind, path, conn);
-        if old == modes {
+        let old_modes = self.modes(kind, path, conn);
+        if old_modes == modes {
             return;
         }
-        match (old & mode::RECURSIVE != 0, modes & mode::RECURSIVE != 0) {
+        match (old_modes & mode::RECURSIVE != 0, modes & mode::RECURSIVE != 0) {
             (false, true) => *self.recursive_counts.entry(path.len()).or_default() += 1,
             (true, false) => {
                 let count = self.recursive_counts.get_mut(&path.len()).expect("the watch was counted");
@@ -314,7 +314,7 @@ impl Watches {
             _ => {}
         }
         let table = if kind == WatchKind::Data { &mut self.data } else { &mut self.child };
-        table.count += usize::from(old == 0);
+        table.count += usize::from(old_modes == 0);
         table.count -= usize::from(modes == 0);
         if modes != 0 {
             let conn_path = self.by_conn.get(conn).and_then(|paths| paths.get(path));
@@ -342,9 +342,9 @@ impl Watches {
 
     /// Removes modes. Returns true if the connection had any of them.
     pub fn remove(&mut self, kind: WatchKind, path: &[u8], conn: ConnId, modes: u8) -> bool {
-        let old = self.modes(kind, path, conn);
-        self.set(kind, path, conn, old & !modes);
-        old & modes != 0
+        let old_modes = self.modes(kind, path, conn);
+        self.set(kind, path, conn, old_modes & !modes);
+        old_modes & modes != 0
     }
 
     /// Queues a closed connection's watches for gradual removal by `cleanup_step`, because there may be thousands.
@@ -372,13 +372,13 @@ impl Watches {
     /// Appends each connection that must be notified of a change at `path` to `recipients`, once. Consumes one-time watches.
     pub fn fire(&mut self, kind: WatchKind, path: &[u8], recipients: &mut Vec<ConnId>) {
         let start = recipients.len();
-        let (table, other) = match kind {
+        let (table, other_table) = match kind {
             WatchKind::Data => (&mut self.data, &self.child),
             WatchKind::Child => (&mut self.child, &self.data),
         };
         if let Some(watchers) = table.paths.get_mut(path) {
             // Collect and remove the watchers in one pass, because there may be thousands.
-            let other_watchers = other.paths.get(path);
+            let other_watchers = other_table.paths.get(path);
             let (by_conn, mut removed_count) = (&mut self.by_conn, 0);
             let has_watchers = watchers.consume(|conn, is_removed| {
                 recipients.push(conn);
@@ -487,7 +487,7 @@ mod tests {
                     while watches.has_pending_cleanup() {
                         watches.cleanup_step();
                     }
-                    list.retain(|(_, _, other), _| *other != slot);
+                    list.retain(|(_, _, other_slot), _| *other_slot != slot);
                 }
                 _ => {
                     let is_match = |key: &(bool, String, u32)| key.0 == is_data && key.1 == path;

@@ -1,34 +1,25 @@
 //! Tests of the agent endpoints, called from the server's host and from other hosts.
 
-use quorate_base::NodeId;
-use quorate_doors::ClusterView;
 use quorate_observe::recent_log::{self, LogLine};
-use quorate_pipeline::message::EdgeOut;
-use quorate_realms::Member;
 use quorate_realms::catalog::QUERY_STATE;
 use quorate_state::RealmId;
-use serde_json::Value;
 use tracing::Level;
 
-use super::{call, connect, receive, world};
-use crate::world::World;
-
-const SECOND: u64 = 1_000_000_000;
+use super::*;
 
 /// Sends a PUT and expects an empty response.
-fn put(world: &mut World, conn: quorate_base::ConnId, path: &str, body: &str) {
+fn put(world: &mut World, conn: ConnId, path: &str, body: &str) {
     assert_eq!(call(world, conn, &format!("PUT /v1/agent/{path}"), body).1, "", "{path}");
 }
 
-fn get(world: &mut World, conn: quorate_base::ConnId, path: &str) -> (u16, Value) {
+fn get(world: &mut World, conn: ConnId, path: &str) -> (u16, Value) {
     let (status, body, _) = call(world, conn, &format!("GET /v1/agent/{path}"), "");
     (status, serde_json::from_str(&body).unwrap_or(Value::String(body)))
 }
 
 #[test]
 fn an_unchanged_refresh_is_not_logged() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     put(&mut world, conn, "service/register", r#"{"Name":"web","Check":{"TTL":"10s"}}"#);
     put(&mut world, conn, "check/pass/service:web?note=fine", "");
     world.become_leader();
@@ -39,7 +30,7 @@ fn an_unchanged_refresh_is_not_logged() {
     let server_timer = world.machine().catalog_view(&[QUERY_STATE]).server_timer("node-1").unwrap();
     let mut keep_alives = std::mem::take(&mut world.keep_alives);
     keep_alives.retain(|(_, timer)| *timer != server_timer);
-    let [(realm, timer)] = keep_alives[..] else { panic!("the leader hears of it once: {keep_alives:?}") };
+    let [(realm, timer)] = keep_alives[..] else { panic!("expected one keep-alive: {keep_alives:?}") };
     assert!(world.apply_stage.machine_mut().keep_alive(realm, timer, world.now));
     // Now the leader reports that the timer had already expired. The update was acknowledged, so the door must write it to the
     // log.
@@ -48,12 +39,12 @@ fn an_unchanged_refresh_is_not_logged() {
     world.run_until_idle();
     assert_eq!(world.logged_commands.len(), 1, "{:?}", world.logged_commands);
     put(&mut world, conn, "check/warn/service:web", "");
-    assert_eq!(world.logged_commands.len(), 2, "another status is written");
+    assert_eq!(world.logged_commands.len(), 2, "a new status is logged");
     assert_eq!(get(&mut world, conn, "checks").1["service:web"]["Status"], "warning");
 }
 
 /// The member status that clients see for `node-1`.
-fn member_status(world: &mut World, conn: quorate_base::ConnId) -> Value {
+fn member_status(world: &mut World, conn: ConnId) -> Value {
     let rows = get(world, conn, "members").1;
     rows.as_array().unwrap().iter().find(|member| member["Name"] == "node-1").unwrap()["Status"].clone()
 }
@@ -61,8 +52,7 @@ fn member_status(world: &mut World, conn: quorate_base::ConnId) -> Value {
 #[test]
 fn a_server_that_leaves_gracefully_is_not_marked_as_failed() {
     for (is_graceful, status_before, status_after) in [(true, 2, 3), (false, 1, 4)] {
-        let mut world = world();
-        let conn = connect(&mut world, 1);
+        let (mut world, conn) = setup();
         if is_graceful {
             put(&mut world, conn, "leave?token=admin", "");
         }
@@ -70,14 +60,7 @@ fn a_server_that_leaves_gracefully_is_not_marked_as_failed() {
         receive(&mut world, conn);
         assert_eq!(member_status(&mut world, conn), status_before);
         // Query another server after the first has stopped.
-        let members = [1, 2].map(|id| Member { node: NodeId(id), is_voter: true, address: "127.0.0.1:7400".into() });
-        let cluster_view = ClusterView {
-            node_id: NodeId(2),
-            leader: Some(NodeId(2)),
-            members: members.into(),
-            ..ClusterView::default()
-        };
-        world.send_to_edge(EdgeOut::ClusterView(cluster_view.into()));
+        world.send_to_edge(EdgeOut::ClusterView(cluster_view(2, 2, &[1, 2]).into()));
         call(&mut world, conn, "PUT /v1/catalog/deregister", r#"{"Node":"node-1","ServiceID":"consul"}"#);
         assert_eq!(member_status(&mut world, conn), status_after);
     }
@@ -85,16 +68,14 @@ fn a_server_that_leaves_gracefully_is_not_marked_as_failed() {
 
 #[test]
 fn equal_names_on_two_hosts_are_two_services() {
-    let mut world = world();
-    let local_conn = connect(&mut world, 1);
+    let (mut world, local_conn) = setup();
     world.client_address = "10.0.0.7:1".parse().unwrap();
     let remote_conn = connect(&mut world, 2);
     for (conn, port) in [(local_conn, 1), (remote_conn, 2)] {
         let web = format!(r#"{{"Name":"web","Port":{port},"Check":{{"TTL":"10s","Status":"passing"}}}}"#);
         put(&mut world, conn, "service/register", &web);
     }
-    let (_, body, _) = call(&mut world, local_conn, "GET /v1/catalog/service/web", "");
-    let rows: Value = serde_json::from_str(&body).unwrap();
+    let rows = parse_json(&call(&mut world, local_conn, "GET /v1/catalog/service/web", "").1);
     assert_eq!((&rows[0]["Node"], &rows[1]["Node"]), (&"ip-10-0-0-7".into(), &"node-1".into()));
     assert_eq!(rows[0]["Address"], "10.0.0.7");
     put(&mut world, remote_conn, "service/deregister/web", "");
@@ -107,8 +88,7 @@ fn equal_names_on_two_hosts_are_two_services() {
 
 #[test]
 fn local_health_is_the_worst_status() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     let web =
         |id: &str, status: &str| format!(r#"{{"Name":"web","ID":"{id}","Check":{{"TTL":"10s","Status":"{status}"}}}}"#);
     put(&mut world, conn, "service/register", &web("w1", "passing"));
@@ -121,7 +101,7 @@ fn local_health_is_the_worst_status() {
     assert_eq!(get(&mut world, conn, "checks").1["_service_maintenance:w1"]["Notes"], "new disk");
     put(&mut world, conn, "service/maintenance/w1?enable=false", "");
     put(&mut world, conn, "maintenance?enable=true", "");
-    assert_eq!(get(&mut world, conn, "health/service/id/w1").0, 503, "its node is being worked on");
+    assert_eq!(get(&mut world, conn, "health/service/id/w1").0, 503, "the node is in maintenance");
     assert_eq!(get(&mut world, conn, "health/service/id/w3").0, 404);
 }
 
@@ -132,7 +112,7 @@ fn a_blocking_service_query_returns_when_the_service_changes() {
     put(&mut world, writer, "service/register", r#"{"Name":"web","Port":1}"#);
     let (_, web) = get(&mut world, reader, "service/web");
     let hash = web["ContentHash"].as_str().unwrap();
-    world.send_bytes(reader, format!("GET /v1/agent/service/web?hash={hash} HTTP/1.1\r\n\r\n").as_bytes());
+    send_get(&mut world, reader, &format!("/v1/agent/service/web?hash={hash}"));
     put(&mut world, writer, "service/register", r#"{"Name":"other"}"#);
     assert_eq!(receive(&mut world, reader), "");
     put(&mut world, writer, "service/register", r#"{"Name":"web","Port":2}"#);
@@ -141,8 +121,7 @@ fn a_blocking_service_query_returns_when_the_service_changes() {
 
 #[test]
 fn invalid_check_is_rejected_with_reason() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     for (body, status, error) in [
         (r#"{"Name":"c"}"#, 400, "Invalid check: TTL must be > 0 for TTL checks"),
         (r#"{"TTL":"1s"}"#, 400, "Missing check name"),
@@ -161,11 +140,10 @@ fn invalid_check_is_rejected_with_reason() {
 
 #[test]
 fn the_log_is_streamed_as_it_is_written() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     let line = |level, text: &str| recent_log::push(LogLine { level, time: "now".into(), text: text.into() });
     line(Level::WARN, "a house burns");
-    world.send_bytes(conn, b"GET /v1/agent/monitor?loglevel=warn HTTP/1.1\r\n\r\n");
+    send_get(&mut world, conn, "/v1/agent/monitor?loglevel=warn");
     assert!(receive(&mut world, conn).ends_with("Transfer-Encoding: chunked\r\n\r\n"));
     line(Level::INFO, "a bird sings");
     line(Level::WARN, "a tree falls");
@@ -173,19 +151,17 @@ fn the_log_is_streamed_as_it_is_written() {
     let output = receive(&mut world, conn);
     assert!(output.contains("now [WARN]  agent: a tree falls\n"), "{output}");
     assert!(!output.contains("bird") && !output.contains("burns"), "{output}");
-    let other = connect(&mut world, 2);
-    assert_eq!(get(&mut world, other, "monitor?loglevel=loud").0, 400);
+    let other_conn = connect(&mut world, 2);
+    assert_eq!(get(&mut world, other_conn, "monitor?loglevel=loud").0, 400);
 }
 
 #[test]
 fn metrics_are_streamed_periodically() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
-    world.send_bytes(conn, b"GET /v1/agent/metrics/stream HTTP/1.1\r\n\r\n");
+    let (mut world, conn) = setup();
+    send_get(&mut world, conn, "/v1/agent/metrics/stream");
     let first_chunk = receive(&mut world, conn);
-    assert!(
-        first_chunk.contains("Transfer-Encoding: chunked\r\n") && first_chunk.contains("consul.raft.applied_index")
-    );
+    assert!(first_chunk.contains("Transfer-Encoding: chunked\r\n"));
+    assert!(first_chunk.contains("consul.raft.applied_index"));
     world.now.0 += 9 * SECOND;
     assert_eq!(receive(&mut world, conn), "");
     world.now.0 += SECOND;
@@ -193,20 +169,19 @@ fn metrics_are_streamed_periodically() {
     let (length, body) = next.split_once("\r\n").unwrap();
     assert_eq!(usize::from_str_radix(length, 16).unwrap() + 2, body.len());
     assert!(serde_json::from_str::<Value>(body).unwrap()["Gauges"].is_array());
-    let other = connect(&mut world, 2);
-    assert_eq!(get(&mut world, other, "self").1["DebugConfig"]["EnableDebug"], false);
+    let other_conn = connect(&mut world, 2);
+    assert_eq!(get(&mut world, other_conn, "self").1["DebugConfig"]["EnableDebug"], false);
 }
 
 #[test]
 fn an_unresponsive_node_can_be_removed() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     let registration = r#"{"Node":"n","Address":"10.0.0.8","Check":{"CheckID":"serfHealth","Status":"passing"}}"#;
-    for (status, remains) in [("passing", true), ("critical", false)] {
+    for (status, should_remain) in [("passing", true), ("critical", false)] {
         call(&mut world, conn, "PUT /v1/catalog/register", &registration.replace("passing", status));
         put(&mut world, conn, "force-leave/n", "");
         let (_, nodes, _) = call(&mut world, conn, "GET /v1/catalog/nodes", "");
-        assert_eq!(nodes.contains("10.0.0.8"), remains, "{status}");
+        assert_eq!(nodes.contains("10.0.0.8"), should_remain, "{status}");
     }
     put(&mut world, conn, "join/127.0.0.1:1", "");
     assert_eq!(call(&mut world, conn, "PUT /v1/agent/join/10.0.0.8", "").0, 500);
@@ -216,8 +191,7 @@ fn an_unresponsive_node_can_be_removed() {
 /// Regression: clients with read access to a service could read its sidecar's token.
 #[test]
 fn the_tokens_of_a_service_and_its_sidecar_are_not_kept() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     for sidecar in ["SidecarService", "sidecar_service"] {
         let check = r#"{"HTTP":"http://a","Interval":"10s","Header":{"Authorization":["secret"]}}"#;
         let sidecar = format!(r#"{{"{sidecar}":{{"Token":"secret","Check":{check}}}}}"#);

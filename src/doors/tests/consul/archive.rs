@@ -22,9 +22,13 @@ fn save(world: &mut World, conn: ConnId) -> Vec<u8> {
     response[body_start..].to_vec()
 }
 
-fn restore(world: &mut World, conn: ConnId, archive: &[u8]) -> (u16, String, u64) {
+fn send_restore_head(world: &mut World, conn: ConnId, archive: &[u8]) {
     let head = format!("PUT /v1/snapshot HTTP/1.1\r\nContent-Length: {}\r\n\r\n", archive.len());
     world.send_bytes(conn, head.as_bytes());
+}
+
+fn restore(world: &mut World, conn: ConnId, archive: &[u8]) -> (u16, String, u64) {
+    send_restore_head(world, conn, archive);
     for part in archive.chunks(1_000) {
         world.send_bytes(conn, part);
         run(world);
@@ -34,38 +38,36 @@ fn restore(world: &mut World, conn: ConnId, archive: &[u8]) -> (u16, String, u64
 
 #[test]
 fn a_snapshot_restores_all_data_in_another_cluster_and_keeps_its_servers() {
-    let mut old = world();
-    let conn = connect(&mut old, 1);
-    let session = call(&mut old, conn, "PUT /v1/session/create", r#"{"TTL":"30s"}"#).1[7..43].to_string();
-    call(&mut old, conn, "PUT /v1/kv/a/1?flags=3", "one");
-    call(&mut old, conn, &format!("PUT /v1/kv/a/lock?acquire={session}"), "mine");
+    let (mut source, conn) = setup();
+    let session = call(&mut source, conn, "PUT /v1/session/create", r#"{"TTL":"30s"}"#).1[7..43].to_string();
+    call(&mut source, conn, "PUT /v1/kv/a/1?flags=3", "one");
+    call(&mut source, conn, &format!("PUT /v1/kv/a/lock?acquire={session}"), "mine");
     let web = r#"{"Node":"n","Address":"10.0.0.9","NodeMeta":{"x":"y"},"Service":{"Service":"web","Port":80},
         "Check":{"CheckID":"c","ServiceID":"web","Status":"passing","Definition":{"Interval":"10s","HTTP":"http://x"}}}"#;
-    assert_eq!(call(&mut old, conn, "PUT /v1/catalog/register", web).1, "true");
-    call(&mut old, conn, "POST /v1/query", r#"{"Name":"q","Service":{"Service":"web"}}"#);
+    assert_eq!(call(&mut source, conn, "PUT /v1/catalog/register", web).1, "true");
+    call(&mut source, conn, "POST /v1/query", r#"{"Name":"q","Service":{"Service":"web"}}"#);
     let paths = ["/v1/kv/?recurse", "/v1/health/service/web", "/v1/query", "/v1/session/list", "/v1/coordinate/nodes"];
-    let before = paths.map(|path| call(&mut old, conn, &format!("GET {path}"), "").1);
-    let archive = save(&mut old, conn);
+    let responses = paths.map(|path| call(&mut source, conn, &format!("GET {path}"), "").1);
+    let archive = save(&mut source, conn);
 
-    let mut new = world();
-    let [conn, waiter] = [1, 2].map(|slot| connect(&mut new, slot));
-    call(&mut new, conn, "PUT /v1/kv/gone", "");
-    let index = call(&mut new, conn, "GET /v1/kv/gone", "").2;
-    new.send_bytes(waiter, format!("GET /v1/kv/gone?index={index} HTTP/1.1\r\n\r\n").as_bytes());
-    let (status, response, _) = restore(&mut new, conn, &archive);
+    let mut target = world();
+    let [conn, waiter] = [1, 2].map(|slot| connect(&mut target, slot));
+    call(&mut target, conn, "PUT /v1/kv/gone", "");
+    let index = call(&mut target, conn, "GET /v1/kv/gone", "").2;
+    send_get(&mut target, waiter, &format!("/v1/kv/gone?index={index}"));
+    let (status, response, _) = restore(&mut target, conn, &archive);
     assert_eq!((status, &response[..]), (200, ""));
-    assert_eq!(parse(&receive(&mut new, waiter)).0, 404, "the restore wakes the blocking query");
-    assert_eq!(paths.map(|path| call(&mut new, conn, &format!("GET {path}"), "").1), before);
-    assert_eq!(call(&mut new, conn, "GET /v1/catalog/services", "").1, r#"{"consul":[],"web":[]}"#);
-    let (_, _, new_index) = call(&mut new, conn, "GET /v1/catalog/nodes", "");
-    let conn = connect(&mut old, 2);
-    assert!(new_index > call(&mut old, conn, "GET /v1/kv/?recurse", "").2, "indexes go on above the old ones");
+    assert_eq!(parse(&receive(&mut target, waiter)).0, 404, "the restore wakes the blocking query");
+    assert_eq!(paths.map(|path| call(&mut target, conn, &format!("GET {path}"), "").1), responses);
+    assert_eq!(call(&mut target, conn, "GET /v1/catalog/services", "").1, r#"{"consul":[],"web":[]}"#);
+    let (_, _, new_index) = call(&mut target, conn, "GET /v1/catalog/nodes", "");
+    let conn = connect(&mut source, 2);
+    assert!(new_index > call(&mut source, conn, "GET /v1/kv/?recurse", "").2, "indexes continue above the old ones");
 }
 
 #[test]
 fn the_name_of_a_former_server_can_be_reused() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     let node = |id: u8, extra_fields: &str| {
         format!(
             r#"{{"Node":"old","Address":"10.0.0.{id}","ID":"00000000-0000-0000-0000-00000000000{id}"{extra_fields}}}"#
@@ -77,22 +79,18 @@ fn the_name_of_a_former_server_can_be_reused() {
     assert!(error.contains("is reserved by node"), "{error}");
     let archive = save(&mut world, conn);
 
-    let mut world = super::world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     assert_eq!(restore(&mut world, conn, &archive).0, 200);
     assert_eq!(call(&mut world, conn, "PUT /v1/catalog/register", &node(2, "")).1, "true");
 }
 
 #[test]
 fn a_broken_archive_changes_nothing() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     call(&mut world, conn, "PUT /v1/kv/a", "x");
     let archive = save(&mut world, conn);
     let conn = connect(&mut world, 2);
-    let mut broken = archive.clone();
-    broken.truncate(archive.len() - 9);
-    let (status, response, _) = restore(&mut world, conn, &broken);
+    let (status, response, _) = restore(&mut world, conn, &archive[..archive.len() - 9]);
     assert!(status == 500 && response.contains("failed"), "{response}");
     let conn = connect(&mut world, 3);
     let (status, response, _) = restore(&mut world, conn, b"no archive at all");
@@ -122,8 +120,8 @@ fn a_long_record_is_parsed_in_linear_time() {
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::none());
     encoder.write_all(&text).unwrap();
     let archive = encoder.finish().unwrap();
-    let (mut reader, start) =
-        (ArchiveReader::new(Importer::new("dc1", vec![], false, true)), std::time::Instant::now());
+    let mut reader = ArchiveReader::new(Importer::new("dc1", vec![], false, true));
+    let start = std::time::Instant::now();
     archive.chunks(1000).for_each(|part| reader.feed(part).unwrap());
     assert!(reader.verify().is_err() && start.elapsed().as_secs() < 5, "it took {:?}", start.elapsed());
 }
@@ -131,8 +129,7 @@ fn a_long_record_is_parsed_in_linear_time() {
 /// A stalled upload must be aborted, because its staged records occupy every server's catalog until it ends.
 #[test]
 fn a_stalled_snapshot_upload_is_aborted_and_discarded() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     let mut rng = quorate_base::Rng::new(1);
     for key in 0..60 {
         let value: String = (0..10_000).map(|_| rng.between(40, 100) as u8 as char).collect();
@@ -143,10 +140,7 @@ fn a_stalled_snapshot_upload_is_aborted_and_discarded() {
         |world: &World| world.machine().catalog_view(&[QUERY_STATE]).table(TableId::RestoreStaging).len();
     let start_upload = |world: &mut World| {
         let conn = connect(world, 2);
-        world.send_bytes(
-            conn,
-            format!("PUT /v1/snapshot HTTP/1.1\r\nContent-Length: {}\r\n\r\n", archive.len()).as_bytes(),
-        );
+        send_restore_head(world, conn, &archive);
         conn
     };
     // A slow upload succeeds if it makes progress.
@@ -179,7 +173,7 @@ fn a_stalled_snapshot_upload_is_aborted_and_discarded() {
     assert!(staged_count(&world) > 0);
     world.disconnect(conn);
     run(&mut world);
-    assert_eq!(staged_count(&world), 0, "its client is gone");
+    assert_eq!(staged_count(&world), 0, "a disconnect discards the staged records");
 }
 
 #[test]
@@ -202,15 +196,10 @@ fn changes_and_deletions_are_returned_in_order() {
     }
     let changed_keys = |body: &str| -> Vec<String> {
         let rows: Vec<serde_json::Value> = serde_json::from_str(body).unwrap();
-        let name = |row: &serde_json::Value| {
-            let sign = if row["Recurse"] == true {
-                "--"
-            } else if row["Deleted"] == true {
-                "-"
-            } else {
-                ""
-            };
-            format!("{sign}{}", row["Key"].as_str().unwrap())
+        let name = |row: &serde_json::Value| match row["Key"].as_str().unwrap() {
+            key if row["Recurse"] == true => format!("--{key}"),
+            key if row["Deleted"] == true => format!("-{key}"),
+            key => key.to_owned(),
         };
         rows.iter().map(name).collect()
     };
@@ -219,10 +208,7 @@ fn changes_and_deletions_are_returned_in_order() {
     assert_eq!(changed_keys(&run("GET /v1/kv/?recurse&since=0").1).len(), 6);
     assert_eq!(run(&format!("GET /v1/kv/a/?recurse&since={new_index}")).1, "[]");
     assert_eq!(run("GET /v1/kv/a/?recurse&since=1&limit=2").0, 400);
-    world.send_bytes(
-        waiter,
-        format!("GET /v1/kv/a/?recurse&since={new_index}&index={new_index} HTTP/1.1\r\n\r\n").as_bytes(),
-    );
+    send_get(&mut world, waiter, &format!("/v1/kv/a/?recurse&since={new_index}&index={new_index}"));
     call(&mut world, conn, "PUT /v1/kv/b/3", "");
     assert_eq!(receive(&mut world, waiter), "");
     call(&mut world, conn, "DELETE /v1/kv/?recurse", "");
@@ -236,8 +222,7 @@ fn changes_and_deletions_are_returned_in_order() {
 
 #[test]
 fn key_lists_are_paginated() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     let mut run = |request: &str| call(&mut world, conn, request, "").1;
     for key in ["a/1", "a/2", "b", "c/1", "c/2", "d"] {
         run(&format!("PUT /v1/kv/{key}"));
@@ -262,8 +247,8 @@ fn a_key_with_a_ttl_expires_unless_it_is_rewritten() {
     assert_eq!(call(&mut world, conn, "PUT /v1/kv/a?ttl=soon", "").0, 400);
     call(&mut world, conn, "PUT /v1/kv/b", "x");
     let keys = |world: &mut World| call(world, conn, "GET /v1/kv/?keys", "").1;
-    for (seconds, remaining) in [(0, r#"["a","b","c"]"#), (9, r#"["a","b","c"]"#), (1, r#"["b"]"#)] {
+    for (seconds, expected_keys) in [(0, r#"["a","b","c"]"#), (9, r#"["a","b","c"]"#), (1, r#"["b"]"#)] {
         world.run_timers(quorate_base::Nanos(seconds * SECOND));
-        assert_eq!(keys(&mut world), remaining, "after {seconds} more");
+        assert_eq!(keys(&mut world), expected_keys, "after {seconds} more seconds");
     }
 }

@@ -16,12 +16,11 @@ fn question(name: &str, rtype: Rtype, size: Option<u16>) -> Question {
     builder.push((name.parse::<Name<Vec<u8>>>().unwrap(), rtype)).unwrap();
     let mut builder = builder.additional();
     if let Some(size) = size {
-        builder
-            .opt(|opt| {
-                opt.set_udp_payload_size(size);
-                Ok(())
-            })
-            .unwrap();
+        let result = builder.opt(|opt| {
+            opt.set_udp_payload_size(size);
+            Ok(())
+        });
+        result.unwrap();
     }
     Question::parse(&builder.finish(), true, &Config::default()).unwrap()
 }
@@ -71,6 +70,7 @@ fn instances_result(instances: &[Instance], ttl: u32) -> LookupResult<'_> {
 #[test]
 fn query_names_are_parsed_into_lookups() {
     let service = |name: &str, tag: Option<&str>| Lookup::Service { name: name.into(), tag: tag.map(Into::into) };
+    let ipv6_name = "1.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.d.f.ip6.arpa";
     for (name, expected) in [
         ("web.service.consul", service("web", None)),
         ("WEB.Service.CONSUL", service("web", None)),
@@ -88,10 +88,7 @@ fn query_names_are_parsed_into_lookups() {
         ("_pq._tcp.query.consul", Lookup::PreparedQuery("pq".into())),
         ("0a000001.addr.dc1.consul", Lookup::Address([10, 0, 0, 1].into())),
         ("1.0.0.10.in-addr.arpa", Lookup::Reverse([10, 0, 0, 1].into())),
-        (
-            "1.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.d.f.ip6.arpa",
-            Lookup::Reverse("fd00::1".parse().unwrap()),
-        ),
+        (ipv6_name, Lookup::Reverse("fd00::1".parse().unwrap())),
         ("example.com", Lookup::External),
     ] {
         assert_eq!(question(name, Rtype::A, None).lookup, expected, "{name}");
@@ -103,67 +100,50 @@ fn query_names_are_parsed_into_lookups() {
 #[test]
 fn answers_match_consul() {
     let soa = "consul 0 SOA ns.consul hostmaster.consul 7 3600 600 86400 0";
-    let ipv6 = [instance(host("v6", "fd00::1"), "")];
-    let (web, server) = (web_instances(), host("n1", "127.0.0.1"));
-    let (ipv6, empty, servers) =
-        (instances_result(&ipv6, 9), instances_result(&[], 0), LookupResult::Servers(vec![&server]));
-    let (web, ns, glue) =
-        (instances_result(&web, 0), "consul 0 NS n1.node.dc1.consul", "additional n1.node.dc1.consul 0 A 127.0.0.1");
-    for (name, rtype, result, expected) in [
-        (
-            "web.service.consul",
-            Rtype::A,
-            &web,
-            &["answer web.service.consul 0 A 10.0.0.1", "answer web.service.consul 0 A 10.1.1.2"][..],
-        ),
-        ("web.service.consul", Rtype::AAAA, &web, &["answer web.service.consul 0 CNAME svc.example.com"]),
-        (
-            "web.service.consul",
-            Rtype::SRV,
-            &web,
-            &[
-                "answer web.service.consul 0 SRV 1 1 80 web1.node.dc1.consul",
-                "answer web.service.consul 0 SRV 1 2 81 0a010102.addr.dc1.consul",
-                "answer web.service.consul 0 SRV 1 1 82 svc.example.com",
-                "additional web1.node.dc1.consul 0 A 10.0.0.1",
-                "additional web1.node.dc1.consul 0 TXT \"os=linux\"",
-                "additional web1.node.dc1.consul 0 TXT \"v=spf1\"",
-                "additional 0a010102.addr.dc1.consul 0 A 10.1.1.2",
-            ],
-        ),
-        ("six.service.consul", Rtype::A, &ipv6, &[&format!("authority {soa}")]),
-        ("six.service.consul", Rtype::ANY, &ipv6, &["answer six.service.consul 9 AAAA fd00::1"]),
-        ("no.service.consul", Rtype::A, &empty, &[&format!("authority {soa}")]),
-        (
-            "n1.node.consul",
-            Rtype::A,
-            &LookupResult::Node(host("n1", "10.0.0.1")),
-            &["answer n1.node.consul 0 A 10.0.0.1"],
-        ),
-        (
-            "h.node.consul",
-            Rtype::AAAA,
-            &LookupResult::Node(host("h", "real.example.com")),
-            &["answer h.node.consul 0 CNAME real.example.com"],
-        ),
-        ("0a000001.addr.consul", Rtype::A, &empty, &["answer 0a000001.addr.consul 0 A 10.0.0.1"]),
-        (
-            "1.0.0.10.in-addr.arpa",
-            Rtype::PTR,
-            &LookupResult::ReverseNode("web1".into()),
-            &["answer 1.0.0.10.in-addr.arpa 0 PTR web1.node.dc1.consul"],
-        ),
-        ("consul", Rtype::SOA, &servers, &[&format!("answer {soa}"), &format!("authority {ns}"), glue]),
-        ("consul", Rtype::NS, &servers, &[&format!("answer {ns}"), glue]),
-    ] {
+    let (ns, glue) = ("consul 0 NS n1.node.dc1.consul", "additional n1.node.dc1.consul 0 A 127.0.0.1");
+    let check = |name: &str, rtype, result: &LookupResult<'_>, expected: &[&str]| {
         let (code, lines) = response_records(&question(name, rtype, Some(1232)), result);
         assert_eq!(lines, expected, "{name} {rtype}");
         assert_eq!(code, if name == "no.service.consul" { Rcode::NXDOMAIN } else { Rcode::NOERROR }, "{name}");
-    }
-    assert_eq!(
-        response_records(&question("example.com", Rtype::A, None), &LookupResult::NotFound),
-        (Rcode::REFUSED, vec![])
-    );
+    };
+
+    let instances = web_instances();
+    let web = instances_result(&instances, 0);
+    let addresses = ["answer web.service.consul 0 A 10.0.0.1", "answer web.service.consul 0 A 10.1.1.2"];
+    check("web.service.consul", Rtype::A, &web, &addresses);
+    check("web.service.consul", Rtype::AAAA, &web, &["answer web.service.consul 0 CNAME svc.example.com"]);
+    let srv_records = [
+        "answer web.service.consul 0 SRV 1 1 80 web1.node.dc1.consul",
+        "answer web.service.consul 0 SRV 1 2 81 0a010102.addr.dc1.consul",
+        "answer web.service.consul 0 SRV 1 1 82 svc.example.com",
+        "additional web1.node.dc1.consul 0 A 10.0.0.1",
+        "additional web1.node.dc1.consul 0 TXT \"os=linux\"",
+        "additional web1.node.dc1.consul 0 TXT \"v=spf1\"",
+        "additional 0a010102.addr.dc1.consul 0 A 10.1.1.2",
+    ];
+    check("web.service.consul", Rtype::SRV, &web, &srv_records);
+
+    let instances = [instance(host("v6", "fd00::1"), "")];
+    let (ipv6, no_instances) = (instances_result(&instances, 9), instances_result(&[], 0));
+    check("six.service.consul", Rtype::A, &ipv6, &[&format!("authority {soa}")]);
+    check("six.service.consul", Rtype::ANY, &ipv6, &["answer six.service.consul 9 AAAA fd00::1"]);
+    check("no.service.consul", Rtype::A, &no_instances, &[&format!("authority {soa}")]);
+    check("0a000001.addr.consul", Rtype::A, &no_instances, &["answer 0a000001.addr.consul 0 A 10.0.0.1"]);
+
+    let node = LookupResult::Node(host("n1", "10.0.0.1"));
+    check("n1.node.consul", Rtype::A, &node, &["answer n1.node.consul 0 A 10.0.0.1"]);
+    let node = LookupResult::Node(host("h", "real.example.com"));
+    check("h.node.consul", Rtype::AAAA, &node, &["answer h.node.consul 0 CNAME real.example.com"]);
+    let node = LookupResult::ReverseNode("web1".into());
+    check("1.0.0.10.in-addr.arpa", Rtype::PTR, &node, &["answer 1.0.0.10.in-addr.arpa 0 PTR web1.node.dc1.consul"]);
+
+    let server = host("n1", "127.0.0.1");
+    let servers = LookupResult::Servers(vec![&server]);
+    check("consul", Rtype::SOA, &servers, &[&format!("answer {soa}"), &format!("authority {ns}"), glue]);
+    check("consul", Rtype::NS, &servers, &[&format!("answer {ns}"), glue]);
+
+    let external_question = question("example.com", Rtype::A, None);
+    assert_eq!(response_records(&external_question, &LookupResult::NotFound), (Rcode::REFUSED, vec![]));
 }
 
 #[test]
@@ -173,7 +153,7 @@ fn an_answer_fits_the_size_limit_of_the_client() {
     let large_result = instances_result(&instances, 0);
     let count = |rtype, size| response_records(&question("big.service.consul", rtype, size), &large_result).1.len();
     assert_eq!(count(Rtype::A, None), 3);
-    assert_eq!(count(Rtype::SRV, None), 6, "each with its address");
+    assert_eq!(count(Rtype::SRV, None), 6, "each record comes with its address");
     assert_eq!(count(Rtype::A, Some(4096)), 200);
     let servers = count(Rtype::SRV, Some(1232));
     assert!(servers > 30 && servers % 2 == 0, "{servers}");

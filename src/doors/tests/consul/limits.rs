@@ -1,17 +1,13 @@
 //! Tests of small requests that would expand into large commands, keys or responses.
 
-use quorate_doors::consul::Config;
-use quorate_doors::consul::permissions::AclMode;
-use quorate_doors::consul::secrets::Secrets;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::lists::{put_keys, run_turns, split_response};
 use super::*;
 
 #[test]
 fn a_registration_that_expands_beyond_a_command_is_rejected() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     let checks = vec![json!({"Name": "c"}); 600];
     let body = json!({"Node": "n".repeat(4000), "Address": "10.0.0.1", "Checks": checks});
     world.logged_commands.clear();
@@ -21,8 +17,7 @@ fn a_registration_that_expands_beyond_a_command_is_rejected() {
 
 #[test]
 fn a_query_name_that_no_table_can_hold_is_rejected() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     let body = json!({"Name": "q".repeat(33_000), "Service": {"Service": "web"}});
     assert_ne!(call(&mut world, conn, "POST /v1/query", &body.to_string()).0, 200);
     assert_eq!(call(&mut world, conn, "GET /v1/query", "").1, "[]");
@@ -31,8 +26,7 @@ fn a_query_name_that_no_table_can_hold_is_rejected() {
 /// Sessions must be small, because every member copies a session's record for each renewal.
 #[test]
 fn a_huge_session_is_rejected() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     let body = json!({"Name": "s".repeat(100_000)});
     assert_eq!(call(&mut world, conn, "PUT /v1/session/create", &body.to_string()).0, 413);
 }
@@ -46,7 +40,7 @@ fn a_read_only_transaction_is_built_as_the_client_reads() {
     ops.insert(2, json!({"KV": {"Verb": "get", "Key": "k/00007"}}));
     let body = json!(ops).to_string();
     world.net.stalled.push(conn);
-    world.send_bytes(conn, format!("PUT /v1/txn HTTP/1.1\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes());
+    send(&mut world, conn, "PUT /v1/txn", &body);
     run_turns(&mut world);
     assert!(world.net.pending_sends[&conn].len() < 256 << 10);
     world.net.stalled.clear();
@@ -62,14 +56,11 @@ fn a_read_only_transaction_is_built_as_the_client_reads() {
 
 #[test]
 fn a_read_only_transaction_skips_a_prefix_without_readable_keys() {
-    let secrets = Secrets { management: "root".into(), ..Secrets::default() };
-    let mut world = world_with(Config { acl_mode: AclMode::Deny, secrets, ..config() });
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup_with(acl_config());
     let sets = Value::from_iter((0..128).map(|n| json!({"KV": {"Verb": "set", "Key": format!("k/{n}")}})));
     assert_eq!(call(&mut world, conn, "PUT /v1/txn?token=root", &sets.to_string()).0, 200);
     let read = json!({"KV": {"Verb": "get-tree", "Key": "k/"}});
-    let body = json!(vec![&read; 128]).to_string();
-    world.send_bytes(conn, format!("PUT /v1/txn HTTP/1.1\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes());
+    send(&mut world, conn, "PUT /v1/txn", &json!(vec![&read; 128]).to_string());
     run_turns(&mut world);
     let (head, _) = split_response(&world.take_bytes(conn));
     assert!(head.contains("Content-Length"), "the response took several turns: {head}");
@@ -80,8 +71,7 @@ fn a_read_only_transaction_skips_a_prefix_without_readable_keys() {
         ("beside", r#"key_prefix "l" { policy = "read" }"#, 0),
     ] {
         let mut put = |path: &str, body: Value| {
-            serde_json::from_str::<Value>(&call(&mut world, conn, &format!("PUT /v1/{path}"), &body.to_string()).1)
-                .unwrap()
+            parse_json(&call(&mut world, conn, &format!("PUT /v1/{path}"), &body.to_string()).1)
         };
         put("acl/policy?token=root", json!({"Name": name, "Rules": rules}));
         let token = put("acl/token?token=root", json!({"Policies": [{"Name": name}]}));
@@ -93,9 +83,7 @@ fn a_read_only_transaction_skips_a_prefix_without_readable_keys() {
 
 #[test]
 fn a_role_with_too_many_identities_is_rejected() {
-    let secrets = Secrets { management: "root".into(), ..Secrets::default() };
-    let mut world = world_with(Config { acl_mode: AclMode::Deny, secrets, ..config() });
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup_with(acl_config());
     let body = json!({"Name": "r", "ServiceIdentities": vec![json!({"ServiceName": "a"}); 1001]});
     assert!(call(&mut world, conn, "PUT /v1/acl/role?token=root", &body.to_string()).1.contains("at most 1000"));
 }
@@ -114,9 +102,7 @@ fn a_large_body_is_not_parsed_for_a_caller_without_permissions() {
 
 #[test]
 fn a_denied_write_does_not_enter_the_log() {
-    let secrets = Secrets { management: "root".into(), ..Secrets::default() };
-    let mut world = world_with(Config { acl_mode: AclMode::Deny, secrets, ..config() });
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup_with(acl_config());
     world.logged_commands.clear();
     for (request, body, expected) in [
         ("PUT /v1/txn", r#"[{"KV":{"Verb":"get-tree"}},{"KV":{"Verb":"set","Key":"a"}}]"#, 409),
@@ -130,15 +116,14 @@ fn a_denied_write_does_not_enter_the_log() {
         assert!(status == expected && text.contains("Permission denied"), "{request}: {status} {text}");
         assert!(world.logged_commands.is_empty(), "{request}");
     }
-    let unknown = "PUT /v1/session/destroy/11111111-1111-1111-1111-111111111111";
-    assert_eq!(call(&mut world, conn, unknown, "").1, "true");
+    let destroy_request = "PUT /v1/session/destroy/11111111-1111-1111-1111-111111111111";
+    assert_eq!(call(&mut world, conn, destroy_request, "").1, "true");
     assert!(world.logged_commands.is_empty());
 }
 
 #[test]
 fn a_template_cannot_repeat_a_long_name() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     let service = json!({"Service": "${name.full}".repeat(1000)});
     let body = json!({"Name": "q", "Template": {"Type": "name_prefix_match"}, "Service": service});
     assert_eq!(call(&mut world, conn, "POST /v1/query", &body.to_string()).0, 200);
@@ -148,8 +133,7 @@ fn a_template_cannot_repeat_a_long_name() {
 
 #[test]
 fn a_service_with_oversized_parts_is_rejected() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     let header = json!({"h".repeat(1000): vec![""; 100]});
     for body in [
         json!({"Name": "web", "Check": {"HTTP": "http://a", "Interval": "9s", "Header": header}}),
@@ -165,8 +149,7 @@ fn a_service_with_oversized_parts_is_rejected() {
 /// A health row can grow very large, because each check repeats the tags of its service.
 #[test]
 fn a_health_row_is_bounded_and_keeps_its_worst_check() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     let mut checks = vec![json!({"TTL": "9s", "Status": "passing"}); 100];
     checks.push(json!({"TTL": "9s", "CheckID": "zz"}));
     let body = json!({"Name": "web", "Tags": ["a".repeat(30_000)], "Checks": checks});
@@ -179,8 +162,7 @@ fn a_health_row_is_bounded_and_keeps_its_worst_check() {
 
 #[test]
 fn filters_that_take_long_are_rejected() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     for filter in ["Node+matches+%60(%3Fi)[[:%5Cp%7BAny%7D]]%60".into(), ["Node==a"; 200].join("+or+")] {
         assert_eq!(call(&mut world, conn, &format!("GET /v1/catalog/nodes?filter={filter}"), "").0, 500);
     }
@@ -189,8 +171,8 @@ fn filters_that_take_long_are_rejected() {
 #[test]
 fn session_ids_depend_on_the_secret_of_the_node() {
     let [first, second] = [1, 2].map(|byte| {
-        let mut world = world_with(Config { secrets: Secrets { seed: [byte; 32], ..Secrets::default() }, ..config() });
-        let conn = connect(&mut world, 1);
+        let (mut world, conn) =
+            setup_with(Config { secrets: Secrets { seed: [byte; 32], ..Secrets::default() }, ..config() });
         call(&mut world, conn, "PUT /v1/session/create", "").1
     });
     assert_ne!(first, second);
@@ -198,9 +180,7 @@ fn session_ids_depend_on_the_secret_of_the_node() {
 
 #[test]
 fn a_page_does_not_reveal_whether_hidden_keys_exist() {
-    let secrets = Secrets { management: "root".into(), ..Secrets::default() };
-    let mut world = world_with(Config { acl_mode: AclMode::Deny, secrets, ..config() });
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup_with(acl_config());
     assert_eq!(call(&mut world, conn, "PUT /v1/kv/secret?token=root", "").1, "true");
     let [hit, miss] = ["s", "t"].map(|prefix| call(&mut world, conn, &format!("GET /v1/kv/{prefix}?keys&limit=1"), ""));
     assert_eq!(hit, miss);
@@ -208,16 +188,14 @@ fn a_page_does_not_reveal_whether_hidden_keys_exist() {
 
 #[test]
 fn a_node_with_huge_metadata_is_rejected() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     let body = json!({"Node": "n", "Address": "10.0.0.1", "NodeMeta": {"a": "b".repeat(100_000)}});
     assert_eq!(call(&mut world, conn, "PUT /v1/catalog/register", &body.to_string()).0, 400);
 }
 
 #[test]
 fn a_body_with_too_many_json_values_is_not_parsed() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     let body = json!({"Node": "n", "Address": "10.0.0.1", "X": vec![json!({"": 0}); 20_000]});
     assert_eq!(call(&mut world, conn, "PUT /v1/catalog/register", &body.to_string()).0, 400);
 }

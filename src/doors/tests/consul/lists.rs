@@ -25,7 +25,7 @@ pub(super) fn run_turns(world: &mut World) {
 
 /// Splits an HTTP response into its head and body. Decodes a chunked body.
 pub(super) fn split_response(response: &[u8]) -> (String, Vec<u8>) {
-    let body_start = response.windows(4).position(|part| part == b"\r\n\r\n").expect("a whole head") + 4;
+    let body_start = response.windows(4).position(|part| part == b"\r\n\r\n").expect("the head is complete") + 4;
     let head = String::from_utf8(response[..body_start].into()).unwrap();
     if head.contains("Content-Length") {
         return (head, response[body_start..].to_vec());
@@ -34,7 +34,7 @@ pub(super) fn split_response(response: &[u8]) -> (String, Vec<u8>) {
     while let Chunk::Bytes(part) = take_chunk(&mut rest, 1 << 20).unwrap() {
         body.extend_from_slice(part);
     }
-    assert!(rest.is_empty(), "the last chunk ends it");
+    assert!(rest.is_empty(), "bytes follow the last chunk");
     (head, body)
 }
 
@@ -56,16 +56,14 @@ fn a_long_list_is_consistent_and_respects_backpressure() {
     call(&mut world, writer, "DELETE /v1/kv/k/?recurse", "");
     call(&mut world, writer, "PUT /v1/kv/k/00000", "new");
     world.net.stalled.clear();
-    let buffer = world.net.pending_sends.remove(&reader).unwrap();
-    world.net.pending_sends.insert(reader, buffer);
     run_turns(&mut world);
     let output = world.take_bytes(reader);
     let second_start = output.windows(15).rposition(|part| part == b"HTTP/1.1 200 OK").unwrap();
     let (head, body) = split_response(&output[..second_start]);
     assert!(head.contains("Transfer-Encoding: chunked"), "{head}");
     let expected: Vec<String> = (0..3_000).map(|n| format!("k/{n:05}")).collect();
-    assert!(parse_keys(&body) == expected, "all as it was when it was asked");
-    assert!(output.ends_with(b"\r\n\r\nnew"), "the next request is answered behind it");
+    assert!(parse_keys(&body) == expected, "the list shows the state at the time of the request");
+    assert!(output.ends_with(b"\r\n\r\nnew"), "the next response follows the list");
 }
 
 #[test]
@@ -78,13 +76,13 @@ fn a_long_list_is_compressed_if_the_client_accepts_gzip() {
         run_turns(&mut world);
         world.take_bytes(conn)
     };
-    let (head, compressed) = split_response(&get("/v1/kv/k/?recurse&pretty"));
-    assert!(head.contains("Content-Encoding: gzip") && compressed.len() < 50_000, "{head}{}", compressed.len());
+    let (head, gzip_body) = split_response(&get("/v1/kv/k/?recurse&pretty"));
+    assert!(head.contains("Content-Encoding: gzip") && gzip_body.len() < 50_000, "{head}{}", gzip_body.len());
     let mut body = Vec::new();
-    flate2::read::GzDecoder::new(&compressed[..]).read_to_end(&mut body).unwrap();
+    flate2::read::GzDecoder::new(&gzip_body[..]).read_to_end(&mut body).unwrap();
     assert!(parse_keys(&body).len() == 1_000 && body.starts_with(b"[\n    {\n        \"LockIndex\": 0,"));
     let short_response = String::from_utf8(get("/v1/kv/k/00000")).unwrap();
-    assert!(!short_response.contains("Content-Encoding"), "it is not worth it: {short_response}");
+    assert!(!short_response.contains("Content-Encoding"), "a short response is compressed: {short_response}");
 }
 
 #[test]
@@ -94,19 +92,19 @@ fn folders_are_skipped_and_filters_apply_to_each_row() {
     let conn = connect(&mut world, 1);
     call(&mut world, conn, "PUT /v1/kv/a", "");
     call(&mut world, conn, "PUT /v1/kv/z/1", "");
-    world.send_bytes(conn, b"GET /v1/kv/?keys&separator=/ HTTP/1.1\r\n\r\n");
+    send_get(&mut world, conn, "/v1/kv/?keys&separator=/");
     run_turns(&mut world);
     assert_eq!(parse(&receive(&mut world, conn)).1, r#"["a","k/","z/"]"#);
     for n in 0..300 {
         let node = format!(r#"{{"Node":"n{n}","Address":"10.0.0.{n}","Service":{{"Service":"web"}}}}"#);
         assert_eq!(call(&mut world, conn, "PUT /v1/catalog/register", &node).1, "true");
     }
-    world.send_bytes(conn, b"GET /v1/catalog/service/web?filter=Node==n299 HTTP/1.1\r\n\r\n");
+    send_get(&mut world, conn, "/v1/catalog/service/web?filter=Node==n299");
     run_turns(&mut world);
     let (_, body) = split_response(&world.take_bytes(conn));
     let instances: serde_json::Value = serde_json::from_slice(&body).unwrap();
     assert!(instances.as_array().unwrap().len() == 1 && instances[0]["Node"] == "n299", "{instances}");
-    world.send_bytes(conn, b"GET /v1/catalog/services HTTP/1.1\r\n\r\n");
+    send_get(&mut world, conn, "/v1/catalog/services");
     run_turns(&mut world);
     let (_, body) = split_response(&world.take_bytes(conn));
     assert_eq!(body, br#"{"consul":[],"web":[]}"#);
@@ -117,12 +115,12 @@ fn all_waiters_receive_a_long_list() {
     let mut world = world();
     put_keys(&mut world, 3_000);
     let [first, second, writer] = [1, 2, 3].map(|slot| connect(&mut world, slot));
-    world.send_bytes(first, b"GET /v1/kv/k/?recurse HTTP/1.1\r\n\r\n");
+    send_get(&mut world, first, "/v1/kv/k/?recurse");
     run_turns(&mut world);
     let (head, _) = split_response(&world.take_bytes(first));
     let index = parse(&head).2;
     for conn in [first, second] {
-        world.send_bytes(conn, format!("GET /v1/kv/k/?recurse&index={index} HTTP/1.1\r\n\r\n").as_bytes());
+        send_get(&mut world, conn, &format!("/v1/kv/k/?recurse&index={index}"));
     }
     run_turns(&mut world);
     assert_eq!((world.take_bytes(first), world.take_bytes(second)), (vec![], vec![]));
@@ -136,14 +134,12 @@ fn all_waiters_receive_a_long_list() {
 #[test]
 fn a_stale_response_reports_its_maximum_age() {
     let mut world = world();
-    let member = Member { node: NodeId(1), is_voter: true, address: "127.0.0.1:7400".into() };
-    let cluster_view =
-        ClusterView { node_id: NodeId(1), leader: Some(NodeId(2)), members: vec![member], ..ClusterView::default() };
+    let cluster_view = cluster_view(1, 2, &[1]);
     cluster_view.live.leader_contact_at.set(world.now.0 - 250_000_000);
     world.send_to_edge(EdgeOut::ClusterView(cluster_view.into()));
     let conn = connect(&mut world, 1);
     let mut age = |query: &str| {
-        world.send_bytes(conn, format!("GET /v1/catalog/nodes?{query} HTTP/1.1\r\n\r\n").as_bytes());
+        send_get(&mut world, conn, &format!("/v1/catalog/nodes?{query}"));
         let response = receive(&mut world, conn);
         let header = |name: &str| response.split_once(name).unwrap().1.lines().next().unwrap().to_string();
         (header("X-Consul-Effective-Consistency: "), header("X-Consul-Lastcontact: "))

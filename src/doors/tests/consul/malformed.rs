@@ -1,8 +1,5 @@
 //! Tests with malformed and abusive requests. The sender gets an error or is disconnected; other clients are unaffected.
 
-use quorate_doors::consul::Config;
-use quorate_doors::consul::permissions::AclMode;
-
 use super::*;
 
 /// Returns the response to `bytes` and whether the connection stays open. A close must be announced, or the client would reuse
@@ -39,7 +36,7 @@ fn ambiguous_framing_closes_the_connection() {
         assert_eq!((statuses(&response), is_open), (vec![code], false), "{:.80}", bytes);
     }
     let (response, _) = exchange(&mut world, b"GET /v1/kv/a HTTP/1.1\r\n\r\n");
-    assert_eq!(statuses(&response), ["404"], "none of them was carried out");
+    assert_eq!(statuses(&response), ["404"], "no request was executed");
 }
 
 /// Regression: the head was parsed again for every byte, which stalled the edge for a second or more.
@@ -60,29 +57,28 @@ fn a_split_head_is_parsed_only_a_few_times() {
 #[test]
 fn an_incomplete_request_times_out() {
     let mut world = world();
-    let [slow, other] = [1, 2].map(|slot| connect(&mut world, slot));
+    let idle_conns = [1, 2].map(|slot| connect(&mut world, slot));
     for prefix in ["PUT /v1/k", "PUT /v1/kv/a HTTP/1.1\r\nContent-Length: 9\r\n\r\n1234"] {
-        let slow = connect(&mut world, 3);
+        let slow_conn = connect(&mut world, 3);
         for byte in prefix.bytes() {
-            world.send_bytes(slow, &[byte]);
+            world.send_bytes(slow_conn, &[byte]);
             world.now.0 += SECOND / 4;
-            assert_eq!(receive(&mut world, slow), "");
+            assert_eq!(receive(&mut world, slow_conn), "");
         }
         world.now.0 += 30 * SECOND;
-        let response = receive(&mut world, slow);
-        assert_eq!((statuses(&response), world.net.closed.contains(&slow)), (vec!["408"], true));
+        let response = receive(&mut world, slow_conn);
+        assert_eq!((statuses(&response), world.net.closed.contains(&slow_conn)), (vec!["408"], true));
         assert!(response.contains("\r\nConnection: close\r\n"), "{response}");
-        world.disconnect(slow);
+        world.disconnect(slow_conn);
     }
     // Idle connections stay open, because clients pool them.
     world.now.0 += 3600 * SECOND;
-    assert_eq!([slow, other].map(|conn| call(&mut world, conn, "GET /v1/kv/?keys", "").0), [200, 200]);
+    assert_eq!(idle_conns.map(|conn| call(&mut world, conn, "GET /v1/kv/?keys", "").0), [200, 200]);
 }
 
 #[test]
 fn equivalent_spellings_of_a_path_are_treated_alike() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     call(&mut world, conn, "PUT /v1/kv/b", "x");
     for (path, code) in [
         ("/v1/kv/b", 200),
@@ -102,20 +98,19 @@ fn equivalent_spellings_of_a_path_are_treated_alike() {
     }
     call(&mut world, conn, "PUT /v1/kv/empty", "");
     for key in ["b", "empty"] {
-        world.send_bytes(conn, format!("GET /v1/kv/{key}?raw HTTP/1.1\r\n\r\n").as_bytes());
-        let raw = receive(&mut world, conn);
+        send_get(&mut world, conn, &format!("/v1/kv/{key}?raw"));
+        let response = receive(&mut world, conn);
         for header in
             ["Content-Type: text/plain", "X-Content-Type-Options: nosniff", "Content-Security-Policy: sandbox"]
         {
-            assert!(raw.contains(header), "a browser would execute the stored value: {raw}");
+            assert!(response.contains(header), "a browser would execute the stored value: {response}");
         }
     }
 }
 
 #[test]
 fn a_malformed_body_fails_only_its_request() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     let deep_json = format!("{{\"Name\":\"a\",\"Meta\":{}1{}}}", "[".repeat(100_000), "]".repeat(100_000));
     let txn = |value: &str| format!(r#"[{{"KV":{{"Verb":"set","Key":"a","Value":"{value}"}}}}]"#);
     for (request, body, code) in [
@@ -171,7 +166,7 @@ fn connections_per_address_are_limited() {
 /// If the connection stayed open, the unread archive would be parsed as requests.
 #[test]
 fn rejected_snapshot_closes_connection() {
-    let smuggled = "PUT /v1/kv/a HTTP/1.1\r\nContent-Length: 1\r\n\r\nx";
+    let hidden_request = "PUT /v1/kv/a HTTP/1.1\r\nContent-Length: 1\r\n\r\nx";
     for (acl_mode, path, code) in [
         (AclMode::Deny, "/v1/snapshot", "403"),
         (AclMode::Off, "/v1/snapshot?dc=x", "400"),
@@ -179,7 +174,7 @@ fn rejected_snapshot_closes_connection() {
         (AclMode::Off, "/v1/snapshots", "404"),
     ] {
         let mut world = world_with(Config { acl_mode, ..config() });
-        let put = format!("PUT {path} HTTP/1.1\r\nContent-Length: {}\r\n\r\n{smuggled}", smuggled.len());
+        let put = format!("PUT {path} HTTP/1.1\r\nContent-Length: {}\r\n\r\n{hidden_request}", hidden_request.len());
         let (response, is_open) = exchange(&mut world, put.as_bytes());
         assert_eq!((statuses(&response), is_open), (vec![code], false), "{path}");
     }

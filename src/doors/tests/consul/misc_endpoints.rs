@@ -4,10 +4,6 @@ use quorate_wire::pattern;
 
 use super::*;
 
-fn parse_json(text: &str) -> serde_json::Value {
-    serde_json::from_str(text).unwrap_or_else(|_| panic!("no JSON: {text}"))
-}
-
 /// Registers an instance of `web` on the nodes `a`, `b` and `c`. The one on `c` is critical.
 fn register_web_instances(world: &mut World, conn: ConnId) {
     for (node, tag, status) in [("a", "eu", "passing"), ("b", "us", "warning"), ("c", "eu", "critical")] {
@@ -30,8 +26,7 @@ fn node_names(body: &str) -> Vec<String> {
 
 #[test]
 fn a_prepared_query_returns_healthy_instances() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     register_web_instances(&mut world, conn);
     let (_, body, _) = call(&mut world, conn, "POST /v1/query", r#"{"Name":"q","Service":{"Service":"web"}}"#);
     let id = parse_json(&body)["ID"].as_str().unwrap().to_string();
@@ -49,8 +44,7 @@ fn a_prepared_query_returns_healthy_instances() {
 
 #[test]
 fn the_template_with_the_longest_matching_prefix_is_used() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     register_web_instances(&mut world, conn);
     let mut call = |request: &str, body: &str| call(&mut world, conn, request, body);
     for (name, service, tag) in [("", "none", ""), ("geo-", "${match(1)}", "${match(2)}")] {
@@ -67,8 +61,7 @@ fn the_template_with_the_longest_matching_prefix_is_used() {
 
 #[test]
 fn a_query_ends_with_its_session() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     let session =
         parse_json(&call(&mut world, conn, "PUT /v1/session/create", "").1)["ID"].as_str().unwrap().to_string();
     let query = format!(r#"{{"Session":"{session}","Service":{{"Service":"web"}}}}"#);
@@ -80,8 +73,7 @@ fn a_query_ends_with_its_session() {
 
 #[test]
 fn lists_are_sorted_by_distance() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     register_web_instances(&mut world, conn);
     let mut call = |request: &str, body: &str| call(&mut world, conn, request, body);
     for (node, coordinate) in [("a", 3), ("b", 1)] {
@@ -96,12 +88,8 @@ fn lists_are_sorted_by_distance() {
     assert_eq!((call("GET /v1/coordinate/node/c", "").0, call("GET /v1/coordinate/node/x", "").0), (404, 404));
     let mut node_order = |near: &str| {
         let instances = parse_json(&call(&format!("GET /v1/catalog/service/web?near={near}"), "").1);
-        instances
-            .as_array()
-            .unwrap()
-            .iter()
-            .map(|instance| instance["Node"].as_str().unwrap().to_string())
-            .collect::<String>()
+        let rows = instances.as_array().unwrap();
+        rows.iter().map(|row| row["Node"].as_str().unwrap()).collect::<String>()
     };
     assert_eq!(["a", "b", "_agent", "c", ""].map(&mut node_order), ["abc", "bac", "bac", "abc", "abc"]);
     let rejection = call("PUT /v1/coordinate/update", r#"{"Node":"a","Coord":{"Vec":[1]}}"#);
@@ -118,8 +106,7 @@ fn events_match_their_filters_and_wake_blocking_queries() {
     assert_eq!((&event["Payload"], &event["LTime"]), (&"aGk=".into(), &0.into()));
     let (_, body, index) = call(&mut world, waiter, "GET /v1/event/list", "");
     assert!(body.contains(event["ID"].as_str().unwrap()) && index > 1, "{body}");
-    world.send_bytes(waiter, format!("GET /v1/event/list?index={index} HTTP/1.1\r\n\r\n").as_bytes());
-    assert_eq!(receive(&mut world, waiter), "");
+    start_blocking_query(&mut world, waiter, &format!("/v1/event/list?index={index}"));
     call(&mut world, conn, "PUT /v1/event/fire/other?node=nobody", "");
     call(&mut world, conn, "PUT /v1/event/fire/third?node=^node-&service=cons", "");
     let (_, body, new_index) = parse(&receive(&mut world, waiter));
@@ -130,8 +117,7 @@ fn events_match_their_filters_and_wake_blocking_queries() {
 
 #[test]
 fn operators_see_the_servers_and_change_them() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     let id =
         parse_json(&call(&mut world, conn, "GET /v1/operator/raft/configuration", "").1)["Servers"][0]["ID"].clone();
     let remove_request = format!("DELETE /v1/operator/raft/peer?id={} HTTP/1.1\r\n\r\n", id.as_str().unwrap());
@@ -158,36 +144,31 @@ fn operators_see_the_servers_and_change_them() {
 /// Regression: all waiting hosts received the first host's response, which lacked events meant for the others.
 #[test]
 fn each_waiting_host_receives_its_own_events() {
-    let mut world = world();
-    let local_conn = connect(&mut world, 1);
+    let (mut world, local_conn) = setup();
     world.client_address = "10.0.0.7:1".parse().unwrap();
     let remote_conn = connect(&mut world, 2);
     call(&mut world, local_conn, "PUT /v1/event/fire/for-all", "");
     let (_, _, index) = call(&mut world, local_conn, "GET /v1/event/list", "");
     for conn in [local_conn, remote_conn] {
-        world.send_bytes(conn, format!("GET /v1/event/list?index={index}&wait=16s HTTP/1.1\r\n\r\n").as_bytes());
-        assert_eq!(receive(&mut world, conn), "");
+        start_blocking_query(&mut world, conn, &format!("/v1/event/list?index={index}&wait=16s"));
     }
     let sender_conn = connect(&mut world, 3);
     call(&mut world, sender_conn, "PUT /v1/event/fire/for-one?node=^ip-10-0-0-7$", "");
     assert!(parse(&receive(&mut world, remote_conn)).1.contains("for-one"));
-    assert_eq!(receive(&mut world, local_conn), "", "there is nothing new for this host");
+    assert_eq!(receive(&mut world, local_conn), "", "the event is not meant for this host");
     world.now.0 += 17 * SECOND;
     assert!(!parse(&receive(&mut world, local_conn)).1.contains("for-one"));
 }
 
 #[test]
 fn each_waiting_host_receives_its_own_service() {
-    let mut world = world();
-    let local_conn = connect(&mut world, 1);
+    let (mut world, local_conn) = setup();
     world.client_address = "10.0.0.7:1".parse().unwrap();
     let [remote_conn, writer_conn] = [2, 3].map(|slot| connect(&mut world, slot));
     for conn in [local_conn, remote_conn] {
         call(&mut world, conn, "PUT /v1/agent/service/register", r#"{"Name":"web","Port":1}"#);
         let hash = parse_json(&call(&mut world, conn, "GET /v1/agent/service/web", "").1)["ContentHash"].clone();
-        let request = format!("GET /v1/agent/service/web?hash={} HTTP/1.1\r\n\r\n", hash.as_str().unwrap());
-        world.send_bytes(conn, request.as_bytes());
-        assert_eq!(receive(&mut world, conn), "");
+        start_blocking_query(&mut world, conn, &format!("/v1/agent/service/web?hash={}", hash.as_str().unwrap()));
     }
     call(&mut world, writer_conn, "PUT /v1/agent/service/register", r#"{"Name":"web","Port":2}"#);
     assert_eq!(parse_json(&parse(&receive(&mut world, remote_conn)).1)["Port"], 2);
@@ -197,8 +178,7 @@ fn each_waiting_host_receives_its_own_service() {
 /// Regression: every request compiled all patterns again, without a size limit, and stalled the node for seconds.
 #[test]
 fn patterns_are_size_limited_and_compiled_once() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     register_web_instances(&mut world, conn);
     let mut call = |request: &str, body: &str| call(&mut world, conn, request, body);
     let template = |pattern: &str| {
@@ -229,8 +209,7 @@ fn patterns_are_size_limited_and_compiled_once() {
 /// evicting the patterns from the cache.
 #[test]
 fn an_event_list_compiles_its_patterns_over_several_turns() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     for n in 0..40 {
         call(&mut world, conn, &format!("PUT /v1/event/fire/x?node=%7Cn{n}"), "");
     }

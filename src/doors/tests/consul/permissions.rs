@@ -3,14 +3,12 @@
 use std::collections::BTreeMap;
 
 use quorate_base::ConnId;
-use quorate_doors::consul::Config;
 use quorate_doors::consul::permissions::*;
 use quorate_doors::consul::routes::{ROUTES, Route};
-use quorate_doors::consul::secrets::Secrets;
 use quorate_realms::catalog::ACL_NOT_FOUND;
 use quorate_wire::pattern;
 
-use super::{config, connect, parse, receive, world_with};
+use super::{acl_config, connect, parse, parse_json, receive, setup_with};
 use crate::world::World;
 
 /// The secret of the token under test.
@@ -113,9 +111,7 @@ struct Fixture {
 
 impl Fixture {
     fn new(rules: &str) -> Fixture {
-        let secrets = Secrets { management: "root".into(), ..Secrets::default() };
-        let mut world = world_with(Config { acl_mode: AclMode::Deny, secrets, ..config() });
-        let conn = connect(&mut world, 1);
+        let (world, conn) = setup_with(acl_config());
         let mut fixture = Fixture { world, conn, ids: BTreeMap::new() };
         let policy = |name: &str, rules: &str| serde_json::json!({ "Name": name, "Rules": rules }).to_string();
         for (name, request, body) in [
@@ -130,7 +126,7 @@ impl Fixture {
             ("", "PUT /v1/coordinate/update", COORDINATE),
             ("", "PUT /v1/acl/auth-method", AUTH_METHOD),
             ("rule", "PUT /v1/acl/binding-rule", BINDING_RULE),
-            ("tried", "PUT /v1/acl/policy", &policy("tried", rules)),
+            ("tested", "PUT /v1/acl/policy", &policy("tested", rules)),
         ] {
             let (status, response) = fixture.request("root", request, body);
             assert_eq!(status, 200, "{request}: {response}");
@@ -138,7 +134,7 @@ impl Fixture {
             let id = response["AccessorID"].as_str().or(response["ID"].as_str()).unwrap_or_default();
             fixture.ids.insert(name, id.into());
         }
-        let token = serde_json::json!({ "SecretID": TEST_TOKEN, "Policies": [{ "Name": "tried" }] });
+        let token = serde_json::json!({ "SecretID": TEST_TOKEN, "Policies": [{ "Name": "tested" }] });
         assert_eq!(fixture.request("root", "PUT /v1/acl/token", &token.to_string()).0, 200);
         fixture
     }
@@ -152,6 +148,18 @@ impl Fixture {
         self.world.run_until_idle();
         let (status, body, _) = parse(&String::from_utf8_lossy(&self.world.take_bytes(self.conn)));
         (status, body)
+    }
+
+    /// Opens a connection with a blocking query on `path`, and checks that the query waits.
+    fn start_blocking_query(&mut self, slot: u32, header: &str, path: &str) -> ConnId {
+        let conn = connect(&mut self.world, slot);
+        let mut get = |query: &str| {
+            self.world.send_bytes(conn, format!("GET {path}{query} HTTP/1.1\r\n{header}\r\n\r\n").as_bytes());
+            receive(&mut self.world, conn)
+        };
+        let (_, _, index) = parse(&get(""));
+        assert_eq!(get(&format!("?index={index}")), "");
+        conn
     }
 
     /// Sends the route's example with a token that has `rules`.
@@ -186,17 +194,14 @@ fn query_with_token(name: &str, token: &str) -> String {
     serde_json::json!({ "Name": name, "Token": token, "Service": { "Service": "web" } }).to_string()
 }
 
-/// Returns ACL rules that grant `level` on all resource types except `missing`.
-fn rules_except(missing: Resource, level: &str) -> String {
+/// Returns ACL rules that grant `level` on all resource types except `missing_resource`.
+fn rules_except(missing_resource: Resource, level: &str) -> String {
     let rule = |resource: Resource| match resource.has_names() {
         true => format!("{}_prefix \"\" {{ policy = \"{level}\" }}\n", resource.as_str()),
         false => format!("{} = \"{level}\"\n", resource.as_str()),
     };
-    Resource::ALL
-        .into_iter()
-        .filter(|resource| *resource != Resource::Public && *resource != missing)
-        .map(rule)
-        .collect()
+    let is_granted = |resource: &Resource| *resource != Resource::Public && *resource != missing_resource;
+    Resource::ALL.into_iter().filter(is_granted).map(rule).collect()
 }
 
 #[test]
@@ -205,28 +210,36 @@ fn every_route_needs_exactly_its_listed_permissions() {
     for route in ROUTES {
         let Permission(resource, access) = route.permission;
         let has_prefix = |path: &str| resource != Resource::Public && route.path.starts_with(path);
-        let extra = EXTRA_RESOURCES.iter().filter(|(path, _)| has_prefix(path)).flat_map(|(_, extra)| *extra);
-        let required: Vec<Resource> =
-            extra.copied().chain([resource]).filter(|resource| *resource != Resource::Public).collect();
+        let extra_resources = EXTRA_RESOURCES
+            .iter()
+            .filter(|(path, _)| has_prefix(path))
+            .flat_map(|(_, extra_resources)| *extra_resources);
+        let required_resources: Vec<Resource> =
+            extra_resources.copied().chain([resource]).filter(|resource| *resource != Resource::Public).collect();
         let baseline = Fixture::call_route(&rules_except(Resource::Public, "write"), route);
         // Some routes fail even with all permissions, because there is no keyring and no second server.
         let always_fails =
             ["/v1/operator/", "/v1/snapshot", "/v1/agent/health/"].iter().any(|path| route.path.starts_with(path));
-        if !required.is_empty() && baseline.0 >= 300 && baseline.0 != 404 && (!always_fails || baseline.0 == 403) {
-            failures.push(format!("{} {} with all rights: {baseline:?}", route.method, route.path));
+        if !required_resources.is_empty()
+            && baseline.0 >= 300
+            && baseline.0 != 404
+            && (!always_fails || baseline.0 == 403)
+        {
+            failures.push(format!("{} {} with all permissions: {baseline:?}", route.method, route.path));
         }
-        for missing in Resource::ALL {
-            let response = Fixture::call_route(&rules_except(missing, "write"), route);
+        for missing_resource in Resource::ALL {
+            let response = Fixture::call_route(&rules_except(missing_resource, "write"), route);
             // Callers who may write ACLs see all prepared queries.
-            let sees_all_queries = missing == Resource::Query && access == Access::ToRead && has_prefix("/v1/query");
-            if (response != baseline) != (required.contains(&missing) && !sees_all_queries) {
+            let sees_all_queries =
+                missing_resource == Resource::Query && access == Access::ToRead && has_prefix("/v1/query");
+            if (response != baseline) != (required_resources.contains(&missing_resource) && !sees_all_queries) {
                 let details = format!("{response:?}, with it: {baseline:?}");
-                failures.push(format!("{} {} without {missing:?}: {details}", route.method, route.path));
+                failures.push(format!("{} {} without {missing_resource:?}: {details}", route.method, route.path));
             }
         }
         let read_only_response = Fixture::call_route(&rules_except(Resource::Public, "read"), route);
-        if (read_only_response == baseline) != (access == Access::ToRead || required.is_empty()) {
-            failures.push(format!("{} {} with rights to read: {read_only_response:?}", route.method, route.path));
+        if (read_only_response == baseline) != (access == Access::ToRead || required_resources.is_empty()) {
+            failures.push(format!("{} {} with read permissions: {read_only_response:?}", route.method, route.path));
         }
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
@@ -247,23 +260,15 @@ fn permission_on_another_agent_does_not_apply_to_the_server() {
 #[test]
 fn a_blocking_query_is_authorized_again_when_it_wakes() {
     let mut fixture = Fixture::new("key_prefix \"\" { policy = \"read\" }");
-    let [restricted, root] = [(2, TEST_TOKEN), (3, "root")].map(|(slot, token)| {
-        let conn = connect(&mut fixture.world, slot);
-        let mut get = |query: &str| {
-            let get = format!("GET /v1/kv/app/a{query} HTTP/1.1\r\nAuthorization: Bearer {token}\r\n\r\n");
-            fixture.world.send_bytes(conn, get.as_bytes());
-            receive(&mut fixture.world, conn)
-        };
-        let (_, _, index) = parse(&get(""));
-        assert_eq!(get(&format!("?index={index}")), "");
-        conn
+    let [user, root] = [(2, TEST_TOKEN), (3, "root")].map(|(slot, token)| {
+        fixture.start_blocking_query(slot, &format!("Authorization: Bearer {token}"), "/v1/kv/app/a")
     });
-    let policy = format!("PUT /v1/acl/policy/{}", fixture.ids["tried"]);
-    assert_eq!(fixture.request("root", &policy, r#"{"Name":"tried"}"#).0, 200);
-    assert_eq!(receive(&mut fixture.world, restricted), "", "it knows nothing new yet");
+    let policy = format!("PUT /v1/acl/policy/{}", fixture.ids["tested"]);
+    assert_eq!(fixture.request("root", &policy, r#"{"Name":"tested"}"#).0, 200);
+    assert_eq!(receive(&mut fixture.world, user), "", "the query still waits");
     fixture.request("root", "PUT /v1/kv/app/a", "new");
-    let [restricted, root] = [restricted, root].map(|conn| parse(&receive(&mut fixture.world, conn)));
-    assert!(restricted.0 == 403 && restricted.1.contains("lacks permission 'key:read' on \"app/a\""), "{restricted:?}");
+    let [user, root] = [user, root].map(|conn| parse(&receive(&mut fixture.world, conn)));
+    assert!(user.0 == 403 && user.1.contains("lacks permission 'key:read' on \"app/a\""), "{user:?}");
     assert_eq!(root.0, 200);
 }
 
@@ -295,7 +300,7 @@ fn secrets_are_hidden_from_callers_who_may_not_write_acls() {
 
 /// Returns the `Token` field of each prepared query in a list or explain response.
 fn parse_tokens(body: &str) -> Vec<String> {
-    let json: serde_json::Value = serde_json::from_str(body).unwrap_or_else(|_| panic!("no JSON: {body}"));
+    let json = parse_json(body);
     let queries = json.as_array().cloned().unwrap_or_else(|| vec![json["Query"].clone()]);
     queries.iter().map(|query| query["Token"].as_str().unwrap().into()).collect()
 }
@@ -322,17 +327,9 @@ fn the_token_of_a_prepared_query_is_shown_to_callers_who_may_write_acls() {
     }
 
     // Both callers block on the same query.
-    let conns = [(2, TEST_TOKEN), (3, "root")].map(|(slot, token)| {
-        let conn = connect(&mut fixture.world, slot);
-        let mut get = |query: &str| {
-            let get = format!("GET /v1/query/{id}{query} HTTP/1.1\r\nX-Consul-Token: {token}\r\n\r\n");
-            fixture.world.send_bytes(conn, get.as_bytes());
-            receive(&mut fixture.world, conn)
-        };
-        let (_, _, index) = parse(&get(""));
-        assert_eq!(get(&format!("?index={index}")), "");
-        conn
-    });
+    let path = format!("/v1/query/{id}");
+    let conns = [(2, TEST_TOKEN), (3, "root")]
+        .map(|(slot, token)| fixture.start_blocking_query(slot, &format!("X-Consul-Token: {token}"), &path));
     let updated_query = query_with_token("all", "33333333-3333-3333-3333-333333333333");
     assert_eq!(fixture.request("root", &format!("PUT /v1/query/{id}"), &updated_query).0, 200);
     let tokens = conns.map(|conn| parse_tokens(&parse(&receive(&mut fixture.world, conn)).1).concat());
@@ -353,7 +350,7 @@ fn an_unnamed_prepared_query_is_only_accessible_by_id() {
     let template = r#"{"Template":{"Type":"name_prefix_match","Regexp":"^x"},"Service":{"Service":"web"}}"#;
     let compile_count = pattern::compile_count();
     assert_eq!(fixture.request(TEST_TOKEN, "POST /v1/query", template).0, 403);
-    assert_eq!(pattern::compile_count(), compile_count, "no work is done for callers without the right");
+    assert_eq!(pattern::compile_count(), compile_count, "a denied request compiles no pattern");
     assert_eq!(fixture.request("root", "POST /v1/query", template).0, 200);
 }
 

@@ -1,13 +1,8 @@
 //! Tests of the `Maintainer` in a real edge stage. The tests supply the probe results.
 
-use quorate_base::ConnId;
-use quorate_doors::probe::{Event, Probe, Step};
-use serde_json::Value;
+use quorate_doors::probe::{Event, Step};
 
-use super::{PROBES, call, connect, receive, world};
-use crate::world::World;
-
-const SECOND: u64 = 1_000_000_000;
+use super::*;
 
 fn register(world: &mut World, conn: ConnId, check: &str) {
     let (status, body, _) = call(world, conn, "PUT /v1/agent/check/register", check);
@@ -16,8 +11,7 @@ fn register(world: &mut World, conn: ConnId, check: &str) {
 
 /// Returns the status and the output of a check, as clients see them.
 fn check_status(world: &mut World, conn: ConnId, id: &str) -> (String, String) {
-    let (_, body, _) = call(world, conn, "GET /v1/health/state/any", "");
-    let checks: Value = serde_json::from_str(&body).unwrap();
+    let checks = parse_json(&call(world, conn, "GET /v1/health/state/any", "").1);
     let check = checks.as_array().unwrap().iter().find(|check| check["CheckID"] == id).unwrap();
     [&check["Status"], &check["Output"]].map(|text| text.as_str().unwrap().to_owned()).into()
 }
@@ -39,8 +33,7 @@ pub fn wait_for_probes(world: &mut World, conn: ConnId, seconds: u64) -> Vec<Pro
 
 #[test]
 fn a_check_is_probed_every_interval_and_its_result_is_written() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     register(&mut world, conn, r#"{"Name":"c","TCP":"10.0.0.9:1","Interval":"5s","Timeout":"3s"}"#);
     let mut probes = wait_for_probes(&mut world, conn, 6);
     assert_eq!(probes.len(), 1, "a pending probe is not repeated");
@@ -53,7 +46,7 @@ fn a_check_is_probed_every_interval_and_its_result_is_written() {
     let mut probes = wait_for_probes(&mut world, conn, 6);
     (probes.pop().unwrap().on_done)("passing", "very fine".into());
     receive(&mut world, conn);
-    assert!(world.logged_commands.is_empty(), "another output alone can wait");
+    assert!(world.logged_commands.is_empty(), "a change of only the output is not logged at once");
     let mut probes = wait_for_probes(&mut world, conn, 6);
     let stale_probe = probes.pop().unwrap();
     register(&mut world, conn, r#"{"Name":"c","TCP":"10.0.0.9:2","Interval":"5s"}"#);
@@ -67,8 +60,7 @@ fn a_check_is_probed_every_interval_and_its_result_is_written() {
 /// before.
 #[test]
 fn a_status_set_by_a_client_lasts_until_the_next_probe() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     let body = r#"{"Node":"m","Address":"10.0.0.9","Check":{"CheckID":"c","Name":"c","Status":"passing",
         "Definition":{"TCP":"10.0.0.9:1","Interval":"5s"}}}"#;
     for _ in 0..2 {
@@ -83,8 +75,7 @@ fn a_status_set_by_a_client_lasts_until_the_next_probe() {
 
 #[test]
 fn an_alias_check_follows_the_health_of_its_service() {
-    let mut world = world();
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup();
     let web = r#"{"Name":"web","Check":{"Name":"w","TTL":"60s","Status":"passing"}}"#;
     call(&mut world, conn, "PUT /v1/agent/service/register", web);
     register(&mut world, conn, r#"{"Name":"a","AliasService":"web"}"#);

@@ -12,7 +12,7 @@ use quorate_realms::catalog::permissions::{ANONYMOUS, Caller};
 use serde_json::json;
 
 use super::probes::wait_for_probes;
-use super::{PROBES, config, connect, parse, receive, world_with};
+use super::{PROBES, config, connect, parse, receive, setup, setup_with};
 use crate::world::World;
 
 const TENANT: &str = "11111111-1111-1111-1111-111111111111";
@@ -34,8 +34,7 @@ fn call(world: &mut World, conn: ConnId, token: &str, request: &str, body: &str)
 /// Returns a server with ACLs enabled and a connection from loopback. `TENANT` may write all nodes and services.
 fn world_with_tenant(config: Config) -> (World, ConnId) {
     let secrets = Secrets { management: "root".into(), ..config.secrets.clone() };
-    let mut world = world_with(Config { acl_mode: AclMode::Deny, secrets, enable_scripts: true, ..config });
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup_with(Config { acl_mode: AclMode::Deny, secrets, enable_scripts: true, ..config });
     let rules = "node_prefix \"\" { policy = \"write\" }\nservice_prefix \"\" { policy = \"write\" }";
     for (request, body) in [
         ("PUT /v1/acl/policy", json!({ "Name": "tenant", "Rules": rules })),
@@ -62,8 +61,7 @@ fn scripts_and_probes_of_loopback_need_permission_on_the_server() {
 #[test]
 fn without_acls_probes_of_loopback_need_the_admin_token_or_a_setting() {
     for (loopback_checks, token, is_allowed) in [(false, "", false), (false, "admin", true), (true, "", true)] {
-        let mut world = world_with(Config { loopback_checks, ..config() });
-        let conn = connect(&mut world, 1);
+        let (mut world, conn) = setup_with(Config { loopback_checks, ..config() });
         assert_eq!(call(&mut world, conn, token, REGISTER, ADMIN_PORT_CHECK).0, 200);
         assert_eq!(wait_for_probes(&mut world, conn, 2)[0].policy.allows_all, is_allowed, "{loopback_checks} {token}");
     }
@@ -72,41 +70,39 @@ fn without_acls_probes_of_loopback_need_the_admin_token_or_a_setting() {
 /// Regression: a remote client's check called the server's own address, and registered a second check as a local client.
 #[test]
 fn a_request_from_a_health_check_is_not_local() {
-    let smuggled =
+    let hidden_request =
         format!("{REGISTER} HTTP/1.1\r\nContent-Length: {}\r\n\r\n{ADMIN_PORT_CHECK}", ADMIN_PORT_CHECK.len());
     for (body, headers) in [
         (ADMIN_PORT_CHECK, json!({ "X-Quorate-Check": [""] })),
-        (&smuggled, json!({ "Content-Length": ["0"], "Connection": ["keep-alive"] })),
-        (&format!("0\r\n\r\n{smuggled}"), json!({ "Transfer-Encoding": ["chunked"], "Connection": ["keep-alive"] })),
+        (&hidden_request, json!({ "Content-Length": ["0"], "Connection": ["keep-alive"] })),
+        (
+            &format!("0\r\n\r\n{hidden_request}"),
+            json!({ "Transfer-Encoding": ["chunked"], "Connection": ["keep-alive"] }),
+        ),
     ] {
-        let mut world = super::world();
-        let local = connect(&mut world, 1);
+        let (mut world, local_conn) = setup();
         world.client_address = "10.0.0.7:1".parse().unwrap();
-        let remote = connect(&mut world, 2);
+        let remote_conn = connect(&mut world, 2);
         let check = json!({
             "Name": "first", "HTTP": "http://10.0.0.1:8501/v1/agent/check/register", "Method": "PUT", "Body": body,
             "Header": headers, "Interval": "1s",
         });
-        assert_eq!(call(&mut world, remote, "", REGISTER, &check.to_string()).0, 200);
-        let Step::Http(request) = wait_for_probes(&mut world, remote, 2)[0].protocol.on_event(Event::Connected) else {
+        assert_eq!(call(&mut world, remote_conn, "", REGISTER, &check.to_string()).0, 200);
+        let Step::Http(request) = wait_for_probes(&mut world, remote_conn, 2)[0].protocol.on_event(Event::Connected)
+        else {
             panic!()
         };
         let headers: String = request.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
-        let head = format!(
-            "{} {} HTTP/1.1\r\n{headers}Content-Length: {}\r\n\r\n",
-            request.method,
-            request.target,
-            request.body.len()
-        );
-        world.send_bytes(local, &[head.as_bytes(), &request.body].concat());
-        assert!(wait_for_probes(&mut world, remote, 2).iter().all(|probe| !probe.policy.allows_all), "{headers}");
+        let (method, target, length) = (request.method, request.target, request.body.len());
+        let head = format!("{method} {target} HTTP/1.1\r\n{headers}Content-Length: {length}\r\n\r\n");
+        world.send_bytes(local_conn, &[head.as_bytes(), &request.body].concat());
+        assert!(wait_for_probes(&mut world, remote_conn, 2).iter().all(|probe| !probe.policy.allows_all), "{headers}");
     }
 }
 
 #[test]
 fn without_acls_scripts_and_leave_need_the_admin_token() {
-    let mut world = world_with(Config { enable_scripts: true, ..config() });
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup_with(Config { enable_scripts: true, ..config() });
     for (token, is_allowed) in [("", false), ("wrong", false), ("admin", true)] {
         assert_eq!(call(&mut world, conn, token, REGISTER, SCRIPT_CHECK).0 == 200, is_allowed, "{token}");
         assert_eq!(call(&mut world, conn, token, "PUT /v1/agent/leave", "").0 == 200, is_allowed, "{token}");
@@ -115,8 +111,7 @@ fn without_acls_scripts_and_leave_need_the_admin_token() {
 
 #[test]
 fn a_script_that_is_registered_through_the_catalog_never_runs() {
-    let mut world = world_with(Config { enable_scripts: true, ..config() });
-    let conn = connect(&mut world, 1);
+    let (mut world, conn) = setup_with(Config { enable_scripts: true, ..config() });
     let check = json!({ "Name": "x", "Definition": { "Args": ["true"], "Interval": "1s" } });
     let body = json!({ "Node": "node-1", "SkipNodeUpdate": true, "Check": check });
     assert_eq!(call(&mut world, conn, "", "PUT /v1/catalog/register", &body.to_string()).0, 200);
@@ -139,8 +134,8 @@ fn a_client_with_many_slow_checks_leaves_threads_for_others() {
     assert_eq!(other_probes.len(), 1);
     call(&mut world, conn, "root", "PUT /v1/catalog/deregister", r#"{"Node":"n301"}"#);
     wait_for_probes(&mut world, conn, 1);
-    let cancelled = [&slow_probes[0], &other_probes[0]].map(|probe| probe.cancel.as_ref().unwrap().is_cancelled());
-    assert_eq!(cancelled, [false, true]);
+    let is_cancelled = [&slow_probes[0], &other_probes[0]].map(|probe| probe.cancel.as_ref().unwrap().is_cancelled());
+    assert_eq!(is_cancelled, [false, true]);
     drop(slow_probes);
     assert!(wait_for_probes(&mut world, conn, 2).len() >= 100, "the checks that had to wait run now");
 }
@@ -148,13 +143,13 @@ fn a_client_with_many_slow_checks_leaves_threads_for_others() {
 #[test]
 fn clients_without_a_token_leave_slots_for_queries_to_other_datacenters() {
     let mut datacenters = Datacenters::new(None, &["dc2=10.0.2.1".into()]).unwrap();
-    datacenters.probe = config().hooks.map(|world| world.probe);
+    datacenters.probe = config().hooks.map(|hooks| hooks.probe);
     let (mut world, conn) = world_with_tenant(Config { datacenters, ..config() });
     let query = "GET /v1/kv/a?dc=dc2&index=9&wait=10m";
     for slot in 2..1100 {
         world.client_address = ([127, 0, 0, slot as u8 % 50], 1).into();
-        let anonymous = connect(&mut world, slot);
-        send(&mut world, anonymous, "", query, "");
+        let anonymous_conn = connect(&mut world, slot);
+        send(&mut world, anonymous_conn, "", query, "");
     }
     world.run_until_idle();
     let _running = PROBES.take();
@@ -166,13 +161,13 @@ fn clients_without_a_token_leave_slots_for_queries_to_other_datacenters() {
 fn a_prepared_query_runs_with_its_own_token() {
     let (mut world, conn) = world_with_tenant(config());
     call(&mut world, conn, "root", "PUT /v1/agent/service/register", r#"{"Name":"web"}"#);
-    let (unprivileged, unknown) = (TENANT.replace('1', "2"), TENANT.replace('1', "3"));
-    call(&mut world, conn, "root", "PUT /v1/acl/token", &json!({ "SecretID": unprivileged }).to_string());
+    let (unprivileged_token, unknown_token) = (TENANT.replace('1', "2"), TENANT.replace('1', "3"));
+    call(&mut world, conn, "root", "PUT /v1/acl/token", &json!({ "SecretID": unprivileged_token }).to_string());
     for (name, query_token, caller, expected) in [
         ("a", TENANT, "", (200, true)),
         ("b", "", "", (200, false)),
-        ("c", &unprivileged, "root", (200, false)),
-        ("d", &unknown, "root", (403, false)),
+        ("c", &unprivileged_token, "root", (200, false)),
+        ("d", &unknown_token, "root", (403, false)),
     ] {
         let query = json!({ "Name": name, "Token": query_token, "Service": { "Service": "web" } });
         assert_eq!(call(&mut world, conn, "root", "POST /v1/query", &query.to_string()).0, 200);
@@ -184,11 +179,8 @@ fn a_prepared_query_runs_with_its_own_token() {
         let (state, mut resolver) = (world.machine().catalog_view(&[QUERY_STATE]), dns::resolver::Resolver::default());
         let result =
             resolver.resolve(&dns::Lookup::PreparedQuery(name.into()), &state, &config, world.now, &mut Rng::new(1));
-        assert_eq!(
-            matches!(result, dns::LookupResult::Instances { instances, .. } if !instances.is_empty()),
-            expected.1,
-            "{name} in DNS"
-        );
+        let has_instances = matches!(result, dns::LookupResult::Instances { instances, .. } if !instances.is_empty());
+        assert_eq!(has_instances, expected.1, "{name} in DNS");
     }
 }
 
@@ -205,10 +197,10 @@ fn a_deeply_nested_service_does_not_keep_an_agent_from_starting() {
 
 #[test]
 fn responses_from_other_datacenters_share_a_budget() {
-    use quorate_doors::probe::{Event, Step};
-    let (mut datacenters, budget) =
-        (Datacenters::new(None, &["dc2=10.0.2.1".into()]).unwrap(), quorate_doors::Budget::new(1 << 20));
-    (datacenters.probe, datacenters.budget) = (config().hooks.map(|world| world.probe), budget.clone());
+    let budget = quorate_doors::Budget::new(1 << 20);
+    let mut datacenters = Datacenters::new(None, &["dc2=10.0.2.1".into()]).unwrap();
+    datacenters.probe = config().hooks.map(|hooks| hooks.probe);
+    datacenters.budget = budget.clone();
     let (mut world, _) = world_with_tenant(Config { datacenters, ..config() });
     for slot in 2..5 {
         let conn = connect(&mut world, slot);
@@ -216,9 +208,9 @@ fn responses_from_other_datacenters_share_a_budget() {
     }
     world.run_until_idle();
     let mut probes = PROBES.take();
-    for (index, bytes, fits) in [(0, 450_000, true), (1, 50_000, false), (2, 20_000, true)] {
+    for (index, bytes, should_fit) in [(0, 450_000, true), (1, 50_000, false), (2, 20_000, true)] {
         let step = probes[index].protocol.on_event(Event::Received(&vec![0; bytes]));
-        assert_eq!(matches!(step, Step::Receive), fits, "{bytes}");
+        assert_eq!(matches!(step, Step::Receive), should_fit, "{bytes}");
     }
     drop(probes);
     assert_eq!(budget.used(), 0);

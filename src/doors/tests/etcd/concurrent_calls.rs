@@ -1,34 +1,26 @@
 //! Hundreds of calls on one connection, as a Kubernetes API server sends them.
 
 use quorate_base::Nanos;
-use quorate_wire::client::GrpcEvent;
 
-use super::requests::{PUT, RANGE, put_request};
-use super::{Client, World, world};
+use super::*;
 
-/// Returns a client with three megabytes of unread output, and with `puts` further calls parked by backpressure.
-fn backlogged_client(world: &mut World, puts: usize) -> Client {
+/// Returns a client with three megabytes of unread output, and with `put_count` further calls parked by backpressure.
+fn backlogged_client(world: &mut World, put_count: usize) -> Client {
     let mut client = Client::new(world, 0);
-    assert_eq!(client.call(world, PUT, &put_request(b"large", &vec![7; 1 << 20])).1, 0);
+    assert_eq!(client.call(world, PUT, &pair(b"large", &vec![7; 1 << 20])).1, 0);
     world.net.stalled.push(client.conn);
-    let mut out = Vec::new();
-    for _ in 0..3 {
-        client.grpc.call(&mut out, RANGE, &put_request(b"large", b""));
-    }
-    client.exchange(world, &out);
+    let ranges = client.encode_calls(RANGE, &bytes(1, b"large"), 3);
+    client.exchange(world, &ranges);
     world.logged_commands.clear();
-    out.clear();
-    for _ in 0..puts {
-        client.grpc.call(&mut out, PUT, &put_request(b"k", b"v"));
-    }
-    client.exchange(world, &out);
-    assert!(world.logged_commands.is_empty(), "their client has too much to read already");
+    let puts = client.encode_calls(PUT, &pair(b"k", b"v"), put_count);
+    client.exchange(world, &puts);
+    assert!(world.logged_commands.is_empty(), "the puts wait until the client reads its output");
     client
 }
 
 /// Counts the calls that ended with `expected_code`.
 fn count_ended(events: &[GrpcEvent], expected_code: u8) -> usize {
-    events.iter().filter(|events| matches!(events, GrpcEvent::Ended(_, code, _) if *code == expected_code)).count()
+    status_codes(events).into_iter().filter(|code| *code == expected_code).count()
 }
 
 /// Regression: a new request's deadline overwrote the connection's timer, which delayed parked calls until that deadline.
@@ -41,9 +33,7 @@ fn parked_calls_resume_when_the_output_drains() {
         world.turn();
         world.apply();
         client.grpc.timeout = format!("{}m", 5000 - n);
-        let mut out = Vec::new();
-        client.grpc.call(&mut out, PUT, &put_request(b"k", b"v"));
-        world.send_bytes(client.conn, &out);
+        world.send_bytes(client.conn, &client.encode_calls(PUT, &pair(b"k", b"v"), 1));
     }
     let events = client.exchange(&mut world, &[]);
     assert_eq!(count_ended(&events, 0), 3 + 300 + 200);

@@ -1,17 +1,19 @@
 //! Plain HTTP/1.1 and HTTP/2 on the gRPC port.
 
-use quorate_base::ConnId;
-use quorate_doors::etcd::CLIENT_LISTENER;
 use quorate_wire::hpack;
 use quorate_wire::http2::{frame, parse_frame, put_frame_header};
 
-use super::{Client, watch_count, world};
-use crate::world::World;
+use super::*;
 
-fn exchange(world: &mut World, conn: ConnId, bytes: &[u8]) -> String {
-    world.send_bytes(conn, bytes);
-    world.run_until_idle();
-    String::from_utf8_lossy(&world.take_bytes(conn)).into_owned()
+/// Returns a server and an HTTP/1.1 connection to it.
+fn setup_http() -> (World, ConnId) {
+    let mut world = world();
+    let conn = world.connect_to(0, CLIENT_LISTENER);
+    (world, conn)
+}
+
+pub(super) fn exchange(world: &mut World, conn: ConnId, bytes: &[u8]) -> String {
+    String::from_utf8_lossy(&world.exchange(conn, bytes)).into_owned()
 }
 
 pub(super) fn post(path: &str, body: &str) -> Vec<u8> {
@@ -20,22 +22,18 @@ pub(super) fn post(path: &str, body: &str) -> Vec<u8> {
 
 #[test]
 fn the_json_gateway_serves_the_same_keys() {
-    let mut world = world();
-    let conn = world.connect_to(0, CLIENT_LISTENER);
+    let (mut world, conn) = setup_http();
     let put = exchange(&mut world, conn, &post("/v3/kv/put", r#"{"key":"aw==","value":"dg=="}"#));
     assert!(put.starts_with("HTTP/1.1 200") && put.contains(r#""revision":"2""#), "{put}");
     let response = exchange(&mut world, conn, &post("/v3/kv/range", r#"{"key":"aw==","sort_order":"SOME"}"#));
     assert!(response.contains(r#""value":"dg==""#) && response.contains(r#""count":"1""#), "{response}");
     assert!(exchange(&mut world, conn, &post("/v3/kv/range", r#"{"key":"#)).starts_with("HTTP/1.1 400"));
-    let keep_alive_response = exchange(&mut world, conn, &post("/v3/lease/keepalive", r#"{"ID":"7"}{"ID":"8"}"#));
-    assert!(
-        keep_alive_response.matches("result").count() == 2 && keep_alive_response.ends_with("\r\n0\r\n\r\n"),
-        "{keep_alive_response}"
-    );
-    let chunked = b"POST /v3/kv/range HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n5\r\n{\"key\r\n8\r\n\":\"aw==\"\r\n1\r\n}\r\n0\r\n\r\n";
+    let response = exchange(&mut world, conn, &post("/v3/lease/keepalive", r#"{"ID":"7"}{"ID":"8"}"#));
+    assert!(response.matches("result").count() == 2 && response.ends_with("\r\n0\r\n\r\n"), "{response}");
+    let chunked_request = b"POST /v3/kv/range HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n5\r\n{\"key\r\n8\r\n\":\"aw==\"\r\n1\r\n}\r\n0\r\n\r\n";
     for end in [60, 70, 85] {
-        assert_eq!(exchange(&mut world, conn, &chunked[..end]), "");
-        let response = exchange(&mut world, conn, &chunked[end..]);
+        assert_eq!(exchange(&mut world, conn, &chunked_request[..end]), "");
+        let response = exchange(&mut world, conn, &chunked_request[end..]);
         assert!(response.contains(r#""value":"dg==""#), "cut at {end}: {response}");
     }
 }
@@ -43,8 +41,7 @@ fn the_json_gateway_serves_the_same_keys() {
 /// The expected status codes and bodies come from etcd.
 #[test]
 fn unknown_paths_and_methods_get_the_responses_of_etcd() {
-    let mut world = world();
-    let conn = world.connect_to(0, CLIENT_LISTENER);
+    let (mut world, conn) = setup_http();
     for (line, status, text) in [
         ("POST /v3/nothing", "404 Not Found", r#"{"code":5,"message":"Not Found"}"#),
         ("GET /v3/kv/range", "501 Not Implemented", r#"{"code":12,"message":"Method Not Allowed"}"#),
@@ -56,10 +53,8 @@ fn unknown_paths_and_methods_get_the_responses_of_etcd() {
         ("OPTIONS /anything", "200 OK", "\r\n\r\n"),
     ] {
         let response = exchange(&mut world, conn, format!("{line} HTTP/1.1\r\n\r\n").as_bytes());
-        assert!(
-            response.starts_with(&format!("HTTP/1.1 {status}\r\n")) && response.ends_with(text),
-            "{line}: {response}"
-        );
+        assert!(response.starts_with(&format!("HTTP/1.1 {status}\r\n")), "{line}: {response}");
+        assert!(response.ends_with(text), "{line}: {response}");
     }
 }
 
@@ -72,8 +67,7 @@ fn an_ambiguous_body_length_closes_the_connection() {
         "transfer-encoding: gzip",
         "transfer-encoding: chunked\r\ntransfer-encoding: identity",
     ] {
-        let mut world = world();
-        let conn = world.connect_to(0, CLIENT_LISTENER);
+        let (mut world, conn) = setup_http();
         let response =
             exchange(&mut world, conn, format!("POST /v3/kv/range HTTP/1.1\r\n{headers}\r\n\r\n{{}}").as_bytes());
         assert!(response.starts_with("HTTP/1.1 400") && world.net.closed.contains(&conn), "{headers}: {response}");
@@ -84,8 +78,7 @@ fn an_ambiguous_body_length_closes_the_connection() {
 /// A request stays in the input buffer until it is complete, so the framing of its chunks must count towards the limit.
 #[test]
 fn a_chunked_request_is_bounded_with_its_framing() {
-    let mut world = world();
-    let conn = world.connect_to(0, CLIENT_LISTENER);
+    let (mut world, conn) = setup_http();
     let chunks = format!("64;{}\r\n{}\r\n", "x".repeat(100), " ".repeat(100)).repeat(25_000);
     let request = format!("POST /v3/kv/range HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n{chunks}");
     let response = exchange(&mut world, conn, request.as_bytes());
@@ -96,24 +89,16 @@ fn a_chunked_request_is_bounded_with_its_framing() {
 #[test]
 fn a_connection_in_http_1_0_ends_with_the_response() {
     for (header, is_keep_alive) in [("", false), ("Connection: keep-alive\r\n", true)] {
-        let mut world = world();
-        let conn = world.connect_to(0, CLIENT_LISTENER);
+        let (mut world, conn) = setup_http();
         let response = exchange(&mut world, conn, format!("GET /version HTTP/1.0\r\n{header}\r\n").as_bytes());
         assert!(response.starts_with("HTTP/1.1 200"), "{response}");
-        assert_eq!(
-            (response.contains("Connection: keep-alive"), !world.net.closed.contains(&conn)),
-            (is_keep_alive, is_keep_alive)
-        );
+        assert_eq!(response.contains("Connection: keep-alive"), is_keep_alive);
+        assert_eq!(world.net.closed.contains(&conn), !is_keep_alive);
     }
     // HTTP/1.0 has no chunked encoding, so a streamed response must end by closing the connection, even with keep-alive.
-    let mut world = world();
-    let conn = world.connect_to(0, CLIENT_LISTENER);
-    let body = r#"{"ID":"7"}"#;
-    let request = format!(
-        "POST /v3/lease/keepalive HTTP/1.0\r\nConnection: keep-alive\r\ncontent-length: {}\r\n\r\n{body}",
-        body.len()
-    );
-    let response = exchange(&mut world, conn, request.as_bytes());
+    let (mut world, conn) = setup_http();
+    let head = "POST /v3/lease/keepalive HTTP/1.0\r\nConnection: keep-alive\r\ncontent-length: 10\r\n\r\n";
+    let response = exchange(&mut world, conn, [head, r#"{"ID":"7"}"#].concat().as_bytes());
     assert!(!response.contains("chunked") && response.trim_end().ends_with("}}"), "{response}");
     assert!(world.net.closed.contains(&conn));
 }
@@ -129,16 +114,10 @@ fn a_browser_watches_by_websocket() {
     let (conn, writer) = (world.connect_to(0, CLIENT_LISTENER), world.connect_to(1, CLIENT_LISTENER));
     let upgrade = "GET /v3/watch HTTP/1.1\r\nUpgrade: websocket\r\nConnection: keep-alive, Upgrade\r\n\
                    Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n";
-    let upgrade_response = exchange(&mut world, conn, upgrade.as_bytes());
-    assert!(
-        upgrade_response.starts_with("HTTP/1.1 101") && upgrade_response.contains("s3pPLMBiTxaQ9kYGzzhZRbK+xOo="),
-        "{upgrade_response}"
-    );
-    let create_response = exchange(&mut world, conn, &text_frame(r#"{"create_request":{"key":"aw=="}}"#));
-    assert!(
-        create_response.contains(r#"{"result":{"header":{"#) && create_response.ends_with(r#""created":true}}"#),
-        "{create_response}"
-    );
+    let response = exchange(&mut world, conn, upgrade.as_bytes());
+    assert!(response.starts_with("HTTP/1.1 101") && response.contains("s3pPLMBiTxaQ9kYGzzhZRbK+xOo="), "{response}");
+    let response = exchange(&mut world, conn, &text_frame(r#"{"create_request":{"key":"aw=="}}"#));
+    assert!(response.contains(r#"{"result":{"header":{"#) && response.ends_with(r#""created":true}}"#), "{response}");
     exchange(&mut world, writer, &post("/v3/kv/put", r#"{"key":"aw==","value":"dg=="}"#));
     assert!(exchange(&mut world, conn, b"").contains(r#""value":"dg==""#));
     assert_eq!(watch_count(&mut world), 1);
@@ -149,9 +128,8 @@ fn a_browser_watches_by_websocket() {
 /// The plain HTTP endpoints must also work over HTTP/2, because curl and Prometheus choose it wherever TLS offers it.
 #[test]
 fn probes_and_the_gateway_work_over_http_2() {
-    let mut world = world();
-    let mut client = Client::new(&mut world, 0);
-    assert_eq!(client.call(&mut world, "/etcdserverpb.KV/Range", b"\x0a\x01k").1, 0, "gRPC has the first stream");
+    let (mut world, mut client) = setup();
+    assert_eq!(client.call(&mut world, RANGE, b"\x0a\x01k").1, 0, "gRPC has the first stream");
     let mut exchange = |method: &[u8], path: &str, body: &[u8], stream: u32| {
         let (mut out, mut block) = (Vec::new(), Vec::new());
         hpack::put_header(&mut block, (2, b":method"), method);
@@ -163,9 +141,7 @@ fn probes_and_the_gateway_work_over_http_2() {
             put_frame_header(&mut out, body.len(), frame::DATA, frame::END_STREAM, stream);
             out.extend_from_slice(body);
         }
-        world.send_bytes(client.conn, &out);
-        world.run_until_idle();
-        let bytes = world.take_bytes(client.conn);
+        let bytes = world.exchange(client.conn, &out);
         let (mut rest, mut text, mut has_ended) = (&bytes[..], Vec::new(), false);
         while let Some(frame) = parse_frame(rest).unwrap() {
             rest = &rest[frame::HEADER_BYTES + frame.body.len()..];
@@ -186,15 +162,12 @@ fn probes_and_the_gateway_work_over_http_2() {
 /// Dashboards compute active streams as started minus handled, so every call must be counted as handled exactly once.
 #[test]
 fn calls_are_counted_under_etcds_names() {
-    let mut world = world();
-    let (mut client, scraper) = (Client::new(&mut world, 0), world.connect_to(1, CLIENT_LISTENER));
-    let mut out = Vec::new();
-    let watch = client.grpc.start_call(&mut out, "/etcdserverpb.Watch/Watch");
-    client.grpc.write_message(&mut out, watch, b"\x0a\x03\x0a\x01k", false);
-    client.grpc.start_call(&mut out, "/etcdserverpb.Watch/Watch");
-    client.exchange(&mut world, &out);
-    assert_eq!(client.call(&mut world, "/etcdserverpb.KV/Put", b"\x0a\x01k").1, 0);
-    assert_eq!(client.call(&mut world, "/etcdserverpb.KV/Put", b"").1, 3);
+    let (mut world, mut client) = setup();
+    let scraper = world.connect_to(1, CLIENT_LISTENER);
+    client.stream(&mut world, WATCH, &[bytes(1, &bytes(1, b"k"))], false);
+    client.stream(&mut world, WATCH, &[], false);
+    assert_eq!(client.call(&mut world, PUT, b"\x0a\x01k").1, 0);
+    assert_eq!(client.call(&mut world, PUT, b"").1, 3);
     let mut page = || {
         assert_eq!(exchange(&mut world, scraper, b"GET /metrics HTTP/1.1\r\n\r\n"), "");
         world.password_worker.run_next_job();
@@ -203,28 +176,18 @@ fn calls_are_counted_under_etcds_names() {
         page
     };
     let (before, after) = (page(), page());
+    let put = r#"grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary""#;
+    let watch = r#"grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream""#;
     for (page, line) in [
         (&before, "etcd_server_has_leader 0"),
         (&before, "etcd_mvcc_db_total_size_in_bytes "),
         (&before, "etcd_debugging_mvcc_current_revision 2"),
         (&before, "etcd_debugging_mvcc_watcher_total 1"),
-        (
-            &before,
-            "grpc_server_started_total{grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"} 2",
-        ),
-        (&before, "{grpc_code=\"OK\",grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"} 1"),
-        (
-            &before,
-            "{grpc_code=\"InvalidArgument\",grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"} 1",
-        ),
-        (
-            &before,
-            "{grpc_code=\"Canceled\",grpc_method=\"Watch\",grpc_service=\"etcdserverpb.Watch\",grpc_type=\"bidi_stream\"} 0",
-        ),
-        (
-            &after,
-            "{grpc_code=\"Canceled\",grpc_method=\"Watch\",grpc_service=\"etcdserverpb.Watch\",grpc_type=\"bidi_stream\"} 2",
-        ),
+        (&before, &format!("grpc_server_started_total{{{put}}} 2")),
+        (&before, &format!(r#"{{grpc_code="OK",{put}}} 1"#)),
+        (&before, &format!(r#"{{grpc_code="InvalidArgument",{put}}} 1"#)),
+        (&before, &format!(r#"{{grpc_code="Canceled",{watch}}} 0"#)),
+        (&after, &format!(r#"{{grpc_code="Canceled",{watch}}} 2"#)),
     ] {
         assert!(page.contains(&format!("\n{line}")) || page.contains(&format!("_total{line}\n")), "{line}: {page}");
     }

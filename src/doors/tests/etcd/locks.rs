@@ -1,44 +1,30 @@
 //! Locks and elections whose clients disconnect.
 
-use quorate_base::ConnId;
-use quorate_doors::etcd::CLIENT_LISTENER;
-use quorate_wire::protobuf::{bytes_field, number_in, put_bytes, put_message, put_number};
+use quorate_wire::protobuf::{bytes_field, number_in};
 
+use super::http::post;
 use super::users::enable_auth;
-use super::{Client, World, world};
+use super::*;
 
+const LOCK: &str = "/v3lockpb.Lock/Lock";
 const LEASE: u64 = 0xbeef;
 
-fn lock_request(number: u64, key: &[u8]) -> Vec<u8> {
-    let mut out = Vec::new();
-    put_bytes(&mut out, 1, key);
-    put_number(&mut out, 2, number);
-    out
+fn lock_request(lease: u64, name: &[u8]) -> Vec<u8> {
+    [bytes(1, name), number(2, lease)].concat()
 }
 
 /// Counts the keys with the prefix `{name}/`.
 fn count_keys(world: &mut World, client: &mut Client, name: &str) -> u64 {
-    let mut range = Vec::new();
-    put_bytes(&mut range, 1, format!("{name}/").as_bytes());
-    put_bytes(&mut range, 2, format!("{name}0").as_bytes());
-    let (response, code, text) = client.call(world, "/etcdserverpb.KV/Range", &range);
+    let range = pair(format!("{name}/").as_bytes(), format!("{name}0").as_bytes());
+    let (response, code, text) = client.call(world, RANGE, &range);
     assert_eq!(code, 0, "{text}");
     number_in(&response, 4)
-}
-
-fn grant_lease(world: &mut World, client: &mut Client, lease: u64) {
-    let mut request = Vec::new();
-    put_number(&mut request, 1, 60);
-    put_number(&mut request, 2, lease);
-    assert_eq!(client.call(world, "/etcdserverpb.Lease/LeaseGrant", &request).1, 0);
 }
 
 /// Sends a request through the gateway. `name` is in base64.
 fn send_via_gateway(world: &mut World, slot: u32, path: &str, name: &str) -> ConnId {
     let conn = world.connect_to(slot, CLIENT_LISTENER);
-    let body = format!(r#"{{"name":"{name}","lease":"{LEASE}"}}"#);
-    let head = format!("POST {path} HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n", body.len());
-    world.send_bytes(conn, (head + &body).as_bytes());
+    world.send_bytes(conn, &post(path, &format!(r#"{{"name":"{name}","lease":"{LEASE}"}}"#)));
     conn
 }
 
@@ -51,8 +37,7 @@ fn a_denied_lock_deletes_nothing() {
             let mut world = world();
             enable_auth(&mut world);
             let mut root = Client::with_subject(&mut world, 1, Some("CN=root"));
-            let put = lock_request(0, b"app/secret/beef");
-            assert_eq!(root.call(&mut world, "/etcdserverpb.KV/Put", &put).1, 0);
+            assert_eq!(root.call(&mut world, PUT, &bytes(1, b"app/secret/beef")).1, 0);
             let anonymous = send_via_gateway(&mut world, 2, path, "YXBwL3NlY3JldA==");
             while world.turn() {}
             if has_response {
@@ -71,16 +56,11 @@ fn a_partially_denied_lock_leaves_no_key() {
     let mut world = world();
     enable_auth(&mut world);
     let mut root = Client::with_subject(&mut world, 1, Some("CN=root"));
-    grant_lease(&mut world, &mut root, LEASE);
-    let mut grant_request = Vec::new();
-    put_bytes(&mut grant_request, 1, b"writer");
-    put_message(&mut grant_request, 2, |out| {
-        put_number(out, 1, 2);
-        put_bytes(out, 2, b"k/beef");
-    });
+    root.grant_lease(&mut world, LEASE);
+    let grant_request = pair(b"writer", &[number(1, 2), bytes(2, b"k/beef")].concat());
     assert_eq!(root.call(&mut world, "/etcdserverpb.Auth/RoleGrantPermission", &grant_request).1, 0);
     let mut ann = Client::with_subject(&mut world, 2, Some("CN=ann"));
-    assert_eq!(ann.call(&mut world, "/v3lockpb.Lock/Lock", &lock_request(LEASE, b"k")).1, 7);
+    assert_eq!(ann.call(&mut world, LOCK, &lock_request(LEASE, b"k")).1, 7);
     assert_eq!(count_keys(&mut world, &mut root, "k"), 0);
 }
 
@@ -88,12 +68,11 @@ fn a_partially_denied_lock_leaves_no_key() {
 fn the_key_of_a_disconnected_caller_is_removed() {
     // The client disconnects either before its key is written or while it waits for the lock.
     for is_waiting in [false, true] {
-        let mut world = world();
-        let mut other_client = Client::new(&mut world, 1);
-        grant_lease(&mut world, &mut other_client, LEASE);
-        grant_lease(&mut world, &mut other_client, 7);
+        let (mut world, mut other_client) = setup();
+        other_client.grant_lease(&mut world, LEASE);
+        other_client.grant_lease(&mut world, 7);
         if is_waiting {
-            assert_eq!(other_client.call(&mut world, "/v3lockpb.Lock/Lock", &lock_request(7, b"k")).1, 0);
+            assert_eq!(other_client.call(&mut world, LOCK, &lock_request(7, b"k")).1, 0);
         }
         let caller = send_via_gateway(&mut world, 2, "/v3/lock/lock", "aw==");
         while world.turn() {}
@@ -110,10 +89,9 @@ fn the_key_of_a_disconnected_caller_is_removed() {
 /// Two calls with the same lease share a key. The key belongs to the call that created it.
 #[test]
 fn a_disconnected_caller_does_not_release_the_lock_of_another_call() {
-    let mut world = world();
-    let mut holder = Client::new(&mut world, 1);
-    grant_lease(&mut world, &mut holder, LEASE);
-    assert_eq!(holder.call(&mut world, "/v3lockpb.Lock/Lock", &lock_request(LEASE, b"k")).1, 0);
+    let (mut world, mut holder) = setup();
+    holder.grant_lease(&mut world, LEASE);
+    assert_eq!(holder.call(&mut world, LOCK, &lock_request(LEASE, b"k")).1, 0);
     let caller = send_via_gateway(&mut world, 2, "/v3/lock/lock", "aw==");
     while world.turn() {}
     world.disconnect(caller);
@@ -123,13 +101,10 @@ fn a_disconnected_caller_does_not_release_the_lock_of_another_call() {
 
 #[test]
 fn the_leader_is_the_oldest_candidate_of_all_pages() {
-    let mut world = world();
-    let mut client = Client::with_subject(&mut world, 1, None);
-    for number in (0..150).rev() {
-        let mut put = lock_request(0, format!("e/{number:03}").as_bytes());
-        put_bytes(&mut put, 2, &[b'x'; 10_000]);
-        assert_eq!(client.call(&mut world, "/etcdserverpb.KV/Put", &put).1, 0);
+    let (mut world, mut client) = setup();
+    for index in (0..150).rev() {
+        assert_eq!(client.call(&mut world, PUT, &pair(format!("e/{index:03}").as_bytes(), &[b'x'; 10_000])).1, 0);
     }
-    let (response, ..) = client.call(&mut world, "/v3electionpb.Election/Leader", &lock_request(0, b"e"));
+    let (response, ..) = client.call(&mut world, "/v3electionpb.Election/Leader", &bytes(1, b"e"));
     assert_eq!(bytes_field(bytes_field(&response, 2), 1), b"e/149");
 }

@@ -1,18 +1,13 @@
 //! Ranges that take several turns.
 
-use quorate_base::ConnId;
 use quorate_doors::RevokedViews;
-use quorate_doors::etcd::CLIENT_LISTENER;
-use quorate_pipeline::account::MemoryAccount;
-use quorate_pipeline::message::EdgeOut;
 use quorate_realms::kv::ops::{Op, Put};
-use quorate_wire::protobuf::{fields, number_in, put_bytes, put_number};
+use quorate_wire::protobuf::{fields, number_in};
 use quorate_wire::response::{BodyStatus, HEADERS_MAX, take_head};
 use serde_json::Value;
 
 use super::http::post;
-use super::{Client, world};
-use crate::world::World;
+use super::*;
 
 const END_REVISION: u64 = 3_002;
 
@@ -78,17 +73,14 @@ fn the_gateway_sends_a_long_range_in_parts() {
 fn a_sorted_range_counts_only_the_records_within_its_limit() {
     let mut world = populated_world();
     world.edge.set_account(MemoryAccount::new(2 << 20, 1).into(), 0);
-    let (mut client, mut request, mut out) = (Client::new(&mut world, 0), Vec::new(), Vec::new());
-    [1, 2].into_iter().for_each(|field| put_bytes(&mut request, field, &[0]));
-    put_number(&mut request, 5, 2); // `sort_order`: descending.
-    put_number(&mut request, 6, 4); // `sort_target`: value.
-    let mut limited = request.clone();
-    put_number(&mut limited, 3, 500);
-    let (response, ..) = client.call(&mut world, "/etcdserverpb.KV/Range", &limited);
+    let mut client = Client::new(&mut world, 0);
+    // Read all keys, with `sort_order` descending and `sort_target` value.
+    let request = [pair(&[0], &[0]), number(5, 2), number(6, 4)].concat();
+    let (response, ..) = client.call(&mut world, RANGE, &[request.clone(), number(3, 500)].concat());
     let records = fields(&response).filter(|(number, _)| *number == 2);
     assert!(records.map(|(_, record)| number_in(record.bytes(), 3)).eq(by_value_descending().take(500)));
     assert_eq!((number_in(&response, 3), number_in(&response, 4)), (1, 3000));
-    client.grpc.call(&mut out, "/etcdserverpb.KV/Range", &request);
+    let out = client.encode_calls(RANGE, &request, 1);
     client.exchange(&mut world, &out);
     assert_eq!(world.net.closed, [client.conn]);
 }

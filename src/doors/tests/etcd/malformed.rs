@@ -1,22 +1,19 @@
 //! Malformed input. The sender may lose its call or connection, but other clients must be unaffected.
 
 use quorate_base::Rng;
-use quorate_doors::etcd::CLIENT_LISTENER;
 use quorate_doors::etcd::Config;
-use quorate_wire::client::{GrpcClient, GrpcEvent};
 use quorate_wire::http2::{frame, put_frame_header};
-use quorate_wire::protobuf::put_bytes;
 use quorate_wire::server::STREAMS_MAX;
 
-use super::{Client, watch_count, world, world_with_config};
+use super::*;
 
 const PATHS: [&str; 9] = [
-    "/etcdserverpb.KV/Put",
-    "/etcdserverpb.KV/Range",
+    PUT,
+    RANGE,
     "/etcdserverpb.KV/RangeStream",
     "/etcdserverpb.KV/Txn",
-    "/etcdserverpb.Watch/Watch",
-    "/etcdserverpb.Lease/LeaseKeepAlive",
+    WATCH,
+    KEEP_ALIVE,
     "/etcdserverpb.Maintenance/Snapshot",
     "/v3lockpb.Lock/Lock",
     "/grpc.health.v1.Health/Watch",
@@ -40,8 +37,7 @@ fn random_input(rng: &mut Rng) -> Vec<u8> {
     for _ in 0..rng.between(1, 12) {
         let mut message: Vec<u8> = (0..rng.below(40)).map(|_| rng.next_u64() as u8).collect();
         if rng.chance(0.5) {
-            message.clear();
-            put_bytes(&mut message, 1, &[b'a' + rng.below(3) as u8]);
+            message = bytes(1, &[b'a' + rng.below(3) as u8]);
         }
         let path = *rng.pick(&PATHS);
         let call = grpc.start_call(&mut stream, path);
@@ -71,7 +67,7 @@ fn random_bytes_do_not_crash_the_door() {
                 world.disconnect(conn);
             }
         }
-        let (_, code, text) = bystander.call(&mut world, PATHS[0], b"\x0a\x01k");
+        let (_, code, text) = bystander.call(&mut world, PUT, b"\x0a\x01k");
         assert_eq!((code, text.as_str()), (0, ""), "seed {seed}");
     }
 }
@@ -79,13 +75,10 @@ fn random_bytes_do_not_crash_the_door() {
 /// Regression: each frame copied the whole partial message, so one megabyte in four-byte frames blocked the edge for 30 s.
 #[test]
 fn a_message_in_many_frames_takes_linear_time() {
-    let (mut world, mut out, mut message) = (world(), Vec::new(), Vec::new());
-    let mut client = Client::new(&mut world, 0);
-    put_bytes(&mut message, 1, b"k");
-    put_bytes(&mut message, 2, &[7; 1 << 20]);
-    let stream = client.grpc.start_call(&mut out, PATHS[0]);
-    let framed = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
-    for part in framed.chunks(4) {
+    let (mut world, mut client) = setup();
+    let (message, mut out) = (pair(b"k", &[7; 1 << 20]), Vec::new());
+    let stream = client.grpc.start_call(&mut out, PUT);
+    for part in [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat().chunks(4) {
         put_frame_header(&mut out, part.len(), frame::DATA, 0, stream);
         out.extend_from_slice(part);
     }
@@ -98,28 +91,22 @@ fn a_message_in_many_frames_takes_linear_time() {
 /// A malformed or truncated message ends its call with grpc-go's error, and cancels the call's watches.
 #[test]
 fn a_malformed_message_ends_its_call() {
-    let (mut world, parse_error) = (world(), "proto: cannot parse invalid wire-format data");
-    let mut client = Client::new(&mut world, 0);
+    let (mut world, mut client) = setup();
+    let (parse_error, role_add) = ("proto: cannot parse invalid wire-format data", "/etcdserverpb.Auth/RoleAdd");
     let create_request = b"\x0a\x03\x0a\x01k";
     for (path, bytes, is_last, code, text) in [
-        (PATHS[4], &b"\0\0\0\0\x01\x0a"[..], false, 13, "grpc: failed to unmarshal the received message: "),
-        (PATHS[5], b"\0\0\0\0\x01\x08", false, 13, "grpc: failed to unmarshal the received message: "),
-        (PATHS[4], b"\0\0\0\0\x09", true, 13, "unexpected EOF"),
-        (PATHS[4], b"\x01\0\0\0\x01x", false, 13, "grpc: compressed flag set with identity or empty encoding"),
-        (PATHS[0], b"\x02\0\0\0\x01x", true, 13, "grpc: received unexpected payload format 2"),
-        (PATHS[0], b"\0\0\0\0\x09xx", true, 2, "unexpected EOF"),
-        (PATHS[0], b"", true, 2, "EOF"),
-        (
-            "/etcdserverpb.Auth/RoleAdd",
-            b"\0\0\0\0\x03\x0a\x01\xff",
-            true,
-            13,
-            "grpc: error unmarshalling request: string",
-        ),
+        (WATCH, &b"\0\0\0\0\x01\x0a"[..], false, 13, "grpc: failed to unmarshal the received message: "),
+        (KEEP_ALIVE, b"\0\0\0\0\x01\x08", false, 13, "grpc: failed to unmarshal the received message: "),
+        (WATCH, b"\0\0\0\0\x09", true, 13, "unexpected EOF"),
+        (WATCH, b"\x01\0\0\0\x01x", false, 13, "grpc: compressed flag set with identity or empty encoding"),
+        (PUT, b"\x02\0\0\0\x01x", true, 13, "grpc: received unexpected payload format 2"),
+        (PUT, b"\0\0\0\0\x09xx", true, 2, "unexpected EOF"),
+        (PUT, b"", true, 2, "EOF"),
+        (role_add, b"\0\0\0\0\x03\x0a\x01\xff", true, 13, "grpc: error unmarshalling request: string"),
     ] {
         let mut out = Vec::new();
         let stream = client.grpc.start_call(&mut out, path);
-        if path == PATHS[4] {
+        if path == WATCH {
             client.grpc.write_message(&mut out, stream, create_request, false);
         }
         put_frame_header(&mut out, bytes.len(), frame::DATA, u8::from(is_last) * frame::END_STREAM, stream);
@@ -138,13 +125,10 @@ fn calls_and_connections_per_client_are_limited() {
     let mut world = world_with_config(Config { per_address_max: 2, ..Config::default() });
     let mut client = Client::new(&mut world, 0);
     let mut out = Vec::new();
-    let calls: Vec<u32> =
-        (0..STREAMS_MAX + 2).map(|_| client.grpc.start_call(&mut out, "/etcdserverpb.Watch/Watch")).collect();
-    let events = client.exchange(&mut world, &out);
-    let rejected: Vec<u32> =
-        events.iter().map(|events| if let GrpcEvent::Ended(stream, ..) = events { *stream } else { 0 }).collect();
-    assert_eq!(rejected, calls[STREAMS_MAX..]);
-    assert_eq!(Client::new(&mut world, 1).call(&mut world, PATHS[1], b"\x0a\x01k").1, 0);
+    let streams: Vec<u32> = (0..STREAMS_MAX + 2).map(|_| client.grpc.start_call(&mut out, WATCH)).collect();
+    let ended_stream = |event| if let GrpcEvent::Ended(stream, ..) = event { stream } else { 0 };
+    assert_eq!(Vec::from_iter(client.exchange(&mut world, &out).into_iter().map(ended_stream)), streams[STREAMS_MAX..]);
+    assert_eq!(Client::new(&mut world, 1).call(&mut world, RANGE, b"\x0a\x01k").1, 0);
     let third_conn = world.connect_to(2, CLIENT_LISTENER);
     world.run_until_idle();
     assert!(world.net.closed.contains(&third_conn));

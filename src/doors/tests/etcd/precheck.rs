@@ -1,35 +1,24 @@
 //! While authentication is on, denied requests of etcd and native clients do not grow the log.
 
-use quorate_base::ConnId;
-use quorate_doors::native::wire::{self, ErrorCode, Hello, RequestKind, ResponseKind};
+use quorate_doors::native::wire::{ErrorCode, Hello, RequestKind, ResponseKind};
 use quorate_realms::Status;
 use quorate_realms::core::OpenSession;
 use quorate_realms::kv::ops::{Op, Put};
-use quorate_wire::client::GrpcEvent;
-use quorate_wire::protobuf::{bytes_field, number_in, put_field, put_number};
+use quorate_wire::protobuf::{bytes_field, number_in, put_field};
 
-use super::resource_usage::{encode_pair, publish_auth_enabled};
+use super::resource_usage::publish_auth_enabled;
 use super::users::enable_auth;
-use super::{Client, world};
-use crate::world::World;
-
-const PUT: &str = "/etcdserverpb.KV/Put";
-const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
-
-fn number(field: u64, value: u64) -> Vec<u8> {
-    let mut message = Vec::new();
-    put_number(&mut message, field, value);
-    message
-}
+use super::*;
+use crate::world::native_frame;
 
 /// Returns a server with authentication enabled and the key `x` on lease 7, and clients for the users `root` and `ann`.
 fn world_with_users() -> (World, Client, Client) {
     let mut world = world();
     enable_auth(&mut world);
-    let (mut root, ann) =
-        (Client::with_subject(&mut world, 0, Some("CN=root")), Client::with_subject(&mut world, 1, Some("CN=ann")));
-    assert_eq!(root.call(&mut world, "/etcdserverpb.Lease/LeaseGrant", &[number(1, 60), number(2, 7)].concat()).1, 0);
-    assert_eq!(root.call(&mut world, PUT, &[encode_pair(b"x", b""), number(3, 7)].concat()).1, 0);
+    let [mut root, ann] =
+        [(0, "CN=root"), (1, "CN=ann")].map(|(slot, subject)| Client::with_subject(&mut world, slot, Some(subject)));
+    root.grant_lease(&mut world, 7);
+    assert_eq!(root.call(&mut world, PUT, &[pair(b"x", b""), number(3, 7)].concat()).1, 0);
     world.logged_commands.clear();
     (world, root, ann)
 }
@@ -40,13 +29,13 @@ fn denied_calls_are_not_logged() {
     let (eve, anonymous, mut forger) =
         (Client::with_subject(&mut world, 2, Some("CN=eve")), Client::new(&mut world, 3), Client::new(&mut world, 4));
     forger.grpc.token = b"1.0.00".to_vec();
-    let key = || encode_pair(b"x", b"");
+    let key = || pair(b"x", b"");
     for (mut client, code) in [(ann, 7), (eve, 7), (anonymous, 3), (forger, 16)] {
         for (path, message) in [
             (PUT, key()),
-            (PUT, [encode_pair(b"a", b""), number(3, 7)].concat()),
+            (PUT, [pair(b"a", b""), number(3, 7)].concat()),
             ("/etcdserverpb.KV/DeleteRange", key()),
-            ("/etcdserverpb.KV/Txn", encode_pair(b"", &encode_pair(b"", &key()))),
+            ("/etcdserverpb.KV/Txn", pair(b"", &pair(b"", &key()))),
             ("/etcdserverpb.KV/Compact", number(1, 1)),
             ("/etcdserverpb.Lease/LeaseRevoke", number(1, 7)),
             (KEEP_ALIVE, number(1, 7)),
@@ -58,8 +47,8 @@ fn denied_calls_are_not_logged() {
             ("/v3lockpb.Lock/Lock", [key(), number(2, 7)].concat()),
             ("/v3lockpb.Lock/Unlock", key()),
             ("/v3electionpb.Election/Campaign", [key(), number(2, 7)].concat()),
-            ("/v3electionpb.Election/Proclaim", encode_pair(&encode_pair(b"x", b"x/7"), b"")),
-            ("/v3electionpb.Election/Resign", encode_pair(&encode_pair(b"x", b"x/7"), b"")),
+            ("/v3electionpb.Election/Proclaim", pair(&pair(b"x", b"x/7"), b"")),
+            ("/v3electionpb.Election/Resign", pair(&pair(b"x", b"x/7"), b"")),
         ] {
             assert_eq!((client.call(&mut world, path, &message).1, world.logged_commands.len()), (code, 0), "{path}");
         }
@@ -75,12 +64,13 @@ fn a_writer_needs_one_precheck_until_a_denial_or_a_change_of_roles() {
     let (mut world, mut root, mut ann) = world_with_users();
     // Makes a call as `ann`. Returns its status code, and how many linearizable reads and logged commands it caused.
     let mut call = |world: &mut World, path: &str, key: &[u8]| {
-        (world.quorum_reads, world.logged_commands) = (0, Vec::new());
-        (ann.call(world, path, &encode_pair(key, b"")).1, world.quorum_reads, world.logged_commands.len())
+        world.quorum_reads = 0;
+        world.logged_commands.clear();
+        (ann.call(world, path, &pair(key, b"")).1, world.quorum_reads, world.logged_commands.len())
     };
     let results = [b"a", b"a", b"x", b"x", b"a", b"a"].map(|key| call(&mut world, PUT, key));
     assert_eq!(results, [(0, 2, 1), (0, 0, 1), (7, 0, 1), (7, 1, 0), (0, 1, 1), (0, 0, 1)]);
-    assert_eq!(root.call(&mut world, "/etcdserverpb.Auth/UserRevokeRole", &encode_pair(b"ann", b"writer")).1, 0);
+    assert_eq!(root.call(&mut world, "/etcdserverpb.Auth/UserRevokeRole", &pair(b"ann", b"writer")).1, 0);
     assert_eq!(call(&mut world, PUT, b"a"), (7, 1, 0));
     assert_eq!(call(&mut world, "/v3lockpb.Lock/Lock", b"a"), (7, 2, 1), "any user may grant the lease");
 }
@@ -89,17 +79,13 @@ fn a_writer_needs_one_precheck_until_a_denial_or_a_change_of_roles() {
 fn renewals_stay_in_order_behind_a_precheck() {
     let (mut world, mut root, mut ann) = world_with_users();
     for _ in ["as a writer", "without a role"] {
-        let mut out = Vec::new();
-        let stream = ann.grpc.start_call(&mut out, KEEP_ALIVE);
-        (1..=3).for_each(|lease| ann.grpc.write_message(&mut out, stream, &number(1, lease), lease == 3));
-        let mut events = ann.exchange(&mut world, &out);
+        let mut events = ann.stream(&mut world, KEEP_ALIVE, &[1, 2, 3].map(|lease| number(1, lease)), true);
         world.now.0 += 100_000_000;
         events.extend(ann.exchange(&mut world, b""));
-        let lease = |events: &GrpcEvent| {
-            if let GrpcEvent::Message(_, body) = events { Some(number_in(body, 2)) } else { None }
-        };
+        let lease =
+            |event: &GrpcEvent| if let GrpcEvent::Message(_, body) = event { Some(number_in(body, 2)) } else { None };
         assert!(events.iter().filter_map(lease).eq(1..=3) && matches!(events.last(), Some(GrpcEvent::Ended(_, 0, _))));
-        root.call(&mut world, "/etcdserverpb.Auth/UserRevokeRole", &encode_pair(b"ann", b"writer"));
+        root.call(&mut world, "/etcdserverpb.Auth/UserRevokeRole", &pair(b"ann", b"writer"));
     }
 }
 
@@ -107,7 +93,7 @@ fn renewals_stay_in_order_behind_a_precheck() {
 #[test]
 fn an_empty_hash_does_not_replace_the_password() {
     let (mut world, mut root, _) = world_with_users();
-    let (mut request, mut out) = (encode_pair(b"bob", b"secret"), Vec::new());
+    let (mut request, mut out) = (pair(b"bob", b"secret"), Vec::new());
     put_field(&mut request, 4, b"");
     root.grpc.call(&mut out, "/etcdserverpb.Auth/UserAdd", &request);
     root.exchange(&mut world, &out);
@@ -119,7 +105,7 @@ fn an_empty_hash_does_not_replace_the_password() {
 fn a_permission_of_an_unknown_type_is_rejected() {
     let (mut world, mut root, _) = world_with_users();
     let mut grant = |permission_type: u8| {
-        let request = encode_pair(b"writer", &[0x08, permission_type, 0x12, 1, b'z']);
+        let request = pair(b"writer", &[0x08, permission_type, 0x12, 1, b'z']);
         root.call(&mut world, "/etcdserverpb.Auth/RoleGrantPermission", &request).1
     };
     assert_eq!((grant(2), grant(3)), (0, 3), "OK, then INVALID_ARGUMENT");
@@ -129,8 +115,7 @@ fn a_permission_of_an_unknown_type_is_rejected() {
 fn only_the_right_password_and_its_token_reach_the_log() {
     let (mut world, mut root, _) = world_with_users();
     let with_password = |world: &mut World, client: &mut Client, method: &str, password: &[u8]| {
-        let mut out = Vec::new();
-        client.grpc.call(&mut out, &format!("/etcdserverpb.Auth/{method}"), &encode_pair(b"ann", password));
+        let out = client.encode_calls(&format!("/etcdserverpb.Auth/{method}"), &pair(b"ann", password), 1);
         client.exchange(world, &out);
         world.password_worker.run_next_job();
         client.exchange(world, b"").into_iter().find_map(|event| match event {
@@ -143,27 +128,23 @@ fn only_the_right_password_and_its_token_reach_the_log() {
     let mut ann = Client::new(&mut world, 2);
     assert_eq!((with_password(&mut world, &mut ann, "Authenticate", b"wrong"), world.logged_commands.len()), (None, 0));
     ann.grpc.token = with_password(&mut world, &mut ann, "Authenticate", b"right").unwrap();
-    assert_eq!(
-        (ann.call(&mut world, PUT, &encode_pair(b"a", b"")).1, world.logged_commands.len()),
-        (0, 3),
-        "login, lookup and put"
-    );
+    assert_eq!(ann.call(&mut world, PUT, &pair(b"a", b"")).1, 0);
+    assert_eq!(world.logged_commands.len(), 3, "the login, the lookup and the put");
 }
 
 /// Regression: the node mistook a range on a key that begins with the byte `READ_VIEW` for a request to open a read view.
 #[test]
 fn a_key_may_begin_with_any_byte() {
-    let mut world = world();
-    let (mut client, key) = (Client::new(&mut world, 0), [quorate_realms::kv::ops::READ_VIEW, 1]);
-    client.call(&mut world, PUT, &encode_pair(&key, b"value"));
-    let (response, _, error) = client.call(&mut world, "/etcdserverpb.KV/Range", &encode_pair(&key, b""));
+    let (mut world, mut client) = setup();
+    let key = [quorate_realms::kv::ops::READ_VIEW, 1];
+    client.call(&mut world, PUT, &pair(&key, b"value"));
+    let (response, _, error) = client.call(&mut world, RANGE, &pair(&key, b""));
     assert_eq!(bytes_field(bytes_field(&response, 2), 5), b"value", "{error}");
 }
 
 /// Sends native frames at once. Returns the status or the error code of each response.
 fn native_statuses(world: &mut World, conn: ConnId, frames: &[(RequestKind, u64, &[u8])]) -> Vec<u16> {
-    let mut out = Vec::new();
-    frames.iter().for_each(|(kind, request, body)| wire::put_frame(&mut out, *kind as u8, *request, body));
+    let out: Vec<u8> = frames.iter().flat_map(|&(kind, request, body)| native_frame(kind, request, body)).collect();
     world.send_bytes(conn, &out);
     world.run_until_idle();
     let responses =
@@ -174,32 +155,27 @@ fn native_statuses(world: &mut World, conn: ConnId, frames: &[(RequestKind, u64,
 #[test]
 fn denied_native_requests_are_not_logged() {
     let mut world = world();
-    let [first, plain, resumed, forged] = [(0, 0), (1, 0), (2, 1), (3, 9)].map(|(slot, session)| {
-        let conn = world.connect(slot);
-        native_statuses(
-            &mut world,
-            conn,
-            &[(RequestKind::Hello, 0, &Hello { session, ttl_ms: 0, last_seen_revision: 0 }.encode())],
-        );
-        conn
-    });
+    let [first_conn, plain_conn, resumed_conn, forged_conn] =
+        [(0, 0), (1, 0), (2, 1), (3, 9)].map(|(slot, session)| {
+            let conn = world.connect(slot);
+            let hello = Hello { session, ..Hello::default() }.encode();
+            native_statuses(&mut world, conn, &[(RequestKind::Hello, 0, &hello)]);
+            conn
+        });
     let put = Op::Put(Put { key: b"a".into(), ..Put::default() }).encode();
     let write = |request| (RequestKind::Write, request, &put[..]);
     let open = (RequestKind::OpenSession, 9, &OpenSession { window: 8, ttl_ms: 9000 }.encode()[..]);
     publish_auth_enabled(&mut world);
-    assert_eq!(
-        native_statuses(&mut world, plain, &[write(1), write(2)]),
-        [0, 0],
-        "the node lags: authentication is off"
-    );
-    assert_eq!([open, write(1)].map(|frame| native_statuses(&mut world, first, &[frame])), [[0], [0]]);
+    // The node lags, and authentication is really off.
+    assert_eq!(native_statuses(&mut world, plain_conn, &[write(1), write(2)]), [0, 0]);
+    assert_eq!([open, write(1)].map(|frame| native_statuses(&mut world, first_conn, &[frame])), [[0], [0]]);
     enable_auth(&mut world);
     world.logged_commands.clear();
-    for conn in [first, plain] {
+    for conn in [first_conn, plain_conn] {
         assert_eq!(native_statuses(&mut world, conn, &[write(2), open]), [Status::UserEmpty as u16; 2]);
     }
-    assert_eq!(native_statuses(&mut world, resumed, &[write(1), write(3)]), [0, ErrorCode::UnknownOutcome as u16]);
+    assert_eq!(native_statuses(&mut world, resumed_conn, &[write(1), write(3)]), [0, ErrorCode::UnknownOutcome as u16]);
     let close = (RequestKind::CloseSession, 2, &9u64.to_le_bytes()[..]);
-    assert_eq!(native_statuses(&mut world, forged, &[write(1), close]), [Status::SessionExpired as u16; 2]);
+    assert_eq!(native_statuses(&mut world, forged_conn, &[write(1), close]), [Status::SessionExpired as u16; 2]);
     assert!(world.logged_commands.is_empty());
 }

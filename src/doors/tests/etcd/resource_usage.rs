@@ -4,27 +4,14 @@
 use std::sync::Arc;
 
 use quorate_doors::ClusterView;
-use quorate_pipeline::account::MemoryAccount;
-use quorate_pipeline::message::EdgeOut;
-use quorate_wire::client::GrpcEvent;
 use quorate_wire::gzip::{Compressor, GzipStream};
 use quorate_wire::hpack;
 use quorate_wire::http2::{frame, put_frame_header};
-use quorate_wire::protobuf::put_bytes;
 
 use super::users::enable_auth;
-use super::{Client, world};
-use crate::world::World;
+use super::*;
 
-const PUT: &str = "/etcdserverpb.KV/Put";
 const USER_ADD: &str = "/etcdserverpb.Auth/UserAdd";
-
-pub(super) fn encode_pair(first: &[u8], second: &[u8]) -> Vec<u8> {
-    let mut message = Vec::new();
-    put_bytes(&mut message, 1, first);
-    put_bytes(&mut message, 2, second);
-    message
-}
 
 /// Notifies the doors that authentication is enabled, as the apply stage does.
 pub(super) fn publish_auth_enabled(world: &mut World) {
@@ -35,24 +22,17 @@ pub(super) fn publish_auth_enabled(world: &mut World) {
     world.logged_commands.clear();
 }
 
-fn status_codes(events: Vec<GrpcEvent>) -> Vec<u8> {
-    events
-        .iter()
-        .filter_map(|events| if let GrpcEvent::Ended(_, code, _) = events { Some(*code) } else { None })
-        .collect()
-}
-
 fn add_users(world: &mut World, client: &mut Client, count: usize) -> Vec<u8> {
     let mut out = Vec::new();
     for n in 0..count {
-        client.grpc.call(&mut out, USER_ADD, &encode_pair(format!("{}-{n}", client.conn.slot).as_bytes(), b"secret"));
+        client.grpc.call(&mut out, USER_ADD, &pair(format!("{}-{n}", client.conn.slot).as_bytes(), b"secret"));
     }
-    status_codes(client.exchange(world, &out))
+    status_codes(&client.exchange(world, &out))
 }
 
 fn compressed_puts(client: &mut Client, count: usize) -> Vec<u8> {
-    let (mut compressed, mut header, mut out) = (Vec::new(), Vec::new(), Vec::new());
-    GzipStream::default().put(&mut Compressor::default(), &encode_pair(b"a", &vec![0; 500_000]), true, &mut compressed);
+    let (mut gzip_message, mut header, mut out) = (Vec::new(), Vec::new(), Vec::new());
+    GzipStream::default().put(&mut Compressor::default(), &pair(b"a", &vec![0; 500_000]), true, &mut gzip_message);
     hpack::put_header(&mut header, (0, b"grpc-encoding"), b"gzip");
     for _ in 0..count {
         let start = out.len();
@@ -61,7 +41,7 @@ fn compressed_puts(client: &mut Client, count: usize) -> Vec<u8> {
         put_frame_header(&mut out, header.len(), frame::CONTINUATION, frame::END_HEADERS, stream);
         out.extend_from_slice(&header);
         let flag_offset = out.len() + frame::HEADER_BYTES;
-        client.grpc.write_message(&mut out, stream, &compressed, true);
+        client.grpc.write_message(&mut out, stream, &gzip_message, true);
         out[flag_offset] = 1;
     }
     out
@@ -80,8 +60,7 @@ fn new_passwords_are_hashed_only_for_root() {
 
 #[test]
 fn the_jobs_of_a_closed_connection_are_dropped() {
-    let mut world = world();
-    let mut client = Client::new(&mut world, 0);
+    let (mut world, mut client) = setup();
     add_users(&mut world, &mut client, 10);
     assert!(world.password_worker.has_tasks());
     world.disconnect(client.conn);
@@ -100,20 +79,19 @@ fn hashing_is_fair_across_addresses_and_connections() {
     for _ in 0..4 {
         world.password_worker.run_next_job();
     }
-    assert_eq!(status_codes(same_host_client.exchange(&mut world, b"")), [0]);
-    assert_eq!(status_codes(remote_client.exchange(&mut world, b"")), [0, 0]);
+    assert_eq!(status_codes(&same_host_client.exchange(&mut world, b"")), [0]);
+    assert_eq!(status_codes(&remote_client.exchange(&mut world, b"")), [0, 0]);
 }
 
 #[test]
 fn a_write_without_a_user_is_not_logged() {
-    let mut world = world();
-    let mut client = Client::new(&mut world, 0);
+    let (mut world, mut client) = setup();
     publish_auth_enabled(&mut world);
-    assert_eq!(client.call(&mut world, PUT, &encode_pair(b"a", b"")).1, 0, "the node lags: authentication is off");
+    assert_eq!(client.call(&mut world, PUT, &pair(b"a", b"")).1, 0, "the node lags: authentication is off");
     enable_auth(&mut world);
     world.logged_commands.clear();
-    assert_eq!(client.call(&mut world, PUT, &encode_pair(b"a", b"")).1, 3);
-    let login = encode_pair(&[b'n'; 10_000], b"");
+    assert_eq!(client.call(&mut world, PUT, &pair(b"a", b"")).1, 3);
+    let login = pair(&[b'n'; 10_000], b"");
     assert_eq!(client.call(&mut world, "/etcdserverpb.Auth/Authenticate", &login).1, 3);
     assert!(world.logged_commands.is_empty());
 }
@@ -125,7 +103,7 @@ fn a_large_request_without_a_user_is_not_decompressed() {
     publish_auth_enabled(&mut world);
     let mut client = Client::new(&mut world, 0);
     let (out, work) = (compressed_puts(&mut client, 1), world.edge.total_work());
-    assert_eq!(status_codes(client.exchange(&mut world, &out)), [3]);
+    assert_eq!(status_codes(&client.exchange(&mut world, &out)), [3]);
     assert!(world.logged_commands.is_empty() && world.edge.total_work() - work < 100_000);
 }
 
@@ -135,24 +113,23 @@ fn a_node_that_lags_accepts_a_large_request_without_a_user() {
     publish_auth_enabled(&mut world);
     let mut client = Client::new(&mut world, 0);
     let out = compressed_puts(&mut client, 1);
-    assert_eq!(status_codes(client.exchange(&mut world, &out)), [0]);
+    assert_eq!(status_codes(&client.exchange(&mut world, &out)), [0]);
 }
 
 #[test]
 fn a_turn_decompresses_one_large_request() {
-    let mut world = world();
-    let mut client = Client::new(&mut world, 0);
+    let (mut world, mut client) = setup();
     let out = compressed_puts(&mut client, 5);
     world.logged_commands.clear();
     world.send_bytes(client.conn, &out);
     world.turn();
     assert_eq!(world.logged_commands.len(), 1);
-    assert_eq!(status_codes(client.exchange(&mut world, b"")), [0; 5]);
+    assert_eq!(status_codes(&client.exchange(&mut world, b"")), [0; 5]);
 }
 
 #[test]
 fn unfinished_messages_and_watches_are_charged_until_their_calls_end() {
-    let watch = encode_pair(&encode_pair(&[b'k'; 1000], b""), b"");
+    let watch = pair(&pair(&[b'k'; 1000], b""), b"");
     let open_partial_put = |client: &mut Client, out: &mut Vec<u8>| {
         let stream = client.grpc.start_call(out, PUT);
         client.grpc.write_message(out, stream, &[0; 8 * frame::SIZE_MAX - 5], false);
@@ -160,7 +137,7 @@ fn unfinished_messages_and_watches_are_charged_until_their_calls_end() {
         stream
     };
     let open_watches = |client: &mut Client, out: &mut Vec<u8>| {
-        let stream = client.grpc.start_call(out, "/etcdserverpb.Watch/Watch");
+        let stream = client.grpc.start_call(out, WATCH);
         (0..50).for_each(|_| client.grpc.write_message(out, stream, &watch, false));
         stream
     };
@@ -189,15 +166,12 @@ fn check_charges(category: &str, open: impl Fn(&mut Client, &mut Vec<u8>) -> u32
 
 #[test]
 fn a_turn_parses_few_large_transactions() {
-    let mut world = world();
-    let (mut client, mut out, mut nested) = (Client::new(&mut world, 0), Vec::new(), Vec::new());
-    put_bytes(&mut nested, 4, &encode_pair(b"", &encode_pair(&encode_pair(b"k", b""), b"")).repeat(20));
-    for _ in 0..40 {
-        client.grpc.call(&mut out, "/etcdserverpb.KV/Txn", &encode_pair(b"", &nested).repeat(20));
-    }
+    let (mut world, mut client) = setup();
+    let nested_txn = bytes(4, &bytes(2, &bytes(1, &bytes(1, b"k"))).repeat(20));
+    let out = client.encode_calls("/etcdserverpb.KV/Txn", &bytes(2, &nested_txn).repeat(20), 40);
     world.logged_commands.clear();
     world.send_bytes(client.conn, &out);
     world.turn();
     assert!((1..10).contains(&world.logged_commands.len()), "{}", world.logged_commands.len());
-    assert_eq!(status_codes(client.exchange(&mut world, b"")), [0; 40]);
+    assert_eq!(status_codes(&client.exchange(&mut world, b"")), [0; 40]);
 }

@@ -1,31 +1,25 @@
 //! Tests of the Maintenance service: status, alarms, downgrades and hashes.
 
-use quorate_doors::etcd::CLIENT_LISTENER;
-use quorate_wire::protobuf::{bytes_field, fields, number_in, put_bytes, put_number};
+use quorate_wire::protobuf::{bytes_field, fields, number_in};
 
-use super::{Client, world};
+use super::http::exchange;
+use super::*;
 
 const ALARM: &str = "/etcdserverpb.Maintenance/Alarm";
 const DOWNGRADE: &str = "/etcdserverpb.Maintenance/Downgrade";
-const PUT: &str = "/etcdserverpb.KV/Put";
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 
 /// Encodes an `AlarmRequest`.
 fn alarm_request(action: u64, member: u64, kind: u64) -> Vec<u8> {
-    let mut out = Vec::new();
-    [action, member, kind].iter().zip(1..).for_each(|(value, number)| put_number(&mut out, number, *value));
-    out
+    [number(1, action), number(2, member), number(3, kind)].concat()
 }
 
 #[test]
 fn an_alarm_is_raised_seen_and_disarmed() {
-    let mut world = world();
-    let mut client = Client::new(&mut world, 0);
+    let (mut world, mut client) = setup();
     let http_conn = world.connect_to(1, CLIENT_LISTENER);
-    let health = |world: &mut crate::world::World, path: &str| {
-        world.send_bytes(http_conn, format!("GET {path} HTTP/1.1\r\n\r\n").as_bytes());
-        world.run_until_idle();
-        let response = String::from_utf8(world.take_bytes(http_conn)).unwrap();
+    let health = |world: &mut World, path: &str| {
+        let response = exchange(world, http_conn, format!("GET {path} HTTP/1.1\r\n\r\n").as_bytes());
         (response[9..12].to_owned(), response.split_once("\r\n\r\n").unwrap().1.to_owned())
     };
     let healthy = ("200".to_owned(), r#"{"health":"true","reason":""}"#.to_owned());
@@ -53,30 +47,23 @@ fn an_alarm_is_raised_seen_and_disarmed() {
         assert_eq!(client.call(&mut world, PUT, b"\x0a\x01k").1, 0);
     }
     let (_, code, text) = client.call(&mut world, ALARM, &alarm_request(7, 0, 0));
-    assert_eq!((code, text.as_str()), (2, "etcdserver: unknown method"), "the reference ends its process");
+    assert_eq!((code, text.as_str()), (2, "etcdserver: unknown method"), "etcd itself exits on this request");
 }
 
 /// The error texts are those of etcd 3.7.3.
 #[test]
 fn a_downgrade_is_only_reported_in_the_status() {
-    let mut world = world();
-    let mut client = Client::new(&mut world, 0);
+    let (mut world, mut client) = setup();
     let mut downgrade = |action: u64, version: &str| {
-        let mut message = Vec::new();
-        put_number(&mut message, 1, action);
-        put_bytes(&mut message, 2, version.as_bytes());
-        let (response, code, text) = client.call(&mut world, DOWNGRADE, &message);
-        if code == 0 {
-            String::from_utf8(bytes_field(&response, 2).to_vec()).unwrap()
-        } else {
-            format!("{code} {text}")
+        let request = [number(1, action), bytes(2, version.as_bytes())].concat();
+        match client.call(&mut world, DOWNGRADE, &request) {
+            (response, 0, _) => String::from_utf8(bytes_field(&response, 2).to_vec()).unwrap(),
+            (_, code, text) => format!("{code} {text}"),
         }
     };
-    let (bad_version, bad_format, in_progress) = (
-        "3 etcdserver: invalid downgrade target version",
-        "3 etcdserver: wrong downgrade target version format",
-        "9 etcdserver: cluster has a downgrade job in progress",
-    );
+    let bad_version = "3 etcdserver: invalid downgrade target version";
+    let bad_format = "3 etcdserver: wrong downgrade target version format";
+    let in_progress = "9 etcdserver: cluster has a downgrade job in progress";
     for (version, response) in [
         ("3.6", "3.7"),
         ("3.6.5", "3.7"),
@@ -93,16 +80,14 @@ fn a_downgrade_is_only_reported_in_the_status() {
     assert_eq!([downgrade(1, "3.6"), downgrade(1, "3.6"), downgrade(0, "3.6")], ["3.7", in_progress, in_progress]);
     let (status, ..) = client.call(&mut world, STATUS, &[]);
     assert_eq!(bytes_field(&status, 13), b"\x08\x01\x12\x053.6.0");
-    let mut cancel = Vec::new();
-    put_number(&mut cancel, 1, 2);
+    let cancel = number(1, 2);
     assert_eq!([(); 2].map(|()| client.call(&mut world, DOWNGRADE, &cancel).1), [0, 0]);
     assert_eq!(bytes_field(&client.call(&mut world, STATUS, &[]).0, 13), b"");
 }
 
 #[test]
 fn hash_equals_hash_kv() {
-    let mut world = world();
-    let mut client = Client::new(&mut world, 0);
+    let (mut world, mut client) = setup();
     client.call(&mut world, PUT, b"\x0a\x01k\x12\x01v");
     let (hash, ..) = client.call(&mut world, "/etcdserverpb.Maintenance/Hash", &[]);
     let (hash_kv, ..) = client.call(&mut world, "/etcdserverpb.Maintenance/HashKV", &[]);

@@ -7,8 +7,11 @@ use quorate_doors::etcd::Config;
 use crate::etcd::world_with_config;
 use crate::world::World;
 
-fn world() -> World {
-    world_with_config(Config { has_v2: true, ..Config::default() })
+/// Returns a server with the v2 API, and a connection to it.
+fn setup() -> (World, ConnId) {
+    let mut world = world_with_config(Config { has_v2: true, ..Config::default() });
+    let conn = world.connect_to(0, CLIENT_LISTENER);
+    (world, conn)
 }
 
 /// Sends a request. Returns the status, the `X-Etcd-Index` header and the body.
@@ -29,86 +32,47 @@ fn read_response(world: &mut World, conn: ConnId) -> (u16, String, String) {
 
 #[test]
 fn keys_are_written_listed_and_compared() {
-    let mut world = world();
-    let conn = world.connect_to(0, CLIENT_LISTENER);
-    for (line, body, status, index, text) in [
-        ("GET /v2/keys/a", "", 404, "0", r#"{"cause":"/a","errorCode":100,"index":0,"message":"Key not found"}"#),
-        (
-            "PUT /v2/keys/a/b%20c?ttl=",
-            "value=x%2By+z",
-            201,
-            "1",
-            r#"{"action":"set","node":{"modifiedIndex":1,"createdIndex":1,"key":"/a/b c","value":"x+y z"}}"#,
-        ),
-        (
-            "POST /v2/keys/a",
-            "value=1",
-            201,
-            "2",
-            r#"{"action":"create","node":{"modifiedIndex":2,"createdIndex":2,"key":"/a/00000000000000000002","value":"1"}}"#,
-        ),
-        (
-            "PUT /v2/keys/a/b%20c?prevValue=n&noValueOnSuccess=true",
-            "value=y",
-            412,
-            "2",
-            r#"{"cause":"[n != x+y z]","errorCode":101,"index":2,"message":"Compare failed"}"#,
-        ),
-        (
-            "PUT /v2/keys/a/b%20c?prevIndex=1&noValueOnSuccess=true",
-            "value=y",
-            200,
-            "3",
-            r#"{"action":"compareAndSwap"}"#,
-        ),
-        (
-            "GET /v2/keys/?recursive=true&quorum=true",
-            "",
-            200,
-            "3",
-            r#"{"action":"get","node":{"dir":true,"nodes":[{"modifiedIndex":1,"createdIndex":1,"key":"/a","dir":true,"nodes":[{"modifiedIndex":2,"createdIndex":2,"key":"/a/00000000000000000002","value":"1"},{"modifiedIndex":3,"createdIndex":1,"key":"/a/b c","value":"y"}]}]}}"#,
-        ),
-        ("DELETE /v2/keys/a", "", 403, "3", r#"{"cause":"/a","errorCode":102,"index":3,"message":"Not a file"}"#),
-        (
-            "DELETE /v2/keys/?recursive=true",
-            "",
-            400,
-            "3",
-            r#"{"cause":"/","errorCode":107,"index":3,"message":"Root is read only"}"#,
-        ),
-        (
-            "PUT /v2/keys/a?ttl=x",
-            "",
-            400,
-            "0",
-            r#"{"cause":"invalid value for \"ttl\"","errorCode":202,"index":0,"message":"The given TTL in POST form is not a number"}"#,
-        ),
-        (
-            "GET /v2/keys/%4",
-            "",
-            400,
-            "0",
-            r#"{"cause":"invalid URL escape \"%4\"","errorCode":210,"index":0,"message":"Invalid POST form"}"#,
-        ),
-        ("PATCH /v2/keys/a", "", 405, "", "Method Not Allowed"),
-        ("GET /v2/nothing", "", 404, "", "404 page not found"),
-    ] {
+    let (mut world, conn) = setup();
+    let mut check = |line: &str, body: &str, status: u16, index: &str, text: &str| {
         assert_eq!(send_request(&mut world, conn, line, body), (status, index.into(), text.into()), "{line}");
-    }
+    };
+    check("GET /v2/keys/a", "", 404, "0", r#"{"cause":"/a","errorCode":100,"index":0,"message":"Key not found"}"#);
+    let text = r#"{"action":"set","node":{"modifiedIndex":1,"createdIndex":1,"key":"/a/b c","value":"x+y z"}}"#;
+    check("PUT /v2/keys/a/b%20c?ttl=", "value=x%2By+z", 201, "1", text);
+    let node = r#"{"modifiedIndex":2,"createdIndex":2,"key":"/a/00000000000000000002","value":"1"}"#;
+    check("POST /v2/keys/a", "value=1", 201, "2", &format!(r#"{{"action":"create","node":{node}}}"#));
+
+    let text = r#"{"cause":"[n != x+y z]","errorCode":101,"index":2,"message":"Compare failed"}"#;
+    check("PUT /v2/keys/a/b%20c?prevValue=n&noValueOnSuccess=true", "value=y", 412, "2", text);
+    let text = r#"{"action":"compareAndSwap"}"#;
+    check("PUT /v2/keys/a/b%20c?prevIndex=1&noValueOnSuccess=true", "value=y", 200, "3", text);
+
+    let swapped_node = r#"{"modifiedIndex":3,"createdIndex":1,"key":"/a/b c","value":"y"}"#;
+    let dir =
+        format!(r#"{{"modifiedIndex":1,"createdIndex":1,"key":"/a","dir":true,"nodes":[{node},{swapped_node}]}}"#);
+    let text = format!(r#"{{"action":"get","node":{{"dir":true,"nodes":[{dir}]}}}}"#);
+    check("GET /v2/keys/?recursive=true&quorum=true", "", 200, "3", &text);
+
+    check("DELETE /v2/keys/a", "", 403, "3", r#"{"cause":"/a","errorCode":102,"index":3,"message":"Not a file"}"#);
+    let text = r#"{"cause":"/","errorCode":107,"index":3,"message":"Root is read only"}"#;
+    check("DELETE /v2/keys/?recursive=true", "", 400, "3", text);
+    let text = r#"{"cause":"invalid value for \"ttl\"","errorCode":202,"index":0,"message":"The given TTL in POST form is not a number"}"#;
+    check("PUT /v2/keys/a?ttl=x", "", 400, "0", text);
+    let text = r#"{"cause":"invalid URL escape \"%4\"","errorCode":210,"index":0,"message":"Invalid POST form"}"#;
+    check("GET /v2/keys/%4", "", 400, "0", text);
+    check("PATCH /v2/keys/a", "", 405, "", "Method Not Allowed");
+    check("GET /v2/nothing", "", 404, "", "404 page not found");
     let range = send_request(&mut world, conn, "POST /v3/kv/range", r#"{"key":"AA==","range_end":"AA=="}"#).2;
-    assert!(range.contains(r#""revision":"1""#) && !range.contains("kvs"), "nothing of it shows in v3: {range}");
+    assert!(range.contains(r#""revision":"1""#) && !range.contains("kvs"), "v2 keys are visible in v3: {range}");
 }
 
 #[test]
 fn a_waiter_receives_the_next_change() {
-    let mut world = world();
-    let [writer, key_watcher, stream_watcher, history_watcher] =
-        [0, 1, 2, 3].map(|slot| world.connect_to(slot, CLIENT_LISTENER));
+    let (mut world, writer) = setup();
+    let [key_watcher, stream_watcher, history_watcher] = [1, 2, 3].map(|slot| world.connect_to(slot, CLIENT_LISTENER));
     assert_eq!(send_request(&mut world, key_watcher, "GET /v2/keys/d/a?wait=true", ""), (200, "0".into(), "".into()));
-    assert_eq!(
-        send_request(&mut world, stream_watcher, "GET /v2/keys/d?wait=true&recursive=true&stream=true", "").0,
-        200
-    );
+    let watch = "GET /v2/keys/d?wait=true&recursive=true";
+    assert_eq!(send_request(&mut world, stream_watcher, &format!("{watch}&stream=true"), "").0, 200);
     for key in ["d/_hidden", "d/b", "d/a", "d/c"] {
         assert_eq!(send_request(&mut world, writer, &format!("PUT /v2/keys/{key}"), "value=v").0, 201);
     }
@@ -117,11 +81,7 @@ fn a_waiter_receives_the_next_change() {
     let events = read_response(&mut world, stream_watcher).2;
     let keys: Vec<_> = events.split(r#""key":"/d/"#).skip(1).map(|rest| &rest[..1]).collect();
     assert_eq!(keys, ["b", "a", "c"], "{events}");
-    assert!(
-        send_request(&mut world, history_watcher, "GET /v2/keys/d?wait=true&recursive=true&waitIndex=3", "")
-            .2
-            .contains("/d/a")
-    );
+    assert!(send_request(&mut world, history_watcher, &format!("{watch}&waitIndex=3"), "").2.contains("/d/a"));
     // Two watches have completed. The streaming watch ends when its client disconnects.
     assert!(send_request(&mut world, writer, "GET /v2/stats/store", "").2.contains(r#""watchers":1"#));
     world.disconnect(stream_watcher);
@@ -130,33 +90,26 @@ fn a_waiter_receives_the_next_change() {
 
 #[test]
 fn a_node_reports_its_remaining_ttl() {
-    let mut world = world();
-    let conn = world.connect_to(0, CLIENT_LISTENER);
+    let (mut world, conn) = setup();
     assert!(send_request(&mut world, conn, "PUT /v2/keys/a", "value=v&ttl=7").2.contains(r#""ttl":7"#));
     assert!(send_request(&mut world, conn, "GET /v2/keys/", "").2.contains(r#""ttl":7"#));
-    assert!(
-        send_request(&mut world, conn, "PUT /v2/keys/a", "refresh=true&ttl=9&prevExist=true")
-            .2
-            .contains(r#""value":"v""#)
-    );
+    let (.., body) = send_request(&mut world, conn, "PUT /v2/keys/a", "refresh=true&ttl=9&prevExist=true");
+    assert!(body.contains(r#""value":"v""#));
 }
 
 #[test]
 fn the_v2_api_is_off_by_default() {
     let mut world = world_with_config(Config::default());
     let conn = world.connect_to(0, CLIENT_LISTENER);
-    assert_eq!(
-        send_request(&mut world, conn, "PUT /v2/keys/a", "value=v"),
-        (404, "".into(), "404 page not found".into())
-    );
+    let response = send_request(&mut world, conn, "PUT /v2/keys/a", "value=v");
+    assert_eq!(response, (404, "".into(), "404 page not found".into()));
 }
 
 /// The depth of a path is limited because each ancestor becomes a record with its whole path. A path of 8,000 levels would store
 /// 64 MB.
 #[test]
 fn a_very_deep_path_is_rejected() {
-    let mut world = world();
-    let conn = world.connect_to(0, CLIENT_LISTENER);
+    let (mut world, conn) = setup();
     for (levels, status) in [(64, 201), (65, 400)] {
         let line = format!("PUT /v2/keys{}", format!("/{levels}").repeat(levels));
         assert_eq!(send_request(&mut world, conn, &line, "value=1").0, status);

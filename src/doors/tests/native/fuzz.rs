@@ -10,13 +10,7 @@ use quorate_realms::core::OpenSession;
 use quorate_realms::kv::ops::{self, Delete, EventGroup, Grant, HistoryQuery, Op, Put, Query, Range, Record};
 use quorate_realms::reply::{Reply, Status};
 
-use crate::world::World;
-
-fn frame(kind: RequestKind, request: u64, body: &[u8]) -> Vec<u8> {
-    let mut out = Vec::new();
-    wire::put_frame(&mut out, kind as u8, request, body);
-    out
-}
+use crate::world::{World, native_frame};
 
 #[test]
 fn random_bytes_do_not_crash_the_door() {
@@ -25,14 +19,12 @@ fn random_bytes_do_not_crash_the_door() {
         let mut world = World::new(RequestLimits { writes: 1 + rng.below(20) as usize, ..RequestLimits::default() });
         for slot in 0..4 {
             let conn = world.connect(slot);
-            let mut stream = frame(RequestKind::Hello, 0, &Hello::default().encode());
+            let mut stream = native_frame(RequestKind::Hello, 0, &Hello::default().encode());
             for n in 1..rng.between(2, 30) {
                 let body = random_body(&mut rng);
-                stream.extend(frame(
-                    *rng.pick(&[RequestKind::Write, RequestKind::Read, RequestKind::Watch, RequestKind::KeepAlive]),
-                    n,
-                    &body,
-                ));
+                let kind =
+                    *rng.pick(&[RequestKind::Write, RequestKind::Read, RequestKind::Watch, RequestKind::KeepAlive]);
+                stream.extend(native_frame(kind, n, &body));
                 if rng.chance(0.1) {
                     let kind = rng.below(256) as u8;
                     wire::put_frame(&mut stream, kind, rng.next_u64(), &body);
@@ -69,8 +61,7 @@ fn random_body(rng: &mut Rng) -> Vec<u8> {
 }
 
 fn watch_request(key: &[u8], revision: u64) -> Vec<u8> {
-    let history = HistoryQuery { key: key.to_vec(), end: b"z".to_vec(), revision, ..HistoryQuery::default() };
-    rkyv::to_bytes::<rkyv::rancor::Failure>(&history).unwrap().into_vec()
+    HistoryQuery { key: key.to_vec(), end: b"z".to_vec(), revision, ..HistoryQuery::default() }.encode()
 }
 
 /// A client with an exactly-once session.
@@ -87,7 +78,7 @@ struct Client {
     put_count: u64,
     /// The request id of the client's watch. `seen_revisions` holds the revisions of its events.
     watch_id: Option<u64>,
-    seen_revisions: Vec<(u64, u64)>,
+    seen_revisions: Vec<u64>,
     start_revision: u64,
 }
 
@@ -100,30 +91,18 @@ impl Client {
         }
         let conn = world.connect(slot);
         self.conn = Some(conn);
-        world.send_bytes(
-            conn,
-            &frame(
-                RequestKind::Hello,
-                OTHER_ID_BASE,
-                &Hello { session: self.session, ttl_ms: 5000, last_seen_revision: 0 }.encode(),
-            ),
-        );
+        let hello = Hello { session: self.session, ttl_ms: 5000, last_seen_revision: 0 };
+        world.send_frame(conn, RequestKind::Hello, OTHER_ID_BASE, &hello.encode());
         self.pending.retain(|_, retry_frame| retry_frame.is_some());
         self.pending.values().flatten().for_each(|frame| world.send_bytes(conn, frame));
         if self.watch_id.is_some() {
-            self.last_other_id += 1;
-            self.watch_id = Some(OTHER_ID_BASE + self.last_other_id);
-            self.start_revision = self.seen_revisions.last().map_or(1, |(revision, _)| revision + 1);
-            self.pending.insert(OTHER_ID_BASE + self.last_other_id, None);
-            world.send_bytes(
-                conn,
-                &frame(
-                    RequestKind::Watch,
-                    OTHER_ID_BASE + self.last_other_id,
-                    &watch_request(b"a", self.start_revision),
-                ),
-            );
+            self.watch(world, self.seen_revisions.last().map_or(1, |revision| revision + 1));
         }
+    }
+
+    fn watch(&mut self, world: &mut World, start_revision: u64) {
+        self.start_revision = start_revision;
+        self.watch_id = Some(self.send_request(world, RequestKind::Watch, &watch_request(b"a", start_revision), false));
     }
 
     fn send_request(&mut self, world: &mut World, kind: RequestKind, body: &[u8], is_retryable: bool) -> u64 {
@@ -134,7 +113,7 @@ impl Client {
             self.last_other_id += 1;
             OTHER_ID_BASE + self.last_other_id
         };
-        let bytes = frame(kind, request_id, body);
+        let bytes = native_frame(kind, request_id, body);
         world.send_bytes(self.conn.unwrap(), &bytes);
         self.pending.insert(request_id, is_retryable.then_some(bytes));
         request_id
@@ -148,9 +127,7 @@ impl Client {
                 ResponseKind::Event => {
                     assert_eq!(Some(header.request_id), self.watch_id, "seed {seed}");
                     for group in EventGroup::decode_all(&body) {
-                        for record in Record::decode_all(group.bytes) {
-                            self.seen_revisions.push((group.revision, record.mod_revision));
-                        }
+                        self.seen_revisions.extend(Record::decode_all(group.bytes).map(|_| group.revision));
                     }
                 }
                 kind => {
@@ -161,14 +138,12 @@ impl Client {
                             self.session = u64::from_le_bytes(*reply.body.first_chunk().unwrap());
                         }
                     }
-                    assert!(
-                        kind != ResponseKind::Error || header.request_id > OTHER_ID_BASE,
-                        "seed {seed}: a write failed"
-                    );
+                    let is_write = header.request_id <= OTHER_ID_BASE;
+                    assert!(kind != ResponseKind::Error || !is_write, "seed {seed}: a write failed");
                 }
             }
         }
-        assert!(!world.net.closed.contains(&conn), "seed {seed}: hung up on");
+        assert!(!world.net.closed.contains(&conn), "seed {seed}: the server closed the connection");
     }
 }
 
@@ -182,12 +157,8 @@ fn writes_and_events_happen_exactly_once() {
         let mut clients: Vec<Client> = (0..3).map(|_| Client::default()).collect();
         for (slot, client) in clients.iter_mut().enumerate() {
             client.reconnect(&mut world, slot as u32);
-            client.send_request(
-                &mut world,
-                RequestKind::OpenSession,
-                &OpenSession { window: 64, ttl_ms: 5000 }.encode(),
-                false,
-            );
+            let request = OpenSession { window: 64, ttl_ms: 5000 }.encode();
+            client.send_request(&mut world, RequestKind::OpenSession, &request, false);
             world.run_until_idle();
             client.receive(&mut world, seed);
             assert!(client.session > 0);
@@ -198,31 +169,17 @@ fn writes_and_events_happen_exactly_once() {
             let key = vec![b'a' + slot as u8];
             match rng.below(12) {
                 0..5 if client.pending.len() < 40 => {
-                    let ops = (0..rng.between(1, 3))
-                        .map(|_| Op::Put(Put { key: key.clone(), value: vec![1; 20], ..Put::default() }))
-                        .collect::<Vec<_>>();
+                    let put = Op::Put(Put { key, value: vec![1; 20], ..Put::default() });
+                    let ops = vec![put; rng.between(1, 3) as usize];
                     client.put_count += ops.len() as u64;
                     client.send_request(&mut world, RequestKind::Write, &ops::Write { ops }.encode(), true);
                 }
                 5 => {
                     let query = Query::Range(Range { key, ..Range::default() }).encode();
-                    client.send_request(
-                        &mut world,
-                        *rng.pick(&[RequestKind::Read, RequestKind::ReadLocal]),
-                        &query,
-                        false,
-                    );
+                    let kind = *rng.pick(&[RequestKind::Read, RequestKind::ReadLocal]);
+                    client.send_request(&mut world, kind, &query, false);
                 }
-                6 if client.watch_id.is_none() => {
-                    client.start_revision = rng.between(1, 4);
-                    let request_id = client.send_request(
-                        &mut world,
-                        RequestKind::Watch,
-                        &watch_request(b"a", client.start_revision),
-                        false,
-                    );
-                    client.watch_id = Some(request_id);
-                }
+                6 if client.watch_id.is_none() => client.watch(&mut world, rng.between(1, 4)),
                 7 => {
                     let delete = Delete { key: b"x".to_vec(), ..Delete::default() };
                     client.send_request(&mut world, RequestKind::Write, &Op::Delete(delete).encode(), true);
@@ -235,9 +192,7 @@ fn writes_and_events_happen_exactly_once() {
                 }
                 9 if rng.chance(0.5) => client.reconnect(&mut world, slot as u32),
                 10 => world.now = world.now.plus(Nanos::from_millis(rng.below(100))),
-                _ => {
-                    world.turn();
-                }
+                _ => _ = world.turn(),
             }
             if rng.chance(0.3) {
                 world.apply();
@@ -254,11 +209,10 @@ fn writes_and_events_happen_exactly_once() {
             let body = Reply::decode(&mut &reply[..]).unwrap().body;
             let version = Record::decode_all(&body[16..]).next().map_or(0, |record| record.version);
             assert_eq!(version, client.put_count, "seed {seed} client {slot}");
-            let revisions: Vec<u64> = client.seen_revisions.iter().map(|(revision, _)| *revision).collect();
             if client.watch_id.is_some() {
-                let first = *revisions.first().unwrap_or(&2);
+                let first = *client.seen_revisions.first().unwrap_or(&2);
                 let expected: Vec<u64> = (first..=world.machine().kv().revision()).collect();
-                assert_eq!(revisions, expected, "seed {seed} client {slot}: events lost or repeated");
+                assert_eq!(client.seen_revisions, expected, "seed {seed} client {slot}: events lost or repeated");
                 assert!(first <= 4 || client.start_revision > 1, "seed {seed}: events before {first} are missing");
             }
         }

@@ -2,21 +2,10 @@
 
 use quorate_base::ConnId;
 use quorate_doors::RequestLimits;
-use quorate_doors::native::wire::{self, Hello, RequestKind, ResponseKind};
+use quorate_doors::native::wire::{self, RequestKind, ResponseKind};
 use quorate_realms::core::{OpenSession, TTL_MS_MAX};
 
 use crate::world::{SESSIONS_MAX, World};
-
-fn connect(world: &mut World, slot: u32) -> ConnId {
-    let conn = world.connect(slot);
-    let hello = Hello { session: 0, ttl_ms: 0, last_seen_revision: 0 }.encode();
-    let mut out = Vec::new();
-    wire::put_frame(&mut out, RequestKind::Hello as u8, 0, &hello);
-    world.send_bytes(conn, &out);
-    world.run_until_idle();
-    world.take_frames(conn);
-    conn
-}
 
 /// Opens `count` sessions with a TTL of one day. Each replaces the previous one as the connection's session.
 fn open_sessions(world: &mut World, conn: ConnId, count: u32) {
@@ -35,7 +24,7 @@ fn closed_session_count(world: &World) -> usize {
 #[test]
 fn a_new_session_evicts_the_least_recently_used_one() {
     let mut world = World::new(RequestLimits::default());
-    let (first, second) = (connect(&mut world, 1), connect(&mut world, 2));
+    let (first, second) = (world.connect_native(1), world.connect_native(2));
     open_sessions(&mut world, first, 1);
     world.run_until_idle();
     for _ in 0..SESSIONS_MAX + 50 {
@@ -47,20 +36,17 @@ fn a_new_session_evicts_the_least_recently_used_one() {
     assert_eq!((replies.len(), closed_session_count(&world)), (SESSIONS_MAX as usize + 50, 51));
 
     // The first client's session is the oldest, but survives because it is in use.
-    let close_request = 1u64.to_le_bytes();
-    let mut out = Vec::new();
     world.take_frames(first);
-    wire::put_frame(&mut out, RequestKind::CloseSession as u8, 2, &close_request);
-    world.send_bytes(first, &out);
+    world.send_frame(first, RequestKind::CloseSession, 2, &1u64.to_le_bytes());
     world.run_until_idle();
     let (header, reply) = world.take_frames(first).remove(0);
-    assert_eq!((header.kind, &reply[..2]), (ResponseKind::Reply as u8, &[0, 0][..]), "it was there");
+    assert_eq!((header.kind, &reply[..2]), (ResponseKind::Reply as u8, &[0, 0][..]), "the session still existed");
 }
 
 #[test]
 fn pending_sessions_count_towards_the_limit() {
     let mut world = World::new(RequestLimits::default());
-    let conn = connect(&mut world, 1);
+    let conn = world.connect_native(1);
     open_sessions(&mut world, conn, SESSIONS_MAX + 5);
     world.run_until_idle();
     let rejected_count =
@@ -73,7 +59,7 @@ fn pending_sessions_count_towards_the_limit() {
 #[test]
 fn a_session_is_closed_if_its_client_disconnects_while_it_opens() {
     let mut world = World::new(RequestLimits::default());
-    let conn = connect(&mut world, 1);
+    let conn = world.connect_native(1);
     open_sessions(&mut world, conn, 3);
     while world.turn() {}
     world.disconnect(conn);

@@ -2,22 +2,14 @@
 
 use quorate_base::ConnId;
 use quorate_doors::RequestLimits;
-use quorate_doors::native::wire::{self, Hello, RequestKind, ResponseKind};
+use quorate_doors::native::wire::{self, RequestKind, ResponseKind};
 use quorate_pipeline::account::{DEFAULT_LIMIT, MemoryAccount};
 use quorate_realms::kv::ops::{EventGroup, HistoryQuery, Op, Put, Query, Range};
 
 use crate::world::World;
 
-fn connect(world: &mut World, slot: u32) -> ConnId {
-    let conn = world.connect(slot);
-    send(world, conn, RequestKind::Hello, 0, &Hello::default().encode());
-    conn
-}
-
 fn send(world: &mut World, conn: ConnId, kind: RequestKind, request: u64, body: &[u8]) {
-    let mut frame = Vec::new();
-    wire::put_frame(&mut frame, kind as u8, request, body);
-    world.send_bytes(conn, &frame);
+    world.send_frame(conn, kind, request, body);
     while world.turn() | world.apply() {}
 }
 
@@ -26,7 +18,7 @@ fn send(world: &mut World, conn: ConnId, kind: RequestKind, request: u64, body: 
 fn a_stalled_watcher_receives_the_remaining_events_when_it_reads_again() {
     const PUTS: u64 = 2_000;
     let mut world = World::new(RequestLimits::default());
-    let (stalled_conn, writer) = (connect(&mut world, 1), connect(&mut world, 2));
+    let (stalled_conn, writer) = (world.connect_native(1), world.connect_native(2));
     let all_keys = HistoryQuery { key: b"k".to_vec(), end: vec![0], ..HistoryQuery::default() };
     send(&mut world, stalled_conn, RequestKind::Watch, 1, &all_keys.encode());
     world.take_frames(stalled_conn);
@@ -36,7 +28,7 @@ fn a_stalled_watcher_receives_the_remaining_events_when_it_reads_again() {
         send(&mut world, writer, RequestKind::Write, n, &Op::Put(put).encode());
     }
     let unsent_bytes = world.edge.counters().unsent_bytes.read();
-    assert!((100_000..250_000).contains(&unsent_bytes), "{unsent_bytes} bytes are kept for it");
+    assert!((100_000..250_000).contains(&unsent_bytes), "{unsent_bytes} bytes are buffered");
     world.net.stalled.clear();
     while world.turn() | world.apply() {}
     let mut revisions = Vec::new();
@@ -51,8 +43,7 @@ fn a_stalled_watcher_receives_the_remaining_events_when_it_reads_again() {
 #[test]
 fn concurrent_lists_per_client_are_limited() {
     let mut world = World::new(RequestLimits::default());
-    let conn = connect(&mut world, 1);
-    world.take_frames(conn);
+    let conn = world.connect_native(1);
     let all_keys = Query::Range(Range { key: vec![0], end: vec![0], ..Range::default() }).encode();
     let mut frames = Vec::new();
     (0..100).for_each(|request| wire::put_frame(&mut frames, RequestKind::ReadLocal as u8, request, &all_keys));
@@ -67,7 +58,7 @@ fn concurrent_lists_per_client_are_limited() {
 #[test]
 fn pipelined_reads_of_a_large_value_wait_for_their_client() {
     let mut world = World::new(MemoryAccount::new(DEFAULT_LIMIT, 1).edge_limits());
-    let conn = connect(&mut world, 1);
+    let conn = world.connect_native(1);
     let put = Put { key: b"k".to_vec(), value: vec![0; 300_000], ..Put::default() };
     send(&mut world, conn, RequestKind::Write, 1, &Op::Put(put).encode());
     world.take_frames(conn);

@@ -114,18 +114,16 @@ impl ScriptRunner {
             "close" => (RequestKind::CloseSession, number(0).to_le_bytes().to_vec()),
             "watch" => {
                 let flags = if args.contains(&"before") { flag::PREV_KV } else { 0 };
-                let history =
+                let query =
                     HistoryQuery { key: text(0), end: text(1), revision: number(2), flags, ..HistoryQuery::default() };
-                (RequestKind::Watch, rkyv::to_bytes::<rkyv::rancor::Failure>(&history).unwrap().into_vec())
+                (RequestKind::Watch, query.encode())
             }
             "cancel" => (RequestKind::CancelWatch, number(0).to_le_bytes().to_vec()),
             "keep-alive" => (RequestKind::KeepAlive, number(0).to_le_bytes().to_vec()),
             "ping" => (RequestKind::Ping, Vec::new()),
             _ => panic!("unknown operation {operation}"),
         };
-        let mut frame = Vec::new();
-        wire::put_frame(&mut frame, kind as u8, request, &body);
-        self.world.send_bytes(self.conns[client], &frame);
+        self.world.send_frame(self.conns[client], kind, request, &body);
     }
 
     fn take_output(&mut self) -> String {

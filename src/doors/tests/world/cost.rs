@@ -15,22 +15,24 @@ impl Cost {
     pub fn measure<T>(&mut self, name: &'static str, call: impl FnOnce() -> T) -> T {
         let started_at = thread_cpu_ms();
         let result = call();
-        let elapsed = thread_cpu_ms() - started_at;
-        let (longest, total) = self.calls.entry(name).or_default();
-        *longest = longest.max(elapsed);
-        *total += elapsed;
+        let elapsed_ms = thread_cpu_ms() - started_at;
+        let (longest_ms, total_ms) = self.calls.entry(name).or_default();
+        *longest_ms = longest_ms.max(elapsed_ms);
+        *total_ms += elapsed_ms;
         result
     }
 
     pub fn longest_ms(&self) -> f64 {
-        self.calls.values().map(|(longest, _)| *longest).fold(0.0, f64::max)
+        self.calls.values().map(|(longest_ms, _)| *longest_ms).fold(0.0, f64::max)
     }
 }
 
 impl fmt::Display for Cost {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:7.2} ms in {:5} turns;", self.longest_ms(), self.turns)?;
-        self.calls.iter().try_for_each(|(name, (longest, total))| write!(f, " {name} {longest:.2} of {total:.1}"))
+        self.calls
+            .iter()
+            .try_for_each(|(name, (longest_ms, total_ms))| write!(f, " {name} {longest_ms:.2} of {total_ms:.1}"))
     }
 }
 

@@ -7,7 +7,6 @@ use quorate_realms::kv::ops::{
 };
 
 use super::{Case, Harness};
-use crate::world::Cost;
 
 pub const CASES: &[Case] = &[
     Case { name: "kv: a megabyte of small puts", min_turns: 5, run: puts },
@@ -61,15 +60,14 @@ fn read(harness: &mut Harness, client: ConnId, query: &Query) -> Vec<u8> {
     harness.request(client, RequestKind::ReadLocal, 2, &query.encode())
 }
 
-fn puts(harness: &mut Harness) -> Cost {
+fn puts(harness: &mut Harness) {
     let client = harness.connect_native();
     let ops = (0..18_000 / harness.scale).map(|n| Op::Put(put(key("p", n), 1))).collect();
     harness.start_measuring();
     write(harness, client, ops);
-    harness.world.cost.clone()
 }
 
-fn transactions(harness: &mut Harness) -> Cost {
+fn transactions(harness: &mut Harness) {
     let client = harness.connect_native();
     let txn = |index: usize| {
         let mut nodes = vec![Node::default()];
@@ -83,10 +81,9 @@ fn transactions(harness: &mut Harness) -> Cost {
     };
     harness.start_measuring();
     write(harness, client, vec![txn(0)]);
-    harness.world.cost.clone()
 }
 
-fn wide_transaction(harness: &mut Harness) -> Cost {
+fn wide_transaction(harness: &mut Harness) {
     let client = harness.connect_native();
     fill(harness, client, "f", 20_000 / harness.scale, 40, 0);
     let (key, end) = prefix_range("f");
@@ -98,28 +95,25 @@ fn wide_transaction(harness: &mut Harness) -> Cost {
     let node = Node { compares: vec![compare; 100], then, ..Node::default() };
     harness.start_measuring();
     write(harness, client, vec![Op::Txn(Txn { nodes: vec![node] })]);
-    harness.world.cost.clone()
 }
 
-fn touches(harness: &mut Harness) -> Cost {
+fn touches(harness: &mut Harness) {
     let client = harness.connect_native();
     write(harness, client, vec![Op::Put(put(b"large".to_vec(), 900_000))]);
     let touch = Put { key: b"large".to_vec(), flags: flag::KEEP_VALUE, ..Put::default() };
     harness.start_measuring();
     write(harness, client, vec![Op::Put(touch); 400 / harness.scale]);
-    harness.world.cost.clone()
 }
 
-fn sorted_range(harness: &mut Harness) -> Cost {
+fn sorted_range(harness: &mut Harness) {
     let client = harness.connect_native();
     fill(harness, client, "s", 1_000, 1_000, 0);
     let (key, end) = prefix_range("s");
     harness.start_measuring();
     read(harness, client, &Query::Range(Range { key, end, sort: Sort::Value, ..Range::default() }));
-    harness.world.cost.clone()
 }
 
-fn sorted_in_transaction(harness: &mut Harness) -> Cost {
+fn sorted_in_transaction(harness: &mut Harness) {
     let client = harness.connect_native();
     fill(harness, client, "s", 20_000 / harness.scale, 1, 0);
     let (key, end) = prefix_range("s");
@@ -127,10 +121,9 @@ fn sorted_in_transaction(harness: &mut Harness) -> Cost {
     let node = Node { then: vec![range; 10], ..Node::default() };
     harness.start_measuring();
     write(harness, client, vec![Op::Txn(Txn { nodes: vec![node] })]);
-    harness.world.cost.clone()
 }
 
-fn long_keys(harness: &mut Harness) -> Cost {
+fn long_keys(harness: &mut Harness) {
     let client = harness.connect_native();
     for n in 0..1_000 / harness.scale {
         let mut key = key("l", n);
@@ -141,28 +134,25 @@ fn long_keys(harness: &mut Harness) -> Cost {
     harness.start_measuring();
     let flags = flag::COUNT_ONLY;
     read(harness, client, &Query::Range(Range { key, end, flags, ..Range::default() }));
-    harness.world.cost.clone()
 }
 
-fn delete_prefix(harness: &mut Harness) -> Cost {
+fn delete_prefix(harness: &mut Harness) {
     let client = harness.connect_native();
     fill(harness, client, "d", 100_000 / harness.scale, 100, 0);
     let (key, end) = prefix_range("d");
     harness.start_measuring();
     write(harness, client, vec![Op::Delete(Delete { key, end, flags: flag::PREV_KV })]);
-    harness.world.cost.clone()
 }
 
-fn delete_large(harness: &mut Harness) -> Cost {
+fn delete_large(harness: &mut Harness) {
     let client = harness.connect_native();
     fill(harness, client, "d", 200 / harness.scale, 900_000, 0);
     let (key, end) = prefix_range("d");
     harness.start_measuring();
     write(harness, client, vec![Op::Delete(Delete { key, end, flags: 0 })]);
-    harness.world.cost.clone()
 }
 
-fn compaction(harness: &mut Harness) -> Cost {
+fn compaction(harness: &mut Harness) {
     let client = harness.connect_native();
     fill(harness, client, "c", 100_000 / harness.scale, 100, 0);
     let (key, end) = prefix_range("c");
@@ -173,19 +163,17 @@ fn compaction(harness: &mut Harness) -> Cost {
     let revision = harness.world.machine().kv().revision();
     write(harness, client, vec![Op::Compact { revision }]);
     harness.world.run_timers(Nanos(1));
-    harness.world.cost.clone()
 }
 
-fn revocation(harness: &mut Harness) -> Cost {
+fn revocation(harness: &mut Harness) {
     let client = harness.connect_native();
     write(harness, client, vec![Op::Grant(Grant { lease: 7, ttl_s: 1000 })]);
     fill(harness, client, "r", 100_000 / harness.scale, 10, 7);
     harness.start_measuring();
     write(harness, client, vec![Op::Revoke { lease: 7 }]);
-    harness.world.cost.clone()
 }
 
-fn lease_lists(harness: &mut Harness) -> Cost {
+fn lease_lists(harness: &mut Harness) {
     let client = harness.connect_native();
     for from in (0..20_000 / harness.scale as u64).step_by(2_000) {
         let grants = (from..from + 2_000).map(|n| Op::Grant(Grant { lease: n + 1, ttl_s: 1000 }));
@@ -195,10 +183,9 @@ fn lease_lists(harness: &mut Harness) -> Cost {
     harness.start_measuring();
     read(harness, client, &Query::Leases { after: 0 });
     read(harness, client, &Query::Lease { lease: 7, keys: true, from: Vec::new() });
-    harness.world.cost.clone()
 }
 
-fn history(harness: &mut Harness) -> Cost {
+fn history(harness: &mut Harness) {
     let client = harness.connect_native();
     fill(harness, client, "h", 50_000 / harness.scale, 1_000, 0);
     let query =
@@ -207,10 +194,9 @@ fn history(harness: &mut Harness) -> Cost {
     read(harness, client, &Query::HistoryQuery(query("h")));
     harness.request(client, RequestKind::Watch, 9, &query("h").encode());
     harness.request(client, RequestKind::Watch, 10, &query("nothing").encode());
-    harness.world.cost.clone()
 }
 
-fn ranges(harness: &mut Harness) -> Cost {
+fn ranges(harness: &mut Harness) {
     let client = harness.connect_native();
     fill(harness, client, "a", 1_000, 900, 0);
     let (key, end) = prefix_range("a");
@@ -223,11 +209,10 @@ fn ranges(harness: &mut Harness) -> Cost {
     }
     harness.start_measuring();
     harness.send(client, &frames);
-    harness.world.cost.clone()
 }
 
 /// Connects clients with as many watches as the door accepts, all on the same range.
-fn watchers(harness: &mut Harness, clients: usize) -> Vec<quorate_base::ConnId> {
+fn watchers(harness: &mut Harness, clients: usize) -> Vec<ConnId> {
     let watch_body = HistoryQuery { key: b"w".to_vec(), end: vec![0], ..HistoryQuery::default() }.encode();
     let watch = |harness: &mut Harness| {
         let client = harness.connect_native();
@@ -241,17 +226,15 @@ fn watchers(harness: &mut Harness, clients: usize) -> Vec<quorate_base::ConnId> 
     (0..clients).map(|_| watch(harness)).collect()
 }
 
-fn watches(harness: &mut Harness) -> Cost {
+fn watches(harness: &mut Harness) {
     watchers(harness, 10);
     let client = harness.connect_native();
     harness.start_measuring();
     write(harness, client, vec![Op::Put(put(b"w".to_vec(), 100))]);
-    harness.world.cost.clone()
 }
 
-fn disconnect_watchers(harness: &mut Harness) -> Cost {
+fn disconnect_watchers(harness: &mut Harness) {
     let clients = watchers(harness, 2);
     harness.start_measuring();
     clients.into_iter().for_each(|client| harness.disconnect(client));
-    harness.world.cost.clone()
 }

@@ -7,7 +7,7 @@ use quorate_realms::tree::jute::Write as _;
 use quorate_realms::tree::ops::op;
 
 use super::{Case, Harness};
-use crate::world::Cost;
+use crate::zk::records::*;
 
 pub const CASES: &[Case] = &[
     Case { name: "zk: a multi of creates", min_turns: 5, run: creates },
@@ -32,31 +32,14 @@ pub const CASES: &[Case] = &[
 const FRAME_MAX: usize = 1_040_000;
 
 fn open(harness: &mut Harness) -> ConnId {
-    let client = harness.connect(zk::PLAIN_LISTENER);
-    let mut hello = Vec::new();
-    hello.put_i32(0);
-    hello.put_i64(0);
-    hello.put_i32(40_000);
-    hello.put_i64(0);
-    hello.put_bytes(&[0; 16]);
-    hello.put_bool(false);
-    harness.send(client, &framed(&hello));
+    let client = harness.world.connect_to(harness.world.unused_slot(), zk::PLAIN_LISTENER);
+    harness.send(client, &connect_frame(0, 40_000, 0, &[0; 16]));
     client
-}
-
-fn framed(body: &[u8]) -> Vec<u8> {
-    let mut out = Vec::new();
-    out.put_bytes(body);
-    out
 }
 
 /// Sends a request. Returns the reply's error code and body.
 fn call(harness: &mut Harness, client: ConnId, code: i32, record: &[u8]) -> (i32, Vec<u8>) {
-    let mut body = Vec::new();
-    body.put_i32(1);
-    body.put_i32(code);
-    body.extend_from_slice(record);
-    let reply = harness.send(client, &framed(&body));
+    let reply = harness.send(client, &request_frame(1, code, record));
     assert!(reply.len() >= 20, "no reply to {code}");
     (i32::from_be_bytes(reply[16..20].try_into().unwrap()), reply[20..].to_vec())
 }
@@ -65,267 +48,193 @@ fn call_ok(harness: &mut Harness, client: ConnId, code: i32, record: &[u8]) {
     assert_eq!(call(harness, client, code, record).0, 0);
 }
 
-fn create(path: &[u8], data: &[u8], acl_bytes: &[u8], flags: i32) -> Vec<u8> {
-    let mut record = Vec::new();
-    record.put_bytes(path);
-    record.put_bytes(data);
-    record.extend_from_slice(acl_bytes);
-    record.put_i32(flags);
-    record
+/// Encodes the creation of a persistent znode without data.
+fn create(path: &str) -> Vec<u8> {
+    create_with(path, b"", acl::OPEN, 0)
 }
 
-fn path_with_int(path: &[u8], value: i32) -> Vec<u8> {
-    let mut record = Vec::new();
-    record.put_bytes(path);
-    record.put_i32(value);
-    record
-}
-
-fn path_with_watch(path: &[u8], watch: bool) -> Vec<u8> {
-    let mut record = Vec::new();
-    record.put_bytes(path);
-    record.put_bool(watch);
-    record
-}
-
-fn multi(code: i32, parts: impl Iterator<Item = Vec<u8>>) -> Vec<u8> {
-    let mut record = Vec::new();
-    for part in parts {
-        record.put_i32(code);
-        record.put_bool(false);
-        record.put_i32(-1);
-        record.extend_from_slice(&part);
-    }
-    record
-}
-
-fn finish_multi(mut record: Vec<u8>) -> Vec<u8> {
-    record.put_i32(-1);
-    record.put_bool(true);
-    record.put_i32(-1);
+fn multi(parts: impl IntoIterator<Item = (i32, Vec<u8>)>) -> Vec<u8> {
+    let record = multi_record(&Vec::from_iter(parts));
     assert!(record.len() < FRAME_MAX, "{} bytes", record.len());
     record
 }
 
+/// The parts of a multi that create `count` children of `parent`.
+fn create_parts(parent: &str, count: usize) -> impl Iterator<Item = (i32, Vec<u8>)> {
+    (0..count).map(move |n| (op::CREATE, create(&format!("{parent}/{n:05}"))))
+}
+
+fn failing_check() -> [(i32, Vec<u8>); 1] {
+    [(op::CHECK, path_and_int("/no", -1))]
+}
+
 /// Creates `count` children of `parent`, and the parent itself if it does not exist.
 fn fill(harness: &mut Harness, client: ConnId, parent: &str, count: usize, flags: i32) {
-    call(harness, client, op::CREATE, &create(parent.as_bytes(), b"", acl::OPEN, 0));
+    call(harness, client, op::CREATE, &create(parent));
     for from in (0..count).step_by(10_000) {
-        let create_op = |n| create(format!("{parent}/{n:06}").as_bytes(), b"", acl::OPEN, flags);
-        let record = finish_multi(multi(op::CREATE, (from..count.min(from + 10_000)).map(create_op)));
-        call_ok(harness, client, op::MULTI, &record);
+        let create_op = |n| (op::CREATE, create_with(format!("{parent}/{n:06}"), b"", acl::OPEN, flags));
+        call_ok(harness, client, op::MULTI, &multi((from..count.min(from + 10_000)).map(create_op)));
     }
 }
 
-fn creates(harness: &mut Harness) -> Cost {
+fn creates(harness: &mut Harness) {
     let client = open(harness);
-    let create_op = |n| create(format!("/{n:05}").as_bytes(), b"", acl::OPEN, 0);
-    let record = finish_multi(multi(op::CREATE, (0..15_000 / harness.scale).map(create_op)));
+    let record = multi(create_parts("", 15_000 / harness.scale));
     harness.start_measuring();
     call_ok(harness, client, op::MULTI, &record);
-    harness.world.cost.clone()
 }
 
-fn checks(harness: &mut Harness) -> Cost {
+fn checks(harness: &mut Harness) {
     let client = open(harness);
-    let mut record = multi(op::CHECK, (0..45_000 / harness.scale).map(|_| path_with_int(b"/", -1)));
-    record.extend(multi(op::CHECK, std::iter::once(path_with_int(b"/no", -1))));
+    let record = multi((0..45_000 / harness.scale).map(|_| (op::CHECK, path_and_int("/", -1))).chain(failing_check()));
     harness.start_measuring();
-    call(harness, client, op::MULTI, &finish_multi(record));
-    harness.world.cost.clone()
+    call(harness, client, op::MULTI, &record);
 }
 
-fn rolled_back_multi(harness: &mut Harness) -> Cost {
+fn rolled_back_multi(harness: &mut Harness) {
     let client = open(harness);
-    let create_op = |n| create(format!("/{n:05}").as_bytes(), b"", acl::OPEN, 0);
-    let mut record = multi(op::CREATE, (0..15_000 / harness.scale).map(create_op));
-    record.extend(multi(op::CHECK, std::iter::once(path_with_int(b"/no", -1))));
+    let record = multi(create_parts("", 15_000 / harness.scale).chain(failing_check()));
     harness.start_measuring();
-    call(harness, client, op::MULTI, &finish_multi(record));
-    let cost = harness.world.cost.clone();
-    assert_eq!(call(harness, client, op::EXISTS, &path_with_watch(b"/00000", false)).0, -101, "it was taken back");
-    cost
+    call(harness, client, op::MULTI, &record);
+    harness.stop_measuring();
+    assert_eq!(call(harness, client, op::EXISTS, &read_record("/00000", false)).0, -101, "the multi was rolled back");
 }
 
-fn heavy_parent(harness: &mut Harness) -> Cost {
+fn heavy_parent(harness: &mut Harness) {
     let client = open(harness);
-    call_ok(harness, client, op::CREATE, &create(b"/p", &vec![1; 1_000_000], acl::OPEN, 0));
-    let create_op = |n| create(format!("/p/{n:05}").as_bytes(), b"", acl::OPEN, 0);
-    let record = finish_multi(multi(op::CREATE, (0..2_000 / harness.scale).map(create_op)));
+    call_ok(harness, client, op::CREATE, &create_with("/p", &vec![1; 1_000_000], acl::OPEN, 0));
+    let record = multi(create_parts("/p", 2_000 / harness.scale));
     harness.start_measuring();
     call_ok(harness, client, op::MULTI, &record);
-    harness.world.cost.clone()
 }
 
-/// Encodes an ACL with `entries` entries, each for a different IP address.
-fn ip_acl(entries: usize) -> Vec<u8> {
-    let mut acl_bytes = Vec::new();
-    acl_bytes.put_i32(entries as i32);
-    for n in 0..entries as u32 {
-        acl_bytes.put_i32(31);
-        acl_bytes.put_bytes(b"ip");
-        acl_bytes.put_bytes(std::net::Ipv4Addr::from_bits(n << 8 | 1).to_string().as_bytes());
-    }
-    acl_bytes
+/// Returns `count` ACL entries, each for a different IP address.
+fn ip_entries(count: usize) -> Vec<(&'static str, String)> {
+    (0..count as u32).map(|n| ("ip", std::net::Ipv4Addr::from_bits(n << 8 | 1).to_string())).collect()
 }
 
-fn long_acl(harness: &mut Harness) -> Cost {
+fn long_acl(harness: &mut Harness) {
     let client = open(harness);
-    let record = create(b"/a", b"", &ip_acl(40_000 / harness.scale), 0);
+    let record = create_with("/a", b"", &encode_acl(&ip_entries(40_000 / harness.scale)), 0);
     harness.start_measuring();
     call(harness, client, op::CREATE, &record);
-    harness.world.cost.clone()
 }
 
-fn long_acls(harness: &mut Harness) -> Cost {
+fn long_acls(harness: &mut Harness) {
     let client = open(harness);
     // The longest ACL that the server accepts, with the client's own address last.
-    let mut longest = ip_acl(500);
-    longest[..4].copy_from_slice(&501i32.to_be_bytes());
-    longest.put_i32(31);
-    longest.put_bytes(b"ip");
-    longest.put_bytes(b"127.0.0.1");
-    call_ok(harness, client, op::CREATE, &create(b"/a", b"", &longest, 0));
-    let record = finish_multi(multi(
-        op::SET_DATA,
-        (0..25_000 / harness.scale).map(|_| {
-            let mut part = Vec::new();
-            part.put_bytes(b"/a");
-            part.put_bytes(b"");
-            part.put_i32(-1);
-            part
-        }),
-    ));
+    let acl = encode_acl(&[ip_entries(500), vec![("ip", "127.0.0.1".into())]].concat());
+    call_ok(harness, client, op::CREATE, &create_with("/a", b"", &acl, 0));
+    let record = multi(vec![(op::SET_DATA, [buffer("/a"), buffer(""), int(-1)].concat()); 25_000 / harness.scale]);
     let other = open(harness);
-    call_ok(harness, other, op::EXISTS, &path_with_watch(b"/a", true));
+    call_ok(harness, other, op::EXISTS, &read_record("/a", true));
     harness.start_measuring();
     call_ok(harness, client, op::MULTI, &record);
-    harness.world.cost.clone()
 }
 
-fn children(harness: &mut Harness) -> Cost {
+fn children(harness: &mut Harness) {
     let client = open(harness);
     fill(harness, client, "/c", 100_000 / harness.scale, 0);
     harness.start_measuring();
-    let (err, names) = call(harness, client, op::GET_CHILDREN2, &path_with_watch(b"/c", false));
+    let (err, names) = call(harness, client, op::GET_CHILDREN2, &read_record("/c", false));
     assert_eq!((err, names.len()), (0, 4 + 100_000 / harness.scale * 10 + 68));
-    harness.world.cost.clone()
 }
 
-fn all_children(harness: &mut Harness) -> Cost {
+fn all_children(harness: &mut Harness) {
     let client = open(harness);
     fill(harness, client, "/c", 100_000 / harness.scale, 0);
-    let mut record = Vec::new();
-    record.put_bytes(b"/c");
     harness.start_measuring();
-    let (err, count) = call(harness, client, op::GET_ALL_CHILDREN_NUMBER, &record);
+    let (err, count) = call(harness, client, op::GET_ALL_CHILDREN_NUMBER, &buffer("/c"));
     assert_eq!((err, count), (0, (100_000 / harness.scale as i32).to_be_bytes().to_vec()));
-    harness.world.cost.clone()
 }
 
-fn quota(harness: &mut Harness) -> Cost {
+fn quota(harness: &mut Harness) {
     let client = open(harness);
     fill(harness, client, "/c", 100_000 / harness.scale, 0);
-    call_ok(harness, client, op::CREATE, &create(b"/zookeeper/quota/c", b"", acl::OPEN, 0));
-    let limits = create(b"/zookeeper/quota/c/zookeeper_limits", b"count=9,bytes=-1", acl::OPEN, 0);
+    call_ok(harness, client, op::CREATE, &create("/zookeeper/quota/c"));
+    let limits = create_with("/zookeeper/quota/c/zookeeper_limits", b"count=9,bytes=-1", acl::OPEN, 0);
     call_ok(harness, client, op::CREATE, &limits);
     harness.start_measuring();
-    let stats = create(b"/zookeeper/quota/c/zookeeper_stats", b"count=0,bytes=0", acl::OPEN, 0);
+    let stats = create_with("/zookeeper/quota/c/zookeeper_stats", b"count=0,bytes=0", acl::OPEN, 0);
     call_ok(harness, client, op::CREATE, &stats);
-    let cost = harness.world.cost.clone();
-    let data = call(harness, client, op::GET_DATA, &path_with_watch(b"/zookeeper/quota/c/zookeeper_stats", false)).1;
+    harness.stop_measuring();
+    let data = call(harness, client, op::GET_DATA, &read_record("/zookeeper/quota/c/zookeeper_stats", false)).1;
     let expected = format!("count={},bytes=0", 100_000 / harness.scale + 1);
     assert!(data[4..].starts_with(expected.as_bytes()), "{}", String::from_utf8_lossy(&data));
-    cost
 }
 
-fn ephemerals(harness: &mut Harness) -> Cost {
+fn ephemerals(harness: &mut Harness) {
     let client = open(harness);
-    fill(harness, client, "/e", 100_000 / harness.scale, 1);
-    let mut record = Vec::new();
-    record.put_bytes(b"/");
+    fill(harness, client, "/e", 100_000 / harness.scale, EPHEMERAL);
     harness.start_measuring();
-    let (err, paths) = call(harness, client, op::GET_EPHEMERALS, &record);
+    let (err, paths) = call(harness, client, op::GET_EPHEMERALS, &buffer("/"));
     assert_eq!((err, paths.len()), (0, 4 + 100_000 / harness.scale * 13));
-    harness.world.cost.clone()
 }
 
-fn close(harness: &mut Harness) -> Cost {
+fn close(harness: &mut Harness) {
     let (client, other) = (open(harness), open(harness));
-    fill(harness, client, "/e", 100_000 / harness.scale, 1);
-    call_ok(harness, other, op::GET_CHILDREN, &path_with_watch(b"/e", true));
+    fill(harness, client, "/e", 100_000 / harness.scale, EPHEMERAL);
+    call_ok(harness, other, op::GET_CHILDREN, &read_record("/e", true));
     harness.start_measuring();
     call(harness, client, op::CLOSE_SESSION, b"");
-    let cost = harness.world.cost.clone();
-    let (err, names) = call(harness, other, op::GET_CHILDREN, &path_with_watch(b"/e", false));
+    harness.stop_measuring();
+    let (err, names) = call(harness, other, op::GET_CHILDREN, &read_record("/e", false));
     assert_eq!((err, names), (0, vec![0; 4]));
-    cost
 }
 
-fn reads(harness: &mut Harness) -> Cost {
+fn reads(harness: &mut Harness) {
     let client = open(harness);
     fill(harness, client, "/c", 20_000 / harness.scale, 0);
-    call_ok(harness, client, op::CREATE, &create(b"/d", &vec![1; 10_000], acl::OPEN, 0));
-    let mut record = multi(op::GET_DATA, (0..1_000 / harness.scale).map(|_| path_with_watch(b"/d", false)));
-    record.extend(multi(op::GET_CHILDREN, (0..20).map(|_| path_with_watch(b"/c", false))));
+    call_ok(harness, client, op::CREATE, &create_with("/d", &vec![1; 10_000], acl::OPEN, 0));
+    let gets = vec![(op::GET_DATA, read_record("/d", false)); 1_000 / harness.scale];
+    let lists = vec![(op::GET_CHILDREN, read_record("/c", false)); 20];
     harness.start_measuring();
-    call_ok(harness, client, op::MULTI_READ, &finish_multi(record));
-    harness.world.cost.clone()
+    call_ok(harness, client, op::MULTI_READ, &multi([gets, lists].concat()));
 }
 
-fn set_watches(harness: &mut Harness) -> Cost {
+fn set_watches(harness: &mut Harness) {
     let client = open(harness);
-    let mut record = Vec::new();
-    record.put_i64(i64::MAX);
-    for kind in 0..3 {
-        let count = 30_000 / harness.scale as i32;
-        record.put_i32(if kind == 1 { count } else { 0 });
-        (0..if kind == 1 { count } else { 0 }).for_each(|n| record.put_bytes(format!("/no/{n:06}").as_bytes()));
-    }
+    let paths: Vec<String> = (0..30_000 / harness.scale).map(|n| format!("/no/{n:06}")).collect();
+    let record = set_watches_record(i64::MAX, &[&[], &paths, &[]]);
     harness.start_measuring();
     call_ok(harness, client, op::SET_WATCHES, &record);
     harness.disconnect(client);
-    harness.world.cost.clone()
 }
 
-fn many_watchers(harness: &mut Harness) -> Cost {
+fn many_watchers(harness: &mut Harness) {
     for _ in 0..20_000 / harness.scale {
         let client = open(harness);
-        call(harness, client, op::EXISTS, &path_with_watch(b"/h", true));
+        call(harness, client, op::EXISTS, &read_record("/h", true));
     }
     let client = open(harness);
     harness.start_measuring();
-    call_ok(harness, client, op::CREATE, &create(b"/h", b"", acl::OPEN, 0));
-    harness.world.cost.clone()
+    call_ok(harness, client, op::CREATE, &create("/h"));
 }
 
-fn deep_path(harness: &mut Harness) -> Cost {
+fn deep_path(harness: &mut Harness) {
     let (client, other) = (open(harness), open(harness));
-    let mut path = Vec::new();
+    let mut path = String::new();
     for _ in 0..10_000 / harness.scale {
-        path.extend_from_slice(b"/a");
-        call_ok(harness, client, op::CREATE, &create(&path, b"", acl::OPEN, 0));
+        path += "/a";
+        call_ok(harness, client, op::CREATE, &create(&path));
     }
-    call_ok(harness, other, op::ADD_WATCH, &path_with_int(b"/", 1));
+    call_ok(harness, other, op::ADD_WATCH, &path_and_int("/", 1));
     harness.start_measuring();
-    path.extend_from_slice(b"/b");
-    call_ok(harness, client, op::CREATE, &create(&path, b"", acl::OPEN, 0));
-    harness.world.cost.clone()
+    call_ok(harness, client, op::CREATE, &create(&(path + "/b")));
 }
 
-fn ttl_nodes(harness: &mut Harness) -> Cost {
+fn ttl_nodes(harness: &mut Harness) {
     let client = open(harness);
-    call_ok(harness, client, op::CREATE, &create(b"/t", b"", acl::OPEN, 0));
+    call_ok(harness, client, op::CREATE, &create("/t"));
     for from in (0..100_000 / harness.scale).step_by(10_000) {
         let create_op = |n| {
-            let mut record = create(format!("/t/{n:06}").as_bytes(), b"", acl::OPEN, 5);
+            let mut record = create_with(format!("/t/{n:06}"), b"", acl::OPEN, 5);
             record.put_i64(1 << 39);
-            record
+            (op::CREATE_TTL, record)
         };
-        call_ok(harness, client, op::MULTI, &finish_multi(multi(op::CREATE_TTL, (from..from + 10_000).map(create_op))));
+        call_ok(harness, client, op::MULTI, &multi((from..from + 10_000).map(create_op)));
     }
     harness.start_measuring();
     harness.world.run_timers(Nanos::from_millis(30_000));
     harness.world.run_timers(Nanos::from_millis(35_000));
-    harness.world.cost.clone()
 }

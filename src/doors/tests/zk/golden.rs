@@ -26,16 +26,16 @@ fn responses_match_a_captured_zookeeper_conversation() {
                 assert!(output.is_empty(), "after {request}: more than the reference says: {output:02x?}");
                 request = hex;
                 let bytes: Vec<u8> =
-                    parse_hex_pattern(hex).into_iter().map(|byte| byte.expect("a request is whole")).collect();
-                world.send_bytes(conn, &bytes);
-                world.run_until_idle();
-                output = world.take_output(conn).0;
+                    parse_hex_pattern(hex).into_iter().map(|byte| byte.expect("a request has no wildcards")).collect();
+                output = world.exchange_zk(conn, &bytes).0;
             }
             ("< ", hex) => {
                 let expected = parse_hex_pattern(hex);
                 let rest = output.split_off(output.len().min(expected.len()));
                 let is_match = output.len() == expected.len()
-                    && output.iter().zip(&expected).all(|(actual, want)| want.is_none_or(|want| want == *actual));
+                    && output.iter().zip(&expected).all(|(actual, expected_byte)| {
+                        expected_byte.is_none_or(|expected_byte| expected_byte == *actual)
+                    });
                 assert!(is_match, "after {request}:\n reference {hex}\n ours      {}", hex::encode(&output));
                 output = rest;
                 frame_count += 1;

@@ -3,32 +3,27 @@
 use quorate_realms::tree::jute::{Reader, Stat, Write};
 use quorate_realms::tree::ops::{code, op};
 
-use super::requests::{
-    Client, Frame, create_record, multi_record, path_and_int, read_record, set_record, watch_events, world,
-};
+use super::records::*;
+use super::requests::{Client, Frame, watch_events, world_with_client};
 use crate::world::World;
 
 /// Returns a world whose tree has `/t/a/x`, `/t/b`, `/t-` and the ephemeral `/t/e`, and a client that has read Keeper's feature
 /// flags.
 fn setup() -> (World, Client) {
-    let mut world = world();
-    let mut client = Client::new(&mut world);
+    let (mut world, mut client) = world_with_client();
     let flags = client.call(&mut world, op::GET_DATA, &read_record("/keeper/feature_flags", false));
     assert_eq!((flags.err, flags.body[4]), (0, 0b1111_1110));
     for path in ["/t", "/t/a", "/t/a/x", "/t/b", "/t-"] {
         assert_eq!(client.call(&mut world, op::CREATE, &create_record(path)).err, 0);
     }
-    let mut ephemeral = create_record("/t/e");
-    *ephemeral.last_mut().unwrap() = 1;
-    assert_eq!(client.call(&mut world, op::CREATE, &ephemeral).err, 0);
+    assert_eq!(client.call(&mut world, op::CREATE, &ephemeral_record("/t/e")).err, 0);
     (world, client)
 }
 
 /// Like `Client::call`, but ignores watch events.
 fn call(world: &mut World, client: &mut Client, code: i32, record: &[u8]) -> Frame {
     client.send(world, code, record);
-    world.run_until_idle();
-    client.receive(world).pop().expect("a reply")
+    client.receive_all(world).pop().expect("a reply")
 }
 
 fn read_strings(reader: &mut Reader<'_>) -> Vec<String> {

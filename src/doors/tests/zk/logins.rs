@@ -6,11 +6,12 @@ use md5::{Digest, Md5};
 use quorate_doors::zk::sasl::Users;
 use quorate_doors::zk::{Config, ServerStats};
 use quorate_realms::machine::OLDEST_LEVEL;
-use quorate_realms::tree::acl::{Scheme, perm};
-use quorate_realms::tree::jute::{Reader, Write};
+use quorate_realms::tree::acl::Scheme;
+use quorate_realms::tree::jute::Reader;
 use quorate_realms::tree::ops::{code, op};
 
-use super::requests::{Client, Frame, parse_frames, path_record, read_record};
+use super::records::*;
+use super::requests::{Client, Frame, parse_frames};
 use super::setup::{door, world_with_door};
 use crate::world::World;
 
@@ -48,10 +49,10 @@ fn sasl_token(reply: &Frame) -> Option<String> {
 
 /// Runs both steps of a login and returns the last reply. `build_response` builds the response from the challenge's nonce.
 fn login(client: &mut Client, world: &mut World, build_response: impl FnOnce(&str) -> String) -> Frame {
-    let challenge = sasl_token(&client.call(world, op::SASL, &path_record(""))).unwrap();
+    let challenge = sasl_token(&client.call(world, op::SASL, &buffer(""))).unwrap();
     assert!(challenge.starts_with("realm=\"zk-sasl-md5\",nonce=\""), "{challenge}");
     let nonce = challenge.split('"').nth(3).unwrap();
-    let xid = client.send(world, op::SASL, &path_record(&build_response(nonce)));
+    let xid = client.send(world, op::SASL, &buffer(build_response(nonce)));
     let reply = client.receive(world).pop().unwrap();
     assert_eq!((reply.xid, reply.zxid), (xid, 0));
     reply
@@ -65,7 +66,7 @@ fn a_login_needs_the_right_password() {
         let reply = login(&mut client, &mut world, |nonce| digest_response(user, password, nonce, authzid));
         assert!(reply.err == 0 && sasl_token(&reply).unwrap().starts_with("rspauth="), "{reply:?}");
         let identities = client.call(&mut world, op::WHO_AM_I, &[]).body;
-        assert!(identities.ends_with(&[&path_record("sasl")[..], &path_record(user)].concat()), "{identities:?}");
+        assert!(identities.ends_with(&[&buffer("sasl")[..], &buffer(user)].concat()), "{identities:?}");
     }
     type Mutation = fn(String) -> String;
     let bad_logins: [(&str, &str, Mutation); 6] = [
@@ -89,12 +90,7 @@ fn an_acl_can_name_a_sasl_user() {
     let mut world = world(Config { sasl_super: Some("jürgen".into()), ..Config::default() });
     let mut chris = Client::new(&mut world);
     login(&mut chris, &mut world, |nonce| digest_response("chris", "secret", nonce, None));
-    let mut record = path_record("/his");
-    record.put_bytes(b"");
-    record.put_i32(1);
-    record.put_i32(perm::ALL);
-    [&b"sasl"[..], b"chris"].iter().for_each(|text| record.put_bytes(text));
-    record.put_i32(0);
+    let record = create_with("/his", b"", &encode_acl(&[("sasl", "chris")]), 0);
     assert_eq!(chris.call(&mut world, op::CREATE, &record).err, 0);
     let mut anonymous = Client::new(&mut world);
     assert_eq!(anonymous.call(&mut world, op::GET_DATA, &read_record("/his", false)).err, code::NO_AUTH);

@@ -5,16 +5,15 @@ use std::sync::Arc;
 use quorate_pipeline::account::{DEFAULT_LIMIT, MemoryAccount};
 use quorate_realms::tree::ops::op;
 
-use super::requests::{Client, create_record, parse_frames, read_record, world};
-
+use super::records::*;
+use super::requests::{Client, parse_frames, world_with_client};
 use crate::world::World;
 
 const CHILDREN: u8 = 100;
 
 /// Returns a node on which a listing of `/x` takes one turn for each child.
 fn world_with_slow_listing() -> World {
-    let mut world = world();
-    let mut client = Client::new(&mut world);
+    let (mut world, mut client) = world_with_client();
     client.call(&mut world, op::CREATE, &create_record("/x"));
     for child in 0..CHILDREN {
         client.call(&mut world, op::CREATE, &create_record(&format!("/x/{child}")));
@@ -49,8 +48,8 @@ fn replies_and_events_wait_behind_a_long_read() {
     let xids: Vec<i32> = replies.iter().map(|frame| frame.xid).collect();
     assert_eq!((xids, is_closing), (vec![list_xid, -1, data_xid, -2, relist_xid, close_xid], true));
     let counts = [&replies[0], &replies[4]].map(|frame| frame.body[3]);
-    assert_eq!(counts, [CHILDREN, CHILDREN + 1], "each shows the tree as it was when its watch was set");
-    assert!(replies.windows(2).all(|second| second[0].zxid <= second[1].zxid));
+    assert_eq!(counts, [CHILDREN, CHILDREN + 1], "each list shows the tree at the start of its read");
+    assert!(replies.windows(2).all(|pair| pair[0].zxid <= pair[1].zxid));
     assert!(response_bytes() <= idle_bytes);
 }
 
@@ -71,8 +70,7 @@ fn a_disconnect_cancels_long_reads() {
 /// Regression: a client that requested thousands of lists without reading them blocked other clients for seconds.
 #[test]
 fn concurrent_lists_are_limited() {
-    let mut world = world();
-    let mut client = Client::new(&mut world);
+    let (mut world, mut client) = world_with_client();
     for _ in 0..100 {
         client.send(&mut world, op::GET_CHILDREN, &read_record("/", false));
     }

@@ -6,7 +6,8 @@ use quorate_realms::tree::jute::{Reader, Write};
 use quorate_realms::tree::ops::{code, kind, op};
 use quorate_state::{Envelope, RealmId};
 
-use super::requests::{Client, path_record, read_record};
+use super::records::*;
+use super::requests::Client;
 use super::setup::world_with;
 use crate::world::World;
 
@@ -29,15 +30,12 @@ fn apply_config(world: &mut World, text: &str) {
 
 fn super_client(world: &mut World) -> Client {
     let mut client = Client::new(world);
-    let mut auth = vec![0; 4];
-    auth.put_bytes(b"digest");
-    auth.put_bytes(b"super:test");
-    assert_eq!(client.call(world, op::AUTH, &auth).err, 0);
+    assert_eq!(client.call(world, op::AUTH, &auth_record(b"digest", b"super:test")).err, 0);
     client
 }
 
 fn join_record() -> Vec<u8> {
-    let mut record = path_record("server.4=d:1:2;3");
+    let mut record = buffer("server.4=d:1:2;3");
     record.put_nullable(None);
     record.put_nullable(None);
     record.put_i64(-1);
@@ -55,8 +53,7 @@ fn the_reply_contains_the_updated_configuration() {
     assert_eq!((from.len(), to.len(), to[2].node), (2, 3, NodeId(4)));
     assert!(client.receive(&mut world).is_empty(), "the state does not show it yet");
     apply_config(&mut world, THREE_MEMBERS);
-    world.run_until_idle();
-    let replies = client.receive(&mut world);
+    let replies = client.receive_all(&mut world);
     assert_eq!(replies.iter().map(|frame| (frame.xid, frame.err)).collect::<Vec<_>>(), [(xid, 0), (read_xid, 0)]);
     let data = Reader::new(&replies[0].body).bytes().unwrap().unwrap();
     assert!(data.starts_with(THREE_MEMBERS.as_bytes()) && replies[0].body == replies[1].body);
@@ -67,12 +64,10 @@ fn a_change_that_does_not_complete_returns_an_error() {
     let mut world = world();
     let mut client = super_client(&mut world);
     client.send(&mut world, op::RECONFIG, &join_record());
-    world.run_until_idle();
-    assert_eq!(client.receive(&mut world), []);
+    assert_eq!(client.receive_all(&mut world), []);
     world.now = Nanos::from_millis(5_000);
-    world.run_until_idle();
-    assert_eq!(client.receive(&mut world)[0].err, code::NEW_CONFIG_NO_QUORUM);
-    assert_eq!(client.call(&mut world, op::EXISTS, &read_record("/", false)).err, 0, "and goes on");
+    assert_eq!(client.receive_all(&mut world)[0].err, code::NEW_CONFIG_NO_QUORUM);
+    assert_eq!(client.call(&mut world, op::EXISTS, &read_record("/", false)).err, 0, "the session continues");
 }
 
 #[test]
@@ -80,7 +75,7 @@ fn changing_the_configuration_requires_permission() {
     let mut world = world();
     let mut client = Client::new(&mut world);
     assert_eq!(client.call(&mut world, op::RECONFIG, &join_record()).err, code::NO_AUTH);
-    let mut disabled = world_with(Config::default());
-    let mut client = super_client(&mut disabled);
-    assert_eq!(client.call(&mut disabled, op::RECONFIG, &join_record()).err, code::RECONFIG_DISABLED);
+    let mut default_world = world_with(Config::default());
+    let mut client = super_client(&mut default_world);
+    assert_eq!(client.call(&mut default_world, op::RECONFIG, &join_record()).err, code::RECONFIG_DISABLED);
 }

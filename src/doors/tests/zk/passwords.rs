@@ -9,8 +9,8 @@ use quorate_realms::tree::Tree;
 use quorate_realms::tree::ops::op;
 use quorate_state::snapshot::{EncodeStep, Loader};
 
-use super::local_sessions::create_ephemeral;
-use super::requests::{Client, connect_frame};
+use super::records::*;
+use super::requests::Client;
 use super::setup::{door, world_with_door};
 use crate::world::World;
 
@@ -36,9 +36,7 @@ fn copy_state(from: &mut World, to: &mut World) {
 
 fn can_resume(world: &mut World, session: u64, password: [u8; 16]) -> bool {
     let conn = world.connect_zk("10.0.0.8:1".parse().unwrap());
-    world.send_bytes(conn, &connect_frame(0, session, &password));
-    world.run_until_idle();
-    let (out, is_closing) = world.take_output(conn);
+    let (out, is_closing) = world.exchange_zk(conn, &connect_frame(0, 10_000, session, &password));
     assert_eq!(out[24..40], if is_closing { [0; 16] } else { password });
     world.disconnect(conn);
     !is_closing
@@ -49,7 +47,7 @@ fn the_id_of_a_session_does_not_reveal_its_password() {
     for local_sessions in [LocalSessionMode::Off, LocalSessionMode::On, LocalSessionMode::Upgrade] {
         let mut world = new_node(0, local_sessions, LIMITS_LEVEL);
         let mut owner = Client::new(&mut world);
-        owner.call(&mut world, op::CREATE, &create_ephemeral("/lock"));
+        owner.call(&mut world, op::CREATE, &ephemeral_record("/lock"));
         let guesses = [wire::password(owner.session), Client::new(&mut world).password];
         assert!(!guesses.iter().any(|guess| can_resume(&mut world, owner.session, *guess)), "{local_sessions:?}");
         assert!(!world.take_output(owner.conn).1, "the owner keeps its connection");
@@ -70,9 +68,9 @@ fn old_imported_and_new_sessions_resume_on_another_node() {
     // The second node may not have seen the new feature level yet.
     for level in [LIMITS_LEVEL - 1, LIMITS_LEVEL] {
         let mut first = new_node(0, LocalSessionMode::Off, LIMITS_LEVEL - 1);
-        let mut imported = Tree::new();
-        imported.import_session(77, 10_000);
-        *first.apply_stage.machine_mut() = Machine::with_tree(imported);
+        let mut tree = Tree::new();
+        tree.import_session(77, 10_000);
+        *first.apply_stage.machine_mut() = Machine::with_tree(tree);
         let old_client = Client::new(&mut first);
         assert_eq!(old_client.password, wire::password(old_client.session));
         first.set_level(LIMITS_LEVEL);

@@ -7,7 +7,8 @@ use quorate_doors::zk::{Config, auth};
 use quorate_realms::tree::jute::Write;
 use quorate_realms::tree::ops::{code, op};
 
-use super::requests::{Client, Frame, path_and_int, path_record, read_record, set_record};
+use super::records::*;
+use super::requests::{Client, Frame};
 use super::setup::world_with;
 use crate::world::World;
 
@@ -30,15 +31,15 @@ impl io::Write for LogCapture {
 }
 
 impl LogCapture {
-    /// Runs `f` and returns its log output.
-    fn capture(f: impl FnOnce()) -> String {
+    /// Runs `action` and returns its log output.
+    fn capture(action: impl FnOnce()) -> String {
         // `tracing` caches for all threads whether a log line is enabled. Without a global subscriber, a parallel test that reaches
         // the line first would disable it for this thread too.
         _ = tracing::subscriber::set_global_default(tracing_subscriber::fmt().with_writer(std::io::sink).finish());
         let log = LogCapture::default();
         let writer = log.clone();
         let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone());
-        tracing::subscriber::with_default(subscriber.finish(), f);
+        tracing::subscriber::with_default(subscriber.finish(), action);
         let bytes = log.0.lock().unwrap().clone();
         String::from_utf8(bytes).unwrap()
     }
@@ -52,48 +53,20 @@ enum TestCase {
     Harmless(Vec<u8>),
 }
 
-pub(super) fn auth_record(scheme: &[u8], credentials: &[u8]) -> Vec<u8> {
-    let mut out = vec![0; 4];
-    out.put_bytes(scheme);
-    out.put_bytes(credentials);
-    out
-}
-
 /// Returns an ACL that grants access only to the user `ann`, by password or by certificate.
 fn owner_acl() -> Vec<u8> {
-    let digest = auth::digest(PASSWORDS[0]);
-    let mut out = Vec::new();
-    out.put_i32(2);
-    for (scheme, id) in [(&b"digest"[..], &digest[..]), (b"x509", b"CN=ann")] {
-        out.put_i32(31);
-        out.put_bytes(scheme);
-        out.put_bytes(id);
-    }
-    out
+    encode_acl(&[("digest", &auth::digest(PASSWORDS[0])[..]), ("x509", b"CN=ann")])
 }
 
 pub(super) fn create(path: &str, ttl: Option<i64>) -> Vec<u8> {
-    let mut out = Vec::new();
-    out.put_bytes(path.as_bytes());
-    out.put_bytes(SECRET);
-    out.extend_from_slice(&owner_acl());
-    out.put_i32(if ttl.is_some() { 5 } else { 0 });
-    ttl.into_iter().for_each(|ttl| out.put_i64(ttl));
-    out
-}
-
-fn multi(code: i32, record: &[u8]) -> Vec<u8> {
-    super::requests::multi_record(&[(code, record.to_vec())])
+    let mut record = create_with(path, SECRET, &owner_acl(), if ttl.is_some() { 5 } else { 0 });
+    ttl.into_iter().for_each(|ttl| record.put_i64(ttl));
+    record
 }
 
 /// A record that restores every kind of watch on `/hers`, with a last seen zxid of 0.
-fn set_watches_record(list_count: usize) -> Vec<u8> {
-    let mut out = vec![0; 8];
-    for _ in 0..list_count {
-        out.put_i32(1);
-        out.put_bytes(b"/hers");
-    }
-    out
+fn restore_record(list_count: usize) -> Vec<u8> {
+    set_watches_record(0, &vec![&["/hers"][..]; list_count])
 }
 
 fn test_case(code: i32) -> TestCase {
@@ -108,28 +81,23 @@ fn test_case(code: i32) -> TestCase {
         op::CHECK_STAT => Denied([path_and_int("/hers", -1), vec![0xff; 68]].concat(), "/hers"),
         op::FILTERED_LIST | op::LIST_WITH_DATA => Denied([read_record("/hers", true), vec![0, 1, 1]].concat(), "/hers"),
         op::EXISTS | op::GET_DATA | op::GET_CHILDREN | op::GET_CHILDREN2 => Denied(read_record("/hers", true), "/hers"),
-        op::GET_ACL | op::GET_ALL_CHILDREN_NUMBER => Denied(path_record("/hers"), "/hers"),
+        op::GET_ACL | op::GET_ALL_CHILDREN_NUMBER => Denied(buffer("/hers"), "/hers"),
         op::SET_DATA => Denied(set_record("/hers"), "/hers"),
-        op::SET_ACL => {
-            let mut record = path_record("/hers");
-            record.extend_from_slice(&owner_acl());
-            record.put_i32(-1);
-            Denied(record, "/hers")
-        }
-        op::MULTI => Denied(multi(op::SET_DATA, &set_record("/hers")), "/hers"),
-        op::MULTI_READ => Denied(multi(op::GET_DATA, &read_record("/hers", false)), "/hers"),
+        op::SET_ACL => Denied([buffer("/hers"), owner_acl(), int(-1)].concat(), "/hers"),
+        op::MULTI => Denied(multi_record(&[(op::SET_DATA, set_record("/hers"))]), "/hers"),
+        op::MULTI_READ => Denied(multi_record(&[(op::GET_DATA, read_record("/hers", false))]), "/hers"),
         op::RECONFIG => Denied([&[0xff; 12][..], &[0; 8]].concat(), ""),
-        op::SASL => Denied(path_record("token"), ""),
+        op::SASL => Denied(buffer("token"), ""),
         op::AUTH => Denied(auth_record(b"digest", b"super:guessed"), "super"),
-        op::SET_WATCHES => Harmless(set_watches_record(3)),
-        op::SET_WATCHES2 => Harmless(set_watches_record(5)),
+        op::SET_WATCHES => Harmless(restore_record(3)),
+        op::SET_WATCHES2 => Harmless(restore_record(5)),
         op::ADD_WATCH => Harmless(path_and_int("/hers", 1)),
         op::CHECK_WATCHES | op::REMOVE_WATCHES => Harmless(path_and_int("/hers", 3)),
-        op::GET_EPHEMERALS | op::SYNC => Harmless(path_record("/")),
+        op::GET_EPHEMERALS | op::SYNC => Harmless(buffer("/")),
         op::PING | op::WHO_AM_I | op::CLOSE_SESSION => Harmless(Vec::new()),
         // Clients cannot send these as standalone requests.
         op::CHECK | op::DELETE_CONTAINER | op::OPEN_SESSION | op::ERROR => Harmless(path_and_int("/hers", -1)),
-        unknown_op => panic!("say here how {} is tried, and what is to come of it", op::name(unknown_op)),
+        unknown_op => panic!("add a test case for {}", op::name(unknown_op)),
     }
 }
 
@@ -141,23 +109,14 @@ struct Caller {
     is_allowed: bool,
 }
 
-const fn caller(
-    subject: Option<&'static str>,
-    password: Option<&'static [u8]>,
-    audit_name: &'static str,
-    is_allowed: bool,
-) -> Caller {
-    Caller { subject, password, audit_name, is_allowed }
-}
-
 const CALLERS: [Caller; 7] = [
-    caller(None, None, "anybody", false),
-    caller(None, Some(PASSWORDS[1]), "user:eve", false),
-    caller(Some("CN=eve"), None, "CN=eve", false),
-    caller(Some("CN=eve"), Some(PASSWORDS[1]), "CN=eve user:eve", false),
-    caller(None, Some(PASSWORDS[0]), "user:ann", true),
-    caller(Some("CN=ann"), None, "CN=ann", true),
-    caller(None, Some(b"super:test"), "super user:super", true),
+    Caller { subject: None, password: None, audit_name: "anybody", is_allowed: false },
+    Caller { subject: None, password: Some(PASSWORDS[1]), audit_name: "user:eve", is_allowed: false },
+    Caller { subject: Some("CN=eve"), password: None, audit_name: "CN=eve", is_allowed: false },
+    Caller { subject: Some("CN=eve"), password: Some(PASSWORDS[1]), audit_name: "CN=eve user:eve", is_allowed: false },
+    Caller { subject: None, password: Some(PASSWORDS[0]), audit_name: "user:ann", is_allowed: true },
+    Caller { subject: Some("CN=ann"), password: None, audit_name: "CN=ann", is_allowed: true },
+    Caller { subject: None, password: Some(b"super:test"), audit_name: "super user:super", is_allowed: true },
 ];
 
 impl Caller {
@@ -180,8 +139,7 @@ impl Caller {
         }
         let mut client = self.connect(&mut world);
         client.send(&mut world, code, record);
-        world.run_until_idle();
-        let mut frames = client.receive(&mut world);
+        let mut frames = client.receive_all(&mut world);
         ann.call(&mut world, op::SET_DATA, &set_record("/hers"));
         ann.call(&mut world, op::CREATE, &create("/hers/later", None));
         ann.call(&mut world, op::DELETE, &path_and_int("/hers/later", -1));
@@ -242,7 +200,7 @@ fn protected_nodes_stay_hidden_and_each_denial_is_audited() {
 /// Restored watches report missed changes only for znodes that the client may read.
 #[test]
 fn restored_watches_do_not_reveal_hidden_nodes() {
-    let frame_count = |caller: &Caller| caller.try_request(op::SET_WATCHES, &set_watches_record(3)).len();
+    let frame_count = |caller: &Caller| caller.try_request(op::SET_WATCHES, &restore_record(3)).len();
     assert_eq!(frame_count(&CALLERS[0]), 1);
     assert!(frame_count(&CALLERS[4]) > 3);
 }

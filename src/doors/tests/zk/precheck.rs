@@ -2,8 +2,9 @@
 
 use quorate_realms::tree::ops::{code, op};
 
-use super::permissions::{self, auth_record};
-use super::requests::{Client, create_record, multi_record, path_and_int, read_record, set_record, world};
+use super::permissions;
+use super::records::*;
+use super::requests::{Client, world};
 use crate::world::World;
 
 /// Returns a world with the protected znode `/hers`, and a new client without credentials.
@@ -59,6 +60,5 @@ fn requests_stay_in_order_around_a_precheck() {
         (op::CREATE, create_record("/hers/a/b"), code::OK),
     ]
     .map(|(code, record, err)| (ann.send(&mut world, code, &record), err));
-    world.run_until_idle();
-    assert!(ann.receive(&mut world).iter().map(|frame| (frame.xid, frame.err)).eq(expected));
+    assert!(ann.receive_all(&mut world).iter().map(|frame| (frame.xid, frame.err)).eq(expected));
 }

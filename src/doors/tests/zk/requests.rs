@@ -6,11 +6,12 @@ use quorate_base::{BootCount, ConnId, Nanos, NodeId, Origin};
 use quorate_doors::zk::{Config, ServerStats, wire};
 use quorate_pipeline::message::EdgeOut;
 use quorate_realms::machine::OLDEST_LEVEL;
-use quorate_realms::tree::acl;
-use quorate_realms::tree::jute::{Reader, Stat, Write};
+use quorate_realms::tree::jute::{Reader, Stat};
 use quorate_realms::tree::ops::{code, kind, op};
 use quorate_state::Envelope;
 
+use super::malformed::call_in_new_session;
+use super::records::*;
 use super::setup::{door, world_with, world_with_door};
 use crate::world::World;
 
@@ -34,17 +35,10 @@ pub fn world() -> World {
     world_with(Config { allowed_words: vec!["*".into()], ..Config::default() })
 }
 
-pub fn connect_frame(last_zxid: i64, session: u64, password: &[u8; 16]) -> Vec<u8> {
-    let mut out = Vec::new();
-    wire::write_frame(&mut out, |out| {
-        out.put_i32(0);
-        out.put_i64(last_zxid);
-        out.put_i32(10_000);
-        out.put_i64(session as i64);
-        out.put_bytes(password);
-        out.put_bool(false);
-    });
-    out
+pub fn world_with_client() -> (World, Client) {
+    let mut world = world();
+    let client = Client::new(&mut world);
+    (world, client)
 }
 
 pub fn parse_frames(bytes: &[u8]) -> Vec<Frame> {
@@ -52,15 +46,11 @@ pub fn parse_frames(bytes: &[u8]) -> Vec<Frame> {
     let mut frames = Vec::new();
     while let Some((body, size)) = wire::take_frame(rest, u32::MAX >> 1).unwrap() {
         let mut reader = Reader::new(body);
-        frames.push(Frame {
-            xid: reader.i32().unwrap(),
-            zxid: reader.i64().unwrap(),
-            err: reader.i32().unwrap(),
-            body: reader.rest().to_vec(),
-        });
+        let (xid, zxid, err) = (reader.i32().unwrap(), reader.i64().unwrap(), reader.i32().unwrap());
+        frames.push(Frame { xid, zxid, err, body: reader.rest().to_vec() });
         rest = &rest[size..];
     }
-    assert!(rest.is_empty(), "half a frame");
+    assert!(rest.is_empty(), "the last frame is incomplete");
     frames
 }
 
@@ -71,29 +61,21 @@ impl Client {
     }
 
     pub fn handshake(world: &mut World, conn: ConnId) -> Client {
-        world.send_bytes(conn, &connect_frame(0, 0, &[0; 16]));
-        world.run_until_idle();
-        let (out, is_closing) = world.take_output(conn);
+        let (out, is_closing) = world.exchange_zk(conn, &connect_frame(0, 10_000, 0, &[0; 16]));
         assert!(!is_closing);
         assert_eq!(out.len(), 4 + 37);
         let session = u64::from_be_bytes(out[12..20].try_into().unwrap());
         Client { conn, xid: 0, session, password: out[24..40].try_into().unwrap() }
     }
 
-    /// Sends without waiting; returns the xid.
+    /// Sends a request without waiting for the reply. Returns its xid.
     pub fn send(&mut self, world: &mut World, code: i32, record: &[u8]) -> i32 {
         self.xid += 1;
         self.send_with_xid(world, self.xid, code, record)
     }
 
     pub fn send_with_xid(&mut self, world: &mut World, xid: i32, code: i32, record: &[u8]) -> i32 {
-        let mut out = Vec::new();
-        wire::write_frame(&mut out, |out| {
-            out.put_i32(xid);
-            out.put_i32(code);
-            out.extend_from_slice(record);
-        });
-        world.send_bytes(self.conn, &out);
+        world.send_bytes(self.conn, &request_frame(xid, code, record));
         xid
     }
 
@@ -101,61 +83,20 @@ impl Client {
         parse_frames(&world.take_output(self.conn).0)
     }
 
+    /// Runs the world until it is idle, and returns all frames that have arrived.
+    pub fn receive_all(&self, world: &mut World) -> Vec<Frame> {
+        world.run_until_idle();
+        self.receive(world)
+    }
+
     /// Sends a request, runs the world until it is idle, and returns the only reply.
     pub fn call(&mut self, world: &mut World, code: i32, record: &[u8]) -> Frame {
         let xid = self.send(world, code, record);
-        world.run_until_idle();
-        let mut frames = self.receive(world);
+        let mut frames = self.receive_all(world);
         let reply = frames.pop().expect("a reply");
         assert_eq!((reply.xid, frames), (xid, vec![]));
         reply
     }
-}
-
-pub fn create_record(path: &str) -> Vec<u8> {
-    let mut record = Vec::new();
-    record.put_bytes(path.as_bytes());
-    record.put_bytes(b"v");
-    record.extend_from_slice(acl::OPEN);
-    record.put_i32(0);
-    record
-}
-
-pub fn set_record(path: &str) -> Vec<u8> {
-    let mut record = Vec::new();
-    record.put_bytes(path.as_bytes());
-    record.put_bytes(b"w");
-    record.put_i32(-1);
-    record
-}
-
-pub fn path_record(path: &str) -> Vec<u8> {
-    let mut record = Vec::new();
-    record.put_bytes(path.as_bytes());
-    record
-}
-
-pub fn path_and_int(path: &str, number: i32) -> Vec<u8> {
-    let mut record = path_record(path);
-    record.put_i32(number);
-    record
-}
-
-pub fn read_record(path: &str, watch: bool) -> Vec<u8> {
-    let mut record = path_record(path);
-    record.put_bool(watch);
-    record
-}
-
-pub fn multi_record(parts: &[(i32, Vec<u8>)]) -> Vec<u8> {
-    let mut record = Vec::new();
-    for (code, part) in parts.iter().chain([&(-1, Vec::new())]) {
-        record.put_i32(*code);
-        record.put_bool(*code == -1);
-        record.put_i32(-1);
-        record.extend_from_slice(part);
-    }
-    record
 }
 
 pub fn watch_events(frames: &[Frame]) -> Vec<(i64, i32, String)> {
@@ -168,26 +109,31 @@ pub fn watch_events(frames: &[Frame]) -> Vec<(i64, i32, String)> {
     events.collect()
 }
 
+/// Checks the type and the path of each watch event among `frames`.
+#[track_caller]
+fn assert_events(frames: &[Frame], expected: &[(i32, &str)]) {
+    let events = watch_events(frames);
+    assert_eq!(Vec::from_iter(events.iter().map(|(_, kind, path)| (*kind, &path[..]))), expected);
+}
+
 #[test]
 fn replies_are_always_sent_in_request_order() {
-    let mut world = world();
-    let mut client = Client::new(&mut world);
+    let (mut world, mut client) = world_with_client();
     client.send(&mut world, op::CREATE, &create_record("/a"));
     client.send(&mut world, op::GET_DATA, &read_record("/a", false));
     client.send_with_xid(&mut world, -2, op::PING, &[]);
     client.send(&mut world, op::SET_DATA, &set_record("/a"));
     client.send(&mut world, op::GET_DATA, &read_record("/a", false));
-    client.send(&mut world, op::SYNC, &path_record("/x"));
+    client.send(&mut world, op::SYNC, &buffer("/x"));
     client.send(&mut world, op::EXISTS, &read_record("/a", false));
     client.send(&mut world, op::WHO_AM_I, &[]);
     assert!(client.receive(&mut world).is_empty(), "the ping waits behind the write");
-    world.run_until_idle();
-    let frames = client.receive(&mut world);
+    let frames = client.receive_all(&mut world);
     assert_eq!(frames.iter().map(|frame| frame.xid).collect::<Vec<_>>(), [1, 2, -2, 3, 4, 5, 6, 7]);
     assert!(frames.iter().all(|frame| frame.err == 0));
     assert_eq!(&frames[1].body[..5], b"\0\0\0\x01v", "the read sees the write before it and not the one behind");
     assert_eq!(&frames[4].body[..5], b"\0\0\0\x01w");
-    assert_eq!(frames[5].body, path_record("/x"));
+    assert_eq!(frames[5].body, buffer("/x"));
     assert_eq!(Stat::read(&mut Reader::new(&frames[6].body)).unwrap().version, 1);
     assert!(frames.windows(2).all(|pair| pair[0].zxid <= pair[1].zxid));
 }
@@ -195,8 +141,7 @@ fn replies_are_always_sent_in_request_order() {
 /// Regression: a read waited for the outcome of the preceding write, so alternating requests cost one commit each.
 #[test]
 fn reads_between_writes_are_submitted_with_the_writes() {
-    let mut world = world();
-    let mut client = Client::new(&mut world);
+    let (mut world, mut client) = world_with_client();
     client.call(&mut world, op::CREATE, &create_record("/x"));
     for _ in 0..3 {
         client.send(&mut world, op::GET_DATA, &read_record("/x", true));
@@ -219,35 +164,28 @@ fn an_event_comes_before_the_reply_that_caused_it() {
     assert_eq!(first.call(&mut world, op::GET_CHILDREN, &read_record("/", true)).err, 0);
     assert_eq!(first.call(&mut world, op::GET_DATA, &read_record("/w", true)).err, code::NO_NODE);
     first.send(&mut world, op::CREATE, &create_record("/w"));
-    world.run_until_idle();
-    let frames = first.receive(&mut world);
+    let frames = first.receive_all(&mut world);
     let zxid = frames[2].zxid;
     assert_eq!(watch_events(&frames), [(zxid, 1, "/w".into()), (zxid, 4, "/".into())]);
     assert_eq!(frames[2].err, 0);
     assert!(second.call(&mut world, op::SET_DATA, &set_record("/w")).err == 0);
-    assert!(first.receive(&mut world).is_empty(), "once is once");
+    assert!(first.receive(&mut world).is_empty(), "a one-time watch fires only once");
     first.call(&mut world, op::GET_DATA, &read_record("/w", true));
     first.call(&mut world, op::GET_CHILDREN2, &read_record("/w", true));
     second.send(&mut world, op::DELETE, &path_and_int("/w", -1));
-    world.run_until_idle();
-    let kinds: Vec<_> = watch_events(&first.receive(&mut world)).into_iter().map(|event| (event.1, event.2)).collect();
-    assert_eq!(kinds, [(2, "/w".to_string())], "a deletion causes one event");
+    assert_events(&first.receive_all(&mut world), &[(2, "/w")]);
 }
 
 #[test]
 fn persistent_watches_stay_until_removed() {
-    let mut world = world();
-    let mut client = Client::new(&mut world);
+    let (mut world, mut client) = world_with_client();
     assert_eq!(client.call(&mut world, op::ADD_WATCH, &path_and_int("/r", 1)).body, [0; 4]);
     assert_eq!(client.call(&mut world, op::ADD_WATCH, &path_and_int("/p", 0)).err, 0);
     assert_eq!(client.call(&mut world, op::ADD_WATCH, &path_and_int("/p", 2)).err, code::MARSHALLING_ERROR);
     for path in ["/r", "/r/x", "/p", "/p/x"] {
         client.send(&mut world, op::CREATE, &create_record(path));
     }
-    world.run_until_idle();
-    let kinds: Vec<_> = watch_events(&client.receive(&mut world)).into_iter().map(|event| (event.1, event.2)).collect();
-    let expected = [(1, "/r"), (1, "/r/x"), (1, "/p"), (4, "/p")];
-    assert_eq!(kinds, expected.map(|(kind, path)| (kind, path.to_string())));
+    assert_events(&client.receive_all(&mut world), &[(1, "/r"), (1, "/r/x"), (1, "/p"), (4, "/p")]);
     assert_eq!(client.call(&mut world, op::CHECK_WATCHES, &path_and_int("/p", 1)).err, code::NO_WATCHER);
     assert_eq!(client.call(&mut world, op::CHECK_WATCHES, &path_and_int("/p", 4)).err, 0);
     assert_eq!(client.call(&mut world, op::REMOVE_WATCHES, &path_and_int("/p", 3)).err, 0);
@@ -260,25 +198,14 @@ fn persistent_watches_stay_until_removed() {
 fn events_require_read_permission() {
     let mut world = world();
     let (mut first, mut second) = (Client::new(&mut world), Client::new(&mut world));
-    let mut auth = Vec::new();
-    auth.put_i32(0);
-    auth.put_bytes(b"digest");
-    auth.put_bytes(b"u:p");
-    first.send_with_xid(&mut world, -4, op::AUTH, &auth);
+    first.send_with_xid(&mut world, -4, op::AUTH, &auth_record(b"digest", b"u:p"));
     assert_eq!(first.receive(&mut world), [Frame { xid: -4, zxid: 0, err: 0, body: vec![] }]);
     for client in [&mut first, &mut second] {
         client.call(&mut world, op::EXISTS, &read_record("/mine", true));
     }
-    let mut record = path_record("/mine");
-    record.put_nullable(None);
-    record.put_i32(1);
-    record.put_i32(31);
-    record.put_bytes(b"auth");
-    record.put_bytes(b"");
-    record.put_i32(0);
-    first.send(&mut world, op::CREATE, &record);
-    world.run_until_idle();
-    assert_eq!(watch_events(&first.receive(&mut world)).len(), 1);
+    let null_data = int(-1);
+    first.send(&mut world, op::CREATE, &[buffer("/mine"), null_data, encode_acl(&[("auth", "")]), int(0)].concat());
+    assert_eq!(watch_events(&first.receive_all(&mut world)).len(), 1);
     assert!(second.receive(&mut world).is_empty());
     assert_eq!(second.call(&mut world, op::GET_DATA, &read_record("/mine", false)).err, code::NO_AUTH);
     let identities = first.call(&mut world, op::WHO_AM_I, &[]).body;
@@ -287,27 +214,21 @@ fn events_require_read_permission() {
 
 #[test]
 fn resuming_a_session_with_its_password_closes_the_old_connection() {
-    let mut world = world();
-    let mut old_client = Client::new(&mut world);
+    let (mut world, mut old_client) = world_with_client();
     old_client.call(&mut world, op::CREATE, &create_record("/a"));
     let reattach = |world: &mut World, session, password: [u8; 16], last_zxid| {
         let conn = world.connect_zk("10.0.0.8:1".parse().unwrap());
-        world.send_bytes(conn, &connect_frame(last_zxid, session, &password));
-        world.run_until_idle();
-        (conn, world.take_output(conn))
+        (conn, world.exchange_zk(conn, &connect_frame(last_zxid, 10_000, session, &password)))
     };
-    let expired_response = {
-        let mut out = Vec::new();
-        wire::write_connect_response(&mut out, 0, 0, &[0; 16], true);
-        out
-    };
+    let mut expired_response = Vec::new();
+    wire::write_connect_response(&mut expired_response, 0, 0, &[0; 16], true);
     let (_, output) = reattach(&mut world, old_client.session, [1; 16], 0);
     assert_eq!(output, (expired_response.clone(), true), "a wrong password");
     let unknown_session = old_client.session + 99;
     let (_, output) = reattach(&mut world, unknown_session, wire::password(unknown_session), 0);
     assert_eq!(output, (expired_response, true), "an unknown session");
     let (_, output) = reattach(&mut world, old_client.session, wire::password(old_client.session), 1 << 40);
-    assert_eq!(output, (vec![], true), "a client ahead of us hears nothing");
+    assert_eq!(output, (vec![], true), "a client that is ahead gets no response");
     let (conn, (out, is_closing)) = reattach(&mut world, old_client.session, wire::password(old_client.session), 2);
     assert_eq!((out.len(), is_closing), (41, false));
     assert!(world.take_output(old_client.conn).1, "the old connection ends");
@@ -329,10 +250,7 @@ fn installing_a_snapshot_closes_all_connections() {
     let mut world = world();
     let (first, second) = (Client::new(&mut world), Client::new(&mut world));
     world.send_to_edge(EdgeOut::OutcomesUnknown { below_sequence: 1 });
-    assert!(
-        world.take_output(first.conn).1 && world.take_output(second.conn).1,
-        "their watches may have missed events"
-    );
+    assert!([first, second].iter().all(|client| world.take_output(client.conn).1), "watches may have missed events");
 }
 
 #[test]
@@ -348,26 +266,25 @@ fn connections_per_address_are_counted_across_edges() {
     let (second, is_rejected) = connect(&mut edges[1], "10.0.0.7:2");
     assert!(!is_rejected && !connect(&mut edges[0], "10.0.0.8:3").1);
     let (third, is_rejected) = connect(&mut edges[0], "10.0.0.7:3");
-    assert!(is_rejected, "the third from there");
+    assert!(is_rejected, "the third connection from an address is rejected");
     edges[0].disconnect(third);
     edges[1].disconnect(second);
-    assert!(!connect(&mut edges[1], "10.0.0.7:4").1, "two have gone");
+    assert!(!connect(&mut edges[1], "10.0.0.7:4").1, "two connections have closed");
 
     // `cons` lists the connections of all edges.
     let (cons_conn, _) = connect(&mut edges[0], "10.0.0.9:5");
     edges[0].send_bytes(cons_conn, b"cons");
     let listing = String::from_utf8(edges[0].take_output(cons_conn).0).unwrap();
     for from in ["10.0.0.7:1", "10.0.0.7:4", "10.0.0.8:3", "10.0.0.9:5"] {
-        let received = u8::from(from.starts_with("10.0.0.9"));
-        let line = format!(" /{from}[0](queued=0,recved={received},sent=0)\n");
+        let received_count = u8::from(from.starts_with("10.0.0.9"));
+        let line = format!(" /{from}[0](queued=0,recved={received_count},sent=0)\n");
         assert!(listing.contains(&line), "{listing}");
     }
 }
 
 #[test]
 fn a_connection_is_listed_with_its_statistics() {
-    let mut world = world();
-    let mut client = Client::new(&mut world);
+    let (mut world, mut client) = world_with_client();
     client.call(&mut world, op::GET_CHILDREN, &read_record("/", false));
     let conn = world.connect_zk("10.0.0.9:5".parse().unwrap());
     world.send_bytes(conn, b"cons");
@@ -405,22 +322,18 @@ fn a_close_request_gets_a_reply_and_an_expiry_does_not() {
 /// znode as missing.
 #[test]
 fn a_read_before_a_close_request_is_answered_first_or_never() {
-    for expires in [false, true] {
-        let mut world = world();
-        let mut client = Client::new(&mut world);
-        let mut ephemeral = create_record("/own");
-        ephemeral.truncate(ephemeral.len() - 4);
-        ephemeral.put_i32(1);
-        client.call(&mut world, op::CREATE, &ephemeral);
+    for should_expire in [false, true] {
+        let (mut world, mut client) = world_with_client();
+        client.call(&mut world, op::CREATE, &ephemeral_record("/own"));
         client.send(&mut world, op::EXISTS, &read_record("/own", false));
         client.send(&mut world, op::CLOSE_SESSION, &[]);
-        if expires {
+        if should_expire {
             expire_session(&mut world, client.session);
         }
         world.run_until_idle();
         let (out, is_closing) = world.take_output(client.conn);
         let frames: Vec<(i32, i32)> = parse_frames(&out).iter().map(|frame| (frame.xid, frame.err)).collect();
-        let expected = if expires { vec![] } else { vec![(2, code::OK), (3, code::OK)] };
+        let expected = if should_expire { vec![] } else { vec![(2, code::OK), (3, code::OK)] };
         assert_eq!((frames, is_closing), (expected, true));
     }
 }
@@ -434,71 +347,45 @@ fn requests_of_a_closed_connection_are_no_longer_outstanding() {
     for _ in 0..3 {
         client.send(&mut world, op::CREATE, &create_record("/left"));
     }
-    assert_eq!(stats.edge(0).outstanding.get(), 3);
+    assert_eq!(stats.edge(0).outstanding_requests.get(), 3);
     world.disconnect(client.conn);
-    assert_eq!(stats.edge(0).outstanding.get(), 0);
+    assert_eq!(stats.edge(0).outstanding_requests.get(), 0);
 }
 
 #[test]
 fn restored_watches_report_missed_changes() {
-    let mut world = world();
-    let mut client = Client::new(&mut world);
+    let (mut world, mut client) = world_with_client();
     client.call(&mut world, op::CREATE, &create_record("/old"));
     let last_zxid = client.call(&mut world, op::CREATE, &create_record("/same")).zxid;
     client.call(&mut world, op::SET_DATA, &set_record("/old"));
-    let mut record = Vec::new();
-    record.put_i64(last_zxid);
-    for paths in [&["/old", "/same"][..], &["/not"], &[], &["/keep"], &[]] {
-        record.put_i32(paths.len() as i32);
-        paths.iter().for_each(|path| record.put_bytes(path.as_bytes()));
-    }
+    let record = set_watches_record(last_zxid, &[&["/old", "/same"], &["/not"], &[], &["/keep"], &[]]);
     client.send_with_xid(&mut world, -8, op::SET_WATCHES2, &record);
-    world.run_until_idle();
-    let frames = client.receive(&mut world);
+    let frames = client.receive_all(&mut world);
     assert_eq!(watch_events(&frames), [(-1, 3, "/old".into())]);
     assert_eq!((frames[1].xid, frames[1].err, frames[1].body.len()), (-8, 0, 0));
     client.send(&mut world, op::SET_DATA, &set_record("/same"));
     client.send(&mut world, op::CREATE, &create_record("/not"));
     client.send(&mut world, op::CREATE, &create_record("/keep"));
     client.send(&mut world, op::CREATE, &create_record("/keep/x"));
-    world.run_until_idle();
-    let kinds: Vec<_> = watch_events(&client.receive(&mut world)).into_iter().map(|event| (event.1, event.2)).collect();
-    assert_eq!(
-        kinds,
-        [(3, "/same"), (1, "/not"), (1, "/keep"), (4, "/keep")].map(|(kind, path)| (kind, path.to_string()))
-    );
+    assert_events(&client.receive_all(&mut world), &[(3, "/same"), (1, "/not"), (1, "/keep"), (4, "/keep")]);
 }
 
 #[test]
 fn bad_input_gets_the_expected_response() {
-    let call = |code: i32, record: &[u8]| {
-        let mut world = world();
-        let mut client = Client::new(&mut world);
-        client.send(&mut world, code, record);
-        world.run_until_idle();
-        let (out, is_closing) = world.take_output(client.conn);
-        (parse_frames(&out).first().map(|frame| frame.err), is_closing)
-    };
+    let call = call_in_new_session;
     for code in [op::CHECK, op::DELETE_CONTAINER, 0, 999, -10] {
         assert_eq!(call(code, &path_and_int("/a", 0)), (Some(code::UNIMPLEMENTED), true), "operation {code}");
     }
-    assert_eq!(call(op::CREATE, &path_record("/a")), (Some(code::MARSHALLING_ERROR), false), "a short record");
+    assert_eq!(call(op::CREATE, &buffer("/a")), (Some(code::MARSHALLING_ERROR), false), "a short record");
     assert_eq!(call(op::GET_DATA, &[0xff, 0xff, 0xff, 0xf0]), (None, true), "a negative length");
     assert_eq!(call(op::GET_DATA, &[0x7f, 0, 0, 0]), (None, true), "a length beyond the frame");
     assert_eq!(call(op::MULTI, &[0, 0, 0, 14, 0]), (Some(code::MARSHALLING_ERROR), false), "half a header");
-    let mut trailing = read_record("/", false);
-    trailing.extend_from_slice(b"more");
-    assert_eq!(call(op::GET_DATA, &trailing), (Some(0), false), "trailing bytes are ignored");
-    let mut huge_record = Vec::new();
-    huge_record.put_i64(0);
-    huge_record.put_i32(i32::MAX);
+    let long_record = [read_record("/", false), b"more".to_vec()].concat();
+    assert_eq!(call(op::GET_DATA, &long_record), (Some(0), false), "trailing bytes are ignored");
+    let huge_record = [vec![0; 8], int(i32::MAX)].concat();
     assert_eq!(call(op::SET_WATCHES, &huge_record), (None, true), "a vector longer than the frame");
-    assert_eq!(call(op::SASL, &(-1i32).to_be_bytes()), (Some(0), false));
-    let mut auth = Vec::new();
-    auth.put_i32(0);
-    auth.put_bytes(b"nosuch");
-    auth.put_bytes(b"");
-    assert_eq!(call(op::AUTH, &auth), (Some(code::AUTH_FAILED), true));
+    assert_eq!(call(op::SASL, &int(-1)), (Some(0), false));
+    assert_eq!(call(op::AUTH, &auth_record(b"nosuch", b"")), (Some(code::AUTH_FAILED), true));
 }
 
 #[test]
@@ -506,9 +393,7 @@ fn a_connection_must_begin_with_a_handshake_or_a_four_letter_word() {
     for bytes in [&b"\xff\xff\xff\xff"[..], b"\0\x20\0\0", b"GET / HTTP/1.1\r\n\r\n", b"\0\0\0\x04\0\0\0\0"] {
         let mut world = world();
         let conn = world.connect_zk("10.0.0.7:999".parse().unwrap());
-        world.send_bytes(conn, bytes);
-        world.run_until_idle();
-        assert_eq!(world.take_output(conn), (vec![], true), "{bytes:?}");
+        assert_eq!(world.exchange_zk(conn, bytes), (vec![], true), "{bytes:?}");
     }
 }
 
@@ -522,9 +407,7 @@ fn four_letter_words_are_answered_if_allowed() {
             world.disconnect(conn);
         }
         let conn = world.connect_zk("10.0.0.7:999".parse().unwrap());
-        world.send_bytes(conn, word.as_bytes());
-        world.run_until_idle();
-        let (out, is_closing) = world.take_output(conn);
+        let (out, is_closing) = world.exchange_zk(conn, word.as_bytes());
         assert!(is_closing, "{word} ends the connection");
         String::from_utf8(out).unwrap()
     };
@@ -542,8 +425,7 @@ fn four_letter_words_are_answered_if_allowed() {
 
 #[test]
 fn silent_clients_are_disconnected() {
-    let mut world = world();
-    let client = Client::new(&mut world);
+    let (mut world, client) = world_with_client();
     world.now = Nanos::from_millis(9_999);
     assert!(!world.take_output(client.conn).1);
     world.now = Nanos::from_millis(10_000);
@@ -552,15 +434,14 @@ fn silent_clients_are_disconnected() {
 
 #[test]
 fn a_connection_outlasts_a_short_election_but_not_a_long_one() {
-    let mut world = world();
-    let mut client = Client::new(&mut world);
+    let (mut world, mut client) = world_with_client();
     let output_at = |world: &mut World, conn, millis| {
         world.now = Nanos::from_millis(millis);
         world.take_output(conn)
     };
     world.set_serving(false);
     client.send_with_xid(&mut world, -2, op::PING, &[]);
-    assert_eq!(output_at(&mut world, client.conn, 999), (vec![], false), "no ping is answered as alive");
+    assert_eq!(output_at(&mut world, client.conn, 999), (vec![], false), "a ping waits for a leader");
     world.set_serving(true);
     let (pong, is_closed) = output_at(&mut world, client.conn, 2000);
     assert_eq!((pong.len(), is_closed), (20, false));

@@ -55,6 +55,13 @@ impl World {
         self.connect_as(slot, PLAIN_LISTENER, subject)
     }
 
+    /// Sends bytes and runs the world until it is idle. Returns the same as `take_output`.
+    pub fn exchange_zk(&mut self, conn: ConnId, bytes: &[u8]) -> (Vec<u8>, bool) {
+        self.send_bytes(conn, bytes);
+        self.run_until_idle();
+        self.take_output(conn)
+    }
+
     /// Lets the edge send its output. Returns a client's output, and whether the edge has closed its connection.
     pub fn take_output(&mut self, conn: ConnId) -> (Vec<u8>, bool) {
         // The edge closes a connection in the turn after its last send.

@@ -7,7 +7,7 @@ use quorate_base::ports::Datagrams;
 use quorate_doors::consul;
 
 use super::*;
-use crate::consul::{call as http, world};
+use crate::consul::{SECOND, call as http, setup, world};
 use crate::world::World;
 
 const RATE_LIMIT: usize = 200;
@@ -47,8 +47,9 @@ fn answers(bytes: &[u8]) -> Vec<String> {
     rows.map(|row| row.unwrap().unwrap()).map(|row| format!("{} {}", row.ttl().as_secs(), row.data())).collect()
 }
 
-fn register(world: &mut World) {
-    let conn = world.connect_to(1, consul::LISTENER);
+/// Returns a server with three instances of the service `web`. The third is critical.
+fn world_with_instances() -> World {
+    let (mut world, conn) = setup();
     for (node, address, service) in [
         ("a", "10.0.0.1", r#"{"Service":"web","Tags":["eu"],"Port":80}"#),
         ("b", "10.0.0.2", r#"{"Service":"web","Address":"10.1.1.2","Port":81,"Weights":{"Passing":5,"Warning":2}}"#),
@@ -58,14 +59,22 @@ fn register(world: &mut World) {
         let body = format!(
             r#"{{"Node":"{node}","Address":"{address}","Service":{service},"Check":{{"CheckID":"k","ServiceID":"web","Status":"{status}"}}}}"#
         );
-        assert_eq!(http(world, conn, "PUT /v1/catalog/register", &body).1, "true");
+        assert_eq!(http(&mut world, conn, "PUT /v1/catalog/register", &body).1, "true");
+    }
+    world
+}
+
+/// Lets the queries to both recursors time out, after two seconds each.
+fn time_out_recursors(world: &mut World) {
+    for _ in 0..2 {
+        world.now.0 += 2 * SECOND;
+        world.run_until_idle();
     }
 }
 
 #[test]
 fn each_datagram_is_answered_to_its_sender() {
-    let mut world = world();
-    register(&mut world);
+    let mut world = world_with_instances();
     let mut resolve = |name: &str, rtype| {
         let responses = send(&mut world, LISTENER, &[(client(1), query_bytes(name, rtype))]);
         let [(to, response)] = &responses[..] else { panic!("{responses:?}") };
@@ -87,14 +96,14 @@ fn each_datagram_is_answered_to_its_sender() {
     let batch: Vec<_> = (1..100).map(|n| (client(n), query_bytes("web.service.consul", Rtype::A))).collect();
     let responses = send(&mut world, LISTENER, &batch);
     assert!(responses.iter().map(|(to, _)| *to).eq((1..100).map(client)));
-    let first = |first: &str| responses.iter().filter(|(_, response)| answers(response)[0].ends_with(first)).count();
-    assert!(first("10.0.0.1") > 20 && first("10.1.1.2") > 20, "each is the first to some");
+    let count_first =
+        |address: &str| responses.iter().filter(|(_, bytes)| answers(bytes)[0].ends_with(address)).count();
+    assert!(count_first("10.0.0.1") > 20 && count_first("10.1.1.2") > 20, "the answers are shuffled");
 }
 
 #[test]
 fn prepared_queries_are_executed_by_name() {
-    let mut world = world();
-    register(&mut world);
+    let mut world = world_with_instances();
     let conn = world.connect_to(2, consul::LISTENER);
     for (node, position) in [("a", 9), ("b", 1), ("here", 0)] {
         http(&mut world, conn, "PUT /v1/catalog/register", &format!(r#"{{"Node":"{node}","Address":"10.0.0.4"}}"#));
@@ -121,10 +130,9 @@ fn prepared_queries_are_executed_by_name() {
 #[test]
 fn lookups_use_the_anonymous_token() {
     use quorate_realms::catalog::permissions::{ANONYMOUS, Caller};
-    let mut world = world();
-    register(&mut world);
+    let world = world_with_instances();
     let state = world.machine().catalog_view(&[quorate_realms::catalog::QUERY_STATE]);
-    let resolves = |caller, name: &str, rtype| {
+    let can_resolve = |caller, name: &str, rtype| {
         let config = Config { caller, ..Config::default() };
         let lookup = question(name, rtype, None).lookup;
         let mut rng = quorate_base::Rng::new(1);
@@ -143,16 +151,15 @@ fn lookups_use_the_anonymous_token() {
         ("2.1.1.10.in-addr.arpa", Rtype::PTR),
         ("consul", Rtype::NS),
     ] {
-        assert!(resolves(None, name, rtype), "{name}");
-        assert!(resolves(Some(Caller { token: ANONYMOUS, default_allow: true }), name, rtype), "{name}");
-        assert!(!resolves(Some(Caller { token: ANONYMOUS, default_allow: false }), name, rtype), "{name}");
+        assert!(can_resolve(None, name, rtype), "{name}");
+        assert!(can_resolve(Some(Caller { token: ANONYMOUS, default_allow: true }), name, rtype), "{name}");
+        assert!(!can_resolve(Some(Caller { token: ANONYMOUS, default_allow: false }), name, rtype), "{name}");
     }
 }
 
 #[test]
 fn cached_lookups_reflect_changes_soon() {
-    let mut world = world();
-    register(&mut world);
+    let mut world = world_with_instances();
     let count = |world: &mut World| {
         let responses = send(world, LISTENER, &[(client(1), query_bytes("web.service.consul", Rtype::A))]);
         answers(&responses[0].1).len()
@@ -166,12 +173,10 @@ fn cached_lookups_reflect_changes_soon() {
 
 #[test]
 fn tcp_responses_are_ordered_and_idle_connections_are_closed() {
-    let mut world = world();
-    register(&mut world);
+    let mut world = world_with_instances();
     let conn = world.connect_to(3, LISTENER);
-    let framed = |message: Vec<u8>| [&(message.len() as u16).to_be_bytes()[..], &message].concat();
-    let queries =
-        [framed(query_bytes("web.service.consul", Rtype::A)), framed(query_bytes("b.node.consul", Rtype::A))].concat();
+    let frame = |message: Vec<u8>| [&(message.len() as u16).to_be_bytes()[..], &message].concat();
+    let queries = ["web.service.consul", "b.node.consul"].map(|name| frame(query_bytes(name, Rtype::A))).concat();
     // Send the queries one byte at a time.
     queries.iter().for_each(|byte| world.send_bytes(conn, &[*byte]));
     world.run_until_idle();
@@ -181,18 +186,18 @@ fn tcp_responses_are_ordered_and_idle_connections_are_closed() {
     assert_eq!((answers(first).len(), answers(&second[2..])), (2, vec!["0 10.0.0.2".into()]));
 
     // Sending a byte every five seconds does not keep a connection open.
-    let slow = world.connect_to(4, LISTENER);
+    let slow_conn = world.connect_to(4, LISTENER);
     for byte in &queries[..2] {
-        assert!(!world.net.closed.contains(&slow));
-        world.send_bytes(slow, &[*byte]);
-        world.now.0 += 5_000_000_000;
+        assert!(!world.net.closed.contains(&slow_conn));
+        world.send_bytes(slow_conn, &[*byte]);
+        world.now.0 += 5 * SECOND;
         world.run_until_idle();
     }
-    assert!(world.net.closed.contains(&slow) && world.net.closed.contains(&conn));
-    let empty = world.connect_to(5, LISTENER);
-    world.send_bytes(empty, &[0, 0]);
-    world.run_until_idle();
-    assert!(world.net.closed.contains(&empty));
+    assert!(world.net.closed.contains(&slow_conn) && world.net.closed.contains(&conn));
+    // An empty message closes the connection.
+    let conn = world.connect_to(5, LISTENER);
+    world.exchange(conn, &[0, 0]);
+    assert!(world.net.closed.contains(&conn));
 }
 
 #[test]
@@ -200,16 +205,16 @@ fn recursive_lookups_are_limited_in_number_and_time() {
     let mut world = world();
     let external_query = query_bytes("example.com", Rtype::A);
     let upstream = Listener::outbound(LISTENER.door, "192.0.2.1".parse().unwrap());
-    let forwarded = send(&mut world, LISTENER, &[(client(1), external_query.clone())]);
-    let [(server, question)] = &forwarded[..] else { panic!("{forwarded:?}") };
+    let datagrams = send(&mut world, LISTENER, &[(client(1), external_query.clone())]);
+    let [(server, question)] = &datagrams[..] else { panic!("{datagrams:?}") };
     assert_eq!((server.to_string(), &question[2..]), ("192.0.2.1:53".into(), &external_query[2..]));
 
     // Responses from another address or to another question are ignored.
     let mut response = question.clone();
     response[2] |= 0x80;
-    let mut other = query_bytes("example.org", Rtype::A);
-    other[..3].copy_from_slice(&response[..3]);
-    assert!(send(&mut world, upstream, &[(client(1), response.clone()), (*server, other)]).is_empty());
+    let mut wrong_response = query_bytes("example.org", Rtype::A);
+    wrong_response[..3].copy_from_slice(&response[..3]);
+    assert!(send(&mut world, upstream, &[(client(1), response.clone()), (*server, wrong_response)]).is_empty());
     let mut servfail = response.clone();
     servfail[3] = 2;
     let next = send(&mut world, upstream, &[(*server, servfail)]);
@@ -220,16 +225,12 @@ fn recursive_lookups_are_limited_in_number_and_time() {
     response[..2].copy_from_slice(&external_query[..2]);
     assert_eq!(responses, [(client(1), response)]);
 
-    // Both recursors time out, after two seconds each.
+    // Queries go to the recursor that has answered. Those beyond the limit fail at once.
     let queries: Vec<_> = (0..1100).map(|n| (client((n / 100) as u8), external_query.clone())).collect();
-    let mut failed = send(&mut world, LISTENER, &queries);
-    let forwarded = failed.extract_if(.., |(to, _)| to.port() == 53);
-    assert!(forwarded.map(|(to, _)| to.to_string()).all(|to| to == "192.0.2.2:53"), "the one that has answered");
-    assert_eq!(failed.len(), 76, "as many are too many");
-    for _ in 0..2 {
-        world.now.0 += 2_000_000_000;
-        world.run_until_idle();
-    }
+    let mut datagrams = send(&mut world, LISTENER, &queries);
+    assert!(datagrams.extract_if(.., |(to, _)| to.port() == 53).all(|(to, _)| to.to_string() == "192.0.2.2:53"));
+    assert_eq!(datagrams.len(), 76);
+    time_out_recursors(&mut world);
     let responses =
         world.net.datagrams.iter().filter(|(_, to, bytes)| to.port() != 53 && code(bytes) == Rcode::SERVFAIL);
     assert_eq!(responses.count(), 1024);
@@ -237,30 +238,24 @@ fn recursive_lookups_are_limited_in_number_and_time() {
 
 #[test]
 fn an_external_service_host_is_resolved_to_its_addresses() {
-    let mut world = world();
-    let conn = world.connect_to(1, consul::LISTENER);
+    let (mut world, conn) = setup();
     let body = r#"{"Node":"db","Address":"db.example.com","Service":{"Service":"web","Port":5432}}"#;
     assert_eq!(http(&mut world, conn, "PUT /v1/catalog/register", body).1, "true");
     let upstream = Listener::outbound(LISTENER.door, "192.0.2.1".parse().unwrap());
-    let forwarded = send(&mut world, LISTENER, &[(client(1), query_bytes("web.service.consul", Rtype::ANY))]);
-    let question = Message::from_octets(forwarded[0].1.clone()).unwrap();
+    let upstream_queries = send(&mut world, LISTENER, &[(client(1), query_bytes("web.service.consul", Rtype::ANY))]);
+    let question = Message::from_octets(upstream_queries[0].1.clone()).unwrap();
     let first = question.sole_question().unwrap();
     assert_eq!((first.qname().to_string(), first.qtype()), ("db.example.com".into(), Rtype::A));
     let mut response = MessageBuilder::new_vec().start_answer(&question, Rcode::NOERROR).unwrap();
     let name = "db.example.com".parse::<Name<Vec<u8>>>().unwrap();
     response.push((name, 60, domain::rdata::A::from_octets(10, 7, 7, 7))).unwrap();
-    let responses = send(&mut world, upstream, &[(forwarded[0].0, response.finish())]);
-    assert_eq!(
-        (responses[0].0, answers(&responses[0].1)),
-        (client(1), vec!["3 db.example.com.".into(), "3 10.7.7.7".into()])
-    );
+    let responses = send(&mut world, upstream, &[(upstream_queries[0].0, response.finish())]);
+    assert_eq!(responses[0].0, client(1));
+    assert_eq!(answers(&responses[0].1), ["3 db.example.com.", "3 10.7.7.7"]);
 
     // If both recursors time out, the answer contains only the host's name.
     send(&mut world, LISTENER, &[(client(1), query_bytes("web.service.consul", Rtype::A))]);
-    for _ in 0..2 {
-        world.now.0 += 2_000_000_000;
-        world.run_until_idle();
-    }
+    time_out_recursors(&mut world);
     assert_eq!(answers(&world.net.datagrams.last().unwrap().2), ["3 db.example.com."]);
 }
 
@@ -270,9 +265,12 @@ fn a_network_over_its_rate_limit_is_redirected_to_tcp() {
     let queries = vec![(client(1), query_bytes("x.service.consul", Rtype::A)); RATE_LIMIT + 10];
     let responses = send(&mut world, LISTENER, &queries);
     let is_truncated = |bytes: &Vec<u8>| Message::from_octets(bytes).unwrap().header().tc();
-    let truncated: Vec<_> = responses.iter().filter(|(_, bytes)| is_truncated(bytes)).collect();
-    assert_eq!((responses.len(), truncated.len()), (RATE_LIMIT + 10, 10));
-    assert!(truncated.iter().all(|(_, bytes)| bytes.len() == queries[0].1.len()), "no longer than the question");
+    let truncated_responses: Vec<_> = responses.iter().filter(|(_, bytes)| is_truncated(bytes)).collect();
+    assert_eq!((responses.len(), truncated_responses.len()), (RATE_LIMIT + 10, 10));
+    assert!(
+        truncated_responses.iter().all(|(_, bytes)| bytes.len() == queries[0].1.len()),
+        "a truncated response is as long as its query"
+    );
 }
 
 /// The order of answers reveals the state of the generator that shuffles them. Query ids from the same generator would be

@@ -37,10 +37,8 @@ fn a_message_without_a_whole_header_gets_no_answer() {
         assert_eq!(parse(&query[..length]).unwrap_err(), InvalidQuery::Ignore);
     }
     // A message that is itself a response is ignored too, because answering it could start an endless loop.
-    assert_eq!(
-        parse(&[&encode_header([0x81, 0], [1, 0, 0, 0]), NAME, A_IN].concat()).unwrap_err(),
-        InvalidQuery::Ignore
-    );
+    let response = [&encode_header([0x81, 0], [1, 0, 0, 0]), NAME, A_IN].concat();
+    assert_eq!(parse(&response).unwrap_err(), InvalidQuery::Ignore);
 }
 
 #[test]
