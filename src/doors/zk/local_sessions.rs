@@ -116,7 +116,10 @@ impl LocalSessions {
 /// Whether a request creates an ephemeral znode.
 fn creates_ephemeral(opcode: i32, record: &[u8]) -> bool {
     let is_plain_create = |op| matches!(op, op::CREATE | op::CREATE2 | op::CREATE_IF_NOT_EXISTS);
-    let is_ephemeral = |change: &Change<'_>| matches!(change, Change::Create(create) if is_plain_create(create.op) && matches!(create.flags, 1 | 3));
+    let is_ephemeral = |change: &Change<'_>| match change {
+        Change::Create(create) => is_plain_create(create.op) && matches!(create.flags, 1 | 3),
+        _ => false,
+    };
     match opcode {
         op::MULTI => {
             MultiOps::new(record).any(|part| matches!(part, Ok(MultiOp::Change(change)) if is_ephemeral(&change)))

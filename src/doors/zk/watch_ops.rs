@@ -91,8 +91,8 @@ impl Session {
         (if has_watch { code::OK } else { code::NO_WATCHER }, Vec::new())
     }
 
-    /// Restores a reconnected client's watches. `missed_events` holds the event that each watch has missed, if any. A watch that missed
-    /// an event fires at once, and the others are registered.
+    /// Restores a reconnected client's watches. `missed_events` holds the event that each watch has missed, if any. A watch
+    /// that missed an event fires at once, and the others are registered.
     pub(super) fn restore_watches(
         &mut self,
         door: &mut Zk,
