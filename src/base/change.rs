@@ -46,7 +46,7 @@ pub enum MemberChange {
 
 /// The result of a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum ChangeOutcome {
     /// The change is committed. A joining voter may still have to catch up.
     Done,
     /// The result is unknown, because the leader changed or did not respond.
@@ -71,25 +71,25 @@ pub enum Verdict {
     TooManySteps,
 }
 
-const VERDICTS: [Verdict; 13] = [
-    Verdict::Done,
-    Verdict::Unknown,
-    Verdict::MemberNotFound,
-    Verdict::MemberExists,
-    Verdict::AddressTaken,
-    Verdict::NotALearner,
-    Verdict::LearnerNotReady,
-    Verdict::TooManyLearners,
-    Verdict::NotStarted,
-    Verdict::CannotLead,
-    Verdict::Outdated,
-    Verdict::Busy,
-    Verdict::TooManySteps,
+const CHANGE_OUTCOMES: [ChangeOutcome; 13] = [
+    ChangeOutcome::Done,
+    ChangeOutcome::Unknown,
+    ChangeOutcome::MemberNotFound,
+    ChangeOutcome::MemberExists,
+    ChangeOutcome::AddressTaken,
+    ChangeOutcome::NotALearner,
+    ChangeOutcome::LearnerNotReady,
+    ChangeOutcome::TooManyLearners,
+    ChangeOutcome::NotStarted,
+    ChangeOutcome::CannotLead,
+    ChangeOutcome::Outdated,
+    ChangeOutcome::Busy,
+    ChangeOutcome::TooManySteps,
 ];
 
-impl Verdict {
-    pub fn from_byte(byte: u8) -> Option<Verdict> {
-        VERDICTS.get(usize::from(byte)).copied()
+impl ChangeOutcome {
+    pub fn from_byte(byte: u8) -> Option<ChangeOutcome> {
+        CHANGE_OUTCOMES.get(usize::from(byte)).copied()
     }
 }
 
@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_and_verdicts_round_trip() {
+    fn changes_and_outcomes_round_trip() {
         let (node, address) = (NodeId(7), "10.0.0.7:2380".to_owned());
         for change in [
             MemberChange::Add { node, address: address.clone(), is_voter: true },
@@ -188,6 +188,6 @@ mod tests {
         let address = "10.0.0.7:23:80".to_owned();
         assert_eq!(MemberChange::decode(&MemberChange::UpdateAddress { node, address }.encode()), None);
         assert_eq!(MemberChange::decode(&[KIND_RECONFIGURE, 0, 1, 7]), None);
-        assert!(VERDICTS.iter().all(|verdict| Verdict::from_byte(*verdict as u8) == Some(*verdict)));
+        assert!(CHANGE_OUTCOMES.iter().all(|outcome| ChangeOutcome::from_byte(*outcome as u8) == Some(*outcome)));
     }
 }

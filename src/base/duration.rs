@@ -2,26 +2,26 @@
 
 use super::Nanos;
 
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("is not a duration such as 10m or 500ms")]
+pub struct InvalidDuration;
+
 /// Parses a duration such as `1h30m` or `500ms`; zero is an error.
-pub fn parse_duration(text: &str) -> Result<Nanos, String> {
+pub fn parse_duration(text: &str) -> Result<Nanos, InvalidDuration> {
     match parse_duration_or_zero(text)? {
-        Nanos(0) => Err(invalid_duration()),
+        Nanos(0) => Err(InvalidDuration),
         duration => Ok(duration),
     }
 }
 
-fn invalid_duration() -> String {
-    "is not a duration such as 10m or 500ms".into()
-}
-
 /// Like `parse_duration`, but accepts zero.
-pub fn parse_duration_or_zero(text: &str) -> Result<Nanos, String> {
+pub fn parse_duration_or_zero(text: &str) -> Result<Nanos, InvalidDuration> {
     let (mut rest, mut total) = (text, 0u64);
     if text == "0" {
         return Ok(Nanos(0));
     }
     if text.is_empty() {
-        return Err(invalid_duration());
+        return Err(InvalidDuration);
     }
     while !rest.is_empty() {
         let number_len = rest.len() - rest.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.').len();
@@ -35,14 +35,14 @@ pub fn parse_duration_or_zero(text: &str) -> Result<Nanos, String> {
             "s" => 1_000_000_000,
             "m" => 60_000_000_000,
             "h" => 3_600_000_000_000u64,
-            _ => return Err(invalid_duration()),
+            _ => return Err(InvalidDuration),
         };
         let (integer, fraction) = number.split_once('.').unwrap_or((number, "0"));
         let integer = integer.parse::<u64>().ok().and_then(|integer| integer.checked_mul(unit_nanos));
-        let fraction = format!("0.{fraction}").parse::<f64>().map_err(|_| invalid_duration())? * unit_nanos as f64;
+        let fraction = format!("0.{fraction}").parse::<f64>().map_err(|_| InvalidDuration)? * unit_nanos as f64;
         total = integer
             .and_then(|integer| total.checked_add(integer)?.checked_add(fraction as u64))
-            .ok_or_else(invalid_duration)?;
+            .ok_or(InvalidDuration)?;
         rest = tail;
     }
     Ok(Nanos(total))

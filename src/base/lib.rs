@@ -20,8 +20,8 @@ pub mod work;
 
 pub use block::{Block, BlockMut, PAGE};
 pub use build::Build;
-pub use change::{MemberChange, MemberInfo, Verdict};
-pub use duration::{parse_duration, parse_duration_or_zero};
+pub use change::{ChangeOutcome, MemberChange, MemberInfo};
+pub use duration::{InvalidDuration, parse_duration, parse_duration_or_zero};
 pub use identity::Identity;
 pub use ids::{
     BootCount, Chain, ClusterId, ConnId, Epoch, Fingerprint, Incarnation, Index, MemberId, Nanos, NodeId, Origin,

@@ -309,7 +309,7 @@ impl Edge {
                 self.connections.counters.reads_failed.add(tags.len() as u64);
                 tags.into_iter().for_each(|tag| self.complete_read(tag, ReadResult::Unconfirmed));
             }
-            EdgeOut::MemberChangeResult { tag, verdict } => self.complete_read(tag, ReadResult::MemberChange(verdict)),
+            EdgeOut::MemberChangeResult { tag, outcome } => self.complete_read(tag, ReadResult::MemberChange(outcome)),
             EdgeOut::Revoked(views) => self.connections.memory.revoked = Some(views),
             EdgeOut::Expired(ids) => {
                 for (realm, id) in ids {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_base::{
-    BootCount, ClusterId, Epoch, Incarnation, Index, MemberChange, Membership, Nanos, NodeId, Origin, Verdict,
+    BootCount, ChangeOutcome, ClusterId, Epoch, Incarnation, Index, MemberChange, Membership, Nanos, NodeId, Origin,
 };
 pub use quorate_doors::{ClusterView, ReadItem};
 use quorate_journal::Batch;
@@ -86,7 +86,7 @@ pub enum EdgeOut {
     /// The result of a client's `MemberChange`.
     MemberChangeResult {
         tag: u64,
-        verdict: Verdict,
+        outcome: ChangeOutcome,
     },
     /// The state was replaced by a snapshot, so this node has missed the changes in between. This edge's commands below
     /// `below_sequence` get no outcome, and their clients receive an "unknown result" error.

@@ -375,7 +375,7 @@ impl Order {
             }
             Msg::KeepAlives { .. } => {}
             Msg::MemberChange { id, change } => self.on_change_request(now, Requester::Node { node: from, id }, change),
-            Msg::MemberChangeResult { id, verdict } => self.on_change_response(id, verdict),
+            Msg::MemberChangeResult { id, outcome } => self.on_change_response(id, outcome),
             Msg::Expired { ids } => self.notify_edges(|| EdgeOut::Expired(ids.clone())),
             Msg::Digest { index, digest } => self.compare_digest(from, index, digest),
             Msg::FetchSnapshot { index, .. } => self.replica.on_fetch_progress(now, from, index),

@@ -9,7 +9,7 @@
 
 use std::sync::Arc;
 
-use quorate_base::{Block, Chain, Epoch, Index, MemberChange, Membership, Nanos, Origin, Verdict, checksum};
+use quorate_base::{Block, Chain, ChangeOutcome, Epoch, Index, MemberChange, Membership, Nanos, Origin, checksum};
 use quorate_journal::message::Base;
 use quorate_journal::{BATCH_HEADER_BYTES, Batch, BatchHeader};
 
@@ -204,7 +204,7 @@ pub enum Msg {
     /// The response to `MemberChange`.
     MemberChangeResult {
         id: u64,
-        verdict: Verdict,
+        outcome: ChangeOutcome,
     },
     /// Requests a part of the delta from the sender's checkpoint at `since` to the receiver's at `index`. Parts vary in
     /// length, but `offset` advances by `PART_BYTES` per part.
@@ -357,7 +357,7 @@ impl Msg {
                 w
             }
             Msg::MemberChange { id, change } => w.u8(24).u64(*id).bytes(&change.encode()),
-            Msg::MemberChangeResult { id, verdict } => w.u8(25).u64(*id).u8(*verdict as u8),
+            Msg::MemberChangeResult { id, outcome } => w.u8(25).u64(*id).u8(*outcome as u8),
             Msg::FetchDelta { epoch, index, since, offset } => {
                 w.u8(26).u64(epoch.0).u64(index.0).u64(since.0).u64(*offset)
             }
@@ -493,7 +493,7 @@ impl Msg {
             21 => Msg::HeartbeatResponse { epoch: r.epoch()?, read_round: r.u64()?, lease_ms: r.u32()? },
             23 => Msg::Membership { epoch: r.epoch()?, index: r.index()?, config: Membership::decode(&mut r.0)? },
             24 => Msg::MemberChange { id: r.u64()?, change: MemberChange::decode(&r.bytes()?)? },
-            25 => Msg::MemberChangeResult { id: r.u64()?, verdict: Verdict::from_byte(r.u8()?)? },
+            25 => Msg::MemberChangeResult { id: r.u64()?, outcome: ChangeOutcome::from_byte(r.u8()?)? },
             26 => Msg::FetchDelta { epoch: r.epoch()?, index: r.index()?, since: r.index()?, offset: r.u64()? },
             27 => Msg::LeafRequest { offset: r.u64()?, request: r.bytes()? },
             28 => Msg::LeafResponse { offset: r.u64()?, bytes: r.bytes()? },

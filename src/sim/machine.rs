@@ -6,7 +6,7 @@ use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 
 use quorate_base::ports::{Datagrams, Disk, DiskEvent, File, Listener, Net, NetEvent, Turn};
-use quorate_base::{Block, ClusterId, ConnId, Incarnation, MemberId, Nanos, NodeId, Origin, Rng, Verdict};
+use quorate_base::{Block, ChangeOutcome, ClusterId, ConnId, Incarnation, MemberId, Nanos, NodeId, Origin, Rng};
 use quorate_checker::RegisterOp;
 use quorate_doors::etcd::{self, Etcd, PasswordWorker};
 use quorate_doors::zk::{self, Config, ServerStats, Zk};
@@ -106,7 +106,7 @@ pub struct Process {
     /// The node has reported to its edges that it serves clients.
     pub is_serving: bool,
     /// The results of membership changes that a test requested, by tag.
-    pub change_results: Vec<(u64, Verdict)>,
+    pub change_results: Vec<(u64, ChangeOutcome)>,
 }
 
 #[derive(Default)]

@@ -51,7 +51,7 @@ impl World {
                         lost_requests.extend(std::mem::replace(&mut in_flight.commands, remaining).into_values());
                     }
                     EdgeOut::Serving(is_serving) => process.is_serving = is_serving,
-                    EdgeOut::MemberChangeResult { tag, verdict } => process.change_results.push((tag, verdict)),
+                    EdgeOut::MemberChangeResult { tag, outcome } => process.change_results.push((tag, outcome)),
                     _ => {}
                 }
             }

@@ -4,7 +4,7 @@ mod snapshots;
 mod worlds;
 
 use quorate_base::ports::File;
-use quorate_base::{Index, MemberChange, Membership, Nanos, NodeId, Rng, Verdict};
+use quorate_base::{ChangeOutcome, Index, MemberChange, Membership, Nanos, NodeId, Rng};
 use quorate_journal as journal;
 use quorate_pipeline::message::EdgeIn;
 use quorate_replica::Replica;
@@ -61,7 +61,7 @@ fn run_until(world: &mut World, description: &str, condition: impl Fn(&World) ->
 }
 
 /// Sends a membership change to this node and waits for the result.
-fn change_members(world: &mut World, node: NodeId, change: MemberChange) -> Verdict {
+fn change_members(world: &mut World, node: NodeId, change: MemberChange) -> ChangeOutcome {
     let process = world.machines[node].process.as_mut().expect("the process runs");
     process.change_results.clear();
     process.edges[0].to_order.send(EdgeIn::MemberChange { tag: 0, change });
@@ -80,7 +80,7 @@ fn a_follower_reports_the_removal_of_the_leader() {
         let leader = world.leader().expect("the cluster has a leader");
         let other = NodeId(leader.0 % 3 + 1);
         let change = MemberChange::Remove { node: leader };
-        assert_eq!(change_members(&mut world, other, change), Verdict::Done, "seed {seed}");
+        assert_eq!(change_members(&mut world, other, change), ChangeOutcome::Done, "seed {seed}");
     }
 }
 
@@ -93,7 +93,7 @@ fn a_ready_learner_can_be_promoted_immediately() {
         let mut world = serving_world(seed);
         let address = |node| net::address(node).to_string();
         let add = |node, is_voter| MemberChange::Add { node, address: address(node), is_voter };
-        assert_eq!(change_members(&mut world, NodeId(1), add(fourth, is_voter)), Verdict::Done);
+        assert_eq!(change_members(&mut world, NodeId(1), add(fourth, is_voter)), ChangeOutcome::Done);
         world.machines[fourth].should_run = true;
         world.format(fourth, Membership::default());
         world.start_after(fourth, Nanos(0));
@@ -104,7 +104,7 @@ fn a_ready_learner_can_be_promoted_immediately() {
             status.serving && status.is_bootstrapped && status.leader_commit.0.saturating_sub(status.applied.0) <= 100
         });
         let next = if is_voter { add(fifth, false) } else { MemberChange::Promote { node: fourth } };
-        assert_eq!(change_members(&mut world, NodeId(2), next), Verdict::Done, "seed {seed}");
+        assert_eq!(change_members(&mut world, NodeId(2), next), ChangeOutcome::Done, "seed {seed}");
     }
 }
 

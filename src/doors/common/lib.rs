@@ -47,7 +47,7 @@ pub use link::Link;
 pub use pending::{Consumed, Cx, PendingRequests, ReadItem, RequestLimits, WriteHeader};
 pub use pending::{INTERNAL_SLOT, QueryBatch, Requester};
 use quorate_base::ports::{Datagrams, Listener};
-use quorate_base::{ConnId, Identity, Index, Nanos, Verdict};
+use quorate_base::{ChangeOutcome, ConnId, Identity, Index, Nanos};
 use quorate_realms::kv::ReadView;
 use quorate_realms::reply::Reply;
 use quorate_realms::{catalog, tree};
@@ -99,7 +99,7 @@ pub enum ReadResult<'a> {
     /// A view of the catalog. Every catalog query has this result.
     CatalogView(&'a Arc<catalog::State>),
     /// The result of a membership change.
-    MemberChange(Verdict),
+    MemberChange(ChangeOutcome),
     /// No quorum confirmed this linearizable read in time. The read is safe to retry.
     Unconfirmed,
 }

@@ -1,6 +1,6 @@
 //! `/v1/operator/`: the Raft configuration, autopilot and the keyring.
 
-use quorate_base::{MemberChange, NodeId, Verdict};
+use quorate_base::{ChangeOutcome, MemberChange, NodeId};
 use quorate_realms::Member;
 use quorate_realms::catalog::SERF_CHECK_ID;
 use quorate_realms::catalog::records::{AutopilotConfig, CRITICAL};
@@ -191,18 +191,18 @@ pub fn transfer_leader(request: &Request, context: &Context<'_>) -> Result<Membe
     Ok(MemberChange::TransferLeadership { node })
 }
 
-/// Turns the verdict on a membership change into a response.
-pub fn respond_member_change(request: &Request, verdict: Verdict, reply: &mut Reply) -> Result<(), ApiError> {
-    let error = match verdict {
-        Verdict::Done if request.route.method == "POST" => {
+/// Turns the outcome of a membership change into a response.
+pub fn respond_member_change(request: &Request, outcome: ChangeOutcome, reply: &mut Reply) -> Result<(), ApiError> {
+    let error = match outcome {
+        ChangeOutcome::Done if request.route.method == "POST" => {
             reply.body.extend_from_slice(br#"{"Success":true}"#);
             return Ok(());
         }
-        Verdict::Done => return Ok(()),
-        Verdict::Unknown => LEADERSHIP_LOST,
-        Verdict::MemberNotFound => "there is no such server",
-        Verdict::CannotLead => "the server cannot lead: it has no vote, or its log is behind",
-        Verdict::NotStarted => "too few reachable servers would remain",
+        ChangeOutcome::Done => return Ok(()),
+        ChangeOutcome::Unknown => LEADERSHIP_LOST,
+        ChangeOutcome::MemberNotFound => "there is no such server",
+        ChangeOutcome::CannotLead => "the server cannot lead: it has no vote, or its log is behind",
+        ChangeOutcome::NotStarted => "too few reachable servers would remain",
         _ => "this membership change is not possible now; see `quorate member list`",
     };
     Err(server_error(error))

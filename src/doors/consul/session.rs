@@ -59,7 +59,7 @@ enum Pending {
     Idle,
     /// Waiting for a leader.
     Leader(Box<Request>),
-    /// Waiting for a read of the catalog, or for the verdict on a membership change.
+    /// Waiting for a read of the catalog, or for the outcome of a membership change.
     State(Box<Request>),
     /// Waiting for a write to be applied.
     Outcome(Box<Request>, RespondFn),

@@ -146,7 +146,7 @@ impl Session {
             ReadResult::Reply(response) if token & TOKEN_PRECHECK != 0 => self.on_precheck(door, cx, stream, response),
             ReadResult::Reply(reply) => self.on_query_reply(door, cx, stream, reply),
             ReadResult::KvView(view) => self.on_view(cx, stream, view),
-            ReadResult::MemberChange(verdict) => self.on_member_change_result(door, cx, stream, verdict),
+            ReadResult::MemberChange(outcome) => self.on_member_change_result(door, cx, stream, outcome),
             ReadResult::Unconfirmed | ReadResult::CatalogView(_) | ReadResult::TreeView(..) => Err(TIMED_OUT),
         };
         if let Err(rejection) = result {

@@ -12,7 +12,8 @@ pub use cost::Cost;
 use net::FakeNet;
 use quorate_base::ports::{CloseReason, Datagrams, Listener, NetEvent};
 use quorate_base::{
-    BootCount, Chain, ClusterId, ConnId, Epoch, Identity, Index, MemberChange, Nanos, NodeId, Origin, Rng, Verdict,
+    BootCount, Chain, ChangeOutcome, ClusterId, ConnId, Epoch, Identity, Index, MemberChange, Nanos, NodeId, Origin,
+    Rng,
 };
 use quorate_doors::etcd::{self, Etcd, PasswordWorker, metrics};
 use quorate_doors::native::wire::{self, Header, Hello, ParseResult, RequestKind};
@@ -55,9 +56,9 @@ pub struct World {
     /// The number of `Reads` messages that needed a quorum check.
     pub quorum_reads: usize,
     pub keep_alives: Vec<(u8, u64)>,
-    /// The membership changes that the edge has requested. Each gets the response `member_change_verdict`.
+    /// The membership changes that the edge has requested. Each gets the response `member_change_outcome`.
     pub member_changes: Vec<MemberChange>,
-    pub member_change_verdict: Verdict,
+    pub member_change_outcome: ChangeOutcome,
     /// Weak references to all read views of the kv realm that were sent to the edge.
     pub views: Vec<WeakView>,
     pub cost: Cost,
@@ -141,7 +142,7 @@ impl World {
             quorum_reads: 0,
             keep_alives: Vec::new(),
             member_changes: Vec::new(),
-            member_change_verdict: Verdict::Unknown,
+            member_change_outcome: ChangeOutcome::Unknown,
             views: Vec::new(),
             cost: Cost::default(),
             output: BTreeMap::new(),
@@ -271,7 +272,7 @@ impl World {
                 EdgeIn::KeepAlives(ids) => self.keep_alives.extend(ids),
                 EdgeIn::MemberChange { tag, change } => {
                     self.member_changes.push(change);
-                    self.send_to_edge(EdgeOut::MemberChangeResult { tag, verdict: self.member_change_verdict });
+                    self.send_to_edge(EdgeOut::MemberChangeResult { tag, outcome: self.member_change_outcome });
                 }
             }
         }

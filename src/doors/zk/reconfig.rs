@@ -3,7 +3,7 @@
 //! The door reads the current members and the client's permission from the state, and sends the change to the leader. It responds
 //! with `/zookeeper/config` once that znode shows the change. The connection's other requests wait meanwhile.
 
-use quorate_base::{MEMBERS_MAX, MemberChange, MemberInfo, Nanos, Verdict};
+use quorate_base::{ChangeOutcome, MEMBERS_MAX, MemberChange, MemberInfo, Nanos};
 use quorate_door::{Consistency, Cx, ReadResult, SessionAccess};
 use quorate_realms::tree::config;
 use quorate_realms::tree::jute::Reader;
@@ -92,17 +92,17 @@ impl Reconfig {
         }
     }
 
-    fn on_verdict(&mut self, now: Nanos, verdict: Verdict) -> Action {
-        match verdict {
-            Verdict::Done => Action::ReadConfig,
-            Verdict::Unknown => Action::Disconnect,
-            Verdict::Outdated if self.version != -1 => Action::Reject(code::BAD_VERSION),
-            Verdict::Outdated if now < self.deadline => {
+    fn on_change_outcome(&mut self, now: Nanos, outcome: ChangeOutcome) -> Action {
+        match outcome {
+            ChangeOutcome::Done => Action::ReadConfig,
+            ChangeOutcome::Unknown => Action::Disconnect,
+            ChangeOutcome::Outdated if self.version != -1 => Action::Reject(code::BAD_VERSION),
+            ChangeOutcome::Outdated if now < self.deadline => {
                 self.target = None;
                 Action::Wait(now.plus(RETRY_DELAY))
             }
-            Verdict::Outdated | Verdict::Busy => Action::Reject(code::RECONFIG_IN_PROGRESS),
-            Verdict::NotStarted | Verdict::LearnerNotReady => Action::Reject(code::NEW_CONFIG_NO_QUORUM),
+            ChangeOutcome::Outdated | ChangeOutcome::Busy => Action::Reject(code::RECONFIG_IN_PROGRESS),
+            ChangeOutcome::NotStarted | ChangeOutcome::LearnerNotReady => Action::Reject(code::NEW_CONFIG_NO_QUORUM),
             _ => Action::Reject(code::BAD_ARGUMENTS),
         }
     }
@@ -173,12 +173,12 @@ impl Session {
         cx.read(RealmId::Tree, Consistency::Linearizable, 0, |out| query.write(out));
     }
 
-    /// Continues a membership change with the result of a configuration read or with the leader's verdict.
+    /// Continues a membership change with the result of a configuration read or with the outcome of the change.
     pub(super) fn continue_reconfig(&mut self, door: &mut Zk, cx: &mut Cx<'_>, response: ReadResult<'_>) {
         let change = self.reconfig().expect("a membership change is at the front of the queue");
         let action = match response {
             ReadResult::Reply(reply) if reply.get(8..12) == Some(&[0; 4]) => change.on_config(cx.now, &reply[12..]),
-            ReadResult::MemberChange(verdict) => change.on_verdict(cx.now, verdict),
+            ReadResult::MemberChange(outcome) => change.on_change_outcome(cx.now, outcome),
             _ => Action::Disconnect,
         };
         let error = match action {
@@ -283,7 +283,7 @@ mod tests {
         };
         assert_eq!(from, [member_info(1, true, "a:1"), member_info(2, true, "b:1"), member_info(3, true, "c:1")]);
         assert_eq!(to, [member_info(1, true, "a:1"), member_info(2, true, "e:1"), member_info(4, false, "d:1")]);
-        assert_eq!(change.on_verdict(Nanos(0), Verdict::Done), Action::ReadConfig);
+        assert_eq!(change.on_change_outcome(Nanos(0), ChangeOutcome::Done), Action::ReadConfig);
         assert_eq!(change.on_config(Nanos(0), &current_config), Action::Wait(TIMEOUT));
         assert_eq!(change.on_config(TIMEOUT, &current_config), Action::Reject(code::NEW_CONFIG_NO_QUORUM));
         let final_config =
@@ -299,11 +299,17 @@ mod tests {
             assert!(matches!(change.on_config(Nanos(0), &current_config), Action::Propose(_)));
             change
         };
-        assert_eq!(propose(0x1f).on_verdict(Nanos(0), Verdict::Outdated), Action::Reject(code::BAD_VERSION));
+        assert_eq!(
+            propose(0x1f).on_change_outcome(Nanos(0), ChangeOutcome::Outdated),
+            Action::Reject(code::BAD_VERSION)
+        );
         let mut change = propose(-1);
-        assert_eq!(change.on_verdict(Nanos(0), Verdict::Outdated), Action::Wait(RETRY_DELAY));
+        assert_eq!(change.on_change_outcome(Nanos(0), ChangeOutcome::Outdated), Action::Wait(RETRY_DELAY));
         assert!(matches!(change.on_config(RETRY_DELAY, &current_config), Action::Propose(_)));
-        assert_eq!(change.on_verdict(TIMEOUT, Verdict::Outdated), Action::Reject(code::RECONFIG_IN_PROGRESS));
+        assert_eq!(
+            change.on_change_outcome(TIMEOUT, ChangeOutcome::Outdated),
+            Action::Reject(code::RECONFIG_IN_PROGRESS)
+        );
     }
 
     #[test]

@@ -4,7 +4,7 @@
 use std::mem;
 
 use quorate_base::{
-    Incarnation, Index, Member, MemberChange, MemberInfo, Membership, Nanos, NodeId, Role, Step, Verdict,
+    ChangeOutcome, Incarnation, Index, Member, MemberChange, MemberInfo, Membership, Nanos, NodeId, Role, Step,
 };
 use quorate_replica::{Msg, PlanProgress, ProposeError};
 
@@ -16,7 +16,7 @@ use crate::message::EdgeOut;
 /// last batches, and a promotion may not be committed yet.
 const TRANSIENT_RETRY_PERIOD: Nanos = Nanos(1_000_000_000);
 
-/// The client or the node that waits for the verdict.
+/// The client or the node that waits for the outcome.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Requester {
     /// A client of this node. Its edge identifies the request by `tag`.
@@ -54,42 +54,42 @@ impl Order {
     }
 
     /// Handles the leader's response to a forwarded request.
-    pub(super) fn on_change_response(&mut self, id: u64, verdict: Verdict) {
+    pub(super) fn on_change_response(&mut self, id: u64, outcome: ChangeOutcome) {
         let has_id = |request: &ChangeRequest| matches!(request.state, ChangeState::Forwarded { id: sent_id, .. } if sent_id == id);
         if let Some(index) = self.change_requests.iter().position(has_id) {
             let request = self.change_requests.swap_remove(index);
-            self.respond_to_change(request.requester, verdict);
+            self.respond_to_change(request.requester, outcome);
         }
     }
 
     pub(super) fn advance_changes(&mut self, now: Nanos, wall_ms: u64) {
         for mut request in mem::take(&mut self.change_requests) {
-            let verdict = self.advance_change(now, wall_ms, &mut request.state);
-            let is_transient = matches!(verdict, Some(Verdict::LearnerNotReady | Verdict::Busy));
-            let verdict = verdict.filter(|_| !is_transient || now.since(request.received_at) >= TRANSIENT_RETRY_PERIOD);
-            match verdict.or((now >= request.deadline).then_some(Verdict::Unknown)) {
-                Some(verdict) => self.respond_to_change(request.requester, verdict),
+            let outcome = self.advance_change(now, wall_ms, &mut request.state);
+            let is_transient = matches!(outcome, Some(ChangeOutcome::LearnerNotReady | ChangeOutcome::Busy));
+            let outcome = outcome.filter(|_| !is_transient || now.since(request.received_at) >= TRANSIENT_RETRY_PERIOD);
+            match outcome.or((now >= request.deadline).then_some(ChangeOutcome::Unknown)) {
+                Some(outcome) => self.respond_to_change(request.requester, outcome),
                 None => self.change_requests.push(request),
             }
         }
     }
 
-    fn respond_to_change(&mut self, requester: Requester, verdict: Verdict) {
+    fn respond_to_change(&mut self, requester: Requester, outcome: ChangeOutcome) {
         match requester {
             Requester::Client { edge_id, tag } => {
-                self.channels.edges[usize::from(edge_id)].tx.send_or_queue(EdgeOut::MemberChangeResult { tag, verdict })
+                self.channels.edges[usize::from(edge_id)].tx.send_or_queue(EdgeOut::MemberChangeResult { tag, outcome })
             }
-            Requester::Node { node, id } => self.outbox.push((node, Msg::MemberChangeResult { id, verdict })),
+            Requester::Node { node, id } => self.outbox.push((node, Msg::MemberChangeResult { id, outcome })),
         }
     }
 
-    /// Takes the next step, if possible. Returns a verdict when the request is finished.
-    fn advance_change(&mut self, now: Nanos, wall_ms: u64, state: &mut ChangeState) -> Option<Verdict> {
+    /// Takes the next step, if possible. Returns an outcome when the request is finished.
+    fn advance_change(&mut self, now: Nanos, wall_ms: u64, state: &mut ChangeState) -> Option<ChangeOutcome> {
         match state {
             ChangeState::New(change) => match self.replica.leader() {
                 Some(leader) if leader == self.replica.node_id() => match self.begin_change(now, wall_ms, change) {
                     Ok(next) => *state = next,
-                    Err(verdict) => return verdict,
+                    Err(outcome) => return outcome,
                 },
                 Some(leader) if self.announced.is_member() => {
                     let (id, change) = (self.reads.allocate_id(), change.clone());
@@ -108,15 +108,15 @@ impl Order {
             // it responds, and the members no longer accept its messages.
             ChangeState::Forwarded { removed: Some(removed), .. } => {
                 let (_, committed_config) = self.replica.log().config_for(self.replica.commit());
-                return committed_config.member(*removed).is_none().then_some(Verdict::Done);
+                return committed_config.member(*removed).is_none().then_some(ChangeOutcome::Done);
             }
             ChangeState::Planned(plan_index) => match self.replica.plan_progress(*plan_index) {
                 PlanProgress::New => {}
-                PlanProgress::Started | PlanProgress::Done => return Some(Verdict::Done),
-                PlanProgress::Replaced => return Some(Verdict::Unknown),
+                PlanProgress::Started | PlanProgress::Done => return Some(ChangeOutcome::Done),
+                PlanProgress::Replaced => return Some(ChangeOutcome::Unknown),
             },
             ChangeState::TransferringTo(transferee) if self.replica.leader() == Some(*transferee) => {
-                return Some(Verdict::Done);
+                return Some(ChangeOutcome::Done);
             }
             ChangeState::Forwarded { .. } | ChangeState::TransferringTo(_) => {}
         }
@@ -132,14 +132,14 @@ impl Order {
         transferee.is_some_and(|transferee| self.replica.transfer_leadership(now, transferee).is_ok())
     }
 
-    /// Starts the change on the leader. `Err(Some(_))` is the final verdict, and `Err(None)` means that the caller must retry
-    /// later.
+    /// Starts the change on the leader. `Err(Some(_))` is the final outcome, and `Err(None)` means that the caller must
+    /// retry later.
     fn begin_change(
         &mut self,
         now: Nanos,
         wall_ms: u64,
         change: &MemberChange,
-    ) -> Result<ChangeState, Option<Verdict>> {
+    ) -> Result<ChangeState, Option<ChangeOutcome>> {
         if let MemberChange::Reconfigure { from, to } = change
             && *from == member_infos(self.replica.config())
             && self.transfer_if_leaving(now, to)
@@ -153,15 +153,15 @@ impl Order {
         };
         let steps = match (change.clone(), member) {
             (MemberChange::Reconfigure { from, .. }, _) if from != member_infos(self.replica.config()) => {
-                return Err(Some(Verdict::Outdated));
+                return Err(Some(ChangeOutcome::Outdated));
             }
             (MemberChange::Reconfigure { to, .. }, _) => match plan_steps(config, &to, self.replica.node_id()) {
-                steps if steps.is_empty() => return Err(Some(Verdict::Done)),
+                steps if steps.is_empty() => return Err(Some(ChangeOutcome::Done)),
                 steps => steps,
             },
-            (MemberChange::Add { .. }, Some(_)) => return Err(Some(Verdict::MemberExists)),
+            (MemberChange::Add { .. }, Some(_)) => return Err(Some(ChangeOutcome::MemberExists)),
             (MemberChange::Add { address, .. }, None) if is_address_taken(&address) => {
-                return Err(Some(Verdict::AddressTaken));
+                return Err(Some(ChangeOutcome::AddressTaken));
             }
             (MemberChange::Add { node, address, is_voter }, None) => {
                 // Only one permanent learner is allowed. A learner whose promotion is already planned does not count.
@@ -169,27 +169,27 @@ impl Order {
                     member.role == Role::Learner && !config.plan.steps.contains(&Step::Promote { id: member.id })
                 };
                 if !is_voter && config.members().iter().any(stays_learner) {
-                    return Err(Some(Verdict::TooManyLearners));
+                    return Err(Some(ChangeOutcome::TooManyLearners));
                 }
                 let learner = Step::AddLearner { id: node, incarnation: Incarnation::UNKNOWN, address };
                 [Some(learner), is_voter.then_some(Step::Promote { id: node })].into_iter().flatten().collect()
             }
-            (_, None) => return Err(Some(Verdict::MemberNotFound)),
+            (_, None) => return Err(Some(ChangeOutcome::MemberNotFound)),
             (MemberChange::TransferLeadership { node }, _) if node == self.replica.node_id() => {
-                return Err(Some(Verdict::Done));
+                return Err(Some(ChangeOutcome::Done));
             }
             (MemberChange::TransferLeadership { node }, Some(_)) => {
                 return match self.replica.transfer_leadership(now, node) {
                     Ok(()) => Ok(ChangeState::TransferringTo(node)),
-                    Err(_) => Err(Some(Verdict::CannotLead)),
+                    Err(_) => Err(Some(ChangeOutcome::CannotLead)),
                 };
             }
             (MemberChange::Promote { .. }, Some(member)) if member.role == Role::Voter => {
-                return Err(Some(Verdict::NotALearner));
+                return Err(Some(ChangeOutcome::NotALearner));
             }
             (MemberChange::Promote { node }, Some(_)) => vec![Step::Promote { id: node }],
             (MemberChange::UpdateAddress { address, .. }, Some(_)) if is_address_taken(&address) => {
-                return Err(Some(Verdict::AddressTaken));
+                return Err(Some(ChangeOutcome::AddressTaken));
             }
             (MemberChange::UpdateAddress { node, address }, Some(_)) => {
                 vec![Step::UpdateAddress { id: node, address }]
@@ -199,10 +199,12 @@ impl Order {
         let has_pending_plan = !config.plan.steps.is_empty();
         match self.replica.begin_plan(now, wall_ms, steps) {
             Ok(plan_index) => Ok(ChangeState::Planned(plan_index)),
-            Err(ProposeError::MemberNotReady) => Err(Some(Verdict::LearnerNotReady)),
-            Err(ProposeError::InvalidVoterChange | ProposeError::WouldLoseQuorum) => Err(Some(Verdict::NotStarted)),
-            Err(ProposeError::TooManyMembers | ProposeError::TooManySteps) => Err(Some(Verdict::TooManySteps)),
-            Err(ProposeError::ChangePending) if has_pending_plan => Err(Some(Verdict::Busy)),
+            Err(ProposeError::MemberNotReady) => Err(Some(ChangeOutcome::LearnerNotReady)),
+            Err(ProposeError::InvalidVoterChange | ProposeError::WouldLoseQuorum) => {
+                Err(Some(ChangeOutcome::NotStarted))
+            }
+            Err(ProposeError::TooManyMembers | ProposeError::TooManySteps) => Err(Some(ChangeOutcome::TooManySteps)),
+            Err(ProposeError::ChangePending) if has_pending_plan => Err(Some(ChangeOutcome::Busy)),
             Err(_) => Err(None),
         }
     }

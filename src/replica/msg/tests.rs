@@ -76,7 +76,7 @@ fn samples() -> Vec<Msg> {
         Msg::LeafResponse { offset: 8, bytes: vec![3] },
         Msg::Membership { epoch: Epoch(3), index: Index(4), config: Membership::with_voters(3) },
         Msg::MemberChange { id: 9, change: MemberChange::Remove { node: NodeId(3) } },
-        Msg::MemberChangeResult { id: 9, verdict: Verdict::MemberNotFound },
+        Msg::MemberChangeResult { id: 9, outcome: ChangeOutcome::MemberNotFound },
     ]
 }
 

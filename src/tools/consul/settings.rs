@@ -72,8 +72,7 @@ pub struct Settings {
 }
 
 fn parse_seconds(value: &Value) -> Result<u32> {
-    let duration =
-        parse_duration(value.as_str().context("is not a duration, such as 10s")?).map_err(|error| anyhow!(error))?;
+    let duration = parse_duration(value.as_str().context("is not a duration, such as 10s")?)?;
     Ok((duration.0 / 1_000_000_000) as u32)
 }
 

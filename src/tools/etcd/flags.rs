@@ -238,7 +238,7 @@ pub const FLAGS: &[Flag] = &[
         value_kind: ValueKind::Duration,
         default: "",
         effect: Effect::Set(|s, v| {
-            s.progress_interval = Some(parse_duration(v).map_err(|error| anyhow!(error))?);
+            s.progress_interval = Some(parse_duration(v)?);
             Ok(())
         }),
     },

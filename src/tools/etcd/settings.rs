@@ -84,14 +84,15 @@ impl Settings {
 
     fn retention_policy(&self) -> Result<Retention> {
         let number = self.retention.parse::<u64>().ok();
-        let error = |error| anyhow!("--auto-compaction-retention={}: {error}", self.retention);
+        let error = |reason: String| anyhow!("--auto-compaction-retention={}: {reason}", self.retention);
         match (number, self.keeps_revisions) {
             (Some(0), _) => Ok(Retention::All),
             (Some(revisions), true) => Ok(Retention::Revisions(revisions)),
             (None, true) => Err(error("is not a number of revisions".to_owned())),
             (Some(hours), false) => Ok(Retention::Period(hours.saturating_mul(3_600_000_000_000))),
             (None, false) => {
-                parse_duration(&self.retention).map(|duration| Retention::Period(duration.0)).map_err(error)
+                let period = parse_duration(&self.retention).map_err(|reason| error(reason.to_string()))?;
+                Ok(Retention::Period(period.0))
             }
         }
     }

@@ -108,9 +108,9 @@ impl Session {
 
     pub(crate) fn on_read_result(&mut self, edge: &mut EdgeState, cx: &mut Cx<'_>, response: ReadResult<'_>) {
         let Pending::State(mut request) = std::mem::take(&mut self.pending) else { return };
-        if let ReadResult::MemberChange(verdict) = response {
+        if let ReadResult::MemberChange(outcome) = response {
             let mut reply = Reply::default();
-            let result = operator::respond_member_change(&request, verdict, &mut reply).map(|()| Progress::Done);
+            let result = operator::respond_member_change(&request, outcome, &mut reply).map(|()| Progress::Done);
             return self.finish(edge, cx, request, reply, result);
         }
         let ReadResult::CatalogView(state) = response else {

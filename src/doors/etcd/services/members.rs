@@ -1,6 +1,6 @@
 //! Membership changes and leadership transfer.
 
-use quorate_base::{self as base, MemberChange, Nanos, NodeId, Verdict};
+use quorate_base::{self as base, ChangeOutcome, MemberChange, Nanos, NodeId};
 use quorate_door::{ClusterView, Cx};
 use quorate_realms::Member;
 use quorate_realms::core::Announcement;
@@ -153,28 +153,28 @@ impl Session {
         door: &Etcd,
         cx: &mut Cx<'_>,
         stream: u32,
-        verdict: Verdict,
+        outcome: ChangeOutcome,
     ) -> RpcResult {
         let Some(call) = self.call(stream) else { return Ok(()) };
         let Phase::MemberChange(pending) = std::mem::replace(&mut call.phase, Phase::Pending) else {
             return Ok(());
         };
-        match verdict {
-            Verdict::Done => {}
-            Verdict::Unknown if matches!(pending.change, MemberChange::TransferLeadership { .. }) => {
+        match outcome {
+            ChangeOutcome::Done => {}
+            ChangeOutcome::Unknown if matches!(pending.change, MemberChange::TransferLeadership { .. }) => {
                 return Err(grpc::LEADER_TRANSFER_TIMEOUT);
             }
-            Verdict::Unknown => return Err(grpc::TIMED_OUT),
-            Verdict::MemberNotFound => return Err(grpc::MEMBER_NOT_FOUND),
-            Verdict::MemberExists => return Err(grpc::MEMBER_EXISTS),
-            Verdict::AddressTaken => return Err(grpc::URL_EXISTS),
-            Verdict::NotALearner => return Err(grpc::NOT_A_LEARNER),
-            Verdict::LearnerNotReady => return Err(grpc::LEARNER_NOT_READY),
-            Verdict::TooManyLearners => return Err(grpc::TOO_MANY_LEARNERS),
-            Verdict::NotStarted | Verdict::Outdated | Verdict::Busy | Verdict::TooManySteps => {
+            ChangeOutcome::Unknown => return Err(grpc::TIMED_OUT),
+            ChangeOutcome::MemberNotFound => return Err(grpc::MEMBER_NOT_FOUND),
+            ChangeOutcome::MemberExists => return Err(grpc::MEMBER_EXISTS),
+            ChangeOutcome::AddressTaken => return Err(grpc::URL_EXISTS),
+            ChangeOutcome::NotALearner => return Err(grpc::NOT_A_LEARNER),
+            ChangeOutcome::LearnerNotReady => return Err(grpc::LEARNER_NOT_READY),
+            ChangeOutcome::TooManyLearners => return Err(grpc::TOO_MANY_LEARNERS),
+            ChangeOutcome::NotStarted | ChangeOutcome::Outdated | ChangeOutcome::Busy | ChangeOutcome::TooManySteps => {
                 return Err(grpc::NOT_STARTED);
             }
-            Verdict::CannotLead => return Err(grpc::BAD_TRANSFEREE),
+            ChangeOutcome::CannotLead => return Err(grpc::BAD_TRANSFEREE),
         }
         let PendingChange { change, announcements } = *pending;
         let mut cluster_view = cx.cluster_view().clone();

@@ -1,6 +1,6 @@
 //! Tests of `reconfig`: the request to the leader, and the timing of the response.
 
-use quorate_base::{MemberChange, Nanos, NodeId, Verdict};
+use quorate_base::{ChangeOutcome, MemberChange, Nanos, NodeId};
 use quorate_doors::zk::Config;
 use quorate_realms::tree::jute::{Reader, Write};
 use quorate_realms::tree::ops::{code, kind, op};
@@ -17,7 +17,7 @@ const THREE_MEMBERS: &str = "server.1=a:1:1:participant;a:9\nserver.2=b:1:1:part
 fn world() -> World {
     let super_digest = Some("super:D/InIHSb7yEEbrWz8b9l71RjZJU=".to_owned());
     let mut world = world_with(Config { reconfig: true, super_digest, ..Config::default() });
-    world.member_change_verdict = Verdict::Done;
+    world.member_change_outcome = ChangeOutcome::Done;
     apply_config(&mut world, TWO_MEMBERS);
     world
 }
