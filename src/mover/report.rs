@@ -1,7 +1,7 @@
 //! The status report for operators, and the conditions that block the next step of the move.
 
 use quorate_base::Nanos;
-use quorate_realms::kv::move_state::Phase;
+use quorate_realms::kv::move_state::{Phase, Verification};
 use serde_json::{Value, json};
 
 use crate::mailbox::MoveCommand;
@@ -54,7 +54,7 @@ pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
     }
     match &state.verification {
         None => add(true, "the data of both systems has not been verified yet"),
-        Some(verification) if let Some(reason) = &verification.failure => {
+        Some(Verification { failure: Some(reason), .. }) => {
             add(false, &format!("verification has failed: {reason}. Run `quorate move start --reload`"))
         }
         Some(verification) if shared.wall_ms.get().abs_diff(verification.wall_ms) > AGE_MAX_MS => {

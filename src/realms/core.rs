@@ -449,14 +449,14 @@ impl Realm for Core {
                 self.open_session(ctx, payload, effects);
                 return Progress::Done;
             }
-            RAISE_LEVEL if let Ok(level) = payload.try_into() => {
+            RAISE_LEVEL => payload.try_into().map_or(Status::Malformed, |level| {
                 self.raise_level(u16::from_le_bytes(level));
                 Status::Ok
-            }
-            ANNOUNCE if let Some(Announcement { node, text }) = Announcement::decode_all(payload).next() => {
-                self.tables[0].put(&[tag::ANNOUNCEMENTS, node.0], text);
+            }),
+            ANNOUNCE => Announcement::decode_all(payload).next().map_or(Status::Malformed, |announcement| {
+                self.tables[0].put(&[tag::ANNOUNCEMENTS, announcement.node.0], announcement.text);
                 Status::Ok
-            }
+            }),
             CLOSE_SESSION | EXPIRE => decode_u64(payload).map_or(Status::Malformed, |id| self.close_session(id)),
             _ => Status::Malformed,
         };

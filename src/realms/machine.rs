@@ -325,10 +325,10 @@ impl Machine {
 
     /// Executes as much of a query as the budget allows. See `Realm::read_step`.
     pub fn read_step(&self, realm: u8, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
-        match self.realm(realm) {
-            _ if let Some(command) = precheck::decode_query(realm, query) => self.precheck(&command, budget, out),
-            Some(target) => return target.read_step(query, budget, out),
-            None => reply::write_status(out, reply::Status::Malformed, 0),
+        match (precheck::decode_query(realm, query), self.realm(realm)) {
+            (Some(command), _) => self.precheck(&command, budget, out),
+            (None, Some(target)) => return target.read_step(query, budget, out),
+            (None, None) => reply::write_status(out, reply::Status::Malformed, 0),
         }
         Progress::Done
     }

@@ -67,22 +67,24 @@ impl Session {
                 self.store_request(stream, message);
             }
             Method::DeleteRange => propose(cx, token, Op::Delete(write::parse_delete(message)?))?,
-            Method::Txn if let Some(guarded_put) = write::parse_guarded(message) => {
-                check_size(message)?;
-                let update = WriteHeader { kind: ops::UPDATE, ..kv_write(cx.user) };
-                door.relays.write(cx, &update, token, |out| guarded_put.write(out));
-                phase = Phase::GuardedPut;
-            }
-            Method::Txn => {
-                let mut steps = 0;
-                let txn = write::parse_txn(message, &mut steps);
-                cx.spend(steps * quorate_base::work::COMMAND_COST);
-                let payload = write::encode(Op::Txn(txn?))?;
-                check_size(message)?;
-                let write = kv_write(cx.user);
-                door.relays.write(cx, &write, token, |out| out.extend_from_slice(&payload));
-                self.store_request(stream, message);
-            }
+            Method::Txn => match write::parse_guarded(message) {
+                Some(guarded_put) => {
+                    check_size(message)?;
+                    let update = WriteHeader { kind: ops::UPDATE, ..kv_write(cx.user) };
+                    door.relays.write(cx, &update, token, |out| guarded_put.write(out));
+                    phase = Phase::GuardedPut;
+                }
+                None => {
+                    let mut steps = 0;
+                    let txn = write::parse_txn(message, &mut steps);
+                    cx.spend(steps * quorate_base::work::COMMAND_COST);
+                    let payload = write::encode(Op::Txn(txn?))?;
+                    check_size(message)?;
+                    let write = kv_write(cx.user);
+                    door.relays.write(cx, &write, token, |out| out.extend_from_slice(&payload));
+                    self.store_request(stream, message);
+                }
+            },
             Method::Compact => {
                 let revision = decode::<CompactionRequest>(message)?.revision as i64;
                 propose(cx, token, Op::Compact { revision: revision.max(0) as u64 })?;
