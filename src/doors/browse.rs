@@ -42,7 +42,8 @@ pub struct Browser {
     latest_view: Mutex<(u64, Option<StateView>)>,
 }
 
-/// A copy-on-write view of the state. It is cheap to create, but writes must copy the pages that they touch while it exists.
+/// A copy-on-write view of the state. The view is cheap to create, but while it exists, writes must copy each page that they
+/// change.
 #[derive(Clone)]
 pub struct StateView {
     tree: Arc<realms::tree::ReadView>,
@@ -67,7 +68,7 @@ struct PageQuery {
 }
 
 impl Browser {
-    /// Captures a view if one was requested. Runs after every turn, so it must be fast.
+    /// Captures a view if one was requested. This method runs after every turn, so it must be fast.
     pub fn observe(&self, state: &NodeState<'_>) {
         let machine = state.machine;
         self.alarms.observe(machine.kv());
@@ -146,13 +147,13 @@ impl StateView {
 
 impl PageQuery {
     fn parse(query: &str) -> Option<PageQuery> {
-        let field = |name: &str| {
+        let decode_param = |name: &str| {
             let value = query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
             percent_decode(value.unwrap_or_default().as_bytes(), false)
         };
-        let revision = String::from_utf8(field("revision")?).ok()?;
+        let revision = String::from_utf8(decode_param("revision")?).ok()?;
         let revision = if revision.is_empty() { 0 } else { revision.parse().ok()? };
-        Some(PageQuery { target: field("at")?, after: field("after")?, revision })
+        Some(PageQuery { target: decode_param("at")?, after: decode_param("after")?, revision })
     }
 }
 
@@ -166,9 +167,9 @@ fn value_json(bytes: &[u8]) -> Value {
     json!({ "length": bytes.len(), "bytes": to_latin1(&bytes[..bytes.len().min(VALUE_MAX)]) })
 }
 
-/// A page of rows. If `has_more` is set, `last` becomes the cursor for the next page.
-fn page_json(rows: Vec<Value>, last: &[u8], has_more: bool) -> Value {
-    json!({ "rows": rows, "next": has_more.then(|| to_latin1(last)) })
+/// A page of rows. If `has_more` is set, `last_key` becomes the cursor for the next page.
+fn page_json(rows: Vec<Value>, last_key: &[u8], has_more: bool) -> Value {
+    json!({ "rows": rows, "next": has_more.then(|| to_latin1(last_key)) })
 }
 
 #[cfg(test)]

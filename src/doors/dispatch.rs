@@ -146,7 +146,7 @@ macro_rules! dispatch {
                 })*
             }
 
-            /// Calls `Door::announce` on every door. Only one edge per node does this.
+            /// Calls `Door::announce` on every door. Only one edge per node calls this method.
             pub fn announce(&mut self, cx: &mut Cx<'_>) {
                 $(if let Some(door) = &mut self.$name {
                     door.announce(cx);

@@ -34,16 +34,16 @@ pub struct Session {
     is_pending: bool,
 }
 
-/// Parses the first request and returns it with its length. The request is `None` if it is unknown or invalid. If it is
-/// incomplete, `Err` holds the minimum number of bytes needed.
+/// Parses the first request and returns it with its length. An unknown or invalid request yields `None`. For an incomplete
+/// request, `Err` holds the minimum number of bytes needed.
 fn parse_request(bytes: &[u8]) -> Result<(Option<Request<'_>>, usize), usize> {
     let line_len = bytes.windows(2).position(|end| end == b"\r\n").ok_or(bytes.len() + 1)?;
     let words: Vec<&[u8]> = bytes[..line_len].split(|byte| *byte == b' ').collect();
-    let number = |word: &[u8]| std::str::from_utf8(word).ok()?.parse::<usize>().ok();
+    let parse_number = |word: &[u8]| std::str::from_utf8(word).ok()?.parse::<usize>().ok();
     match words[..] {
         [b"get", key] => Ok((Some(Request::Get(key)), line_len + 2)),
         [b"set", key, _, _, length] => {
-            let Some(length) = number(length).filter(|length| *length <= VALUE_MAX) else {
+            let Some(length) = parse_number(length).filter(|length| *length <= VALUE_MAX) else {
                 return Ok((None, line_len + 2));
             };
             let value = line_len + 2..line_len + 2 + length;

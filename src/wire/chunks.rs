@@ -17,8 +17,8 @@ pub enum Chunk<'a> {
     Last,
 }
 
-/// Takes one chunk of at most `max` bytes off the front of `input`.
-pub fn take_chunk<'a>(input: &mut &'a [u8], max: usize) -> Result<Chunk<'a>, DecodeError> {
+/// Takes one chunk of at most `len_max` bytes off the front of `input`.
+pub fn take_chunk<'a>(input: &mut &'a [u8], len_max: usize) -> Result<Chunk<'a>, DecodeError> {
     let error = |reason: &str| Err(DecodeError(reason.into()));
     let (header_len, length) = match httparse::parse_chunk_size(input) {
         Ok(Status::Complete(sizes)) => sizes,
@@ -35,7 +35,7 @@ pub fn take_chunk<'a>(input: &mut &'a [u8], max: usize) -> Result<Chunk<'a>, Dec
             _ => error("the trailers after the last chunk are invalid"),
         };
     }
-    if length > max as u64 {
+    if length > len_max as u64 {
         return error("the body is too large");
     }
     let end = header_len + length as usize;

@@ -1,5 +1,5 @@
-//! A gRPC client without I/O, for the mover, tools, tests and the simulator. Its users consume all input at once, so it grants
-//! the server the largest flow-control windows.
+//! A gRPC client without I/O, for the mover, tools, tests and the simulator. These callers consume all input at once, so the
+//! client grants the server the largest flow-control windows.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -133,10 +133,10 @@ impl GrpcClient {
     /// Writes a message immediately, without flow control. The caller must check `has_window` first, or use `send` instead.
     pub fn write_message(&mut self, out: &mut Vec<u8>, stream: u32, message: &[u8], is_last: bool) {
         let framed_message = [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat();
-        let count = framed_message.len().div_ceil(frame::SIZE_MAX);
+        let frame_count = framed_message.len().div_ceil(frame::SIZE_MAX);
         self.window -= framed_message.len() as i64;
         for (index, part) in framed_message.chunks(frame::SIZE_MAX).enumerate() {
-            let end_stream = is_last && index + 1 == count;
+            let end_stream = is_last && index + 1 == frame_count;
             put_frame_header(out, part.len(), frame::DATA, u8::from(end_stream) * frame::END_STREAM, stream);
             out.extend_from_slice(part);
         }

@@ -164,7 +164,7 @@ messages! {
     CampaignRequest { name: bytes = 1, lease: as_u64 = 2, value: bytes = 3 }
     CampaignResponse { header: ResponseHeader = 1, leader: LeaderKey = 2 }
     LeaderKey { name: bytes = 1, key: bytes = 2, rev: as_u64 = 3, lease: as_u64 = 4 }
-    /// Also a `ResignRequest`, which has no value.
+    /// This type also represents a `ResignRequest`, which has no value.
     ProclaimRequest { leader: LeaderKey = 1, value: bytes = 2 }
     LeaderRequest { name: bytes = 1 }
     LeaderResponse { header: ResponseHeader = 1, kv: KeyValue = 2 as KV }
@@ -185,7 +185,7 @@ messages! {
     MemberAddResponse { header: ResponseHeader = 1, member: Member = 2, members: [Member] = 3 }
     MemberUpdateRequest { id "ID": uint64 = 1, peer_urls "peerURLs": [string] = 2 }
     MemberListRequest { linearizable: bool = 1 }
-    /// Also the response to the removal, update or promotion of a member.
+    /// This type is also the response to the removal, update or promotion of a member.
     MemberListResponse { header: ResponseHeader = 1, members: [Member] = 2 }
 }
 
@@ -214,7 +214,7 @@ messages! {
     DowngradeRequest { action: (enum DowngradeAction) = 1, version: string = 2 }
     DowngradeResponse { header: ResponseHeader = 1, version: string = 2 }
     HashKvRequest { revision: as_u64 = 1 }
-    /// Also a `HashResponse`, which has only the first two fields.
+    /// This type also represents a `HashResponse`, which has only the first two fields.
     HashKvResponse { header: ResponseHeader = 1, hash: uint32 = 2, compact_revision: int64 = 3, hash_revision: as_u64 = 4 }
     SnapshotResponse { header: ResponseHeader = 1, remaining_bytes: uint64 = 2, blob: bytes = 3, version: string = 4 }
 }
@@ -236,7 +236,7 @@ messages! {
     AuthUserGrantRoleRequest { user: string = 1, role: string = 2 }
     AuthUserRevokeRoleRequest { name: string = 1, role: string = 2 }
     AuthUserListResponse { header: ResponseHeader = 1, users: [string] = 2 }
-    /// Also an `AuthUserGetResponse`.
+    /// This type also represents an `AuthUserGetResponse`.
     AuthRoleListResponse { header: ResponseHeader = 1, roles: [string] = 2 }
     AuthRoleGetResponse { header: ResponseHeader = 1, perm: [Permission] = 2 }
     AuthRoleGrantPermissionRequest { name: string = 1, perm: Permission = 2 }
@@ -285,40 +285,42 @@ impl<Request: Message, Response> Rpc<Request, Response> {
 pub mod rpc {
     use super::*;
 
-    const fn at<Request, Response>(path: &'static str) -> Rpc<Request, Response> {
+    const fn method<Request, Response>(path: &'static str) -> Rpc<Request, Response> {
         Rpc { path, messages: PhantomData }
     }
 
-    pub const RANGE: Rpc<RangeRequest, RangeResponse> = at("/etcdserverpb.KV/Range");
-    pub const RANGE_STREAM: Rpc<RangeRequest, RangeStreamResponse> = at("/etcdserverpb.KV/RangeStream");
-    pub const PUT: Rpc<PutRequest, PutResponse> = at("/etcdserverpb.KV/Put");
-    pub const DELETE_RANGE: Rpc<DeleteRangeRequest, DeleteRangeResponse> = at("/etcdserverpb.KV/DeleteRange");
-    pub const TXN: Rpc<TxnRequest, TxnResponse> = at("/etcdserverpb.KV/Txn");
-    pub const COMPACT: Rpc<CompactionRequest, EmptyResponse> = at("/etcdserverpb.KV/Compact");
-    pub const WATCH: Rpc<WatchRequest, WatchResponse> = at("/etcdserverpb.Watch/Watch");
-    pub const LEASE_GRANT: Rpc<LeaseGrantRequest, LeaseGrantResponse> = at("/etcdserverpb.Lease/LeaseGrant");
-    pub const LEASE_REVOKE: Rpc<LeaseId, EmptyResponse> = at("/etcdserverpb.Lease/LeaseRevoke");
-    pub const LEASE_KEEP_ALIVE: Rpc<LeaseId, LeaseKeepAliveResponse> = at("/etcdserverpb.Lease/LeaseKeepAlive");
+    pub const RANGE: Rpc<RangeRequest, RangeResponse> = method("/etcdserverpb.KV/Range");
+    pub const RANGE_STREAM: Rpc<RangeRequest, RangeStreamResponse> = method("/etcdserverpb.KV/RangeStream");
+    pub const PUT: Rpc<PutRequest, PutResponse> = method("/etcdserverpb.KV/Put");
+    pub const DELETE_RANGE: Rpc<DeleteRangeRequest, DeleteRangeResponse> = method("/etcdserverpb.KV/DeleteRange");
+    pub const TXN: Rpc<TxnRequest, TxnResponse> = method("/etcdserverpb.KV/Txn");
+    pub const COMPACT: Rpc<CompactionRequest, EmptyResponse> = method("/etcdserverpb.KV/Compact");
+    pub const WATCH: Rpc<WatchRequest, WatchResponse> = method("/etcdserverpb.Watch/Watch");
+    pub const LEASE_GRANT: Rpc<LeaseGrantRequest, LeaseGrantResponse> = method("/etcdserverpb.Lease/LeaseGrant");
+    pub const LEASE_REVOKE: Rpc<LeaseId, EmptyResponse> = method("/etcdserverpb.Lease/LeaseRevoke");
+    pub const LEASE_KEEP_ALIVE: Rpc<LeaseId, LeaseKeepAliveResponse> = method("/etcdserverpb.Lease/LeaseKeepAlive");
     pub const LEASE_TIME_TO_LIVE: Rpc<LeaseTimeToLiveRequest, LeaseTimeToLiveResponse> =
-        at("/etcdserverpb.Lease/LeaseTimeToLive");
-    pub const LEASE_LEASES: Rpc<EmptyRequest, LeaseLeasesResponse> = at("/etcdserverpb.Lease/LeaseLeases");
-    pub const LOCK: Rpc<LockRequest, LockResponse> = at("/v3lockpb.Lock/Lock");
-    pub const UNLOCK: Rpc<UnlockRequest, EmptyResponse> = at("/v3lockpb.Lock/Unlock");
-    pub const MEMBER_LIST: Rpc<MemberListRequest, MemberListResponse> = at("/etcdserverpb.Cluster/MemberList");
-    pub const MEMBER_UPDATE: Rpc<MemberUpdateRequest, MemberListResponse> = at("/etcdserverpb.Cluster/MemberUpdate");
-    pub const MEMBER_REMOVE: Rpc<MemberId, MemberListResponse> = at("/etcdserverpb.Cluster/MemberRemove");
-    pub const MOVE_LEADER: Rpc<MoveLeaderRequest, EmptyResponse> = at("/etcdserverpb.Maintenance/MoveLeader");
-    pub const STATUS: Rpc<EmptyRequest, StatusResponse> = at("/etcdserverpb.Maintenance/Status");
-    pub const ALARM: Rpc<AlarmRequest, AlarmResponse> = at("/etcdserverpb.Maintenance/Alarm");
-    pub const HASH_KV: Rpc<HashKvRequest, HashKvResponse> = at("/etcdserverpb.Maintenance/HashKV");
-    pub const SNAPSHOT: Rpc<EmptyRequest, SnapshotResponse> = at("/etcdserverpb.Maintenance/Snapshot");
-    pub const AUTHENTICATE: Rpc<AuthenticateRequest, AuthenticateResponse> = at("/etcdserverpb.Auth/Authenticate");
-    pub const AUTH_ENABLE: Rpc<EmptyRequest, EmptyResponse> = at("/etcdserverpb.Auth/AuthEnable");
-    pub const AUTH_DISABLE: Rpc<EmptyRequest, EmptyResponse> = at("/etcdserverpb.Auth/AuthDisable");
-    pub const AUTH_STATUS: Rpc<EmptyRequest, AuthStatusResponse> = at("/etcdserverpb.Auth/AuthStatus");
-    pub const USER_ADD: Rpc<AuthUserAddRequest, EmptyResponse> = at("/etcdserverpb.Auth/UserAdd");
-    pub const USER_GET: Rpc<AuthNameRequest, AuthRoleListResponse> = at("/etcdserverpb.Auth/UserGet");
-    pub const USER_DELETE: Rpc<AuthNameRequest, EmptyResponse> = at("/etcdserverpb.Auth/UserDelete");
-    pub const USER_GRANT_ROLE: Rpc<AuthUserGrantRoleRequest, EmptyResponse> = at("/etcdserverpb.Auth/UserGrantRole");
-    pub const HEALTH_CHECK: Rpc<HealthCheckRequest, HealthCheckResponse> = at("/grpc.health.v1.Health/Check");
+        method("/etcdserverpb.Lease/LeaseTimeToLive");
+    pub const LEASE_LEASES: Rpc<EmptyRequest, LeaseLeasesResponse> = method("/etcdserverpb.Lease/LeaseLeases");
+    pub const LOCK: Rpc<LockRequest, LockResponse> = method("/v3lockpb.Lock/Lock");
+    pub const UNLOCK: Rpc<UnlockRequest, EmptyResponse> = method("/v3lockpb.Lock/Unlock");
+    pub const MEMBER_LIST: Rpc<MemberListRequest, MemberListResponse> = method("/etcdserverpb.Cluster/MemberList");
+    pub const MEMBER_UPDATE: Rpc<MemberUpdateRequest, MemberListResponse> =
+        method("/etcdserverpb.Cluster/MemberUpdate");
+    pub const MEMBER_REMOVE: Rpc<MemberId, MemberListResponse> = method("/etcdserverpb.Cluster/MemberRemove");
+    pub const MOVE_LEADER: Rpc<MoveLeaderRequest, EmptyResponse> = method("/etcdserverpb.Maintenance/MoveLeader");
+    pub const STATUS: Rpc<EmptyRequest, StatusResponse> = method("/etcdserverpb.Maintenance/Status");
+    pub const ALARM: Rpc<AlarmRequest, AlarmResponse> = method("/etcdserverpb.Maintenance/Alarm");
+    pub const HASH_KV: Rpc<HashKvRequest, HashKvResponse> = method("/etcdserverpb.Maintenance/HashKV");
+    pub const SNAPSHOT: Rpc<EmptyRequest, SnapshotResponse> = method("/etcdserverpb.Maintenance/Snapshot");
+    pub const AUTHENTICATE: Rpc<AuthenticateRequest, AuthenticateResponse> = method("/etcdserverpb.Auth/Authenticate");
+    pub const AUTH_ENABLE: Rpc<EmptyRequest, EmptyResponse> = method("/etcdserverpb.Auth/AuthEnable");
+    pub const AUTH_DISABLE: Rpc<EmptyRequest, EmptyResponse> = method("/etcdserverpb.Auth/AuthDisable");
+    pub const AUTH_STATUS: Rpc<EmptyRequest, AuthStatusResponse> = method("/etcdserverpb.Auth/AuthStatus");
+    pub const USER_ADD: Rpc<AuthUserAddRequest, EmptyResponse> = method("/etcdserverpb.Auth/UserAdd");
+    pub const USER_GET: Rpc<AuthNameRequest, AuthRoleListResponse> = method("/etcdserverpb.Auth/UserGet");
+    pub const USER_DELETE: Rpc<AuthNameRequest, EmptyResponse> = method("/etcdserverpb.Auth/UserDelete");
+    pub const USER_GRANT_ROLE: Rpc<AuthUserGrantRoleRequest, EmptyResponse> =
+        method("/etcdserverpb.Auth/UserGrantRole");
+    pub const HEALTH_CHECK: Rpc<HealthCheckRequest, HealthCheckResponse> = method("/grpc.health.v1.Health/Check");
 }

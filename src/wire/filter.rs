@@ -27,7 +27,7 @@ pub type Fields = [(&'static str, FieldType)];
 const PATTERNS_MAX: usize = 16;
 const TERMS_MAX: usize = 128;
 
-/// An invalid filter. The texts are Consul's, except those about limits.
+/// An invalid filter. The error texts match Consul's, except for the errors about limits.
 #[derive(Debug, thiserror::Error)]
 #[error("Failed to create boolean expression evaluator: {0}")]
 pub struct FilterError(Reason);
@@ -80,7 +80,7 @@ impl Filter {
     /// Parses and type-checks a filter.
     pub fn new(text: &str, fields: &'static Fields) -> Result<Filter, FilterError> {
         let (mut pattern_count, mut term_count) = (0, 0);
-        let mut predicate = |term: parse::Comparison| {
+        let mut check_term = |term: parse::Comparison| {
             pattern_count += usize::from(term.operator == Operator::Matches);
             term_count += 1;
             if pattern_count > PATTERNS_MAX {
@@ -88,7 +88,7 @@ impl Filter {
             }
             if term_count > TERMS_MAX { Err(Reason::TooManyTerms) } else { Predicate::new(term, fields) }
         };
-        let expr = parse::parse(text).and_then(|expr| expr.try_map(&mut predicate));
+        let expr = parse::parse(text).and_then(|expr| expr.try_map(&mut check_term));
         expr.map(|expr| Filter { expr, cost: pattern_count.max(1) + term_count / 8 }).map_err(FilterError)
     }
 
@@ -176,18 +176,18 @@ fn field_type(fields: &'static Fields, name: &str) -> Option<&'static FieldType>
 }
 
 fn type_at_path(fields: &'static Fields, path: &[String]) -> Result<&'static FieldType, Reason> {
-    let invalid = |len: usize| Reason::UnknownSelector(path[..len].join("."));
-    let mut current: Option<&'static FieldType> = None;
+    let unknown_selector = |len: usize| Reason::UnknownSelector(path[..len].join("."));
+    let mut current_type: Option<&'static FieldType> = None;
     for (index, name) in path.iter().enumerate() {
-        let next = match current {
+        let next_type = match current_type {
             None => field_type(fields, name),
             Some(FieldType::Struct(fields) | FieldType::List(fields)) => field_type(fields, name),
             Some(FieldType::Map(value_type)) => Some(*value_type),
             Some(_) => None,
         };
-        current = Some(next.ok_or_else(|| invalid(index + 1))?);
+        current_type = Some(next_type.ok_or_else(|| unknown_selector(index + 1))?);
     }
-    current.ok_or_else(|| invalid(0))
+    current_type.ok_or_else(|| unknown_selector(0))
 }
 
 /// Parses a boolean like Go's `strconv.ParseBool`.

@@ -6,7 +6,7 @@ use flate2::{Compress, Compression, Crc, FlushCompress, Status};
 /// The gzip header: deflate, no file name, no timestamp, unknown operating system.
 const HEADER: &[u8] = &[0x1f, 0x8b, 8, 0, 0, 0, 0, 0, 0, 0xff];
 
-/// A compressor. It has large buffers, so callers should reuse it.
+/// The deflate state. Its buffers are large, so callers should reuse one compressor.
 #[derive(Default)]
 pub struct Compressor(Option<Compress>);
 

@@ -187,13 +187,13 @@ fn parse_number(word: &str) -> Option<Number> {
 /// Inserts an item. If the name repeats, labelled blocks are merged by label and other blocks form a list.
 fn insert_item(items: &mut Map<String, Value>, name: String, value: Value, label_count: usize) {
     match (items.get_mut(&name), value) {
-        (Some(Value::Object(existing)), Value::Object(additions)) if label_count > 0 => {
+        (Some(Value::Object(old_value)), Value::Object(additions)) if label_count > 0 => {
             for (label, value) in additions {
-                insert_item(existing, label, value, label_count - 1);
+                insert_item(old_value, label, value, label_count - 1);
             }
         }
-        (Some(existing @ Value::Object(_)), value @ Value::Object(_)) => {
-            *existing = Value::Array(vec![existing.take(), value])
+        (Some(old_value @ Value::Object(_)), value @ Value::Object(_)) => {
+            *old_value = Value::Array(vec![old_value.take(), value])
         }
         (Some(Value::Array(elements)), value @ Value::Object(_)) => elements.push(value),
         (_, value) => _ = items.insert(name, value),

@@ -157,7 +157,7 @@ pub fn take_int(input: &mut &[u8], prefix_bits: u32) -> Option<usize> {
     usize::try_from(remainder).ok()?.checked_add(mask)
 }
 
-/// Takes a string without decoding it. Also returns whether it is Huffman-coded.
+/// Takes a string without decoding it. Also returns whether the string is Huffman-coded.
 pub fn take_raw_string<'a>(input: &mut &'a [u8]) -> Option<(bool, &'a [u8])> {
     let is_huffman = input.first()? & 0x80 != 0;
     let length = take_int(input, 7)?;
@@ -216,8 +216,8 @@ const fn build_huffman_tables() -> ([CodeRange; CODE_LENGTH_COUNT], [u8; 256]) {
 }
 
 /// Decodes a Huffman-coded string. Returns `None` for an invalid code or invalid padding.
-fn huffman_decode(encoded: &[u8], out: &mut Vec<u8>) -> Option<()> {
-    let (mut bit_buffer, mut bit_count, mut rest) = (0u64, 0u32, encoded.iter());
+fn huffman_decode(input: &[u8], out: &mut Vec<u8>) -> Option<()> {
+    let (mut bit_buffer, mut bit_count, mut rest) = (0u64, 0u32, input.iter());
     loop {
         while bit_count <= 56
             && let Some(&byte) = rest.next()
@@ -289,10 +289,10 @@ mod tests {
             bits.extend((0..count).rev().map(|n| code >> n & 1 == 1));
         }
         bits.resize(bits.len().next_multiple_of(8), true);
-        let encoded: Vec<u8> =
+        let huffman_bytes: Vec<u8> =
             bits.chunks(8).map(|octet| octet.iter().fold(0, |byte, bit| byte << 1 | u8::from(*bit))).collect();
         let mut out = Vec::new();
-        assert_eq!((huffman_decode(&encoded, &mut out), out), (Some(()), all_bytes));
+        assert_eq!((huffman_decode(&huffman_bytes, &mut out), out), (Some(()), all_bytes));
         for input in [&[0xff][..], &[0x00], &[0x07, 0xff, 0xff, 0xff, 0xff], &[0xff; 4]] {
             // The inputs are, in order: eight bits of padding, padding with zeros, more than a byte of padding, and the EOS code.
             assert_eq!(huffman_decode(input, &mut Vec::new()), None, "{input:?}");
@@ -309,9 +309,9 @@ mod tests {
             decoder.decode(&block, |_, _| {}).unwrap();
             assert!(decoder.table_bytes <= DEFAULT_TABLE_BYTES);
         }
-        let mut newest = Vec::new();
-        decoder.decode(&[0x80 | 62], |name, _| newest = name.to_vec()).unwrap();
-        assert_eq!(newest, b"name-199");
+        let mut newest_name = Vec::new();
+        decoder.decode(&[0x80 | 62], |name, _| newest_name = name.to_vec()).unwrap();
+        assert_eq!(newest_name, b"name-199");
         decoder.decode(&[0x20], |_, _| {}).unwrap();
         assert_eq!((decoder.entries.len(), decoder.table_bytes), (0, 0));
         assert!(decoder.decode(&[0x80 | 62], |_, _| {}).is_err());

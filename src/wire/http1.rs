@@ -28,8 +28,8 @@ struct ChunkedBody {
     /// The number of input bytes parsed so far.
     parsed_bytes: usize,
     body: Vec<u8>,
-    /// The framing overhead in excess of the per-chunk allowance. It must be limited because the framing stays in the input
-    /// buffer.
+    /// The framing overhead in excess of the per-chunk allowance. The overhead must be limited because the framing stays in the
+    /// input buffer.
     excess_overhead: usize,
 }
 
@@ -87,11 +87,12 @@ impl<'a, 'h> Headers<'a, 'h> {
     }
 
     /// Appends the end-to-end headers, which a proxy forwards. Skips hop-by-hop headers, framing headers and the names in
-    /// `omitted`.
-    pub fn put_end_to_end(self, out: &mut Vec<u8>, omitted: &[&str]) {
-        let hop_by_hop = ["", "connection", "keep-alive", "content-length", "transfer-encoding", "expect", "upgrade"];
+    /// `omitted_names`.
+    pub fn put_end_to_end(self, out: &mut Vec<u8>, omitted_names: &[&str]) {
+        let hop_by_hop_names =
+            ["", "connection", "keep-alive", "content-length", "transfer-encoding", "expect", "upgrade"];
         for header in self.0 {
-            if !hop_by_hop.iter().chain(omitted).any(|name| name.eq_ignore_ascii_case(header.name)) {
+            if !hop_by_hop_names.iter().chain(omitted_names).any(|name| name.eq_ignore_ascii_case(header.name)) {
                 put_header(out, header.name, header.value);
             }
         }

@@ -150,40 +150,40 @@ fn matches_name(field_name: &str, json_name: &str) -> bool {
 }
 
 fn encode_field(field: &Field, value: &Value, out: &mut Vec<u8>, depth: u32) -> Result<(), DecodeError> {
-    let invalid = || invalid_value(field, value);
+    let value_error = || invalid_value(field, value);
     // Encode default values too: they matter in repeated fields and oneofs.
     let mut number = |number: u64| put_number_always(out, field.number, number);
     match field.kind {
         Kind::Signed => {
-            let value = unquote(value).ok_or_else(invalid)?;
-            number(value.as_i64().or_else(|| integral_float(&value)).ok_or_else(invalid)? as u64);
+            let value = unquote(value).ok_or_else(value_error)?;
+            number(value.as_i64().or_else(|| integral_float(&value)).ok_or_else(value_error)? as u64);
         }
         Kind::Unsigned => {
-            let value = unquote(value).ok_or_else(invalid)?;
+            let value = unquote(value).ok_or_else(value_error)?;
             let from_float = || integral_float(&value).and_then(|number| number.try_into().ok());
-            number(value.as_u64().or_else(from_float).ok_or_else(invalid)?);
+            number(value.as_u64().or_else(from_float).ok_or_else(value_error)?);
         }
-        Kind::Bool => number(u64::from(value.as_bool().ok_or_else(invalid)?)),
+        Kind::Bool => number(u64::from(value.as_bool().ok_or_else(value_error)?)),
         Kind::Enum(names) => number(match value {
             // Ignore unknown enum names, like unknown fields.
             Value::String(text) => match names.iter().position(|name| name == text) {
                 Some(index) => index as u64,
                 None => return Ok(()),
             },
-            value => value.as_i64().ok_or_else(invalid)? as u64,
+            value => value.as_i64().ok_or_else(value_error)? as u64,
         }),
-        Kind::Text => put_field(out, field.number, value.as_str().ok_or_else(invalid)?.as_bytes()),
+        Kind::Text => put_field(out, field.number, value.as_str().ok_or_else(value_error)?.as_bytes()),
         Kind::Bytes => {
             // Padding must be complete or absent.
             let is_padded = |text: &&str| text.len().is_multiple_of(4) || !text.contains('=');
-            let text = value.as_str().filter(is_padded).ok_or_else(invalid)?;
-            let bytes = STANDARD.decode(text).or_else(|_| URL_SAFE.decode(text)).map_err(|_| invalid())?;
+            let text = value.as_str().filter(is_padded).ok_or_else(value_error)?;
+            let bytes = STANDARD.decode(text).or_else(|_| URL_SAFE.decode(text)).map_err(|_| value_error())?;
             put_field(out, field.number, &bytes);
         }
         Kind::Message(schema) => {
-            let mut inner = Vec::new();
-            encode_message(schema(), value, &mut inner, depth - 1)?;
-            put_field(out, field.number, &inner);
+            let mut nested_message = Vec::new();
+            encode_message(schema(), value, &mut nested_message, depth - 1)?;
+            put_field(out, field.number, &nested_message);
         }
     }
     Ok(())
@@ -296,8 +296,9 @@ mod tests {
         for (schema, value) in [(WatchResponse::schema(), response), (WatchCreateRequest::schema(), request)] {
             assert_eq!(convert(schema, &value).parse::<Value>().unwrap(), value);
         }
-        let lenient = json!({ "modRevision": -5, "key": "AP9", "target": "SING", "unknown": [1, 2], "value": null });
-        assert_eq!(convert(Compare::schema(), &lenient), r#"{"key":"AP8=","mod_revision":"-5"}"#);
+        let lenient_input =
+            json!({ "modRevision": -5, "key": "AP9", "target": "SING", "unknown": [1, 2], "value": null });
+        assert_eq!(convert(Compare::schema(), &lenient_input), r#"{"key":"AP8=","mod_revision":"-5"}"#);
     }
 
     #[test]

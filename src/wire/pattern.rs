@@ -18,14 +18,14 @@ const PATTERN_LEN_MAX: usize = 4 << 10;
 /// The maximum size of a compiled pattern. The limit keeps compilation below about 2 ms.
 const COMPILED_SIZE_MAX: usize = 64 << 10;
 
-/// The capacity of each of the two maps in a thread's `PatternCache`. It exceeds the number of patterns in all events that the
-/// catalog retains.
+/// The capacity of each of the two maps in a thread's `PatternCache`. The capacity exceeds the number of patterns in all events
+/// that the catalog retains.
 const CACHE_CAPACITY: usize = 800;
 
 /// Only this many bytes of a text are matched. The cost grows with the lengths of both pattern and text.
 const MATCH_LEN_MAX: usize = 16 << 10;
 
-/// The reason why a pattern is rejected. The texts are meant for the client.
+/// The reason why a pattern is rejected. Clients see these error texts.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum PatternError {
     #[error("the pattern is too large; shorten it or use fewer repetitions")]

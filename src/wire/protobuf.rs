@@ -214,22 +214,23 @@ mod tests {
     #[test]
     fn messages_round_trip() {
         for length in [0, 1, 127, 128, 300, 16_383, 16_384, 3_000_000] {
-            let inner = vec![b'x'; length];
+            let nested_message = vec![b'x'; length];
             let mut out = Vec::new();
             put_number(&mut out, 1, u64::MAX);
-            put_message(&mut out, 2, |out| out.extend_from_slice(&inner));
+            put_message(&mut out, 2, |out| out.extend_from_slice(&nested_message));
             put_number(&mut out, 3, 0);
             put_bytes(&mut out, 4, b"");
             put_bytes(&mut out, 5, b"end");
             let mut expected_bytes = vec![1 << 3];
             put_varint(&mut expected_bytes, u64::MAX);
-            put_field(&mut expected_bytes, 2, &inner);
+            put_field(&mut expected_bytes, 2, &nested_message);
             put_field(&mut expected_bytes, 5, b"end");
             assert!(out == expected_bytes, "a nested message of {length} bytes is encoded like a bytes field");
             let mut reader = fields(&out);
             let decoded_fields: Vec<_> = reader.by_ref().collect();
             assert!(reader.is_valid());
-            let expected = [(1, Value::Varint(u64::MAX)), (2, Value::Bytes(&inner)), (5, Value::Bytes(b"end"))];
+            let expected =
+                [(1, Value::Varint(u64::MAX)), (2, Value::Bytes(&nested_message)), (5, Value::Bytes(b"end"))];
             assert!(decoded_fields == expected);
         }
         for number in [0, 1, 127, 128, 16_383, 16_384, u64::MAX >> 1, u64::MAX] {

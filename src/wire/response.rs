@@ -53,14 +53,14 @@ impl<'a, const N: usize> Response<'a, N> {
         self.header("transfer-encoding").eq_ignore_ascii_case(b"chunked")
     }
 
-    /// Reads the body that follows the head, and fails if its declared size exceeds `max`. Advances `input` only if the body is
+    /// Reads the body that follows the head, and fails if its declared size exceeds `body_max`. Advances `input` only if the body is
     /// complete. Otherwise `self.body` holds the part that has arrived.
-    pub fn take_body(&mut self, input: &mut &'a [u8], max: usize) -> Result<BodyStatus, DecodeError> {
+    pub fn take_body(&mut self, input: &mut &'a [u8], body_max: usize) -> Result<BodyStatus, DecodeError> {
         let mut rest = *input;
         if self.is_chunked() {
             self.body = Cow::Borrowed(&[]);
             loop {
-                match take_chunk(&mut rest, max - self.body.len())? {
+                match take_chunk(&mut rest, body_max - self.body.len())? {
                     Chunk::Incomplete(_) => return Ok(BodyStatus::Partial),
                     Chunk::Bytes(bytes) => self.body.to_mut().extend_from_slice(bytes),
                     Chunk::Last => break,
@@ -70,7 +70,7 @@ impl<'a, const N: usize> Response<'a, N> {
             self.body = Cow::Borrowed(rest);
             let text @ [_, ..] = self.header("content-length") else { return Ok(BodyStatus::UntilClose) };
             let length = std::str::from_utf8(text).ok().and_then(|text| text.parse().ok());
-            let length = length.filter(|&length| length <= max);
+            let length = length.filter(|&length| length <= body_max);
             let length = length.ok_or_else(|| DecodeError("Content-Length is invalid or too large".into()))?;
             let Some((body, tail)) = rest.split_at_checked(length) else { return Ok(BodyStatus::Partial) };
             self.body = Cow::Borrowed(body);

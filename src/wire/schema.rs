@@ -43,7 +43,7 @@ pub trait HasSchema: Message + Default {
 /// The reason why a message is rejected. The first two texts are those of Go's protobuf library.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidMessage {
-    // Go varies the kind of space after the colon between builds.
+    // Go's library uses a regular or a non-breaking space after the colon, depending on the build.
     #[error("proto: cannot parse invalid wire-format data")]
     WireFormat,
     #[error("string field contains invalid UTF-8")]
@@ -68,14 +68,15 @@ impl Schema {
                 (Some(Kind::Text), Value::Bytes(text)) if str::from_utf8(text).is_err() => {
                     return Err(InvalidMessage::Utf8);
                 }
-                (Some(Kind::Message(schema)), Value::Bytes(inner)) => schema().validate(inner)?,
+                (Some(Kind::Message(schema)), Value::Bytes(nested_message)) => schema().validate(nested_message)?,
                 _ => {}
             }
         }
         if reader.is_valid() { Ok(()) } else { Err(InvalidMessage::WireFormat) }
     }
 
-    /// Copies the fields that have a known number and the expected wire type. Each takes one unit of `budget`.
+    /// Copies the fields that have a known number and the expected wire type. Each field with a known number takes one unit of
+    /// `budget`.
     fn known_fields(&self, message: &[u8], budget: &mut usize) -> Result<Vec<u8>, InvalidMessage> {
         let (mut reader, mut out) = (fields(message), Vec::new());
         for (number, value) in &mut reader {
@@ -83,8 +84,8 @@ impl Schema {
             *budget = budget.checked_sub(1).ok_or(InvalidMessage::TooManyFields)?;
             match (kind, value) {
                 (Kind::Text | Kind::Bytes, Value::Bytes(bytes)) => put_field(&mut out, number, bytes),
-                (Kind::Message(schema), Value::Bytes(inner)) => {
-                    put_field(&mut out, number, &schema().known_fields(inner, budget)?);
+                (Kind::Message(schema), Value::Bytes(nested_message)) => {
+                    put_field(&mut out, number, &schema().known_fields(nested_message, budget)?);
                 }
                 (Kind::Signed | Kind::Unsigned | Kind::Bool | Kind::Enum(_), Value::Varint(value)) => {
                     put_number_always(&mut out, number, value);

@@ -31,7 +31,7 @@ const HEADER_BLOCK_MAX: usize = 64 << 10;
 /// The largest frame written, even if the client accepts larger ones.
 const FRAME_MAX: usize = 64 << 10;
 /// The maximum number of scans of all streams that a client may cause in `Server::set_initial_window`. Ordinary clients cause
-/// none.
+/// no scans.
 const STREAM_SCANS_MAX: u32 = 100;
 
 /// Collects the headers of a request.
@@ -82,7 +82,7 @@ pub struct Server<C> {
     /// The maximum number of open streams. Must be set before the first frame is read.
     pub streams_max: usize,
     decoder: Decoder,
-    /// Sorted by id. A closed stream leaves a tombstone, which is removed later.
+    /// The streams, sorted by id. A closed stream leaves a tombstone, which is removed later.
     streams: Vec<Stream<C>>,
     closed_count: usize,
     last_stream_id: u32,
@@ -102,7 +102,7 @@ pub struct Server<C> {
     /// Flow-control credit not yet returned to the client. Withheld credit can make it negative.
     pending_credit: i64,
     /// The number of streams with buffered output.
-    blocked_streams: usize,
+    blocked_count: usize,
     /// The total size of the buffered output.
     unsent_bytes: usize,
     /// The stream at which `flush` resumes its round-robin scan.
@@ -171,7 +171,7 @@ impl<C> Default for Server<C> {
             frame_max: frame::SIZE_MAX,
             receive_window: i64::from(CONNECTION_WINDOW),
             pending_credit: 0,
-            blocked_streams: 0,
+            blocked_count: 0,
             unsent_bytes: 0,
             next_stream_id: 0,
             meter: MemoryMeter::default(),
@@ -281,7 +281,7 @@ impl<C> Server<C> {
                 if send_window > i64::from(WINDOW_MAX) {
                     return Err(WINDOW_OVERFLOW);
                 }
-                return Ok((self.blocked_streams > 0).then_some(Event::WindowUpdate));
+                return Ok((self.blocked_count > 0).then_some(Event::WindowUpdate));
             }
             _ => {} // Ignore acknowledgements, PRIORITY, GOAWAY and unknown frame types.
         }
@@ -435,7 +435,7 @@ impl<C> Server<C> {
     pub fn close(&mut self, stream: u32) -> Option<C> {
         let stream = self.remove_stream(self.stream_index(stream)?);
         if stream.unsent_bytes() > 0 {
-            self.blocked_streams -= 1;
+            self.blocked_count -= 1;
             self.unsent_bytes -= stream.unsent_bytes();
         }
         stream.call
@@ -484,8 +484,9 @@ impl<C> Server<C> {
         put_frame_header(out, 0, frame::DATA, 0, stream);
         write(out);
         let length = out.len() - start - frame::HEADER_BYTES;
-        let available = (self.send_window.min(self.stream_window + state.window_delta).max(0) as usize).min(capacity);
-        if length <= available {
+        let available_bytes =
+            (self.send_window.min(self.stream_window + state.window_delta).max(0) as usize).min(capacity);
+        if length <= available_bytes {
             split_data_frame(out, start, self.frame_max, stream);
             self.send_window -= length as i64;
             state.window_delta -= length as i64;
@@ -493,12 +494,12 @@ impl<C> Server<C> {
         }
         state.output.extend_from_slice(&out[start + frame::HEADER_BYTES..]);
         out.truncate(start);
-        self.blocked_streams += 1;
+        self.blocked_count += 1;
         self.unsent_bytes += length;
         self.flush_stream(index, capacity, out);
     }
 
-    /// Ends a stream after its buffered output, with `trailers` unless they are empty.
+    /// Ends a stream after its buffered output has been sent. Also sends `trailers`, unless they are empty.
     pub fn finish(&mut self, stream: u32, trailers: &[u8], out: &mut Vec<u8>) {
         let Some(index) = self.stream_index(stream) else { return };
         if self.streams[index].unsent_bytes() > 0 {
@@ -529,7 +530,7 @@ impl<C> Server<C> {
         let limit = out.len().saturating_add(capacity);
         let mut index = self.streams.partition_point(|stream| stream.id < self.next_stream_id);
         for _ in 0..self.streams.len() {
-            if self.blocked_streams == 0 || self.send_window <= 0 {
+            if self.blocked_count == 0 || self.send_window <= 0 {
                 return false;
             }
             index = if index < self.streams.len() { index } else { 0 };
@@ -542,7 +543,7 @@ impl<C> Server<C> {
             }
             index += 1;
         }
-        self.blocked_streams > 0 && out.len() >= limit
+        self.blocked_count > 0 && out.len() >= limit
     }
 
     fn flush_stream(&mut self, index: usize, mut capacity: usize, out: &mut Vec<u8>) {
@@ -570,7 +571,7 @@ impl<C> Server<C> {
         self.meter.invalidate(state);
         state.output = Vec::new();
         state.sent_bytes = 0;
-        self.blocked_streams -= 1;
+        self.blocked_count -= 1;
         if let Some(trailers) = state.trailers.take() {
             self.end_stream(index, &trailers, out);
         }

@@ -40,21 +40,21 @@ pub fn read_header(header: &[u8; BLOCK_BYTES]) -> Result<Option<(String, u64)>, 
     if header.iter().all(|byte| *byte == 0) {
         return Ok(None);
     }
-    let text = |field: &[u8]| {
+    let field_text = |field: &[u8]| {
         let end = field.iter().position(|byte| *byte == 0).unwrap_or(field.len());
         String::from_utf8_lossy(&field[..end]).trim().to_string()
     };
     let invalid_header = || DecodeError("invalid tar header".into());
     let size = match header[124] {
         0x80 => u64::from_be_bytes(header[128..136].try_into().expect("8 bytes")),
-        _ => u64::from_str_radix(&text(&header[124..136]), 8).map_err(|_| invalid_header())?,
+        _ => u64::from_str_radix(&field_text(&header[124..136]), 8).map_err(|_| invalid_header())?,
     };
     // The checksum is computed as if its own field held eight spaces.
     let byte_sum: u32 = header.iter().map(|byte| u32::from(*byte)).sum();
     let field_sum: u32 = header[148..156].iter().map(|byte| u32::from(*byte)).sum();
-    let is_valid =
-        u32::from_str_radix(&text(&header[148..156]), 8).is_ok_and(|stored| stored == byte_sum - field_sum + 8 * 32);
-    if is_valid { Ok(Some((text(&header[..100]), size))) } else { Err(invalid_header()) }
+    let is_valid = u32::from_str_radix(&field_text(&header[148..156]), 8)
+        .is_ok_and(|stored_sum| stored_sum == byte_sum - field_sum + 8 * 32);
+    if is_valid { Ok(Some((field_text(&header[..100]), size))) } else { Err(invalid_header()) }
 }
 
 #[cfg(test)]

@@ -49,16 +49,16 @@ impl MessageReader {
         self.message.as_ref().map_or(0, Vec::capacity)
     }
 
-    /// Consumes frames until a message of at most `max` bytes is complete. Writes pongs and close frames to `out`, including the
+    /// Consumes frames until a message of at most `message_max` bytes is complete. Writes pongs and close frames to `out`, including the
     /// close frame for a protocol error.
     pub fn next_message(
         &mut self,
         input: &mut &[u8],
         out: &mut Vec<u8>,
-        max: usize,
+        message_max: usize,
     ) -> Result<ReadResult, DecodeError> {
         loop {
-            let result = self.take_frame(input, out, max).map_err(|(code, reason)| {
+            let result = self.take_frame(input, out, message_max).map_err(|(code, reason)| {
                 put_close(out, code, reason.as_bytes());
                 DecodeError(reason.into())
             })?;
@@ -72,7 +72,7 @@ impl MessageReader {
         &mut self,
         input: &mut &[u8],
         out: &mut Vec<u8>,
-        max: usize,
+        message_max: usize,
     ) -> Result<Option<ReadResult>, (u16, &'static str)> {
         let protocol_error = |reason| Err((close_code::PROTOCOL, reason));
         let Some((&[first, second], rest)) = input.split_first_chunk::<2>() else {
@@ -97,7 +97,7 @@ impl MessageReader {
             _ => length_bytes.iter().fold(0, |value, byte| value << 8 | u64::from(*byte)),
         };
         let buffered_len = self.message.as_ref().map_or(0, Vec::len);
-        if length > (max - buffered_len) as u64 {
+        if length > (message_max - buffered_len) as u64 {
             return Err((close_code::TOO_BIG, "the message is too long"));
         }
         let (length, header_len) = (length as usize, 2 + extended_len + 4);

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use quorate_realms::kv::Kv;
 use quorate_realms::kv::ops::{Alarm, alarm};
 
-/// The active alarms, with the realm's size and quota in bytes when the alarms last changed.
+/// The active alarms, and the realm's size and quota in bytes as of the last change to the alarms.
 #[derive(Default)]
 pub struct Alarms(Mutex<(Vec<Alarm>, (u64, u64))>);
 

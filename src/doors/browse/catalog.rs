@@ -39,14 +39,14 @@ pub fn services(catalog: &State, PageQuery { target, after, .. }: &PageQuery) ->
 }
 
 fn service_row(catalog: &State, name: &str) -> Option<Value> {
-    let (mut instances, mut failing_count, mut display_name) = (0, 0, None);
+    let (mut instance_count, mut failing_count, mut display_name) = (0, 0, None);
     for (node, service) in catalog.instances(name).take(INSTANCES_COUNTED_MAX) {
         display_name.get_or_insert(service.name);
-        instances += 1;
+        instance_count += 1;
         failing_count += usize::from(checks(catalog, &node, &service).any(|check| check.status != PASSING));
     }
-    let has_more = instances == INSTANCES_COUNTED_MAX;
-    Some(json!({ "name": display_name?, "instances": instances, "failing": failing_count, "more": has_more }))
+    let has_more = instance_count == INSTANCES_COUNTED_MAX;
+    Some(json!({ "name": display_name?, "instances": instance_count, "failing": failing_count, "more": has_more }))
 }
 
 /// The checks of a service instance and of its node.
@@ -56,17 +56,17 @@ fn checks<'a>(catalog: &'a State, node: &Node<'a>, service: &Service<'a>) -> imp
 
 pub fn instances(catalog: &State, PageQuery { target, after, .. }: &PageQuery) -> Option<Value> {
     let name = std::str::from_utf8(target).ok()?;
-    let start = key(&[name, ""]);
-    let start_key = if after.is_empty() { Bound::Included(&start[..]) } else { Bound::Excluded(&after[..]) };
+    let prefix = key(&[name, ""]);
+    let start_key = if after.is_empty() { Bound::Included(&prefix[..]) } else { Bound::Excluded(&after[..]) };
     let (mut rows, mut last_key, mut has_more) = (Vec::new(), Vec::new(), false);
     for (row_key, _) in catalog.table(TableId::Instances).ascend(start_key) {
-        has_more = row_key.starts_with(&start) && rows.len() == ROWS_MAX;
-        if has_more || !row_key.starts_with(&start) {
+        has_more = row_key.starts_with(&prefix) && rows.len() == ROWS_MAX;
+        if has_more || !row_key.starts_with(&prefix) {
             break;
         }
         last_key = row_key.to_vec();
         rows.extend(catalog.instance(&last_key).map(|(node, service)| {
-            let check =
+            let check_json =
                 |check: Check<'_>| json!({ "id": truncate(check.id), "status": truncate(check.status), "output": truncate(check.output) });
             json!({
                 "id": service.id,
@@ -75,7 +75,7 @@ pub fn instances(catalog: &State, PageQuery { target, after, .. }: &PageQuery) -
                 "tags": serde_json::from_str::<Value>(service.tags).unwrap_or_default(),
                 // `body` holds the fields of a JSON object without the braces.
                 "more": serde_json::from_str::<Value>(&format!("{{{}}}", service.body)).unwrap_or_default(),
-                "checks": checks(catalog, &node, &service).take(CHECKS_MAX).map(check).collect::<Vec<_>>(),
+                "checks": checks(catalog, &node, &service).take(CHECKS_MAX).map(check_json).collect::<Vec<_>>(),
             })
         }));
     }

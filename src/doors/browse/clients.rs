@@ -1,4 +1,4 @@
-//! Pages for sessions, leases and locks, with the largest first, and for the waiters of a lock.
+//! Pages that list sessions, leases and locks, largest first, and pages that list the waiters of a lock.
 
 use std::collections::BTreeMap;
 
@@ -17,11 +17,11 @@ const VISITS_MAX: usize = 100_000;
 
 /// ZooKeeper sessions, sorted by their number of ephemeral znodes. Sessions that have none fill the rest of the page.
 pub fn sessions(StateView { tree, .. }: &StateView, scan: &EphemeralScan) -> Value {
-    let (total, ids) = tree.sessions();
+    let (session_count, ids) = tree.sessions();
     let mut top = scan.sessions.clone();
     let owners: Vec<u64> = scan.sessions.clone().into_rows().map(|(_, id)| id).collect();
     ids.take(ROWS_MAX).filter(|id| !owners.contains(id)).for_each(|id| top.insert(0, id));
-    let row = |(ephemerals, id): (u64, u64)| {
+    let to_row = |(ephemerals, id): (u64, u64)| {
         let session = tree.session(id)?; // The session may have ended since the scan.
         Some(json!({
             "id": format!("{id:x}"),
@@ -30,63 +30,63 @@ pub fn sessions(StateView { tree, .. }: &StateView, scan: &EphemeralScan) -> Val
             "node": session.owner.node().0,
         }))
     };
-    json!({ "rows": top.into_rows().filter_map(row).collect::<Vec<_>>(), "all": total })
+    json!({ "rows": top.into_rows().filter_map(to_row).collect::<Vec<_>>(), "all": session_count })
 }
 
 /// Leases, sorted by their number of keys.
 pub fn leases(keys: &kv::ReadView) -> Value {
-    let (mut top, mut remaining) = (TopN::default(), VISITS_MAX);
+    let (mut top, mut remaining_visits) = (TopN::default(), VISITS_MAX);
     for (lease, ttl_s) in keys.leases() {
-        let count = keys.lease_keys(lease).take(remaining).count();
-        top.insert(count as u64, (lease, ttl_s));
-        remaining = remaining.saturating_sub(1 + count);
-        if remaining == 0 {
+        let key_count = keys.lease_keys(lease).take(remaining_visits).count();
+        top.insert(key_count as u64, (lease, ttl_s));
+        remaining_visits = remaining_visits.saturating_sub(1 + key_count);
+        if remaining_visits == 0 {
             break;
         }
     }
-    let row = |(count, (lease, ttl_s))| json!({ "id": format!("{lease:x}"), "keys": count, "ttl_s": ttl_s });
-    json!({ "rows": top.into_rows().map(row).collect::<Vec<_>>(), "all": keys.lease_count() })
+    let to_row = |(key_count, (lease, ttl_s))| json!({ "id": format!("{lease:x}"), "keys": key_count, "ttl_s": ttl_s });
+    json!({ "rows": top.into_rows().map(to_row).collect::<Vec<_>>(), "all": keys.lease_count() })
 }
 
 /// Locks, sorted by their number of waiters. Recognizes the znodes and keys of the usual lock and election recipes. Also lists
 /// keys held by Consul sessions, whose waiters are unknown.
 pub fn locks(view: &StateView, scan: &EphemeralScan) -> Value {
     let mut top = TopN::default();
-    let mut add = |kind: &'static str, queues: &LockQueues| {
+    let mut add_queues = |kind: &'static str, queues: &LockQueues| {
         for (name, queue) in queues {
             top.insert(queue.contenders - 1, (kind, name.clone(), format!("{:x}", queue.holder)));
         }
     };
-    add("znodes", &scan.queues);
-    add("keys", &key_lock_queues(&view.keys));
+    add_queues("znodes", &scan.queues);
+    add_queues("keys", &key_lock_queues(&view.keys));
     for (lock_key, _) in view.catalog.table(TableId::SessionLocks).ascend(std::ops::Bound::Unbounded).take(ROWS_MAX) {
         let lock_key = lock_key.to_vec();
         if let Some((session, key)) = lock_key.split_first_chunk::<16>() {
             top.insert(0, ("entries", key.to_vec(), format_uuid(session)));
         }
     }
-    let row = |(waiter_count, (kind, name, holder)): (u64, (&str, Vec<u8>, String))| {
+    let to_row = |(waiter_count, (kind, name, holder)): (u64, (&str, Vec<u8>, String))| {
         let name = to_latin1(&name);
         json!({ "kind": kind, "name": name, "holder": holder, "waiting": waiter_count })
     };
-    json!({ "rows": top.into_rows().map(row).collect::<Vec<_>>() })
+    json!({ "rows": top.into_rows().map(to_row).collect::<Vec<_>>() })
 }
 
 /// Finds etcd-style locks. Each contender creates the key `NAME/LEASE`, attached to that lease.
 fn key_lock_queues(keys: &kv::ReadView) -> LockQueues {
-    let (mut queues, mut remaining) = (BTreeMap::new(), VISITS_MAX);
+    let (mut queues, mut remaining_visits) = (BTreeMap::new(), VISITS_MAX);
     for (lease, _) in keys.leases() {
         let suffix = format!("/{lease:x}");
-        for key in keys.lease_keys(lease).take(remaining) {
+        for key in keys.lease_keys(lease).take(remaining_visits) {
             if let Some(name) = key.strip_suffix(suffix.as_bytes())
                 && let Some(record) = keys.record(&key)
             {
                 add_contender(&mut queues, name, record.create_revision, lease);
             }
-            remaining -= 1;
+            remaining_visits -= 1;
         }
-        remaining = remaining.saturating_sub(1);
-        if remaining == 0 {
+        remaining_visits = remaining_visits.saturating_sub(1);
+        if remaining_visits == 0 {
             break;
         }
     }
@@ -95,13 +95,13 @@ fn key_lock_queues(keys: &kv::ReadView) -> LockQueues {
 
 /// The sessions or leases that hold or wait for a lock, in order of arrival.
 pub fn lock_queue(view: &StateView, PageQuery { target, .. }: &PageQuery, is_key_lock: bool) -> Value {
-    let (mut queue, mut remaining) = (Vec::new(), VISITS_MAX);
+    let (mut queue, mut remaining_visits) = (Vec::new(), VISITS_MAX);
     if is_key_lock {
         let prefix = [target, &b"/"[..]].concat();
         let params = RangeParams { revision: view.keys.revision(), ..RangeParams::default() };
         let mut resume_key = Some(prefix.clone());
-        while let Some(start_key) = resume_key.filter(|key| remaining > 0 && key.starts_with(&prefix)) {
-            resume_key = view.keys.scan((&start_key, b"\0"), &params, &mut remaining, |record, _| {
+        while let Some(start_key) = resume_key.filter(|key| remaining_visits > 0 && key.starts_with(&prefix)) {
+            resume_key = view.keys.scan((&start_key, b"\0"), &params, &mut remaining_visits, |record, _| {
                 let name = record.key.strip_prefix(&prefix[..]);
                 if record.lease != 0 && name == Some(format!("{:x}", record.lease).as_bytes()) {
                     queue.push((record.create_revision, record.lease));
@@ -115,12 +115,12 @@ pub fn lock_queue(view: &StateView, PageQuery { target, .. }: &PageQuery, is_key
             if let (NodeKind::Ephemeral { session }, Some((_, sequence))) = (node.kind(), parse_lock_path(&path)) {
                 queue.push((sequence, session));
             }
-            remaining -= 1;
-            remaining > 0
+            remaining_visits -= 1;
+            remaining_visits > 0
         });
     }
     queue.sort_unstable();
-    let total = queue.len();
-    let row = |(sequence, owner): (u64, u64)| json!({ "sequence": sequence, "id": format!("{owner:x}") });
-    json!({ "rows": queue.into_iter().take(ROWS_MAX).map(row).collect::<Vec<_>>(), "all": total })
+    let queue_len = queue.len();
+    let to_row = |(sequence, owner): (u64, u64)| json!({ "sequence": sequence, "id": format!("{owner:x}") });
+    json!({ "rows": queue.into_iter().take(ROWS_MAX).map(to_row).collect::<Vec<_>>(), "all": queue_len })
 }

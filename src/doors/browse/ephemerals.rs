@@ -45,7 +45,7 @@ pub struct EphemeralScan {
     /// The scan's position, as session and path. `count` is that session's number of znodes so far.
     position: (u64, Vec<u8>),
     count: u64,
-    scan_count: usize,
+    scanned_znodes: usize,
 }
 
 #[derive(Debug, Default)]
@@ -83,8 +83,8 @@ impl EphemeralScanner {
 impl EphemeralScan {
     /// Scans one slice. Returns true when the scan is finished.
     fn step(&mut self, tree: &Tree) -> bool {
-        let mut last = None;
-        let mut remaining = ZNODES_PER_TURN;
+        let mut last_path = None;
+        let mut remaining_visits = ZNODES_PER_TURN;
         let (session, after) = std::mem::take(&mut self.position);
         let mut current_session = session;
         for (session, path) in tree.ephemerals_after(session, &after).take(ZNODES_PER_TURN) {
@@ -96,15 +96,15 @@ impl EphemeralScan {
             if let Some((lock_path, sequence)) = parse_lock_path(path) {
                 add_contender(&mut self.queues, lock_path, sequence, session);
             }
-            last = Some(path);
-            remaining -= 1;
+            last_path = Some(path);
+            remaining_visits -= 1;
         }
-        self.scan_count += ZNODES_PER_TURN - remaining;
-        if remaining > 0 || self.scan_count >= ZNODES_MAX {
+        self.scanned_znodes += ZNODES_PER_TURN - remaining_visits;
+        if remaining_visits > 0 || self.scanned_znodes >= ZNODES_MAX {
             self.finish_session(current_session);
             return true;
         }
-        self.position = (current_session, last.unwrap_or_default().to_vec());
+        self.position = (current_session, last_path.unwrap_or_default().to_vec());
         false
     }
 
@@ -122,8 +122,8 @@ pub fn parse_lock_path(path: &[u8]) -> Option<(&[u8], u64)> {
     const KEYWORDS: [&[u8]; 5] = [b"lock", b"latch", b"lease", b"elect", b"leader"];
     let (parent, name) = paths::split(path);
     let digits = name.last_chunk::<10>().filter(|digits| digits.iter().all(u8::is_ascii_digit))?;
-    let lowercase = path.to_ascii_lowercase();
-    let is_lock = KEYWORDS.iter().any(|word| lowercase.windows(word.len()).any(|part| part == *word));
+    let lowercase_path = path.to_ascii_lowercase();
+    let is_lock = KEYWORDS.iter().any(|word| lowercase_path.windows(word.len()).any(|part| part == *word));
     let sequence = std::str::from_utf8(digits).ok()?.parse().ok()?;
     is_lock.then_some((parent, sequence))
 }

@@ -9,12 +9,13 @@ use super::{PageQuery, ROWS_MAX, kubernetes, page_json, to_latin1, value_json};
 /// The maximum number of records that one page may scan, including deleted keys that are not compacted yet.
 const VISITS_MAX: usize = 100_000;
 
-/// The keys with a prefix. Here, the cursor `after` is the first key that the previous page did not cover.
+/// The keys with a prefix. On this page, the cursor `after` is the first key that the previous page did not cover.
 pub fn list(keys: &ReadView, PageQuery { target, after, .. }: &PageQuery) -> Value {
     let start_key = if after.is_empty() { target } else { after };
     let (mut rows, mut next_key) = (Vec::new(), None);
-    let (mut visits, params) = (VISITS_MAX, RangeParams { revision: keys.revision(), ..RangeParams::default() });
-    let resume_key = keys.scan((start_key, b"\0"), &params, &mut visits, |record, _| {
+    let (mut remaining_visits, params) =
+        (VISITS_MAX, RangeParams { revision: keys.revision(), ..RangeParams::default() });
+    let resume_key = keys.scan((start_key, b"\0"), &params, &mut remaining_visits, |record, _| {
         if rows.len() == ROWS_MAX || !record.key.starts_with(target) {
             next_key = Some(record.key.to_vec());
             return false;
@@ -45,19 +46,20 @@ pub fn get(keys: &ReadView, query: &PageQuery) -> Option<Value> {
 /// A key's versions, newest first. `after` is the number of the last change on the previous page.
 pub fn history(keys: &ReadView, PageQuery { target, after, .. }: &PageQuery) -> Option<Value> {
     let cursor = if after.is_empty() { None } else { Some(std::str::from_utf8(after).ok()?.parse().ok()?) };
-    let (mut rows, mut last, mut has_more) = (Vec::new(), 0, false);
+    let (mut rows, mut last_change, mut has_more) = (Vec::new(), 0, false);
     keys.for_each_version(target, cursor, |change, revision, record| {
         has_more = rows.len() == ROWS_MAX;
         if has_more {
             return false;
         }
-        last = change;
+        last_change = change;
         let version = record.map(|record| json!({ "version": record.version, "length": record.value.len() }));
         rows.push(json!({ "revision": revision, "put": version }));
         true
     });
-    (!rows.is_empty())
-        .then(|| json!({ "rows": rows, "next": has_more.then(|| last.to_string()), "compacted": keys.compacted() }))
+    (!rows.is_empty()).then(
+        || json!({ "rows": rows, "next": has_more.then(|| last_change.to_string()), "compacted": keys.compacted() }),
+    )
 }
 
 fn record_row(record: &Record<'_>) -> Value {

@@ -18,18 +18,18 @@ const METADATA_NAMESPACE: u64 = 3;
 /// The type and name of the object in `value`. Returns `None` for other values, including objects stored as JSON.
 pub fn describe_object(value: &[u8]) -> Option<Value> {
     let envelope = value.strip_prefix(MAGIC)?;
-    let text = |message: &[u8], field: u64| {
+    let text_field = |message: &[u8], field: u64| {
         let bytes = Some(bytes_field(message, field)).filter(|bytes| bytes.len() <= NAME_MAX)?;
         String::from_utf8(bytes.to_vec()).ok()
     };
     let type_meta = bytes_field(envelope, UNKNOWN_TYPE_META);
     let metadata = bytes_field(bytes_field(envelope, UNKNOWN_RAW), OBJECT_METADATA);
-    let kind = text(type_meta, TYPE_KIND).filter(|kind| !kind.is_empty())?;
+    let kind = text_field(type_meta, TYPE_KIND).filter(|kind| !kind.is_empty())?;
     Some(json!({
-        "version": text(type_meta, TYPE_API_VERSION)?,
+        "version": text_field(type_meta, TYPE_API_VERSION)?,
         "kind": kind,
-        "name": text(metadata, METADATA_NAME)?,
-        "namespace": text(metadata, METADATA_NAMESPACE)?,
+        "name": text_field(metadata, METADATA_NAME)?,
+        "namespace": text_field(metadata, METADATA_NAMESPACE)?,
     }))
 }
 

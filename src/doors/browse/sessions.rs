@@ -1,4 +1,4 @@
-//! Sessions and leases that an operator can close. Closing uses the same log command that their client would send.
+//! Sessions and leases that an operator can close. The server closes them with the same command that their client would send.
 
 use quorate_realms::catalog::ops::Op as CatalogOp;
 use quorate_realms::catalog::permissions::Caller;

@@ -132,19 +132,19 @@ const EPHEMERAL_SEQUENTIAL: i32 = 3;
 
 /// The named fields of each row of a page.
 fn rows<const N: usize>(page: &Value, names: [&str; N]) -> Vec<[String; N]> {
-    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-    page["rows"].as_array().unwrap().iter().map(|row| names.map(|name| text(&row[name]))).collect()
+    let to_text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    page["rows"].as_array().unwrap().iter().map(|row| names.map(|name| to_text(&row[name]))).collect()
 }
 
 #[test]
 fn sessions_leases_and_locks_are_listed_by_size_and_can_be_closed() {
     let (mut machine, browser) = (new_machine(), Browser::default());
-    let mut open = || {
+    let mut open_session = || {
         let timeout = 9_000i32.to_be_bytes();
         let reply = apply_as(&mut machine, RealmId::Tree, kind::OPEN_SESSION, 0, &timeout);
         u64::from_be_bytes(reply[12..20].try_into().unwrap())
     };
-    let [idle, first, second] = [open(), open(), open()];
+    let [idle, first, second] = [open_session(), open_session(), open_session()];
     create(&mut machine, idle, "/jobs", 0);
     create(&mut machine, first, "/jobs/a-lock-", EPHEMERAL_SEQUENTIAL);
     create(&mut machine, second, "/jobs/b-lock-", EPHEMERAL_SEQUENTIAL);
@@ -159,23 +159,23 @@ fn sessions_leases_and_locks_are_listed_by_size_and_can_be_closed() {
     let session = records::Session { node: "n1", ..Default::default() };
     apply_catalog(&mut machine, |payload| CatalogOp::CreateSession([7; 16], session).write(payload));
 
-    let hex = |id: u64| format!("{id:x}");
+    let to_hex = |id: u64| format!("{id:x}");
     let page = render_page(&browser, &machine, "sessions", "");
-    let expected = [[hex(second), "2501".into()], [hex(first), "1".into()], [hex(idle), "0".into()]];
+    let expected = [[to_hex(second), "2501".into()], [to_hex(first), "1".into()], [to_hex(idle), "0".into()]];
     assert_eq!(rows(&page, ["id", "ephemerals"]), expected);
     let page = render_page(&browser, &machine, "leases", "");
     assert_eq!(rows(&page, ["id", "keys"]), [["2f", "2"], ["1f", "1"]]);
     let page = render_page(&browser, &machine, "locks", "");
-    let expected = [["znodes", "/jobs", &hex(first), "1"], ["keys", "jobs", "1f", "1"]];
+    let expected = [["znodes", "/jobs", &to_hex(first), "1"], ["keys", "jobs", "1f", "1"]];
     assert_eq!(rows(&page, ["kind", "name", "holder", "waiting"]), expected);
     let page = render_page(&browser, &machine, "znodes-queue", "at=/jobs");
-    assert_eq!(rows(&page, ["id"]), [[hex(first)], [hex(second)]]);
+    assert_eq!(rows(&page, ["id"]), [[to_hex(first)], [to_hex(second)]]);
     let page = render_page(&browser, &machine, "keys-queue", "at=jobs");
     assert_eq!(rows(&page, ["id"]), [["1f"], ["2f"]]);
 
     let uuid = "07070707-0707-0707-0707-070707070707";
     for session_ref in
-        [SessionRef::parse_session(&hex(first)), SessionRef::parse_lease("1f"), SessionRef::parse_session(uuid)]
+        [SessionRef::parse_session(&to_hex(first)), SessionRef::parse_lease("1f"), SessionRef::parse_session(uuid)]
     {
         let session_ref = session_ref.unwrap();
         assert!(take_view(&browser, &machine, "").contains(&session_ref), "{session_ref}");
@@ -184,7 +184,7 @@ fn sessions_leases_and_locks_are_listed_by_size_and_can_be_closed() {
         assert!(!take_view(&browser, &machine, "").contains(&session_ref), "{session_ref}");
     }
     let page = render_page(&browser, &machine, "locks", "");
-    assert_eq!(rows(&page, ["name", "holder"]), [["/jobs", &hex(second)], ["jobs", "2f"]]);
+    assert_eq!(rows(&page, ["name", "holder"]), [["/jobs", &to_hex(second)], ["jobs", "2f"]]);
 }
 
 #[test]
@@ -196,16 +196,16 @@ fn the_readable_history_of_a_key_is_paginated() {
     apply_kv(&mut machine, Op::Delete(ops::Delete { key: b"k".to_vec(), ..ops::Delete::default() }));
     let page = render_page(&browser, &machine, "history", "at=k");
     // The first write has revision 2, so the deletion after `ROWS_MAX + 20` puts has this revision.
-    let newest = ROWS_MAX + 22;
+    let newest_revision = ROWS_MAX + 22;
     let versions = rows(&page, ["revision", "put"]);
-    assert_eq!((versions.len(), &versions[0]), (ROWS_MAX, &[newest.to_string(), "null".into()]));
+    assert_eq!((versions.len(), &versions[0]), (ROWS_MAX, &[newest_revision.to_string(), "null".into()]));
     assert!(versions[1][1].contains(&format!("\"version\":{}", ROWS_MAX + 20)), "{versions:?}");
-    let next = format!("at=k&after={}", page["next"].as_str().unwrap());
-    let rest = render_page(&browser, &machine, "history", &next);
-    let versions = rows(&rest, ["revision"]);
-    assert_eq!((versions.len(), &versions[20][0][..], &rest["next"]), (21, "2", &Value::Null));
-    let old = render_page(&browser, &machine, "key", "at=k&revision=9");
-    assert_eq!((old["value"]["bytes"].as_str(), old["modified"].as_u64()), (Some("7"), Some(9)));
+    let next_query = format!("at=k&after={}", page["next"].as_str().unwrap());
+    let second_page = render_page(&browser, &machine, "history", &next_query);
+    let versions = rows(&second_page, ["revision"]);
+    assert_eq!((versions.len(), &versions[20][0][..], &second_page["next"]), (21, "2", &Value::Null));
+    let old_version = render_page(&browser, &machine, "key", "at=k&revision=9");
+    assert_eq!((old_version["value"]["bytes"].as_str(), old_version["modified"].as_u64()), (Some("7"), Some(9)));
     assert_eq!(render_page(&browser, &machine, "key", "at=k"), Value::Null, "the key is deleted");
 
     apply_kv(&mut machine, Op::Compact { revision: 100 });
@@ -215,7 +215,7 @@ fn the_readable_history_of_a_key_is_paginated() {
     assert_eq!(render_page(&browser, &machine, "history", "at=nosuch"), Value::Null);
 }
 
-/// A password hash or a token's secret lets its reader act as the owner, and no page needs them.
+/// Anyone who reads a password hash or a token's secret could impersonate its owner. No page needs these values.
 #[test]
 fn passwords_and_tokens_are_never_shown() {
     let (mut machine, browser) = (new_machine(), Browser::default());

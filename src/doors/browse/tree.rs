@@ -30,7 +30,7 @@ pub fn node(tree: &ReadView, query: &PageQuery) -> Option<Value> {
 
 pub fn children(tree: &ReadView, query: &PageQuery) -> Option<Value> {
     tree.node(&query.target)?;
-    let (mut rows, mut last, mut has_more) = (Vec::new(), Vec::new(), false);
+    let (mut rows, mut last_name, mut has_more) = (Vec::new(), Vec::new(), false);
     tree.children(&query.target, &query.after, |name, node| {
         has_more = rows.len() == ROWS_MAX;
         if !has_more {
@@ -40,11 +40,11 @@ pub fn children(tree: &ReadView, query: &PageQuery) -> Option<Value> {
                 "children": node.children(),
                 "length": node.data().map_or(0, <[u8]>::len),
             }));
-            last = name.to_vec();
+            last_name = name.to_vec();
         }
         !has_more
     });
-    Some(page_json(rows, &last, has_more))
+    Some(page_json(rows, &last_name, has_more))
 }
 
 fn kind_name(kind: NodeKind) -> String {
@@ -56,10 +56,10 @@ fn kind_name(kind: NodeKind) -> String {
     }
 }
 
-/// Formats an ACL entry. Omits the hash of a digest id, because it would allow offline password guessing.
+/// Formats an ACL entry. Omits the hash of a digest id, because the hash would allow offline password guessing.
 fn acl_entry_json(entry: AclEntry<'_>) -> Value {
-    let text = |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
-    let (scheme, mut id) = (text(entry.scheme), text(entry.id));
+    let to_text = |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
+    let (scheme, mut id) = (to_text(entry.scheme), to_text(entry.id));
     if scheme == "digest" {
         id.truncate(id.find(':').unwrap_or(id.len()));
     }

@@ -1,4 +1,4 @@
-//! Limits the memory that the node holds for clients outside any connection of an edge, such as for forwarded requests.
+//! Limits the memory that the node holds for clients but does not charge to a connection, such as that of forwarded requests.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -61,7 +61,7 @@ impl ClusterView {
         self.members.iter().find(|member| member.node == self.node_id)
     }
 
-    /// Whether the `kv` realm requires a user, as far as this node has applied the log.
+    /// Whether the `kv` realm requires authentication, according to this node's applied state.
     pub fn is_auth_enabled(&self) -> bool {
         self.live.auth_revision.read() != 0
     }

@@ -84,8 +84,8 @@ pub enum RelayResult {
 
 #[derive(Default)]
 struct Mailbox {
-    items: Mutex<Vec<ToEdge>>,
-    has_items: AtomicBool,
+    messages: Mutex<Vec<ToEdge>>,
+    has_messages: AtomicBool,
 }
 
 pub struct MoverChannels {
@@ -151,8 +151,8 @@ impl MoverChannels {
         self.sample_interval.load(Ordering::Relaxed)
     }
 
-    pub fn send_to_mover(&self, item: ToMover) {
-        lock(&self.inbox).push(item);
+    pub fn send_to_mover(&self, message: ToMover) {
+        lock(&self.inbox).push(message);
         (self.wake_mover)();
     }
 
@@ -162,22 +162,22 @@ impl MoverChannels {
 
     /// Queues a message without waking the edge. The code that runs the mover must wake each edge for which `has_messages` is
     /// true.
-    pub fn send_to_edge(&self, edge_index: u8, item: ToEdge) {
+    pub fn send_to_edge(&self, edge_index: u8, message: ToEdge) {
         let mailbox = &self.edges[usize::from(edge_index)];
-        let mut items = lock(&mailbox.items);
-        items.push(item);
-        mailbox.has_items.store(true, Ordering::Release);
+        let mut messages = lock(&mailbox.messages);
+        messages.push(message);
+        mailbox.has_messages.store(true, Ordering::Release);
     }
 
     pub fn has_messages(&self, edge_index: u8) -> bool {
-        self.edges[usize::from(edge_index)].has_items.load(Ordering::Acquire)
+        self.edges[usize::from(edge_index)].has_messages.load(Ordering::Acquire)
     }
 
     pub fn take_for_edge(&self, edge_index: u8) -> Vec<ToEdge> {
         let mailbox = &self.edges[usize::from(edge_index)];
-        let mut items = lock(&mailbox.items);
-        mailbox.has_items.store(false, Ordering::Release);
-        std::mem::take(&mut items)
+        let mut messages = lock(&mailbox.messages);
+        mailbox.has_messages.store(false, Ordering::Release);
+        std::mem::take(&mut messages)
     }
 }
 

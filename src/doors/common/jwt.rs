@@ -19,8 +19,8 @@ pub static ALGORITHMS: [(&str, &dyn VerificationAlgorithm); 9] = [
 ];
 
 /// Extracts the raw public key from a `SubjectPublicKeyInfo`.
-pub fn public_key(info: &[u8]) -> Option<Vec<u8>> {
-    let key = yasna::parse_der(info, |reader| {
+pub fn public_key(key_info: &[u8]) -> Option<Vec<u8>> {
+    let key = yasna::parse_der(key_info, |reader| {
         reader.read_sequence(|fields| {
             let _algorithm = fields.next().read_der()?;
             fields.next().read_bitvec_bytes()
@@ -31,10 +31,10 @@ pub fn public_key(info: &[u8]) -> Option<Vec<u8>> {
 
 /// Converts an ECDSA signature from DER to the JWT format: two numbers, each padded to `width` bytes.
 pub fn fixed_width_signature(der: &[u8], width: usize) -> Option<Vec<u8>> {
-    let numbers =
+    let integers =
         yasna::parse_der(der, |reader| reader.collect_sequence_of(|number| number.read_bigint_bytes())).ok()?;
     let mut out = Vec::new();
-    for (number, _) in &numbers {
+    for (number, _) in &integers {
         let number = &number[number.len().saturating_sub(width)..]; // Strip DER's leading zero.
         out.resize(out.len() + width - number.len(), 0);
         out.extend_from_slice(number);
@@ -44,7 +44,7 @@ pub fn fixed_width_signature(der: &[u8], width: usize) -> Option<Vec<u8>> {
 
 /// A token that has not been verified.
 pub struct Token<'a> {
-    /// The `alg` field of the header. It is untrusted, so the caller must check that it is an expected algorithm.
+    /// The `alg` field of the header. The field is untrusted, so the caller must check that it names an expected algorithm.
     pub algorithm: String,
     pub claims: Value,
     /// The part of the token that the signature covers.
@@ -56,10 +56,10 @@ impl Token<'_> {
     pub fn parse(bytes: &[u8]) -> Option<Token<'_>> {
         let (signing_input, signature) = std::str::from_utf8(bytes).ok()?.rsplit_once('.')?;
         let (header, claims) = signing_input.split_once('.')?;
-        let json = |text| serde_json::from_slice::<Value>(&URL_SAFE_NO_PAD.decode(text).ok()?).ok();
+        let decode_json = |text| serde_json::from_slice::<Value>(&URL_SAFE_NO_PAD.decode(text).ok()?).ok();
         Some(Token {
-            algorithm: json(header)?["alg"].as_str()?.into(),
-            claims: json(claims)?,
+            algorithm: decode_json(header)?["alg"].as_str()?.into(),
+            claims: decode_json(claims)?,
             signing_input: signing_input.as_bytes(),
             signature: URL_SAFE_NO_PAD.decode(signature).ok()?,
         })

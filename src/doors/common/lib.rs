@@ -66,7 +66,7 @@ pub const PENDING_LISTS_MAX: usize = 4;
 pub enum Consistency {
     /// This node's applied state, which may lag.
     Local,
-    /// Reflects every write acknowledged anywhere before the read was issued.
+    /// A state that includes every write that any node acknowledged before the read was issued.
     Linearizable,
 }
 
@@ -129,8 +129,8 @@ pub trait SessionAccess<S> {
     /// Calls `f` with the session of `conn`. Returns false if the connection is closed or belongs to another door.
     fn with_session(&mut self, conn: ConnId, f: impl FnOnce(&mut S, &mut Cx<'_>)) -> bool;
 
-    /// Calls `f` with a context for the door's own requests. Its output is discarded. Results arrive through
-    /// `Door::on_internal_outcome` and `Door::on_internal_read`.
+    /// Calls `f` with a context for the door's own requests. Output written to that context is discarded. Results arrive
+    /// through `Door::on_internal_outcome` and `Door::on_internal_read`.
     fn with_door_context(&mut self, f: impl FnOnce(&mut Cx<'_>));
 
     /// Charges one step to the turn's budget, plus the cost of writing `bytes` bytes. Returns false if the step must wait for the
@@ -152,7 +152,8 @@ pub enum TlsMode {
 /// The static description of one of a door's listeners.
 #[derive(Debug)]
 pub struct ListenerSpec {
-    /// The name of the flag that sets the address. Also used in messages and, with `_` for `-`, in `cluster.json`.
+    /// The name of the flag that sets the address. Messages use the same name, and `cluster.json` uses it with `_` in place of
+    /// `-`.
     pub name: &'static str,
     pub tls: TlsMode,
     /// The TLS handshake offers HTTP/2.
@@ -210,7 +211,8 @@ pub trait Door {
     /// a heartbeat.
     fn on_serving_changed(&mut self, session: &mut Self::Session, cx: &mut Cx<'_>) {}
 
-    /// Called when either side has closed the connection. Release its state, and defer lengthy cleanup to `on_deadline`.
+    /// Called when either side has closed the connection. Release the connection's state, and defer lengthy cleanup to
+    /// `on_deadline`.
     fn on_closed(&mut self, session: &mut Self::Session, conn: ConnId) {}
 
     /// Notifies watchers of the changes made by one command of the batch at `index`. `changes` is in the realm's encoding. Called
@@ -265,10 +267,10 @@ pub trait Door {
     }
 
     /// The memory that the session and the door's tables hold for this connection, excluding the edge's own buffers. The edge
-    /// calls this in every turn in which the session was active, so it must not iterate over all requests or watches.
+    /// calls this method in every turn in which the session was active, so it must not iterate over all requests or watches.
     fn memory_usage(&self, session: &mut Self::Session, conn: ConnId) -> Usage;
 
-    /// Whether the session holds one of these read views. A door whose sessions keep read views must implement this.
+    /// Whether the session holds one of these read views. A door whose sessions keep read views must implement this method.
     fn holds_revoked_view(&self, session: &mut Self::Session, revoked: &RevokedViews) -> bool {
         false
     }

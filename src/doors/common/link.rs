@@ -9,14 +9,14 @@ use quorate_base::Nanos;
 
 use crate::ReadWindow;
 
-/// No more responses are appended to a chunk once it has reached this size.
+/// A chunk that has reached this size takes no further responses.
 pub const CHUNK_BYTES: usize = 64 << 10;
 
 #[derive(Debug)]
 pub struct Link {
     /// The last chunk, to which responses are appended. It owns memory only while it holds output.
     out: Vec<u8>,
-    /// The earlier chunks. Most connections never have any.
+    /// The chunks that precede `out`. Most connections never need more than one chunk.
     queue: Option<Box<ChunkQueue>>,
     /// If set, the connection is closed for this reason after its output is sent.
     pub close_reason: Option<&'static str>,

@@ -28,7 +28,8 @@ pub struct RequestLimits {
     pub query_bytes: usize,
     /// The size in bytes of each connection's `ReadWindow`. The node's memory accounting sets it.
     pub read_window: u64,
-    /// The maximum number of keep-alives per turn. Any more are counted and dropped, which is safe because clients repeat them.
+    /// The maximum number of keep-alives per turn. Further keep-alives are counted and dropped. Dropping is safe, because
+    /// clients repeat them.
     pub keep_alives: usize,
     /// The maximum total size of the large buffers that are pooled for reuse.
     pub pool_bytes: usize,
@@ -115,7 +116,7 @@ struct PendingWrite {
 #[derive(Debug)]
 struct ReadSlot {
     generation: u32,
-    /// The next entry in the free list, if this one is free.
+    /// The index of the next free slot. Valid only while this slot is free.
     next_free: u32,
     bytes: u32,
     requester: Option<Requester>,
@@ -142,10 +143,10 @@ const NO_SLOT: u32 = u32::MAX;
 /// The `ConnId` slot of requests that belong to a door instead of a connection. The generation then holds the door's id.
 pub const INTERNAL_SLOT: u32 = u32::MAX;
 
-/// The maximum number of small buffers kept for reuse. An event for thousands of watchers needs one buffer each.
+/// The maximum number of small buffers kept for reuse. An event may go to thousands of watchers, and each needs a buffer.
 const SMALL_BUFFERS_MAX: usize = 4096;
 const SMALL_BUFFER_BYTES: usize = 1 << 10;
-/// The largest buffer kept for reuse. It fits one turn's responses to a busy connection.
+/// The largest buffer kept for reuse. Such a buffer holds one turn's responses to a busy connection.
 const POOLED_BYTES_MAX: usize = 2 * CHUNK_BYTES;
 
 /// The pending requests of one edge.
@@ -195,7 +196,8 @@ impl<'a> Cx<'a> {
         Cx { now, conn, is_serving, user: 0, link, pending }
     }
 
-    /// Whether the edge can accept another write or read from this connection. Check this before each frame that issues one.
+    /// Whether the edge can accept another write or read from this connection. Call this method before each frame that issues a
+    /// request.
     pub fn can_admit(&self) -> bool {
         self.pending.can_admit_from(self.link)
     }
@@ -232,8 +234,8 @@ impl<'a> Cx<'a> {
         token: u64,
         payload: impl FnOnce(&mut Vec<u8>),
     ) -> u64 {
-        let door = ConnId { slot: INTERNAL_SLOT, generation: S::DOOR_ID };
-        self.pending.write(self.now, header, door, token, payload)
+        let door_conn = ConnId { slot: INTERNAL_SLOT, generation: S::DOOR_ID };
+        self.pending.write(self.now, header, door_conn, token, payload)
     }
 
     /// Issues a read. `query` appends the query in the realm's encoding. `token` is returned with the result.
@@ -242,11 +244,11 @@ impl<'a> Cx<'a> {
         self.link.read_window.on_read(self.pending.read(realm, requester, self.user, 0, query));
     }
 
-    /// Issues a local read that runs between the write with sequence number `write` and the edge's next write. If `write` is 0,
-    /// the read runs on the current state. It never observes a write that this edge issues later.
-    pub fn read_after(&mut self, realm: RealmId, write: u64, token: u64, query: impl FnOnce(&mut Vec<u8>)) {
+    /// Issues a local read that runs between the write with sequence number `write_sequence` and the edge's next write. If `write_sequence` is 0,
+    /// the read runs on the current state. The read never observes a write that this edge issues later.
+    pub fn read_after(&mut self, realm: RealmId, write_sequence: u64, token: u64, query: impl FnOnce(&mut Vec<u8>)) {
         let requester = Requester { conn: self.conn, token, started_at: self.now, consistency: Consistency::Local };
-        self.link.read_window.on_read(self.pending.read(realm, requester, self.user, write, query));
+        self.link.read_window.on_read(self.pending.read(realm, requester, self.user, write_sequence, query));
     }
 
     /// Requests a membership change or a leadership transfer from the leader. The result arrives as `ReadResult::MemberChange`.
@@ -314,7 +316,7 @@ impl<'a> Cx<'a> {
         self.link.close_reason.is_some()
     }
 
-    /// Charges work to the turn's budget, measured as the cost of writing this many bytes.
+    /// Charges the turn's budget with as much work as writing `bytes` bytes would take.
     pub fn spend(&mut self, bytes: usize) {
         self.pending.work_spent += bytes;
     }
@@ -330,7 +332,7 @@ impl<'a> Cx<'a> {
         self.pending.evicted.push((conn, reason));
     }
 
-    /// Logs that a request of this client has timed out. `reason` describes what it was waiting for.
+    /// Logs that a request of this client has timed out. `reason` describes what the request was waiting for.
     pub fn log_timeout(&mut self, reason: &'static str) {
         self.pending.timed_out.push((self.conn, reason));
     }
@@ -381,11 +383,11 @@ impl PendingRequests {
         self.next_sequence - self.writes.len() as u64
     }
 
-    /// Takes this turn's commands. Returns the first sequence number, the count and the encoded bytes. `spare` becomes the new
+    /// Takes this turn's commands. Returns the first sequence number, the count and the encoded bytes. `spare_buffer` becomes the new
     /// buffer.
-    pub fn take_commands(&mut self, spare: Vec<u8>) -> (u64, u32, Vec<u8>) {
+    pub fn take_commands(&mut self, spare_buffer: Vec<u8>) -> (u64, u32, Vec<u8>) {
         let count = std::mem::take(&mut self.command_count);
-        (self.next_sequence - u64::from(count), count, std::mem::replace(&mut self.commands, spare))
+        (self.next_sequence - u64::from(count), count, std::mem::replace(&mut self.commands, spare_buffer))
     }
 
     /// Completes the write `sequence`, which must be the oldest. Returns its connection, token and start time.

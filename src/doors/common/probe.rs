@@ -11,7 +11,7 @@ use quorate_base::Nanos;
 /// must not be trusted.
 pub const CHECK_HEADER: &str = "X-Quorate-Check";
 
-/// The maximum number of concurrent probes, not counting long-running ones.
+/// The maximum number of concurrent probes, excluding long-running probes.
 pub const RUNNING_MAX: usize = 256;
 
 /// A request to run a probe.
@@ -50,7 +50,7 @@ impl CancelToken {
     /// the probe is already cancelled.
     pub fn on_cancel(&self, interrupt: impl FnOnce() + Send + 'static) {
         match self.0.upgrade() {
-            Some(shared) => *shared.0.lock().expect("the lock is not poisoned") = Some(Box::new(interrupt)),
+            Some(slot) => *slot.0.lock().expect("the lock is not poisoned") = Some(Box::new(interrupt)),
             None => interrupt(),
         }
     }
@@ -90,13 +90,13 @@ pub enum Event<'a> {
         reason: String,
         is_reachable: bool,
     },
-    /// A program has ended. Holds its exit code, unless it was killed, and its output.
+    /// A program has ended, with this exit code and output. The code is `None` if the program was killed.
     Exited(Option<i32>, &'a [u8]),
 }
 
 #[derive(Debug)]
 pub enum Step {
-    /// Opens a connection, closing the current one first.
+    /// Closes the current connection, if any, and opens a new connection.
     Connect(Endpoint),
     Send(Vec<u8>),
     Receive,
@@ -154,7 +154,7 @@ pub struct TlsOptions {
     pub is_http2: bool,
 }
 
-/// The addresses that a probe may connect to. Also applies after name resolution and redirects.
+/// The addresses that a probe may connect to. The policy also applies to resolved names and to redirect targets.
 #[derive(Clone, Debug, Default)]
 pub struct AddressPolicy {
     /// Allows every address, including the server's own loopback.
@@ -188,8 +188,8 @@ impl Cidr {
             IpAddr::V4(address) => u128::from(address.to_bits()) << 96,
             IpAddr::V6(address) => address.to_bits(),
         };
-        let diff = to_bits(self.network) ^ to_bits(address);
-        self.network.is_ipv4() == address.is_ipv4() && diff.leading_zeros() >= self.prefix_len
+        let differing_bits = to_bits(self.network) ^ to_bits(address);
+        self.network.is_ipv4() == address.is_ipv4() && differing_bits.leading_zeros() >= self.prefix_len
     }
 }
 
@@ -197,12 +197,13 @@ impl std::str::FromStr for Cidr {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Cidr, String> {
-        let invalid = || format!("{text:?} is not a network; write ADDRESS/BITS, such as 10.0.0.0/8");
+        let syntax_error = || format!("{text:?} is not a network; write ADDRESS/BITS, such as 10.0.0.0/8");
         let (network, prefix_len) = text.split_once('/').unwrap_or((text, ""));
-        let network: IpAddr = network.parse().map_err(|_| invalid())?;
-        let max = if network.is_ipv4() { 32 } else { 128 };
-        let prefix_len = if prefix_len.is_empty() { max } else { prefix_len.parse().map_err(|_| invalid())? };
-        if prefix_len > max { Err(invalid()) } else { Ok(Cidr { network, prefix_len }) }
+        let network: IpAddr = network.parse().map_err(|_| syntax_error())?;
+        let address_bits = if network.is_ipv4() { 32 } else { 128 };
+        let prefix_len =
+            if prefix_len.is_empty() { address_bits } else { prefix_len.parse().map_err(|_| syntax_error())? };
+        if prefix_len > address_bits { Err(syntax_error()) } else { Ok(Cidr { network, prefix_len }) }
     }
 }
 
@@ -219,9 +220,9 @@ mod tests {
     #[test]
     fn remotely_registered_probes_cannot_reach_local_addresses() {
         let nets: Arc<[Cidr]> = ["10.0.0.0/8", "fd00::/8"].map(|net| net.parse().unwrap()).into();
-        let [any_remote, restricted] =
+        let [default_policy, restricted_policy] =
             [Arc::default(), nets.clone()].map(|nets| AddressPolicy { allows_all: false, nets });
-        for (address, is_remote, in_nets) in [
+        for (address, is_remote, is_in_nets) in [
             ("10.1.2.3", true, true),
             ("11.1.2.3", true, false),
             ("fd00::1", true, true),
@@ -235,7 +236,7 @@ mod tests {
             ("224.0.0.1", false, false),
         ] {
             let ip = address.parse().unwrap();
-            assert_eq!((any_remote.allows(ip), restricted.allows(ip)), (is_remote, in_nets), "{address}");
+            assert_eq!((default_policy.allows(ip), restricted_policy.allows(ip)), (is_remote, is_in_nets), "{address}");
             assert!(AddressPolicy { allows_all: true, nets: nets.clone() }.allows(ip));
         }
         assert!("10.0.0.0/33".parse::<Cidr>().is_err() && "x".parse::<Cidr>().is_err());

@@ -37,7 +37,7 @@ pub trait Server: Sized + Send + Sync + 'static {
     /// Creates the door for one edge. `origin` identifies that edge's writes.
     fn new_door(&self, origin: Origin) -> Self::Door;
 
-    /// Called after each turn of the apply stage's loop, to collect data for pages and metrics.
+    /// Collects data for pages and metrics. Called after each turn of the apply stage.
     fn observe(&self, state: &NodeState<'_>) {}
 
     /// Called once after all edges have been created. Lets a door publish the node's metrics under its own names.
@@ -127,7 +127,7 @@ pub struct NodeState<'a> {
 pub struct NodeMetrics {
     /// Writes the process's metrics for memory, CPU time and files.
     pub process: fn(&mut MetricsWriter),
-    /// Latency histograms of batches: until durable on this node's disk, and until applied.
+    /// The time until a batch is durable on this node's disk. `apply_latency` is the time until the batch is applied.
     pub disk_latency: SharedHistogram,
     pub apply_latency: SharedHistogram,
     /// Round-trip times from the leader to each member, by node.

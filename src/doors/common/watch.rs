@@ -28,8 +28,8 @@ pub const UNSENT_BYTES_MAX: usize = 128 << 10;
 /// The maximum number of watches per edge. `WATCHES_PER_CONN_MAX` is the limit per connection.
 const WATCHES_MAX: usize = 200_000;
 
-/// The maximum number of event-watch matches for one revision. Above it, the watches read the revision from history at their own
-/// pace.
+/// The maximum number of event-watch matches for one revision. If a revision has more matches, the watches read the revision
+/// from history at their own pace.
 const MATCHES_MAX: usize = WATCHES_MAX;
 pub const WATCHES_PER_CONN_MAX: usize = 10_000;
 
@@ -83,7 +83,7 @@ pub struct WatchSet {
     /// The estimated memory use of these watches.
     bytes: usize,
     /// The number of pending history reads.
-    history_reads: u32,
+    pending_history_reads: u32,
     /// Suspended watches. They resume when the client has read its output, or when other history reads have completed.
     suspended_ids: VecDeque<u64>,
 }
@@ -218,7 +218,8 @@ impl Watches {
         watch_set.entries.insert(index, (watch_id, handle));
         let (bytes, mut freed_bytes) = (self.watch_bytes(handle), 0);
         watch_set.bytes += bytes;
-        // Free at least as much as was added, so that clients cannot add watches faster than closed ones are removed.
+        // Free at least as many bytes as the new watch takes. Otherwise clients could add watches faster than the cleanup
+        // removes the watches of closed connections.
         while freed_bytes < bytes && self.has_pending_cleanup() {
             freed_bytes += self.cleanup_step();
         }
@@ -280,11 +281,11 @@ impl Watches {
     /// Reads the next page of a watch's history. Suspends the watch instead if the connection has too much unsent output or too
     /// many pending reads.
     fn catch_up<S: Watcher>(&mut self, session: &mut S, cx: &mut Cx<'_>, watch_id: u64, handle: Handle) {
-        if session.watch_set().history_reads >= HISTORY_READS_MAX || session.is_full(cx, watch_id) {
+        if session.watch_set().pending_history_reads >= HISTORY_READS_MAX || session.is_full(cx, watch_id) {
             self.watch_mut(handle).state = WatchState::Suspended;
             return session.watch_set().suspend(cx, watch_id);
         }
-        session.watch_set().history_reads += 1;
+        session.watch_set().pending_history_reads += 1;
         let query = self.history_query(handle);
         cx.user = self.watch_mut(handle).user;
         cx.read(RealmId::Kv, Consistency::Local, TOKEN_BIT | watch_id, |out| out.extend_from_slice(&query));
@@ -308,11 +309,11 @@ impl Watches {
         self.ranges.get_mut(handle).expect("a session's watch is open")
     }
 
-    /// Resumes suspended watches, oldest first, while the connection can accept output. Call this whenever the client may have
-    /// read some output.
+    /// Resumes suspended watches, oldest first, while the connection can accept output. Call this method whenever the client
+    /// may have read some output.
     pub fn resume<S: Watcher>(&mut self, session: &mut S, cx: &mut Cx<'_>) {
         for _ in 0..session.watch_set().suspended_ids.len() {
-            if session.watch_set().history_reads >= HISTORY_READS_MAX || cx.out_len() > UNSENT_BYTES_MAX {
+            if session.watch_set().pending_history_reads >= HISTORY_READS_MAX || cx.out_len() > UNSENT_BYTES_MAX {
                 break;
             }
             let Some(watch_id) = session.watch_set().suspended_ids.pop_front() else { break };
@@ -343,7 +344,7 @@ impl Watches {
     ) {
         let (watch_id, is_revision_read) = (token & (REVISION_READ_BIT - 1), token & REVISION_READ_BIT != 0);
         let watch_set = session.watch_set();
-        watch_set.history_reads -= u32::from(!is_revision_read);
+        watch_set.pending_history_reads -= u32::from(!is_revision_read);
         if let Some(handle) = watch_set.handle(watch_id) {
             let result = match response {
                 Some(reply) if is_revision_read => self.on_current_revision(session, cx, handle, reply).map_err(Some),
@@ -358,7 +359,7 @@ impl Watches {
         self.resume(session, cx);
     }
 
-    /// Handles the response that carries the current revision. A watch without a start revision starts at the next one.
+    /// Handles the response that carries the current revision. A watch without a start revision starts at the next revision.
     fn on_current_revision<S: Watcher>(
         &mut self,
         session: &mut S,
@@ -412,8 +413,8 @@ impl Watches {
         Ok(())
     }
 
-    /// Delivers one command's changes. Each group is one revision and goes to each watch in one piece. Returns false if it must
-    /// be called again.
+    /// Delivers one command's changes. Each event group holds one revision, and a watch receives the whole group at once.
+    /// Returns false if the caller must call this method again with the same changes.
     pub fn on_changes<S: Watcher>(&mut self, changes: &[u8], sessions: &mut impl SessionAccess<S>) -> bool {
         if self.ranges.is_empty() {
             self.group_offset = 0;

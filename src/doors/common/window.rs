@@ -11,7 +11,7 @@ const QUERY_WEIGHT: u64 = 4;
 
 #[derive(Debug)]
 pub struct ReadWindow {
-    reads: u32,
+    read_count: u32,
     query_bytes: u32,
     /// The exponential moving average of the reply size.
     reply_bytes: u32,
@@ -19,22 +19,22 @@ pub struct ReadWindow {
 
 impl Default for ReadWindow {
     fn default() -> ReadWindow {
-        ReadWindow { reads: 0, query_bytes: 0, reply_bytes: INITIAL_REPLY_BYTES }
+        ReadWindow { read_count: 0, query_bytes: 0, reply_bytes: INITIAL_REPLY_BYTES }
     }
 }
 
 impl ReadWindow {
     pub(crate) fn bytes(&self) -> u64 {
-        u64::from(self.reads) * u64::from(self.reply_bytes) + u64::from(self.query_bytes) * QUERY_WEIGHT
+        u64::from(self.read_count) * u64::from(self.reply_bytes) + u64::from(self.query_bytes) * QUERY_WEIGHT
     }
 
     pub(crate) fn on_read(&mut self, query_bytes: usize) {
-        self.reads += 1;
+        self.read_count += 1;
         self.query_bytes += query_bytes as u32;
     }
 
     pub fn on_response(&mut self, query_bytes: usize, reply_bytes: usize) {
-        self.reads -= 1;
+        self.read_count -= 1;
         self.query_bytes -= query_bytes as u32;
         self.reply_bytes = self.reply_bytes - self.reply_bytes / 8 + (reply_bytes / 8) as u32;
     }

@@ -43,8 +43,15 @@ pub fn is_builtin(id: &Id) -> bool {
     id[..15] == [0; 15]
 }
 
-/// Writes an ACL record as JSON. `names` holds the names of its linked policies and roles, encoded as in `OpResult::Grant`.
-pub fn put_record(out: &mut Vec<u8>, kind: AclKind, id: &Id, grant: &Grant<'_>, names: &[u8], include_secret: bool) {
+/// Writes an ACL record as JSON. `linked_names` holds the names of its linked policies and roles, encoded as in `OpResult::Grant`.
+pub fn put_record(
+    out: &mut Vec<u8>,
+    kind: AclKind,
+    id: &Id,
+    grant: &Grant<'_>,
+    linked_names: &[u8],
+    include_secret: bool,
+) {
     let mut object = ObjectWriter::begin(out);
     let secret = if include_secret { grant.name } else { REDACTED };
     let [id_field, name_field] = if kind == AclKind::Token { ["AccessorID", "SecretID"] } else { ["ID", "Name"] };
@@ -55,9 +62,9 @@ pub fn put_record(out: &mut Vec<u8>, kind: AclKind, id: &Id, grant: &Grant<'_>, 
         object.text(name_field, if kind == AclKind::Token { secret } else { grant.name });
     }
     object.fields(grant.body);
-    let mut names = FieldReader(names);
+    let mut linked_names = FieldReader(linked_names);
     for (name, ids) in [("Policies", grant.policies), ("Roles", grant.roles)] {
-        let pairs = ids.as_chunks().0.iter().map(|id| (id, names.text().unwrap_or_default()));
+        let pairs = ids.as_chunks().0.iter().map(|id| (id, linked_names.text().unwrap_or_default()));
         let links: Vec<Value> = pairs
             .filter(|(_, name)| !name.is_empty())
             .map(|(id, name)| json!({ "ID": format_uuid(id), "Name": name }))
@@ -100,11 +107,11 @@ pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut
             })
     };
     let include_secret = context.can_read_secrets();
-    let mut items: Vec<_> = state.grants(kind).filter(|(_, grant)| matches_filter(grant)).collect();
+    let mut records: Vec<_> = state.grants(kind).filter(|(_, grant)| matches_filter(grant)).collect();
     if kind != AclKind::Token {
-        items.sort_by_key(|(_, grant)| grant.name);
+        records.sort_by_key(|(_, grant)| grant.name);
     }
-    put_list(&mut reply.body, items, |out, (id, grant)| {
+    put_list(&mut reply.body, records, |out, (id, grant)| {
         let mut body = String::new();
         if kind == AclKind::Policy {
             // Lists omit a policy's rules.
@@ -152,16 +159,18 @@ fn put_expanded(out: &mut Vec<u8>, context: &Context<'_>, state: &State, token: 
     policies.sort();
     policies.dedup();
     let policies = policies.into_iter().filter_map(|id| Some((*id, state.grant(AclKind::Policy, id)?)));
-    let put_all = |out: &mut Vec<u8>, kind, items: Vec<(Id, Grant<'_>)>| {
-        put_list(out, items, |out, (id, grant)| put_record(out, kind, &id, &grant, &state.linked_names(&grant), false));
+    let put_all = |out: &mut Vec<u8>, kind, records: Vec<(Id, Grant<'_>)>| {
+        put_list(out, records, |out, (id, grant)| {
+            put_record(out, kind, &id, &grant, &state.linked_names(&grant), false)
+        });
     };
     out.extend_from_slice(b",\"ExpandedPolicies\":");
     put_all(out, AclKind::Policy, policies.collect());
     out.extend_from_slice(b",\"ExpandedRoles\":");
     put_all(out, AclKind::Role, roles);
-    let default = if context.config.acl_mode == AclMode::Allow { "allow" } else { "deny" };
+    let default_policy = if context.config.acl_mode == AclMode::Allow { "allow" } else { "deny" };
     let extra_fields = json!({
-        "NamespaceDefaultPolicyIDs": null, "NamespaceDefaultRoleIDs": null, "AgentACLDefaultPolicy": default,
+        "NamespaceDefaultPolicyIDs": null, "NamespaceDefaultRoleIDs": null, "AgentACLDefaultPolicy": default_policy,
         "AgentACLDownPolicy": "extend-cache", "ResolvedByAgent": context.local_name(),
     });
     out.push(b',');

@@ -172,7 +172,7 @@ pub fn leave(request: &Request, context: &Context<'_>, _: &mut Reply) -> ReadRes
     Ok(Progress::Done)
 }
 
-/// Removes an unreachable node with its services and checks. A reachable node is kept, since it would register again.
+/// Removes an unreachable node with its services and checks. A reachable node is kept, because it would only register again.
 pub fn force_leave(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
     let name = request.key_text();
     let name = name.strip_suffix(&format!(".{}", context.datacenter())).unwrap_or(&name);

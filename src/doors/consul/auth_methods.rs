@@ -10,8 +10,8 @@ use crate::claims::{BindingRule, Verifier};
 use crate::prelude::*;
 use crate::records::{parse_fields, parse_uuid};
 
-/// Limits on the size of an auth method or binding rule, and on the number of rules per method. Any client can make a server
-/// parse them by attempting a login.
+/// Limits on the size of an auth method or binding rule, and on the number of rules per method. The limits exist because any
+/// client can make a server parse these records by attempting a login.
 const BODY_MAX: usize = 32 << 10;
 const RULES_MAX: usize = 256;
 /// The maximum number of tokens that the deletion of a method removes with one command.

@@ -25,7 +25,7 @@ pub struct BlockingQueries {
     pub has_pending_reset: bool,
     /// Groups to evaluate against the current state.
     ready_groups: BTreeSet<u32>,
-    /// Whether the current state is the first since the catalog was replaced. If so, every query gets a response.
+    /// Whether the current state is the first that was read since the catalog was replaced. If so, every query gets a response.
     pub is_replaced: bool,
 }
 
@@ -62,13 +62,13 @@ impl BlockingQueries {
             self.last_group_id
         });
         let group = self.groups.entry(group_id).or_insert_with(|| {
-            let add = |notification: Notification<'_>| {
+            let subscribe = |notification: Notification<'_>| {
                 let start = range_key(&notification);
                 let is_prefix = matches!(notification, Notification::Tree(_));
                 let end = if is_prefix { prefix_end(&start) } else { [&start[..], &[0]].concat() };
                 self.notifications.insert(&start, Some(&end), group_id)
             };
-            let notifications: Vec<_> = Notification::decode_all(notifications).map(add).collect();
+            let notifications: Vec<_> = Notification::decode_all(notifications).map(subscribe).collect();
             let bytes = bytes + (3 + notifications.len()) * ENTRY_BYTES;
             QueryGroup { request, waiters: BTreeMap::new(), notifications, bytes }
         });
@@ -137,7 +137,8 @@ impl BlockingQueries {
         self.is_replaced = false;
     }
 
-    /// Marks the woken groups as ready. Called when a catalog read returns, since its state includes all changes received so far.
+    /// Marks the woken groups as ready. Called when a catalog read returns, because the returned state includes all changes
+    /// received so far.
     pub fn on_state(&mut self) {
         self.ready_groups.append(&mut self.woken_groups);
         self.is_replaced |= std::mem::take(&mut self.has_pending_reset);
@@ -155,7 +156,7 @@ impl BlockingQueries {
         Some((group_id, Request { index, ..group.request.clone() }))
     }
 
-    /// Removes and returns the members that have not seen `index`. With `None`, releases all members.
+    /// Removes and returns the members that have not seen `index`. If `index` is `None`, all members are released.
     pub fn release(&mut self, group_id: u32, index: Option<u64>) -> Vec<ConnId> {
         let Some(group) = self.groups.get_mut(&group_id) else { return Vec::new() };
         let is_newer = |seen_index: u64| index.is_none_or(|index| index > seen_index);
@@ -197,13 +198,13 @@ mod tests {
             is_http10: false,
         };
         let request = Request::new(request, IpAddr::from([127, 0, 0, 1]), Nanos(0), crate::routes::find).unwrap();
-        let mut change = Vec::new();
-        Notification::Key(b"a").write(&mut change);
+        let mut encoded_change = Vec::new();
+        Notification::Key(b"a").write(&mut encoded_change);
         let mut queries = BlockingQueries::default();
-        let group = queries.join(request, &change, ConnId { slot: 1, generation: 1 });
-        assert!(queries.wake(&change));
+        let group = queries.join(request, &encoded_change, ConnId { slot: 1, generation: 1 });
+        assert!(queries.wake(&encoded_change));
         queries.on_state();
-        assert!(queries.wake(&change));
+        assert!(queries.wake(&encoded_change));
         assert_eq!(queries.next_group().map(|(group, _)| group), Some(group));
         assert!(queries.next_group().is_none() && queries.has_woken());
         queries.on_state();

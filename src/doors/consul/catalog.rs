@@ -70,7 +70,8 @@ pub fn services(request: &Request, context: &Context<'_>, state: &State, reply: 
         let instance = state.instance(row_key).filter(|(node, _)| matches_node_meta(request, node));
         if let Some((node, service)) =
             instance.filter(|(_, service)| context.can_read(Resource::Service, service.name))
-            // A filter can test the node's fields, so it would reveal those of nodes that the caller may not read.
+            // A filter can test a node's fields, so skip the nodes that the caller may not read. The result would reveal their
+            // fields.
             && (!is_filtered || context.can_read(Resource::Node, node.name) && rows.accepts(|out| put_instance(out, &node, &service)))
         {
             rows.tags.entry(service.name.into()).or_default().extend(parse_tags(&service));
@@ -196,7 +197,7 @@ pub fn register(request: &Request, context: &Context<'_>, ops: &mut Ops) -> Writ
     Ok(WritePlan::Commit(respond_true))
 }
 
-/// Handles `SkipNodeUpdate`, which keeps a known node as it is, but creates an unknown one.
+/// Handles `SkipNodeUpdate`, which leaves an existing node unchanged but creates a missing node.
 pub fn register_keeping_node(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
     let object = decode(&request.body)?;
     if schema::text(&object, "Node").is_ok_and(|name| !name.is_empty() && state.node(name).is_none()) {

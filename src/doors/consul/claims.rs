@@ -12,7 +12,7 @@ use crate::identities::is_valid_identity;
 use crate::json::JsonObject;
 use crate::schema::{self, as_list, string_list, text};
 
-/// A login may try each key, so their number is limited.
+/// The maximum number of public keys of an auth method. A login may have to try every key.
 const KEYS_MAX: usize = 8;
 
 /// The fields that a binding rule's selector can refer to.
@@ -29,7 +29,7 @@ pub struct Verifier {
     list_claim_mappings: JsonObject,
     /// `ExpirationLeeway`, `NotBeforeLeeway` and `ClockSkewLeeway`, in seconds. The first two supply defaults for missing `exp`
     /// and `nbf` claims.
-    leeways: [f64; 3],
+    leeways_s: [f64; 3],
 }
 
 fn parse_public_key(pem: &str) -> Option<Vec<u8>> {
@@ -46,22 +46,22 @@ fn format_scalar(claim: &Value) -> Option<String> {
 impl Verifier {
     pub fn new(method: &JsonObject) -> Result<Verifier, String> {
         let config = schema::get(method, "Config").as_object().ok_or("Config is missing")?;
-        let list =
+        let read_list =
             |name| string_list(config, name).map(|items| Vec::from_iter(items.into_iter().flatten().map(String::from)));
         if !text(config, "JWKSURL")?.is_empty() || !text(config, "OIDCDiscoveryURL")?.is_empty() {
             return Err("this server does not fetch keys; put them into JWTValidationPubKeys".into());
         }
-        let keys: Option<Vec<_>> = list("JWTValidationPubKeys")?.iter().map(|pem| parse_public_key(pem)).collect();
+        let keys: Option<Vec<_>> = read_list("JWTValidationPubKeys")?.iter().map(|pem| parse_public_key(pem)).collect();
         let keys = keys.filter(|keys| (1..=KEYS_MAX).contains(&keys.len()));
         let keys =
             keys.ok_or(format!("JWTValidationPubKeys must have 1 to {KEYS_MAX} keys in the form BEGIN PUBLIC KEY"))?;
         let algorithms =
-            Some(list("JWTSupportedAlgs")?).filter(|items| !items.is_empty()).unwrap_or(vec!["RS256".into()]);
+            Some(read_list("JWTSupportedAlgs")?).filter(|items| !items.is_empty()).unwrap_or(vec!["RS256".into()]);
         if let Some(name) = algorithms.iter().find(|name| !ALGORITHMS.iter().any(|(supported, _)| supported == name)) {
             return Err(format!("Invalid supported algorithm: {name}"));
         }
-        let mappings = |name| schema::get(config, name).as_object().cloned().unwrap_or_default();
-        let leeway = |name, default| match schema::get(config, name) {
+        let read_mappings = |name| schema::get(config, name).as_object().cloned().unwrap_or_default();
+        let read_leeway = |name, default| match schema::get(config, name) {
             value if format_scalar(value).is_some_and(|text| text.starts_with('-')) => Ok(0.0),
             value => match schema::parse_duration(value).ok_or(format!("{name} is not a duration"))? {
                 Nanos(0) => Ok::<_, String>(default),
@@ -72,13 +72,13 @@ impl Verifier {
             keys,
             algorithms,
             issuer: text(config, "BoundIssuer")?.into(),
-            audiences: list("BoundAudiences")?,
-            claim_mappings: mappings("ClaimMappings"),
-            list_claim_mappings: mappings("ListClaimMappings"),
-            leeways: [
-                leeway("ExpirationLeeway", 150.0)?,
-                leeway("NotBeforeLeeway", 150.0)?,
-                leeway("ClockSkewLeeway", 60.0)?,
+            audiences: read_list("BoundAudiences")?,
+            claim_mappings: read_mappings("ClaimMappings"),
+            list_claim_mappings: read_mappings("ListClaimMappings"),
+            leeways_s: [
+                read_leeway("ExpirationLeeway", 150.0)?,
+                read_leeway("NotBeforeLeeway", 150.0)?,
+                read_leeway("ClockSkewLeeway", 60.0)?,
             ],
         })
     }
@@ -94,10 +94,10 @@ impl Verifier {
         self.map_claims(&token.claims)
     }
 
-    fn validate(&self, claims: &Value, now: f64) -> Result<(), &'static str> {
+    fn validate(&self, claims: &Value, now_s: f64) -> Result<(), &'static str> {
         let [issued_at, not_before, expires_at] =
             ["iat", "nbf", "exp"].map(|name| claims[name].as_f64().filter(|time| *time != 0.0));
-        let [expiry_leeway, not_before_leeway, skew] = self.leeways;
+        let [expiry_leeway, not_before_leeway, skew] = self.leeways_s;
         let latest_time = issued_at.into_iter().chain(not_before).reduce(f64::max);
         let expires_at = expires_at
             .or(latest_time.map(|time| time + expiry_leeway))
@@ -109,9 +109,9 @@ impl Verifier {
         let is_bound = |audience: &str| self.audiences.iter().any(|expected| expected == audience);
         if !self.issuer.is_empty() && claims["iss"] != self.issuer {
             Err("invalid issuer claim (iss)")
-        } else if now + skew < not_before.max(issued_at.unwrap_or(0.0)) {
+        } else if now_s + skew < not_before.max(issued_at.unwrap_or(0.0)) {
             Err("token not valid yet (nbf)")
-        } else if now - skew > expires_at {
+        } else if now_s - skew > expires_at {
             Err("token is expired (exp)")
         } else if has_no_audience || audiences.any(is_bound) {
             Ok(())
@@ -122,17 +122,19 @@ impl Verifier {
 
     /// Applies the claim mappings. A mapping selects a claim by key or by JSON pointer. A missing claim maps to an empty value.
     fn map_claims(&self, claims: &Value) -> Result<Value, String> {
-        let find = |name: &str| {
+        let find_claim = |name: &str| {
             if name.starts_with('/') { claims.pointer(name) } else { claims.get(name) }.filter(|claim| !claim.is_null())
         };
         let conversion_error = |name: &str| format!("error converting claim '{name}' to string");
         let mut mapped_claims = json!({"value": {}, "list": {}});
         for (name, target) in &self.claim_mappings {
-            let value = find(name).map_or(Some(String::new()), format_scalar).ok_or_else(|| conversion_error(name))?;
+            let value =
+                find_claim(name).map_or(Some(String::new()), format_scalar).ok_or_else(|| conversion_error(name))?;
             mapped_claims["value"][target.as_str().unwrap_or_default()] = value.into();
         }
         for (name, target) in &self.list_claim_mappings {
-            let items: Option<Vec<String>> = find(name).into_iter().flat_map(as_list).map(format_scalar).collect();
+            let items: Option<Vec<String>> =
+                find_claim(name).into_iter().flat_map(as_list).map(format_scalar).collect();
             let items = items.ok_or_else(|| conversion_error(name))?;
             mapped_claims["list"][target.as_str().unwrap_or_default()] = items.into();
         }

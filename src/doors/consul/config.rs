@@ -25,7 +25,7 @@ pub struct Config {
     pub node_id: Option<String>,
     pub node_meta: JsonObject,
     pub datacenters: Datacenters,
-    /// The port of this server's DNS door, or 0. It is advertised to client agents.
+    /// The port of this server's DNS door, or 0. The server reports this port to client agents.
     pub dns_port: u16,
     /// Seeds the generator of ids. Each process has a different seed.
     pub seed: u64,
@@ -43,7 +43,7 @@ pub struct Config {
     pub enable_scripts: bool,
     /// Whether callers on this host may register checks of its loopback addresses without a token while ACLs are off.
     pub loopback_checks: bool,
-    /// The networks that remotely registered checks may probe. Empty adds no restriction.
+    /// The networks that remotely registered checks may probe. An empty list adds no restriction.
     pub probe_networks: Arc<[Cidr]>,
     /// Probe results that the `Maintainer` has not processed yet.
     pub probe_results: Arc<ProbeInbox>,

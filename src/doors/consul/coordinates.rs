@@ -20,13 +20,18 @@ pub struct Point {
 
 impl Point {
     fn parse(coord: &JsonObject) -> Option<Point> {
-        let number = |name| schema::get(coord, name).as_f64().unwrap_or(0.0);
+        let read_number = |name| schema::get(coord, name).as_f64().unwrap_or(0.0);
         let vec = schema::get(coord, "Vec").as_array()?.iter().map(Value::as_f64).collect::<Option<_>>()?;
-        let point = Point { vec, error: number("Error"), adjustment: number("Adjustment"), height: number("Height") };
+        let point = Point {
+            vec,
+            error: read_number("Error"),
+            adjustment: read_number("Adjustment"),
+            height: read_number("Height"),
+        };
         (point.vec.len() == DIMENSIONS).then_some(point)
     }
 
-    /// Returns `None` if the node has no coordinate.
+    /// The coordinate of a node, or `None` if the catalog has no coordinate for it.
     pub fn for_node(state: &State, node: &str) -> Option<Point> {
         let fields = crate::records::parse_fields(state.coordinate(node)?.body);
         Point::parse(fields.get("Coord")?.as_object()?)
@@ -35,8 +40,8 @@ impl Point {
     /// The estimated round-trip time to a node in seconds. The result is infinite if the node has no coordinate.
     pub fn distance(&self, state: &State, node: &str) -> f64 {
         let Some(other) = Point::for_node(state, node) else { return f64::INFINITY };
-        let squares: f64 = self.vec.iter().zip(&other.vec).map(|(a, b)| (a - b) * (a - b)).sum();
-        let raw_distance = squares.sqrt() + self.height + other.height;
+        let sum_of_squares: f64 = self.vec.iter().zip(&other.vec).map(|(a, b)| (a - b) * (a - b)).sum();
+        let raw_distance = sum_of_squares.sqrt() + self.height + other.height;
         let adjusted_distance = raw_distance + self.adjustment + other.adjustment;
         if adjusted_distance > 0.0 { adjusted_distance } else { raw_distance }
     }

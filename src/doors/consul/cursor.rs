@@ -21,8 +21,8 @@ pub struct ListCursor {
     pub tags: BTreeMap<String, BTreeSet<String>>,
     /// The largest index that `Reply::scan_max_index` has found so far.
     pub max_index: u64,
-    /// Whether that scan has found a record that the caller may read.
-    pub has_visible: bool,
+    /// Whether `Reply::scan_max_index` has found a record that the caller may read.
+    pub has_visible_record: bool,
     pub is_scan_complete: bool,
     /// The records in output order, if that differs from the table's order. See `Reply::sort`.
     pub sorted_rows: Vec<SortedRow>,
@@ -41,8 +41,11 @@ const FILTER_BYTES: usize = 32 << 10;
 
 impl ListCursor {
     pub fn memory_bytes(&self) -> usize {
-        let filter = self.filter.as_ref().map_or(0, |filter| (1 + filter.cost) * FILTER_BYTES);
-        self.next_key.len() + self.ops.capacity() + (self.sorted_rows.len() + self.tags.len()) * ROW_BYTES + filter
+        let filter_bytes = self.filter.as_ref().map_or(0, |filter| (1 + filter.cost) * FILTER_BYTES);
+        self.next_key.len()
+            + self.ops.capacity()
+            + (self.sorted_rows.len() + self.tags.len()) * ROW_BYTES
+            + filter_bytes
     }
 }
 

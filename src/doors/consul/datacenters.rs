@@ -43,7 +43,7 @@ pub struct Datacenters {
 struct RemoteDatacenter {
     name: String,
     servers: Vec<Endpoint>,
-    /// The index of the server to try first. It advances when that server fails.
+    /// The index of the server to try first. The index advances when that server fails.
     preferred_server: AtomicUsize,
 }
 
@@ -59,7 +59,7 @@ impl Default for Datacenters {
     }
 }
 
-/// A setting that names a datacenter or a server in an invalid way.
+/// An invalid datacenter name or server address in the settings.
 #[derive(Debug, thiserror::Error)]
 pub enum ParseError {
     #[error("{0:?} is not a name of letters, digits, - and _")]
@@ -93,11 +93,11 @@ pub struct Call {
     bytes: Vec<u8>,
 }
 
-/// Calls to try in order until one returns an acceptable response.
+/// A sequence of calls, which are tried in order until a call returns an acceptable response.
 #[derive(Debug)]
 pub struct CallPlan {
     pub queue: VecDeque<Call>,
-    /// Whether the calls are read-only, and so can be retried on another server if a response is lost.
+    /// Whether the calls are read-only. Such calls can be retried on another server if a response is lost.
     pub is_read_only: bool,
     /// How long a server may take to respond.
     pub timeout: Nanos,
@@ -229,11 +229,11 @@ impl CallRunner {
     }
 
     fn next_server(&mut self) -> Step {
-        let count = self.calls.queue[0].datacenter.servers.len();
-        self.server = (self.server + 1) % count;
+        let server_count = self.calls.queue[0].datacenter.servers.len();
+        self.server = (self.server + 1) % server_count;
         self.failure_count += 1;
         self.calls.queue[0].datacenter.preferred_server.store(self.server, Ordering::Relaxed);
-        match self.failure_count < count && (self.calls.is_read_only || self.idle_time.is_none()) {
+        match self.failure_count < server_count && (self.calls.is_read_only || self.idle_time.is_none()) {
             true => self.connect(),
             false => self.next_call(),
         }

@@ -1,4 +1,4 @@
-//! Parses check definitions. Either a client refreshes a check within its TTL, or a server probes it.
+//! Parses check definitions. A check is either refreshed by a client within its TTL, or probed by a server.
 
 use quorate_base::Nanos;
 use serde_json::Value;
@@ -13,9 +13,9 @@ pub const OUTPUT_MAX: usize = 4096;
 const HEADERS_MAX: usize = 64 << 10;
 
 /// The shortest interval between probes, in nanoseconds.
-const INTERVAL_MIN: u64 = 1_000_000_000;
+const INTERVAL_MIN_NS: u64 = 1_000_000_000;
 /// The minimum of `DeregisterCriticalServiceAfter`, in nanoseconds.
-const DEREGISTER_AFTER_MIN: u64 = 60_000_000_000;
+const DEREGISTER_AFTER_MIN_NS: u64 = 60_000_000_000;
 
 /// The fields that define a probed check, each with the resulting check type.
 const PROBE_FIELDS: &[(&str, &str)] = &[
@@ -77,7 +77,7 @@ impl CheckDefinition {
         let (interval, timeout, ttl) = (duration("Interval")?, duration("Timeout")?, duration("TTL")?);
         let probe = PROBE_FIELDS.iter().find(|(name, _)| is_set(schema::get(object, name)));
         let is_alias = ["AliasNode", "AliasService"].iter().any(|name| is_set(schema::get(object, name)));
-        let number = |name| schema::get(object, name).as_u64().unwrap_or(0);
+        let read_number = |name| schema::get(object, name).as_u64().unwrap_or(0);
         let error = match (probe, is_alias) {
             _ if interval > 0 && ttl > 0 => "Interval and TTL cannot both be specified",
             (Some(_), _) if interval == 0 => {
@@ -86,7 +86,7 @@ impl CheckDefinition {
             (Some(_), true) => "Interval cannot be set for Alias checks",
             (None, true) if ttl > 0 => "TTL must be not be set for Alias checks",
             (None, false) if ttl == 0 => "TTL must be > 0 for TTL checks",
-            _ if number("FailuresBeforeWarning") > number("FailuresBeforeCritical") => {
+            _ if read_number("FailuresBeforeWarning") > read_number("FailuresBeforeCritical") => {
                 "FailuresBeforeWarning can't be higher than FailuresBeforeCritical"
             }
             _ if !headers_fit(schema::get(object, "Header")) => "Header may have at most 64 KiB",
@@ -106,7 +106,7 @@ impl CheckDefinition {
             interval: Nanos(interval),
             timeout: Nanos(timeout),
             ttl,
-            deregister_after: if deregister_after == 0 { 0 } else { deregister_after.max(DEREGISTER_AFTER_MIN) },
+            deregister_after: if deregister_after == 0 { 0 } else { deregister_after.max(DEREGISTER_AFTER_MIN_NS) },
             probe: match kind {
                 "ttl" | "docker" | "os_service" => String::new(),
                 _ => probe_settings(object, kind, interval)?,
@@ -130,7 +130,7 @@ impl CheckDefinition {
         self
     }
 
-    /// Parses the definition of a check registered through the catalog. If it is invalid, the check is not probed.
+    /// Parses the definition of a check registered through the catalog. A check with an invalid definition is not probed.
     pub fn from_catalog_check(check: &JsonObject) -> CheckDefinition {
         let definition = schema::get(check, "Definition").as_object();
         definition.and_then(|definition| CheckDefinition::parse(definition).ok()).unwrap_or_default()
@@ -142,7 +142,7 @@ fn probe_settings(object: &JsonObject, kind: &str, interval: u64) -> Result<Stri
     let mut object = object.clone();
     object.insert("Kind".into(), kind.into());
     if interval > 0 {
-        object.insert("Interval".into(), format_duration(Nanos(interval.max(INTERVAL_MIN))).into());
+        object.insert("Interval".into(), format_duration(Nanos(interval.max(INTERVAL_MIN_NS))).into());
     }
     if !is_set(schema::get(&object, "Args")) {
         object.insert("Args".into(), schema::get(&object, "ScriptArgs").clone());

@@ -1,4 +1,4 @@
-//! Consul's DNS interface to the catalog, over UDP and TCP. It is a separate door from the HTTP API. Start with [`Dns`].
+//! Consul's DNS interface to the catalog, over UDP and TCP. DNS and the HTTP API are separate doors. Start with [`Dns`].
 //!
 //! | module | purpose |
 //! |---|---|

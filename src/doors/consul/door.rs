@@ -29,7 +29,7 @@ use crate::session::Session;
 const TOO_MANY_CONNECTIONS: &str = "Your IP is issuing too many concurrent connections, please rate limit your calls\n";
 
 /// The maximum size of a response that is encoded once and shared by a group of identical blocking queries.
-const SHARED_MAX: usize = 4 << 20;
+const SHARED_RESPONSE_MAX: usize = 4 << 20;
 
 /// The Consul door on one edge. It serves the edge's connections and their blocking queries.
 pub struct Consul {
@@ -103,7 +103,7 @@ impl Consul {
         self.edge.blocking_queries.is_replaced = false;
     }
 
-    /// Runs a group's handler for one step. Once the response is ready, starts delivering it.
+    /// Runs a group's handler for one step. Starts the delivery once the response is ready.
     fn step_group(&mut self, group: u32, mut long_response: LongResponse, sessions: &mut impl SessionAccess<Session>) {
         sessions.with_door_context(|cx| {
             // `step` checks the permissions again, because they may have been revoked during the wait.
@@ -111,7 +111,7 @@ impl Consul {
             cx.spend(std::mem::take(&mut long_response.reply.work));
             match &outcome {
                 Ok(Progress::Wait(_)) => return,
-                Ok(Progress::Continue) if long_response.reply.body.len() < SHARED_MAX => {
+                Ok(Progress::Continue) if long_response.reply.body.len() < SHARED_RESPONSE_MAX => {
                     cx.spend(crate::lists::SLICE_WORK);
                     self.shared_response = Some((group, long_response));
                     return;
@@ -207,9 +207,9 @@ impl Door for Consul {
     }
 
     fn on_changes(&mut self, _: Index, _: RealmId, changes: &[u8], sessions: &mut impl SessionAccess<Session>) -> bool {
-        let was_replaced = self.edge.blocking_queries.has_pending_reset;
+        let had_pending_reset = self.edge.blocking_queries.has_pending_reset;
         if self.edge.blocking_queries.wake(changes) {
-            if self.edge.blocking_queries.has_pending_reset && !was_replaced {
+            if self.edge.blocking_queries.has_pending_reset && !had_pending_reset {
                 self.state = None;
                 self.shared_response = None;
             }

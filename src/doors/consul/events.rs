@@ -13,8 +13,8 @@ const EVENT_MAX: usize = 512;
 /// The maximum work that one list request may spend on evaluating event filters.
 const WORK_MAX: usize = 32 * work::TURN_BUDGET;
 
-/// Writes an event as JSON. `time` is the event's index, or 0 in the response to `fire`, which does not know the index.
-fn put_event(out: &mut Vec<u8>, event: &Event<'_>, time: u64) {
+/// Writes an event as JSON. `lamport_time` is the event's index, or 0 in the response to `fire`, which does not know the index.
+fn put_event(out: &mut Vec<u8>, event: &Event<'_>, lamport_time: u64) {
     let mut object = ObjectWriter::begin(out);
     object.text("ID", &event.id.try_into().map(format_uuid).unwrap_or_default());
     object.text("Name", event.name);
@@ -23,7 +23,7 @@ fn put_event(out: &mut Vec<u8>, event: &Event<'_>, time: u64) {
     object.text("ServiceFilter", event.service);
     object.text("TagFilter", event.tag);
     object.number("Version", 1);
-    object.number("LTime", time);
+    object.number("LTime", lamport_time);
     object.end();
 }
 
@@ -110,7 +110,7 @@ pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut
     }
     let index = events.last().map_or(1, |event| {
         let halves = event.id.as_chunks().0.iter().map(|half| u64::from_be_bytes(*half));
-        halves.fold(0, |acc, half| acc ^ half)
+        halves.fold(0, |bits, half| bits ^ half)
     });
     ready!(reply.block_on_unordered(request, index, Topic::Events));
     put_list(&mut reply.body, &events, |out, event| put_event(out, event, event.create));

@@ -9,7 +9,7 @@ use crate::prelude::*;
 use crate::prepared::{META, PreparedQuery};
 use crate::records::parse_fields;
 
-/// The size limit of a query from a remote datacenter. It is small because the query is parsed again in each turn.
+/// The size limit of a query from a remote datacenter. The limit is small because the query is parsed again in each turn.
 const BODY_MAX: usize = 8 << 10;
 
 /// Executes the query in the request's body, without failover.
@@ -65,7 +65,7 @@ pub fn execute(
     let calls = is_empty
         .then(|| prepared_query.failover_calls(&context.config.datacenters, &request.token, &params()))
         .flatten();
-    let failovers =
+    let failover_count =
         calls.as_ref().map_or(request.number_param("failovers")?.unwrap_or(0), |calls| calls.queue.len() as u64);
 
     let (mut head, mut tail) = (b"{\"Service\":".to_vec(), b"],\"DNS\":{\"TTL\":".to_vec());
@@ -73,7 +73,7 @@ pub fn execute(
     head.extend_from_slice(b",\"Nodes\":[");
     put_text(&mut tail, prepared_query.ttl());
     let datacenter = context.datacenter();
-    let trailer = format!(r#"}},"Datacenter":"{datacenter}","PeerName":"","Failovers":{failovers},{META}}}"#);
+    let trailer = format!(r#"}},"Datacenter":"{datacenter}","PeerName":"","Failovers":{failover_count},{META}}}"#);
     tail.extend_from_slice(trailer.as_bytes());
     ready!(reply.list_enclosed(request, &[], &source, (&head, &tail), |rows, key, _| {
         if let Some((node, service)) = state.instance(key) {

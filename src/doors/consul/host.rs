@@ -42,7 +42,7 @@ pub struct Host {
 /// The name of the node that all clients share with `--consul-hosts one`.
 const SHARED_NODE_NAME: &str = "hosts";
 
-/// Bounds a search among the instances of the `consul` service, because clients can register any number of them.
+/// The maximum number of `consul` service instances that a search visits. Clients can register any number of instances.
 const SERVERS_MAX: usize = 256;
 
 impl Host {
@@ -50,7 +50,7 @@ impl Host {
         Host { name: node.name.into(), address: node.address.into(), new_node_body: None, is_local: false }
     }
 
-    /// Registers the host if it has no node yet. From then on the servers probe whether it is reachable.
+    /// Registers the host if it has no node yet. The servers then probe the host to see whether it is reachable.
     pub fn register(&self, ops: &mut Ops) {
         if let Some(body) = &self.new_node_body {
             let node = Node { name: &self.name, address: &self.address, body, ..Node::default() };
@@ -77,8 +77,8 @@ impl Context<'_> {
 
     /// Returns the caller's identity and privileges, for the checks that it registers.
     pub fn registrant(&self, request: &Request) -> Registrant {
-        // A local address grants no privilege by itself, because a proxy on this host gives remote callers the same address. It
-        // only shows that the caller means this host by `localhost`.
+        // A local address grants no privilege by itself, because a proxy on this host gives remote callers the same address.
+        // The address only shows that `localhost`, in the caller's checks, refers to this host.
         let is_local = request.via == Via::Direct && self.is_local_ip(request.client_ip());
         let allows_loopback = self.config.acl_mode == AclMode::Off && self.config.loopback_checks;
         Registrant {
@@ -103,7 +103,7 @@ impl Context<'_> {
 
     pub fn host(&self, request: &Request, state: &State) -> Host {
         match &request.via {
-            // Do not create the node here. Only the agent's heartbeat does, after checking for `node:write`.
+            // Do not create the node here. Only the agent's heartbeat creates it, after checking for `node:write`.
             Via::Agent(name) => Host::from_node(state.node(name).unwrap_or(Node { name, ..Node::default() })),
             _ => {
                 let host = self.host_for_ip(request.client_ip(), state);
@@ -137,7 +137,7 @@ impl Context<'_> {
         node.map(Host::from_node).ok_or_else(|| ApiError::new(404, format!("there is no node with the name {name:?}")))
     }
 
-    /// The node of a member, once it has registered.
+    /// The catalog node of a member. `None` if the member has not registered yet.
     pub fn member_node<'s>(&self, member: NodeId, state: &'s State) -> Option<Node<'s>> {
         let id = member_uuid(self.cluster_view.cluster, member);
         let find_by_meta =
@@ -163,14 +163,14 @@ pub fn default_node_name(node: NodeId) -> String {
     format!("node-{node}")
 }
 
-/// Derives a member's UUID from the cluster id and the node id. It is also the id of the member's catalog node, unless another is
-/// configured.
+/// Derives a member's UUID from the cluster id and the node id. The UUID is also the id of the member's catalog node, unless
+/// the configuration sets another id.
 pub fn member_uuid(cluster: ClusterId, node: NodeId) -> String {
     format_uuid(&hash128(format!("{cluster:?} {node}").as_bytes()).to_be_bytes())
 }
 
-/// A member's address in responses. A single-node cluster may have no peer address. It then reports Consul's default, because
-/// clients wait for a nonempty address.
+/// A member's address in responses. A single-node cluster may have no peer address. Responses then show Consul's default
+/// address, because clients wait for a nonempty address.
 pub fn display_address(member: &Member) -> &str {
     if member.address.is_empty() { "127.0.0.1:8300" } else { &member.address }
 }
@@ -264,7 +264,7 @@ mod tests {
         };
         let per_host_config = Config { address: Some("10.0.0.1".parse().unwrap()), ..Config::default() };
         let shared_config = Config { single_host_node: true, ..per_host_config.clone() };
-        for (ip, per_host_name, shared_name) in [
+        for (ip, expected_per_host, expected_shared) in [
             ("127.0.0.1", "node-1", "node-1"),
             ("::ffff:127.0.0.1", "node-1", "node-1"),
             ("10.0.0.1", "node-1", "node-1"),
@@ -273,7 +273,7 @@ mod tests {
         ] {
             assert_eq!(
                 (&name(&per_host_config, ip)[..], &name(&shared_config, ip)[..]),
-                (per_host_name, shared_name),
+                (expected_per_host, expected_shared),
                 "{ip}"
             );
         }

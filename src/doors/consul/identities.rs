@@ -162,7 +162,7 @@ pub fn list(_: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadResult {
 
 fn requested_template(request: &Request) -> Result<&'static Template, ApiError> {
     let name = request.required_name("Missing templated policy Name")?;
-    Template::find(name).map_err(|error| bad_request(error))
+    Template::find(name).map_err(bad_request)
 }
 
 pub fn read(request: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadResult {
@@ -175,7 +175,7 @@ pub fn preview(request: &Request, _: &Context<'_>, reply: &mut Reply) -> ReadRes
     let template = requested_template(request)?;
     let variables: JsonObject = serde_json::from_slice(&request.body).unwrap_or_default();
     let name = schema::text(&variables, "Name").map_err(server_error)?;
-    let text = template.render(name).map_err(|error| bad_request(error))?;
+    let text = template.render(name).map_err(bad_request)?;
     let id = format!("{:x}", hash128(text.as_bytes()));
     let description = format!("synthetic policy generated from templated policy: {}", template.name);
     let policy = json!({ "Description": description, "Rules": text });
@@ -204,18 +204,19 @@ mod tests {
             "TemplatedPolicies": [{ "TemplateName": "builtin/api-gateway", "TemplateVariables": { "Name": "gate" } }],
         });
         let rules = identity_rules(object.as_object().unwrap(), "token", "dc1").unwrap();
-        let writable = Rule::decode_all(&rules).filter(|rule| rule.level == AccessLevel::Write);
-        let writable: Vec<_> = writable.map(|rule| (rule.resource, std::str::from_utf8(rule.name).unwrap())).collect();
+        let write_rules = Rule::decode_all(&rules).filter(|rule| rule.level == AccessLevel::Write);
+        let write_rules: Vec<_> =
+            write_rules.map(|rule| (rule.resource, std::str::from_utf8(rule.name).unwrap())).collect();
         let services = ["web", "web-sidecar-proxy", "gate"].map(|name| (Resource::Service, name));
-        assert_eq!(writable, [services[0], services[1], (Resource::Node, "n1"), services[2]]);
+        assert_eq!(write_rules, [services[0], services[1], (Resource::Node, "n1"), services[2]]);
         for (input, expected) in [
             (json!({ "ServiceIdentities": [{}] }), "missing the service name field on this role"),
             (json!({ "NodeIdentities": [{ "NodeName": "a" }] }), "missing the datacenter field"),
             (json!({ "TemplatedPolicies": [{ "TemplateName": "x" }] }), "no such ACL templated policy"),
             (json!({ "TemplatedPolicies": [{ "TemplateName": NODE }] }), "needs a Name"),
         ] {
-            let actual = identity_rules(input.as_object().unwrap(), "role", "dc1").unwrap_err();
-            assert!(actual.contains(expected), "{actual}");
+            let error = identity_rules(input.as_object().unwrap(), "role", "dc1").unwrap_err();
+            assert!(error.contains(expected), "{error}");
         }
     }
 

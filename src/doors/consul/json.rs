@@ -80,7 +80,7 @@ impl<'a> ObjectWriter<'a> {
     }
 }
 
-/// Writes an array, calling `write_item` to write every element.
+/// Writes an array. `write_item` writes each element.
 pub fn put_list<T>(out: &mut Vec<u8>, items: impl IntoIterator<Item = T>, mut write_item: impl FnMut(&mut Vec<u8>, T)) {
     out.push(b'[');
     for (index, item) in items.into_iter().enumerate() {
@@ -147,8 +147,8 @@ pub fn parsed_size(json: &[u8]) -> usize {
     size
 }
 
-/// Indentation may add this many bytes, plus twice the input length. Beyond that, line breaks are omitted, because deeply nested
-/// JSON would otherwise grow several hundredfold.
+/// Indentation may add this many bytes, plus twice the input length. Beyond that budget, line breaks are omitted, because
+/// deeply nested JSON would otherwise grow several hundredfold.
 const INDENT_BUDGET: usize = 64 << 10;
 
 /// Indents JSON for `?pretty`. The input may arrive in parts.

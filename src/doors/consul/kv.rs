@@ -76,8 +76,8 @@ fn block_on_prefix(request: &Request, context: &Context<'_>, state: &State, repl
         0 => state.topic_index(Topic::Keys),
         index => index,
     };
-    // A query on an empty folder also wakes on changes in sibling folders. Spring Cloud relies on this: it polls its folders in
-    // turn, for a minute each, and most of them are empty.
+    // A query on an empty folder also wakes on changes in sibling folders. Spring Cloud relies on this behaviour, because it
+    // polls its folders in turn, for a minute each, and most of them are empty.
     let watch_prefix = if last_index == 0 { &prefix[..state.longest_shared_prefix(prefix)] } else { prefix };
     (reply.block_on(request, index, &[Notification::Tree(watch_prefix)]), has_visible)
 }

@@ -11,7 +11,7 @@
 //! 3. `permissions::authorize` resolves the caller's token into a `Context`, and the session calls the handler.
 //! 4. A read handler fills a `Reply` and returns a `Progress`: done, wait for a change, or continue in the next turn. A write
 //!    handler fills `Ops` and returns a `WritePlan`, usually to commit them. Either may fail with an `ApiError`.
-//!    A validation function returns its error as a `String`. That is the text of the response, and the handler adds the status.
+//!    A validation function returns its error as a `String`. The handler adds a status to that text.
 //!
 //! # Layers
 //!

@@ -33,7 +33,7 @@ pub struct ListSource<'a> {
     prefix: Vec<u8>,
     /// The position of the node's name among the parts of a key.
     node_position: usize,
-    /// The first key of the page. Empty starts at the beginning.
+    /// The first key of the page. An empty key selects the first page.
     start_key: Vec<u8>,
     limit: Option<u64>,
 }
@@ -111,7 +111,7 @@ impl RowWriter<'_> {
         std::mem::replace(self.count, count) > count || self.filter.is_none()
     }
 
-    /// Like `add_named`, but bypasses the filter. Use it for a row that aggregates rows already tested with `accepts`.
+    /// Like `add_named`, but bypasses the filter. Use this method for a row that aggregates rows already tested with `accepts`.
     pub fn add_summary(&mut self, name: &str, write: impl FnOnce(&mut Vec<u8>)) {
         let filter = self.filter.take();
         self.put(Some(name), write);
@@ -180,15 +180,15 @@ impl Reply {
             cursor.next_key.clone_from((&source.prefix).max(&source.start_key));
             body.extend_from_slice(head);
         }
-        let (mut remaining, mut key, start_bytes) = (ROWS_PER_TURN, Vec::new(), body.len() + cursor.matched_bytes);
+        let (mut remaining_rows, mut key, start_bytes) = (ROWS_PER_TURN, Vec::new(), body.len() + cursor.matched_bytes);
         let limit = source.limit.unwrap_or(u64::MAX);
         while let Some(SortedRow { key: row_key, record, .. }) = cursor.sorted_rows.get_mut(cursor.sorted_position)
             && cursor.row_count < limit
         {
-            if remaining == 0 || body.len() + cursor.matched_bytes - start_bytes >= BYTES_PER_TURN {
+            if remaining_rows == 0 || body.len() + cursor.matched_bytes - start_bytes >= BYTES_PER_TURN {
                 return Ok(Progress::Continue);
             }
-            remaining -= 1;
+            remaining_rows -= 1;
             cursor.sorted_position += 1;
             let (row_key, record) = (std::mem::take(row_key), record.take());
             let record = record.as_deref().or_else(|| source.table.get(&row_key));
@@ -200,11 +200,11 @@ impl Reply {
                 if !table_key.starts_with(&source.prefix) || cursor.row_count == limit {
                     break 'seek;
                 }
-                if remaining == 0 || body.len() + cursor.matched_bytes - start_bytes >= BYTES_PER_TURN {
+                if remaining_rows == 0 || body.len() + cursor.matched_bytes - start_bytes >= BYTES_PER_TURN {
                     cursor.next_key = table_key.to_vec();
                     return Ok(Progress::Continue);
                 }
-                remaining -= 1;
+                remaining_rows -= 1;
                 table_key.copy_to(&mut key);
                 if let Some(prefix) = cursor.add(body, &key, record, &mut render) {
                     cursor.next_key = prefix_end(&prefix);
@@ -220,7 +220,7 @@ impl Reply {
         Ok(Progress::Done)
     }
 
-    /// Orders the list by `rank` and drops records without one. Call this before `list`.
+    /// Orders the list by `rank` and drops the records that have no rank. Call this method before `list`.
     pub fn sort(&mut self, source: &ListSource<'_>, rank: impl Fn(&[u8]) -> Option<Rank>) -> Progress {
         let ListCursor { next_key, sorted_rows, is_sorted, .. } = &mut self.cursor;
         if *is_sorted {
@@ -243,7 +243,7 @@ impl Reply {
         Progress::Done
     }
 
-    /// Adds rows that are not in the table, each with its rank, key and data. Call this before `sort`.
+    /// Adds rows that are not in the table, each with its rank, key and data. Call this method before `sort`.
     pub fn add_extra_rows(&mut self, extra_rows: impl Iterator<Item = (Rank, Vec<u8>, Vec<u8>)>) {
         let ListCursor { next_key, sorted_rows, is_sorted, .. } = &mut self.cursor;
         if next_key.is_empty() && !*is_sorted {
@@ -262,16 +262,16 @@ impl Reply {
         self.cursor.sorted_rows.truncate(limit);
     }
 
-    /// Scans the records and returns the largest number from `inspect`, and whether any record is visible. Call this before
-    /// `list`. Returns `None` if the scan must continue in the next turn.
+    /// Calls `inspect` for each record to get its index and visibility. Returns the largest index, and whether any record is
+    /// visible. Call this method before `list`. Returns `None` if the scan must continue in the next turn.
     pub fn scan_max_index(
         &mut self,
         source: &ListSource<'_>,
         inspect: impl Fn(&[u8], &[u8]) -> Option<(u64, bool)>,
     ) -> Option<(u64, bool)> {
-        let ListCursor { next_key, max_index, has_visible, is_scan_complete, .. } = &mut self.cursor;
+        let ListCursor { next_key, max_index, has_visible_record, is_scan_complete, .. } = &mut self.cursor;
         if *is_scan_complete {
-            return Some((*max_index, *has_visible));
+            return Some((*max_index, *has_visible_record));
         }
         let (start_key, mut key) = (next_key.as_slice().max(&source.prefix).to_vec(), Vec::new());
         for (index, (table_key, record)) in source.table.ascend(Bound::Included(&start_key)).enumerate() {
@@ -283,13 +283,13 @@ impl Reply {
                 *next_key = key;
                 return None;
             }
-            if let Some((number, is_visible)) = inspect(&key, record) {
-                *max_index = (*max_index).max(number);
-                *has_visible = *has_visible || is_visible;
+            if let Some((record_index, is_visible)) = inspect(&key, record) {
+                *max_index = (*max_index).max(record_index);
+                *has_visible_record = *has_visible_record || is_visible;
             }
         }
         *is_scan_complete = true;
-        Some((*max_index, *has_visible))
+        Some((*max_index, *has_visible_record))
     }
 
     /// Whether the headers are final, so that the body written so far can be sent.

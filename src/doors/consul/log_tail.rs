@@ -11,7 +11,7 @@ use crate::json::ObjectWriter;
 pub const POLL_INTERVAL: Nanos = Nanos(200_000_000);
 
 /// New lines are dropped while the client has this many unread bytes.
-const UNREAD_MAX: usize = 1 << 20;
+const UNREAD_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Debug)]
 pub struct LogTail {
@@ -32,7 +32,7 @@ impl LogTail {
         let (next_line, new_lines) = recent_log::since(self.next_line);
         self.next_line = next_line;
         let mut text = Vec::new();
-        if unread_bytes < UNREAD_MAX {
+        if unread_bytes < UNREAD_BYTES_MAX {
             new_lines.iter().filter(|line| line.level <= self.level).for_each(|line| self.put_line(line, &mut text));
         }
         if !text.is_empty() {

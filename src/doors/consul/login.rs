@@ -25,10 +25,12 @@ pub fn login(request: &Request, context: &Context<'_>, state: &State, ops: &mut 
     let name = schema::text(&object, "AuthMethod").map_err(server_error)?;
     let method = find_method(state, name)
         .ok_or_else(|| ApiError::new(403, format!("{ACL_NOT_FOUND}: auth method {name:?} not found")))?;
-    let settings = parse_fields(method.body);
+    let method_fields = parse_fields(method.body);
     let now_ms = context.wall_ms();
-    let bearer = schema::text(&object, "BearerToken").map_err(server_error)?;
-    let claims = Verifier::new(&settings).and_then(|verifier| verifier.verify(bearer, now_ms)).map_err(server_error)?;
+    let bearer_token = schema::text(&object, "BearerToken").map_err(server_error)?;
+    let claims = Verifier::new(&method_fields)
+        .and_then(|verifier| verifier.verify(bearer_token, now_ms))
+        .map_err(server_error)?;
 
     let (mut services, mut nodes, mut roles) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     for (_, rule) in grants_of_method(state, AclKind::BindingRule, name) {
@@ -50,7 +52,7 @@ pub fn login(request: &Request, context: &Context<'_>, state: &State, ops: &mut 
         "Description": format!("token created via login{}", meta.map(|meta| format!(": {}", json!(meta))).unwrap_or_default()),
         "ServiceIdentities": services.iter().map(|name| json!({"ServiceName": name})).collect::<Vec<_>>(),
         "NodeIdentities": nodes.iter().map(|name| json!({"NodeName": name, "Datacenter": context.datacenter()})).collect::<Vec<_>>(),
-        "Local": schema::text(&settings, "TokenLocality") != Ok("global"),
+        "Local": schema::text(&method_fields, "TokenLocality") != Ok("global"),
         "AuthMethod": name,
     });
     let fields = token.as_object().expect("the value is an object");
@@ -58,7 +60,7 @@ pub fn login(request: &Request, context: &Context<'_>, state: &State, ops: &mut 
     let roles: Vec<u8> = roles.into_iter().flatten().collect();
     let body = hashed_body(schema::TOKEN, &token, &[&roles]).map_err(server_error)?;
     let secret = context.config.secrets.derive(&ops.new_id);
-    let ttl = schema::parse_duration(schema::get(&settings, "MaxTokenTTL")).unwrap_or_default().0;
+    let ttl = schema::parse_duration(schema::get(&method_fields, "MaxTokenTTL")).unwrap_or_default().0;
     // Start over without a caller, so that the realm checks no permissions. The verified bearer token has already authorized this
     // write.
     *ops = Ops::new(ops.new_id, None);

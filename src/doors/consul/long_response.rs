@@ -20,7 +20,7 @@ pub struct LongResponse {
     pub request: Box<Request>,
     pub state: Arc<State>,
     pub reply: Reply,
-    /// Set once the response's head has been sent.
+    /// The encoding of the body. `None` until the response's head has been sent.
     pub encoding: Option<Encoding>,
     pub started_at: Nanos,
 }

@@ -21,13 +21,13 @@ struct Server<'a> {
 
 fn list_servers<'a>(context: &Context<'a>, state: &State) -> Vec<Server<'a>> {
     let cluster_view = context.cluster_view;
-    let server = |member: &'a Member| {
+    let describe_member = |member: &'a Member| {
         let id = member_uuid(cluster_view.cluster, member.node);
         let name = context.member_name(member.node, state);
         let is_reachable = state.check(&name, SERF_CHECK_ID).is_none_or(|check| check.status != CRITICAL);
         Server { id, name, member, is_leader: cluster_view.leader == Some(member.node), is_reachable }
     };
-    cluster_view.members.iter().map(server).collect()
+    cluster_view.members.iter().map(describe_member).collect()
 }
 
 /// Returns the Raft configuration. `LastIndex` is always 0, because the door does not know the length of each server's log.
@@ -51,10 +51,10 @@ pub fn configuration(_: &Request, context: &Context<'_>, state: &State, reply: &
 
 /// Returns whether the cluster is healthy, and how many more voters may fail.
 fn cluster_health(servers: &[Server<'_>]) -> (bool, u64) {
-    let voters = servers.iter().filter(|server| server.member.is_voter).count();
-    let reachable_voters = servers.iter().filter(|server| server.member.is_voter && server.is_reachable).count();
+    let voter_count = servers.iter().filter(|server| server.member.is_voter).count();
+    let reachable_count = servers.iter().filter(|server| server.member.is_voter && server.is_reachable).count();
     let is_healthy = servers.iter().all(|server| server.is_reachable) && servers.iter().any(|server| server.is_leader);
-    (is_healthy, reachable_voters.saturating_sub(voters / 2 + 1) as u64)
+    (is_healthy, reachable_count.saturating_sub(voter_count / 2 + 1) as u64)
 }
 
 fn put_server(object: &mut ObjectWriter<'_>, server: &Server<'_>, status_field: &str) {
@@ -116,10 +116,10 @@ pub fn autopilot_state(_: &Request, context: &Context<'_>, state: &State, reply:
     Ok(Progress::Done)
 }
 
-/// Returns the autopilot configuration. It is stored but has no effect.
+/// Returns the autopilot configuration. The configuration is stored but has no effect.
 pub fn autopilot(_: &Request, _: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
-    let default = schema::normalize(schema::AUTOPILOT, &Map::new()).unwrap_or_default();
-    let config = state.autopilot_config().unwrap_or(AutopilotConfig { create: 1, modify: 1, body: &default });
+    let default_body = schema::normalize(schema::AUTOPILOT, &Map::new()).unwrap_or_default();
+    let config = state.autopilot_config().unwrap_or(AutopilotConfig { create: 1, modify: 1, body: &default_body });
     let mut object = ObjectWriter::begin(&mut reply.body);
     object.fields(config.body);
     object.end_with_indexes(config.create, config.modify);

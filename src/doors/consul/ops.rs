@@ -29,7 +29,7 @@ pub struct Ops {
     pub payload: Vec<u8>,
     /// An unused id, for a record that the request creates.
     pub new_id: Id,
-    /// The payload stops growing once it exceeds this size. The log then rejects it as a whole.
+    /// The payload stops growing once it exceeds this size. The whole request is then rejected.
     limit: usize,
 }
 
@@ -87,7 +87,7 @@ pub enum WritePlan {
 }
 
 impl WritePlan {
-    /// Resets the timer, or responds if the request has already done so.
+    /// Returns the plan to reset the timer, or the plan to respond if the request has already reset it.
     pub fn reset_timer(request: &Request, timer: u64) -> WritePlan {
         if request.reset_timer == timer { WritePlan::respond("") } else { WritePlan::ResetTimer(timer) }
     }
@@ -109,7 +109,8 @@ pub type RespondFn = fn(&Request, &ApplyResult<'_>, &mut Reply) -> Result<(), Ap
 pub struct ApplyResult<'a> {
     /// Whether all conditions held.
     pub succeeded: bool,
-    /// The resulting records. If `is_rejected` is set, the number and error text of each failed operation instead.
+    /// The resulting records. If `is_rejected` is set, the body instead holds the number and error text of each failed
+    /// operation.
     pub body: &'a [u8],
     pub is_rejected: bool,
 }
@@ -163,18 +164,18 @@ pub fn respond_empty(_: &Request, result: &ApplyResult<'_>, _: &mut Reply) -> Re
 }
 
 /// The envelope for a catalog command of this kind.
-pub fn catalog_write(kind: u8) -> WriteHeader {
+pub fn catalog_header(kind: u8) -> WriteHeader {
     WriteHeader::new(RealmId::Catalog, kind)
 }
 
 /// Submits the payload of an `Ops` to the log.
 pub fn write_ops(cx: &mut Cx<'_>, token: u64, payload: &[u8]) {
-    cx.write(&catalog_write(ops::WRITE), token, |out| out.extend_from_slice(payload));
+    cx.write(&catalog_header(ops::WRITE), token, |out| out.extend_from_slice(payload));
 }
 
 /// Makes the catalog discard the records that a snapshot upload has staged.
 pub fn abort_restore(cx: &mut Cx<'_>, id: u64) {
-    cx.write(&catalog_write(ops::STAGE_RESTORE), 0, |out| encode_stage_restore(out, id, ops::ABORT_RESTORE, &[]));
+    cx.write(&catalog_header(ops::STAGE_RESTORE), 0, |out| encode_stage_restore(out, id, ops::ABORT_RESTORE, &[]));
 }
 
 /// Requests a view of the catalog. `query` is `QUERY_STATE` or `QUERY_AND_WATCH`.

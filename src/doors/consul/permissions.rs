@@ -16,7 +16,7 @@ pub use quorate_realms::catalog::rules::{Access, Resource};
 pub use crate::config::AclMode;
 pub use crate::request::Permission;
 
-/// A larger JSON body is parsed only if the caller has some permission that the request could use.
+/// A JSON body above this size is parsed only if the caller has some permission that the request could use.
 pub const UNCHECKED_BODY_MAX: usize = 8 << 10;
 
 /// Whether the client has sent a valid token other than the anonymous one.
@@ -34,7 +34,7 @@ pub fn authorize<'a>(
 ) -> Result<Context<'a>, ApiError> {
     let Permission(resource, access) = request.route.permission;
     let context = match Context::new(config, cluster_view).with_token(&request.token, state) {
-        // A public route needs no token, so an invalid one is ignored.
+        // A public route needs no token, so an invalid token is ignored.
         Err(_) if resource == Resource::Public => Context::new(config, cluster_view).with_token("", state)?,
         context => context?,
     };
@@ -52,7 +52,7 @@ pub fn authorize<'a>(
             && request.body.len() > UNCHECKED_BODY_MAX
             && request.route.path != "/v1/kv/" =>
         {
-            // A transaction may consist of reads.
+            // A transaction may consist only of reads, so any read permission is sufficient.
             let access = if request.route.path == "/v1/txn" { Access::ToRead } else { access };
             if !context.authorizer.allows_any(access) {
                 return Err(ApiError::new(403, "Permission denied"));

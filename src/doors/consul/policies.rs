@@ -91,8 +91,8 @@ fn policy_for_all(level: &str) -> String {
         ["agent", "event", "key", "node", "query", "session"].map(prefix_rule);
     let [acl, keyring, operator, mesh, peering] = ["acl", "keyring", "operator", "mesh", "peering"].map(global_rule);
     let service = format!("service_prefix \"\" {{\n\tpolicy = \"{level}\"\n\tintentions = \"{level}\"\n}}\n");
-    let items = [acl, agent, event, key, keyring, node, operator, mesh, peering, query, service, session];
-    format!("\n{}", items.concat().trim_end())
+    let rules = [acl, agent, event, key, keyring, node, operator, mesh, peering, query, service, session];
+    format!("\n{}", rules.concat().trim_end())
 }
 
 #[cfg(test)]
@@ -126,8 +126,8 @@ mod tests {
             ("key \"a\" {}", "Invalid key policy: null"),
             ("key {", "Failed to parse ACL rules"),
         ] {
-            let actual = compile_rules(text).expect_err(text);
-            assert!(actual.starts_with(error), "{actual}");
+            let message = compile_rules(text).expect_err(text);
+            assert!(message.starts_with(error), "{message}");
         }
         assert_eq!(compile_rules(&policy_for_all("write")).unwrap().len(), 10);
     }

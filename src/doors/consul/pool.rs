@@ -61,8 +61,8 @@ mod tests {
     #[test]
     fn greedy_clients_leave_a_slot_for_a_new_one() {
         let pool = &SlotPool::<256>::default();
-        let take_all = |clients| {
-            (0..clients).flat_map(|client| std::iter::from_fn(move || pool.try_acquire([client; 2]))).collect()
+        let take_all = |client_count| {
+            (0..client_count).flat_map(|client| std::iter::from_fn(move || pool.try_acquire([client; 2]))).collect()
         };
         let slots: Vec<Slot> = take_all(30);
         assert!(pool.try_acquire([30; 2]).is_some());

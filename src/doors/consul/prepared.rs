@@ -57,10 +57,11 @@ impl<'a> PreparedQuery<'a> {
     /// query has no known failover datacenter.
     pub fn failover_calls(&self, datacenters: &Datacenters, token: &str, params: &str) -> Option<CallPlan> {
         let failover = &self.body["Service"]["Failover"];
-        let list = |name: &str| failover[name].as_array().into_iter().flatten();
+        let failover_list = |name: &str| failover[name].as_array().into_iter().flatten();
         let nearest_names = datacenters.remote_names().take(failover["NearestN"].as_u64().unwrap_or(0) as usize);
-        let configured_names =
-            list("Datacenters").chain(list("Targets").map(|target| &target["Datacenter"])).filter_map(Value::as_str);
+        let configured_names = failover_list("Datacenters")
+            .chain(failover_list("Targets").map(|target| &target["Datacenter"]))
+            .filter_map(Value::as_str);
         let mut names: Vec<&str> = Vec::new();
         for name in nearest_names
             .chain(configured_names)
@@ -90,7 +91,7 @@ impl<'a> PreparedQuery<'a> {
         self.body["Service"][name].as_array().into_iter().flatten().filter_map(Value::as_str)
     }
 
-    /// The query's own token. It replaces the caller's when the query runs.
+    /// The query's own token, which replaces the caller's token when the query runs.
     pub fn token(&self) -> Option<&str> {
         self.body.get("Token")?.as_str().filter(|token| !token.is_empty())
     }
@@ -122,7 +123,8 @@ impl<'a> PreparedQuery<'a> {
         };
         let tags = crate::catalog::lowercase_tags(service);
         let has_tag = |key: &str| tags.contains(&key.to_ascii_lowercase());
-        let is_selected = |tag: &str| tag.strip_prefix('!').map_or_else(|| has_tag(tag), |excluded| !has_tag(excluded));
+        let is_selected =
+            |tag: &str| tag.strip_prefix('!').map_or_else(|| has_tag(tag), |excluded_tag| !has_tag(excluded_tag));
         // There is no service mesh, so a `Connect` query matches nothing.
         criteria["Connect"] != true
             && checks

@@ -48,7 +48,7 @@ const FULL_SCAN_INTERVAL: Nanos = Nanos(60_000_000_000);
 const LEAVE_TIMEOUT: Nanos = Nanos(2_000_000_000);
 /// The maximum number of checks or probe results handled in one turn.
 const CHECKS_PER_TURN: usize = 500;
-/// This many results fit into a command, even with the longest names and outputs.
+/// The maximum number of probe results in one command. They fit even if they have the longest names and outputs.
 const RESULTS_PER_COMMAND: usize = 100;
 /// The maximum number of alias checks evaluated in one turn. Each reads all checks of its target.
 const ALIASES_PER_TURN: usize = 32;
@@ -56,7 +56,8 @@ const ALIASES_PER_TURN: usize = 32;
 /// A check's key in the catalog.
 type Key = Vec<u8>;
 
-/// Keeps this server registered in the catalog and runs the health checks assigned to it. Each node has one, on edge 0.
+/// Keeps this server registered in the catalog and runs the health checks assigned to it. Each node has one maintainer, on edge
+/// 0.
 #[derive(Default)]
 pub struct Maintainer {
     next_poll: Nanos,
@@ -117,8 +118,8 @@ impl Maintainer {
         if self.scan.is_some() || self.alias_scan.is_some() || config.probe_results.has_results() {
             return Nanos(0);
         }
-        let probe = self.queue.first().map_or(Nanos::MAX, |(time, _)| *time);
-        if self.is_polling { probe } else { probe.min(self.next_poll) }
+        let next_probe_at = self.queue.first().map_or(Nanos::MAX, |(time, _)| *time);
+        if self.is_polling { next_probe_at } else { next_probe_at.min(self.next_poll) }
     }
 
     pub fn on_deadline<S>(&mut self, now: Nanos, config: &Config, sessions: &mut impl SessionAccess<S>) {
@@ -218,8 +219,8 @@ impl Maintainer {
         self.is_registering = false;
     }
 
-    /// Handles the outcome of a probe result command. Schedules a new scan if the command failed (on full disks) or its outcome
-    /// is unknown.
+    /// Handles the outcome of a probe result command. Schedules a new scan if the outcome is unknown or the command has failed,
+    /// for example because the disks are full.
     pub fn on_results_written(&mut self, is_applied: bool) {
         self.completed_writes += 1;
         if !is_applied {
@@ -231,10 +232,10 @@ impl Maintainer {
     fn continue_scan(&mut self, now: Nanos, config: &Config) {
         let Some(mut scan) = self.scan.take() else { return };
         let state = scan.state.clone();
-        let (servers, mut count) = (state.servers(), 0);
+        let (servers, mut scanned_checks) = (state.servers(), 0);
         let start_key = std::mem::take(&mut scan.start_key);
         for (key, check) in state.checks_after(&start_key).take(CHECKS_PER_TURN) {
-            count += 1;
+            scanned_checks += 1;
             let (node, _) = split_key(&key);
             let is_local = |owner: &&str| *owner == self.local_name;
             if !check.probe.is_empty() && owners(&servers, node, check.id).iter().flatten().any(is_local) {
@@ -243,7 +244,7 @@ impl Maintainer {
             }
             scan.start_key = key;
         }
-        if count == CHECKS_PER_TURN {
+        if scanned_checks == CHECKS_PER_TURN {
             self.scan = Some(scan);
             return;
         }
@@ -284,8 +285,8 @@ impl Maintainer {
     }
 
     fn untrack(&mut self, key: &Key) {
-        if let Some(old) = self.trackers.remove(key) {
-            self.queue.remove(&(old.next_probe_at, key.clone()));
+        if let Some(tracker) = self.trackers.remove(key) {
+            self.queue.remove(&(tracker.next_probe_at, key.clone()));
             self.aliases.remove(key);
         }
     }

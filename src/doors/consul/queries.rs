@@ -47,8 +47,8 @@ pub fn get(request: &Request, context: &Context<'_>, state: &State, reply: &mut 
 }
 
 fn parse_id(text: &str, prefix: &str) -> Result<Id, ApiError> {
-    let invalid = || format!("{prefix}failed prepared query lookup: index error: UUID must be 36 characters");
-    parse_uuid(text).ok_or_else(|| server_error(invalid()))
+    let error_text = || format!("{prefix}failed prepared query lookup: index error: UUID must be 36 characters");
+    parse_uuid(text).ok_or_else(|| server_error(error_text()))
 }
 
 /// Returns the id in the path, if that query exists and the caller may change it.

@@ -14,7 +14,7 @@ pub struct TemplateScope<'a> {
     /// The template's own name. It matches all names with this prefix.
     prefix: &'a str,
     name: &'a str,
-    matches: Vec<&'a str>,
+    capture_groups: Vec<&'a str>,
     /// The bytes that variables have added so far.
     expanded_bytes: Cell<usize>,
 }
@@ -26,19 +26,19 @@ impl<'a> TemplateScope<'a> {
         let captures = pattern.captures(name);
         let groups =
             captures.iter().flat_map(|captures| captures.iter()).map(|group| group.map_or("", |group| group.as_str()));
-        Ok(TemplateScope { prefix, name, matches: groups.collect(), expanded_bytes: Cell::new(0) })
+        Ok(TemplateScope { prefix, name, capture_groups: groups.collect(), expanded_bytes: Cell::new(0) })
     }
 
     fn value(&self, expression: &str) -> Option<&'a str> {
         Some(match expression {
             "name.full" => self.name,
             "name.prefix" => self.prefix,
-            // Cut by length, because the prefix may differ in case.
+            // Remove the prefix by its length, because the requested name may spell it in a different case.
             "name.suffix" => self.name.get(self.prefix.len()..).unwrap_or_default(),
             "agent.segment" => "",
             _ => {
-                let number = expression.strip_prefix("match(")?.strip_suffix(')')?.trim();
-                self.matches.get(number.parse::<usize>().ok()?).copied().unwrap_or_default()
+                let group_number = expression.strip_prefix("match(")?.strip_suffix(')')?.trim();
+                self.capture_groups.get(group_number.parse::<usize>().ok()?).copied().unwrap_or_default()
             }
         })
     }

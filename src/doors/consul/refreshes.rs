@@ -9,7 +9,7 @@ use quorate_base::{ConnId, Nanos};
 
 /// How long an update is kept in case the leader reports that its timer had expired.
 const RETENTION: Nanos = Nanos(1_000_000_000);
-const RECENT_MAX: usize = 4096;
+const RECENT_UPDATES_MAX: usize = 4096;
 /// The minimum interval between rounds.
 const ROUND_INTERVAL: Nanos = Nanos(10_000_000);
 
@@ -31,7 +31,7 @@ impl RefreshBatcher {
         }
         self.next_round.push((conn, timer));
         let is_old = |(time, ..): &(Nanos, u64, Vec<u8>)| time.plus(RETENTION) < now;
-        while self.recent_updates.len() >= RECENT_MAX || self.recent_updates.front().is_some_and(is_old) {
+        while self.recent_updates.len() >= RECENT_UPDATES_MAX || self.recent_updates.front().is_some_and(is_old) {
             self.recent_updates.pop_front();
         }
         self.recent_updates.push_back((now, timer, payload.to_vec()));
@@ -42,13 +42,13 @@ impl RefreshBatcher {
     }
 
     pub fn take_round(&mut self, now: Nanos) -> Vec<(ConnId, u64)> {
-        let batch = std::mem::take(&mut self.next_round);
-        self.last_conn = if let [(conn, _)] = batch[..] { Some(conn) } else { None };
+        let round = std::mem::take(&mut self.next_round);
+        self.last_conn = if let [(conn, _)] = round[..] { Some(conn) } else { None };
         self.not_before = now.plus(ROUND_INTERVAL);
-        batch
+        round
     }
 
-    /// Returns the write for the latest update of a timer that had already expired.
+    /// Removes the latest update of an expired timer, and returns the payload of the equivalent write.
     pub fn take_payload(&mut self, timer: u64) -> Option<Vec<u8>> {
         let index = self.recent_updates.iter().rposition(|(_, entry_timer, _)| *entry_timer == timer)?;
         self.recent_updates.remove(index).map(|(.., payload)| payload)

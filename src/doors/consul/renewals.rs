@@ -11,7 +11,7 @@ use quorate_realms::reply::Status;
 
 use crate::error::ApiError;
 use crate::json::put_list;
-use crate::ops::{TOKEN_RENEWALS, catalog_write};
+use crate::ops::{TOKEN_RENEWALS, catalog_header};
 use crate::records::put_session;
 use crate::reply::Reply;
 
@@ -45,7 +45,7 @@ impl RenewalBatcher {
 
     pub fn flush(&mut self, cx: &mut Cx<'_>) {
         let batch = self.next_batch.drain(..self.next_batch.len().min(BATCH_MAX)).collect::<Vec<_>>();
-        cx.write(&catalog_write(ops::RENEW), TOKEN_RENEWALS, |out| {
+        cx.write(&catalog_header(ops::RENEW), TOKEN_RENEWALS, |out| {
             for Renewal { caller, id, .. } in &batch {
                 Caller::write(*caller, out);
                 out.extend_from_slice(id);

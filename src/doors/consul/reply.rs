@@ -22,7 +22,7 @@ const JSON: &str = "application/json";
 
 const FILTERED_HEADER: &str = "X-Consul-Results-Filtered-By-Acls";
 
-/// Shorter bodies are not compressed.
+/// The minimum size of a body that is compressed.
 const GZIP_MIN: usize = 1400;
 
 /// An estimate of a compressor's memory use.
@@ -36,7 +36,7 @@ pub struct Reply {
     /// The content type. Empty means JSON, if there is a body.
     pub content_type: &'static str,
     pub body: Vec<u8>,
-    /// The value of `X-Consul-Index`. Only reads have one.
+    /// The value of `X-Consul-Index`. Only the response to a read has an index.
     index: Option<u64>,
     /// Whether `index` can decrease. See `block_on_unordered`.
     is_unordered: bool,
@@ -70,14 +70,14 @@ impl Encoding {
     fn encode<'a>(&mut self, compressor: &mut Compressor, part: &'a [u8], is_last: bool) -> Cow<'a, [u8]> {
         let mut part = Cow::Borrowed(part);
         if let Some(indenter) = &mut self.indenter {
-            let mut indented = Vec::with_capacity(part.len() * 2);
-            indenter.put(&part, is_last, &mut indented);
-            part = indented.into();
+            let mut indented_part = Vec::with_capacity(part.len() * 2);
+            indenter.put(&part, is_last, &mut indented_part);
+            part = indented_part.into();
         }
         if let Some(gzip) = &mut self.gzip {
-            let mut compressed = Vec::new();
-            gzip.put(compressor, &part, is_last, &mut compressed);
-            part = compressed.into();
+            let mut compressed_part = Vec::new();
+            gzip.put(compressor, &part, is_last, &mut compressed_part);
+            part = compressed_part.into();
         }
         part
     }
@@ -108,7 +108,8 @@ impl Reply {
             + self.archive.as_ref().map_or(0, |_| COMPRESSOR_BYTES)
     }
 
-    /// Sets the index of the data's last change. If a blocking query has already seen it, waits for one of `notifications`.
+    /// Sets the index of the data's last change. If a blocking query has already seen that index, the result makes it wait for
+    /// one of `notifications`.
     pub fn block_on(&mut self, request: &Request, index: u64, notifications: &[Notification<'_>]) -> Progress {
         let index = index.max(1); // A client that received 0 would never block.
         self.index = Some(index);
@@ -171,7 +172,7 @@ impl Reply {
         self.headers.push((name, value.into()));
     }
 
-    /// Adds the header that reports rows hidden by ACLs. Anonymous callers do not get it.
+    /// Adds the header that reports rows hidden by ACLs. Anonymous callers do not receive this header.
     pub fn report_filtered(&mut self, request: &Request, context: &Context<'_>) {
         let is_reported = self.headers.iter().any(|(name, _)| *name == FILTERED_HEADER);
         // `/v1/txn` gets no header, because a transaction reports hidden rows in its body.

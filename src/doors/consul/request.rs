@@ -23,7 +23,7 @@ const CACHED_ROUTES: &[&str] = &["/v1/catalog/services", "/v1/catalog/service/",
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Permission(pub Resource, pub Access);
 
-/// The route that a request has matched. It omits the handler, so that this module does not depend on the handlers.
+/// The route that a request has matched. This type omits the handler, so that this module does not depend on the handlers.
 #[derive(Clone, Copy, Debug)]
 pub struct Endpoint {
     /// The route's position in `ROUTES`.
@@ -108,11 +108,11 @@ fn clean_path(path: &[u8]) -> Vec<u8> {
             part => parts.push(part),
         }
     }
-    let mut clean: Vec<u8> = parts.iter().flat_map(|part| [b"/", *part].concat()).collect();
-    if clean.is_empty() || path.ends_with(b"/") {
-        clean.push(b'/');
+    let mut cleaned_path: Vec<u8> = parts.iter().flat_map(|part| [b"/", *part].concat()).collect();
+    if cleaned_path.is_empty() || path.ends_with(b"/") {
+        cleaned_path.push(b'/');
     }
-    clean
+    cleaned_path
 }
 
 fn split_query(query: &str) -> Vec<[u32; 3]> {
@@ -156,8 +156,8 @@ pub fn origin_form(target: &str) -> &str {
     after_scheme.map_or(target, |rest| rest.find(['/', '?']).map_or("/", |offset| &rest[offset..]))
 }
 
-/// Whether the request comes from a web page of another host. A browser on the server's host could send it without the user's
-/// knowledge, across origins or through DNS rebinding.
+/// Whether the request comes from a web page of another host. A browser on the server's host could send such a request without
+/// the user's knowledge, across origins or through DNS rebinding.
 pub fn is_cross_site(headers: Headers<'_, '_>) -> bool {
     let host = |name| {
         let value = String::from_utf8_lossy(headers.get(name));
@@ -183,8 +183,8 @@ pub fn token_from_headers<'a>(headers: Headers<'a, '_>) -> Cow<'a, str> {
 
 impl Request {
     pub fn memory_bytes(&self) -> usize {
-        let agent = if let Via::Agent(name) = &self.via { name.len() } else { 0 };
-        let string_bytes = self.path.len() + self.query.len() + self.token.len() + self.admin_token.len() + agent;
+        let agent_bytes = if let Via::Agent(name) = &self.via { name.len() } else { 0 };
+        let string_bytes = self.path.len() + self.query.len() + self.token.len() + self.admin_token.len() + agent_bytes;
         size_of::<Request>() + string_bytes + self.params.capacity() * size_of::<[u32; 3]>() + self.body.capacity()
     }
 
@@ -258,7 +258,7 @@ impl Request {
         format!("{} {}?{}", self.route.method, http1::percent_encode(&self.path), self.query)
     }
 
-    /// The route's argument as a string. `missing_message` is the error text if it is empty.
+    /// The route's argument as a string. `missing_message` is the error text for an empty argument.
     pub fn required_name(&self, missing_message: &'static str) -> Result<&str, ApiError> {
         match std::str::from_utf8(self.key()) {
             Ok("") => Err(bad_request(missing_message)),
@@ -292,8 +292,8 @@ impl Request {
     pub fn param_values(&self, name: &str) -> impl Iterator<Item = Cow<'_, str>> {
         self.params().filter(move |(key, _)| *key == name).map(|(_, value)| {
             let is_unescaped = !value.bytes().any(|byte| matches!(byte, b'%' | b'+'));
-            let decoded = if is_unescaped { None } else { percent_decode(value.as_bytes(), true) };
-            decoded.map_or(value.into(), |bytes| String::from_utf8_lossy(&bytes).into_owned().into())
+            let decoded_value = if is_unescaped { None } else { percent_decode(value.as_bytes(), true) };
+            decoded_value.map_or(value.into(), |bytes| String::from_utf8_lossy(&bytes).into_owned().into())
         })
     }
 
@@ -303,8 +303,8 @@ impl Request {
         if text.is_empty() && name == "index" {
             return Ok(None);
         }
-        let invalid = |_| server_error(format!("strconv.ParseUint: parsing {text:?}: invalid syntax"));
-        text.parse().map(Some).map_err(invalid)
+        let syntax_error = |_| server_error(format!("strconv.ParseUint: parsing {text:?}: invalid syntax"));
+        text.parse().map(Some).map_err(syntax_error)
     }
 
     /// Fails if more than one of these mutually exclusive parameters is present.
@@ -318,9 +318,9 @@ impl Request {
         Err(bad_request(format!("Conflicting flags: {}", pairs.join("&"))))
     }
 
-    /// Returns the consistency level that the request needs. `age` is the time since this server had contact with the
-    /// leader. It is compared with `?max_stale`.
-    pub fn consistency_level(&self, age: Nanos) -> Result<Consistency, ApiError> {
+    /// Returns the consistency level that the request needs. `time_since_contact` is the time since this server had contact with the
+    /// leader. A stale read requires that `time_since_contact` does not exceed `?max_stale`.
+    pub fn consistency_level(&self, time_since_contact: Nanos) -> Result<Consistency, ApiError> {
         if self.query.is_empty() {
             return Ok(Consistency::Linearizable);
         }
@@ -336,7 +336,7 @@ impl Request {
             }
         }
         self.wait_timeout()?;
-        let is_fresh_enough = max_stale == Nanos(0) || age <= max_stale;
+        let is_fresh_enough = max_stale == Nanos(0) || time_since_contact <= max_stale;
         let is_local = allows_stale && is_fresh_enough || self.is_cached();
         Ok(if is_local { Consistency::Local } else { Consistency::Linearizable })
     }

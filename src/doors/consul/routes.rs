@@ -55,7 +55,7 @@ const fn route(method: &'static str, path: &'static str, permission: Permission,
     Route { method, path, permission, action }
 }
 
-/// All routes. The search is linear, so the most frequent come first.
+/// All routes. The search is linear, so the most frequently used routes come first.
 pub static ROUTES: &[Route] = &[
     route("GET", "/v1/kv/", Permission(Key, ToRead), Read(kv::get)),
     route("PUT", "/v1/kv/", Permission(Key, ToWrite), Write(kv::put)),
@@ -207,15 +207,17 @@ pub fn find(method: &str, path: &[u8]) -> Result<Endpoint, ApiError> {
         true => path.starts_with(route.path.as_bytes()),
         false => path == route.path.as_bytes(),
     };
-    let first = ROUTES.iter().find(|route| is_match(route)).ok_or_else(|| unknown_path_error(path))?;
-    let same_path = || ROUTES.iter().enumerate().filter(|(_, route)| route.path == first.path);
+    let first_match = ROUTES.iter().find(|route| is_match(route)).ok_or_else(|| unknown_path_error(path))?;
+    let routes_with_path = || ROUTES.iter().enumerate().filter(|(_, route)| route.path == first_match.path);
     if let Some((index, &Route { method, path, permission, .. })) =
-        same_path().find(|(_, route)| route.method == method)
+        routes_with_path().find(|(_, route)| route.method == method)
     {
         return Ok(Endpoint { index, method, path, permission });
     }
-    let allowed_methods =
-        std::iter::once("OPTIONS").chain(same_path().map(|(_, route)| route.method)).collect::<Vec<_>>().join(",");
+    let allowed_methods = std::iter::once("OPTIONS")
+        .chain(routes_with_path().map(|(_, route)| route.method))
+        .collect::<Vec<_>>()
+        .join(",");
     Err(match method {
         "OPTIONS" => ApiError::options(allowed_methods),
         _ => ApiError::method_not_allowed(method, allowed_methods),

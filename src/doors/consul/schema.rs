@@ -204,7 +204,7 @@ pub const PROBE: &[Field] = &[
     field("OutputMaxSize", OmitEmpty(&Number)),
 ];
 
-/// Looks up a field, ignoring case and underscores. Returns `Null` if it is missing.
+/// Looks up a field, ignoring case and underscores. Returns `Null` if the field is missing.
 pub fn get<'a>(object: &'a JsonObject, name: &str) -> &'a Value {
     let is_match = |key: &str| {
         let letters = key.bytes().filter(|byte| *byte != b'_');
@@ -366,12 +366,12 @@ pub fn parse_duration(value: &Value) -> Option<Nanos> {
 
 /// Formats a duration as Go does.
 pub fn format_duration(Nanos(nanos): Nanos) -> String {
-    let fraction = |unit: u64, name: &str| format!("{}{name}", nanos as f64 / unit as f64);
+    let format_fraction = |unit: u64, name: &str| format!("{}{name}", nanos as f64 / unit as f64);
     match nanos {
         0 => "0s".into(),
         1..1_000 => format!("{nanos}ns"),
-        1_000..1_000_000 => fraction(1_000, "µs"),
-        1_000_000..1_000_000_000 => fraction(1_000_000, "ms"),
+        1_000..1_000_000 => format_fraction(1_000, "µs"),
+        1_000_000..1_000_000_000 => format_fraction(1_000_000, "ms"),
         _ => {
             let (minutes, rest) = (nanos / 60_000_000_000, nanos % 60_000_000_000);
             let seconds = format!("{}s", rest as f64 / 1e9);

@@ -102,8 +102,8 @@ impl quorate_door::Server for Server {
             return Err(config_error("consul-tls", "needs --tls-cert, --tls-key and --tls-ca"));
         }
         let address = args.consul.and_then(Listen::address);
-        // Both listeners share one default connection limit. If either is reachable from other hosts, its default applies to a
-        // loopback listener too.
+        // Both listeners share one default connection limit. If either listener is reachable from other hosts, that listener's
+        // default applies to both.
         let widest_address =
             address.into_iter().chain(args.consul_tls).max_by_key(|address| !address.ip().is_loopback());
         let default_limit = widest_address.map_or(0, default_conns_per_address);
@@ -125,8 +125,8 @@ impl quorate_door::Server for Server {
         if config.acl_mode == AclMode::Off && config.management_token_file.is_some() {
             return Err(config_error("consul-acl-initial-management", "it needs --consul-acl deny, or allow"));
         }
-        let plain = address.map(|address| (LISTENER, address));
-        Ok((plain.into_iter().chain(args.consul_tls.map(|address| (TLS_LISTENER, address))).collect(), config))
+        let plain_listener = address.map(|address| (LISTENER, address));
+        Ok((plain_listener.into_iter().chain(args.consul_tls.map(|address| (TLS_LISTENER, address))).collect(), config))
     }
 
     fn open(config: &Config, host: &Host) -> Result<Server, ConfigError> {
@@ -147,8 +147,8 @@ impl quorate_door::Server for Server {
             }
         }
         if config.acl_mode != AclMode::Off {
-            let default = if config.acl_mode == AclMode::Allow { "allowed" } else { "denied" };
-            tracing::info!("Consul ACLs are enabled; requests that match no rule are {default}");
+            let default_action = if config.acl_mode == AclMode::Allow { "allowed" } else { "denied" };
+            tracing::info!("Consul ACLs are enabled; requests that match no rule are {default_action}");
         }
         Ok(Server(Arc::new(config)))
     }

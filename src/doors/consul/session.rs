@@ -30,8 +30,8 @@ use crate::request::Request;
 /// The time allowed for receiving a request. A snapshot upload must make progress in each such period.
 const READ_TIMEOUT: Nanos = Nanos(30_000_000_000);
 
-/// How often the memory use of a slow reader of a shared response is recomputed. Its share of the buffer grows as the other
-/// readers finish.
+/// The interval at which the edge recomputes the memory use of a client that reads a shared response slowly. That client's
+/// share of the buffer grows as the other readers finish.
 const SHARE_CHECK_INTERVAL: Nanos = Nanos(250_000_000);
 
 /// One HTTP connection, which handles its requests in order. Consul's lock sessions are in `sessions`.
@@ -81,7 +81,7 @@ enum Pending {
     LogStream(Box<LogTail>),
     /// Waiting to send the next part of a streaming response.
     Repeat(Box<Request>),
-    /// Waiting for a remote datacenter. Holds the fallback reply to send if no response arrives.
+    /// Waiting for a remote datacenter. The `Reply` is sent if that datacenter does not respond.
     Forwarded(Box<(CallHandle, Request, Reply)>),
 }
 

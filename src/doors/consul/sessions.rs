@@ -12,7 +12,7 @@ use crate::records::{parse_uuid, put_session};
 
 const SECOND: u64 = 1_000_000_000;
 const LOCK_DELAY_MAX: u64 = 60 * SECOND;
-/// The size limit of a session's record. It is small because every member copies the record for each renewal.
+/// The size limit of a session's record. The limit is small because every member copies the record for each renewal.
 const RECORD_MAX: usize = 16 << 10;
 
 pub fn create(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
@@ -52,7 +52,7 @@ pub fn with_session<T>(object: &JsonObject, node: &str, f: impl FnOnce(Session<'
     put_value(fields.field("ServiceChecks"), &checks.service_checks);
     let body = std::str::from_utf8(&body[1..]).expect("JSON is text");
     let (lock_delay, delete_keys) = (delay.min(LOCK_DELAY_MAX), u64::from(behavior == "delete"));
-    // As in Consul, a session lives for twice its TTL. Clients rely on this.
+    // As in Consul, a session lives for twice its TTL. Clients rely on the extra time.
     let ttl = 2 * lifetime.0;
     Ok(f(Session { node, ttl, lock_delay, delete_keys, checks: &checks.ids, body, ..Session::default() }))
 }
@@ -62,7 +62,7 @@ fn respond_created(_: &Request, result: &ApplyResult<'_>, reply: &mut Reply) -> 
     result.respond_with_id("session", reply)
 }
 
-/// Parses `LockDelay` from a string or a number, into nanoseconds. Values below 1,000 count as seconds.
+/// Parses `LockDelay` from a string or a number, into nanoseconds. Values below 1,000 are taken as seconds.
 fn parse_lock_delay(value: &Value) -> Result<u64, String> {
     let nanos = match value {
         Value::Null => return Ok(15 * SECOND),
@@ -95,13 +95,13 @@ struct SessionChecks<'a> {
 }
 
 fn parse_checks(object: &JsonObject) -> Result<SessionChecks<'_>, String> {
-    let legacy = schema::string_list(object, "Checks")?;
+    let legacy_checks = schema::string_list(object, "Checks")?;
     let has_node_checks = object.keys().any(|name| name.eq_ignore_ascii_case("NodeChecks"));
     let node_checks =
         if has_node_checks { schema::string_list(object, "NodeChecks")? } else { Some(vec![SERF_CHECK_ID]) };
     // `Checks` is the legacy name of `NodeChecks`. An empty `Checks` overrides the newer field.
-    let node_checks = match legacy {
-        Some(legacy) if legacy.is_empty() || !has_node_checks => Some(legacy),
+    let node_checks = match legacy_checks {
+        Some(legacy_checks) if legacy_checks.is_empty() || !has_node_checks => Some(legacy_checks),
         _ => node_checks,
     };
     let service_ids = schema::get(object, "ServiceChecks")

@@ -1,4 +1,4 @@
-//! `/v1/status/`: the addresses of the leader and its peers. Scripts poll this until there is a leader.
+//! `/v1/status/`: the addresses of the leader and its peers. Scripts poll these endpoints until there is a leader.
 
 use crate::host::display_address;
 use crate::prelude::*;

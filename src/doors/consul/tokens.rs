@@ -70,13 +70,13 @@ pub fn put_token(request: &Request, context: &Context<'_>, state: &State, ops: &
 
 /// Validates an accessor id or a secret that the client has chosen for a new token.
 fn validate_chosen_id(field: &str, text: &str, state: &State) -> Result<Id, ApiError> {
-    let invalid = |error: &str| server_error(format!("Invalid Token: {field} {error}"));
-    let id = parse_uuid(text).ok_or_else(|| invalid("- not a valid UUID"))?;
+    let token_error = |error: &str| server_error(format!("Invalid Token: {field} {error}"));
+    let id = parse_uuid(text).ok_or_else(|| token_error("- not a valid UUID"))?;
     if is_builtin(&id) {
-        return Err(invalid("- UUIDs with the prefix \"00000000-0000-0000-0000-0000000000\" are reserved"));
+        return Err(token_error("- UUIDs with the prefix \"00000000-0000-0000-0000-0000000000\" are reserved"));
     }
     let is_taken = state.grant(AclKind::Token, &id).is_some() || state.grant_id_by_name(AclKind::Token, text).is_some();
-    if is_taken { Err(invalid("is already in use")) } else { Ok(id) }
+    if is_taken { Err(token_error("is already in use")) } else { Ok(id) }
 }
 
 fn clone_token(request: &Request, path: &[u8], context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
@@ -145,17 +145,17 @@ fn respond_bootstrapped(_: &Request, result: &ApplyResult<'_>, reply: &mut Reply
     Ok(())
 }
 
-/// If ACLs are enabled, creates the built-in policies and the initial management token where they are missing.
+/// If ACLs are enabled, creates the built-in policies and the initial management token, unless they exist.
 pub fn register_builtins(config: &Config, state: &State, ops: &mut Ops) {
-    let management = &config.secrets.management;
+    let management_secret = &config.secrets.management;
     if config.acl_mode == AclMode::Off {
         return;
     }
     if state.grant_id_by_name(AclKind::Policy, "global-management").is_none() {
         policies::register_builtins(ops);
     }
-    if !management.is_empty() && state.grant_id_by_name(AclKind::Token, management).is_none() {
-        push_bootstrap(state.topic_index(Topic::Bootstrap), management, "Initial Management Token", ops);
+    if !management_secret.is_empty() && state.grant_id_by_name(AclKind::Token, management_secret).is_none() {
+        push_bootstrap(state.topic_index(Topic::Bootstrap), management_secret, "Initial Management Token", ops);
     }
 }
 

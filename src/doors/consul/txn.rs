@@ -75,9 +75,10 @@ fn parse_ops(request: &Request, context: &Context<'_>, ops: &mut Ops) -> Result<
             let unknown_field = object.keys().next().map(|name| format!("json: unknown field {name:?}"));
             return Err(parse_error(unknown_field.unwrap_or("no operation specified".into())));
         };
-        let name = schema::text(fields, "Verb").map_err(parse_error)?;
-        let Some(verb) = parse_verb(name).filter(|verb| kind == "KV" || *verb as u8 <= Verb::DeleteCas as u8) else {
-            failures.push((index as u32, format!("unknown {kind} verb {name:?}")));
+        let verb_name = schema::text(fields, "Verb").map_err(parse_error)?;
+        let Some(verb) = parse_verb(verb_name).filter(|verb| kind == "KV" || *verb as u8 <= Verb::DeleteCas as u8)
+        else {
+            failures.push((index as u32, format!("unknown {kind} verb {verb_name:?}")));
             continue;
         };
         is_read_only &= verb.is_read_only();
@@ -116,8 +117,8 @@ fn parse_key_op(verb: Verb, fields: &JsonObject, ops: &mut Ops) -> ParsedOp {
     if session_id.is_none() && !session.is_empty() {
         return Ok(Err(format!("invalid session {session:?}")));
     }
-    let number = |name| schema::get(fields, name).as_u64().unwrap_or(0);
-    let (flags, modify) = (number("Flags"), number("Index"));
+    let read_number = |name| schema::get(fields, name).as_u64().unwrap_or(0);
+    let (flags, modify) = (read_number("Flags"), read_number("Index"));
     let entry = Entry { flags, modify, session: session_id, value: &value, ..Entry::default() };
     ops.push(&Op::Key(verb, key.as_bytes(), entry));
     Ok(Ok(()))
@@ -226,7 +227,7 @@ pub fn run_read_only(request: &Request, context: &Context<'_>, state: &State, re
 /// Writes one turn's part of the results. No operation can fail, because all have been checked against this state.
 fn put_next_results(context: &Context<'_>, state: &State, reply: &mut Reply) -> Progress {
     let Reply { cursor: ListCursor { ops, op_offset, next_key, row_count, .. }, body, work, .. } = reply;
-    let mut put = |body: &mut Vec<u8>, result: OpResult<'_>| {
+    let mut append_result = |body: &mut Vec<u8>, result: OpResult<'_>| {
         body.extend((*row_count > 0).then_some(b','));
         *row_count += 1;
         put_result(body, result);
@@ -247,11 +248,11 @@ fn put_next_results(context: &Context<'_>, state: &State, reply: &mut Reply) -> 
                 }
                 visits += 1;
                 if context.can_read(Resource::Key, &key) {
-                    put(body, OpResult::Key(&key, entry));
+                    append_result(body, OpResult::Key(&key, entry));
                 }
             }
         } else {
-            let _ = execute_read(state, &context.authorizer, &op, |result| put(body, result));
+            let _ = execute_read(state, &context.authorizer, &op, |result| append_result(body, result));
         }
         *op_offset = ops.len() - fields.0.len();
     }

@@ -9,14 +9,14 @@ pub fn mesh_disabled(_: &Request, _: &Context<'_>, _: &mut Reply) -> ReadResult 
     Err(server_error("Connect must be enabled in order to use this endpoint"))
 }
 
-/// Returns an empty list. A blocking query on it waits until its timeout.
+/// Returns an empty list. A blocking query waits until its timeout, because the list never changes.
 pub fn empty_list(request: &Request, _: &Context<'_>, _: &State, reply: &mut Reply) -> ReadResult {
     ready!(reply.block_on(request, 1, &[]));
     reply.body.extend_from_slice(b"[]");
     Ok(Progress::Done)
 }
 
-/// Lists a service's mesh instances, of which there are none. Blocking queries follow the service's index.
+/// Returns an empty list of a service's mesh instances. Blocking queries follow the service's index.
 pub fn mesh_instances(request: &Request, _: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let name = request.required_name("Missing service name")?;
     ready!(reply.block_on(request, state.service_index(name), &[Notification::Service(&key(&[name]))]));

@@ -28,8 +28,9 @@ pub struct PendingOpen {
 }
 
 impl Session {
-    /// Attaches the connection to this exactly-once session, or to none if `session_id` is 0. The first write reveals whether the
-    /// session still exists. The door keeps the session alive while the connection is open, without heartbeats from the client.
+    /// Attaches the connection to this exactly-once session, or detaches it if `session_id` is 0. The first write reveals
+    /// whether the session still exists. The door keeps the session alive while the connection is open, without heartbeats from
+    /// the client.
     pub(super) fn attach(&mut self, door: &Native, cx: &mut Cx<'_>, session_id: u64, ttl_ms: u32) {
         door.sessions.detach(self.session_id, self.ttl, cx.now);
         door.sessions.attach(session_id);
@@ -51,7 +52,7 @@ impl Session {
             Reservation::Evict(idle_session) => close_session(cx, idle_session),
             Reservation::LimitReached => return Err(Status::TooManySessions.into()),
         }
-        cx.write_for_door::<Session>(&core_write(core::OPEN_SESSION), OPEN_TOKEN, |out| out.extend_from_slice(body));
+        cx.write_for_door::<Session>(&core_header(core::OPEN_SESSION), OPEN_TOKEN, |out| out.extend_from_slice(body));
         door.pending_opens.push_back(PendingOpen { conn: cx.conn, request, remote_ip: self.remote_ip });
         Ok(())
     }
@@ -70,7 +71,7 @@ impl Session {
         door.sessions.on_closed(session);
         self.session_id = 0;
         self.set_alarm(cx);
-        cx.write(&core_write(core::CLOSE_SESSION), request, |payload| payload.extend_from_slice(body));
+        cx.write(&core_header(core::CLOSE_SESSION), request, |payload| payload.extend_from_slice(body));
         Ok(())
     }
 }
@@ -98,22 +99,22 @@ impl Native {
     }
 }
 
-/// The new session's id and TTL, if it was opened.
+/// The new session's id and TTL. `None` if the command failed or its outcome is unknown.
 fn parse_open_reply(outcome: Outcome<'_>) -> Option<(u64, u32)> {
     let body = outcome.reply().filter(|reply| reply.status == Status::Ok)?.body;
-    let (id, open) = body.split_first_chunk::<8>()?;
-    Some((u64::from_le_bytes(*id), OpenSession::decode(open)?.ttl_ms))
+    let (id, open_bytes) = body.split_first_chunk::<8>()?;
+    Some((u64::from_le_bytes(*id), OpenSession::decode(open_bytes)?.ttl_ms))
 }
 
 /// Closes a session without a request from its client.
 fn close_session(cx: &mut Cx<'_>, id: u64) {
-    cx.write_for_door::<Session>(&core_write(core::CLOSE_SESSION), CLOSE_TOKEN, |out| out.extend(id.to_le_bytes()));
+    cx.write_for_door::<Session>(&core_header(core::CLOSE_SESSION), CLOSE_TOKEN, |out| out.extend(id.to_le_bytes()));
 }
 
 fn clamp_ttl(ttl_ms: u32) -> Nanos {
     Nanos::from_millis(u64::from(ttl_ms.clamp(core::TTL_MS_MIN, core::TTL_MS_MAX)))
 }
 
-pub(super) fn core_write(kind: u8) -> WriteHeader {
+pub(super) fn core_header(kind: u8) -> WriteHeader {
     WriteHeader::new(RealmId::Core, kind)
 }

@@ -46,7 +46,7 @@ const CLEANUPS_PER_TURN: usize = 500;
 /// The state that the native sessions of one edge share.
 #[derive(Debug, Default)]
 pub struct Native {
-    addresses: Arc<ConnectionCounts>,
+    connection_counts: Arc<ConnectionCounts>,
     per_address_max: u32,
     sessions: Arc<SessionRegistry>,
     /// The maximum number of exactly-once sessions that one address may open at this node. 0 means no limit.
@@ -57,15 +57,16 @@ pub struct Native {
     watches: Watches,
     /// The connections that keep each lease alive, as (lease, connection) pairs.
     lease_holders: BTreeSet<(u64, ConnId)>,
-    /// Entries of closed connections to remove from `lease_holders`. There may be thousands, so this happens gradually.
+    /// Entries of closed connections to remove from `lease_holders`. There may be thousands, so the door removes them
+    /// gradually.
     closed_leases: Vec<(ConnId, Vec<u64>)>,
 }
 
 impl Native {
-    /// Creates the door for one edge. All edges of the node share `addresses`. `per_address_max` limits the connections per
+    /// Creates the door for one edge. All edges of the node share `connection_counts`. `per_address_max` limits the connections per
     /// address, unless it is 0.
-    pub fn new(addresses: Arc<ConnectionCounts>, per_address_max: u32) -> Native {
-        Native { addresses, per_address_max, ..Native::default() }
+    pub fn new(connection_counts: Arc<ConnectionCounts>, per_address_max: u32) -> Native {
+        Native { connection_counts, per_address_max, ..Native::default() }
     }
 
     /// Limits each address to `max` sessions, unless `max` is 0. All edges of the node share `sessions`.
@@ -87,7 +88,7 @@ impl Door for Native {
 
     fn open(&mut self, cx: &mut Cx<'_>, _: Listener, remote_addr: SocketAddr, _: Option<&Identity>) -> Session {
         cx.set_alarm(cx.now.plus(HANDSHAKE_TIMEOUT));
-        let count = self.addresses.increment(remote_addr.ip());
+        let count = self.connection_counts.increment(remote_addr.ip());
         if self.per_address_max > 0 && count > self.per_address_max {
             rejection::send_error(cx, 0, &wire::ErrorCode::TooManyConnections.into());
             cx.close("too many connections from this address");
@@ -123,12 +124,12 @@ impl Door for Native {
 
     fn memory_usage(&self, session: &mut Session, _conn: ConnId) -> Usage {
         // Each lease has an entry in both `session.leases` and `lease_holders`.
-        let leases = session.leases.len() * 3 * size_of::<(u64, ConnId)>();
-        Usage { watches: session.watch_set.bytes() + leases, ..Usage::default() }
+        let lease_bytes = session.leases.len() * 3 * size_of::<(u64, ConnId)>();
+        Usage { watches: session.watch_set.bytes() + lease_bytes, ..Usage::default() }
     }
 
     fn on_closed(&mut self, session: &mut Session, conn: ConnId) {
-        self.addresses.decrement(session.remote_ip);
+        self.connection_counts.decrement(session.remote_ip);
         self.watches.on_closed(&mut session.watch_set);
         self.sessions.detach(session.session_id, session.ttl, self.now);
         if !session.leases.is_empty() {

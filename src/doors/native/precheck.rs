@@ -9,27 +9,28 @@ use quorate_realms::precheck::PrecheckResult;
 use quorate_realms::reply::{Reply, Status};
 use quorate_state::RealmId;
 
-use crate::exactly_once::core_write;
+use crate::exactly_once::core_header;
 use crate::rejection::send_error;
 use crate::session::{PRECHECK_TOKEN, PrecheckState, Session};
 use crate::wire::{self, ErrorCode, Header, RequestKind, ResponseKind};
 
 impl Session {
-    /// Starts the precheck of a frame that needs one. Returns true until it has finished.
+    /// Starts the precheck of a frame that needs one. Returns true while the precheck is pending.
     #[inline]
     pub(super) fn awaits_precheck(&mut self, cx: &mut Cx<'_>, header: &Header) -> bool {
         if self.precheck == PrecheckState::None && cx.cluster_view().is_auth_enabled() {
             let (session, request) = (self.session_id, header.request_id);
-            let write = match RequestKind::from_byte(header.kind) {
+            let write_header = match RequestKind::from_byte(header.kind) {
                 Some(RequestKind::Write) if session == 0 || request != 0 => {
                     WriteHeader { session, request, ..WriteHeader::new(RealmId::Kv, ops::WRITE) }
                 }
-                Some(RequestKind::OpenSession) => core_write(core::OPEN_SESSION),
-                Some(RequestKind::CloseSession) => WriteHeader { session, ..core_write(core::CLOSE_SESSION) },
+                Some(RequestKind::OpenSession) => core_header(core::OPEN_SESSION),
+                Some(RequestKind::CloseSession) => WriteHeader { session, ..core_header(core::CLOSE_SESSION) },
                 _ => return false,
             };
-            cx.precheck(&write, PRECHECK_TOKEN, &[]);
-            self.precheck = PrecheckState::Pending { request, may_be_retry: self.is_resumed && write.session != 0 };
+            cx.precheck(&write_header, PRECHECK_TOKEN, &[]);
+            self.precheck =
+                PrecheckState::Pending { request, may_be_retry: self.is_resumed && write_header.session != 0 };
         }
         matches!(self.precheck, PrecheckState::Pending { .. })
     }

@@ -38,7 +38,7 @@ const DEFAULT_SESSIONS_MAX: u32 = core::SESSIONS_MAX as u32 / 10;
 
 pub struct Server {
     config: Config,
-    addresses: Arc<ConnectionCounts>,
+    connection_counts: Arc<ConnectionCounts>,
     sessions: Arc<SessionRegistry>,
 }
 
@@ -55,11 +55,11 @@ impl quorate_door::Server for Server {
     }
 
     fn open(config: &Config, _: &Host) -> Result<Server, ConfigError> {
-        Ok(Server { config: config.clone(), addresses: Arc::default(), sessions: Arc::default() })
+        Ok(Server { config: config.clone(), connection_counts: Arc::default(), sessions: Arc::default() })
     }
 
     fn new_door(&self, _: Origin) -> Native {
-        Native::new(self.addresses.clone(), self.config.per_address_max)
+        Native::new(self.connection_counts.clone(), self.config.per_address_max)
             .limit_sessions(self.sessions.clone(), self.config.sessions_max)
     }
 }

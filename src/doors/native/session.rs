@@ -25,7 +25,8 @@ pub struct Session {
     /// The exactly-once session that writes belong to; 0 for none.
     pub(super) session_id: u64,
     pub(super) ttl: Nanos,
-    /// The highest revision that the client saw on earlier connections. Reset to 0 once this node has reached it.
+    /// The highest revision that the client saw on earlier connections. The field is reset to 0 once this node has reached that
+    /// revision.
     min_revision: u64,
     /// The connection's watches. A watch's id is the id of the request that opened it.
     pub(super) watch_set: WatchSet,
@@ -164,8 +165,8 @@ impl Session {
     }
 
     fn on_write(&mut self, cx: &mut Cx<'_>, request: u64, body: &[u8]) -> Result<(), Rejection> {
-        let archive = ops::Write::open(body).ok_or(ErrorCode::Malformed)?;
-        archive.check()?;
+        let archived_write = ops::Write::open(body).ok_or(ErrorCode::Malformed)?;
+        archived_write.check()?;
         if self.session_id != 0 && request == 0 {
             return Err(ErrorCode::BadRequestId.into());
         }
@@ -175,7 +176,7 @@ impl Session {
             request: if session == 0 { 0 } else { request },
             ..WriteHeader::new(RealmId::Kv, kind)
         };
-        match GuardedPut::from_write(archive) {
+        match GuardedPut::from_write(archived_write) {
             Some(guarded_put) => cx.write(&header(ops::UPDATE), request, |payload| guarded_put.write(payload)),
             None => cx.write(&header(ops::WRITE), request, |payload| payload.extend_from_slice(body)),
         };

@@ -10,15 +10,15 @@ use std::sync::{Mutex, MutexGuard};
 
 use quorate_base::Nanos;
 
-/// The maximum number of expired sessions that one `reserve` call removes. It exceeds 1 so that the table can shrink.
+/// The maximum number of expired sessions that one `reserve` call removes. The limit exceeds 1 so that the table can shrink.
 const EXPIRIES_PER_OPEN: usize = 4;
 
 /// Tracks the sessions of each address. Shared by all edges of a node.
 #[derive(Debug, Default)]
-pub struct SessionRegistry(Mutex<Inner>);
+pub struct SessionRegistry(Mutex<RegistryState>);
 
 #[derive(Debug, Default)]
-struct Inner {
+struct RegistryState {
     sessions: BTreeMap<u64, Session>,
     addresses: BTreeMap<IpAddr, AddressSessions>,
     /// Unused sessions, by expiry time.
@@ -30,7 +30,7 @@ struct Session {
     /// The address that opened the session.
     owner_ip: IpAddr,
     /// The number of this node's connections that use the session.
-    connections: u32,
+    connection_count: u32,
     idle_since: Nanos,
     expires_at: Nanos,
 }
@@ -40,7 +40,7 @@ struct AddressSessions {
     /// The number of sessions, including those that are being opened.
     count: u32,
     /// The unused sessions, least recently used first.
-    idle: BTreeSet<(Nanos, u64)>,
+    idle_sessions: BTreeSet<(Nanos, u64)>,
 }
 
 /// Whether an address may open a new session.
@@ -54,36 +54,38 @@ pub enum Reservation {
 }
 
 impl SessionRegistry {
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, RegistryState> {
         self.0.lock().expect("the lock is not poisoned")
     }
 
-    /// Reserves a session for an address with the limit `max` (0 for none). Unless the result is `Reservation::LimitReached`, the
-    /// caller must later call `on_opened` or `cancel_reservation`.
+    /// Reserves a session for an address, which may have at most `max` sessions. 0 means no limit. Unless the result is
+    /// `Reservation::LimitReached`, the caller must later call `on_opened` or `cancel_reservation`.
     pub fn reserve(&self, owner_ip: IpAddr, max: u32, now: Nanos) -> Reservation {
-        let mut inner = self.lock();
+        let mut state = self.lock();
         for _ in 0..EXPIRIES_PER_OPEN {
-            let Some(&(expires_at, id)) = inner.by_expiry.first().filter(|(time, _)| *time <= now) else { break };
-            inner.by_expiry.remove(&(expires_at, id));
-            inner.remove(id);
+            let Some(&(expires_at, id)) = state.by_expiry.first().filter(|(time, _)| *time <= now) else { break };
+            state.by_expiry.remove(&(expires_at, id));
+            state.remove(id);
         }
-        let address = inner.addresses.entry(owner_ip.to_canonical()).or_default();
+        let address = state.addresses.entry(owner_ip.to_canonical()).or_default();
         let mut reservation = Reservation::Granted;
         if max > 0 && address.count >= max {
-            let Some(&(_, id)) = address.idle.first() else { return Reservation::LimitReached };
-            inner.remove(id);
+            let Some(&(_, id)) = address.idle_sessions.first() else { return Reservation::LimitReached };
+            state.remove(id);
             reservation = Reservation::Evict(id);
         }
-        inner.addresses.entry(owner_ip.to_canonical()).or_default().count += 1;
+        state.addresses.entry(owner_ip.to_canonical()).or_default().count += 1;
         reservation
     }
 
     /// Records a new session, which no connection uses yet.
     pub fn on_opened(&self, owner_ip: IpAddr, id: u64, ttl: Nanos, now: Nanos) {
-        let mut inner = self.lock();
+        let mut state = self.lock();
         let owner_ip = owner_ip.to_canonical();
-        inner.sessions.insert(id, Session { owner_ip, connections: 0, idle_since: now, expires_at: now.plus(ttl) });
-        inner.mark_idle(id);
+        state
+            .sessions
+            .insert(id, Session { owner_ip, connection_count: 0, idle_since: now, expires_at: now.plus(ttl) });
+        state.mark_idle(id);
     }
 
     pub fn cancel_reservation(&self, owner_ip: IpAddr) {
@@ -92,20 +94,20 @@ impl SessionRegistry {
 
     /// Records that a connection starts using this session.
     pub fn attach(&self, id: u64) {
-        let mut inner = self.lock();
-        inner.mark_active(id);
-        inner.sessions.entry(id).and_modify(|session| session.connections += 1);
+        let mut state = self.lock();
+        state.mark_active(id);
+        state.sessions.entry(id).and_modify(|session| session.connection_count += 1);
     }
 
     /// Records that a connection stops using this session.
     pub fn detach(&self, id: u64, ttl: Nanos, now: Nanos) {
-        let mut inner = self.lock();
-        let Some(session) = inner.sessions.get_mut(&id) else { return };
-        session.connections = session.connections.saturating_sub(1);
-        if session.connections == 0 {
+        let mut state = self.lock();
+        let Some(session) = state.sessions.get_mut(&id) else { return };
+        session.connection_count = session.connection_count.saturating_sub(1);
+        if session.connection_count == 0 {
             session.idle_since = now;
             session.expires_at = now.plus(ttl);
-            inner.mark_idle(id);
+            state.mark_idle(id);
         }
     }
 
@@ -115,12 +117,12 @@ impl SessionRegistry {
     }
 }
 
-impl Inner {
+impl RegistryState {
     /// Adds a session to the sets of unused sessions.
     fn mark_idle(&mut self, id: u64) {
         let Some(session) = self.sessions.get(&id) else { return };
         self.by_expiry.insert((session.expires_at, id));
-        self.addresses.entry(session.owner_ip).or_default().idle.insert((session.idle_since, id));
+        self.addresses.entry(session.owner_ip).or_default().idle_sessions.insert((session.idle_since, id));
     }
 
     /// Removes a session from the sets of unused sessions.
@@ -128,7 +130,7 @@ impl Inner {
         let Some(session) = self.sessions.get(&id) else { return };
         self.by_expiry.remove(&(session.expires_at, id));
         if let Some(address) = self.addresses.get_mut(&session.owner_ip) {
-            address.idle.remove(&(session.idle_since, id));
+            address.idle_sessions.remove(&(session.idle_since, id));
         }
     }
 
@@ -195,8 +197,8 @@ mod tests {
             }
             sessions.detach(id, TTL, now);
         }
-        let inner = sessions.lock();
-        let sizes = [inner.sessions.len(), inner.addresses.len(), inner.by_expiry.len()];
+        let state = sessions.lock();
+        let sizes = [state.sessions.len(), state.addresses.len(), state.by_expiry.len()];
         assert!(sizes.iter().all(|size| *size <= 101), "{sizes:?}");
     }
 }

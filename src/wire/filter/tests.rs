@@ -91,9 +91,14 @@ fn nesting_and_length_are_limited() {
     for opener in ["(", "not "] {
         assert!(Filter::new(&(opener.repeat(100_000) + "Port == 80"), ROW).is_err());
     }
-    let patterns = |count| vec!["Node matches `a`"; count].join(" or ");
-    assert!(Filter::new(&patterns(PATTERNS_MAX), ROW).is_ok());
-    assert!(Filter::new(&patterns(PATTERNS_MAX + 1), ROW).unwrap_err().to_string().ends_with("16 regular expressions"));
+    let filter_with_patterns = |count| vec!["Node matches `a`"; count].join(" or ");
+    assert!(Filter::new(&filter_with_patterns(PATTERNS_MAX), ROW).is_ok());
+    assert!(
+        Filter::new(&filter_with_patterns(PATTERNS_MAX + 1), ROW)
+            .unwrap_err()
+            .to_string()
+            .ends_with("16 regular expressions")
+    );
     let long_filter = vec!["Port == 80"; TERMS_MAX].join(" and ");
     assert!(Filter::new(&long_filter, ROW).unwrap().matches(&json!({"Port": 80})));
     assert!(Filter::new(&(long_filter + " and Port == 80"), ROW).is_err());

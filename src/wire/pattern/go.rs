@@ -16,8 +16,8 @@ struct Translator<'a> {
     rest: Peekable<Chars<'a>>,
     out: String,
     in_class: bool,
-    /// The number of Unicode or negated classes so far, which can cover many characters.
-    large_classes: usize,
+    /// The number of Unicode classes and negated classes so far. Such a class can cover many characters.
+    large_class_count: usize,
     /// All flags that the pattern sets or clears.
     flags: String,
 }
@@ -25,17 +25,17 @@ struct Translator<'a> {
 /// Translates a pattern. Fails if the pattern is not supported.
 pub fn translate(text: &str) -> Result<String, PatternError> {
     let (rest, out) = (text.chars().peekable(), String::with_capacity(text.len()));
-    let mut translator = Translator { rest, out, in_class: false, large_classes: 0, flags: String::new() };
+    let mut translator = Translator { rest, out, in_class: false, large_class_count: 0, flags: String::new() };
     while let Some(ch) = translator.rest.next() {
         translator.translate_char(ch);
     }
     if let Some(unknown_flag) = translator.flags.chars().find(|flag| !"imsU-".contains(*flag)) {
         return Err(PatternError::UnknownFlag(unknown_flag));
     }
-    // Case folding visits every character of a class, which takes up to 20 ms for a large one.
+    // Case folding visits every character of a class. For a large class, that takes up to 20 ms.
     match translator.flags.contains('i') {
-        true if translator.large_classes > 0 => Err(PatternError::CannotFoldCase),
-        false if translator.large_classes > LARGE_CLASSES_MAX => Err(PatternError::TooManyClasses),
+        true if translator.large_class_count > 0 => Err(PatternError::CannotFoldCase),
+        false if translator.large_class_count > LARGE_CLASSES_MAX => Err(PatternError::TooManyClasses),
         _ => Ok(translator.out),
     }
 }
@@ -49,7 +49,7 @@ impl Translator<'_> {
             '[' => self.begin_class(),
             '(' if !self.in_class => self.record_flags(),
             _ => {
-                self.large_classes += usize::from(self.in_class && !ch.is_ascii());
+                self.large_class_count += usize::from(self.in_class && !ch.is_ascii());
                 self.in_class &= ch != ']';
                 self.out.push(ch);
             }
@@ -87,7 +87,7 @@ impl Translator<'_> {
     fn copy_posix_class(&mut self) {
         self.out.push('[');
         for ch in self.rest.by_ref() {
-            self.large_classes += usize::from(ch == '^');
+            self.large_class_count += usize::from(ch == '^');
             self.out.push(ch);
             if ch == ']' {
                 return;
@@ -97,7 +97,7 @@ impl Translator<'_> {
 
     fn translate_escape(&mut self) {
         let Some(ch) = self.rest.next() else { return self.out.push('\\') };
-        self.large_classes += usize::from(match ch {
+        self.large_class_count += usize::from(match ch {
             'p' | 'P' => true,
             'D' | 'W' | 'S' | 'x' | 'u' | 'U' => self.in_class,
             _ => !ch.is_ascii(),

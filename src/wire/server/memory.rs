@@ -29,8 +29,8 @@ impl MemoryMeter {
 }
 
 impl<C> Server<C> {
-    /// Returns the memory usage of this connection. `measure_call` measures the caller's state for one stream. Call this
-    /// regularly, because only this method drains the list of dirty streams.
+    /// Returns the memory usage of this connection. `measure_call` measures the caller's state for one stream. Call this method
+    /// regularly, because nothing else drains the list of dirty streams.
     pub fn memory_usage(&mut self, measure_call: impl Fn(u32, &C) -> MemoryUsage) -> MemoryUsage {
         while let Some(id) = self.meter.dirty_streams.pop() {
             let Some(index) = self.stream_index(id) else { continue };

@@ -13,8 +13,8 @@ impl HeaderSink for Path {
     }
 }
 
-/// The flags of a HEADERS frame for a request without a body.
-const COMPLETE: u8 = frame::END_HEADERS | frame::END_STREAM;
+/// The flags of a HEADERS frame that ends both its header block and its stream.
+const END_FLAGS: u8 = frame::END_HEADERS | frame::END_STREAM;
 
 fn raw_frame(kind: u8, flags: u8, stream: u32, body: &[u8]) -> Vec<u8> {
     [&frame_header(body.len(), kind, flags, stream), body].concat()
@@ -121,7 +121,7 @@ fn a_call_is_received_and_answered_however_it_is_split() {
         server.send(1, usize::MAX, &mut out, |out| out.extend_from_slice(b"world"));
         server.finish(1, b"t", &mut out);
         let expected =
-            [(frame::HEADERS, frame::END_HEADERS, 1, 1), (frame::DATA, 0, 1, 5), (frame::HEADERS, COMPLETE, 1, 1)];
+            [(frame::HEADERS, frame::END_HEADERS, 1, 1), (frame::DATA, 0, 1, 5), (frame::HEADERS, END_FLAGS, 1, 1)];
         assert_eq!(parse_frames(&out), expected);
         assert!(server.call_mut(1).is_none(), "the stream is closed");
     }
@@ -130,7 +130,7 @@ fn a_call_is_received_and_answered_however_it_is_split() {
 #[test]
 fn output_respects_send_windows_and_buffer_capacity() {
     let (mut server, mut out) = connected_server();
-    let requests = [headers_frame(1, "/a", COMPLETE), headers_frame(3, "/b", COMPLETE)].concat();
+    let requests = [headers_frame(1, "/a", END_FLAGS), headers_frame(3, "/b", END_FLAGS)].concat();
     receive(&mut server, &requests, &mut out).unwrap();
     server.send(1, usize::MAX, &mut out, |out| out.resize(out.len() + 100_000, 7));
     server.finish(1, b"t", &mut out);
@@ -175,7 +175,7 @@ fn the_receive_window_is_replenished_as_data_is_consumed() {
 #[test]
 fn continuations_are_joined_and_protocol_errors_close_the_connection() {
     let (mut server, mut out) = connected_server();
-    let full_frame = headers_frame(1, "/long", COMPLETE);
+    let full_frame = headers_frame(1, "/long", END_FLAGS);
     let block = &full_frame[frame::HEADER_BYTES..];
     let first = raw_frame(frame::HEADERS, frame::END_STREAM, 1, &block[..3]);
     let second = raw_frame(frame::CONTINUATION, frame::END_HEADERS, 1, &block[3..]);
@@ -184,10 +184,10 @@ fn continuations_are_joined_and_protocol_errors_close_the_connection() {
     for (bad_input, code) in [
         (raw_frame(frame::PING, 0, 0, &[0; 4]), error::FRAME_SIZE_ERROR),
         ([raw_frame(frame::HEADERS, 0, 5, &[0x83]), data_frame(1, b"", 0)].concat(), error::PROTOCOL_ERROR),
-        (headers_frame(2, "/even", COMPLETE), error::PROTOCOL_ERROR),
+        (headers_frame(2, "/even", END_FLAGS), error::PROTOCOL_ERROR),
         (data_frame(9, b"unopened", 0), error::PROTOCOL_ERROR),
         (window_update(0, WINDOW_MAX), error::FLOW_CONTROL_ERROR),
-        (raw_frame(frame::HEADERS, COMPLETE, 7, &[0xff]), error::COMPRESSION_ERROR),
+        (raw_frame(frame::HEADERS, END_FLAGS, 7, &[0xff]), error::COMPRESSION_ERROR),
     ] {
         let (mut server, mut out) = connected_server();
         let error = receive(&mut server, &bad_input, &mut out).unwrap_err();
@@ -201,9 +201,31 @@ fn continuations_are_joined_and_protocol_errors_close_the_connection() {
 }
 
 #[test]
+fn padding_is_removed_from_data_and_must_fit_into_the_frame() {
+    // The first byte of a padded frame is the length of the padding.
+    for (body, expected) in [
+        (&b"\x02abc\0\0"[..], Ok(&b"abc"[..])),
+        (b"\x00abc", Ok(b"abc")),
+        (b"\x02\0\0", Ok(b"")),
+        (b"\x03\0\0", Err(error::PROTOCOL_ERROR)),
+        (b"", Err(error::PROTOCOL_ERROR)),
+    ] {
+        let (mut server, mut out) = connected_server();
+        receive(&mut server, &headers_frame(1, "/a", frame::END_HEADERS), &mut out).unwrap();
+        let input = data_frame(1, body, frame::PADDED);
+        let data = server.next_event::<Path>(&mut &input[..], &mut out).map(|event| match event {
+            Event::Data { bytes, .. } => bytes,
+            other => panic!("{other:?}"),
+        });
+        assert_eq!(data.map_err(|error| error.code), expected, "{body:?}");
+        assert_eq!(server.pending_credit, body.len() as i64, "flow control counts the padding");
+    }
+}
+
+#[test]
 fn resetting_a_stream_drops_its_pending_output() {
     let (mut server, mut out) = connected_server();
-    receive(&mut server, &headers_frame(1, "/a", COMPLETE), &mut out).unwrap();
+    receive(&mut server, &headers_frame(1, "/a", END_FLAGS), &mut out).unwrap();
     server.send(1, 10, &mut out, |out| out.extend_from_slice(&[1; 100]));
     assert_eq!(server.unsent_bytes(), 90);
     assert_eq!(receive(&mut server, &reset_frame(1), &mut out).unwrap(), ["reset 1"]);
@@ -248,7 +270,7 @@ fn long_data_is_split_in_place() {
 fn a_new_initial_window_costs_the_same_with_many_streams_as_with_one() {
     let (mut server, mut out) = connected_server();
     let ids = (0..9_900).map(|index| 1 + 2 * index);
-    let requests: Vec<u8> = ids.flat_map(|id| headers_frame(id, "/a", COMPLETE)).collect();
+    let requests: Vec<u8> = ids.flat_map(|id| headers_frame(id, "/a", END_FLAGS)).collect();
     receive(&mut server, &requests, &mut out).unwrap();
     let frame = window_settings(&Vec::from_iter(0..2_700));
     for _ in 0..40 {
@@ -262,7 +284,7 @@ fn a_new_initial_window_costs_the_same_with_many_streams_as_with_one() {
 
 #[test]
 fn a_new_initial_window_cannot_overflow_a_stream_window() {
-    let requests = [headers_frame(1, "/a", COMPLETE), window_update(1, 1_000)].concat();
+    let requests = [headers_frame(1, "/a", END_FLAGS), window_update(1, 1_000)].concat();
     for (values, is_valid) in [
         (&[WINDOW_MAX - 1_000][..], true),
         (&[WINDOW_MAX - 999], false),
@@ -281,7 +303,7 @@ fn a_new_initial_window_cannot_overflow_a_stream_window() {
     let failure = (0..).find_map(|index| {
         let id = 1 + 2 * index;
         let frames = [
-            headers_frame(id, "/a", COMPLETE),
+            headers_frame(id, "/a", END_FLAGS),
             window_update(id, 1_000),
             reset_frame(id),
             window_settings(&[WINDOW_MAX, 0]),

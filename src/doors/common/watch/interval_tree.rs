@@ -1,8 +1,8 @@
 //! An interval tree of watched key ranges. It finds all ranges that contain a key in O(log n + matches).
 //!
-//! It is an AVL tree ordered by range start, so no choice of keys can make it deep. Each node records the range with the greatest
-//! end in its subtree, so a search can skip subtrees that end before the key. The nodes live in one vector and nothing is hashed,
-//! so the order of visits is deterministic.
+//! The structure is an AVL tree ordered by range start, so no choice of keys can make it deep. Each node records the range with
+//! the greatest end in its subtree, so a search can skip subtrees that end before the key. The nodes live in one vector and
+//! nothing is hashed, so the order of visits is deterministic.
 
 /// Identifies a range until it is removed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -31,11 +31,11 @@ struct Node<T> {
     max_end_node: u32,
 }
 
-const NONE: u32 = u32::MAX;
+const NO_NODE: u32 = u32::MAX;
 
 impl<T> Default for IntervalTree<T> {
     fn default() -> IntervalTree<T> {
-        IntervalTree { nodes: Vec::new(), free_nodes: Vec::new(), root: NONE, len: 0 }
+        IntervalTree { nodes: Vec::new(), free_nodes: Vec::new(), root: NO_NODE, len: 0 }
     }
 }
 
@@ -55,9 +55,9 @@ impl<T> IntervalTree<T> {
             end: end.map(Into::into),
             value: Some(value),
             height: 1,
-            left: NONE,
-            right: NONE,
-            max_end_node: NONE,
+            left: NO_NODE,
+            right: NO_NODE,
+            max_end_node: NO_NODE,
         };
         let index = match self.free_nodes.pop() {
             Some(index) => {
@@ -113,7 +113,7 @@ impl<T> IntervalTree<T> {
     }
 
     fn find_in_subtree(&self, index: u32, key: &[u8], visitor: &mut impl FnMut(Handle, &T)) {
-        if index == NONE {
+        if index == NO_NODE {
             return;
         }
         let node = &self.nodes[index as usize];
@@ -139,7 +139,7 @@ impl<T> IntervalTree<T> {
         let node = &self.nodes[index as usize];
         let mut max_end_node = index;
         for child in [node.left, node.right] {
-            if child != NONE {
+            if child != NO_NODE {
                 let candidate = self.nodes[child as usize].max_end_node;
                 if ends_later(&self.nodes[candidate as usize].end, &self.nodes[max_end_node as usize].end) {
                     max_end_node = candidate;
@@ -154,7 +154,7 @@ impl<T> IntervalTree<T> {
         self.nodes.get(index as usize).map_or(0, |node| node.height)
     }
 
-    /// The height of the left subtree minus that of the right one.
+    /// The height of the left subtree minus the height of the right subtree.
     fn balance_factor(&self, index: u32) -> i16 {
         let node = &self.nodes[index as usize];
         i16::from(self.height(node.left)) - i16::from(self.height(node.right))
@@ -189,25 +189,25 @@ impl<T> IntervalTree<T> {
         self.rotate(index, is_left)
     }
 
-    fn insert_node(&mut self, index: u32, new: u32) -> u32 {
-        if index == NONE {
-            return new;
+    fn insert_node(&mut self, index: u32, new_node: u32) -> u32 {
+        if index == NO_NODE {
+            return new_node;
         }
-        let is_left = self.is_before(new, index);
+        let is_left = self.is_before(new_node, index);
         let child = *self.child(index, is_left);
-        *self.child(index, is_left) = self.insert_node(child, new);
+        *self.child(index, is_left) = self.insert_node(child, new_node);
         self.balance(index)
     }
 
     fn remove_node(&mut self, index: u32, target: u32) -> u32 {
-        assert_ne!(index, NONE, "a range with a value is in the tree");
+        assert_ne!(index, NO_NODE, "a range with a value is in the tree");
         let (left, right) = (self.nodes[index as usize].left, self.nodes[index as usize].right);
         if index == target {
-            if right == NONE {
+            if right == NO_NODE {
                 return left;
             }
             let mut successor = right;
-            while self.nodes[successor as usize].left != NONE {
+            while self.nodes[successor as usize].left != NO_NODE {
                 successor = self.nodes[successor as usize].left;
             }
             self.nodes[successor as usize].right = self.remove_node(right, successor);
@@ -244,29 +244,29 @@ mod tests {
         for seed in 0..40 {
             let mut rng = Rng::new(seed);
             let mut ranges = IntervalTree::default();
-            let mut list = Vec::<(Handle, Vec<u8>, Option<Vec<u8>>, u64)>::new();
+            let mut model = Vec::<(Handle, Vec<u8>, Option<Vec<u8>>, u64)>::new();
             for step in 0..300 {
-                if list.is_empty() || rng.chance(0.6) {
+                if model.is_empty() || rng.chance(0.6) {
                     let start = key(&mut rng);
                     let end = rng.chance(0.8).then(|| key(&mut rng)); // Some ranges are empty.
                     let handle = ranges.insert(&start, end.as_deref(), step);
-                    list.push((handle, start, end, step));
+                    model.push((handle, start, end, step));
                 } else {
-                    let (handle, _, _, value) = list.swap_remove(rng.below(list.len() as u64) as usize);
+                    let (handle, _, _, value) = model.swap_remove(rng.below(model.len() as u64) as usize);
                     assert_eq!(ranges.remove(handle), Some(value));
                     assert_eq!(ranges.remove(handle), None);
                 }
-                assert_eq!(ranges.len(), list.len());
-                let probe = key(&mut rng);
+                assert_eq!(ranges.len(), model.len());
+                let search_key = key(&mut rng);
                 let mut actual = Vec::new();
-                ranges.find(&probe, |handle, value| actual.push((handle, *value)));
+                ranges.find(&search_key, |handle, value| actual.push((handle, *value)));
                 actual.sort();
-                let matches = list
-                    .iter()
-                    .filter(|(_, start, end, _)| *start <= probe && end.as_ref().is_none_or(|end| probe < *end));
+                let matches = model.iter().filter(|(_, start, end, _)| {
+                    *start <= search_key && end.as_ref().is_none_or(|end| search_key < *end)
+                });
                 let mut expected: Vec<_> = matches.map(|(handle, _, _, value)| (*handle, *value)).collect();
                 expected.sort();
-                assert_eq!(actual, expected, "seed {seed} step {step} key {probe:?}");
+                assert_eq!(actual, expected, "seed {seed} step {step} key {search_key:?}");
             }
         }
     }
@@ -281,7 +281,7 @@ mod tests {
             let node = ranges.nodes.get(index as usize);
             node.map_or(0, |node| 1 + depth(ranges, node.left).max(depth(ranges, node.right)))
         }
-        // Regression: an earlier version took its node priorities from this generator, so these keys degenerated the tree into a
+        // Regression: an earlier version took its node priorities from this generator, so these keys turned the tree into a
         // list.
         let (mut rng, mut ranges) = (Rng::new(0), IntervalTree::default());
         let keys = (0..1000).map(|_| rng.next_u64()).chain(0..1000);

@@ -23,7 +23,7 @@ pub struct CheckRegistration<'a> {
     pub id: &'a str,
     /// The id of the check's service. Empty for a node check.
     pub service: &'a str,
-    /// The check as the client has sent it.
+    /// The JSON object that the client sent.
     pub object: &'a JsonObject,
     pub definition: CheckDefinition,
     /// Formats the interval and the timeout for responses.
@@ -154,7 +154,7 @@ fn truncate_output(output: &str) -> String {
     format!("{} ... (captured {OUTPUT_MAX} of {} bytes)", &output[..end], output.len())
 }
 
-/// Updates a TTL check. If status and output are unchanged, this only resets the leader's timer and bypasses the log.
+/// Updates a TTL check. An update that changes neither status nor output only resets the leader's timer and bypasses the log.
 fn update_ttl_check(
     request: &Request,
     context: &Context<'_>,
@@ -164,17 +164,19 @@ fn update_ttl_check(
     output: &str,
 ) -> WriteResult {
     let host = context.agent_host(request, state)?;
-    let (old, output) = (find(request, &host, state)?, truncate_output(output));
-    // A timer reset never reaches the realm's permission check, so check here.
-    require_write(&old, context, &host, state)?;
+    let (old_check, output) = (find(request, &host, state)?, truncate_output(output));
+    // A timer reset never reaches the realm's permission check, so the handler must check the permission.
+    require_write(&old_check, context, &host, state)?;
     // A client agent may update checks without a TTL, to report the results of its probes.
-    if old.ttl == 0 && !matches!(request.via, Via::Agent(_)) {
-        return Err(server_error(format!("CheckID {:?} does not have associated TTL", old.id)));
+    if old_check.ttl == 0 && !matches!(request.via, Via::Agent(_)) {
+        return Err(server_error(format!("CheckID {:?} does not have associated TTL", old_check.id)));
     }
-    let check = Check { id: old.id, status, output: &output, ..Check::default() };
+    let check = Check { id: old_check.id, status, output: &output, ..Check::default() };
     ops.push(&Op::CheckStatus(&host.name, check));
-    match state.check_ttl_timer(&host.name, old.id) {
-        Some(timer) if (old.status, old.output) == (status, &output) => Ok(WritePlan::reset_timer(request, timer)),
+    match state.check_ttl_timer(&host.name, old_check.id) {
+        Some(timer) if (old_check.status, old_check.output) == (status, &output) => {
+            Ok(WritePlan::reset_timer(request, timer))
+        }
         _ => Ok(WritePlan::Commit(respond_empty)),
     }
 }

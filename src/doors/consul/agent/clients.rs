@@ -30,12 +30,12 @@ pub fn server_info(_: &Request, context: &Context<'_>, reply: &mut Reply) -> Rea
     Ok(Progress::Done)
 }
 
-/// Registers the agent's node if it is missing or differs, and keeps its `serfHealth` passing.
+/// Registers the agent's node if its record is missing or outdated, and keeps its `serfHealth` passing.
 pub fn heartbeat(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
     let object = decode(&request.body)?;
     let text = |name| schema::text(&object, name).map_err(decode_error);
     let (name, client_ip) = (text("Node")?, request.client_ip().to_canonical().to_string());
-    // A timer reset never reaches the realm's permission check, so check here.
+    // A timer reset never reaches the realm's permission check, so the handler must check the permission.
     context.require(Resource::Node, Access::ToWrite, state.stored_name(name))?;
     if state.server_timer(name).is_some() {
         return Err(ApiError::new(409, format!("{name} is the name of a server; give the agent another node_name")));

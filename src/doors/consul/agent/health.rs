@@ -72,7 +72,7 @@ pub fn by_id(request: &Request, context: &Context<'_>, state: &State, reply: &mu
     set_status(request, reply, health.http_status(), health.name().into())
 }
 
-/// The response of `by_name` is built in one turn, so its size is limited.
+/// The maximum size of a response of `by_name`. The limit exists because that response is built in one turn.
 const RESPONSE_MAX: usize = 4 << 20;
 
 /// Reports the worst status among the host's instances of the service.

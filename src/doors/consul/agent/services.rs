@@ -73,7 +73,7 @@ pub fn register(request: &Request, context: &Context<'_>, state: &State, ops: &m
     let host = context.agent_host(request, state)?;
     host.register(ops);
     ops.push(&Op::Service(Verb::Set, &host.name, parts.record()));
-    let mut ids = Vec::new();
+    let mut check_ids = Vec::new();
     // Unlike a standalone check, a check inside a service definition shows an unset duration as an empty string.
     let format_duration =
         |duration: Nanos| if duration.0 == 0 { String::new() } else { schema::format_duration(duration) };
@@ -81,10 +81,10 @@ pub fn register(request: &Request, context: &Context<'_>, state: &State, ops: &m
         let id = schema::text(&check, "CheckID").map_err(decode_error)?;
         let registration = CheckRegistration { id, service: parts.id, object: &check, definition, format_duration };
         registration.push(request, context, &host, state, ops)?;
-        ids.push(id.to_owned());
+        check_ids.push(id.to_owned());
     }
     if request.param("replace-existing-checks").is_some_and(|value| matches!(&*value, "" | "true")) {
-        let is_stale = |check: &Check<'_>| !ids.iter().any(|id| id.eq_ignore_ascii_case(check.id));
+        let is_stale = |check: &Check<'_>| !check_ids.iter().any(|id| id.eq_ignore_ascii_case(check.id));
         for check in state.service_checks(&host.name, parts.id).filter(is_stale) {
             ops.push(&Op::Check(Verb::Delete, &host.name, check));
         }
@@ -92,7 +92,7 @@ pub fn register(request: &Request, context: &Context<'_>, state: &State, ops: &m
     Ok(WritePlan::Commit(respond_empty))
 }
 
-/// Removes the sidecar's definition. It may contain a token, so it must not reach the catalog.
+/// Removes the sidecar's definition, which may contain a token and therefore must not reach the catalog.
 fn drop_sidecar(service: &mut JsonObject) {
     for (name, value) in service.iter_mut() {
         if let Some(connect) = value.as_object_mut().filter(|_| name.eq_ignore_ascii_case("Connect")) {
@@ -176,7 +176,7 @@ fn parse_enable(request: &Request) -> Result<bool, ApiError> {
     parse_bool(&text).ok_or_else(|| bad_request(format!("Invalid value for enable: {text:?}")))
 }
 
-/// Adds or removes a maintenance check. Enabling it again keeps the first reason.
+/// Adds or removes a maintenance check. If maintenance is already enabled, the check keeps its original reason.
 fn set_maintenance(request: &Request, host: &Host, state: &State, service: &str, ops: &mut Ops) -> WriteResult {
     let (subject, id) = match service {
         "" => ("node", NODE_MAINTENANCE.into()),

@@ -26,9 +26,10 @@ fn find_size_bytes(text: &str, name: &str) -> u64 {
 }
 
 pub fn host_info(_: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadResult {
-    let memory = read_file(context, "/proc/meminfo");
-    let [total, available, free] = ["MemTotal", "MemAvailable", "MemFree"].map(|name| find_size_bytes(&memory, name));
-    let used_bytes = total.saturating_sub(available);
+    let meminfo = read_file(context, "/proc/meminfo");
+    let [total_bytes, available_bytes, free_bytes] =
+        ["MemTotal", "MemAvailable", "MemFree"].map(|name| find_size_bytes(&meminfo, name));
+    let used_bytes = total_bytes.saturating_sub(available_bytes);
     let processors: Vec<Value> = read_file(context, "/proc/cpuinfo")
         .split("\n\n")
         .enumerate()
@@ -46,10 +47,10 @@ pub fn host_info(_: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadR
     let now_ms = context.wall_ms();
     let info = json!({
         "Memory": {
-            "total": total, "available": available, "free": free, "used": used_bytes,
-            "usedPercent": if total > 0 { used_bytes as f64 * 100.0 / total as f64 } else { 0.0 },
-            "buffers": find_size_bytes(&memory, "Buffers"), "cached": find_size_bytes(&memory, "Cached"),
-            "swapTotal": find_size_bytes(&memory, "SwapTotal"), "swapFree": find_size_bytes(&memory, "SwapFree"),
+            "total": total_bytes, "available": available_bytes, "free": free_bytes, "used": used_bytes,
+            "usedPercent": if total_bytes > 0 { used_bytes as f64 * 100.0 / total_bytes as f64 } else { 0.0 },
+            "buffers": find_size_bytes(&meminfo, "Buffers"), "cached": find_size_bytes(&meminfo, "Cached"),
+            "swapTotal": find_size_bytes(&meminfo, "SwapTotal"), "swapFree": find_size_bytes(&meminfo, "SwapFree"),
         },
         "CPU": processors,
         "Host": {
@@ -81,14 +82,14 @@ fn sample(name: &str, histogram: &SharedHistogram) -> Value {
     })
 }
 
-/// The reporting interval of metrics.
-const INTERVAL: Nanos = Nanos(10_000_000_000);
+/// The interval between two reports in a metrics stream.
+const METRICS_INTERVAL: Nanos = Nanos(10_000_000_000);
 
 /// Sends the metrics once per interval until the client disconnects.
 pub fn stream_metrics(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     ready!(metrics(request, context, state, reply)?);
     reply.body.push(b'\n');
-    Ok(Progress::Repeat(INTERVAL))
+    Ok(Progress::Repeat(METRICS_INTERVAL))
 }
 
 pub fn metrics(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
@@ -98,27 +99,27 @@ pub fn metrics(request: &Request, context: &Context<'_>, state: &State, reply: &
         return Err(ApiError::new(415, text));
     }
     let cluster_view = context.cluster_view;
-    let [nodes, instances, sessions, keys] = state.counts();
-    let status = read_file(context, "/proc/self/status");
+    let [node_count, instance_count, session_count, key_count] = state.counts();
+    let process_status = read_file(context, "/proc/self/status");
     let gauges = [
         gauge("autopilot.healthy", cluster_view.leader.is_some().into()),
         gauge("members.servers", cluster_view.members.len() as u64),
         gauge("raft.applied_index", state.index()),
         gauge("raft.last_index", state.index()),
-        gauge("runtime.alloc_bytes", find_size_bytes(&status, "VmRSS")),
+        gauge("runtime.alloc_bytes", find_size_bytes(&process_status, "VmRSS")),
         gauge("server.isLeader", cluster_view.is_leader().into()),
-        gauge("session_ttl.active", sessions),
-        gauge("state.kv_entries", keys),
-        gauge("state.nodes", nodes),
-        gauge("state.service_instances", instances),
+        gauge("session_ttl.active", session_count),
+        gauge("state.kv_entries", key_count),
+        gauge("state.nodes", node_count),
+        gauge("state.service_instances", instance_count),
     ];
     let metrics = context.config.metrics.get();
     let samples = metrics.map(|metrics| {
         [sample("raft.commitTime", &metrics.disk_latency), sample("raft.fsm.apply", &metrics.apply_latency)].to_vec()
     });
     let now_ms = context.wall_ms();
-    let interval = INTERVAL.0 / 1_000_000;
-    let timestamp = date::format(now_ms / interval * interval)[..19].replace('T', " ");
+    let interval_ms = METRICS_INTERVAL.0 / 1_000_000;
+    let timestamp = date::format(now_ms / interval_ms * interval_ms)[..19].replace('T', " ");
     let report = json!({
         "Timestamp": format!("{timestamp} +0000 UTC"), "Gauges": gauges, "Points": [], "Counters": [],
         "Samples": samples.unwrap_or_default(),

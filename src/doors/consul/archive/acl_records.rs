@@ -54,10 +54,10 @@ pub fn export(out: &mut Vec<u8>, state: &State, key: &[u8], grant: &Grant<'_>) {
     put_map_header(out, fields.len());
     for (name, value) in &fields {
         put_raw(out, name.as_bytes());
-        let string = value.as_str().unwrap_or_default();
+        let text = value.as_str().unwrap_or_default();
         match &**name {
-            "Hash" => put_raw(out, &STANDARD.decode(string).unwrap_or_default()),
-            "CreateTime" | "ExpirationTime" => put_raw(out, &encode_go_time(date::parse(string).unwrap_or(0))),
+            "Hash" => put_raw(out, &STANDARD.decode(text).unwrap_or_default()),
+            "CreateTime" | "ExpirationTime" => put_raw(out, &encode_go_time(date::parse(text).unwrap_or(0))),
             "MaxTokenTTL" => put_json(out, &schema::parse_duration(value).unwrap_or_default().0.into()),
             _ => put_json(out, value),
         }
@@ -74,11 +74,11 @@ pub fn import(kind: AclKind, value: &Value<'_>, datacenter: &str, ops: &mut Ops)
         AclKind::Token => parse_uuid(text("AccessorID"))?,
         _ => parse_uuid(text("ID"))?,
     };
-    let links = |name: &str| -> Vec<u8> {
+    let linked_ids = |name: &str| -> Vec<u8> {
         let items = object[name].as_array().into_iter().flatten();
         items.filter_map(|link| parse_uuid(string_field(link, "ID"))).flatten().collect()
     };
-    let (policies, roles) = (links("Policies"), links("Roles"));
+    let (policies, roles) = (linked_ids("Policies"), linked_ids("Roles"));
     let (schema, name, rules) = match kind {
         AclKind::Policy if !acl::applies_in(fields, datacenter).ok()? => (schema::POLICY, text("Name"), Ok(Vec::new())),
         AclKind::Policy => (schema::POLICY, text("Name"), compile(text("Rules"))),

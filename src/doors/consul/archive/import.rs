@@ -26,7 +26,7 @@ pub struct Importer {
     ops: Ops,
     datacenter: String,
     /// The names of this cluster's servers. A server takes over the snapshot's node of the same name.
-    servers: Vec<String>,
+    server_names: Vec<String>,
     /// Whether this cluster's servers are already in the catalog. If so, their records take precedence over the snapshot's.
     has_registered_servers: bool,
     /// Whether to restore sessions and their locks.
@@ -38,11 +38,16 @@ pub struct Importer {
 }
 
 impl Importer {
-    pub fn new(datacenter: &str, servers: Vec<String>, has_registered_servers: bool, with_sessions: bool) -> Importer {
+    pub fn new(
+        datacenter: &str,
+        server_names: Vec<String>,
+        has_registered_servers: bool,
+        with_sessions: bool,
+    ) -> Importer {
         Importer {
             ops: Ops::without_header(),
             datacenter: datacenter.into(),
-            servers,
+            server_names,
             has_registered_servers,
             with_sessions,
             last_index: 1,
@@ -62,7 +67,7 @@ impl Importer {
     }
 
     pub fn import_record(&mut self, kind: u8, value: &Value<'_>) {
-        let name = match kind {
+        let label = match kind {
             REGISTRATION => "registrations",
             KEY => "keys",
             SESSION => "sessions",
@@ -93,7 +98,7 @@ impl Importer {
             None => self.import_object(kind, value.to_json()),
         };
         let counts = if is_imported { &mut self.imported } else { &mut self.skipped };
-        *counts.entry(name).or_default() += 1;
+        *counts.entry(label).or_default() += 1;
     }
 
     fn set_indexes(&mut self, create: u64, modify: u64) {
@@ -105,11 +110,11 @@ impl Importer {
         if value.get("Value").as_bytes().len() > VALUE_MAX {
             return false;
         }
-        let number = |name| value.get(name).as_u64();
+        let read_number = |name| value.get(name).as_u64();
         let holder = std::str::from_utf8(value.get("Session").as_bytes()).ok().and_then(parse_uuid);
         let session = holder.filter(|_| self.with_sessions);
-        let (flags, lock_index) = (number("Flags"), number("LockIndex"));
-        self.set_indexes(number("CreateIndex"), number("ModifyIndex"));
+        let (flags, lock_index) = (read_number("Flags"), read_number("LockIndex"));
+        self.set_indexes(read_number("CreateIndex"), read_number("ModifyIndex"));
         // A locked key is restored with `Verb::Lock`, which increments `LockIndex`. Subtract one to compensate.
         let lock_index = lock_index - u64::from(session.is_some() && lock_index > 0);
         let entry = Entry { flags, lock_index, session, value: value.get("Value").as_bytes(), ..Entry::default() };
@@ -151,7 +156,7 @@ impl Importer {
 
     /// Converts the registration of a node, a service or a check. A node precedes its services and checks.
     fn import_registration(&mut self, mut value: Json) -> bool {
-        let is_server = self.servers.iter().any(|name| name.eq_ignore_ascii_case(string_field(&value, "Node")));
+        let is_server = self.server_names.iter().any(|name| name.eq_ignore_ascii_case(string_field(&value, "Node")));
         let part = ["Service", "Check"].into_iter().find(|name| value[*name].is_object()).unwrap_or("");
         let record = if part.is_empty() { &value } else { &value[part] };
         let (create, modify) = (number_field(record, "CreateIndex"), number_field(record, "ModifyIndex"));

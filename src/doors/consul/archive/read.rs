@@ -16,7 +16,7 @@ const RECORD_MAX: usize = 16 << 20;
 /// The maximum size of files other than `state.bin`.
 const FILE_MAX: u64 = 1 << 20;
 
-/// Why an archive cannot be restored. The messages begin as Consul's do.
+/// Why an archive cannot be restored. Each message starts with the same words as the corresponding error in Consul.
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiveError {
     #[error("failed to decompress snapshot: {0}")]
@@ -50,7 +50,7 @@ pub struct ArchiveReader {
     /// The computed checksum of each file. `expected_checksums` holds the archive's `SHA256SUMS`.
     checksums: Vec<(String, String)>,
     expected_checksums: Vec<u8>,
-    /// An incomplete record. Parsing is retried when it has grown to `retry_len` bytes.
+    /// An incomplete record. The reader tries to parse it again when it has grown to `retry_len` bytes.
     record: Vec<u8>,
     retry_len: usize,
     has_header: bool,
@@ -79,8 +79,8 @@ impl ArchiveReader {
         }
     }
 
-    pub fn feed(&mut self, compressed: &[u8]) -> Result<(), ArchiveError> {
-        for part in compressed.chunks(DECOMPRESS_CHUNK_BYTES) {
+    pub fn feed(&mut self, compressed_bytes: &[u8]) -> Result<(), ArchiveError> {
+        for part in compressed_bytes.chunks(DECOMPRESS_CHUNK_BYTES) {
             self.decoder.write_all(part).map_err(ArchiveError::Gzip)?;
             self.buffer.append(self.decoder.get_mut());
             self.parse_buffer()?;

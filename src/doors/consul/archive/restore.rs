@@ -30,7 +30,7 @@ pub struct Restore {
     pub request: Box<Request>,
     pub reader: ArchiveReader,
     /// The remaining bytes of the body. `None` if it is chunked.
-    remaining: Option<u64>,
+    remaining_bytes: Option<u64>,
     pub wants_close: bool,
     /// Whether the whole body has been read.
     pub is_complete: bool,
@@ -54,14 +54,14 @@ pub enum RestoreStep {
 
 impl Restore {
     pub fn new(request: Box<Request>, upload: UploadHead, context: &Context<'_>, state: &State, id: Id) -> Restore {
-        let servers =
+        let server_names =
             context.cluster_view.members.iter().map(|member| context.member_name(member.node, state)).collect();
-        let reader = ArchiveReader::new(Importer::new(context.datacenter(), servers, true, true));
+        let reader = ArchiveReader::new(Importer::new(context.datacenter(), server_names, true, true));
         let id = u64::from_be_bytes(*id.first_chunk().expect("an id has 16 bytes"));
         Restore {
             request,
             reader,
-            remaining: upload.length,
+            remaining_bytes: upload.length,
             wants_close: upload.wants_close,
             is_complete: false,
             id,
@@ -86,12 +86,12 @@ impl Restore {
             if self.is_complete {
                 return Ok(RestoreStep::Replace);
             }
-            match &mut self.remaining {
+            match &mut self.remaining_bytes {
                 Some(0) => self.finish()?,
                 Some(_) if rest.is_empty() => return Ok(RestoreStep::NeedInput),
-                Some(remaining) => {
-                    let (part, tail) = rest.split_at(rest.len().min(READ_CHUNK_BYTES).min(*remaining as usize));
-                    *remaining -= part.len() as u64;
+                Some(remaining_bytes) => {
+                    let (part, tail) = rest.split_at(rest.len().min(READ_CHUNK_BYTES).min(*remaining_bytes as usize));
+                    *remaining_bytes -= part.len() as u64;
                     *rest = tail;
                     self.reader.feed(part).map_err(server_error)?;
                 }

@@ -1,5 +1,5 @@
-//! `GET /v1/snapshot`: writes a consistent copy of the catalog. A tar header precedes its file and holds the file's size, so this
-//! takes two passes: one to measure and one to write.
+//! `GET /v1/snapshot`: writes a consistent copy of the catalog. A tar header precedes its file and holds the file's size, so
+//! the archive takes two passes. The first pass measures the size, and the second writes the data.
 
 use std::ops::Bound;
 
@@ -23,7 +23,7 @@ use crate::schema::parse_duration;
 const RECORDS_PER_TURN: usize = 250;
 const BYTES_PER_TURN: usize = 64 << 10;
 
-/// The tables in the order in which Consul restores them: records precede those that refer to them.
+/// The tables in the order in which Consul restores them. Each record precedes the records that refer to it.
 const TABLES: &[TableId] = &[
     TableId::Nodes,
     TableId::Services,
@@ -92,11 +92,11 @@ impl ArchiveCursor {
     /// Writes `meta.json` and the tar header of `state.bin`.
     fn put_meta(&mut self, context: &Context<'_>, state: &State, out: &mut Vec<u8>) {
         let cluster_view = context.cluster_view;
-        let server = |member: &quorate_realms::Member| {
+        let server_json = |member: &quorate_realms::Member| {
             let id = member_uuid(cluster_view.cluster, member.node);
             json!({"Suffrage": u8::from(!member.is_voter), "ID": id, "Address": display_address(member)})
         };
-        let servers: Vec<Value> = cluster_view.members.iter().map(server).collect();
+        let servers: Vec<Value> = cluster_view.members.iter().map(server_json).collect();
         let meta = json!({
             "Version": 1,
             "ID": format!("{}-{}", cluster_view.epoch.0, state.index()),
@@ -114,14 +114,14 @@ impl ArchiveCursor {
     }
 
     fn put_records(&mut self, state: &State, out: &mut Vec<u8>) -> bool {
-        let (mut remaining, start) = (RECORDS_PER_TURN, out.len());
+        let (mut remaining_records, start) = (RECORDS_PER_TURN, out.len());
         while let Some(table) = TABLES.get(self.table) {
             for (key, record) in state.table(*table).ascend(Bound::Included(&self.next_key)) {
-                if remaining == 0 || out.len() - start >= BYTES_PER_TURN {
+                if remaining_records == 0 || out.len() - start >= BYTES_PER_TURN {
                     self.next_key = key.to_vec();
                     return false;
                 }
-                remaining -= 1;
+                remaining_records -= 1;
                 put_record(out, state, *table, &key.to_vec(), record);
             }
             self.table += 1;
@@ -214,7 +214,8 @@ fn put_record(out: &mut Vec<u8>, state: &State, table: TableId, key: &[u8], reco
     put_json(out, &value);
 }
 
-/// Writes a key-value entry as MessagePack. Unlike other records it bypasses JSON, which cannot hold arbitrary bytes.
+/// Writes a key-value entry as MessagePack. Other records are converted through JSON, but JSON cannot hold an entry's arbitrary
+/// bytes.
 fn put_key(out: &mut Vec<u8>, key: &[u8], entry: &Entry<'_>) {
     out.push(KEY);
     put_map_header(out, 7);

@@ -29,7 +29,7 @@ pub fn build_response(question: &Question, result: &LookupResult<'_>, config: &C
     response.finish(code, is_authoritative, config)
 }
 
-/// An empty, truncated response that makes the client retry over TCP. It is no longer than the query.
+/// An empty, truncated response that makes the client retry over TCP. The response is never longer than the query.
 pub fn truncated_response(question: &Question) -> Vec<u8> {
     let config = Config { enable_truncate: true, ..Config::default() };
     let mut response = ResponseBuilder::new(question);
@@ -62,10 +62,10 @@ pub fn cname_target(question: &Question, result: &LookupResult<'_>, config: &Con
 }
 
 /// Builds a response from the CNAME and any records that a recursor returned for its target.
-pub fn with_cname_target(question: &Question, alias: &Alias, upstream: &[u8], config: &Config) -> Vec<u8> {
+pub fn with_cname_target(question: &Question, alias: &Alias, upstream_response: &[u8], config: &Config) -> Vec<u8> {
     let mut response = ResponseBuilder::new(question);
     put_alias(&mut response, alias);
-    let message = Message::from_octets(upstream).ok();
+    let message = Message::from_octets(upstream_response).ok();
     let records = message.as_ref().and_then(|message| message.answer().ok());
     for record in records.into_iter().flatten().flatten() {
         let Ok(Some(record)) = record.to_record::<AllRecordData<_, _>>() else { continue };
@@ -164,8 +164,8 @@ fn put_soa(response: &mut ResponseBuilder<'_>, section: Section, config: &Config
             put_name(out, &format!("ns.{domain}"))?;
             put_name(out, &format!("hostmaster.{domain}"))?;
             // Serial, refresh, retry, expire, and the TTL of negative answers.
-            let values = [serial, 3600, 600, 86400, 0];
-            values.iter().for_each(|number| out.extend_from_slice(&number.to_be_bytes()));
+            let soa_fields = [serial, 3600, 600, 86400, 0];
+            soa_fields.iter().for_each(|number| out.extend_from_slice(&number.to_be_bytes()));
             Some(())
         };
         response.put(section, Owner::Name(domain), Rtype::SOA, 0, write_data).map(drop)
@@ -178,10 +178,9 @@ fn put_alias(response: &mut ResponseBuilder<'_>, alias: &Alias) {
 
 /// Adds the distinct addresses of the instances.
 fn put_addresses(response: &mut ResponseBuilder<'_>, rtype: Rtype, instances: &[&Instance], ttl: u32) {
-    let mut added_records = BTreeSet::new();
+    let mut added_ips = BTreeSet::new();
     for ip in instances.iter().filter_map(|instance| instance.ip).filter(|ip| is_included(*ip, rtype)) {
-        if added_records.insert(ip) && !response.add(|response| response.put_address(Answer, Owner::Question, ttl, ip))
-        {
+        if added_ips.insert(ip) && !response.add(|response| response.put_address(Answer, Owner::Question, ttl, ip)) {
             return;
         }
     }

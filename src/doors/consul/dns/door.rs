@@ -22,7 +22,7 @@ use super::session::{LISTENER, Session};
 use super::types::{Config, Lookup, LookupResult};
 use crate::ops::read_catalog;
 
-/// The maximum number of datagrams waiting for the catalog. Further ones are dropped, and their clients retry.
+/// The maximum number of datagrams waiting for the catalog. Further datagrams are dropped, and their clients retry.
 const PENDING_MAX: usize = 4096;
 
 /// The DNS door on one edge.
@@ -61,8 +61,8 @@ impl Dns {
         }
     }
 
-    /// Derives the message ids of forwarded queries from `secret`. The seed is unsafe for this purpose, because it also shuffles
-    /// the answers, whose order reveals it.
+    /// Derives the message ids of forwarded queries from `secret`. The seed is unsafe for this purpose: it also determines the
+    /// order of the answers, so clients could infer it.
     pub fn with_secret(self, secret: &[u8]) -> Dns {
         Dns { recursors: Recursors::new(secret), ..self }
     }
@@ -144,14 +144,14 @@ impl Dns {
         while let Some(state) = self.state.clone()
             && let Some((from, question)) = self.pending.pop_front()
         {
-            let mut length = 0;
+            let mut response_len = 0;
             sessions.with_door_context(|cx| {
                 if let Some(response) = self.resolve(cx, question, Destination::Datagram(from), Some(&state)) {
-                    length = response.len();
+                    response_len = response.len();
                     send_datagram(cx, from, &response);
                 }
             });
-            if !sessions.has_budget(length) {
+            if !sessions.has_budget(response_len) {
                 return;
             }
         }
@@ -294,7 +294,7 @@ impl Door for Dns {
     }
 
     fn memory_usage(&self, _session: &mut Session, _conn: ConnId) -> Usage {
-        Usage::default() // Negligible: one question of a few hundred bytes.
+        Usage::default() // A session holds at most one question of a few hundred bytes.
     }
 
     fn on_snapshot_restored(&mut self, _: &mut impl SessionAccess<Session>) {

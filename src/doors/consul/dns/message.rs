@@ -36,13 +36,13 @@ pub struct ResponseBuilder<'a> {
     /// The authority and additional sections.
     later_sections: [Vec<u8>; 2],
     /// The number of records in each `Section`.
-    counts: [u16; 3],
+    record_counts: [u16; 3],
     bytes_max: usize,
     answers_max: usize,
     is_truncated: bool,
 }
 
-/// Appends a name in wire format. Returns `None` if it is invalid.
+/// Appends a name in wire format. Returns `None` if the name is invalid.
 pub fn put_name(out: &mut Vec<u8>, name: &str) -> Option<()> {
     let start = out.len();
     for label in name.strip_suffix('.').unwrap_or(name).split('.') {
@@ -71,20 +71,28 @@ impl<'a> ResponseBuilder<'a> {
         };
         let bytes_max = bytes_max - question.edns_record.as_ref().map_or(0, Vec::len);
         let later_sections = Default::default();
-        ResponseBuilder { question, out, later_sections, counts: [0; 3], bytes_max, answers_max, is_truncated: false }
+        ResponseBuilder {
+            question,
+            out,
+            later_sections,
+            record_counts: [0; 3],
+            bytes_max,
+            answers_max,
+            is_truncated: false,
+        }
     }
 
     /// Keeps the records from `write` only if all of them fit and have valid names. Returns false if they did not fit.
     pub fn add(&mut self, write: impl FnOnce(&mut ResponseBuilder<'a>) -> Option<()>) -> bool {
         let lengths = [self.out.len(), self.later_sections[0].len(), self.later_sections[1].len()];
-        let counts = self.counts;
+        let record_counts = self.record_counts;
         let is_written = write(self).is_some();
         let length = self.out.len() + self.later_sections.iter().map(Vec::len).sum::<usize>();
-        let fits = length <= self.bytes_max && usize::from(self.counts[0]) <= self.answers_max;
+        let fits = length <= self.bytes_max && usize::from(self.record_counts[0]) <= self.answers_max;
         if !fits || !is_written {
             self.out.truncate(lengths[0]);
             self.later_sections.iter_mut().zip(&lengths[1..]).for_each(|(records, length)| records.truncate(*length));
-            self.counts = counts;
+            self.record_counts = record_counts;
         }
         self.is_truncated |= !fits;
         fits
@@ -118,7 +126,7 @@ impl<'a> ResponseBuilder<'a> {
         write_data(out)?;
         let length = u16::try_from(out.len() - start).ok()?;
         out[start - 2..start].copy_from_slice(&length.to_be_bytes());
-        self.counts[section as usize] += 1;
+        self.record_counts[section as usize] += 1;
         Some(start)
     }
 
@@ -144,7 +152,7 @@ impl<'a> ResponseBuilder<'a> {
     }
 
     pub fn has_answers(&self) -> bool {
-        self.counts[0] > 0
+        self.record_counts[0] > 0
     }
 
     pub fn finish(self, code: Rcode, is_authoritative: bool, config: &Config) -> Vec<u8> {
@@ -152,11 +160,11 @@ impl<'a> ResponseBuilder<'a> {
         const AUTHORITATIVE: u8 = 4;
         const TRUNCATED: u8 = 2;
         const RECURSION_AVAILABLE: u8 = 0x80;
-        let ResponseBuilder { question, mut out, later_sections, mut counts, is_truncated, .. } = self;
+        let ResponseBuilder { question, mut out, later_sections, mut record_counts, is_truncated, .. } = self;
         later_sections.iter().for_each(|records| out.extend_from_slice(records));
         if let Some(options) = &question.edns_record {
             out.extend_from_slice(options);
-            counts[2] += 1;
+            record_counts[2] += 1;
         }
         let query = question.bytes();
         out[..2].copy_from_slice(&query[..2]);
@@ -166,7 +174,7 @@ impl<'a> ResponseBuilder<'a> {
         out[3] = query[3] & 0x10 | code.to_int(); // Echo the CD (checking disabled) flag.
         out[3] |= if config.recursors.is_empty() { 0 } else { RECURSION_AVAILABLE };
         out[5] = 1;
-        for (index, count) in counts.iter().enumerate() {
+        for (index, count) in record_counts.iter().enumerate() {
             out[6 + 2 * index..8 + 2 * index].copy_from_slice(&count.to_be_bytes());
         }
         out

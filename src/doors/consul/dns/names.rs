@@ -84,11 +84,13 @@ fn parse_hex_address(labels: &[String]) -> Option<IpAddr> {
 
 /// Parses a reverse lookup: `7.0.0.10.in-addr.arpa`, or its equivalent under `ip6.arpa`.
 fn parse_reverse(labels: &[String]) -> Option<IpAddr> {
-    let (digits, kind) = labels.split_last_chunk::<2>()?;
-    let reversed = || Vec::from_iter(digits.iter().rev().map(String::as_str));
-    match (&*kind[0], &*kind[1], digits.len()) {
-        ("in-addr", "arpa", 4) => reversed().join(".").parse().ok().map(IpAddr::V4),
-        ("ip6", "arpa", 32) if digits.iter().all(|digit| digit.len() == 1) => parse_hex_address(&[reversed().concat()]),
+    let (digits, suffix) = labels.split_last_chunk::<2>()?;
+    let reversed_digits = || Vec::from_iter(digits.iter().rev().map(String::as_str));
+    match (&*suffix[0], &*suffix[1], digits.len()) {
+        ("in-addr", "arpa", 4) => reversed_digits().join(".").parse().ok().map(IpAddr::V4),
+        ("ip6", "arpa", 32) if digits.iter().all(|digit| digit.len() == 1) => {
+            parse_hex_address(&[reversed_digits().concat()])
+        }
         _ => None,
     }
 }

@@ -26,7 +26,7 @@ pub struct Question {
 /// How to treat a message that is not a valid query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InvalidQuery {
-    /// Send nothing. The message has no header, or it is a response, and answering could start a loop.
+    /// Send nothing. The message either has no header or is a response. Answering a response could start a loop.
     Ignore,
     /// Send this error header.
     Respond([u8; HEADER_LEN]),
@@ -88,25 +88,25 @@ fn parse_edns(message: &Message<Vec<u8>>) -> Option<(u16, Option<Vec<u8>>)> {
         }
         let size = record.class().to_int();
         // An empty OPT record (RFC 6891): root name, type 41, UDP size, extended flags and data length.
-        let mut echo = vec![0, 0, 41, 0, 0, 0, 0, 0, 0, 0, 0];
-        echo[3..5].copy_from_slice(&size.to_be_bytes());
+        let mut opt_record = vec![0, 0, 41, 0, 0, 0, 0, 0, 0, 0, 0];
+        opt_record[3..5].copy_from_slice(&size.to_be_bytes());
         let mut rest: &[u8] = record.data().data();
         while !rest.is_empty() {
             let (head, tail) = rest.split_first_chunk::<4>()?;
             let (option, tail) = tail.split_at_checked(u16::from_be_bytes([head[2], head[3]]).into())?;
             rest = tail;
-            if head.starts_with(&SUBNET) && echo.len() == OPTIONS_OFFSET {
+            if head.starts_with(&SUBNET) && opt_record.len() == OPTIONS_OFFSET {
                 // Echo the client subnet option (family, source prefix, scope prefix, address) with scope 0, which means that the
                 // answer is valid for all networks.
                 let ([_, _, length, _], address) = option.split_first_chunk().filter(|_| option.len() <= 20)?;
-                echo.extend_from_slice(head);
-                echo.extend_from_slice(&[option[0], option[1], *length, 0]);
-                echo.extend_from_slice(address);
+                opt_record.extend_from_slice(head);
+                opt_record.extend_from_slice(&[option[0], option[1], *length, 0]);
+                opt_record.extend_from_slice(address);
             }
         }
-        let length = (echo.len() - OPTIONS_OFFSET) as u16;
-        echo[9..11].copy_from_slice(&length.to_be_bytes());
-        if std::mem::replace(&mut result, (size.clamp(512, DATAGRAM_MAX), Some(echo))).1.is_some() {
+        let length = (opt_record.len() - OPTIONS_OFFSET) as u16;
+        opt_record[9..11].copy_from_slice(&length.to_be_bytes());
+        if std::mem::replace(&mut result, (size.clamp(512, DATAGRAM_MAX), Some(opt_record))).1.is_some() {
             return None;
         }
     }

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use quorate_base::Nanos;
 
-/// The maximum number of tracked networks. Further networks are not limited, since an attack spread that widely sends little to
-/// each.
+/// The maximum number of tracked networks. Further networks are not limited, because an attack on so many networks sends little
+/// traffic to each of them.
 const NETWORKS_MAX: usize = 65_536;
 
 #[derive(Default)]

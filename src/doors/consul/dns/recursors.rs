@@ -84,7 +84,7 @@ pub struct Recursors {
     pending: BTreeMap<u16, Box<PendingQuery>>,
     /// Deadlines and message ids. All queries have the same timeout, so the queue is sorted.
     deadlines: VecDeque<(Nanos, u16)>,
-    /// The recursor that answered last. It is tried first.
+    /// The index of the recursor that answered last. New queries try this recursor first.
     preferred_server: usize,
 }
 
@@ -100,7 +100,8 @@ impl Recursors {
         u16::from_le_bytes(*signature.as_ref().first_chunk().expect("a signature has 32 bytes"))
     }
 
-    /// Sends the query to the next recursor. Returns it as an error if none is left or too many queries are in flight.
+    /// Sends the query to the next recursor. Returns the query as an error if no recursor is left or too many queries are in
+    /// flight.
     pub fn forward(
         &mut self,
         cx: &mut Cx<'_>,
@@ -129,7 +130,8 @@ impl Recursors {
         Ok(())
     }
 
-    /// Matches a response to its pending query, if any. The flag is false if the recursor failed and the next should be tried.
+    /// Matches a response to its pending query, if any. The flag is false if the recursor has failed, so that the caller must
+    /// try the next recursor.
     pub fn on_response(
         &mut self,
         from: SocketAddr,

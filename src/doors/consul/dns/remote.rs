@@ -12,7 +12,7 @@ use super::types::{Config, Host, Instance, Lookup, LookupResult};
 use crate::datacenters::{CallHandle, CallPlan};
 use crate::prepared::{PreparedQuery, REMOTE_EXECUTE};
 
-/// Limits the number of instances returned, and lets any server respond.
+/// The query parameters of a remote lookup. They limit the number of instances and let any server respond.
 const PARAMS: &str = "limit=200&stale";
 const TIMEOUT: Nanos = Nanos(2_000_000_000);
 /// The maximum number of queries per edge that wait for remote datacenters.
@@ -20,7 +20,7 @@ const PENDING_MAX: usize = 256;
 
 /// Builds the HTTP calls that resolve a lookup in a remote datacenter.
 pub fn lookup_calls(datacenter: &str, lookup: &Lookup, config: &Config) -> Option<CallPlan> {
-    let (line, body) = match lookup {
+    let (request_line, body) = match lookup {
         Lookup::Service { name, tag } => {
             let query =
                 json!({"Service": {"Service": name, "Tags": tag.as_slice(), "OnlyPassing": config.only_passing}});
@@ -36,7 +36,8 @@ pub fn lookup_calls(datacenter: &str, lookup: &Lookup, config: &Config) -> Optio
     };
     let token = config.token.get();
     let headers = [("X-Consul-Token", &*token)];
-    let call = config.datacenters.build_call(datacenter, &format!("{line}?{PARAMS}"), &headers, body.as_bytes())?;
+    let call =
+        config.datacenters.build_call(datacenter, &format!("{request_line}?{PARAMS}"), &headers, body.as_bytes())?;
     Some(CallPlan { queue: [call].into(), is_read_only: true, timeout: TIMEOUT, validator: Some(|_| true) })
 }
 
@@ -53,8 +54,8 @@ pub struct RemoteResolver {
 }
 
 impl RemoteResolver {
-    /// Whether the client may start another query. Its address must hold fewer slots than remain free, so one address cannot fill
-    /// the queue.
+    /// Whether the client may start another query. The client's address must hold fewer slots than remain free, so that one
+    /// address cannot fill the queue.
     pub fn has_capacity(&self, destination: &Destination) -> bool {
         let same_address_count =
             self.pending.iter().filter(|(.., other)| other.address() == destination.address()).count();
@@ -72,12 +73,12 @@ impl RemoteResolver {
 
     /// Removes a query whose calls have ended, and returns its response.
     pub fn pop_finished(&mut self, config: &Config, serial: u32, now: Nanos) -> Option<(Destination, Vec<u8>)> {
-        let mut next = Nanos::MAX;
+        let mut earliest_poll = Nanos::MAX;
         let mut polls = self.pending.iter().map(|(handle, ..)| handle.poll(now)).enumerate();
-        let Some((index, response)) =
-            polls.find_map(|(index, poll)| Some((index, poll.map_err(|time| next = next.min(time)).ok()?)))
-        else {
-            self.next_poll = next;
+        let Some((index, response)) = polls.find_map(|(index, poll)| {
+            Some((index, poll.map_err(|time| earliest_poll = earliest_poll.min(time)).ok()?))
+        }) else {
+            self.next_poll = earliest_poll;
             return None;
         };
         let (_, mut question, destination) = self.pending.swap_remove(index);
@@ -91,18 +92,18 @@ impl RemoteResolver {
 }
 
 fn respond(question: &Question, json: &Value, config: &Config, serial: u32) -> Vec<u8> {
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let host = |node: &Value| Host::new(&text(&node["Node"]), &text(&node["Address"]), &node["Meta"]);
-    let service = text(&json["Service"]);
-    let instance = |row: &Value| {
+    let to_text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let parse_host = |node: &Value| Host::new(&to_text(&node["Node"]), &to_text(&node["Address"]), &node["Meta"]);
+    let service = to_text(&json["Service"]);
+    let parse_instance = |row: &Value| {
         let has_warning = row["Checks"].as_array().into_iter().flatten().any(|check| check["Status"] == "warning");
-        Instance::new(host(&row["Node"]), &service, &row["Service"], has_warning)
+        Instance::new(parse_host(&row["Node"]), &service, &row["Service"], has_warning)
     };
-    let instances: Vec<Instance> = json["Nodes"].as_array().into_iter().flatten().map(instance).collect();
-    let ttl = parse_duration_or_zero(&text(&json["DNS"]["TTL"]))
+    let instances: Vec<Instance> = json["Nodes"].as_array().into_iter().flatten().map(parse_instance).collect();
+    let ttl = parse_duration_or_zero(&to_text(&json["DNS"]["TTL"]))
         .map_or_else(|_| config.service_ttl(&service), |ttl| (ttl.0 / 1_000_000_000) as u32);
     let result = if json["Node"].is_object() {
-        LookupResult::Node(host(&json["Node"]))
+        LookupResult::Node(parse_host(&json["Node"]))
     } else {
         LookupResult::Instances { instances: instances.iter().collect(), ttl }
     };

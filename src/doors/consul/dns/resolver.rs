@@ -17,10 +17,10 @@ use crate::prepared::PreparedQuery;
 use crate::records::parse_fields;
 
 /// The maximum number of cached names.
-const NAMES_MAX: usize = 1000;
-/// A cache above this size is cleared before the next insertion. `NAMES_MAX` alone is not enough, because a query template can
+const CACHED_NAMES_MAX: usize = 1000;
+/// A cache above this size is cleared before the next insertion. `CACHED_NAMES_MAX` alone is not enough, because a query template can
 /// map many names to one large service.
-const BYTES_MAX: usize = 8 << 20;
+const CACHE_BYTES_MAX: usize = 8 << 20;
 /// A result stays cached for this many nanoseconds per record, even if the catalog changes. The delay bounds the share of
 /// time spent on rebuilding results, even for a large service that changes often.
 const CACHE_NANOS_PER_RECORD: u64 = 50_000;
@@ -196,7 +196,8 @@ fn get_or_build<'a>(
             return &[]; // Unknown names are not cached.
         }
         cache.remove(name);
-        if cache.len() >= NAMES_MAX || cache.values().map(|cached| cached.bytes).sum::<usize>() > BYTES_MAX {
+        if cache.len() >= CACHED_NAMES_MAX || cache.values().map(|cached| cached.bytes).sum::<usize>() > CACHE_BYTES_MAX
+        {
             cache.clear();
         }
         let fresh_until = now.plus(Nanos(scan_count * CACHE_NANOS_PER_RECORD));

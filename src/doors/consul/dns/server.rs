@@ -51,11 +51,11 @@ impl quorate_door::Server for Server {
 
     fn validate(args: &Args, node: &NodeSettings<'_>) -> Result<(ListenAddresses, Config), ConfigError> {
         let ttl = |text: &String| {
-            let parsed = text.split_once('=').and_then(|(name, ttl)| Some((name.to_owned(), ttl.parse().ok()?)));
+            let entry = text.split_once('=').and_then(|(name, ttl)| Some((name.to_owned(), ttl.parse().ok()?)));
             let message = format!("{text:?} is not NAME=SECONDS, such as web=30 or db*=5");
-            parsed.ok_or_else(|| config_error("consul-dns-service-ttl", message))
+            entry.ok_or_else(|| config_error("consul-dns-service-ttl", message))
         };
-        let recursor = |text: &String| {
+        let parse_recursor = |text: &String| {
             let address = text.parse::<SocketAddr>().or_else(|_| text.parse().map(|ip| SocketAddr::new(ip, 53)));
             let message = format!("{text:?} is neither ADDRESS nor ADDRESS:PORT, such as 1.1.1.1");
             address.map_err(|_| config_error("consul-dns-recursors", message))
@@ -68,7 +68,7 @@ impl quorate_door::Server for Server {
             node_ttl: args.consul_dns_node_ttl.unwrap_or(0),
             service_ttls: args.consul_dns_service_ttl.iter().flatten().map(ttl).collect::<Result<_, _>>()?,
             enable_truncate: args.consul_dns_truncate.unwrap_or(false),
-            recursors: args.consul_dns_recursors.iter().flatten().map(recursor).collect::<Result<_, _>>()?,
+            recursors: args.consul_dns_recursors.iter().flatten().map(parse_recursor).collect::<Result<_, _>>()?,
             rate_limit: args.consul_dns_rate_limit.unwrap_or(0),
             caller: match node.args_of::<crate::server::Args>().consul_acl.unwrap_or_default() {
                 AclMode::Off => None,

@@ -31,7 +31,7 @@ pub struct Config {
     pub rate_limit: u32,
     /// The anonymous caller. `None` if ACLs are off.
     pub caller: Option<Caller>,
-    /// The ACL token for all lookups, since DNS queries carry none. If empty, the anonymous token applies.
+    /// The ACL token for all lookups, because a DNS query cannot carry a token. If empty, the anonymous token applies.
     pub token: SharedToken,
 }
 
@@ -93,7 +93,7 @@ pub struct Instance {
     pub service: String,
     /// Empty if the instance uses its node's address.
     pub address: String,
-    /// The effective address, unless it is a host name.
+    /// The effective address as an IP address. `None` if the address is a host name.
     pub ip: Option<IpAddr>,
     pub port: u16,
     /// The SRV weight for the instance's current health.
@@ -112,14 +112,14 @@ impl Host {
 impl Instance {
     /// An instance without tags, from the fields of its service. `has_warning` is set if one of its checks has a warning.
     pub fn new(host: Host, service: &str, fields: &Value, has_warning: bool) -> Instance {
-        let number = |value: &Value| value.as_u64().and_then(|number| u16::try_from(number).ok());
+        let to_u16 = |value: &Value| value.as_u64().and_then(|number| u16::try_from(number).ok());
         let address = fields["Address"].as_str().unwrap_or("");
         Instance {
             service: service.into(),
             address: address.into(),
             ip: if address.is_empty() { &host.address } else { address }.parse().ok(),
-            port: number(&fields["Port"]).unwrap_or(0),
-            weight: number(&fields["Weights"][if has_warning { "Warning" } else { "Passing" }]).unwrap_or(1),
+            port: to_u16(&fields["Port"]).unwrap_or(0),
+            weight: to_u16(&fields["Weights"][if has_warning { "Warning" } else { "Passing" }]).unwrap_or(1),
             tags: Vec::new(),
             host,
         }

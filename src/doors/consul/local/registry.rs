@@ -1,4 +1,4 @@
-//! An agent's services and checks. For the agent's node they take precedence over the catalog.
+//! An agent's services and checks. They take precedence over the catalog's records for the agent's node.
 
 use std::collections::BTreeMap;
 
@@ -50,7 +50,8 @@ struct Entry {
     /// Whether this version of the entry has been sent to a server.
     #[serde(skip)]
     is_sent: bool,
-    /// For a service, its catalog row after the last sync. A different row later reveals an external change.
+    /// For a service, its catalog row after the last sync. If a later sync finds a different row, another client has changed
+    /// the service.
     #[serde(skip)]
     synced_row: Option<Value>,
     /// For a check, whether its latest status, from the catalog or from a probe, is critical.
@@ -121,9 +122,9 @@ impl Registry {
             self.put(change, || Entry { token: token.clone(), is_from_file: true, ..Entry::default() });
         }
         for (id, old) in old {
-            if let Some(new) = self.checks.get_mut(&id).filter(|new| new.body == old.body) {
-                new.tracker = old.tracker;
-                new.result = old.result;
+            if let Some(new_check) = self.checks.get_mut(&id).filter(|new_check| new_check.body == old.body) {
+                new_check.tracker = old.tracker;
+                new_check.result = old.result;
             }
         }
         let has_service = |id: &str| id.is_empty() || self.services.contains_key(&id.to_ascii_lowercase());
@@ -209,13 +210,13 @@ impl Registry {
 
     /// Takes the check updates that have not been sent to a server yet.
     pub fn take_updates(&mut self) -> Vec<Call> {
-        let call = |check: &mut Entry| {
+        let take_update = |check: &mut Entry| {
             let (status, output, is_unsent) = check.result.as_mut()?;
             let body = std::mem::take(is_unsent).then(|| json!({"Status": status, "Output": output}))?;
             let id = percent_encode(check.text("CheckID").as_bytes());
             Some(check.call(format!("/v1/agent/check/update/{id}"), body))
         };
-        self.checks.values_mut().filter_map(call).collect()
+        self.checks.values_mut().filter_map(take_update).collect()
     }
 
     /// Marks all entries as unsent because calls may have been lost. The next `reconcile` and `take_updates` resend them.
@@ -244,7 +245,10 @@ impl Registry {
             let status = checks.get(id).and_then(|row| row["Status"].as_str());
             check.is_sent &= status.is_some();
             check.is_critical = status == Some(CRITICAL);
-            check.result.iter_mut().for_each(|(recorded, _, is_unsent)| *is_unsent |= status != Some(recorded));
+            check
+                .result
+                .iter_mut()
+                .for_each(|(recorded_status, _, is_unsent)| *is_unsent |= status != Some(recorded_status));
         }
         let mut calls = Vec::new();
         for (id, service) in &mut self.services {
@@ -271,15 +275,17 @@ impl Registry {
                 calls.push(check.call("/v1/agent/check/register".into(), check.body.clone().into()));
             }
         }
-        let remove = |field: &str, id: &str| Call {
+        let deregistration = |field: &str, id: &str| Call {
             path: "/v1/catalog/deregister".into(),
             token: None,
             body: json!({"Node": node, field: id}),
         };
         let is_maintenance = |id: &str| id == NODE_MAINTENANCE || id.starts_with(SERVICE_MAINTENANCE);
-        calls.extend(services.keys().filter(|id| !self.services.contains_key(*id)).map(|id| remove("ServiceID", id)));
+        calls.extend(
+            services.keys().filter(|id| !self.services.contains_key(*id)).map(|id| deregistration("ServiceID", id)),
+        );
         let unknown_checks = checks.keys().filter(|id| !self.checks.contains_key(*id) && !is_maintenance(id));
-        calls.extend(unknown_checks.map(|id| remove("CheckID", id)));
+        calls.extend(unknown_checks.map(|id| deregistration("CheckID", id)));
         calls
     }
 }

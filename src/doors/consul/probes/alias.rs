@@ -8,7 +8,8 @@ use crate::records::parse_fields;
 
 /// Returns the worst status among the target's checks, and an output. The alias check itself (`alias_key`) is ignored.
 ///
-/// With ACLs the output does not quote the failing check, because readers of the alias may have no permission to read that check.
+/// If ACLs are enabled, the output does not quote the failing check, because readers of the alias may have no permission to
+/// read that check.
 pub fn evaluate(
     state: &State,
     alias_key: (&str, &str),

@@ -1,5 +1,5 @@
-//! HTTP checks: describes the request, and maps the response to a status. Redirects are followed as in Go's client. Each one
-//! needs a new `Step::Connect`, so the runtime checks every address against the probe's policy.
+//! HTTP checks: describes the request, and maps the response to a status. Redirects are followed as in Go's client. Each
+//! redirect needs a new `Step::Connect`, so the runtime checks every address against the probe's policy.
 
 use quorate_door::probe::{CHECK_HEADER, Endpoint, Event, HttpRequest, HttpResponse, ProbeProtocol, Step, TlsOptions};
 use quorate_realms::catalog::records::{CRITICAL, PASSING};
@@ -26,7 +26,7 @@ pub struct HttpProbe {
     pub host_override: Option<String>,
     /// The current URL, after redirects.
     pub current_url: Url,
-    pub redirects: u32,
+    pub redirect_count: u32,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -61,8 +61,8 @@ impl Url {
         if target.contains("://") {
             return Url::parse(target);
         }
-        let start = &self.path[..self.path.rfind('/')? + 1];
-        let path = if target.starts_with('/') { target.into() } else { format!("{start}{target}") };
+        let directory = &self.path[..self.path.rfind('/')? + 1];
+        let path = if target.starts_with('/') { target.into() } else { format!("{directory}{target}") };
         Some(Url { path, ..self.clone() })
     }
 
@@ -81,11 +81,11 @@ impl Url {
     }
 }
 
-/// Splits an address into host and port. `default` is the default port.
-pub fn split_host_port(address: &str, default: u16) -> Option<(String, u16)> {
+/// Splits an address into host and port. `default_port` applies if the address has no port.
+pub fn split_host_port(address: &str, default_port: u16) -> Option<(String, u16)> {
     let (host, port) = match address.rsplit_once(':') {
         Some((host, port)) if !port.contains(']') => (host, port.parse().ok()?),
-        _ => (address, default),
+        _ => (address, default_port),
     };
     Some((host.trim_matches(['[', ']']).into(), port))
 }
@@ -93,7 +93,7 @@ pub fn split_host_port(address: &str, default: u16) -> Option<(String, u16)> {
 impl HttpProbe {
     fn connect(&self) -> Step {
         let Url { is_tls, host, port, .. } = &self.current_url;
-        let is_first_request = self.redirects == 0;
+        let is_first_request = self.redirect_count == 0;
         let host = self.host_override.as_ref().filter(|_| is_first_request).unwrap_or(host).clone();
         let server_name = if self.server_name.is_empty() { &self.current_url.host } else { &self.server_name };
         let tls = tls_settings(*is_tls, server_name, self.skip_verify, false);
@@ -122,7 +122,7 @@ impl HttpProbe {
     fn on_response(&mut self, HttpResponse { status: code, reason, location, body }: HttpResponse<'_>) -> Step {
         if let (301 | 302 | 303 | 307 | 308, false, Some(target)) = (code, self.disable_redirects, location) {
             let Some(url) = self.current_url.join(target) else { return self.fail("invalid redirect location") };
-            if self.redirects == REDIRECTS_MAX {
+            if self.redirect_count == REDIRECTS_MAX {
                 return self.fail("stopped after 10 redirects");
             }
             if code < 307 && self.method != "HEAD" {
@@ -130,7 +130,7 @@ impl HttpProbe {
                 self.body.clear();
             }
             self.current_url = url;
-            self.redirects += 1;
+            self.redirect_count += 1;
             return self.connect();
         }
         let status = match code {

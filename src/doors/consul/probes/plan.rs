@@ -16,7 +16,7 @@ use crate::schema::{parse_duration, string_list, text};
 const DEFAULT_TIMEOUT: Nanos = Nanos(10_000_000_000);
 const SCRIPT_TIMEOUT: Nanos = Nanos(30_000_000_000);
 const HOST_INTERVAL: Nanos = Nanos(5_000_000_000);
-/// The port at which hosts are probed. It need not be open, since "connection refused" also proves that the host is up.
+/// The port at which hosts are probed. The port need not be open, because "connection refused" also proves that the host is up.
 const HOST_PORT: u16 = 8500;
 
 #[derive(Clone, Debug, Default)]
@@ -26,7 +26,8 @@ pub struct ProbePlan {
     pub timeout: Nanos,
     /// Whether the client that registered the check may probe the server's loopback addresses. See `Registrant::is_local`.
     pub is_local: bool,
-    /// A hash of the token that registered the check. Without a token, a hash of the name of the check's node.
+    /// A hash of the token that registered the check. If there was no token, the hash covers the name of the check's node
+    /// instead.
     pub client: u64,
     /// A hash of the probed host and port, or of the script's program.
     pub target: u64,
@@ -68,29 +69,29 @@ impl ProbePlan {
     /// true if that node is this server's.
     pub fn parse(probe: &str, node: &str, address: &str, is_local_node: bool) -> ProbePlan {
         let object = parse_fields(probe);
-        let string = |name: &str| text(&object, name).unwrap_or_default().to_owned();
-        let flag = |name| object.get(name).is_some_and(|value| *value == true);
-        let duration = |name| parse_duration(object.get(name).unwrap_or(&Value::Null)).unwrap_or_default();
-        let number = |name| object.get(name).and_then(Value::as_u64).unwrap_or(0);
-        let (kind, is_local) = (string("Kind"), flag("Local"));
+        let read_text = |name: &str| text(&object, name).unwrap_or_default().to_owned();
+        let read_flag = |name| object.get(name).is_some_and(|value| *value == true);
+        let read_duration = |name| parse_duration(object.get(name).unwrap_or(&Value::Null)).unwrap_or_default();
+        let read_number = |name| object.get(name).and_then(Value::as_u64).unwrap_or(0);
+        let (kind, is_local) = (read_text("Kind"), read_flag("Local"));
         let host_override =
             |host: &str| (is_localhost(host) && !(is_local && is_local_node)).then(|| address.to_owned());
-        let (server_name, skip_verify) = (string("TLSServerName"), flag("TLSSkipVerify"));
+        let (server_name, skip_verify) = (read_text("TLSServerName"), read_flag("TLSSkipVerify"));
         let target = match &kind[..] {
-            "http" | "tcp" | "udp" | "grpc" | "h2ping" => string(&kind.to_ascii_uppercase()),
+            "http" | "tcp" | "udp" | "grpc" | "h2ping" => read_text(&kind.to_ascii_uppercase()),
             "host" => format!("{address}:{HOST_PORT}"),
             _ => String::new(),
         };
         let (host, port) = split_host_port(target.split('/').next().unwrap_or_default(), 0).unwrap_or_default();
-        let is_tls = kind == "grpc" && flag("GRPCUseTLS") || kind == "h2ping" && flag("H2PingUseTLS");
+        let is_tls = kind == "grpc" && read_flag("GRPCUseTLS") || kind == "h2ping" && read_flag("H2PingUseTLS");
         let tls = tls_settings(is_tls, &server_name, skip_verify, true);
         let destination = Endpoint { host: host_override(&host).unwrap_or(host), port, is_udp: kind == "udp", tls };
-        let method = Some(string("Method")).filter(|method| !method.is_empty());
+        let method = Some(read_text("Method")).filter(|method| !method.is_empty());
         let http = HttpProbe {
             method: method.unwrap_or("GET".into()),
             headers: parse_headers(&object),
-            body: string("Body"),
-            disable_redirects: flag("DisableRedirects"),
+            body: read_text("Body"),
+            disable_redirects: read_flag("DisableRedirects"),
             host_override: Url::parse(&target).and_then(|url| host_override(&url.host)),
             url: target.clone(),
             server_name,
@@ -98,14 +99,14 @@ impl ProbePlan {
             ..HttpProbe::default()
         };
         let args = string_list(&object, "Args").ok().flatten().unwrap_or_default();
-        let default = if kind == "script" { SCRIPT_TIMEOUT } else { DEFAULT_TIMEOUT };
-        let timeout = Some(duration("Timeout")).filter(|timeout| timeout.0 > 0).unwrap_or(default);
+        let default_timeout = if kind == "script" { SCRIPT_TIMEOUT } else { DEFAULT_TIMEOUT };
+        let timeout = Some(read_duration("Timeout")).filter(|timeout| timeout.0 > 0).unwrap_or(default_timeout);
         let alias = (kind == "alias").then(|| {
-            let alias_node = string("AliasNode");
-            (if alias_node.is_empty() { node.into() } else { alias_node }, string("AliasService"))
+            let alias_node = read_text("AliasNode");
+            (if alias_node.is_empty() { node.into() } else { alias_node }, read_text("AliasService"))
         });
-        let warning_threshold = number("FailuresBeforeWarning");
-        let critical_threshold = number("FailuresBeforeCritical");
+        let warning_threshold = read_number("FailuresBeforeWarning");
+        let critical_threshold = read_number("FailuresBeforeCritical");
         let endpoint = match Url::parse(&target) {
             Some(url) => (host_override(&url.host).unwrap_or(url.host), url.port),
             None => (destination.host.clone(), destination.port),
@@ -113,10 +114,10 @@ impl ProbePlan {
         ProbePlan {
             client: object.get("Client").and_then(Value::as_u64).unwrap_or_else(|| hash64(node.as_bytes())),
             target: hash64(format!("{endpoint:?} {:?}", args.first()).as_bytes()),
-            interval: if kind == "host" { HOST_INTERVAL } else { duration("Interval") },
+            interval: if kind == "host" { HOST_INTERVAL } else { read_duration("Interval") },
             timeout,
             is_local,
-            success_threshold: number("SuccessBeforePassing"),
+            success_threshold: read_number("SuccessBeforePassing"),
             warning_threshold: if warning_threshold == 0 { critical_threshold } else { warning_threshold },
             critical_threshold,
             alias,
@@ -148,7 +149,7 @@ mod tests {
     #[test]
     fn headers_cannot_contain_line_breaks() {
         let probe = r#""Kind":"http","HTTP":"http://a","Header":{"A":["1","2"],"B":["x\r\nC: y"]}"#;
-        let entries = ProbePlan::parse(probe, "n", "", false).protocol.http.headers;
-        assert_eq!(entries, [("A".to_string(), "1".to_string()), ("A".into(), "2".into())]);
+        let headers = ProbePlan::parse(probe, "n", "", false).protocol.http.headers;
+        assert_eq!(headers, [("A".to_string(), "1".to_string()), ("A".into(), "2".into())]);
     }
 }

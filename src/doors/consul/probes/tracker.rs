@@ -14,14 +14,14 @@ const OUTPUT_SYNC_INTERVAL: Nanos = Nanos(300_000_000_000);
 /// A host counts as dead after it has been unreachable for this long.
 const HOST_TIMEOUT: Nanos = Nanos(10_000_000_000);
 
-/// The minimum retry delay when no probe thread is free. Jitter adds up to the same amount.
+/// The minimum retry delay when no probe thread is free. Jitter can double the delay.
 const RETRY_DELAY: Nanos = Nanos(500_000_000);
 
 /// The threads that run probes. Each probe is charged to the client that registered its check, and to its target.
 pub type ProbeSlots = SlotPool<RUNNING_MAX>;
 
 pub struct CheckTracker {
-    /// The probe's settings and the node's address. If either changes, tracking starts again.
+    /// The probe's settings and the node's address. If either changes, the `Maintainer` replaces the tracker.
     pub probe: String,
     pub address: String,
     pub plan: ProbePlan,
@@ -31,14 +31,14 @@ pub struct CheckTracker {
     pub in_flight: Option<u64>,
     /// Cancels the probe in flight when the check is removed or changed.
     cancel_guard: CancelGuard,
-    successes: u64,
-    failures: u64,
+    success_count: u64,
+    failure_count: u64,
     /// The status and output in the catalog. `last_write_at` is the time of this server's last write.
     status: String,
     output: String,
     last_write_at: Nanos,
     /// For a host check, when the host last responded.
-    last_seen: Nanos,
+    last_seen_at: Nanos,
     /// The number of the last command that carried a result of this check.
     pub last_command: u64,
 }
@@ -52,13 +52,13 @@ impl CheckTracker {
             in_flight: None,
             cancel_guard: CancelGuard::default(),
             // Start both counters at their thresholds, so that the first result takes effect at once.
-            successes: plan.success_threshold,
-            failures: plan.critical_threshold,
+            success_count: plan.success_threshold,
+            failure_count: plan.critical_threshold,
             plan,
             status: check.status.into(),
             output: check.output.into(),
             last_write_at: now,
-            last_seen: now,
+            last_seen_at: now,
             last_command: 0,
         }
     }
@@ -114,18 +114,18 @@ impl CheckTracker {
         Some((status.into(), output.into()))
     }
 
-    /// Applies the thresholds for consecutive results. Returns `None` until one is reached.
+    /// Applies the thresholds for consecutive results. Returns `None` until a threshold is reached.
     fn apply_thresholds<'a>(&mut self, status: &'a str) -> Option<&'a str> {
         if status != CRITICAL {
-            self.successes += 1;
-            self.failures = 0;
-            return (self.successes >= self.plan.success_threshold).then_some(status);
+            self.success_count += 1;
+            self.failure_count = 0;
+            return (self.success_count >= self.plan.success_threshold).then_some(status);
         }
-        self.successes = 0;
-        self.failures += 1;
-        match self.failures {
-            failures if failures >= self.plan.critical_threshold => Some(status),
-            failures if failures >= self.plan.warning_threshold => Some("warning"),
+        self.success_count = 0;
+        self.failure_count += 1;
+        match self.failure_count {
+            failure_count if failure_count >= self.plan.critical_threshold => Some(status),
+            failure_count if failure_count >= self.plan.warning_threshold => Some("warning"),
             _ => None,
         }
     }
@@ -134,11 +134,11 @@ impl CheckTracker {
     /// before and has since been silent for `HOST_TIMEOUT`.
     fn host_status<'a>(&mut self, now: Nanos, status: &'a str, output: &str) -> Option<&'a str> {
         if status != CRITICAL {
-            self.last_seen = now;
+            self.last_seen_at = now;
             return Some(status);
         }
         let has_responded = self.output == ALIVE_OUTPUT || self.output == output;
-        (has_responded && self.last_seen.plus(HOST_TIMEOUT) <= now).then_some(status)
+        (has_responded && self.last_seen_at.plus(HOST_TIMEOUT) <= now).then_some(status)
     }
 }
 

@@ -148,7 +148,7 @@ impl Session {
         state: Option<&Arc<State>>,
     ) {
         let action = routes::action(&request);
-        // Generating an id costs an HMAC, and the most frequent requests need none.
+        // Generating an id costs an HMAC, and the most frequent requests need no id.
         let needs_id = request.route.path != "/v1/kv/" && !matches!(action, Action::Read(_) | Action::Renew);
         let new_id = if needs_id { edge.generate_id() } else { [0; 16] };
         if request.route.path != "/v1/kv/" {

@@ -14,8 +14,8 @@ use crate::reply::Reply;
 use crate::request::{Request, Via};
 use crate::schema;
 
-/// The timeout of a forwarded request, excluding the wait of a blocking query. It exceeds the 7 s for which a server holds a
-/// request while it has no leader.
+/// The timeout of a forwarded request, excluding the wait of a blocking query. The timeout exceeds the 7 s for which a server
+/// without a leader holds a request.
 const FORWARD_TIMEOUT: Nanos = Nanos(10_000_000_000);
 
 /// The remote datacenter that the request is addressed to, if any.
@@ -69,11 +69,11 @@ impl Session {
                 self.pending = Pending::Forwarded(forwarded_request);
             }
             Ok(None) => self.respond(cx, request, reply, &mut edge.compressor),
-            Ok(Some(remote)) => {
+            Ok(Some(remote_response)) => {
                 let mut response = Vec::new();
-                put_status(&mut response, remote.status);
-                response.extend_from_slice(&remote.headers);
-                put_body(&mut response, &remote.body);
+                put_status(&mut response, remote_response.status);
+                response.extend_from_slice(&remote_response.headers);
+                put_body(&mut response, &remote_response.body);
                 cx.spend(response.len() / 16);
                 self.send_shared(cx, response.into(), 0);
             }

@@ -19,7 +19,7 @@ use crate::reply::Reply;
 use crate::request::{Request, Via, is_cross_site};
 use crate::{log_tail, operator, routes};
 
-/// The largest request body. It fits a transaction with a maximal value in base64.
+/// The largest request body. The limit allows a transaction with a value of the maximum size, encoded in base64.
 pub const BODY_MAX: usize = 1 << 20;
 
 /// The start of a snapshot upload, the only request whose body is unbounded.
@@ -91,7 +91,8 @@ impl Session {
         }
     }
 
-    /// Continues a TTL check update after its timer reset was sent. The reset reaches the leader before this read does.
+    /// Continues a TTL check update after its timer reset was sent. The reset reaches the leader before the linearizable read
+    /// does.
     pub(crate) fn on_refresh(&mut self, cx: &mut Cx<'_>) {
         match std::mem::take(&mut self.pending) {
             Pending::Refresh(request) => self.read_state(cx, request, Consistency::Linearizable),

@@ -10,11 +10,11 @@ use super::{Pending, READ_TIMEOUT, Session};
 use crate::archive::restore::{Restore, RestoreStep};
 use crate::edge::EdgeState;
 use crate::error::{ApiError, LEADERSHIP_LOST, server_error};
-use crate::ops::{abort_restore, catalog_write};
+use crate::ops::{abort_restore, catalog_header};
 use crate::reply::Reply;
 
 /// An upload must deliver this many bytes in every `READ_TIMEOUT`.
-const PROGRESS_MIN: usize = 64 << 10;
+const PROGRESS_BYTES_MIN: usize = 64 << 10;
 
 impl Session {
     /// Continues with the input that is already buffered. Further input goes to `feed_archive`.
@@ -32,8 +32,8 @@ impl Session {
                 return None;
             }
         };
-        let mut submit = |kind, put: &dyn Fn(&mut Vec<u8>)| {
-            cx.write(&catalog_write(kind), 0, |out| put(out));
+        let mut submit = |kind, write_payload: &dyn Fn(&mut Vec<u8>)| {
+            cx.write(&catalog_header(kind), 0, |out| write_payload(out));
             Some(StopReason::SessionBusy)
         };
         let (id, slice_index, input_len) = (restore.id, restore.slice_count, rest.len());
@@ -88,7 +88,10 @@ impl Session {
 
     /// Aborts an upload that is too slow, because it would delay other restores.
     pub(super) fn check_upload_progress(&mut self, cx: &mut Cx<'_>, mut restore: Box<Restore>) {
-        if restore.last_checked_bytes.is_some_and(|last_checked| restore.received_bytes < last_checked + PROGRESS_MIN) {
+        if restore
+            .last_checked_bytes
+            .is_some_and(|last_checked| restore.received_bytes < last_checked + PROGRESS_BYTES_MIN)
+        {
             let error = ApiError::new(408, "timed out waiting for the rest of the snapshot");
             return self.abort_upload(cx, &restore, error);
         }
