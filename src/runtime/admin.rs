@@ -1,4 +1,4 @@
-//! The admin port: HTTP/1.1 for probes, Prometheus and operators. It has its own thread, so that a slow reader there does not
+//! The admin port: HTTP/1.1 for probes, Prometheus and operators. The port has its own thread, so that its slow readers do not
 //! delay clients.
 
 mod admission;
@@ -103,8 +103,8 @@ impl Backend {
     }
 }
 
-/// Starts the admin thread, which runs until the process exits. Without a listener, it runs only background tasks such as the
-/// readiness notification.
+/// Starts the admin thread, which runs until the process exits. Without a listener, the thread runs only background tasks such as
+/// the readiness notification.
 pub fn start(listener: Option<TcpListener>, backend: Backend) -> io::Result<()> {
     listener.iter().try_for_each(|listener| listener.set_nonblocking(true))?;
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
@@ -179,8 +179,8 @@ mod tests {
         let config = Args::default().check(1).unwrap();
         let doors = Arc::new(Servers::open(&config.doors, &config.listen, &start::host(1)).unwrap());
         let (mailbox, mut peers) = Mailbox::open(LoopWaker::new().unwrap());
-        let data = tempfile::tempdir().unwrap();
-        let token = token::Token::create(data.path(), Some(address));
+        let data_dir = tempfile::tempdir().unwrap();
+        let token = token::Token::create(data_dir.path(), Some(address));
         let request_tail = format!("HTTP/1.1\r\nAuthorization: Bearer {}\r\nConnection: close\r\n\r\n", token.secret);
         let backend = Backend {
             token,
@@ -210,8 +210,8 @@ mod tests {
         assert!(get(address, &format!("GET /readyz {request_tail}")).starts_with("HTTP/1.1 503 "));
 
         let member = Member::new(NodeId(3), Incarnation(7), Role::Voter, "127.0.0.1:7400");
-        let stop = Arc::new(AtomicBool::new(false));
-        let should_stop = stop.clone();
+        let stop_requested = Arc::new(AtomicBool::new(false));
+        let should_stop = stop_requested.clone();
         let node = std::thread::spawn(move || {
             while !should_stop.load(Ordering::Relaxed) {
                 let Some((request_id, request)) = request_rx.try_recv() else {
@@ -247,14 +247,15 @@ mod tests {
         std::thread::sleep(Duration::from_millis(50)); // Wait until the cached status expires.
         assert!(peer_request("node").contains("\"commit\":5"));
         assert!(peer_request("order POST /transfer?to=3").contains("do not authenticate"));
-        stop.store(true, Ordering::Relaxed);
+        stop_requested.store(true, Ordering::Relaxed);
         node.join().unwrap();
         assert!(get(address, "nonsense\r\n\r\n").starts_with("HTTP/1.1 400 "));
-        let with_header = |header: &str| get(address, &format!("POST /snapshot HTTP/1.1\r\n{header}\r\n\r\n"));
-        assert!(with_header("Content-Length: 9999").starts_with("HTTP/1.1 413 "));
-        assert!(with_header("Transfer-Encoding: chunked").starts_with("HTTP/1.1 400 "));
+        let post_with_header = |header: &str| get(address, &format!("POST /snapshot HTTP/1.1\r\n{header}\r\n\r\n"));
+        assert!(post_with_header("Content-Length: 9999").starts_with("HTTP/1.1 413 "));
+        assert!(post_with_header("Transfer-Encoding: chunked").starts_with("HTTP/1.1 400 "));
         assert!(get(address, &format!("{:a<8192}", "GET /healthz HTTP/1.1\r\nA: ")).starts_with("HTTP/1.1 431 "));
-        let with_body = format!("GET /healthz HTTP/1.1\r\nContent-Length: 3\r\n\r\nabcGET /healthz {request_tail}");
-        assert_eq!(get(address, &with_body).matches("HTTP/1.1 200 ").count(), 2);
+        let requests_with_body =
+            format!("GET /healthz HTTP/1.1\r\nContent-Length: 3\r\n\r\nabcGET /healthz {request_tail}");
+        assert_eq!(get(address, &requests_with_body).matches("HTTP/1.1 200 ").count(), 2);
     }
 }

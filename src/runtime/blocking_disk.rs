@@ -39,7 +39,7 @@ impl BlockingDisk for FileDisk {
     }
 
     fn read(&mut self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault> {
-        // Direct reads need page-aligned buffers. An unaligned buffer is filled from an aligned one.
+        // Direct reads need page-aligned buffers. If `buf` is unaligned, read into an aligned buffer and copy the bytes.
         if buf.as_ptr().addr().is_multiple_of(PAGE) && buf.len().is_multiple_of(PAGE) {
             let result = self.handle(file).and_then(|f| f.read_exact_at(buf, offset));
             return result.map_err(|e| disk_fault("read", file, offset, e));
@@ -131,8 +131,8 @@ mod tests {
         assert_eq!(disk.files().unwrap(), [(File::Superblock, 8192), (File::Segment(3), 3 << 20)]);
         let mut contents = vec![1; 3 << 20];
         disk.read(File::Segment(3), 0, &mut contents).unwrap();
-        let (before, rest) = contents.split_at((1 << 20) - 4096);
-        assert!(before.iter().all(|&b| b == 0) && rest[..5000] == [9; 5000] && rest[5000..].iter().all(|&b| b == 0));
+        let (prefix, rest) = contents.split_at((1 << 20) - 4096);
+        assert!(prefix.iter().all(|&b| b == 0) && rest[..5000] == [9; 5000] && rest[5000..].iter().all(|&b| b == 0));
         assert!(!path.join("segment-00004.new").exists());
     }
 
@@ -150,9 +150,11 @@ mod tests {
         assert_eq!(pid, std::process::id().to_string());
         assert!(matches!(DataDir::open_read_only(temp_dir.path()), Err(DirError::InUse { .. })));
         drop((disk, dir));
-        let mut read_only = FileDisk::new(Arc::new(DataDir::open_read_only(temp_dir.path()).unwrap()));
-        assert_eq!(read_only.files().unwrap(), [(File::Segment(0), 8192)]);
-        assert!(read_only.write(File::Segment(0), 0, &Block::from_slice(&[1])).is_err());
-        assert!(read_only.remove(File::Segment(0)).is_err() && read_only.create(File::Superblock, 4096).is_err());
+        let mut read_only_disk = FileDisk::new(Arc::new(DataDir::open_read_only(temp_dir.path()).unwrap()));
+        assert_eq!(read_only_disk.files().unwrap(), [(File::Segment(0), 8192)]);
+        assert!(read_only_disk.write(File::Segment(0), 0, &Block::from_slice(&[1])).is_err());
+        assert!(
+            read_only_disk.remove(File::Segment(0)).is_err() && read_only_disk.create(File::Superblock, 4096).is_err()
+        );
     }
 }

@@ -23,8 +23,8 @@ pub fn default() -> u64 {
 }
 
 fn available_memory(read: impl Fn(&Path) -> Option<String>) -> u64 {
-    let kib = |text: String| text.strip_prefix("MemTotal:")?.split_whitespace().next()?.parse::<u64>().ok();
-    let mut min_limit = read(Path::new("/proc/meminfo")).and_then(kib).map_or(u64::MAX, |kib| kib << 10);
+    let parse_total_kib = |text: String| text.strip_prefix("MemTotal:")?.split_whitespace().next()?.parse::<u64>().ok();
+    let mut min_limit = read(Path::new("/proc/meminfo")).and_then(parse_total_kib).map_or(u64::MAX, |kib| kib << 10);
     for line in read(Path::new("/proc/self/cgroup")).unwrap_or_default().lines() {
         let (mount, file, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
             [_, "", group] => ("/sys/fs/cgroup", "memory.max", group),
@@ -43,12 +43,12 @@ fn available_memory(read: impl Fn(&Path) -> Option<String>) -> u64 {
 /// Derives the limits in `tuning` and the allocator's settings from `budget`.
 pub fn apply(budget: u64, tuning: &mut Tuning) {
     // Reserve a tenth for fragmentation, and for allocations made while leaves are being evicted.
-    let heap = (budget - FIXED_OVERHEAD) / 10 * 9;
-    heap::configure(heap / 2, budget / 128);
+    let heap_bytes = (budget - FIXED_OVERHEAD) / 10 * 9;
+    heap::configure(heap_bytes / 2, budget / 128);
     let limits = &mut tuning.checkpoints;
-    limits.memory_budget = heap;
+    limits.memory_budget = heap_bytes;
     limits.memory_used = heap::allocated;
-    limits.dirty_bytes_max = heap / 24;
+    limits.dirty_bytes_max = heap_bytes / 24;
     tuning.kv_auto_compaction = tuning.kv_auto_compaction.map(|max| max.min(budget / 8));
     tuning.client_bytes = usize::try_from(budget / 4).unwrap_or(usize::MAX);
     let buffer_bytes = usize::try_from(budget / 64).unwrap_or(usize::MAX);
@@ -63,8 +63,8 @@ mod tests {
     #[test]
     fn the_lowest_limit_of_the_machine_and_its_cgroups_applies() {
         let available_with = |files: &[(&str, &str)]| {
-            let machine = [("/proc/meminfo", "MemTotal:  8000 kB\nMemFree: 1 kB\n")];
-            let all_files = || files.iter().chain(&machine);
+            let machine_files = [("/proc/meminfo", "MemTotal:  8000 kB\nMemFree: 1 kB\n")];
+            let all_files = || files.iter().chain(&machine_files);
             available_memory(|path| all_files().find(|file| Path::new(file.0) == path).map(|file| file.1.to_owned()))
         };
         assert_eq!(available_with(&[]), 8000 << 10);

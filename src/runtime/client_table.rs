@@ -1,8 +1,8 @@
-//! Decides which client connection a new one replaces when the table is full. Both runtimes use it.
+//! Decides which client connection to evict when the table is full. All runtimes use this module.
 //!
 //! The connections in the first seven eighths of the table are never evicted, so a flood cannot disconnect earlier clients. In the
-//! last eighth, the source address with the most connections loses its oldest one. Connections without credentials are evicted
-//! first, because on loopback or behind a proxy all clients have the same source address.
+//! last eighth, the source address with the most connections loses its oldest connection. Connections without credentials are
+//! evicted first, because on loopback or behind a proxy all clients have the same source address.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -63,45 +63,45 @@ impl Pool {
 
 #[derive(Default)]
 pub struct ClientTable {
-    /// The number of free slots whose connections are never evicted.
-    free_protected: usize,
-    anonymous: Pool,
-    authenticated: Pool,
+    /// The number of protected slots that are free. A connection in a protected slot is never evicted.
+    free_protected_slots: usize,
+    anonymous_pool: Pool,
+    authenticated_pool: Pool,
     arrival_count: u64,
 }
 
 impl ClientTable {
     pub fn new(max: usize) -> ClientTable {
-        ClientTable { free_protected: max - max / 8, ..ClientTable::default() }
+        ClientTable { free_protected_slots: max - max / 8, ..ClientTable::default() }
     }
 
     pub fn insert(&mut self, conn: ConnId, from: IpAddr) {
         self.arrival_count += 1;
-        match self.free_protected {
-            0 => self.anonymous.insert(conn, (source_of(from), self.arrival_count)),
-            _ => self.free_protected -= 1,
+        match self.free_protected_slots {
+            0 => self.anonymous_pool.insert(conn, (source_of(from), self.arrival_count)),
+            _ => self.free_protected_slots -= 1,
         }
     }
 
     /// Removes a connection that has ended and was not evicted.
     pub fn remove(&mut self, conn: ConnId) {
-        if self.anonymous.remove(conn).or_else(|| self.authenticated.remove(conn)).is_none() {
-            self.free_protected += 1;
+        if self.anonymous_pool.remove(conn).or_else(|| self.authenticated_pool.remove(conn)).is_none() {
+            self.free_protected_slots += 1;
         }
     }
 
     pub fn mark_authenticated(&mut self, conn: ConnId) {
-        if let Some(entry) = self.anonymous.remove(conn) {
-            self.authenticated.insert(conn, entry);
+        if let Some(entry) = self.anonymous_pool.remove(conn) {
+            self.authenticated_pool.insert(conn, entry);
         }
     }
 
-    /// Removes and returns the connection that a new one evicts.
+    /// Removes and returns the connection that must make room for a new connection.
     pub fn evict(&mut self) -> Option<ConnId> {
         // Anonymous connections keep a quarter of the shared slots, because new clients need time to log in.
-        let pool = match self.authenticated.entries.len() > 3 * self.anonymous.entries.len() {
-            true => &mut self.authenticated,
-            false => &mut self.anonymous,
+        let pool = match self.authenticated_pool.entries.len() > 3 * self.anonymous_pool.entries.len() {
+            true => &mut self.authenticated_pool,
+            false => &mut self.anonymous_pool,
         };
         let &(.., conn) = pool.ranking.last()?;
         pool.remove(conn).map(|_| conn)
@@ -112,7 +112,7 @@ impl ClientTable {
 mod tests {
     use super::*;
 
-    /// Opens 1,000 connections to a table for 64. Returns whether the first 56 and the hundredth stay open.
+    /// Opens 1,000 connections to a table with 64 slots. Returns whether the first 56 and the hundredth stay open.
     fn survives(from: impl Fn(u32) -> String, logs_in: impl Fn(u32) -> bool) -> bool {
         let mut table = ClientTable::new(64);
         (0..1000).all(|slot| {

@@ -166,8 +166,8 @@ pub struct Config {
     /// Peer addresses whose nodes may confirm the keys of members.
     pub trusted_peers: Vec<String>,
     pub listen: Vec<(Listener, SocketAddr)>,
-    /// The addresses of listeners that are enabled only by default. If such a port is in use, the node starts without that
-    /// listener.
+    /// The addresses of listeners that the operator has not requested explicitly. If such a port is in use, the node starts
+    /// without that listener.
     pub optional_listeners: Vec<SocketAddr>,
     /// The Unix socket paths on which doors also listen.
     pub listen_unix: Vec<(Listener, PathBuf)>,
@@ -177,7 +177,7 @@ pub struct Config {
     /// The address of the admin port, or `None` if it is disabled.
     pub admin: Option<SocketAddr>,
     pub permissions: SharedPermissions,
-    /// Whether the dashboard may make changes. If `None`, this is derived from `permissions`.
+    /// Whether the dashboard may make changes. If `None`, the setting is derived from `permissions`.
     pub admin_write: Option<bool>,
     /// The TLS settings, or `None` if TLS is disabled.
     pub tls: Option<(tls::TlsOptions, ClientAuth)>,
@@ -186,7 +186,7 @@ pub struct Config {
     pub loops: Vec<LoopSpec>,
     /// The I/O runtime. If `None`, the node uses io_uring where the kernel allows it, and epoll otherwise.
     pub runtime: Option<Runtime>,
-    /// The maximum number of client connections per loop. If `None`, it is derived from the open file limit.
+    /// The maximum number of client connections per loop. If `None`, the number is derived from the open file limit.
     pub connections_max: Option<usize>,
     pub kv_auto_compact: bool,
     pub heartbeat: Nanos,
@@ -205,13 +205,13 @@ const CONNECTIONS_MAX: usize = 1 << 20;
 
 impl Args {
     pub fn from_toml(text: &str) -> Result<Args, ConfigError> {
-        let parse_error = |error: toml::de::Error| config_error("file", error.to_string());
-        let args: Args = toml::from_str(text).map_err(parse_error)?;
+        let to_config_error = |error: toml::de::Error| config_error("file", error.to_string());
+        let args: Args = toml::from_str(text).map_err(to_config_error)?;
         let doors = doors::Args::from_toml(text)?;
         // The node and the doors each parse only their own keys, so detect unknown keys by comparing with the flags.
         let flags = Args::augment_args(clap::Command::new("serve"));
         let is_known = |key: &String| flags.get_arguments().any(|flag| flag.get_long() == Some(key));
-        match text.parse::<toml::Table>().map_err(parse_error)?.keys().find(|key| !is_known(key)) {
+        match text.parse::<toml::Table>().map_err(to_config_error)?.keys().find(|key| !is_known(key)) {
             Some(key) => Err(config_error("file", format!("unknown field `{key}`; see `quorate serve --help`"))),
             None => Ok(Args { doors, ..args }),
         }

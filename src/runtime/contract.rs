@@ -75,7 +75,7 @@ struct TestStage {
     timer: Option<Nanos>,
     log: EventLog,
     is_stopping: bool,
-    /// The client for which a datagram was sent to another server.
+    /// The client on whose behalf the stage has sent a datagram to another server.
     relay_client: Option<Endpoints>,
 }
 
@@ -300,8 +300,8 @@ fn random_bytes(seed: u64, len: usize) -> Vec<u8> {
 fn round_trip(address: SocketAddr, bytes: &[u8]) {
     let mut stream = connect(address);
     std::thread::scope(|s| {
-        let mut out = stream.try_clone().unwrap();
-        s.spawn(move || out.write_all(bytes).unwrap());
+        let mut writer = stream.try_clone().unwrap();
+        s.spawn(move || writer.write_all(bytes).unwrap());
         let mut echo = vec![0; bytes.len()];
         stream.read_exact(&mut echo).unwrap();
         assert!(echo == bytes, "bytes were lost, repeated or swapped");
@@ -377,9 +377,9 @@ fn a_close_flushes_pending_output() {
             let mut stream = connect(harness.closing);
             // Send more than the stage reads. Unread bytes must not turn the close into a reset.
             stream.write_all(&[0; 50_000]).unwrap();
-            let mut received = Vec::new();
-            stream.read_to_end(&mut received).unwrap();
-            assert_eq!(received.len(), 1 << 20);
+            let mut input = Vec::new();
+            stream.read_to_end(&mut input).unwrap();
+            assert_eq!(input.len(), 1 << 20);
         }
         let log = harness.stop();
         assert!(log.iter().all(|line| line == "accepted by 2"), "an event followed the close: {log:?}");
@@ -440,8 +440,8 @@ fn a_full_table_rejects_connections_and_recovers() {
     for runtime in RUNTIMES {
         let harness = start_harness(runtime, TestStage::default(), |setup| setup.connections_max = 2);
         let first_clients = [connect_until_served(harness.echo), connect_until_served(harness.echo)];
-        let mut third = connect(harness.echo);
-        let result = third.read(&mut [0]).map_err(|error| error.kind());
+        let mut third_client = connect(harness.echo);
+        let result = third_client.read(&mut [0]).map_err(|error| error.kind());
         assert!(matches!(result, Ok(0) | Err(ErrorKind::ConnectionReset)), "a third client was accepted: {result:?}");
         drop(first_clients);
         connect_until_served(harness.echo);

@@ -12,13 +12,13 @@ use crate::socket::{LocalAddr, RawAddr};
 
 /// The maximum number of datagrams per system call.
 const BATCH_MAX: usize = 32;
-/// The maximum size of a received datagram. Longer ones are dropped, because no supported protocol uses them.
-const LENGTH_MAX: usize = 4 << 10;
+/// The maximum size of a received datagram. Longer datagrams are dropped, because no supported protocol uses them.
+const DATAGRAM_BYTES_MAX: usize = 4 << 10;
 
 /// The loop's UDP sockets, addressed by index.
 pub struct DatagramSockets {
     sockets: Vec<(Listener, UdpSocket)>,
-    /// The receive buffers of one batch. Allocated on first use, because most loops receive no datagrams.
+    /// The receive buffers of one batch. They are allocated on first use, because most loops receive no datagrams.
     receive_buffer: Vec<u8>,
 }
 
@@ -42,17 +42,19 @@ impl DatagramSockets {
 
     /// Receives up to `BATCH_MAX` datagrams from socket `index` and appends them to `received`.
     pub fn receive(&mut self, index: usize, received: &mut Datagrams) {
-        self.receive_buffer.resize(BATCH_MAX * LENGTH_MAX, 0);
+        self.receive_buffer.resize(BATCH_MAX * DATAGRAM_BYTES_MAX, 0);
         let mut batch = MessageBatch::new();
-        for buf in self.receive_buffer.chunks_exact_mut(LENGTH_MAX) {
-            batch.add(RawAddr::EMPTY, LocalAddr::for_receive(), buf.as_mut_ptr(), LENGTH_MAX);
+        for buf in self.receive_buffer.chunks_exact_mut(DATAGRAM_BYTES_MAX) {
+            batch.add(RawAddr::EMPTY, LocalAddr::for_receive(), buf.as_mut_ptr(), DATAGRAM_BYTES_MAX);
         }
         let (fd, headers) = (self.fd(index), batch.headers());
         let length = headers.len() as u32;
         // SAFETY: each header points to an address and to a slice of `receive_buffer`, which all outlive the call.
         let count = unsafe { libc::recvmmsg(fd, headers.as_mut_ptr(), length, libc::MSG_DONTWAIT, null_mut()) };
         // Treat an error as an empty batch. For example, another loop may have received the datagram first.
-        for (position, buf) in self.receive_buffer.chunks_exact(LENGTH_MAX).take(count.max(0) as usize).enumerate() {
+        for (position, buf) in
+            self.receive_buffer.chunks_exact(DATAGRAM_BYTES_MAX).take(count.max(0) as usize).enumerate()
+        {
             let header = &batch.headers[position];
             let is_complete = header.msg_hdr.msg_flags & libc::MSG_TRUNC == 0;
             if let Some(remote) = batch.remote[position].to_socket_addr().filter(|_| is_complete) {
@@ -74,10 +76,10 @@ impl DatagramSockets {
                 self.sockets.len() - 1
             }
         };
-        let mut rest = datagrams.iter().peekable();
-        while rest.peek().is_some() {
+        let mut unsent_datagrams = datagrams.iter().peekable();
+        while unsent_datagrams.peek().is_some() {
             let mut batch = MessageBatch::new();
-            for (Endpoints { remote, local }, bytes) in rest.by_ref().take(BATCH_MAX) {
+            for (Endpoints { remote, local }, bytes) in unsent_datagrams.by_ref().take(BATCH_MAX) {
                 let local = local.map_or(LocalAddr::ANY, LocalAddr::new);
                 batch.add(RawAddr::new(remote), local, bytes.as_ptr().cast_mut(), bytes.len());
             }

@@ -20,11 +20,11 @@ use crate::late_writes;
 const LOCK_FILE: &str = "lock";
 const TEMP_SUFFIX: &str = ".new";
 
-/// The *spare* is the last removed root file, which the next root overwrites. It reserves space: if other programs fill the file
-/// system, the checkpoint that frees the log can still be completed.
+/// The *spare* is the last removed root file, which the next root overwrites. The spare reserves space: if other programs fill
+/// the file system, the checkpoint that frees the log can still be completed.
 const SPARE_FILE: &str = "spare";
 
-/// The write size for zero-filling a new file. It is small so that log writes see little delay.
+/// The write size for zero-filling a new file. The size is small so that log writes see little delay.
 const FILL_CHUNK_BYTES: usize = 256 << 10;
 
 /// The write size for zero-filling when no other writes are in flight.
@@ -55,11 +55,11 @@ pub enum DirError {
     DirectIoUnsupported { dir: PathBuf, error: io::Error },
 }
 
-/// An open data directory. The lock is held until this is dropped or the process ends.
+/// An open data directory. The lock is held until this value is dropped or the process ends.
 pub struct DataDir {
     path: PathBuf,
     handle: File,
-    read_only: bool,
+    is_read_only: bool,
     _lock: Option<File>,
 }
 
@@ -77,7 +77,7 @@ impl DataDir {
         // system must not prevent the start, so ignore that error.
         write!(lock, "{}", std::process::id()).or_else(ignore_disk_full).map_err(open_error)?;
         let handle = File::open(path).map_err(open_error)?;
-        let dir = DataDir { path: path.to_owned(), handle, read_only: false, _lock: Some(lock) };
+        let dir = DataDir { path: path.to_owned(), handle, is_read_only: false, _lock: Some(lock) };
         for dir_entry in fs::read_dir(path).map_err(open_error)? {
             let path = dir_entry.map_err(open_error)?.path();
             if path.extension().is_some_and(|e| e == &TEMP_SUFFIX[1..]) {
@@ -101,7 +101,7 @@ impl DataDir {
             Err(e) => return Err(open_error(e)),
         };
         let handle = File::open(path).map_err(open_error)?;
-        Ok(DataDir { path: path.to_owned(), handle, read_only: true, _lock: lock })
+        Ok(DataDir { path: path.to_owned(), handle, is_read_only: true, _lock: lock })
     }
 
     pub fn path(&self) -> &Path {
@@ -136,10 +136,10 @@ impl DataDir {
     pub fn open_file(&self, file: ports::File) -> io::Result<File> {
         let handle = OpenOptions::new()
             .read(true)
-            .write(!self.read_only)
+            .write(!self.is_read_only)
             .custom_flags(libc::O_DIRECT | libc::O_DSYNC)
             .open(self.path_of(file))?;
-        if !self.read_only {
+        if !self.is_read_only {
             late_writes::lock_for_writing(&handle)?;
         }
         Ok(handle)
@@ -186,8 +186,8 @@ impl DataDir {
     }
 
     /// Begins to remove a file by renaming it. Each `shrink_step` on the result frees part of its space. Returns `None` if the
-    /// file is kept as `SPARE_FILE` instead. That happens to a snapshot if there is no spare yet, unless the snapshot is large
-    /// and page files exist.
+    /// file is kept as `SPARE_FILE` instead. A snapshot is kept if there is no spare yet. However, a large snapshot is not kept
+    /// once page files exist.
     pub fn begin_remove(&self, file: ports::File) -> Result<Option<ShrinkingFile>, DiskFault> {
         let path = self.path.join(format!("{file}.left{TEMP_SUFFIX}"));
         let attempt = || {
@@ -262,27 +262,27 @@ impl DataDir {
 
     fn write_zeroed(&self, file: ports::File, len: u64, is_throttled: bool) -> io::Result<()> {
         let (final_path, temp_path) = (self.path_of(file), self.temp_path(file));
-        let out = private_options().truncate(true).custom_flags(libc::O_DIRECT).open(&temp_path)?;
-        late_writes::lock_for_writing(&out)?;
+        let temp_file = private_options().truncate(true).custom_flags(libc::O_DIRECT).open(&temp_path)?;
+        late_writes::lock_for_writing(&temp_file)?;
         let chunk_bytes = if is_throttled { FILL_CHUNK_BYTES } else { FAST_FILL_CHUNK_BYTES };
         let zeros = BlockMut::zeroed(chunk_bytes.min(len as usize)).freeze();
         let mut offset = 0;
         while offset < len {
-            let (step, start) = ((len - offset).min(chunk_bytes as u64), Instant::now());
-            out.write_all_at(&zeros.padded()[..step as usize], offset)?;
-            offset += step;
+            let (chunk_len, started_at) = ((len - offset).min(chunk_bytes as u64), Instant::now());
+            temp_file.write_all_at(&zeros.padded()[..chunk_len as usize], offset)?;
+            offset += chunk_len;
             if is_throttled {
                 // Leave half of the disk's time for client requests.
-                std::thread::sleep(start.elapsed());
+                std::thread::sleep(started_at.elapsed());
             }
         }
-        out.sync_all()?;
+        temp_file.sync_all()?;
         fs::rename(&temp_path, &final_path)?;
         self.sync()
     }
 
     fn check_writable(&self) -> io::Result<()> {
-        if self.read_only {
+        if self.is_read_only {
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, "opened read-only"));
         }
         Ok(())

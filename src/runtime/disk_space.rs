@@ -15,7 +15,8 @@ use quorate_pipeline::volume::VolumeStats;
 use crate::config::Config;
 use crate::start_error::StartError;
 
-/// Bounds for the space reserved for other programs and the file system itself, which is 1/32 of the file system's size.
+/// The bounds of the reserve, which is 1/32 of the file system's size. The reserve is left to other programs and to the file
+/// system itself.
 const RESERVE_BYTES: std::ops::RangeInclusive<u64> = 4 << 20..=1 << 30;
 
 /// Time between two measurements.

@@ -122,7 +122,7 @@ impl EventLoop {
                 stage_group.on_wake();
             }
             let now = self.process_events(&mut completions, buffers, stage_group);
-            // Coalesce only frequent keep-alives, because delaying rare ones would save nothing.
+            // Coalesce only frequent keep-alives, because delaying rare keep-alives would save nothing.
             let is_frequent = now.since(last_round_at) < COALESCE_DELAY;
             last_round_at = now;
             round.begin(now);
@@ -153,7 +153,7 @@ impl EventLoop {
                 } else if std::mem::take(&mut self.has_closing_send) || stage_group.is_blocked_on_send() {
                     self.kernel.park(timeout);
                 } else {
-                    self.kernel.park_ignoring_short_sends(timeout);
+                    self.kernel.park_ignoring_small_sends(timeout);
                 }
             } else {
                 self.kernel.submit();

@@ -43,7 +43,7 @@ const LINGER: Duration = Duration::from_nanos(socket::LINGER.0);
 const ACCEPT_BACKOFF: Duration = Duration::from_nanos(socket::ACCEPT_BACKOFF.0);
 
 /// The size of the executor's registered buffers for direct I/O.
-const IO_MEMORY: usize = 1 << 20;
+const IO_MEMORY_BYTES: usize = 1 << 20;
 
 /// An event for the task that runs the stage group.
 enum Event {
@@ -111,7 +111,7 @@ impl Connection {
         }
     }
 
-    /// Shuts down the write side now, and aborts the connection after `LINGER`. Call this once all output is sent.
+    /// Shuts down the write side now, and aborts the connection after `LINGER`. Call this method once all output is sent.
     fn close_gracefully(self: &Rc<Self>) {
         self.shutdown(libc::SHUT_WR);
         let connection = self.clone();
@@ -129,7 +129,7 @@ struct Executor {
     queue: Rc<EventQueue>,
     datagrams: DatagramSockets,
     /// A reusable buffer for received datagrams.
-    received: Datagrams,
+    received_datagrams: Datagrams,
     connections: HashMap<u32, Rc<Connection>>,
     free_slots: Vec<u32>,
     generation: u32,
@@ -138,7 +138,7 @@ struct Executor {
     peer_count: usize,
     clients: ClientTable,
     /// Evicted connections whose readers have not ended yet.
-    evicted: Vec<ConnId>,
+    evicted_conns: Vec<ConnId>,
     connections_max: usize,
     dial_timeout: Duration,
     dir: Option<Arc<DataDir>>,
@@ -150,7 +150,7 @@ struct Executor {
 
 /// Runs a stage group on this thread until it finishes.
 pub fn run<S: StageGroup>(setup: LoopSetup, stage_group: S) -> io::Result<S> {
-    let builder = LocalExecutorBuilder::new(Placement::Unbound).io_memory(IO_MEMORY);
+    let builder = LocalExecutorBuilder::new(Placement::Unbound).io_memory(IO_MEMORY_BYTES);
     let executor = builder.make().map_err(|e| io::Error::other(e.to_string()))?;
     executor.run(run_loop(setup, stage_group))
 }
@@ -163,14 +163,14 @@ async fn run_loop<S: StageGroup>(setup: LoopSetup, mut stage_group: S) -> io::Re
     let mut ports = Executor {
         queue: Rc::default(),
         datagrams: DatagramSockets::new(setup.datagrams),
-        received: Datagrams::default(),
+        received_datagrams: Datagrams::default(),
         connections: HashMap::new(),
         free_slots: Vec::new(),
         generation: 0,
         link_monitor: LinkMonitor::default(),
         peer_count: 0,
         clients: ClientTable::new(setup.connections_max),
-        evicted: Vec::new(),
+        evicted_conns: Vec::new(),
         connections_max: setup.connections_max,
         dial_timeout: Duration::from_nanos(setup.dial_timeout.0),
         dir: setup.dir,
@@ -221,7 +221,7 @@ async fn run_loop<S: StageGroup>(setup: LoopSetup, mut stage_group: S) -> io::Re
 
 /// Waits for an event, a wake-up or the deadline.
 async fn park(waker: &Arc<LoopWaker>, queue: &EventQueue, deadline: Nanos) {
-    let woken = poll_fn(|cx| {
+    let wake_up = poll_fn(|cx| {
         if !queue.events.borrow().is_empty() {
             return Poll::Ready(());
         }
@@ -233,12 +233,12 @@ async fn park(waker: &Arc<LoopWaker>, queue: &EventQueue, deadline: Nanos) {
         Poll::Pending
     });
     if deadline == Nanos::MAX {
-        return woken.await;
+        return wake_up.await;
     }
     let timeout = async {
         timer::sleep(Duration::from_nanos(deadline.since(clock::now()).0)).await;
     };
-    woken.or(timeout).await;
+    wake_up.or(timeout).await;
 }
 
 async fn accept(listener_id: ports::Listener, listener: TcpListener, queue: Rc<EventQueue>) {
@@ -370,8 +370,8 @@ impl Executor {
                 connection.shutdown(libc::SHUT_RDWR);
                 self.connections.remove(&connection.conn.slot);
                 self.peer_count -= usize::from(connection.is_peer);
-                if let Some(index) = self.evicted.iter().position(|conn| *conn == connection.conn) {
-                    self.evicted.swap_remove(index);
+                if let Some(index) = self.evicted_conns.iter().position(|conn| *conn == connection.conn) {
+                    self.evicted_conns.swap_remove(index);
                 } else if !connection.is_peer {
                     self.clients.remove(connection.conn);
                 }
@@ -381,14 +381,18 @@ impl Executor {
                 }
             }
             Event::Datagrams(socket) => {
-                let mut received = std::mem::take(&mut self.received);
-                self.datagrams.receive(socket, &mut received);
-                if !received.is_empty() {
+                let mut received_datagrams = std::mem::take(&mut self.received_datagrams);
+                self.datagrams.receive(socket, &mut received_datagrams);
+                if !received_datagrams.is_empty() {
                     let listener_id = self.datagrams.listener(socket);
-                    stage_group.on_net(now, NetEvent::Datagrams { listener: listener_id, datagrams: &received }, self);
+                    stage_group.on_net(
+                        now,
+                        NetEvent::Datagrams { listener: listener_id, datagrams: &received_datagrams },
+                        self,
+                    );
                 }
-                received.clear();
-                self.received = received;
+                received_datagrams.clear();
+                self.received_datagrams = received_datagrams;
             }
             Event::Disk(event) => {
                 self.disk_pending.set(self.disk_pending.get() - 1);
@@ -408,17 +412,17 @@ impl Executor {
     }
 
     fn client_count(&self) -> usize {
-        self.connections.len() - self.peer_count - self.evicted.len()
+        self.connections.len() - self.peer_count - self.evicted_conns.len()
     }
 
     /// Evicts a client if the table is full.
     fn evict_if_full<S: StageGroup>(&mut self, now: Nanos, stage_group: &mut S) {
-        if self.client_count() < self.connections_max || self.evicted.len() >= EVICTED_MAX {
+        if self.client_count() < self.connections_max || self.evicted_conns.len() >= EVICTED_MAX {
             return;
         }
         let Some(conn) = self.clients.evict() else { return };
         self.counters.accepts_rejected.add(1);
-        self.evicted.push(conn);
+        self.evicted_conns.push(conn);
         let connection = self.connections[&conn.slot].clone();
         connection.shutdown(libc::SHUT_RDWR);
         if let Some(buffer) = connection.paused_input.take() {
@@ -506,17 +510,17 @@ impl Net for Executor {
         assert!(!connection.is_sending.replace(true), "a send is already in flight");
         let queue = self.queue.clone();
         spawn_local(async move {
-            let mut sent = 0;
+            let mut sent_bytes = 0;
             let result = loop {
-                if sent == buffer.len() {
+                if sent_bytes == buffer.len() {
                     break Ok(());
                 }
                 let write = poll_fn(|cx| {
-                    AsyncWrite::poll_write(Pin::new(&mut *connection.stream.borrow_mut()), cx, &buffer[sent..])
+                    AsyncWrite::poll_write(Pin::new(&mut *connection.stream.borrow_mut()), cx, &buffer[sent_bytes..])
                 });
                 match write.await {
                     Ok(0) => break Err(io::ErrorKind::WriteZero.into()),
-                    Ok(n) => sent += n,
+                    Ok(n) => sent_bytes += n,
                     Err(e) => break Err(e),
                 }
             };

@@ -24,7 +24,7 @@ pub type Response = ureq::http::Response<ureq::Body>;
 /// Limits on a whole exchange, including the reading of the response's body.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Limits {
-    /// Without a deadline, the socket's own timeouts apply to each read and write.
+    /// The time at which the exchange fails. Without a deadline, the socket's own timeouts apply to each read and write.
     pub deadline: Option<Instant>,
     /// After this many bytes from the server, the connection appears to be closed.
     pub received_bytes: Option<usize>,
@@ -44,7 +44,7 @@ pub fn send(socket: Socket, request: &HttpRequest, limits: Limits) -> io::Result
     let longest_line = header_lines.chain([method.len() + target.len(), host.len()]).max().unwrap_or(0);
     let buffers = LazyBuffers::new(INPUT_BYTES, OUTPUT_BYTES_MIN + longest_line);
     let _ = socket.stream().set_nodelay(true); // This fails for a Unix socket, which does not need it.
-    let connector = Connected(Mutex::new(Some(SocketTransport { socket, buffers, limits })));
+    let connector = SingleSocketConnector(Mutex::new(Some(SocketTransport { socket, buffers, limits })));
     let config = Agent::config_builder()
         .proxy(None)
         .max_redirects(0)
@@ -73,11 +73,11 @@ impl Resolver for NoResolver {
     }
 }
 
-/// A connector that yields the caller's socket once, and never opens another.
+/// A connector that yields the caller's socket once, and never opens another socket.
 #[derive(Debug)]
-struct Connected(Mutex<Option<SocketTransport>>);
+struct SingleSocketConnector(Mutex<Option<SocketTransport>>);
 
-impl Connector for Connected {
+impl Connector for SingleSocketConnector {
     type Out = SocketTransport;
 
     fn connect(&self, _: &ConnectionDetails<'_>, _: Option<()>) -> Result<Option<SocketTransport>, Error> {
@@ -165,9 +165,9 @@ mod tests {
             let (mut client, _) = listener.accept().unwrap();
             client.write_all(start.as_bytes()).unwrap();
             while !filler.is_empty() && client.write_all(filler.as_bytes()).is_ok() {}
-            let mut received = Vec::new();
-            let _ = client.read_to_end(&mut received);
-            String::from_utf8(received).unwrap()
+            let mut request_bytes = Vec::new();
+            let _ = client.read_to_end(&mut request_bytes);
+            String::from_utf8(request_bytes).unwrap()
         });
         let result = send(socket, request, limits).and_then(|mut response| {
             let mut body = Vec::new();
@@ -184,12 +184,15 @@ mod tests {
         for (method, body, length) in [("GET", "", None), ("POST", "", Some(0)), ("GET", "abc", Some(3))] {
             let (headers, request) = (long_header.clone(), HttpRequest::new(method, "a:1", "/b?c"));
             let request = HttpRequest { headers, body: body.into(), ..request };
-            let (result, received) = exchange(&request, Limits::default(), redirect, "");
+            let (result, request_text) = exchange(&request, Limits::default(), redirect, "");
             assert_eq!(result.unwrap(), (302, b"hi".to_vec()));
-            assert!(received.starts_with(&format!("{method} /b?c HTTP/1.1\r\n")), "{received}");
-            assert!(received.contains("\nhost: a:1\r") && received.contains("\nconnection: close\r"), "{received}");
-            let sent_length = received.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
-            assert_eq!((sent_length, received.split_once("\r\n\r\n").unwrap().1), (length, body));
+            assert!(request_text.starts_with(&format!("{method} /b?c HTTP/1.1\r\n")), "{request_text}");
+            assert!(
+                request_text.contains("\nhost: a:1\r") && request_text.contains("\nconnection: close\r"),
+                "{request_text}"
+            );
+            let sent_length = request_text.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+            assert_eq!((sent_length, request_text.split_once("\r\n\r\n").unwrap().1), (length, body));
         }
     }
 

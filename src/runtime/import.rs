@@ -47,8 +47,8 @@ pub fn format_from_snapshot(
     })
 }
 
-/// Writes the checkpoint at `index`, and then the log and the superblock, which makes the directory valid. `feed` supplies the
-/// snapshot, and returns the position after which the log begins.
+/// Writes the checkpoint at `index`, and then the log and the superblock. The directory is valid once the superblock exists.
+/// `feed` supplies the snapshot, and returns the position after which the log begins.
 fn format_with_checkpoint(
     config: &Config,
     index: Index,

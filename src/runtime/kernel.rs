@@ -21,7 +21,7 @@ use crate::socket::RawAddr;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum RequestKind {
-    /// The loop ignores the completion.
+    /// A request whose completion the loop ignores.
     Ignored,
     Wake,
     Accept,
@@ -60,11 +60,12 @@ pub enum Request {
     Receive,
     /// Reports that datagrams have arrived at a socket, which other loops may share.
     Datagrams,
-    /// `is_short` means that the data very likely fits in the socket's send buffer, so the completion need not wake the loop.
+    /// Sends bytes on a socket. `is_small` means that the data very likely fits in the socket's send buffer, so the completion
+    /// need not wake the loop.
     Send {
         buf: *const u8,
         len: usize,
-        is_short: bool,
+        is_small: bool,
     },
     Connect {
         address: *const RawAddr,
@@ -74,7 +75,7 @@ pub enum Request {
         len: usize,
         offset: u64,
     },
-    /// The file was opened with `O_DSYNC`, so a completed write is on stable media.
+    /// Writes to a file. The file was opened with `O_DSYNC`, so a completed write is on stable media.
     Write {
         buf: *const u8,
         len: usize,
@@ -101,7 +102,7 @@ pub struct Completion {
 }
 
 pub trait Kernel {
-    /// Queues a request. It starts with the next call of any other method except `cancel`.
+    /// Queues a request. The request starts at the next call that submits the queued requests.
     ///
     /// # Safety
     /// The descriptor must stay open, and the memory that the request points to must stay valid, until the request's last
@@ -115,8 +116,8 @@ pub trait Kernel {
     fn submit(&mut self);
     /// Submits the queued requests and sleeps until a completion arrives, the waker fires or `timeout` expires.
     fn park(&mut self, timeout: Nanos);
-    /// Like `park`, but completions of short sends alone do not end the sleep.
-    fn park_ignoring_short_sends(&mut self, timeout: Nanos);
+    /// Like `park`, but completions of small sends alone do not end the sleep.
+    fn park_ignoring_small_sends(&mut self, timeout: Nanos);
     /// Like `park`, but sleeps until there are `count` completions or `timeout` expires.
     fn park_for_count(&mut self, count: usize, timeout: Nanos);
     /// Appends all available completions to `completions`.

@@ -19,8 +19,8 @@ pub struct TlsConfigs {
     doors: Option<Arc<ServerConfig>>,
     /// Like `doors`, for listeners that also serve HTTP/2.
     http2: Option<Arc<ServerConfig>>,
-    /// For the admin port. Also accepts clients without a certificate, whose permissions are limited. With `HostTls` it
-    /// equals `doors`.
+    /// The configuration of the admin port, which also accepts clients without a certificate and limits their permissions. With
+    /// `HostTls`, this field equals `doors`.
     pub admin: Option<Arc<ServerConfig>>,
     peers: Option<Arc<ServerConfig>>,
     pub outbound: Option<Arc<ClientConfig>>,
@@ -94,7 +94,7 @@ impl TlsConfigs {
 /// The current TLS configuration, shared by all event loops and the admin server.
 pub struct KeyRing {
     current: Mutex<Arc<TlsConfigs>>,
-    /// Incremented by each reload.
+    /// The number of successful reloads.
     version: AtomicU64,
 }
 
@@ -109,8 +109,8 @@ impl KeyRing {
 
     /// Loads the certificates and keys. Returns `None` if TLS is not configured.
     pub fn open(config: &Config) -> Result<Option<Arc<KeyRing>>, TlsError> {
-        let key_ring = |configs| KeyRing { current: Mutex::new(Arc::new(configs)), version: AtomicU64::new(0) };
-        Ok(TlsConfigs::read(config)?.map(|configs| Arc::new(key_ring(configs))))
+        let new_key_ring = |configs| KeyRing { current: Mutex::new(Arc::new(configs)), version: AtomicU64::new(0) };
+        Ok(TlsConfigs::read(config)?.map(|configs| Arc::new(new_key_ring(configs))))
     }
 
     /// Returns a `Reloader` that reloads the keys when their files change.

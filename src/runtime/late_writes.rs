@@ -1,9 +1,9 @@
 //! Protects recovery against writes that are still in flight after their process has died.
 //!
 //! A direct write that has reached the device completes even if the process is killed meanwhile. The directory lock does not
-//! protect against this, because it is released when the process exits. A writer therefore holds a shared lock on each file,
-//! through the same open file description that it writes to. The kernel keeps that file open and locked until its last request
-//! has completed. Once the next process obtains an exclusive lock, no earlier write can still land.
+//! protect against such a write, because that lock is released when the process exits. A writer therefore holds a shared lock on
+//! each file, through the same open file description that it writes to. The kernel keeps that file open and locked until its last
+//! request has completed. Once the next process obtains an exclusive lock, no earlier write can still land.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -81,7 +81,7 @@ mod tests {
         let dir = Arc::new(DataDir::open(temp_dir.path()).unwrap());
         let mut disk = FileDisk::new(dir.clone());
         disk.create(Name::Segment(0), 8192).unwrap();
-        // Simulate a killed process with a pending request, of which only the open file remains.
+        // Simulate a process that was killed with a request pending. Only its open file remains.
         let open_file = dir.open_file(Name::Segment(0)).unwrap();
         drop((disk, dir));
         let late_writer = std::thread::spawn(move || {
@@ -104,8 +104,8 @@ mod tests {
         let holder = File::options().write(true).open(&path).unwrap();
         lock_for_writing(&holder).unwrap();
         let error = wait_for_writers(&path, Duration::from_millis(20)).unwrap_err().to_string();
-        let expected = format!("process {} still writes to {}", std::process::id(), path.display());
-        assert!(error.contains(&expected), "{error}");
+        let expected_message = format!("process {} still writes to {}", std::process::id(), path.display());
+        assert!(error.contains(&expected_message), "{error}");
         drop(holder);
         wait_for_writers(&path, Duration::from_millis(20)).unwrap();
     }

@@ -2,8 +2,8 @@
 //!
 //! Start with [`serve()`], which takes a [`config::Config`], opens the data directory and runs a node. [`run`] runs the
 //! stages of one thread on an event loop. That loop uses io_uring or, where io_uring is forbidden, epoll and helper threads.
-//! The feature `glommio` adds another runtime. All implement `quorate_base::ports` and behave alike. [`admin`] serves the
-//! operator's HTTP API.
+//! The feature `glommio` adds another runtime. All runtimes implement `quorate_base::ports` and behave alike. [`admin`] serves
+//! the operator's HTTP API.
 
 pub mod admin;
 mod blocker_files;

@@ -2,7 +2,7 @@
 //! could otherwise stay dead for twice as long as the network outage.
 //!
 //! `TCP_USER_TIMEOUT` would also close the connection of a peer that acknowledges but advertises a zero window. Such a peer is
-//! only slow and should keep its connection, because a new one would resend the same data.
+//! only slow and should keep its connection, because a new connection would resend the same data.
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 
@@ -22,7 +22,7 @@ const SILENT_CHECKS_MAX: u8 = 7;
 pub struct LinkMonitor {
     /// The connections, each with its number of consecutive checks without an acknowledgement.
     links: Vec<(ConnId, u8)>,
-    last_check: Nanos,
+    last_check_at: Nanos,
 }
 
 impl LinkMonitor {
@@ -33,7 +33,7 @@ impl LinkMonitor {
 
     /// Returns the time of the next check.
     pub fn next_check(&self) -> Nanos {
-        if self.links.is_empty() { Nanos::MAX } else { self.last_check.plus(CHECK_INTERVAL) }
+        if self.links.is_empty() { Nanos::MAX } else { self.last_check_at.plus(CHECK_INTERVAL) }
     }
 
     /// Aborts connections that have gone unacknowledged for too long. The event loop then reports them as closed in the usual
@@ -42,8 +42,8 @@ impl LinkMonitor {
         if self.next_check() > now {
             return;
         }
-        let elapsed_ms = now.since(self.last_check).0 / 1_000_000;
-        self.last_check = now;
+        let elapsed_ms = now.since(self.last_check_at).0 / 1_000_000;
+        self.last_check_at = now;
         self.links.retain_mut(|(conn, silent_checks)| {
             let Some(fd) = find_fd(*conn) else { return false };
             let is_silent = socket::unacked_ms(fd).is_some_and(|ms| u64::from(ms) >= elapsed_ms);

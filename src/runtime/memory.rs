@@ -28,8 +28,8 @@ const MALLOC_TUNABLES: &str = "glibc.malloc.hugetlb=1:glibc.malloc.arena_max=1:g
 /// is already in use.
 const PREFAULT_BYTES_MAX: usize = 64 << 20;
 const PAGE: usize = 4096;
-/// The amount prefaulted per system call. An event loop that maps memory during the call blocks until it returns.
-const HUGE_PAGE: usize = 2 << 20;
+/// The amount prefaulted per system call. An event loop that maps memory during the call blocks until the call returns.
+const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// The end of the heap when an event loop last checked it.
 static HEAP_END: AtomicUsize = AtomicUsize::new(0);
@@ -80,8 +80,8 @@ pub fn start_prefault_thread() -> std::io::Result<()> {
     Ok(())
 }
 
-/// Wakes the prefault thread if the end of the heap has moved. Every event loop calls this in every round, at the cost of two
-/// loads.
+/// Wakes the prefault thread if the end of the heap has moved. Every event loop calls this function in every round, at the cost
+/// of two loads.
 pub fn check_heap_growth() {
     let Some(thread) = PREFAULT_THREAD.get() else { return };
     let end = heap_end();
@@ -109,8 +109,8 @@ fn prefault_loop() {
 /// Faults in the pages of `start..end`. Errors are ignored, because the heap may have shrunk meanwhile and Linux before 5.14
 /// lacks `MADV_POPULATE_WRITE`. On such kernels a page is zeroed on first use.
 fn prefault(start: usize, end: usize) {
-    for address in (start..end).step_by(HUGE_PAGE) {
-        let (address, length) = (address as *mut libc::c_void, HUGE_PAGE.min(end - address));
+    for address in (start..end).step_by(HUGE_PAGE_BYTES) {
+        let (address, length) = (address as *mut libc::c_void, HUGE_PAGE_BYTES.min(end - address));
         // SAFETY: `MADV_POPULATE_WRITE` neither modifies nor unmaps memory.
         unsafe { libc::madvise(address, length, libc::MADV_POPULATE_WRITE) };
     }
@@ -127,20 +127,20 @@ mod tests {
 
     #[test]
     fn prefaulted_pages_are_resident_and_unmapped_pages_are_harmless() {
-        const LENGTH: usize = 2 * HUGE_PAGE + PAGE;
+        const LENGTH: usize = 2 * HUGE_PAGE_BYTES + PAGE;
         let (protection, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
         // SAFETY: only this test uses the new memory, and no pointer into it is left when it is unmapped.
         unsafe {
             let memory = libc::mmap(std::ptr::null_mut(), LENGTH, protection, flags, -1, 0);
             assert_ne!(memory, libc::MAP_FAILED);
             let mut residency = vec![0u8; LENGTH / PAGE];
-            let mut count = || {
+            let mut count_resident_pages = || {
                 assert_eq!(libc::mincore(memory, LENGTH, residency.as_mut_ptr()), 0);
                 residency.iter().filter(|&&page| page & 1 == 1).count()
             };
-            assert_eq!(count(), 0);
+            assert_eq!(count_resident_pages(), 0);
             prefault(memory as usize, memory as usize + LENGTH);
-            assert_eq!(count(), LENGTH / PAGE);
+            assert_eq!(count_resident_pages(), LENGTH / PAGE);
             libc::munmap(memory, LENGTH);
             prefault(memory as usize, memory as usize + LENGTH);
         }

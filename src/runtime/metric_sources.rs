@@ -106,37 +106,44 @@ pub fn node_metrics(order: &Order, peers: &Peers, edges: Vec<Arc<Counters>>) -> 
 }
 
 /// Writes the memory, CPU, network and file metrics of the process, under the standard Prometheus names.
-pub fn write_process_metrics(text: &mut MetricsWriter) {
-    let read = |name: &str| std::fs::read_to_string(format!("/proc/self/{name}")).unwrap_or_default();
-    let stat = read("stat");
+pub fn write_process_metrics(writer: &mut MetricsWriter) {
+    let read_proc_file = |name: &str| std::fs::read_to_string(format!("/proc/self/{name}")).unwrap_or_default();
+    let stat = read_proc_file("stat");
     let fields: Vec<u64> =
         stat.rsplit(')').next().unwrap_or_default().split(' ').map(|field| field.parse().unwrap_or(0)).collect();
     let field = |index: usize| fields.get(index).copied().unwrap_or(0);
     // Counting from the end of the process name, field 1 is the state, 12 and 13 are the user and system ticks, 20 is the start
     // time, 21 the virtual size and 22 the resident pages.
-    let resident = field(22) * quorate_base::PAGE as u64;
-    text.unprefixed_gauge("process_resident_memory_bytes", "Resident memory of the process.", resident);
+    let resident_bytes = field(22) * quorate_base::PAGE as u64;
+    writer.unprefixed_gauge("process_resident_memory_bytes", "Resident memory of the process.", resident_bytes);
     let cpu_seconds = (field(12) + field(13)) as f64 / 100.0;
-    text.unprefixed(Kind::Total, "process_cpu_seconds_total", "CPU time that the process has used.", &[], cpu_seconds);
-    text.unprefixed_gauge("process_virtual_memory_bytes", "Address space of the process.", field(21));
+    writer.unprefixed(
+        Kind::Total,
+        "process_cpu_seconds_total",
+        "CPU time that the process has used.",
+        &[],
+        cpu_seconds,
+    );
+    writer.unprefixed_gauge("process_virtual_memory_bytes", "Address space of the process.", field(21));
     let address_space_max = rustix::process::getrlimit(rustix::process::Resource::As).current.unwrap_or(u64::MAX);
-    text.unprefixed_gauge("process_virtual_memory_max_bytes", "Limit of that address space.", address_space_max);
-    let boot_time = read("../stat").lines().find_map(|line| line.strip_prefix("btime")?.trim().parse::<f64>().ok());
+    writer.unprefixed_gauge("process_virtual_memory_max_bytes", "Limit of that address space.", address_space_max);
+    let boot_time =
+        read_proc_file("../stat").lines().find_map(|line| line.strip_prefix("btime")?.trim().parse::<f64>().ok());
     let start_time = boot_time.unwrap_or_default() + field(20) as f64 / 100.0;
-    text.unprefixed_gauge("process_start_time_seconds", "When the process started, since 1970.", start_time);
-    let network = read("net/netstat");
-    let mut lines = network.lines().filter(|line| line.starts_with("IpExt:")).map(str::split_whitespace);
+    writer.unprefixed_gauge("process_start_time_seconds", "When the process started, since 1970.", start_time);
+    let netstat = read_proc_file("net/netstat");
+    let mut lines = netstat.lines().filter(|line| line.starts_with("IpExt:")).map(str::split_whitespace);
     for (key, value) in lines.next().into_iter().flatten().zip(lines.next().into_iter().flatten()) {
         let name = match key {
             "InOctets" => "process_network_receive_bytes_total",
             "OutOctets" => "process_network_transmit_bytes_total",
             _ => continue,
         };
-        text.unprefixed(Kind::Total, name, "Traffic of the process' network namespace.", &[], value);
+        writer.unprefixed(Kind::Total, name, "Traffic of the process' network namespace.", &[], value);
     }
-    let files = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
-    text.unprefixed_gauge("process_open_fds", "Files and sockets that the process has open.", files);
-    text.unprefixed_gauge("process_max_fds", "Limit of open files and sockets.", files_max());
-    text.unprefixed_gauge("os_fd_used", "The same as process_open_fds.", files);
-    text.unprefixed_gauge("os_fd_limit", "The same as process_max_fds.", files_max());
+    let open_file_count = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count);
+    writer.unprefixed_gauge("process_open_fds", "Files and sockets that the process has open.", open_file_count);
+    writer.unprefixed_gauge("process_max_fds", "Limit of open files and sockets.", files_max());
+    writer.unprefixed_gauge("os_fd_used", "The same as process_open_fds.", open_file_count);
+    writer.unprefixed_gauge("os_fd_limit", "The same as process_max_fds.", files_max());
 }

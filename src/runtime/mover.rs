@@ -23,7 +23,7 @@ use crate::{LoopWaker, clock, random, threads};
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of bytes read from one connection in a turn.
-const READ_MAX: usize = 1 << 20;
+const READ_BYTES_MAX: usize = 1 << 20;
 
 /// The parts of the mover that are created before the node's event loops start.
 pub struct PreparedMover {
@@ -53,11 +53,11 @@ impl MoveConfig {
 
 /// Reads a file that contains `NAME:PASSWORD`.
 pub fn read_user(file: &Path) -> Result<(String, String), ConfigError> {
-    let invalid = |reason| config_error("move-user", reason);
-    let text = std::fs::read_to_string(file).map_err(|error| invalid(format!("{}: {error}", file.display())))?;
+    let user_error = |reason| config_error("move-user", reason);
+    let text = std::fs::read_to_string(file).map_err(|error| user_error(format!("{}: {error}", file.display())))?;
     let user = text.trim_end_matches(['\r', '\n']).split_once(':');
     user.map(|(name, password)| (name.into(), password.into()))
-        .ok_or_else(|| invalid(format!("{} must hold NAME:PASSWORD of a user with the role root", file.display())))
+        .ok_or_else(|| user_error(format!("{} must hold NAME:PASSWORD of a user with the role root", file.display())))
 }
 
 impl PreparedMover {
@@ -73,8 +73,8 @@ impl PreparedMover {
     /// Starts the mover thread, which runs until the process exits.
     pub fn start(self, data_dir: PathBuf, edge_wakers: Vec<Arc<LoopWaker>>) -> io::Result<()> {
         let run = move || {
-            let spool = Box::new(move || Ok(Box::new(TempFile::new(&data_dir)?) as Box<dyn Spool>));
-            let services = Services { user: self.user.clone(), random, create_spool: spool };
+            let create_spool = Box::new(move || Ok(Box::new(TempFile::new(&data_dir)?) as Box<dyn Spool>));
+            let services = Services { user: self.user.clone(), random, create_spool };
             let mover = Mover::new(self.config.source.clone(), services, self.channels.clone(), self.mailbox.clone());
             Driver { mover, resources: self, edge_wakers, links: BTreeMap::new(), dial_results: mpsc::channel() }.run();
         };
@@ -114,7 +114,7 @@ struct Link {
     socket: Option<Socket>,
     output: Vec<u8>,
     /// Whether more input may be ready. TLS can buffer input that `poll` does not report.
-    may_have_more: bool,
+    may_have_input: bool,
 }
 
 type DialResult = (LinkId, io::Result<Socket>);
@@ -196,7 +196,7 @@ impl Driver {
             let can_send = !link.output.is_empty() && !socket.is_handshaking();
             flags.set(PollFlags::OUT, socket.has_pending_output() || can_send);
             if !flags.is_empty() {
-                let is_ready = link.may_have_more && flags.contains(PollFlags::IN);
+                let is_ready = link.may_have_input && flags.contains(PollFlags::IN);
                 has_more |= is_ready;
                 ids.push((*id, is_ready));
                 fds.push(PollFd::new(socket.stream(), flags));
@@ -216,18 +216,18 @@ impl Driver {
     }
 
     fn read(&mut self, id: LinkId, buffer: &mut [u8]) -> io::Result<()> {
-        let Some(Link { socket: Some(socket), may_have_more, .. }) = self.links.get_mut(&id) else { return Ok(()) };
-        let mut total = 0;
-        *may_have_more = true;
-        while total < READ_MAX && *may_have_more {
+        let Some(Link { socket: Some(socket), may_have_input, .. }) = self.links.get_mut(&id) else { return Ok(()) };
+        let mut total_bytes = 0;
+        *may_have_input = true;
+        while total_bytes < READ_BYTES_MAX && *may_have_input {
             match socket.read(buffer) {
                 Ok(0) => return Err(io::Error::other("it has closed the connection")),
                 Ok(count) => {
-                    total += count;
+                    total_bytes += count;
                     self.mover.on_bytes(clock::now(), id, &buffer[..count]);
-                    *may_have_more = count == buffer.len() || matches!(socket, Socket::Tls(_));
+                    *may_have_input = count == buffer.len() || matches!(socket, Socket::Tls(_));
                 }
-                Err(error) if error.kind() == ErrorKind::WouldBlock => *may_have_more = false,
+                Err(error) if error.kind() == ErrorKind::WouldBlock => *may_have_input = false,
                 Err(error) => return Err(error),
             }
         }

@@ -11,7 +11,7 @@ use quorate_tls::Socket;
 use rustls::ClientConfig;
 
 /// The maximum size of a response, in bytes.
-const RESPONSE_MAX: usize = 16 << 20;
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// The node to query, and the credentials to present to it.
 pub struct QueryTarget<'a> {
@@ -51,7 +51,7 @@ pub fn query_peer(target: &QueryTarget<'_>, query: &PeerQuery, timeout: Duration
             None if count == 0 => {
                 return Err(io::Error::other("it closed the connection; check the certificates, or the secret"));
             }
-            None if input.len() > RESPONSE_MAX => return Err(io::Error::other("its response is too long")),
+            None if input.len() > RESPONSE_BYTES_MAX => return Err(io::Error::other("its response is too long")),
             None => {}
         }
     }

@@ -22,9 +22,9 @@ use crate::http_client::{self, HttpRequest, Limits, Response};
 
 const STACK_BYTES: usize = 256 << 10;
 /// The limit on the output read from a program.
-const OUTPUT_MAX: u64 = 64 << 10;
+const OUTPUT_BYTES_MAX: u64 = 64 << 10;
 /// Reading an HTTP response stops after this many bytes, since the status is known by then.
-const RESPONSE_MAX: usize = 1 << 20;
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 struct ProbeQueue {
     probes: VecDeque<Probe>,
@@ -175,8 +175,8 @@ fn describe_error(error: &io::Error) -> String {
     }
 }
 
-/// Connects to the first address of the host that the policy allows and that accepts. On failure, returns the last error message
-/// and whether the last attempt was refused or reset.
+/// Connects to the first address of the host that the policy allows and that accepts the connection. On failure, returns the last
+/// error message and whether the last attempt was refused or reset.
 fn connect(
     endpoint: &Endpoint,
     policy: &AddressPolicy,
@@ -190,12 +190,12 @@ fn connect(
     let lookup_result = (&host[..], *port).to_socket_addrs();
     let addresses: Vec<SocketAddr> =
         lookup_result.map_err(|error| (format!("dial tcp: lookup {host}: {error}"), false))?.collect();
-    let kind = if *is_udp { "udp" } else { "tcp" };
-    let mut last_error = (format!("dial {kind}: {host} has no address"), false);
+    let network = if *is_udp { "udp" } else { "tcp" };
+    let mut last_error = (format!("dial {network}: {host} has no address"), false);
     for address in addresses {
         if !policy.allows(address.ip()) {
             last_error.0 = format!(
-                "dial {kind} {address}: this check may not connect to this address; register it on the server's host with \
+                "dial {network} {address}: this check may not connect to this address; register it on the server's host with \
                  agent:write, or without ACLs, with the admin token, or enable loopback checks"
             );
             continue;
@@ -213,7 +213,7 @@ fn connect(
             Ok(conn) => return Ok(conn),
             Err(error) => {
                 let is_refused = [ErrorKind::ConnectionRefused, ErrorKind::ConnectionReset].contains(&error.kind());
-                last_error = (format!("dial {kind} {address}: {}", describe_error(&error)), is_refused);
+                last_error = (format!("dial {network} {address}: {}", describe_error(&error)), is_refused);
             }
         }
     }
@@ -291,13 +291,13 @@ fn receive<'a>(conn: &mut Connection, buf: &'a mut [u8], remaining: Duration) ->
 /// Sends a request over a connection that `connect` has opened under the probe's policy. Returns the response and its body.
 fn send_http(conn: Connection, request: &HttpRequest, deadline: Instant) -> io::Result<(Response, Vec<u8>)> {
     let Connection::Stream(socket) = conn else { return Err(ErrorKind::NotConnected.into()) };
-    let limits = Limits { deadline: Some(deadline), received_bytes: Some(RESPONSE_MAX) };
+    let limits = Limits { deadline: Some(deadline), received_bytes: Some(RESPONSE_BYTES_MAX) };
     let mut response = http_client::send(*socket, request, limits)?;
     let mut body = Vec::new();
     let result = response.body_mut().as_reader().read_to_end(&mut body);
     match result {
         Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => Err(error),
-        // The status decides the result, so a truncated or malformed body is no failure.
+        // The status decides the result, so a truncated or malformed body is not a failure.
         _ => Ok((response, body)),
     }
 }
@@ -308,20 +308,23 @@ fn run_program(
     timeout: Duration,
     should_continue: impl Fn() -> bool,
 ) -> io::Result<(Option<i32>, Vec<u8>)> {
-    let (program, rest) = args.split_first().ok_or_else(|| io::Error::other("there is no program to run"))?;
+    let (program, program_args) = args.split_first().ok_or_else(|| io::Error::other("there is no program to run"))?;
     let mut command = Command::new(program);
-    command.args(rest).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command.args(program_args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     std::os::unix::process::CommandExt::process_group(&mut command, 0);
     let mut child = command.spawn().map_err(|error| io::Error::new(error.kind(), format!("{program}: {error}")))?;
     let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
-    let read = |pipe: Option<Box<dyn Read + Send>>| {
+    let spawn_reader = |pipe: Option<Box<dyn Read + Send>>| {
         std::thread::spawn(move || {
             let mut output = Vec::new();
-            let _ = pipe.map(|pipe| pipe.take(OUTPUT_MAX).read_to_end(&mut output));
+            let _ = pipe.map(|pipe| pipe.take(OUTPUT_BYTES_MAX).read_to_end(&mut output));
             output
         })
     };
-    let readers = [read(stdout.map(|stdout| Box::new(stdout) as _)), read(stderr.map(|stderr| Box::new(stderr) as _))];
+    let readers = [
+        spawn_reader(stdout.map(|stdout| Box::new(stdout) as _)),
+        spawn_reader(stderr.map(|stderr| Box::new(stderr) as _)),
+    ];
     let code = loop {
         // A background process of the script may keep the pipes open. The timeout applies to that process too.
         let is_output_complete = readers.iter().all(|reader| reader.is_finished());
@@ -364,12 +367,12 @@ mod tests {
 
     /// Starts a probe that takes `step`. Returns the channel that receives its output.
     fn start_probe(step: Step, timeout_ms: u64, cancel: Option<CancelToken>) -> mpsc::Receiver<String> {
-        let (sender, result) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         let protocol = Box::new(IdleProtocol(Some(step)));
         let on_done = Box::new(move |_, output| _ = sender.send(output));
         let policy = AddressPolicy { allows_all: true, ..AddressPolicy::default() };
         start(Probe { protocol, timeout: Nanos::from_millis(timeout_ms), policy, cancel, on_done });
-        result
+        receiver
     }
 
     #[test]

@@ -16,7 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A set of files that are read again when they have changed.
 pub struct Reloader {
     files: Vec<PathBuf>,
-    /// Reads the files and applies their content. Returns the error message if that fails.
+    /// Reads the files and applies their content. Returns the error message on failure.
     reload: Box<dyn FnMut() -> Option<String> + Send>,
     polled_stamps: Vec<FileStamp>,
     applied_stamps: Vec<FileStamp>,
@@ -27,8 +27,14 @@ pub struct Reloader {
 type FileStamp = Option<[i64; 5]>;
 
 fn file_stamp(file: &PathBuf) -> FileStamp {
-    let meta = std::fs::metadata(file).ok()?;
-    Some([meta.ino() as i64, meta.size() as i64, meta.mtime(), meta.mtime_nsec(), meta.ctime_nsec()])
+    let metadata = std::fs::metadata(file).ok()?;
+    Some([
+        metadata.ino() as i64,
+        metadata.size() as i64,
+        metadata.mtime(),
+        metadata.mtime_nsec(),
+        metadata.ctime_nsec(),
+    ])
 }
 
 /// The errors of the reloaders whose latest reload failed.
@@ -42,7 +48,7 @@ impl ReloadErrors {
 }
 
 impl Reloader {
-    /// Creates a reloader that calls `reload` when `files` change. The caller must have just loaded them.
+    /// Creates a reloader that calls `reload` when `files` change. The caller must have just loaded the files.
     pub fn new<E: Display>(
         files: Vec<PathBuf>,
         mut reload: impl FnMut() -> Result<(), E> + Send + 'static,
@@ -82,7 +88,7 @@ pub fn request() {
     let _ = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::HUP);
 }
 
-/// Starts the thread that checks the files. It runs until the process ends.
+/// Starts the thread that checks the files. The thread runs until the process ends.
 pub fn watch(mut reloaders: Vec<Reloader>) -> io::Result<ReloadErrors> {
     let errors = ReloadErrors::default();
     let shared_errors = errors.clone();

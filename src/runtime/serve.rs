@@ -52,16 +52,17 @@ struct Storage {
 }
 
 impl Storage {
-    /// Recovers the journal. Never formats a missing one, because a lost directory may have held votes and acknowledged writes.
+    /// Recovers the journal. Never formats an empty directory, because a lost directory may have held votes and acknowledged
+    /// writes.
     fn recover(config: &Config, dir: DataDir) -> Result<Storage, StartError> {
         let _span = tracing::error_span!("recovery").entered();
         let dir = Arc::new(dir);
         // Use a temporary `FileDisk`, because opening the log waits until no file is open for writing.
         let params = disk_space::for_existing_directory(config, &mut FileDisk::new(dir.clone()))?.params();
         let mut disk = FileDisk::new(dir.clone());
-        let expected = ExpectedOwner { cluster: config.cluster, node: Some(config.node) };
-        let journal =
-            journal::open(&mut disk, &params, expected, random()).map_err(|error| journal_error(config, error))?;
+        let expected_owner = ExpectedOwner { cluster: config.cluster, node: Some(config.node) };
+        let journal = journal::open(&mut disk, &params, expected_owner, random())
+            .map_err(|error| journal_error(config, error))?;
         blocker_files::create(&config.data_dir); // Directories of older releases lack these files.
         Ok(Storage { dir, disk, params, journal })
     }
@@ -109,11 +110,11 @@ pub(super) fn bootstrap_values(config: &Config, join: bool) -> (ClusterId, Membe
     let incarnation = Incarnation(random().max(1));
     let member_id = MemberId { id: config.node, incarnation };
     // Founding members are formatted separately, so they do not know each other's incarnations yet. The first leader records the
-    // incarnations in the log once it has been in contact with all founders.
+    // incarnations in the log after hearing from all founders.
     let is_single_voter = config.members.len() <= 1 + config.learners.len();
     let voter_incarnation = if is_single_voter { incarnation } else { Incarnation::UNKNOWN };
     let is_learner = |id: &NodeId| config.learners.contains(id);
-    let founder = |(id, address): &(NodeId, String)| match is_learner(id) {
+    let to_founding_member = |(id, address): &(NodeId, String)| match is_learner(id) {
         true => Member::new(*id, Incarnation::UNKNOWN, Role::Learner, address.clone()),
         false => Member::new(*id, voter_incarnation, Role::Voter, address.clone()),
     };
@@ -121,7 +122,7 @@ pub(super) fn bootstrap_values(config: &Config, join: bool) -> (ClusterId, Membe
     let members = match (join || is_learner(&config.node), config.members.is_empty()) {
         (true, _) => Vec::new(),
         (false, true) => vec![Member::new(config.node, voter_incarnation, Role::Voter, "")],
-        (false, false) => config.members.iter().map(founder).collect(),
+        (false, false) => config.members.iter().map(to_founding_member).collect(),
     };
     (cluster, member_id, Membership::new(members), BootCount(crate::wall_ms()))
 }

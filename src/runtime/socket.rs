@@ -135,7 +135,7 @@ impl LocalAddr {
     }
 }
 
-/// Returns an unconnected TCP socket of the address' family.
+/// Returns an unconnected TCP socket in the address family of `addr`.
 pub fn new_tcp(addr: SocketAddr) -> io::Result<OwnedFd> {
     let family = if addr.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     Ok(rustix::net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?)
@@ -146,7 +146,7 @@ pub fn bind_udp_for(remote: SocketAddr) -> io::Result<UdpSocket> {
     UdpSocket::bind(if remote.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })
 }
 
-/// Connects to the first address of `host` that accepts within `timeout`, and disables Nagle's algorithm.
+/// Connects to the first address of `host` that accepts the connection within `timeout`, and disables Nagle's algorithm.
 pub fn connect_any(host: impl ToSocketAddrs, timeout: Duration) -> io::Result<TcpStream> {
     let mut result = Err(io::Error::other("its name has no address"));
     for address in host.to_socket_addrs()? {
@@ -186,7 +186,7 @@ pub fn limit_unsent(fd: BorrowedFd<'_>) {
     set_option(fd, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX);
 }
 
-/// The unsent output that the kernel may buffer for one socket. It is enough to keep the socket busy until the loop's next round.
+/// The unsent output that the kernel may buffer for one socket. This amount keeps the socket busy until the loop's next round.
 const UNSENT_BYTES_MAX: libc::c_int = 128 << 10;
 
 /// Enables TCP keep-alive. The kernel probes an idle peer every second, and closes the connection after five consecutive
@@ -264,13 +264,13 @@ mod tests {
         let (mut stream, _) = listener.accept().unwrap();
         stream.set_nonblocking(true).unwrap();
         limit_unsent(stream.as_fd());
-        let mut written = 0;
+        let mut written_bytes = 0;
         loop {
             match stream.write(&[0; 16 << 10]) {
-                Ok(bytes) => written += bytes,
+                Ok(bytes) => written_bytes += bytes,
                 Err(error) => break assert_eq!(error.kind(), ErrorKind::WouldBlock),
             }
         }
-        assert!(written < 1 << 20, "{written} bytes");
+        assert!(written_bytes < 1 << 20, "{written_bytes} bytes");
     }
 }

@@ -16,11 +16,11 @@ use crate::setup::PEERS_MAX;
 use crate::start_error::StartError;
 use crate::{clock, kernel, probes, reload::Reloader};
 
-/// Returns the number of receive buffers per loop. With io_uring the buffers are locked memory, so the loops divide 1 MiB among
-/// them, with a minimum of 8 buffers each.
+/// Returns the number of receive buffers per loop. With io_uring the buffers are locked memory, so the loops share 1 MiB. Each
+/// loop gets at least 8 buffers.
 pub fn buffer_count(runtime: Runtime, loops: usize) -> u16 {
-    let per_loop = if runtime == Runtime::IoUring { 128 / loops.max(1) } else { 128 };
-    (1 << per_loop.max(1).ilog2()).clamp(8, 128)
+    let buffers_per_loop = if runtime == Runtime::IoUring { 128 / loops.max(1) } else { 128 };
+    (1 << buffers_per_loop.max(1).ilog2()).clamp(8, 128)
 }
 
 /// Returns the memory that all rings register or lock. Each loop needs its queues (56 KiB) and its receive buffers (8 KiB each,
@@ -33,8 +33,8 @@ pub fn locked_bytes(loops: usize) -> usize {
 /// File descriptors reserved for peers, the log, snapshots and the admin port.
 const RESERVED_FILES: u64 = PEERS_MAX as u64 + 256;
 
-/// The default limit of client connections per loop. It leaves room for the 10,000 blocking queries that a Consul deployment can
-/// have at one node.
+/// The default limit of client connections per loop. This limit leaves room for the 10,000 blocking queries that a Consul
+/// deployment can have at one node.
 const DEFAULT_CLIENTS_MAX: usize = 50_000;
 
 /// Startup logs a warning if the open file limit allows fewer client connections per loop than this.
@@ -56,8 +56,8 @@ pub fn files_max() -> u64 {
 
 /// The limit of client connections per loop: the configured number, or fewer if this process may not open so many files.
 pub fn clients_max(config: &Config) -> usize {
-    let files = files_max();
-    let client_files = files - RESERVED_FILES.min(files / 2);
+    let file_limit = files_max();
+    let client_files = file_limit - RESERVED_FILES.min(file_limit / 2);
     config.connections_max.unwrap_or(DEFAULT_CLIENTS_MAX).min(client_files as usize / config.loops.len())
 }
 
@@ -74,15 +74,15 @@ pub fn check_host(config: &Config) -> Result<Runtime, StartError> {
             }
         },
     };
-    let (soft, hard) = get_rlimit(Resource::Nofile);
-    let target_limit = files_needed(config.connections_max.unwrap_or(DEFAULT_CLIENTS_MAX), config).min(hard);
-    if soft < target_limit {
+    let (soft_limit, hard_limit) = get_rlimit(Resource::Nofile);
+    let target_limit = files_needed(config.connections_max.unwrap_or(DEFAULT_CLIENTS_MAX), config).min(hard_limit);
+    if soft_limit < target_limit {
         set_soft_limit(Resource::Nofile, target_limit);
     }
     let recommended_limit = recommended_file_limit(config);
-    if hard < recommended_limit {
+    if hard_limit < recommended_limit {
         tracing::warn!(
-            "at most {hard} files may be open, so this node accepts fewer clients than configured; raise the limit with \
+            "at most {hard_limit} files may be open, so this node accepts fewer clients than configured; raise the limit with \
              `ulimit -Hn {recommended_limit}` (LimitNOFILE= in a systemd unit) or lower --max-connections"
         );
     }
@@ -112,9 +112,9 @@ pub fn secrets_reloader(config: &Config, secrets: &Secrets) -> Option<Reloader> 
 }
 
 fn read_secrets<T, E: ToString>(path: &Path, parse: impl FnOnce(&[u8]) -> Result<T, E>) -> Result<T, StartError> {
-    let invalid = |reason| StartError::Secret { file: path.display().to_string(), reason };
-    let text = std::fs::read(path).map_err(|error| invalid(format!("cannot be read: {error}")))?;
-    parse(&text).map_err(|error| invalid(error.to_string()))
+    let secret_error = |reason| StartError::Secret { file: path.display().to_string(), reason };
+    let text = std::fs::read(path).map_err(|error| secret_error(format!("cannot be read: {error}")))?;
+    parse(&text).map_err(|error| secret_error(error.to_string()))
 }
 
 /// The services that the process provides to doors.
@@ -138,12 +138,16 @@ pub fn host(edge_count: usize) -> Host {
 fn check_ring(loops: usize) -> Result<(), StartError> {
     probe_ring()?;
     let required_bytes = locked_bytes(loops) as u64;
-    let (soft, hard) = get_rlimit(Resource::Memlock);
-    if hard < required_bytes {
-        return Err(StartError::Memlock { loops, limit_kib: hard >> 10, required_kib: required_bytes.div_ceil(1024) });
+    let (soft_limit, hard_limit) = get_rlimit(Resource::Memlock);
+    if hard_limit < required_bytes {
+        return Err(StartError::Memlock {
+            loops,
+            limit_kib: hard_limit >> 10,
+            required_kib: required_bytes.div_ceil(1024),
+        });
     }
-    if soft < required_bytes {
-        set_soft_limit(Resource::Memlock, hard);
+    if soft_limit < required_bytes {
+        set_soft_limit(Resource::Memlock, hard_limit);
     }
     Ok(())
 }
@@ -254,9 +258,9 @@ fn get_rlimit(resource: Resource) -> (u64, u64) {
     (limit.current.unwrap_or(u64::MAX), limit.maximum.unwrap_or(u64::MAX))
 }
 
-/// Sets the soft limit. That needs no privileges, as long as `soft` does not exceed the hard limit.
-fn set_soft_limit(resource: Resource, soft: u64) {
-    let _ = setrlimit(resource, Rlimit { current: Some(soft), ..getrlimit(resource) });
+/// Sets the soft limit. This call needs no privileges, as long as `soft_limit` does not exceed the hard limit.
+fn set_soft_limit(resource: Resource, soft_limit: u64) {
+    let _ = setrlimit(resource, Rlimit { current: Some(soft_limit), ..getrlimit(resource) });
 }
 
 #[cfg(test)]

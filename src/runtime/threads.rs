@@ -87,7 +87,7 @@ impl LoopThreads {
     }
 }
 
-/// Starts a named thread, which runs in its own span below the current one.
+/// Starts a named thread, which runs in its own tracing span, a child of the current span.
 pub fn spawn<T: Send + 'static>(name: &str, body: impl FnOnce() -> T + Send + 'static) -> io::Result<JoinHandle<T>> {
     let span = tracing::error_span!("thread", %name);
     std::thread::Builder::new().name(name.into()).spawn(move || span.in_scope(body))
@@ -134,7 +134,7 @@ fn next_signal() -> libc::c_int {
     signal
 }
 
-/// Pins this thread to one core. If the core does not exist, that is logged, and the thread stays unpinned.
+/// Pins this thread to one core. If the core does not exist, logs a warning and leaves the thread unpinned.
 fn pin_to_core(core: usize) {
     // SAFETY: all zeros are a valid `cpu_set_t`, and the kernel only reads it. `CPU_SET` checks the bounds.
     let result = unsafe {

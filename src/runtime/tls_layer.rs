@@ -25,11 +25,11 @@ const HANDSHAKE_TIMEOUT: Nanos = Nanos(5_000_000_000);
 /// The estimated memory of an idle TLS session: its keys, its smallest input buffer, and a spare output buffer.
 const SESSION_BYTES: usize = 12 << 10;
 /// The largest output buffer that a client's connection keeps between sends.
-const SPARE_MAX: usize = 2 << 10;
-/// The most input that rustls buffers.
-const INPUT_MAX: usize = 64 << 10;
+const SPARE_BYTES_MAX: usize = 2 << 10;
+/// The maximum amount of input that rustls buffers.
+const INPUT_BYTES_MAX: usize = 64 << 10;
 /// A closing connection may finish sending this much output even if the budget is exhausted.
-const SMALL_OUTPUT_MAX: usize = 16 << 10;
+const SMALL_OUTPUT_BYTES_MAX: usize = 16 << 10;
 
 /// Wraps a stage group and adds TLS if keys are configured.
 pub struct TlsLayer<S> {
@@ -46,7 +46,7 @@ impl<S> TlsLayer<S> {
                 counters,
                 connections: Vec::new(),
                 deadlines: VecDeque::new(),
-                unauthenticated: UnauthenticatedPeers::default(),
+                unauthenticated_peers: UnauthenticatedPeers::default(),
                 throttle: Throttle::default(),
                 plaintext: Vec::new(),
                 audit: Audit::default(),
@@ -72,16 +72,16 @@ struct TlsState {
     /// The deadlines of handshakes and of closing connections, earliest first.
     deadlines: VecDeque<(Nanos, ConnId)>,
     /// Connections on the peer port that have not completed the handshake yet.
-    unauthenticated: UnauthenticatedPeers,
+    unauthenticated_peers: UnauthenticatedPeers,
     /// Rate-limits warnings, keyed by remote address and hash of the reason.
     throttle: Throttle<(IpAddr, u64)>,
     /// Reusable buffer for the decrypted bytes that are passed to the stage group.
     plaintext: Vec<u8>,
     audit: Audit,
-    /// The memory budget for clients that are handshaking or closing, which the stage group does not know.
+    /// The memory budget for clients that are handshaking or closing. The stage group does not see these connections.
     budget: Budget,
-    /// The position in `deadlines` at which `TlsLayer::charge` resumes its search for a connection to evict. Earlier entries hold
-    /// no memory of `budget`.
+    /// The position in `deadlines` at which `TlsLayer::charge` resumes its search for a connection to evict. The earlier entries
+    /// have nothing charged to `budget`.
     eviction_cursor: usize,
 }
 
@@ -95,12 +95,12 @@ struct TlsConn {
     /// been sent.
     pending_buffer: Option<Vec<u8>>,
     /// Whether the send in flight includes the end of `pending_buffer`.
-    is_sending_pending: bool,
+    is_pending_buffer_in_flight: bool,
     is_sending: bool,
     /// The ciphertext buffer, kept for reuse between sends.
     spare_buffer: Vec<u8>,
-    /// The bytes received since the last plaintext, and the highest such count so far. They serve to estimate the size of the
-    /// input buffer, which rustls does not report.
+    /// The bytes received since the last plaintext, and the highest such count so far. The layer uses both to estimate the size
+    /// of the input buffer, which rustls does not report.
     incomplete_bytes: usize,
     incomplete_bytes_max: usize,
     /// The memory charged to `TlsState::budget`. Set only for a client that is handshaking or closing.
@@ -169,7 +169,7 @@ impl<S: StageGroup> TlsLayer<S> {
                 tls_conn.state = ConnState::Open;
                 tls_conn.charge = None;
                 tls_conn.incomplete_bytes = 0;
-                tls.unauthenticated.remove(conn);
+                tls.unauthenticated_peers.remove(conn);
                 tls.counters.handshakes.add(1);
                 let event = match state {
                     ConnState::Accepted { listener, from } => NetEvent::Accepted { conn, listener, from, identity },
@@ -187,16 +187,17 @@ impl<S: StageGroup> TlsLayer<S> {
         }
     }
 
-    /// Charges a handshaking or closing client to the budget. Closes this loop's oldest charged connections until it fits.
+    /// Charges a handshaking or closing client to the budget. Closes this loop's oldest charged connections until the new charge
+    /// fits.
     fn charge<P: Ports>(&mut self, now: Nanos, conn: ConnId, ports: &mut P) {
         while let Some(tls) = self.tls.as_deref_mut()
             && find_conn(&mut tls.connections, conn).is_some_and(|tls_conn| !tls_conn.charge_to(&tls.budget))
         {
-            let oldest = tls.deadlines.iter().skip(tls.eviction_cursor).map(|(_, conn)| *conn).find(|conn| {
+            let oldest_conn = tls.deadlines.iter().skip(tls.eviction_cursor).map(|(_, conn)| *conn).find(|conn| {
                 tls.eviction_cursor += 1;
                 find_conn(&mut tls.connections, *conn).is_some_and(|tls_conn| tls_conn.charge.is_some())
             });
-            self.fail(now, oldest.unwrap_or(conn), "handshakes have used up their part of --memory", ports);
+            self.fail(now, oldest_conn.unwrap_or(conn), "handshakes have used up their part of --memory", ports);
         }
     }
 
@@ -207,7 +208,7 @@ impl<S: StageGroup> TlsLayer<S> {
         let Some(tls_conn) = tls_conn.filter(|tls_conn| tls_conn.state == ConnState::Open) else { return };
         let mut plaintext = std::mem::take(&mut tls.plaintext);
         plaintext.clear();
-        // The read stops at `WouldBlock` or at the peer's close_notify. In the second case the peer closes its socket next.
+        // The read stops at `WouldBlock` or at the peer's close_notify. After close_notify, the peer closes its socket next.
         let _ = tls_conn.session.reader().read_to_end(&mut plaintext);
         if !plaintext.is_empty() {
             self.dispatch(now, NetEvent::Bytes { conn, bytes: &plaintext }, ports);
@@ -251,11 +252,14 @@ impl<S: StageGroup> TlsLayer<S> {
         let Some(tls) = self.tls.as_deref_mut() else { return };
         let Some(tls_conn) = find_conn(&mut tls.connections, conn) else { return };
         tls_conn.is_sending = false;
-        if tls_conn.is_peer || buffer.capacity() <= SPARE_MAX {
+        if tls_conn.is_peer || buffer.capacity() <= SPARE_BYTES_MAX {
             tls_conn.spare_buffer = buffer;
         }
-        let pending_buffer =
-            if std::mem::take(&mut tls_conn.is_sending_pending) { tls_conn.pending_buffer.take() } else { None };
+        let pending_buffer = if std::mem::take(&mut tls_conn.is_pending_buffer_in_flight) {
+            tls_conn.pending_buffer.take()
+        } else {
+            None
+        };
         tls_conn.flush(ports);
         if tls_conn.state == ConnState::Closing && !tls_conn.is_sending {
             tls.connections[conn.slot as usize] = None;
@@ -325,9 +329,9 @@ impl<S: StageGroup> StageGroup for TlsLayer<S> {
                 let Ok(session) = ServerConnection::new(config) else { return ports.close(conn) };
                 tls.insert(now, conn, session.into(), ConnState::Accepted { listener, from });
                 if listener == Listener::PEERS
-                    && let Some(oldest) = tls.unauthenticated.admit(now, conn)
+                    && let Some(oldest_conn) = tls.unauthenticated_peers.admit(now, conn)
                 {
-                    self.fail(now, oldest, "too many handshakes are pending", ports);
+                    self.fail(now, oldest_conn, "too many handshakes are pending", ports);
                 }
                 self.charge(now, conn, ports);
             }
@@ -395,7 +399,7 @@ impl TlsState {
     /// Removes a connection that has failed or ended in `state`.
     fn remove(&mut self, conn: ConnId, state: ConnState) {
         self.connections[conn.slot as usize] = None;
-        self.unauthenticated.remove(conn);
+        self.unauthenticated_peers.remove(conn);
         if state.is_handshaking() {
             self.counters.handshakes_failed.add(1);
         }
@@ -415,7 +419,7 @@ impl TlsState {
             state,
             is_peer,
             pending_buffer: None,
-            is_sending_pending: false,
+            is_pending_buffer_in_flight: false,
             is_sending: false,
             spare_buffer: Vec::new(),
             incomplete_bytes: 0,
@@ -440,7 +444,7 @@ impl ConnState {
 impl TlsConn {
     /// Estimates the memory of this session. The input counts twice, because its buffer grows by doubling.
     fn memory_bytes(&self) -> usize {
-        SESSION_BYTES + INPUT_MAX.min(2 * self.incomplete_bytes_max)
+        SESSION_BYTES + INPUT_BYTES_MAX.min(2 * self.incomplete_bytes_max)
     }
 
     /// Charges this session and its output to `budget`. Returns false if they do not fit. Peers have limits of their own.
@@ -455,16 +459,17 @@ impl TlsConn {
         if self.is_sending || !self.session.wants_write() && self.pending_buffer.is_none() {
             return;
         }
-        let mut out = std::mem::take(&mut self.spare_buffer);
-        out.clear();
+        let mut ciphertext = std::mem::take(&mut self.spare_buffer);
+        ciphertext.clear();
         // Reserve extra space for the header and the tag that TLS adds to each record of up to 16 KiB.
-        out.reserve_exact(self.pending_buffer.as_ref().map_or(0, |buffer| buffer.len() + buffer.len() / 512 + 64));
+        ciphertext
+            .reserve_exact(self.pending_buffer.as_ref().map_or(0, |buffer| buffer.len() + buffer.len() / 512 + 64));
         while self.session.wants_write() {
-            self.session.write_tls(&mut out).expect("writing to a vector cannot fail");
+            self.session.write_tls(&mut ciphertext).expect("writing to a vector cannot fail");
         }
         self.is_sending = true;
-        self.is_sending_pending = self.pending_buffer.is_some();
-        net.send(self.conn, out);
+        self.is_pending_buffer_in_flight = self.pending_buffer.is_some();
+        net.send(self.conn, ciphertext);
     }
 }
 
@@ -506,7 +511,7 @@ impl<P: Ports> Net for TlsPorts<'_, P> {
         let Some(tls_conn) = find_conn(&mut tls.connections, conn) else { return self.ports.close(conn) };
         tls_conn.session.send_close_notify();
         tls_conn.flush(self.ports);
-        let is_small = tls_conn.pending_buffer.as_ref().is_none_or(|buffer| buffer.len() <= SMALL_OUTPUT_MAX);
+        let is_small = tls_conn.pending_buffer.as_ref().is_none_or(|buffer| buffer.len() <= SMALL_OUTPUT_BYTES_MAX);
         if tls_conn.is_sending && (tls_conn.charge_to(&tls.budget) || is_small) {
             // The socket is closed once the output has been sent or the timeout expires.
             tls_conn.state = ConnState::Closing;

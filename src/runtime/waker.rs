@@ -20,7 +20,7 @@ pub struct LoopWaker {
     state: AtomicU8,
     stop_requested: AtomicBool,
     eventfd: File,
-    /// Used instead of `eventfd` if the loop runs as a task of an async executor.
+    /// The waker that `wake` uses instead of `eventfd` if the loop runs as a task of an async executor.
     task_waker: Mutex<Option<Waker>>,
 }
 
@@ -58,8 +58,8 @@ impl LoopWaker {
         self.state.compare_exchange(AWAKE, ASLEEP, Ordering::SeqCst, Ordering::SeqCst).is_ok()
     }
 
-    /// Marks the loop as awake, and returns whether `wake` was called since the last call. Call this before polling the channels,
-    /// so that any later send makes `try_sleep` fail.
+    /// Marks the loop as awake, and returns whether `wake` was called since the last call. Call this method before polling the
+    /// channels, so that any later send makes `try_sleep` fail.
     pub(super) fn mark_awake(&self) -> bool {
         self.state.swap(AWAKE, Ordering::SeqCst) == NOTIFIED
     }

@@ -42,7 +42,7 @@ impl<V: ?Sized> Verifiers<V> {
     }
 
     pub fn is_listed(&self, certificate: &CertificateDer<'_>) -> bool {
-        self.listed_certs.iter().any(|listed_certs| listed_certs == certificate)
+        self.listed_certs.iter().any(|listed_cert| listed_cert == certificate)
     }
 
     /// Selects the verifier for the remote side's end-entity certificate.
@@ -64,8 +64,8 @@ fn nested_elements(sequence: &TaggedDerValue) -> ASN1Result<Vec<TaggedDerValue>>
     elements(&yasna::construct_der(|writer| writer.write_tagged_der(sequence)))
 }
 
-/// Whether a certificate may issue others. As in Go, it needs `CA:TRUE`, and also `keyCertSign` if it has a key usage extension.
-/// A version 1 certificate has no extensions and is accepted.
+/// Whether a certificate may issue other certificates. As in Go, an issuer needs `CA:TRUE`, and also `keyCertSign` if it has a
+/// key usage extension. A version 1 certificate has no extensions and is accepted.
 fn can_issue(certificate: &[u8]) -> ASN1Result<bool> {
     let Some(fields) = elements(certificate)?.first().map(nested_elements).transpose()? else {
         return Ok(false);

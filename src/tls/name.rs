@@ -17,7 +17,8 @@ const ATTRIBUTE_NAMES: [(&[u64], &str); 9] = [
     (&[0, 9, 2342, 19200300, 100, 1, 1], "UID"),
 ];
 
-/// Formats an encoded X.509 `Name`, which lists attribute sets with the most general first. Returns `None` if it is malformed.
+/// Formats an encoded X.509 `Name`, which lists attribute sets with the most general first. Returns `None` if the name is
+/// malformed.
 ///
 /// This function reads the name with yasna, because x509-parser silently drops all attributes after a malformed one. ACLs compare
 /// the result, so two different names must not have the same text.
@@ -102,8 +103,8 @@ mod tests {
             assert_eq!(format_sets(&valid_name[..end]), None, "{end}");
         }
         assert_eq!(format_sets(&[0x30, 0]), None);
-        let without_value = element(SET, &element(SEQUENCE, &element(OID, &[0x55, 4, 3])));
-        assert_eq!(format_sets(&[valid_name, without_value].concat()), None);
+        let attribute_without_value = element(SET, &element(SEQUENCE, &element(OID, &[0x55, 4, 3])));
+        assert_eq!(format_sets(&[valid_name, attribute_without_value].concat()), None);
         assert_eq!(format_sets(&[SET, 0x85, 1, 1, 1, 1, 1]), None);
     }
 }

@@ -19,7 +19,7 @@ use crate::{
 pub struct TlsOptions {
     pub cert: PathBuf,
     pub key: PathBuf,
-    /// The file of trusted CA certificates. Without it, clients need no certificate.
+    /// The file of trusted CA certificates. Without this file, clients need no certificate.
     pub ca: Option<PathBuf>,
     /// The file of certificate revocation lists (CRLs).
     pub crl: Option<PathBuf>,

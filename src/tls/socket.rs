@@ -91,13 +91,13 @@ impl Write for Socket {
     /// Accepts no new bytes until all buffered output is sent.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.flush_tls()?;
-        let written = match self {
+        let written_bytes = match self {
             Socket::Plain(stream) => return stream.write(bytes),
             Socket::Tls(tls) => tls.0.writer().write(bytes)?,
         };
         match self.flush_tls() {
             Err(e) if !is_retryable(&e) => Err(e),
-            _ => Ok(written),
+            _ => Ok(written_bytes),
         }
     }
 

@@ -102,10 +102,10 @@ impl TrustStore {
         };
         let now = UnixTime::now();
         let verifier = self.client_verifier.verifier_for(end_entity);
-        let as_client = verifier.and_then(|verifier| verifier.verify_client_cert(end_entity, intermediates, now));
-        let as_server =
+        let client_result = verifier.and_then(|verifier| verifier.verify_client_cert(end_entity, intermediates, now));
+        let server_result =
             self.server_verifier.verify_server_cert(end_entity, intermediates, &placeholder_name(), &[], now);
-        [as_client.err(), as_server.err()].contains(&Some(CertificateError::Revoked.into()))
+        [client_result.err(), server_result.err()].contains(&Some(CertificateError::Revoked.into()))
     }
 
     pub fn describe(&self) -> Vec<CertInfo> {
@@ -118,7 +118,7 @@ impl TrustStore {
     }
 }
 
-/// Reads revocation lists in PEM or DER. Rejects a list from an unknown CA, because it would silently revoke nothing.
+/// Reads revocation lists in PEM or DER. Rejects a list from an unknown CA, because such a list would silently revoke nothing.
 fn load_crls(
     file: &Path,
     ca: &Path,

@@ -41,7 +41,7 @@ pub fn run(args: &[String]) -> Result<()> {
         ),
     };
     let (settings, warnings) = match read_settings(flags) {
-        Ok(parsed) => parsed,
+        Ok(settings_and_warnings) => settings_and_warnings,
         Err(error) if error.is::<HelpRequested>() => {
             print!("{}", help());
             return Ok(());
@@ -119,7 +119,7 @@ fn prepare_data_dir(plan: &mut StartupPlan) -> Result<()> {
 }
 
 fn help() -> String {
-    let flags = |matches: fn(&keys::Effect) -> bool| {
+    let format_keys = |matches: fn(&keys::Effect) -> bool| {
         let keys = KEYS.iter().filter(|key| matches(&key.effect));
         let names = keys.map(|key| match (key.path, key.flag) {
             (path, "") => format!("  {path}\n"),
@@ -133,7 +133,7 @@ fn help() -> String {
          These are supported, as flags or in files:\n{}\nThese are rejected, with an error that names an alternative:\n\
          {}\nAll other Consul settings are accepted and reported as having no effect. -quorate-config names a file with keys \
          of `quorate serve`.\n",
-        flags(|effect| matches!(effect, keys::Effect::Set(_))),
-        flags(|effect| matches!(effect, keys::Effect::Rejected(_)))
+        format_keys(|effect| matches!(effect, keys::Effect::Set(_))),
+        format_keys(|effect| matches!(effect, keys::Effect::Rejected(_)))
     )
 }

@@ -114,14 +114,14 @@ pub fn run(args: Args) -> Result<()> {
 }
 
 fn await_ready(nodes: &mut [Node], stop_requested: &AtomicBool) -> Result<()> {
-    let start = Instant::now();
+    let started_at = Instant::now();
     let mut is_ready = vec![false; nodes.len()];
     while is_ready.contains(&false) {
         std::thread::sleep(POLL_INTERVAL);
         if stop_requested.load(Ordering::Relaxed) {
             bail!("stopped before every node was ready");
         }
-        if start.elapsed() > READY_TIMEOUT {
+        if started_at.elapsed() > READY_TIMEOUT {
             let unready: Vec<_> = nodes.iter().zip(&is_ready).filter(|(_, is_ready)| !**is_ready).collect();
             let unready: Vec<_> = unready.iter().map(|(node, _)| node.spec.log.display().to_string()).collect();
             bail!("not ready after {READY_TIMEOUT:?}; see {}", unready.join(", "));
@@ -146,9 +146,9 @@ fn restart(dir: &Path, nodes: &mut [Node], request: &str) -> Result<String> {
     let node = nodes.iter_mut().find(|node| Some(node.spec.id) == id);
     let node = node.with_context(|| format!("no such node: {request}"))?;
     // The process may just have been killed, and needs a moment to free its memory before it exits.
-    let start = Instant::now();
+    let started_at = Instant::now();
     while node.poll_exit().is_none() && node.is_alive() {
-        if start.elapsed() > EXIT_TIMEOUT {
+        if started_at.elapsed() > EXIT_TIMEOUT {
             bail!("node {} runs as process {}; end it first", node.spec.id, node.pid());
         }
         std::thread::sleep(Duration::from_millis(10));
@@ -163,9 +163,9 @@ fn restart(dir: &Path, nodes: &mut [Node], request: &str) -> Result<String> {
 /// are killed.
 fn stop(nodes: &mut [Node]) {
     nodes.iter().filter(|node| node.is_alive()).for_each(|node| node.signal(Signal::TERM));
-    let start = Instant::now();
+    let started_at = Instant::now();
     while nodes.iter_mut().any(|node| node.poll_exit().is_none() && node.is_alive()) {
-        if start.elapsed() > STOP_TIMEOUT {
+        if started_at.elapsed() > STOP_TIMEOUT {
             for node in nodes.iter().filter(|node| node.is_alive()) {
                 eprintln!("node {} does not stop; killing it", node.spec.id);
                 node.signal(Signal::KILL);
@@ -178,8 +178,8 @@ fn stop(nodes: &mut [Node]) {
 /// Replaces `cluster.json` atomically, so that readers never see a partial file.
 fn write_cluster_file(dir: &Path, nodes: &[Node]) -> Result<()> {
     let (temp_path, path) = (dir.join("cluster.json.new"), dir.join("cluster.json"));
-    let list: Vec<_> = nodes.iter().map(Node::to_json).collect();
-    let text = format!("{:#}\n", serde_json::json!({ "nodes": list }));
+    let node_objects: Vec<_> = nodes.iter().map(Node::to_json).collect();
+    let text = format!("{:#}\n", serde_json::json!({ "nodes": node_objects }));
     std::fs::write(&temp_path, text).and_then(|()| std::fs::rename(&temp_path, &path)).map_err(|e| path_error(&path, e))
 }
 

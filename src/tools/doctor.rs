@@ -74,13 +74,13 @@ impl Report {
     }
 
     fn render(&self) -> String {
-        let line = |finding: &Value| {
+        let format_finding = |finding: &Value| {
             let text = |key: &str| json::text(&finding[key]);
             let lines =
                 format!("{:<8} {}: {}\n{:9}{}", text("severity"), text("topic"), text("message"), "", text("remedy"));
             format!("{}\n", lines.trim_end())
         };
-        self.0.iter().map(line).collect()
+        self.0.iter().map(format_finding).collect()
     }
 }
 
@@ -126,7 +126,7 @@ pub fn run(args: Args) -> Result<ExitCode> {
 
 /// A node that is running on this host with the given configuration.
 struct RunningNode {
-    /// `None` if the process is not visible to this user.
+    /// The process id, or `None` if the process is not visible to this user.
     pid: Option<u32>,
 }
 
@@ -184,15 +184,15 @@ fn check_credentials(config: &Config, report: &mut Report) {
         Ok(certs) => certs,
         Err(error) => return report.error("certificates", "critical", &error),
     };
-    let (now, warn_before) = (runtime::wall_ms(), runtime::wall_ms() + admin::EXPIRY_WARNING_MS);
+    let (now_ms, warning_cutoff_ms) = (runtime::wall_ms(), runtime::wall_ms() + admin::EXPIRY_WARNING_MS);
     for tls::CertInfo { kind, file, expires_at, .. } in certs {
         let message = format!("the {kind} in {} is valid until {expires_at}", file.display());
         let remedy = "Renew it: a running node reloads it automatically.";
         match date::parse(&expires_at) {
-            Some(expiry_ms) if expiry_ms < now => {
+            Some(expiry_ms) if expiry_ms < now_ms => {
                 report.critical("certificates", format!("{message}: it has expired"), remedy)
             }
-            Some(expiry_ms) if expiry_ms < warn_before => report.warn("certificates", message, remedy),
+            Some(expiry_ms) if expiry_ms < warning_cutoff_ms => report.warn("certificates", message, remedy),
             _ => report.ok("certificates", message),
         }
     }

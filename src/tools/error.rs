@@ -15,7 +15,7 @@ impl<T, E: Into<Error>> Hint<T> for Result<T, E> {
     }
 }
 
-/// Formats an error with its causes, as `{:#}` does, but omits each cause that its error already quotes.
+/// Formats an error with its causes, as `{:#}` does, but omits a cause if the enclosing error already quotes it.
 pub fn message(error: Error) -> String {
     let mut text = error.to_string();
     for (outer, cause) in error.chain().zip(error.chain().skip(1)) {

@@ -32,9 +32,10 @@ use crate::tools::{config_file, serve};
 const USAGE_EXIT_CODE: i32 = 2;
 
 pub fn run(args: &[String]) -> Result<()> {
-    if let Some((command, rest)) = args.split_first().filter(|(first, _)| matches!(&***first, "gateway" | "grpc-proxy"))
+    if let Some((command, gateway_args)) =
+        args.split_first().filter(|(first, _)| matches!(&***first, "gateway" | "grpc-proxy"))
     {
-        return gateway::run(command, rest);
+        return gateway::run(command, gateway_args);
     }
     runtime::use_huge_pages();
     let mut plan = match build_plan(args) {
@@ -64,7 +65,7 @@ pub fn run(args: &[String]) -> Result<()> {
     }
 }
 
-/// Builds the node configuration from etcd flags and the environment. Used by imports.
+/// Builds the node configuration from etcd flags and the environment. `quorate import etcd` calls this function.
 pub fn build_config(args: &[String]) -> Result<Config> {
     Ok(build_plan(args)?.config)
 }
@@ -73,8 +74,8 @@ fn build_plan(args: &[String]) -> Result<StartupPlan> {
     let environment: Vec<(String, String)> = std::env::vars_os()
         .filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)))
         .collect();
-    let raw = raw_settings::read(args, &environment, |path| std::fs::read_to_string(path))?;
-    let (settings, mut warnings) = apply_settings(raw)?;
+    let raw_values = raw_settings::read(args, &environment, |path| std::fs::read_to_string(path))?;
+    let (settings, mut warnings) = apply_settings(raw_values)?;
     let extra_args = config_file::read_args_file(settings.extra_config.as_deref(), "--quorate-config")?;
     let mut plan = settings.into_plan(extra_args, config_file::online_cores())?;
     warnings.append(&mut plan.warnings);
@@ -82,9 +83,9 @@ fn build_plan(args: &[String]) -> Result<StartupPlan> {
 }
 
 /// Converts raw values into `Settings`. Also returns warnings for flags that have no effect.
-fn apply_settings(raw: RawSettings) -> Result<(Settings, Vec<String>)> {
+fn apply_settings(raw_values: RawSettings) -> Result<(Settings, Vec<String>)> {
     let (mut settings, mut warnings, mut ignored_flags) = (Settings::new(), Vec::new(), Vec::new());
-    for (flag, value) in raw.values {
+    for (flag, value) in raw_values.values {
         match flag.effect {
             Effect::Set(setter) => setter(&mut settings, &value).with_context(|| format!("--{}={value}", flag.name))?,
             _ if value == flag.default => {}
@@ -96,8 +97,8 @@ fn apply_settings(raw: RawSettings) -> Result<(Settings, Vec<String>)> {
     if !ignored_flags.is_empty() {
         warnings.push(format!("ignoring tuning flags that do not apply: --{}", ignored_flags.join(", --")));
     }
-    if !raw.unknown.is_empty() {
-        warnings.push(format!("ignoring unknown settings: {}", raw.unknown.join(", ")));
+    if !raw_values.unknown.is_empty() {
+        warnings.push(format!("ignoring unknown settings: {}", raw_values.unknown.join(", ")));
     }
     Ok((settings, warnings))
 }

@@ -71,16 +71,16 @@ impl EtcdClient {
         loop {
             self.send(&out)?;
             out.clear();
-            let with_context = |error: &dyn std::fmt::Display| anyhow!("{}: {error}; try again", self.endpoint);
-            let count = self.socket.read(&mut buf).map_err(|error| with_context(&error))?;
+            let endpoint_error = |error: &dyn std::fmt::Display| anyhow!("{}: {error}; try again", self.endpoint);
+            let count = self.socket.read(&mut buf).map_err(|error| endpoint_error(&error))?;
             if count == 0 {
-                return Err(with_context(&"it closed the connection"));
+                return Err(endpoint_error(&"it closed the connection"));
             }
-            for event in self.grpc.receive(&buf[..count], &mut out).map_err(|error| with_context(&error))? {
+            for event in self.grpc.receive(&buf[..count], &mut out).map_err(|error| endpoint_error(&error))? {
                 match event {
                     GrpcEvent::Ready => {}
                     GrpcEvent::Message(_, message) => {
-                        on_message(Response::decode(&message[..]).map_err(|error| with_context(&error))?)?
+                        on_message(Response::decode(&message[..]).map_err(|error| endpoint_error(&error))?)?
                     }
                     GrpcEvent::Ended(_, 0, _) => return Ok(()),
                     GrpcEvent::Ended(_, code, text) => {
@@ -91,7 +91,7 @@ impl EtcdClient {
         }
     }
 
-    /// Passes a snapshot to `write` as it arrives. Returns its length after checking the checksum at its end.
+    /// Passes a snapshot to `write` as it arrives. Verifies the snapshot's checksum, and returns the snapshot's length.
     pub fn snapshot(&mut self, mut write: impl FnMut(&[u8]) -> Result<()>) -> Result<u64> {
         let (mut checksum, mut length) = (ChecksumVerifier::default(), 0);
         self.call(rpc::SNAPSHOT, &EmptyRequest {}, |SnapshotResponse { blob, .. }| {

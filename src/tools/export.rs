@@ -58,9 +58,9 @@ fn save(args: &Args, temp_path: &Path) -> Result<u64> {
     let endpoint = args.endpoint.split_once("://").map_or(&args.endpoint[..], |(_, address)| address);
     let user = args.user.as_ref().map(|user| user.split_once(':').context("--user must be NAME:PASSWORD"));
     let mut client = EtcdClient::connect(endpoint, args.tls.files(), user.transpose()?)?;
-    let context = || format!("cannot write {}", temp_path.display());
-    let mut out = private_file::create(temp_path).with_context(context)?;
-    let length = client.snapshot(|bytes| out.write_all(bytes).with_context(context))?;
-    out.sync_all().with_context(context)?;
+    let error_context = || format!("cannot write {}", temp_path.display());
+    let mut file = private_file::create(temp_path).with_context(error_context)?;
+    let length = client.snapshot(|bytes| file.write_all(bytes).with_context(error_context))?;
+    file.sync_all().with_context(error_context)?;
     Ok(length)
 }

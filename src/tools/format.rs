@@ -1,7 +1,7 @@
 //! `quorate format` creates the data directory of a new node.
 //!
-//! A founding member may vote from the start. A joining node must not, because it may replace a node that voted before losing its
-//! disk. It gets a new incarnation and stays a learner until it is promoted.
+//! A founding member may vote from the start. A joining node must not vote at first, because it may replace a node that voted
+//! before losing its disk. A joining node therefore gets a new incarnation, and stays a learner until it is promoted.
 
 use anyhow::Result;
 use quorate_runtime as runtime;

@@ -25,12 +25,12 @@ impl AdminEndpoint {
 }
 
 /// The maximum size of a response body, in bytes.
-const BODY_MAX: u64 = 64 << 20;
+const BODY_BYTES_MAX: u64 = 64 << 20;
 
 /// Sends a request and returns the status code and the body.
 pub fn request(endpoint: &AdminEndpoint, method: &str, target: &str, timeout: Duration) -> io::Result<(u16, String)> {
     let (code, body) = open(endpoint, method, target, timeout)?;
-    Ok((code, io::read_to_string(body.take(BODY_MAX))?))
+    Ok((code, io::read_to_string(body.take(BODY_BYTES_MAX))?))
 }
 
 /// Sends a request, and returns the status code and a reader for the body. If the node demands its admin token, repeats the request
@@ -44,7 +44,7 @@ pub fn open(
     let mut request = HttpRequest::new(method, &endpoint.address.to_string(), target);
     let mut response = send(endpoint, &request, timeout)?;
     if response.status() == 403 {
-        let text = io::read_to_string(response.body_mut().as_reader().take(BODY_MAX))?;
+        let text = io::read_to_string(response.body_mut().as_reader().take(BODY_BYTES_MAX))?;
         let challenge: Value = serde_json::from_str(&text).unwrap_or_default();
         let Some(proof) = prove_token(endpoint, &challenge, &format!("{method} {target}")) else {
             return Ok((403, Box::new(io::Cursor::new(text))));

@@ -64,8 +64,8 @@ fn describe(disk: &mut impl BlockingDisk, all_batches: bool, out: &mut Vec<Strin
     is_intact &= describe_segments(&recovery, all_batches, out);
     for &index in &recovery.snapshots {
         match snapshot::read_verified(disk, recovery.superblock.cluster, index, |_| {}) {
-            Ok(verified) => {
-                out.push(format!("{}: {} bytes, intact", File::Snapshot(index), verified.trailer.length));
+            Ok(verified_snapshot) => {
+                out.push(format!("{}: {} bytes, intact", File::Snapshot(index), verified_snapshot.trailer.length));
                 is_intact &= describe_checkpoint(disk, recovery.superblock.cluster, index, out);
             }
             Err(reason) => {

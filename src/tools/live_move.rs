@@ -93,12 +93,12 @@ enum Step {
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub fn run(Args { step, nodes }: Args) -> Result<()> {
-    let query =
+    let build_query =
         |flags: &[(&str, bool)]| flags.iter().filter(|flag| flag.1).map(|flag| flag.0).collect::<Vec<_>>().join("&");
     match step {
         Step::Check => run_command(&nodes, "check").map(|_| println!("nothing blocks a move")),
         Step::Start { reload } => {
-            run_command(&nodes, &format!("start?{}", query(&[("reload", reload)])))?;
+            run_command(&nodes, &format!("start?{}", build_query(&[("reload", reload)])))?;
             await_verification(&nodes)
         }
         Step::Status { json: true } => fetch_report(&nodes).map(|report| println!("{report:#}")),
@@ -108,7 +108,7 @@ pub fn run(Args { step, nodes }: Args) -> Result<()> {
         }
         Step::Switch { ignore_clients, port_closed, pause, confirmation } => {
             confirmation.confirm("Fence etcd, and make this cluster the primary?")?;
-            let flags = query(&[("ignore-clients", ignore_clients), ("port-closed", port_closed)]);
+            let flags = build_query(&[("ignore-clients", ignore_clients), ("port-closed", port_closed)]);
             let result = run_command(&nodes, &format!("switch?max-pause-ms={}&{flags}", pause.max_pause_ms))?;
             println!("this cluster is the primary; no writes for {} ms", result["pause_ms"]);
             Ok(())
@@ -121,7 +121,7 @@ pub fn run(Args { step, nodes }: Args) -> Result<()> {
         Step::Finish { detach, confirmation } => {
             confirmation.confirm("End the move? This cannot be undone.")?;
             print_seal(&nodes);
-            run_command(&nodes, &format!("finish?{}", query(&[("detach", detach)])))?;
+            run_command(&nodes, &format!("finish?{}", build_query(&[("detach", detach)])))?;
             println!("the move is over; remove the `move-*` keys from the configuration");
             Ok(())
         }
@@ -156,11 +156,11 @@ impl Confirmation {
 
 /// Fetches the leader's report on the move. Retries during an election.
 fn fetch_report(nodes: &AdminTargets) -> Result<Value> {
-    let start = Instant::now();
+    let started_at = Instant::now();
     loop {
         match nodes::send_command(&nodes.node_with_leader()?.endpoint, "GET", "/move") {
             Ok(report) if report["phase"].is_null() => bail!("{}", json::text(&report["errors"])),
-            Err(error) if start.elapsed() < SETTLE_TIMEOUT && error.to_string().contains("the leader") => {
+            Err(error) if started_at.elapsed() < SETTLE_TIMEOUT && error.to_string().contains("the leader") => {
                 std::thread::sleep(4 * POLL_INTERVAL)
             }
             result => return result,

@@ -69,8 +69,9 @@ impl NodeStatus {
 
 /// Reads each node's address for `door` from the cluster.json of a `quorate dev`.
 pub fn read_cluster_file(file: &Path, door: &str) -> Result<Vec<String>> {
-    let read = || anyhow::Ok(serde_json::from_str(&std::fs::read_to_string(file)?)?);
-    let value: Value = read().with_context(|| format!("cannot read {}", file.display())).hint("check --cluster")?;
+    let read_json = || anyhow::Ok(serde_json::from_str(&std::fs::read_to_string(file)?)?);
+    let value: Value =
+        read_json().with_context(|| format!("cannot read {}", file.display())).hint("check --cluster")?;
     let nodes = json::items(&value["nodes"]);
     let addresses: Vec<_> = nodes.filter_map(|node| node[door].as_str().map(str::to_owned)).collect();
     ensure!(!addresses.is_empty(), "{} names no {door} port; check --cluster", file.display());
@@ -107,8 +108,8 @@ impl AdminTargets {
         threads.into_iter().map(|thread| thread.join().map_err(|_| anyhow!("a request thread panicked"))).collect()
     }
 
-    /// Fetches the status of all members from the first node that responds. Moves that node to the front of the address list, and
-    /// adds the admin addresses that it reports as fallbacks for later calls.
+    /// Fetches the status of all members from the first node that responds. Moves that node to the front of the address list.
+    /// Appends the admin addresses that the node reports, as fallbacks for later calls.
     pub fn overview(&mut self) -> Result<Value> {
         let (mut names, mut failures) = (self.addresses()?, Vec::new());
         for (index, endpoint) in self.endpoints()?.iter().enumerate() {
@@ -135,7 +136,7 @@ impl AdminTargets {
         bail!(failures.join("\n"))
     }
 
-    /// Waits for a leader and returns its endpoint and status. If several nodes claim leadership, picks the one with the highest
+    /// Waits for a leader and returns its endpoint and status. If several nodes claim leadership, picks the node with the highest
     /// epoch.
     pub fn leader(&self) -> Result<NodeStatus> {
         self.wait_for_node(|statuses| {
@@ -149,7 +150,7 @@ impl AdminTargets {
     }
 
     fn wait_for_node(&self, choose: impl Fn(Vec<NodeStatus>) -> Option<NodeStatus>) -> Result<NodeStatus> {
-        let start = Instant::now();
+        let started_at = Instant::now();
         loop {
             let statuses = self.fetch_statuses()?;
             let reason = explain_no_leader(&statuses);
@@ -157,7 +158,7 @@ impl AdminTargets {
                 return Ok(status);
             }
             // Waiting does not help if no node responds or the leader's admin address is unknown.
-            if start.elapsed() > SETTLE_TIMEOUT || !reason.is_transient {
+            if started_at.elapsed() > SETTLE_TIMEOUT || !reason.is_transient {
                 bail!(reason.text);
             }
             std::thread::sleep(Duration::from_millis(200));
@@ -174,13 +175,13 @@ impl AdminTargets {
     /// Polls the status of all nodes until `is_done` returns true. After `SETTLE_TIMEOUT`, fails with an error that names
     /// `action`.
     pub fn wait_until(&self, action: &str, is_done: impl Fn(&[NodeStatus]) -> bool) -> Result<Vec<NodeStatus>> {
-        let start = Instant::now();
+        let started_at = Instant::now();
         loop {
             let statuses = self.fetch_statuses()?;
             if is_done(&statuses) {
                 return Ok(statuses);
             }
-            if start.elapsed() > SETTLE_TIMEOUT {
+            if started_at.elapsed() > SETTLE_TIMEOUT {
                 bail!("{action} was accepted, but has not taken effect after {SETTLE_TIMEOUT:?}; see `quorate status`");
             }
             std::thread::sleep(Duration::from_millis(50));

@@ -52,8 +52,9 @@ pub fn run(action: Action) -> Result<()> {
         Action::Save { file: Some(file), stale, nodes, .. } => save::save_to_file(&file, stale, &nodes),
         Action::Save { file: None, stale, backup, nodes } => backup.run(stale, nodes),
         Action::Verify { file } => {
-            let (_, verified, _, (records, bytes)) = standalone::read(&file, runtime::budget::default() / 2)?;
-            let (file, cluster, index) = (file.display(), verified.trailer.cluster, verified.trailer.index);
+            let (_, verified_snapshot, _, (records, bytes)) = standalone::read(&file, runtime::budget::default() / 2)?;
+            let (file, cluster, index) =
+                (file.display(), verified_snapshot.trailer.cluster, verified_snapshot.trailer.index);
             println!("{file}: cluster {cluster}, batch {index}, {records} records, {bytes} bytes of state: intact");
             Ok(())
         }
@@ -69,8 +70,8 @@ pub fn run(action: Action) -> Result<()> {
 /// Creates the data directory of a founding member from a snapshot.
 pub fn restore(file: &Path, config: &Config) -> Result<ClusterId> {
     let memory_limit = config.memory_limit.unwrap_or_else(runtime::budget::default) / 2;
-    let (mut standalone, verified, machine, _) = standalone::read(file, memory_limit)?;
+    let (mut snapshot_file, verified_snapshot, machine, _) = standalone::read(file, memory_limit)?;
     let max_boot = machine.core().max_boot_count();
     drop(machine);
-    Ok(runtime::format_from_snapshot(config, &verified, max_boot, &mut standalone)?)
+    Ok(runtime::format_from_snapshot(config, &verified_snapshot, max_boot, &mut snapshot_file)?)
 }

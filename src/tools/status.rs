@@ -1,4 +1,4 @@
-//! `quorate status`: shows all members and their problems, as one of them sees the cluster.
+//! `quorate status`: shows all members and their problems, as seen by one member.
 
 use std::process::ExitCode;
 
@@ -80,14 +80,14 @@ pub fn headline(cluster: &Value) -> String {
 }
 
 pub fn format_members(cluster: &Value) -> String {
-    let row = |member: &Value| {
+    let format_row = |member: &Value| {
         let text = |key: &str| json::text(&member[key]).to_owned();
-        let disk = |key: &str| format_bytes(member["disk"][key].as_u64().unwrap_or(0));
+        let disk_size = |key: &str| format_bytes(member["disk"][key].as_u64().unwrap_or(0));
         let mut details = vec![
             member["lag"].as_u64().unwrap_or(0).to_string(),
             format_rate(member["rate"].as_f64().unwrap_or(0.0)),
-            disk("state_bytes"),
-            format!("{} of {}", disk("used_bytes"), disk("limit_bytes")),
+            disk_size("state_bytes"),
+            format!("{} of {}", disk_size("used_bytes"), disk_size("limit_bytes")),
             format_checkpoint(&member["checkpoint"]),
             text("version"),
             text("admin"),
@@ -109,7 +109,7 @@ pub fn format_members(cluster: &Value) -> String {
         "version",
         "admin port",
     ];
-    format_table(&headers, &json::items(&cluster["members"]).map(row).collect::<Vec<_>>())
+    format_table(&headers, &json::items(&cluster["members"]).map(format_row).collect::<Vec<_>>())
 }
 
 /// Formats a node's checkpoint progress. Returns `-` for older releases, which have no checkpoints.
@@ -126,11 +126,11 @@ fn format_checkpoint(status: &Value) -> String {
 
 /// The findings with their remedies; empty if there are none.
 pub fn format_findings(cluster: &Value) -> String {
-    let line = |finding: &Value| {
+    let format_finding = |finding: &Value| {
         let text = |key: &str| json::text(&finding[key]);
         format!("\n{}: {}\n  {}\n", text("severity"), text("message"), text("remedy"))
     };
-    json::items(&cluster["findings"]).map(line).collect()
+    json::items(&cluster["findings"]).map(format_finding).collect()
 }
 
 #[cfg(test)]

@@ -87,7 +87,7 @@ fn format_operations(cluster: &Value) -> String {
     format_table(&["protocol", "operation", ">ops/s", ">p50 ms", ">p99 ms", ">p99.9 ms", ">max ms"], &rows)
 }
 
-/// The terminal's alternate screen. The previous content returns when this is dropped.
+/// The terminal's alternate screen. The previous content returns when this value is dropped.
 struct Screen;
 
 impl Screen {
@@ -96,7 +96,7 @@ impl Screen {
         Ok(Screen)
     }
 
-    /// Shows `text` on the screen. It overwrites the old text instead of clearing it first, to avoid flicker.
+    /// Shows `text` on the screen. To avoid flicker, overwrites the old text without clearing the screen first.
     fn draw(&self, text: &str) -> io::Result<()> {
         let size = tcgetwinsize(io::stdout()).ok().filter(|size| size.ws_row > 0 && size.ws_col > 0);
         let (rows, columns) = size.map_or((24, 80), |size| (size.ws_row.into(), size.ws_col.into()));

@@ -110,7 +110,7 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig> {
     let mut args = config::Args { plaintext: Some(true), ..config::Args::default() };
     let zk = &mut args.doors.zk;
     let mut warnings = Vec::new();
-    let (mut tick_ms, mut min_timeout, mut max_timeout) = (3000u32, None, None);
+    let (mut tick_ms, mut min_timeout_ms, mut max_timeout_ms) = (3000u32, None, None);
     let (mut client_port, mut client_address) = (None, "0.0.0.0".to_string());
     let (mut admin_port, mut admin_address) = (None, "0.0.0.0".to_string());
     let (mut secure_port, mut secure_address) = (None, "0.0.0.0".to_string());
@@ -127,31 +127,33 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig> {
     for (key, value) in text.lines().chain(dynamic_config.lines()).filter_map(parse_property) {
         // The file may have Java properties with or without this prefix.
         let key = key.strip_prefix("zookeeper.").unwrap_or(key);
-        let number = || value.parse::<u32>().map_err(|_| anyhow!("{key}: {value:?} is not a number"));
+        let parse_number = || value.parse::<u32>().map_err(|_| anyhow!("{key}: {value:?} is not a number"));
         match key {
             "dataDir" => args.data = Some(PathBuf::from(value)),
-            "clientPort" => client_port = Some(number()? as u16),
+            "clientPort" => client_port = Some(parse_number()? as u16),
             "clientPortAddress" => client_address = value.to_string(),
-            "tickTime" => tick_ms = number()?,
-            "minSessionTimeout" => min_timeout = value.parse().ok(),
-            "maxSessionTimeout" => max_timeout = value.parse().ok(),
-            "maxClientCnxns" => zk.zk_max_conns_per_address = Some(number()?),
+            "tickTime" => tick_ms = parse_number()?,
+            "minSessionTimeout" => min_timeout_ms = value.parse().ok(),
+            "maxSessionTimeout" => max_timeout_ms = value.parse().ok(),
+            "maxClientCnxns" => zk.zk_max_conns_per_address = Some(parse_number()?),
             "4lw.commands.whitelist" => {
                 zk.zk_four_letter_words = Some(value.split(',').map(|word| word.trim().to_string()).collect());
             }
-            // In ZooKeeper, this key enables nodes with a TTL. It is off by default there.
+            // In ZooKeeper, this key enables nodes with a TTL. ZooKeeper disables such nodes by default.
             "extendedTypesEnabled" => zk.zk_ttl_nodes = Some(value == "true"),
             "enforceQuota" => zk.zk_enforce_quota = Some(value == "true"),
-            "jute.maxbuffer" => zk.zk_max_request_bytes = Some(number()?.clamp(1024, quorate_doors::zk::FRAME_LIMIT)),
+            "jute.maxbuffer" => {
+                zk.zk_max_request_bytes = Some(parse_number()?.clamp(1024, quorate_doors::zk::FRAME_LIMIT))
+            }
             "DigestAuthenticationProvider.superDigest" => zk.zk_super_digest = Some(value.to_string()),
-            "secureClientPort" => secure_port = Some(number()? as u16),
+            "secureClientPort" => secure_port = Some(parse_number()? as u16),
             "secureClientPortAddress" => secure_address = value.to_string(),
             _ if key.starts_with("ssl.") && key.ends_with("Store.location") && !value.ends_with(".pem") => {
                 warnings.push(format!(
                     "{key}: only PEM files are read here; convert {value}, or pass --tls-cert, --tls-key and --tls-ca"
                 ));
             }
-            // One file contains the key and its certificates.
+            // The key store is a single file with both the key and its certificates.
             "ssl.keyStore.location" => {
                 args.tls_cert = Some(value.into());
                 args.tls_key = Some(value.into());
@@ -170,7 +172,7 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig> {
                 quorum_tls.get_or_insert_with(tls::TlsOptions::default).ca = Some(value.into());
             }
             _ if key.starts_with("ssl.") && key.ends_with("Store.type") && value.eq_ignore_ascii_case("pem") => {}
-            "admin.serverPort" => admin_port = Some(number()? as u16),
+            "admin.serverPort" => admin_port = Some(parse_number()? as u16),
             "admin.serverAddress" => admin_address = value.to_string(),
             _ if key.starts_with("server.") => servers.push(ServerSpec::parse(key, value)?),
             "dynamicConfigFile" => {}
@@ -195,7 +197,7 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig> {
     if enforces_auth {
         zk.zk_required_auth.get_or_insert(auth_schemes);
     }
-    zk.zk_timeout_ms = Some(vec![min_timeout.unwrap_or(2 * tick_ms), max_timeout.unwrap_or(20 * tick_ms)]);
+    zk.zk_timeout_ms = Some(vec![min_timeout_ms.unwrap_or(2 * tick_ms), max_timeout_ms.unwrap_or(20 * tick_ms)]);
     if let Some(dir) = &args.data {
         if let Some(id) = (environment.read)(&dir.join("myid")) {
             let id = id.trim().parse().map_err(|_| anyhow!("{}/myid holds no id from 1 to 255", dir.display()))?;

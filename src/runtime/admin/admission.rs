@@ -1,8 +1,9 @@
 //! Limits connections to the admin port, so that slow clients do not delay others.
 //!
-//! A connection is *evictable* while it sends a request or receives a short response. It then has a deadline, and the oldest one is
-//! closed when there are too many. Slow clients therefore cannot delay a probe. Status requests are also evictable, because they
-//! may need no credentials. Requests that operate the cluster or read its data have a separate limit and are never evicted.
+//! A connection is *evictable* while it sends a request or receives a short response. An evictable connection has a deadline. If
+//! there are too many such connections, the oldest is closed. Slow clients therefore cannot delay a probe. Status requests are
+//! also evictable, because they may need no credentials. Requests that operate the cluster or read its data have a separate limit
+//! and are never evicted.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -55,7 +56,7 @@ impl Admission {
         Permit { admission: self.clone(), deadline, position }
     }
 
-    /// Adds a connection as the newest, and returns its position. Evicts the oldest if there are too many.
+    /// Appends a connection to the queue, and returns its position. Evicts the oldest connection if the queue is full.
     fn enqueue(&self, deadline: &Rc<Deadline>) -> u64 {
         let mut evictable = self.evictable.borrow_mut();
         if evictable.len() >= EVICTABLE_MAX

@@ -1,5 +1,5 @@
-//! Operator commands, which the leader executes. Any other node forwards them to the leader's peer port, where nodes authenticate
-//! each other, and returns the leader's response.
+//! Operator commands, which the leader executes. Any other node forwards a command to the leader and returns the leader's
+//! response. Forwarding uses the peer port, where nodes authenticate each other.
 
 use std::time::Duration;
 
@@ -13,7 +13,8 @@ use super::http::{self, Reply, Request};
 use super::routes::{self, Route, RouteMatch};
 use super::terminate::TerminationTarget;
 
-/// The time that the leader waits for a forwarded command. After that it responds with 202 and the command continues.
+/// The time that the leader waits for a forwarded command. After that time the leader responds with 202, and the command
+/// continues to run.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(4);
 /// The time that the forwarding node waits for the response.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);

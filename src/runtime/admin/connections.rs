@@ -23,7 +23,7 @@ const RATE_WINDOW_MAX: Nanos = Nanos(10_000_000_000);
 /// The maximum number of polls for an edge's list, `POLL_INTERVAL` apart.
 const POLLS_MAX: u32 = 500;
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// The timeout for a peer's list. It is long because the peer may first have to measure request rates.
+/// The timeout for a peer's list. The timeout is long because the peer may first have to measure request rates.
 const PEER_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Default)]

@@ -21,7 +21,7 @@ pub fn rejection_reason(
     }
     let host = request.host.as_deref().unwrap_or_default();
     // Prevent DNS rebinding, in which an attacker's domain resolves to this machine and so becomes same-origin. With TLS, the
-    // certificate check prevents it.
+    // certificate check prevents this attack.
     if !is_tls && from.ip().to_canonical().is_loopback() && !is_ip_or_localhost(host) {
         return Some(format!("this loopback port does not accept the host name {host}; use 127.0.0.1 or localhost"));
     }
@@ -47,7 +47,7 @@ pub fn rejection_reason(
     }
 }
 
-/// Whether `host` is an IP address or `localhost`. An empty host is accepted too, because browsers always send one.
+/// Whether `host` is an IP address or `localhost`. An empty host is accepted too, because browsers always send a host.
 fn is_ip_or_localhost(host: &str) -> bool {
     let hostname = match host.strip_prefix('[') {
         Some(rest) => rest.split(']').next().unwrap_or_default(),

@@ -50,7 +50,7 @@ impl Download {
         let cluster = backend.node_client.status().await?.cluster;
         let slot = ResultSlot::default();
         backend.node_client.call(AdminRequest::Freeze(slot.clone())).await?;
-        let wait_for_state = async {
+        let state_future = async {
             loop {
                 match slot.take() {
                     Some(state) => return state,
@@ -60,7 +60,7 @@ impl Download {
         };
         let timeout_message = "this node does not have its whole state in memory yet; try again, or ask another member";
         let mut state =
-            time::timeout(FREEZE_TIMEOUT, wait_for_state).await.map_err(|_| Reply::error(503, timeout_message))?;
+            time::timeout(FREEZE_TIMEOUT, state_future).await.map_err(|_| Reply::error(503, timeout_message))?;
         let data_len = loop {
             match state.size_calculator.advance(RECORDS_PER_TURN) {
                 Some(data_len) => break data_len,

@@ -130,8 +130,8 @@ impl Findings {
                 "It catches up by itself. If the number grows, its disk or its network is too slow for this load.",
             );
         }
-        let disk = |key: &str| status["disk"][key].as_u64().unwrap_or(0);
-        let (state_bytes, state_max_bytes) = (disk("state_bytes"), disk("state_max_bytes"));
+        let disk_stat = |key: &str| status["disk"][key].as_u64().unwrap_or(0);
+        let (state_bytes, state_max_bytes) = (disk_stat("state_bytes"), disk_stat("state_max_bytes"));
         if status["disk"]["rejects_writes"] == true {
             self.critical(
                 "No majority has disk space for more data: writes that add data are rejected.",
@@ -149,9 +149,9 @@ impl Findings {
                 "Delete data, or give the node more space (--disk), before writes are rejected.",
             );
         }
-        if disk("lag_ms") >= SLOW_DISK_MS {
+        if disk_stat("lag_ms") >= SLOW_DISK_MS {
             self.warn(
-                format!("The disk of node {id} is slow: a batch has waited for it for {} ms.", disk("lag_ms")),
+                format!("The disk of node {id} is slow: a batch has waited for it for {} ms.", disk_stat("lag_ms")),
                 "Check whether other programs use the device of its data directory.",
             );
         }
@@ -243,16 +243,21 @@ mod tests {
 
     #[test]
     fn only_real_problems_are_reported() {
-        let healthy = |id| healthy_member(id, |_| {});
-        assert_eq!(findings_for(&[healthy(1), healthy(2), healthy(3)], Some(1)), []);
-        let one_down = findings_for(&[healthy(1), healthy(2), unreachable_member(3)], Some(1));
-        let [(Severity::Warning, message)] = &one_down[..] else { panic!("{one_down:?}") };
+        let healthy_voter = |id| healthy_member(id, |_| {});
+        assert_eq!(findings_for(&[healthy_voter(1), healthy_voter(2), healthy_voter(3)], Some(1)), []);
+        let findings_with_one_down =
+            findings_for(&[healthy_voter(1), healthy_voter(2), unreachable_member(3)], Some(1));
+        let [(Severity::Warning, message)] = &findings_with_one_down[..] else { panic!("{findings_with_one_down:?}") };
         assert!(message.contains("one more voter"), "{message}");
-        let two_down = findings_for(&[healthy(1), unreachable_member(2), unreachable_member(3)], None);
-        assert!(two_down.len() == 3 && two_down[0].1.contains("1 of 3 voters"), "{two_down:?}");
+        let findings_with_two_down =
+            findings_for(&[healthy_voter(1), unreachable_member(2), unreachable_member(3)], None);
+        assert!(
+            findings_with_two_down.len() == 3 && findings_with_two_down[0].1.contains("1 of 3 voters"),
+            "{findings_with_two_down:?}"
+        );
         let deadlocked =
             healthy_member(1, |report| report["status"]["election_deadlock"] = "nobody can lead: why".into());
-        let deadlocked = findings_for(&[deadlocked, healthy(2), healthy(3)], None);
+        let deadlocked = findings_for(&[deadlocked, healthy_voter(2), healthy_voter(3)], None);
         assert_eq!(deadlocked, [(Severity::Critical, "Nobody can lead: why.".into())]);
         let certificate = json!({ "kind": "certificate", "file": "a.pem", "expires_at": "2026-12-23T" });
         for (key, value, expected_text) in [
@@ -269,14 +274,17 @@ mod tests {
             ("applied", json!(0), ""), // 900 batches are within the limit.
         ] {
             let faulty_member = healthy_member(2, |report| report["status"][key] = value);
-            let findings = findings_for(&[healthy(1), faulty_member, healthy(3)], Some(1));
+            let findings = findings_for(&[healthy_voter(1), faulty_member, healthy_voter(3)], Some(1));
             assert_eq!(findings.len(), usize::from(!expected_text.is_empty()), "{key}: {findings:?}");
             assert!(findings.iter().all(|(_, message)| message.contains(expected_text)), "{key}: {findings:?}");
         }
         let skewed_member = healthy_member(2, |report| report["ahead_ms"] = (-2_500).into());
-        assert!(findings_for(&[healthy(1), skewed_member, healthy(3)], Some(1))[0].1.contains("2.5 s behind"));
-        let alarm = |id| healthy_member(id, |report| report["problems"] = json!([["It is full.", "Empty it."]]));
-        let findings = findings_for(&[alarm(1), alarm(2), healthy(3)], Some(1));
+        assert!(
+            findings_for(&[healthy_voter(1), skewed_member, healthy_voter(3)], Some(1))[0].1.contains("2.5 s behind")
+        );
+        let member_with_alarm =
+            |id| healthy_member(id, |report| report["problems"] = json!([["It is full.", "Empty it."]]));
+        let findings = findings_for(&[member_with_alarm(1), member_with_alarm(2), healthy_voter(3)], Some(1));
         assert_eq!(findings, [(Severity::Critical, "It is full.".into())]);
     }
 }

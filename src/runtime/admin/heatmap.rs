@@ -42,8 +42,9 @@ impl Heatmap {
             self.columns.clear();
             self.newest_column = current_column;
         }
-        let new_columns = if self.columns.is_empty() { 1 } else { current_column.saturating_sub(self.newest_column) };
-        for _ in 0..new_columns.min(COLUMNS as u64) {
+        let new_column_count =
+            if self.columns.is_empty() { 1 } else { current_column.saturating_sub(self.newest_column) };
+        for _ in 0..new_column_count.min(COLUMNS as u64) {
             if self.columns.len() == COLUMNS {
                 self.columns.pop_front();
             }
@@ -60,12 +61,12 @@ impl Heatmap {
     /// Encodes the heatmap as `[[column, [row, count, row, count, ...]], ...]`, omitting empty columns and rows.
     pub fn to_json(&self) -> Value {
         let first_column = self.newest_column + 1 - self.columns.len() as u64;
-        let pairs = |column: &Column| {
+        let row_counts = |column: &Column| {
             let rows = column.iter().enumerate().filter(|(_, count)| **count > 0);
             rows.flat_map(|(row, count)| [row as u32, *count]).collect::<Vec<_>>()
         };
-        let columns = (first_column..).zip(&self.columns).map(|(column_id, column)| (column_id, pairs(column)));
-        json!(columns.filter(|(_, pairs)| !pairs.is_empty()).collect::<Vec<_>>())
+        let columns = (first_column..).zip(&self.columns).map(|(column_id, column)| (column_id, row_counts(column)));
+        json!(columns.filter(|(_, counts)| !counts.is_empty()).collect::<Vec<_>>())
     }
 }
 

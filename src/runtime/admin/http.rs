@@ -38,7 +38,8 @@ impl Request {
     pub fn from_head(head: &Parts) -> Request {
         let header =
             |name: &str| head.headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
-        // A download link cannot set a header, so the token may be a parameter. It is removed, because the query is logged.
+        // A download link cannot set a header, so the token may be a parameter. Remove that parameter, because the query is
+        // logged.
         let parameters = head.uri.query().unwrap_or_default().split('&');
         let (tokens, parameters): (Vec<_>, Vec<_>) = parameters.partition(|part| part.starts_with("token="));
         let header_token = || Some(header("authorization")?.strip_prefix("Bearer ")?.to_owned());
@@ -358,10 +359,10 @@ mod tests {
         }
         // Regression: with slow disks, a leader was reported ready before its first batch was durable, and then rejected clients.
         assert_eq!(readyz(Ok(Status { serving: false, ..ready_status.clone() })).code, 503);
-        // Not ready, because if a founding member failed now, all other members would have to wait for it.
+        // The node is not ready yet. If a founding member failed now, all other members would have to wait for that member.
         assert_eq!(readyz(Ok(Status { is_bootstrapped: false, ..ready_status.clone() })).code, 503);
-        let removed = readyz(Ok(Status { removed: true, ..ready_status.clone() }));
-        assert!(removed.code == 503 && removed.body.contains("removed"));
+        let reply = readyz(Ok(Status { removed: true, ..ready_status.clone() }));
+        assert!(reply.code == 503 && reply.body.contains("removed"));
         assert_eq!(readyz(Ok(Status { halt_reason: Some("disk".into()), ..ready_status.clone() })).code, 503);
         assert_eq!(readyz(Err(NodeError::Unresponsive)).code, 503);
         let replica_stats = quorate_replica::ReplicaStats { bad_superblocks: 1, ..Default::default() };

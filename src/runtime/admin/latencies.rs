@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 
 use super::heatmap::Heatmap;
 
-/// The window for percentiles. It is long enough for a 99.9th percentile even on a quiet node.
+/// The window for percentiles. The window is long enough for a 99.9th percentile even on a quiet node.
 pub const WINDOW_SECS: usize = 10;
-/// The retention of the per-second operation counts.
+/// The number of seconds for which the per-second operation counts are kept.
 pub const HISTORY_SECS: usize = 180;
 
 /// The latency histograms of one kind of operation, from all edges.
@@ -24,9 +24,9 @@ struct LatencyTracker {
     source: LatencySource,
     last_count: u64,
     /// The cumulative histogram at the previous sample, or `None` if nothing has been recorded yet.
-    previous: Option<Histogram<u64>>,
+    previous_total: Option<Histogram<u64>>,
     /// The (latency in nanoseconds, count) pairs of each second in the window, oldest second first.
-    recent: VecDeque<Vec<(u64, u64)>>,
+    recent_samples: VecDeque<Vec<(u64, u64)>>,
     heatmap: Heatmap,
 }
 
@@ -40,7 +40,13 @@ pub struct LatencyTrackers {
 
 impl LatencyTracker {
     fn new(source: LatencySource) -> LatencyTracker {
-        LatencyTracker { source, last_count: 0, previous: None, recent: VecDeque::new(), heatmap: Heatmap::default() }
+        LatencyTracker {
+            source,
+            last_count: 0,
+            previous_total: None,
+            recent_samples: VecDeque::new(),
+            heatmap: Heatmap::default(),
+        }
     }
 
     /// Adds the operations since the last call to the window and the heatmap, and returns their number.
@@ -48,10 +54,10 @@ impl LatencyTracker {
         let samples = self.take_samples();
         let count = samples.iter().map(|(_, count)| count).sum();
         self.heatmap.add(wall_s, &samples);
-        if self.recent.len() == WINDOW_SECS {
-            self.recent.pop_front();
+        if self.recent_samples.len() == WINDOW_SECS {
+            self.recent_samples.pop_front();
         }
-        self.recent.push_back(samples);
+        self.recent_samples.push_back(samples);
         count
     }
 
@@ -62,20 +68,20 @@ impl LatencyTracker {
             return Vec::new();
         }
         let mut histograms = self.source.histograms.iter().map(SharedHistogram::read);
-        let mut current = histograms.next().expect("a nonzero count implies a histogram");
-        histograms.for_each(|other| current.add(other).expect("all histograms have the same bounds"));
-        let mut delta = current.clone();
-        if let Some(previous) = &self.previous {
-            delta.subtract(previous).expect("cumulative counts only grow");
+        let mut total = histograms.next().expect("a nonzero count implies a histogram");
+        histograms.for_each(|other| total.add(other).expect("all histograms have the same bounds"));
+        let mut delta = total.clone();
+        if let Some(previous_total) = &self.previous_total {
+            delta.subtract(previous_total).expect("cumulative counts only grow");
         }
-        self.last_count = current.len();
-        self.previous = Some(current);
+        self.last_count = total.len();
+        self.previous_total = Some(total);
         delta.iter_recorded().map(|step| (step.value_iterated_to(), step.count_at_value())).collect()
     }
 
     fn to_json(&self) -> Option<Value> {
         let mut counts: BTreeMap<u64, u64> = BTreeMap::new();
-        self.recent.iter().flatten().for_each(|(nanos, count)| *counts.entry(*nanos).or_default() += count);
+        self.recent_samples.iter().flatten().for_each(|(nanos, count)| *counts.entry(*nanos).or_default() += count);
         let (component, op) = self.source.key;
         (!counts.is_empty()).then(|| json!({ "source": component, "op": op, "histogram": Vec::from_iter(counts) }))
     }
@@ -83,8 +89,8 @@ impl LatencyTracker {
 
 impl LatencyTrackers {
     pub fn new(doors: Vec<LatencySource>, stages: Vec<LatencySource>) -> LatencyTrackers {
-        let trackers = |sources: Vec<LatencySource>| sources.into_iter().map(LatencyTracker::new).collect();
-        LatencyTrackers { doors: trackers(doors), stages: trackers(stages), op_counts: VecDeque::new() }
+        let new_trackers = |sources: Vec<LatencySource>| sources.into_iter().map(LatencyTracker::new).collect();
+        LatencyTrackers { doors: new_trackers(doors), stages: new_trackers(stages), op_counts: VecDeque::new() }
     }
 
     /// Samples all histograms. Must be called once per second.

@@ -17,8 +17,8 @@ use crate::waker::LoopWaker;
 /// The timeout for an ordinary request.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The timeout for a membership plan, after which the operator is referred to `/status`. It is long because a new member must
-/// first receive all data.
+/// The timeout for a membership plan, after which the operator is referred to `/status`. The timeout is long because a new member
+/// must first receive all data.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The lifetime of the cached status.
@@ -43,13 +43,13 @@ pub struct NodeClient {
     /// Wakes the event loop that runs the order stage.
     waker: Arc<LoopWaker>,
     last_request_id: Cell<u64>,
-    /// The requests whose caller is still waiting, by request id. Each holds its response once that arrives.
+    /// The requests whose caller is still waiting, by request id. An entry holds the response once the response has arrived.
     pending_requests: RefCell<BTreeMap<u64, Option<AdminResponse>>>,
     /// The status, shared by all probes.
     cached_status: ResponseCache<Result<Status, NodeError>>,
 }
 
-/// Removes a request from `NodeClient::pending` when its caller stops waiting.
+/// Removes a request from `NodeClient::pending_requests` when its caller stops waiting.
 struct PendingGuard<'a>(&'a NodeClient, u64);
 
 impl Drop for PendingGuard<'_> {

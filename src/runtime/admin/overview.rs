@@ -22,13 +22,13 @@ impl Backend {
         let status = self.node_client.cached_status().await?;
         let member = status.config.members().iter().find(|member| member.id == status.node);
         let peer_address = member.map_or("", |member| &member.address);
-        let admin = self.admin_address.map(|address| url(address, self.tls.is_some(), peer_address));
+        let admin_url = self.admin_address.map(|address| url(address, self.tls.is_some(), peer_address));
         let problems: Vec<_> =
             self.doors.browser.problems().into_iter().map(|(message, remedy)| [message, remedy]).collect();
         Ok(json!({
             "status": http::status_json(&status, &self.file_status()),
             "clock_ms": clock::wall_ms(),
-            "admin": admin,
+            "admin": admin_url,
             "latencies": self.trackers.borrow().to_json(),
             "problems": problems,
         }))
@@ -74,7 +74,7 @@ impl Backend {
     }
 }
 
-/// Returns the browser URL of the admin port. If it listens on a wildcard address, uses the host of the node's peer
+/// Returns the browser URL of the admin port. If the port listens on a wildcard address, uses the host of the node's peer
 /// address.
 fn url(address: SocketAddr, is_tls: bool, peer: &str) -> String {
     let scheme = if is_tls { "https" } else { "http" };
@@ -90,8 +90,8 @@ fn cluster_json(queried_node: NodeId, statuses: &[MemberStatus], expiry_cutoff: 
     let max_commit = statuses.iter().map(|node| node.status_number("commit")).max().unwrap_or(0);
     let epoch = statuses.iter().map(|node| node.status_number("epoch")).max().unwrap_or(0);
     // Ignore nodes in an older epoch, because they have missed the last election.
-    let in_epoch = statuses.iter().filter(|node| node.status_number("epoch") == epoch);
-    let leader = in_epoch.filter_map(|node| node.status()?["leader"].as_u64()).next();
+    let current_nodes = statuses.iter().filter(|node| node.status_number("epoch") == epoch);
+    let leader = current_nodes.filter_map(|node| node.status()?["leader"].as_u64()).next();
     let members: Vec<Value> = statuses.iter().map(|node| member_json(node, leader, max_commit)).collect();
     let leader_status = statuses.iter().find(|node| leader == Some(u64::from(node.id())));
     let cluster = statuses.iter().find_map(|node| node.status()?["cluster"].as_str());
@@ -158,10 +158,10 @@ fn rate(report: &Value, tracker: &Value) -> f64 {
 /// latency comes from edges, queues and forwarding to the leader.
 fn write_latency_breakdown(statuses: &[MemberStatus], leader: Option<u64>) -> Option<Value> {
     let leader_report = statuses.iter().find(|node| leader == Some(u64::from(node.id())))?.report.as_ref().ok()?;
-    let stage = |name| mean_seconds(json::items(&leader_report["latencies"]["stages"]), name);
+    let stage_seconds = |name| mean_seconds(json::items(&leader_report["latencies"]["stages"]), name);
     let total =
         mean_seconds(reports(statuses).flat_map(|report| json::items(&report["latencies"]["protocols"])), "write")?;
-    let (commit, disk, apply) = (stage("commit")?, stage("disk")?, stage("apply")?);
+    let (commit, disk, apply) = (stage_seconds("commit")?, stage_seconds("disk")?, stage_seconds("apply")?);
     let disk = disk.min(commit);
     let rest = (total - commit - apply).max(0.0);
     Some(json!({ "disk": disk, "peers": commit - disk, "apply": apply, "rest": rest }))
@@ -249,9 +249,12 @@ pub mod tests {
         assert_eq!(roles, [Some("leader"), Some("follower"), Some("unreachable")]);
         assert_eq!((page["members"][1]["lag"].as_u64(), page["leader"].as_u64()), (Some(40), Some(1)));
         assert_eq!(page["throughput_history"], json!([10, 3]));
-        let write = &page["operations"][0];
-        assert_eq!((write["source"].as_str(), write["rate"].as_f64()), (Some("toy"), Some(20.0)));
-        assert!(write["p50"].as_f64().unwrap() < 0.0011 && write["max"].as_f64().unwrap() > 0.19, "{write}");
+        let write_stats = &page["operations"][0];
+        assert_eq!((write_stats["source"].as_str(), write_stats["rate"].as_f64()), (Some("toy"), Some(20.0)));
+        assert!(
+            write_stats["p50"].as_f64().unwrap() < 0.0011 && write_stats["max"].as_f64().unwrap() > 0.19,
+            "{write_stats}"
+        );
     }
 
     #[test]

@@ -14,11 +14,11 @@ use crate::clock;
 use crate::key_ring::KeyRing;
 use crate::peer_query::{QueryTarget, query_peer};
 
-/// The timeout for each step of a status query. It is short because open dashboards repeat the query. A slower member is shown as
-/// unreachable.
+/// The timeout for each step of a status query. The timeout is short because open dashboards repeat the query. A slower member is
+/// shown as unreachable.
 pub const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The reason why a member did not respond to a query. Messages quote it after the member's id.
+/// The reason why a member did not respond to a query. Messages quote the reason after the member's id.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
     #[error("its process does not run")]
@@ -100,8 +100,8 @@ impl PeerClient {
     }
 }
 
-/// Returns the smallest clock offset that is consistent with `remote_ms` having been read between `sent_ms` and `received_ms`. It
-/// is positive if the remote clock is ahead.
+/// Returns the smallest clock offset that is consistent with `remote_ms` having been read between `sent_ms` and `received_ms`.
+/// The offset is positive if the remote clock is ahead.
 fn clock_skew_ms(remote_ms: u64, sent_ms: u64, received_ms: u64) -> i64 {
     remote_ms as i64 - remote_ms.clamp(sent_ms, received_ms.max(sent_ms)) as i64
 }

@@ -70,10 +70,11 @@ pub const ENDPOINTS: [Endpoint; 23] = [
     endpoint("GET /status", Some(Permission::View), |_, _| Ok(Route::Status)),
     endpoint("GET /cluster", Some(Permission::View), |_, _| Ok(Route::Cluster)),
     endpoint("GET /heatmap", Some(Permission::View), |_, query| {
-        let word =
+        let word_param =
             |name| query_param(query, name).filter(|word| word.bytes().all(|b| b.is_ascii_lowercase() || b == b'_'));
-        let (source, op) =
-            word("source").zip(word("op")).ok_or("specify the operations, for example source=batch&op=disk")?;
+        let (source, op) = word_param("source")
+            .zip(word_param("op"))
+            .ok_or("specify the operations, for example source=batch&op=disk")?;
         Ok(Route::LatencyHistory(source.into(), op.into()))
     }),
     endpoint("GET /trace", Some(Permission::View), |_, query| {

@@ -123,7 +123,7 @@ impl Server {
         self.cluster_cache.get_or_fetch(async || self.backend.cluster_status().await).await
     }
 
-    /// Returns the admin URLs of the other members, to which a dashboard can fail over. Returns none if the client lacks
+    /// Returns the admin URLs of the other members, to which a dashboard can fail over. Returns an empty list if the client lacks
     /// `Permission::View`.
     async fn peer_admin_urls(&self, client: &Client) -> Vec<String> {
         if !self.is_allowed(client, Permission::View) {
@@ -144,7 +144,7 @@ impl Server {
         self.audit.borrow_mut().log_denial(clock::now(), ("TLS", b""), client.from, log_line);
     }
 
-    /// Returns a connection's client with the credentials of one request.
+    /// Returns a copy of `client` that records whether `request` carries the admin token.
     pub fn authenticate(&self, client: &Client, request: &Request) -> Client {
         Client { has_token: self.backend.token.accepts(clock::now(), request), ..client.clone() }
     }
@@ -251,15 +251,15 @@ impl Server {
     }
 
     async fn metrics(&self) -> String {
-        let mut text = MetricsWriter::default();
+        let mut writer = MetricsWriter::default();
         if let Ok(status) = self.backend.node_client.status().await {
-            http::write_gauges(&mut text, &status);
+            http::write_gauges(&mut writer, &status);
         }
         if let Some(tls) = &self.backend.tls {
-            http::write_expiry_gauges(&mut text, &tls.current().cert_info);
+            http::write_expiry_gauges(&mut writer, &tls.current().cert_info);
         }
-        self.backend.metrics_sources.iter().for_each(|source| source(&mut text));
-        text.finish()
+        self.backend.metrics_sources.iter().for_each(|source| source(&mut writer));
+        writer.finish()
     }
 }
 

@@ -64,8 +64,8 @@ impl Backend {
         if !self.read_view("").await?.contains(session) {
             return Err(Reply::error(404, format!("there is no {session}")));
         }
-        let (write, payload) = session.close_command();
-        self.send_to_edge(0, EdgeCommand::Write(write, payload));
+        let (header, payload) = session.close_command();
+        self.send_to_edge(0, EdgeCommand::Write(header, payload));
         for _ in 0..POLLS_MAX {
             time::sleep(POLL_INTERVAL).await;
             if !self.read_view("").await?.contains(session) {

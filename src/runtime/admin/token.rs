@@ -1,4 +1,4 @@
-//! The admin token. A client that presents it proves that it can read the node's data directory.
+//! The admin token. By presenting the token, a client proves that it can read the node's data directory.
 //!
 //! Any local process can take the port of a stopped node. So a node generates a new token at each start, and the CLI never sends
 //! the token itself. The CLI sends a *proof*: an HMAC over the node's nonce, the dialled address, and the request. A node accepts
@@ -29,8 +29,8 @@ pub fn from_environment() -> Option<String> {
     std::env::var(ENV_VAR).ok().filter(|token| !token.is_empty())
 }
 
-/// Reads the token for `admin_address` from `file`. The path comes from the server, which may be an impostor, so this returns the
-/// content only if it is a token for that address.
+/// Reads the token for `admin_address` from `file`. The path comes from the server, which may be an impostor, so this function
+/// returns the content only if the content is a token for that address.
 pub fn read(file: &Path, admin_address: SocketAddr) -> Option<String> {
     if !file.ends_with(FILE_NAME) || !file.is_file() {
         return None;
@@ -46,11 +46,12 @@ pub fn generate() -> String {
     format!("{:032x}", u128::from_le_bytes(random_bytes()))
 }
 
-/// Returns an HMAC that proves knowledge of `token` for one request, such as `GET /log`. It is valid only at `dialled_addr`. A
-/// token of the form `SECRET@ADDRESS` overrides that address, because behind a tunnel the node listens at a different one.
+/// Returns an HMAC that proves knowledge of `token` for one request, such as `GET /log`. The proof is valid only at
+/// `dialled_addr`. A token of the form `SECRET@ADDRESS` overrides that address, because behind a tunnel the node listens at a
+/// different address.
 pub fn prove(token: &str, dialled_addr: SocketAddr, nonce: u128, request: &str) -> String {
-    let with_addr = token.rsplit_once('@').and_then(|(secret, addr)| Some((secret, addr.parse().ok()?)));
-    let (secret, addr) = with_addr.unwrap_or((token, dialled_addr));
+    let secret_and_addr = token.rsplit_once('@').and_then(|(secret, addr)| Some((secret, addr.parse().ok()?)));
+    let (secret, addr) = secret_and_addr.unwrap_or((token, dialled_addr));
     let request = request.trim_end_matches('?');
     format!("proof.{nonce}.{:032x}", mac(secret, &format!("proof {nonce} {addr} {request}")))
 }
@@ -114,8 +115,8 @@ impl Token {
         mac(&self.secret, &format!("nonce {}", now.0)) << 64 | u128::from(now.0)
     }
 
-    /// Builds the response for a client without the token. It contains the token file's path, so that the CLI can read the file
-    /// and retry.
+    /// Builds the response for a client without the token. The response contains the token file's path, so that the CLI can read
+    /// the file and retry.
     pub(super) fn challenge(&self, now: Nanos, permission: Permission) -> Reply {
         let file = self.file.display().to_string();
         let error = format!(
@@ -126,7 +127,7 @@ impl Token {
     }
 }
 
-/// Writes in place, which needs no free space if the file exists.
+/// Overwrites the file in place, which needs no free space if the file exists.
 fn overwrite(path: &Path, text: &str) -> io::Result<()> {
     let mut file = crate::dir::private_options().open(path)?;
     file.write_all(text.as_bytes())?;

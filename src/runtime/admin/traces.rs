@@ -24,13 +24,13 @@ pub enum TraceError {
 }
 
 fn parse_selector(selector: &str) -> Option<TraceQuery> {
-    let (kind, numbers) = selector.split_once('-').unwrap_or((selector, ""));
-    match (kind, numbers) {
+    let (kind, argument) = selector.split_once('-').unwrap_or((selector, ""));
+    match (kind, argument) {
         ("slowest", "") => Some(TraceQuery::Slowest),
         ("last", "") => Some(TraceQuery::Recent),
         ("minute", number) => Some(TraceQuery::Minute(number.parse().ok()?)),
-        ("batches", numbers) => {
-            let indexes = numbers.split('-').map(|number| number.parse().ok().map(Index));
+        ("batches", index_list) => {
+            let indexes = index_list.split('-').map(|number| number.parse().ok().map(Index));
             Some(TraceQuery::Batches(indexes.collect::<Option<_>>()?))
         }
         _ => None,

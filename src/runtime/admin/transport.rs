@@ -36,7 +36,7 @@ struct Connection {
     /// The download on this connection, for the audit log: its client, its request line and its length.
     download: RefCell<Option<(Client, String, u64)>>,
     downloaded_bytes: Cell<u64>,
-    /// Whether the connection has ended after it sent all its output.
+    /// Whether the connection sent all its output before it ended.
     is_flushed: Cell<bool>,
 }
 
@@ -64,14 +64,14 @@ pub async fn serve(server: Rc<Server>, permit: Permit, stream: TcpStream, from: 
 async fn serve_http(server: Rc<Server>, permit: Permit, client: Client, stream: impl AsyncRead + AsyncWrite + Unpin) {
     let (download, downloaded_bytes, is_flushed) = Default::default();
     let connection = Rc::new(Connection { server, permit, client, download, downloaded_bytes, is_flushed });
-    let http = http1::Builder::new()
+    let http_future = http1::Builder::new()
         .max_buf_size(REQUEST_BYTES_MAX)
         .max_header_size(REQUEST_BYTES_MAX)
         .header_read_timeout(None) // The permit enforces all timeouts.
         .half_close(true)
         .title_case_headers(true)
         .serve_connection(TokioIo::new(stream), service_fn(|request| connection.clone().respond(request)));
-    if let Some(result) = connection.permit.run(http).await {
+    if let Some(result) = connection.permit.run(http_future).await {
         // The shutdown fails if the client closes first, which it may do as soon as it has the whole response.
         connection.is_flushed.set(result.err().is_none_or(|error| error.is_shutdown()));
     }

@@ -32,7 +32,7 @@ thread_local! {
 }
 
 /// Lets this thread update the shared count in batches. A thread's last batch is lost when it exits, so only threads that run as
-/// long as the process may call this.
+/// long as the process may call this function.
 pub fn count_in_batches() {
     FLUSH_THRESHOLD.set(FLUSH_BYTES);
 }
@@ -205,13 +205,13 @@ pub fn allocated() -> u64 {
     (small_bytes + large_bytes.max(peak)).max(0) as u64
 }
 
-/// Decays the recorded peak of large allocations. Call this every few seconds.
+/// Decays the recorded peak of large allocations. Call this function every few seconds.
 pub fn decay_peak() {
     LARGE_PEAK.fetch_sub(LARGE_PEAK.load(Ordering::Relaxed) / 64, Ordering::Relaxed);
 }
 
-/// Makes glibc map large allocations separately. Evicted leaves leave small holes, so a large allocation that fits in none would
-/// grow the heap permanently. Separate mappings cost page faults, so this mode starts only when memory is short.
+/// Makes glibc map large allocations separately. Evicted leaves leave small holes, so a large allocation that fits in no hole
+/// would grow the heap permanently. Separate mappings cost page faults, so this mode starts only when memory is short.
 fn enable_compact_mode() {
     IS_COMPACT.store(true, Ordering::Relaxed);
     for (option, value) in [(libc::M_MMAP_THRESHOLD, LARGE_ALLOC_BYTES as i32), (libc::M_TOP_PAD, 2 << 20)] {

@@ -5,7 +5,7 @@ use quorate_tls as tls;
 
 use crate::config::Args;
 
-/// Whether clients of TLS doors must present a certificate. Peers always must.
+/// Whether clients of TLS doors must present a certificate. Peers must always present a certificate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ClientAuth {
@@ -19,7 +19,7 @@ pub enum ClientAuth {
 #[derive(Clone, Debug, Default)]
 pub struct HostTls {
     pub clients: Option<tls::TlsOptions>,
-    /// Applies only if `clients` has a CA file.
+    /// Whether clients must present a certificate. This setting applies only if `clients` has a CA file.
     pub client_auth: ClientAuth,
     pub peers: Option<tls::TlsOptions>,
 }

@@ -57,11 +57,11 @@ fn the_example_config_is_valid() {
 #[test]
 fn outside_loopback_permissions_must_be_granted_explicitly() {
     let permissions = |text: &str| Permissions::clone(&check(text).unwrap().permissions.current());
-    let by_token = |requires_cert| Permissions::ByToken { requires_cert };
+    let token_permissions = |requires_cert| Permissions::ByToken { requires_cert };
     let no_permissions = Permissions::Granted { view: vec![], operate: vec![], read_all: vec![] };
-    assert_eq!(permissions(""), by_token(false));
-    assert_eq!(permissions(TLS), by_token(true));
-    assert_eq!(permissions(&format!("{TLS}tls-client-auth = 'optional'")), by_token(false));
+    assert_eq!(permissions(""), token_permissions(false));
+    assert_eq!(permissions(TLS), token_permissions(true));
+    assert_eq!(permissions(&format!("{TLS}tls-client-auth = 'optional'")), token_permissions(false));
     assert_eq!(permissions("admin-viewers = []"), no_permissions, "an empty list also disables the default");
     assert_eq!(permissions("admin = '0.0.0.0:1'\nplaintext = true"), no_permissions);
     assert_eq!(permissions(&format!("{TLS}admin = '[::]:1'")), no_permissions);
@@ -128,13 +128,16 @@ fn invalid_settings_are_rejected_with_a_remedy() {
 #[test]
 fn key_limits_follow_the_configuration() {
     let policy = |text: &str| check(text).unwrap().doors.etcd.storage_policy;
-    let expected = |quota, retention| Some(StoragePolicy { quota, retention, member: 0 });
+    let expected_policy = |quota, retention| Some(StoragePolicy { quota, retention, member: 0 });
     assert_eq!(policy(""), None, "the cluster's setting applies");
-    assert_eq!(policy("etcd-quota = '2G'"), expected(2 << 30, Retention::All));
-    assert_eq!(policy("etcd-quota = '0'"), expected(0, Retention::Budget));
-    assert_eq!(policy("etcd-retention = '1000'"), expected(0, Retention::Revisions(1000)));
-    assert_eq!(policy("etcd-quota = '1'\netcd-retention = '30m'"), expected(1, Retention::Period(1_800_000_000_000)));
-    for invalid in ["", "0", "0h", "10d", "h", "some", "99999999999h"] {
-        assert!(invalid.parse::<HistoryRetention>().is_err(), "{invalid}");
+    assert_eq!(policy("etcd-quota = '2G'"), expected_policy(2 << 30, Retention::All));
+    assert_eq!(policy("etcd-quota = '0'"), expected_policy(0, Retention::Budget));
+    assert_eq!(policy("etcd-retention = '1000'"), expected_policy(0, Retention::Revisions(1000)));
+    assert_eq!(
+        policy("etcd-quota = '1'\netcd-retention = '30m'"),
+        expected_policy(1, Retention::Period(1_800_000_000_000))
+    );
+    for invalid_text in ["", "0", "0h", "10d", "h", "some", "99999999999h"] {
+        assert!(invalid_text.parse::<HistoryRetention>().is_err(), "{invalid_text}");
     }
 }

@@ -44,14 +44,14 @@ fn datagram_responses_return_to_their_sender() {
         let (harness, address) = start_with_udp_socket(runtime);
         let clients: Vec<UdpSocket> = (0..3).map(|_| socket()).collect();
         for round in 0..10u8 {
-            // More datagrams than one system call can receive.
+            // Send more datagrams than one system call can receive.
             for n in 0..50u8 {
                 for (client, client_id) in clients.iter().zip(0..) {
                     assert_eq!(client.send_to(&[round, n, client_id], address).unwrap(), 3);
                 }
             }
             for (client, client_id) in clients.iter().zip(0..) {
-                let mut received: Vec<u8> = (0..50)
+                let mut sequence_numbers: Vec<u8> = (0..50)
                     .map(|_| {
                         let mut bytes = [0; 9];
                         let (length, from) = client.recv_from(&mut bytes).unwrap();
@@ -59,8 +59,8 @@ fn datagram_responses_return_to_their_sender() {
                         bytes[1]
                     })
                     .collect();
-                received.sort_unstable();
-                assert!(received.into_iter().eq(0..50));
+                sequence_numbers.sort_unstable();
+                assert!(sequence_numbers.into_iter().eq(0..50));
             }
         }
         // A datagram that is too long is dropped, without affecting others.

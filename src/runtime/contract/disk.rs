@@ -51,9 +51,9 @@ fn disk_requests_are_executed_and_failures_are_reported() {
         assert_logged("write of snapshot-00000000000000000009 at offset 0 failed");
         assert_logged("removed");
         assert_logged("read of segment-00001 at offset 0 failed: No such file");
-        let page = |block: &Block| format!("read 4096 {:x}", crc32c(&block.padded()[4096..8192]));
-        assert_logged(&page(&blocks[0]));
-        assert_logged(&page(&blocks[1]));
+        let second_page_line = |block: &Block| format!("read 4096 {:x}", crc32c(&block.padded()[4096..8192]));
+        assert_logged(&second_page_line(&blocks[0]));
+        assert_logged(&second_page_line(&blocks[1]));
         assert_logged(
             "read of snapshot-00000000000000000003 at offset 8192 failed: only 0 of 4096 bytes were transferred",
         );

@@ -10,8 +10,8 @@ fn a_flood_evicts_neither_early_nor_authenticated_clients() {
         let mut streams: Vec<_> = (0..40).map(|_| connect_until_served(harness.echo)).collect();
         assert!(log_in(&mut streams[39]));
         streams.extend((40..140).map(|_| connect_until_served(harness.echo)));
-        let still_open: Vec<_> = (0..140).filter(|&index| log_in(&mut streams[index])).collect();
-        assert_eq!(still_open, (0..28).chain([39, 137, 138, 139]).collect::<Vec<_>>());
+        let open_indexes: Vec<_> = (0..140).filter(|&index| log_in(&mut streams[index])).collect();
+        assert_eq!(open_indexes, (0..28).chain([39, 137, 138, 139]).collect::<Vec<_>>());
         harness.stop();
     }
 }

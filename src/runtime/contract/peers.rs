@@ -22,7 +22,7 @@ fn clients_cannot_take_the_slots_reserved_for_peers() {
         let log = stage.log.clone();
         let (harness, peer_address) = start_with_peer_listener(runtime, stage, 2);
         let clients = [connect_until_served(harness.echo), connect_until_served(harness.echo)];
-        connect_until_served(peer_address); // The byte that this sends triggers the dial.
+        connect_until_served(peer_address); // This call sends a byte, which triggers the dial.
         log.wait_for(1, "dialled");
         drop(clients);
         harness.stop();
@@ -38,9 +38,9 @@ fn a_peer_that_is_only_slow_keeps_its_link() {
         let bytes = random_bytes(5, 24 << 20);
         let mut stream = connect(peer_address);
         std::thread::scope(|s| {
-            let mut out = stream.try_clone().unwrap();
+            let mut writer = stream.try_clone().unwrap();
             let bytes = &bytes;
-            s.spawn(move || out.write_all(bytes).unwrap());
+            s.spawn(move || writer.write_all(bytes).unwrap());
             std::thread::sleep(Duration::from_secs(5));
             let mut echo = vec![0; bytes.len()];
             stream.read_exact(&mut echo).unwrap();

@@ -27,14 +27,14 @@ impl DataDir {
     /// Generates and stores a new key. Returns `None` if the file system is full.
     pub fn generate_key(&self) -> Result<Option<DirKey>, DirError> {
         let (seed, temp_path) = (random_bytes(), self.path.join(format!("{KEY_FILE}{TEMP_SUFFIX}")));
-        let write = || {
+        let write_key_file = || {
             let mut file = private_options().truncate(true).open(&temp_path)?;
             file.write_all(&seed)?;
             file.sync_all()?;
             fs::rename(&temp_path, self.path.join(KEY_FILE))?;
             self.sync()
         };
-        if let Err(error) = write() {
+        if let Err(error) = write_key_file() {
             ignore_disk_full(error).map_err(|error| self.open_error(error))?;
             tracing::warn!(
                 "{} has no space for a key, so other members will reject admin commands from this node",

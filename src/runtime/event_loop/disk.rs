@@ -19,7 +19,7 @@ use crate::kernel::{Completion, Request};
 use crate::waker::LoopWaker;
 
 /// The maximum size of a write that merges adjacent blocks.
-const MERGED_WRITE_MAX: usize = 1 << 20;
+const MERGED_WRITE_BYTES_MAX: usize = 1 << 20;
 
 /// The buffers of a disk operation.
 enum Payload {
@@ -121,8 +121,8 @@ impl EventLoop {
         self.files.as_mut().expect("a loop that uses the disk has a data directory")
     }
 
-    /// Submits the queued writes. Merges adjacent blocks, such as a backlog of log batches, because one large write takes little
-    /// longer than a small one.
+    /// Submits the queued writes. Merges adjacent blocks, such as a backlog of log batches, because one large write takes only
+    /// slightly longer than a small write.
     pub(super) fn start_writes(&mut self) {
         let Some(files) = self.files.as_mut().filter(|files| !files.queued_writes.is_empty()) else { return };
         let mut queued_writes = std::mem::take(&mut files.queued_writes);
@@ -134,7 +134,7 @@ impl EventLoop {
             while let Some(next) = writes.next_if(|next| {
                 next.file == file
                     && next.offset == offset + len as u64
-                    && len + next.block.padded().len() <= MERGED_WRITE_MAX
+                    && len + next.block.padded().len() <= MERGED_WRITE_BYTES_MAX
             }) {
                 len += next.block.padded().len();
                 payload = match payload {
@@ -186,11 +186,11 @@ impl EventLoop {
                 iovecs.clear();
                 for (_, block) in blocks {
                     let bytes = block.padded();
-                    let remaining = &bytes[transferred_bytes.min(bytes.len())..];
-                    transferred_bytes -= bytes.len() - remaining.len();
-                    if !remaining.is_empty() {
-                        let iov_base = remaining.as_ptr().cast_mut().cast();
-                        iovecs.push(libc::iovec { iov_base, iov_len: remaining.len() });
+                    let unwritten_bytes = &bytes[transferred_bytes.min(bytes.len())..];
+                    transferred_bytes -= bytes.len() - unwritten_bytes.len();
+                    if !unwritten_bytes.is_empty() {
+                        let iov_base = unwritten_bytes.as_ptr().cast_mut().cast();
+                        iovecs.push(libc::iovec { iov_base, iov_len: unwritten_bytes.len() });
                     }
                 }
                 Request::WriteVectored { iovecs: iovecs.as_ptr(), count: iovecs.len(), offset }

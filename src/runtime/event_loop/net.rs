@@ -14,8 +14,8 @@ use crate::kernel::{BufferPool, Completion, Request, RequestKind};
 use crate::socket::{ACCEPT_BACKOFF, LINGER};
 use crate::{clock, socket};
 
-/// The maximum size of a *short* send, which fits into the socket buffer immediately unless the receiver has stalled.
-const SHORT_SEND_MAX: usize = 16 << 10;
+/// The maximum size of a *small* send. Such a send fits into the socket buffer immediately, unless the receiver has stalled.
+const SMALL_SEND_BYTES_MAX: usize = 16 << 10;
 
 impl Net for EventLoop {
     fn send(&mut self, conn: ConnId, buffer: Vec<u8>) {
@@ -26,11 +26,11 @@ impl Net for EventLoop {
             self.local_events.push_back(LocalEvent::Sent(conn, buffer));
             return;
         }
-        let is_short = buffer.len() <= SHORT_SEND_MAX;
+        let is_small = buffer.len() <= SMALL_SEND_BYTES_MAX;
         socket.send_buffer = buffer;
         socket.sent_bytes = 0;
         socket.is_sending = true;
-        self.start_send(slot, is_short);
+        self.start_send(slot, is_small);
     }
 
     fn pause(&mut self, conn: ConnId, paused: bool) {
@@ -292,11 +292,11 @@ impl EventLoop {
         }
     }
 
-    fn start_send(&mut self, slot: u32, is_short: bool) {
+    fn start_send(&mut self, slot: u32, is_small: bool) {
         let socket = self.sockets.get_mut(slot);
         socket.pending_ops += 1;
-        let rest = &socket.send_buffer[socket.sent_bytes..];
-        let request = Request::Send { buf: rest.as_ptr(), len: rest.len(), is_short };
+        let unsent_bytes = &socket.send_buffer[socket.sent_bytes..];
+        let request = Request::Send { buf: unsent_bytes.as_ptr(), len: unsent_bytes.len(), is_small };
         // SAFETY: `send_buffer` is neither changed nor dropped before the completion: `is_sending` guards it.
         unsafe { self.kernel.enqueue(socket.fd(), slot, request) };
     }
@@ -367,12 +367,12 @@ impl EventLoop {
     /// Aborts the oldest closing peer connection to free a slot. Otherwise unauthenticated peers could exhaust the peer slots by
     /// never closing their side.
     fn abort_oldest_closing_peer(&mut self) {
-        let oldest = self.close_deadlines.iter().map(|(_, conn)| *conn).find(|conn| {
+        let oldest_conn = self.close_deadlines.iter().map(|(_, conn)| *conn).find(|conn| {
             let socket = self.sockets.get_mut(conn.slot);
             let is_closing = socket.generation == conn.generation && socket.phase == Phase::Closing;
             is_closing && socket.class == ConnClass::Peer
         });
-        if let Some(conn) = oldest {
+        if let Some(conn) = oldest_conn {
             self.mark_dead(conn.slot);
         }
     }

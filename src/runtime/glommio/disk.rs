@@ -19,8 +19,8 @@ impl Disk for Executor {
                 let handle = handle.await?;
                 let mut buffer = handle.alloc_dma_buffer(block.padded().len());
                 buffer.as_bytes_mut().copy_from_slice(block.padded());
-                let transferred = handle.write_at(buffer, offset).await?;
-                check_transferred(transferred, block.padded().len())
+                let transferred_bytes = handle.write_at(buffer, offset).await?;
+                check_transferred(transferred_bytes, block.padded().len())
             };
             DiskEvent::Written { token, result: map_disk_error("write", file, offset, write.await) }
         });
@@ -61,9 +61,10 @@ impl Executor {
     }
 }
 
-fn check_transferred(transferred: usize, expected: usize) -> io::Result<()> {
-    let short_transfer = || io::Error::other(format!("only {transferred} of {expected} bytes were transferred"));
-    if transferred == expected { Ok(()) } else { Err(short_transfer()) }
+fn check_transferred(transferred_bytes: usize, expected_bytes: usize) -> io::Result<()> {
+    let short_transfer =
+        || io::Error::other(format!("only {transferred_bytes} of {expected_bytes} bytes were transferred"));
+    if transferred_bytes == expected_bytes { Ok(()) } else { Err(short_transfer()) }
 }
 
 fn map_disk_error<T>(operation: &'static str, file: File, offset: u64, result: io::Result<T>) -> Result<T, DiskFault> {

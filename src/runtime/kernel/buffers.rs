@@ -12,8 +12,8 @@ use quorate_base::PAGE;
 /// The id of each ring's only buffer group.
 pub const GROUP_ID: u16 = 0;
 
-/// The size of one buffer, twice what one connection sends in a turn (32 writes of 128 bytes are 4 KiB). With a larger size there
-/// would be fewer buffers, and small frames would leave them mostly empty.
+/// The size of one buffer. A typical connection sends half as much in a turn: 32 writes of 128 bytes. With a larger size,
+/// there would be fewer buffers, and small frames would leave them mostly empty.
 pub const BUFFER_BYTES: usize = 8 << 10;
 
 /// Page-aligned memory that does not move until it is dropped.
@@ -80,7 +80,7 @@ impl BufferPool {
             return None;
         }
         let entries = self.queue.start.cast::<BufRingEntry>();
-        // SAFETY: the index is within the queue's `count` entries, and `release` has filled this one.
+        // SAFETY: the index is within the queue's `count` entries, and `release` has filled this entry.
         let id = unsafe { (*entries.add((self.head & (self.count - 1)) as usize)).bid() };
         self.head = self.head.wrapping_add(1);
         Some(id)

@@ -37,7 +37,7 @@ struct PendingSend {
     buf: *const u8,
     len: usize,
     sent_bytes: usize,
-    is_short: bool,
+    is_small: bool,
     /// Whether the send waits for space in the socket's buffer.
     is_blocked: bool,
 }
@@ -51,11 +51,11 @@ pub struct Epoll {
     /// The listening sockets, indexed by listener number.
     listeners: Vec<RawFd>,
     /// Slots with a queued send that has not been attempted yet.
-    sends: Vec<u32>,
+    queued_sends: Vec<u32>,
     jobs: Vec<Job>,
     workers: Option<DiskWorkers>,
     completions: Vec<Completion>,
-    /// Whether `completions` contains anything other than completions of short sends.
+    /// Whether `completions` contains anything other than completions of small sends.
     has_events: bool,
     /// Whether `epoll_pwait2` is available. Linux before 5.11 lacks it, and the seccomp filters of older container runtimes block
     /// it.
@@ -83,7 +83,7 @@ impl Epoll {
             events: Vec::with_capacity(setup.buffer_count.into()),
             sockets: Vec::new(),
             listeners: Vec::new(),
-            sends: Vec::new(),
+            queued_sends: Vec::new(),
             jobs: Vec::new(),
             workers,
             completions: Vec::new(),
@@ -167,7 +167,7 @@ impl Epoll {
                 Err(error) => break -error.raw_os_error(),
             }
         };
-        let is_immediate = pending_send.is_short && result > 0 && !was_blocked;
+        let is_immediate = pending_send.is_small && result > 0 && !was_blocked;
         socket.pending_send = None;
         let had_events = self.has_events;
         self.complete(RequestKind::Send, slot, result);
@@ -208,8 +208,8 @@ impl Epoll {
         let fd = unsafe { borrow_fd(self.listeners[listener as usize]) };
         for _ in 0..ACCEPT_BATCH_MAX {
             match accept_with(fd, SocketFlags::CLOEXEC) {
-                Ok(accepted) => {
-                    let (kind, result) = (RequestKind::Accept, accepted.into_raw_fd());
+                Ok(socket) => {
+                    let (kind, result) = (RequestKind::Accept, socket.into_raw_fd());
                     self.completions.push(Completion { kind, slot: listener, result, has_more: true, buffer_id: None });
                 }
                 Err(Errno::AGAIN) => return, // The backlog is empty, possibly because another loop has accepted the connection.
@@ -237,14 +237,15 @@ impl Epoll {
         assert!(matches!(result, Ok(_) | Err(Errno::INTR)), "epoll_wait failed: {result:?}");
     }
 
-    /// Fallback to `epoll_wait`, with millisecond resolution. Uses libc because a build of rustix offers only one of the two
-    /// system calls.
+    /// Polls with `epoll_wait`, the fallback, which has millisecond resolution. Uses libc because a build of rustix offers only
+    /// one of the two system calls.
     fn poll_events_ms(&mut self, timeout: Nanos) -> Result<usize, Errno> {
         const { assert!(size_of::<epoll::Event>() == size_of::<libc::epoll_event>()) };
-        let millis = i32::try_from(timeout.0.div_ceil(1_000_000)).unwrap_or(i32::MAX);
+        let timeout_ms = i32::try_from(timeout.0.div_ceil(1_000_000)).unwrap_or(i32::MAX);
         let (fd, free_slots) = (self.epoll.as_raw_fd(), self.events.spare_capacity_mut());
-        // SAFETY: `Event` has the layout of `epoll_event`, and the kernel writes at most `free.len()` entries.
-        let count = unsafe { libc::epoll_wait(fd, free_slots.as_mut_ptr().cast(), free_slots.len() as i32, millis) };
+        // SAFETY: `Event` has the layout of `epoll_event`, and the kernel writes at most `free_slots.len()` entries.
+        let count =
+            unsafe { libc::epoll_wait(fd, free_slots.as_mut_ptr().cast(), free_slots.len() as i32, timeout_ms) };
         let last_error = |_| Errno::from_io_error(&io::Error::last_os_error()).unwrap_or(Errno::IO);
         let count = usize::try_from(count).map_err(last_error)?;
         // SAFETY: the kernel has initialised `count` more entries.
@@ -285,11 +286,11 @@ impl Kernel for Epoll {
                 socket.is_receiving = true;
                 self.update_interest(slot);
             }
-            Request::Send { buf, len, is_short } => {
+            Request::Send { buf, len, is_small } => {
                 let socket = self.socket(slot);
                 socket.fd = fd;
-                socket.pending_send = Some(PendingSend { buf, len, sent_bytes: 0, is_short, is_blocked: false });
-                self.sends.push(slot);
+                socket.pending_send = Some(PendingSend { buf, len, sent_bytes: 0, is_small, is_blocked: false });
+                self.queued_sends.push(slot);
             }
             Request::Connect { address } => {
                 // SAFETY: the caller keeps the descriptor open and `address` valid.
@@ -322,9 +323,9 @@ impl Kernel for Epoll {
         if let Some(workers) = self.workers.as_ref().filter(|_| !self.jobs.is_empty()) {
             workers.submit(&mut self.jobs);
         }
-        let mut sends = std::mem::take(&mut self.sends);
-        sends.drain(..).for_each(|slot| self.try_send(slot));
-        self.sends = sends;
+        let mut queued_sends = std::mem::take(&mut self.queued_sends);
+        queued_sends.drain(..).for_each(|slot| self.try_send(slot));
+        self.queued_sends = queued_sends;
     }
 
     fn submit(&mut self) {
@@ -338,7 +339,7 @@ impl Kernel for Epoll {
         self.poll_events(if self.completions.is_empty() { timeout } else { Nanos(0) });
     }
 
-    fn park_ignoring_short_sends(&mut self, timeout: Nanos) {
+    fn park_ignoring_small_sends(&mut self, timeout: Nanos) {
         self.submit_queued();
         self.counters.sleeps.add(1);
         self.poll_events(if self.has_events { Nanos(0) } else { timeout });

@@ -15,14 +15,15 @@ use super::{Completion, Kernel, Request, RequestKind, decode_tag, encode_tag};
 use crate::setup::LoopSetup;
 use crate::waker::LoopWaker;
 
-/// The length of the submission queue. A full queue costs an extra system call; a turn over 200 connections fits.
+/// The length of the submission queue. A full queue costs an extra system call; this length suffices for a turn that serves 200
+/// connections.
 const SQ_ENTRIES: u32 = 256;
 
-/// The length of the completion queue. It is large because an event with thousands of watchers causes thousands of sends, which
-/// complete during submission. On overflow the kernel loses no completions, but allocates memory for each.
+/// The length of the completion queue. The queue is large because an event with thousands of watchers causes thousands of sends,
+/// which complete during submission. On overflow the kernel loses no completions, but allocates memory for each extra completion.
 const CQ_ENTRIES: u32 = 2048;
 
-/// After this time any completion ends the sleep, even that of a short send. This bounds the delay of other events when a send
+/// After this time any completion ends the sleep, even that of a small send. This bounds the delay of other events when a send
 /// unexpectedly blocks. The value exceeds a timer tick, because a shorter time would reprogram the hardware timer before every
 /// sleep.
 const MIN_WAIT_US: u32 = 5_000;
@@ -57,8 +58,8 @@ pub struct Ring {
     ring: IoUring,
     /// The number of requests whose final completion has not been reaped.
     pending_requests: usize,
-    /// The number of sends since the last `reap` that are expected to complete during submission.
-    short_sends: usize,
+    /// The number of small sends since the last `reap`. They are expected to complete during submission.
+    small_send_count: usize,
     /// Whether the kernel supports `IORING_FEAT_MIN_TIMEOUT` (Linux 6.12). With that feature, a wait for several completions ends
     /// with the first completion once a minimum time has passed.
     has_min_timeout: bool,
@@ -88,7 +89,7 @@ impl Ring {
         Ok(Ring {
             ring,
             pending_requests: 0,
-            short_sends: 0,
+            small_send_count: 0,
             has_min_timeout,
             waker,
             wake_count: Box::new(0),
@@ -107,9 +108,9 @@ impl Ring {
     }
 
     fn arm_waker(&mut self) {
-        let read = opcode::Read::new(Fd(self.waker.fd()), (&raw mut *self.wake_count).cast(), 8).build();
+        let entry = opcode::Read::new(Fd(self.waker.fd()), (&raw mut *self.wake_count).cast(), 8).build();
         // SAFETY: nothing else accesses `wake_count`, and its box lives until the ring is drained.
-        unsafe { self.push(&read.user_data(encode_tag(RequestKind::Wake, 0))) };
+        unsafe { self.push(&entry.user_data(encode_tag(RequestKind::Wake, 0))) };
     }
 
     fn wait(&mut self, count: usize, min_wait_us: u32, timeout: Nanos) {
@@ -136,8 +137,8 @@ impl Kernel for Ring {
                 let events = libc::EPOLLIN | libc::EPOLLEXCLUSIVE;
                 (RequestKind::Datagrams, opcode::PollAdd::new(fd, events as u32).build())
             }
-            Request::Send { buf, len, is_short } => {
-                self.short_sends += usize::from(is_short);
+            Request::Send { buf, len, is_small } => {
+                self.small_send_count += usize::from(is_small);
                 (RequestKind::Send, opcode::Send::new(fd, buf, len as u32).flags(SEND_FLAGS).build())
             }
             Request::Connect { address } => {
@@ -180,16 +181,16 @@ impl Kernel for Ring {
         self.wait(1, 0, timeout);
     }
 
-    /// Waits for one completion more than there are short sends, so that those sends alone do not wake the loop. This saves one
+    /// Waits for one completion more than there are small sends, so that those sends alone do not wake the loop. This saves one
     /// system call and one loop iteration per message. A send that blocks because the receiver's buffers are full delays the next
     /// event by at most `MIN_WAIT_US`.
-    fn park_ignoring_short_sends(&mut self, timeout: Nanos) {
-        match self.short_sends {
+    fn park_ignoring_small_sends(&mut self, timeout: Nanos) {
+        match self.small_send_count {
             0 => self.park(timeout),
             // Each send that blocks can delay one event. Park normally if there are very many sends, or if the kernel cannot
             // bound that delay.
-            short_sends if !self.has_min_timeout || short_sends > SQ_ENTRIES as usize => self.park(timeout),
-            short_sends => self.wait(1 + short_sends, MIN_WAIT_US, timeout),
+            small_send_count if !self.has_min_timeout || small_send_count > SQ_ENTRIES as usize => self.park(timeout),
+            small_send_count => self.wait(1 + small_send_count, MIN_WAIT_US, timeout),
         }
     }
 
@@ -198,7 +199,7 @@ impl Kernel for Ring {
     }
 
     fn reap(&mut self, _: &mut BufferPool, completions: &mut Vec<Completion>) {
-        self.short_sends = 0;
+        self.small_send_count = 0;
         let mut was_woken = false;
         for entry in self.ring.completion() {
             let (kind, slot) = decode_tag(entry.user_data());
@@ -244,8 +245,8 @@ fn full_featured_builder() -> io_uring::Builder {
 /// queued. Any other error is a bug in this program.
 fn check_enter(result: io::Result<usize>) {
     let Err(e) = result else { return };
-    let harmless = [libc::EINTR, libc::ETIME, libc::EBUSY, libc::EAGAIN];
-    assert!(e.raw_os_error().is_some_and(|code| harmless.contains(&code)), "io_uring_enter failed: {e}");
+    let harmless_errors = [libc::EINTR, libc::ETIME, libc::EBUSY, libc::EAGAIN];
+    assert!(e.raw_os_error().is_some_and(|code| harmless_errors.contains(&code)), "io_uring_enter failed: {e}");
 }
 
 #[cfg(test)]
@@ -264,19 +265,19 @@ mod tests {
         let waker = LoopWaker::new().unwrap();
         let mut ring = Ring::new(waker.clone(), Arc::default()).unwrap();
         ring.arm_waker();
-        let (mut full_socket, _unread) = UnixStream::pair().unwrap();
+        let (mut full_socket, _idle_reader) = UnixStream::pair().unwrap();
         full_socket.set_nonblocking(true).unwrap();
         while full_socket.write(&[0; 4096]).is_ok() {}
         full_socket.set_nonblocking(false).unwrap();
         let byte = [1];
         // SAFETY: socket and byte outlive `drain`.
         unsafe {
-            ring.enqueue(full_socket.as_raw_fd(), 0, Request::Send { buf: byte.as_ptr(), len: 1, is_short: true });
+            ring.enqueue(full_socket.as_raw_fd(), 0, Request::Send { buf: byte.as_ptr(), len: 1, is_small: true });
         }
         assert!(waker.try_sleep());
         waker.wake();
         let started_at = Instant::now();
-        ring.park_ignoring_short_sends(Nanos::from_millis(3_000));
+        ring.park_ignoring_small_sends(Nanos::from_millis(3_000));
         let elapsed = started_at.elapsed();
         let mut completions = Vec::new();
         ring.reap(&mut BufferPool::new(1), &mut completions);

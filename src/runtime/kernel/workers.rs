@@ -34,7 +34,7 @@ struct Queue {
     is_closed: bool,
 }
 
-struct Shared {
+struct SharedState {
     queue: Mutex<Queue>,
     job_ready: Condvar,
     completions: Mutex<Vec<Completion>>,
@@ -42,14 +42,14 @@ struct Shared {
 }
 
 pub struct DiskWorkers {
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     threads: Vec<JoinHandle<()>>,
 }
 
 impl DiskWorkers {
     pub fn start(waker: Arc<LoopWaker>) -> io::Result<DiskWorkers> {
         let (queue, job_ready, completions) = Default::default();
-        let shared = Arc::new(Shared { queue, job_ready, completions, waker });
+        let shared = Arc::new(SharedState { queue, job_ready, completions, waker });
         let mut workers = DiskWorkers { shared, threads: Vec::new() };
         for _ in 0..WORKER_COUNT {
             let shared = workers.shared.clone();
@@ -82,7 +82,7 @@ impl Drop for DiskWorkers {
     }
 }
 
-impl Shared {
+impl SharedState {
     fn lock(&self) -> MutexGuard<'_, Queue> {
         self.queue.lock().expect("the mutex is not poisoned")
     }

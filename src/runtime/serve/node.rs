@@ -63,12 +63,12 @@ impl<'a> Node<'a> {
         let loops = &config.loops;
         let edge_count = loops.iter().filter(|spec| spec.runs(Stage::Edge)).count();
         let wakers = loops.iter().map(|_| new_waker()).collect::<Result<Vec<_>, _>>()?;
-        let waker = |from: Endpoint, to: Endpoint| -> Arc<dyn ChannelWaker> {
+        let channel_waker = |from: Endpoint, to: Endpoint| -> Arc<dyn ChannelWaker> {
             let (from, to) = (from.loop_index(loops), to.loop_index(loops));
             if from == to { noop_waker() } else { wakers[to].clone() }
         };
         let (mut core, edge_channels, admin_channels) = tracing::error_span!("recovery")
-            .in_scope(|| CoreStages::with_wakers(clock::now(), journal, &mut disk, &tuning, edge_count, waker))
+            .in_scope(|| CoreStages::with_wakers(clock::now(), journal, &mut disk, &tuning, edge_count, channel_waker))
             .map_err(|error| journal_error(config, error))?;
 
         let dir_key = dir.key()?.map(Arc::new);
@@ -155,8 +155,8 @@ impl<'a> Node<'a> {
         let setups = setups.collect::<io::Result<Vec<_>>>()?;
         let stage_groups = LoopStages::distribute(loops, self.core, self.edges, self.doors);
         let mut start_order: Vec<_> = loops.iter().zip(setups).zip(stage_groups).collect();
-        // Loops stop in the order in which they were started. The loop with the order stage must stop first, because it needs the
-        // other loops to transfer leadership.
+        // Loops stop in the order in which they were started. The loop with the order stage must stop first, because that stage
+        // needs the other loops to transfer leadership.
         start_order.rotate_left(Endpoint::Stage(Stage::Order).loop_index(loops));
         let mut threads = LoopThreads::new(runtime);
         for ((spec, setup), stages) in start_order {
@@ -221,7 +221,8 @@ fn tuning(config: &Config, params: &Params, memory_budget: u64) -> Tuning {
     tuning
 }
 
-/// Logs an error if the cluster configuration records a different key for this node, because other members will then reject it.
+/// Logs an error if the cluster configuration records a different key for this node, because other members will then reject this
+/// node.
 fn check_directory_key(replica: &Replica, key: Option<&DirKey>) {
     let (member_id, fingerprint) = (replica.member_id(), key.map(DirKey::fingerprint));
     if replica.keys().iter().any(|(member, key)| *member == member_id && Some(*key) != fingerprint) {

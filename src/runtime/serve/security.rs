@@ -11,7 +11,7 @@ use crate::start;
 use crate::start_error::StartError;
 
 pub struct Security {
-    /// `None` if TLS is disabled.
+    /// The TLS keys, or `None` if TLS is disabled.
     pub tls: Option<Arc<KeyRing>>,
     /// The secrets that members share, if they do not authenticate with certificates.
     pub peer_secrets: Option<Secrets>,

@@ -47,9 +47,9 @@ use crate::tools::private_file;
 const STACK_BYTES: usize = 512 << 10;
 /// The maximum number of threads for one port.
 const THREADS_MAX: usize = 4096;
-/// The maximum number of connections for one port. It leaves 256 threads for evicted connections that are still ending.
+/// The maximum number of connections for one port. This limit leaves 256 threads for evicted connections that are still ending.
 const CONNECTIONS_MAX: usize = THREADS_MAX - 256;
-/// The memory for the requests of one port.
+/// The memory limit for the buffered requests of one port.
 const BUFFERED_BYTES_MAX: usize = 32 << 20;
 const REGISTRY_FILE: &str = "registrations.json";
 
@@ -88,8 +88,8 @@ fn spawn(work: impl FnOnce() + Send + 'static) {
     }
 }
 
-/// Runs `work` on a new thread, or drops it if `THREADS_MAX` threads are running. The reference count of `thread_count` counts the
-/// threads.
+/// Runs `work` on a new thread, or drops it if `THREADS_MAX` threads are running. Each running thread holds a clone of
+/// `thread_count`.
 fn spawn_limited(thread_count: &Arc<()>, work: impl FnOnce() + Send + 'static) {
     if Arc::strong_count(thread_count) <= THREADS_MAX {
         let thread_count = thread_count.clone();
@@ -102,7 +102,7 @@ fn spawn_limited(thread_count: &Arc<()>, work: impl FnOnce() + Send + 'static) {
 
 /// Atomically and durably replaces a file, with mode 0600.
 fn write_atomically(path: &Path, bytes: &[u8]) -> Result<()> {
-    let write = || -> std::io::Result<()> {
+    let write_file = || -> std::io::Result<()> {
         let temp_path = path.with_extension("new");
         let mut file = private_file::create(&temp_path)?;
         file.write_all(bytes)?;
@@ -110,7 +110,7 @@ fn write_atomically(path: &Path, bytes: &[u8]) -> Result<()> {
         std::fs::rename(temp_path, path)?;
         std::fs::File::open(path.parent().unwrap_or(path))?.sync_all()
     };
-    write().map_err(|error| anyhow!("cannot write {}: {error}; check data_dir", path.display()))
+    write_file().map_err(|error| anyhow!("cannot write {}: {error}; check data_dir", path.display()))
 }
 
 /// Reads the node id from Consul's `node-id` file, or generates and saves a random id.
@@ -142,7 +142,8 @@ pub fn run(mut config: AgentConfig, reload_config: ReloadFn) -> Result<()> {
     registry.replace_files(std::mem::take(&mut config.definitions));
     let listen_error =
         |address| move |error| anyhow!("cannot listen at {address}: {error}; check client_addr and ports");
-    let http = config.http.map(|address| TcpListener::bind(address).map_err(listen_error(address))).transpose()?;
+    let http_listener =
+        config.http.map(|address| TcpListener::bind(address).map_err(listen_error(address))).transpose()?;
     let dns_sockets = config.dns.map(|address| dns::bind(address).map_err(listen_error(address))).transpose()?;
     let agent = Arc::new(Agent {
         reload_config,
@@ -168,7 +169,7 @@ pub fn run(mut config: AgentConfig, reload_config: ReloadFn) -> Result<()> {
     agent.spawn_task(move |agent| heartbeat.run(agent));
     agent.spawn_task(|agent| sync::run_anti_entropy(agent));
     agent.spawn_task(sync::run_probes);
-    if let Some(listener) = http {
+    if let Some(listener) = http_listener {
         agent.spawn_task(move |agent| agent.accept(&listener, http::serve));
     }
     if let Some((socket, listener)) = dns_sockets {

@@ -1,5 +1,5 @@
-//! Reads the settings: flags in Go's syntax, and agent files. Flags take precedence over files, and later files over earlier
-//! ones; lists are merged.
+//! Reads the settings: flags in Go's syntax, and agent files. Flags take precedence over files, and a later file takes precedence
+//! over an earlier file. Lists are merged.
 
 use std::path::{Path, PathBuf};
 
@@ -67,9 +67,9 @@ fn config_files(path: &Path) -> Result<Vec<PathBuf>> {
 
 impl RawSettings {
     fn read_file(&mut self, file: &Path) -> Result<()> {
-        let context = || format!("cannot read {}", file.display());
-        let text = std::fs::read_to_string(file).with_context(context)?;
-        self.add(&hcl::parse(&text).with_context(context)?, "");
+        let error_context = || format!("cannot read {}", file.display());
+        let text = std::fs::read_to_string(file).with_context(error_context)?;
+        self.add(&hcl::parse(&text).with_context(error_context)?, "");
         Ok(())
     }
 
@@ -79,7 +79,7 @@ impl RawSettings {
             let path = if prefix.is_empty() { name.clone() } else { format!("{prefix}.{name}") };
             match (keys::find_by_path(&path), value) {
                 (_, Value::Object(inner)) if keys::has_nested_keys(&path) => self.add(inner, &path),
-                // A block that occurs several times.
+                // An array of objects stands for a block that occurs several times.
                 (_, Value::Array(blocks)) if keys::has_nested_keys(&path) && blocks.iter().all(Value::is_object) => {
                     blocks.iter().filter_map(Value::as_object).for_each(|inner| self.add(inner, &path));
                 }

@@ -46,13 +46,13 @@ impl Definition {
     }
 }
 
-/// Starts a thread that registers `initial` once the server is up. Each list sent on the returned channel replaces the previous
-/// one. `admin_token` is set once the server has bound its ports, and proves that the definitions come from the server's own
-/// files.
+/// Starts a thread that registers `initial_definitions` once the server is up. Each list sent on the returned channel replaces
+/// the previous list. `admin_token` is set once the server has bound its ports, and proves that the definitions come from the
+/// server's own files.
 pub fn start(
     endpoint: Option<Endpoint>,
     admin_token: SharedToken,
-    initial: Vec<Definition>,
+    initial_definitions: Vec<Definition>,
 ) -> mpsc::Sender<Vec<Definition>> {
     let (sender, updates) = mpsc::channel();
     let run = move |endpoint: Endpoint| {
@@ -60,7 +60,7 @@ pub fn start(
             std::thread::sleep(RETRY_DELAY / 10);
         }
         let server = Server { endpoint, admin_token: admin_token.get() };
-        let (mut registrations, mut next_update) = (Vec::new(), Some(initial));
+        let (mut registrations, mut next_update) = (Vec::new(), Some(initial_definitions));
         while let Some(definitions) = next_update {
             registrations = replace(&server, &registrations, definitions);
             next_update = updates.recv().ok().map(|list| updates.try_iter().last().unwrap_or(list));
@@ -73,23 +73,16 @@ pub fn start(
     sender
 }
 
-/// Replaces the registrations `old` with `new`, and returns the definitions that are now registered. Unchanged definitions are
-/// not sent again, so their checks keep their status.
+/// Replaces `old_definitions` with `new_definitions` on the server, and returns the definitions that are now registered.
+/// Unchanged definitions are not sent again, so their checks keep their status.
 fn replace(server: &Server, old_definitions: &[Definition], mut new_definitions: Vec<Definition>) -> Vec<Definition> {
     let is_same =
         |definition: &Definition, other: &Definition| (definition.path, definition.id()) == (other.path, other.id());
-    for old_definition in old_definitions
-        .iter()
-        .rev()
-        .filter(|definition| !new_definitions.iter().any(|other| is_same(definition, other)))
-    {
-        let id: String = old_definition.id().bytes().map(|byte| format!("%{byte:02X}")).collect();
-        send(
-            server,
-            &format!("{}/{id}", old_definition.path.replace("register", "deregister")),
-            old_definition,
-            "deregistered",
-        );
+    let is_removed = |definition: &&Definition| !new_definitions.iter().any(|other| is_same(definition, other));
+    for definition in old_definitions.iter().rev().filter(is_removed) {
+        let id: String = definition.id().bytes().map(|byte| format!("%{byte:02X}")).collect();
+        let path = format!("{}/{id}", definition.path.replace("register", "deregister"));
+        send(server, &path, definition, "deregistered");
     }
     new_definitions.retain(|definition| {
         let path = format!("{}?replace-existing-checks=true", definition.path);

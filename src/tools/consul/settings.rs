@@ -45,7 +45,7 @@ pub struct Settings {
     pub default_policy: String,
     /// The secret of the initial management token.
     pub management_token: String,
-    /// The secret of the token used for requests that carry none.
+    /// The secret of the token used for requests that carry no token.
     pub default_token: String,
     /// The token for a client agent's own requests.
     pub agent_token: String,
@@ -174,11 +174,11 @@ impl Settings {
     /// The id of this server among the members, found by its address.
     fn local_member_id(&self) -> Result<u8> {
         let own_host = if self.advertise_addr.is_empty() { &self.bind_addr } else { &self.advertise_addr };
-        let is_own = |member: &&String| {
+        let is_own_member = |member: &&String| {
             let host = member.split_once('=').and_then(|(_, address)| address.rsplit_once(':'));
             host.is_some_and(|(host, _)| host.trim_matches(['[', ']']) == own_host)
         };
-        let mut own_members = self.members.iter().filter(is_own);
+        let mut own_members = self.members.iter().filter(is_own_member);
         match (own_members.next(), own_members.next()) {
             (Some(member), None) => member.split('=').next().and_then(|id| id.parse().ok()),
             _ => None,
@@ -232,8 +232,9 @@ impl Settings {
                  authenticate the servers with -peer-secret"
             );
         }
-        let socket = self.http_addr.strip_prefix("unix://").filter(|_| self.http_port > 0).map(PathBuf::from);
-        let http = if socket.is_some() { Listen::Off } else { self.listen_address(&self.http_addr, self.http_port)? };
+        let socket_path = self.http_addr.strip_prefix("unix://").filter(|_| self.http_port > 0).map(PathBuf::from);
+        let http =
+            if socket_path.is_some() { Listen::Off } else { self.listen_address(&self.http_addr, self.http_port)? };
         let (dns, mut warnings) = (self.listen_address(&self.dns_addr, self.dns_port)?, Vec::new());
         let mut https = self.listen_address(&self.https_addr, self.https_port)?.address();
         // Only warn, because Consul also starts without a certificate and then fails every handshake.
@@ -242,12 +243,12 @@ impl Settings {
                 .push(format!("ports.https: nothing listens at {address}, because tls.defaults.cert_file is missing"));
         }
         // A server uses one certificate for all its ports. Consul's HTTPS certificate therefore applies only if `-quorate-config`
-        // names none.
+        // names no certificate.
         let host_tls = match https {
             Some(_) if !has_own_tls => Some(HostTls { clients: Some(self.tls.https_options()?), ..HostTls::default() }),
             _ => None,
         };
-        if http == Listen::Off && socket.is_none() && !self.definitions.is_empty() {
+        if http == Listen::Off && socket_path.is_none() && !self.definitions.is_empty() {
             bail!("ports.http: this port is needed to register the services and checks of agent files; enable it");
         }
         if !self.join.is_empty() {
@@ -298,7 +299,7 @@ impl Settings {
         // Disable the listeners that were not requested, so that several servers can run on one host without port conflicts.
         config.listen.retain(|(listener, _)| has_native || *listener != native::LISTENER);
         config.admin = config.admin.filter(|_| has_admin);
-        config.listen_unix.extend(socket.clone().map(|path| (LISTENER, path)));
+        config.listen_unix.extend(socket_path.clone().map(|path| (LISTENER, path)));
         if host_tls.is_some() {
             config.listen.extend(https.map(|address| (TLS_LISTENER, address)));
             config.host_tls = host_tls;
@@ -312,7 +313,7 @@ impl Settings {
         self.definitions.iter_mut().filter(|definition| definition.token.is_empty()).for_each(|definition| {
             definition.token.clone_from(fallback_token);
         });
-        // Services come first, since a check may refer to one.
+        // Services come first, because a check may refer to a service.
         self.definitions.sort_by_key(|definition| !definition.path.contains("service"));
         let public_http = http.address().filter(|address| !address.ip().is_loopback());
         let public_https = https.filter(|address| !address.ip().is_loopback() && !self.tls.verifies_clients());
@@ -322,7 +323,7 @@ impl Settings {
         if self.has_acl {
             config.doors.consul.secrets.management = self.management_token;
         }
-        let endpoint = socket.map(Endpoint::Unix).or(http.address().map(Endpoint::Tcp));
+        let endpoint = socket_path.map(Endpoint::Unix).or(http.address().map(Endpoint::Tcp));
         Ok(StartupPlan { config, endpoint, definitions: self.definitions, is_ephemeral, warnings })
     }
 }

@@ -57,12 +57,13 @@ fn handle_connection(mut stream: &UnixStream, handler: &mut impl FnMut(&str) -> 
 /// Sends a request to the `quorate dev` of this directory.
 pub fn send_request(dir: &Path, request: &str) -> Result<String> {
     let (_dir_handle, path) = socket_path(dir)?;
-    let not_running = |e| anyhow!("no `quorate dev` runs in {} ({e}); start it, or pass its --data", dir.display());
-    let mut stream = UnixStream::connect(path).map_err(not_running)?;
+    let not_running_error =
+        |e| anyhow!("no `quorate dev` runs in {} ({e}); start it, or pass its --data", dir.display());
+    let mut stream = UnixStream::connect(path).map_err(not_running_error)?;
     let mut line = String::new();
-    stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).map_err(not_running)?;
-    writeln!(stream, "{request}").map_err(not_running)?;
-    BufReader::new(stream).read_line(&mut line).map_err(not_running)?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).map_err(not_running_error)?;
+    writeln!(stream, "{request}").map_err(not_running_error)?;
+    BufReader::new(stream).read_line(&mut line).map_err(not_running_error)?;
     match line.trim().split_once(' ') {
         Some(("ok", text)) => Ok(text.to_owned()),
         Some((_, error)) => bail!("{error}"),

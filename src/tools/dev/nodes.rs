@@ -42,7 +42,7 @@ pub struct NodeSpec {
     max_connections: Option<usize>,
     /// The node's disk limit, an equal share of the cluster's total.
     disk_bytes: u64,
-    /// The node's memory budget, unless its configuration sets one.
+    /// The node's memory budget, unless its configuration sets a budget.
     memory_bytes: u64,
 }
 
@@ -60,7 +60,7 @@ impl NodeSpec {
     }
 
     /// Reads the ports from the node's configuration. An existing cluster must keep its ports, because its log records the
-    /// members' addresses. With `must_match`, a port that differs from the requested one is an error.
+    /// members' addresses. With `must_match`, a port that differs from the requested port is an error.
     fn load_ports(&mut self, dir: &Path, must_match: bool) -> Result<()> {
         let config = self.load_config()?;
         let address_of = |name: &str| {
@@ -84,7 +84,7 @@ impl NodeSpec {
     }
 }
 
-/// Loads the cluster in `dir`, or bootstraps a new one.
+/// Loads the cluster in `dir`, or bootstraps a new cluster.
 pub fn prepare_cluster(dir: &Path, args: &Args) -> Result<Vec<NodeSpec>> {
     let config_path = |id: u8| dir.join(format!("node-{id}.toml"));
     let log_path = |id: u8| dir.join(format!("node-{id}.log"));
@@ -114,7 +114,7 @@ pub fn prepare_cluster(dir: &Path, args: &Args) -> Result<Vec<NodeSpec>> {
     let memory_share = (runtime::budget::default() / u64::from(count)).max(runtime::budget::BUDGET_MIN);
     let port_offset = args.port_offset.unwrap_or(0);
     let cores_per_node = if count > 1 { config_file::online_cores() / usize::from(count) } else { 0 };
-    let spec = |id: u8| {
+    let build_spec = |id: u8| {
         let port = |(door, base): (&'static str, u16)| {
             let port = base.checked_add(port_offset).and_then(|port| port.checked_add(u16::from(id) - 1));
             port.map(|port| (door, port)).with_context(|| format!("--port-offset {port_offset}: ports end at 65535"))
@@ -133,7 +133,7 @@ pub fn prepare_cluster(dir: &Path, args: &Args) -> Result<Vec<NodeSpec>> {
             memory_bytes: args.memory.map_or(memory_share, |size| size.0),
         })
     };
-    let mut specs = (1..=count).map(spec).collect::<Result<Vec<_>>>()?;
+    let mut specs = (1..=count).map(build_spec).collect::<Result<Vec<_>>>()?;
     match existing_count {
         0 => bootstrap(dir, &specs)?,
         _ => specs.iter_mut().try_for_each(|spec| spec.load_ports(dir, args.port_offset.is_some()))?,
@@ -141,8 +141,8 @@ pub fn prepare_cluster(dir: &Path, args: &Args) -> Result<Vec<NodeSpec>> {
     Ok(specs)
 }
 
-/// Formats a startup error. `DiskTooSmall` reports the space for one node, so it is scaled to match `--disk`, which covers all
-/// `count` nodes.
+/// Formats a startup error. `DiskTooSmall` reports the space for one node, so this function scales that number to match `--disk`,
+/// which covers all `count` nodes.
 fn describe_error(error: runtime::StartError, count: u64) -> anyhow::Error {
     match error {
         runtime::StartError::DiskTooSmall { available_mib, required_mib, .. } if count > 1 => anyhow!(
@@ -158,8 +158,8 @@ fn describe_error(error: runtime::StartError, count: u64) -> anyhow::Error {
 /// written last and marks completion, so an interrupted bootstrap starts over.
 fn bootstrap(dir: &Path, nodes: &[NodeSpec]) -> Result<()> {
     let cluster = format!("{:032x}", runtime::random_cluster_id().0);
-    let member = |node: &NodeSpec| Some(format!("\"{}=127.0.0.1:{}\"", node.id, node.port("peer")?));
-    let members = nodes.iter().filter_map(member).collect::<Vec<_>>().join(", ");
+    let member_entry = |node: &NodeSpec| Some(format!("\"{}=127.0.0.1:{}\"", node.id, node.port("peer")?));
+    let members = nodes.iter().filter_map(member_entry).collect::<Vec<_>>().join(", ");
     let secret_path = dir.join("peer.secret");
     if !members.is_empty() {
         let secret: String = (0..4).map(|_| format!("{:016x}", runtime::random())).collect();
@@ -170,7 +170,7 @@ fn bootstrap(dir: &Path, nodes: &[NodeSpec]) -> Result<()> {
         let data_dir = dir.join(format!("node-{}", node.id));
         let mut text = format!("node = {}\ndata = {:?}\ncluster = \"{cluster}\"\n", node.id, data_dir);
         if !members.is_empty() {
-            // Each node gets only its share of the cores: with more loops, the nodes of one host would compete for them.
+            // Each node gets only its share of the cores: with more loops, the nodes of one host would compete for the cores.
             let cores = node.cores.len().max(1);
             text += &format!("members = [{members}]\npeer-secret = {secret_path:?}\ncores = {cores}\npin = \"no\"\n");
         }
@@ -226,12 +226,12 @@ impl Node {
         command.stdin(Stdio::null()).stdout(log_copy).stderr(log);
         // Ctrl-C in a terminal must reach only this process, which then stops the nodes.
         command.process_group(0);
-        let (parent, cores) = (std::process::id(), spec.cores.clone());
+        let (parent_pid, cores) = (std::process::id(), spec.cores.clone());
         // SAFETY: between fork and exec, the closure only makes system calls and allocates no memory.
         unsafe {
             command.pre_exec(move || {
                 libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
-                if libc::getppid() as u32 != parent {
+                if libc::getppid() as u32 != parent_pid {
                     libc::_exit(1); // The parent died before the call to prctl, so no signal would end this process.
                 }
                 if !cores.is_empty() {

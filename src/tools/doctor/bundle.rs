@@ -12,7 +12,7 @@ use super::secrets::Redactor;
 use crate::tools::private_file;
 
 /// The archive includes at most this many bytes from the end of each log file.
-const LOG_MAX: usize = 16 << 20;
+const LOG_BYTES_MAX: usize = 16 << 20;
 
 /// Writes the archive. `pages` holds responses from the admin port, each with its URL path.
 pub fn write(
@@ -24,8 +24,8 @@ pub fn write(
     logs: &[PathBuf],
 ) -> Result<()> {
     let read = |file: &Path| std::fs::read(file).with_context(|| format!("cannot read {}", file.display()));
-    let doctor = json!({ "version": env!("CARGO_PKG_VERSION"), "node": config.node.0, "findings": findings });
-    let mut entries = vec![("doctor.json".to_owned(), format!("{doctor:#}\n"))];
+    let report = json!({ "version": env!("CARGO_PKG_VERSION"), "node": config.node.0, "findings": findings });
+    let mut entries = vec![("doctor.json".to_owned(), format!("{report:#}\n"))];
     let config_file = config_file.map(read).transpose()?.unwrap_or_default();
     let config_file = String::from_utf8_lossy(&config_file).into_owned();
     let redactor = Redactor::new(config, &config_file);
@@ -36,7 +36,7 @@ pub fn write(
     }
     for (index, log) in logs.iter().enumerate() {
         let bytes = read(log)?;
-        let tail = &bytes[bytes.len().saturating_sub(LOG_MAX)..];
+        let tail = &bytes[bytes.len().saturating_sub(LOG_BYTES_MAX)..];
         entries.push((format!("log-{}.txt", index + 1), String::from_utf8_lossy(tail).into_owned()));
     }
     let mut archive = Vec::new();

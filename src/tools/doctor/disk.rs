@@ -61,7 +61,7 @@ fn measure(dir: &Path) -> io::Result<Vec<Duration>> {
     let mut options = OpenOptions::new();
     let options = options.write(true).create_new(true).mode(0o600).custom_flags(libc::O_DIRECT | libc::O_DSYNC);
     let file = options.open(&path).inspect_err(|_| drop(std::fs::remove_file(&path)))?;
-    let write = || -> io::Result<Vec<Duration>> {
+    let time_writes = || -> io::Result<Vec<Duration>> {
         file.write_all_at(BlockMut::zeroed(WRITE_COUNT * PAGE).freeze().padded(), 0)?;
         let page = BlockMut::zeroed(PAGE).freeze();
         let timed_write = |index: usize| {
@@ -70,7 +70,7 @@ fn measure(dir: &Path) -> io::Result<Vec<Duration>> {
         };
         (0..WRITE_COUNT).map(timed_write).collect()
     };
-    let latencies = write();
+    let latencies = time_writes();
     std::fs::remove_file(&path)?;
     latencies
 }
@@ -78,7 +78,7 @@ fn measure(dir: &Path) -> io::Result<Vec<Duration>> {
 pub fn check_space(config: &Config, report: &mut Report) {
     let dir = existing_dir(config);
     let (limit, used_bytes) = match disk_space::measure(dir, config.disk_limit) {
-        Ok(measured) => measured,
+        Ok(limit_and_usage) => limit_and_usage,
         Err(error) => return report.critical("space", format!("{}: {error}", dir.display()), "See --data."),
     };
     let remedy = "Give the data directory more space (--disk, or its file system).";

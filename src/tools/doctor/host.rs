@@ -37,7 +37,7 @@ pub fn check_io_uring(config: &Config, report: &mut Report) {
     }
 }
 
-/// Checks the resource limits. Uses those of the node's process if it is running, because a service's limits differ from a
+/// Checks the resource limits. If the node is running, reads the limits of its process, because a service's limits differ from a
 /// shell's.
 pub fn check_limits(config: &Config, node_pid: Option<u32>, report: &mut Report) {
     let process = node_pid.map_or("self".into(), |pid| pid.to_string());
@@ -54,15 +54,15 @@ pub fn check_limits(config: &Config, node_pid: Option<u32>, report: &mut Report)
         None => report.info("open files", "the limit cannot be read", "Run this as the node's user."),
     }
     let locked_bytes = runtime::locked_bytes(config.loops.len()) as u64;
-    let kib = locked_bytes.div_ceil(1024);
+    let locked_kib = locked_bytes.div_ceil(1024);
     match hard_limit(&text, "Max locked memory") {
         _ if config.runtime == Some(Runtime::Epoll) => {}
         Some(limit) if limit < locked_bytes => report.critical(
             "locked memory",
-            format!("{process} may lock {} KiB, and io_uring needs {kib}", limit / 1024),
-            format!("Raise the limit by `ulimit -l {kib}` (LimitMEMLOCK= in a systemd unit), or lower --cores."),
+            format!("{process} may lock {} KiB, and io_uring needs {locked_kib}", limit / 1024),
+            format!("Raise the limit by `ulimit -l {locked_kib}` (LimitMEMLOCK= in a systemd unit), or lower --cores."),
         ),
-        Some(_) => report.ok("locked memory", format!("{process} may lock the {kib} KiB that io_uring needs")),
+        Some(_) => report.ok("locked memory", format!("{process} may lock the {locked_kib} KiB that io_uring needs")),
         None => report.info("locked memory", "the limit cannot be read", "Run this as the node's user."),
     }
 }

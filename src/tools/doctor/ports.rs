@@ -74,14 +74,14 @@ pub fn has_socket(pid: u32, sockets: &[String]) -> bool {
 /// Returns the sockets that listen at `port`, in the notation of the links in `/proc/PID/fd`.
 pub fn listening_sockets(port: u16) -> Vec<String> {
     const TCP_LISTEN: &str = "0A";
-    let socket = |line: &str| {
+    let parse_socket = |line: &str| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let (_, local_port) = fields.get(1)?.rsplit_once(':')?;
         let is_match = u16::from_str_radix(local_port, 16) == Ok(port) && *fields.get(3)? == TCP_LISTEN;
         is_match.then(|| fields.get(9).map(|inode| format!("socket:[{inode}]")))?
     };
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(|file| fs::read_to_string(file).unwrap_or_default());
-    tables.iter().flat_map(|table| table.lines().skip(1)).filter_map(socket).collect()
+    tables.iter().flat_map(|table| table.lines().skip(1)).filter_map(parse_socket).collect()
 }
 
 #[cfg(test)]

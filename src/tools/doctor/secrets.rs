@@ -69,8 +69,8 @@ mod tests {
             "-----BEGIN EC PRIVATE KEY-----\nhunter2\nhunter2\n-----END EC PRIVATE KEY-----",
             "cut short: -----BEGIN PRIVATE KEY-----\nhunter2\n",
         ] {
-            let redacted = redactor.redact(text);
-            assert!(redacted.contains(REDACTED) && !redacted.contains("hunter2"), "{text}: {redacted}");
+            let redacted_text = redactor.redact(text);
+            assert!(redacted_text.contains(REDACTED) && !redacted_text.contains("hunter2"), "{text}: {redacted_text}");
         }
         for text in ["members = [\"1=10.0.0.1:7400\"]", "quorate_commit_index 5", "node 1 leads: epoch 7"] {
             assert_eq!(redactor.redact(text), text);

@@ -30,11 +30,11 @@ pub fn run(plan: &StartupPlan) -> Result<()> {
         );
         return Ok(());
     }
-    let context = || format!("--force-new-cluster: cannot prepare {}", new_dir.display());
+    let error_context = || format!("--force-new-cluster: cannot prepare {}", new_dir.display());
     if new_dir.exists() {
-        fs::remove_dir_all(&new_dir).with_context(context)?;
+        fs::remove_dir_all(&new_dir).with_context(error_context)?;
     }
-    fs::create_dir(&new_dir).with_context(context)?;
+    fs::create_dir(&new_dir).with_context(error_context)?;
     let (file, mut config) = (new_dir.join("state"), plan.config.clone());
     config.data_dir = new_dir.clone();
     config.cluster = None;
@@ -43,7 +43,7 @@ pub fn run(plan: &StartupPlan) -> Result<()> {
     let cluster = snapshot::restore(&file, &config)?;
     fs::remove_file(&file)
         .and_then(|()| rename_durably(&new_dir, &data_dir.join(STAGE_DIRS[1])))
-        .with_context(context)?;
+        .with_context(error_context)?;
     tracing::warn!(
         "this member is now the only one of the new cluster {cluster}. Writes that it had not received are lost. Its old files \
          are in {}",
@@ -52,7 +52,8 @@ pub fn run(plan: &StartupPlan) -> Result<()> {
     complete(data_dir)
 }
 
-/// Replaces the old files with those of a finished staging directory, if there is one. Safe to repeat after a crash.
+/// Replaces the old files with those of a finished staging directory, if there is one. This function is safe to repeat after a
+/// crash.
 pub fn complete(data_dir: &Path) -> Result<()> {
     let [_, ready_dir, installing_dir] = STAGE_DIRS.map(|stage| data_dir.join(stage));
     if !ready_dir.exists() && !installing_dir.exists() {

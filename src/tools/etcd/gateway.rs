@@ -14,7 +14,7 @@ use clap::Parser;
 use crate::tools::serve;
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// The stack size of a connection's two threads. It can be small, because they only copy bytes.
+/// The stack size of a connection's two threads. The stacks can be small, because the threads only copy bytes.
 const STACK_BYTES: usize = 128 << 10;
 /// Tuning flags of the gRPC proxy, which are accepted and ignored.
 const IGNORED_FLAGS: [&str; 12] = [

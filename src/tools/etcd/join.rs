@@ -16,7 +16,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the cluster id and the node id that the cluster has assigned to this joining node.
 pub fn find_cluster(plan: &StartupPlan) -> Result<(ClusterId, NodeId)> {
-    let (start, own_url, mut has_member_list) = (Instant::now(), &plan.own_url, false);
+    let (started_at, own_url, mut has_member_list) = (Instant::now(), &plan.own_url, false);
     loop {
         let mut errors = Vec::new();
         for (url, response) in query_members(plan)? {
@@ -29,7 +29,7 @@ pub fn find_cluster(plan: &StartupPlan) -> Result<(ClusterId, NodeId)> {
                 Err(error) => errors.push(format!("{url}: {error}")),
             }
         }
-        if start.elapsed() > JOIN_TIMEOUT {
+        if started_at.elapsed() > JOIN_TIMEOUT {
             ensure!(has_member_list, "no member in --initial-cluster returned the member list: {}", errors.join("; "));
             let name = plan.config.doors.etcd.name.as_deref().unwrap_or_default();
             bail!("the members do not know {own_url}; add it first: etcdctl member add {name} --peer-urls={own_url}");

@@ -21,7 +21,7 @@ pub enum EarlyExit {
     Usage(String),
 }
 
-/// Each flag with its value as text.
+/// The flags that were given, each with its value as text.
 #[derive(Default)]
 pub struct RawSettings {
     pub values: Values,
@@ -75,7 +75,7 @@ fn parse_command_line(args: &[String]) -> Result<(Values, Option<String>)> {
         let flag_text = flag_text.strip_prefix('-').unwrap_or(flag_text);
         if flag_text.is_empty() {
             match rest.next() {
-                Some(stray) => bail!("{stray:?} is not a valid flag"),
+                Some(stray_arg) => bail!("{stray_arg:?} is not a valid flag"),
                 None => break,
             }
         }
@@ -214,12 +214,12 @@ mod tests {
     /// The error messages are etcd's.
     #[test]
     fn flags_that_etcd_rejects_are_rejected() {
-        let usage = |text: &str| Err(format!("usage: {text}"));
-        assert_eq!(parse_args(&["--nonsense=1"], &[], ""), usage("flag provided but not defined: -nonsense"));
-        assert_eq!(parse_args(&["--name"], &[], ""), usage("flag needs an argument: -name"));
-        assert_eq!(parse_args(&["---name"], &[], ""), usage("bad flag syntax: ---name"));
+        let usage_error = |text: &str| Err(format!("usage: {text}"));
+        assert_eq!(parse_args(&["--nonsense=1"], &[], ""), usage_error("flag provided but not defined: -nonsense"));
+        assert_eq!(parse_args(&["--name"], &[], ""), usage_error("flag needs an argument: -name"));
+        assert_eq!(parse_args(&["---name"], &[], ""), usage_error("bad flag syntax: ---name"));
         let parse_error = "invalid boolean value \"perhaps\" for -client-cert-auth: parse error";
-        assert_eq!(parse_args(&["--client-cert-auth=perhaps"], &[], ""), usage(parse_error));
+        assert_eq!(parse_args(&["--client-cert-auth=perhaps"], &[], ""), usage_error(parse_error));
         for stray in [&["stray"][..], &["--client-cert-auth", "true"], &["--", "x"], &["-"]] {
             assert!(matches!(parse_args(stray, &[], ""), Err(error) if error.contains("not a valid flag")));
         }

@@ -17,21 +17,21 @@ pub fn generate(cert: &Path, key: &Path, hosts: Vec<String>, years: u32) -> Resu
     if cert.exists() && key.exists() {
         return Ok(());
     }
-    let context = || format!("cannot create the certificate {}", cert.display());
+    let error_context = || format!("cannot create the certificate {}", cert.display());
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let mut params = CertificateParams::new(hosts).with_context(context)?;
+    let mut params = CertificateParams::new(hosts).with_context(error_context)?;
     params.not_before = date_time_ymd(1970, 1, 1) + now;
     params.not_after = params.not_before + YEAR * years;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::OrganizationName, "quorate");
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    let key_pair = KeyPair::generate().with_context(context)?;
-    let certificate = params.self_signed(&key_pair).with_context(context)?;
-    let write = || -> io::Result<()> {
+    let key_pair = KeyPair::generate().with_context(error_context)?;
+    let certificate = params.self_signed(&key_pair).with_context(error_context)?;
+    let write_files = || -> io::Result<()> {
         create_dir_all(cert.parent().unwrap_or(Path::new(".")))?;
         let mut key_file = private_file::create(key)?;
         key_file.write_all(key_pair.serialize_pem().as_bytes())?;
         File::create(cert)?.write_all(certificate.pem().as_bytes())
     };
-    write().with_context(context)
+    write_files().with_context(error_context)
 }

@@ -48,9 +48,9 @@ pub struct Settings {
     pub tls13_only: bool,
     /// The validity period of self-signed certificates.
     pub cert_validity_years: u32,
-    /// The CORS origins allowed to use the gateway. Empty allows all.
+    /// The CORS origins allowed to use the gateway. An empty list allows all origins.
     pub cors_origins: Vec<String>,
-    /// The host names that requests without TLS may use. Empty allows all.
+    /// The host names that requests without TLS may use. An empty list allows all hosts.
     pub allowed_hosts: Vec<String>,
     pub progress_interval: Option<Nanos>,
     /// The storage quota for keys in bytes, or 0 for no limit.
@@ -84,14 +84,14 @@ impl Settings {
 
     fn retention_policy(&self) -> Result<Retention> {
         let number = self.retention.parse::<u64>().ok();
-        let error = |reason: String| anyhow!("--auto-compaction-retention={}: {reason}", self.retention);
+        let retention_error = |reason: String| anyhow!("--auto-compaction-retention={}: {reason}", self.retention);
         match (number, self.keeps_revisions) {
             (Some(0), _) => Ok(Retention::All),
             (Some(revisions), true) => Ok(Retention::Revisions(revisions)),
-            (None, true) => Err(error("is not a number of revisions".to_owned())),
+            (None, true) => Err(retention_error("is not a number of revisions".to_owned())),
             (Some(hours), false) => Ok(Retention::Period(hours.saturating_mul(3_600_000_000_000))),
             (None, false) => {
-                let period = parse_duration(&self.retention).map_err(|reason| error(reason.to_string()))?;
+                let period = parse_duration(&self.retention).map_err(|reason| retention_error(reason.to_string()))?;
                 Ok(Retention::Period(period.0))
             }
         }
@@ -107,7 +107,7 @@ pub struct StartupPlan {
     pub peer_urls: Vec<Url>,
     /// Whether `--force-new-cluster` was given. The module of that name describes its effect.
     pub force_new_cluster: bool,
-    /// The URL at which members dial this node. It identifies the node in the list of members.
+    /// The URL at which members dial this node. The URL identifies the node in the list of members.
     pub own_url: Url,
     /// The self-signed certificates to generate if they are missing, as (files, hosts, validity in years).
     pub certs_to_generate: Vec<(tls::TlsOptions, Vec<String>, u32)>,
@@ -183,11 +183,11 @@ impl Settings {
         let listen_peer_urls = urls_or_default(self.listen_peers, 2380);
         let mut client_urls = urls_or_default(self.listen_clients, 2379);
         client_urls.extend(self.listen_http.unwrap_or_default());
-        let metrics = self.listen_metrics.unwrap_or_default();
+        let metrics_urls = self.listen_metrics.unwrap_or_default();
         let (mut listen, mut listen_unix) = (Vec::new(), Vec::new());
         for (urls, doors) in [
             (&client_urls, [etcd::CLIENT_PLAIN_LISTENER, etcd::CLIENT_LISTENER]),
-            (&metrics, [etcd::METRICS_PLAIN_LISTENER, etcd::METRICS_LISTENER]),
+            (&metrics_urls, [etcd::METRICS_PLAIN_LISTENER, etcd::METRICS_LISTENER]),
         ] {
             for url in urls {
                 match (doors[usize::from(url.is_tls)], url.is_unix) {
@@ -221,7 +221,7 @@ impl Settings {
             Ok(Some(options))
         };
         let advertised_clients = urls_or_default(self.advertise_clients, 2379);
-        let client_listen_urls = client_urls.iter().chain(&metrics).collect();
+        let client_listen_urls = client_urls.iter().chain(&metrics_urls).collect();
         let host_tls = HostTls {
             clients: tls_options(&self.client_tls, client_listen_urls, &advertised_clients, "", "client")?,
             peers: tls_options(&self.peer_tls, listen_peer_urls.iter().collect(), &advertised_peers, "peer-", "peer")?,

@@ -1,4 +1,4 @@
-//! URLs in etcd's flags. Each has a host, a port, and a scheme that determines whether TLS is used.
+//! URLs in etcd's flags. Each URL has a host, a port, and a scheme that determines whether TLS is used.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -83,7 +83,7 @@ pub fn parse_members(text: &str) -> Result<Vec<(String, Vec<Url>)>> {
         let pair = part.split_once('=').filter(|(name, _)| !name.is_empty());
         let (name, url) = pair.with_context(|| format!("{part:?} is not NAME=URL"))?;
         let url = url.parse()?;
-        match members.iter_mut().find(|(existing, _)| existing == name) {
+        match members.iter_mut().find(|(known_name, _)| known_name == name) {
             Some((_, urls)) => urls.push(url),
             None => members.push((name.to_owned(), vec![url])),
         }

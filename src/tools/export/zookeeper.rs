@@ -18,22 +18,22 @@ pub struct Args {
 
 pub fn run(args: &Args) -> Result<()> {
     let version_dir = args.datadir.join("version-2");
-    let context = || format!("cannot write to {}", version_dir.display());
-    fs::create_dir_all(&version_dir).with_context(context)?;
-    if fs::read_dir(&version_dir).with_context(context)?.next().is_some() {
+    let error_context = || format!("cannot write to {}", version_dir.display());
+    fs::create_dir_all(&version_dir).with_context(error_context)?;
+    if fs::read_dir(&version_dir).with_context(error_context)?.next().is_some() {
         bail!("{}: there is data already; name another directory", version_dir.display());
     }
     let (_, _, machine) = snapshot::load(&args.file)?;
     let tree = machine.tree();
     let path = version_dir.join(format!("snapshot.{:x}", tree.zxid()));
     let temp_path = version_dir.join("part");
-    let write = || {
+    let write_snapshot = || {
         let mut out = private_file::create(&temp_path)?;
         tree.export(&mut out)?;
         out.sync_all()?;
         snapshot::publish(&temp_path, &path)
     };
-    write().inspect_err(|_| drop(fs::remove_file(&temp_path))).with_context(context)?;
+    write_snapshot().inspect_err(|_| drop(fs::remove_file(&temp_path))).with_context(error_context)?;
     let [nodes, _, _, sessions] = tree.stats();
     println!(
         "{}: {nodes} nodes and {sessions} sessions as of zxid 0x{:x}; give the file to ZooKeeper's user, and a server with this dataDir starts from it",

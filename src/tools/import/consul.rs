@@ -1,7 +1,7 @@
 //! `quorate import consul SNAPSHOT` imports a file from `consul snapshot save` as the initial catalog of a new cluster. It covers
 //! nodes, services, checks, keys, prepared queries and coordinates. New indexes continue above the imported ones.
 //!
-//! Give every founding member the same file, so that all start from the same state.
+//! Give every founding member the same file, so that all members start from the same state.
 
 use std::collections::BTreeMap;
 use std::fs::File;

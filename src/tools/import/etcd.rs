@@ -2,8 +2,8 @@
 //! state of a new cluster. It covers all key versions since the last compaction, leases, users and roles. `--from` takes the
 //! snapshot from a running cluster instead.
 //!
-//! Give every founding member the same file, so that all start from the same state. Members that join later get it from the
-//! others.
+//! Give every founding member the same file, so that all members start from the same state. Members that join later get that
+//! state from the cluster.
 
 use std::fs::File;
 use std::io;
@@ -105,14 +105,15 @@ pub fn run(mut args: Args) -> Result<()> {
 fn fetch(move_config: &config::MoveConfig, data_dir: &Path) -> Result<Database<TempFile>> {
     let data_dir = std::path::absolute(data_dir).with_context(|| data_dir.display().to_string())?;
     let dir = data_dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(&data_dir);
-    let context = || format!("cannot write a temporary file in {}", dir.display());
+    let error_context = || format!("cannot write a temporary file in {}", dir.display());
     let user = move_config.user_file.as_deref().map(mover::read_user).transpose()?;
     let user = user.as_ref().map(|(name, password)| (&name[..], &password[..]));
     let mut failures = Vec::new();
     for server in &move_config.source.servers {
-        let mut file = TempFile::new(dir).with_context(context)?;
+        let mut file = TempFile::new(dir).with_context(error_context)?;
         let client = EtcdClient::connect(&server.address, move_config.tls_files().filter(|_| server.is_tls), user);
-        let result = client.and_then(|mut client| client.snapshot(|bytes| file.append(bytes).with_context(context)));
+        let result =
+            client.and_then(|mut client| client.snapshot(|bytes| file.append(bytes).with_context(error_context)));
         match result {
             Ok(_) => return Database::open(file).with_context(|| server.url().to_string()),
             Err(error) => failures.push(format!("{error:#}")),

@@ -1,8 +1,8 @@
 //! `quorate import zookeeper DATADIR [DATALOGDIR]`: finds the files, reads them in the same order as ZooKeeper, and writes the
 //! resulting state as the first snapshot of a new cluster.
 //!
-//! Give every founding member the same files, so that all start from the same state. Members that join later get it from the
-//! others.
+//! Give every founding member the same files, so that all members start from the same state. Members that join later get that
+//! state from the cluster.
 
 use std::path::{Path, PathBuf};
 
@@ -80,10 +80,10 @@ pub fn read(
             data_dir.display()
         ),
     };
-    let start = state.zxid;
+    let snapshot_zxid = state.zxid;
     let files = files_by_zxid(&log_dir, "log.")?;
     // Start with the last log file that begins no later than the first transaction after the snapshot.
-    let first_index = files.iter().rposition(|(zxid, _)| *zxid <= start.saturating_add(1)).unwrap_or(0);
+    let first_index = files.iter().rposition(|(zxid, _)| *zxid <= snapshot_zxid.saturating_add(1)).unwrap_or(0);
     for (index, (_, path)) in files.iter().enumerate().skip(first_index) {
         replay(&mut state, path, index + 1 == files.len(), overrides, &mut warn)?;
     }
@@ -104,24 +104,24 @@ fn replay(
     overrides: Overrides,
     warn: &mut impl FnMut(String),
 ) -> Result<()> {
-    let context = || path.display().to_string();
-    let bytes = std::fs::read(path).with_context(context)?;
-    let Some(mut log) = LogReader::open(&bytes).with_context(context)? else { return Ok(()) };
+    let error_context = || path.display().to_string();
+    let bytes = std::fs::read(path).with_context(error_context)?;
+    let Some(mut log) = LogReader::open(&bytes).with_context(error_context)? else { return Ok(()) };
     loop {
         let offset = log.offset();
         let location = || format!("{}: offset {offset}", path.display());
-        match log.next_item().with_context(context)? {
+        match log.next_item().with_context(error_context)? {
             LogItem::Entry(entry) => {
                 // Within a ZooKeeper epoch (the high 32 bits), zxids are consecutive and count from 1. A higher zxid than
                 // expected therefore means that transactions are missing.
-                let expected = state.zxid.max(entry.zxid >> 32 << 32).saturating_add(1);
-                if entry.zxid > expected {
-                    let gap = format!("{}: zxid 0x{:x} follows 0x{:x}", location(), entry.zxid, state.zxid);
-                    let gap = gap + "; the transactions in between are missing";
+                let expected_zxid = state.zxid.max(entry.zxid >> 32 << 32).saturating_add(1);
+                if entry.zxid > expected_zxid {
+                    let gap_message = format!("{}: zxid 0x{:x} follows 0x{:x}", location(), entry.zxid, state.zxid);
+                    let gap_message = gap_message + "; the transactions in between are missing";
                     if !overrides.allow_gaps {
-                        bail!("{gap}; use another server's data, or pass --allow-gaps");
+                        bail!("{gap_message}; use another server's data, or pass --allow-gaps");
                     }
-                    warn(gap);
+                    warn(gap_message);
                 }
                 state.apply(&entry);
             }
@@ -174,8 +174,8 @@ fn files_by_zxid(dir: &Path, prefix: &str) -> Result<Vec<(i64, PathBuf)>> {
         let file = file.with_context(|| dir.display().to_string())?;
         let name = file.file_name();
         let Some(rest) = name.to_str().and_then(|name| name.strip_prefix(prefix)) else { continue };
-        let number = rest.split('.').next().unwrap_or_default();
-        if let Ok(zxid) = i64::from_str_radix(number, 16) {
+        let zxid_text = rest.split('.').next().unwrap_or_default();
+        if let Ok(zxid) = i64::from_str_radix(zxid_text, 16) {
             files.push((zxid, file.path()));
         }
     }

@@ -118,7 +118,7 @@ impl LockSession<'_> {
     fn keep_alive(&mut self) -> bool {
         let now = Instant::now();
         if now - self.renewed_at > self.ttl / 3 && self.client.keep_alive(self.lease).is_ok() {
-            self.renewed_at = now; // Use the time before the request, because the server restarts the TTL no earlier than that.
+            self.renewed_at = now; // Use the time before the request, because the server cannot restart the TTL any earlier.
         }
         self.renewed_at.elapsed() < self.ttl * 3 / 4
     }

@@ -61,11 +61,11 @@ impl Ls {
                     (false, false) => print_line(&kv.key)?,
                 }
             }
-            let remaining = range.limit.saturating_sub(page.kvs.len() as u32);
+            let remaining_count = range.limit.saturating_sub(page.kvs.len() as u32);
             match page.next {
-                Some(next) if self.limit == 0 || remaining > 0 => {
+                Some(next) if self.limit == 0 || remaining_count > 0 => {
                     let revision = if range.revision == 0 { page.revision } else { range.revision };
-                    range = Range { key: next, revision, limit: remaining, ..range };
+                    range = Range { key: next, revision, limit: remaining_count, ..range };
                 }
                 _ => return Ok(ExitCode::SUCCESS),
             }

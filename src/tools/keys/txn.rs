@@ -118,8 +118,8 @@ fn parse_txn(text: &str) -> Result<Txn> {
     let input: TxnInput = serde_json::from_str(text)
         .map_err(|error| anyhow!("standard input is not a transaction: {error}; see quorate txn --help"))?;
     let compares = input.conditions.into_iter().map(Condition::into_compare).collect::<Result<_, _>>()?;
-    let steps = |actions: Vec<Action>| actions.into_iter().map(Step::from).collect();
-    Ok(Txn { nodes: vec![Node { compares, then: steps(input.then), otherwise: steps(input.otherwise) }] })
+    let to_steps = |actions: Vec<Action>| actions.into_iter().map(Step::from).collect();
+    Ok(Txn { nodes: vec![Node { compares, then: to_steps(input.then), otherwise: to_steps(input.otherwise) }] })
 }
 
 pub fn run(client: &mut Client) -> Result<ExitCode> {

@@ -1,4 +1,4 @@
-//! Saves backup snapshots to a directory or pipes them to a command. Each new backup is verified before an old one is removed.
+//! Saves backup snapshots to a directory or pipes them to a command. Each new backup is verified before an old backup is removed.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -50,7 +50,7 @@ impl BackupArgs {
             // Discover the other members' admin addresses for later failover. Errors are ignored here, because the backup reports
             // them.
             let _ = nodes.overview();
-            let wait = match self.run_once(allow_stale, &nodes) {
+            let delay = match self.run_once(allow_stale, &nodes) {
                 Ok(()) => interval.saturating_sub(started_at.elapsed()),
                 Err(error) => {
                     let retry_delay = (interval / 10).clamp(RETRY_DELAY_RANGE.0, RETRY_DELAY_RANGE.1);
@@ -58,7 +58,7 @@ impl BackupArgs {
                     retry_delay
                 }
             };
-            std::thread::sleep(wait);
+            std::thread::sleep(delay);
         }
     }
 
@@ -68,10 +68,10 @@ impl BackupArgs {
             (None, Some(command)) => {
                 // Only this user may read the directory, because it briefly holds all data of the cluster.
                 let dir = std::env::temp_dir().join(format!("quorate-{:016x}", runtime::random()));
-                let context = || format!("cannot use the folder {}", dir.display());
-                DirBuilder::new().mode(0o700).create(&dir).with_context(context)?;
+                let error_context = || format!("cannot use the folder {}", dir.display());
+                DirBuilder::new().mode(0o700).create(&dir).with_context(error_context)?;
                 let result = pipe_to_command(command, &dir.join(TEMP_FILE), allow_stale, nodes);
-                fs::remove_dir_all(&dir).with_context(context)?;
+                fs::remove_dir_all(&dir).with_context(error_context)?;
                 result
             }
             (None, None) => bail!("no destination; name a file, or a folder with --to"),
@@ -79,15 +79,15 @@ impl BackupArgs {
     }
 
     fn save_to_dir(&self, dir: &Path, allow_stale: bool, nodes: &AdminTargets) -> Result<()> {
-        let context = || format!("cannot use the folder {}", dir.display());
-        DirBuilder::new().recursive(true).mode(0o700).create(dir).with_context(context)?;
+        let error_context = || format!("cannot use the folder {}", dir.display());
+        DirBuilder::new().recursive(true).mode(0o700).create(dir).with_context(error_context)?;
         let temp_path = dir.join(TEMP_FILE);
         let (trailer, source) = save::download(&temp_path, allow_stale, nodes)?;
         let path = dir.join(backup_name(&trailer, runtime::wall_ms()));
-        save::publish(&temp_path, &path).with_context(context)?;
+        save::publish(&temp_path, &path).with_context(error_context)?;
         println!("{}", save::summary(&path, &trailer, &source));
         if let Some(keep) = self.keep {
-            for old_backup in expired_backups(dir, &name_prefix(&trailer), keep as usize).with_context(context)? {
+            for old_backup in expired_backups(dir, &name_prefix(&trailer), keep as usize).with_context(error_context)? {
                 // A failure here does not affect the new backup.
                 if let Err(error) = fs::remove_file(&old_backup) {
                     eprintln!("quorate: cannot remove an old backup: {}: {error}", old_backup.display());
@@ -150,9 +150,9 @@ mod tests {
             seal_hash: 0,
             build: Build::current(),
         };
-        let hour = 3_600_000;
+        let hour_ms = 3_600_000;
         let names = [(1, 9, 0), (1, 10, 1), (1, 11, 2), (2, 5, 0)].map(|(cluster, index, hours)| {
-            let name = backup_name(&trailer(cluster, index), 1_798_761_599_250 + hours * hour);
+            let name = backup_name(&trailer(cluster, index), 1_798_761_599_250 + hours * hour_ms);
             fs::write(dir.path().join(&name), "").unwrap();
             name
         });

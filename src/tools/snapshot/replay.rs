@@ -1,8 +1,8 @@
 //! `quorate snapshot replay` rolls a snapshot forward with the log in a member's data directory. Without a snapshot, it starts
 //! from a checkpoint in that directory.
 //!
-//! It applies the batches up to the target exactly as a node does. The result is the snapshot that a node would have taken at
-//! that index, so `restore` needs no special case.
+//! The command applies the batches up to the target exactly as a node does. The result is the snapshot that a node would have
+//! taken at that index, so `restore` needs no special case.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -62,29 +62,29 @@ pub fn replay_all(data_dir: &Path, output: &Path) -> Result<()> {
 pub fn run(args: &Args) -> Result<()> {
     let temp_path = temp_path_for(&args.to)?;
     let initial_state = args.file.as_ref().map(|file| {
-        let (_, verified, machine) = standalone::load(file)?;
-        let base = snapshot::decode_seal(&verified.seal)
+        let (_, verified_snapshot, machine) = standalone::load(file)?;
+        let base = snapshot::decode_seal(&verified_snapshot.seal)
             .with_context(|| format!("{} comes from a build whose snapshots do not support replay", file.display()))?;
-        anyhow::Ok((verified.trailer.cluster, (base, machine)))
+        anyhow::Ok((verified_snapshot.trailer.cluster, (base, machine)))
     });
     let (cluster, initial_state) = initial_state.transpose()?.unzip();
-    let log_dir = || args.log.display().to_string();
+    let log_dir_context = || args.log.display().to_string();
     let dir = DataDir::open_read_only(&args.log)?;
     let mut disk = FileDisk::new(Arc::new(dir));
     let recovery =
-        examine(&mut disk, &Params::default(), ExpectedOwner { cluster, node: None }).with_context(log_dir)?;
-    let load_from_dir = || newest_state(&mut disk, &args.log, &recovery, args.until).with_context(log_dir);
+        examine(&mut disk, &Params::default(), ExpectedOwner { cluster, node: None }).with_context(log_dir_context)?;
+    let load_from_dir = || newest_state(&mut disk, &args.log, &recovery, args.until).with_context(log_dir_context);
     let (cluster, (base, mut machine)) = (recovery.superblock.cluster, initial_state.map_or_else(load_from_dir, Ok)?);
-    let end_position = replay(&mut disk, &recovery, &mut machine, base, args.until).with_context(log_dir)?;
+    let end_position = replay(&mut disk, &recovery, &mut machine, base, args.until).with_context(log_dir_context)?;
 
     let chunks = SnapshotChunks(machine.freeze(end_position.base.index));
-    let write = || {
+    let write_snapshot = || {
         let mut standalone = StandaloneFile::create_empty(&temp_path, end_position.base.index)?;
         snapshot::write(&mut standalone, cluster, File::Snapshot(end_position.base.index), chunks, end_position.base)?;
         standalone.sync()?;
         anyhow::Ok(publish(&temp_path, &args.to)?)
     };
-    write()
+    write_snapshot()
         .inspect_err(|_| drop(std::fs::remove_file(&temp_path)))
         .with_context(|| format!("cannot write {}", args.to.display()))?;
     println!(

@@ -39,8 +39,8 @@ pub fn summary(path: &Path, trailer: &Trailer, source: &AdminEndpoint) -> String
     format!("{}: cluster {cluster}, batch {index}, {length} bytes, from {}", path.display(), source.address)
 }
 
-/// Downloads a snapshot to `temp_path` and verifies it. Unless `allow_stale` is set, the cluster first takes a new one. Returns the
-/// file's trailer and the node that sent it. Removes the file on failure.
+/// Downloads a snapshot to `temp_path` and verifies it. Unless `allow_stale` is set, the cluster first takes a new snapshot.
+/// Returns the file's trailer and the node that sent it. Removes the file on failure.
 pub fn download(temp_path: &Path, allow_stale: bool, nodes: &AdminTargets) -> Result<(Trailer, AdminEndpoint)> {
     let source = if allow_stale { nodes.endpoints()?.swap_remove(0) } else { trigger_snapshot(nodes)? };
     let trailer = fetch(&source, temp_path).and_then(|()| standalone::verify(temp_path));
@@ -57,7 +57,8 @@ pub fn publish(temp_path: &Path, path: &Path) -> std::io::Result<()> {
 /// Asks the leader to append a snapshot marker to the log. Returns the first node with a snapshot or checkpoint at or after that
 /// marker. The wait is needed because an older release can send only a snapshot that it has already written.
 fn trigger_snapshot(nodes: &AdminTargets) -> Result<AdminEndpoint> {
-    // A follower forwards the request to the leader. Older releases do not, so fall back to contacting the leader directly.
+    // A follower forwards the request to the leader. Followers of older releases do not forward it, so fall back to contacting
+    // the leader directly.
     let request_snapshot = || {
         let result = nodes::send_command(&nodes.node_with_leader()?.endpoint, "POST", "/snapshot");
         result
@@ -65,19 +66,20 @@ fn trigger_snapshot(nodes: &AdminTargets) -> Result<AdminEndpoint> {
     };
     let target_index =
         request_snapshot()?["index"].as_u64().context("the leader runs an older release; pass --stale")?;
-    let (start, mut previous_index) = (Instant::now(), None);
+    let (started_at, mut previous_index) = (Instant::now(), None);
     loop {
         let statuses = nodes.fetch_statuses()?;
         let index = statuses.iter().filter_map(|status| status.number("snapshot")).max();
         if let Some(source) = statuses.into_iter().find(|status| status.number("snapshot") >= Some(target_index)) {
             return Ok(source.endpoint);
         }
-        // An earlier snapshot has just finished. The request was ignored while that one was in progress, so repeat it.
+        // An earlier snapshot has just finished. The node ignored the request while that snapshot was in progress, so repeat the
+        // request.
         if previous_index.is_some() && previous_index != index {
             request_snapshot()?;
         }
         previous_index = index;
-        if start.elapsed() > SNAPSHOT_TIMEOUT {
+        if started_at.elapsed() > SNAPSHOT_TIMEOUT {
             bail!("no node has written its snapshot after {SNAPSHOT_TIMEOUT:?}; see the nodes' logs");
         }
         std::thread::sleep(Duration::from_millis(50));
@@ -87,7 +89,7 @@ fn trigger_snapshot(nodes: &AdminTargets) -> Result<AdminEndpoint> {
 fn fetch(endpoint: &AdminEndpoint, temp_path: &Path) -> Result<()> {
     let source = endpoint.address;
     let read_error = |e: std::io::Error| anyhow!("{source} stopped sending: {e}; try again");
-    let context = || format!("cannot write {}", temp_path.display());
+    let error_context = || format!("cannot write {}", temp_path.display());
     let result = http::open(endpoint, "GET", "/snapshot", READ_TIMEOUT);
     let (code, mut body) = result.map_err(|e| nodes::unreachable_error(source, &e))?;
     if code != 200 {
@@ -96,12 +98,12 @@ fn fetch(endpoint: &AdminEndpoint, temp_path: &Path) -> Result<()> {
         let value: serde_json::Value = serde_json::from_str(&text).unwrap_or_default();
         bail!("{source} rejected the request: {}", value["error"].as_str().unwrap_or(text.trim()));
     }
-    let mut out = private_file::create(temp_path).with_context(context)?;
+    let mut out = private_file::create(temp_path).with_context(error_context)?;
     let mut buf = vec![0; 256 << 10];
     while let length @ 1.. = body.read(&mut buf).map_err(read_error)? {
-        out.write_all(&buf[..length]).with_context(context)?;
+        out.write_all(&buf[..length]).with_context(error_context)?;
     }
-    out.sync_all().with_context(context)?;
+    out.sync_all().with_context(error_context)?;
     // Drop the cached pages, so that the verification reads the file from the disk.
-    fadvise(&out, 0, None, Advice::DontNeed).with_context(context)
+    fadvise(&out, 0, None, Advice::DontNeed).with_context(error_context)
 }

@@ -72,12 +72,12 @@ impl StandaloneFile {
 
 /// Opens a snapshot and reads only its last page, the trailer.
 fn open(path: &Path) -> Result<(StandaloneFile, Trailer)> {
-    let context = || path.display().to_string();
-    let file = File::open(path).with_context(context)?;
-    let length = file.metadata().with_context(context)?.len();
+    let error_context = || path.display().to_string();
+    let file = File::open(path).with_context(error_context)?;
+    let length = file.metadata().with_context(error_context)?.len();
     let mut last_page = vec![0; PAGE];
     let result = length.checked_sub(PAGE as u64).map(|start| file.read_exact_at(&mut last_page, start));
-    result.transpose().with_context(context)?;
+    result.transpose().with_context(error_context)?;
     match Trailer::decode(&last_page) {
         Ok(Some(trailer)) => Ok((StandaloneFile { path: path.to_owned(), file, index: trailer.index }, trailer)),
         Ok(None) => bail!(
@@ -96,22 +96,23 @@ const NOT_A_SNAPSHOT: &str = "it belongs to a checkpoint, and is not a snapshot;
 pub fn verify(path: &Path) -> Result<Trailer> {
     let (mut standalone, trailer) = open(path)?;
     let mut is_root = None;
-    let verified = standalone.check(&trailer, |bytes| _ = is_root.get_or_insert(Root::peek_len(bytes).is_some()))?;
-    if is_root == Some(true) { bail!("{}: {NOT_A_SNAPSHOT}", path.display()) } else { Ok(verified.trailer) }
+    let verified_snapshot =
+        standalone.check(&trailer, |bytes| _ = is_root.get_or_insert(Root::peek_len(bytes).is_some()))?;
+    if is_root == Some(true) { bail!("{}: {NOT_A_SNAPSHOT}", path.display()) } else { Ok(verified_snapshot.trailer) }
 }
 
 /// Checks a snapshot, and loads it as a node would.
 pub fn load(path: &Path) -> Result<(StandaloneFile, VerifiedSnapshot, Machine)> {
-    read(path, u64::MAX).map(|(standalone, verified, machine, _)| (standalone, verified, machine))
+    read(path, u64::MAX).map(|(standalone, verified_snapshot, machine, _)| (standalone, verified_snapshot, machine))
 }
 
 /// Like `load`, and also returns the number of records and their bytes. If the snapshot is larger than `max_bytes`, its tables are
-/// only compared with their digests, and the machine has only the core realm.
+/// only compared with their digests, and the returned `Machine` holds only the core realm.
 pub fn read(path: &Path, max_bytes: u64) -> Result<(StandaloneFile, VerifiedSnapshot, Machine, (u64, u64))> {
     let (mut standalone, trailer) = open(path)?;
     let is_large = trailer.length > max_bytes;
     let (mut loader, mut load_error) = (Loader::new(trailer.index), None);
-    let verified = standalone.check(&trailer, |bytes| {
+    let verified_snapshot = standalone.check(&trailer, |bytes| {
         if load_error.is_none() {
             load_error = loader.feed(bytes).err();
         }
@@ -119,19 +120,19 @@ pub fn read(path: &Path, max_bytes: u64) -> Result<(StandaloneFile, VerifiedSnap
             loader.drop_leaves();
         }
     })?;
-    let context = || path.display().to_string();
+    let error_context = || path.display().to_string();
     match load_error {
         Some(SnapshotError::UnsupportedVersion { version: pages::VERSION }) => {
             bail!("{}: {NOT_A_SNAPSHOT}", path.display());
         }
-        Some(error) => return Err(error).with_context(context),
+        Some(error) => return Err(error).with_context(error_context),
         None => {}
     }
     let mut machine = Machine::new();
-    let mut parts = loader.finish().with_context(context)?;
+    let mut parts = loader.finish().with_context(error_context)?;
     let size =
         parts.iter().fold((0, 0), |total, (.., part)| (total.0 + part.count_and_digest().0, total.1 + part.bytes()));
     parts.retain(|(realm, ..)| *realm == 0 || !is_large);
-    machine.install(parts).with_context(context)?;
-    Ok((standalone, verified, machine, size))
+    machine.install(parts).with_context(error_context)?;
+    Ok((standalone, verified_snapshot, machine, size))
 }

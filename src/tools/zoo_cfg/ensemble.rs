@@ -1,6 +1,6 @@
 //! Converts the servers in a `zoo.cfg` into the founding members of a cluster.
 //!
-//! The server list may be the only thing that the files of an ensemble share, so the cluster id is derived from it. As in
+//! The server list may be the only thing that the files of an ensemble share, so the cluster id is derived from that list. As in
 //! ZooKeeper, members do not authenticate each other by default.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -52,8 +52,8 @@ impl Ensemble {
             })?
         };
         if own_server.is_wildcard() {
-            // Replace the wildcard with this host's name, as the other servers' files list it, so that all derive the same
-            // cluster id.
+            // The other servers' files list this server under its host name. Replace the wildcard with that name, so that every
+            // server derives the same cluster id.
             own_server.host =
                 (environment.read)("/proc/sys/kernel/hostname".as_ref()).unwrap_or_default().trim().to_owned();
         }

@@ -52,19 +52,23 @@ fn a_server_with_a_wildcard_address_matches_its_entry_on_other_servers() {
         format!("dataDir=/d\nclientPort=2181\nserver.1={host1}:2888:3888\nserver.2={host2}:2888:3888\n")
     };
     let ensemble_on = |hostname, text: String, id| parse_on_host(hostname, &text, id).unwrap().ensemble.unwrap();
-    let first = ensemble_on("zk1", file("0.0.0.0", "zk2"), "1");
-    let second = ensemble_on("zk2", file("zk1", "0.0.0.0"), "2");
-    assert_eq!((first.cluster, &first.members), (second.cluster, &second.members));
-    assert_eq!(first.listen, SocketAddr::from(([0, 0, 0, 0], 2888)));
-    assert_ne!(first.cluster, ensemble_on("zk1", file("zk1", "zk3"), "1").cluster, "other servers are another cluster");
+    let first_ensemble = ensemble_on("zk1", file("0.0.0.0", "zk2"), "1");
+    let second_ensemble = ensemble_on("zk2", file("zk1", "0.0.0.0"), "2");
+    assert_eq!((first_ensemble.cluster, &first_ensemble.members), (second_ensemble.cluster, &second_ensemble.members));
+    assert_eq!(first_ensemble.listen, SocketAddr::from(([0, 0, 0, 0], 2888)));
+    assert_ne!(
+        first_ensemble.cluster,
+        ensemble_on("zk1", file("zk1", "zk3"), "1").cluster,
+        "other servers are another cluster"
+    );
 }
 
 #[test]
 fn servers_may_be_listed_in_a_separate_file() {
-    let zoo = parse_config("dataDir=/d\ndynamicConfigFile=/conf/zoo.cfg.dynamic\n", "2").unwrap();
-    assert_eq!(zoo.ensemble.unwrap().members.len(), 2);
-    assert_eq!(zoo.args.doors.zk.zk, Some("0.0.0.0:2181".parse().unwrap()));
-    assert_eq!(zoo.warnings, [""; 0]);
+    let zoo_config = parse_config("dataDir=/d\ndynamicConfigFile=/conf/zoo.cfg.dynamic\n", "2").unwrap();
+    assert_eq!(zoo_config.ensemble.unwrap().members.len(), 2);
+    assert_eq!(zoo_config.args.doors.zk.zk, Some("0.0.0.0:2181".parse().unwrap()));
+    assert_eq!(zoo_config.warnings, [""; 0]);
     assert!(parse_config("dataDir=/d\ndynamicConfigFile=/none", "2").unwrap_err().contains("/none"));
 }
 
@@ -82,8 +86,8 @@ fn members_do_not_authenticate_each_other_by_default() {
     assert!(config.listen.contains(&(Listener::PEERS, "10.0.0.1:2888".parse().unwrap())));
     assert_eq!((config.members.len(), &config.learners), (2, &vec![NodeId(2)]));
     assert!(config.cluster.is_some());
-    let secret = config::Args { peer_secret: Some("/secret".into()), ..config::Args::default() };
-    let (config, warning) = apply(secret, false);
+    let secret_args = config::Args { peer_secret: Some("/secret".into()), ..config::Args::default() };
+    let (config, warning) = apply(secret_args, false);
     assert_eq!((config.cluster, warning), (None, None), "an existing directory has its own cluster id");
 }
 
@@ -126,9 +130,9 @@ fn the_secure_port_serves_the_door_with_tls() {
 #[test]
 fn the_client_port_may_be_given_in_the_server_line() {
     let text = "dataDir=/d\nserver.1=zk1:2888:3888;10.0.0.1:2181\nserver.2=zk2:2888:3888;2182\n";
-    let door = |id| parse_config(text, id).unwrap().args.doors.zk.zk;
-    assert_eq!(door("1"), Some("10.0.0.1:2181".parse().unwrap()));
-    assert_eq!(door("2"), Some("0.0.0.0:2182".parse().unwrap()));
+    let client_address = |id| parse_config(text, id).unwrap().args.doors.zk.zk;
+    assert_eq!(client_address("1"), Some("10.0.0.1:2181".parse().unwrap()));
+    assert_eq!(client_address("2"), Some("0.0.0.0:2182".parse().unwrap()));
 }
 
 #[test]

@@ -10,10 +10,10 @@ use super::connection::BufferedResponse;
 use super::http::{ClientRequest, NO_SERVERS, failure_response};
 use super::{Agent, config, lock, sync};
 
-const NO_SCRIPTS: &str =
+const SCRIPTS_DISABLED_ERROR: &str =
     "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true";
 /// The error that a server returns until the agent's heartbeat has registered the node.
-const NO_NODE: &str = "Missing node registration";
+const MISSING_NODE_ERROR: &str = "Missing node registration";
 
 fn empty_ok() -> BufferedResponse {
     BufferedResponse { status: 200, headers: Vec::new(), body: Vec::new() }
@@ -21,11 +21,11 @@ fn empty_ok() -> BufferedResponse {
 
 /// Handles a request for one of the agent's own endpoints. Returns `None` if the request should be forwarded to a server.
 pub fn respond(agent: &Agent, request: &ClientRequest<'_>) -> Result<Option<BufferedResponse>, ApiError> {
-    let Some(rest) = request.path.strip_prefix("/v1/agent/").filter(|_| request.method == "PUT") else {
+    let Some(endpoint) = request.path.strip_prefix("/v1/agent/").filter(|_| request.method == "PUT") else {
         return Ok(None);
     };
     if agent.is_name_taken.load(Relaxed)
-        && ["service/", "check/", "maintenance"].iter().any(|prefix| rest.starts_with(prefix))
+        && ["service/", "check/", "maintenance"].iter().any(|prefix| endpoint.starts_with(prefix))
     {
         return Err(ApiError::new(500, "another host has this agent's name; give the agent another node_name"));
     }
@@ -33,7 +33,7 @@ pub fn respond(agent: &Agent, request: &ClientRequest<'_>) -> Result<Option<Buff
         return register(agent, request, change).map(Some);
     }
     let internal_error = |error: anyhow::Error| ApiError::new(500, format!("{error:#}"));
-    let (command, argument) = rest.split_once('/').unwrap_or((rest, ""));
+    let (command, argument) = endpoint.split_once('/').unwrap_or((endpoint, ""));
     if matches!(command, "leave" | "reload" | "join" | "token") {
         authorize(agent, request)?;
     }
@@ -62,7 +62,7 @@ pub fn respond(agent: &Agent, request: &ClientRequest<'_>) -> Result<Option<Buff
     Ok(Some(empty_ok()))
 }
 
-/// Exits the process if the agent has left. Called after the response to `leave` has been sent.
+/// Exits the process if the agent has left. Call this function after the response to `leave` has been sent.
 pub fn exit_if_left(agent: &Agent, leave_requested: bool) {
     if leave_requested && agent.is_leaving.load(Relaxed) {
         std::process::exit(0);
@@ -91,7 +91,7 @@ fn authorize(agent: &Agent, request: &ClientRequest<'_>) -> Result<(), ApiError>
 /// Forwards a registration change to a server, which authorizes and applies it, and then records it in the local registry.
 fn register(agent: &Agent, request: &ClientRequest<'_>, change: Change) -> Result<BufferedResponse, ApiError> {
     if change.has_script() && !agent.config.allows_scripts {
-        return Err(ApiError::new(500, NO_SCRIPTS));
+        return Err(ApiError::new(500, SCRIPTS_DISABLED_ERROR));
     }
     // Reject the `node` parameter, because it would make the server authorize the change for another node.
     if request.param("node").is_some() {
@@ -102,16 +102,16 @@ fn register(agent: &Agent, request: &ClientRequest<'_>, change: Change) -> Resul
     let has_target = lock(&agent.registry).has_target(&change);
     let forward = || request.forward(agent).map_or_else(|failure| failure_response(&failure), |(response, _)| response);
     let mut response = forward();
-    // The catalog has lost the service or check, which the server needs to authorize the change. Restore it and retry.
+    // The catalog has lost the service or check. The server needs that entry to authorize the change, so restore it and retry.
     if response.status == 404 && has_target && sync::reconcile(agent, &change_lock).is_some() {
         response = forward();
     }
     let is_sent = response.status == 200;
-    // If the servers cannot take the change now, accept it locally and sync the catalog later. This is allowed only without ACLs,
-    // when there is nothing to authorize.
+    // If the servers cannot take the change now, accept it locally and sync the catalog later. A deferral is allowed only without
+    // ACLs, because there is then nothing to authorize.
     let is_deferred = !agent.config.has_acl
         && has_target
-        && [NO_SERVERS, NO_LEADER, NO_NODE].iter().any(|text| response.is_error(text));
+        && [NO_SERVERS, NO_LEADER, MISSING_NODE_ERROR].iter().any(|text| response.is_error(text));
     if !is_sent && !is_deferred {
         return Ok(response);
     }

@@ -10,8 +10,8 @@ const BYTES_MAX: usize = 16 << 20;
 /// The approximate cost of an entry, apart from its key and value.
 const ENTRY_BYTES: usize = 200;
 
-/// An approximate LRU cache. It holds two generations of entries and the size of the newer one. When the newer generation is
-/// full, it replaces the older one, so frequently refreshed entries survive.
+/// An approximate LRU cache. It holds two generations of entries, and the size of the newer generation. When that generation is
+/// full, the older generation is dropped, so frequently refreshed entries survive.
 pub struct Cache<T>(Mutex<([Generation<T>; 2], usize)>);
 
 type Generation<T> = HashMap<String, Entry<T>>;

@@ -20,7 +20,7 @@ pub struct AgentConfig {
     pub data_dir: PathBuf,
     pub name: String,
     pub id: Option<String>,
-    /// The advertised address. If it is empty, the servers use the source address of the agent's connection.
+    /// The advertised address. If the address is empty, the servers use the source address of the agent's connection.
     pub address: String,
     pub meta: Map<String, Value>,
     pub datacenter: String,
@@ -86,11 +86,11 @@ impl AgentConfig {
         };
         let allows_scripts = settings.allows_scripts || settings.allows_local_scripts;
         let parse_definition = |definition: &Definition| {
-            let invalid = |error: &str| anyhow!("the definition of {:?}: {error}", definition.id());
+            let definition_error = |error: &str| anyhow!("the definition of {:?}: {error}", definition.id());
             match Change::parse(definition.path, "", definition.body.to_string().as_bytes()) {
                 Ok(Some(change)) if allows_scripts || !change.has_script() => Ok((change, definition.token.clone())),
-                Ok(_) => Err(invalid("scripts are disabled on this agent; set enable_local_script_checks")),
-                Err(api_error) => Err(invalid(&api_error.text)),
+                Ok(_) => Err(definition_error("scripts are disabled on this agent; set enable_local_script_checks")),
+                Err(api_error) => Err(definition_error(&api_error.text)),
             }
         };
         settings.definitions.sort_by_key(|definition| !definition.path.contains("service"));
@@ -103,7 +103,7 @@ impl AgentConfig {
         if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_graphic()) {
             bail!("node_name: {name:?} is not a name of printable ASCII characters");
         }
-        let invalid_level = |_| anyhow!("log_level: {:?} is not a level", settings.raw_log_level);
+        let level_error = |_| anyhow!("log_level: {:?} is not a level", settings.raw_log_level);
         Ok(AgentConfig {
             name,
             id: settings.id.clone(),
@@ -119,7 +119,7 @@ impl AgentConfig {
             leaves_on_terminate: settings.leaves_on_terminate,
             leaves_on_interrupt: !settings.skip_leave_on_interrupt,
             definitions: settings.definitions.iter().map(parse_definition).collect::<Result<_, _>>()?,
-            log_level: settings.log_level().parse().map_err(invalid_level)?,
+            log_level: settings.log_level().parse().map_err(level_error)?,
             warnings,
             data_dir: settings.data_dir.into(),
             meta: settings.meta,

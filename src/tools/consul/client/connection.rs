@@ -81,13 +81,13 @@ impl Connection {
         is_streaming: bool,
         should_abort: AbortCheck<'_>,
     ) -> io::Result<(BufferedResponse, bool)> {
-        // TLS buffers only a limited amount before its handshake is done. If it accepts no bytes, read from the socket to advance
-        // the handshake.
+        // TLS buffers only a limited amount before its handshake is done. If the session accepts no bytes, read from the socket
+        // to advance the handshake.
         let mut rest = request;
         while !rest.is_empty() {
             match self.socket.write(rest)? {
                 0 => self.fill(should_abort, true)?,
-                written => rest = &rest[written..],
+                written_bytes => rest = &rest[written_bytes..],
             }
         }
         self.socket.flush()?;

@@ -1,5 +1,5 @@
 //! Limits the number and the memory of a port's connections. At a limit, the agent evicts a connection instead of rejecting the
-//! new one. So idle connections and unfinished requests cannot keep other clients out.
+//! new connection. As a result, idle connections and unfinished requests cannot keep other clients out.
 
 use std::collections::HashMap;
 use std::io;
@@ -28,7 +28,7 @@ struct Entry {
     bytes: usize,
 }
 
-/// An open connection. Dropping it removes it from the table.
+/// An open connection. Dropping this value removes the connection from the table.
 pub struct Connection {
     stream: Arc<TcpStream>,
     connections: Arc<Connections>,
@@ -39,7 +39,7 @@ impl Table {
         self.entries.remove(&fd).inspect(|entry| self.bytes -= entry.bytes)
     }
 
-    /// Shuts down the connection for which `key` returns the largest value. That ends the connection's thread.
+    /// Shuts down the connection for which `key` returns the largest value. The shutdown ends the connection's thread.
     fn evict<K: Ord>(&mut self, key: impl Fn(&Entry) -> K) {
         let victim = self.entries.iter().max_by_key(|(_, entry)| key(entry)).map(|(fd, _)| *fd);
         if let Some(entry) = victim.and_then(|fd| self.remove(fd)) {
@@ -82,8 +82,8 @@ impl Connection {
     pub fn set_buffered(&self, bytes: usize) -> io::Result<()> {
         let mut table = lock(&self.connections.table);
         let entry = table.entries.get_mut(&self.stream.as_raw_fd()).ok_or(io::ErrorKind::ConnectionAborted)?;
-        let previous = std::mem::replace(&mut entry.bytes, bytes);
-        table.bytes = table.bytes - previous + bytes;
+        let previous_bytes = std::mem::replace(&mut entry.bytes, bytes);
+        table.bytes = table.bytes - previous_bytes + bytes;
         while table.bytes > self.connections.bytes_max {
             table.evict(|entry| entry.bytes);
         }
@@ -108,16 +108,16 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let connections = Connections::new(2, 100);
         let connect = || connections.add(TcpStream::connect(listener.local_addr().unwrap()).unwrap());
-        let (active, idle) = (connect(), connect());
-        active.on_request();
-        let large = connect();
-        assert!(idle.set_buffered(0).is_err());
-        assert_eq!(idle.stream().peek(&mut [0]).unwrap(), 0);
+        let (active_conn, idle_conn) = (connect(), connect());
+        active_conn.on_request();
+        let large_conn = connect();
+        assert!(idle_conn.set_buffered(0).is_err());
+        assert_eq!(idle_conn.stream().peek(&mut [0]).unwrap(), 0);
 
-        large.set_buffered(90).unwrap();
-        active.set_buffered(20).unwrap();
-        assert!(large.set_buffered(90).is_err());
-        drop((active, idle, large));
+        large_conn.set_buffered(90).unwrap();
+        active_conn.set_buffered(20).unwrap();
+        assert!(large_conn.set_buffered(90).is_err());
+        drop((active_conn, idle_conn, large_conn));
         assert_eq!(lock(&connections.table).bytes, 0);
     }
 }

@@ -20,11 +20,11 @@ pub struct Heartbeat {
     /// Whether the current server had no leader at the last probe.
     was_leaderless: bool,
     /// The last message logged, used to suppress repeats.
-    last_logged: String,
+    last_logged_line: String,
 }
 
 impl Agent {
-    /// Returns whether the server has a leader. Also records its DNS port, and adds the other servers to the pool.
+    /// Returns whether the server has a leader. Also records the server's DNS port, and adds the other servers to the pool.
     pub(super) fn probe(&self, server: &Server) -> Result<bool> {
         let request = self.servers.build_request("GET /v1/internal/agent/server", &[], "", b"");
         let response = self.servers.send_with_timeout(server, &request, REQUEST_TIMEOUT)?;
@@ -83,7 +83,7 @@ impl Heartbeat {
         });
         let outcome = outcome.map_err(error::message);
         let (Ok(line) | Err(line)) = &outcome;
-        if std::mem::replace(&mut self.last_logged, line.clone()) == *line {
+        if std::mem::replace(&mut self.last_logged_line, line.clone()) == *line {
             return;
         }
         match outcome {
@@ -95,24 +95,24 @@ impl Heartbeat {
 
     /// Returns the first server that has a leader, and marks the servers before it as failed.
     fn choose_server(&mut self, agent: &Agent) -> Result<Arc<Server>> {
-        let (mut leaderless, mut errors) = (Vec::new(), Vec::new());
+        let (mut leaderless_servers, mut errors) = (Vec::new(), Vec::new());
         for server in agent.servers.by_priority() {
             match agent.probe(&server) {
                 Ok(true) => {
-                    leaderless.iter().for_each(|server| agent.servers.mark_failed(server));
+                    leaderless_servers.iter().for_each(|server| agent.servers.mark_failed(server));
                     self.was_leaderless = false;
                     return Ok(server);
                 }
-                // Tolerate one round without a leader. It is probably an election, which should not abort requests.
+                // Tolerate one round without a leader. An election is probably in progress, and should not abort requests.
                 Ok(false) if !std::mem::replace(&mut self.was_leaderless, true) => return Ok(server),
-                Ok(false) => leaderless.push(server),
+                Ok(false) => leaderless_servers.push(server),
                 Err(error) => {
                     agent.servers.mark_failed(&server);
                     errors.push(format!("{}:{}: {error:#}", server.host, server.port));
                 }
             }
         }
-        if !leaderless.is_empty() {
+        if !leaderless_servers.is_empty() {
             bail!("the servers have no leader");
         }
         agent.servers.all_unreachable.store(true, Relaxed);

@@ -47,8 +47,8 @@ impl ClientRequest<'_> {
         agent.servers.send(&self.upstream, &|| is_closed(self.client, false))
     }
 
-    /// Returns the cache key if a stale response is acceptable. That includes `/v1/agent/`, which Consul's agents serve from
-    /// local state.
+    /// Returns the cache key if a stale response is acceptable. A stale response is always acceptable under `/v1/agent/`, because
+    /// Consul's agents serve those paths from local state.
     fn cache_key(&self) -> Option<String> {
         let allows_stale =
             ["stale", "cached"].iter().any(|name| self.param(name).is_some()) && self.param("max_stale").is_none();
@@ -104,7 +104,7 @@ pub fn serve(agent: &Agent, connection: &Connection) -> io::Result<()> {
     }
 }
 
-/// Writes a response to the client. A streamed body uses chunked encoding, except for HTTP/1.0, which lacks it.
+/// Writes a response to the client. A streamed body uses chunked encoding, except with HTTP/1.0, which lacks that encoding.
 fn send(mut client: &TcpStream, (response, stream): Response, should_close: bool, is_http10: bool) -> io::Result<()> {
     let mut out = Vec::new();
     if stream.is_none() {
@@ -144,7 +144,7 @@ fn respond(agent: &Agent, client: &TcpStream, http_request: &http1::Request<'_, 
     if (client_token.is_none() || !agent.config.has_acl) && local::is_cross_site(http_request.headers) {
         return (BufferedResponse::text(403, CROSS_SITE_ERROR), None);
     }
-    // Restrict requests from health checks, because a client that cannot reach this port could register a check that can.
+    // Restrict requests from health checks, because a client could register a check to reach this port indirectly.
     let is_check = !http_request.headers.get(CHECK_HEADER).is_empty();
     if is_check && !matches!(http_request.method, "GET" | "HEAD") {
         return (BufferedResponse::text(403, "Permission denied: a health check may only read from an agent"), None);

@@ -13,7 +13,7 @@ use super::connection::{AbortCheck, BufferedResponse, Connection, is_closed};
 use super::{AgentConfig, lock};
 
 /// The maximum number of idle connections to one server.
-const IDLE_MAX: usize = 16;
+const IDLE_CONNS_MAX: usize = 16;
 /// The maximum number of attempts per request.
 const ATTEMPTS_MAX: usize = 16;
 /// How long a request avoids a server after a failed attempt.
@@ -28,7 +28,7 @@ pub struct Server {
     /// Whether the last probe failed to report this agent's datacenter. Requests skip such a server.
     pub is_other_datacenter: AtomicBool,
     /// How often the server has been marked as failed. Requests in flight abort when this count changes.
-    failures: AtomicU64,
+    failure_count: AtomicU64,
     idle_conns: Mutex<Vec<Connection>>,
     /// A dedicated connection for probes and heartbeats, so that they work even if clients exhaust the server's connection limit.
     control_conn: Mutex<Vec<Connection>>,
@@ -57,7 +57,7 @@ pub struct ServerPool {
     servers: Mutex<Vec<Arc<Server>>>,
     /// Whether the last probes reached no server. While this flag is set, requests fail at once.
     pub all_unreachable: AtomicBool,
-    node: String,
+    node_name: String,
     tls: Option<(Arc<ClientConfig>, String)>,
 }
 
@@ -65,8 +65,8 @@ impl ServerPool {
     pub fn new(agent_config: &AgentConfig) -> ServerPool {
         // Verify servers against the name that Consul's server certificates have.
         let tls = agent_config.tls.clone().map(|config| (config, format!("server.{}.consul", agent_config.datacenter)));
-        let node = agent_config.name.clone();
-        let pool = ServerPool { servers: Mutex::default(), all_unreachable: false.into(), node, tls };
+        let node_name = agent_config.name.clone();
+        let pool = ServerPool { servers: Mutex::default(), all_unreachable: false.into(), node_name, tls };
         agent_config.servers.iter().for_each(|(host, port)| drop(pool.add(host, *port)));
         // Shuffle the list to spread the cluster's agents across its servers.
         lock(&pool.servers).sort_by_cached_key(|_| quorate_runtime::random());
@@ -95,13 +95,13 @@ impl ServerPool {
     /// Deprioritizes the server and aborts the requests in flight to it.
     pub fn mark_failed(&self, server: &Arc<Server>) {
         self.deprioritize(server);
-        server.failures.fetch_add(1, Relaxed);
+        server.failure_count.fetch_add(1, Relaxed);
     }
 
     /// Encodes a request. `line` holds the method and the target, and `headers` holds complete header lines.
     pub fn build_request(&self, line: &str, headers: &[u8], token: &str, body: &[u8]) -> Request {
         let mut bytes = format!("{line} HTTP/1.1\r\nHost: consul\r\n").into_bytes();
-        put_header(&mut bytes, AGENT_HEADER, self.node.as_bytes());
+        put_header(&mut bytes, AGENT_HEADER, self.node_name.as_bytes());
         if !token.is_empty() {
             // Replace control characters to prevent header injection. A token from a decoded parameter could contain a line
             // break.
@@ -112,7 +112,7 @@ impl ServerPool {
         Request { bytes, is_idempotent: true, is_streaming: false }
     }
 
-    /// Sends a request to one server. The flag in an error is true if the server may have received the request.
+    /// Sends a request to one server. On failure, also returns whether the server may have received the request.
     fn send_to(
         &self,
         server: &Server,
@@ -120,18 +120,18 @@ impl ServerPool {
         request: &Request,
         should_abort: AbortCheck<'_>,
     ) -> Result<Response, (io::Error, bool)> {
-        let failures = server.failures.load(Relaxed);
+        let failure_count = server.failure_count.load(Relaxed);
         let idle_conn = std::iter::from_fn(|| lock(pool).pop()).find(|conn| !is_closed(conn.stream(), true));
         let dial = || Connection::dial(&server.host, server.port, self.tls.as_ref());
         let mut conn = idle_conn.map_or_else(dial, Ok).map_err(|error| (error, false))?;
-        let should_abort = || should_abort() || server.failures.load(Relaxed) != failures;
+        let should_abort = || should_abort() || server.failure_count.load(Relaxed) != failure_count;
         let (response, has_more) =
             conn.exchange(&request.bytes, request.is_streaming, &should_abort).map_err(|error| (error, true))?;
         if has_more {
             return Ok((response, Some(conn)));
         }
         let mut idle_conns = lock(pool);
-        if idle_conns.len() < IDLE_MAX {
+        if idle_conns.len() < IDLE_CONNS_MAX {
             idle_conns.push(conn);
         }
         Ok((response, None))
@@ -160,11 +160,12 @@ impl ServerPool {
                     && !attempts.iter().any(|(other, _)| Arc::ptr_eq(server, other))
             };
             let Some(server) = self.by_priority().into_iter().find(is_candidate) else { break };
-            let failures = server.failures.load(Relaxed);
+            let failure_count = server.failure_count.load(Relaxed);
             match self.send_to(&server, &server.idle_conns, request, should_abort) {
                 // This server has no leader, and the heartbeat has marked it as failed in the meantime. Try another server, which
                 // may have a leader.
-                Ok((response, _)) if response.is_error(NO_LEADER) && server.failures.load(Relaxed) != failures => {}
+                Ok((response, _))
+                    if response.is_error(NO_LEADER) && server.failure_count.load(Relaxed) != failure_count => {}
                 Ok(response) => return Ok(response),
                 Err((error, true)) if !request.is_idempotent || should_abort() => return Err(Failure::Unknown(error)),
                 Err((_, true)) => {}

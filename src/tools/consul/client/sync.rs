@@ -10,11 +10,11 @@ use serde_json::Value;
 
 use super::{Agent, lock};
 
-/// The interval between reconciliations with the catalog. It is shorter than the minimum `DeregisterCriticalServiceAfter`, so the
-/// agent sees that a service is critical before the servers remove it.
+/// The interval between reconciliations with the catalog. The interval is shorter than the minimum
+/// `DeregisterCriticalServiceAfter`, so the agent sees that a service is critical before the servers remove it.
 const SYNC_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-const PROBE_TICK: Duration = Duration::from_millis(100);
+const PROBE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum SyncTask {
@@ -59,18 +59,18 @@ pub fn run_probes(agent: &Arc<Agent>) {
     loop {
         let probes = lock(&agent.registry).due_probes(runtime::now(), on_done.clone());
         probes.into_iter().for_each(runtime::probe);
-        std::thread::sleep(PROBE_TICK);
+        std::thread::sleep(PROBE_POLL_INTERVAL);
     }
 }
 
 pub fn run_anti_entropy(agent: &Agent) {
-    let mut next_sync = Instant::now();
+    let mut next_sync_at = Instant::now();
     loop {
-        let task = agent.sync_tasks.take(next_sync);
+        let task = agent.sync_tasks.take(next_sync_at);
         let change_lock = lock(&agent.change_lock);
         match if task == SyncTask::Reconcile { reconcile(agent, &change_lock) } else { report(agent) } {
-            None => next_sync = Instant::now() + RETRY_DELAY,
-            Some(()) if task == SyncTask::Reconcile => next_sync = Instant::now() + SYNC_INTERVAL,
+            None => next_sync_at = Instant::now() + RETRY_DELAY,
+            Some(()) if task == SyncTask::Reconcile => next_sync_at = Instant::now() + SYNC_INTERVAL,
             Some(()) => {}
         }
     }
@@ -82,12 +82,12 @@ pub fn reconcile(agent: &Agent, _change_lock: &MutexGuard<'_, ()>) -> Option<()>
     if agent.is_leaving.load(Relaxed) || agent.is_name_taken.load(Relaxed) {
         return Some(());
     }
-    let read = |line| {
+    let fetch_json = |line| {
         let response =
             agent.servers.call(line, &agent.internal_token(), b"").filter(|response| response.status == 200)?;
         serde_json::from_slice::<Value>(&without_deep_values(&response.body)).ok()
     };
-    let (services, checks) = (read("GET /v1/agent/services")?, read("GET /v1/agent/checks")?);
+    let (services, checks) = (fetch_json("GET /v1/agent/services")?, fetch_json("GET /v1/agent/checks")?);
     let mut registry = lock(&agent.registry);
     let old_contents = registry.save();
     let calls = registry.reconcile(&agent.config.name, &services, &checks);

@@ -53,14 +53,14 @@ fn servers_derive_node_and_cluster_ids_from_the_member_list() {
     let members = "-members=2=10.0.0.2:8300,1=10.0.0.1:8300";
     let flags = ["-server", "-data-dir=d", "-peer-secret=s", members, "-bind"];
     let config_for = |address: &str| build_plan(&[&flags[..], &[address][..]].concat(), "").unwrap().config;
-    let (first, second) = (config_for("10.0.0.1"), config_for("10.0.0.2"));
-    assert_eq!((first.node.0, second.node.0, first.cluster), (1, 2, second.cluster));
-    assert!(first.cluster.is_some());
+    let (first_config, second_config) = (config_for("10.0.0.1"), config_for("10.0.0.2"));
+    assert_eq!((first_config.node.0, second_config.node.0, first_config.cluster), (1, 2, second_config.cluster));
+    assert!(first_config.cluster.is_some());
 }
 
 #[test]
 fn https_is_served_with_the_certificates_that_consul_had() {
-    let https = |file: &str| {
+    let https_options = |file: &str| {
         let plan = build_plan(&["-dev"], &format!("ports {{ https = 8501 }}\n{file}")).unwrap();
         let listener = plan.config.listen.iter().find(|(listener, _)| *listener == TLS_LISTENER);
         assert_eq!((listener.unwrap().1.port(), &plan.warnings[..]), (8501, &[][..]));
@@ -69,17 +69,20 @@ fn https_is_served_with_the_certificates_that_consul_had() {
         (cert, key, options.ca.map(|ca| ca.display().to_string()), options.tls13_only)
     };
     let files = "cert_file = \"c\", key_file = \"k\", ca_file = \"a\", verify_outgoing = true";
-    let expected = |cert: &str, ca: Option<&str>, tls13_only| {
+    let expected_options = |cert: &str, ca: Option<&str>, tls13_only| {
         (cert.to_string(), "k".to_string(), ca.map(str::to_owned), tls13_only)
     };
-    assert_eq!(https(files), expected("c", None, false));
-    assert_eq!(https(&format!("{files}, verify_incoming_https = true")), expected("c", Some("a"), false));
+    assert_eq!(https_options(files), expected_options("c", None, false));
+    assert_eq!(
+        https_options(&format!("{files}, verify_incoming_https = true")),
+        expected_options("c", Some("a"), false)
+    );
     let with_defaults = |extra: &str| format!("tls {{ defaults {{ {files}, verify_incoming = true }}, {extra} }}");
-    assert_eq!(https(&with_defaults("grpc { use_auto_cert = true }")), expected("c", Some("a"), false));
+    assert_eq!(https_options(&with_defaults("grpc { use_auto_cert = true }")), expected_options("c", Some("a"), false));
     let https_block = "https { cert_file = \"own\", verify_incoming = false, tls_min_version = \"TLSv1_3\" }";
-    assert_eq!(https(&with_defaults(https_block)), expected("own", None, true));
+    assert_eq!(https_options(&with_defaults(https_block)), expected_options("own", None, true));
     let two_blocks = format!("tls {{ defaults {{ {files} }} }}\ntls {{ {https_block} }}");
-    assert_eq!(https(&two_blocks), expected("own", None, true));
+    assert_eq!(https_options(&two_blocks), expected_options("own", None, true));
 }
 
 #[test]

@@ -46,12 +46,15 @@ fn all_founders_derive_the_same_cluster() {
         let (name, cluster) = (format!("--name={name}"), format!("--initial-cluster={cluster}"));
         build_plan(&[&name, &format!("--initial-advertise-peer-urls={url}"), &cluster]).unwrap()
     };
-    let first = plan_for("a", "http://10.0.0.1:2380", member_lists[0]);
-    let second = plan_for("b", "http://b.example:2380", member_lists[1]);
-    assert_eq!((first.config.node, second.config.node), (NodeId(1), NodeId(2)));
-    assert_eq!((&first.config.members, first.config.cluster), (&second.config.members, second.config.cluster));
-    assert_eq!(first.config.members[1].1, "b.example:2380");
-    assert_eq!(second.peer_urls, ["http://10.0.0.1:2380".parse().unwrap()]);
+    let first_plan = plan_for("a", "http://10.0.0.1:2380", member_lists[0]);
+    let second_plan = plan_for("b", "http://b.example:2380", member_lists[1]);
+    assert_eq!((first_plan.config.node, second_plan.config.node), (NodeId(1), NodeId(2)));
+    assert_eq!(
+        (&first_plan.config.members, first_plan.config.cluster),
+        (&second_plan.config.members, second_plan.config.cluster)
+    );
+    assert_eq!(first_plan.config.members[1].1, "b.example:2380");
+    assert_eq!(second_plan.peer_urls, ["http://10.0.0.1:2380".parse().unwrap()]);
 }
 
 #[test]

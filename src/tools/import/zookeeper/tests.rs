@@ -97,7 +97,7 @@ fn the_tree_is_recovered_from_the_files_of_a_killed_server() {
 
 #[test]
 fn an_older_snapshot_plus_its_log_gives_the_same_tree() {
-    let (newest, _) = import_dir(&fixture_dir()).unwrap();
+    let (newest_state, _) = import_dir(&fixture_dir()).unwrap();
     for snapshot_count in [2, 1] {
         let dir = copy_fixtures();
         for (_, path) in files_by_zxid(&dir.path().join("version-2"), "snapshot.").unwrap().split_off(snapshot_count) {
@@ -106,7 +106,10 @@ fn an_older_snapshot_plus_its_log_gives_the_same_tree() {
         let (state, warnings) = import_dir(dir.path()).unwrap();
         assert_eq!((warnings, state.digest_matches()), (vec![], Some(true)), "{snapshot_count} snapshots");
         assert!(state.applied_txns > 0);
-        assert_eq!((&state.nodes, &state.sessions, state.zxid), (&newest.nodes, &newest.sessions, newest.zxid));
+        assert_eq!(
+            (&state.nodes, &state.sessions, state.zxid),
+            (&newest_state.nodes, &newest_state.sessions, newest_state.zxid)
+        );
     }
 }
 
@@ -151,8 +154,8 @@ fn damaged_input_is_rejected_with_file_and_offset() {
     assert_rejected("snapshot.f", &|bytes| bytes[0] = b'X', &["offset 0", "not a ZooKeeper snapshot"]);
     assert_rejected("snapshot.f", &|bytes| bytes[7] = 9, &["offset 4", "format 9"]);
     // Any damaged byte is detected, by the checksum, a length or the format.
-    let original = std::fs::read(fixture_dir().join("version-2/snapshot.f")).unwrap();
-    for offset in (16..original.len() - 5).step_by(7) {
+    let original_bytes = std::fs::read(fixture_dir().join("version-2/snapshot.f")).unwrap();
+    for offset in (16..original_bytes.len() - 5).step_by(7) {
         assert_rejected("snapshot.f", &|bytes| bytes[offset] ^= 0x10, &["offset"]);
     }
     let (zxid, warnings) = import_corrupted("snapshot.f", &|bytes| bytes.truncate(900)).unwrap();
@@ -189,9 +192,9 @@ fn damaged_input_is_rejected_with_file_and_offset() {
 fn random_bytes_do_not_crash_the_decoders() {
     let mut rng = quorate_base::Rng::new(7);
     for file in ["snapshot.f", "log.11", "log.1"] {
-        let original = std::fs::read(fixture_dir().join("version-2").join(file)).unwrap();
+        let original_bytes = std::fs::read(fixture_dir().join("version-2").join(file)).unwrap();
         for _ in 0..2000 {
-            let mut bytes = original.clone();
+            let mut bytes = original_bytes.clone();
             for _ in 0..rng.below(4) {
                 let offset = rng.below(bytes.len() as u64) as usize;
                 bytes[offset] = rng.next_u64() as u8;
