@@ -1,8 +1,8 @@
 //! Accounting for all memory that a node holds on behalf of clients.
 //!
-//! Requests and replies between the stages wait when their share of the limit is used up. Waiting does not help connections,
-//! because only the client can complete a request or read a response. When the connections exceed their share, the edges close
-//! the largest ones.
+//! Requests and replies between the stages wait when their share of the limit is used up. Waiting frees no memory of a
+//! connection, because only the client can complete a request or read a response. When the connections exceed their share, the
+//! edges close the largest connections.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -44,9 +44,9 @@ impl MemoryAccount {
 
     /// The bytes in each category, summed over all edges.
     pub fn usage_by_category(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        let total = |index: usize| self.edges.iter().map(|counters| counters[index].read()).sum();
+        let sum_category = |index: usize| self.edges.iter().map(|counters| counters[index].read()).sum();
         let budgets = [("forwarded", &self.forward_budget), ("handshakes", &self.handshake_budget)];
-        let categories = CATEGORIES.into_iter().enumerate().map(move |(index, name)| (name, total(index)));
+        let categories = CATEGORIES.into_iter().enumerate().map(move |(index, name)| (name, sum_category(index)));
         categories.chain(budgets.map(|(name, budget)| (name, budget.used() as u64)))
     }
 
@@ -68,8 +68,8 @@ impl MemoryAccount {
         }
     }
 
-    /// The bytes that an edge's connections may always hold. The edges share equally what `forward_budget` and `handshake_budget`
-    /// leave of three quarters of the limit.
+    /// The bytes that an edge's connections may always hold. The edges get equal shares of three quarters of the limit, minus the
+    /// bytes that `forward_budget` and `handshake_budget` use.
     pub(crate) fn guaranteed_bytes(&self) -> usize {
         (self.limit / 4 * 3 - self.forward_budget.used() - self.handshake_budget.used()) / self.edges.len()
     }
@@ -77,19 +77,21 @@ impl MemoryAccount {
     /// The bytes that one edge's connections may use now, which is their guaranteed share plus the bytes that other edges leave
     /// unused.
     pub(crate) fn allowed_bytes(&self, edge_index: usize) -> usize {
-        let others = self.edges.iter().enumerate().filter(|(other, _)| *other != edge_index);
-        let used: u64 = others.flat_map(|(_, bytes)| &bytes[..CONNECTION_CATEGORIES]).map(Counter::read).sum();
-        (self.guaranteed_bytes() * self.edges.len()).saturating_sub(used as usize).max(self.guaranteed_bytes())
+        let other_edges = self.edges.iter().enumerate().filter(|(other, _)| *other != edge_index);
+        let used_bytes: u64 =
+            other_edges.flat_map(|(_, bytes)| &bytes[..CONNECTION_CATEGORIES]).map(Counter::read).sum();
+        (self.guaranteed_bytes() * self.edges.len()).saturating_sub(used_bytes as usize).max(self.guaranteed_bytes())
     }
 
-    pub(crate) fn publish(&self, edge_index: usize, usage: Usage, submitted: usize, replies: usize) {
-        let values = [usage.requests, usage.responses, usage.watches, usage.blocking_queries, submitted, replies];
-        self.edges[edge_index].iter().zip(values).for_each(|(counter, bytes)| counter.set(bytes as u64));
+    pub(crate) fn publish(&self, edge_index: usize, usage: Usage, submitted_bytes: usize, reply_bytes: usize) {
+        let category_bytes =
+            [usage.requests, usage.responses, usage.watches, usage.blocking_queries, submitted_bytes, reply_bytes];
+        self.edges[edge_index].iter().zip(category_bytes).for_each(|(counter, bytes)| counter.set(bytes as u64));
     }
 }
 
-/// Flags an edge's pending reads whose connections have closed, so that the apply stage builds no reply for them. Indexed by the
-/// low half of the read's tag.
+/// Flags an edge's pending reads whose connections have closed, so that the apply stage builds no reply for them. The low 32 bits
+/// of a read's tag are the index of its flag.
 #[derive(Debug)]
 pub struct AbandonedReads(Box<[AtomicBool]>);
 

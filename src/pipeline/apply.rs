@@ -36,12 +36,12 @@ use crate::message::{ApplyError, ApplyIn, ApplyOut, Changes, ClusterView, EdgeOu
 
 /// The command budget of one turn, about half a millisecond of small writes.
 pub const COMMANDS_PER_TURN: usize = work::TURN_BUDGET / work::COMMAND_COST;
-/// Channel slots kept free for the messages of one step, so that the step never has to stop halfway.
+/// The number of channel slots that are kept free for the messages of one step, so that the step never stops halfway.
 const RESERVED_SLOTS: usize = 4;
 /// The size from which a batch counts as large. Such a batch takes about twenty microseconds to apply.
 const LARGE_BATCH_BYTES: usize = 8 << 10;
 /// The bytes of changes that cost as much as one command. This accounts for long commands, such as ending a session with many
-/// ephemerals.
+/// ephemeral nodes.
 const CHANGE_BYTES_PER_COMMAND: usize = 128;
 
 #[derive(Debug)]
@@ -69,7 +69,7 @@ pub struct Apply {
     /// For each edge, the local reads that wait for an earlier write to be applied.
     deferred_reads: Vec<DeferredReads>,
     /// Set when outcomes were sent in the middle of a batch, so the capacity of the edge channels must be rechecked.
-    sent_early: bool,
+    has_sent_early: bool,
     /// Confirmed reads that wait for their index.
     waiting_reads: BTreeMap<Index, Vec<Reads>>,
     is_leader: bool,
@@ -77,7 +77,8 @@ pub struct Apply {
     leading_epoch: Option<Epoch>,
     /// The cluster time, which drives the timers of sessions and leases.
     ticks: Nanos,
-    /// On the leader, a pair of local time and the corresponding cluster time. `ticks` is next updated from it at `tick_at`.
+    /// On the leader, a pair of local time and the corresponding cluster time. The next update of `ticks` from this pair is due
+    /// at `tick_at`.
     clock: Option<(Nanos, Nanos)>,
     tick_at: Nanos,
     replay: Replay,
@@ -100,7 +101,7 @@ pub struct Apply {
     /// Keep-alives for unknown sessions and leases. They are retried once all queued batches are applied.
     unknown_keep_alives: Vec<(NodeId, Vec<(u8, u64)>)>,
     /// Whether this turn has sent the order stage a message that needs prompt handling.
-    notified_order: bool,
+    has_notified_order: bool,
     /// The feature level last reported to the order stage.
     feature_level: u16,
     /// On the leader, the number of timer commands that are proposed but not yet applied.
@@ -114,7 +115,7 @@ pub struct Apply {
     /// Whether the current batch contains the first command of a newly started node, which triggers a digest comparison.
     has_first_command: bool,
     is_halted: bool,
-    /// Alarms of the kv realm that this process has logged.
+    /// The active alarms of the kv realm that this process has already logged.
     alarms: Vec<Alarm>,
     /// The time, size and envelope of the largest command in this round of the event loop.
     largest_command: (Nanos, usize, Envelope),
@@ -129,7 +130,7 @@ struct Cursor {
     /// Offset of the next command in the body.
     offset: usize,
     /// Whether the command at `offset` has started and needs another turn.
-    in_progress: bool,
+    is_in_progress: bool,
     /// The offset up to which the commands' data has been prefetched.
     prefetch_offset: usize,
 }
@@ -158,7 +159,7 @@ impl Apply {
             applied: base.index,
             last_applied: base,
             now: Nanos(0),
-            sent_early: false,
+            has_sent_early: false,
             waiting_reads: BTreeMap::new(),
             is_leader: false,
             leading_epoch: None,
@@ -178,7 +179,7 @@ impl Apply {
             applied_sequences: Vec::new(),
             pending_resets: Vec::new(),
             unknown_keep_alives: Vec::new(),
-            notified_order: false,
+            has_notified_order: false,
             feature_level: 1,
             pending_timer_commands: 0,
             reads: ReadState::default(),
@@ -212,7 +213,7 @@ impl Apply {
     }
 
     fn is_between_batches(&self) -> bool {
-        self.cursor.offset == 0 && !self.cursor.in_progress
+        self.cursor.offset == 0 && !self.cursor.is_in_progress
     }
 
     /// Whether any channel has input. Reads that wait for the state or for a leaf do not count.
@@ -287,8 +288,8 @@ impl Apply {
         }
         self.publish_auth_state();
         self.freeze_for_backups();
-        // Queued commands count as a backlog only if they made progress. Otherwise they are blocked on something outside this
-        // stage.
+        // Queued commands count as a backlog only if they made progress. Without progress, they are blocked on something outside
+        // this stage.
         let has_backlog = !self.queue.is_empty() && position_before != (self.applied, self.cursor.offset);
         let checkpoint_at = if self.channels.order.0.free_slots() > RESERVED_SLOTS {
             self.poll_checkpoints(has_backlog)
@@ -298,7 +299,7 @@ impl Apply {
         let has_ready_reads = !could_serve_reads && self.can_serve_local_reads();
         let can_progress = self.can_continue() || !self.pending_resets.is_empty() || has_ready_reads;
         let has_more_work =
-            std::mem::take(&mut self.notified_order) || can_progress && !self.is_halted || checkpoint_at <= now;
+            std::mem::take(&mut self.has_notified_order) || can_progress && !self.is_halted || checkpoint_at <= now;
         let is_waiting = !self.queue.is_empty() || self.has_blocking_reads() || self.has_servable_reads();
         let is_waiting = is_waiting && self.is_serving() || !self.channels.order.0.flush();
         let deadline = if is_waiting { now.plus(channel::RETRY_INTERVAL) } else { Nanos::MAX };
@@ -308,7 +309,8 @@ impl Apply {
     /// Whether another turn could apply a command or serve a read without new input.
     fn can_continue(&self) -> bool {
         let can_apply = !self.queue.is_empty() && !self.awaits_leaves(Waiter::Command) && !self.is_write_stalled();
-        // A partly applied command runs before all reads. Otherwise a query that waits for a leaf blocks both.
+        // A partly applied command runs before all reads. Between commands, a query that waits for a leaf blocks both commands
+        // and reads.
         let has_runnable_work = match self.machine.is_partially_applied() {
             true => can_apply,
             false => (can_apply || self.has_servable_reads()) && !self.awaits_leaves(Waiter::Query),
@@ -378,8 +380,8 @@ impl Apply {
         let mut budget = COMMANDS_PER_TURN;
         let applied_before = self.applied;
         while budget > 0 && self.has_output_capacity() && !self.is_write_stalled() {
-            let next = self.queue.front().filter(|batch| batch.index() <= self.reads.apply_limit);
-            let Some(batch) = next.cloned() else { break };
+            let next_batch = self.queue.front().filter(|batch| batch.index() <= self.reads.apply_limit);
+            let Some(batch) = next_batch.cloned() else { break };
             assert_eq!(batch.index(), self.applied.next(), "batches are applied in order");
             match self.apply_batch(&batch, &mut budget) {
                 Ok(true) => {
@@ -422,7 +424,7 @@ impl Apply {
         }
         let body = batch.body();
         while self.cursor.offset < body.len() {
-            if std::mem::take(&mut self.sent_early) && (!self.has_output_capacity() || self.has_blocking_reads()) {
+            if std::mem::take(&mut self.has_sent_early) && (!self.has_output_capacity() || self.has_blocking_reads()) {
                 *budget = 0;
             }
             if *budget == 0 {
@@ -435,22 +437,22 @@ impl Apply {
             }
             let command = Command::decode(&mut rest)
                 .ok_or(ApplyError::InvalidCommand { index: header.index, epoch: header.epoch })?;
-            let applied = self.with_leaves(&command, |apply| apply.apply_command(&ctx, &command)).transpose()?;
-            if applied != Some(true) {
-                self.cursor.in_progress |= applied.is_some();
+            let is_complete = self.with_leaves(&command, |apply| apply.apply_command(&ctx, &command)).transpose()?;
+            if is_complete != Some(true) {
+                self.cursor.is_in_progress |= is_complete.is_some();
                 *budget = 0;
                 return Ok(false);
             }
             let extra_cost =
                 self.effects.changes.len() / CHANGE_BYTES_PER_COMMAND + self.effects.work / work::COMMAND_COST;
             *budget = budget.saturating_sub(extra_cost + self.effects.reply.len() / work::COMMAND_COST);
-            if self.cursor.in_progress {
+            if self.cursor.is_in_progress {
                 *budget = 0; // End the turn, so that the reads that waited for this command can run.
             }
             if command.envelope.origin == Origin::default() {
                 self.pending_timer_commands = self.pending_timer_commands.saturating_sub(1);
             }
-            self.cursor = Cursor { offset: body.len() - rest.len(), in_progress: false, ..self.cursor };
+            self.cursor = Cursor { offset: body.len() - rest.len(), is_in_progress: false, ..self.cursor };
         }
         Ok(true)
     }
@@ -466,9 +468,9 @@ impl Apply {
             ApplyResult::Dropped(_) => false, // A duplicate, whose first copy produced the outcome.
         };
         self.has_first_command |= is_new && sequence == 1;
-        let bytes = command.payload.len() + self.effects.changes.len() + self.effects.reply.len();
-        if bytes > self.largest_command.1 {
-            self.largest_command = (self.largest_command.0, bytes, command.envelope);
+        let command_bytes = command.payload.len() + self.effects.changes.len() + self.effects.reply.len();
+        if command_bytes > self.largest_command.1 {
+            self.largest_command = (self.largest_command.0, command_bytes, command.envelope);
         }
         if !self.effects.changes.is_empty() {
             self.changes.bytes.extend_from_slice(&self.effects.changes);
@@ -486,7 +488,7 @@ impl Apply {
             if self.deferred_reads[edge_index].has_ready() {
                 self.send_outcomes(ctx.index);
                 self.serve_ready_reads(edge_index);
-                self.sent_early = true;
+                self.has_sent_early = true;
             }
         }
         Ok(true)
@@ -536,9 +538,9 @@ impl Apply {
     }
 
     /// Sends the order stage an urgent message and requests another turn. The order stage has already run in this round, and
-    /// nothing else may wake the event loop. Progress reports do not use this, because they can wait.
+    /// there may be no other event to wake the loop. Progress reports can wait, so they do not use this method.
     fn notify_order(&mut self, event: ApplyOut) {
-        self.notified_order = true;
+        self.has_notified_order = true;
         self.channels.order.0.send_or_queue(event);
     }
 

@@ -1,6 +1,6 @@
 //! A bounded single-producer, single-consumer channel between two stages.
 //!
-//! A message carries the output of a whole turn, so the hand-off costs once per turn instead of once per command. The sender
+//! A message carries the output of a whole turn, so there is one hand-off per turn instead of one per command. The sender
 //! wakes the receiver only when its message is the only one in the channel. Within one event loop, the waker is a no-op.
 
 use std::collections::VecDeque;
@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use crossbeam::queue::ArrayQueue;
 use quorate_base::Nanos;
 
-/// How soon a sender retries a full channel. It must poll, because the receiver does not notify it when a slot becomes free.
+/// How soon a sender retries a full channel. The sender must poll, because it gets no notification when a slot becomes free.
 pub const RETRY_INTERVAL: Nanos = Nanos(200_000);
 
 /// Wakes the receiver's thread.
@@ -19,7 +19,7 @@ pub trait ChannelWaker: Send + Sync {
     fn wake(&self);
 }
 
-/// Used when sender and receiver share an event loop, which polls its channels anyway.
+/// The waker for a sender and a receiver in the same event loop. The loop polls its channels anyway.
 struct NoopWaker;
 
 impl ChannelWaker for NoopWaker {
@@ -87,13 +87,13 @@ impl<T> fmt::Debug for Rx<T> {
 impl<T> Tx<T> {
     /// The number of free slots. There is only one sender, so they stay free until it sends.
     pub fn free_slots(&self) -> usize {
-        let free = if self.overflow.is_empty() { self.queue.capacity() - self.queue.len() } else { 0 };
+        let free_count = if self.overflow.is_empty() { self.queue.capacity() - self.queue.len() } else { 0 };
         match self.byte_limit.as_ref().map(|limit| (limit.bytes.load(Ordering::Relaxed), limit.max_bytes)) {
             Some((bytes, max_bytes)) if bytes > max_bytes => 0,
             // Above half the byte limit, report at most two free slots. The apply stage keeps the last slots for reads, so the
             // remaining bytes are kept for reads too.
-            Some((bytes, max_bytes)) if bytes > max_bytes / 2 => free.min(2),
-            _ => free,
+            Some((bytes, max_bytes)) if bytes > max_bytes / 2 => free_count.min(2),
+            _ => free_count,
         }
     }
 
@@ -112,15 +112,15 @@ impl<T> Tx<T> {
         }
         assert!(self.queue.push(message).is_ok(), "a channel overflowed: its sender did not check for free slots");
         // Read the length after the push. Otherwise the receiver could drain the channel and go to sleep in between, and the
-        // wakeup would be lost. A receiver that has yet to take an earlier message will also find this one.
+        // wakeup would be lost. A receiver that has yet to take an earlier message will also find the new message.
         if self.queue.len() == 1 {
             self.waker.wake();
         }
     }
 }
 
-/// Overflow handling for a stage that must forward everything it receives, such as order. Messages that do not fit wait in a FIFO
-/// overflow queue until the stage's next turn. Their number is bounded by the input of one turn.
+/// Overflow handling for a stage that must forward everything it receives, such as the order stage. Messages that do not fit wait
+/// in a FIFO overflow queue until the stage's next turn. Their number is bounded by the input of one turn.
 impl<T> Tx<T> {
     pub fn send_or_queue(&mut self, message: T) {
         if self.free_slots() > 0 { self.send(message) } else { self.overflow.push_back(message) }

@@ -43,12 +43,12 @@ pub struct CheckpointLimits {
     pub log_bytes: u64,
     /// The bytes of log that may be appended while a frequent checkpoint is written.
     pub log_allowance_bytes: u64,
-    /// For this long after startup, leaves are read only on demand. Without the delay, the simulator's small states would be
-    /// fully loaded before most commands arrive.
+    /// For this long after startup, the node reads leaves only on demand. Without the delay, the simulator's small states would
+    /// be fully loaded before most commands arrive.
     pub preload_delay: Nanos,
-    /// Leaves are evicted while `memory_used` returns more than this.
+    /// Leaves are evicted while `memory_used` exceeds this number of bytes.
     pub memory_budget: u64,
-    /// The bytes that this process has allocated.
+    /// Returns the number of bytes that this process has allocated.
     pub memory_used: fn() -> u64,
     /// When memory is low, a checkpoint is due at this many bytes of dirty leaves, because dirty leaves cannot be evicted.
     pub dirty_bytes_max: u64,

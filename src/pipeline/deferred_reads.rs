@@ -8,9 +8,9 @@ use crate::message::Reads;
 /// The deferred reads of one edge.
 #[derive(Debug, Default)]
 pub struct DeferredReads {
-    /// Keyed by the sequence of the awaited write.
+    /// The deferred reads, keyed by the sequence number of the write that they wait for.
     waiting: BTreeMap<u64, Reads>,
-    /// The sequence of the edge's last applied write.
+    /// The sequence number of the edge's last applied write.
     applied_sequence: u64,
 }
 

@@ -29,11 +29,11 @@ use crate::account::{AbandonedReads, MemoryAccount};
 use crate::channel::{self, Rx, Tx};
 use crate::message::{EdgeIn, EdgeOut, Outcomes, Proposals, ReadResponses, Reads};
 
-/// The channels of one edge. Apply sends outcomes, read responses and changes on a single channel, so a watch event never arrives
-/// after a response that shows the change.
+/// The channels of one edge. The apply stage sends outcomes, read responses and changes on a single channel, so a watch event
+/// never arrives after a response that shows the change.
 pub struct EdgeChannels {
     pub to_order: Tx<EdgeIn>,
-    /// Local reads.
+    /// The channel for local reads.
     pub to_apply: Tx<Reads>,
     pub from_order: Rx<EdgeOut>,
     pub from_apply: Rx<EdgeOut>,
@@ -49,9 +49,9 @@ pub struct Edge {
     /// Whether a client has connected, sent bytes or disconnected since the last turn.
     has_events: bool,
     messages_received: u64,
-    /// The current message from apply, until it is fully delivered.
+    /// The current message from the apply stage, until it is fully delivered.
     delivery: Option<Delivery>,
-    /// Indexed by door. The last entry is for clients that have disconnected meanwhile.
+    /// The latencies of each door. The last entry is for requests whose clients disconnected before the reply.
     latencies: Vec<[LatencyRecorder; OP_NAMES.len()]>,
 }
 
@@ -234,8 +234,8 @@ impl Edge {
         self.has_events |= needs_turn;
     }
 
-    /// Handles messages from apply and order, submits the requests received since the last turn, and flushes each connection's
-    /// output in one send.
+    /// Handles messages from the apply and order stages, submits the requests received since the last turn, and flushes each
+    /// connection's output in one send.
     pub fn turn<N: Net>(&mut self, now: Nanos, net: &mut N) -> Turn {
         self.connections.begin_turn(now);
         self.has_events = false;
@@ -379,8 +379,8 @@ impl Edge {
             if sequence < self.connections.pending.oldest_sequence() {
                 continue; // A duplicate after a leader change. The client already has its response.
             }
-            // Apply handles an edge's commands without gaps. A skipped command was therefore covered by a snapshot, and this node
-            // cannot know its outcome.
+            // The apply stage handles an edge's commands without gaps. A skipped command was therefore covered by a snapshot, and
+            // this node cannot know its outcome.
             while self.connections.pending.oldest_sequence() < sequence {
                 self.complete_write(self.connections.pending.oldest_sequence(), Outcome::Unknown);
             }
@@ -444,9 +444,9 @@ impl Edge {
         self.connections.with_session(conn, |session, cx| doors.on_read_result(session, cx, token, response));
     }
 
-    /// Sends this turn's requests to the apply and order stages. Local reads go first, so that apply receives them before any
-    /// later write. Keep-alives go before linearizable reads, so that a client that renews a lease and then reads it sees the
-    /// renewal.
+    /// Sends this turn's requests to the apply and order stages. Local reads go first, so that the apply stage receives them
+    /// before any later write. Keep-alives go before linearizable reads, so that a client that renews a lease and then reads it
+    /// sees the renewal.
     fn send_messages(&mut self) {
         let pending = &mut self.connections.pending;
         // Stop at the first full channel, because sending a later kind of request would break that order. The flag stays set
@@ -462,8 +462,8 @@ impl Edge {
             if self.channels.to_order.free_slots() == 0 {
                 return;
             }
-            let spare = Vec::with_capacity(pending.commands.len());
-            let (first_sequence, count, commands) = pending.take_commands(spare);
+            let spare_buffer = Vec::with_capacity(pending.commands.len());
+            let (first_sequence, count, commands) = pending.take_commands(spare_buffer);
             let proposals = Proposals { origin: pending.origin(), first_sequence, count, commands };
             self.channels.to_order.send(EdgeIn::Proposals(proposals));
         }

@@ -1,4 +1,5 @@
-//! Decides which stages share a thread, and which core each thread is pinned to. A pure function of the number of cores.
+//! Decides which stages share a thread, and which core each thread is pinned to. The layout depends only on the number of cores
+//! and the pinning policy.
 
 /// A pipeline stage to be assigned to a thread. `Store` writes through the I/O ring of its event loop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,22 +63,22 @@ pub enum PinPolicy {
     No,
 }
 
-/// The maximum number of edges. An `Origin` stores the edge id in one byte, half of whose values are reserved.
+/// The maximum number of edges. An `Origin` stores the edge id in one byte, and half of the values are reserved.
 pub const EDGES_MAX: usize = 64;
 
-/// With at least this many cores, `order` gets its own thread.
+/// With at least this many cores, the order stage gets its own thread.
 const ORDER_THREAD_CORES_MIN: usize = 8;
-/// With at least this many cores, three are left to the kernel.
+/// With at least this many cores, three cores are left to the kernel.
 const KERNEL_RESERVE_CORES_MIN: usize = 16;
 
 /// Returns the loops for a node that may use `cores` cores, on a machine that has `online_cores`.
 ///
 /// With one core, or several nodes on one host, everything runs in one loop without cross-thread hand-offs. With two or more
-/// cores, the edges get their own loops. Their number grows with the cores, because parsing and system calls are most of the
-/// work, while ordering needs only one thread.
+/// cores, the edges get their own loops. The number of edges grows with the cores, because parsing and system calls are most of
+/// the work, while ordering needs only one thread.
 pub fn layout(cores: usize, online_cores: usize, pin: PinPolicy) -> Vec<LoopSpec> {
     use Stage::*;
-    let edges = match cores {
+    let edge_count = match cores {
         0 | 1 => 0,
         2 => 1,
         3..ORDER_THREAD_CORES_MIN => cores - 2,
@@ -90,7 +91,7 @@ pub fn layout(cores: usize, online_cores: usize, pin: PinPolicy) -> Vec<LoopSpec
         3..ORDER_THREAD_CORES_MIN => vec![("order", vec![Order, Store, Peer]), ("apply", vec![Apply])],
         _ => vec![("order", vec![Order]), ("store", vec![Store, Peer]), ("apply", vec![Apply])],
     };
-    let mut threads: Vec<_> = (0..edges).map(|number| (format!("edge-{number}"), vec![Edge])).collect();
+    let mut threads: Vec<_> = (0..edge_count).map(|number| (format!("edge-{number}"), vec![Edge])).collect();
     threads.extend(core_threads.into_iter().map(|(name, stages)| (name.to_owned(), stages)));
     let is_pinned = match pin {
         PinPolicy::Yes => true,
@@ -147,8 +148,9 @@ mod tests {
             for stage in [Stage::Order, Stage::Store, Stage::Peer, Stage::Apply] {
                 assert_eq!(loops.iter().flat_map(|spec| &spec.stages).filter(|placed| **placed == stage).count(), 1);
             }
-            let edges = loops.iter().flat_map(|spec| &spec.stages).filter(|placed| **placed == Stage::Edge).count();
-            assert!((1..=EDGES_MAX).contains(&edges));
+            let edge_count =
+                loops.iter().flat_map(|spec| &spec.stages).filter(|placed| **placed == Stage::Edge).count();
+            assert!((1..=EDGES_MAX).contains(&edge_count));
         }
     }
 }

@@ -118,15 +118,15 @@ impl StageGroup for LoopStages {
 
     fn is_quiet(&mut self) -> bool {
         if self.peers.is_some() && self.order.is_none() {
-            return false; // Only `order` knows whether the peers' messages were just heartbeats.
+            return false; // Only the order stage knows whether the peers' messages were just heartbeats.
         }
-        let (commit, last) = self.order.as_ref().map_or((0, 0), |order| {
+        let (commit, last_index) = self.order.as_ref().map_or((0, 0), |order| {
             let replica = order.replica();
             (replica.commit().0, replica.log().last_index().0)
         });
         let applied = self.apply.as_ref().map_or(0, |apply| apply.applied().0);
         let edge_activity = self.edge.as_ref().map_or(0, Edge::activity_count);
-        let progress = [commit, last, applied, edge_activity];
+        let progress = [commit, last_index, applied, edge_activity];
         let has_pending_requests = self.edge.as_ref().is_some_and(Edge::has_pending_requests);
         std::mem::replace(&mut self.progress, progress) == progress && !has_pending_requests
     }

@@ -19,7 +19,7 @@ use quorate_state::snapshot::{SizeCalculator, SnapshotEncoder};
 
 use crate::checkpoints::LoadError;
 
-/// Commands from one edge to order, with their envelopes filled in and ready for the log.
+/// Commands from one edge to the order stage, with their envelopes filled in and ready for the log.
 #[derive(Debug, Default)]
 pub struct Proposals {
     pub origin: Origin,
@@ -34,7 +34,7 @@ pub struct Proposals {
 #[derive(Debug)]
 pub enum EdgeIn {
     Proposals(Proposals),
-    /// Linearizable reads. Order obtains a read index for them and then passes them to apply.
+    /// Linearizable reads. The order stage obtains a read index and then passes the reads to the apply stage.
     Reads(Reads),
     /// The (realm, id) of sessions and leases whose clients have sent a keep-alive.
     KeepAlives(Vec<(u8, u64)>),
@@ -45,12 +45,12 @@ pub enum EdgeIn {
     },
 }
 
-/// Queries from one edge. Linearizable queries go to order, and local queries go directly to apply.
+/// Queries from one edge. Linearizable queries go to the order stage. Local queries go directly to the apply stage.
 #[derive(Debug, Default)]
 pub struct Reads {
     pub edge_id: u8,
     pub items: Vec<ReadItem>,
-    /// The queries, one after the other, each encoded as its realm defines.
+    /// The queries, concatenated. Each query is in its realm's encoding.
     pub queries: Vec<u8>,
 }
 
@@ -178,18 +178,18 @@ pub enum ApplyIn {
         request_id: u64,
         bytes: Vec<u8>,
     },
-    /// The store stage has finished a checkpoint that apply wrote. `root` is `None` if the checkpoint failed.
+    /// The store stage has finished a checkpoint that the apply stage wrote. `root` is `None` if the checkpoint failed.
     SnapshotSealed {
         index: Index,
         root: Option<Arc<Root>>,
     },
-    /// A checkpoint is due, unless one above this index has begun.
+    /// A checkpoint is due, unless a checkpoint above this index has already begun.
     Checkpoint {
         above: Index,
     },
     /// Freeze the state for a backup.
     Freeze(ResultSlot),
-    /// An extent of the checkpoint that apply is writing is durable.
+    /// An extent of the checkpoint that the apply stage is writing is durable.
     ExtentWritten {
         index: Index,
     },
@@ -224,7 +224,7 @@ pub enum ApplyIn {
 /// The progress of an attempt to receive a delta.
 #[derive(Debug)]
 pub enum ReceiveEvent {
-    /// Apply needs the changes after this index.
+    /// The apply stage needs the changes after this index.
     NeedsChangesSince(Index),
     /// One part has been fully processed.
     PartConsumed,
@@ -241,7 +241,7 @@ pub enum ApplyOut {
         applied_sequences: Vec<(u8, u64)>,
         state_size: u64,
     },
-    /// Commands to propose, made by the realms' timers.
+    /// Commands that the realms' timers have created, for the leader to propose.
     TimerCommands {
         count: u32,
         commands: Vec<u8>,
@@ -289,10 +289,10 @@ pub enum ApplyOut {
     Loaded {
         base: Base,
         applied: Index,
-        /// Apply has replaced its state, and dropped the batches in its queue.
+        /// The apply stage has replaced its state, and dropped the batches in its queue.
         is_replaced: bool,
     },
-    /// The requested checkpoint cannot be loaded. The state is unchanged, unless `StateDropped` came before.
+    /// The requested checkpoint cannot be loaded. The state is unchanged, unless `StateDropped` preceded this message.
     LoadFailed {
         base: Base,
         error: LoadError,
@@ -335,7 +335,7 @@ pub enum AdminRequest {
     Freeze(ResultSlot),
 }
 
-/// The state after a batch, to be written as a snapshot by any thread.
+/// The state after a batch. Any thread may write it as a snapshot.
 pub struct FrozenState {
     pub base: Base,
     pub encoder: SnapshotEncoder,
@@ -393,7 +393,7 @@ pub struct DiskStatus {
     pub is_full: bool,
 }
 
-/// The cluster as one node sees it.
+/// One node's view of the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Status {
     pub node: NodeId,
@@ -401,7 +401,7 @@ pub struct Status {
     pub leader: Option<NodeId>,
     /// This node is, or follows, a leader with a quorum. Doors that serve local reads accept clients only then.
     pub serving: bool,
-    /// The committed configuration records the incarnations of all initial members. Until then, a commit needs all of them
+    /// The committed configuration records the incarnations of all initial members. Until then, a commit needs all members
     /// instead of a majority.
     pub is_bootstrapped: bool,
     pub epoch: Epoch,
@@ -417,7 +417,7 @@ pub struct Status {
     pub config: Membership,
     pub incarnation: Incarnation,
     pub boot: BootCount,
-    /// The feature level in force, and the newest that this build knows.
+    /// The feature level in force, and the newest level that this build supports.
     pub level: u16,
     pub max_level: u16,
     /// The number of log slots whose content was lost and awaits repair.

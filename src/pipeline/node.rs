@@ -46,7 +46,7 @@ pub struct Tuning {
     pub client_bytes: usize,
     /// If set, the leader compacts the kv realm automatically and keeps at most this many bytes of history.
     pub kv_auto_compaction: Option<u64>,
-    /// The maximum number of records that `apply` visits for reads per turn.
+    /// The maximum number of records that the apply stage visits for reads per turn.
     pub read_records_per_turn: usize,
     /// How often the leader looks for containers and TTL nodes of the tree realm that are due for removal.
     pub reap_interval: Nanos,
@@ -91,7 +91,7 @@ const FROM_EDGE_CAPACITY: usize = 64;
 const TO_EDGE_CAPACITY: usize = 1024;
 const ADMIN_CHANNEL_CAPACITY: usize = 16;
 
-/// The admin port's ends of the channels to and from order.
+/// The admin port's ends of the channels to and from the order stage.
 pub struct AdminChannels {
     pub requests: Tx<(u64, AdminRequest)>,
     pub responses: Rx<(u64, AdminResponse)>,
@@ -213,7 +213,7 @@ impl CoreStages {
             volume: order.volume(),
             reader: disk.page_reader(),
         });
-        // Without a recovered commit index, local reads wait until order learns one from a leader.
+        // Without a recovered commit index, local reads wait until the order stage learns the commit index from a leader.
         apply.set_min_read_index(if commit.0 > 0 { commit } else { Index(u64::MAX) });
         apply.set_read_budget(tuning.read_records_per_turn);
         apply.set_replay_target(peer_state.last_index, tuning.order.snapshot_bytes);
@@ -226,13 +226,13 @@ impl CoreStages {
         Ok((CoreStages { peers, order, store, apply, last_turns: LastTurns::default() }, edge_channels, admin))
     }
 
-    /// Sets the key with which this node proves its identity to the others. `salt` is random and new in each boot.
+    /// Sets the key with which this node proves its identity to its peers. `salt` is random and new in each boot.
     pub fn set_signing_key(&mut self, key: Option<Arc<DirKey>>, salt: [u8; 32]) {
         key.iter().for_each(|key| self.order.set_key(key.fingerprint()));
         self.peers.set_signing_key(key, salt);
     }
 
-    /// All stages for one shared loop, with its edge if it has one.
+    /// Borrows all core stages, and `edge` if given, to run them in one loop.
     pub fn stages<'a>(&'a mut self, edge: Option<&'a mut Edge>) -> Stages<'a> {
         let CoreStages { peers, order, store, apply, last_turns } = self;
         Stages { edge, order: Some(order), store: Some(store), peers: Some(peers), apply: Some(apply), last_turns }

@@ -1,8 +1,8 @@
 //! The order stage groups commands into batches, runs consensus, and passes committed batches to the apply stage.
 //!
 //! A batch holds the commands that arrived while earlier batches were in flight. A small batch lingers for up to a millisecond to
-//! collect more. Commands from local edges are kept until they are applied locally, and are resent to every new leader. `apply`
-//! drops duplicates by origin and sequence.
+//! collect more. Commands from local edges are kept until they are applied locally, and are resent to every new leader. The apply
+//! stage drops duplicates by origin and sequence.
 
 mod announced;
 mod apply_feed;
@@ -48,7 +48,7 @@ use crate::message::{AdminRequest, AdminResponse, ApplyError, ApplyIn, ApplyOut,
 use crate::peer::{PeerIn, PeerOut};
 use crate::volume::VolumeStats;
 
-/// Limits of the order stage. Some depend on the size of the log.
+/// Limits of the order stage. Some limits depend on the size of the log.
 #[derive(Clone, Copy, Debug)]
 pub struct OrderLimits {
     /// A batch is closed at this size. A single larger proposal may exceed it.
@@ -74,7 +74,7 @@ pub struct OrderLimits {
     pub read_ahead_bytes: usize,
     /// A node whose state exceeds this size writes a checkpoint at shutdown, so that the next startup replays little.
     pub shutdown_checkpoint_bytes: u64,
-    /// Linearizable reads give up after this long without a leader.
+    /// Linearizable reads fail after this long without a leader.
     pub read_timeout: Nanos,
 }
 
@@ -88,8 +88,8 @@ impl OrderLimits {
     /// Derives the limits from the size of the log.
     pub fn from_params(params: &Params) -> OrderLimits {
         let capacity = params.usable_bytes();
-        // Leave space for the batches that arrive while a snapshot is written. A small log needs half its capacity, or it would
-        // sometimes fill up.
+        // Leave space for the batches that arrive while a snapshot is written. A small log sometimes fills up unless half of it
+        // is free.
         let headroom = (capacity / 2).min(512 << 20).max(capacity / 8 * 3);
         OrderLimits {
             batch_bytes: 512 << 10,
@@ -158,7 +158,7 @@ pub struct Order {
     /// The number of `PeerOut::Up` events so far.
     links_seen: u64,
     /// This turn's messages to the peers only announce the commit index, so they are sent last.
-    only_commit_notices: bool,
+    has_only_commit_notices: bool,
     announced: AnnouncedState,
     timings: BatchTimings,
     log_throttle: Throttle<NodeId>,
@@ -198,7 +198,7 @@ impl Order {
             effects: Vec::new(),
             outbox: Vec::new(),
             links_seen: 0,
-            only_commit_notices: false,
+            has_only_commit_notices: false,
             announced: AnnouncedState::new(replica.commit()),
             timings: BatchTimings::new(replica.log().last_index()),
             log_throttle: Throttle::default(),
@@ -244,8 +244,8 @@ impl Order {
         self.apply_feed.applied
     }
 
-    /// Whether a channel has input, or has a free slot for overflow messages. Input from apply does not count, because apply
-    /// requests a turn itself when order must act.
+    /// Whether a channel has input, or has a free slot for overflow messages. Input from the apply stage does not count, because
+    /// that stage requests a turn itself for urgent messages.
     pub fn has_pending_messages(&self) -> bool {
         let OrderChannels { edges, store, apply, peer, admin_requests, .. } = &self.channels;
         !(store.1.is_empty() && peer.1.is_empty() && admin_requests.is_empty())
@@ -260,12 +260,13 @@ impl Order {
         self.has_pending_messages() || !self.channels.apply.1.is_empty()
     }
 
-    /// Whether log reads are waiting for apply, and apply has reported progress.
+    /// Whether log reads are waiting for the apply stage, and that stage has reported progress.
     pub fn can_resume_feed(&self) -> bool {
         self.apply_feed.is_at_limit && !self.channels.apply.1.is_empty()
     }
 
-    /// Processes all input, proposes new batches, and sends the output. Returns the time of the next turn without new input.
+    /// Processes all input, proposes new batches, and sends the output. Returns the time at which the next turn is due if no
+    /// input arrives.
     pub fn turn(&mut self, now: Nanos, wall_ms: u64) -> Turn {
         if self.halt_reason.is_some() {
             return Turn::IDLE;
@@ -296,7 +297,7 @@ impl Order {
         self.timings.on_committed(now, self.replica.commit());
         let next_publish_at = self.timings.publish(now);
         // All messages of this turn go to the peer stage in one channel message.
-        self.only_commit_notices = self.outbox.iter().all(|(_, msg)| msg.is_commit_notice());
+        self.has_only_commit_notices = self.outbox.iter().all(|(_, msg)| msg.is_commit_notice());
         if !self.outbox.is_empty() {
             let (messages, peer_state) = (std::mem::take(&mut self.outbox), self.replica.peer_state());
             self.send_to_peer(PeerIn::Send { messages, peer_state, links_seen: self.links_seen });
@@ -314,8 +315,8 @@ impl Order {
     /// thousands of clients, and each can cause a separate message.
     fn flush_channels(&mut self) -> bool {
         let channels = &mut self.channels;
-        let edges = channels.edges.iter_mut().fold(true, |all_flushed, edge| edge.tx.flush() & all_flushed);
-        channels.store.0.flush() & channels.apply.0.flush() & channels.peer.0.flush() & edges
+        let are_edges_flushed = channels.edges.iter_mut().fold(true, |all_flushed, edge| edge.tx.flush() & all_flushed);
+        channels.store.0.flush() & channels.apply.0.flush() & channels.peer.0.flush() & are_edges_flushed
     }
 
     fn send_to_apply(&mut self, message: ApplyIn) {

@@ -2,7 +2,7 @@
 //!
 //! Every node dials every other node and sends on that outbound connection, called a link. Messages from accepted connections go
 //! to the replica. Each connection carries messages in one direction only. A closed link is redialled immediately. If that dial
-//! fails with "connection refused", the peer's process is gone, and the stage reports this to order.
+//! fails with "connection refused", the peer's process is gone, and the stage notifies the order stage.
 //!
 //! Messages of one member id reach the replica in the order in which they were sent; some may be lost.
 
@@ -49,7 +49,7 @@ use crate::unauthenticated::UnauthenticatedPeers;
 pub enum PeerIn {
     Send {
         messages: Vec<(NodeId, Msg)>,
-        /// This node's state for future hellos. It is at least as recent as `messages`.
+        /// This node's state for future hellos. The state is at least as recent as `messages`.
         peer_state: PeerState,
         /// The number of `PeerOut::Up` events that the order stage had seen when it created `messages`. See `Link::accepts`.
         links_seen: u64,
@@ -212,7 +212,7 @@ impl Peers {
         self.auth.secrets = Some(secrets);
     }
 
-    /// Sets the port to announce to other nodes. They take the IP address from this node's connections.
+    /// Sets the port to announce to other nodes. Those nodes take the IP address from this node's connections.
     pub fn set_listen_port(&mut self, port: u16) {
         self.listen_addr = Some((Ipv4Addr::UNSPECIFIED, port).into());
     }
@@ -225,8 +225,8 @@ impl Peers {
     /// Returns true if the event belongs to this stage, which owns the peer port's connections and the connections that it
     /// dialled.
     pub fn on_net(&mut self, now: Nanos, event: &NetEvent<'_>, net: &mut impl Net) -> bool {
-        // Received messages go to order immediately, so they need no turn. A completed send needs a turn only if output is
-        // queued, which `on_sent` checks.
+        // Received messages go to the order stage immediately, so they need no turn. A completed send needs a turn only if output
+        // is queued, which `on_sent` checks.
         self.needs_turn |= match event {
             NetEvent::Bytes { conn, .. } => self.inbounds.get(conn).is_none_or(|inbound| inbound.sender.is_none()),
             NetEvent::Sent { .. } => false,
@@ -333,7 +333,7 @@ impl Peers {
     /// Handles a completed send, and keeps its buffer for reuse.
     pub fn on_sent(&mut self, conn: ConnId, buffer: Vec<u8>) {
         if let Some(link) = self.links.values_mut().find(|link| link.state.conn() == Some(conn)) {
-            link.in_flight = false;
+            link.is_sending = false;
             link.spare_buffer = buffer;
             self.needs_turn |= !link.outbox.is_empty();
         }
@@ -385,7 +385,7 @@ impl Peers {
         }
         link.schedule_redial(now);
         link.outbox.clear();
-        link.in_flight = false;
+        link.is_sending = false;
         if was_up || refused {
             self.notify_order(PeerOut::Down { id, refused });
         }
@@ -462,10 +462,10 @@ impl Peers {
         let is_secret_optional = self.auth.secrets.as_ref().is_some_and(|secrets| secrets.is_optional);
         for (id, link) in &mut self.links {
             match link.state {
-                LinkState::Up(conn) if !link.in_flight && !link.outbox.is_empty() => {
+                LinkState::Up(conn) if !link.is_sending && !link.outbox.is_empty() => {
                     let buffer = std::mem::replace(&mut link.outbox, std::mem::take(&mut link.spare_buffer));
                     link.outbox.clear();
-                    link.in_flight = true;
+                    link.is_sending = true;
                     self.counters.bytes_out.add(buffer.len() as u64);
                     self.stats.traffic[usize::from(id.0)].bytes_out.add(buffer.len() as u64);
                     net.send(conn, buffer);
@@ -520,7 +520,7 @@ impl Peers {
             }
             up_count += is_up;
             max_outbox_bytes = max_outbox_bytes.max(link.outbox.len());
-            is_blocked_on_send |= link.in_flight && !link.outbox.is_empty();
+            is_blocked_on_send |= link.is_sending && !link.outbox.is_empty();
         }
         self.is_blocked_on_send = is_blocked_on_send;
         self.counters.links.set(self.links.len() as u64);
@@ -545,7 +545,7 @@ impl Peers {
     /// Describes the state of each link, for diagnostics.
     pub fn describe_links(&self) -> String {
         let link = |(id, link): (&NodeId, &Link)| {
-            format!("{id}: {:?}, {} bytes wait, in flight {}", link.state, link.outbox.len(), link.in_flight)
+            format!("{id}: {:?}, {} bytes wait, in flight {}", link.state, link.outbox.len(), link.is_sending)
         };
         self.links.iter().map(link).collect::<Vec<_>>().join("; ")
     }

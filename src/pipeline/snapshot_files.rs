@@ -1,7 +1,7 @@
 //! Scans the root files of a data directory at startup, and finds the checkpoints that the state can be loaded from.
 //!
-//! The scan reads only the roots. Loading verifies the rest of a checkpoint, and falls back to the next one on failure. No root is
-//! removed before a state is loaded.
+//! The scan reads only the roots. Loading verifies the rest of a checkpoint, and falls back to an older checkpoint on failure. No
+//! root is removed before a state is loaded.
 
 use std::sync::Arc;
 
@@ -20,9 +20,9 @@ use crate::checkpoints::{self, ConvertError};
 pub struct SnapshotFiles {
     /// Sealed checkpoints from which the log continues, the oldest first.
     pub usable: Vec<(Base, Arc<Root>)>,
-    /// The indexes of all other files.
+    /// The indexes of the files from which the state cannot be loaded.
     pub unusable: Vec<Index>,
-    /// All files. If there are two for one index, the better one comes last.
+    /// All root files and snapshot files. If two have the same index, the preferred file comes last.
     pub files: Vec<File>,
     pub pages: PageFiles,
     /// Files that hold a snapshot instead of a root, and from which the log continues. The oldest comes first.
@@ -43,11 +43,11 @@ pub struct PageFiles {
 /// Inspects every root file. If the only candidates have a format that this build does not support, returns a version error that
 /// identifies the build that wrote them. If the directory has a snapshot but no checkpoint, converts that snapshot.
 pub fn scan(disk: &mut impl BlockingDisk, cluster: ClusterId, log: &Log) -> Result<SnapshotFiles, OpenError> {
-    let found = list(disk, cluster, log)?;
-    if !found.usable.is_empty() || found.snapshots.is_empty() {
-        return Ok(found);
+    let snapshot_files = list(disk, cluster, log)?;
+    if !snapshot_files.usable.is_empty() || snapshot_files.snapshots.is_empty() {
+        return Ok(snapshot_files);
     }
-    for &(file, base) in found.snapshots.iter().rev() {
+    for &(file, base) in snapshot_files.snapshots.iter().rev() {
         tracing::info!("converting {file} into a checkpoint");
         match checkpoints::replace_snapshot_file(disk, cluster, file, base, log.params().extent_bytes()) {
             Ok(()) => break,
@@ -72,32 +72,32 @@ fn list(disk: &mut impl BlockingDisk, cluster: ClusterId, log: &Log) -> Result<S
         }
     }
     let (log_base, mut version_error) = (log.superblock().hard_state.base.index, None);
-    for same_index in files.chunk_by(|left, right| left.snapshot_index() == right.snapshot_index()) {
-        let index = same_index[0].snapshot_index().expect("only files with an index remain");
-        let mut candidates = same_index.to_vec();
+    for same_index_files in files.chunk_by(|left, right| left.snapshot_index() == right.snapshot_index()) {
+        let index = same_index_files[0].snapshot_index().expect("only files with an index remain");
+        let mut candidates = same_index_files.to_vec();
         if let [first, second] = candidates[..]
             && is_better(disk, cluster, first, second)
         {
             candidates.reverse();
         }
-        let best = *candidates.last().expect("there is at least one entry");
-        snapshot_files.pages.unread.extend(candidates.iter().filter(|file| **file != best));
+        let best_file = *candidates.last().expect("there is at least one entry");
+        snapshot_files.pages.unread.extend(candidates.iter().filter(|file| **file != best_file));
         snapshot_files.files.extend(candidates);
-        match read_info(disk, cluster, best) {
+        match read_info(disk, cluster, best_file) {
             Ok((base, Some(root))) => {
-                snapshot_files.pages.roots.push((best, root.clone()));
+                snapshot_files.pages.roots.push((best_file, root.clone()));
                 match log_continues_from(log, &base) {
                     true => snapshot_files.usable.push((base, root)),
                     false => snapshot_files.unusable.push(index),
                 }
             }
             Ok((base, None)) => {
-                snapshot_files.snapshots.extend(log_continues_from(log, &base).then_some((best, base)));
+                snapshot_files.snapshots.extend(log_continues_from(log, &base).then_some((best_file, base)));
                 snapshot_files.unusable.push(index);
             }
             Err(error) => {
                 tracing::warn!("{error}");
-                snapshot_files.pages.unread.push(best);
+                snapshot_files.pages.unread.push(best_file);
                 if matches!(error, SnapshotFileError::UnsupportedVersion { .. }) && index >= log_base {
                     version_error = Some(error);
                 }
@@ -112,7 +112,7 @@ fn list(disk: &mut impl BlockingDisk, cluster: ClusterId, log: &Log) -> Result<S
 }
 
 /// Whether to prefer `first` of two files with the same index. This case is rare, so reading `first` in full is acceptable. A
-/// damaged file is better than a partially fetched one. Each check is tried twice, because the worse file will be overwritten.
+/// damaged file is better than a partially fetched file. Each check is tried twice, because the worse file will be overwritten.
 fn is_better(disk: &mut impl BlockingDisk, cluster: ClusterId, first: File, second: File) -> bool {
     (0..2).any(|_| snapshot::verify_file(disk, cluster, first, |_| {}).is_ok())
         || (0..2).all(|_| snapshot::inspect(disk, cluster, second).is_err())
@@ -141,16 +141,16 @@ fn read_info_once(
         let (written_by, current_build) = (trailer.build, Build::current());
         return Err(SnapshotFileError::UnsupportedVersion { file, found, supported, written_by, current_build });
     }
-    let damaged = |reason| SnapshotFileError::Damaged { file, reason };
-    let base = base.ok_or(damaged("its trailer does not record where the log continues"))?;
+    let damage_error = |reason| SnapshotFileError::Damaged { file, reason };
+    let base = base.ok_or(damage_error("its trailer does not record where the log continues"))?;
     if version == Some(state::VERSION) {
         return Ok((base, None));
     }
-    let length = Root::peek_len(first_page.bytes()).ok_or(damaged("its header is invalid"))?;
+    let length = Root::peek_len(first_page.bytes()).ok_or(damage_error("its header is invalid"))?;
     let mut bytes = BlockMut::zeroed(length.next_multiple_of(PAGE));
     disk.read(file, 0, bytes.bytes_mut())?;
     let root = Root::decode(bytes.bytes()).filter(|root| root.index == base.index);
-    let root = root.ok_or(damaged("it is the root of a checkpoint, and fails its checksum"))?;
+    let root = root.ok_or(damage_error("it is the root of a checkpoint, and fails its checksum"))?;
     Ok((base, Some(Arc::new(root))))
 }
 

@@ -28,21 +28,22 @@ pub trait StageGroup {
     /// every round, after a wakeup, and at the deadline of the last `Turn`.
     fn turn<P: Ports>(&mut self, now: Nanos, ports: &mut P) -> Turn;
 
-    /// Whether only client and peer heartbeats have arrived since the last call. The runtime may then poll less often to batch
-    /// them. There is no default implementation, because a wrapper that failed to forward this call would cost two rounds per
-    /// ping of an idle client.
+    /// Whether only client and peer heartbeats have arrived since the last call. The runtime may then poll less often, to handle
+    /// heartbeats in batches. There is no default implementation, because a wrapper that failed to forward this call would cost
+    /// two rounds per ping of an idle client.
     fn is_quiet(&mut self) -> bool;
 
     /// Whether output is waiting for a send in flight. If not, the runtime may delay `Sent` events until another event arrives,
     /// which avoids empty rounds.
     fn is_blocked_on_send(&self) -> bool;
 
-    /// Describes what took most of this round's time, and what caused it. Logged when a round was slow.
+    /// Describes what took most of this round's time, and what caused it. The loop logs this text after a slow round.
     fn describe_work(&self) -> String {
         String::new()
     }
 
-    /// Begins a graceful shutdown, in which the stages hand off their work and then finish. Called once, before a `turn`.
+    /// Begins a graceful shutdown, in which the stages hand off their work and then finish. The loop calls this method once,
+    /// before a `turn`.
     fn on_stop(&mut self, now: Nanos);
 
     /// Once this returns true, the loop submits the outstanding requests and exits.

@@ -27,8 +27,14 @@ pub struct LastTurns {
 impl Default for LastTurns {
     /// Every stage runs in the next round.
     fn default() -> LastTurns {
-        let immediate = Turn { has_more_work: true, deadline: Nanos(0) };
-        LastTurns { edge: immediate, order: immediate, store: immediate, peers: immediate, apply: immediate }
+        let immediate_turn = Turn { has_more_work: true, deadline: Nanos(0) };
+        LastTurns {
+            edge: immediate_turn,
+            order: immediate_turn,
+            store: immediate_turn,
+            peers: immediate_turn,
+            apply: immediate_turn,
+        }
     }
 }
 
@@ -76,8 +82,8 @@ impl Stages<'_> {
     /// Runs one round of the loop, visiting the stages in the order in which a write passes through them. The server, the
     /// simulator and `bench core` all use this function.
     ///
-    /// Store and edge run last, so that results go out in the same round. They also run first if they have input for order, which
-    /// saves an operation a round of latency.
+    /// The store and edge stages run last, so that results go out in the same round. They also run first if they have input for
+    /// the order stage, which shortens a request's latency by one round.
     pub fn run_round<P: Ports>(mut self, now: Nanos, ports: &mut P) -> Turn {
         let has_order_stage = self.order.is_some();
         let edge_has_work = has_order_stage && self.edge.as_ref().is_some_and(|edge| edge.has_work());
@@ -101,7 +107,7 @@ impl Stages<'_> {
             && (apply.has_work() || self.last_turns.apply.is_due(now))
         {
             if self.store.is_some() && apply.has_large_batch() {
-                // Start the next batches' writes and messages before this node spends time on applying the last ones.
+                // Start the next batches' writes and messages before this node spends time on applying the committed batches.
                 self.run_store(now, ports);
                 ports.submit();
             }
@@ -156,13 +162,13 @@ impl Stages<'_> {
         turns.into_iter().flatten().fold(Turn::IDLE, Turn::merge)
     }
 
-    /// Whether the order, apply or peer stage has input. This is checked at the end of a round, because a stage that ran early
+    /// Whether the order, apply or peer stage has input. The check runs at the end of a round, because a stage that ran early
     /// may have received input since.
     fn has_pending_input(&self) -> bool {
         let Stages { order, peers, apply, .. } = self;
-        let pending = order.as_ref().is_some_and(|order| order.has_pending_messages() || order.can_resume_feed())
+        let has_input = order.as_ref().is_some_and(|order| order.has_pending_messages() || order.can_resume_feed())
             || apply.as_ref().is_some_and(|apply| apply.has_pending_messages())
             || peers.as_ref().is_some_and(|peers| peers.has_pending_messages());
-        pending && order.as_ref().is_none_or(|order| order.halt_reason().is_none())
+        has_input && order.as_ref().is_none_or(|order| order.halt_reason().is_none())
     }
 }

@@ -39,11 +39,11 @@ use watermark::Watermark;
 use crate::channel::{self, Rx, Tx};
 use crate::snapshot_files::PageFiles;
 
-/// The stage stops accepting input when this many responses are waiting for a slot in the channel to order.
+/// The stage stops accepting input when this many responses are waiting for a slot in the channel to the order stage.
 const OUTBOX_MAX: usize = 64;
 
 /// With this many batches in flight, further batches are queued and then written together. On a disk that does fifty synced
-/// writes per second, writing a hundred batches takes as long as writing one.
+/// writes per second, a combined write of a hundred batches takes as long as a write of one batch.
 const SEPARATE_WRITES_MAX: usize = 16;
 
 /// How long to wait for the next attempt after a segment could not be created.
@@ -83,7 +83,7 @@ pub struct Store {
 }
 
 impl Store {
-    /// Creates the stage. `root_files` lists the existing root files. If two have the same index, the last one is used.
+    /// Creates the stage. `root_files` lists the existing root files. If two files have the same index, the later entry is used.
     pub fn new(log: Log, root_files: Vec<File>, rx: Rx<StoreIn>, tx: Tx<StoreOut>) -> Store {
         Store {
             rx,
@@ -276,15 +276,15 @@ impl Store {
         }
         let params = *self.log.params();
         // The bytes of log that may be written before the current checkpoint makes progress.
-        let mut budget = self.pages.log_allowance(self.log.used_bytes());
+        let mut budget_bytes = self.pages.log_allowance(self.log.used_bytes());
         while let Some((_, batch)) = self.queue.front()
-            && budget > 0
+            && budget_bytes > 0
             && self.in_flight.len() < params.window_batches as usize
             && (self.in_flight.is_empty()
                 || self.in_flight.bytes() + batch.block().padded().len() <= params.window_bytes)
         {
             let (epoch, batch) = self.queue.pop_front().expect("checked above");
-            budget = budget.saturating_sub(batch.block().padded().len() as u64);
+            budget_bytes = budget_bytes.saturating_sub(batch.block().padded().len() as u64);
             if self.append(epoch, &batch, disk).is_err() {
                 self.queue.push_front((epoch, batch));
                 return self.ensure_spare_segment(now, disk);
@@ -318,9 +318,10 @@ impl Store {
     /// Advances the durable index, but stops before the first damaged slot, because an acknowledgement covers all earlier
     /// batches.
     fn advance_durable(&mut self) {
-        let written = self.in_flight.written_index();
-        assert!(written <= self.log.last_index(), "batch {written} is written, but is not in the log");
-        let last_intact = self.damage.unknown_slots.first().map_or(written, |damaged| damaged.prev().min(written));
+        let written_index = self.in_flight.written_index();
+        assert!(written_index <= self.log.last_index(), "batch {written_index} is written, but is not in the log");
+        let last_intact =
+            self.damage.unknown_slots.first().map_or(written_index, |damaged| damaged.prev().min(written_index));
         self.log.durable = self.log.durable.max(last_intact);
     }
 

@@ -14,7 +14,7 @@ const HANDSHAKE_TIMEOUT: Nanos = Nanos(10_000_000_000);
 
 #[derive(Debug, Default)]
 pub struct UnauthenticatedPeers {
-    /// The oldest first, each with its deadline.
+    /// The connections with their deadlines, oldest first.
     pending: VecDeque<(Nanos, ConnId)>,
 }
 

@@ -3,7 +3,7 @@
 //! All checkpoints of a node append to one byte *stream*, which is divided into numbered *extents* of equal size. The stream
 //! holds leaves, history blocks, and the *index*, which maps the first key of each leaf to its [`Location`]. A small *manifest*
 //! lists the tables and the locations of the history blocks and of the index. Each location includes a checksum, so a lost or
-//! misdirected write is detected. The caller stores the manifest and the extents that it references.
+//! misdirected write is detected. The caller stores the manifest and the referenced extents.
 //!
 //! Start with [`CheckpointIndex`], which describes the newest checkpoint. [`CheckpointWriter`] writes the next checkpoint, and
 //! [`CheckpointOpener`] loads a checkpoint into tables. `memory` evicts and loads leaves, `repair` replaces damaged leaves, and
@@ -36,7 +36,7 @@ use crate::{History, Key, Table};
 
 /// Returns the length of a record's *summary*, or `None` if the record has none. A summary is the prefix of the value that a
 /// realm needs to rebuild its derived indexes. The checkpoint index stores all summaries, so a table with this function can be
-/// used before its leaves are loaded. Other tables must be loaded first.
+/// used before its leaves are loaded. Other tables must be loaded in full before use.
 pub type SummaryFn = fn(Key<'_>, &[u8]) -> Option<usize>;
 
 /// The tables and histories that a checkpoint stores.

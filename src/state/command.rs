@@ -1,7 +1,7 @@
 //! A command of the log: an envelope written by the server, then the client's payload unchanged.
 //!
 //! The edge that receives a request writes its envelope, once. A client controls the payload and, within the limits of its door,
-//! the kind. It can never choose the realm, the principal, the origin or an internal kind.
+//! the kind. A client can never choose the realm, the principal, the origin or an internal kind.
 
 use quorate_base::Origin;
 
@@ -28,7 +28,7 @@ const LENGTH_MASK: u32 = FLAG_REQUEST - 1;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum RealmId {
-    /// Sessions, origins, configurations, snapshots: everything that the realms have in common.
+    /// The state that all realms have in common, such as sessions, origins and configurations.
     Core = 0,
     Kv = 1,
     Tree = 2,
@@ -132,8 +132,8 @@ impl Envelope {
 
     /// The size of an envelope that starts with `flags`.
     const fn size(flags: u32) -> usize {
-        let fields = flags & (FLAG_PRINCIPAL | FLAG_SESSION | FLAG_REQUEST);
-        if flags & FLAG_SHORT == 0 { ENVELOPE_BYTES } else { 24 + 8 * fields.count_ones() as usize }
+        let field_flags = flags & (FLAG_PRINCIPAL | FLAG_SESSION | FLAG_REQUEST);
+        if flags & FLAG_SHORT == 0 { ENVELOPE_BYTES } else { 24 + 8 * field_flags.count_ones() as usize }
     }
 
     /// Decodes the envelope at the start of `input`. Also returns the start and end offsets of the payload.

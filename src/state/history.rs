@@ -5,8 +5,8 @@
 //! links are derived data, so snapshots omit them.
 //!
 //! Entries are stored back to back in reference-counted blocks. `freeze` copies a pointer to each block, and the first append
-//! afterwards copies the last block. The end of a block is determined by its entries, and only whole blocks are dropped. So
-//! all replicas have the same blocks, and the digest is a sum over blocks.
+//! afterwards copies the last block. The end of a block is determined by its entries, and only whole blocks are dropped. All
+//! replicas therefore have the same blocks, and the digest is a sum over blocks.
 
 mod links;
 #[cfg(test)]
@@ -65,9 +65,9 @@ impl Iterator for FrozenHistory {
 /// A run of consecutive entries. Histories are stored in blocks, both in memory and in snapshots.
 #[derive(Clone, Default)]
 pub struct Block {
-    /// The number of its first entry.
+    /// The number of the block's first entry.
     pub first: u64,
-    /// The end of each entry, u32 LE.
+    /// The end offset of each entry in `bytes`, as a little-endian `u32`.
     pub ends: Vec<[u8; 4]>,
     /// The encoded entries. Each is a `varint` distance to its predecessor (0 for none), followed by its body.
     pub bytes: Vec<u8>,
@@ -175,8 +175,8 @@ impl History {
     /// The total size of the entries from `number` on.
     pub fn bytes_from(&self, number: u64) -> u64 {
         let block_bytes = |block: &Arc<Block>| {
-            let skipped = number.saturating_sub(block.first).min(block.ends.len() as u64) as usize;
-            (block.bytes.len() - block.start(skipped)) as u64
+            let skipped_count = number.saturating_sub(block.first).min(block.ends.len() as u64) as usize;
+            (block.bytes.len() - block.start(skipped_count)) as u64
         };
         self.blocks.iter().map(block_bytes).sum()
     }
@@ -248,8 +248,8 @@ impl History {
         let mut start = 0;
         for (number, end) in (first..).zip(ends) {
             let end = u32::from_le_bytes(*end) as usize;
-            let mut raw = bytes.get(start..end).filter(|_| start < BLOCK_BYTES).ok_or(error)?;
-            let distance = varint::decode(&mut raw).filter(|distance| *distance <= number).ok_or(error)?;
+            let mut raw_entry = bytes.get(start..end).filter(|_| start < BLOCK_BYTES).ok_or(error)?;
+            let distance = varint::decode(&mut raw_entry).filter(|distance| *distance <= number).ok_or(error)?;
             self.links.push(number, distance);
             start = end;
         }
@@ -270,7 +270,7 @@ impl History {
         let mut block = self.spare_block.take().unwrap_or_default();
         block.clear(self.end);
         if !self.blocks.is_empty() {
-            // Only later blocks reserve. The first grows on demand, since the history may stay short.
+            // Reserve memory only for later blocks. The first block grows on demand, because the history may stay short.
             block.bytes.reserve(BLOCK_CAPACITY);
         }
         self.blocks.push_back(Arc::new(block));
@@ -298,7 +298,7 @@ impl History {
         if number < first.first || number >= self.end {
             return None;
         }
-        // Checks both ends first: compaction reads the oldest entries, and most other reads need the newest.
+        // Check both ends first: compaction reads the oldest entries, and most other reads need the newest.
         if number < first.end() {
             return Some(0);
         }
@@ -328,17 +328,22 @@ impl History {
     /// so all their entries are returned.
     pub fn lifecycle_entries(&self, number: u64) -> impl Iterator<Item = Entry<'_>> {
         self.blocks_from(number).flat_map(|(block, skip)| {
-            let indexed = block.lifecycle_entries.as_deref().unwrap_or_default();
-            let unindexed = if block.lifecycle_entries.is_some() { 0..0 } else { skip..block.ends.len() };
-            let indexed = &indexed[indexed.partition_point(|&index| (index as usize) < skip)..];
-            indexed.iter().map(|&index| index as usize).chain(unindexed).map(|index| block.entry(index))
+            let listed_positions = block.lifecycle_entries.as_deref().unwrap_or_default();
+            let unlisted_positions = if block.lifecycle_entries.is_some() { 0..0 } else { skip..block.ends.len() };
+            let listed_positions =
+                &listed_positions[listed_positions.partition_point(|&index| (index as usize) < skip)..];
+            listed_positions
+                .iter()
+                .map(|&index| index as usize)
+                .chain(unlisted_positions)
+                .map(|index| block.entry(index))
         })
     }
 
     /// Binary-searches for the number of the first entry for which `is_before` returns false.
     pub fn partition_point(&self, is_before: impl Fn(&[u8]) -> bool) -> u64 {
-        let blocks = self.blocks.partition_point(|block| is_before(block.entry(0).body));
-        let Some(block) = blocks.checked_sub(1).map(|index| &self.blocks[index]) else { return self.first() };
+        let block_count = self.blocks.partition_point(|block| is_before(block.entry(0).body));
+        let Some(block) = block_count.checked_sub(1).map(|index| &self.blocks[index]) else { return self.first() };
         let (mut low, mut high) = (0, block.ends.len());
         while low < high {
             let middle = low.midpoint(high);
@@ -351,8 +356,9 @@ impl History {
         block.first + low as u64
     }
 
-    /// Skips up to `max_entries` entries of one block, from `number` on, and returns their count and size. This avoids reading
-    /// cold entries. Returns `None` if the block may contain a deletion, or if `can_drop` returns false for its last entry.
+    /// Skips up to `max_entries` entries of one block, from `number` on, and returns their count and size. Skipping avoids reads
+    /// of entries that are not in the CPU cache. Returns `None` if the block may contain a deletion, or if `can_drop` returns
+    /// false for its last entry.
     pub fn skip_entries(&self, number: u64, max_entries: u64, can_drop: impl Fn(&[u8]) -> bool) -> Option<(u64, u64)> {
         let block = &self.blocks[self.block_index(number)?];
         if !block.has_no_deletes || !can_drop(block.entry(block.ends.len() - 1).body) {

@@ -7,7 +7,7 @@
 //! footer  per table: 0 realm u8 | 1 table u8 | 2 zero u16 | 4 zero u32 | records u64 | digest u128
 //! ```
 //! Records are sorted by realm, table and key. A chunk ends after `CHUNK_RECORDS` records or once it reaches `CHUNK_BYTES`,
-//! however the work was split into steps. The same state therefore yields the same bytes on every replica. A realm's history is
+//! regardless of the size of the steps. The same state therefore yields the same bytes on every replica. A realm's history is
 //! stored as its table `HISTORY_TABLE`. Each history block is a separate chunk, with the same layout as in memory:
 //! ```text
 //! block   0 realm u8 | 1 table u8 | 2 zero u16 | 4 zero u32 | 8 number of the first entry u64 | per entry its end u32 | bytes
@@ -25,7 +25,8 @@ use super::table::{Builder, FrozenTable, LeafImage, OutOfOrder, Table};
 
 pub const CHUNK_RECORDS: u32 = 4096;
 pub const CHUNK_BYTES: usize = 256 << 10;
-/// An upper bound on a chunk's body. A body exceeds `CHUNK_BYTES` by at most one record, and records are far smaller than this.
+/// An upper bound on a chunk's body. A body exceeds `CHUNK_BYTES` by at most one record, and records are far smaller than this
+/// bound.
 const BODY_MAX: usize = 16 << 20;
 const HEADER_BYTES: usize = 40;
 const RECORD_HEADER_BYTES: usize = 8;
@@ -43,7 +44,7 @@ const BLOCK_HEADER_BYTES: usize = 16;
 /// The table number reserved for a realm's history.
 pub const HISTORY_TABLE: u8 = 0x80;
 
-/// The format of a snapshot that starts with these bytes; `None` if they are not from a snapshot, or are damaged.
+/// Returns the format version of the snapshot that starts with `bytes`, or `None` if they are damaged or not a snapshot.
 pub fn format_version(bytes: &[u8]) -> Option<u16> {
     match ChunkHeader::decode(bytes.first_chunk()?, 0, 0) {
         Ok(_) => Some(VERSION),
@@ -111,10 +112,10 @@ pub enum SnapshotError {
 }
 
 /// Counts the blocking reads of one step. Returns true if the step should end before the table's next record.
-fn exceeds_read_budget(table: &FrozenTable, reads: &mut usize) -> bool {
+fn exceeds_read_budget(table: &FrozenTable, blocking_reads: &mut usize) -> bool {
     const READS_MAX: usize = 32;
-    *reads += usize::from(table.may_block());
-    *reads > READS_MAX
+    *blocking_reads += usize::from(table.may_block());
+    *blocking_reads > READS_MAX
 }
 
 impl From<FrozenTable> for Part {
@@ -172,7 +173,7 @@ impl SnapshotEncoder {
 
     /// Encodes up to `max_records` more records.
     pub fn advance(&mut self, max_records: usize) -> EncodeStep {
-        let mut reads = 0;
+        let mut blocking_reads = 0;
         for _ in 0..max_records {
             let Some((realm, table_number, part)) = self.parts.last_mut() else {
                 if self.records > 0 {
@@ -187,8 +188,8 @@ impl SnapshotEncoder {
                 self.chunk.extend(&self.footer);
                 return EncodeStep::Chunk(self.seal(KIND_FOOTER));
             };
-            let next = match part {
-                Part::Table(table) if exceeds_read_budget(table, &mut reads) => break,
+            let next_record = match part {
+                Part::Table(table) if exceeds_read_budget(table, &mut blocking_reads) => break,
                 Part::Table(table) => table.next(),
                 // History blocks get their own chunks, so seal the open chunk first.
                 Part::History(_) if self.records > 0 => return EncodeStep::Chunk(self.seal(KIND_RECORDS)),
@@ -200,7 +201,7 @@ impl SnapshotEncoder {
                     None
                 }
             };
-            let Some((key, value)) = next else {
+            let Some((key, value)) = next_record else {
                 self.parts.pop();
                 continue;
             };
@@ -334,36 +335,36 @@ impl Loader {
             let (piece, rest) = bytes.split_at(bytes.len().min(needed_len - partial_chunk.len()));
             partial_chunk.extend_from_slice(piece);
             bytes = rest;
-            let consumed = self.load_chunks(&partial_chunk)?;
-            if consumed < partial_chunk.len() {
+            let consumed_bytes = self.load_chunks(&partial_chunk)?;
+            if consumed_bytes < partial_chunk.len() {
                 self.partial_chunk = partial_chunk;
             }
             if bytes.is_empty() {
                 return Ok(self.is_complete);
             }
         }
-        let consumed = self.load_chunks(bytes)?;
-        self.partial_chunk.extend_from_slice(&bytes[consumed..]);
+        let consumed_bytes = self.load_chunks(bytes)?;
+        self.partial_chunk.extend_from_slice(&bytes[consumed_bytes..]);
         Ok(self.is_complete)
     }
 
     /// Loads the complete chunks at the start of `bytes`, and returns their size.
     fn load_chunks(&mut self, bytes: &[u8]) -> Result<usize, SnapshotError> {
-        let mut consumed = 0;
+        let mut consumed_bytes = 0;
         while !self.is_complete
-            && let Some(header) = bytes[consumed..].first_chunk::<HEADER_BYTES>()
+            && let Some(header) = bytes[consumed_bytes..].first_chunk::<HEADER_BYTES>()
         {
             let header = ChunkHeader::decode(header, self.offset, self.chunk_number)?;
-            let Some(chunk) = bytes[consumed..].get(..header.padded_len()) else { break };
+            let Some(chunk) = bytes[consumed_bytes..].get(..header.padded_len()) else { break };
             // Check the padding too, so that every byte of the snapshot is verified.
             if chunk[HEADER_BYTES + header.length..].iter().any(|&byte| byte != 0) {
                 return Err(SnapshotError::Checksum { chunk_number: self.chunk_number });
             }
             self.load_chunk(&header, &chunk[HEADER_BYTES..HEADER_BYTES + header.length])?;
             self.offset += chunk.len() as u64;
-            consumed += chunk.len();
+            consumed_bytes += chunk.len();
         }
-        Ok(consumed)
+        Ok(consumed_bytes)
     }
 
     fn load_chunk(&mut self, header: &ChunkHeader, body: &[u8]) -> Result<(), SnapshotError> {
@@ -413,11 +414,11 @@ impl Loader {
         result.map_err(|source| SnapshotError::OutOfOrder { chunk_number, source })
     }
 
-    /// Returns the builder for this table, starting a new one if needed. Returns `None` if the table is out of order.
+    /// Returns the builder for this table, and creates the builder if needed. Returns `None` if the table is out of order.
     fn part_builder(&mut self, realm: u8, table_number: u8) -> Option<&mut PartBuilder> {
-        let current = self.current_part.as_ref().map(|part| (part.0, part.1));
-        if current != Some((realm, table_number)) {
-            if current.is_some_and(|current| current > (realm, table_number)) {
+        let current_id = self.current_part.as_ref().map(|part| (part.0, part.1));
+        if current_id != Some((realm, table_number)) {
+            if current_id.is_some_and(|current_id| current_id > (realm, table_number)) {
                 return None;
             }
             self.finish_part();
@@ -445,12 +446,12 @@ impl Loader {
             return Err(SnapshotError::Malformed { chunk_number });
         }
         let mut verified_parts = Vec::new();
-        let mut loaded = std::mem::take(&mut self.parts).into_iter().peekable();
+        let mut loaded_parts = std::mem::take(&mut self.parts).into_iter().peekable();
         for entry in body.as_chunks::<FOOTER_ENTRY_BYTES>().0 {
             let (realm, table_number) = (entry[0], entry[1]);
             let count = u64::from_le_bytes(entry[8..16].try_into().unwrap());
             let digest = u128::from_le_bytes(entry[16..32].try_into().unwrap());
-            let part = match loaded.next_if(|part| (part.0, part.1) == (realm, table_number)) {
+            let part = match loaded_parts.next_if(|part| (part.0, part.1) == (realm, table_number)) {
                 Some((.., part)) => part,
                 None if table_number == HISTORY_TABLE => LoadedPart::History(History::default()),
                 None => LoadedPart::Table(Table::new()),
@@ -460,7 +461,7 @@ impl Loader {
             }
             verified_parts.push((realm, table_number, part));
         }
-        if let Some((realm, table, _)) = loaded.next() {
+        if let Some((realm, table, _)) = loaded_parts.next() {
             return Err(SnapshotError::DigestMismatch { realm, table });
         }
         self.parts = verified_parts;

@@ -8,7 +8,7 @@
 //!
 //! For checkpoints, a table tracks its changed leaves (`changes`), and its leaves may be on disk only (`paging`).
 //!
-//! Not supported: transactions, iterators that survive a write.
+//! A table supports neither transactions nor iterators that survive a write.
 
 mod changes;
 mod cursor;
@@ -173,7 +173,7 @@ impl Table {
         if let Node::Leaf(_) = self.root { None } else { self.ascend(Bound::Included(key)).next() }
     }
 
-    /// The number of records with keys less than `key`, without visiting them.
+    /// Counts the records whose keys are less than `key`, without visiting those records.
     pub fn rank(&self, key: &[u8]) -> u64 {
         let rank_in_leaf = |leaf: &Leaf| PageView(self.page(leaf)).find(key).unwrap_or_else(|index| index) as u64;
         let mut node = match &self.root {
@@ -232,14 +232,14 @@ impl Table {
         }
     }
 
-    /// Writes a record. Returns true if it replaced one.
+    /// Writes a record. Returns true if the key already existed.
     pub fn put<'k>(&mut self, key: impl Into<TableKey<'k>>, value: &[u8]) -> bool {
         let TableKey(key) = key.into();
         let path = self.path_to(key);
         self.put_at(path, key, value)
     }
 
-    /// Performs a read-modify-write with a single lookup. `build` receives the old value, if any, and produces the new one.
+    /// Performs a read-modify-write with a single lookup. `build` receives the old value, if any, and produces the new value.
     pub fn put_with(
         &mut self,
         TableKey(key): TableKey<'_>,
@@ -284,7 +284,7 @@ impl Table {
         replaced.is_some()
     }
 
-    /// Removes a record. Returns false if there was none.
+    /// Removes a record. Returns false if the key did not exist.
     pub fn remove(&mut self, key: &[u8]) -> bool {
         let Some(value) = self.get(key) else { return false };
         let (old_hash, len) = (record_hash(hash64(key), value), key.len() + value.len());

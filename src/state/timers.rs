@@ -1,15 +1,16 @@
-//! Timeouts of sessions and leases, as the leader tracks them. They are not replicated, and are lost at the end of the
+//! The timers of sessions and leases on the leader. Their deadlines are not replicated, and are lost at the end of the
 //! epoch.
 //!
-//! Every replica keeps the ids and their timeouts, because any of them may become leader; only the leader checks
-//! deadlines. A renewal is a look-up and a store: the queue is updated only when the old deadline is reached.
+//! Every replica keeps the ids and their timeouts, because any replica may become the leader. Only the leader checks deadlines. A
+//! renewal only records its time. The queue is updated when the old deadline is reached.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
 use quorate_base::Nanos;
 
-/// A map by id. It is sorted, because replicated state must not depend on the seed of a hash function.
+/// A map keyed by the id of a session or lease. It is sorted, because replicated state must not depend on the seed of a hash
+/// function.
 pub type ById<T> = BTreeMap<u64, T>;
 
 #[derive(Default)]
@@ -115,7 +116,7 @@ impl Timers {
         }
     }
 
-    /// The earliest time at which `expire_due` may find something.
+    /// The earliest time at which `expire_due` may find an expired timer.
     pub fn next_deadline(&self) -> Nanos {
         self.queue.peek().map_or(Nanos::MAX, |Reverse((time, _, _))| *time)
     }

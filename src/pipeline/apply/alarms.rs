@@ -12,8 +12,8 @@ impl Apply {
         if *kv.alarms() == self.alarms {
             return;
         }
-        let current = kv.alarms().to_vec();
-        for Alarm { kind, member } in current.iter().filter(|alarm| !self.alarms.contains(alarm)) {
+        let active_alarms = kv.alarms().to_vec();
+        for Alarm { kind, member } in active_alarms.iter().filter(|alarm| !self.alarms.contains(alarm)) {
             let (bytes, quota) = kv.quota_usage();
             match *kind {
                 alarm::NO_SPACE => tracing::warn!(
@@ -27,10 +27,10 @@ impl Apply {
                 ),
             }
         }
-        for Alarm { kind, member } in self.alarms.iter().filter(|alarm| !current.contains(alarm)) {
+        for Alarm { kind, member } in self.alarms.iter().filter(|alarm| !active_alarms.contains(alarm)) {
             let name = if *kind == alarm::NO_SPACE { "NOSPACE" } else { "CORRUPT" };
             tracing::info!("alarm {name} of member {member:x} is cleared");
         }
-        self.alarms = current;
+        self.alarms = active_alarms;
     }
 }

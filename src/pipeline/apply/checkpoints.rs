@@ -38,12 +38,12 @@ impl Apply {
         }
     }
 
-    /// Whether the next batch must wait for a checkpoint to write out dirty leaves, which use too much memory.
+    /// Whether dirty leaves use so much memory that the next batch must wait for a checkpoint to write them out.
     pub(super) fn is_write_stalled(&self) -> bool {
         self.checkpointer.should_stall_writes() && self.is_between_batches()
     }
 
-    /// Runs a bounded amount of checkpoint, restore, transfer and paging work. Returns the time of the next poll.
+    /// Runs a bounded amount of checkpoint, load, transfer and paging work. Returns the time of the next poll.
     pub(super) fn poll_checkpoints(&mut self, has_pending_commands: bool) -> Nanos {
         if self.is_halted {
             return Nanos::MAX;

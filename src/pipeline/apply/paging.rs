@@ -123,9 +123,9 @@ impl Apply {
         }
         let loads_before = self.machine.read_cache_len();
         let result = apply(self);
-        // Count commands that read a leaf which `request_leaves` did not predict. Skip this if `sent_early` is set: reads that
-        // waited for the command then ran too, and may have loaded the leaf.
-        if is_exact && !self.sent_early && self.machine.read_cache_len() > loads_before {
+        // Count commands that read a leaf which `request_leaves` did not predict. Skip the count if `has_sent_early` is set: the
+        // reads that waited for the command have run too and may have loaded the leaf.
+        if is_exact && !self.has_sent_early && self.machine.read_cache_len() > loads_before {
             self.checkpoint_config.volume.checkpoints.prefetch_misses.add(1);
         }
         Some(result)
@@ -140,11 +140,11 @@ impl Apply {
             return Readiness::Blocked;
         }
         prefetch.clear();
-        let is_single = request_query_leaves(&self.machine, reads, index, prefetch);
+        let is_single_key = request_query_leaves(&self.machine, reads, index, prefetch);
         match prefetch[..] {
             [] => return Readiness::Ready,
             // An evicted leaf cannot change, so the read returns the same result later as it would now.
-            [leaf] if is_single && *parked_count < PARKED_MAX => {
+            [leaf] if is_single_key && *parked_count < PARKED_MAX => {
                 pager.request_urgent(None, prefetch);
                 let read = (reads.edge_id, reads.items[index], reads.query(index).to_vec());
                 parked.entry(leaf.offset()).or_default().push(read);
@@ -174,7 +174,7 @@ impl Apply {
     }
 
     fn on_leaves_loaded(&mut self) {
-        while let Some(offset) = self.paging.pager.completed.pop() {
+        while let Some(offset) = self.paging.pager.completed_offsets.pop() {
             self.paging.resume_reads(offset);
         }
         self.paging.resume_eviction();
@@ -223,7 +223,7 @@ impl Apply {
         self.machine.clear_read_cache();
         let mut deadline =
             self.poll_repair().min(if self.prefetch_next_batch() | self.evict() { self.now } else { Nanos::MAX });
-        // Do not preload during replay. Clients are waiting for the replay, so it gets all disk bandwidth.
+        // Do not preload during replay. The replay gets all disk bandwidth, because clients are waiting for it.
         let (is_replaying, pager) = (self.is_replaying(), &mut self.paging.pager);
         pager.preloader.take_if(|_| self.checkpointer.is_memory_low() || self.machine.evicted_count() == 0);
         let preload_at =
@@ -237,10 +237,10 @@ impl Apply {
             .next_read(&root, request_ids)
             .or_else(|| should_preload.then(|| pager.next_preload_read(&root, request_ids))?)
         {
-            self.notified_order = true;
+            self.has_notified_order = true;
             self.channels.order.0.send_or_queue(ApplyOut::Store(read));
         }
-        if !pager.completed.is_empty() {
+        if !pager.completed_offsets.is_empty() {
             self.on_leaves_loaded();
             deadline = self.now;
         }
@@ -249,9 +249,9 @@ impl Apply {
     }
 
     fn publish_paging_metrics(&mut self) {
-        let (volume, evicted) = (&self.checkpoint_config.volume, self.machine.evicted_count());
-        self.paging.is_active = evicted > 0 || self.checkpointer.is_memory_low();
-        volume.checkpoints.disk_only_leaves.set(evicted);
+        let (volume, evicted_count) = (&self.checkpoint_config.volume, self.machine.evicted_count());
+        self.paging.is_active = evicted_count > 0 || self.checkpointer.is_memory_low();
+        volume.checkpoints.disk_only_leaves.set(evicted_count);
         volume.is_receiving.set(self.transfers.is_receiving().into());
         volume.checkpoints.memory_used_bytes.set((self.checkpoint_config.limits.memory_used)());
         volume.checkpoints.blocking_reads.set(volume.blocking_reads.load(Ordering::Relaxed));
@@ -266,13 +266,13 @@ impl Apply {
     /// prefetched.
     fn prefetch_next_batch(&mut self) -> bool {
         let Paging { pager, prefetch, prefetched_index, last_miss_index, is_active, .. } = &mut self.paging;
-        let skip = prefetched_index.0.saturating_sub(self.applied.0) as usize;
+        let queue_position = prefetched_index.0.saturating_sub(self.applied.0) as usize;
         let expects_misses = *is_active && self.applied.0 <= last_miss_index.0 + PREFETCH_IDLE_BATCHES;
-        let Some(batch) = self.queue.get(skip).filter(|_| expects_misses && pager.can_prefetch()) else {
+        let Some(batch) = self.queue.get(queue_position).filter(|_| expects_misses && pager.can_prefetch()) else {
             return false;
         };
         prefetch.clear();
-        let rest = &batch.body()[if skip == 0 { self.cursor.offset } else { 0 }..];
+        let rest = &batch.body()[if queue_position == 0 { self.cursor.offset } else { 0 }..];
         Command::decode_all(rest).for_each(|command| _ = self.machine.request_leaves(&command, prefetch));
         if !prefetch.is_empty() {
             *last_miss_index = batch.index();
@@ -290,7 +290,7 @@ impl Apply {
             return Nanos::MAX;
         }
         let deadline = repairer.turn(self.now, checkpoint_index, pager, &mut self.machine, |offset, request| {
-            self.notified_order = true;
+            self.has_notified_order = true;
             self.channels.order.0.send_or_queue(ApplyOut::LeafRequest { offset, request });
         });
         self.checkpointer.on_repair_progress();
@@ -304,7 +304,7 @@ impl Apply {
         deadline
     }
 
-    /// Evicts a bounded number of leaves if memory use exceeds the budget. Returns true if it should be called again.
+    /// Evicts a bounded number of leaves if memory use exceeds the budget. Returns true if eviction should continue.
     fn evict(&mut self) -> bool {
         let (limits, evicted_before) = (self.checkpoint_config.limits, self.machine.evicted_count());
         if limits.excess_bytes() == 0
@@ -324,9 +324,9 @@ impl Apply {
                 break;
             }
         }
-        let evicted = self.machine.evicted_count() - evicted_before;
-        self.checkpoint_config.volume.checkpoints.evicted_leaves.add(evicted);
-        if evicted > 0 {
+        let evicted_leaves = self.machine.evicted_count() - evicted_before;
+        self.checkpoint_config.volume.checkpoints.evicted_leaves.add(evicted_leaves);
+        if evicted_leaves > 0 {
             self.paging.resume_eviction();
         } else if self.paging.remaining_sweeps == 0
             && limits.memory_budget > 0

@@ -18,7 +18,7 @@ use crate::message::{ApplyIn, ApplyOut, FrozenState, ResultSlot};
 #[derive(Debug, Default)]
 pub(super) struct Replay {
     pub last_index: Index,
-    /// Bytes replayed since the last checkpoint, and the amount that justifies another one.
+    /// The bytes replayed since the last checkpoint. Above `threshold`, the replay ends with a new checkpoint.
     bytes: u64,
     threshold: u64,
 }
@@ -58,8 +58,8 @@ impl Apply {
         if batch.index() > self.replay.last_index {
             return false;
         }
-        let length = batch.block().padded().len() as u64;
-        self.replay.bytes = if batch.has_flag(flag::SNAPSHOT) { 0 } else { self.replay.bytes + length };
+        let batch_bytes = batch.block().padded().len() as u64;
+        self.replay.bytes = if batch.has_flag(flag::SNAPSHOT) { 0 } else { self.replay.bytes + batch_bytes };
         batch.index() == self.replay.last_index
             && self.replay.bytes > self.replay.threshold.max(self.machine.update_size_estimate() / 4)
     }
@@ -125,11 +125,11 @@ impl Apply {
 
     /// Frees the current state before another is loaded, because the inner nodes of both would not fit in memory.
     fn drop_state(&mut self) {
-        let mut empty = Machine::new();
-        empty.inherit_settings(&self.machine);
+        let mut empty_machine = Machine::new();
+        empty_machine.inherit_settings(&self.machine);
         self.is_stateless = true;
         self.transfers.has_dropped_state = true;
-        self.set_state(empty, None);
+        self.set_state(empty_machine, None);
     }
 
     fn fail_load(&mut self, base: Base, error: LoadError) {
@@ -191,7 +191,7 @@ impl Apply {
         self.restart_paging();
     }
 
-    /// Replaces the state by the loaded one, unless the current state is newer.
+    /// Installs the loaded state, unless the current state is at least as new.
     fn replace_state(&mut self, base: Base, loaded: LoadedCheckpoint) {
         let LoadedCheckpoint { mut machine, checkpoint_index, root } = loaded;
         tracing::info!(index = %base.index, "the state is loaded from its checkpoint");
@@ -212,10 +212,10 @@ impl Apply {
         // The checkpoint includes the effects of every command that the local edges had in the log up to its index.
         for edge_id in 0..self.channels.edges.len() as u8 {
             let origin = Origin::new(self.node_id, edge_id, self.boot);
-            let up_to = self.machine.core().applied_sequence(origin);
-            self.applied_sequences.push((edge_id, up_to));
-            self.deferred_reads[usize::from(edge_id)].advance_to(up_to);
-            self.pending_resets.push((edge_id, up_to + 1));
+            let last_sequence = self.machine.core().applied_sequence(origin);
+            self.applied_sequences.push((edge_id, last_sequence));
+            self.deferred_reads[usize::from(edge_id)].advance_to(last_sequence);
+            self.pending_resets.push((edge_id, last_sequence + 1));
         }
         self.notify_order(ApplyOut::Loaded { base, applied: base.index, is_replaced: true });
         // Report now: the order stage keeps commands until they are reported as applied, and the next batch may come late.

@@ -1,7 +1,7 @@
 //! Limits the old pages that read views keep in memory.
 //!
-//! Read views share these pages, so no single connection can be charged for them. Eviction first frees memory for them, as for
-//! any allocation. If that fails, the edges disconnect the readers of old read views.
+//! Read views share these pages, so no single connection can be charged for them. The apply stage first tries to make room by
+//! evicting leaves. If eviction frees too little, the edges disconnect the readers of old read views.
 
 use std::sync::Arc;
 
@@ -35,8 +35,8 @@ pub(super) struct IssuedViews {
 impl IssuedViews {
     pub fn add<T: Send + Sync + 'static>(&mut self, machine: &Machine, realm: u8, view: &Arc<T>) {
         // Reads of an unchanged catalog share one read view.
-        let last = self.views.iter().rev().find(|entry| entry.realm == realm);
-        if last.is_some_and(|last| std::ptr::addr_eq(last.view.as_ptr(), Arc::as_ptr(view))) {
+        let last_view = self.views.iter().rev().find(|entry| entry.realm == realm);
+        if last_view.is_some_and(|last_view| std::ptr::addr_eq(last_view.view.as_ptr(), Arc::as_ptr(view))) {
             return;
         }
         if self.views.len() == self.views.capacity() {
@@ -67,15 +67,15 @@ impl Apply {
             return;
         }
         let is_old = |entry: &&IssuedView| {
-            let growth = |baseline| self.machine.superseded_bytes(entry.realm).abs_diff(baseline);
-            entry.superseded_bytes.is_none_or(|baseline| growth(baseline) > bytes_max)
+            let growth_since = |baseline| self.machine.superseded_bytes(entry.realm).abs_diff(baseline);
+            entry.superseded_bytes.is_none_or(|baseline| growth_since(baseline) > bytes_max)
         };
         let old_views = Vec::from_iter(views.iter().filter(is_old).map(|entry| entry.view.clone()));
         if !old_views.is_empty() {
-            let revoked = Arc::new(RevokedViews::new(old_views));
+            let revoked_views = Arc::new(RevokedViews::new(old_views));
             // Skip edges whose channel is nearly full. The next check sends them the revoked views.
             let edges = self.channels.edges.iter_mut().filter(|(tx, _)| tx.free_slots() > super::RESERVED_SLOTS);
-            edges.for_each(|(tx, _)| tx.send(EdgeOut::Revoked(revoked.clone())));
+            edges.for_each(|(tx, _)| tx.send(EdgeOut::Revoked(revoked_views.clone())));
         }
     }
 }

@@ -34,7 +34,8 @@ pub(super) struct ReadState {
     responses: ReadResponses,
     /// The average size of recent responses, used to preallocate the response buffer.
     average_response_bytes: usize,
-    /// For each edge, the number of read messages to serve before the next batch starts. Empty if a recount is needed.
+    /// For each edge, the number of read messages to serve before the next batch starts. The list is empty if the messages must
+    /// be counted again.
     pending_messages: Vec<usize>,
     /// Local reads wait until this index is applied. It is the commit index that this node knew at startup.
     min_read_index: Index,
@@ -176,7 +177,7 @@ impl Apply {
         self.continue_reads()
     }
 
-    /// Continues serving the current read message. Returns true if none of its reads remain.
+    /// Continues serving the current read message. Returns true once all its reads are served.
     pub(super) fn continue_reads(&mut self) -> bool {
         let has_capacity = |reads: &Reads| self.channels.edges[usize::from(reads.edge_id)].0.free_slots() > 1;
         let Some((reads, mut index)) = self.reads.current.take_if(|(reads, _)| has_capacity(reads)) else {
@@ -217,9 +218,9 @@ impl Apply {
             let is_long = self.reads.budget.resume.is_some();
             let ReadResponses { items, bytes, kv_views, tree_views, catalog, .. } = &mut self.reads.responses;
             let abandoned = self.reads.abandoned.get(usize::from(reads.edge_id));
-            let mut visited = 0;
-            let permission = self.machine.authorize_query(item.realm, item.user, query, &mut visited);
-            self.reads.budget.spend(visited, 0);
+            let mut visit_count = 0;
+            let permission = self.machine.authorize_query(item.realm, item.user, query, &mut visit_count);
+            self.reads.budget.spend(visit_count, 0);
             if let Err(error) = permission {
                 self.reads.budget.spend(1, 0);
                 reply::write_status(bytes, error, self.machine.kv().revision());
@@ -257,12 +258,12 @@ impl Apply {
         is_done
     }
 
-    /// Whether reads that are ready to be served are left over from the last turn.
+    /// Whether the last turn left any reads that are ready to be served.
     pub(super) fn has_servable_reads(&self) -> bool {
-        let waiting = self.waiting_reads.first_key_value();
+        let first_waiting_reads = self.waiting_reads.first_key_value();
         self.reads.current.is_some()
             || !self.paging.resumed.is_empty()
-            || waiting.is_some_and(|(index, _)| *index <= self.applied)
+            || first_waiting_reads.is_some_and(|(index, _)| *index <= self.applied)
     }
 
     /// Whether any reads must be served before the next command is applied.

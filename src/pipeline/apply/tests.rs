@@ -238,8 +238,8 @@ fn batch_pauses_when_the_edge_channel_is_full() {
     let mut commands = vec![create(session, "/x", b"a")];
     commands.extend((0..100).map(|_| set(session, b"b")));
     harness.commit(seconds(1), &commands);
-    let after: Vec<u64> = (2..=102).collect();
-    harness.read(&after);
+    let awaited_sequences: Vec<u64> = (2..=102).collect();
+    harness.read(&awaited_sequences);
     let mut messages = Vec::new();
     for turn in 0..10 {
         let deadline = harness.apply.turn(Nanos(0)).deadline;
@@ -263,17 +263,17 @@ fn keep_alives_wait_until_their_session_is_applied() {
     harness.order.0.send(clock(5));
     let keep_alive = |session, time| ApplyIn::KeepAlives { from, time, ids: vec![(RealmId::Tree as u8, session)] };
     harness.order.0.send(keep_alive(session, seconds(5)));
-    let unknown_sessions = |harness: &mut Harness| {
-        let expired = |message| if let ApplyOut::Expired { to, ids } = message { Some((to, ids)) } else { None };
-        harness.take_order_messages().into_iter().filter_map(expired).collect::<Vec<_>>()
+    let take_unknown_sessions = |harness: &mut Harness| {
+        let as_expiry = |message| if let ApplyOut::Expired { to, ids } = message { Some((to, ids)) } else { None };
+        harness.take_order_messages().into_iter().filter_map(as_expiry).collect::<Vec<_>>()
     };
     harness.apply.turn(Nanos(0));
-    assert_eq!(unknown_sessions(&mut harness), []);
+    assert_eq!(take_unknown_sessions(&mut harness), []);
     assert_eq!(harness.session_deadlines(), [(session, 15_000)], "the timeout restarts at the keep-alive");
     // Once all batches are applied, an unknown session is reported as expired.
     harness.order.0.send(keep_alive(session + 1, seconds(5)));
     harness.apply.turn(Nanos(0));
-    assert_eq!(unknown_sessions(&mut harness), [(from, vec![(RealmId::Tree as u8, session + 1)])]);
+    assert_eq!(take_unknown_sessions(&mut harness), [(from, vec![(RealmId::Tree as u8, session + 1)])]);
 }
 
 /// Regression: a new leader has not applied all committed batches after a full restart, or after the old leader dies on the first
@@ -314,8 +314,8 @@ fn session_timeout_restarts_when_a_keep_alive_arrives() {
     assert_eq!(harness.session_deadlines(), [(session, 15_009)]);
 }
 
-/// Regression: order runs before apply in a round, so apply's next snapshot read stayed in the channel until a heartbeat woke the
-/// loop. A restart with 2 GiB of state loaded one megabyte per 100 ms.
+/// Regression: the order stage runs before the apply stage in a round, so the next read of a checkpoint stayed in the channel
+/// until a heartbeat woke the loop. A restart with 2 GiB of state loaded one megabyte per 100 ms.
 #[test]
 fn output_for_order_requests_another_turn() {
     let mut harness = Harness::new();
@@ -351,7 +351,7 @@ fn a_long_command_gives_the_same_state_with_or_without_a_waiter() {
     assert_eq!(digests[0], digests[1]);
 }
 
-/// This is the equivalent of etcd's `InitialCorruptCheck`.
+/// The digest check is the equivalent of etcd's `InitialCorruptCheck`.
 #[test]
 fn first_command_after_boot_triggers_a_digest_check() {
     let mut harness = Harness::for_node(NodeId(2));
@@ -424,7 +424,7 @@ fn a_checkpoint_is_deferred_until_replay_ends() {
 #[test]
 fn only_old_views_are_revoked_and_only_when_memory_is_low() {
     let mut harness = Harness::new();
-    let [old, new] = [(); 2].map(|()| {
+    let [old_view, new_view] = [(); 2].map(|()| {
         harness.put(0..800);
         harness.apply_all();
         harness.take_edge_messages();
@@ -441,7 +441,7 @@ fn only_old_views_are_revoked_and_only_when_memory_is_low() {
     harness.apply.checkpoint_config.limits.memory_used = || 2 << 20;
     harness.apply.turn(seconds(2));
     let Some(EdgeOut::Revoked(revoked)) = harness.edge.1.try_recv() else { panic!("nothing is revoked") };
-    assert!(revoked.contains(&old) && !revoked.contains(&new));
+    assert!(revoked.contains(&old_view) && !revoked.contains(&new_view));
 }
 
 /// Regression: a restarted node logged the writes of anonymous clients until it had recovered its users.

@@ -5,8 +5,8 @@ use quorate_base::{Nanos, NodeId};
 use super::Apply;
 use crate::message::ApplyOut;
 
-/// The maximum number of pending commands from timers. It is limited because client commands wait behind them, and each lease
-/// expiry must delete the lease's keys. A realm with expensive commands uses a lower limit.
+/// The maximum number of pending commands from timers. Client commands wait behind these commands, and each lease expiry must
+/// delete the lease's keys. A realm with expensive commands uses a lower limit.
 const TIMER_COMMANDS_MAX: usize = 128;
 /// How often the leader checks for expired timers. The expiries of one interval are proposed together.
 const TIMER_INTERVAL: Nanos = Nanos(10_000_000);
@@ -14,11 +14,11 @@ const TIMER_INTERVAL: Nanos = Nanos(10_000_000);
 impl Apply {
     /// On the leader, advances the cluster time with the local clock.
     pub(super) fn tick(&mut self, now: Nanos) {
-        if let Some((time, ticks)) = self.clock
+        if let Some((local_time, ticks)) = self.clock
             && now >= self.tick_at
         {
             self.tick_at = now.plus(TIMER_INTERVAL);
-            self.ticks = self.ticks.max(ticks.plus(now.since(time)));
+            self.ticks = self.ticks.max(ticks.plus(now.since(local_time)));
         }
     }
 
@@ -38,10 +38,10 @@ impl Apply {
 
     /// On the leader, proposes the commands of expired timers. Returns the time of the next check.
     pub(super) fn propose_timer_commands(&mut self) -> Nanos {
-        let Some((time, ticks)) = self.clock.filter(|_| self.is_leader) else { return Nanos::MAX };
+        let Some((local_time, ticks)) = self.clock.filter(|_| self.is_leader) else { return Nanos::MAX };
         let next = self.machine.next_deadline();
         if next > self.ticks {
-            return if next == Nanos::MAX { next } else { time.plus(next.since(ticks)).max(self.tick_at) };
+            return if next == Nanos::MAX { next } else { local_time.plus(next.since(ticks)).max(self.tick_at) };
         }
         let limit = TIMER_COMMANDS_MAX - self.pending_timer_commands.min(TIMER_COMMANDS_MAX);
         if limit == 0 || self.channels.order.0.free_slots() < super::RESERVED_SLOTS {

@@ -13,8 +13,8 @@ use crate::message::{ApplyOut, ReceiveEvent};
 
 /// A transfer is aborted after the peer has been silent for this long.
 const IDLE_TIMEOUT: Nanos = Nanos(30_000_000_000);
-/// The idle timeout of a receiver while a local checkpoint is due. It is shorter because only one checkpoint is written at a
-/// time.
+/// The idle timeout of a receiver while a local checkpoint is due. It is shorter than `IDLE_TIMEOUT`, because the local
+/// checkpoint must wait for the transfer.
 const IDLE_TIMEOUT_CHECKPOINT_DUE: Nanos = Nanos(3_000_000_000);
 /// The maximum number of concurrent outgoing transfers.
 const SENDERS_MAX: usize = 8;
@@ -25,7 +25,8 @@ pub(super) struct Transfers {
     senders: Vec<CheckpointSender>,
     /// The id of the current receive attempt, assigned by the order stage.
     attempt: u32,
-    /// The target of an attempt that has not started. The attempt builds on the local checkpoint, so it waits for that to load.
+    /// The target of an attempt that has not started. The attempt builds on the local checkpoint, so it waits until that
+    /// checkpoint is loaded.
     pending_base: Option<Base>,
     receiver: Option<CheckpointReceiver>,
     /// Set after a delta fails, so that the next attempt requests the full state.
@@ -137,8 +138,8 @@ impl Apply {
         tracing::info!(parent: &receiver.span, %since, "receiving the changes of the state from a peer");
         self.transfers.receiver = Some(receiver);
         let index = base.index;
-        let begin = StoreIn::CheckpointBegin { index, total_bytes: 0, log_allowance_bytes: None, parent };
-        self.report_receive_event(ReceiveEvent::Store(begin));
+        let begin_request = StoreIn::CheckpointBegin { index, total_bytes: 0, log_allowance_bytes: None, parent };
+        self.report_receive_event(ReceiveEvent::Store(begin_request));
         self.report_receive_event(ReceiveEvent::Store(StoreIn::Unthrottle { index: Some(index) }));
         self.report_receive_event(ReceiveEvent::NeedsChangesSince(since));
     }

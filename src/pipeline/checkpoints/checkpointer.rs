@@ -27,7 +27,7 @@ pub struct Checkpointer {
     /// The index structure of the newest checkpoint, on which the in-memory state builds.
     pub checkpoint_index: CheckpointIndex,
     pub root: Option<Arc<Root>>,
-    /// The state does not fit in memory, or barely fits. While this is set, `dirty_bytes` is updated after every batch.
+    /// The state does not fit in memory, or barely fits. While this flag is set, `dirty_bytes` is updated after every batch.
     is_memory_low: bool,
     dirty_bytes: u64,
     active: Option<ActiveCheckpoint>,
@@ -60,7 +60,7 @@ struct ActiveCheckpoint {
     /// The writer is waiting for leaves that it has to relocate.
     awaits_leaves: bool,
     /// The number of extents that are not yet durable.
-    in_flight: usize,
+    extents_in_flight: usize,
     phase: Phase,
     span: Span,
 }
@@ -101,9 +101,9 @@ impl Checkpointer {
         self.checkpoint_index = checkpoint_index.unwrap_or_else(|| CheckpointIndex::new(self.config.extent_bytes));
         self.root = root;
         self.begin_interval(now);
-        let abandoned = self.active.take().map(|active| active.base.index);
+        let abandoned_index = self.active.take().map(|active| active.base.index);
         self.publish_metrics();
-        abandoned
+        abandoned_index
     }
 
     /// Restarts the measurement of the time and the log bytes since the newest checkpoint.
@@ -114,7 +114,7 @@ impl Checkpointer {
         self.log_bytes_at_merge = 0;
     }
 
-    /// Requests a checkpoint, unless one with an index greater than `above` has already begun.
+    /// Requests a checkpoint, unless a checkpoint with an index greater than `above` has already begun.
     pub fn request(&mut self, above: Index) {
         if self.newest_index.max(self.active_index().unwrap_or_default()) <= above {
             self.is_requested = true;
@@ -181,14 +181,14 @@ impl Checkpointer {
     /// updates of small records in a large table make a checkpoint expensive, because it then writes many times the bytes of the
     /// log.
     fn is_worthwhile(&mut self, now: Nanos, machine: &Machine) -> bool {
-        let (dirty, (records, bytes)) = (self.update_dirty_stats(machine), machine.table_size());
-        let is_slow =
-            dirty.leaves >= self.config.limits.dirty_leaves_max || self.log_bytes >= self.config.limits.log_bytes;
+        let (dirty_stats, (records, bytes)) = (self.update_dirty_stats(machine), machine.table_size());
+        let is_replay_slow =
+            dirty_stats.leaves >= self.config.limits.dirty_leaves_max || self.log_bytes >= self.config.limits.log_bytes;
         let baseline_bytes =
             now.since(self.newest_started_at).as_millis().saturating_mul(BASELINE_BYTES_PER_SEC / 1000);
         let is_cheap = bytes >= records * LARGE_RECORD_BYTES
-            || dirty.bytes <= (self.log_bytes / 2 * 3).min(bytes / 4).saturating_add(baseline_bytes);
-        bytes >= self.config.limits.large_state_bytes && is_slow && is_cheap
+            || dirty_stats.bytes <= (self.log_bytes / 2 * 3).min(bytes / 4).saturating_add(baseline_bytes);
+        bytes >= self.config.limits.large_state_bytes && is_replay_slow && is_cheap
     }
 
     /// Recomputes and publishes the dirty statistics, and updates `is_memory_low`.
@@ -227,7 +227,7 @@ impl Checkpointer {
             is_planned: false,
             is_unthrottled: false,
             awaits_leaves: false,
-            in_flight: 0,
+            extents_in_flight: 0,
             phase: Phase::Writing,
             span,
         });
@@ -240,14 +240,14 @@ impl Checkpointer {
     pub fn has_work(&self) -> bool {
         self.active.as_ref().map_or(self.checkpoint_index.is_merging(), |active| match active.phase {
             _ if self.should_unthrottle(active) => true,
-            Phase::Writing => active.in_flight < EXTENTS_IN_FLIGHT_MAX && !active.awaits_leaves,
-            Phase::Written { .. } => active.in_flight == 0,
+            Phase::Writing => active.extents_in_flight < EXTENTS_IN_FLIGHT_MAX && !active.awaits_leaves,
+            Phase::Written { .. } => active.extents_in_flight == 0,
             Phase::Sealing => false,
         })
     }
 
-    /// Whether the store stage should now write the checkpoint at full speed. It normally paces a checkpoint by the growth of the
-    /// log, which is too slow when dirty leaves are about to stall writes.
+    /// Whether the store stage should now write the checkpoint at full speed. The store stage normally paces a checkpoint by the
+    /// growth of the log. That pace is too slow when dirty leaves are about to stall writes.
     fn should_unthrottle(&self, active: &ActiveCheckpoint) -> bool {
         active.is_planned && !active.is_unthrottled && self.has_memory_pressure()
     }
@@ -301,7 +301,7 @@ impl Checkpointer {
                 Some(ApplyOut::Store(StoreIn::CheckpointBegin { index, total_bytes, log_allowance_bytes, parent }))
             }
             WriteStep::Extent(number, block) => {
-                active.in_flight += 1;
+                active.extents_in_flight += 1;
                 Some(ApplyOut::Store(StoreIn::WriteExtent { index, number, block }))
             }
             WriteStep::Done { manifest, extents } => {
@@ -314,7 +314,7 @@ impl Checkpointer {
 
     pub fn on_written(&mut self, index: Index) {
         if let Some(active) = self.active.as_mut().filter(|active| active.base.index == index) {
-            active.in_flight = active.in_flight.saturating_sub(1);
+            active.extents_in_flight = active.extents_in_flight.saturating_sub(1);
             self.counters().written_bytes.add(self.config.extent_bytes);
             self.counters().running_done_bytes.add(self.config.extent_bytes);
         }
@@ -322,8 +322,8 @@ impl Checkpointer {
 
     /// Completes the active checkpoint after the store stage has sealed its root. Returns the message for the order stage.
     pub fn commit(&mut self, now: Nanos, root: Arc<Root>, machine: &mut Machine) -> Option<ApplyOut> {
-        let is_sealed = |active: &mut ActiveCheckpoint| matches!(active.phase, Phase::Sealing);
-        let Some(ActiveCheckpoint { base, writer, span, .. }) = self.active.take_if(is_sealed) else {
+        let is_sealing = |active: &mut ActiveCheckpoint| matches!(active.phase, Phase::Sealing);
+        let Some(ActiveCheckpoint { base, writer, span, .. }) = self.active.take_if(is_sealing) else {
             return self.abandon(now);
         };
         assert_eq!(root.index, base.index, "the store has sealed the root of another checkpoint");
@@ -357,7 +357,8 @@ impl Checkpointer {
         Some(ApplyOut::SnapshotFailed { index: base.index })
     }
 
-    /// Backs off for eight times the estimated duration of the last attempt, between 1 and 30 seconds.
+    /// Returns the time of the next attempt. The delay is eight times the estimated duration of the last attempt, but between 1
+    /// and 30 seconds.
     fn retry_at(&self, now: Nanos) -> Nanos {
         let backoff = Nanos::for_bytes(8 * self.counters().running_done_bytes.read(), 256 << 20);
         now.plus(backoff.clamp(Nanos::from_millis(1_000), Nanos::from_millis(30_000)))

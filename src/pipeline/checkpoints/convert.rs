@@ -1,4 +1,4 @@
-//! Writes a checkpoint from a snapshot with blocking calls, before a node runs. A restore and an import use this.
+//! Writes a checkpoint from a snapshot with blocking calls, before a node runs. Restores and imports use this module.
 //!
 //! Leaves go to the disk as soon as they are built, so the snapshot may be larger than the memory.
 
@@ -38,7 +38,7 @@ pub struct Conversion {
     writer: ExtentWriter,
 }
 
-/// Turns the converter's output into extents, and writes these to consecutive slots.
+/// Turns the converter's output into extents, and writes them to consecutive slots.
 struct ExtentWriter {
     receiver: DeltaReceiver,
     root: Root,
@@ -47,8 +47,8 @@ struct ExtentWriter {
 }
 
 impl Conversion {
-    /// Starts to convert the snapshot at `index`. The extents go behind the end of any existing page files, so a crash leaves
-    /// other checkpoints intact.
+    /// Starts to convert the snapshot at `index`. The new extents are placed after the end of any existing page files, so a crash
+    /// leaves other checkpoints intact.
     pub fn new(disk: &mut impl BlockingDisk, index: Index, extent_bytes: u64) -> Result<Conversion, DiskFault> {
         let (mut page_files, mut next_slot) = (BTreeSet::new(), 0);
         for (file, len) in disk.files()? {
@@ -140,7 +140,7 @@ impl ExtentWriter {
 }
 
 /// Replaces a snapshot file in a data directory with a checkpoint. Releases 0.3.0 and 0.3.1 keep such a file from a restore or an
-/// import until their next checkpoint. After a crash, the snapshot is still there, or the checkpoint is complete.
+/// import until their next checkpoint. A crash leaves either the snapshot or a complete checkpoint.
 pub fn replace_snapshot_file(
     disk: &mut impl BlockingDisk,
     cluster: ClusterId,

@@ -90,7 +90,7 @@ impl CheckpointLoader {
     }
 }
 
-/// Reads and verifies the whole checkpoint with blocking calls. Used by tools and tests.
+/// Reads and verifies the whole checkpoint with blocking calls. Tools and tests use this function.
 pub fn load(
     base: Base,
     root: &Root,

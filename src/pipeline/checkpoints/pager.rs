@@ -55,13 +55,13 @@ pub struct Pager {
     /// The reads in flight, keyed by request id.
     in_flight: BTreeMap<u64, (ReadKind, PrefetchSet)>,
     /// The offsets of the leaves that each `Waiter` is blocked on.
-    awaited: [BTreeSet<u64>; 2],
+    awaited_offsets: [BTreeSet<u64>; 2],
     /// The offsets of leaves whose requests have completed. The caller drains this list.
-    pub completed: Vec<u64>,
+    pub completed_offsets: Vec<u64>,
     /// Newly found corrupt leaves. The `LeafRepairer` drains this list.
     pub corrupt: PrefetchSet,
     pub loader: LeafLoader,
-    /// Loads the remaining leaves in the background after startup, from the given time on, while memory allows.
+    /// The start time and the progress of preloading, which reads the remaining leaves in the background while memory allows.
     pub preloader: Option<(Nanos, Preloader)>,
     extent_reads: usize,
     read_bytes: usize,
@@ -69,11 +69,11 @@ pub struct Pager {
 
 impl Pager {
     pub fn is_blocked(&self, waiter: Waiter) -> bool {
-        !self.awaited[waiter as usize].is_empty()
+        !self.awaited_offsets[waiter as usize].is_empty()
     }
 
     pub fn has_waiter_for(&self, offset: u64) -> bool {
-        self.awaited.iter().any(|awaited| awaited.contains(&offset))
+        self.awaited_offsets.iter().any(|awaited_offsets| awaited_offsets.contains(&offset))
     }
 
     pub fn is_corrupt(&self, offset: u64) -> bool {
@@ -86,7 +86,7 @@ impl Pager {
             if *self.states.entry(leaf.offset()).or_insert(LeafState::Queued) == LeafState::Queued {
                 self.queue.push_front(*leaf);
             }
-            waiter.into_iter().for_each(|waiter| _ = self.awaited[waiter as usize].insert(leaf.offset()));
+            waiter.into_iter().for_each(|waiter| _ = self.awaited_offsets[waiter as usize].insert(leaf.offset()));
         }
     }
 
@@ -107,8 +107,8 @@ impl Pager {
     /// Completes the request for a leaf that is now in memory or no longer part of its table.
     pub fn complete(&mut self, offset: u64) {
         if self.states.remove(&offset).is_some() {
-            self.awaited.iter_mut().for_each(|awaited| _ = awaited.remove(&offset));
-            self.completed.push(offset);
+            self.awaited_offsets.iter_mut().for_each(|awaited_offsets| _ = awaited_offsets.remove(&offset));
+            self.completed_offsets.push(offset);
         }
     }
 

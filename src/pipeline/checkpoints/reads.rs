@@ -24,31 +24,31 @@ const REPAIR_POLL_INTERVAL: Nanos = Nanos(2_000_000);
 pub struct ReadScheduler {
     pub root: Arc<Root>,
     /// Reads in flight, keyed by request id. The flag is true for a retry.
-    pending: BTreeMap<u64, (ReadRequest, bool)>,
+    in_flight: BTreeMap<u64, (ReadRequest, bool)>,
     in_flight_bytes: usize,
     retries: Vec<ReadRequest>,
 }
 
 impl ReadScheduler {
     pub fn new(root: Arc<Root>) -> ReadScheduler {
-        ReadScheduler { root, pending: BTreeMap::new(), in_flight_bytes: 0, retries: Vec::new() }
+        ReadScheduler { root, in_flight: BTreeMap::new(), in_flight_bytes: 0, retries: Vec::new() }
     }
 
     /// The next read to start, if any.
     pub fn next_read(&mut self, task: &mut impl ReadTask, request_ids: &mut RequestIds) -> Option<StoreIn> {
-        if self.pending.len() >= READS_IN_FLIGHT_MAX || self.in_flight_bytes >= BYTES_IN_FLIGHT_MAX {
+        if self.in_flight.len() >= READS_IN_FLIGHT_MAX || self.in_flight_bytes >= BYTES_IN_FLIGHT_MAX {
             return None;
         }
         let is_retry = !self.retries.is_empty();
         let (read, request_id) = (self.retries.pop().or_else(|| task.next_read())?, request_ids.next());
-        self.pending.insert(request_id, (read, is_retry));
+        self.in_flight.insert(request_id, (read, is_retry));
         self.in_flight_bytes += read.len;
         Some(StoreIn::PagesRead { request_id, root: self.root.clone(), offset: read.offset, len: read.len })
     }
 
     /// Passes a completed read to `task`. Ignores reads that this scheduler did not issue.
     pub fn on_read(&mut self, task: &mut impl ReadTask, request_id: u64, bytes: &[u8]) -> Result<(), CorruptionError> {
-        let Some((read, is_retry)) = self.pending.remove(&request_id) else { return Ok(()) };
+        let Some((read, is_retry)) = self.in_flight.remove(&request_id) else { return Ok(()) };
         self.in_flight_bytes -= read.len;
         match task.on_read(&read, bytes) {
             Err(CorruptionError::Checksum { .. }) if !is_retry => self.retries.push(read),
@@ -58,7 +58,7 @@ impl ReadScheduler {
     }
 }
 
-/// Reads a range of a checkpoint's stream with blocking calls. Returns no bytes if that fails.
+/// Reads a range of a checkpoint's stream with blocking calls. Returns an empty vector if a read fails.
 pub fn read_blocking(
     root: &Root,
     position: u64,

@@ -1,4 +1,4 @@
-//! Repairs the leaves of damaged extents from the copy in memory, by rereading the disk, or from a peer.
+//! Repairs the leaves of damaged extents. An intact copy comes from memory, from another read of the disk, or from a peer.
 
 use std::collections::BTreeMap;
 
@@ -100,8 +100,9 @@ impl LeafRepairer {
             let is_resolved = |offset: &u64, _: &mut CorruptLeaf| {
                 !pager.is_corrupt(*offset) || !checkpoint_index.is_searching() && !is_suspect(offset)
             };
-            let resolved: Vec<u64> = self.corrupt.extract_if(.., is_resolved).map(|(offset, _)| offset).collect();
-            resolved.into_iter().for_each(|offset| pager.complete(offset));
+            let resolved_offsets: Vec<u64> =
+                self.corrupt.extract_if(.., is_resolved).map(|(offset, _)| offset).collect();
+            resolved_offsets.into_iter().for_each(|offset| pager.complete(offset));
             self.request_from_peers(now, pager, &mut send_request);
         }
         if is_searching { now } else { self.next_check_at }

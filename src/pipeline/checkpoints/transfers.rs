@@ -49,7 +49,7 @@ pub struct CheckpointReceiver {
     /// Reads the local checkpoint, if the delta builds on one.
     reads: Option<ReadScheduler>,
     /// The number of extents that are not yet durable.
-    in_flight: usize,
+    extents_in_flight: usize,
     /// The write of the root, held back until all extents are durable.
     pending_root: Option<StoreIn>,
     is_done: bool,
@@ -71,7 +71,7 @@ impl CheckpointReceiver {
             base,
             delta: DeltaReceiver::new(checkpoint_index),
             reads: root.map(ReadScheduler::new),
-            in_flight: 0,
+            extents_in_flight: 0,
             pending_root: None,
             is_done: false,
             last_part_at: now,
@@ -85,7 +85,7 @@ impl CheckpointReceiver {
     }
 
     pub fn on_written(&mut self, index: Index) {
-        self.in_flight = self.in_flight.saturating_sub(usize::from(index == self.base.index));
+        self.extents_in_flight = self.extents_in_flight.saturating_sub(usize::from(index == self.base.index));
     }
 
     /// Whether the receiver is blocked until the next part arrives.
@@ -95,8 +95,8 @@ impl CheckpointReceiver {
 
     pub fn has_work(&self) -> bool {
         match self.is_done {
-            true => self.pending_root.is_some() && self.in_flight == 0,
-            false => self.delta.has_work() && self.in_flight < EXTENTS_IN_FLIGHT_MAX,
+            true => self.pending_root.is_some() && self.extents_in_flight == 0,
+            false => self.delta.has_work() && self.extents_in_flight < EXTENTS_IN_FLIGHT_MAX,
         }
     }
 
@@ -109,7 +109,7 @@ impl CheckpointReceiver {
             ReceiveStep::More => None,
             ReceiveStep::PartConsumed => Some(ReceiveEvent::PartConsumed),
             ReceiveStep::Extent(number, block) => {
-                self.in_flight += 1;
+                self.extents_in_flight += 1;
                 Some(ReceiveEvent::Store(StoreIn::WriteExtent { index: self.base.index, number, block }))
             }
             ReceiveStep::Done { manifest, extents } => {

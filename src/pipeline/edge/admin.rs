@@ -23,7 +23,7 @@ pub enum SortKey {
 #[derive(Clone, Debug)]
 pub struct ConnectionInfo {
     pub conn: ConnId,
-    /// The name of its door.
+    /// The name of the connection's door.
     pub door: &'static str,
     pub remote_addr: (IpAddr, u16),
     pub client: ClientInfo,
@@ -93,7 +93,8 @@ impl EdgeAdminHandle {
     }
 
     pub(super) fn take_commands(&self) -> Vec<EdgeCommand> {
-        // The flag only avoids locking in every turn. It is written under the mutex, which orders access to the commands.
+        // The flag only avoids locking in every turn. The flag changes only under the mutex, and the mutex orders access to the
+        // commands.
         if !self.has_commands.load(Ordering::Relaxed) {
             return Vec::new();
         }

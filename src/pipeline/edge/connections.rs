@@ -43,11 +43,11 @@ pub(super) struct Connection {
     remote_port: u16,
     /// The index into the list of doors.
     door_index: u8,
-    /// `None` once the connection has ended for the door and only its last output is being sent.
+    /// The session, or `None` after the door has released it and only the last output remains to be sent.
     session: Option<AnySession>,
     link: Link,
     input: Vec<u8>,
-    /// Bytes that `input` must have before the session is called again.
+    /// The length that `input` must reach before the session is called again.
     needed_bytes: usize,
     input_block: InputBlock,
     is_paused: bool,
@@ -108,9 +108,9 @@ pub(super) struct Connections {
     /// Connections that wait for a permit, the oldest first.
     parked: VecDeque<ConnId>,
     timers: BinaryHeap<Reverse<(Nanos, ConnId)>>,
-    /// The next connection to notify that `is_serving` has changed.
+    /// The slot of the next connection to notify that `is_serving` has changed.
     notify_cursor: Option<usize>,
-    /// The next connection to be checked for a stalled send.
+    /// The slot of the next connection to check for a stalled send.
     sweep_cursor: Option<usize>,
     sweep_at: Nanos,
     sends_in_flight: usize,
@@ -132,7 +132,7 @@ pub(super) struct Connections {
 const CONNECTIONS_PER_TURN: usize = 1000;
 
 /// A connection may be closed while a send of up to this size is in flight. The network layer completes the send.
-const SHORT_SEND_BYTES: usize = 16 << 10;
+const CLOSABLE_SEND_BYTES_MAX: usize = 16 << 10;
 
 impl Connections {
     pub(super) fn new(origin: Origin, request_limits: RequestLimits, limits: ConnectionLimits) -> Connections {
@@ -397,7 +397,7 @@ impl Connections {
             // large send, whose buffer must stay charged to the account.
             let is_done = |connection: &mut Connection| {
                 connection.link.unsent_bytes() == 0
-                    && (connection.sending_bytes <= SHORT_SEND_BYTES
+                    && (connection.sending_bytes <= CLOSABLE_SEND_BYTES_MAX
                         || self.now.since(connection.send_started_at) >= self.limits.stall_timeout)
             };
             if find(&mut self.slots, conn).is_some_and(is_done) {
@@ -442,11 +442,11 @@ impl Connections {
         }
     }
 
-    pub(super) fn on_serving(&mut self, serving: bool) {
-        if serving != self.is_serving {
-            self.is_serving = serving;
+    pub(super) fn on_serving(&mut self, is_serving: bool) {
+        if is_serving != self.is_serving {
+            self.is_serving = is_serving;
             self.notify_cursor = Some(0);
-            self.counters.leader_losses.add(u64::from(!serving));
+            self.counters.leader_losses.add(u64::from(!is_serving));
         }
     }
 
@@ -513,7 +513,7 @@ impl Connections {
             if std::mem::take(&mut connection.is_woken) || is_due {
                 self.with_session(conn, |session, cx| doors.on_alarm(session, cx));
             } else {
-                self.with_session(conn, |_, _| {}); // The timer was rescheduled, so requeue it.
+                self.with_session(conn, |_, _| {}); // Requeue the rescheduled timer.
             }
         }
     }

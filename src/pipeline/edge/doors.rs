@@ -17,8 +17,9 @@ impl Connections {
 
 impl<S: DowncastSession> SessionAccess<S> for Connections {
     fn with_session(&mut self, conn: ConnId, f: impl FnOnce(&mut S, &mut Cx<'_>)) -> bool {
-        let found = self.with_session(conn, |session, cx| S::downcast(session).map(|session| f(session, cx)).is_some());
-        found.unwrap_or(false)
+        let was_called =
+            self.with_session(conn, |session, cx| S::downcast(session).map(|session| f(session, cx)).is_some());
+        was_called.unwrap_or(false)
     }
 
     fn with_door_context(&mut self, f: impl FnOnce(&mut Cx<'_>)) {

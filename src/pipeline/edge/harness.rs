@@ -53,10 +53,10 @@ pub struct Harness {
     /// The output that each client has received, and that the test has not read yet.
     pub received: BTreeMap<u32, Vec<u8>>,
     pub now: Nanos,
-    /// The channels from the edge to order and to apply.
+    /// The channels from the edge to the order and apply stages.
     pub order: Rx<EdgeIn>,
     pub apply: Rx<Reads>,
-    /// The channels from order and apply to the edge.
+    /// The channels from the order and apply stages to the edge.
     pub from_order: Tx<EdgeOut>,
     pub from_apply: Tx<EdgeOut>,
 }
@@ -172,7 +172,7 @@ impl Harness {
         Some(proposals)
     }
 
-    /// Sends the edge an outcome for each (sequence, reply), as the apply stage would, and runs a turn.
+    /// Acts as the apply stage: sends the edge an outcome for each (sequence, reply), and runs a turn.
     pub fn send_outcomes(&mut self, items: &[(u64, &[u8])]) {
         let mut outcomes = Outcomes { index: Index(5), ..Outcomes::default() };
         for (sequence, reply) in items {

@@ -74,7 +74,7 @@ fn connection_pauses_without_permits_and_resumes() {
     assert_eq!(harness.gauges(), (2, 2, proposals.commands.len() as u64, 0, 2));
     harness.turn();
     assert!(harness.take_proposals().is_none(), "nothing enters without a permit");
-    // Two permits are released. Both go to the longest-waiting connection, which then queues behind the other.
+    // Two permits are released. Both go to the longest-waiting connection, which then queues behind the other connection.
     harness.send_outcomes(&[(1, b""), (2, b"")]);
     assert_eq!(payloads(&harness.take_proposals().unwrap()), [put(b"x"), put(b"x")]);
     harness.send_outcomes(&[(3, b""), (4, b"")]);
@@ -114,19 +114,19 @@ fn a_write_without_an_outcome_has_an_unknown_result() {
 }
 
 #[test]
-fn local_reads_go_to_apply_and_linearizable_ones_to_order() {
+fn only_linearizable_reads_pass_through_the_order_stage() {
     let mut harness = Harness::with_clients(1);
     harness.receive(0, &frame(RequestKind::ReadLocal, 1, &get(b"one")));
     harness.receive(0, &frame(RequestKind::Read, 2, &get(b"two")));
     harness.receive(0, &frame(RequestKind::ReadLocal, 3, &get(b"three")));
     harness.turn();
-    let local = harness.apply.try_recv().unwrap();
-    assert_eq!((local.edge_id, local.items.len()), (2, 2));
-    assert_eq!(local.queries, [get(b"one"), get(b"three")].concat());
-    let Some(EdgeIn::Reads(linear)) = harness.order.try_recv() else { panic!("no reads for order") };
-    assert_eq!(linear.queries, get(b"two"));
-    respond(&mut harness, &local, 1);
-    harness.from_order.send(EdgeOut::ReadsFailed(linear.items.iter().map(|item| item.tag).collect()));
+    let local_reads = harness.apply.try_recv().unwrap();
+    assert_eq!((local_reads.edge_id, local_reads.items.len()), (2, 2));
+    assert_eq!(local_reads.queries, [get(b"one"), get(b"three")].concat());
+    let Some(EdgeIn::Reads(linearizable_reads)) = harness.order.try_recv() else { panic!("no reads for order") };
+    assert_eq!(linearizable_reads.queries, get(b"two"));
+    respond(&mut harness, &local_reads, 1);
+    harness.from_order.send(EdgeOut::ReadsFailed(linearizable_reads.items.iter().map(|item| item.tag).collect()));
     harness.turn();
     let frames = harness.frames(0);
     assert_eq!(frames[0].0, ResponseKind::Error as u8);
@@ -299,8 +299,8 @@ fn operators_see_the_most_expensive_clients() {
     assert_eq!(list_connections(&mut harness).1.rows[0].request_rate, 0, "no client has sent a request since");
 
     admin_handle.send(EdgeCommand::Disconnect(conn(1_700)));
-    let revoke = WriteHeader { realm: RealmId::Kv, kind: 1, feature: 0, principal: 0, session: 0, request: 0 };
-    admin_handle.send(EdgeCommand::Write(revoke, b"payload".to_vec()));
+    let header = WriteHeader { realm: RealmId::Kv, kind: 1, feature: 0, principal: 0, session: 0, request: 0 };
+    admin_handle.send(EdgeCommand::Write(header, b"payload".to_vec()));
     while harness.order.try_recv().is_some() {}
     harness.turn();
     assert_eq!(harness.net.closed, [1_700]);
@@ -416,29 +416,29 @@ fn output_per_turn_is_bounded() {
 #[test]
 fn several_edges_and_the_budgets_share_one_limit() {
     let account = Arc::new(MemoryAccount::new(64_000, 3));
-    let total = || account.usage_by_category().map(|(_, bytes)| bytes).sum::<u64>();
+    let total_bytes = || account.usage_by_category().map(|(_, bytes)| bytes).sum::<u64>();
     let mut edges = [0, 1, 2].map(|edge_index| {
         let mut harness = Harness::with_clients(0);
         harness.edge.set_account(account.clone(), edge_index);
         harness
     });
-    for (edge_index, clients) in [(0, 20), (1, 20), (2, 2)] {
-        for slot in 0..clients {
+    for (edge_index, client_count) in [(0, 20), (1, 20), (2, 2)] {
+        for slot in 0..client_count {
             edges[edge_index].connect_client(slot);
             send_partial_request(&mut edges[edge_index], slot, 4_000);
             edges.iter_mut().for_each(|harness| _ = harness.turn());
-            assert!(total() <= 48_000, "{}", total());
+            assert!(total_bytes() <= 48_000, "{}", total_bytes());
         }
-        assert!(total() >= 40_000, "busy edges use what the others leave");
+        assert!(total_bytes() >= 40_000, "busy edges use what the others leave");
     }
     let mut charge = account.forward_budget.charge();
     assert!(charge.grow_to(15_000));
     edges.iter_mut().for_each(|harness| _ = harness.turn());
-    assert!(total() <= 48_000 && edges[2].net.closed.is_empty());
+    assert!(total_bytes() <= 48_000 && edges[2].net.closed.is_empty());
     drop(charge);
     for harness in &mut edges {
         (0..20).for_each(|slot| harness.close(slot));
         harness.turn();
     }
-    assert_eq!(total(), 0);
+    assert_eq!(total_bytes(), 0);
 }

@@ -26,14 +26,18 @@ pub struct AnnouncedState {
     is_member: bool,
     /// The commit index last sent to the store stage, and when it was sent.
     commit: (Index, Nanos),
-    /// Whether apply knows the minimum index for local reads.
-    local_reads_enabled: bool,
+    /// Whether the apply stage knows the minimum index for local reads.
+    are_local_reads_enabled: bool,
 }
 
 impl AnnouncedState {
     /// `commit` is the commit index recovered from disk.
     pub fn new(commit: Index) -> AnnouncedState {
-        AnnouncedState { commit: (commit, Nanos(0)), local_reads_enabled: commit.0 > 0, ..AnnouncedState::default() }
+        AnnouncedState {
+            commit: (commit, Nanos(0)),
+            are_local_reads_enabled: commit.0 > 0,
+            ..AnnouncedState::default()
+        }
     }
 
     pub fn cluster_view(&self) -> &ClusterView {
@@ -48,9 +52,9 @@ impl AnnouncedState {
         self.is_member
     }
 
-    /// Returns true, at most once, if apply still needs the minimum index for local reads.
+    /// Returns true, at most once, if the apply stage still needs the minimum index for local reads.
     pub fn enable_local_reads(&mut self) -> bool {
-        !replace(&mut self.local_reads_enabled, true)
+        !replace(&mut self.are_local_reads_enabled, true)
     }
 
     pub fn update_serving(&mut self, serving: bool) -> bool {
@@ -76,9 +80,9 @@ impl AnnouncedState {
 
     /// Refreshes the shared gauges. Returns a new cluster view if any other value has changed.
     pub fn update_cluster_view(&mut self, replica: &Replica, level: u16) -> Option<Arc<ClusterView>> {
-        let gauges = &self.cluster_view.live;
-        gauges.leader_contact_at.set(replica.last_contact().0);
-        gauges.followers.set(replica.peers_up() as u64);
+        let live_gauges = &self.cluster_view.live;
+        live_gauges.leader_contact_at.set(replica.last_contact().0);
+        live_gauges.followers.set(replica.peers_up() as u64);
         let (leader, epoch) = (replica.leader(), replica.promised());
         let view_inputs = Some((leader, epoch, level, self.config));
         if self.view_inputs == view_inputs {
@@ -92,13 +96,13 @@ impl AnnouncedState {
             epoch,
             level,
             members: member_infos(replica.config()),
-            live: gauges.clone(),
+            live: live_gauges.clone(),
         });
         Some(self.cluster_view.clone())
     }
 }
 
-/// The members as clients see them. A learner that will vote as soon as it has caught up is shown as a voter.
+/// Returns the member list for clients. A learner that will vote as soon as it has caught up is shown as a voter.
 pub fn member_infos(config: &Membership) -> Vec<Member> {
     let planned_steps = &config.plan.steps;
     let member = |member: &quorate_base::Member| Member {

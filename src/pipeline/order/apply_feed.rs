@@ -9,31 +9,31 @@ use super::{APPLY_REQUEST_ID, Order};
 use crate::channel::Tx;
 use crate::message::ApplyIn;
 
-/// The maximum number of log reads in flight for apply. Together they cover half of the read-ahead limit.
+/// The maximum number of log reads in flight for the apply stage. Together they cover half of the read-ahead limit.
 const FETCHES_MAX: usize = 8;
-/// Apply's queue holds at most this multiple of the read-ahead limit. The log cache holds at most the same amount of further
-/// batches.
+/// The apply stage's queue holds at most this multiple of the read-ahead limit. The same bound applies to the committed batches
+/// that wait in the log cache.
 const QUEUE_LIMIT_FACTOR: usize = 2;
-/// Slots of the channel to apply that batches leave free, so that reads and other messages need not overflow.
+/// Batches leave this many slots free in the channel to the apply stage, so that reads and other messages do not overflow.
 const RESERVED_SLOTS: usize = 8;
 
-/// The position of the apply stage in the log. Apply receives batches in order and without gaps, and none while it loads a
-/// snapshot. The read-ahead is bounded.
+/// The position of the apply stage in the log. That stage receives batches in order and without gaps. It receives no batches
+/// while it loads a snapshot. The read-ahead is bounded.
 #[derive(Debug, Default)]
 pub struct ApplyFeed {
-    /// The last batch that apply has reported as applied.
+    /// The last batch that the apply stage has reported as applied.
     pub applied: Index,
-    /// The last batch that was sent to apply.
+    /// The last batch that was sent to the apply stage.
     last_sent: Index,
     /// The last batch that was requested from the store.
     last_requested: Index,
-    /// The last batch that was dropped from memory because apply is far behind.
+    /// The last batch that was dropped from memory because the apply stage is far behind.
     last_evicted: Index,
     /// The number of log reads in flight.
     fetches_in_flight: usize,
-    /// Whether the read-ahead is at its limit, so that the next read waits until apply makes progress.
+    /// Whether the read-ahead is at its limit, so that the next read waits until the apply stage makes progress.
     pub is_at_limit: bool,
-    /// Whether the feed is paused, because apply loads a snapshot or waits for one.
+    /// Whether the feed is paused, because the apply stage is loading a snapshot or waiting for one.
     pub is_loading: bool,
 }
 
@@ -60,8 +60,8 @@ impl ApplyFeed {
         self.fetches_in_flight -= 1;
     }
 
-    /// Resumes the feed after apply has loaded a snapshot. If apply replaced its state, it dropped its queued batches, so they
-    /// are sent again. If it kept its own state, it still has them.
+    /// Resumes the feed after the apply stage has loaded a snapshot. Replacing the state drops the queued batches, so the feed
+    /// sends them again. If the state was kept, the batches are still queued.
     pub fn on_loaded(&mut self, applied: Index, is_replaced: bool) {
         self.is_loading = false;
         self.applied = applied;
@@ -78,8 +78,8 @@ impl ApplyFeed {
         batches
     }
 
-    /// Reads up to `limit` bytes ahead of apply, with several reads in flight to keep the disk busy. Batches that did not arrive
-    /// because of damage or a truncation are requested again once no read is in flight.
+    /// Reads up to `limit` bytes ahead of the apply stage, with several reads in flight to keep the disk busy. Batches that did
+    /// not arrive because of damage or a truncation are requested again once no read is in flight.
     fn read_ahead(&mut self, log: &Log, commit: Index, limit: usize, store: &mut Tx<StoreIn>) {
         self.last_requested =
             if self.fetches_in_flight == 0 { self.last_sent } else { self.last_requested.max(self.last_sent) };
@@ -130,8 +130,8 @@ impl Order {
             self.channels.apply.0.send_or_queue(ApplyIn::Committed(batches));
         }
         self.replica.evict(feed.last_sent);
-        // Apply may fall far behind while it waits for the disk. To bound memory, evict the excess durable batches and reread
-        // them later.
+        // The apply stage may fall far behind while it waits for the disk. To bound memory, evict the excess durable batches and
+        // reread them later.
         feed.last_evicted = feed.last_evicted.max(feed.last_sent);
         while feed.last_evicted < commit.min(self.replica.durable()) {
             feed.last_evicted = feed.last_evicted.next();

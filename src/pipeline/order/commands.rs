@@ -52,8 +52,8 @@ impl Order {
             self.execute_effects(now);
             self.timings.on_proposed(now, index, queue_time);
         }
-        // A full log needs a snapshot, unless one exists at the last index. Another snapshot of the same state would not free any
-        // space.
+        // A full log needs a snapshot, unless a snapshot already exists at the last index. Another snapshot of the same state
+        // would not free any space.
         let needs_space = self.disk_space.is_log_full && self.snapshots.root(self.replica.last_index()).is_none();
         let needs_snapshot = needs_space || self.disk_space.is_exhausted() || self.replica.is_snapshot_requested();
         if needs_snapshot

@@ -10,13 +10,13 @@ const RETAINED_INDEXES: usize = 64;
 #[derive(Debug, Default)]
 pub struct Digests(BTreeMap<Index, Vec<(NodeId, u128)>>);
 
-/// The result of comparing a new digest with the others.
+/// The result of comparing the replicas' digests for one index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DigestVerdict {
     Consistent,
     /// The replicas' states differ, and it is unknown which one is right.
     Mismatch,
-    /// This replica's state differs from that of this many others, which agree.
+    /// This replica's state differs from the state on which this many other replicas agree.
     Outlier(usize),
 }
 
@@ -28,15 +28,16 @@ impl Digests {
         }
         let local_digest = reports.iter().find(|&&(id, _)| id == node_id).map(|&(_, digest)| digest);
         let digests = reports.iter().map(|&(_, digest)| digest);
-        let differing: Vec<u128> =
+        let differing_digests: Vec<u128> =
             digests.filter(|digest| local_digest.is_some_and(|local_digest| local_digest != *digest)).collect();
-        let is_outlier = reports.len() - differing.len() == 1 && differing.windows(2).all(|pair| pair[0] == pair[1]);
+        let is_outlier =
+            reports.len() - differing_digests.len() == 1 && differing_digests.windows(2).all(|pair| pair[0] == pair[1]);
         while self.0.len() > RETAINED_INDEXES {
             self.0.pop_first();
         }
-        match differing.len() {
+        match differing_digests.len() {
             0 => DigestVerdict::Consistent,
-            2.. if is_outlier => DigestVerdict::Outlier(differing.len()),
+            2.. if is_outlier => DigestVerdict::Outlier(differing_digests.len()),
             _ => DigestVerdict::Mismatch,
         }
     }

@@ -1,5 +1,5 @@
-//! Decides whether the cluster has disk space for more data. The leader checks before a command enters the log. `apply` never
-//! checks, because it must be deterministic and disks differ between nodes.
+//! Decides whether the cluster has disk space for more data. The leader checks before a command enters the log. The apply stage
+//! never checks, because it must be deterministic and disks differ between nodes.
 
 use std::sync::Arc;
 
@@ -52,7 +52,7 @@ impl SpaceMonitor {
         self.is_log_full && now >= self.transfer_at
     }
 
-    /// Leader only: whether no majority of the nodes has space for new files.
+    /// Leader only: whether too few nodes have space for new files to form a majority.
     pub fn is_exhausted(&self) -> bool {
         self.quorum_capacity == 0
     }
@@ -63,7 +63,7 @@ impl SpaceMonitor {
         if self.is_disk_full { 0 } else { self.volume.state_max().max(1) }
     }
 
-    /// The delay after a snapshot ran out of space, which is several times the estimated time to write a snapshot.
+    /// How long to wait after a snapshot has run out of space. The delay is several times the estimated duration of a snapshot.
     pub fn snapshot_backoff(&self) -> Nanos {
         let backoff = Nanos::for_bytes(8 * self.state_size, 256 << 20);
         backoff.clamp(Nanos::from_millis(1_000), Nanos::from_millis(30_000))
@@ -95,7 +95,7 @@ impl Order {
     pub(super) fn check_capacity(&mut self, now: Nanos) {
         let capacity = self.replica.quorum_capacity(now);
         // Do not report a capacity of 0 or 1, which means that the disks are full. Other programs may fill a disk temporarily,
-        // and that must not make apply discard history.
+        // and that must not make the apply stage discard history.
         if self.disk_space.update_quorum_capacity(capacity) && capacity > 1 {
             self.send_to_apply(ApplyIn::QuorumCapacity(capacity));
         }

@@ -28,7 +28,7 @@ impl Order {
 
     /// Whether the last turn sent the peers only commit notices, which no node is waiting for.
     pub fn sent_only_commit_notices(&self) -> bool {
-        self.only_commit_notices
+        self.has_only_commit_notices
     }
 
     /// Sets the key of this node's data directory.
@@ -137,8 +137,8 @@ impl Order {
         }
     }
 
-    /// Sends the commit index to the store stage, at most every 100 ms. The store persists it with its next write, so that this
-    /// node knows it after a restart even without a leader.
+    /// Sends the commit index to the store stage, at most every 100 ms. The next write to the log persists the index, so that
+    /// this node knows it after a restart even without a leader.
     fn persist_commit_index(&mut self, now: Nanos) {
         if let Some(commit) = self.replica.persistable_commit()
             && self.announced.update_commit(now, commit)
@@ -238,8 +238,8 @@ impl Order {
         }
     }
 
-    /// Checks that the replicas' digests for `index` are equal. Halts this replica if it alone differs from two or more that
-    /// agree.
+    /// Checks that the replicas' digests for `index` are equal. Halts this replica if it alone differs from two or more replicas
+    /// that agree.
     pub(super) fn compare_digest(&mut self, from: NodeId, index: Index, digest: u128) {
         match self.digests.compare(self.replica.node_id(), from, index, digest) {
             DigestVerdict::Consistent => {}

@@ -1,5 +1,5 @@
-//! Raises the feature level through the log once the builds of all members support the next one. Until then every build
-//! behaves like the oldest, so a cluster can be upgraded node by node, and downgraded if necessary.
+//! Raises the feature level through the log once the builds of all members support the next level. Until then every build
+//! behaves like the oldest build, so a cluster can be upgraded node by node, and downgraded if necessary.
 
 use quorate_base::Nanos;
 use quorate_realms::core;
@@ -8,7 +8,7 @@ use quorate_state::{Envelope, RealmId};
 
 use super::Order;
 
-/// The feature level. A leader proposes each level at most once in its epoch, and only after the previous one is applied.
+/// The feature level. A leader proposes each level at most once in its epoch, and only after the previous level is applied.
 #[derive(Debug)]
 pub struct FeatureLevel {
     /// The level of the applied state. It is below `OLDEST_LEVEL` while the state is loading, and at the beginning of the log.
@@ -30,19 +30,19 @@ impl FeatureLevel {
 
     /// Returns the command that raises the level, if all members support the next level and it is not yet proposed.
     fn propose_next(&mut self, all_support: impl Fn(u16) -> bool) -> Option<Vec<u8>> {
-        let next = (self.applied + 1).max(OLDEST_LEVEL);
-        if self.proposed >= next || next > OLDEST_LEVEL && !all_support(next) {
+        let next_level = (self.applied + 1).max(OLDEST_LEVEL);
+        if self.proposed >= next_level || next_level > OLDEST_LEVEL && !all_support(next_level) {
             return None;
         }
-        self.proposed = next;
+        self.proposed = next_level;
         let envelope = Envelope {
             realm: RealmId::Core as u8,
             kind: core::RAISE_LEVEL,
-            feature: next, // A build that does not support this level stops here, with a message.
+            feature: next_level, // A build that does not support this level stops here, with a message.
             ..Envelope::default()
         };
         let mut command = Vec::new();
-        envelope.write(&next.to_le_bytes(), &mut command);
+        envelope.write(&next_level.to_le_bytes(), &mut command);
         Some(command)
     }
 }

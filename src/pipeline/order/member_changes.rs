@@ -93,7 +93,7 @@ impl Order {
                 },
                 Some(leader) if self.announced.is_member() => {
                     let (id, change) = (self.reads.allocate_id(), change.clone());
-                    // A member's absence proves its removal only if a committed configuration had it before.
+                    // A member's absence proves its removal only if an earlier committed configuration listed the member.
                     let (_, committed) = self.replica.log().config_for(self.replica.commit());
                     let removed = match change {
                         MemberChange::Remove { node } => committed.member(node).map(|member| member.id),
@@ -123,8 +123,8 @@ impl Order {
         None
     }
 
-    /// If this leader is not a voter in `target`, transfers leadership to a node that is, and returns true. If it removed itself
-    /// instead, the other nodes would first have to detect that there is no leader.
+    /// If this leader is not a voter in `target`, transfers leadership to a node that is, and returns true. If the leader removed
+    /// itself instead, the other nodes would first have to detect the missing leader.
     fn transfer_if_leaving(&mut self, now: Nanos, target: &[MemberInfo]) -> bool {
         let will_vote = |id: NodeId| target.iter().any(|info| info.node == id && info.is_voter);
         let is_leaving = !will_vote(self.replica.node_id());
@@ -171,8 +171,8 @@ impl Order {
                 if !is_voter && config.members().iter().any(stays_learner) {
                     return Err(Some(ChangeOutcome::TooManyLearners));
                 }
-                let learner = Step::AddLearner { id: node, incarnation: Incarnation::UNKNOWN, address };
-                [Some(learner), is_voter.then_some(Step::Promote { id: node })].into_iter().flatten().collect()
+                let add_learner = Step::AddLearner { id: node, incarnation: Incarnation::UNKNOWN, address };
+                [Some(add_learner), is_voter.then_some(Step::Promote { id: node })].into_iter().flatten().collect()
             }
             (_, None) => return Err(Some(ChangeOutcome::MemberNotFound)),
             (MemberChange::TransferLeadership { node }, _) if node == self.replica.node_id() => {
@@ -215,10 +215,10 @@ impl Order {
 fn plan_steps(config: &Membership, target: &[MemberInfo], node_id: NodeId) -> Vec<Step> {
     let (mut additions, mut promotions, mut demotions) = (Vec::new(), Vec::new(), Vec::new());
     for MemberInfo { node: id, is_voter: should_vote, address } in target.iter().cloned() {
-        let existing = config.member(id);
-        let is_voter = existing.is_some_and(|member| member.role == Role::Voter);
-        let has_new_address = existing.is_none_or(|member| member.address != address);
-        match existing {
+        let existing_member = config.member(id);
+        let is_voter = existing_member.is_some_and(|member| member.role == Role::Voter);
+        let has_new_address = existing_member.is_none_or(|member| member.address != address);
+        match existing_member {
             Some(_) if has_new_address && id == node_id => additions.push(Step::UpdateAddress { id, address }),
             // A new address may mean a new disk, so the member rejoins as a learner.
             _ if has_new_address => additions.push(Step::AddLearner { id, incarnation: Incarnation::UNKNOWN, address }),
@@ -231,9 +231,9 @@ fn plan_steps(config: &Membership, target: &[MemberInfo], node_id: NodeId) -> Ve
             promotions.push(Step::Promote { id });
         }
     }
-    let removed = config.members().iter().filter(|member| !target.iter().any(|info| info.node == member.id));
+    let removed_members = config.members().iter().filter(|member| !target.iter().any(|info| info.node == member.id));
     let (early_removals, late_removals): (Vec<_>, Vec<_>) =
-        removed.partition(|member| target.iter().any(|info| info.address == member.address));
+        removed_members.partition(|member| target.iter().any(|info| info.address == member.address));
     let remove = |member: &Member| Step::Remove { id: member.id };
     let [early_removals, late_removals] =
         [early_removals, late_removals].map(|members| Vec::from_iter(members.into_iter().map(remove)));

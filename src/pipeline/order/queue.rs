@@ -21,7 +21,7 @@ const BATCH_LINGER: Nanos = Nanos(1_000_000);
 #[derive(Clone, Debug)]
 pub struct Proposal {
     pub origin: Origin,
-    /// The sequence of the first command.
+    /// The sequence number of the first command.
     pub first_sequence: u64,
     pub count: u32,
     pub commands: Arc<Vec<u8>>,
@@ -30,7 +30,7 @@ pub struct Proposal {
 }
 
 impl Proposal {
-    /// Whether the bytes decode to exactly `count` commands. Must be checked for every proposal from another node.
+    /// Whether the bytes decode to exactly `count` commands. The leader must check every proposal from another node.
     pub fn is_well_formed(&self) -> bool {
         let mut rest = &self.commands[..];
         (0..self.count).all(|_| Command::decode(&mut rest).is_some())
@@ -71,7 +71,7 @@ impl UnappliedProposals {
 #[derive(Debug, Default)]
 pub struct ProposalQueue {
     proposals: VecDeque<Proposal>,
-    /// The next sequence expected from each origin in this epoch.
+    /// The next sequence number expected from each origin in this epoch.
     next_sequence: BTreeMap<Origin, u64>,
 }
 
@@ -173,8 +173,8 @@ impl ProposalQueue {
             bytes <= max_bytes
         };
         let count = self.proposals.iter().take_while(fits).count().max(1);
-        let size = self.proposals.iter().take(count).map(|proposal| proposal.commands.len()).sum::<usize>();
-        let mut body = BatchBuilder::with_capacity(BATCH_HEADER_BYTES + size);
+        let body_bytes = self.proposals.iter().take(count).map(|proposal| proposal.commands.len()).sum::<usize>();
+        let mut body = BatchBuilder::with_capacity(BATCH_HEADER_BYTES + body_bytes);
         for proposal in self.proposals.drain(..count) {
             let rejections = rejects_writes.then(|| reject::reject_growing_commands(&proposal.commands)).flatten();
             body.push(rejections.as_deref().unwrap_or(&proposal.commands), proposal.count);
@@ -191,7 +191,8 @@ fn should_linger(bytes: usize, in_flight_bytes: usize) -> bool {
 }
 
 /// Splits one turn's commands into proposals that each fit in a batch. A proposal never spans batches, and a busy edge can
-/// receive more than a batch per turn. (Without this, 3,000 writes of 1 KB in one turn stopped a leader and then its successor.)
+/// receive more than a batch per turn. (Without the split, 3,000 writes of 1 KB in one turn stopped a leader and then its
+/// successor.)
 pub fn split_proposals(input: Proposals, max_bytes: usize, arrived_at: Nanos) -> Vec<Proposal> {
     let Proposals { origin, first_sequence, count, commands } = input;
     if commands.len() <= max_bytes {

@@ -13,7 +13,7 @@ type KeepAlives = Vec<(u8, u64)>;
 #[derive(Debug)]
 struct ReadGroup {
     reads: Vec<Reads>,
-    /// Keep-alives that arrived with these reads. See `ReadIndexQueue::start_request`.
+    /// The keep-alives that arrived with these reads. See `ReadIndexQueue::start_request`.
     keep_alives: KeepAlives,
     queued_at: Nanos,
 }
@@ -78,16 +78,16 @@ impl ReadIndexQueue {
             return None;
         }
         let later_requests = self.in_flight.split_off(&(request_id + 1));
-        let confirmed = std::mem::replace(&mut self.in_flight, later_requests);
-        Some(confirmed.into_values().flat_map(|group| group.reads).collect())
+        let confirmed_requests = std::mem::replace(&mut self.in_flight, later_requests);
+        Some(confirmed_requests.into_values().flat_map(|group| group.reads).collect())
     }
 
-    /// Requeues the reads of a failed request and of all later requests, to preserve their order. (Simulator with sessions, seed
-    /// 224: after a link broke, a later request was confirmed first, and a session matched a response to the wrong read.)
+    /// Requeues the reads of a failed request and of all later requests, to preserve their order. Otherwise a later request could
+    /// be confirmed first after a link breaks, and a session would match a response to the wrong read.
     pub fn on_failed(&mut self, request_id: u64) {
         if self.in_flight.contains_key(&request_id) {
-            let failed = self.in_flight.split_off(&request_id);
-            failed.into_values().rev().for_each(|group| self.unsent.push_front(group));
+            let failed_requests = self.in_flight.split_off(&request_id);
+            failed_requests.into_values().rev().for_each(|group| self.unsent.push_front(group));
         }
     }
 

@@ -57,7 +57,7 @@ impl SnapshotTracker {
         self.roots.last_key_value().map_or(Index(0), |(index, _)| *index)
     }
 
-    /// Whether a snapshot may be proposed now. Only one is proposed at a time, and none before `not_before`.
+    /// Whether a snapshot may be proposed now. The leader proposes one snapshot at a time, and waits until `not_before`.
     pub fn can_request(&self, now: Nanos) -> bool {
         !self.is_requested && now >= self.not_before
     }
@@ -75,13 +75,14 @@ impl SnapshotTracker {
         }
     }
 
-    /// Returns the index above which apply should write a checkpoint, or `None` if a request is already pending.
+    /// Returns the index above which the apply stage should write a checkpoint, or `None` if a request is already pending.
     pub fn request_checkpoint_once(&mut self) -> Option<Index> {
-        let last = self.log_positions.back().map_or(Index(0), |(index, _)| *index);
-        (!std::mem::replace(&mut self.is_checkpoint_requested, true)).then_some(last.max(self.newest()))
+        let last_started_index = self.log_positions.back().map_or(Index(0), |(index, _)| *index);
+        (!std::mem::replace(&mut self.is_checkpoint_requested, true)).then_some(last_started_index.max(self.newest()))
     }
 
-    /// Whether the log has grown enough since the last snapshot, so that another one adds at most a fifth to the disk writes.
+    /// Whether the log has grown enough since the last snapshot, so that another snapshot adds at most a fifth to the disk
+    /// writes.
     pub fn is_due(&self, limits: &OrderLimits) -> bool {
         let last_size = self.roots.last_key_value().map_or(0, |(_, root)| root.total_bytes());
         let threshold = limits.snapshot_bytes.max(LOG_TO_SNAPSHOT_RATIO * last_size).min(limits.snapshot_bytes_max);
@@ -113,7 +114,7 @@ impl SnapshotTracker {
         !self.pending_rebases.is_empty()
     }
 
-    /// Called once `base` is durable in the superblock. Returns the oldest rebase that this completes, with the snapshots to
+    /// Called once `base` is durable in the superblock. Returns the oldest rebase that is now complete, with the snapshots to
     /// remove.
     pub fn complete_rebase(&mut self, base: Index) -> Option<(Base, Vec<Index>)> {
         self.pending_rebases.front().filter(|(new_base, _)| new_base.index <= base)?;
@@ -134,8 +135,8 @@ mod tests {
     #[test]
     fn a_small_log_is_half_free_when_a_snapshot_begins() {
         for (disk_limit, expected_ratio) in [(512 << 20, 0.5), (2 << 30, 0.5), (1 << 40, 0.625)] {
-            let log = DiskSpace::for_new_directory(disk_limit).unwrap().params();
-            let ratio = OrderLimits::from_params(&log).snapshot_bytes_max as f64 / log.usable_bytes() as f64;
+            let params = DiskSpace::for_new_directory(disk_limit).unwrap().params();
+            let ratio = OrderLimits::from_params(&params).snapshot_bytes_max as f64 / params.usable_bytes() as f64;
             assert!((ratio - expected_ratio).abs() < 0.01, "{disk_limit}: {ratio}");
         }
     }

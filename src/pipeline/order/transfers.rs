@@ -13,7 +13,7 @@ use crate::message::{ApplyIn, ReceiveEvent};
 
 #[derive(Debug, Default)]
 pub(super) struct Transfers {
-    /// The id of the current attempt to receive a delta. Apply's messages about earlier attempts are dropped.
+    /// The id of the current attempt to receive a delta. The apply stage's messages about earlier attempts are dropped.
     attempt: u32,
     /// The index of the checkpoint being received.
     receiving: Option<Index>,
@@ -75,7 +75,7 @@ impl Order {
     }
 
     /// Passes the damaged leaves that blocked readers have reported to the apply stage. The readers cannot wake that stage, so
-    /// the order stage polls for them: it runs at least once per heartbeat.
+    /// the order stage, which runs at least once per heartbeat, polls for their reports.
     pub(super) fn forward_damage_reports(&mut self) {
         let volume = &self.disk_space.volume;
         if volume.has_damage_reports.load(Ordering::Relaxed) && volume.has_damage_reports.swap(false, Ordering::Acquire)

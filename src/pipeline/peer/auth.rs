@@ -45,9 +45,9 @@ const SIGNATURE_LEN: usize = 64;
 /// This node's credentials.
 #[derive(Debug)]
 pub struct Authenticator {
-    /// `None` if links are encrypted or local to this host.
+    /// The cluster's secrets, or `None` if links are encrypted or local to this host.
     pub secrets: Option<Secrets>,
-    /// `None` if the data directory had no space for a key.
+    /// The data directory's key, or `None` if the directory had no space for it.
     pub key: Option<Arc<DirKey>>,
     nonce_key: hmac::Key,
     nonce_count: u64,
@@ -91,8 +91,8 @@ impl Authenticator {
 
     /// Like `sign_hello`, but only the node with the key `recipient` accepts the hello.
     ///
-    /// A non-member chooses the id and the address at which this node dials it. It could otherwise relay the handshake to the real
-    /// node with that id, and then send messages in this node's name.
+    /// A non-member chooses the id and the address at which this node dials it. Without this restriction, the non-member could
+    /// relay the handshake to the real node with that id, and then send messages in this node's name.
     pub fn sign_hello_for(&mut self, hello: Hello, recipient: Option<Fingerprint>) -> Hello {
         let (mut nonce, prefix) = (self.next_nonce(), recipient_prefix(recipient));
         nonce[..prefix.len()].copy_from_slice(&prefix);
@@ -129,17 +129,17 @@ impl Authenticator {
         let (peer_nonce, proof) = rest.split_at(32);
         let local_nonce = hello.nonce.as_ref().expect("a node with a secret shows a nonce");
         let parts: [&[u8]; 3] = [&hello.cluster.0.to_le_bytes(), local_nonce, peer_nonce];
-        let matched = self.secrets.as_ref().and_then(|secrets| secrets.verify(b"called", &parts, proof));
-        let Some(matched) = matched.filter(|_| magic == CHALLENGE_MAGIC) else {
+        let matched_secret = self.secrets.as_ref().and_then(|secrets| secrets.verify(b"called", &parts, proof));
+        let Some(matched_secret) = matched_secret.filter(|_| magic == CHALLENGE_MAGIC) else {
             return Err("the dialled node does not have this cluster's secret");
         };
         if peer_nonce.strip_prefix(CALLEE_MAGIC).is_some_and(|rest| rest[0] != hello.to.0) {
             return Err("the process at the dialled address has relayed the proof of another node");
         }
         let parts: [&[u8]; 3] = [local_nonce, peer_nonce, &hello.auth_input()];
-        let mut response = [RESPONSE_MAGIC, &matched.prove(b"caller", &parts)[..]].concat();
+        let mut response = [RESPONSE_MAGIC, &matched_secret.prove(b"caller", &parts)[..]].concat();
         response.extend(self.key.iter().flat_map(|key| key.sign("caller", &parts).signature));
-        Ok(Some((response, matched.is_first)))
+        Ok(Some((response, matched_secret.is_first)))
     }
 
     /// Consumes and verifies the response to the challenge `local_nonce`. Returns the signing key, if any, or `Ok(None)` if more
@@ -204,7 +204,7 @@ impl Peers {
         };
         link.state = LinkState::Up(conn);
         link.outbox.clear();
-        link.in_flight = true;
+        link.is_sending = true;
         link.has_sent_address = self.address.is_some();
         let mut buffer = std::mem::take(&mut link.spare_buffer);
         buffer.clear();
@@ -252,7 +252,8 @@ impl Peers {
         inbound: &mut Inbound,
         input: &mut &[u8],
     ) -> Result<Option<(Hello, Option<Fingerprint>)>, &'static str> {
-        // The first call reads the hello. If both sides have a secret, it sends a challenge, and a later call reads the response.
+        // The first call reads the hello. If both sides have a secret, that call sends a challenge, and a later call reads the
+        // response.
         if inbound.challenge.is_none() {
             let Some(hello) = Hello::decode(input)? else { return Ok(None) };
             if !self.is_certificate_valid_for(inbound.identity.as_deref(), hello.from.id, inbound.address) {
@@ -347,7 +348,7 @@ mod tests {
         assert_eq!(verify_hello(&Hello { signature: None, ..hello }), Ok(None));
     }
 
-    /// In each step of a rotation, some nodes already have the new list of secrets and others do not.
+    /// In each step of a rotation, some nodes already have the new list of secrets and other nodes do not.
     #[test]
     fn handshake_succeeds_during_secret_rotation() {
         let [old_first, new_first] = [format!("{OLD_SECRET}\n{NEW_SECRET}\n"), format!("{NEW_SECRET}\n{OLD_SECRET}")];

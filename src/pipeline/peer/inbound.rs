@@ -1,4 +1,4 @@
-//! Connections that other nodes have dialled, and on which they send.
+//! Handles the connections that other nodes have dialled. This node receives messages on them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,7 +13,7 @@ use super::queries::{AdminQuery, QueryState};
 use super::secrets::Nonce;
 use super::{INCARNATIONS_MAX, PeerOut, Peers, members};
 
-/// A connection that a peer has dialled, and on which it sends.
+/// A connection that a peer has dialled to send messages to this node.
 #[derive(Debug, Default)]
 pub struct Inbound {
     pub sender: Option<MemberId>,
@@ -31,7 +31,7 @@ pub struct Inbound {
     pub query_state: QueryState,
     /// A query that has yet to be forwarded to the admin port.
     pub admin_query: Option<AdminQuery>,
-    /// Output that is sent when the send in flight is done.
+    /// Output that waits for the send in flight to complete.
     pub reply: Vec<u8>,
     pub is_sending: bool,
 }
@@ -102,12 +102,12 @@ impl Peers {
                  the file `key` of that member's data directory was lost, format a new directory and replace the member",
             );
         }
-        let generation = (hello.peer_state.boot, hello.connection_seq);
+        let connection_version = (hello.peer_state.boot, hello.connection_seq);
         let existing_index = self.latest_connections.iter().position(|(sender, ..)| *sender == hello.from);
-        // Reject a stale connection only if the newer one had the same key. Otherwise an impostor with another key could lock the
-        // member out.
+        // Reject a stale connection only if the newer connection had the same key. Otherwise an impostor with another key could
+        // lock the member out.
         if existing_index.is_some_and(|index| {
-            generation < self.latest_connections[index].1 && key == self.latest_connections[index].2
+            connection_version < self.latest_connections[index].1 && key == self.latest_connections[index].2
         }) {
             return Err(
                 "it has a newer connection, or its data directory was restored from an old copy: if it stays unreachable, \
@@ -123,7 +123,7 @@ impl Peers {
         if let Some(index) = evict_index {
             self.latest_connections.remove(index);
         }
-        self.latest_connections.push((hello.from, generation, key));
+        self.latest_connections.push((hello.from, connection_version, key));
         self.notify_order(PeerOut::Hello { from: hello.from, peer_state: hello.peer_state, key });
         // A peer that has just connected is probably reachable, so dial it now.
         if let Some(link) = self.links.get_mut(&hello.from.id)

@@ -38,8 +38,8 @@ struct KeyLookup {
 impl KeyLookups {
     /// Ends the lookups that have timed out, and returns the time of the next timeout.
     pub fn expire(&mut self, now: Nanos, net: &mut impl Net) -> Nanos {
-        let expired = self.pending.extract_if(.., |lookup| now.since(lookup.started_at) >= TIMEOUT);
-        expired.filter_map(|lookup| lookup.conn).for_each(|conn| net.close(conn));
+        let expired_lookups = self.pending.extract_if(.., |lookup| now.since(lookup.started_at) >= TIMEOUT);
+        expired_lookups.filter_map(|lookup| lookup.conn).for_each(|conn| net.close(conn));
         self.pending.iter().map(|lookup| lookup.started_at.plus(TIMEOUT)).min().unwrap_or(Nanos::MAX)
     }
 
@@ -90,7 +90,7 @@ impl Peers {
         };
         let Some(index) = self.lookups.pending.iter().position(matches_event) else { return false };
         let mut lookup = self.lookups.pending.swap_remove(index);
-        let keep_open = match event {
+        let stays_open = match event {
             NetEvent::Dialled { conn, identity, .. } => {
                 lookup.conn = Some(*conn);
                 lookup.output = PeerQuery::Members.encode();
@@ -107,7 +107,7 @@ impl Peers {
             _ => return true,
         };
         let conn = lookup.conn.expect("the dial has succeeded");
-        if !keep_open {
+        if !stays_open {
             net.close(conn);
             return true;
         }

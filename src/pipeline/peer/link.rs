@@ -7,7 +7,7 @@ use quorate_replica::{Hello, Msg};
 
 use super::{REDIAL_DELAY, REDIAL_DELAY_MAX};
 
-/// The connection that this node dials, and on which it sends.
+/// A connection that this node dials to send messages to a peer.
 #[derive(Debug)]
 pub struct Link {
     /// The peer's host name or IP address, and its port.
@@ -17,14 +17,14 @@ pub struct Link {
     pub number: u64,
     pub outbox: Vec<u8>,
     /// Whether a send is in flight.
-    pub in_flight: bool,
+    pub is_sending: bool,
     /// The buffer that is not in flight.
     pub spare_buffer: Vec<u8>,
     pub backoff: Nanos,
     /// The earliest time for the next dial after the loss of an established connection.
-    pub next_quick_redial: Nanos,
+    pub next_quick_redial_at: Nanos,
     /// The peer has connected to this node but is not in its configuration. The link exists while that peer is connected. Without
-    /// it, a node that missed a membership change could not respond to the new members and would never learn of them.
+    /// such a link, a node that missed a membership change could not respond to the new members and would never learn of them.
     pub is_non_member: bool,
     /// If the peer is a non-member, the key that it presented. See `Authenticator::sign_hello_for`.
     pub recipient: Option<Fingerprint>,
@@ -41,10 +41,10 @@ impl Link {
             state: LinkState::Down { dial_at },
             number: 0,
             outbox: Vec::new(),
-            in_flight: false,
+            is_sending: false,
             spare_buffer: Vec::new(),
             backoff: REDIAL_DELAY,
-            next_quick_redial: Nanos(0),
+            next_quick_redial_at: Nanos(0),
             is_non_member: false,
             recipient: None,
             has_sent_address: false,
@@ -56,10 +56,10 @@ impl Link {
     pub fn schedule_redial(&mut self, now: Nanos) {
         let dial_at;
         if matches!(self.state, LinkState::Up(_)) {
-            // Redial at once, because "connection refused" then shows that the process is gone. Limit the rate, or a peer that
-            // closes each connection after the handshake would keep both nodes busy.
-            dial_at = now.max(self.next_quick_redial);
-            self.next_quick_redial = dial_at.plus(REDIAL_DELAY);
+            // Redial at once, because "connection refused" then shows that the process is gone. Limit the rate. Otherwise a peer
+            // that closes each connection after the handshake would keep both nodes busy.
+            dial_at = now.max(self.next_quick_redial_at);
+            self.next_quick_redial_at = dial_at.plus(REDIAL_DELAY);
             self.backoff = REDIAL_DELAY;
         } else {
             dial_at = now.plus(self.backoff);
@@ -71,8 +71,9 @@ impl Link {
     /// Whether this link may carry `msg`. `links_seen` is the number of `PeerOut::Up` events that the order stage had seen when
     /// it created the message.
     ///
-    /// A leader ignores the commands before the first one that it receives from an origin. Some of those may have been lost with
-    /// the previous connection. So a new connection carries no commands until the order stage has noticed it and resent them all.
+    /// Once a leader has received a command from an origin, it ignores all earlier commands of that origin. Some earlier commands
+    /// may have been lost with the previous connection. A new connection therefore carries no commands until the order stage has
+    /// noticed the connection and resent all pending commands.
     pub fn accepts(&self, msg: &Msg, links_seen: u64) -> bool {
         matches!(self.state, LinkState::Up(_)) && (links_seen >= self.number || !matches!(msg, Msg::Forward { .. }))
     }

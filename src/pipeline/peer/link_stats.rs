@@ -49,10 +49,10 @@ impl LinkStats {
 
     pub fn on_sent(&mut self, to: NodeId, msg: &Msg) {
         let Msg::Append(Append { epoch, read_round, needs_response: true, .. }) = msg else { return };
-        let pending = &mut self.pending_probes[usize::from(to.0)];
+        let pending_probe = &mut self.pending_probes[usize::from(to.0)];
         // Read rounds restart in each epoch, so replace a probe from an older epoch.
-        if pending.is_none_or(|(sent_epoch, ..)| sent_epoch < *epoch) {
-            *pending = Some((*epoch, *read_round, self.now));
+        if pending_probe.is_none_or(|(sent_epoch, ..)| sent_epoch < *epoch) {
+            *pending_probe = Some((*epoch, *read_round, self.now));
         }
     }
 
@@ -61,9 +61,9 @@ impl LinkStats {
         else {
             return;
         };
-        let pending = &mut self.pending_probes[usize::from(from.0)];
+        let pending_probe = &mut self.pending_probes[usize::from(from.0)];
         if let Some((.., sent_at)) =
-            pending.take_if(|(sent_epoch, sent_round, _)| sent_epoch == epoch && read_round >= sent_round)
+            pending_probe.take_if(|(sent_epoch, sent_round, _)| sent_epoch == epoch && read_round >= sent_round)
         {
             self.round_trips[usize::from(from.0)].record(self.now.since(sent_at));
         }

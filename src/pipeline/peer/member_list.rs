@@ -7,11 +7,11 @@ use quorate_replica::Replica;
 use super::queries;
 
 /// The members, as far as this node knows. The encoded list shows each member's id, address and key fingerprint, and whether its
-/// incarnation is known. This is not enough to impersonate a member.
+/// incarnation is known. This information is not enough to impersonate a member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberList(pub Membership);
 
-/// Sent in place of every known incarnation.
+/// The value that the encoded list shows in place of every known incarnation.
 const REDACTED_INCARNATION: Incarnation = Incarnation(1);
 
 impl MemberList {

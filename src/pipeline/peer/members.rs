@@ -12,7 +12,8 @@ pub fn resolve(resolver: Option<&dyn NameResolver>, address: &str) -> Option<Soc
     address.parse().ok().or_else(|| resolver?.resolve(address))
 }
 
-/// Substitutes the connection's source IP for an unspecified one. A node whose address is a host name announces only its port.
+/// Replaces an unspecified IP address with the connection's source address. A node whose address is a host name announces only
+/// its port.
 pub fn effective_address(announced: SocketAddr, remote_ip: Option<IpAddr>) -> SocketAddr {
     let ip = remote_ip.filter(|_| announced.ip().is_unspecified()).unwrap_or(announced.ip());
     SocketAddr::new(ip, announced.port())
@@ -29,8 +30,8 @@ impl Peers {
         self.verifies_by_host = true;
     }
 
-    /// Whether a certificate is valid for node `id`, which connects from `remote_ip`. Unencrypted connections have none and are
-    /// accepted here: the secret, if there is one, is checked afterwards.
+    /// Whether a certificate is valid for node `id`, which connects from `remote_ip`. An unencrypted connection has no
+    /// certificate and passes this check. The handshake later checks the secret, if the cluster has one.
     pub(super) fn is_certificate_valid_for(
         &self,
         identity: Option<&Identity>,
@@ -60,7 +61,7 @@ impl Peers {
     /// Adds and removes links so that they match `members`.
     pub(super) fn update_links(&mut self, now: Nanos, members: Vec<(NodeId, String)>, net: &mut impl Net) {
         let address_of = |id: &NodeId| members.iter().find(|member| member.0 == *id).map(|member| &member.1);
-        let mut removed = Vec::new();
+        let mut removed_ids = Vec::new();
         for (id, link) in &mut self.links {
             match address_of(id) {
                 Some(address) if *address == link.address => link.is_non_member = false,
@@ -73,23 +74,23 @@ impl Peers {
                     link.is_non_member = true;
                     link.recipient = inbound.and_then(|inbound| inbound.key);
                 }
-                _ => removed.push(*id),
+                _ => removed_ids.push(*id),
             }
         }
         // Links that were dialled before this node knew its own address are dialled again with the address, so that the other
         // node can respond even if its configuration does not list this node.
         let has_local_address = self.address.is_some();
-        let mut redialled = Vec::new();
+        let mut redialled_ids = Vec::new();
         for (id, link) in self.links.iter_mut().filter(|(_, link)| has_local_address && !link.has_sent_address) {
             if let Some(conn) = link.state.conn() {
                 net.close(conn);
                 let Link { is_non_member, recipient, .. } = *link;
                 *link = Link { is_non_member, recipient, ..Link::new(std::mem::take(&mut link.address), now) };
-                redialled.push(*id);
+                redialled_ids.push(*id);
             }
         }
-        redialled.into_iter().for_each(|id| self.notify_order(PeerOut::Down { id, refused: false }));
-        removed.into_iter().for_each(|id| self.remove_link(id, net));
+        redialled_ids.into_iter().for_each(|id| self.notify_order(PeerOut::Down { id, refused: false }));
+        removed_ids.into_iter().for_each(|id| self.remove_link(id, net));
         for (id, address) in members {
             self.links.entry(id).or_insert_with(|| Link::new(address, now));
         }

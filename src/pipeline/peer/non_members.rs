@@ -14,10 +14,11 @@ use super::{Inbound, NON_MEMBER_LINKS_MAX, Peers};
 /// The maximum number of inbound connections from non-members. It includes `MEMBERS_MAX`, because a joining node treats all
 /// members as non-members.
 pub const INBOUNDS_MAX: usize = MEMBERS_MAX + NON_MEMBER_LINKS_MAX;
-/// Limits the incomplete frames of all non-members. Separately limits their messages that wait for the order stage.
+/// The maximum bytes of all non-members' incomplete frames. The same limit applies separately to their messages that wait for the
+/// order stage.
 const BYTES_MAX: usize = 3 * FRAME_MAX;
 /// The extra bytes charged for each batch, because a batch takes whole pages in memory.
-const BATCH_PADDING: usize = 4096;
+const BATCH_PADDING_BYTES: usize = 4096;
 
 #[derive(Debug, Default)]
 pub struct NonMemberBudget {
@@ -53,8 +54,8 @@ impl Peers {
         self.member_list.0.member(node.id).is_none_or(|member| member.incarnation != node.incarnation)
     }
 
-    /// Enforces the limits on non-members. Closes their oldest connections while there are too many, and their largest while
-    /// their incomplete frames exceed `BYTES_MAX`.
+    /// Enforces the limits on non-members. Closes their oldest connections while there are too many, and their largest
+    /// connections while their incomplete frames exceed `BYTES_MAX`.
     pub(super) fn evict_non_members(&mut self, net: &mut impl Net) {
         loop {
             let is_non_member = |inbound: &Inbound| inbound.sender.is_some_and(|sender| self.is_non_member(sender));
@@ -83,8 +84,8 @@ impl Peers {
             budget.queued.pop_front();
             budget.queued_bytes -= bytes;
         }
-        let batches = if let Msg::Append(append) = msg { append.batches.len() } else { 1 };
-        let bytes = length + batches * BATCH_PADDING;
+        let batch_count = if let Msg::Append(append) = msg { append.batches.len() } else { 1 };
+        let bytes = length + batch_count * BATCH_PADDING_BYTES;
         if budget.queued_bytes + bytes > BYTES_MAX {
             return Err("too many messages of nodes that are not members are waiting");
         }

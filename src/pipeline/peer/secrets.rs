@@ -1,4 +1,5 @@
-//! The cluster's shared secret. During a rotation there are two secrets. Members use the first for their proofs and accept both.
+//! The cluster's shared secret. During a rotation there are two secrets. Members create proofs with the first secret, and accept
+//! either secret.
 
 use std::sync::{Arc, Mutex};
 
@@ -7,7 +8,7 @@ use ring::hmac;
 /// A random value that makes a proof valid for one connection only.
 pub type Nonce = [u8; 32];
 
-/// The minimum length of a secret. Shorter ones could be guessed.
+/// The minimum length of a secret. A shorter secret could be guessed.
 const SECRET_LEN_MIN: usize = 16;
 
 /// The cluster's current secrets. All clones share them, so `replace` affects every clone.
@@ -15,11 +16,11 @@ const SECRET_LEN_MIN: usize = 16;
 pub struct Secrets {
     /// One HMAC key for each secret. The list is never empty.
     keys: Arc<Mutex<Arc<[hmac::Key]>>>,
-    /// Also accept peers without a proof, because their build or configuration may not have the secret yet.
+    /// Whether peers without a proof are accepted too, because their build or configuration may not have the secret yet.
     pub is_optional: bool,
 }
 
-/// Why a file of secrets is invalid. The text follows the name of the file.
+/// Why a file of secrets is invalid. Error messages print this text after the file's name.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 pub enum SecretsError {
     #[error("is empty")]

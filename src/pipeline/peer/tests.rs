@@ -101,8 +101,8 @@ impl Node {
 
     /// Returns the messages that the stage has passed to the order stage, with their senders.
     fn take_messages(&mut self) -> Vec<(MemberId, Msg)> {
-        let message = |event| if let PeerOut::Message { from, msg, .. } = event { Some((from, msg)) } else { None };
-        std::iter::from_fn(|| self.events.try_recv()).filter_map(message).collect()
+        let as_message = |event| if let PeerOut::Message { from, msg, .. } = event { Some((from, msg)) } else { None };
+        std::iter::from_fn(|| self.events.try_recv()).filter_map(as_message).collect()
     }
 
     /// Adds node 2 at `address` to the nodes that the stage keeps links to.

@@ -56,8 +56,8 @@ impl Harness {
     pub fn open(mut disk: TestDisk, params: &Params) -> (Harness, RecoveryReport) {
         let OpenedJournal { hard_state, log, snapshots, report, .. } =
             open(&mut disk, params, ExpectedOwner::default(), 0).unwrap();
-        let last = log.slots().last().and_then(|slot| slot.header);
-        let chain = last.map_or(log.start().chain, |header| header.chain);
+        let last_header = log.slots().last().and_then(|slot| slot.header);
+        let chain = last_header.map_or(log.start().chain, |header| header.chain);
         let (next_index, durable) = (log.last_index().next(), log.durable());
         let (tx, store_rx) = channel(64);
         let (store_tx, rx) = channel(64);

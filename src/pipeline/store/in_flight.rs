@@ -53,7 +53,7 @@ impl InFlight {
         self.written_index
     }
 
-    /// Adds a batch that takes `pending_writes` writes. Returns the operation with which to start each of them.
+    /// Adds a batch that takes `pending_writes` writes. Returns the operation that identifies these writes.
     pub fn push(&mut self, index: Index, epoch: Epoch, bytes: usize, pending_writes: usize) -> Op {
         let previous_index = self.batches.back().map_or(self.written_index, |batch| batch.index);
         assert_eq!(index, previous_index.next(), "the durable index would skip a batch");

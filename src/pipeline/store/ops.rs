@@ -95,7 +95,7 @@ impl DiskOps {
         self.any(|op| matches!(op, Op::Append { .. } | Op::Watermark(_) | Op::Repair(_)))
     }
 
-    /// Whether there are writes that may go to segments other than the last.
+    /// Whether any in-flight write may target a segment other than the last segment.
     pub fn has_old_segment_writes(&self) -> bool {
         self.any(|op| matches!(op, Op::Watermark(_) | Op::Repair(_)))
     }

@@ -46,14 +46,14 @@ pub(super) struct Pages {
     free_slots: Vec<u32>,
     /// Slots that are being written or read back.
     busy_slots: BTreeSet<u32>,
-    /// The roots whose files exist, or may exist.
+    /// The roots whose files may exist on disk.
     roots: BTreeMap<File, Arc<Root>>,
     /// All roots that the state, a read view or a transfer to a peer may still use. Their files may already be removed.
     live_roots: Vec<Weak<Root>>,
     /// Files that may be roots but were not read at startup.
     unread_files: Vec<File>,
-    /// The number of slots at startup. None of them is reused while `unread_files` is non-empty, because an unread root may list
-    /// them and may be readable at the next startup.
+    /// The number of slots at startup. These slots are not reused while `unread_files` is non-empty, because an unread root may
+    /// list them and may be readable at the next startup.
     initial_slot_count: u32,
     /// The checkpoint on which the state in memory builds.
     current_root: Option<Arc<Root>>,
@@ -130,8 +130,8 @@ impl Pages {
         is_used[..self.initial_slot_count as usize].fill(!self.unread_files.is_empty());
         let live_roots: Vec<_> = self.live_roots.iter().filter_map(Weak::upgrade).collect();
         let roots = live_roots.iter().chain(&self.current_root);
-        let written = self.attempt.iter().flat_map(|attempt| &attempt.extents);
-        let extents = roots.flat_map(|root| &root.extents).chain(written);
+        let new_extents = self.attempt.iter().flat_map(|attempt| &attempt.extents);
+        let extents = roots.flat_map(|root| &root.extents).chain(new_extents);
         for slot in extents.map(|extent| extent.slot).chain(self.busy_slots.iter().copied()) {
             is_used[slot as usize] = true;
         }
@@ -145,8 +145,8 @@ impl Pages {
             assert!(!std::mem::replace(&mut is_new[slot as usize], true), "two extents were written to slot {slot}");
         }
         for root in self.live_roots.iter().filter_map(Weak::upgrade) {
-            let lost = root.extents.iter().find(|extent| is_new[extent.slot as usize]);
-            assert_eq!(lost, None, "an extent of checkpoint {} was overwritten", root.index);
+            let overwritten_extent = root.extents.iter().find(|extent| is_new[extent.slot as usize]);
+            assert_eq!(overwritten_extent, None, "an extent of checkpoint {} was overwritten", root.index);
         }
     }
 
@@ -192,8 +192,8 @@ impl Store {
     pub(super) fn accept_pages(&mut self, now: Nanos, message: StoreIn, disk: &mut impl Disk) -> Option<StoreIn> {
         match message {
             StoreIn::CheckpointBegin { index, total_bytes, log_allowance_bytes, parent } => {
-                // Frequent checkpoints use much of the disk's bandwidth. If peers can repair damage, leave their verification to
-                // the scrubber.
+                // Frequent checkpoints use much of the disk's bandwidth. If peers can repair damage, leave the verification of
+                // these checkpoints to the scrubber.
                 let verifies_writes =
                     log_allowance_bytes.is_none() || self.log.superblock().hard_state.config.majority() == 1;
                 let free_bytes = self.log.free_bytes(!self.is_growth_blocked());
@@ -242,19 +242,19 @@ impl Store {
         None
     }
 
-    fn write_root(&mut self, base: Base, numbers: &[u64], manifest: Vec<u8>, disk: &mut impl Disk) {
+    fn write_root(&mut self, base: Base, extent_numbers: &[u64], manifest: Vec<u8>, disk: &mut impl Disk) {
         let (pages, index) = (&mut self.pages, base.index);
         let attempt = pages.attempt.take().expect("the caller has checked it");
         assert!(attempt.queue.is_empty(), "the root of checkpoint {index} is written before its extents");
         pages.assert_slots_were_free(&attempt.extents);
         let mut candidates = attempt.parent.iter().flat_map(|root| &root.extents).chain(&attempt.extents);
         let mut find_extent = |number: u64| candidates.find(|extent| extent.number == number);
-        let extents = numbers.iter().map(|number| *find_extent(*number).expect("an extent is inherited or new"));
+        let extents = extent_numbers.iter().map(|number| *find_extent(*number).expect("an extent is inherited or new"));
         let root = Arc::new(Root { index, extent_bytes: pages.extent_bytes, extents: extents.collect(), manifest });
         assert!(root.extents.is_sorted_by(|a, b| a.number < b.number), "checkpoint {index} has unsorted extents");
-        pages.scrubber.unchecked.retain(|number| root.extent(*number).is_some());
+        pages.scrubber.unverified_extents.retain(|number| root.extent(*number).is_some());
         if !attempt.verifies_writes {
-            pages.scrubber.unchecked.extend(attempt.extents.iter().map(|extent| extent.number));
+            pages.scrubber.unverified_extents.extend(attempt.extents.iter().map(|extent| extent.number));
         }
         let file = self.root_files.write(base, &root, &mut self.ops, disk);
         pages.live_roots.retain(|root| root.strong_count() > 0);
@@ -265,16 +265,16 @@ impl Store {
     /// Starts the extent writes and scrubber reads that are due. Returns the next deadline.
     pub(super) fn turn_pages(&mut self, now: Nanos, disk: &mut impl Disk) -> Nanos {
         let scrub_at = self.scrub(now, disk);
-        let (size, pages) = (self.pages.extent_bytes, &mut self.pages);
+        let (extent_size, pages) = (self.pages.extent_bytes, &mut self.pages);
         let Some(attempt) = &mut pages.attempt else { return scrub_at };
         while pages.busy_slots.len() < IN_FLIGHT_MAX && !attempt.queue.is_empty() && !pages.is_creating {
-            let due_at = attempt.pacer.next_write_at(attempt.extents.len() as u64 * size, self.log.used_bytes());
+            let due_at = attempt.pacer.next_write_at(attempt.extents.len() as u64 * extent_size, self.log.used_bytes());
             if due_at > now && !pages.is_urgent && !attempt.is_urgent {
                 return due_at.min(scrub_at);
             }
             let slot = pages.free_slots.last().copied().unwrap_or(pages.slot_count);
-            let (file, offset) = locate(slot, size);
-            let file_number = slot / slots_per_file(size);
+            let (file, offset) = locate(slot, extent_size);
+            let file_number = slot / slots_per_file(extent_size);
             if !pages.files.contains(&file_number) {
                 pages.is_creating = true;
                 self.ops.create(Op::Pages(Step::Create(file_number)), file, 0, disk);

@@ -1,5 +1,5 @@
-//! Reads batches from the log for lagging members and for apply. Every batch is verified against its header in memory. A batch
-//! that fails twice becomes an unknown slot, which is not served until an intact copy is found.
+//! Reads batches from the log for lagging members and for the apply stage. Every batch is verified against its header in memory.
+//! A batch that fails this check twice becomes an unknown slot, which is not served until an intact copy is found.
 
 use quorate_base::ports::{Disk, File};
 use quorate_base::{Block, Index, PAGE};
@@ -10,10 +10,10 @@ use super::Store;
 use super::ops::Op;
 
 /// Adjacent batches are read together, up to this size.
-const READ_MAX: usize = 1 << 20;
+const READ_BYTES_MAX: usize = 1 << 20;
 
-/// The maximum number of fetches in flight. Further fetches wait in the channel. Each may hold a megabyte, and apply issues up to
-/// eight.
+/// The maximum number of fetches in flight. Further fetches wait in the channel. Each fetch may hold a megabyte, and up to eight
+/// fetches are for the apply stage.
 const FETCHES_MAX: usize = 16;
 
 #[derive(Debug, Default)]
@@ -54,7 +54,7 @@ impl Store {
             remaining_bytes: max_bytes,
             ..Fetch::default()
         });
-        self.read_run(self.fetches.active.len() - 1, READ_MAX, disk);
+        self.read_run(self.fetches.active.len() - 1, READ_BYTES_MAX, disk);
     }
 
     /// Starts reading the next run, or completes the fetch if there is none.
@@ -136,7 +136,7 @@ impl Store {
         if self.fetches.active[position].remaining_bytes == 0 {
             return self.finish_fetch(position, None);
         }
-        self.read_run(position, READ_MAX, disk);
+        self.read_run(position, READ_BYTES_MAX, disk);
     }
 
     fn finish_fetch(&mut self, position: usize, damaged: Option<Index>) {

@@ -17,7 +17,7 @@ const REPAIRS_MAX: usize = 64;
 pub(super) struct Damage {
     /// The slots above the log's base whose batches this disk has lost.
     pub unknown_slots: BTreeSet<Index>,
-    /// Intact copies for some of these slots, until they are durable.
+    /// Intact copies of lost batches. Each copy is kept until its rewrite is durable.
     pub repairs: BTreeMap<Index, Batch>,
 }
 
@@ -85,7 +85,7 @@ impl Store {
             self.log.set_present(index);
             self.advance_durable();
             self.outbox.push_back(StoreOut::Repaired { index });
-            // Report the durable index again, because order lowered its own copy when it learned of the damage.
+            // Report the durable index again, because the order stage lowered its own copy when it learned of the damage.
             let (epoch, up_to, used_bytes) = (self.writer_epoch, self.log.durable, self.log.used_bytes());
             self.outbox.push_back(StoreOut::Durable { epoch, up_to, used_bytes });
         }

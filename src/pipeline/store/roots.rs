@@ -1,8 +1,8 @@
-//! Writes and removes the root files of checkpoints. Each file is written, read back, and then sealed. So the disk has returned
-//! every byte of a sealed file correctly at least once.
+//! Writes and removes the root files of checkpoints. Each file is written, read back, and then sealed. The disk has therefore
+//! returned every byte of a sealed file correctly at least once.
 //!
-//! A root is never written over another one for the same index, which may be the only copy of a state. The new one gets the other
-//! of two names, and the old one is removed once the new one is known to be good (`keep`).
+//! A new root never overwrites an old root with the same index, because the old root may be the only copy of a state. Each index
+//! therefore has two file names. `keep` removes the old file once the new root is known to be good.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ pub enum Step {
     Create,
     Write,
     Verify,
-    /// Truncates the file, which may be a longer file that was reused.
+    /// Truncates the file, because a reused file may be longer than the root.
     Truncate,
     Seal,
     VerifySeal,
@@ -33,7 +33,7 @@ pub enum Step {
 #[derive(Debug)]
 pub struct RootFiles {
     cluster: ClusterId,
-    /// The valid file for each index. `new_files` holds the newly written files that replace these on `keep`.
+    /// The valid file for each index. `keep` replaces it with the newly written file from `new_files`.
     files: BTreeMap<Index, File>,
     new_files: BTreeMap<Index, File>,
     /// The unused file of each index that had two files at startup.
@@ -59,7 +59,8 @@ struct FileWriter {
 }
 
 impl RootFiles {
-    /// Starts tracking the existing `files`. If two have the same index, the last one is used, and the other may be overwritten.
+    /// Starts tracking the existing `files`. If two files have the same index, the later entry is used, and the earlier file may
+    /// be overwritten.
     pub fn new(cluster: ClusterId, files: Vec<File>) -> RootFiles {
         let (mut by_index, mut duplicates) = (BTreeMap::new(), BTreeSet::new());
         for file in files {
@@ -103,15 +104,15 @@ impl RootFiles {
         }
     }
 
-    /// Keeps the newest file for this index, and removes the older one.
+    /// Keeps the newest file for this index, and removes the older file.
     pub fn keep(&mut self, index: Index, ops: &mut DiskOps, disk: &mut impl Disk) {
-        let old = self.new_files.remove(&index).and_then(|new_file| self.files.insert(index, new_file));
+        let old_files = self.new_files.remove(&index).and_then(|new_file| self.files.insert(index, new_file));
         let duplicates = self.duplicates.extract_if(.., |file| file.snapshot_index() == Some(index));
-        let old: Vec<File> = old.into_iter().chain(duplicates).collect();
-        old.into_iter().for_each(|name| self.remove_file(name, ops, disk));
+        let old_files: Vec<File> = old_files.into_iter().chain(duplicates).collect();
+        old_files.into_iter().for_each(|name| self.remove_file(name, ops, disk));
     }
 
-    /// Removes the newest file for this index, and keeps the older one.
+    /// Removes the newest file for this index, and keeps the older file.
     pub fn discard(&mut self, index: Index, ops: &mut DiskOps, disk: &mut impl Disk) {
         if let Some(writer) = self.writers.get_mut(&index) {
             writer.is_aborted = true;
@@ -170,8 +171,8 @@ impl RootFiles {
         name
     }
 
-    /// Handles a completed operation, and starts the next one. When the write of a root ends, returns whether the file is sealed
-    /// and intact. A failed write, for example on a full disk, fails only the checkpoint and not the log.
+    /// Handles a completed operation, and starts the next operation. When the write of a root ends, returns whether the file is
+    /// sealed and intact. A failed write, for example on a full disk, fails only the checkpoint and not the log.
     pub fn on_disk(
         &mut self,
         index: Index,

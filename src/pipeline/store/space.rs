@@ -1,4 +1,4 @@
-//! Manages the log's disk space. Preallocates segments, and reserves the last ones when no more can be created.
+//! Manages the log's disk space. Preallocates segments, and reserves the last free segments when no more can be created.
 
 use quorate_base::Nanos;
 use quorate_base::ports::{Disk, DiskFault, File};
@@ -11,7 +11,7 @@ pub(super) struct SpaceState {
     is_creating: bool,
     /// When to retry, if the last attempt to create a segment failed.
     retry_at: Option<Nanos>,
-    has_reported_full: bool,
+    has_reported_log_full: bool,
     has_reported_disk_full: bool,
 }
 
@@ -20,26 +20,26 @@ impl Store {
     pub(super) fn ensure_spare_segment(&mut self, now: Nanos, disk: &mut impl Disk) {
         let (_, free_segments) = self.log.segment_counts();
         let (file_count, params) = (self.log.next_file(), *self.log.params());
-        let (reserved, is_at_limit) = (params.reserved_segments as usize, file_count >= params.files_max());
+        let (reserved_segments, is_at_limit) = (params.reserved_segments as usize, file_count >= params.files_max());
         if is_at_limit && free_segments > 0 {
             self.space.retry_at = None; // No more segments are needed.
         }
         let can_retry = self.space.retry_at.is_none_or(|retry_at| now >= retry_at);
         // Create a segment as soon as only the reserve is free. After a failure, keep retrying to detect when the disk has space
         // again.
-        let needs_segment = free_segments <= reserved || self.space.retry_at.is_some();
+        let needs_segment = free_segments <= reserved_segments || self.space.retry_at.is_some();
         // Accepted batches must be written, so the file limit does not apply when no segment is free. That can happen when
         // several short epochs each append a batch before any of them completes a snapshot.
         if needs_segment && !self.space.is_creating && can_retry && (!is_at_limit || free_segments == 0) {
             self.space.is_creating = true;
             self.ops.create(Op::CreateSegment, File::Segment(file_count), params.segment_bytes, disk);
         }
-        // If no further segment can be created, reserve the last ones for batches that lead to free space, namely an epoch's
-        // first batch and snapshot batches. The log stays full while a retry is in progress.
-        let is_full = free_segments <= reserved && (is_at_limit || self.space.retry_at.is_some());
+        // If no further segment can be created, reserve the last free segments for batches that lead to free space, namely an
+        // epoch's first batch and snapshot batches. The log stays full while a retry is in progress.
+        let is_full = free_segments <= reserved_segments && (is_at_limit || self.space.retry_at.is_some());
         // Report each change, but keep the log marked as full until at least one segment is free.
-        if is_full != self.space.has_reported_full && (is_full || free_segments > 0) {
-            self.space.has_reported_full = is_full;
+        if is_full != self.space.has_reported_log_full && (is_full || free_segments > 0) {
+            self.space.has_reported_log_full = is_full;
             self.outbox.push_back(StoreOut::LogFull(is_full));
         }
         let is_disk_full = self.space.retry_at.is_some() || self.root_files.is_disk_full();
@@ -63,7 +63,7 @@ impl Store {
         match result {
             // Record the file in the superblock before its first use, so that recovery would notice its loss.
             Ok(()) => self.superblock.set_file_count(self.log.next_file() + 1, &self.log, &mut self.ops, disk),
-            // The log continues in its existing segments; only the spare one is missing.
+            // The log continues in its existing segments; only the spare segment is missing.
             Err(fault) => {
                 if self.space.retry_at.is_none() {
                     tracing::warn!("{fault}; the log continues in its existing segments; free some disk space");

@@ -1,6 +1,6 @@
 //! Writes the superblock, one generation (version of the superblock) at a time. The two copies of a generation are written
-//! sequentially, so a crash can tear at most one. Changes that arrive during a write are merged into the next generation, and the
-//! last value wins.
+//! sequentially, so a crash can tear at most one copy. Changes that arrive during a write are merged into the next generation,
+//! and the last value wins.
 
 use quorate_base::ports::{Disk, File};
 use quorate_base::{Epoch, Index, Membership};
@@ -84,7 +84,7 @@ impl SuperblockWriter {
         self.start(log, ops, disk);
     }
 
-    /// Starts to write the next generation, if there are changes and none is being written.
+    /// Starts to write the next generation, if changes are pending and no write is in flight.
     pub fn start(&mut self, log: &Log, ops: &mut DiskOps, disk: &mut impl Disk) {
         let is_unchanged =
             matches!(self.pending, Change { hard_state: None, truncation: None, reset: None, file_count: None });
@@ -97,8 +97,8 @@ impl SuperblockWriter {
         self.in_flight = Some(InFlightWrite { superblock, change, copies_written: 0 });
     }
 
-    /// Handles the completed write of one copy. Starts the second copy after the first, and returns the generation after the
-    /// second.
+    /// Handles the completed write of one copy. After the first copy, starts to write the second copy. After the second copy,
+    /// returns the new superblock and its changes.
     pub fn on_written(&mut self, ops: &mut DiskOps, disk: &mut impl Disk) -> Option<(Superblock, Change)> {
         let in_flight = self.in_flight.as_mut().expect("a superblock write completed, but none was pending");
         in_flight.copies_written += 1;

@@ -39,7 +39,7 @@ fn corrupt_body(harness: &mut Harness, index: Index, offset: usize) {
 #[test]
 fn appended_batches_survive_a_restart() {
     let mut harness = Harness::format(Params::tiny());
-    let written: Vec<Batch> = (0..30).map(|n| harness.append(1, 100 + n * 300)).collect();
+    let written_batches: Vec<Batch> = (0..30).map(|n| harness.append(1, 100 + n * 300)).collect();
     harness.settle();
     assert_eq!(harness.durable, Index(30));
     let boot = harness.hard_state.boot;
@@ -48,7 +48,7 @@ fn appended_batches_survive_a_restart() {
     assert!(reopened.hard_state.boot > boot);
     let read_batches = reopened.store.log.read(&mut reopened.disk, Index(1), usize::MAX).unwrap();
     assert_eq!(read_batches.len(), 30);
-    assert!(read_batches.iter().zip(&written).all(|(a, b)| a.header() == b.header()));
+    assert!(read_batches.iter().zip(&written_batches).all(|(a, b)| a.header() == b.header()));
     // The recovered log accepts further appends.
     reopened.append(2, 500);
     reopened.settle();
@@ -75,10 +75,10 @@ fn the_durable_index_has_no_gaps_and_waits_for_the_frame() {
 #[test]
 fn truncation_waits_for_writes_in_flight_and_persists() {
     let mut harness = Harness::format(Params::tiny());
-    let retained = harness.append_many(2, 100);
+    let retained_batches = harness.append_many(2, 100);
     harness.append_many(2, 100);
     harness.tx.send(StoreIn::Truncate { epoch: Epoch(2), after: Index(2) });
-    harness.continue_after(Index(2), retained[1].chain());
+    harness.continue_after(Index(2), retained_batches[1].chain());
     let new_batch = harness.append(2, 5000);
     harness.settle(); // The test disk rejects a write that overlaps a write in flight.
     assert!(harness.has_output(|out| matches!(out, StoreOut::Truncated { after: Index(2), .. })));
@@ -90,7 +90,7 @@ fn truncation_waits_for_writes_in_flight_and_persists() {
 }
 
 #[test]
-fn hard_state_restart_and_recycle_persist() {
+fn hard_state_log_reset_and_recycling_survive_a_restart() {
     let mut harness = Harness::format(Params::tiny());
     let batches = harness.append_many(20, 3000);
     harness.settle();
@@ -144,7 +144,7 @@ fn a_segment_that_is_still_written_to_is_not_recycled() {
     assert_eq!((harness.durable, harness.store.log.first_index()), (Index(16), Index(5)));
 }
 
-/// Regression: a hard state whose base covered a damaged slot was still queued when a newer one with a higher commit index
+/// Regression: a hard state whose base covered a damaged slot was still queued when a newer hard state with a higher commit index
 /// replaced it. The store still counted the damage against that commit index, and stopped.
 #[test]
 fn base_past_damage_allows_a_later_commit_index() {
@@ -270,7 +270,7 @@ fn watermark_is_written_when_idle() {
 /// Regression: a clean shutdown left the last batches above the watermark. When they were later damaged, recovery mistook them
 /// for a torn tail and truncated them.
 #[test]
-fn a_store_that_closes_leaves_nothing_above_the_watermark() {
+fn closing_the_store_writes_the_watermark() {
     let params = Params::tiny();
     let mut harness = Harness::format(params);
     harness.append_many(3, 100);
@@ -314,7 +314,7 @@ fn seal_result(harness: &Harness) -> Option<bool> {
 fn a_root_is_read_back_before_it_is_sealed() {
     let mut harness = Harness::format(Params::tiny());
     for attempt in 0..2 {
-        // The second attempt finds the first one's file.
+        // The second attempt finds the first attempt's file.
         write_root(&mut harness, Index(7), 16_000);
         harness.settle();
         assert_eq!(seal_result(&harness), Some(true), "attempt {attempt}");

@@ -21,7 +21,7 @@ pub struct CheckpointIndex {
     /// The entries of all leaves. The writer updates them in place while a checkpoint is in progress.
     pub(super) index: Table,
     /// The sorted runs of entries from disk, and the builder that merges them into `index` after startup. The node serves clients
-    /// meanwhile. `None` once `index` is complete.
+    /// during the merge. The field is `None` once `index` is complete.
     pub(super) pending_load: Option<Box<(RunMerger, Builder)>>,
     /// The undo log of an abandoned checkpoint, as encoded chunks of former `index` entries. Chunks are applied last to first.
     pub(super) undo: Vec<Vec<u8>>,
@@ -102,18 +102,21 @@ impl ExtentUsage {
 
     #[inline]
     fn update(&mut self, location: Location, update: impl Fn(&mut u64, u64)) -> Option<usize> {
-        let (numbers, size) = (location.extents(self.extent_bytes), self.extent_bytes);
-        let slot = numbers.start as usize & (self.hints.len() - 1);
+        let (extent_numbers, extent_size) = (location.extents(self.extent_bytes), self.extent_bytes);
+        let slot = extent_numbers.start as usize & (self.hints.len() - 1);
         let hint = &mut self.hints[slot];
-        if self.extents.get(*hint as usize).is_none_or(|extent| extent.0 != numbers.start) {
-            *hint = self.extents.binary_search_by_key(&numbers.start, |extent| extent.0).ok()? as u32;
+        if self.extents.get(*hint as usize).is_none_or(|extent| extent.0 != extent_numbers.start) {
+            *hint = self.extents.binary_search_by_key(&extent_numbers.start, |extent| extent.0).ok()? as u32;
         }
-        let first = *hint as usize;
-        for (index, number) in (first..).zip(numbers) {
+        let first_position = *hint as usize;
+        for (index, number) in (first_position..).zip(extent_numbers) {
             let (_, used_bytes) = self.extents.get_mut(index).filter(|extent| extent.0 == number)?;
-            update(used_bytes, location.end().min((number + 1) * size) - location.offset.max(number * size));
+            update(
+                used_bytes,
+                location.end().min((number + 1) * extent_size) - location.offset.max(number * extent_size),
+            );
         }
-        Some(first)
+        Some(first_position)
     }
 }
 
@@ -168,31 +171,30 @@ impl CheckpointIndex {
         }
     }
 
-    /// Chooses the extents to free, emptiest first, until the checkpoint would fit into `disk_limit`. Returns `None` if it
-    /// chooses none. The limit is clamped to between 1.25 and 1.8 times the live bytes. At 1.8, cleaning adds a third more writes
-    /// under random overwrites. Below 1.25, cleaning would saturate the disk.
-    /// The next checkpoint rewrites `changed_bytes` of leaves. If space is tight, the plan accounts for the garbage that this
-    /// creates.
+    /// Chooses the extents to free, emptiest first, until the checkpoint would fit into `disk_limit`. Returns `None` if no extent
+    /// is chosen. The limit is clamped to between 1.25 and 1.8 times the live bytes. At 1.8, cleaning adds a third more writes
+    /// under random overwrites. Below 1.25, cleaning would saturate the disk. The next checkpoint rewrites `changed_bytes` of
+    /// leaves. If space is tight, the plan accounts for the garbage that the rewrite creates.
     pub(super) fn plan_cleaner_pass(&self, disk_limit: u64, changed_bytes: u64) -> Option<CleanerPass> {
-        let size = self.usage.extent_bytes;
+        let extent_size = self.usage.extent_bytes;
         let used_bytes: u64 = self.usage.extents.iter().map(|extent| extent.1).sum();
         let changed_bytes = if self.bytes() + changed_bytes > disk_limit { changed_bytes.min(used_bytes) } else { 0 };
         let surviving_bytes = |bytes: u64| bytes - bytes * changed_bytes / used_bytes.max(1);
         let mut excess_bytes =
             (self.bytes() + changed_bytes).saturating_sub(disk_limit.clamp(used_bytes / 4 * 5, used_bytes / 5 * 9 + 4));
         let (mut victims, mut bytes) = (Vec::new(), 0);
-        if excess_bytes >= size {
+        if excess_bytes >= extent_size {
             // Skip extents that hold index chunks. The index is only rewritten as a whole, so cleaning would not free them.
             let index_extents: BTreeSet<u64> =
-                self.manifest.index_chunks().flat_map(|location| location.extents(size)).collect();
+                self.manifest.index_chunks().flat_map(|location| location.extents(extent_size)).collect();
             let mut extents = self.usage.extents.clone();
             extents.sort_unstable_by_key(|&(number, used_bytes)| (used_bytes, number));
             for (number, used_bytes) in extents.into_iter().filter(|(number, _)| !index_extents.contains(number)) {
                 let used_bytes = surviving_bytes(used_bytes);
-                if excess_bytes == 0 || used_bytes > size / 4 * 3 {
+                if excess_bytes == 0 || used_bytes > extent_size / 4 * 3 {
                     break;
                 }
-                excess_bytes = excess_bytes.saturating_sub(size - used_bytes);
+                excess_bytes = excess_bytes.saturating_sub(extent_size - used_bytes);
                 victims.push(number);
                 bytes += used_bytes;
             }

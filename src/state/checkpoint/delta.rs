@@ -58,13 +58,13 @@ impl<'a> Item<'a> {
     }
 
     fn decode(input: &mut &'a [u8]) -> Option<Item<'a>> {
-        let field = |input: &mut &'a [u8]| varint::decode(input).and_then(|len| varint::take_bytes(input, len));
-        let key = |input: &mut &'a [u8]| field(input).filter(|key| key.len() >= 2);
+        let take_field = |input: &mut &'a [u8]| varint::decode(input).and_then(|len| varint::take_bytes(input, len));
+        let key = |input: &mut &'a [u8]| take_field(input).filter(|key| key.len() >= 2);
         Some(match varint::take_array(input)? {
-            [1] => Item::Header(field(input)?),
+            [1] => Item::Header(take_field(input)?),
             [2] => Item::Keep(key(input)?),
-            [3] => Item::Leaf { key: key(input)?, entry: field(input)?, bytes: field(input)? },
-            [4] => Item::Block(HistoryBlock::decode(input)?, field(input)?),
+            [3] => Item::Leaf { key: key(input)?, entry: take_field(input)?, bytes: take_field(input)? },
+            [4] => Item::Block(HistoryBlock::decode(input)?, take_field(input)?),
             [5] => Item::End,
             _ => return None,
         })

@@ -19,8 +19,8 @@ pub struct LeafLoader {
 }
 
 impl LeafLoader {
-    /// Installs `leaf` from `bytes`, which start at stream position `offset`. Succeeds even if the table no longer needs the
-    /// leaf.
+    /// Installs `leaf` from `bytes`, which start at stream position `offset`. The call succeeds even if the table no longer needs
+    /// the leaf.
     pub fn load(
         &mut self,
         parts: &mut impl StateParts,
@@ -79,7 +79,7 @@ impl CheckpointIndex {
         };
         let (saved_generation, mut index_key) = (self.saved_generation(id, parts), Vec::new());
         let table = parts.table(id);
-        let next = saved_generation.filter(|_| table.is_attached()).and_then(|saved_generation| {
+        let next_key = saved_generation.filter(|_| table.is_attached()).and_then(|saved_generation| {
             table.evict_from(&cursor.next_key, saved_generation, |key| {
                 index_key.clear();
                 index_key.extend_from_slice(&id);
@@ -87,8 +87,8 @@ impl CheckpointIndex {
                 Some(Entry::decode_trusted(self.index.get(&index_key)?).leaf_ref)
             })
         });
-        cursor.table += usize::from(next.is_none());
-        cursor.next_key = next.unwrap_or_default();
+        cursor.table += usize::from(next_key.is_none());
+        cursor.next_key = next_key.unwrap_or_default();
         false
     }
 }
@@ -117,7 +117,7 @@ impl Preloader {
         self.last_key.is_some()
     }
 
-    /// Returns the leaves that start in the next extent, newest extent first. Some may already be in memory.
+    /// Returns the leaves that start in the next extent, newest extent first. Some of the leaves may already be in memory.
     pub fn next_group(&mut self) -> Option<PrefetchSet> {
         Some(self.last_key.is_none().then(|| self.extents.pop_last())??.1)
     }

@@ -111,10 +111,10 @@ impl CheckpointOpener {
             let block = self.manifest.blocks[self.loaded_blocks];
             self.loaded_blocks += 1;
             let history = self.histories.entry(block.id).or_default();
-            let parts = bytes.split_at_checked((block.entries as usize).saturating_mul(4));
-            let loaded =
-                parts.and_then(|(ends, bytes)| history.load(block.first_entry, ends.as_chunks().0, bytes).ok());
-            loaded.ok_or(CorruptionError::Malformed("a block of its history is malformed"))?;
+            let ends_and_bytes = bytes.split_at_checked((block.entries as usize).saturating_mul(4));
+            let load_result = ends_and_bytes
+                .and_then(|(ends, bytes)| history.load(block.first_entry, ends.as_chunks().0, bytes).ok());
+            load_result.ok_or(CorruptionError::Malformed("a block of its history is malformed"))?;
         }
         Ok(())
     }
@@ -170,8 +170,8 @@ impl CheckpointOpener {
 
     /// Whether `finish` may be called. Check this after `next_read` has returned `None`.
     pub fn is_ready(&self) -> bool {
-        let has_leaves = self.in_flight.is_empty() && self.builders.required_leaves.is_empty();
-        self.is_merged && has_leaves && self.loaded_blocks == self.manifest.blocks.len()
+        let has_all_leaves = self.in_flight.is_empty() && self.builders.required_leaves.is_empty();
+        self.is_merged && has_all_leaves && self.loaded_blocks == self.manifest.blocks.len()
     }
 
     pub fn finish(mut self) -> Result<OpenedCheckpoint, CorruptionError> {
@@ -247,12 +247,12 @@ impl TableBuilders {
         }
         *checksum_total = checksum_total.wrapping_add(leaf_ref.location.checksum);
         // The separator in the inner node only has to sort after the previous leaf's last key. If that key is known, use the
-        // shortest prefix of `key` that does.
-        let length = match &self.previous_sole_key[..] {
+        // shortest prefix of `key` that sorts after it.
+        let separator_len = match &self.previous_sole_key[..] {
             [] => key.len(),
             previous_key => index::common_prefix_len(previous_key, key) + 1,
         };
-        inner_builder.push(&key[..length], leaf_ref);
+        inner_builder.push(&key[..separator_len], leaf_ref);
         self.previous_sole_key.clear();
         self.previous_sole_key.extend_from_slice(if leaf_ref.records == 1 { key } else { &[] });
         while !summaries.is_empty() {

@@ -78,14 +78,14 @@ impl CheckpointIndex {
 
     /// Runs one step of the search, and appends the leaves that it finds to `suspects`.
     pub fn search(&mut self, suspects: &mut Vec<SuspectLeaf>) {
-        let (search, size) = (&mut self.search, self.usage.extent_bytes);
+        let (search, extent_size) = (&mut self.search, self.usage.extent_bytes);
         if search.extents.is_empty() {
             search.extents = std::mem::take(&mut search.next_extents);
             search.last_key.clear();
         }
         for (index, (key, value)) in self.index.ascend(Bound::Excluded(&search.last_key)).enumerate() {
             let leaf_ref = Entry::decode_trusted(value).leaf_ref;
-            if leaf_ref.location.extents(size).any(|extent| search.extents.contains(&extent)) {
+            if leaf_ref.location.extents(extent_size).any(|extent| search.extents.contains(&extent)) {
                 suspects.push(SuspectLeaf { key: key.to_vec(), leaf_ref });
             }
             if index == VISITS_PER_STEP {
@@ -114,9 +114,9 @@ impl CheckpointIndex {
 
     /// Answers a peer's repair request with the encoded leaf, or `None` if this node has no matching records. Tries the current
     /// state first, then the newest checkpoint. The checkpoint helps if the peer is blocked on a command that has already changed
-    /// these records here.
+    /// these records on this node.
     ///
-    /// This makes a few blocking reads.
+    /// The call makes a few blocking reads.
     pub fn serve_repair(
         &self,
         parts: &mut impl StateParts,
@@ -134,14 +134,14 @@ impl CheckpointIndex {
             (image.encode(&mut bytes) == checksum).then_some(bytes)
         };
         table.images_from(from, records).and_then(&mut build_response).or_else(|| {
-            let first = self.index.descend(Bound::Included(request)).next();
+            let first_entry = self.index.descend(Bound::Included(request)).next();
             let mut record_count = 0;
-            let following = self.index.ascend(Bound::Excluded(request)).take_while(|(_, value)| {
+            let later_entries = self.index.ascend(Bound::Excluded(request)).take_while(|(_, value)| {
                 let is_needed = record_count < records;
                 record_count += Entry::decode_trusted(value).leaf_ref.records as usize;
                 is_needed
             });
-            let entries = first.into_iter().chain(following).filter(|(key, _)| key.starts_with(&id));
+            let entries = first_entry.into_iter().chain(later_entries).filter(|(key, _)| key.starts_with(&id));
             let images = entries.filter_map(|(_, value)| table.read_saved(Entry::decode_trusted(value).leaf_ref));
             build_response(images.collect())
         })

@@ -58,16 +58,16 @@ pub struct RunMerger {
     /// One cursor per run, oldest run first.
     cursors: Vec<Cursor>,
     /// The cursors that point at a record, sorted so that the next record to return is last.
-    order: Vec<usize>,
+    sorted_runs: Vec<usize>,
     /// The cursors that must advance before the next comparison. After `MergeStep::Entry`, this holds only that entry's cursor.
-    consumed: Vec<usize>,
+    consumed_runs: Vec<usize>,
     last_key: Vec<u8>,
 }
 
 impl RunMerger {
     pub fn new(runs: &[Vec<Location>]) -> RunMerger {
         let cursors = runs.iter().map(|run| Cursor { locations: run.clone(), ..Cursor::default() }).collect();
-        RunMerger { cursors, consumed: (0..runs.len()).collect(), ..RunMerger::default() }
+        RunMerger { cursors, consumed_runs: (0..runs.len()).collect(), ..RunMerger::default() }
     }
 
     /// Returns the next chunk to read, keeping up to `read_ahead` chunks per run buffered or in flight.
@@ -91,16 +91,16 @@ impl RunMerger {
     #[inline]
     pub fn advance(&mut self) -> Result<MergeStep, CorruptionError> {
         loop {
-            while let Some(&run) = self.consumed.last() {
+            while let Some(&run) = self.consumed_runs.last() {
                 match self.cursors[run].advance()? {
                     MergeStep::Wait => return Ok(MergeStep::Wait),
                     MergeStep::End => {}
                     MergeStep::Entry => self.insert(run),
                 }
-                self.consumed.pop();
+                self.consumed_runs.pop();
             }
-            let Some(run) = self.order.pop() else { return Ok(MergeStep::End) };
-            self.consumed.push(run);
+            let Some(run) = self.sorted_runs.pop() else { return Ok(MergeStep::End) };
+            self.consumed_runs.push(run);
             let Cursor { key, value, .. } = &self.cursors[run];
             match key.cmp(&self.last_key) {
                 Ordering::Less => return Err(MALFORMED),
@@ -116,7 +116,7 @@ impl RunMerger {
     /// The current key and value. Valid only after `advance` has returned `MergeStep::Entry`.
     #[inline]
     pub fn entry(&self) -> (&[u8], &[u8]) {
-        let Cursor { chunks, key, value, .. } = &self.cursors[self.consumed[0]];
+        let Cursor { chunks, key, value, .. } = &self.cursors[self.consumed_runs[0]];
         (key, &chunks[0].as_ref().expect("the entry was decoded from it")[value.clone()])
     }
 
@@ -125,9 +125,9 @@ impl RunMerger {
         let key = &self.cursors[run].key;
         let is_later = |&other: &usize| self.cursors[other].key.cmp(key).then(run.cmp(&other)).is_gt();
         // Most records are in the first run, so the same cursor is usually next again.
-        match self.order.last().is_none_or(is_later) {
-            true => self.order.push(run),
-            false => self.order.insert(self.order.partition_point(is_later), run),
+        match self.sorted_runs.last().is_none_or(is_later) {
+            true => self.sorted_runs.push(run),
+            false => self.sorted_runs.insert(self.sorted_runs.partition_point(is_later), run),
         }
     }
 }

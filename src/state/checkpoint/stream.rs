@@ -25,19 +25,19 @@ impl Appender {
     }
 
     pub fn append(&mut self, bytes: &[u8], checksum: u64) -> Location {
-        let size = self.usage.extent_bytes as usize;
-        let offset = self.next_extent * size as u64 + self.extent.as_ref().map_or(0, BlockMut::len) as u64;
+        let extent_size = self.usage.extent_bytes as usize;
+        let offset = self.next_extent * extent_size as u64 + self.extent.as_ref().map_or(0, BlockMut::len) as u64;
         let mut rest = bytes;
         while !rest.is_empty() {
             let extent = self.extent.get_or_insert_with(|| {
                 self.usage.extents.push((self.next_extent, 0));
-                BlockMut::with_capacity(size)
+                BlockMut::with_capacity(extent_size)
             });
-            let (part, tail) = rest.split_at(rest.len().min(size - extent.len()));
+            let (part, tail) = rest.split_at(rest.len().min(extent_size - extent.len()));
             extent.extend(part);
             self.usage.extents.last_mut().expect("added above").1 += part.len() as u64;
             rest = tail;
-            if extent.len() == size {
+            if extent.len() == extent_size {
                 self.close_extent();
             }
         }
@@ -61,8 +61,8 @@ impl Appender {
     /// Drops the extents that have no live bytes, and returns the numbers of the rest.
     pub fn used_extents(&mut self) -> Vec<u64> {
         assert!(self.extent.is_none() && self.full_extents.is_empty(), "a checkpoint ends with unwritten extents");
-        let overfull = self.usage.extents.iter().find(|(_, used)| *used > self.usage.extent_bytes);
-        assert_eq!(overfull, None, "an extent has more live bytes than it can hold");
+        let overfull_extent = self.usage.extents.iter().find(|(_, used)| *used > self.usage.extent_bytes);
+        assert_eq!(overfull_extent, None, "an extent has more live bytes than it can hold");
         self.usage.extents.retain(|(_, used)| *used > 0);
         self.usage.extents.iter().map(|extent| extent.0).collect()
     }

@@ -44,9 +44,9 @@ fn checkpoint_is_isolated_from_later_changes() {
             let mut state = node.saved_state();
             assert!(state.tables.iter().map(records).eq(models.iter().cloned()), "seed {seed} round {round}");
             assert_eq!(state.history.digest(), history_digest);
-            let summarized = models[0].iter().filter(|(_, value)| value.first() == Some(&0));
+            let summarized_records = models[0].iter().filter(|(_, value)| value.first() == Some(&0));
             let summaries = records(&state.tables[0].take_summaries().unwrap());
-            assert_eq!(summaries, summarized.map(|(key, _)| (key.clone(), vec![0])).collect());
+            assert_eq!(summaries, summarized_records.map(|(key, _)| (key.clone(), vec![0])).collect());
             if node.rng.chance(0.3) {
                 // Restart the node and continue with its leaves on disk.
                 node.restart();
@@ -150,7 +150,7 @@ fn write_and_space_amplification_are_bounded() {
     let mut max_bytes = 0;
     for round in 0..200 {
         if round == 100 {
-            node.written_bytes = 0; // Measure from here on, when the cleaner has reached its steady state.
+            node.written_bytes = 0; // Start measuring once the cleaner has reached its steady state.
         }
         overwrite_randomly(&mut node, 200, 10_000);
         node.save();
@@ -245,11 +245,11 @@ fn cleaner_does_not_mistake_neighbour_for_removed_leaf() {
             node.models[0].remove(&key(n));
         }
         node.save();
-        let mut remaining = 0..steps;
+        let mut remaining_steps = 0..steps;
         let is_saved = node.save_with(|node| {
             node.state.tables[0].remove(&key(50));
             node.models[0].remove(&key(50));
-            remaining.next().is_some()
+            remaining_steps.next().is_some()
         });
         node.save();
         assert_eq!(records(&node.saved_state().tables[0]), node.models[0], "after {steps} steps");

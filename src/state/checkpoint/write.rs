@@ -91,7 +91,7 @@ pub struct CheckpointWriter {
     step_undo: RecordEncoder,
     /// Whether the new run holds the whole index and replaces all earlier runs.
     is_full_run: bool,
-    /// The last key of the run so far.
+    /// The last key that was written to the new run.
     last_key: Vec<u8>,
     encoder: RecordEncoder,
     key: Vec<u8>,
@@ -170,7 +170,7 @@ impl CheckpointWriter {
         self.stream.full_extents.pop_front().map_or(WriteStep::More, |(number, block)| WriteStep::Extent(number, block))
     }
 
-    /// Makes this checkpoint the basis of the next one. Call this only after the checkpoint is durable.
+    /// Makes this checkpoint the basis of the next checkpoint. Call this method only after the checkpoint is durable.
     pub fn commit(self, checkpoint: &mut CheckpointIndex) {
         assert_eq!(self.phase, Phase::Done, "an unfinished checkpoint is committed");
         assert_eq!(checkpoint.generation, self.generation + 1, "another checkpoint began before this one ended");

@@ -2,8 +2,8 @@
 //!
 //! Each entry stores the distances to its predecessor, its successor, and an earlier jump target in the same chain. The jumps
 //! form a skew-binary list with lengths 1, 1, 3, 1, 1, 3, 7, and so on. Any entry of a chain of length n is therefore reached in
-//! about 2 log2 n steps, and a new jump is computed from two earlier ones. Linking touches entries scattered across memory, so it
-//! is deferred and done in batches whose cache misses overlap.
+//! about 2 log2 n steps, and a new jump is computed from two earlier jumps. Linking touches entries scattered across memory, so
+//! it is deferred and done in batches whose cache misses overlap.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -24,7 +24,7 @@ pub(super) struct Links {
     first_chunk: u64,
     first: u64,
     end: u64,
-    /// Entries before this one are linked.
+    /// The entries with a lower number are linked.
     linked_end: u64,
 }
 
@@ -35,7 +35,8 @@ struct Link {
     /// dropped.
     prev: u32,
     next: u32,
-    /// The rank in the upper bits, the distance in the lower ones. A jump of rank r skips 2^r - 1 entries of the chain.
+    /// The upper bits hold the jump's rank, and the lower bits hold its distance. A jump of rank r skips 2^r - 1 entries of the
+    /// chain.
     jump: u32,
 }
 
@@ -94,9 +95,9 @@ impl Links {
     }
 
     fn link_pending(&mut self) {
-        let pending = self.linked_end.max(self.first)..self.end;
-        self.prefetch(pending.clone());
-        for number in pending {
+        let unlinked_numbers = self.linked_end.max(self.first)..self.end;
+        self.prefetch(unlinked_numbers.clone());
+        for number in unlinked_numbers {
             let mut link = self.get(number);
             let Some(prev) = link.prev_number(number).filter(|prev| *prev >= self.first) else { continue };
             let prev_link = self.get(prev);

@@ -25,16 +25,16 @@ impl Model {
         assert_eq!((history.bytes(), history.bytes_from(self.first)), (bytes(0), bytes(self.first)));
     }
 
-    /// Compares chains with those found by brute force.
+    /// Compares the history's chains with the chains that a brute-force search finds.
     fn check_chains(&self, history: &History, rng: &mut Rng) {
         let end = self.entries.len() as u64;
-        let mut next = vec![None; self.entries.len()];
+        let mut successors = vec![None; self.entries.len()];
         for n in 0..end {
             if let Some(previous) = self.get(n).0 {
-                next[previous as usize] = Some(n);
+                successors[previous as usize] = Some(n);
             }
         }
-        (self.first..end).for_each(|n| assert_eq!(history.successor(n), next[n as usize]));
+        (self.first..end).for_each(|n| assert_eq!(history.successor(n), successors[n as usize]));
         for _ in 0..300 {
             let from = rng.between(self.first, end - 1);
             let limit = rng.between(self.first, from);
@@ -143,7 +143,7 @@ fn frozen_history_ignores_later_writes() {
 fn load_rejects_invalid_blocks() {
     let ends = |offsets: &[u32]| offsets.iter().map(|end| end.to_le_bytes()).collect::<Vec<_>>();
     let mut history = History::default();
-    for (first, list, bytes, case) in [
+    for (first, end_offsets, bytes, case) in [
         (7, &[][..], &[][..], "no entries"),
         (7, &[0], &[], "no distance"),
         (7, &[1], &[8], "a predecessor before entry 0"),
@@ -151,7 +151,7 @@ fn load_rejects_invalid_blocks() {
         (7, &[2], &[0], "bytes that are not there"),
         (7, &[2, 1], &[0, 0], "an entry that ends before it begins"),
     ] {
-        assert!(History::default().load(first, &ends(list), bytes).is_err(), "{case}");
+        assert!(History::default().load(first, &ends(end_offsets), bytes).is_err(), "{case}");
     }
     let full_block = vec![0; BLOCK_BYTES];
     let overfull_ends = ends(&[BLOCK_BYTES as u32, BLOCK_BYTES as u32 + 1]);
@@ -173,11 +173,11 @@ fn blocks_without_deletes_are_skipped_unread() {
         let kind = if number == 15_000 { ChangeKind::Deleted } else { ChangeKind::Created };
         history.push(None, kind, &[&number.to_le_bytes(), &[0; 92]]);
     }
-    let first = history.blocks[0].end();
+    let first_block_end = history.blocks[0].end();
     let delete_block = history.block_index(15_000).unwrap();
     let is_old = |body: &[u8]| u64::from_le_bytes(*body.first_chunk().unwrap()) < 19_000;
     assert_eq!(history.skip_entries(5, 10, is_old), Some((10, 1_010)));
-    assert_eq!(history.skip_entries(first - 3, 10, is_old), Some((3, 303)), "no further than the block");
+    assert_eq!(history.skip_entries(first_block_end - 3, 10, is_old), Some((3, 303)), "no further than the block");
     assert_eq!(history.skip_entries(history.blocks[delete_block].first, 10, is_old), None, "it has a deletion");
     assert_eq!(history.skip_entries(19_990, 10, is_old), None, "the last entry must be retained");
     assert_eq!(history.skip_entries(20_000, 10, is_old), None);

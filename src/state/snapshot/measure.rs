@@ -12,7 +12,7 @@ use super::{
 pub struct SizeCalculator {
     parts: Vec<(u8, u8, Part)>,
     length: u64,
-    /// The records and the bytes of the open chunk.
+    /// The record count and the size of the open chunk.
     records: u32,
     bytes: usize,
 }
@@ -29,10 +29,10 @@ impl SizeCalculator {
 
     /// Measures up to `max_records` more records. Returns the total length when finished.
     pub fn advance(&mut self, max_records: usize) -> Option<u64> {
-        let mut reads = 0;
+        let mut blocking_reads = 0;
         for _ in 0..max_records {
             match self.parts.last_mut() {
-                Some((_, _, Part::Table(table))) if exceeds_read_budget(table, &mut reads) => break,
+                Some((_, _, Part::Table(table))) if exceeds_read_budget(table, &mut blocking_reads) => break,
                 Some((_, _, Part::Table(table))) => match table.next() {
                     Some((key, value)) => {
                         self.bytes += RECORD_HEADER_BYTES + key.len() + value.len();
@@ -44,8 +44,8 @@ impl SizeCalculator {
                     None => drop(self.parts.pop()),
                 },
                 Some((_, _, Part::History(history))) => {
-                    let blocks = history.map(|block| padded_len(BLOCK_HEADER_BYTES + block.stored_len()));
-                    self.length += blocks.sum::<u64>();
+                    let block_lengths = history.map(|block| padded_len(BLOCK_HEADER_BYTES + block.stored_len()));
+                    self.length += block_lengths.sum::<u64>();
                     self.parts.pop();
                     self.finish_chunk();
                 }

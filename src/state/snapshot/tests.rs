@@ -4,7 +4,7 @@ use super::*;
 use crate::history::ChangeKind;
 
 fn random_tables(rng: &mut Rng, sizes: &[u64]) -> Vec<Table> {
-    let fill = |&size: &u64| {
+    let random_table = |&size: &u64| {
         let mut table = Table::new();
         for _ in 0..size {
             let key = rng.below(1 << 40).to_be_bytes();
@@ -14,7 +14,7 @@ fn random_tables(rng: &mut Rng, sizes: &[u64]) -> Vec<Table> {
         }
         table
     };
-    sizes.iter().map(fill).collect()
+    sizes.iter().map(random_table).collect()
 }
 
 fn new_encoder(tables: &[Table]) -> SnapshotEncoder {
@@ -62,15 +62,16 @@ fn history_round_trips_with_numbers_and_chains() {
             history.push(previous, ChangeKind::Updated, &[&vec![n as u8; rng.below(60) as usize]]);
         }
         history.truncate_front(start + 20_000);
-        let part = || vec![(1, 3, Table::new().freeze().into()), (1, HISTORY_TABLE, Part::History(history.freeze()))];
-        let bytes = encode_all(SnapshotEncoder::new(Index(7), part()), 1_000);
-        assert_eq!(bytes, encode_all(SnapshotEncoder::new(Index(7), part()), 33));
+        let frozen_parts =
+            || vec![(1, 3, Table::new().freeze().into()), (1, HISTORY_TABLE, Part::History(history.freeze()))];
+        let bytes = encode_all(SnapshotEncoder::new(Index(7), frozen_parts()), 1_000);
+        assert_eq!(bytes, encode_all(SnapshotEncoder::new(Index(7), frozen_parts()), 33));
         let Some((1, HISTORY_TABLE, LoadedPart::History(loaded))) = load(&bytes).unwrap().pop() else { panic!() };
         assert!(loaded.first() > start && loaded.first() == history.first() && loaded.end() == history.end());
         assert!(loaded.iter_from(0).eq(history.iter_from(0)));
         for n in history.first()..history.end() {
-            let next = |history: &History| (history.successor(n), history.walk_back(n, 0, &mut 0));
-            assert_eq!(next(&loaded), next(&history));
+            let links_of = |history: &History| (history.successor(n), history.walk_back(n, 0, &mut 0));
+            assert_eq!(links_of(&loaded), links_of(&history));
         }
         let mut corrupted = bytes.clone();
         corrupted[5_000] ^= 1;
@@ -121,8 +122,8 @@ fn bit_flips_and_truncation_are_detected() {
     for _ in 0..50 {
         assert!(load(&bytes[..rng.below(bytes.len() as u64 - PAGE as u64) as usize]).is_err());
     }
-    let mut other = Loader::new(Index(8));
-    assert_eq!(other.feed(&bytes), Err(SnapshotError::Misplaced { chunk_number: 0 }));
+    let mut other_loader = Loader::new(Index(8));
+    assert_eq!(other_loader.feed(&bytes), Err(SnapshotError::Misplaced { chunk_number: 0 }));
 }
 
 #[test]

@@ -36,7 +36,7 @@ pub struct DirtyStats {
 
 /// The progress of a checkpoint's scan for dirty leaves.
 struct Collector {
-    /// Leaves of this generation or an earlier one are on disk already.
+    /// The leaves of all generations up to this number are already on disk.
     saved_generation: u32,
     /// The scan has collected the leaves whose first key is less than this key.
     next_key: Vec<u8>,
@@ -132,7 +132,7 @@ impl ChangeTracker {
 }
 
 impl Table {
-    /// The leaves that have changed since the last checkpoint began. Before the first one, that is the whole table.
+    /// The leaves that have changed since the last checkpoint began. Before the first checkpoint, all leaves count as changed.
     pub fn dirty_stats(&self) -> DirtyStats {
         match self.pool.changes.generation {
             FIRST_GENERATION => DirtyStats { leaves: self.count.min(self.bytes.div_ceil(2 << 10)), bytes: self.bytes },
@@ -140,8 +140,8 @@ impl Table {
         }
     }
 
-    /// Restores the table from a view that the current command took. Unlike an assignment, this preserves the tracking of dirty
-    /// leaves.
+    /// Restores the table from a view that the current command took. Unlike an assignment, a rollback preserves the tracking of
+    /// dirty leaves.
     pub fn roll_back(&mut self, view: &Table) {
         self.root = view.root.clone();
         self.count = view.count;
@@ -157,8 +157,8 @@ impl Table {
         self.pool.changes.generation
     }
 
-    /// Begins generation `next`, and returns the stale keys of the previous one. With `saved_generation`, also begins to collect
-    /// the leaves that have changed after that generation.
+    /// Begins generation `next`, and returns the stale keys of the previous generation. With `saved_generation`, also begins to
+    /// collect the leaves that have changed after that generation.
     pub(crate) fn begin_generation(&mut self, next: u32, saved_generation: Option<u32>) -> KeyList {
         let collector = saved_generation.map(|saved_generation| Collector { saved_generation, next_key: Vec::new() });
         let tracker = ChangeTracker { generation: next, collector, ..ChangeTracker::default() };
@@ -169,12 +169,12 @@ impl Table {
     pub(crate) fn collect(&mut self, mut visit: impl FnMut(LeafImage)) -> bool {
         let changes = &self.pool.changes;
         let Some(collector) = &changes.collector else { return true };
-        let (leaves, next) = self.dirty_leaves_from(&collector.next_key, collector.saved_generation);
+        let (leaves, upper_bound) = self.dirty_leaves_from(&collector.next_key, collector.saved_generation);
         let dirty_leaves =
             || leaves.iter().filter_map(Leaf::resident).filter(|leaf| leaf.generation > collector.saved_generation);
         dirty_leaves().for_each(|leaf| prefetch_line(leaf.page.as_ptr()));
         dirty_leaves().filter(|leaf| changes.is_uncollected(leaf)).for_each(|leaf| visit(LeafImage(leaf.page.clone())));
-        let collector = next
+        let collector = upper_bound
             .map(|next_key| Collector { saved_generation: collector.saved_generation, next_key: next_key.to_vec() });
         self.pool.changes.preserved_pages.drain(..).for_each(visit);
         self.pool.changes.collector = collector;

@@ -74,17 +74,17 @@ impl<'a> Cursor<'a> {
     }
 
     /// Moves to the neighbouring leaf; returns false at the end of the table.
-    fn step(&mut self, forward: bool) -> bool {
+    fn step(&mut self, is_forward: bool) -> bool {
         while self.depth > 0 {
             self.depth -= 1;
             let Some((node, index)) = self.path[self.depth] else { return false };
-            let last = node.children.len() - 1;
-            if index == if forward { last } else { 0 } {
+            let last_index = node.children.len() - 1;
+            if index == if is_forward { last_index } else { 0 } {
                 continue;
             }
-            let index = if forward { index + 1 } else { index - 1 };
+            let index = if is_forward { index + 1 } else { index - 1 };
             if let Some(child) = self.enter_child(node, index) {
-                self.descend(child, if forward { Seek::First } else { Seek::Last });
+                self.descend(child, if is_forward { Seek::First } else { Seek::Last });
             }
             return true;
         }

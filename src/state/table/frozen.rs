@@ -12,8 +12,8 @@ use super::paging::Paging;
 /// The limit for one coalesced read of evicted leaves that are adjacent on disk.
 const READ_AHEAD_BYTES: u64 = 256 << 10;
 
-/// Yields records in key order and releases each page after reading it. This frees pages that the live table has replaced, and
-/// spares the live table a copy of pages that it still uses.
+/// Yields records in key order and releases each page after reading it. Releasing a page frees it if the live table has replaced
+/// it. Otherwise the live table can change the page without a copy.
 pub struct FrozenTable {
     /// The unvisited nodes at each level of the tree, deepest level last.
     levels: Vec<vec::IntoIter<Node>>,

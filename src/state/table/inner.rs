@@ -1,4 +1,4 @@
-//! An inner node: children of one kind, and the separators between them.
+//! An inner node of the tree. It holds separator keys, and children that are either all leaves or all inner nodes.
 //!
 //! Inner nodes are rare (one per hundred leaves), so they use plain vectors. All separators of a node share a prefix. A
 //! separator's *head* is its first eight bytes after that prefix. Heads are stored in a separate vector, and a search reads a
@@ -268,7 +268,7 @@ impl Inner {
         self.separators.find(key)
     }
 
-    /// Prefetches what `begin_find` reads.
+    /// Prefetches the memory that `begin_find` reads.
     #[inline]
     pub fn prefetch_sample(&self) {
         let Separators { bytes, sample, .. } = &self.separators;
@@ -276,7 +276,7 @@ impl Inner {
         prefetch_lines(sample.as_ptr().cast(), 3);
     }
 
-    /// The first half of `find`. It prefetches what `finish_find` reads.
+    /// The first half of `find`. It prefetches the memory that `finish_find` reads.
     #[inline]
     pub fn begin_find(&self, key: &[u8]) -> PartialSearch {
         let partial = self.separators.begin_find(key);
@@ -307,7 +307,7 @@ impl Inner {
         Inner { separators: Separators::default(), children, records: 0, max_generation: FIRST_GENERATION }
     }
 
-    /// Appends a leaf. The separator of the first one is ignored. Call `seal` after the last one.
+    /// Appends a leaf. The first leaf's separator is ignored. Call `seal` after the last leaf.
     pub fn push(&mut self, separator: &[u8], leaf: Leaf) {
         let Children::Leaves(leaves) = &mut self.children else { unreachable!("the node is made for leaves") };
         if !leaves.is_empty() {
@@ -323,7 +323,7 @@ impl Inner {
         Node::Inner(Arc::new(self))
     }
 
-    /// The separator after a child; `None` for the last one.
+    /// The separator after a child, or `None` for the last child.
     pub fn upper_bound(&self, child: usize) -> Option<&[u8]> {
         (child < self.separators.len()).then(|| self.separators.get(child))
     }

@@ -7,7 +7,7 @@ use super::image::LeafImage;
 use super::inner::{Children, Inner, Node};
 use super::leaf::{Leaf, LeafRef, LeafRequest, PrefetchSet};
 
-/// The maximum number of records that a scan visits per step if each may cost a blocking read.
+/// The maximum number of records that a scan visits per step if each record may cost a blocking read.
 const COLD_VISITS_MAX: usize = 32;
 
 /// The maximum bytes of leaves that a scan loads per step.
@@ -92,7 +92,7 @@ impl Table {
         self.pool.paging.cache_leaves(&leaves);
     }
 
-    /// Returns the leaves that hold the first `records` records from `from` on, or `None` if one is damaged. Blocks on evicted
+    /// Returns the leaves that hold the first `records` records from `from` on, or `None` if a leaf is damaged. Blocks on evicted
     /// leaves.
     pub(crate) fn images_from(&self, from: &[u8], records: usize) -> Option<Vec<LeafImage>> {
         let mut images = Vec::new();
@@ -125,7 +125,7 @@ impl Table {
     }
 
     /// Returns a lower per-step limit if the first `records` records of a scan are too large to load at once. Like `visit_limit`,
-    /// this is only for queries.
+    /// this method is only for queries.
     pub fn record_limit(&self, range: ScanRange<'_>, records: usize) -> Option<usize> {
         let (mut bytes, mut count) = (0, 0);
         if self.evicted_count() > 0 {
@@ -144,7 +144,7 @@ impl Table {
     }
 }
 
-/// Calls `visitor` for each leaf of `range` in scan order. Stops and returns false as soon as `visitor` does.
+/// Calls `visitor` for each leaf of `range` in scan order. Stops and returns false as soon as `visitor` returns false.
 fn visit_leaves(node: &Inner, range: ScanRange<'_>, visitor: &mut impl FnMut(&Leaf) -> bool) -> bool {
     let first = node.find(range.from);
     let last = range.end.map_or(node.children.len() - 1, |end| node.find(end)).max(first);

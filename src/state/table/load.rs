@@ -46,8 +46,8 @@ impl Builder {
         }
         // The overhead of a record: its slot and lengths. The prefix that its key may share is not deducted.
         const RECORD_OVERHEAD: usize = 16;
-        let used = self.bytes.len() + RECORD_OVERHEAD * (self.ends.len() + 2);
-        if !self.ends.is_empty() && !page::fits(used + key.len() + value.len(), self.ends.len() + 1) {
+        let used_bytes = self.bytes.len() + RECORD_OVERHEAD * (self.ends.len() + 2);
+        if !self.ends.is_empty() && !page::fits(used_bytes + key.len() + value.len(), self.ends.len() + 1) {
             self.seal();
         }
         self.bytes.extend_from_slice(key);
@@ -87,7 +87,7 @@ impl Builder {
         self.ends.clear();
     }
 
-    /// Takes the pages that are full. The finished table lacks them, but has the count and the digest of all records.
+    /// Takes the pages that are full. The finished table lacks them, but its count and digest still cover all records.
     pub(crate) fn take_leaves(&mut self) -> Vec<LeafImage> {
         self.leaves.drain(..).filter_map(|(_, leaf)| leaf.resident_page().cloned().map(LeafImage)).collect()
     }
@@ -107,12 +107,12 @@ const BULK_FANOUT: usize = FANOUT * 7 / 8;
 fn build_root(mut nodes: Vec<(Vec<u8>, Node)>) -> Node {
     while nodes.len() > 1 {
         // Distribute the children evenly, so that no node is underfull.
-        let groups = nodes.len().div_ceil(BULK_FANOUT);
-        let width = nodes.len().div_ceil(groups);
+        let group_count = nodes.len().div_ceil(BULK_FANOUT);
+        let group_len = nodes.len().div_ceil(group_count);
         let mut rest = nodes.into_iter();
         nodes = Vec::new();
         loop {
-            let mut group: Vec<_> = rest.by_ref().take(width).collect();
+            let mut group: Vec<_> = rest.by_ref().take(group_len).collect();
             let Some((separator, _)) = group.first_mut() else { break };
             let separator = std::mem::take(separator);
             nodes.push((separator, Node::Inner(Arc::new(Inner::new(group)))));

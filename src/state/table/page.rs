@@ -31,7 +31,7 @@ const LARGE_RECORD_BYTES: usize = 512;
 pub(super) const PAGE_MERGE_THRESHOLD: usize = PAGE_MAX / 4;
 /// The overhead of allocator and reference count for each page.
 pub(super) const ALLOC_OVERHEAD: usize = 32;
-/// Page sizes are multiples of this, overhead included.
+/// The size of a page, including its overhead, is a multiple of this step.
 pub(super) const SIZE_STEP: usize = 512;
 const HEADER_BYTES: usize = 16;
 const SLOT_BYTES: usize = 8;
@@ -436,7 +436,7 @@ pub(super) fn fits(bytes: usize, count: usize) -> bool {
     count == 1 || bytes <= PAGE_MAX.min((count * LARGE_RECORD_BYTES).max(PAGE_MAX / 2))
 }
 
-/// The size to allocate for `needed_bytes` bytes, rounded up as the allocator would do anyway.
+/// The size to allocate for `needed_bytes` bytes, rounded up to the allocator's next size class.
 #[inline]
 fn size_class(needed_bytes: usize) -> usize {
     let step = if needed_bytes + ALLOC_OVERHEAD <= SIZE_STEP { SIZE_STEP / 4 } else { SIZE_STEP };
@@ -451,12 +451,12 @@ fn grow(page: &mut Page, needed_bytes: usize, pool: &mut PagePool) {
     if view.count() == 1 && view.key_tail(&view.slots()[0]).0 == front_len {
         return; // A page with a single record has a different layout.
     }
-    let mut larger = pool.allocate(size_class(view.live_bytes() + needed_bytes).min(PAGE_MAX));
-    let bytes = Arc::get_mut(&mut larger).expect("the page is not shared");
+    let mut larger_page = pool.allocate(size_class(view.live_bytes() + needed_bytes).min(PAGE_MAX));
+    let bytes = Arc::get_mut(&mut larger_page).expect("the page is not shared");
     let (from, to) = (page.len() - heap_bytes, bytes.len() - heap_bytes);
     bytes[..front_len].copy_from_slice(&page[..front_len]);
     bytes[to..].copy_from_slice(&page[from..]);
-    pool.recycle(std::mem::replace(page, larger));
+    pool.recycle(std::mem::replace(page, larger_page));
 }
 
 /// Repacks a page that is less than half full.
@@ -516,14 +516,14 @@ fn fitting_count(entries: &[(Key<'_>, &[u8])]) -> usize {
 
 /// Returns the index that splits two or more records into halves of about equal size. Neither half is empty.
 fn split_point(entries: &[(Key<'_>, &[u8])]) -> usize {
-    let size = |(key, value): &(Key<'_>, &[u8])| SLOT_BYTES + LEN_BYTES + key.len() + value.len();
-    let total: usize = entries.iter().map(size).sum();
+    let record_size = |(key, value): &(Key<'_>, &[u8])| SLOT_BYTES + LEN_BYTES + key.len() + value.len();
+    let total_bytes: usize = entries.iter().map(record_size).sum();
     let mut running_bytes = 0;
     for (index, entry) in entries.iter().enumerate() {
-        let next = running_bytes + size(entry);
-        if next * 2 > total {
-            // The record in the middle goes to the smaller side, so that a large one ends up alone.
-            let split = if total - next > running_bytes { index + 1 } else { index };
+        let next = running_bytes + record_size(entry);
+        if next * 2 > total_bytes {
+            // The record in the middle goes to the smaller side, so that a large record gets its own page.
+            let split = if total_bytes - next > running_bytes { index + 1 } else { index };
             let split = if next > PAGE_MAX && index > 0 { index } else { split };
             return split.clamp(1, entries.len() - 1);
         }
@@ -540,7 +540,7 @@ pub(super) fn packed_size(entries: &[(Key<'_>, &[u8])]) -> usize {
     HEADER_BYTES + prefix_len + entries.len() * (SLOT_BYTES + LEN_BYTES) + bytes
 }
 
-/// Packs these records into a page. They must fit into `PAGE_MAX` bytes, unless there is only one.
+/// Packs these records into a page. Two or more records must fit into `PAGE_MAX` bytes.
 pub(super) fn pack(entries: &[(Key<'_>, &[u8])], pool: &mut PagePool) -> Page {
     let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return empty() };
     let needed_bytes = packed_size(entries);

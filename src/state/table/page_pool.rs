@@ -69,7 +69,7 @@ impl PagePool {
 }
 
 fn class_index(size: usize) -> Option<usize> {
-    let total = size + ALLOC_OVERHEAD;
-    (total.is_multiple_of(SIZE_STEP) && (1..=SIZE_CLASSES).contains(&(total / SIZE_STEP)))
-        .then(|| total / SIZE_STEP - 1)
+    let allocation_size = size + ALLOC_OVERHEAD;
+    (allocation_size.is_multiple_of(SIZE_STEP) && (1..=SIZE_CLASSES).contains(&(allocation_size / SIZE_STEP)))
+        .then(|| allocation_size / SIZE_STEP - 1)
 }

@@ -87,8 +87,8 @@ impl Paging {
         resident
     }
 
-    /// Reads `leaves`, blocking. Callers can neither handle an error nor continue without the records, so this waits for the
-    /// repair of a damaged leaf. If the repair fails, the process terminates.
+    /// Reads `leaves`, blocking. Callers can neither handle an error nor continue without the records, so this method waits for
+    /// the repair of a damaged leaf. If the repair fails, the process terminates.
     pub fn read(&self, leaves: &[LeafRef]) -> Vec<Page> {
         let reader = self.reader.as_deref().expect("a table with evicted leaves has a reader");
         let repair = |leaf_ref: LeafRef| {
@@ -187,7 +187,8 @@ impl Table {
         }
     }
 
-    /// Keeps the leaf of `key` in memory until the checkpoint of this generation is complete, because that checkpoint moves it.
+    /// Keeps the leaf of `key` in memory until the checkpoint of this generation is complete, because that checkpoint moves the
+    /// leaf.
     pub(crate) fn pin(&mut self, key: &[u8], generation: u32) {
         if self.is_attached()
             && let Leaf::Resident(resident) = &mut self.leaves_from_mut(key, generation)[0]
@@ -213,8 +214,8 @@ impl Table {
         saved_generation: u32,
         mut lookup: impl FnMut(Key<'_>) -> Option<LeafRef>,
     ) -> Option<Vec<u8>> {
-        let (leaves, next) = self.leaves_from(key);
-        let (next, mut victims) = (next.map(<[u8]>::to_vec), Vec::new());
+        let (leaves, next_key) = self.leaves_from(key);
+        let (next_key, mut victims) = (next_key.map(<[u8]>::to_vec), Vec::new());
         for (index, leaf) in leaves.iter().enumerate().filter_map(|(index, leaf)| Some((index, leaf.resident()?))) {
             if leaf.is_used.load(Ordering::Relaxed) {
                 leaf.is_used.store(false, Ordering::Relaxed);
@@ -239,7 +240,7 @@ impl Table {
             self.pool.paging.evicted_count += evicted_count;
             self.pool.superseded_bytes += shared_bytes as u64;
         }
-        next
+        next_key
     }
 
     /// A mutable `leaves_from`, for changes that do not alter the records. The caller may raise a leaf's generation up to

@@ -2,8 +2,8 @@
 //!
 //! In a table larger than the CPU's caches, a lookup mostly waits for memory, because it chases pointers and commands run one at
 //! a time. This module descends for several keys in lockstep, so that their nodes are fetched in parallel. A node spans several
-//! allocations, so each level takes several steps, and each step prefetches the data of the next. The subsequent writes reuse the
-//! resulting paths.
+//! allocations, so each level takes several steps, and each step prefetches the data of the next step. The subsequent writes
+//! reuse the resulting paths.
 
 use super::inner::{Children, Inner, Node, PartialSearch};
 use super::leaf::Leaf;
@@ -66,9 +66,9 @@ impl Table {
         let nodes = &mut nodes[..keys.len()];
         let mut leaves: [Option<&Page>; PREFETCH_KEYS_MAX] = [None; PREFETCH_KEYS_MAX];
         // Descend one level per iteration. All leaves have the same depth, so the first node shows whether this level is the
-        // last.
+        // lowest.
         while let Some(first) = nodes.first() {
-            let is_last = matches!(first.children, Children::Leaves(_));
+            let is_lowest_level = matches!(first.children, Children::Leaves(_));
             let paths = cache.paths.iter_mut().map(|(_, path)| path);
             let children = find_children(nodes, keys);
             for (((node, position), leaf), path) in nodes.iter_mut().zip(children).zip(&mut leaves).zip(paths) {
@@ -84,7 +84,7 @@ impl Table {
                     }
                 }
             }
-            if is_last {
+            if is_lowest_level {
                 break;
             }
             nodes.iter().for_each(|node| node.prefetch_sample());
@@ -101,14 +101,14 @@ impl Table {
     }
 }
 
-/// `Inner::find` for each node and its key.
+/// Returns the result of `Inner::find` for each node and its key.
 #[inline]
 fn find_children(nodes: &[&Inner], keys: &[impl AsRef<[u8]>]) -> [usize; PREFETCH_KEYS_MAX] {
-    let (mut partials, mut children) = ([PartialSearch::Child(0); PREFETCH_KEYS_MAX], [0; PREFETCH_KEYS_MAX]);
-    for ((partial, node), key) in partials.iter_mut().zip(nodes).zip(keys) {
+    let (mut partial_searches, mut children) = ([PartialSearch::Child(0); PREFETCH_KEYS_MAX], [0; PREFETCH_KEYS_MAX]);
+    for ((partial, node), key) in partial_searches.iter_mut().zip(nodes).zip(keys) {
         *partial = node.begin_find(key.as_ref());
     }
-    for (((child, partial), node), key) in children.iter_mut().zip(partials).zip(nodes).zip(keys) {
+    for (((child, partial), node), key) in children.iter_mut().zip(partial_searches).zip(nodes).zip(keys) {
         *child = node.finish_find(partial, key.as_ref());
     }
     children

@@ -14,7 +14,8 @@ use crate::snapshot_files;
 const CLUSTER: ClusterId = ClusterId(7);
 const BASE: Base = Base { index: Index(5), epoch: Epoch(1), chain: Chain(9), ticks: Nanos(0) };
 
-/// Returns a directory as release 0.3.1 restores it, and the digest of its state. The state has keys and a history.
+/// Returns a directory in the form that a restore by release 0.3.1 creates, and the digest of its state. The state has keys and a
+/// history.
 fn directory_with_snapshot(puts: u32) -> (TestDisk, u128) {
     let (mut machine, mut disk) = (Machine::new(), TestDisk::default());
     for n in 0..puts {
@@ -40,7 +41,7 @@ fn directory_with_snapshot(puts: u32) -> (TestDisk, u128) {
     (disk, machine.digest())
 }
 
-/// Scans the directory as a starting node does. Returns the digest of the newest usable checkpoint.
+/// Scans the directory in the same way as a node at startup. Returns the digest of the newest usable checkpoint.
 fn start(disk: &mut TestDisk) -> Result<Option<u128>, OpenError> {
     let log = quorate_journal::examine(disk, &Params::tiny(), ExpectedOwner::default())?.log;
     let newest = snapshot_files::scan(disk, CLUSTER, &log)?.usable.pop();

@@ -27,8 +27,8 @@ impl Connections {
     pub(in crate::edge) fn log_timeout(&mut self, conn: ConnId, reason: &'static str) {
         let Some(&Connection { remote_ip, .. }) = self.get(conn) else { return };
         self.counters.timed_out.add(1);
-        let text = || format!("a request of the client at {remote_ip} has timed out: {reason}");
-        if let Some(line) = self.log_throttle.record_line(self.now, reason, remote_ip, text) {
+        let format_message = || format!("a request of the client at {remote_ip} has timed out: {reason}");
+        if let Some(line) = self.log_throttle.record_line(self.now, reason, remote_ip, format_message) {
             tracing::warn!("{line}");
         }
     }
@@ -36,13 +36,13 @@ impl Connections {
     pub(super) fn log_disconnect(&mut self, conn: ConnId, reason: &'static str) {
         let Some(&Connection { remote_ip, usage, .. }) = self.get(conn) else { return };
         let (connection_kib, total_kib) = (usage.total() >> 10, self.memory.usage.total() >> 10);
-        let text = || {
+        let format_message = || {
             format!(
                 "a client at {remote_ip} was disconnected: {reason} ({connection_kib} KiB held for it, {total_kib} KiB for all \
                  clients of its thread)"
             )
         };
-        if let Some(line) = self.log_throttle.record_line(self.now, reason, remote_ip, text) {
+        if let Some(line) = self.log_throttle.record_line(self.now, reason, remote_ip, format_message) {
             tracing::warn!("{line}");
         }
     }

@@ -32,14 +32,14 @@ impl Connections {
         let mut needed_bytes = connection.needed_bytes;
         // First complete the partially buffered frame. Copy only its missing bytes, not all of the new input.
         while !input.is_empty() {
-            let missing = needed_bytes.saturating_sub(input.len());
-            if missing > rest.len() {
+            let missing_bytes = needed_bytes.saturating_sub(input.len());
+            if missing_bytes > rest.len() {
                 append_input(&mut input, rest, &mut self.pending);
                 return self.store_input(conn, input, needed_bytes, InputBlock::Unblocked, net);
             }
             // A session that requests one more byte does not know the frame's length. Double the buffered input, because a call
             // per byte would reparse the whole input each time.
-            let copy_len = if missing == 1 { input.len().min(rest.len()) } else { missing };
+            let copy_len = if missing_bytes == 1 { input.len().min(rest.len()) } else { missing_bytes };
             input.extend_from_slice(&rest[..copy_len]);
             rest = &rest[copy_len..];
             let Some(consumed) = self.offer_to_session(doors, conn, &input) else { return };
@@ -104,20 +104,20 @@ impl Connections {
                 self.counters.throttled.add(1);
                 self.parked.push_back(conn);
             }
-            // The session is waiting for a commit during a handshake. The client usually waits too, so pause only if it sends
-            // more.
+            // The session is waiting for a commit during a handshake. The client usually waits too, so pause the connection only
+            // if more input arrives.
             InputBlock::Session if is_empty => return,
             InputBlock::Session | InputBlock::Output => {}
         }
         self.set_paused(conn, true, net);
     }
 
-    fn set_paused(&mut self, conn: ConnId, paused: bool, net: &mut impl Net) {
+    fn set_paused(&mut self, conn: ConnId, is_paused: bool, net: &mut impl Net) {
         if let Some(connection) = find(&mut self.slots, conn)
-            && connection.is_paused != paused
+            && connection.is_paused != is_paused
         {
-            connection.is_paused = paused;
-            net.throttle(conn, paused);
+            connection.is_paused = is_paused;
+            net.throttle(conn, is_paused);
         }
     }
 
@@ -170,9 +170,10 @@ fn append_input(input: &mut Vec<u8>, bytes: &[u8], pending: &mut PendingRequests
     input.extend_from_slice(bytes);
 }
 
-/// Returns the bytes that the first frame needs. The result must exceed `available`, or the session would be called forever.
-fn needed_frame_len(stop: StopReason, available: usize) -> usize {
+/// Returns the bytes that the first frame needs. The result must exceed `available_bytes`, because the edge would otherwise call
+/// the session forever.
+fn needed_frame_len(stop: StopReason, available_bytes: usize) -> usize {
     let StopReason::NeedBytes(needed_bytes) = stop else { unreachable!("the caller handles blocked input") };
-    assert!(needed_bytes > available, "a session waits for {needed_bytes} bytes and has {available}");
+    assert!(needed_bytes > available_bytes, "a session waits for {needed_bytes} bytes and has {available_bytes}");
     needed_bytes
 }

@@ -12,7 +12,7 @@ use crate::edge::admin::{ConnectionInfo, ConnectionList, EdgeCommand, SortKey};
 #[derive(Default)]
 pub(super) struct Listing {
     /// The id of the last completed request.
-    completed_request: u64,
+    completed_request_id: u64,
     completed_at: Nanos,
     /// The next slot to scan.
     next_slot: usize,
@@ -27,13 +27,13 @@ impl Connections {
         for command in self.admin_handle.take_commands() {
             match command {
                 EdgeCommand::Disconnect(conn) => self.pending.evicted.push((conn, "an operator closed the connection")),
-                EdgeCommand::Write(write, payload) => self.with_door_context(u32::MAX, |cx| {
-                    cx.write(&write, 0, |out| out.extend_from_slice(&payload));
+                EdgeCommand::Write(header, payload) => self.with_door_context(u32::MAX, |cx| {
+                    cx.write(&header, 0, |out| out.extend_from_slice(&payload));
                 }),
             }
         }
         let request_id = self.admin_handle.last_request_id();
-        if request_id == self.listing.completed_request {
+        if request_id == self.listing.completed_request_id {
             return false;
         }
         let sort_key = self.admin_handle.sort_key();
@@ -59,7 +59,7 @@ impl Connections {
         let Listing { top, count_by_door, .. } = std::mem::take(&mut self.listing);
         let rows = top.into_rows().filter_map(|(_, (conn, request_rate))| self.row(doors, conn, request_rate));
         self.admin_handle.publish_list(request_id, ConnectionList { rows: rows.collect(), count_by_door });
-        self.listing = Listing { completed_request: request_id, completed_at: self.now, ..Listing::default() };
+        self.listing = Listing { completed_request_id: request_id, completed_at: self.now, ..Listing::default() };
         false
     }
 

@@ -14,7 +14,7 @@ use crate::account::{AbandonedReads, DEFAULT_LIMIT, MemoryAccount};
 /// How often an edge that exceeds its share checks whether other edges need the memory.
 const RECHECK_INTERVAL: Nanos = Nanos(20_000_000);
 
-/// The search for abandoned reads visits all pending reads. It runs at most this often, and only if there are many.
+/// The search for abandoned reads visits all pending reads. It runs at most this often, and only if many reads are pending.
 const ABANDON_SCAN_INTERVAL: Nanos = Nanos(2_000_000);
 const ABANDON_SCAN_READS_MIN: usize = 16;
 
@@ -22,7 +22,7 @@ pub(in crate::edge) struct MemoryTracker {
     pub account: Arc<MemoryAccount>,
     /// This edge's index in the account.
     pub edge_id: usize,
-    /// The sum over all connections, as they were last measured.
+    /// The sum of the last measured usage of each connection.
     pub usage: Usage,
     pub abandoned: Arc<AbandonedReads>,
     /// A connection has closed since the last search for abandoned reads.

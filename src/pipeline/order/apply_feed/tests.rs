@@ -1,4 +1,4 @@
-//! Tests the order stage's feed to apply. The tests hold the other end of each channel.
+//! Tests how the order stage feeds batches to the apply stage. The tests hold the other end of each channel.
 
 use quorate_base::{ClusterId, Epoch, Incarnation, Membership, NodeId};
 use quorate_journal::message::HardState;
@@ -9,8 +9,8 @@ use super::*;
 use crate::channel::{Rx, channel};
 use crate::order::{OrderChannels, OrderLimits};
 
-/// Creates the order stage of a node in a three-node cluster, with `log` committed. Also returns the receivers for apply and
-/// store.
+/// Creates the order stage of a node in a three-node cluster, with `log` committed. Also returns the receivers of the apply and
+/// store stages.
 fn order_with_log(log: &[Batch]) -> (Order, Rx<ApplyIn>, Rx<StoreIn>) {
     let options = Options {
         node_id: NodeId(1),
@@ -64,7 +64,7 @@ fn log_read_ahead_is_bounded() {
         }
         let prefetched = log[order.apply_feed.applied.0 as usize..order.apply_feed.last_requested.0 as usize].iter();
         assert!(prefetched.map(|batch| batch.block().len()).sum::<usize>() < 17 << 20 && fetches.len() <= 8);
-        // Complete the reads in reverse order. Apply advances only when no read is in flight.
+        // Complete the reads in reverse order. The applied index advances only when no read is in flight.
         match fetches.pop() {
             Some((from, bytes)) => {
                 let batches = &log[from.prev().0 as usize..][..bytes / 400_000];

@@ -7,8 +7,8 @@
 use quorate_base::Nanos;
 
 /// The minimum write rates in bytes per second, for checkpoints with and without a log allowance.
-const RATE_FREQUENT: u64 = 16 << 20;
-const RATE_RARE: u64 = 128 << 20;
+const FREQUENT_BYTES_PER_SEC: u64 = 16 << 20;
+const RARE_BYTES_PER_SEC: u64 = 128 << 20;
 
 #[derive(Debug, Default)]
 pub(super) struct Pacer {
@@ -61,7 +61,7 @@ impl Pacer {
     pub fn next_write_at(&self, submitted_bytes: u64, log_used: u64) -> Nanos {
         let is_behind =
             |(budget, used)| 3 * budget * u128::from(submitted_bytes) <= 5 * used * u128::from(self.total_bytes);
-        let rate = if self.allowance.is_some() { RATE_FREQUENT } else { RATE_RARE };
+        let rate = if self.allowance.is_some() { FREQUENT_BYTES_PER_SEC } else { RARE_BYTES_PER_SEC };
         if self.budgets(log_used).any(is_behind) {
             Nanos(0)
         } else {

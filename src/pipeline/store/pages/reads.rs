@@ -13,8 +13,8 @@ use crate::store::Store;
 use crate::store::ops::Op;
 use crate::volume::VolumeStats;
 
-/// Scrub rates in bytes per second. The low rate applies to full passes and during a checkpoint. Otherwise new extents are
-/// verified at the higher rate.
+/// Scrub rates in bytes per second. The low rate applies to full passes and during a checkpoint. At other times, the scrubber
+/// verifies new extents at the higher rate.
 const SCRUB_RATE_LOW: u64 = 4 << 20;
 const SCRUB_RATE: u64 = 32 << 20;
 
@@ -30,7 +30,7 @@ pub(super) struct StreamRead {
 /// extents.
 #[derive(Default)]
 pub struct Scrubber {
-    pub(super) unchecked: BTreeSet<u64>,
+    pub(super) unverified_extents: BTreeSet<u64>,
     is_reading: bool,
     due_at: Nanos,
     /// The minimum duration of a pass. `None` disables passes.
@@ -103,30 +103,30 @@ impl Store {
     /// Starts the scrubber's next read, if it is due. Returns the next deadline.
     pub(super) fn scrub(&mut self, now: Nanos, disk: &mut impl Disk) -> Nanos {
         let pages = &mut self.pages;
-        let (scrubber, size) = (&mut pages.scrubber, pages.extent_bytes);
+        let (scrubber, extent_size) = (&mut pages.scrubber, pages.extent_bytes);
         let Some(root) = pages.current_root.as_ref().filter(|_| !scrubber.is_reading) else {
             return Nanos::MAX;
         };
-        let mut next = scrubber.next_in_pass(now, root);
+        let mut next_extent = scrubber.next_in_pass(now, root);
         // Skip the extents of a newer root that is still being sealed.
         let end = root.extents.last().map_or(0, |extent| extent.number + 1);
-        while let Err(pass_due_at) = next
-            && let Some(&number) = scrubber.unchecked.range(..end).next_back()
+        while let Err(pass_due_at) = next_extent
+            && let Some(&number) = scrubber.unverified_extents.range(..end).next_back()
         {
             if scrubber.due_at > now {
                 return scrubber.due_at.min(pass_due_at);
             }
-            scrubber.unchecked.remove(&number);
+            scrubber.unverified_extents.remove(&number);
             if let Some(extent) = root.extent(number) {
                 let rate = if pages.attempt.is_some() { SCRUB_RATE_LOW } else { SCRUB_RATE };
-                next = Ok(extent);
-                scrubber.due_at = now.plus(Nanos::for_bytes(size, rate));
+                next_extent = Ok(extent);
+                scrubber.due_at = now.plus(Nanos::for_bytes(extent_size, rate));
             }
         }
-        next.map_or_else(std::convert::identity, |extent| {
+        next_extent.map_or_else(std::convert::identity, |extent| {
             scrubber.is_reading = true;
-            let (file, offset) = locate(extent.slot, size);
-            self.ops.read(Op::Pages(Step::Scrub(extent)), file, offset, size as usize, disk);
+            let (file, offset) = locate(extent.slot, extent_size);
+            self.ops.read(Op::Pages(Step::Scrub(extent)), file, offset, extent_size as usize, disk);
             Nanos::MAX
         })
     }

@@ -1,5 +1,5 @@
 //! Tests recovery on an in-memory disk. After power loss or damage to a single copy, every acknowledged batch must be present or
-//! known to be lost, or else opening the directory must fail.
+//! known to be lost, unless opening the directory fails.
 
 mod damage;
 
@@ -61,13 +61,13 @@ fn startup_reads_only_existing_frames() {
     let params = Params { segment_bytes: 2600 * PAGE as u64, header_slots: 2050, window_batches: 16, ..Params::tiny() };
     let mut harness = Harness::format(params);
     harness.append_durably(200, 40_000);
-    let files = harness.store.log().segments.len() as u64;
+    let file_count = harness.store.log().segments.len() as u64;
     harness.disk.bytes_read = 0;
     let (reopened, report) = harness.reopen();
-    assert_eq!((files, report.present_slots, report.unknown_slots.len()), (4, 200, 0));
+    assert_eq!((file_count, report.present_slots, report.unknown_slots.len()), (4, 200, 0));
     // The limit allows for the whole frame area of the newest segment, which recovery reads completely.
     let (frame_area_bytes, bytes_read) = (params.header_slots as u64 * PAGE as u64, reopened.disk.bytes_read);
-    assert!(bytes_read < 2 * frame_area_bytes + files * (1 << 20), "{bytes_read} bytes read");
+    assert!(bytes_read < 2 * frame_area_bytes + file_count * (1 << 20), "{bytes_read} bytes read");
 }
 
 /// Loses more adjacent frames than the gap at which recovery stops reading a segment. Recovery still finds the later batches,
@@ -143,7 +143,7 @@ impl World {
                 }
                 10 if self.rng.chance(0.3) => self.truncate(harness),
                 11 if self.rng.chance(0.3) => self.recycle(harness),
-                12 if self.rng.chance(0.1) => self.restart(harness),
+                12 if self.rng.chance(0.1) => self.reset_log(harness),
                 _ if !harness.disk.in_flight.is_empty() => self.complete_any(harness),
                 _ => harness.turn(),
             }
@@ -175,7 +175,7 @@ impl World {
         harness.tx.send(StoreIn::Recycle { below: index.next() });
     }
 
-    fn restart(&mut self, harness: &mut Harness) {
+    fn reset_log(&mut self, harness: &mut Harness) {
         self.epoch += 1;
         let index = Index(self.last().0 + self.rng.below(10));
         let base =
@@ -201,24 +201,24 @@ impl World {
         self.acked = self.acked.max(harness.durable.min(self.last()));
     }
 
-    /// Opens the disk after a crash and compares the log with the model. Then repairs or truncates unknown slots, as the replica
-    /// would with the help of its peers.
-    fn reopen(&mut self, disk: TestDisk, corrupted: Option<Index>, seed: u64) -> Harness {
+    /// Opens the disk after a crash and compares the log with the model. Then takes the replica's role, and repairs or truncates
+    /// the unknown slots.
+    fn reopen(&mut self, disk: TestDisk, corrupted_index: Option<Index>, seed: u64) -> Harness {
         let mut harness = Harness::new(disk, &self.params);
         let log = harness.store.log();
         for index in (log.first_index().0.max(self.start.index.0 + 1)..=self.acked.0).map(Index) {
             let slot = log.slot(index).unwrap_or_else(|| panic!("seed {seed}: acknowledged {index} denied"));
-            let is_accounted_for = slot.is_present() || Some(index) == corrupted;
+            let is_accounted_for = slot.is_present() || Some(index) == corrupted_index;
             assert!(is_accounted_for, "seed {seed}: acknowledged {index} unknown without damage");
             assert_eq!(slot.header, Some(*self.batch_at(index).header()), "seed {seed}: {index} is another batch");
         }
         assert!(log.first_index() <= self.hard_state.base.index.next().max(self.start.index.next()));
         for slot in log.slots().filter(|slot| !slot.is_present()) {
             let is_torn = slot.state == SlotState::Unknown { torn: true };
-            assert!(is_torn || Some(slot.index) == corrupted, "seed {seed}: {}", slot.index);
+            assert!(is_torn || Some(slot.index) == corrupted_index, "seed {seed}: {}", slot.index);
         }
         assert!(log.last_index() <= self.last(), "seed {seed}: more than was ever appended");
-        if let Some(index) = corrupted.filter(|index| harness.find_damage().contains(index)) {
+        if let Some(index) = corrupted_index.filter(|index| harness.find_damage().contains(index)) {
             harness.execute(StoreIn::Repair { batch: self.batch_at(index).clone() });
         }
         // Truncate the unacknowledged tail from the first unknown slot, as if other members had proved that slot absent.
@@ -262,22 +262,22 @@ fn acknowledged_batches_survive_power_loss() {
             let acked_entry = harness.store.log().entry(world.acked).and_then(|acked_entry| acked_entry.location);
             let mut disk = harness.disk;
             disk.crash(&mut rng, crash_model);
-            let mut corrupted = None;
+            let mut corrupted_index = None;
             if let Some(location) = acked_entry.filter(|_| rng.chance(0.3)) {
                 // Damage either the batch's body or its frame, but not both.
-                let corrupt_body = rng.chance(0.7);
-                let offset = if corrupt_body { location.body_offset() } else { location.frame_offset() };
+                let corrupts_body = rng.chance(0.7);
+                let offset = if corrupts_body { location.body_offset() } else { location.frame_offset() };
                 corrupt_page(&mut disk, location.file, offset, &mut rng);
-                corrupted = Some(world.acked).filter(|_| corrupt_body);
+                corrupted_index = Some(world.acked).filter(|_| corrupts_body);
             }
             let recovered = examine(&mut disk, &params, ExpectedOwner::default()).unwrap();
             assert!(recovered.superblock.hard_state.promised >= promised.unwrap_or_default(), "seed {seed}");
             truncations += usize::from(recovered.report.truncation.is_some());
             torn_slots += recovered.report.unknown_slots.len();
             wraps += usize::from(recovered.files.iter().any(|file| file.sequence > 8));
-            repairs += usize::from(corrupted.is_some());
+            repairs += usize::from(corrupted_index.is_some());
             recovery_survives_its_own_crashes(&disk, &params, seed);
-            harness = world.reopen(disk, corrupted, seed);
+            harness = world.reopen(disk, corrupted_index, seed);
         }
     }
     // The runs must have covered each kind of event often enough.
@@ -349,16 +349,16 @@ fn bad_directories_are_reported_and_left_unchanged() {
     let any_owner = ExpectedOwner::default();
     assert_eq!(open_error(&TestDisk::default(), any_owner), OpenError::NotFormatted);
 
-    let mut foreign = TestDisk::default();
-    foreign.files.insert(File::Superblock, b"something else entirely\n".repeat(2000));
-    assert_eq!(open_error(&foreign, any_owner), OpenError::ForeignFile { file: File::Superblock, offset: 0 });
+    let mut foreign_disk = TestDisk::default();
+    foreign_disk.files.insert(File::Superblock, b"something else entirely\n".repeat(2000));
+    assert_eq!(open_error(&foreign_disk, any_owner), OpenError::ForeignFile { file: File::Superblock, offset: 0 });
 
-    let mut unfinished = new_disk(3, &params);
-    unfinished.files.get_mut(&File::Superblock).unwrap().fill(0);
-    assert_eq!(open_error(&unfinished, any_owner), OpenError::FormatInterrupted);
-    let mut wiped = disk.clone();
-    wiped.files.get_mut(&File::Superblock).unwrap().fill(0);
-    assert!(matches!(open_error(&wiped, any_owner), OpenError::SuperblockDamaged { .. }), "its log is in use");
+    let mut unfinished_disk = new_disk(3, &params);
+    unfinished_disk.files.get_mut(&File::Superblock).unwrap().fill(0);
+    assert_eq!(open_error(&unfinished_disk, any_owner), OpenError::FormatInterrupted);
+    let mut wiped_disk = disk.clone();
+    wiped_disk.files.get_mut(&File::Superblock).unwrap().fill(0);
+    assert!(matches!(open_error(&wiped_disk, any_owner), OpenError::SuperblockDamaged { .. }), "its log is in use");
 
     let other_cluster = ClusterId(99);
     let error = open_error(&disk, ExpectedOwner { cluster: Some(other_cluster), node: None });
@@ -369,18 +369,18 @@ fn bad_directories_are_reported_and_left_unchanged() {
     assert!(matches!(error, OpenError::WrongNode { file: File::Superblock, .. }), "{error}");
 
     // One segment belongs to another cluster.
-    let mut mixed = disk.clone();
-    let page = &mut mixed.files.get_mut(&File::Segment(0)).unwrap()[2 * PAGE..3 * PAGE];
+    let mut mixed_disk = disk.clone();
+    let page = &mut mixed_disk.files.get_mut(&File::Segment(0)).unwrap()[2 * PAGE..3 * PAGE];
     page[16] ^= 1;
     update_checksum(page);
-    let error = open_error(&mixed, any_owner);
+    let error = open_error(&mixed_disk, any_owner);
     assert!(matches!(error, OpenError::WrongCluster { file: File::Segment(0), offset: 8192, .. }), "{error}");
 
     // Written by a newer release.
     for (file, offset) in [(File::Superblock, 0), (File::Segment(0), 2 * PAGE)] {
-        let mut newer = disk.clone();
+        let mut newer_disk = disk.clone();
         let len = if file == File::Superblock { quorate_journal::COPY_BYTES } else { PAGE };
-        let block = &mut newer.files.get_mut(&file).unwrap()[offset..offset + len];
+        let block = &mut newer_disk.files.get_mut(&file).unwrap()[offset..offset + len];
         block[8] = 9;
         update_checksum(block);
         let expected = OpenError::UnsupportedFormat {
@@ -391,16 +391,16 @@ fn bad_directories_are_reported_and_left_unchanged() {
             written_by: Build::current(),
             current_build: Build::current(),
         };
-        assert_eq!(open_error(&newer, any_owner), expected);
+        assert_eq!(open_error(&newer_disk, any_owner), expected);
     }
 
     // The superblock was restored from an old copy.
     let mut harness = Harness::new(disk.clone(), &params);
     harness.append_many(3, 300);
     harness.settle();
-    let mut old = harness.disk;
-    old.files.insert(File::Superblock, disk.files[&File::Superblock].clone());
-    assert!(matches!(open_error(&old, any_owner), OpenError::RolledBack { .. }));
+    let mut rolled_back_disk = harness.disk;
+    rolled_back_disk.files.insert(File::Superblock, disk.files[&File::Superblock].clone());
+    assert!(matches!(open_error(&rolled_back_disk, any_owner), OpenError::RolledBack { .. }));
 
     let error = open_error(&TestDisk { read_only: true, ..disk.clone() }, any_owner);
     assert!(error.to_string().contains("read-only") && error.to_string().contains("super"), "{error}");

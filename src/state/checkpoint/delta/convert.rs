@@ -81,8 +81,8 @@ impl SnapshotConverter {
             let has_summaries = self.summary_fn(id).is_some();
             manifest.parts.push(Part { id, has_summaries, count, bytes: contents.bytes(), digest });
         }
-        let mut last = Vec::new();
-        [Item::Header(&manifest.encode()), Item::End].iter().for_each(|item| item.encode(&mut last));
-        on_part(last)
+        let mut last_part = Vec::new();
+        [Item::Header(&manifest.encode()), Item::End].iter().for_each(|item| item.encode(&mut last_part));
+        on_part(last_part)
     }
 }

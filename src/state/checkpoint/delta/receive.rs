@@ -287,9 +287,9 @@ impl DeltaReceiver {
     /// Verifies each table's record count and digest against the sender's, and completes the manifest.
     fn finish(&mut self) -> Result<ReceiveStep, CorruptionError> {
         let mut tables = self.manifest.parts.iter().filter(|part| part.id[1] != HISTORY_TABLE);
-        let is_equal = tables
+        let matches_sender = tables
             .all(|part| self.table_totals.remove(&part.id).unwrap_or_default() == (part.count, part.digest as u64));
-        if !is_equal || !self.table_totals.is_empty() {
+        if !matches_sender || !self.table_totals.is_empty() {
             return Err(MISMATCH);
         }
         self.manifest.runs.retain(|run| !run.is_empty());

@@ -45,7 +45,7 @@ pub struct DeltaSender {
 #[derive(Default)]
 struct PartPlan {
     bytes: Vec<u8>,
-    /// The gaps in `bytes` that reads must fill, each as the leaf to read and its offset. `records == 0` marks a history block.
+    /// The gaps in `bytes` that reads must fill, as (leaf to read, offset of the gap). `records == 0` marks a history block.
     holes: Vec<(LeafRef, usize)>,
     pending_reads: usize,
 }
@@ -148,12 +148,12 @@ impl DeltaSender {
             return;
         }
         plan.holes.sort_unstable_by_key(|(leaf_ref, _)| leaf_ref.location.offset);
-        let mut first = 0;
+        let mut first_hole = 0;
         for run in plan.holes.chunk_by(|previous, next| previous.0.location.can_coalesce(next.0.location)) {
             let (offset, end) = (run[0].0.location.offset, run[run.len() - 1].0.location.end());
-            let tag = ReadTag::Leaves(part_number, first);
+            let tag = ReadTag::Leaves(part_number, first_hole);
             self.reads.push_back(ReadRequest { offset, len: (end - offset) as usize, tag });
-            first += run.len();
+            first_hole += run.len();
             plan.pending_reads += 1;
         }
         self.planned_parts.insert(part_number, plan);
@@ -180,16 +180,17 @@ impl ReadTask for DeltaSender {
     }
 
     fn on_read(&mut self, read: &ReadRequest, bytes: &[u8]) -> Result<(), CorruptionError> {
-        let (part_number, first) = match read.tag {
+        let (part_number, first_hole) = match read.tag {
             ReadTag::IndexChunk(run, index) => {
                 return self.runs.on_read(run, index, bytes).map(|()| self.is_waiting = false);
             }
-            ReadTag::Leaves(part_number, first) => (part_number, first),
+            ReadTag::Leaves(part_number, first_hole) => (part_number, first_hole),
             ReadTag::Block(_) => unreachable!("blocks are read like leaves"),
         };
         let plan = self.planned_parts.get_mut(&part_number).expect("a part stays until its reads have completed");
         let end = read.offset + read.len as u64;
-        for &(leaf_ref, hole_offset) in plan.holes[first..].iter().take_while(|hole| hole.0.location.offset < end) {
+        for &(leaf_ref, hole_offset) in plan.holes[first_hole..].iter().take_while(|hole| hole.0.location.offset < end)
+        {
             let bytes = leaf_ref.location.slice(read.offset, bytes);
             match leaf_ref.records {
                 0 => leaf_ref.location.verify_checksum(hash64(bytes))?,

@@ -50,11 +50,11 @@ fn delta_makes_receiver_equal_to_sender() {
             (0..key_space).for_each(|n| node.put(0, (n * step % key_space).to_be_bytes()[5..].to_vec(), vec![0; 40]));
         }
         for round in 0..16 {
-            let (lagging, remove_rate) = (rng.below(3) as usize, if round % 8 < 4 { 0.2 } else { 0.95 });
-            let sender = (lagging + 1) % 3;
+            let (lagging_index, remove_rate) = (rng.below(3) as usize, if round % 8 < 4 { 0.2 } else { 0.95 });
+            let sender = (lagging_index + 1) % 3;
             for _ in 0..rng.between(1, 4) {
                 let (change_seed, count) = (rng.next_u64(), *rng.pick(&[1, 10, key_space / 10, key_space]));
-                for (_, node) in nodes.iter_mut().enumerate().filter(|(index, _)| *index != lagging) {
+                for (_, node) in nodes.iter_mut().enumerate().filter(|(index, _)| *index != lagging_index) {
                     node.rng = Rng::new(change_seed);
                     node.mutate_randomly(count, key_space, remove_rate);
                     if rng.chance(0.7) {
@@ -63,7 +63,7 @@ fn delta_makes_receiver_equal_to_sender() {
                 }
             }
             nodes[sender].save();
-            let [sender, receiver] = nodes.get_disjoint_mut([sender, lagging]).unwrap();
+            let [sender, receiver] = nodes.get_disjoint_mut([sender, lagging_index]).unwrap();
             let base_index = receiver.checkpoint_log_index;
             transfer(sender, receiver, base_index).unwrap_or_else(|error| panic!("seed {seed} round {round}: {error}"));
             receiver.models = sender.models.clone();

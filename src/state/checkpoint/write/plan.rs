@@ -1,4 +1,4 @@
-//! Decides what a checkpoint writes: the changed leaves, and those that the cleaner moves.
+//! Decides what a checkpoint writes: the changed leaves, and the leaves that the cleaner moves.
 
 use std::ops::Bound;
 
@@ -7,8 +7,8 @@ use crate::checkpoint::index::Entry;
 use crate::checkpoint::{CheckpointIndex, Location, StateParts, split_key};
 use crate::table::{PrefetchSet, SavedLeaf};
 
-/// Per-step limits on inner nodes collected, entries retired, and entries visited by the cleaner. Each limit takes about a
-/// quarter of a millisecond when the table is far larger than the CPU's caches.
+/// Per-step limits on inner nodes collected, entries retired, and entries visited by the cleaner. A step that reaches its limit
+/// takes about a quarter of a millisecond when the table is far larger than the CPU's caches.
 const NODES_PER_STEP: usize = 64;
 const RETIRES_PER_STEP: usize = 128;
 const VISITS_PER_STEP: usize = 4000;
@@ -19,7 +19,8 @@ const PENDING_MOVES_MAX: usize = 128;
 
 /// The entries that the cleaner visits per dirty leaf. A pass therefore ends by the time an eighth of the leaves have changed.
 const VISITS_PER_CHANGE: usize = 8;
-/// In each checkpoint, the cleaner may visit at least this many entries, and move the bytes of this many extents.
+/// In each checkpoint, the cleaner may visit at least this many entries, and move at least `MOVE_QUOTA_EXTENTS_MIN` extents of
+/// data.
 const VISIT_QUOTA_MIN: usize = 64 << 10;
 const MOVE_QUOTA_EXTENTS_MIN: usize = 32;
 
@@ -113,7 +114,7 @@ impl CheckpointWriter {
     }
 
     /// Continues the cleaner's pass. All dirty leaves must already be written. The cleaner copies leaves from memory and requests
-    /// the evicted ones. It skips leaves that changed after the checkpoint began, because the next checkpoint writes them.
+    /// the evicted leaves. It skips leaves that changed after the checkpoint began, because the next checkpoint writes them.
     pub(super) fn clean(&mut self, checkpoint: &CheckpointIndex, parts: &mut impl StateParts) -> WriteStep {
         let has_advanced = self.advance_cleaner(checkpoint);
         let mut prefetch = PrefetchSet::new();
@@ -179,8 +180,8 @@ impl CheckpointWriter {
     fn plan_cleaning(&mut self, checkpoint: &CheckpointIndex) -> u64 {
         let Some(pass) = &self.cleaner_pass else { return 0 };
         let visits = VISIT_QUOTA_MIN.max(VISITS_PER_CHANGE * self.leaves.len());
-        let share = u128::from(pass.live_bytes) * visits as u128 / u128::from(checkpoint.index.len().max(1));
-        let bytes = (share.min(pass.live_bytes.into()) as usize).min(3 * self.leaf_bytes);
+        let share_bytes = u128::from(pass.live_bytes) * visits as u128 / u128::from(checkpoint.index.len().max(1));
+        let bytes = (share_bytes.min(pass.live_bytes.into()) as usize).min(3 * self.leaf_bytes);
         // The leaves to move are not spread evenly over the index, so allow 50 % more bytes than the estimate.
         self.move_quota_bytes = (bytes / 2 * 3).max(MOVE_QUOTA_EXTENTS_MIN * self.stream.usage.extent_bytes as usize);
         self.visit_quota = visits;
@@ -189,7 +190,7 @@ impl CheckpointWriter {
 
     /// Decides which history blocks to write, and whether to rewrite the whole index.
     fn finish_plan(&mut self, checkpoint: &CheckpointIndex) -> WriteStep {
-        let (size, moved_bytes) = (self.stream.usage.extent_bytes, self.plan_cleaning(checkpoint));
+        let (extent_size, moved_bytes) = (self.stream.usage.extent_bytes, self.plan_cleaning(checkpoint));
         let mut old_blocks = std::mem::take(&mut self.manifest.blocks).into_iter().peekable();
         let is_damaged = |location| checkpoint.is_damaged(location);
         for (id, block, modified_index) in std::mem::take(&mut self.blocks) {
@@ -197,17 +198,18 @@ impl CheckpointWriter {
                 self.stream.usage.remove(dropped.location);
             }
             // Entries are only appended, so a block with the same entries has the same bytes.
-            let unchanged = old_blocks
+            let unchanged_block = old_blocks
                 .next_if(|old| (old.id, old.first_entry, old.entries) == (id, block.first, block.ends.len() as u64));
             let must_move = |location| {
-                is_damaged(location) || self.cleaner_pass.as_ref().is_some_and(|pass| pass.should_move(location, size))
+                is_damaged(location)
+                    || self.cleaner_pass.as_ref().is_some_and(|pass| pass.should_move(location, extent_size))
             };
-            match unchanged {
-                Some(unchanged) if must_move(unchanged.location) => {
-                    self.stream.usage.remove(unchanged.location);
-                    self.blocks.push_back((id, block, unchanged.modified_index));
+            match unchanged_block {
+                Some(unchanged_block) if must_move(unchanged_block.location) => {
+                    self.stream.usage.remove(unchanged_block.location);
+                    self.blocks.push_back((id, block, unchanged_block.modified_index));
                 }
-                Some(unchanged) => self.manifest.blocks.push(unchanged),
+                Some(unchanged_block) => self.manifest.blocks.push(unchanged_block),
                 None => self.blocks.push_back((id, block, modified_index)),
             }
         }
@@ -216,9 +218,9 @@ impl CheckpointWriter {
         // Even a short run keeps an extent in use, so it counts as at least one extent.
         let run_bytes = |run: &Vec<Location>| run.iter().map(|location| u64::from(location.len)).sum::<u64>();
         let first_run_bytes = self.manifest.runs.first().map_or(0, run_bytes);
-        let later_run_bytes: u64 = self.manifest.runs.iter().skip(1).map(|run| run_bytes(run).max(size)).sum();
+        let later_run_bytes: u64 = self.manifest.runs.iter().skip(1).map(|run| run_bytes(run).max(extent_size)).sum();
         let new_run_bytes = ENTRY_BYTES * (self.changes.len() + self.leaves.len() as u64);
-        self.is_full_run = later_run_bytes + new_run_bytes.max(size) > first_run_bytes / 4
+        self.is_full_run = later_run_bytes + new_run_bytes.max(extent_size) > first_run_bytes / 4
             || self.manifest.runs.len() >= RUNS_MAX
             || self.manifest.index_chunks().any(is_damaged);
         if self.is_full_run {

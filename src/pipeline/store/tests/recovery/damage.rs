@@ -1,16 +1,16 @@
 //! Tests damage at rest to single copies, page ranges and file lengths. Every acknowledged batch must be intact or known to be
-//! lost, or else opening the directory must fail.
+//! lost, unless opening the directory fails.
 
 use super::*;
 
 /// Flips the bits `mask` of each byte on the disk in turn, and calls `check` with the damaged disk and the place of the damage.
 fn flip_each_byte(disk: &TestDisk, mask: u8, mut check: impl FnMut(&mut TestDisk, &str)) {
-    let mut corrupted = disk.clone();
+    let mut corrupted_disk = disk.clone();
     for (&file, bytes) in &disk.files {
         for offset in 0..bytes.len() {
-            corrupted.files.get_mut(&file).unwrap()[offset] ^= mask;
-            check(&mut corrupted, &format!("{file} byte {offset}"));
-            corrupted.files.get_mut(&file).unwrap()[offset] ^= mask;
+            corrupted_disk.files.get_mut(&file).unwrap()[offset] ^= mask;
+            check(&mut corrupted_disk, &format!("{file} byte {offset}"));
+            corrupted_disk.files.get_mut(&file).unwrap()[offset] ^= mask;
         }
     }
 }
@@ -85,13 +85,13 @@ fn any_one_copy_of_every_batch_may_be_damaged() {
         let mut corrupt_bodies = 0;
         for location in &locations {
             let disk_before = disk.clone();
-            let corrupt_body = rng.chance(0.5);
-            corrupt_bodies += usize::from(corrupt_body);
-            let offset = if corrupt_body { location.body_offset() } else { location.frame_offset() };
+            let corrupts_body = rng.chance(0.5);
+            corrupt_bodies += usize::from(corrupts_body);
+            let offset = if corrupts_body { location.body_offset() } else { location.frame_offset() };
             if rng.chance(0.3) {
                 // A misdirected write: an intact page in the wrong place.
                 let other = locations[rng.below(locations.len() as u64) as usize];
-                let source_offset = if corrupt_body { other.body_offset() } else { other.frame_offset() };
+                let source_offset = if corrupts_body { other.body_offset() } else { other.frame_offset() };
                 let page = disk.files[&File::Segment(other.file)][source_offset as usize..][..PAGE].to_vec();
                 disk.files.get_mut(&File::Segment(location.file)).unwrap()[offset as usize..][..PAGE]
                     .copy_from_slice(&page);
@@ -102,10 +102,10 @@ fn any_one_copy_of_every_batch_may_be_damaged() {
         }
         assert_eq!(assert_no_silent_loss(&mut disk, &params, &batches, &format!("seed {seed}")), corrupt_bodies);
         let (mut harness, report) = Harness::open(disk, &params);
-        let mut missing = harness.find_damage();
-        assert!(report.unknown_slots.iter().all(|index| missing.contains(index)), "seed {seed}");
-        while !missing.is_empty() {
-            let index = missing.swap_remove(rng.below(missing.len() as u64) as usize);
+        let mut missing_indexes = harness.find_damage();
+        assert!(report.unknown_slots.iter().all(|index| missing_indexes.contains(index)), "seed {seed}");
+        while !missing_indexes.is_empty() {
+            let index = missing_indexes.swap_remove(rng.below(missing_indexes.len() as u64) as usize);
             // A different batch of the same index is not accepted.
             let wrong_batch = batch(index, Chain(9), 1, 10);
             harness.tx.send(StoreIn::Repair { batch: wrong_batch });
@@ -134,17 +134,17 @@ fn lost_page_ranges_can_be_repaired() {
         disk = harness.disk;
         for _ in 0..rng.between(1, 3) {
             let file = rng.below(disk.files.len() as u64 - 1) as u32;
-            let pages = params.segment_pages() as u64;
-            let first_page = rng.below(pages);
-            for page in first_page..rng.between(first_page, pages) {
+            let page_count = params.segment_pages() as u64;
+            let first_page = rng.below(page_count);
+            for page in first_page..rng.between(first_page, page_count) {
                 corrupt_page(&mut disk, file, page * PAGE as u64, &mut rng);
             }
         }
         assert_no_silent_loss(&mut disk, &params, &batches, &format!("seed {seed}"));
         let (mut harness, report) = Harness::open(disk, &params);
-        let mut missing = report.unknown_slots.clone();
-        while !missing.is_empty() {
-            let index = missing.swap_remove(rng.below(missing.len() as u64) as usize);
+        let mut missing_indexes = report.unknown_slots.clone();
+        while !missing_indexes.is_empty() {
+            let index = missing_indexes.swap_remove(rng.below(missing_indexes.len() as u64) as usize);
             harness.execute(StoreIn::Repair { batch: batches[index.0 as usize - 1].clone() });
         }
         assert_eq!(harness.durable, Index(40), "seed {seed}");
