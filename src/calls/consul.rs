@@ -30,14 +30,15 @@ impl RandomClient for ConsulClient {
     }
 
     fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String {
-        // The table lists the most used routes first. Taking the smaller of two random indexes favours them.
-        let count = ROUTES.len() as u64;
-        let index = rng.below(count).min(rng.below(2 * count));
+        // The table lists the most used routes first. Taking the smaller of two random indexes favours those routes.
+        let route_count = ROUTES.len() as u64;
+        let index = rng.below(route_count).min(rng.below(2 * route_count));
         let Route { method, path, .. } = ROUTES[dict.call_index.unwrap_or(index as usize)];
         // A route without a template uses a random template.
-        let fallback = rng.pick(TEMPLATES);
+        let fallback_template = rng.pick(TEMPLATES);
         let name = &path["/v1/".len()..];
-        let route_template = TEMPLATES.iter().find(|template| name.starts_with(template.prefix)).unwrap_or(fallback);
+        let route_template =
+            TEMPLATES.iter().find(|template| name.starts_with(template.prefix)).unwrap_or(fallback_template);
         let mut target = path.to_owned();
         if path.ends_with('/') {
             target += &escape(values::random_text(route_template.argument, rng, dict).trim_start_matches('/'));
@@ -77,20 +78,20 @@ impl RandomClient for ConsulClient {
 }
 
 fn random_parameters(method: &str, route_template: &RouteTemplate, rng: &mut Rng, dict: &Dictionary) -> Vec<String> {
-    let generate = |choices: &[(&str, &str)], rng: &mut Rng, dict: &Dictionary| {
+    let random_parameter = |choices: &[(&str, &str)], rng: &mut Rng, dict: &Dictionary| {
         let (name, template) = rng.pick(choices);
         format!("{name}={}", escape(&values::random_text(template, rng, dict)))
     };
     let mut parameters = Vec::new();
-    // With `list_group`, the request should have only one long list. If it has a JSON body, the list belongs there, so omit the
-    // route's parameters.
+    // If `list_group` is set, the request should have only one long list. A request with a JSON body has that list in its body,
+    // so omit the route's parameters.
     if !route_template.parameters.is_empty()
         && (dict.list_group.is_none() || method == "GET" || !route_template.body.starts_with('@'))
     {
-        parameters = dict.list(rng, 2, |rng, dict| generate(route_template.parameters, rng, dict));
+        parameters = dict.list(rng, 2, |rng, dict| random_parameter(route_template.parameters, rng, dict));
     }
     if rng.chance(0.3) {
-        parameters.push(generate(COMMON_PARAMS, rng, dict));
+        parameters.push(random_parameter(COMMON_PARAMS, rng, dict));
     }
     if method == "GET" && rng.chance(0.1) {
         parameters.push(format!("index={}&wait={}", dict.number(rng), rng.pick(&["20ms", "2s"])));

@@ -70,10 +70,10 @@ fn nested_message(Schema { fields, oneof }: &Schema, depth: u32, rng: &mut Rng, 
                 dict.list(rng, 2, |rng, dict| put_random(field, &mut key, depth, rng, dict, &mut out));
                 continue;
             }
-            // Nearly always send a hash. Otherwise the server computes one, which would take most of a search's time.
+            // Nearly always send a hash. Otherwise the server hashes the password, which would take most of a search's time.
             _ if field.name == "hashedPassword" && !dict.is_hashing_fast => rng.chance(0.97).into(),
-            // Usually set the key and the first two fields, but few others, because requests with many options are rarely
-            // valid.
+            // Usually set the key and the first two fields. Set the other fields rarely, because requests with many options are
+            // seldom valid.
             _ if field.number == 1 || field.name == "key" => rng.chance(0.95).into(),
             _ if field.number == 2 => rng.chance(0.7).into(),
             _ => rng.chance(0.2).into(),
@@ -132,8 +132,8 @@ pub struct EtcdClient {
     grpc: client::GrpcClient,
     /// The stream of the pending login.
     login_stream: Option<u32>,
-    /// The streams without a response so far.
-    pending: BTreeSet<u32>,
+    /// The streams that have not received a response yet.
+    pending_streams: BTreeSet<u32>,
     /// The stream of the latest call, if that call has not ended.
     latest_stream: Option<u32>,
     /// The last message that was compressed, and the result.
@@ -176,7 +176,7 @@ impl EtcdClient {
     }
 
     fn record_response(&mut self, stream: u32, is_accepted: bool) {
-        if self.pending.remove(&stream) {
+        if self.pending_streams.remove(&stream) {
             self.counts.record(is_accepted);
         }
     }
@@ -215,7 +215,7 @@ impl RandomClient for EtcdClient {
         if method.is_bidi_stream() {
             dict.list(rng, 2, send);
         }
-        self.pending.insert(stream);
+        self.pending_streams.insert(stream);
         self.latest_stream = Some(stream);
         format!("{service}/{name}")
     }
@@ -311,8 +311,8 @@ impl RandomClient for GatewayClient {
         let start = decoded.len();
         self.responses.read(bytes, decoded)?;
         if self.is_logging_in && decoded.len() > start {
-            let login: Value = serde_json::from_slice(&decoded[start..]).unwrap_or_default();
-            if let Some(token) = login["token"].as_str() {
+            let login_response: Value = serde_json::from_slice(&decoded[start..]).unwrap_or_default();
+            if let Some(token) = login_response["token"].as_str() {
                 self.authorization = format!("Authorization: {token}\r\n");
             }
             self.is_logging_in = false;
@@ -331,11 +331,18 @@ impl RandomClient for GatewayClient {
     }
 }
 
-/// Splits content into frames. `kinds` are the types of the first frame and of the others; only the last frame has the flags.
+/// Splits content into frames. `kinds` holds the type of the first frame and the type of the later frames. Only the last frame
+/// gets `flags`.
 pub(crate) fn put_frames(out: &mut Vec<u8>, content: &[u8], kinds: [u8; 2], flags: u8, stream: u32) {
-    let count = content.len().div_ceil(frame::SIZE_MAX);
+    let frame_count = content.len().div_ceil(frame::SIZE_MAX);
     for (index, part) in content.chunks(frame::SIZE_MAX).enumerate() {
-        put_frame_header(out, part.len(), kinds[index.min(1)], if index + 1 == count { flags } else { 0 }, stream);
+        put_frame_header(
+            out,
+            part.len(),
+            kinds[index.min(1)],
+            if index + 1 == frame_count { flags } else { 0 },
+            stream,
+        );
         out.extend_from_slice(part);
     }
 }

@@ -19,7 +19,7 @@ pub struct FrameClient {
 }
 
 impl FrameClient {
-    /// Opens a stream with random extra headers, which continue in further frames if necessary.
+    /// Opens a stream with random extra headers. Headers that exceed one frame go into `CONTINUATION` frames.
     fn open_stream(&mut self, path: &str, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> u32 {
         let stream = 2 * self.streams_opened + 1;
         self.streams_opened += 1;
@@ -53,8 +53,8 @@ impl RandomClient for FrameClient {
         let name = *dict.pick_call(rng, &FRAME_NAMES);
         self.frames_sent += 1;
         // Target the oldest stream, the newest stream, or all streams round-robin.
-        let count = self.streams_opened.max(1);
-        let mut stream = 2 * rng.pick(&[0, count - 1, self.frames_sent % count]) + 1;
+        let stream_count = self.streams_opened.max(1);
+        let mut stream = 2 * rng.pick(&[0, stream_count - 1, self.frames_sent % stream_count]) + 1;
         match name {
             "RST_STREAM" => put_reset(out, stream, etcd::CANCEL),
             "SETTINGS" => {

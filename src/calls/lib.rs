@@ -16,8 +16,8 @@ use quorate_base::Rng;
 /// text that ends with such a number.
 pub const COUNTER_BASE: u64 = 1_000_000;
 const COUNTER_DIGITS: usize = 7;
-/// Each list of a request belongs to one of this many random groups. `Dictionary::list_group` selects the group whose lists are
-/// long.
+/// The number of list groups. Each list of a request is assigned to a random group. `Dictionary::list_group` selects the group
+/// whose lists are long.
 pub const LIST_GROUPS: u64 = 6;
 
 /// The argument values and options for generating calls. Some values refer to objects that exist, and some do not.
@@ -72,13 +72,13 @@ impl Dictionary {
         let last_rng = (count > 1).then(|| rng.fork());
         let (mut last_rng, mut dict) =
             (self.last_element_seed.map(Rng::new).or(last_rng), Dictionary { width: 0, ..self.clone() });
-        let element = |index| {
+        let generate_element = |index| {
             let mut rng = last_rng.take_if(|_| index + 1 == self.width).unwrap_or_else(|| rng.clone());
             let element = generate(&mut rng, &dict);
             dict.advance(1);
             element
         };
-        (0..self.width).map(element).collect()
+        (0..self.width).map(generate_element).collect()
     }
 
     /// Returns a copy in which every counter is increased by `steps`.
@@ -90,11 +90,11 @@ impl Dictionary {
 
     fn advance(&mut self, steps: usize) {
         let advance = |number: u64| (COUNTER_BASE..10 * COUNTER_BASE).contains(&number).then(|| number + steps as u64);
-        let counter = |text: &[u8]| str::from_utf8(text.last_chunk::<COUNTER_DIGITS>()?).ok()?.parse().ok();
+        let parse_counter = |text: &[u8]| str::from_utf8(text.last_chunk::<COUNTER_DIGITS>()?).ok()?.parse().ok();
         for text in &mut self.texts {
-            if let Some(next) = counter(text).and_then(advance) {
+            if let Some(next_value) = parse_counter(text).and_then(advance) {
                 text.truncate(text.len() - COUNTER_DIGITS);
-                text.extend_from_slice(next.to_string().as_bytes());
+                text.extend_from_slice(next_value.to_string().as_bytes());
             }
         }
         self.numbers.iter_mut().for_each(|number| *number = advance(*number).unwrap_or(*number));

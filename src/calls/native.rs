@@ -33,7 +33,7 @@ pub struct NativeClient {
     is_ready: bool,
     /// The request id of the last write. The writes of a session must have consecutive ids.
     last_write_id: u64,
-    other_requests: u64,
+    other_request_count: u64,
     /// The request id of the last `OpenSession`.
     open_request_id: Option<u64>,
     session: u64,
@@ -47,8 +47,8 @@ impl NativeClient {
             self.last_write_id += 1;
             return self.last_write_id;
         }
-        self.other_requests += 1;
-        wire::REQUEST_MAX - self.other_requests
+        self.other_request_count += 1;
+        wire::REQUEST_MAX - self.other_request_count
     }
 }
 
@@ -67,9 +67,10 @@ impl RandomClient for NativeClient {
     }
 
     fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String {
-        let weighted: Vec<RequestKind> = kinds().flat_map(|kind| std::iter::repeat_n(kind, weight(kind))).collect();
-        let kind = dict.call_index.and_then(|index| kinds().nth(index)).unwrap_or_else(|| *rng.pick(&weighted));
-        let request = self.next_request_id(kind);
+        let weighted_kinds: Vec<RequestKind> =
+            kinds().flat_map(|kind| std::iter::repeat_n(kind, weight(kind))).collect();
+        let kind = dict.call_index.and_then(|index| kinds().nth(index)).unwrap_or_else(|| *rng.pick(&weighted_kinds));
+        let request_id = self.next_request_id(kind);
         let body = match kind {
             RequestKind::Hello => {
                 Hello { session: dict.number(rng), ttl_ms: 0, last_seen_revision: 0 }.encode().to_vec()
@@ -81,20 +82,20 @@ impl RandomClient for NativeClient {
             }
             RequestKind::Read | RequestKind::ReadLocal => random_query(rng, dict).encode(),
             RequestKind::OpenSession => {
-                self.open_request_id = Some(request);
+                self.open_request_id = Some(request_id);
                 let window = random_number(rng, dict) as u16;
                 OpenSession { window, ttl_ms: random_number(rng, dict) as u32 }.encode().to_vec()
             }
             RequestKind::CloseSession if rng.chance(0.5) => self.session.to_le_bytes().to_vec(),
             RequestKind::CloseSession | RequestKind::KeepAlive => dict.number(rng).to_le_bytes().to_vec(),
             RequestKind::Watch => {
-                self.watches.push(request);
+                self.watches.push(request_id);
                 random_history(rng, dict).encode()
             }
             RequestKind::CancelWatch => self.watches.pop().unwrap_or(0).to_le_bytes().to_vec(),
             RequestKind::Ping => dict.text(rng).to_vec(),
         };
-        wire::put_frame(out, kind as u8, request, &body);
+        wire::put_frame(out, kind as u8, request_id, &body);
         format!("{kind:?}")
     }
 
@@ -139,7 +140,7 @@ fn kinds() -> impl Iterator<Item = RequestKind> {
 
 fn weight(kind: RequestKind) -> usize {
     match kind {
-        RequestKind::Hello => 1, // Rare, because a second `Hello` closes the connection.
+        RequestKind::Hello => 1, // A second `Hello` closes the connection, so it must be rare.
         RequestKind::Write => 24,
         RequestKind::Read | RequestKind::ReadLocal => 10,
         _ => 4,

@@ -19,12 +19,12 @@ pub fn percent_encode(text: &[u8]) -> String {
 
 /// Percent-encodes all bytes except letters, digits and those in `unreserved`.
 pub(crate) fn percent_encode_except(text: &[u8], unreserved: &[u8]) -> String {
-    let digit = |value: u8| char::from(b"0123456789ABCDEF"[usize::from(value)]);
+    let hex_digit = |value: u8| char::from(b"0123456789ABCDEF"[usize::from(value)]);
     let mut out = String::with_capacity(text.len());
     for &byte in text {
         match byte.is_ascii_alphanumeric() || unreserved.contains(&byte) {
             true => out.push(byte.into()),
-            false => out.extend(['%', digit(byte >> 4), digit(byte & 15)]),
+            false => out.extend(['%', hex_digit(byte >> 4), hex_digit(byte & 15)]),
         }
     }
     out

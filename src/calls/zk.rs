@@ -34,7 +34,7 @@ impl RandomClient for ZkClient {
             out.put_i32(0); // The version of the protocol.
             out.put_i64(0); // The last zxid seen.
             out.put_i32(TIMEOUT_MS);
-            out.put_i64(0); // A new session, without a password.
+            out.put_i64(0); // The session id. 0 requests a new session.
             out.put_bytes(&[0; 16]);
             out.put_bool(false);
         });
@@ -70,12 +70,12 @@ impl RandomClient for ZkClient {
     fn receive(&mut self, bytes: &[u8], _: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), ReceiveError> {
         decoded.extend_from_slice(bytes);
         self.input.extend_from_slice(bytes);
-        let (mut frames, mut remaining) = (Reader::new(&self.input), self.input.len());
+        let (mut frames, mut unparsed_bytes) = (Reader::new(&self.input), self.input.len());
         while let Ok(Some(frame)) = frames.bytes() {
-            remaining = frames.rest().len();
+            unparsed_bytes = frames.rest().len();
             let mut header = Reader::new(frame);
-            // Count only responses to calls and pings. Skip the first frame, which opens the session, and watch events and
-            // logins, which have other negative xids.
+            // Count only responses to calls and pings. The first frame opens the session and does not count. Nor do watch events
+            // and logins, which have other negative xids.
             if self.is_ready
                 && let (Ok(1.. | xid::PING), Ok(_), Ok(code)) = (header.i32(), header.i64(), header.i32())
             {
@@ -83,7 +83,7 @@ impl RandomClient for ZkClient {
             }
             self.is_ready = true;
         }
-        self.input.drain(..self.input.len() - remaining);
+        self.input.drain(..self.input.len() - unparsed_bytes);
         Ok(())
     }
 
@@ -107,8 +107,13 @@ fn put_record(code: i32, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) {
             put_multi(&codes, rng, dict, out);
         }
         op::MULTI_READ => {
-            let lists = [op::GET_CHILDREN, op::FILTERED_LIST, op::LIST_WITH_DATA, op::LIST_RECURSIVE];
-            put_multi(&[[op::GET_DATA, op::GET_DATA, op::EXISTS, op::GET_CHILDREN2], lists].concat(), rng, dict, out);
+            let list_codes = [op::GET_CHILDREN, op::FILTERED_LIST, op::LIST_WITH_DATA, op::LIST_RECURSIVE];
+            put_multi(
+                &[[op::GET_DATA, op::GET_DATA, op::EXISTS, op::GET_CHILDREN2], list_codes].concat(),
+                rng,
+                dict,
+                out,
+            );
         }
         // This read switches the connection to ClickHouse Keeper's variant of `multiRead`.
         op::GET_DATA if rng.chance(0.05) => {
@@ -116,9 +121,9 @@ fn put_record(code: i32, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) {
             out.put_bool(false);
         }
         op::RECONFIG => {
-            let leaving = dict.list(rng, 2, |rng, _| rng.between(1, 5).to_string()).join(",");
+            let leaving_ids = dict.list(rng, 2, |rng, _| rng.between(1, 5).to_string()).join(",");
             out.put_nullable(rng.chance(0.3).then_some(b"server.9=127.0.0.1:1:2:observer;3"));
-            out.put_bytes(leaving.as_bytes());
+            out.put_bytes(leaving_ids.as_bytes());
             out.put_nullable(None);
             out.put_i64(-1);
         }
@@ -239,11 +244,11 @@ pub fn put_acl_entries(out: &mut Vec<u8>, entries: &[(i32, &str, impl AsRef<[u8]
 
 /// Returns a text from the dictionary as an absolute path, or the parent or a child of that path.
 fn random_path(rng: &mut Rng, dict: &Dictionary) -> Vec<u8> {
-    let parts = |rng: &mut Rng| dict.text(rng).split(|byte| *byte == b'/').filter(|part| !part.is_empty());
-    let mut segments: Vec<&[u8]> = parts(rng).collect();
+    let random_segments = |rng: &mut Rng| dict.text(rng).split(|byte| *byte == b'/').filter(|part| !part.is_empty());
+    let mut segments: Vec<&[u8]> = random_segments(rng).collect();
     match rng.below(6) {
         0 => drop(segments.pop()),
-        1 => segments.extend(parts(rng).next_back()),
+        1 => segments.extend(random_segments(rng).next_back()),
         _ => {}
     }
     [b"/", &segments.join(&b'/')[..]].concat()

@@ -27,7 +27,8 @@ macro_rules! operations {
             fn grant(grant: Grant) -> (u64, u64);
             /// Revokes a lease. Returns the number of keys that were deleted with it.
             fn revoke(lease: u64) -> u64;
-            /// Renews a lease. Must be called well before the TTL expires. Count the new TTL from the start of this call.
+            /// Renews a lease. Call this method well before the TTL expires. The caller should measure the new TTL from the start
+            /// of the call.
             fn keep_alive(lease: u64) -> Lease;
             /// Returns a lease and, with `keys`, all keys attached to it.
             fn lease(lease: u64, keys: bool) -> Lease;
@@ -126,12 +127,12 @@ pub(crate) trait Calls {
 
     async fn lease(&mut self, lease: u64, keys: bool) -> Result<Lease, Error> {
         let bytes = self.query(Query::Lease { lease, keys, from: Vec::new() }).await?;
-        let (mut result, mut next) = responses::parse_lease(&responses::parse_single(&bytes)?)?;
-        while let Some(from) = next {
+        let (mut result, mut next_key) = responses::parse_lease(&responses::parse_single(&bytes)?)?;
+        while let Some(from) = next_key {
             let bytes = self.query(Query::Lease { lease, keys, from }).await?;
-            let (page, after) = responses::parse_lease(&responses::parse_single(&bytes)?)?;
+            let (page, page_next_key) = responses::parse_lease(&responses::parse_single(&bytes)?)?;
             result.keys.extend(page.keys);
-            next = after;
+            next_key = page_next_key;
         }
         Ok(result)
     }

@@ -9,7 +9,7 @@ use quorate_tls::{self as tls, TlsError};
 /// The server addresses and connection settings of a client.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// `host:port` of every server's native door. The client tries them in turn.
+    /// The `host:port` address of each server's native door. The client tries them in turn.
     pub servers: Vec<String>,
     /// The timeout for connecting to one server, including the handshake.
     pub connect_timeout: Duration,
@@ -62,7 +62,8 @@ impl Config {
         }
     }
 
-    /// Writes take effect exactly once, even if connections or leaders change, as long as the session lives.
+    /// Enables a session in which writes take effect exactly once, even if connections or leaders change, as long as the session
+    /// lives.
     pub fn exactly_once(mut self, session: Session) -> Config {
         self.session = Some(session);
         self

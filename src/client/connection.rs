@@ -98,7 +98,7 @@ impl Connection {
         !self.output.is_empty()
     }
 
-    /// Buffers a frame. The buffer is sent by `flush`, or when it is large.
+    /// Buffers a frame. The buffer is sent when `flush` is called or when it reaches `FLUSH_BYTES`.
     pub(super) fn write_frame(&mut self, frame: &[u8]) -> io::Result<()> {
         self.output.extend_from_slice(frame);
         if self.output.len() >= FLUSH_BYTES { self.flush() } else { Ok(()) }
@@ -111,11 +111,11 @@ impl Connection {
             if sent_bytes == self.output.len() && !self.socket.has_pending_output() {
                 break Ok(());
             }
-            let written = match sent_bytes == self.output.len() {
+            let write_result = match sent_bytes == self.output.len() {
                 true => self.socket.flush_tls().map(|()| 0),
                 false => self.socket.write(&self.output[sent_bytes..]),
             };
-            match written {
+            match write_result {
                 Ok(0) if sent_bytes < self.output.len() => break Err(ErrorKind::WriteZero.into()),
                 Ok(count) => {
                     sent_bytes += count;
@@ -137,15 +137,15 @@ impl Connection {
         result
     }
 
-    /// Waits for input. Returns false if none came before the deadline.
+    /// Waits for input. Returns false if no input arrives before the deadline.
     pub(super) fn receive(&mut self, deadline: Instant) -> io::Result<bool> {
         if self.parsed_bytes > 0 {
             self.input.drain(..self.parsed_bytes);
             self.parsed_bytes = 0;
         }
         loop {
-            let remaining = deadline.saturating_duration_since(Instant::now()).max(Duration::from_micros(50));
-            self.socket.stream().set_read_timeout(Some(remaining))?;
+            let remaining_time = deadline.saturating_duration_since(Instant::now()).max(Duration::from_micros(50));
+            self.socket.stream().set_read_timeout(Some(remaining_time))?;
             let start = self.input.len();
             self.input.resize(start + FLUSH_BYTES, 0);
             let result = self.socket.read(&mut self.input[start..]);
@@ -165,12 +165,12 @@ impl Connection {
 
     /// Returns the next complete frame.
     pub(super) fn next_frame(&mut self) -> io::Result<Option<(Header, &[u8])>> {
-        let total = self.input.len();
+        let input_len = self.input.len();
         let mut rest = &self.input[self.parsed_bytes..];
         match wire::take_frame(&mut rest, u32::MAX) {
             Ok(ParseResult::Incomplete(_)) => Ok(None),
             Ok(ParseResult::Frame(header, body)) => {
-                self.parsed_bytes = total - rest.len();
+                self.parsed_bytes = input_len - rest.len();
                 Ok(Some((header, body)))
             }
             Err(_) => Err(invalid_data("the frame has an unsupported version")),

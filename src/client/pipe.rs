@@ -301,8 +301,11 @@ impl Pipe {
 
     /// Whether the next write must wait. A slot of the session's window is reused only after its previous write has completed.
     fn is_window_full(&self) -> bool {
-        let oldest = self.outstanding.keys().next();
-        self.session.as_ref().zip(oldest).is_some_and(|(session, oldest)| oldest + session.window <= self.next_write_id)
+        let oldest_id = self.outstanding.keys().next();
+        self.session
+            .as_ref()
+            .zip(oldest_id)
+            .is_some_and(|(session, oldest_id)| oldest_id + session.window <= self.next_write_id)
     }
 
     fn wait_while(&mut self, is_blocked: fn(&Pipe) -> bool) -> Result<(), Error> {
@@ -327,9 +330,9 @@ impl Pipe {
     }
 
     fn start(&mut self, kind: RequestKind, id: u64, body: &[u8], retry: Retry) -> Result<RequestId, Error> {
-        let max = self.conn.as_ref().map_or(wire::BODY_MAX as usize, |conn| conn.body_max);
-        if body.len() > max {
-            return Err(Error::TooLong { length: body.len(), max });
+        let body_max = self.conn.as_ref().map_or(wire::BODY_MAX as usize, |conn| conn.body_max);
+        if body.len() > body_max {
+            return Err(Error::TooLong { length: body.len(), max: body_max });
         }
         self.wait_while(Pipe::is_full)?;
         self.ensure_connected(self.deadline())?;
@@ -344,9 +347,9 @@ impl Pipe {
     }
 
     fn ensure_session(&mut self) -> Result<(), Error> {
-        let (None, Some(requested)) = (&self.session, self.config.session) else { return Ok(()) };
-        let ttl_ms = u32::try_from(requested.ttl.as_millis()).unwrap_or(u32::MAX);
-        let params = OpenSession { window: requested.window, ttl_ms };
+        let (None, Some(session_config)) = (&self.session, self.config.session) else { return Ok(()) };
+        let ttl_ms = u32::try_from(session_config.ttl.as_millis()).unwrap_or(u32::MAX);
+        let params = OpenSession { window: session_config.window, ttl_ms };
         let deadline = self.deadline();
         loop {
             let request_id = self.start_sessionless(RequestKind::OpenSession, &params.encode(), Retry::No)?;
@@ -398,7 +401,7 @@ impl Pipe {
     }
 
     fn on_frame(&mut self, header: &wire::Header, body: Vec<u8>) {
-        let code = || Error::from_code(body.first_chunk().map_or(u16::MAX, |code| u16::from_le_bytes(*code)));
+        let decode_error = || Error::from_code(body.first_chunk().map_or(u16::MAX, |code| u16::from_le_bytes(*code)));
         match ResponseKind::from_byte(header.kind) {
             Some(ResponseKind::Reply | ResponseKind::Pong) => {
                 let mut replies = &body[..];
@@ -408,20 +411,20 @@ impl Pipe {
                 self.watches.on_opened(header.request_id, &body);
                 self.complete(header.request_id, Ok(body));
             }
-            Some(ResponseKind::Error) if code() == Error::Door(ErrorCode::ServerBehind) => {
+            Some(ResponseKind::Error) if decode_error() == Error::Door(ErrorCode::ServerBehind) => {
                 self.retry_with_quorum(header.request_id)
             }
             Some(ResponseKind::Error) if self.outstanding.contains_key(&header.request_id) => {
-                self.complete(header.request_id, Err(code()));
+                self.complete(header.request_id, Err(decode_error()));
             }
             // The attempt to resume a watch failed.
-            Some(ResponseKind::Error) => self.watches.on_ended(header.request_id, code()),
+            Some(ResponseKind::Error) => self.watches.on_ended(header.request_id, decode_error()),
             Some(ResponseKind::Event) => {
                 self.seen_revision = self.seen_revision.max(self.watches.on_event(header.request_id, &body))
             }
             Some(ResponseKind::WatchEnded) => {
-                let error = code();
-                self.complete(header.request_id, Err(error.clone())); // Fails the watch request if it is still pending.
+                let error = decode_error();
+                self.complete(header.request_id, Err(error.clone())); // Fail the watch request if it is still pending.
                 self.watches.on_ended(header.request_id, error);
             }
             Some(ResponseKind::LeaseExpired) => self.expired_leases.extend(wire::decode_u64(&body)),
@@ -429,8 +432,8 @@ impl Pipe {
         }
     }
 
-    /// Resends a local read as a linearizable read. Used when the server's state is older than a revision that this client has
-    /// already seen.
+    /// Resends a local read as a linearizable read. This is necessary when the server's state is older than a revision that this
+    /// client has already seen.
     fn retry_with_quorum(&mut self, id: u64) {
         let Some(pending) = self.outstanding.get_mut(&id) else { return };
         pending.frame[KIND_OFFSET] = RequestKind::Read as u8;
@@ -531,13 +534,13 @@ impl Pipe {
 }
 
 fn parse_session_reply(mut reply: &[u8]) -> Result<(u64, OpenSession), Error> {
-    let malformed = Error::Protocol("the response lacks the session id");
-    let reply = Reply::decode(&mut reply).ok_or(malformed.clone())?;
+    let malformed_error = Error::Protocol("the response lacks the session id");
+    let reply = Reply::decode(&mut reply).ok_or(malformed_error.clone())?;
     if reply.status != Status::Ok {
         return Err(Error::Rejected(reply.status));
     }
-    let (id, params) = reply.body.split_first_chunk::<8>().ok_or(malformed.clone())?;
-    Ok((u64::from_le_bytes(*id), OpenSession::decode(params).ok_or(malformed)?))
+    let (id, params) = reply.body.split_first_chunk::<8>().ok_or(malformed_error.clone())?;
+    Ok((u64::from_le_bytes(*id), OpenSession::decode(params).ok_or(malformed_error)?))
 }
 
 #[cfg(test)]

@@ -107,11 +107,11 @@ pub fn parse_single(mut bytes: &[u8]) -> Result<Reply<'_>, Error> {
 /// Parses the replies to a command. Each operation in `ops` determines the format of its reply.
 pub fn parse_outcomes(ops: &[Op], mut bytes: &[u8]) -> Result<Vec<Outcome>, Error> {
     let input = &mut bytes;
-    let first = Reply::decode(&mut &input[..]).ok_or(MALFORMED_REPLY)?;
+    let first_reply = Reply::decode(&mut &input[..]).ok_or(MALFORMED_REPLY)?;
     let outcomes: Result<Vec<Outcome>, Error> = ops.iter().map(|op| parse_outcome(op, input)).collect();
     match outcomes {
         // A session or format error rejects the whole frame with a single reply.
-        Err(_) if first.status != Status::Ok => Err(Error::Rejected(first.status)),
+        Err(_) if first_reply.status != Status::Ok => Err(Error::Rejected(first_reply.status)),
         other => other,
     }
 }
@@ -181,12 +181,12 @@ pub fn parse_lease(reply: &Reply<'_>) -> Result<(Lease, Option<Vec<u8>>), Error>
     let body = reply.body;
     let tail = body.get(32..).ok_or(MALFORMED_REPLY)?;
     let next_len = (read_u64(body, 24)? >> 32) as usize;
-    let (records, next) =
+    let (records, next_key) =
         tail.split_at_checked(tail.len().checked_sub(next_len).ok_or(MALFORMED_REPLY)?).ok_or(MALFORMED_REPLY)?;
     let keys = Record::decode_all(records).map(|record| record.key.to_vec()).collect();
     let lease =
         Lease { lease: read_u64(body, 0)?, granted_s: read_u64(body, 8)?, remaining_ms: read_u64(body, 16)?, keys };
-    Ok((lease, (!next.is_empty()).then(|| next.to_vec())))
+    Ok((lease, (!next_key.is_empty()).then(|| next_key.to_vec())))
 }
 
 /// Parses a page of lease ids. If the list is incomplete, also returns the id after which to continue.
@@ -194,8 +194,8 @@ pub fn parse_leases(reply: &Reply<'_>) -> Result<(Vec<u64>, Option<u64>), Error>
     let words = reply.body.get(8..).ok_or(MALFORMED_REPLY)?; // The first word is the total number of leases.
     let (words, []) = words.as_chunks::<8>() else { return Err(MALFORMED_REPLY) };
     let leases: Vec<u64> = words.iter().map(|word| u64::from_le_bytes(*word)).collect();
-    let next = leases.last().copied().filter(|_| reply.flags & flags::PARTIAL != 0);
-    Ok((leases, next))
+    let continue_after = leases.last().copied().filter(|_| reply.flags & flags::PARTIAL != 0);
+    Ok((leases, continue_after))
 }
 
 pub fn parse_totals(reply: &Reply<'_>) -> Result<Totals, Error> {

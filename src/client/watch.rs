@@ -58,7 +58,7 @@ impl Watches {
         self.0.get(&id).is_some_and(|watch| watch.error.is_none())
     }
 
-    /// Returns the oldest buffered changes, or else the error that ended the watch. Returns `None` if there is neither.
+    /// Returns the oldest buffered changes. If the buffer is empty, returns the error that ended the watch, if any.
     pub(super) fn take(&mut self, id: u64) -> Option<Result<Changes, Error>> {
         let Some(watch) = self.0.get_mut(&id) else {
             return Some(Err(Error::Protocol("the watch has already been cancelled")));
@@ -94,8 +94,8 @@ impl Watches {
 
     /// Returns the queries that resume all live watches on a new connection.
     pub(super) fn resume(&mut self) -> Vec<(u64, HistoryQuery)> {
-        let live = self.0.iter_mut().filter(|(_, watch)| watch.error.is_none());
-        live.map(|(id, watch)| (*id, watch.resume())).collect()
+        let live_watches = self.0.iter_mut().filter(|(_, watch)| watch.error.is_none());
+        live_watches.map(|(id, watch)| (*id, watch.resume())).collect()
     }
 
     /// Clears the error of an ended watch and returns the query that resumes it.
@@ -111,7 +111,7 @@ impl Watch {
     fn resume(&mut self) -> HistoryQuery {
         let mut query = self.query.clone();
         if self.last_revision > 0 {
-            // Some changes of this revision may be missing. It is requested again, and the known changes are skipped.
+            // Some changes of this revision may be missing. Request the revision again, and skip the changes already received.
             query.revision = self.last_revision;
             self.duplicates_to_skip = self.last_change_count;
         }
@@ -125,9 +125,9 @@ impl Watch {
             self.last_change_count = 0;
             self.duplicates_to_skip = 0;
         }
-        let duplicates = self.duplicates_to_skip.min(changes.len());
-        self.duplicates_to_skip -= duplicates;
-        changes.drain(..duplicates);
+        let duplicate_count = self.duplicates_to_skip.min(changes.len());
+        self.duplicates_to_skip -= duplicate_count;
+        changes.drain(..duplicate_count);
         self.last_change_count += changes.len();
         if changes.is_empty() {
             return;

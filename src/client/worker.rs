@@ -26,11 +26,11 @@ pub(crate) enum Command {
     Cancel(WatchId),
 }
 
-/// Sends commands to the thread. Dropping it ends the thread.
+/// Sends commands to the thread. Dropping the handle ends the thread.
 pub(crate) struct Handle {
     commands: mpsc::Sender<(Instant, Command)>,
     wake_writer: UnixStream,
-    /// A wake-up is pending, so further commands need no system call.
+    /// Whether a wake-up is pending. While it is, further commands need no system call.
     is_woken: Arc<AtomicBool>,
 }
 
@@ -61,7 +61,7 @@ pub(crate) async fn spawn(config: Config) -> Result<Handle, Error> {
     let (sender, commands) = mpsc::channel();
     let is_woken = Arc::new(AtomicBool::new(false));
     let handle = Handle { commands: sender, wake_writer, is_woken: is_woken.clone() };
-    let (reply, connected) = oneshot::channel();
+    let (reply, connect_result) = oneshot::channel();
     let timeout = config.timeout;
     let run = move || match Pipe::connect(config) {
         Err(error) => drop(reply.send(Err(error))),
@@ -73,7 +73,7 @@ pub(crate) async fn spawn(config: Config) -> Result<Handle, Error> {
         }
     };
     std::thread::Builder::new().name("quorate-client".into()).spawn(run).map_err(thread_error)?;
-    connected.await?.map(|()| handle)
+    connect_result.await?.map(|()| handle)
 }
 
 struct Worker {
@@ -93,8 +93,8 @@ struct Worker {
 impl Worker {
     fn run(mut self) {
         while self.process_commands() {
-            let connected = self.pipe.ensure_connected(Instant::now());
-            self.start_queued(&connected);
+            let connect_result = self.pipe.ensure_connected(Instant::now());
+            self.start_queued(&connect_result);
             self.pipe.flush_and_process();
             self.deliver();
             self.wait();
@@ -131,7 +131,7 @@ impl Worker {
         self.pipe.watches.remove(watch.0);
     }
 
-    fn start_queued(&mut self, connected: &Result<(), Error>) {
+    fn start_queued(&mut self, connect_result: &Result<(), Error>) {
         let now = Instant::now();
         while self.queued_requests.front().is_some_and(|(deadline, ..)| *deadline <= now || self.pipe.has_capacity()) {
             let (deadline, request, reply) = self.queued_requests.pop_front().expect("the queue has a front");
@@ -139,7 +139,7 @@ impl Worker {
                 request.start(&mut self.pipe)
             } else {
                 self.pipe.disconnect_if_silent();
-                Err(connected.clone().err().unwrap_or(Error::TimedOut(self.timeout)))
+                Err(connect_result.clone().err().unwrap_or(Error::TimedOut(self.timeout)))
             };
             match result {
                 Ok(request_id) => {
@@ -186,12 +186,12 @@ impl Worker {
             }
             Some(_) => deadline.map(|deadline| deadline.saturating_duration_since(Instant::now())),
         };
-        let mut sources = vec![PollFd::new(&self.wake_reader, PollFlags::IN)];
-        sources.extend(self.pipe.stream().map(|stream| PollFd::new(stream, PollFlags::IN)));
+        let mut poll_fds = vec![PollFd::new(&self.wake_reader, PollFlags::IN)];
+        poll_fds.extend(self.pipe.stream().map(|stream| PollFd::new(stream, PollFlags::IN)));
         // If `poll` is interrupted, no descriptor is ready and the main loop calls `wait` again.
-        let _ = poll(&mut sources, timeout.and_then(|timeout| Timespec::try_from(timeout).ok()).as_ref());
+        let _ = poll(&mut poll_fds, timeout.and_then(|timeout| Timespec::try_from(timeout).ok()).as_ref());
         let [is_woken, is_readable] =
-            [0, 1].map(|index| sources.get(index).is_some_and(|source| !source.revents().is_empty()));
+            [0, 1].map(|index| poll_fds.get(index).is_some_and(|source| !source.revents().is_empty()));
         if is_woken {
             let _ = self.wake_reader.read(&mut [0; 64]);
         }

@@ -38,7 +38,7 @@ pub struct BatchHeader {
     pub cluster: ClusterId,
     pub epoch: Epoch,
     pub index: Index,
-    /// The leader's wall clock. It is only displayed, and never compared.
+    /// The time on the leader's wall clock. It is only displayed, and never compared.
     pub wall_ms: u64,
     /// The cluster time, which is monotonic across leaders. All deadlines use it.
     pub ticks: Nanos,

@@ -1,5 +1,5 @@
-//! Divides a data directory's space between the log and snapshots, which also limits the size of the state. These are pure
-//! functions of the directory's size limit.
+//! Divides a data directory's space between the log and snapshots, which also limits the size of the state. All sizes are
+//! computed from the directory's size limit.
 
 use crate::layout::Params;
 
@@ -16,7 +16,7 @@ const SEGMENTS_MIN: u32 = 7;
 const LOG_MAX: u64 = 4 << 30;
 
 /// How far the log may grow beyond its planned size while a large snapshot is written. It is further limited to a tenth of the
-/// space outside the log. With 4 GiB alone, the log filled up before the snapshot finished.
+/// space outside the log. Without this allowance, the log can fill up before the snapshot is complete.
 const LOG_EXTRA_MAX: u64 = 8 << 30;
 
 /// The minimum space for the state, enough for sessions, an empty tree and a few keys.
@@ -42,14 +42,14 @@ pub struct LimitTooSmall {
 }
 
 impl DiskSpace {
-    /// Plans a directory that is about to be formatted, and chooses its segment size from `disk_limit`.
+    /// Chooses the segment size for a directory that is about to be formatted, and divides `disk_limit`.
     pub fn for_new_directory(disk_limit: u64) -> Result<DiskSpace, LimitTooSmall> {
         let fits = |size: &&u64| log_share(disk_limit) >= 16 * **size;
         let size = SEGMENT_SIZES.iter().find(fits).unwrap_or(&SEGMENT_SIZES[SEGMENT_SIZES.len() - 1]);
         DiskSpace::new(disk_limit, *size)
     }
 
-    /// Plans a directory that has segments of this size.
+    /// Divides `disk_limit` for a directory whose segments have `segment_bytes` each.
     pub fn new(disk_limit: u64, segment_bytes: u64) -> Result<DiskSpace, LimitTooSmall> {
         let required_bytes = DiskSpace::min_disk_limit(segment_bytes);
         if disk_limit < required_bytes {
@@ -84,7 +84,7 @@ impl DiskSpace {
     }
 
     pub fn params(&self) -> Params {
-        // One slot for each 16 KiB, regardless of the segment size.
+        // The header zone has one slot for each 16 KiB of the segment, and two state slots.
         let header_slots = (self.segment_bytes >> 14) as u32 + 2;
         let DiskSpace { segment_bytes, segments_max, .. } = *self;
         let params = Params { segment_bytes, header_slots, segments_max, ..Params::default() };
@@ -140,8 +140,8 @@ mod tests {
     fn large_disk_uses_defaults_and_existing_directory_keeps_segment_size() {
         let space = DiskSpace::for_new_directory(1 << 40).unwrap();
         assert_eq!(space.params(), Params { extra_segments: 256, ..Params::default() });
-        let old = DiskSpace::new(512 << 20, 32 << 20).unwrap();
-        assert_eq!((old.segment_bytes, old.segments_max), (32 << 20, 7));
+        let existing_space = DiskSpace::new(512 << 20, 32 << 20).unwrap();
+        assert_eq!((existing_space.segment_bytes, existing_space.segments_max), (32 << 20, 7));
         let required_bytes = DiskSpace::min_disk_limit(32 << 20);
         assert_eq!(DiskSpace::new(200 << 20, 32 << 20), Err(LimitTooSmall { required_bytes }));
     }

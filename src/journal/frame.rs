@@ -53,7 +53,7 @@ pub struct Frame {
     pub boot: BootCount,
     /// The sequence number of the frame's segment. Each reuse of a file gets a new number.
     pub sequence: u64,
-    /// The file and slot that the frame was written for. If it is found elsewhere, the write was misdirected.
+    /// The file and slot that the frame was written for. If the frame is found elsewhere, the write was misdirected.
     pub file: u32,
     pub slot: u32,
     /// A new *era* begins whenever the log is opened, truncated or restarted from a snapshot. Batches above `era_start` that were
@@ -62,7 +62,7 @@ pub struct Frame {
     pub era_start: Index,
     /// All batches up to this index were durable when the frame was written.
     pub watermark: Index,
-    /// The index of the frame's batch; in a state frame, the end of the log.
+    /// The index of the frame's batch. In a state frame, it is the last index of the log.
     pub index: Index,
     /// The first index of the segment.
     pub first_index: Index,
@@ -195,11 +195,11 @@ mod tests {
     use crate::test_disk::assert_detects_bit_flips;
 
     fn headers(count: u64) -> VecDeque<Entry> {
-        let header = |n| {
+        let make_entry = |n| {
             let batch = BatchBuilder::default().seal(ClusterId(1), Epoch(1), Index(n), Chain(0), 0, 0, Nanos(0));
             Entry::new(batch.header(), BatchLocation { file: 3, slot: n as u32, page: 7 })
         };
-        (1..=count).map(header).collect()
+        (1..=count).map(make_entry).collect()
     }
 
     fn sample() -> Frame {

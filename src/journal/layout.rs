@@ -15,7 +15,7 @@ pub const STATE_SLOTS: u32 = 2;
 /// with each run. Recovery still uses the `window_batches` of the previous run, which the superblock records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Params {
-    /// Size of a segment file in bytes; a multiple of the page size.
+    /// The size of a segment file, which is a multiple of the page size.
     pub segment_bytes: u64,
     /// The number of frames in a segment's header zone, including the two state frames.
     pub header_slots: u32,
@@ -30,7 +30,8 @@ pub struct Params {
     /// Additional files beyond `segments_max`, for writes that arrive while a large snapshot is being written. Capacity planning
     /// ignores them.
     pub extra_segments: u32,
-    /// The free segments that are reserved, once no more files can be created, for batches that help to free space.
+    /// The number of free segments that are reserved for batches that free space. The reserve applies once no more files can be
+    /// created.
     pub reserved_segments: u32,
 }
 
@@ -65,11 +66,11 @@ impl Params {
 
     /// Checks that the sizes are consistent.
     pub fn validate(&self) -> Result<(), &'static str> {
-        let page = PAGE as u64;
-        if !self.segment_bytes.is_multiple_of(page) || self.segment_bytes > 1 << 32 {
+        let page_bytes = PAGE as u64;
+        if !self.segment_bytes.is_multiple_of(page_bytes) || self.segment_bytes > 1 << 32 {
             return Err("segment_bytes must be whole pages of 4096 bytes, and at most 4 GiB");
         }
-        if self.header_slots <= STATE_SLOTS || u64::from(self.header_slots) * page >= self.segment_bytes {
+        if self.header_slots <= STATE_SLOTS || u64::from(self.header_slots) * page_bytes >= self.segment_bytes {
             return Err("header_slots must leave space for a batch in the header zone and in the body zone");
         }
         if self.window_batches == 0 || self.segments < 2 || self.segments_max < self.segments {
@@ -83,7 +84,7 @@ impl Params {
         BATCH_MAX.min(self.body_bytes())
     }
 
-    /// Size of a segment's body zone.
+    /// The size of a segment's body zone.
     pub fn body_bytes(&self) -> usize {
         (self.segment_pages() - self.header_slots) as usize * PAGE
     }
@@ -97,7 +98,7 @@ impl Params {
         self.segment_bytes * u64::from(self.segments_max)
     }
 
-    /// The quota without the reserve, and without the segment that a snapshot frees only in part.
+    /// The log's quota minus the reserved segments, and minus one segment that a snapshot may free only in part.
     pub fn usable_bytes(&self) -> u64 {
         self.segment_bytes * u64::from(self.segments_max.saturating_sub(self.reserved_segments + 1).max(1))
     }
@@ -146,8 +147,8 @@ pub fn page_count(length: u32) -> u32 {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Segment {
     pub file: u32,
-    /// Increases whenever any file starts a new segment. It distinguishes current frames from leftovers of the file's earlier
-    /// uses.
+    /// Each new segment gets a higher sequence number. The number distinguishes current frames from those that remain from
+    /// earlier uses of the file.
     pub sequence: u64,
     /// The index of the batch whose frame is in the first slot after the state frames.
     pub first_index: Index,

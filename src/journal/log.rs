@@ -30,7 +30,8 @@ pub enum SlotState {
     /// A batch was written here but cannot be read. The node must never report it as absent, because it may have acknowledged the
     /// batch. An intact copy or a proof of absence must come from other members.
     Unknown {
-        /// No record on disk shows that this slot was ever durable, so it may be an unacknowledged write that a power loss tore.
+        /// No record on disk shows that this slot was ever durable, so the slot may hold an unacknowledged write that was torn by
+        /// a power loss.
         torn: bool,
     },
 }
@@ -214,7 +215,7 @@ impl Log {
         self.file_count += 1;
     }
 
-    /// The number of segment files in use, and of free ones.
+    /// Returns the number of segment files in use and the number of free segment files.
     pub fn segment_counts(&self) -> (usize, usize) {
         (self.segments.len(), self.free_files.len())
     }
@@ -230,21 +231,23 @@ impl Log {
     pub fn free_bytes(&self, can_grow: bool) -> u64 {
         let params = &self.params;
         let creatable_files = if can_grow { params.files_max().saturating_sub(self.file_count) } else { 0 };
-        let segments =
+        let free_segments =
             (self.free_files.len() as u64 + u64::from(creatable_files)).saturating_sub(params.reserved_segments.into());
-        segments * params.segment_bytes + self.segment_free_bytes()
+        free_segments * params.segment_bytes + self.segment_free_bytes()
     }
 
-    /// Bytes left in the current segment: in proportion to its free slots or its free pages, whichever is less.
+    /// Returns the free space in the current segment. The result is proportional to the share of free slots or of free pages,
+    /// whichever is smaller.
     fn segment_free_bytes(&self) -> u64 {
         let Some(segment) = self.segments.back() else { return 0 };
-        let slots = self.last_index().next().0.saturating_sub(segment.first_index.0) * self.params.segment_bytes
+        let used_slot_bytes = self.last_index().next().0.saturating_sub(segment.first_index.0)
+            * self.params.segment_bytes
             / u64::from(self.params.slots());
         let last_entry = self.entries.back().filter(|entry| entry.is_in_file(segment.file));
         let end = last_entry.and_then(LogEntry::end_page).unwrap_or(0);
-        let pages = u64::from(end.saturating_sub(self.params.header_slots)) * self.params.segment_bytes
+        let used_page_bytes = u64::from(end.saturating_sub(self.params.header_slots)) * self.params.segment_bytes
             / u64::from(self.params.segment_pages() - self.params.header_slots);
-        self.params.segment_bytes.saturating_sub(slots.max(pages))
+        self.params.segment_bytes.saturating_sub(used_slot_bytes.max(used_page_bytes))
     }
 
     /// Assigns a location to the next batch and returns the required writes. The batch may be acknowledged once all of them are
@@ -355,18 +358,18 @@ impl Log {
         if let Some(known_header) = entry.slot.header {
             return known_header == *header;
         }
-        let chain = |index: Index| match self.entry(index) {
+        let chain_at = |index: Index| match self.entry(index) {
             Some(entry) => entry.slot.header.map(|header| header.chain),
             None => (index == self.start.index).then_some(self.start.chain),
         };
-        let next = self.entry(header.index.next()).and_then(|entry| entry.slot.header);
+        let next_header = self.entry(header.index.next()).and_then(|entry| entry.slot.header);
         header.cluster == self.superblock.cluster
             && batch.block().len() <= self.params.batch_max()
-            && chain(header.index.prev()).is_none_or(|prev| prev == header.prev)
-            && next.is_none_or(|next| next.prev == header.chain)
+            && chain_at(header.index.prev()).is_none_or(|prev| prev == header.prev)
+            && next_header.is_none_or(|next| next.prev == header.chain)
     }
 
-    /// Re-encodes the frame of a retained batch. It includes the preceding headers, stopping at an unknown one.
+    /// Re-encodes the frame of a retained batch. The frame repeats the preceding headers, back to the first unknown header.
     pub fn rebuild_frame(&self, index: Index) -> Write {
         let location = self.location(index).expect("only a batch with a location has a frame");
         let position = self.segment_position(location.file).expect("a location lies in a segment in use");
@@ -381,12 +384,12 @@ impl Log {
 
     fn headers_up_to(&self, index: Index) -> VecDeque<Entry> {
         let mut headers = VecDeque::new();
-        let mut current = index;
+        let mut current_index = index;
         while headers.len() < HEADERS_MAX {
-            let Some(entry) = self.entry(current) else { break };
+            let Some(entry) = self.entry(current_index) else { break };
             let (Some(header), Some(location)) = (entry.slot.header, entry.location) else { break };
             headers.push_front(Entry::new(&header, location));
-            current = current.prev();
+            current_index = current_index.prev();
         }
         headers
     }
@@ -406,15 +409,15 @@ impl Log {
         let segment_and_slot =
             self.segments.iter().rev().find_map(|segment| Some((*segment, segment.slot_of(index, &params)?)));
         if let Some((segment, slot)) = segment_and_slot {
-            let previous = self.entry(index.prev()).filter(|entry| entry.is_in_file(segment.file));
-            let next = self.location(index.next()).filter(|location| location.file == segment.file);
-            let page = match previous.and_then(LogEntry::end_page) {
+            let previous_entry = self.entry(index.prev()).filter(|entry| entry.is_in_file(segment.file));
+            let next_location = self.location(index.next()).filter(|location| location.file == segment.file);
+            let page = match previous_entry.and_then(LogEntry::end_page) {
                 Some(page) => Some(page),
                 None if segment.first_index == index => Some(params.header_slots),
-                None => next.and_then(|location| location.page.checked_sub(page_count(length))),
+                None => next_location.and_then(|location| location.page.checked_sub(page_count(length))),
             };
             // The body must end before the next batch of this segment, or before the end of the segment.
-            let page_limit = next.map_or(params.segment_pages(), |location| location.page);
+            let page_limit = next_location.map_or(params.segment_pages(), |location| location.page);
             match page {
                 Some(page) if page >= params.header_slots && page + page_count(length) <= page_limit => {
                     return Ok(BatchLocation { file: segment.file, slot, page });
@@ -430,7 +433,7 @@ impl Log {
         Ok(BatchLocation { file: segment.file, slot: STATE_SLOTS, page: params.header_slots })
     }
 
-    /// Drops all batches above `after`. The superblock must have recorded this durably before anything is appended.
+    /// Drops all batches above `after`. The truncation must be durable in the superblock before another batch is appended.
     pub fn truncate(&mut self, after: Index) {
         let new_len = after.0.saturating_sub(self.start.index.0) as usize;
         self.entries.truncate(new_len);
@@ -453,19 +456,19 @@ impl Log {
 
     /// Frees the segments that hold only batches below `below`. Returns their number.
     pub fn recycle(&mut self, below: Index) -> usize {
-        let free_before = self.free_files.len();
+        let free_count_before = self.free_files.len();
         // A segment ends where the next one begins.
         while self.segments.len() > 1 && self.segments[1].first_index <= below {
             let end = self.segments[1].first_index;
             if self.first_index() < end {
-                // The new start of the log is derived from this header, so stop if it is unknown.
+                // The new start of the log is derived from this header, so stop if the header is unknown.
                 let Some(header) = self.entry(end.prev()).and_then(|entry| entry.slot.header) else { break };
                 self.entries.drain(..(end.0 - self.first_index().0) as usize);
                 self.start = Base::from_header(&header);
             }
             self.release_segments();
         }
-        self.free_files.len() - free_before
+        self.free_files.len() - free_count_before
     }
 
     /// Moves the segments that hold no retained batch to the free list.

@@ -19,8 +19,8 @@ pub enum StoreIn {
     Committed(Index),
     /// Persist the hard state in the superblock.
     SaveHardState(HardState),
-    /// Read batches from `from` on, about `bytes` in whole pages, for a follower that lags or for this node's own apply
-    /// stage.
+    /// Read about `bytes` of batches, starting at the index `from`. The batches are for a lagging follower or for this node's
+    /// apply stage.
     Fetch { request_id: u64, from: Index, bytes: usize },
     /// An intact copy of a batch that is damaged on this disk, to be rewritten in place.
     Repair { batch: Batch },
@@ -34,13 +34,14 @@ pub enum StoreIn {
         config: Membership,
         config_index: Index,
     },
-    /// Keep the newest root file for this index, and delete the older one.
+    /// Keep the newest root file for this index, and delete the older file.
     SnapshotKeep { index: Index },
     /// Delete the newest root file for this index, and keep the older one.
     SnapshotDiscard { index: Index },
     /// Delete all root files of this index.
     SnapshotRemove { index: Index },
-    /// Begin a checkpoint of about `total_bytes`. `log_allowance_bytes` limits how much the log may grow until it completes.
+    /// Begin a checkpoint of about `total_bytes`. `log_allowance_bytes` limits how much the log may grow until the checkpoint is
+    /// complete.
     CheckpointBegin {
         index: Index,
         total_bytes: u64,
@@ -54,13 +55,13 @@ pub enum StoreIn {
     CheckpointRoot { base: Base, extents: Vec<u64>, manifest: Vec<u8> },
     /// Read a range of the checkpoint's stream. The response is `PagesBytes`.
     PagesRead { request_id: u64, root: Arc<Root>, offset: u64, len: usize },
-    /// Sets the checkpoint that the scrubber checks: the one that the state builds on, or `None` if there is none.
+    /// Set the checkpoint that the scrubber checks. This is the checkpoint from which the state reads its pages, if there is one.
     Scrub(Option<Arc<Root>>),
     /// Write this checkpoint at full speed. `None` applies to all checkpoints and is used at shutdown.
     Unthrottle { index: Option<Index> },
 }
 
-/// Responses from the store stage to the order stage, which passes those about snapshots on to the apply stage.
+/// Responses from the store stage to the order stage, which forwards the responses about snapshots to the apply stage.
 #[derive(Debug)]
 pub enum StoreOut {
     /// Every batch up to `up_to` is durable, and the last of them was written for `epoch`. `used_bytes` is the value of

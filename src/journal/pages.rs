@@ -38,7 +38,7 @@ pub struct Extent {
 pub struct Root {
     pub index: Index,
     pub extent_bytes: u64,
-    /// Sorted by number.
+    /// The extents, sorted by number.
     pub extents: Vec<Extent>,
     /// The checkpoint's manifest, which is opaque to this crate.
     pub manifest: Vec<u8>,
@@ -58,8 +58,8 @@ pub fn slots_per_file(extent_bytes: u64) -> u32 {
 
 /// The file and byte offset of a slot.
 pub fn locate(slot: u32, extent_bytes: u64) -> (File, u64) {
-    let per_file = slots_per_file(extent_bytes);
-    (File::Pages(slot / per_file), u64::from(slot % per_file) * extent_bytes)
+    let file_slots = slots_per_file(extent_bytes);
+    (File::Pages(slot / file_slots), u64::from(slot % file_slots) * extent_bytes)
 }
 
 fn u32_at(bytes: &[u8], offset: usize) -> u32 {
@@ -135,11 +135,11 @@ impl Root {
 
     /// Maps a range of the stream to disk reads. Returns `None` if the range overlaps an extent that this root does not list.
     pub fn plan_reads(&self, mut position: u64, len: usize) -> Option<Vec<AlignedRead>> {
-        let (size, end, mut reads) = (self.extent_bytes, position + len as u64, Vec::new());
+        let (extent_bytes, end, mut reads) = (self.extent_bytes, position + len as u64, Vec::new());
         while position < end {
-            let (extent, extent_offset) = (self.extent(position / size)?, position % size);
-            let len = (size - extent_offset).min(end - position) as usize;
-            let (file, start) = locate(extent.slot, size);
+            let (extent, extent_offset) = (self.extent(position / extent_bytes)?, position % extent_bytes);
+            let len = (extent_bytes - extent_offset).min(end - position) as usize;
+            let (file, start) = locate(extent.slot, extent_bytes);
             let skip = extent_offset as usize % PAGE;
             let (offset, aligned_len) = (start + extent_offset - skip as u64, (skip + len).next_multiple_of(PAGE));
             reads.push(AlignedRead { file, offset, aligned_len, skip, len });

@@ -30,7 +30,7 @@ use crate::{BATCH_MAX, Batch, BatchHeader, OpenError, flag, snapshot};
 pub struct OpenedJournal {
     pub cluster: ClusterId,
     pub node: NodeId,
-    /// Includes the new boot count, which is already durable.
+    /// The hard state with the new boot count, which is already durable.
     pub hard_state: HardState,
     /// The recovered log, to be passed to `Store::new`.
     pub log: Log,
@@ -111,26 +111,26 @@ pub fn open(
         let write = log.rebuild_frame(index);
         disk.write(write.file, write.offset, &write.block)?;
     }
-    // Erase truncated batches so that they cannot reappear. For now a later frame overrides them, but that frame will not count
-    // in the next era.
+    // Erase truncated batches so that they cannot reappear. In the current era a later frame overrides them, but that frame will
+    // be invalid in the next era.
     for location in stale_bodies {
         disk.write(File::Segment(location.file), location.body_offset(), &BlockMut::zeroed(PAGE).freeze())?;
     }
-    let mut next = superblock.successor();
-    next.hard_state.boot = next.hard_state.boot.next(random);
-    next.hard_state.commit = log.commit;
-    next.begin_era(log.last_index());
-    next.watermark = log.watermark();
-    next.recycled_index = log.start().index;
-    next.window_batches = params.window_batches;
+    let mut next_superblock = superblock.successor();
+    next_superblock.hard_state.boot = next_superblock.hard_state.boot.next(random);
+    next_superblock.hard_state.commit = log.commit;
+    next_superblock.begin_era(log.last_index());
+    next_superblock.watermark = log.watermark();
+    next_superblock.recycled_index = log.start().index;
+    next_superblock.window_batches = params.window_batches;
     log.params.window_batches = params.window_batches;
-    next.write(disk)?;
-    let hard_state = next.hard_state.clone();
-    log.superblock = next;
+    next_superblock.write(disk)?;
+    let hard_state = next_superblock.hard_state.clone();
+    log.superblock = next_superblock;
     Ok(OpenedJournal { cluster: log.superblock.cluster, node: log.superblock.node, hard_state, log, snapshots, report })
 }
 
-/// Examines a data directory without writing, and reads every byte of it.
+/// Examines a data directory without writing to it. Unlike `open`, this function reads the body of every batch.
 pub fn examine(disk: &mut impl BlockingDisk, params: &Params, owner: ExpectedOwner) -> Result<RecoveryPlan, OpenError> {
     plan_recovery(disk, params, owner, false)
 }
@@ -145,8 +145,8 @@ fn plan_recovery(
 ) -> Result<RecoveryPlan, OpenError> {
     disk.wait_for_prior_writes()?;
     let files = disk.files()?;
-    let length = |file: File| files.iter().find(|(name, _)| *name == file).map(|(_, length)| *length);
-    match length(File::Superblock) {
+    let file_length = |file: File| files.iter().find(|(name, _)| *name == file).map(|(_, length)| *length);
+    match file_length(File::Superblock) {
         Some(actual) if actual < FILE_BYTES => {
             return Err(OpenError::Truncated { file: File::Superblock, actual, expected: FILE_BYTES });
         }
@@ -169,7 +169,7 @@ fn plan_recovery(
     params.validate().map_err(OpenError::InvalidParams)?;
     for file_number in 0..superblock.file_count {
         let (file, expected) = (File::Segment(file_number), params.segment_bytes);
-        match length(file) {
+        match file_length(file) {
             None => return Err(OpenError::Missing { file }),
             Some(actual) if actual < expected => return Err(OpenError::Truncated { file, actual, expected }),
             Some(_) => {}
@@ -230,7 +230,7 @@ fn check_owner(superblock: &Superblock, owner: ExpectedOwner) -> Result<(), Open
     }
 }
 
-/// The index of the newest sealed snapshot.
+/// Returns the index of the newest sealed snapshot, or 0 if there is none.
 fn newest_sealed_snapshot(disk: &mut impl BlockingDisk, cluster: ClusterId, files: &[(File, u64)]) -> Index {
     let sealed_index =
         |&(file, _): &(File, u64)| file.snapshot_index().filter(|_| snapshot::inspect(disk, cluster, file).is_ok());
@@ -291,8 +291,8 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
             index = index.prev();
         }
         // The oldest batch only supplies the index, epoch and chain at which the log starts.
-        if let Some(oldest) = entries.pop() {
-            let header = oldest.slot.header.expect("a present slot has a header");
+        if let Some(oldest_entry) = entries.pop() {
+            let header = oldest_entry.slot.header.expect("a present slot has a header");
             verdict.frames_to_repair.retain(|&index| index != header.index);
             verdict.start = Base::from_header(&header);
         }
@@ -329,8 +329,8 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
                 return Ok(());
             } else {
                 // The slot is damaged. It can be a torn write only if nothing proves that it was once durable.
-                let is_covered = is_sole_voter && index <= self.snapshot_index;
-                let torn = index > watermark && !is_covered;
+                let is_in_snapshot = is_sole_voter && index <= self.snapshot_index;
+                let torn = index > watermark && !is_in_snapshot;
                 let has_own_frame = record.is_some_and(|record| self.has_own_frame(&record));
                 // A batch is acknowledged only after both its body and its frame are durable. If its frame is intact, it may have
                 // been acknowledged, so only a sole voter may truncate it.
@@ -340,7 +340,7 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
                         Some(Truncation { after: index.prev(), slots, had_intact_frame: has_own_frame });
                     return Ok(());
                 }
-                if is_sole_voter && !is_covered {
+                if is_sole_voter && !is_in_snapshot {
                     let location = record.map_or(BatchLocation { file: 0, slot: 0, page: 0 }, |record| record.location);
                     let (file, offset) = (File::Segment(location.file), location.body_offset());
                     return Err(OpenError::BatchLost { index, file, offset });
@@ -397,8 +397,8 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
         (header.cluster == self.superblock.cluster).then(|| Batch::verify(batch).ok())?
     }
 
-    /// Looks for a batch that no surviving frame records. It can be after its predecessor, or at the start of a segment that
-    /// begins with `index`.
+    /// Looks for a batch that no surviving frame records. Such a batch lies either after its predecessor or at the start of a
+    /// segment that begins with `index`.
     fn find_unframed_batch(&mut self, index: Index, chain: Option<Chain>, verdict: &Verdict) -> Option<BatchRecord> {
         let expected_chain = self.scan.records.get(&index.next()).map(|record| record.header.prev);
         self.candidate_locations(index, verdict).into_iter().find_map(|location| {
@@ -427,12 +427,12 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
 
     /// Finds the leftover bodies of truncated batches just after the end of the log.
     fn find_stale_bodies(&mut self, verdict: &Verdict) -> Vec<BatchLocation> {
-        let last = verdict.entries.last().map_or(verdict.start.index, |entry| entry.slot.index);
+        let last_index = verdict.entries.last().map_or(verdict.start.index, |entry| entry.slot.index);
         let chain = verdict.entries.last().map_or(Some(verdict.start.chain), |entry| Some(entry.slot.header?.chain));
-        let mut locations = self.candidate_locations(last.next(), verdict);
+        let mut locations = self.candidate_locations(last_index.next(), verdict);
         locations.retain(|&location| {
-            self.verify_body(last.next(), location)
-                .is_some_and(|header| self.continues_chain(&header, chain, last.next()))
+            self.verify_body(last_index.next(), location)
+                .is_some_and(|header| self.continues_chain(&header, chain, last_index.next()))
         });
         locations
     }
@@ -467,7 +467,7 @@ fn build_log(superblock: Superblock, params: &Params, scan: &LogScan, verdict: &
     }
     segments.sort_by_key(|segment| segment.first_index);
     let after_base = superblock.hard_state.base.index.next();
-    let live_segments =
+    let live_segment_count =
         segments.len() - segments.iter().skip(1).filter(|segment| segment.first_index <= after_base).count();
     let mut log = Log {
         params: *params,
@@ -477,7 +477,7 @@ fn build_log(superblock: Superblock, params: &Params, scan: &LogScan, verdict: &
         free_files: (0..superblock.file_count).filter(|file| !used_files.contains(file)).collect(),
         file_count: superblock.file_count,
         next_sequence,
-        first_sequence: next_sequence - live_segments as u64,
+        first_sequence: next_sequence - live_segment_count as u64,
         recent_headers: Default::default(),
         durable: Index(0),
         recovered_watermark: scan.watermark,
@@ -495,8 +495,8 @@ impl Log {
         self.slots().find(|slot| !slot.is_present()).map(|slot| slot.index)
     }
 
-    /// Reads about `max_bytes` of batches from `from` on, for replay before the event loop runs. Stops at the first slot that is
-    /// not present.
+    /// Reads about `max_bytes` of batches, starting at the index `from`, for replay before the event loop runs. Stops at the
+    /// first slot that is not present.
     pub fn read(&self, disk: &mut impl BlockingDisk, from: Index, max_bytes: usize) -> Result<Vec<Batch>, DiskFault> {
         let mut batches: Vec<Batch> = Vec::new();
         let (mut index, mut total_bytes) = (from, 0);

@@ -40,16 +40,16 @@ impl<'a, M: BlockingDisk> BufferedReader<'a, M> {
         }
     }
 
-    /// Returns `count` pages from `page` on, or fewer at the end of the file. `end` is the file's length in pages.
-    pub fn read_pages(&mut self, file: File, end: u32, page: u32, count: u32) -> &[u8] {
-        let count = count.min(end.saturating_sub(page));
+    /// Returns `count` pages starting at `page`, or fewer at the end of the file. `file_pages` is the file's length in pages.
+    pub fn read_pages(&mut self, file: File, file_pages: u32, page: u32, count: u32) -> &[u8] {
+        let count = count.min(file_pages.saturating_sub(page));
         let is_buffered = file == self.file && page >= self.start && page + count <= self.start + self.buffered_pages;
         if !is_buffered {
             // A backward scan needs both the preceding pages and the rest of this batch, so centre the buffer on `page`.
             let is_backward = file == self.file && page < self.start;
             let start = if is_backward { page.saturating_sub((READ_AHEAD_BYTES / PAGE / 2) as u32) } else { page };
             let count = (page - start + count).max((READ_AHEAD_BYTES / PAGE) as u32);
-            self.fill(file, start, count.min(end.saturating_sub(start)));
+            self.fill(file, start, count.min(file_pages.saturating_sub(start)));
         }
         let offset = (page - self.start) as usize * PAGE;
         &self.buffer.bytes()[offset..offset + count as usize * PAGE]
@@ -83,7 +83,7 @@ impl<'a, M: BlockingDisk> BufferedReader<'a, M> {
 pub(crate) struct BatchRecord {
     pub header: BatchHeader,
     pub location: BatchLocation,
-    /// The era and index of that frame. A higher rank overrides a lower one.
+    /// The era and index of the frame that supplied the record. A higher rank overrides a lower one.
     pub rank: (u64, Index),
 }
 
@@ -106,7 +106,7 @@ pub(crate) struct LogScan {
     /// All known eras, ascending, with the index after which each began.
     pub eras: BTreeMap<u64, Index>,
     pub records: BTreeMap<Index, BatchRecord>,
-    /// Indices whose own frame is intact in its slot, with the frame's era and the batch's chain.
+    /// For each index whose own frame is intact, the frame's era and the batch's chain hash.
     pub own_frames: BTreeMap<Index, (u64, Chain)>,
     /// The chain hashes of truncated batches.
     pub truncated_chains: HashSet<Chain>,
@@ -240,7 +240,7 @@ fn read_frames<M: BlockingDisk>(
             return Err(OpenError::RolledBack { file: segment, offset });
         }
         if (frame.file, frame.slot) != (file, slot) {
-            scan.bad_frames += 1; // A misdirected write, or a copied piece of the file.
+            scan.bad_frames += 1; // The write was misdirected, or a part of the file was copied.
             continue;
         }
         if frame.sequence > scan.sequence {
@@ -264,8 +264,8 @@ fn read_frames<M: BlockingDisk>(
 }
 
 fn newest_state_rank(frames: &[(Frame, Headers)]) -> (u64, Index) {
-    let states = frames.iter().filter(|(frame, _)| frame.kind == Kind::State);
-    states.map(|(frame, _)| (frame.era, frame.index)).max().unwrap_or_default()
+    let state_frames = frames.iter().filter(|(frame, _)| frame.kind == Kind::State);
+    state_frames.map(|(frame, _)| (frame.era, frame.index)).max().unwrap_or_default()
 }
 
 fn record_frame(log_scan: &mut LogScan, params: &Params, frame: &Frame, headers: &Headers) {
@@ -291,9 +291,9 @@ fn record_frame(log_scan: &mut LogScan, params: &Params, frame: &Frame, headers:
         }
         let rank = (frame.era, frame.index);
         let record = BatchRecord { header: *header, location: *location, rank };
-        let existing = log_scan.records.entry(header.index).or_insert(record);
-        if rank > existing.rank {
-            *existing = record;
+        let existing_record = log_scan.records.entry(header.index).or_insert(record);
+        if rank > existing_record.rank {
+            *existing_record = record;
         }
     }
 }
@@ -302,7 +302,7 @@ fn record_frame(log_scan: &mut LogScan, params: &Params, frame: &Frame, headers:
 pub(crate) fn has_log(disk: &mut impl BlockingDisk, files: &[(File, u64)]) -> bool {
     let mut reader = BufferedReader::new(disk);
     files.iter().filter(|(file, _)| matches!(file, File::Segment(_))).any(|(file, bytes)| {
-        let end = (bytes / PAGE as u64) as u32;
-        reader.read_pages(*file, end, 0, STATE_SLOTS + 1).iter().any(|&byte| byte != 0)
+        let file_pages = (bytes / PAGE as u64) as u32;
+        reader.read_pages(*file, file_pages, 0, STATE_SLOTS + 1).iter().any(|&byte| byte != 0)
     })
 }

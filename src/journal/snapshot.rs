@@ -3,8 +3,8 @@
 //! ```text
 //! data (as given) | zeros to a page | seal bytes (as given) | zeros to a page | trailer, one page
 //! ```
-//! The trailer is written last, after everything before it has been read back and verified. So a file with an intact trailer
-//! was complete once; a file without one was never finished.
+//! The trailer is written last, after everything before it has been read back and verified. A file with an intact trailer was
+//! therefore once complete. A file without a trailer was never finished.
 
 use quorate_base::ports::{BlockingDisk, DiskFault, File};
 use quorate_base::{Block, BlockMut, Build, Chain, ClusterId, Epoch, Index, Nanos, PAGE, checksum};
@@ -95,12 +95,12 @@ impl Trailer {
         }))
     }
 
-    /// Offset of the seal bytes.
+    /// The offset of the seal in the file.
     pub fn seal_offset(&self) -> u64 {
         round_up_to_page(self.length)
     }
 
-    /// Offset of the trailer, which is the file's last page.
+    /// The offset of the trailer, which is the file's last page.
     pub fn offset(&self) -> u64 {
         round_up_to_page(self.length).saturating_add(round_up_to_page(self.seal_length))
     }
@@ -190,12 +190,12 @@ pub fn inspect(disk: &mut impl BlockingDisk, cluster: ClusterId, file: File) -> 
 fn read_trailer(disk: &mut impl BlockingDisk, cluster: ClusterId, file: File) -> Result<(Trailer, Vec<u8>)> {
     let damage_error = |reason| SnapshotFileError::Damaged { file, reason };
     let file_len = disk.files()?.iter().find(|(name, _)| *name == file).map_or(0, |(_, file_len)| *file_len);
-    let page = PAGE as u64;
-    if file_len < page || !file_len.is_multiple_of(page) {
+    let page_bytes = PAGE as u64;
+    if file_len < page_bytes || !file_len.is_multiple_of(page_bytes) {
         return Err(SnapshotFileError::Unsealed(file));
     }
     let mut last_page = BlockMut::zeroed(PAGE);
-    disk.read(file, file_len - page, last_page.bytes_mut())?;
+    disk.read(file, file_len - page_bytes, last_page.bytes_mut())?;
     let trailer = match Trailer::decode(last_page.bytes()) {
         Ok(Some(trailer)) => trailer,
         Ok(None) => return Err(SnapshotFileError::Unsealed(file)),
@@ -204,7 +204,9 @@ fn read_trailer(disk: &mut impl BlockingDisk, cluster: ClusterId, file: File) ->
             return Err(SnapshotFileError::UnsupportedVersion { file, found, supported, written_by, current_build });
         }
     };
-    if (trailer.cluster, Some(trailer.index), trailer.offset()) != (cluster, file.snapshot_index(), file_len - page) {
+    if (trailer.cluster, Some(trailer.index), trailer.offset())
+        != (cluster, file.snapshot_index(), file_len - page_bytes)
+    {
         return Err(damage_error("its trailer belongs to another file"));
     }
     let mut seal = BlockMut::zeroed(round_up_to_page(trailer.seal_length) as usize);
@@ -216,8 +218,8 @@ fn read_trailer(disk: &mut impl BlockingDisk, cluster: ClusterId, file: File) ->
     Ok((trailer, seal))
 }
 
-/// Reads the snapshot at an index completely, passes its data to `on_data` piece by piece, and verifies it. The data must not be
-/// used before this has returned `Ok`. If there are two files for the index, uses the intact one.
+/// Reads the snapshot at an index completely, passes its data to `on_data` piece by piece, and verifies it. The caller must not
+/// use the data until this function returns `Ok`. If the index has two files, the function reads the intact file.
 pub fn read_verified(
     disk: &mut impl BlockingDisk,
     cluster: ClusterId,
@@ -244,13 +246,13 @@ pub fn verify_file(
     let mut chunk = BlockMut::zeroed(1 << 20);
     let mut offset = 0;
     while offset < trailer.length {
-        let count = (round_up_to_page(trailer.length) - offset).min(chunk.len() as u64) as usize;
-        let buf = &mut chunk.bytes_mut()[..count];
+        let read_bytes = (round_up_to_page(trailer.length) - offset).min(chunk.len() as u64) as usize;
+        let buf = &mut chunk.bytes_mut()[..read_bytes];
         disk.read(file, offset, buf)?;
-        let data = &buf[..count.min((trailer.length - offset) as usize)];
+        let data = &buf[..read_bytes.min((trailer.length - offset) as usize)];
         hasher.update(data);
         on_data(data);
-        offset += count as u64;
+        offset += read_bytes as u64;
     }
     if hasher.digest() != trailer.data_hash {
         let reason = "its data do not match the recorded hash";

@@ -46,12 +46,13 @@ pub struct Superblock {
     pub cluster: ClusterId,
     pub node: NodeId,
     pub generation: u64,
-    /// Hash of the previous generation.
+    /// The hash of the previous generation.
     pub parent_hash: u128,
     /// The current era, which began after `era_start`. See `Frame::era`.
     pub era: u64,
     pub era_start: Index,
-    /// Earlier eras whose start is below that of every later era. They are kept here because no frame may record them any more.
+    /// Earlier eras whose start is below that of every later era. The superblock keeps them because all frames that record them
+    /// may have been overwritten.
     pub older_eras: Vec<(u64, Index)>,
     pub segment_bytes: u64,
     pub header_slots: u32,
@@ -106,7 +107,7 @@ impl Superblock {
         out[192..196].copy_from_slice(&self.file_count.to_le_bytes());
         out[92..96].copy_from_slice(&self.window_batches.to_le_bytes());
         out[144..160].copy_from_slice(&hard_state.base.chain.0.to_le_bytes());
-        let numbers = [
+        let u64_fields = [
             (40, self.generation),
             (64, self.era),
             (72, self.era_start.0),
@@ -124,7 +125,7 @@ impl Superblock {
             (200, hard_state.incarnation.0),
             (208, vote.incarnation.0),
         ];
-        for (offset, number) in numbers {
+        for (offset, number) in u64_fields {
             out[offset..offset + 8].copy_from_slice(&number.to_le_bytes());
         }
         out[BUILD_OFFSET..BUILD_OFFSET + Build::LENGTH].copy_from_slice(self.build.bytes());
@@ -151,8 +152,8 @@ impl Superblock {
             return Err(CopyError::UnsupportedVersion(u16_at(8), Build::from_bytes(&bytes[BUILD_OFFSET..])));
         }
         let length = u32_at(12) as usize;
-        let eras = u32_at(196) as usize;
-        if u16_at(10) != copy || !(FIXED_BYTES..=COPY_BYTES).contains(&length) || eras > ERAS_MAX {
+        let era_count = u32_at(196) as usize;
+        if u16_at(10) != copy || !(FIXED_BYTES..=COPY_BYTES).contains(&length) || era_count > ERAS_MAX {
             return Err(CopyError::Damaged);
         }
         let mut rest = &bytes[FIXED_BYTES..length];
@@ -164,7 +165,7 @@ impl Superblock {
             parent_hash: u128_at(48),
             era: u64_at(64),
             era_start: Index(u64_at(72)),
-            older_eras: (0..eras)
+            older_eras: (0..era_count)
                 .map(|n| (u64_at(ERAS_OFFSET + n * 16), Index(u64_at(ERAS_OFFSET + n * 16 + 8))))
                 .collect(),
             segment_bytes: u64_at(80),
@@ -202,7 +203,7 @@ impl Superblock {
         checksum::hash128(&block[12..])
     }
 
-    /// Returns a copy as the next generation, for the caller to modify and write.
+    /// Returns the next generation with the same contents. The caller modifies it and writes it.
     pub fn successor(&self) -> Superblock {
         let (generation, parent_hash) = (self.generation + 1, self.hash());
         Superblock { generation, parent_hash, build: Build::current(), ..self.clone() }
@@ -212,16 +213,16 @@ impl Superblock {
     pub fn begin_era(&mut self, era_start: Index) {
         self.older_eras.push((self.era, self.era_start));
         self.older_eras.retain(|era| era.1 < era_start);
-        let surplus = self.older_eras.len().saturating_sub(ERAS_MAX);
-        self.older_eras.drain(..surplus);
+        let excess_count = self.older_eras.len().saturating_sub(ERAS_MAX);
+        self.older_eras.drain(..excess_count);
         self.era += 1;
         self.era_start = era_start;
     }
 
     /// The two copies that this generation overwrites. They must be written one after the other.
     pub fn target_copies(&self) -> [u16; 2] {
-        let pair = (self.generation % 2) as u16 * 2;
-        [pair, pair + 1]
+        let first_copy = (self.generation % 2) as u16 * 2;
+        [first_copy, first_copy + 1]
     }
 
     pub fn offset(copy: u16) -> u64 {
@@ -262,7 +263,7 @@ pub fn read(disk: &mut impl BlockingDisk) -> Copies {
 
 /// Returns the newest generation. Either both of its copies must be intact, or one copy and a matching copy of its parent. One
 /// torn write and one damaged copy then explain all missing copies. With fewer intact copies a newer generation may have existed,
-/// so this fails instead of guessing.
+/// so the function returns an error.
 ///
 /// Two boots can write the same generation number if the first write was torn and the second boot did not see it. The higher boot
 /// count wins.
@@ -331,32 +332,33 @@ mod tests {
         disk.files.get_mut(&File::Superblock).unwrap()[Superblock::offset(copy) as usize + 100] ^= 4;
     }
 
-    /// After one crash and one damaged copy, either the last acknowledged generation is read, or the one that was being written.
+    /// After one crash and one damaged copy, recovery reads either the last acknowledged generation or the generation that was
+    /// being written.
     #[test]
     fn one_torn_write_and_one_damaged_copy_are_survived() {
         const ALL_SECTORS: usize = COPY_BYTES / 512;
         for generations in 0..3 {
             // The sectors written to each copy: none, a torn first copy, a whole first copy, and a torn second copy.
             for sectors in [[0, 0], [3, 0], [ALL_SECTORS, 0], [ALL_SECTORS, 1]] {
-                for corrupted in 0..5 {
+                for corrupted_copy in 0..5 {
                     let mut disk = formatted_disk();
-                    let mut acked = read_newest(&mut disk);
+                    let mut acked_superblock = read_newest(&mut disk);
                     for _ in 0..generations {
-                        acked = acked.successor();
-                        acked.write(&mut disk).unwrap();
+                        acked_superblock = acked_superblock.successor();
+                        acked_superblock.write(&mut disk).unwrap();
                     }
-                    let mut next = acked.successor();
-                    next.hard_state.promised = Epoch(9);
-                    for (copy, sectors) in next.target_copies().into_iter().zip(sectors) {
-                        write_torn(&mut disk, &next.encode(copy), copy, sectors);
+                    let mut next_superblock = acked_superblock.successor();
+                    next_superblock.hard_state.promised = Epoch(9);
+                    for (copy, sectors) in next_superblock.target_copies().into_iter().zip(sectors) {
+                        write_torn(&mut disk, &next_superblock.encode(copy), copy, sectors);
                     }
-                    if corrupted < 4 {
-                        corrupt(&mut disk, corrupted);
+                    if corrupted_copy < 4 {
+                        corrupt(&mut disk, corrupted_copy);
                     }
                     let newest_generation = read_newest(&mut disk);
                     assert!(
-                        newest_generation == acked || newest_generation == next,
-                        "{generations} {sectors:?} {corrupted}"
+                        newest_generation == acked_superblock || newest_generation == next_superblock,
+                        "{generations} {sectors:?} {corrupted_copy}"
                     );
                 }
             }
@@ -380,30 +382,33 @@ mod tests {
     fn later_boot_wins_on_equal_generation() {
         for stale_copy in 0..2 {
             let mut disk = formatted_disk();
-            let acked = read_newest(&mut disk);
-            let mut torn = acked.successor();
-            torn.hard_state.promised = Epoch(9);
-            let mut next = acked.successor();
-            next.hard_state.boot.0 += 1;
-            next.write(&mut disk).unwrap();
-            let copy = next.target_copies()[stale_copy];
-            write_torn(&mut disk, &torn.encode(copy), copy, COPY_BYTES / 512);
-            assert_eq!(read_newest(&mut disk), next);
+            let acked_superblock = read_newest(&mut disk);
+            let mut torn_superblock = acked_superblock.successor();
+            torn_superblock.hard_state.promised = Epoch(9);
+            let mut next_superblock = acked_superblock.successor();
+            next_superblock.hard_state.boot.0 += 1;
+            next_superblock.write(&mut disk).unwrap();
+            let copy = next_superblock.target_copies()[stale_copy];
+            write_torn(&mut disk, &torn_superblock.encode(copy), copy, COPY_BYTES / 512);
+            assert_eq!(read_newest(&mut disk), next_superblock);
         }
     }
 
     #[test]
     fn too_many_damaged_copies_are_an_error() {
-        let open_corrupted = |corrupted: &[u16]| {
+        let open_corrupted = |corrupted_copies: &[u16]| {
             let mut disk = formatted_disk();
-            corrupted.iter().for_each(|&copy| corrupt(&mut disk, copy));
+            corrupted_copies.iter().for_each(|&copy| corrupt(&mut disk, copy));
             choose_newest(&read(&mut disk))
         };
-        let newest = read_newest(&mut formatted_disk()).target_copies();
-        let other = [newest[0] ^ 2, newest[1] ^ 2];
-        assert!(matches!(open_corrupted(&[newest[0], other[0], other[1]]), Err(OpenError::SuperblockDamaged { .. })));
+        let newest_copies = read_newest(&mut formatted_disk()).target_copies();
+        let older_copies = [newest_copies[0] ^ 2, newest_copies[1] ^ 2];
+        assert!(matches!(
+            open_corrupted(&[newest_copies[0], older_copies[0], older_copies[1]]),
+            Err(OpenError::SuperblockDamaged { .. })
+        ));
         assert!(matches!(open_corrupted(&[0, 1, 2, 3]), Err(OpenError::SuperblockDamaged { .. })));
-        assert!(open_corrupted(&[newest[0], other[0]]).is_ok());
+        assert!(open_corrupted(&[newest_copies[0], older_copies[0]]).is_ok());
     }
 
     #[test]
@@ -420,10 +425,10 @@ mod tests {
         let mut disk = formatted_disk();
         let build = Build::from_bytes(&[&b"0.2.1"[..], &[0; Build::LENGTH]].concat());
         Superblock { build, ..read_newest(&mut disk).successor() }.write(&mut disk).unwrap();
-        let before = disk.files.clone();
+        let files_before = disk.files.clone();
         let result = crate::open(&mut disk, &crate::Params::tiny(), crate::ExpectedOwner::default(), 0);
         assert_eq!(result.unwrap_err(), OpenError::OldRelease { written_by: build });
-        assert!(disk.files == before);
+        assert!(disk.files == files_before);
     }
 
     #[test]

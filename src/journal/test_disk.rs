@@ -36,7 +36,7 @@ pub struct TestDisk {
     pub writes_left: Option<u64>,
     pub read_only: bool,
     pub writes: u64,
-    /// Bytes read through `BlockingDisk`.
+    /// The number of bytes read through `BlockingDisk`.
     pub bytes_read: u64,
 }
 
@@ -66,8 +66,8 @@ impl TestDisk {
     }
 
     fn has_space(&self, len: u64) -> bool {
-        let used: usize = self.files.values().map(Vec::len).sum();
-        self.capacity.is_none_or(|capacity| used as u64 + len <= capacity)
+        let used_bytes: usize = self.files.values().map(Vec::len).sum();
+        self.capacity.is_none_or(|capacity| used_bytes as u64 + len <= capacity)
     }
 
     /// Executes the in-flight request at `index` and returns its completion.
@@ -99,8 +99,8 @@ impl TestDisk {
                 DiskEvent::Written { token, result: Ok(()) }
             }
             DiskRequest::Remove { file } => {
-                let removed = self.files.remove(&file).filter(|_| file.snapshot_index().is_some());
-                self.spare_file = removed.map(|bytes| bytes[..bytes.len().saturating_sub(PAGE)].to_vec());
+                let removed_snapshot = self.files.remove(&file).filter(|_| file.snapshot_index().is_some());
+                self.spare_file = removed_snapshot.map(|bytes| bytes[..bytes.len().saturating_sub(PAGE)].to_vec());
                 DiskEvent::Removed { token, result: Ok(()) }
             }
         }
@@ -109,17 +109,21 @@ impl TestDisk {
     /// Fails the in-flight request at `index`.
     pub fn fail(&mut self, index: usize, reason: &str) -> DiskEvent {
         let (token, request) = self.in_flight.remove(index);
-        let error = |operation, file, offset| fault(operation, file, offset, reason);
+        let make_fault = |operation, file, offset| fault(operation, file, offset, reason);
         match request {
             DiskRequest::Write { file, offset, .. } => {
-                DiskEvent::Written { token, result: Err(error("write", file, offset)) }
+                DiskEvent::Written { token, result: Err(make_fault("write", file, offset)) }
             }
             DiskRequest::Read { file, offset, .. } => {
-                DiskEvent::Read { token, result: Err(error("read", file, offset)) }
+                DiskEvent::Read { token, result: Err(make_fault("read", file, offset)) }
             }
-            DiskRequest::Create { file, .. } => DiskEvent::Created { token, result: Err(error("create", file, 0)) },
-            DiskRequest::Truncate { file, len } => DiskEvent::Written { token, result: Err(error("end", file, len)) },
-            DiskRequest::Remove { file } => DiskEvent::Removed { token, result: Err(error("remove", file, 0)) },
+            DiskRequest::Create { file, .. } => {
+                DiskEvent::Created { token, result: Err(make_fault("create", file, 0)) }
+            }
+            DiskRequest::Truncate { file, len } => {
+                DiskEvent::Written { token, result: Err(make_fault("end", file, len)) }
+            }
+            DiskRequest::Remove { file } => DiskEvent::Removed { token, result: Err(make_fault("remove", file, 0)) },
         }
     }
 

@@ -67,7 +67,7 @@ impl Audit {
         }
     }
 
-    /// Logs the number of suppressed denials. Call this in every turn.
+    /// Logs the number of suppressed denials. Call this method in every turn.
     pub fn flush(&mut self, now: Nanos) {
         self.denials
             .flush(now, |line, suppressed| tracing::warn!(target: TARGET, "audit {line} suppressed={suppressed}"));

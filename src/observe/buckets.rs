@@ -41,10 +41,11 @@ impl Buckets {
     /// Merges histograms that have the same bounds.
     pub fn aggregate<'a>(histograms: impl Iterator<Item = &'a Buckets> + Clone) -> Aggregate {
         let bounds = histograms.clone().next().map_or(&[][..], |first| first.bounds);
-        let count = |index: usize| histograms.clone().map(|histogram| histogram.counts[index].read()).sum::<u64>();
+        let bucket_count =
+            |index: usize| histograms.clone().map(|histogram| histogram.counts[index].read()).sum::<u64>();
         let mut running_total = 0;
         let mut cumulative_count = |index: usize| {
-            running_total += count(index);
+            running_total += bucket_count(index);
             running_total
         };
         let buckets =

@@ -8,8 +8,8 @@ use quorate_base::Nanos;
 /// The maximum staleness of the published histogram. It is well below the dashboard's refresh interval of one second.
 const PUBLISH_INTERVAL: Nanos = Nanos(100_000_000);
 
-/// Creates a histogram with two significant digits: values are accurate to 1 %, and it takes 20 KiB. Its upper bound is one
-/// minute, which is longer than any request waits.
+/// Creates a histogram with two significant digits: values are accurate to 1 %, and the histogram takes 20 KiB. Its upper bound
+/// is one minute, which is longer than any request waits.
 fn new_histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(100, 60_000_000_000, 2).expect("the bounds are valid")
 }

@@ -10,7 +10,7 @@ const LINES_MAX: usize = 512;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogLine {
     pub level: Level,
-    /// The time, formatted.
+    /// The formatted timestamp of the line.
     pub time: String,
     pub text: String,
 }
@@ -27,7 +27,7 @@ pub fn push(line: LogLine) {
     lines.0 += 1;
 }
 
-/// Returns the next line number and the buffered lines from `number` on.
+/// Returns the next line number and the buffered lines whose number is at least `number`.
 pub fn since(number: u64) -> (u64, Vec<LogLine>) {
     let lines = LINES.lock().expect("the lock is not poisoned");
     let count = lines.0.saturating_sub(number).min(lines.1.len() as u64) as usize;
@@ -40,12 +40,16 @@ mod tests {
 
     #[test]
     fn the_newest_lines_are_kept() {
-        let (start, _) = since(u64::MAX);
+        let (first_number, _) = since(u64::MAX);
         for index in 0..LINES_MAX + 1 {
             push(LogLine { level: Level::INFO, time: String::new(), text: index.to_string() });
         }
-        let (next, lines) = since(start);
-        assert!(next > start + LINES_MAX as u64 && lines.len() == LINES_MAX && lines.last().unwrap().text == "512");
-        assert!(since(next).1.is_empty());
+        let (next_number, lines) = since(first_number);
+        assert!(
+            next_number > first_number + LINES_MAX as u64
+                && lines.len() == LINES_MAX
+                && lines.last().unwrap().text == "512"
+        );
+        assert!(since(next_number).1.is_empty());
     }
 }

@@ -59,7 +59,7 @@ impl MetricsWriter {
         self.cumulative_histogram(&name, help, labels, aggregate(latency, (6..24).map(|shift| 1_000 << shift)));
     }
 
-    /// Writes several histograms with the same fixed bounds as one. Writes nothing if nothing was recorded.
+    /// Merges histograms that have the same bounds, and writes the result. Writes nothing if nothing was recorded.
     pub fn merged_histogram<'a>(
         &mut self,
         name: &str,
@@ -137,11 +137,11 @@ mod tests {
         latency.publish(Nanos(1));
         text.latency("write", "Writes.", &[("protocol", "zk")], &latency.published());
         let text = text.finish();
-        let expected = "# HELP quorate_loop_sleeps_total Times.\n# TYPE quorate_loop_sleeps_total counter\n\
+        let expected_start = "# HELP quorate_loop_sleeps_total Times.\n# TYPE quorate_loop_sleeps_total counter\n\
                       quorate_loop_sleeps_total{loop=\"a\\\"b\"} 3\nquorate_loop_sleeps_total{loop=\"c\"} 4\n\
                       # HELP quorate_epoch The epoch.\n# TYPE quorate_epoch gauge\nquorate_epoch 7\n\
                       # HELP quorate_write_seconds Writes.\n# TYPE quorate_write_seconds histogram\n";
-        assert!(text.starts_with(expected), "{text}");
+        assert!(text.starts_with(expected_start), "{text}");
         let bucket_name = |le: &str| format!("quorate_write_seconds_bucket{{protocol=\"zk\",le=\"{le}\"}}");
         for line in [bucket_name("0.001024") + " 0", bucket_name("0.004096") + " 10", bucket_name("+Inf") + " 10"] {
             assert!(text.contains(&line), "{text}");

@@ -152,16 +152,18 @@ mod tests {
     fn lines_are_bounded_for_many_addresses() {
         let mut throttle = Throttle::default();
         let addresses = (0..100_000u32).map(|n| IpAddr::from(n.to_be_bytes()));
-        let logged = addresses.filter(|from| throttle.record_line(secs(1), 0, *from, || "x".into()).is_some()).count();
-        assert_eq!((logged, throttle.lines.len()), (LINES_MAX + 1, LINES_MAX + 1));
+        let logged_count =
+            addresses.filter(|from| throttle.record_line(secs(1), 0, *from, || "x".into()).is_some()).count();
+        assert_eq!((logged_count, throttle.lines.len()), (LINES_MAX + 1, LINES_MAX + 1));
         assert_eq!(flush(&mut throttle, secs(61)), [("x".into(), 100_000 - LINES_MAX as u64 - 1)]);
     }
 
     #[test]
     fn one_line_a_minute_with_a_count() {
         let mut throttle = Throttle::default();
-        let logged = (0..150).filter_map(|second| throttle.record(Nanos::from_millis(1000 * second), "bad", 7));
-        assert_eq!(logged.collect::<Vec<_>>(), [0, 59, 59]);
+        let suppressed_counts =
+            (0..150).filter_map(|second| throttle.record(Nanos::from_millis(1000 * second), "bad", 7));
+        assert_eq!(suppressed_counts.collect::<Vec<_>>(), [0, 59, 59]);
         assert_eq!(throttle.record(Nanos::from_millis(150_000), "worse", 7), Some(0));
         assert_eq!(throttle.record(Nanos::from_millis(150_000), "bad", 8), Some(0));
     }
@@ -169,8 +171,9 @@ mod tests {
     #[test]
     fn many_sources_produce_few_lines() {
         let mut throttle = Throttle::default();
-        let logged = (0..100_000).filter(|&source| throttle.record(Nanos(source), "bad", source).is_some()).count();
-        assert_eq!(logged, SOURCES_MAX + 1);
+        let logged_count =
+            (0..100_000).filter(|&source| throttle.record(Nanos(source), "bad", source).is_some()).count();
+        assert_eq!(logged_count, SOURCES_MAX + 1);
         assert_eq!(throttle.lines.len(), SOURCES_MAX + 1);
         assert_eq!(throttle.record(WINDOW.plus(WINDOW), "bad", 5), Some(0), "the windows have ended");
     }

@@ -31,7 +31,7 @@ pub struct Trace {
     pub durable_after: Option<Nanos>,
     pub committed_after: Option<Nanos>,
     pub applied_after: Option<Nanos>,
-    /// Acknowledgements of followers: see `follower_acks`.
+    /// The followers' acknowledgements. Read them with `follower_acks`.
     pub acks: [Option<(NodeId, Nanos)>; FOLLOWERS_MAX],
     /// The start of the measurements, on this node's monotonic clock.
     pub started_at: Nanos,
@@ -178,10 +178,10 @@ impl Traces {
     }
 
     pub fn query(&self, query: &TraceQuery) -> Vec<Trace> {
-        let retained = || self.minutes.iter().flat_map(|(_, slowest)| slowest).copied();
+        let slowest_traces = || self.minutes.iter().flat_map(|(_, slowest)| slowest).copied();
         match query {
             TraceQuery::Slowest => {
-                let mut traces: Vec<Trace> = retained().collect();
+                let mut traces: Vec<Trace> = slowest_traces().collect();
                 traces.sort_by_key(|batch| std::cmp::Reverse(batch.total_time()));
                 traces.truncate(SLOWEST_MAX);
                 traces
@@ -192,7 +192,7 @@ impl Traces {
             }
             TraceQuery::Recent => self.recent.iter().rev().copied().collect(),
             TraceQuery::Batches(indexes) => {
-                let mut traces: Vec<Trace> = retained().chain(self.recent.iter().copied()).collect();
+                let mut traces: Vec<Trace> = slowest_traces().chain(self.recent.iter().copied()).collect();
                 traces.retain(|batch| indexes.contains(&batch.index));
                 traces.sort_by_key(|batch| batch.index);
                 traces.dedup();
@@ -230,8 +230,8 @@ mod tests {
         assert_eq!(trace.total_time(), millis(48));
         assert_eq!((trace.durable_after, trace.applied_after), (Some(millis(2)), Some(millis(47))));
         assert_eq!(trace.follower_acks().collect::<Vec<_>>(), [(NodeId(2), millis(40)), (NodeId(3), millis(45))]);
-        let slow_disk = Trace { durable_after: Some(millis(40)), ..trace };
-        assert_eq!(slow_disk.longest_step(), (Step::Disk, millis(40)));
+        let slow_disk_trace = Trace { durable_after: Some(millis(40)), ..trace };
+        assert_eq!(slow_disk_trace.longest_step(), (Step::Disk, millis(40)));
         assert_eq!(Trace { queue_time: millis(99), ..trace }.longest_step(), (Step::Queue, millis(99)));
         assert_eq!(Trace { applied_after: Some(millis(99)), ..trace }.longest_step(), (Step::Apply, millis(59)));
         assert_eq!(Trace { is_leader: false, ..trace }.longest_step().0, Step::Leader);
@@ -248,14 +248,14 @@ mod tests {
                 traces.on_applied(millis(0), index);
             }
         }
-        let slowest = traces.query(&TraceQuery::Minute(50));
-        let waits: Vec<u64> = slowest.iter().map(|batch| batch.queue_time.as_millis()).collect();
-        assert_eq!(waits, (140..150).rev().collect::<Vec<_>>());
+        let slowest_traces = traces.query(&TraceQuery::Minute(50));
+        let queue_times_ms: Vec<u64> = slowest_traces.iter().map(|batch| batch.queue_time.as_millis()).collect();
+        assert_eq!(queue_times_ms, (140..150).rev().collect::<Vec<_>>());
         assert!(traces.query(&TraceQuery::Minute(39)).is_empty(), "only the last hour is kept");
         assert_eq!(traces.query(&TraceQuery::Slowest)[0].queue_time, millis(198));
-        let recent = traces.query(&TraceQuery::Recent);
-        assert_eq!((recent.len(), recent[0].index), (RECENT_MAX, Index(9999)));
-        assert_eq!(traces.query(&TraceQuery::Batches(vec![Index(9999), slowest[0].index])).len(), 2);
+        let recent_traces = traces.query(&TraceQuery::Recent);
+        assert_eq!((recent_traces.len(), recent_traces[0].index), (RECENT_MAX, Index(9999)));
+        assert_eq!(traces.query(&TraceQuery::Batches(vec![Index(9999), slowest_traces[0].index])).len(), 2);
     }
 
     #[test]
@@ -264,9 +264,9 @@ mod tests {
         (1..=5).for_each(|index| traces.begin(millis(index), batch(index, 0)));
         traces.begin(millis(9), Trace { epoch: Epoch(2), ..batch(3, 0) });
         traces.on_applied(millis(10), Index(9));
-        let recent: Vec<_> =
+        let recent_batches: Vec<_> =
             traces.query(&TraceQuery::Recent).iter().map(|trace| (trace.index.0, trace.epoch.0)).collect();
-        assert_eq!(recent, [(3, 2), (2, 0), (1, 0)]);
+        assert_eq!(recent_batches, [(3, 2), (2, 0), (1, 0)]);
         (0..1000).for_each(|index| traces.begin(millis(index), batch(20 + index, 0)));
         assert_eq!(traces.in_flight.len(), IN_FLIGHT_MAX);
     }

@@ -1,4 +1,4 @@
-//! Validation of requests that needs no state.
+//! Checks of requests that do not depend on the state.
 
 use super::ops::{
     ArchivedDelete, ArchivedNode, ArchivedOp, ArchivedRange, ArchivedStep, ArchivedTxn, ArchivedWrite, KEY_MAX, PutRef,
@@ -15,8 +15,9 @@ fn check_key_length(key: &[u8]) -> Result<(), Status> {
 }
 
 impl ArchivedWrite {
-    /// Validates each operation and the total number of steps. The edge calls this before it admits a command to the log. `apply`
-    /// checks each operation again, but not the total, because replicas of different releases must reach the same result.
+    /// Validates each operation and the total number of steps. The edge calls this before it admits a command to the log. The
+    /// apply stage checks each operation again, but not the total, because replicas of different releases must reach the same
+    /// result.
     pub fn check(&self) -> Result<(), Status> {
         self.check_total_steps()?;
         self.ops.iter().try_for_each(|op| op.check(1))
@@ -41,8 +42,8 @@ impl ArchivedWrite {
 }
 
 impl ArchivedOp {
-    /// Validates this operation under the rules of feature level `level`. From level 2 on, it does not look for duplicate keys in
-    /// a transaction, and leaves that to the door.
+    /// Validates this operation under the rules of feature level `level`. From level 2 on, only the door checks a transaction for
+    /// duplicate keys.
     pub fn check(&self, level: u16) -> Result<(), Status> {
         match self {
             ArchivedOp::Put(put) => put.as_put_ref().check(),
@@ -117,8 +118,8 @@ impl ArchivedTxn {
     }
 
     /// Checks etcd's rule that a branch must not put a key twice, or put a key that it deletes. Like etcd, it overlooks deletions
-    /// without an upper bound, and a nested transaction that deletes a key that an earlier one puts. In those cases, a key
-    /// changes twice in one revision.
+    /// without an upper bound, and a nested transaction that deletes a key that an earlier nested transaction puts. In those
+    /// cases, a key changes twice in one revision.
     fn write_set<'a>(&'a self, branch: &'a [ArchivedStep]) -> Result<WriteSet<'a>, Status> {
         let mut writes = WriteSet::default();
         for step in branch {
@@ -147,7 +148,7 @@ impl ArchivedTxn {
     fn check_node(&self, index: usize, budget: usize, visited: &mut [bool]) -> Result<(), Status> {
         let node = &self.nodes[index];
         let width = node.compares.len().max(node.then.len()).max(node.otherwise.len());
-        let remaining = budget.checked_sub(width).ok_or(Status::TooManyOps)?;
+        let remaining_budget = budget.checked_sub(width).ok_or(Status::TooManyOps)?;
         for compare in node.compares.iter() {
             check_key_length(&compare.key)?;
         }
@@ -162,7 +163,7 @@ impl ArchivedTxn {
                         return Err(Status::Malformed);
                     }
                     visited[next] = true;
-                    self.check_node(next, remaining, visited)?;
+                    self.check_node(next, remaining_budget, visited)?;
                 }
             }
         }

@@ -3,7 +3,7 @@
 //! - `put_key` and `range_key` guess the key of an archive, for prefetching. The result is only a hint: it can be wrong for a
 //!   malformed archive.
 //! - `access_plain_puts` and `access_plain_range` recognise *plain* archives: only puts, or one range, in exactly the layout of our encoder.
-//!   Such an archive is valid. rkyv's validation took an eighth of all CPU time under small writes.
+//!   Such an archive is valid. With small writes, rkyv's validation would take an eighth of all CPU time.
 //! - `write_put` and `write_range` write plain archives directly from borrowed bytes.
 
 use std::mem::offset_of;
@@ -190,13 +190,13 @@ mod tests {
     }
 
     fn random_puts(rng: &mut Rng) -> Vec<u8> {
-        let put = |rng: &mut Rng| Put {
+        let random_put = |rng: &mut Rng| Put {
             key: vec![b'k'; rng.below(40) as usize],
             value: vec![7; rng.below(4) as usize * 50],
             lease: rng.next_u64(),
             flags: rng.next_u64() as u16,
         };
-        Write { ops: (0..rng.below(5)).map(|_| Op::Put(put(rng))).collect() }.encode()
+        Write { ops: (0..rng.below(5)).map(|_| Op::Put(random_put(rng))).collect() }.encode()
     }
 
     fn random_range(rng: &mut Rng) -> Vec<u8> {
@@ -209,11 +209,11 @@ mod tests {
     fn hand_written_archives_match_the_encoder() {
         let mut rng = Rng::new(7);
         for _ in 0..300 {
-            let bytes = |rng: &mut Rng, max_len| vec![rng.next_u64() as u8; rng.below(max_len) as usize];
-            let (key, value) = (bytes(&mut rng, 30), bytes(&mut rng, 90));
+            let random_bytes = |rng: &mut Rng, max_len| vec![rng.next_u64() as u8; rng.below(max_len) as usize];
+            let (key, value) = (random_bytes(&mut rng, 30), random_bytes(&mut rng, 90));
             let (lease, flags) = (rng.next_u64(), rng.next_u64() as u16);
             // As in an edge's buffer, other commands precede the archive.
-            let mut out = bytes(&mut rng, 9);
+            let mut out = random_bytes(&mut rng, 9);
             let start = out.len();
             write_put(&mut out, &key, &value, lease, flags);
             let put = Put { key: key.clone(), value: value.clone(), lease, flags };
@@ -247,14 +247,14 @@ mod tests {
             let (write, range) = (random_puts(&mut rng), random_range(&mut rng));
             assert!(access_plain_puts(&write).is_some() && access_plain_range(&range).is_some());
             for _ in 0..20 {
-                let mut mutated = [write.clone(), range.clone()];
-                for bytes in &mut mutated {
+                let mut mutated_archives = [write.clone(), range.clone()];
+                for bytes in &mut mutated_archives {
                     // Flip a bit near the end of the archive, where the numbers and pointers are.
-                    let tail = rng.between(1, (bytes.len() as u64).min(70)) as usize;
-                    let offset = bytes.len() - tail;
+                    let distance_from_end = rng.between(1, (bytes.len() as u64).min(70)) as usize;
+                    let offset = bytes.len() - distance_from_end;
                     bytes[offset] ^= 1 << rng.below(8);
                 }
-                let [write, range] = mutated;
+                let [write, range] = mutated_archives;
                 if access_plain_puts(&write).is_some() {
                     assert!(is_valid_write(&write), "{write:?}");
                     accepted_writes += 1;

@@ -64,9 +64,9 @@ pub const UPDATE: u8 = 8;
 /// needs read permission for that range. Otherwise the user must be root.
 pub const READ_VIEW: u8 = 0xf1;
 
-/// Returns what follows `READ_VIEW`, if the query requests a read view. The first byte alone does not decide this, because an
-/// ordinary query begins with its key, which may begin with the same byte. The rest must therefore be empty or a valid query. An
-/// ordinary query is invalid without its first byte.
+/// Returns what follows `READ_VIEW`, if the query requests a read view. The first byte alone does not identify such a query,
+/// because an ordinary query begins with its key, which may begin with the same byte. The rest must therefore be empty or a valid
+/// query. An ordinary query is invalid without its first byte.
 #[inline]
 pub fn strip_view_prefix(query: &[u8]) -> Option<&[u8]> {
     query.strip_prefix(&[READ_VIEW]).filter(|rest| rest.is_empty() || Query::open(rest).is_some())
@@ -84,7 +84,7 @@ pub const GROUP_BYTES: usize = 1 << 20;
 pub const EVENTS_OMITTED: u32 = u32::MAX;
 /// The maximum TTL of a lease, in seconds.
 pub const TTL_S_MAX: u64 = 9_000_000_000;
-/// The minimum TTL of a lease. A shorter one is raised to this.
+/// The minimum TTL of a lease. The server raises a shorter TTL to this value.
 pub const TTL_S_MIN: u64 = 2;
 
 /// Flags of `Put`, `Delete` and `Range`.
@@ -305,7 +305,7 @@ impl HistoryQuery {
 }
 
 impl Op {
-    /// The payload of a command with this operation alone.
+    /// Encodes the payload of a command that contains only this operation.
     pub fn encode(self) -> Vec<u8> {
         Write { ops: vec![self] }.encode()
     }
@@ -322,7 +322,7 @@ impl Query {
     }
 }
 
-/// The number of replies needed to reject this command for lack of space, or 0 if the command adds no data.
+/// Returns how many replies a rejection of this command for lack of space must contain. Returns 0 if the command adds no data.
 pub fn no_space_reply_count(kind: u8, payload: &[u8]) -> u32 {
     if kind == UPDATE {
         return 1;
@@ -377,17 +377,17 @@ mod tests {
         let write = Write { ops: vec![Op::Put(Put { key: b"k".into(), value: b"v".into(), lease: 3, flags: 1 })] };
         let bytes = write.encode();
         for shift in 0..16 {
-            let shifted = [vec![0; shift], bytes.clone()].concat();
-            let archived = Write::open(&shifted[shift..]).unwrap();
+            let shifted_bytes = [vec![0; shift], bytes.clone()].concat();
+            let archived = Write::open(&shifted_bytes[shift..]).unwrap();
             assert!(archived.check().is_ok());
             let ArchivedOp::Put(put) = &archived.ops[0] else { panic!("another operation") };
             assert_eq!((put.key.as_slice(), put.value.as_slice(), put.lease.to_native()), (&b"k"[..], &b"v"[..], 3));
         }
         // Truncated and corrupted archives must not cause a panic.
         for offset in 0..bytes.len() {
-            let mut corrupted = bytes.clone();
-            corrupted[offset] ^= 0x80;
-            let _ = [&bytes[..offset], &corrupted].map(|bytes| Write::open(bytes).map(ArchivedWrite::check));
+            let mut corrupted_bytes = bytes.clone();
+            corrupted_bytes[offset] ^= 0x80;
+            let _ = [&bytes[..offset], &corrupted_bytes].map(|bytes| Write::open(bytes).map(ArchivedWrite::check));
         }
     }
 
@@ -396,22 +396,25 @@ mod tests {
         assert_eq!(check(vec![node(vec![put("a"), put("b")], vec![put("a")])]), Ok(()));
         assert_eq!(check(vec![node(vec![put("a"), put("a")], vec![])]), Err(Status::DuplicateKey));
         assert_eq!(check(vec![node(vec![put("b"), delete("a", "c")], vec![])]), Err(Status::DuplicateKey));
-        let unbounded = vec![node(vec![delete("a", "\0"), put("b")], vec![])];
-        assert_eq!((check(unbounded.clone()), check_for_etcd(unbounded)), (Err(Status::DuplicateKey), Ok(())));
+        let unbounded_delete = vec![node(vec![delete("a", "\0"), put("b")], vec![])];
+        assert_eq!(
+            (check(unbounded_delete.clone()), check_for_etcd(unbounded_delete)),
+            (Err(Status::DuplicateKey), Ok(()))
+        );
         assert_eq!(check(vec![node(vec![delete("a", "c"), delete("b", ""), put("c")], vec![])]), Ok(()));
         // Both branches of a nested node may put the same key, but not one that the outer branch puts.
-        let inner = node(vec![put("x")], vec![put("x")]);
-        assert_eq!(check(vec![node(vec![Step::Node(1), put("y")], vec![]), inner.clone()]), Ok(()));
-        let conflicting = vec![node(vec![Step::Node(1), put("x")], vec![]), inner];
-        assert_eq!(check(conflicting), Err(Status::DuplicateKey));
-        // etcd lets a nested transaction delete a key that an earlier one has put, but not the reverse.
-        let (puts, deletes) = (node(vec![put("x")], vec![]), node(vec![delete("x", "")], vec![]));
+        let inner_node = node(vec![put("x")], vec![put("x")]);
+        assert_eq!(check(vec![node(vec![Step::Node(1), put("y")], vec![]), inner_node.clone()]), Ok(()));
+        let conflicting_nodes = vec![node(vec![Step::Node(1), put("x")], vec![]), inner_node];
+        assert_eq!(check(conflicting_nodes), Err(Status::DuplicateKey));
+        // etcd lets a nested transaction delete a key that an earlier nested transaction has put, but not the reverse.
+        let (put_node, delete_node) = (node(vec![put("x")], vec![]), node(vec![delete("x", "")], vec![]));
         let nest_both = |first: &Node, second: &Node| {
             vec![node(vec![Step::Node(1), Step::Node(2)], vec![]), first.clone(), second.clone()]
         };
-        assert_eq!(check(nest_both(&puts, &deletes)), Err(Status::DuplicateKey));
-        assert_eq!(check_for_etcd(nest_both(&puts, &deletes)), Ok(()));
-        assert_eq!(check_for_etcd(nest_both(&deletes, &puts)), Err(Status::DuplicateKey));
+        assert_eq!(check(nest_both(&put_node, &delete_node)), Err(Status::DuplicateKey));
+        assert_eq!(check_for_etcd(nest_both(&put_node, &delete_node)), Ok(()));
+        assert_eq!(check_for_etcd(nest_both(&delete_node, &put_node)), Err(Status::DuplicateKey));
     }
 
     #[test]

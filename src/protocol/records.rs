@@ -123,8 +123,8 @@ impl<'a> RangeResult<'a> {
         let (header, rest) = body.split_first_chunk::<16>()?;
         let count = header[..8].try_into().map(u64::from_le_bytes).ok()?;
         let record_count = header[8..12].try_into().map(u32::from_le_bytes).ok()?;
-        let next_key = u32::from_le_bytes(header[12..].try_into().ok()?) as usize;
-        let (bytes, next_key) = rest.split_at_checked(rest.len().checked_sub(next_key)?)?;
+        let next_key_len = u32::from_le_bytes(header[12..].try_into().ok()?) as usize;
+        let (bytes, next_key) = rest.split_at_checked(rest.len().checked_sub(next_key_len)?)?;
         Some(RangeResult { count, record_count, bytes, next_key })
     }
 

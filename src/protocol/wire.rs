@@ -47,7 +47,7 @@ pub enum RequestKind {
     Read = 3,
     /// A query served from this node's state, which may be stale.
     ReadLocal = 4,
-    /// Opens an exactly-once session through the log; the connection's writes belong to it from the reply on.
+    /// Opens an exactly-once session through the log. After the reply, the connection's writes belong to that session.
     OpenSession = 5,
     /// Ends the connection's session.
     CloseSession = 6,
@@ -97,7 +97,7 @@ pub enum ErrorCode {
     Unconfirmed = ERROR_CODE_BASE + 3,
     #[error("too many watches on this connection or server; cancel some")]
     TooManyWatches = ERROR_CODE_BASE + 4,
-    /// Only servers up to 0.2.0 send this.
+    /// Only servers up to 0.2.0 send this code.
     #[error("the watch's events were not read fast enough; open it again from the returned revision")]
     WatchTooSlow = ERROR_CODE_BASE + 5,
     #[error("the request id is in use by a watch, or out of range")]
@@ -279,7 +279,7 @@ pub fn put_frame(out: &mut Vec<u8>, kind: u8, request_id: u64, body: &[u8]) {
     out.extend_from_slice(body);
 }
 
-/// Appends a frame whose body `write` appends.
+/// Appends a frame, and calls `write` to append its body.
 pub fn put_frame_with(out: &mut Vec<u8>, kind: u8, request_id: u64, write: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.extend_from_slice(&Header { length: 0, kind, flags: 0, request_id }.encode());
@@ -320,8 +320,8 @@ mod tests {
         let response_kinds: Vec<u8> =
             (0..=255).filter(|b| ResponseKind::from_byte(*b).is_some_and(|s| s as u8 == *b)).collect();
         assert_eq!(response_kinds, [64, 65, 66, 67, 68, 69, 70]);
-        let error_codes = (0..2000).filter(|c| ErrorCode::from_code(*c).is_some_and(|f| f as u16 == *c)).count();
-        assert_eq!(error_codes, 10);
+        let error_code_count = (0..2000).filter(|c| ErrorCode::from_code(*c).is_some_and(|f| f as u16 == *c)).count();
+        assert_eq!(error_code_count, 10);
     }
 
     #[test]

@@ -12,7 +12,7 @@ pub type KeyRange<'a> = (&'a [u8], &'a [u8]);
 #[derive(Default)]
 pub struct WriteSet<'a> {
     puts: BTreeSet<&'a [u8]>,
-    /// Single deleted keys.
+    /// The keys that are deleted individually, and not as part of a range.
     deleted_keys: BTreeSet<&'a [u8]>,
     /// Disjoint deleted ranges, from their start to their optional end.
     deleted_ranges: BTreeMap<&'a [u8], Option<&'a [u8]>>,
@@ -37,8 +37,8 @@ impl<'a> WriteSet<'a> {
     /// Adds both branches of a nested transaction. Fails if either puts a key that this set already puts or deletes. Like etcd,
     /// it does not check the branches' deletions.
     pub fn add_nested(&mut self, then: WriteSet<'a>, otherwise: WriteSet<'a>) -> Result<(), Status> {
-        let conflicts = |key: &&[u8]| self.puts.contains(*key) || self.is_deleted(key);
-        if then.puts.iter().chain(&otherwise.puts).any(conflicts) {
+        let has_conflict = |key: &&[u8]| self.puts.contains(*key) || self.is_deleted(key);
+        if then.puts.iter().chain(&otherwise.puts).any(has_conflict) {
             return Err(Status::DuplicateKey);
         }
         self.add(then);
@@ -82,8 +82,9 @@ impl<'a> WriteSet<'a> {
     }
 
     fn is_deleted(&self, key: &[u8]) -> bool {
-        let preceding = self.deleted_ranges.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back();
-        self.deleted_keys.contains(key) || preceding.is_some_and(|(_, end)| end.is_none_or(|end| key < end))
+        let preceding_range =
+            self.deleted_ranges.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back();
+        self.deleted_keys.contains(key) || preceding_range.is_some_and(|(_, end)| end.is_none_or(|end| key < end))
     }
 
     fn has_put_in(&self, (start, end): KeyRange<'_>) -> bool {
@@ -104,7 +105,7 @@ impl<'a> WriteSet<'a> {
                 return;
             }
             [0] => None,
-            _ if end <= start => return, // An empty range.
+            _ if end <= start => return, // The range is empty.
             _ => Some(end),
         };
         // Merge the ranges that overlap or adjoin the new one.
@@ -184,17 +185,17 @@ mod tests {
     fn merging_agrees_with_comparing_all_pairs() {
         let mut rng = Rng::new(3);
         let keys: Vec<Vec<u8>> = (0..12u8).map(|n| vec![b'a' + n / 4, b'a' + n % 4]).collect();
-        let mut conflicts = 0;
+        let mut conflict_count = 0;
         for _ in 0..4_000 {
             let [first, second] = [(); 2].map(|()| NaiveSet::random(&keys, &mut rng));
-            let mut merged = first.to_write_set();
-            let has_conflict = merged.try_merge(second.to_write_set()).is_err();
+            let mut merged_set = first.to_write_set();
+            let has_conflict = merged_set.try_merge(second.to_write_set()).is_err();
             assert_eq!(has_conflict, first.conflicts_with(&second), "{first:?}, {second:?}");
-            conflicts += u32::from(has_conflict);
+            conflict_count += u32::from(has_conflict);
             for key in keys.iter().filter(|_| !has_conflict) {
-                assert_eq!(merged.is_deleted(key), first.is_deleted(key) || second.is_deleted(key));
+                assert_eq!(merged_set.is_deleted(key), first.is_deleted(key) || second.is_deleted(key));
             }
         }
-        assert!((101..3_900).contains(&conflicts));
+        assert!((101..3_900).contains(&conflict_count));
     }
 }

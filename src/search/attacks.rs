@@ -15,7 +15,7 @@ use crate::permissions::fixture;
 use crate::permissions::roles::Role;
 use crate::permissions::{Coverage, MEMBERS, Scanner, Search, should_stop, with_coverage};
 
-/// After a member is killed, errors and latencies do not count for this long.
+/// The time after a member is killed during which errors and latencies are ignored.
 const OUTAGE_DURATION: Duration = Duration::from_secs(5);
 
 #[derive(clap::Args)]

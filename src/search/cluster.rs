@@ -45,7 +45,7 @@ pub type Conn = u64;
 pub struct Settings {
     /// Configuration keys of the doors, in TOML.
     pub doors_toml: String,
-    /// Files that these keys refer to: relative path and content.
+    /// The relative path and the content of each file that `doors_toml` refers to.
     pub files: Vec<(&'static str, String)>,
     pub peer_secret: String,
 }
@@ -55,13 +55,13 @@ pub trait Cluster {
     /// Whether the cluster is simulated. A simulated cluster has no admin port, and is never slowed down by other programs.
     fn is_simulated(&self) -> bool;
 
-    /// The time since the start.
+    /// The time since the cluster started.
     fn now(&self) -> Duration;
 
     /// Runs the cluster and its connections for `duration`. Fails if a node has stopped unexpectedly.
     fn wait(&mut self, duration: Duration) -> Result<()>;
 
-    /// Opens a connection. If that fails, `receive` returns `None`.
+    /// Opens a connection. If the attempt fails, `receive` returns `None`.
     fn connect(&mut self, node: u8, port: Port) -> Conn;
 
     fn send(&mut self, conn: Conn, bytes: &[u8]);
@@ -69,7 +69,7 @@ pub trait Cluster {
     /// Takes the bytes that have arrived. Returns `None` after the end of the connection.
     fn receive(&mut self, conn: Conn) -> Option<Vec<u8>>;
 
-    /// Closes a connection as soon as its output is sent. Must be called once for each connection.
+    /// Closes a connection as soon as its output is sent. The caller must close each connection exactly once.
     fn close(&mut self, conn: Conn);
 
     fn kill(&mut self, node: u8);

@@ -71,28 +71,28 @@ pub fn run(args: &Args) -> Result<()> {
     }
     // A planted bug must not affect the preparation of a node.
     planted::set_enabled(false);
-    let findings = args.protocol.map_or_else(|| replay(args), |protocol| Search::run(args, protocol))?;
-    match (findings, planted::is_selected()) {
+    let finding_count = args.protocol.map_or_else(|| replay(args), |protocol| Search::run(args, protocol))?;
+    match (finding_count, planted::is_selected()) {
         (0, false) | (1.., true) => Ok(()),
         (0, true) => Err(anyhow!("the planted bug was not found; try more --secs")),
-        (_, false) => Err(anyhow!("the {findings} inputs above break a rule of src/search/README.md")),
+        (_, false) => Err(anyhow!("the {finding_count} inputs above break a rule of src/search/README.md")),
     }
 }
 
-/// Replays the recordings. Returns the number of those with a turn that takes too much time or memory.
+/// Replays the recordings. Returns the number of recordings in which a turn takes too much time or memory.
 fn replay(args: &Args) -> Result<usize> {
     // Replay the given recordings completely. Corpus recordings stop at a work limit.
-    let (mut findings, count) = (0, (!args.recordings.is_empty()).then_some(usize::MAX));
+    let (mut finding_count, turn_limit) = (0, (!args.recordings.is_empty()).then_some(usize::MAX));
     for path in if args.recordings.is_empty() { corpus::files() } else { args.recordings.clone() } {
-        let turns = corpus::read(&path)?.turns(count, args.limit());
-        let longest = turns.iter().max_by_key(|turn| turn.cpu).copied().unwrap_or_default();
-        let peak = turns.iter().map(|turn| turn.peak).max().unwrap_or(0);
-        let total: Duration = turns.iter().map(|turn| turn.cpu).sum();
-        let has_failed = longest.cpu > args.limit() || peak > MEMORY_BYTES;
+        let turns = corpus::read(&path)?.turns(turn_limit, args.limit());
+        let longest_turn = turns.iter().max_by_key(|turn| turn.cpu).copied().unwrap_or_default();
+        let peak_bytes = turns.iter().map(|turn| turn.peak).max().unwrap_or(0);
+        let total_time: Duration = turns.iter().map(|turn| turn.cpu).sum();
+        let has_failed = longest_turn.cpu > args.limit() || peak_bytes > MEMORY_BYTES;
         let (verdict, name) =
             (if has_failed { "FAIL" } else { "ok  " }, path.file_stem().unwrap_or_default().display());
-        println!("{verdict} {name}: {longest}; {total:.0?} in all, peak of {} MiB", peak >> 20);
-        findings += usize::from(has_failed);
+        println!("{verdict} {name}: {longest_turn}; {total_time:.0?} in all, peak of {} MiB", peak_bytes >> 20);
+        finding_count += usize::from(has_failed);
     }
-    Ok(findings)
+    Ok(finding_count)
 }

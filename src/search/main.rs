@@ -27,7 +27,7 @@ enum Command {
 }
 
 /// Calls `run` on a new thread. A seed is reproducible only on a new thread, because each thread caches compiled patterns, and a
-/// cache hit leaves a node more of its turn budget.
+/// cache hit uses less of a node's turn budget than a miss.
 fn on_new_thread<R: Send>(run: impl FnOnce() -> R + Send) -> R {
     std::thread::scope(|scope| scope.spawn(run).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }

@@ -118,11 +118,11 @@ impl<'a> World<'a> {
     fn step(&mut self) -> Result<()> {
         self.now = self.now.plus(Nanos::from_millis(1));
         self.clusters.iter_mut().try_for_each(|cluster| cluster.wait(Duration::from_millis(1)))?;
-        let time = || format!("after {} ms", self.now.as_millis());
-        self.oracle.check(&self.clusters).with_context(time)?;
+        let error_context = || format!("after {} ms", self.now.as_millis());
+        self.oracle.check(&self.clusters).with_context(error_context)?;
         self.movers.step(self.now, &mut self.clusters);
         for client in &mut self.clients {
-            client.step(self.now, &mut self.clusters, &mut self.oracle).with_context(time)?;
+            client.step(self.now, &mut self.clusters, &mut self.oracle).with_context(error_context)?;
         }
         let phase = self.move_state().phase;
         if std::mem::replace(&mut self.phase, phase) != phase {
@@ -206,7 +206,7 @@ impl<'a> World<'a> {
         Ok(())
     }
 
-    /// Starts and ends faults, one at a time. The fault rate is higher in short phases, so that they are covered too.
+    /// Starts and ends faults, one at a time. The fault rate is higher in short phases, so that faults occur in those phases too.
     fn update_faults(&mut self) -> Result<()> {
         if let Some((fault, _)) = self.fault.take_if(|(_, deadline)| *deadline <= self.now) {
             self.next_fault_at = self.now.plus(Nanos::from_millis(2000));
@@ -233,7 +233,7 @@ impl<'a> World<'a> {
             Fault::DropWatchEvent,
         ];
         let fault = *self.rng.pick(&faults);
-        // Keep most faults short. A longer outage lets leases expire on the source, which by design prevents switching back.
+        // Keep most faults short. A longer outage lets leases expire on the source, and the mover then refuses to switch back.
         let is_harmless = matches!(fault, Fault::Disconnect) && self.phase == Phase::Following;
         let duration_ms = self.rng.between(100, if is_harmless { 6000 } else { 2500 });
         self.fault = Some((fault, self.now.plus(Nanos::from_millis(duration_ms))));

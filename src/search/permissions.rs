@@ -28,7 +28,8 @@ use crate::{on_new_thread, planted};
 /// The members that remain after the setup.
 pub const MEMBERS: [u8; 3] = [1, 2, 3];
 
-/// The number of rounds per simulated cluster. Together they must last long enough for an abandoned Consul session to expire.
+/// The number of rounds per simulated cluster. Together the rounds must last long enough for an abandoned Consul session to
+/// expire.
 const ROUNDS: u64 = 24;
 
 /// How long a search may exceed its time limit in order to send every call at least once.

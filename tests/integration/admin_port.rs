@@ -1,5 +1,5 @@
 //! Tests the admin port of a real node: which identity may make which calls, which errors denied callers get, and what the audit
-//! log records. Also tests that slow clients do not block others.
+//! log records. Also tests that slow clients do not block other clients.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -25,30 +25,30 @@ struct Caller {
     permissions: Vec<Permission>,
 }
 
-/// Goal: test every call with every identity. The calls come from the node's own list, so that none is forgotten.
+/// Goal: test every call with every identity. The calls come from the node's own list, so that no call is missed.
 #[test]
 fn each_call_requires_its_permission() {
     let dir = &temp_dir();
     let authority = Authority::new(dir, "ours");
-    let caller = |name: &str, permissions: &[Permission]| Caller {
+    let new_caller = |name: &str, permissions: &[Permission]| Caller {
         subject: format!("CN={name},O=acme"),
         credentials: Some(authority.issue(name, &format!("/O=acme/CN={name}"), &["somebody.example"], 10)),
         permissions: permissions.into(),
     };
-    let server = authority.issue_node("server", 1);
+    let server_credentials = authority.issue_node("server", 1);
     let callers = [
         Caller { subject: "anybody".into(), credentials: None, permissions: vec![] },
-        caller("eve", &[]),
-        Caller { subject: "CN=server".into(), credentials: Some(server.clone()), permissions: vec![] },
-        caller("watcher", &[Permission::View]),
-        caller("ann", &[Permission::View, Permission::Operate]),
-        caller("backup", &[Permission::View, Permission::ReadAll]),
+        new_caller("eve", &[]),
+        Caller { subject: "CN=server".into(), credentials: Some(server_credentials.clone()), permissions: vec![] },
+        new_caller("watcher", &[Permission::View]),
+        new_caller("ann", &[Permission::View, Permission::Operate]),
+        new_caller("backup", &[Permission::View, Permission::ReadAll]),
     ];
     let mut node = new_server(dir);
     node.set("admin-viewers", "CN=watcher,O=acme")
         .set("admin-operators", "CN=ann,O=acme")
         .set("admin-readers", "CN=backup,O=acme");
-    node.listen("zk").set_tls(&server, &authority.ca).spawn();
+    node.listen("zk").set_tls(&server_credentials, &authority.ca).spawn();
     let addr = node.address("admin");
     let request = |caller: &Caller, call: &str| {
         http::request(addr, Some(&authority.client_config(caller.credentials.as_ref())), call, "", b"")
@@ -65,33 +65,33 @@ fn each_call_requires_its_permission() {
 
     let calls = ENDPOINTS.iter().map(|call| (call.name.replace("ID", "9"), call.permission));
     let pages = COMMANDS.iter().map(|(name, _, permission)| (format!("GET /commands/{name}"), Some(*permission)));
-    let list = ("GET /commands".to_owned(), Some(Permission::View));
-    for (call, permission) in calls.chain([list]).chain(pages) {
+    let list_call = ("GET /commands".to_owned(), Some(Permission::View));
+    for (call, permission) in calls.chain([list_call]).chain(pages) {
         for caller in &callers {
             let is_allowed = permission.is_none_or(|permission| caller.permissions.contains(&permission));
             let response = request(caller, &call).expect(&call);
             let (code, body) = (response.status, response.text());
-            let case = format!("{call} by {}: {code} {body}", caller.subject);
+            let context = format!("{call} by {}: {code} {body}", caller.subject);
             let log = node.log();
             let is_audited = |result: &str| {
-                let line = format!("audit user=\"{}\" from=127.0.0.1:", caller.subject);
-                let rest = format!(" protocol=admin action=\"{call}\" result={result}");
-                log.lines().any(|output| output.contains(&line) && output.contains(&rest))
+                let line_prefix = format!("audit user=\"{}\" from=127.0.0.1:", caller.subject);
+                let line_suffix = format!(" protocol=admin action=\"{call}\" result={result}");
+                log.lines().any(|output| output.contains(&line_prefix) && output.contains(&line_suffix))
             };
             if !is_allowed {
                 let key = permission.unwrap().config_key();
-                assert!(code == 403 && body.contains(key) && body.len() < 400, "{case}");
-                assert!(!body.contains("\"node\"") && is_audited("denied"), "{case}");
+                assert!(code == 403 && body.contains(key) && body.len() < 400, "{context}");
+                assert!(!body.contains("\"node\"") && is_audited("denied"), "{context}");
                 continue;
             }
-            assert_ne!(code, 403, "{case}");
+            assert_ne!(code, 403, "{context}");
             match permission {
                 None if !caller.permissions.contains(&Permission::View) => {
-                    assert!(matches!(&*body, "ok\n" | "ready\n" | "not ready\n"), "{case}");
+                    assert!(matches!(&*body, "ok\n" | "ready\n" | "not ready\n"), "{context}");
                 }
-                None | Some(Permission::View) => assert!(!is_audited("done"), "{case}"),
-                // The admin port rejects an invalid call with a 400 before it runs, so such a call needs no audit line.
-                Some(_) => assert!(code == 400 || is_audited("done") || is_audited("failed"), "{case}"),
+                None | Some(Permission::View) => assert!(!is_audited("done"), "{context}"),
+                // The admin port rejects an invalid call with a 400 before running it, so such a call needs no audit line.
+                Some(_) => assert!(code == 400 || is_audited("done") || is_audited("failed"), "{context}"),
             }
         }
     }
@@ -103,7 +103,7 @@ fn each_call_requires_its_permission() {
     node.await_log("action=\"TLS handshake\" result=denied");
 
     // The tools' errors state the caller's identity and the configuration key that grants the missing permission.
-    let tool = |caller: &Caller, args: &[&str]| {
+    let run_tool = |caller: &Caller, args: &[&str]| {
         let mut command = quorate(args);
         command.args(["--admin", &addr.to_string(), "--tls-ca", path_str(&authority.ca)]);
         if let Some(credentials) = &caller.credentials {
@@ -120,11 +120,11 @@ fn each_call_requires_its_permission() {
         (4, vec!["snapshot", "save", &snapshot], ["CN=ann,O=acme", "admin-readers"]),
         (4, vec!["snapshot", "save", &snapshot, "--stale"], ["CN=ann,O=acme", "admin-readers"]),
     ] {
-        let Output { status, stderr, .. } = tool(&callers[caller], &args);
+        let Output { status, stderr, .. } = run_tool(&callers[caller], &args);
         assert_eq!(status.code(), Some(1), "{args:?}: {stderr}");
         assert_contains(&stderr, &fragments);
     }
-    assert!(tool(&callers[5], &["snapshot", "save", &snapshot]).status.success());
+    assert!(run_tool(&callers[5], &["snapshot", "save", &snapshot]).status.success());
 }
 
 /// Health probes must get a prompt response while many clients send their requests very slowly.
@@ -159,15 +159,15 @@ fn slow_connections_do_not_delay_probes() {
     }
 }
 
-/// Regression: every process on loopback could operate the node, and fetch a snapshot with protected znodes.
+/// Regression: every local process could operate the node, and fetch a snapshot with protected znodes.
 #[test]
 fn admin_token_is_required_if_no_permissions_are_configured() {
     let tmp = temp_dir();
     let mut node = new_server(tmp.path());
     node.start();
     let admin = node.address("admin");
-    let response = |call: &str, headers: &str| http::request(admin, None, call, headers, b"").expect(call);
-    let is_denied = |call: &str, headers: &str| response(call, headers).status == 403;
+    let send_request = |call: &str, headers: &str| http::request(admin, None, call, headers, b"").expect(call);
+    let is_denied = |call: &str, headers: &str| send_request(call, headers).status == 403;
     for call in &ENDPOINTS {
         for headers in ["", "Authorization: Bearer \r\n", "Authorization: Bearer wrong\r\n"] {
             let needs_token = call.permission.is_some_and(|permission| permission != Permission::View);
@@ -175,7 +175,7 @@ fn admin_token_is_required_if_no_permissions_are_configured() {
         }
         assert_eq!(is_denied(call.name, "X-Quorate-Check: 1\r\n"), call.permission.is_some(), "{}", call.name);
     }
-    let challenge = response("GET /log", "").json();
+    let challenge = send_request("GET /log", "").json();
     let token = std::fs::read_to_string(challenge["token_file"].as_str().unwrap()).unwrap();
     assert!(ENDPOINTS.iter().all(|call| !is_denied(call.name, &format!("Authorization: Bearer {token}\r\n"))));
     assert!(!is_denied(&format!("GET /data/keys?token={token}"), ""));
@@ -201,7 +201,8 @@ fn a_command_does_not_send_the_admin_token() {
     assert!(requests.contains("Bearer proof.1.") && !requests.contains("lasting"), "{requests}");
 }
 
-/// Regression: a process on loopback, where no limit per address applies, could take all connections and keep other clients out.
+/// Regression: a local process could take all connections and keep other clients out, because the loopback address has no
+/// connection limit.
 #[test]
 fn a_client_that_fills_the_connection_table_does_not_keep_others_out() {
     let tmp = temp_dir();
@@ -213,8 +214,8 @@ fn a_client_that_fills_the_connection_table_does_not_keep_others_out() {
         stream.write_all(b"GET /version HTTP/1.1\r\n\r\n").is_ok()
             && stream.read(&mut [0; 4096]).is_ok_and(|length| length > 0)
     };
-    let connect = |index| Some(TcpStream::connect(etcd).unwrap()).filter(|new| is_served(new)).ok_or(index);
+    let connect = |index| Some(TcpStream::connect(etcd).unwrap()).filter(|stream| is_served(stream)).ok_or(index);
     let streams: Vec<TcpStream> = (0..200).map(connect).collect::<Result<_, _>>().expect("each new client is served");
-    let open: Vec<usize> = (0..200).filter(|index| is_served(&streams[*index])).collect();
-    assert_eq!(open, Vec::from_iter((0..28).chain(196..200)));
+    let open_indexes: Vec<usize> = (0..200).filter(|index| is_served(&streams[*index])).collect();
+    assert_eq!(open_indexes, Vec::from_iter((0..28).chain(196..200)));
 }

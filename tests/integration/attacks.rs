@@ -44,13 +44,13 @@ fn all_attacks_at_once_do_not_delay_a_well_behaved_client() {
 
 fn start(program: Command) -> Cluster {
     let cluster = Cluster::start_with(program, &[]);
-    let secret = cluster.dir.join("consul-token");
-    std::fs::write(&secret, SECRET).unwrap();
+    let token_file = cluster.dir.join("consul-token");
+    std::fs::write(&token_file, SECRET).unwrap();
     cluster.kill(&[1, 2, 3]);
     for id in 1..=3 {
         let file = cluster.config_file(id);
         let settings =
-            format!("memory = \"256M\"\nconsul-acl = \"deny\"\nconsul-acl-initial-management = {secret:?}\n");
+            format!("memory = \"256M\"\nconsul-acl = \"deny\"\nconsul-acl-initial-management = {token_file:?}\n");
         std::fs::write(&file, settings + &std::fs::read_to_string(&file).unwrap()).unwrap();
     }
     cluster.restart_and_wait(&[1, 2, 3]);
@@ -70,8 +70,8 @@ fn run(program: Command, keys: usize, seconds: u64) -> Value {
     attacks.retain(|attack| attack.name.contains(&name_filter));
 
     cluster.set_step("attacking");
-    let peaks = || cluster.nodes().iter().map(|node| node.memory_kib("VmHWM")).collect::<Vec<_>>();
-    let (peaks_before, deadline) = (peaks(), Instant::now() + Duration::from_secs(seconds));
+    let peak_memory_kib = || cluster.nodes().iter().map(|node| node.memory_kib("VmHWM")).collect::<Vec<_>>();
+    let (peaks_before, deadline) = (peak_memory_kib(), Instant::now() + Duration::from_secs(seconds));
     let report = std::thread::scope(|scope| {
         let threads = attacks.iter().map(|attack| {
             scope.spawn(|| {
@@ -87,12 +87,12 @@ fn run(program: Command, keys: usize, seconds: u64) -> Value {
             "attacks": threads.into_iter().map(|thread| thread.join().unwrap()).collect::<Vec<_>>(),
             "highest_metrics": metrics.join().unwrap(),
             "vm_hwm_kib_before": peaks_before,
-            "vm_hwm_kib": peaks(),
+            "vm_hwm_kib": peak_memory_kib(),
         })
     });
     println!("{report}");
     wait_for("a write after the attacks", || client.put(b"good", b"").ok());
-    assert!(peaks().iter().all(|kib| *kib < PEAK_MAX_KIB), "the nodes took {:?} KiB", peaks());
+    assert!(peak_memory_kib().iter().all(|kib| *kib < PEAK_MAX_KIB), "the nodes took {:?} KiB", peak_memory_kib());
     report
 }
 
@@ -106,26 +106,26 @@ fn measure_latency(client: &mut EtcdClient, deadline: Instant) -> Value {
             errors.push(error.downcast::<Status>().expect("the well-behaved client stays connected").0);
         }
         latencies.push(due_at.elapsed().as_micros() as u64);
-        due_at += Duration::from_millis(47); // No attack has this period, so the samples do not fall in step with one.
+        due_at += Duration::from_millis(47); // This period differs from those of all attacks, to avoid aliasing.
     }
-    let mut sorted = latencies.clone();
-    sorted.sort_unstable();
-    let percentile = |percent: usize| sorted[(sorted.len() * percent).div_ceil(100) - 1];
+    let mut sorted_latencies = latencies.clone();
+    sorted_latencies.sort_unstable();
+    let percentile = |percent: usize| sorted_latencies[(sorted_latencies.len() * percent).div_ceil(100) - 1];
     json!({"p50_us": percentile(50), "p99_us": percentile(99), "max_us": percentile(100), "errors": errors, "latencies_us": latencies})
 }
 
 fn highest_metrics(node: &Node, deadline: Instant) -> BTreeMap<String, u64> {
-    let mut highest = BTreeMap::new();
+    let mut max_values = BTreeMap::new();
     while Instant::now() < deadline {
         for (name, value) in node.metrics().lines().filter_map(|line| line.split_once(' ')) {
             if ["client_memory", "disconnects_memory", "longest_iteration"].iter().any(|part| name.contains(part)) {
-                let max: &mut u64 = highest.entry(name.to_owned()).or_default();
+                let max: &mut u64 = max_values.entry(name.to_owned()).or_default();
                 *max = value.parse::<u64>().unwrap().max(*max);
             }
         }
         std::thread::sleep(Duration::from_millis(300));
     }
-    highest
+    max_values
 }
 
 fn fill_consul(addr: SocketAddr, keys: usize) {
@@ -136,9 +136,9 @@ fn fill_consul(addr: SocketAddr, keys: usize) {
     send("PUT /v1/kv/key", String::new());
     assert_eq!(http::request(addr, None, "GET /v1/kv/key", "", b"").unwrap().status, 403, "ACLs are on");
     (0..8).for_each(|n| send(&format!("PUT /v1/kv/big/{n}"), "x".repeat(VALUE_BYTES)));
-    for first in (0..keys).step_by(125) {
-        let set = |n| json!({"KV": {"Verb": "set", "Key": format!("many/{n}")}});
-        send("PUT /v1/txn", Value::from_iter((first..first + 125).map(set)).to_string());
+    for first_key in (0..keys).step_by(125) {
+        let set_op = |n| json!({"KV": {"Verb": "set", "Key": format!("many/{n}")}});
+        send("PUT /v1/txn", Value::from_iter((first_key..first_key + 125).map(set_op)).to_string());
     }
     let service = json!({"Service": "${name.full}".repeat(4000)});
     let query = json!({"Name": "t", "Template": {"Type": "name_prefix_match"}, "Service": service});
@@ -149,10 +149,10 @@ fn fill_zookeeper(addr: SocketAddr, znodes: usize) {
     let mut zk_client = ZkClient::connect(addr).unwrap();
     assert_eq!(zk_client.create("/big", &"x".repeat(VALUE_BYTES)), Some(0));
     assert_eq!(zk_client.create("/many", ""), Some(0));
-    let empty = [&[0; 4][..], OPEN, &[0; 4]].concat();
-    for first in (0..znodes).step_by(500) {
-        let create = |n| (op::CREATE, record(&format!("/many/{n}"), &empty));
-        zk_client.call(op::MULTI, &multi((first..first + 500).map(create))).unwrap();
+    let empty_znode_fields = [&[0; 4][..], OPEN, &[0; 4]].concat();
+    for first_znode in (0..znodes).step_by(500) {
+        let create_op = |n| (op::CREATE, record(&format!("/many/{n}"), &empty_znode_fields));
+        zk_client.call(op::MULTI, &multi((first_znode..first_znode + 500).map(create_op))).unwrap();
     }
     assert!(zk_client.get(&format!("/many/{}", znodes - 1), false).unwrap().is_ok());
 }

@@ -22,8 +22,8 @@ fn write(client: &mut Client, keys: impl Iterator<Item = u32>, round: u8) {
 /// Verifies all values. Keys below `rewritten_keys` must have their value from the second round.
 fn check(client: &mut Client, rewritten_keys: u32) {
     for key in 0..KEYS {
-        let stored = client.get(&key.to_be_bytes()).unwrap().expect("the key was written");
-        assert!(stored.value == value(key, u8::from(key < rewritten_keys)), "key {key}");
+        let stored_kv = client.get(&key.to_be_bytes()).unwrap().expect("the key was written");
+        assert!(stored_kv.value == value(key, u8::from(key < rewritten_keys)), "key {key}");
     }
 }
 
@@ -41,7 +41,7 @@ fn backup_bytes(node: &Node) -> usize {
     node.admin("GET /snapshot").expect("a backup").body.len()
 }
 
-/// Damages a leaf from the first checkpoint, which all later ones share.
+/// Damages a leaf that the first checkpoint wrote and that all later checkpoints share.
 fn corrupt_leaf(data: &Path) {
     let file = File::options().write(true).open(data.join("pages-00000")).unwrap();
     file.write_all_at(b"rot", 100 << 20).unwrap();
@@ -68,15 +68,15 @@ fn start(server: &mut Server) -> Client {
 #[ignore = "slow: writes a state of 280 MiB"]
 fn single_node_checkpoints_incrementally_and_reports_damage() {
     let dir = temp_dir();
-    let (data, snapshot) = (dir.join("node"), dir.path().join("saved"));
+    let (data, snapshot) = (dir.join("node"), dir.join("saved"));
     let mut server = Server::new(&data);
     let mut client = start(&mut server);
     write(&mut client, 0..KEYS, 0);
     make_checkpoint(&server, &server);
-    let before = counter(&server, "written_bytes");
+    let written_bytes_before = counter(&server, "written_bytes");
     write(&mut client, 0..10, 1);
     make_checkpoint(&server, &server);
-    let written_bytes = counter(&server, "written_bytes") - before;
+    let written_bytes = counter(&server, "written_bytes") - written_bytes_before;
     assert!((10 << 20..12 << 20).contains(&written_bytes), "ten values and their history took {written_bytes} bytes");
     assert!(server.metrics().contains("quorate_checkpoint_completed_total"));
 
@@ -120,8 +120,8 @@ fn restore_into_small_memory(snapshot: &Path, data: &Path) {
         write(&mut client, 20..KEYS, 1);
         assert!(backup_bytes(&server) > (KEYS as usize) << 19);
         assert!(counter(&server, "disk_only_leaves") > u64::from(KEYS) / 2);
-        let peak = server.memory_kib("VmHWM");
-        assert!(peak >> 10 <= 147, "{peak} KiB were resident");
+        let peak_kib = server.memory_kib("VmHWM");
+        assert!(peak_kib >> 10 <= 147, "{peak_kib} KiB were resident");
         server.kill();
     }
 }
@@ -144,9 +144,9 @@ fn member_fetches_damaged_leaf_and_delta_from_a_peer() {
 
     write(&mut connect(leader), 0..1, 1);
     make_checkpoint(&cluster.node(leader), &cluster.node(follower));
-    let last = cluster.node(follower).status()["last"].as_u64();
+    let last_index = cluster.node(follower).status()["last"].as_u64();
     cluster.kill(&[follower]);
-    while cluster.node(leader).status()["base"].as_u64() <= last {
+    while cluster.node(leader).status()["base"].as_u64() <= last_index {
         write(&mut connect(leader), (0..80).map(|index| index % 20), 1);
         make_checkpoint(&cluster.node(leader), &cluster.node(leader));
     }

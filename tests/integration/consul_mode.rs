@@ -10,20 +10,20 @@ use testkit::{Process, Signal, http, quorate, temp_dir, wait_for};
 #[test]
 fn a_reload_reads_the_configuration_directory_again() {
     let (dir, data) = (tempfile::tempdir().unwrap(), temp_dir());
-    let (socket, file) = (dir.path().join("socket"), |name: &str| dir.path().join(format!("{name}.json")));
-    let define = |name: &str, port: u16| {
+    let (socket, config_path) = (dir.path().join("socket"), |name: &str| dir.path().join(format!("{name}.json")));
+    let define_service = |name: &str, port: u16| {
         let config = json!({ "service": { "name": name, "id": format!("{name} 1"), "port": port } });
-        std::fs::write(file(name), config.to_string()).unwrap();
+        std::fs::write(config_path(name), config.to_string()).unwrap();
     };
-    let agent = json!({
+    let agent_config = json!({
         "server": true,
         "data_dir": data.join("agent"),
         "addresses": { "http": format!("unix://{}", socket.display()) },
         "ports": { "dns": -1, "https": 8501 },
         "acl": { "enabled": true, "default_policy": "deny", "tokens": { "master": "secret" } },
     });
-    std::fs::write(file("agent"), agent.to_string()).unwrap();
-    define("web", 80);
+    std::fs::write(config_path("agent"), agent_config.to_string()).unwrap();
+    define_service("web", 80);
     let node = Process::spawn_logged(quorate(&["consul", "agent", "-config-dir"]).arg(dir.path()), &data.join("log"));
     let request = |call: &str| http::request_on(UnixStream::connect(&socket).ok()?, call, "", b"");
     let await_services = |filter: &str, expected: &str| {
@@ -32,17 +32,17 @@ fn a_reload_reads_the_configuration_directory_again() {
     };
     await_services("", r#"{"consul":[],"web":[]}"#);
 
-    define("db", 5432);
+    define_service("db", 5432);
     assert_eq!(request("PUT /v1/agent/reload").unwrap().status, 403);
     assert_eq!(request("PUT /v1/agent/reload?token=secret").unwrap().status, 200);
     await_services("", r#"{"consul":[],"db":[],"web":[]}"#);
     await_services("ServicePort==80", r#"{"web":[]}"#);
 
-    std::fs::write(file("web"), "{").unwrap();
+    std::fs::write(config_path("web"), "{").unwrap();
     node.signal(Signal::HUP);
     std::thread::sleep(Duration::from_millis(500));
     await_services("", r#"{"consul":[],"db":[],"web":[]}"#);
-    std::fs::remove_file(file("web")).unwrap();
+    std::fs::remove_file(config_path("web")).unwrap();
     node.signal(Signal::HUP);
     await_services("", r#"{"consul":[],"db":[]}"#);
 }

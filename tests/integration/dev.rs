@@ -40,13 +40,14 @@ fn a_local_cluster_starts_stops_and_resumes() {
 
     assert!(!restart(dir, "2").status.success(), "a running node was started again");
     signal(nodes[1].pid, Signal::KILL);
-    let restarted = wait_for("a new process", || restart(dir, "2").status.success().then(|| read_nodes(dir)).flatten());
-    assert!(restarted[1].pid != nodes[1].pid && restarted[0].pid == nodes[0].pid);
-    wait_until("the restarted node is ready", || restarted[1].is_ready());
+    let restarted_nodes =
+        wait_for("a new process", || restart(dir, "2").status.success().then(|| read_nodes(dir)).flatten());
+    assert!(restarted_nodes[1].pid != nodes[1].pid && restarted_nodes[0].pid == nodes[0].pid);
+    wait_until("the restarted node is ready", || restarted_nodes[1].is_ready());
 
     process.signal(Signal::TERM);
     assert!(process.await_exit().success());
-    assert!(!restarted.iter().any(Node::is_running) && read_nodes(dir).is_none());
+    assert!(!restarted_nodes.iter().any(Node::is_running) && read_nodes(dir).is_none());
 
     // Restart the same cluster without specifying its size or ports. Its nodes must not outlive a killed `dev`.
     let process = start(dir, &[]);
@@ -74,21 +75,21 @@ fn the_advice_for_a_small_disk_works() {
     let dir = &tmp.join("dev");
     let flags = |disk| ["--nodes", "3", "--port-offset", offset.as_str(), "--disk", disk];
     let output = run_failing(&mut dev(dir, &flags("8M")));
-    let advice = output.split_whitespace().skip_while(|word| *word != "--disk").nth(1).expect("a size");
-    let mut process = start(dir, &flags(advice));
+    let advised_size = output.split_whitespace().skip_while(|word| *word != "--disk").nth(1).expect("a size");
+    let mut process = start(dir, &flags(advised_size));
     wait_for("a ready cluster", || {
         assert!(process.exit_status().is_none(), "the advice does not work: {output}");
         read_nodes(dir)
     });
 }
 
-/// Another node that already uses the ports reports ready. `quorate dev` must not mistake it for its own node.
+/// Another node already uses the ports and reports that it is ready. `quorate dev` must not mistake that node for its own.
 #[test]
 fn a_foreign_node_on_the_same_ports_is_detected() {
     let (tmp, offset) = (temp_dir(), free_offset().to_string());
-    let (first, second) = (tmp.join("first"), tmp.path().join("second"));
-    let _dev = start(&first, &["--port-offset", &offset]);
-    wait_for("a ready node", || read_nodes(&first));
-    assert_contains(&run_failing(&mut dev(&second, &["--port-offset", &offset])), &["is in use"]);
-    assert!(read_nodes(&second).is_none());
+    let (first_dir, second_dir) = (tmp.join("first"), tmp.join("second"));
+    let _dev = start(&first_dir, &["--port-offset", &offset]);
+    wait_for("a ready node", || read_nodes(&first_dir));
+    assert_contains(&run_failing(&mut dev(&second_dir, &["--port-offset", &offset])), &["is in use"]);
+    assert!(read_nodes(&second_dir).is_none());
 }

@@ -28,8 +28,8 @@ fn the_log_recycles_its_space_on_a_small_disk() {
         writers.time_to_ack();
         std::thread::sleep(Duration::from_millis(500));
         let status = cluster.node(1).status();
-        let [used, limit] = ["used_bytes", "limit_bytes"].map(|key| status["disk"][key].as_u64().unwrap());
-        assert!(limit < 200 << 20 && used <= limit, "{status}");
+        let [used_bytes, limit_bytes] = ["used_bytes", "limit_bytes"].map(|key| status["disk"][key].as_u64().unwrap());
+        assert!(limit_bytes < 200 << 20 && used_bytes <= limit_bytes, "{status}");
         log_mib = status["last"].as_u64().unwrap() >> 6;
     }
     cluster.set_step("starting it again");
@@ -67,8 +67,8 @@ fn full_disks_reject_only_new_data() {
     let mut second_client = wait_for("a new session", || ZkClient::connect(zk_address));
     let any_version = (-1i32).to_be_bytes();
     assert_eq!(second_client.call(op::DELETE, &zk::record("/before", &any_version)).unwrap().0, code::OK);
-    let leader = cluster.node(cluster.leader()).status();
-    assert_eq!(leader["disk"]["rejects_writes"], true, "{leader}");
+    let leader_status = cluster.node(cluster.leader()).status();
+    assert_eq!(leader_status["disk"]["rejects_writes"], true, "{leader_status}");
 
     cluster.set_step("starting on full disks");
     cluster.kill(&[1, 2, 3]);
@@ -90,19 +90,19 @@ fn a_member_fetches_the_largest_state_that_its_disk_is_planned_for() {
     let mut client = cluster.node(leader).client();
     let status_number =
         |cluster: &Cluster, id, path| wait_for(path, || cluster.node(id).status().pointer(path)?.as_u64());
-    let keys = (status_number(&cluster, leader, "/disk/state_max_bytes") / 100 * 85) >> 15;
+    let key_count = (status_number(&cluster, leader, "/disk/state_max_bytes") / 100 * 85) >> 15;
     // Retry, because writes are rejected while the leader drops history to free space.
     let mut overwrite = || {
-        for key in 0..keys {
+        for key in 0..key_count {
             wait_for("an accepted write", || client.put(&key.to_be_bytes(), &[1; 32 << 10]).ok());
         }
     };
     (0..4).for_each(|_| overwrite());
-    let last = status_number(&cluster, leader, "/last");
+    let last_index = status_number(&cluster, leader, "/last");
     cluster.set_step("writing without one member");
     cluster.kill(&[lagging_id]);
     (0..4).for_each(|_| overwrite());
-    assert!(status_number(&cluster, leader, "/base") > last, "the member could catch up from the log");
+    assert!(status_number(&cluster, leader, "/base") > last_index, "the member could catch up from the log");
 
     cluster.set_step("fetching the state");
     cluster.restart_and_wait(&[lagging_id]);
@@ -113,8 +113,8 @@ fn a_member_fetches_the_largest_state_that_its_disk_is_planned_for() {
     await_agreement(&cluster.nodes());
 }
 
-/// Regression: with a follower's disk limited to 50 writes per second, its clients got 77 responses while others got 3,100. The
-/// leader replicated to that follower only as fast as its disk could write.
+/// Regression: with a follower's disk limited to 50 writes per second, its clients got 77 responses while the clients of other
+/// nodes got 3,100. The leader replicated to that follower only as fast as its disk could write.
 #[test]
 #[ignore = "needs root and cgroups"]
 fn a_slow_follower_disk_does_not_slow_its_clients() {
@@ -126,24 +126,27 @@ fn a_slow_follower_disk_does_not_slow_its_clients() {
     cluster.set_step("writing through all nodes");
     let count_writes = |node: &Node| {
         let mut client = node.client();
-        let (started_at, mut completed) = (Instant::now(), 0u64);
+        let (started_at, mut write_count) = (Instant::now(), 0u64);
         while started_at.elapsed().as_secs() < SECONDS {
-            client.put(&[node.id as u8, completed as u8], &[1; 100]).unwrap();
-            completed += 1;
+            client.put(&[node.id as u8, write_count as u8], &[1; 100]).unwrap();
+            write_count += 1;
         }
-        completed
+        write_count
     };
     let nodes = cluster.nodes();
     // Each node serves two clients.
-    let counts: Vec<u64> = std::thread::scope(|scope| {
+    let write_counts: Vec<u64> = std::thread::scope(|scope| {
         let clients = Vec::from_iter(nodes.iter().map(|node| [(); 2].map(|()| scope.spawn(|| count_writes(node)))));
         clients.into_iter().map(|pair| pair.map(|client| client.join().unwrap()).iter().sum()).collect()
     });
     let leader = cluster.leader();
-    let other = (1..=3).find(|&id| id != slow_id && id != leader).unwrap();
-    let [via_slow, via_other, via_leader] = [slow_id, other, leader].map(|id| counts[id as usize - 1]);
-    println!("{via_slow} responses through the slow node, {via_other} and {via_leader} through others");
-    assert!(via_slow * 10 >= via_other * 8, "{counts:?}; the slow node is {slow_id}");
+    let other_id = (1..=3).find(|&id| id != slow_id && id != leader).unwrap();
+    let [slow_node_writes, other_node_writes, leader_writes] =
+        [slow_id, other_id, leader].map(|id| write_counts[id as usize - 1]);
+    println!(
+        "{slow_node_writes} responses through the slow node, {other_node_writes} and {leader_writes} through others"
+    );
+    assert!(slow_node_writes * 10 >= other_node_writes * 8, "{write_counts:?}; the slow node is {slow_id}");
     await_agreement(&nodes);
 }
 
@@ -156,28 +159,30 @@ fn small_disks_sustain_writes() {
     const WRITERS: u64 = 8;
     let (seconds, rate) = (env_or("QUORATE_SECONDS", 300), env_or("QUORATE_RATE", 10_000));
     let cluster = Cluster::on_small_disks(3, 512);
-    let (stop, completed, max_wait_ms) = (AtomicBool::new(false), AtomicU64::new(0), AtomicU64::new(0));
+    let (is_stopping, completed_writes, max_wait_ms) = (AtomicBool::new(false), AtomicU64::new(0), AtomicU64::new(0));
     let started_at = Instant::now();
     std::thread::scope(|scope| {
         for writer in 0..WRITERS {
-            let (cluster, stop, completed, max_wait_ms) = (&cluster, &stop, &completed, &max_wait_ms);
+            let (cluster, is_stopping, completed_writes, max_wait_ms) =
+                (&cluster, &is_stopping, &completed_writes, &max_wait_ms);
             scope.spawn(move || {
                 let mut pipe = Pipe::connect(cluster.client_config()).unwrap();
-                let mut sent = 0u64;
-                while !stop.load(Ordering::Relaxed) {
+                let mut sent_count = 0u64;
+                while !is_stopping.load(Ordering::Relaxed) {
                     // Send the writes in bursts, one every ten milliseconds.
                     let due_count = started_at.elapsed().as_millis() as u64 / 10 * rate / 100 / WRITERS;
                     let mut request_ids = Vec::new();
-                    while sent < due_count && request_ids.len() < 256 {
-                        let key = (sent * WRITERS + writer) * 7_919 % KEYS;
-                        request_ids.push(pipe.start_write(&[put_op(key.to_be_bytes(), [sent as u8; 1_000])]).unwrap());
-                        sent += 1;
+                    while sent_count < due_count && request_ids.len() < 256 {
+                        let key = (sent_count * WRITERS + writer) * 7_919 % KEYS;
+                        request_ids
+                            .push(pipe.start_write(&[put_op(key.to_be_bytes(), [sent_count as u8; 1_000])]).unwrap());
+                        sent_count += 1;
                     }
                     let sent_at = Instant::now();
                     for request_id in request_ids {
                         let reply = pipe.finish(request_id).expect("no write is lost");
                         assert_eq!(reply[..2], [0, 0], "refused after {:?}", started_at.elapsed());
-                        completed.fetch_add(1, Ordering::Relaxed);
+                        completed_writes.fetch_add(1, Ordering::Relaxed);
                     }
                     max_wait_ms.fetch_max(sent_at.elapsed().as_millis() as u64, Ordering::Relaxed);
                     std::thread::sleep(Duration::from_millis(2));
@@ -186,14 +191,19 @@ fn small_disks_sustain_writes() {
         }
         while started_at.elapsed().as_secs() < seconds {
             std::thread::sleep(Duration::from_secs(10));
-            let disks: Vec<String> = cluster.nodes().iter().map(|node| node.status()["disk"].to_string()).collect();
-            let (completed, max_wait_ms) = (completed.load(Ordering::Relaxed), max_wait_ms.swap(0, Ordering::Relaxed));
+            let disk_statuses: Vec<String> =
+                cluster.nodes().iter().map(|node| node.status()["disk"].to_string()).collect();
+            let (completed_writes, max_wait_ms) =
+                (completed_writes.load(Ordering::Relaxed), max_wait_ms.swap(0, Ordering::Relaxed));
             let elapsed_s = started_at.elapsed().as_secs();
-            println!("{elapsed_s:>5} s, {completed} writes, longest wait {max_wait_ms} ms; {}", disks.join(" "));
+            println!(
+                "{elapsed_s:>5} s, {completed_writes} writes, longest wait {max_wait_ms} ms; {}",
+                disk_statuses.join(" ")
+            );
         }
-        stop.store(true, Ordering::Relaxed);
+        is_stopping.store(true, Ordering::Relaxed);
     });
-    let per_second = completed.load(Ordering::Relaxed) / started_at.elapsed().as_secs();
-    println!("{per_second} writes/s over {seconds} s, none refused");
-    assert!(per_second * 10 > rate * 8, "the machine is too slow for {rate} writes/s: pass QUORATE_RATE");
+    let writes_per_second = completed_writes.load(Ordering::Relaxed) / started_at.elapsed().as_secs();
+    println!("{writes_per_second} writes/s over {seconds} s, none refused");
+    assert!(writes_per_second * 10 > rate * 8, "the machine is too slow for {rate} writes/s: pass QUORATE_RATE");
 }

@@ -94,13 +94,13 @@ fn reconfig(server: &Server, joining: &str, leaving: &str) -> Result<String, i32
     if error == 0 { Ok(data_of(&body)) } else { Err(error) }
 }
 
-/// Goal: to replace ZooKeeper in an ensemble, it is enough to start this program on the same files, observers included.
+/// Goal: this program replaces the servers of a ZooKeeper ensemble, including its observers, without changes to their files.
 #[test]
 fn the_files_of_an_ensemble_start_a_cluster() {
     let root = temp_dir();
     let mut servers: Vec<Server> = (1..=4).map(|id| Server::new(root.path(), id)).collect();
-    let role = |id: u8| if id == 4 { ":observer" } else { ":participant" };
-    let lines: Vec<String> = servers.iter().map(|server| server.config_line(role(server.id))).collect();
+    let role_suffix = |id: u8| if id == 4 { ":observer" } else { ":participant" };
+    let lines: Vec<String> = servers.iter().map(|server| server.config_line(role_suffix(server.id))).collect();
     for server in &mut servers {
         server.bootstrap(&lines, &[]);
     }
@@ -114,11 +114,11 @@ fn the_files_of_an_ensemble_start_a_cluster() {
     assert_eq!(servers[3].connect().create("/b", "2"), Some(0));
     servers[1].await_data("/b", |text| text == "2");
     // After a restart, a server uses its stored membership, even if `zoo.cfg` now lists other servers.
-    let mut restarted = servers.remove(2);
-    restarted.process = None;
-    restarted.configure(&lines[..3]);
-    restarted.start();
-    restarted.await_data("/b", |text| text == "2");
+    let mut restarted_server = servers.remove(2);
+    restarted_server.process = None;
+    restarted_server.configure(&lines[..3]);
+    restarted_server.start();
+    restarted_server.await_data("/b", |text| text == "2");
 }
 
 /// Goal: `reconfig` grows and shrinks the ensemble, and clients that watch the configuration are notified.
@@ -146,6 +146,10 @@ fn reconfig_adds_and_removes_members() {
     assert!(!config_text.contains("server.1=") && config_text.contains("server.4="), "{config_text}");
     assert_eq!(reconfig(&servers[3], "", "2,3"), Err(-8), "at least two voters must remain");
     assert_eq!(servers[3].connect().create("/b", "2"), Some(0));
-    let rejected = servers[3].connect().call(op::RECONFIG, &reconfig_record(None, "2"));
-    assert_eq!(rejected.map(|(error, _)| error), Some(-102), "the configuration is read-only for ordinary clients");
+    let denied_response = servers[3].connect().call(op::RECONFIG, &reconfig_record(None, "2"));
+    assert_eq!(
+        denied_response.map(|(error, _)| error),
+        Some(-102),
+        "the configuration is read-only for ordinary clients"
+    );
 }

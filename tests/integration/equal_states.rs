@@ -31,7 +31,7 @@ fn check_restart(cluster: &mut TestCluster) -> PathBuf {
     cluster.compare_states("restart")
 }
 
-/// Replaces node 3 by an empty one. The log must begin with a snapshot, so that the node has to fetch it.
+/// Replaces node 3 with an empty node. The log must begin after a snapshot, so that the new node has to fetch that snapshot.
 fn check_fetch(cluster: &mut TestCluster) {
     cluster.kill(&[3]);
     cluster.change_members(&["remove", "3"]);
@@ -63,41 +63,46 @@ fn import(system: &str) -> TestCluster {
 #[ignore = "slow: starts six clusters"]
 fn initial_members_import_the_same_state() {
     for command in Cli::command().find_subcommand("import").unwrap().get_subcommands() {
-        let mut imported = import(command.get_name());
-        let snapshot = check_restart(&mut imported);
-        imported.kill(&ALL_NODES);
-        let mut restored = TestCluster::new(&format!("snapshot restore of import {}", command.get_name()));
-        restored.bootstrap(&["snapshot", "restore", path_str(&snapshot)]);
-        restored.compare_states("start");
-        check_fetch(&mut restored);
+        let mut imported_cluster = import(command.get_name());
+        let snapshot = check_restart(&mut imported_cluster);
+        imported_cluster.kill(&ALL_NODES);
+        let mut restored_cluster = TestCluster::new(&format!("snapshot restore of import {}", command.get_name()));
+        restored_cluster.bootstrap(&["snapshot", "restore", path_str(&snapshot)]);
+        restored_cluster.compare_states("start");
+        check_fetch(&mut restored_cluster);
     }
 }
 
 /// Each initial member of the new cluster replays the log of a different member of the old cluster.
 #[test]
 fn a_replayed_log_gives_the_state_that_the_members_had() {
-    let mut old = TestCluster::new("format");
-    old.bootstrap(&["format"]);
-    old.write(1);
-    fs::copy(old.compare_states("start"), old.dir.join("earlier")).unwrap();
-    old.write(2);
-    old.kill(&ALL_NODES);
-    old.start(&ALL_NODES);
-    old.write(3);
-    let expected = trailer(&old.compare_states("restart of all")).unwrap();
-    old.kill(&ALL_NODES);
+    let mut old_cluster = TestCluster::new("format");
+    old_cluster.bootstrap(&["format"]);
+    old_cluster.write(1);
+    fs::copy(old_cluster.compare_states("start"), old_cluster.dir.join("earlier")).unwrap();
+    old_cluster.write(2);
+    old_cluster.kill(&ALL_NODES);
+    old_cluster.start(&ALL_NODES);
+    old_cluster.write(3);
+    let expected_trailer = trailer(&old_cluster.compare_states("restart of all")).unwrap();
+    old_cluster.kill(&ALL_NODES);
 
-    let mut new = TestCluster::new("snapshot replay");
+    let mut new_cluster = TestCluster::new("snapshot replay");
     for id in ALL_NODES {
-        let replayed = new.member(id).data.with_extension("snapshot");
-        let mut replay = quorate(&["snapshot", "replay", path_str(&old.dir.join("earlier"))]);
-        replay.arg("--log").arg(&old.member(id).data);
-        run_ok(replay.args(["--until", &expected.index.to_string(), "--to", path_str(&replayed)]));
-        assert_eq!(trailer(&replayed).unwrap().data_hash, expected.data_hash, "the log of node {id}");
-        run_ok(&mut new.member(id).command(&["snapshot", "restore", path_str(&replayed)]));
+        let replayed_snapshot = new_cluster.member(id).data.with_extension("snapshot");
+        let mut replay_command = quorate(&["snapshot", "replay", path_str(&old_cluster.dir.join("earlier"))]);
+        replay_command.arg("--log").arg(&old_cluster.member(id).data);
+        run_ok(replay_command.args([
+            "--until",
+            &expected_trailer.index.to_string(),
+            "--to",
+            path_str(&replayed_snapshot),
+        ]));
+        assert_eq!(trailer(&replayed_snapshot).unwrap().data_hash, expected_trailer.data_hash, "the log of node {id}");
+        run_ok(&mut new_cluster.member(id).command(&["snapshot", "restore", path_str(&replayed_snapshot)]));
     }
-    new.start(&ALL_NODES);
-    check_restart(&mut new);
+    new_cluster.start(&ALL_NODES);
+    check_restart(&mut new_cluster);
 }
 
 #[test]

@@ -50,9 +50,10 @@ fn get(addr: SocketAddr) -> Option<Value> {
 /// The name and peer URL of each member.
 fn members(addr: SocketAddr) -> Option<Vec<(String, String)>> {
     let list = call(addr, None, "/v3/cluster/member/list", json!({}))?;
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+    let as_string = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let entries = list["members"].as_array()?.iter();
-    let mut entries: Vec<_> = entries.map(|member| (text(&member["name"]), text(&member["peerURLs"][0]))).collect();
+    let mut entries: Vec<_> =
+        entries.map(|member| (as_string(&member["name"]), as_string(&member["peerURLs"][0]))).collect();
     entries.sort();
     Some(entries)
 }
@@ -62,58 +63,64 @@ fn members(addr: SocketAddr) -> Option<Vec<(String, String)>> {
 fn the_kubeadm_pod_runs_with_only_the_program_replaced() {
     let dir = temp_dir();
     let authority = Authority::new(dir.path(), "etcd-ca");
-    let server = authority.issue("server", "/CN=cp1", &["cp1", "localhost", "127.0.0.1"], 30);
-    let peer = authority.issue("peer", "/CN=cp1", &["cp1", "localhost", "127.0.0.1"], 30);
-    let client = authority.issue("apiserver-etcd-client", "/CN=kube-apiserver", &["client"], 30);
-    let (client_addr, second_addr, peer_addr, metrics) = (free_port(), free_port(), free_port(), free_port());
+    let server_credentials = authority.issue("server", "/CN=cp1", &["cp1", "localhost", "127.0.0.1"], 30);
+    let peer_credentials = authority.issue("peer", "/CN=cp1", &["cp1", "localhost", "127.0.0.1"], 30);
+    let client_credentials = authority.issue("apiserver-etcd-client", "/CN=kube-apiserver", &["client"], 30);
+    let (client_addr, second_addr, peer_addr, metrics_addr) = (free_port(), free_port(), free_port(), free_port());
     let (ca, data) = (authority.ca.display(), dir.join("data"));
     let flags = [
         format!("--advertise-client-urls=https://{client_addr}"),
-        format!("--cert-file={}", server.cert.display()),
+        format!("--cert-file={}", server_credentials.cert.display()),
         "--client-cert-auth=true".into(),
         format!("--data-dir={}", data.display()),
         "--experimental-initial-corrupt-check=true".into(),
         "--experimental-watch-progress-notify-interval=5s".into(),
         format!("--initial-advertise-peer-urls=https://{peer_addr}"),
         format!("--initial-cluster=cp1=https://{peer_addr}"),
-        format!("--key-file={}", server.key.display()),
+        format!("--key-file={}", server_credentials.key.display()),
         format!("--listen-client-urls=https://{client_addr},https://{second_addr}"),
-        format!("--listen-metrics-urls=http://{metrics}"),
+        format!("--listen-metrics-urls=http://{metrics_addr}"),
         format!("--listen-peer-urls=https://{peer_addr}"),
         "--name=cp1".into(),
-        format!("--peer-cert-file={}", peer.cert.display()),
+        format!("--peer-cert-file={}", peer_credentials.cert.display()),
         "--peer-client-cert-auth=true".into(),
-        format!("--peer-key-file={}", peer.key.display()),
+        format!("--peer-key-file={}", peer_credentials.key.display()),
         format!("--peer-trusted-ca-file={ca}"),
         "--snapshot-count=10000".into(),
         format!("--trusted-ca-file={ca}"),
     ];
     let _node = start(&flags);
-    let probe = |path: &str| http::request(metrics, None, &format!("GET {path}"), "", b"").and_then(Response::ok);
+    let probe = |path: &str| http::request(metrics_addr, None, &format!("GET {path}"), "", b"").and_then(Response::ok);
     wait_for("readiness", || probe("/readyz"));
     probe("/livez").expect("it is alive");
     let health = probe("/health?exclude=NOSPACE&serializable=false").expect("the node is healthy");
     assert_eq!(health.text().trim(), r#"{"health":"true","reason":""}"#);
     assert_contains(&probe("/metrics").expect("a metrics page").text(), &["etcd_server_has_leader 1"]);
-    let response = http::request(metrics, None, "POST /v3/kv/range", "", br#"{"key":"YQ=="}"#).unwrap();
+    let response = http::request(metrics_addr, None, "POST /v3/kv/range", "", br#"{"key":"YQ=="}"#).unwrap();
     assert_eq!(response.status, 404, "the metrics port must not serve keys");
 
-    let tls_config = authority.client_config(Some(&client));
+    let tls_config = authority.client_config(Some(&client_credentials));
     for addr in [client_addr, second_addr] {
         await_write(addr, Some(&tls_config));
     }
-    let anonymous = authority.client_config(None);
-    assert!(put(client_addr, Some(&anonymous)).is_none() && put(client_addr, None).is_none());
+    let anonymous_tls = authority.client_config(None);
+    assert!(put(client_addr, Some(&anonymous_tls)).is_none() && put(client_addr, None).is_none());
 
     let file = dir.join("state.db");
-    let mut export = quorate(&["export", "etcd"]);
-    export.arg(&file).args(["--endpoint", &client_addr.to_string()]);
-    export.arg("--tls-ca").arg(&authority.ca).arg("--tls-cert").arg(&client.cert).arg("--tls-key").arg(&client.key);
-    run_ok(&mut export);
+    let mut export_command = quorate(&["export", "etcd"]);
+    export_command.arg(&file).args(["--endpoint", &client_addr.to_string()]);
+    export_command
+        .arg("--tls-ca")
+        .arg(&authority.ca)
+        .arg("--tls-cert")
+        .arg(&client_credentials.cert)
+        .arg("--tls-key")
+        .arg(&client_credentials.key);
+    run_ok(&mut export_command);
     assert_eq!(file.metadata().unwrap().len() % 512, 32, "a data file, and its checksum");
 }
 
-/// Goal: the server runs in a container whose runtime forbids io_uring, as all do by default, and loses no data there.
+/// Goal: the server runs and loses no data in a container that forbids io_uring. Container runtimes forbid it by default.
 #[test]
 fn a_container_needs_no_custom_seccomp_profile() {
     let (dir, member) = (temp_dir(), Member::new("only"));
@@ -127,7 +134,8 @@ fn a_container_needs_no_custom_seccomp_profile() {
     assert_eq!(result["kvs"][0]["value"], "Yg==", "{result}");
 }
 
-/// Goal: Debian's unit starts the server under the name `etcd`, with environment variables, and waits until it serves.
+/// Goal: Debian's unit starts the server under the name `etcd`, with environment variables, and waits until the server reports
+/// that it is ready.
 #[test]
 fn systemd_is_notified_when_the_node_serves() {
     let dir = temp_dir();
@@ -191,40 +199,48 @@ impl Member {
 fn members_bootstrap_a_cluster_and_others_join() {
     let dir = &temp_dir();
     let mut cluster = ["c", "a", "b"].map(Member::new).to_vec();
-    let first = cluster[0];
+    let first_member = cluster[0];
     let mut nodes: Vec<Process> = cluster.iter().map(|member| start(&member.flags(dir, &cluster, &[]))).collect();
     cluster.iter().for_each(|member| await_write(member.client_addr, None));
     let await_member_list = |addr, cluster: &[Member]| {
-        let mut expected = Vec::from_iter(cluster.iter().map(|member| (member.name.to_owned(), member.peer_url())));
-        expected.sort();
-        wait_for("the names of all members", || members(addr).filter(|list| *list == expected));
+        let mut expected_members =
+            Vec::from_iter(cluster.iter().map(|member| (member.name.to_owned(), member.peer_url())));
+        expected_members.sort();
+        wait_for("the names of all members", || members(addr).filter(|list| *list == expected_members));
     };
-    await_member_list(first.client_addr, &cluster);
+    await_member_list(first_member.client_addr, &cluster);
 
-    let joiner = Member::new("d");
-    cluster.push(joiner);
-    let join_flags = joiner.flags(dir, &cluster, &["--initial-cluster-state=existing"]);
-    let advice = format!("etcdctl member add d --peer-urls={}", joiner.peer_url());
+    let joining_member = Member::new("d");
+    cluster.push(joining_member);
+    let join_flags = joining_member.flags(dir, &cluster, &["--initial-cluster-state=existing"]);
+    let advice = format!("etcdctl member add d --peer-urls={}", joining_member.peer_url());
     assert_contains(&expect_failure(&join_flags), &[&advice]);
     // As in etcd, adding a member requires that the members have been connected for five seconds.
-    let add = || call(first.client_addr, None, "/v3/cluster/member/add", json!({ "peerURLs": [joiner.peer_url()] }));
-    assert_eq!(wait_for("the addition of a member", add)["member"]["peerURLs"][0], joiner.peer_url());
+    let add_member = || {
+        call(
+            first_member.client_addr,
+            None,
+            "/v3/cluster/member/add",
+            json!({ "peerURLs": [joining_member.peer_url()] }),
+        )
+    };
+    assert_eq!(wait_for("the addition of a member", add_member)["member"]["peerURLs"][0], joining_member.peer_url());
     nodes.push(start(&join_flags));
-    await_write(joiner.client_addr, None);
-    await_member_list(joiner.client_addr, &cluster);
+    await_write(joining_member.client_addr, None);
+    await_member_list(joining_member.client_addr, &cluster);
 
     // A removed member exits by itself.
-    let list = call(first.client_addr, None, "/v3/cluster/member/list", json!({})).expect("the members");
-    let added_member = list["members"].as_array().unwrap().iter().find(|member| member["name"] == "d");
+    let member_list = call(first_member.client_addr, None, "/v3/cluster/member/list", json!({})).expect("the members");
+    let added_member = member_list["members"].as_array().unwrap().iter().find(|member| member["name"] == "d");
     let removal = json!({ "ID": added_member.expect("the member has published its name")["ID"] });
-    call(first.client_addr, None, "/v3/cluster/member/remove", removal).expect("the member is removed");
+    call(first_member.client_addr, None, "/v3/cluster/member/remove", removal).expect("the member is removed");
     assert!(nodes.pop().unwrap().await_exit().success());
 
     // An initial member loses its disk. It must not restart empty, because it might then vote twice in one epoch.
     drop(nodes.remove(0));
     std::fs::remove_dir_all(dir.join("c")).unwrap();
     for state in ["new", "existing"] {
-        let flags = first.flags(dir, &cluster[..3], &[&format!("--initial-cluster-state={state}")]);
+        let flags = first_member.flags(dir, &cluster[..3], &[&format!("--initial-cluster-state={state}")]);
         assert_contains(&expect_failure(&flags), &["is member 3 already"]);
     }
 }
@@ -253,7 +269,7 @@ fn peer_certificates_must_match_their_hosts() {
     cluster.iter().for_each(|member| await_write(member.client_addr, None));
 }
 
-/// Goal: a node without certificates generates its own and keeps them across a restart. Web pages from other origins get no
+/// Goal: a node without certificates generates them and keeps them across a restart. Web pages from other origins get no
 /// access.
 #[test]
 fn auto_tls_creates_certificates_and_browser_origins_are_checked() {
@@ -266,33 +282,33 @@ fn auto_tls_creates_certificates_and_browser_origins_are_checked() {
         let to_https = |flag: String| if flag.contains("cors") { flag } else { flag.replace("http:", "https:") };
         let mut flags = Vec::from_iter(member.flags(tmp.path(), &cluster, &extra_args).into_iter().map(to_https));
         if member.name == "a" {
-            let listen = flags.iter_mut().find(|flag| flag.starts_with("--listen-client-urls")).unwrap();
-            *listen += &format!(",http://{plain_addr}");
+            let listen_flag = flags.iter_mut().find(|flag| flag.starts_with("--listen-client-urls")).unwrap();
+            *listen_flag += &format!(",http://{plain_addr}");
         }
         start(&flags)
     };
-    let (first, _second) = (run(a), run(b));
+    let (first_node, _second) = (run(a), run(b));
     let cert_path = tmp.join("a/fixtures/client/cert.pem");
     wait_for("a certificate", || cert_path.exists().then_some(()));
     let tls_config = wait_for("a complete certificate", || tls::client_config(&cert_path, None).ok());
     wait_for("a write in TLS", || put(a.client_addr, Some(&tls_config)));
-    let before = std::fs::read(&cert_path).unwrap();
-    drop(first);
+    let original_cert = std::fs::read(&cert_path).unwrap();
+    drop(first_node);
     let _first = run(a);
     wait_for("a write after a restart", || put(a.client_addr, Some(&tls_config)));
-    assert_eq!(std::fs::read(&cert_path).unwrap(), before);
+    assert_eq!(std::fs::read(&cert_path).unwrap(), original_cert);
 
     let get_version = |host: &str, origin: &str| {
         http::request(plain_addr, None, "GET /version", &format!("Host: {host}:1\r\nOrigin: {origin}\r\n"), b"")
             .unwrap()
     };
-    let allowed = "Access-Control-Allow-Origin: http://ours.example\r\n";
+    let allow_origin_header = "Access-Control-Allow-Origin: http://ours.example\r\n";
     let response = get_version("ours.example", "http://ours.example");
-    assert!(response.status == 200 && response.head.contains(allowed), "{}", response.head);
+    assert!(response.status == 200 && response.head.contains(allow_origin_header), "{}", response.head);
     assert!(!get_version("ours.example", "http://other.example").head.contains("Access-Control"));
-    let rebound = get_version("other.example", "http://other.example");
-    assert_eq!(rebound.status, 421);
-    assert_contains(&rebound.text(), &["--host-whitelist \"other.example\""]);
+    let rebinding_response = get_version("other.example", "http://other.example");
+    assert_eq!(rebinding_response.status, 421);
+    assert_contains(&rebinding_response.text(), &["--host-whitelist \"other.example\""]);
 }
 
 /// Goal: a node never starts in a directory with etcd's data, and the command that the error message suggests imports that data.
@@ -301,9 +317,9 @@ fn existing_etcd_data_must_be_imported_and_is_never_ignored() {
     let tmp = temp_dir();
     let member_dir = tmp.join("a/member/snap");
     std::fs::create_dir_all(&member_dir).unwrap();
-    let gzipped = File::open(concat!(env!("CARGO_MANIFEST_DIR"), "/src/bolt/captured/once.db.gz")).unwrap();
+    let gzip_file = File::open(concat!(env!("CARGO_MANIFEST_DIR"), "/src/bolt/captured/once.db.gz")).unwrap();
     let file = member_dir.join("db");
-    std::io::copy(&mut flate2::read::GzDecoder::new(gzipped), &mut File::create(&file).unwrap()).unwrap();
+    std::io::copy(&mut flate2::read::GzDecoder::new(gzip_file), &mut File::create(&file).unwrap()).unwrap();
     let member = Member::new("a");
     let flags = member.flags(tmp.path(), &[member], &[]);
     assert_contains(&expect_failure(&flags), &[&format!("quorate import etcd {}", file.display())]);

@@ -1,4 +1,4 @@
-//! Kills the leader of three nodes while a client of one protocol writes through each member and reads through the next.
+//! Kills the leader of three nodes while a client of one protocol writes through each member and reads through the next member.
 
 use testkit::connection::{Protocol, Target};
 use testkit::counters::Clients;
@@ -13,10 +13,10 @@ fn survives_a_leader_kill(protocol: Protocol, listener: &str) {
     let addresses = cluster.nodes().iter().map(|node| node.address(listener)).collect();
     let clients = Clients::start(vec![Target { protocol, addresses, tls: None, login: None }]);
     let await_writes = |count: u64| {
-        let before = clients.confirmed_writes();
+        let writes_before = clients.confirmed_writes();
         wait_until("writes are read back", || {
             clients.check().unwrap();
-            clients.confirmed_writes() >= before + count
+            clients.confirmed_writes() >= writes_before + count
         });
     };
     await_writes(6);
@@ -24,7 +24,7 @@ fn survives_a_leader_kill(protocol: Protocol, listener: &str) {
     cluster.set_step("writing without the old leader");
     let leader = cluster.leader();
     cluster.kill(&[leader]);
-    await_writes(2); // The first may have been in flight during the kill.
+    await_writes(2); // The first write may have been in flight during the kill.
 
     cluster.set_step("writing after the old leader has returned");
     cluster.restart_and_wait(&[leader]);

@@ -1,4 +1,4 @@
-//! Real processes, killed, frozen and damaged under load. No acknowledged write may be lost, and every read is checked.
+//! Tests that kill, freeze and damage real processes under load. No acknowledged write may be lost, and every read is checked.
 //!
 //! `QUORATE_ROUNDS=30` runs more rounds of kills. `QUORATE_SEED=N` repeats a run.
 
@@ -37,8 +37,8 @@ fn acknowledged_writes_survive_kills_without_io_uring() {
     kill_in_turn(cluster, env_or("QUORATE_ROUNDS", 3));
 }
 
-/// Goal: a ZooKeeper client of a follower stays connected when the leader dies. On a busy machine an election may take too long
-/// for that, so the test makes several attempts.
+/// Goal: a ZooKeeper client of a follower stays connected when the leader dies. On a busy machine a slow election can still close
+/// the connection, so the test makes several attempts.
 #[test]
 fn zookeeper_connection_survives_an_election() {
     let cluster = Cluster::start();
@@ -69,8 +69,8 @@ fn kill_in_turn(mut cluster: Cluster, rounds: u64) {
         writers.check();
         cluster.kill(&victims);
         if victims.len() < 3 {
-            let gap = writers.time_to_ack();
-            println!("round {round}: {victims:?} killed, writes went on after {gap:?}");
+            let outage_time = writers.time_to_ack();
+            println!("round {round}: {victims:?} killed, writes went on after {outage_time:?}");
         }
         // Restart some nodes immediately, and others after they have fallen behind.
         sleep_ms(rng.below(2) * 300);
@@ -78,9 +78,9 @@ fn kill_in_turn(mut cluster: Cluster, rounds: u64) {
         writers.time_to_ack();
     }
     cluster.set_step("auditing the acknowledged writes");
-    let acks = writers.acks();
+    let ack_count = writers.acks();
     audit(&cluster.nodes(), &writers.finish());
-    println!("{acks} acknowledged writes are there after {rounds} rounds");
+    println!("{ack_count} acknowledged writes are there after {rounds} rounds");
 }
 
 /// Goal: a frozen leader is replaced, and when it wakes up it neither returns old data nor loses any.
@@ -94,19 +94,20 @@ fn a_frozen_leader_is_replaced_and_comes_back_as_a_follower() {
         cluster.set_step(format!("freezing the leader in round {round} of {rounds} (QUORATE_SEED={seed})"));
         sleep_ms(rng.between(200, 600));
         let frozen_node = cluster.node(cluster.leader());
-        let others: Vec<u64> = (1..=3).filter(|id| *id != frozen_node.id).collect();
+        let other_ids: Vec<u64> = (1..=3).filter(|id| *id != frozen_node.id).collect();
         let mut pinned_client = wait_for("a healthy cluster", || Pipe::connect(frozen_node.client_config()).ok());
         // The server list begins with the frozen node: the client must find another server by itself.
-        let servers = [frozen_node.id, others[0], others[1]].map(|id| cluster.node(id).address("native").to_string());
+        let servers =
+            [frozen_node.id, other_ids[0], other_ids[1]].map(|id| cluster.node(id).address("native").to_string());
         let failover_config = Config::new(servers).timeout(Duration::from_secs(1));
         let mut failover_client = wait_for("a healthy cluster", || Client::connect(failover_config.clone()).ok());
         let marker_key = format!("mark/{round}");
         wait_for("a healthy cluster", || failover_client.put(marker_key.as_bytes(), b"before").ok());
 
         signal(frozen_node.pid, Signal::STOP);
-        let start = Instant::now();
-        let new_leader = wait_for("a new leader", || cluster.leader_among(&others));
-        let election_time = start.elapsed();
+        let frozen_at = Instant::now();
+        let new_leader = wait_for("a new leader", || cluster.leader_among(&other_ids));
+        let election_time = frozen_at.elapsed();
         writers.time_to_ack();
         println!("round {round}: node {} frozen, {new_leader} leads after {election_time:?}", frozen_node.id);
         wait_for("the client to leave the frozen node", || failover_client.put(marker_key.as_bytes(), b"after").ok());
@@ -140,8 +141,8 @@ fn a_flipped_byte_is_repaired_from_the_others() {
     let victim = cluster.follower();
     cluster.set_step(format!("flipping a byte of node {victim} (QUORATE_SEED={seed})"));
     cluster.kill(&[victim]);
-    let acked = &histories[0].acked;
-    let (key, (value, _)) = acked.iter().nth(acked.len() / 2).expect("many writes");
+    let acked_writes = &histories[0].acked_writes;
+    let (key, (value, _)) = acked_writes.iter().nth(acked_writes.len() / 2).expect("many writes");
     let (file, offset) = find_bytes(&cluster.node(victim).data, value).expect("the value is in a segment");
     let (is_intact, text) = inspect(&cluster, victim);
     assert!(is_intact, "a log that was only killed counts as damaged:\n{text}");
@@ -152,8 +153,8 @@ fn a_flipped_byte_is_repaired_from_the_others() {
     cluster.restart_and_wait(&[victim]);
     audit(&cluster.nodes(), &histories);
     assert!(cluster.node(victim).log().contains("a peer's copy"), "the damage was never noticed");
-    let repaired_at = find_bytes(&cluster.node(victim).data, value);
-    assert_eq!(repaired_at, Some((file, offset)), "the batch was not written back to where it belongs");
+    let repaired_location = find_bytes(&cluster.node(victim).data, value);
+    assert_eq!(repaired_location, Some((file, offset)), "the batch was not written back to where it belongs");
 }
 
 /// Goal: a follower or leader with a full disk delays no other node, and rejoins once space is freed.
@@ -195,7 +196,7 @@ fn a_replaced_disk_votes_again_once_the_log_records_it() {
     let mut cluster = Cluster::start();
     let writers = WriterPool::start(&cluster.nodes(), 6, seed);
     let (replaced_id, leader) = (cluster.follower(), cluster.leader());
-    let before = wait_for("the list of members", || cluster.node(leader).member(replaced_id));
+    let member_before = wait_for("the list of members", || cluster.node(leader).member(replaced_id));
     cluster.set_step(format!("replacing the disk of node {replaced_id}"));
     cluster.kill(&[replaced_id]);
     std::fs::remove_dir_all(cluster.node(replaced_id).data).unwrap();
@@ -204,8 +205,8 @@ fn a_replaced_disk_votes_again_once_the_log_records_it() {
     cluster.restart(replaced_id);
     // Wait a second. If the node wrongly considered itself a voter, its messages would reach the others in that time.
     sleep_ms(1_000);
-    let after = wait_for("the list of members", || cluster.node(leader).member(replaced_id));
-    assert_eq!(after, before, "the members have changed");
+    let member_after = wait_for("the list of members", || cluster.node(leader).member(replaced_id));
+    assert_eq!(member_after, member_before, "the members have changed");
     writers.time_to_ack();
 
     wait_for("the new disk to become a voter", || readmit(&cluster.nodes(), replaced_id, &incarnation));
@@ -230,10 +231,10 @@ fn fill_disk(cluster: &Cluster, victim: u64, is_leader: bool) -> bool {
     }
     let errors_before = disk_full_count(cluster, victim);
     cluster.disks[0].fill();
-    // The node first fills its existing segments, up to half a gigabyte. Write large values to speed that up.
-    let mut filler = wait_for("a healthy cluster", || Client::connect(cluster.client_config()).ok());
+    // The node first fills its existing segments, up to half a gigabyte. Write large values to fill them sooner.
+    let mut client = wait_for("a healthy cluster", || Client::connect(cluster.client_config()).ok());
     let outcome = poll_until(5 * TIMEOUT, || {
-        let _ = filler.put(b"mark/filler", &[7; 200_000]);
+        let _ = client.put(b"mark/filler", &[7; 200_000]);
         // A snapshot may hit the full disk first. The leader then transfers leadership only after the log has used up its last
         // segments.
         let has_stepped_down =
@@ -244,7 +245,7 @@ fn fill_disk(cluster: &Cluster, victim: u64, is_leader: bool) -> bool {
     outcome.expect("the log fills the disk")
 }
 
-/// Returns whether the node is the leader. If it is not, requests a leadership transfer to it.
+/// Returns whether node `id` is the leader. If another node leads, requests a leadership transfer to node `id`.
 fn ensure_leader(cluster: &Cluster, id: u64) -> bool {
     let is_leader = cluster.leader() == id;
     if !is_leader {
@@ -273,10 +274,10 @@ fn find_bytes(dir: &Path, bytes: &[u8]) -> Option<(PathBuf, usize)> {
         let contents = std::fs::read(&path).unwrap();
         let matches_at = |offset: &usize| contents[*offset..].starts_with(bytes);
         // Most of a segment is still zero, and an unoptimised search of it would take seconds.
-        let pages = contents.chunks(4096).rposition(|page| page != [0; 4096])? + 1;
-        let first =
-            (0..contents.len().min(pages * 4096)).filter(|offset| contents[*offset] == bytes[0]).find(matches_at);
-        first.map(|offset| (path, offset))
+        let used_pages = contents.chunks(4096).rposition(|page| page != [0; 4096])? + 1;
+        let match_offset =
+            (0..contents.len().min(used_pages * 4096)).filter(|offset| contents[*offset] == bytes[0]).find(matches_at);
+        match_offset.map(|offset| (path, offset))
     })
 }
 

@@ -17,31 +17,32 @@ const WRITERS: u64 = 8;
 type LatencySamples = Vec<(Duration, u64)>;
 
 /// Writes values of 100 bytes at a steady rate, regardless of their latency.
-fn generate_load(config: Config, keys: u64, rate: u64, stop: &AtomicBool, samples: &Mutex<LatencySamples>) {
+fn generate_load(config: Config, keys: u64, rate: u64, is_stopping: &AtomicBool, samples: &Mutex<LatencySamples>) {
     let started_at = Instant::now();
     std::thread::scope(|scope| {
         for writer in 0..WRITERS {
             let config = config.clone();
             scope.spawn(move || {
                 let mut pipe = Pipe::connect(config).unwrap();
-                let (mut sent, mut own_samples) = (0, LatencySamples::new());
-                while !stop.load(Ordering::Relaxed) {
+                let (mut sent_count, mut writer_samples) = (0, LatencySamples::new());
+                while !is_stopping.load(Ordering::Relaxed) {
                     let due_count = started_at.elapsed().as_millis() as u64 * rate / 1000 / WRITERS;
                     let mut request_ids = Vec::new();
-                    while sent < due_count && request_ids.len() < 1024 {
-                        let key = (sent * WRITERS + writer) * 7_919 % keys;
-                        request_ids.push((sent, pipe.start_write(&[put_op(key.to_be_bytes(), [1; 100])]).unwrap()));
-                        sent += 1;
+                    while sent_count < due_count && request_ids.len() < 1024 {
+                        let key = (sent_count * WRITERS + writer) * 7_919 % keys;
+                        request_ids
+                            .push((sent_count, pipe.start_write(&[put_op(key.to_be_bytes(), [1; 100])]).unwrap()));
+                        sent_count += 1;
                     }
                     for (index, request_id) in request_ids {
                         pipe.finish(request_id).expect("a majority is there");
                         let scheduled_at = Duration::from_micros(index * 1_000_000 * WRITERS / rate);
                         let latency = started_at.elapsed().saturating_sub(scheduled_at);
-                        own_samples.push((scheduled_at, latency.as_micros() as u64));
+                        writer_samples.push((scheduled_at, latency.as_micros() as u64));
                     }
                     std::thread::sleep(Duration::from_millis(1));
                 }
-                samples.lock().unwrap().extend(own_samples);
+                samples.lock().unwrap().extend(writer_samples);
             });
         }
     });
@@ -50,9 +51,9 @@ fn generate_load(config: Config, keys: u64, rate: u64, stop: &AtomicBool, sample
 fn fill(config: Config, keys: u64) {
     let mut pipe = Pipe::connect(config).unwrap();
     let mut in_flight = std::collections::VecDeque::new();
-    for first in (0..keys).step_by(200) {
+    for first_key in (0..keys).step_by(200) {
         let put = |key: u64| put_op(key.to_be_bytes(), [7; VALUE_BYTES]);
-        let ops: Vec<_> = (first..keys.min(first + 200)).map(put).collect();
+        let ops: Vec<_> = (first_key..keys.min(first_key + 200)).map(put).collect();
         in_flight.push_back(pipe.start_write(&ops).unwrap());
         if in_flight.len() >= 32 {
             pipe.finish(in_flight.pop_front().unwrap()).unwrap();
@@ -82,19 +83,19 @@ fn a_disk_is_replaced_under_load_with_high_network_latency() {
     servers.iter_mut().for_each(Server::await_ready);
     let nodes: Vec<Node> = servers.iter().map(Server::node).collect();
     let leader = wait_for("a leader", || leader_of(nodes.clone()));
-    let keys = megabytes * (1 << 20) / VALUE_BYTES as u64;
+    let key_count = megabytes * (1 << 20) / VALUE_BYTES as u64;
     let started_at = Instant::now();
-    fill(leader.client_config(), keys);
-    println!("{keys} keys of {VALUE_BYTES} bytes in {:?}", started_at.elapsed());
+    fill(leader.client_config(), key_count);
+    println!("{key_count} keys of {VALUE_BYTES} bytes in {:?}", started_at.elapsed());
 
     let victim = &mut servers[leader.id as usize % 3];
-    let others = nodes.iter().filter(|node| node.id != victim.id);
-    let others = Config::new(others.map(|node| node.address("native").to_string()));
-    let (stop, samples) = (AtomicBool::new(false), Mutex::new(LatencySamples::new()));
-    let (baseline, replace_time) = std::thread::scope(|scope| {
-        scope.spawn(|| generate_load(others, keys, rate, &stop, &samples));
-        let baseline = Duration::from_secs(env_or("QUORATE_SECONDS", 20));
-        std::thread::sleep(baseline);
+    let other_nodes = nodes.iter().filter(|node| node.id != victim.id);
+    let client_config = Config::new(other_nodes.map(|node| node.address("native").to_string()));
+    let (is_stopping, samples) = (AtomicBool::new(false), Mutex::new(LatencySamples::new()));
+    let (baseline_duration, replace_time) = std::thread::scope(|scope| {
+        scope.spawn(|| generate_load(client_config, key_count, rate, &is_stopping, &samples));
+        let baseline_duration = Duration::from_secs(env_or("QUORATE_SECONDS", 20));
+        std::thread::sleep(baseline_duration);
         let started_at = Instant::now();
         victim.kill();
         std::fs::remove_dir_all(&victim.data).unwrap();
@@ -102,14 +103,14 @@ fn a_disk_is_replaced_under_load_with_high_network_latency() {
         victim.spawn();
         let rejoin_time =
             poll_until(TIMEOUT, || readmit(&nodes, victim.id, &incarnation)).map(|()| started_at.elapsed());
-        stop.store(true, Ordering::Relaxed);
-        (baseline, rejoin_time)
+        is_stopping.store(true, Ordering::Relaxed);
+        (baseline_duration, rejoin_time)
     });
     let samples = samples.into_inner().unwrap();
-    let end = replace_time.map_or(baseline + TIMEOUT, |elapsed| baseline + elapsed);
+    let end = replace_time.map_or(baseline_duration + TIMEOUT, |elapsed| baseline_duration + elapsed);
     // Skip the first quarter as warm-up.
-    let p99_before = p99(&samples, baseline / 4..baseline);
-    let p99_during = p99(&samples, baseline..end);
+    let p99_before = p99(&samples, baseline_duration / 4..baseline_duration);
+    let p99_during = p99(&samples, baseline_duration..end);
     println!(
         "round trips of {:?}, {rate} writes/s, {megabytes} MiB: a voter again after {replace_time:?}; p99 {p99_before} us before, \
          {p99_during} us meanwhile; {} writes",

@@ -15,15 +15,15 @@ fn format(dir: &Path) -> Command {
 fn contents(dir: &Path) -> BTreeMap<PathBuf, (usize, u128)> {
     let files = std::fs::read_dir(dir).unwrap().map(|item| item.unwrap().path());
     let files = files.filter(|path| path.file_name().is_some_and(|name| name != "lock" && name != "admin-token"));
-    let summary = |bytes: Vec<u8>| (bytes.len(), checksum::hash128(&bytes));
-    files.map(|path| (path.clone(), summary(std::fs::read(path).unwrap()))).collect()
+    let length_and_hash = |bytes: Vec<u8>| (bytes.len(), checksum::hash128(&bytes));
+    files.map(|path| (path.clone(), length_and_hash(std::fs::read(path).unwrap()))).collect()
 }
 
 fn assert_rejected(dir: &Path, extra_args: &[&str], fragments: &[&str]) {
-    let before = contents(dir);
+    let contents_before = contents(dir);
     let output = run_failing(Server::new(dir).command(&["serve"]).args(extra_args));
     assert_contains(&output, fragments);
-    assert_eq!(before, contents(dir), "something was written: {output}");
+    assert_eq!(contents_before, contents(dir), "something was written: {output}");
 }
 
 #[test]
@@ -40,33 +40,33 @@ fn foreign_or_invalid_directory_is_rejected_unchanged() {
 
     run_ok(&mut format(&dir));
     assert_contains(&run_failing(&mut format(&dir)), &["exists already"]);
-    let before = contents(&dir);
+    let contents_before = contents(&dir);
     run_ok(format(&dir).arg("--ignore-formatted"));
-    assert_eq!(before, contents(&dir));
+    assert_eq!(contents_before, contents(&dir));
     let fragments = ["super at offset 0 belongs to cluster", CLUSTER_ID, "of this cluster"];
     assert_rejected(&dir, &["--cluster", &"f".repeat(32)], &fragments);
     assert_rejected(&dir, &["--node", "2"], &["super at offset 0 belongs to node 1", "of this node"]);
 
-    let original = std::fs::read(dir.join("super")).unwrap();
-    let copy_len = original.len() / 4;
-    let mut newer = original.clone();
+    let original_superblock = std::fs::read(dir.join("super")).unwrap();
+    let copy_len = original_superblock.len() / 4;
+    let mut newer_superblock = original_superblock.clone();
     for start in (0..4).map(|n| n * copy_len) {
-        newer[start + 8] = 9;
-        let crc = checksum::crc32c(&newer[start + 8..start + copy_len]);
-        newer[start + 4..start + 8].copy_from_slice(&crc.to_le_bytes());
+        newer_superblock[start + 8] = 9;
+        let crc = checksum::crc32c(&newer_superblock[start + 8..start + copy_len]);
+        newer_superblock[start + 4..start + 8].copy_from_slice(&crc.to_le_bytes());
     }
-    std::fs::write(dir.join("super"), &newer).unwrap();
+    std::fs::write(dir.join("super"), &newer_superblock).unwrap();
     let restart_hint = concat!("start quorate ", env!("CARGO_PKG_VERSION"), " again");
     assert_rejected(&dir, &[], &["super at offset 0 has format 9", restart_hint]);
 
-    std::fs::write(dir.join("super"), &original[..copy_len]).unwrap();
+    std::fs::write(dir.join("super"), &original_superblock[..copy_len]).unwrap();
     assert_rejected(&dir, &[], &["super ends at offset 8192", "32768 bytes", "restore it"]);
 
-    let mut corrupted = original.clone();
-    (0..4).for_each(|n| corrupted[n * copy_len + 100] ^= 1);
-    std::fs::write(dir.join("super"), &corrupted).unwrap();
+    let mut corrupted_superblock = original_superblock.clone();
+    (0..4).for_each(|n| corrupted_superblock[n * copy_len + 100] ^= 1);
+    std::fs::write(dir.join("super"), &corrupted_superblock).unwrap();
     assert_rejected(&dir, &[], &["the superblock is damaged at offset", "replace this member"]);
-    std::fs::write(dir.join("super"), &original).unwrap();
+    std::fs::write(dir.join("super"), &original_superblock).unwrap();
 
     let segment = dir.join("segment-00001");
     let length = std::fs::metadata(&segment).unwrap().len();
@@ -83,10 +83,10 @@ fn read_only_file_system_is_reported() {
     let tmp = temp_dir();
     let dir = tmp.join("data");
     run_ok(&mut format(&dir));
-    let before = contents(&dir);
+    let contents_before = contents(&dir);
     run_ok(Command::new("mount").args(["--bind", "-o", "ro"]).args([&dir, &dir]));
     let output = std::panic::catch_unwind(|| run_failing(&mut Server::new(&dir).command(&["serve"])));
     run_ok(Command::new("umount").arg(&dir));
     assert_contains(&output.unwrap().to_lowercase(), &["read-only", "--data"]);
-    assert_eq!(before, contents(&dir));
+    assert_eq!(contents_before, contents(&dir));
 }

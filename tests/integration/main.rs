@@ -1,7 +1,7 @@
 //! Tests of real `quorate` processes, and of rules for the source. Select a module with `cargo test --test integration MODULE::`.
 //!
-//! The reason of an ignored test says what runs it. `scripts/test-system root` runs those that begin with "needs root". Those
-//! that begin with "manual" name their own command. `scripts/test-system ignored` runs all others.
+//! The `ignore` attribute of a test says how to run the test. If the reason begins with "needs root", use `scripts/test-system
+//! root`. If it begins with "manual", the test has its own command. `scripts/test-system ignored` runs all other ignored tests.
 
 mod admin_port;
 mod attacks;

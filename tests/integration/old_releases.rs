@@ -109,16 +109,16 @@ fn directories_of_all_releases_open() {
     }
 }
 
-/// Release 0.3.1 copied a backup into the data directory when it restored it. This build must convert that file at startup, and
-/// must also restore it.
+/// A restore by release 0.3.1 copied the backup file into the data directory. This build must convert that file at startup, and
+/// must also accept it as a backup.
 #[test]
 fn a_backup_and_a_restored_directory_of_0_3_1_are_usable() {
     let tmp = unpack("0.3.1-restored");
-    let (old, new) = (tmp.join("data"), tmp.path().join("new"));
-    let mut files = std::fs::read_dir(&old).unwrap().map(|entry| entry.unwrap());
+    let (old_dir, new_dir) = (tmp.join("data"), tmp.join("new"));
+    let mut files = std::fs::read_dir(&old_dir).unwrap().map(|entry| entry.unwrap());
     let backup = files.find(|file| file.file_name().to_string_lossy().starts_with("snapshot-")).unwrap().path();
-    run_ok(&mut quorate(&["snapshot", "restore", path_str(&backup), "--disk", "200M", "--data", path_str(&new)]));
-    [&old, &old, &new, &new].into_iter().for_each(|data| check_and_write(data));
+    run_ok(&mut quorate(&["snapshot", "restore", path_str(&backup), "--disk", "200M", "--data", path_str(&new_dir)]));
+    [&old_dir, &old_dir, &new_dir, &new_dir].into_iter().for_each(|data| check_and_write(data));
     assert!(!backup.exists());
 }
 
@@ -136,8 +136,8 @@ fn a_log_with_an_overlong_name_is_replayed() {
 /// Goal: holding the feature level keeps a rollback possible, and a hold below the current level is harmless.
 #[test]
 fn a_held_feature_level_neither_rises_nor_falls() {
-    let (tmp, hold) = (unpack("0.3.0"), [("hold-feature-level", "3")]);
-    for (flags, level) in [(&hold[..], 3), (&[], FEATURE_LEVEL), (&hold, FEATURE_LEVEL)] {
+    let (tmp, hold_flags) = (unpack("0.3.0"), [("hold-feature-level", "3")]);
+    for (flags, level) in [(&hold_flags[..], 3), (&[], FEATURE_LEVEL), (&hold_flags, FEATURE_LEVEL)] {
         let mut server = start(&tmp.join("data"), flags);
         // Write first, so that a wrong rise of the level would be visible below. A leader proposes a new level as early as
         // possible, so any such proposal precedes these writes.

@@ -72,12 +72,12 @@ fn an_operator_runs_a_cluster_by_commands() {
         (text.matches("leader").count() == 1 && text.matches("follower").count() == 2).then_some(()).ok_or(text)
     });
     // A single admin port reports on all nodes.
-    let json = parse_json(&quorate(&["status", "--json", "--admin", &cluster.node(1).admin_address()]));
-    assert_eq!((json["leader"].as_u64(), json["nodes"].as_array().unwrap().len()), (Some(leader), 3));
+    let status_json = parse_json(&quorate(&["status", "--json", "--admin", &cluster.node(1).admin_address()]));
+    assert_eq!((status_json["leader"].as_u64(), status_json["nodes"].as_array().unwrap().len()), (Some(leader), 3));
     for key in ["node", "leader", "epoch", "commit", "applied", "lag"] {
-        assert!(json["nodes"].as_array().unwrap().iter().all(|node| node[key].is_u64()), "{key}: {json}");
+        assert!(status_json["nodes"].as_array().unwrap().iter().all(|node| node[key].is_u64()), "{key}: {status_json}");
     }
-    assert_eq!(json["nodes"][0]["version"], env!("CARGO_PKG_VERSION"));
+    assert_eq!(status_json["nodes"][0]["version"], env!("CARGO_PKG_VERSION"));
 
     cluster.set_step("handing leadership over");
     let transferee = (1..=3).find(|id| *id != leader).unwrap();
@@ -85,9 +85,9 @@ fn an_operator_runs_a_cluster_by_commands() {
     retry_until_output(&with_cluster(&["transfer", &transferee.to_string()]), "already the leader");
     await_failure(&with_cluster(&["transfer", "9"]), &["no such member"]);
     let leader = cluster.node(transferee);
-    let other = cluster.node((1..=3).find(|id| *id != transferee).unwrap());
-    let redirect = format!("node {transferee} is the leader");
-    await_failure(&["transfer", "--admin", &other.admin_address()], &[&redirect, "--admin"]);
+    let other_node = cluster.node((1..=3).find(|id| *id != transferee).unwrap());
+    let redirect_hint = format!("node {transferee} is the leader");
+    await_failure(&["transfer", "--admin", &other_node.admin_address()], &[&redirect_hint, "--admin"]);
 
     cluster.set_step("saving a snapshot");
     let mut client = leader.client();
@@ -104,9 +104,9 @@ fn an_operator_runs_a_cluster_by_commands() {
 
     cluster.set_step("restoring the snapshot as a cluster of one");
     let mut server = Server::new(&cluster.dir.join("restored"));
-    let mut restore = server.command(&["snapshot", "restore", path_str(&snapshot)]);
-    testkit::run_ok(&mut restore);
-    assert!(testkit::run_failing(&mut restore).contains("exists already"));
+    let mut restore_command = server.command(&["snapshot", "restore", path_str(&snapshot)]);
+    testkit::run_ok(&mut restore_command);
+    assert!(testkit::run_failing(&mut restore_command).contains("exists already"));
     server.start();
     let mut client = server.client();
     for n in 0..500 {
@@ -115,7 +115,7 @@ fn an_operator_runs_a_cluster_by_commands() {
     }
     let revision = client.put(b"after", b"the restore").unwrap();
     assert!(revision > 500, "the revision was reset: {revision}");
-    assert_ne!(server.status()["cluster"], json["nodes"][0]["cluster"], "the restored cluster has the old id");
+    assert_ne!(server.status()["cluster"], status_json["nodes"][0]["cluster"], "the restored cluster has the old id");
     // Writes made after the restore must survive a restart.
     server.kill();
     server.start();
@@ -123,25 +123,25 @@ fn an_operator_runs_a_cluster_by_commands() {
     assert!(client.get(b"after").unwrap().is_some() && client.get(b"key-7").unwrap().is_some());
 
     cluster.set_step("damaging a snapshot");
-    let original = std::fs::read(&snapshot).unwrap();
+    let original_bytes = std::fs::read(&snapshot).unwrap();
     // The offsets are in the state and in the trailer.
-    for (offset, expected) in [(700, "damaged"), (original.len() - 4_000, "not a complete snapshot")] {
-        let mut corrupted = original.clone();
-        corrupted[offset] ^= 4;
-        std::fs::write(&second_snapshot, &corrupted).unwrap();
+    for (offset, expected) in [(700, "damaged"), (original_bytes.len() - 4_000, "not a complete snapshot")] {
+        let mut corrupted_bytes = original_bytes.clone();
+        corrupted_bytes[offset] ^= 4;
+        std::fs::write(&second_snapshot, &corrupted_bytes).unwrap();
         assert_contains(&run_failing(&["snapshot", "verify", path_str(&second_snapshot)]), &[expected, "again"]);
         let unused_dir = cluster.dir.join("nowhere");
         run_failing(&["snapshot", "restore", path_str(&second_snapshot), "--data", path_str(&unused_dir)]);
         assert!(!unused_dir.exists(), "a damaged snapshot left a directory behind");
     }
-    for truncated in [&original[..original.len() - 4096], b"short"] {
-        std::fs::write(&second_snapshot, truncated).unwrap();
+    for truncated_bytes in [&original_bytes[..original_bytes.len() - 4096], b"short"] {
+        std::fs::write(&second_snapshot, truncated_bytes).unwrap();
         assert!(run_failing(&["snapshot", "verify", path_str(&second_snapshot)]).contains("not a complete snapshot"));
     }
     assert!(run_failing(&["snapshot", "verify", "/nonexistent"]).contains("No such file"));
 
     cluster.set_step("asking a cluster without a leader");
-    let killed_ids: Vec<u64> = (1..=3).filter(|id| *id != other.id).collect();
+    let killed_ids: Vec<u64> = (1..=3).filter(|id| *id != other_node.id).collect();
     cluster.kill(&killed_ids);
     // Retry, because a node that dies during the request is reported as a closed connection.
     wait_until("the status reports that no majority responds", || {
@@ -152,8 +152,8 @@ fn an_operator_runs_a_cluster_by_commands() {
     });
     let output = run_failing(&with_cluster(&["snapshot", "save", path_str(&cluster.dir.join("never"))]));
     assert!(output.contains("no leader") && output.contains("1 of 3"), "{output}");
-    let existing = cluster.dir.join("existing");
-    run_ok(&["snapshot", "save", path_str(&existing), "--stale", "--admin", &other.admin_address()]);
+    let stale_snapshot = cluster.dir.join("existing");
+    run_ok(&["snapshot", "save", path_str(&stale_snapshot), "--stale", "--admin", &other_node.admin_address()]);
 }
 
 /// Goal: a node joins, becomes a voter, and leaves, all by commands.
@@ -164,7 +164,7 @@ fn a_member_joins_is_promoted_and_leaves() {
     assert_eq!(retry_until_output(&with_cluster(&["member", "list"]), "").matches("voter").count(), 3);
     let status = cluster.node(1).status();
     let peers: Vec<_> = status["members"].as_array().unwrap().iter().collect();
-    let first = peers[0]["address"].as_str().unwrap();
+    let first_address = peers[0]["address"].as_str().unwrap();
 
     cluster.set_step("sending invalid changes");
     await_failure(&with_cluster(&["member", "add", "2", "127.0.0.1:9"]), &["already a member"]);
@@ -183,12 +183,13 @@ fn a_member_joins_is_promoted_and_leaves() {
     testkit::run_ok(&mut server.set("peer-secret", "peer.secret").command(&["format", "--join"]));
     server.spawn();
     let text = run_ok(&with_cluster(&["member", "add", "4", &peer]));
-    assert!(text.contains("learner") && text.contains(&peer) && text.contains(first), "{text}");
+    assert!(text.contains("learner") && text.contains(&peer) && text.contains(first_address), "{text}");
     wait_until("the learner is promoted", || quorate(&with_cluster(&["member", "promote", "4"])).status.success());
     assert_eq!(run_ok(&with_cluster(&["member", "list"])).matches("voter").count(), 4);
-    let admins: Vec<String> = cluster.nodes().iter().map(|node| node.admin_address()).collect();
-    let admins = format!("{},{}", admins.join(","), server.address("admin"));
-    let status_of_all = || Some(quorate(&["status", "--json", "--admin", &admins])).filter(|run| run.status.success());
+    let admin_addresses: Vec<String> = cluster.nodes().iter().map(|node| node.admin_address()).collect();
+    let admin_addresses = format!("{},{}", admin_addresses.join(","), server.address("admin"));
+    let status_of_all =
+        || Some(quorate(&["status", "--json", "--admin", &admin_addresses])).filter(|run| run.status.success());
     assert_eq!(parse_json(&wait_for("four nodes to agree", status_of_all))["nodes"][3]["node"], 4);
     retry_until_output(&with_cluster(&["member", "remove", "4"]), "");
     assert!(!run_ok(&with_cluster(&["member", "list"])).contains(&peer));
@@ -206,10 +207,10 @@ struct Family {
 fn parse_metrics(page: &str) -> BTreeMap<String, Family> {
     let mut families = BTreeMap::<String, Family>::new();
     let mut seen_series = BTreeSet::new();
-    let (mut current, mut help_name) = (String::new(), String::new());
+    let (mut family_name, mut help_name) = (String::new(), String::new());
     let is_name = |name: &str| {
-        let first = |c: char| c.is_ascii_alphabetic() || c == '_';
-        name.starts_with(first) && name.chars().all(|c| first(c) || c.is_ascii_digit())
+        let is_name_start = |c: char| c.is_ascii_alphabetic() || c == '_';
+        name.starts_with(is_name_start) && name.chars().all(|c| is_name_start(c) || c.is_ascii_digit())
     };
     for line in page.lines() {
         if let Some(help) = line.strip_prefix("# HELP ") {
@@ -221,8 +222,8 @@ fn parse_metrics(page: &str) -> BTreeMap<String, Family> {
             assert!(name == help_name && matches!(kind, "counter" | "gauge" | "histogram"), "{line}");
             let is_foreign = !name.starts_with("quorate_"); // Metric names from other systems need not follow the `_total` rule.
             assert!(is_foreign || (kind == "counter") == name.ends_with("_total"), "{name}");
-            current = name.to_owned();
-            families.insert(current.clone(), Family { kind: kind.to_owned(), samples: Vec::new() });
+            family_name = name.to_owned();
+            families.insert(family_name.clone(), Family { kind: kind.to_owned(), samples: Vec::new() });
         } else {
             let (series, value) = line.rsplit_once(' ').expect("a sample has a value");
             let (name, labels) = series
@@ -234,10 +235,10 @@ fn parse_metrics(page: &str) -> BTreeMap<String, Family> {
                 let (key, text) = label.split_once('=').unwrap_or_else(|| panic!("{line}"));
                 assert!(is_name(key) && text.starts_with('"') && text.ends_with('"') && text.len() >= 2, "{line}");
             }
-            let family = families.get_mut(&current).expect("a type comes first");
+            let family = families.get_mut(&family_name).expect("a type comes first");
             let suffixes: &[&str] = if family.kind == "histogram" { &["_bucket", "_sum", "_count"] } else { &[] };
-            let base = suffixes.iter().find_map(|suffix| name.strip_suffix(suffix)).unwrap_or(name);
-            assert_eq!(base, current, "{line} is in another family");
+            let base_name = suffixes.iter().find_map(|suffix| name.strip_suffix(suffix)).unwrap_or(name);
+            assert_eq!(base_name, family_name, "{line} is in another family");
             family.samples.push((series.to_owned(), value));
         }
     }
@@ -285,9 +286,9 @@ fn metrics_are_in_prometheus_text_format() {
     ] {
         assert!(sum(&families, name, "") >= min, "{name} is {}", sum(&families, name, ""));
     }
-    let [fast, request_count] =
+    let [fast_count, request_count] =
         ["le=\"1.048576\"", "_count{"].map(|pattern| sum(&families, "quorate_request_seconds", pattern));
-    assert!(fast * 2.0 >= request_count, "{fast} of {request_count} requests took less than a second");
+    assert!(fast_count * 2.0 >= request_count, "{fast_count} of {request_count} requests took less than a second");
     assert!(sum(&families, "quorate_request_seconds", "_count{op=\"write\"") >= 200.0);
     client.put(b"one", b"more").unwrap();
     assert!(sum(&page(), "quorate_edge_writes_total", "") > sum(&families, "quorate_edge_writes_total", ""));

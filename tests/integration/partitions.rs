@@ -24,7 +24,7 @@ enum PartitionKind {
     LeaderUnplugged,
     /// The leader and its clients reach each other; its followers reach only each other.
     LeaderIsolated,
-    /// Packets from the leader do not arrive; packets to it do.
+    /// Packets from the leader are lost, but packets to the leader arrive.
     LeaderCannotSend,
     /// Packets from followers to the leader do not arrive.
     LeaderCannotReceive,
@@ -61,9 +61,9 @@ fn no_partition_loses_a_write_or_serves_stale_data() {
         writers.time_to_ack();
     }
     lan.set_step("auditing the acknowledged writes");
-    let acks = writers.acks();
+    let ack_count = writers.acks();
     audit(&lan.nodes(), &writers.finish());
-    println!("{acks} acknowledged writes are there after {rounds} rounds");
+    println!("{ack_count} acknowledged writes are there after {rounds} rounds");
 }
 
 fn connect_with_timeouts(node: &Node, connect_ms: u64, request_ms: u64) -> Result<Client, Error> {
@@ -73,17 +73,17 @@ fn connect_with_timeouts(node: &Node, connect_ms: u64, request_ms: u64) -> Resul
 
 fn run_round(lan: &Lan, kind: PartitionKind, writers: &WriterPool, marker_key: &str) {
     let leader = lan.leader();
-    let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
+    let follower_ids: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
     let connect = |id: u64| connect_with_timeouts(&lan.node(id), 500, 1_500);
     // This client connects before the partition and keeps using the old leader.
     let mut old_client = wait_for("a healthy cluster", || connect(leader).ok());
     wait_for("a healthy cluster", || old_client.put(marker_key.as_bytes(), b"before").ok());
     match kind {
         PartitionKind::LeaderUnplugged => lan.unplug(leader),
-        PartitionKind::LeaderIsolated => others.iter().for_each(|other| lan.partition(leader, *other)),
-        PartitionKind::LeaderCannotSend => others.iter().for_each(|other| lan.drop_packets(leader, *other)),
-        PartitionKind::LeaderCannotReceive => others.iter().for_each(|other| lan.drop_packets(*other, leader)),
-        PartitionKind::Bridge => lan.partition(leader, others[0]),
+        PartitionKind::LeaderIsolated => follower_ids.iter().for_each(|other| lan.partition(leader, *other)),
+        PartitionKind::LeaderCannotSend => follower_ids.iter().for_each(|other| lan.drop_packets(leader, *other)),
+        PartitionKind::LeaderCannotReceive => follower_ids.iter().for_each(|other| lan.drop_packets(*other, leader)),
+        PartitionKind::Bridge => lan.partition(leader, follower_ids[0]),
         PartitionKind::AllIsolated => {
             [(1, 2), (1, 3), (2, 3)].into_iter().for_each(|(a, b)| lan.partition(a, b));
             std::thread::sleep(STEP_DOWN_TIME);
@@ -103,7 +103,7 @@ fn run_round(lan: &Lan, kind: PartitionKind, writers: &WriterPool, marker_key: &
     if matches!(kind, PartitionKind::Bridge) {
         return; // Either side may lead, because the third node reaches both.
     }
-    let new_leader = wait_for("a leader in the majority", || leader_of(others.iter().map(|id| lan.node(*id))));
+    let new_leader = wait_for("a leader in the majority", || leader_of(follower_ids.iter().map(|id| lan.node(*id))));
     // Write through the new leader. If the old leader still serves a read, the result must include this write.
     let mut new_client = wait_for("the new leader", || connect(new_leader.id).ok());
     wait_for("a write in the majority", || new_client.put(marker_key.as_bytes(), b"after").ok());
@@ -123,7 +123,7 @@ const HEAL_TIME_IDLE: Duration = Duration::from_secs(2);
 /// The recovery time limit on a machine that runs other builds and tests. Waiting for TCP's retransmission would take 40 s.
 const HEAL_TIME_BUSY: Duration = Duration::from_secs(10);
 
-/// The time until each of these nodes reports ready and has acknowledged a write that was sent after the call.
+/// Returns the time until each of these nodes reports ready and has acknowledged a write that was sent after the call.
 fn time_to_serve(lan: &Lan, ids: &[u64]) -> Duration {
     let started_at = Instant::now();
     std::thread::scope(|scope| {
@@ -146,16 +146,16 @@ fn a_healed_link_is_usable_promptly() {
     let mut lan = Lan::start();
     let writers = WriterPool::paced(&lan.nodes(), 2, 1, Duration::from_millis(20));
     let leader = lan.leader();
-    let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
-    let isolated_id = others[0];
+    let follower_ids: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
+    let isolated_id = follower_ids[0];
     lan.set_step("a follower is cut off from the others for a minute");
     lan.partition(isolated_id, leader);
-    lan.partition(isolated_id, others[1]);
+    lan.partition(isolated_id, follower_ids[1]);
     std::thread::sleep(Duration::from_secs(60));
     lan.set_step("the network is whole, and one of the others dies");
     lan.heal();
     lan.kill(leader);
-    let elapsed = time_to_serve(&lan, &others);
+    let elapsed = time_to_serve(&lan, &follower_ids);
     println!("two connected nodes served after {elapsed:?}");
     assert!(elapsed <= HEAL_TIME_BUSY, "two connected nodes took no writes for {elapsed:?}");
     drop(writers);
@@ -175,24 +175,24 @@ const LINKS: [(u64, u64); 6] = [(1, 2), (2, 1), (1, 3), (3, 1), (2, 3), (3, 2)];
 #[ignore = "manual: scripts/soak partitions"]
 fn partitions_of_every_shape_and_length_heal() {
     let (rounds, seed) = (env_or("QUORATE_ROUNDS", 200), env_or("QUORATE_SEED", 1));
-    let clusters = env_or("QUORATE_CLUSTERS", 12);
+    let cluster_count = env_or("QUORATE_CLUSTERS", 12);
     let mut rng = Rng::new(seed);
-    let mut shapes = Vec::new();
+    let mut untried_shapes = Vec::new();
     let mut random_partition = || {
-        if shapes.is_empty() {
-            shapes = (1..1 << LINKS.len()).collect();
+        if untried_shapes.is_empty() {
+            untried_shapes = (1..1 << LINKS.len()).collect();
         }
-        let links = shapes.swap_remove(rng.below(shapes.len() as u64) as usize);
-        // From 1 to 300 s, uniform on a logarithmic scale.
+        let links = untried_shapes.swap_remove(rng.below(untried_shapes.len() as u64) as usize);
+        // The duration is between 1 and 300 s, and is uniform on a logarithmic scale.
         let duration = Duration::from_secs_f64((rng.next_f64() * 300f64.ln()).exp());
         Partition { links, duration }
     };
     let mut remaining_partitions: Vec<Partition> = (0..rounds).map(|_| random_partition()).collect();
-    // `pop` then takes the longest first, so that all clusters finish at about the same time.
+    // Run the longest partitions first, so that all clusters finish at about the same time.
     remaining_partitions.sort_by_key(|partition| partition.duration);
     let (remaining_partitions, heal_times) = (Mutex::new(remaining_partitions), Mutex::new(Vec::new()));
     std::thread::scope(|scope| {
-        for _ in 0..clusters.min(rounds) {
+        for _ in 0..cluster_count.min(rounds) {
             let mut lan = Lan::start();
             let (remaining_partitions, heal_times, seed) = (&remaining_partitions, &heal_times, rng.next_u64());
             scope.spawn(move || {
@@ -218,7 +218,10 @@ fn partitions_of_every_shape_and_length_heal() {
     let mut heal_times = heal_times.into_inner().unwrap();
     heal_times.sort();
     let late_count = heal_times.iter().filter(|elapsed| **elapsed > HEAL_TIME_IDLE).count();
-    let (Some(worst), median) = (heal_times.last(), heal_times.get(heal_times.len() / 2)) else { return };
-    println!("{} partitions: every node served again after {median:?} (median), {worst:?} (worst)", heal_times.len());
+    let (Some(worst_time), median_time) = (heal_times.last(), heal_times.get(heal_times.len() / 2)) else { return };
+    println!(
+        "{} partitions: every node served again after {median_time:?} (median), {worst_time:?} (worst)",
+        heal_times.len()
+    );
     assert_eq!(late_count, 0, "so many took longer than {HEAL_TIME_IDLE:?} (QUORATE_SEED={seed})");
 }

@@ -55,8 +55,8 @@ fn a_removed_member_cannot_remove_others() {
 
     cluster.set_step("asking as node 3");
     for page in ["order DELETE /member/2", "node"] {
-        let rejected = query_as(&removed_dir, page);
-        assert!(rejected["error"].as_str().is_some_and(|error| error.contains("only to members")), "{rejected}");
+        let rejection = query_as(&removed_dir, page);
+        assert!(rejection["error"].as_str().is_some_and(|error| error.contains("only to members")), "{rejection}");
     }
     assert_eq!(members_of(&cluster, 1).len(), 2);
     let log = cluster.node(1).log();
@@ -76,45 +76,49 @@ fn the_secret_is_replaced_and_no_client_notices() {
     let mut cluster = Cluster::start();
     await_keys(&cluster, 3);
     let file = cluster.dir.join("peer.secret");
-    let old = std::fs::read_to_string(&file).unwrap().trim().to_owned();
-    let new = "f".repeat(64);
+    let old_secret = std::fs::read_to_string(&file).unwrap().trim().to_owned();
+    let new_secret = "f".repeat(64);
     let query_with = |secret: &str| {
         let response = query(&cluster.node(2), secret.as_bytes(), None, &PeerQuery::Members)?;
         MemberList::decode(&response).ok().map(|(_, members): (_, Membership)| members.members().len())
     };
-    assert_eq!((query_with(&old), query_with(&new)), (Some(3), None));
+    assert_eq!((query_with(&old_secret), query_with(&new_secret)), (Some(3), None));
 
-    let (stop, writes) = (AtomicBool::new(false), AtomicU64::new(0));
+    let (is_stopping, write_count) = (AtomicBool::new(false), AtomicU64::new(0));
     let zk_addresses: Vec<_> = (1..=3).map(|id| cluster.node(id).address("zk")).collect();
     std::thread::scope(|scope| {
         for (id, address) in zk_addresses.iter().enumerate() {
-            let (stop, writes) = (&stop, &writes);
+            let (is_stopping, write_count) = (&is_stopping, &write_count);
             scope.spawn(move || {
                 let mut zk_client = ZkClient::connect(*address).expect("it serves");
-                for index in (0..).take_while(|_| !stop.load(Ordering::Relaxed)) {
+                for index in (0..).take_while(|_| !is_stopping.load(Ordering::Relaxed)) {
                     let result = zk_client.create(&format!("/of-{id}-{index}"), "");
                     assert_eq!(result, Some(0), "a client of node {} lost its connection", id + 1);
-                    writes.fetch_add(1, Ordering::Relaxed);
+                    write_count.fetch_add(1, Ordering::Relaxed);
                     std::thread::sleep(Duration::from_millis(2));
                 }
             });
         }
-        let steps = [format!("{old}\n{new}\n"), format!("{new}\n{old}\n"), format!("{new}\n")];
-        for (index, text) in steps.iter().enumerate() {
+        let secret_files = [
+            format!("{old_secret}\n{new_secret}\n"),
+            format!("{new_secret}\n{old_secret}\n"),
+            format!("{new_secret}\n"),
+        ];
+        for (index, text) in secret_files.iter().enumerate() {
             std::fs::write(&file, text).unwrap();
             let has_reloaded = |id| cluster.node(id).log().matches("peer secret(s)").count() > index;
-            let reloaded = poll_until(TIMEOUT, || (1..=3).all(has_reloaded).then_some(()));
-            if reloaded.is_none() {
-                stop.store(true, Ordering::Relaxed);
+            let reload_result = poll_until(TIMEOUT, || (1..=3).all(has_reloaded).then_some(()));
+            if reload_result.is_none() {
+                is_stopping.store(true, Ordering::Relaxed);
                 panic!("step {index} is not read: {}", cluster.node(1).log());
             }
         }
-        let before = writes.load(Ordering::Relaxed);
-        poll_until(TIMEOUT, || (writes.load(Ordering::Relaxed) > before + 100).then_some(()));
-        stop.store(true, Ordering::Relaxed);
-        assert!(writes.load(Ordering::Relaxed) > before + 100, "nothing is written any more");
+        let writes_before = write_count.load(Ordering::Relaxed);
+        poll_until(TIMEOUT, || (write_count.load(Ordering::Relaxed) > writes_before + 100).then_some(()));
+        is_stopping.store(true, Ordering::Relaxed);
+        assert!(write_count.load(Ordering::Relaxed) > writes_before + 100, "nothing is written any more");
     });
-    assert_eq!((query_with(&old), query_with(&new)), (None, Some(3)));
+    assert_eq!((query_with(&old_secret), query_with(&new_secret)), (None, Some(3)));
 
     // Restart a node, to check that it can open new peer links with the new secret.
     cluster.set_step("starting node 3 again");

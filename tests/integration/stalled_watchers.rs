@@ -36,10 +36,10 @@ struct Schedule {
 impl Schedule {
     /// Waits until the next write is due, and returns the number of its key. Returns `None` when the test is stopping.
     fn await_next_write(&self) -> Option<u64> {
-        let number = self.write_count.fetch_add(1, Ordering::SeqCst);
-        let due_at = Duration::from_secs_f64(number as f64 / WRITES_PER_SECOND);
+        let write_number = self.write_count.fetch_add(1, Ordering::SeqCst);
+        let due_at = Duration::from_secs_f64(write_number as f64 / WRITES_PER_SECOND);
         std::thread::sleep(due_at.saturating_sub(self.started_at.elapsed()));
-        (!self.is_stopping.load(Ordering::SeqCst)).then_some(number % KEYS)
+        (!self.is_stopping.load(Ordering::SeqCst)).then_some(write_number % KEYS)
     }
 }
 
@@ -58,9 +58,9 @@ fn zookeeper_watchers_that_never_read_cost_little() {
 fn run<W>(connect_watcher: fn(&Node) -> W, generate_load: fn(&Node, &Schedule)) {
     let cluster = Cluster::start_with(quorate(&[]), &["--memory", "512M"]);
     let (nodes, leader) = (cluster.nodes(), cluster.node(cluster.leader()));
-    let epochs = || nodes.iter().map(|node| node.status()["epoch"].as_u64()).collect::<Vec<_>>();
-    let epochs_before = epochs();
-    let resident_before: Vec<u64> = nodes.iter().map(|node| node.memory_kib("VmRSS")).collect();
+    let read_epochs = || nodes.iter().map(|node| node.status()["epoch"].as_u64()).collect::<Vec<_>>();
+    let epochs_before = read_epochs();
+    let resident_kib_before: Vec<u64> = nodes.iter().map(|node| node.memory_kib("VmRSS")).collect();
 
     let _watchers: Vec<W> = (0..WATCHERS).map(|_| connect_watcher(&leader)).collect();
     let mut client = Client::connect(leader.client_config().timeout(Duration::from_secs(30))).unwrap();
@@ -79,10 +79,10 @@ fn run<W>(connect_watcher: fn(&Node) -> W, generate_load: fn(&Node, &Schedule)) 
         result
     });
     result.expect("a well-behaved client is served");
-    assert_eq!(epochs_before, epochs(), "the cluster held an election");
-    for (node, before) in nodes.iter().zip(resident_before) {
-        let growth = (node.memory_kib("VmHWM") - before) >> 10;
-        assert!(growth < GROWTH_MAX_MIB, "node {} has grown by {growth} MiB", node.id);
+    assert_eq!(epochs_before, read_epochs(), "the cluster held an election");
+    for (node, initial_kib) in nodes.iter().zip(resident_kib_before) {
+        let growth_mib = (node.memory_kib("VmHWM") - initial_kib) >> 10;
+        assert!(growth_mib < GROWTH_MAX_MIB, "node {} has grown by {growth_mib} MiB", node.id);
     }
 }
 
@@ -100,8 +100,8 @@ fn native_watcher(node: &Node) -> TcpStream {
 fn native_load(node: &Node, schedule: &Schedule) {
     let mut pipe = Pipe::connect(node.client_config().timeout(TIMEOUT)).unwrap();
     let mut in_flight = VecDeque::new();
-    while let Some(number) = schedule.await_next_write() {
-        in_flight.extend(pipe.start_write(&[put_op(format!("big/{number:04}"), [b'x'; EVENT_BYTES])]));
+    while let Some(key_number) = schedule.await_next_write() {
+        in_flight.extend(pipe.start_write(&[put_op(format!("big/{key_number:04}"), [b'x'; EVENT_BYTES])]));
         if in_flight.len() > 64 {
             let _ = pipe.finish(in_flight.pop_front().unwrap());
         }
@@ -118,9 +118,9 @@ fn zookeeper_watcher(node: &Node) -> ZkClient {
 fn zookeeper_load(node: &Node, schedule: &Schedule) {
     let mut client = ZkClient::connect(node.address("zk")).unwrap();
     let mut in_flight = 0;
-    while let Some(number) = schedule.await_next_write() {
+    while let Some(key_number) = schedule.await_next_write() {
         // A ZooKeeper event has no value, so only its path can make it large.
-        let path = format!("/{number:0EVENT_BYTES$}");
+        let path = format!("/{key_number:0EVENT_BYTES$}");
         // Send both requests, so that an event fires in any case. If the znode exists, `create` fails, but `setData` succeeds.
         client.send(op::CREATE, &zk::create_record(&path, "x", OPEN)).unwrap();
         client.send(op::SET_DATA, &zk::set_record(&path, "x")).unwrap();

@@ -75,11 +75,12 @@ fn a_removed_member_exits_with_status_4() {
     let mut servers = Server::cluster(tmp.path(), 2);
     servers[0].spawn();
     run_ok(&mut servers[1].command(&["format"]));
-    let mut second = Process::spawn_logged(&mut servers[1].command(&["serve", "--exit-on-removal"]), &tmp.join("log"));
-    let admins = format!("{},{}", servers[0].address("admin"), servers[1].address("admin"));
+    let mut second_node =
+        Process::spawn_logged(&mut servers[1].command(&["serve", "--exit-on-removal"]), &tmp.join("log"));
+    let admin_addresses = format!("{},{}", servers[0].address("admin"), servers[1].address("admin"));
     let status = wait_for("the removed node to exit", || {
-        run(&mut quorate(&["member", "remove", "2", "--admin", &admins]));
-        second.exit_status()
+        run(&mut quorate(&["member", "remove", "2", "--admin", &admin_addresses]));
+        second_node.exit_status()
     });
     assert_eq!(status.code(), Some(4));
 }

@@ -30,11 +30,12 @@ fn non_test_code(path: &Path) -> String {
 
 fn all_sources() -> BTreeMap<String, String> {
     let root = Path::new(ROOT).join("src");
-    let name = |path: &Path| path.strip_prefix(&root).unwrap().to_string_lossy().into_owned();
-    rust_files(root.clone()).iter().map(|path| (name(path), non_test_code(path))).collect()
+    let relative_name = |path: &Path| path.strip_prefix(&root).unwrap().to_string_lossy().into_owned();
+    rust_files(root.clone()).iter().map(|path| (relative_name(path), non_test_code(path))).collect()
 }
 
-/// Calls `check` for each line of the files that `is_selected` accepts, without its comment. Fails if it returns a complaint.
+/// Calls `check` for each line of the files that `is_selected` accepts, after removing the line's comment. Fails if `check`
+/// returns a complaint.
 fn check_lines(is_selected: impl Fn(&str) -> bool, check: impl Fn(&str) -> Option<String>) {
     let mut violations = Vec::new();
     for (file, text) in all_sources().iter().filter(|(file, _)| is_selected(file)) {
@@ -92,10 +93,10 @@ fn each_edit_of_a_planted_bug_matches_once() {
     }
 
     let root = Path::new(ROOT);
-    let lists = std::fs::read_dir(root.join("tests/planted")).unwrap().map(|entry| entry.unwrap().path());
+    let paths = std::fs::read_dir(root.join("tests/planted")).unwrap().map(|entry| entry.unwrap().path());
     let (mut names, mut violations) = (BTreeSet::new(), Vec::new());
-    for list in lists.filter(|path| path.extension().is_some_and(|ext| ext == "toml")) {
-        let bugs: BTreeMap<String, Bug> = toml::from_str(&std::fs::read_to_string(&list).unwrap()).unwrap();
+    for bug_file in paths.filter(|path| path.extension().is_some_and(|ext| ext == "toml")) {
+        let bugs: BTreeMap<String, Bug> = toml::from_str(&std::fs::read_to_string(&bug_file).unwrap()).unwrap();
         for (name, bug) in bugs {
             assert!(names.insert(name.clone()), "two bugs are named {name}");
             for (file, find, replacement) in bug.edits {
@@ -103,8 +104,10 @@ fn each_edit_of_a_planted_bug_matches_once() {
                 let text = std::fs::read_to_string(root.join("src").join(&file)).unwrap_or_default();
                 let count = text.matches(&find).count();
                 if count != 1 {
-                    violations
-                        .push(format!("src/{file} has {find:?} {count} times; update {name} in {}", list.display()));
+                    violations.push(format!(
+                        "src/{file} has {find:?} {count} times; update {name} in {}",
+                        bug_file.display()
+                    ));
                 }
             }
         }
@@ -113,13 +116,14 @@ fn each_edit_of_a_planted_bug_matches_once() {
     assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
-/// The profile `dist` inherits the exceptions of `dev`. One that it does not undo would slow down the released binary.
+/// The profile `dist` inherits the exceptions of `dev`. An exception that `dist` does not override would slow down the released
+/// binary.
 #[test]
 fn dist_optimises_every_crate_fully() {
     let manifest: toml::Table = include_str!("../../Cargo.toml").parse().unwrap();
     let exceptions = |profile: &str| manifest["profile"][profile]["package"].as_table().unwrap();
-    for (name, in_dev) in exceptions("dev") {
-        let settings = exceptions("dist").get(name).unwrap_or(in_dev);
+    for (name, dev_settings) in exceptions("dev") {
+        let settings = exceptions("dist").get(name).unwrap_or(dev_settings);
         assert_eq!(settings["opt-level"].as_integer(), Some(3), "add {name} to [profile.dist.package]");
     }
 }

@@ -84,21 +84,21 @@ fn check_x509_acls(mut ann: ZkClient, mut bob: ZkClient) {
 
 fn check_doors_with_tls(runtime: &str) {
     let dir = &temp_dir();
-    let (trusted, untrusted) = (Authority::new(dir, "ours"), Authority::new(dir, "theirs"));
-    let ann = trusted.issue("ann", "/O=acme/CN=ann", &["ann.example"], 10);
-    let expired = trusted.issue("late", "/CN=late", &["late.example"], -1);
-    let foreign_cert = untrusted.issue("stranger", "/CN=stranger", &["127.0.0.1"], 10);
-    let (mut node, _) = new_server(dir, &trusted);
+    let (trusted_ca, untrusted_ca) = (Authority::new(dir, "ours"), Authority::new(dir, "theirs"));
+    let ann_cert = trusted_ca.issue("ann", "/O=acme/CN=ann", &["ann.example"], 10);
+    let expired_cert = trusted_ca.issue("late", "/CN=late", &["late.example"], -1);
+    let foreign_cert = untrusted_ca.issue("stranger", "/CN=stranger", &["127.0.0.1"], 10);
+    let (mut node, _) = new_server(dir, &trusted_ca);
     node.listen("zk-tls").set("runtime", runtime).spawn();
     // The node closes this connection after its handshake timeout, which runs during the other checks.
     let mut silent_stream = wait_for("a listener", || TcpStream::connect(node.address("native")).ok());
 
     // An accepted client can send small, large and pipelined requests.
-    let mut client = connect(&node, &trusted.ca, Some(&ann), TIMEOUT).expect("a good certificate");
+    let mut client = connect(&node, &trusted_ca.ca, Some(&ann_cert), TIMEOUT).expect("a good certificate");
     let large_value = vec![b'v'; 900_000];
     client.put(b"long", &large_value).unwrap();
     assert_eq!(client.get(b"long").unwrap().unwrap().value, large_value);
-    let config = node.client_config().tls(Tls::load(&trusted.ca, Some(ann.paths())).unwrap());
+    let config = node.client_config().tls(Tls::load(&trusted_ca.ca, Some(ann_cert.paths())).unwrap());
     let mut pipe = Pipe::connect(config).unwrap();
     let start_put = |n| pipe.start_write(&[put_op(format!("key-{n}"), [b'w'; 500])]).unwrap();
     let request_ids: Vec<_> = (0..2_000).map(start_put).collect();
@@ -107,9 +107,10 @@ fn check_doors_with_tls(runtime: &str) {
 
     // A connection fails without TLS, or if either side does not accept the other's certificate.
     let error_for = |ca: &Path, credentials| connect(&node, ca, credentials, Duration::from_millis(500)).err();
-    assert_contains(&error_for(&untrusted.ca, Some(&ann)).expect("an error").to_string(), &["unknown CA"]);
-    for (label, credentials) in [("no", None), ("a foreign", Some(&foreign_cert)), ("an expired", Some(&expired))] {
-        assert!(error_for(&trusted.ca, credentials).is_some(), "a client with {label} certificate was accepted");
+    assert_contains(&error_for(&untrusted_ca.ca, Some(&ann_cert)).expect("an error").to_string(), &["unknown CA"]);
+    for (label, credentials) in [("no", None), ("a foreign", Some(&foreign_cert)), ("an expired", Some(&expired_cert))]
+    {
+        assert!(error_for(&trusted_ca.ca, credentials).is_some(), "a client with {label} certificate was accepted");
     }
     let mut config = node.client_config().timeout(Duration::from_secs(1));
     config.connect_timeout = Duration::from_millis(500);
@@ -117,35 +118,38 @@ fn check_doors_with_tls(runtime: &str) {
     assert!(client.get(b"long").unwrap().is_some(), "an accepted client was disconnected");
 
     // The command-line tools also need a valid certificate and the right CA.
-    let status = |ca: Option<&Path>, identity: Option<&Credentials>| {
+    let status_command = |ca: Option<&Path>, identity: Option<&Credentials>| {
         let mut command = quorate(&["status", "--admin", &node.admin_address()]);
         command.args(ca.iter().flat_map(|ca| ["--tls-ca", path_str(ca)]));
         command.args(identity.iter().flat_map(|id| ["--tls-cert", path_str(&id.cert), "--tls-key", path_str(&id.key)]));
         command
     };
-    let output = run(&mut status(Some(&trusted.ca), Some(&ann)));
+    let output = run(&mut status_command(Some(&trusted_ca.ca), Some(&ann_cert)));
     // Exit status 3: the node's certificates expire within two weeks.
     assert_eq!(output.status.code(), Some(3), "{}", output.stderr);
     for mut command in [
-        status(None, None),
-        status(Some(&trusted.ca), None),
-        status(Some(&untrusted.ca), Some(&ann)),
-        status(Some(&trusted.ca), Some(&expired)),
+        status_command(None, None),
+        status_command(Some(&trusted_ca.ca), None),
+        status_command(Some(&untrusted_ca.ca), Some(&ann_cert)),
+        status_command(Some(&trusted_ca.ca), Some(&expired_cert)),
     ] {
         let output = run_failing(&mut command);
         assert!(output.contains("--tls-ca") || output.contains("--tls-cert"), "{command:?}: {output}");
     }
 
     // ZooKeeper's door: clients are identified by their certificates.
-    let (address, ann_config) = (node.address("zk-tls"), trusted.client_config(Some(&ann)));
+    let (address, ann_config) = (node.address("zk-tls"), trusted_ca.client_config(Some(&ann_cert)));
     let (mut socket, mut response) = (testkit::connect(address, Some(&ann_config), TIMEOUT).unwrap(), String::new());
     socket.write_all(b"srvr").and_then(|()| socket.read_to_string(&mut response)).unwrap();
     assert_contains(&response, &["Mode: standalone"]);
     let mut ann_session = ZkClient::connect_with(address, Some(&ann_config)).unwrap();
     let (_, ids) = ann_session.call(op::WHO_AM_I, &[]).unwrap();
     assert_contains(&String::from_utf8_lossy(&ids), &["x509", "CN=ann,O=acme"]);
-    let bob = trusted.issue("bob", "/O=acme/CN=bob", &["bob.example"], 10);
-    check_x509_acls(ann_session, ZkClient::connect_with(address, Some(&trusted.client_config(Some(&bob)))).unwrap());
+    let bob_cert = trusted_ca.issue("bob", "/O=acme/CN=bob", &["bob.example"], 10);
+    check_x509_acls(
+        ann_session,
+        ZkClient::connect_with(address, Some(&trusted_ca.client_config(Some(&bob_cert)))).unwrap(),
+    );
 
     silent_stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     // The node may send a TLS alert before it closes the connection.
@@ -189,57 +193,57 @@ fn an_openssl_client_is_served() {
 #[test]
 fn unusable_certificates_are_rejected_at_startup() {
     let dir = &temp_dir();
-    let (trusted, untrusted) = (Authority::new(dir, "ours"), Authority::new(dir, "theirs"));
-    let good = trusted.issue("good", "/CN=good", &["127.0.0.1"], 10);
-    let other = trusted.issue("other", "/CN=other", &["127.0.0.1"], 10);
-    let expired = trusted.issue("late", "/CN=late", &["127.0.0.1"], -1);
-    let mismatched = Credentials { cert: good.cert.clone(), key: other.key.clone() };
-    let missing = Credentials { cert: dir.join("nothing"), key: good.key.clone() };
+    let (trusted_ca, untrusted_ca) = (Authority::new(dir, "ours"), Authority::new(dir, "theirs"));
+    let valid_cert = trusted_ca.issue("good", "/CN=good", &["127.0.0.1"], 10);
+    let other_cert = trusted_ca.issue("other", "/CN=other", &["127.0.0.1"], 10);
+    let expired_cert = trusted_ca.issue("late", "/CN=late", &["127.0.0.1"], -1);
+    let mismatched_cert = Credentials { cert: valid_cert.cert.clone(), key: other_cert.key.clone() };
+    let missing_cert = Credentials { cert: dir.join("nothing"), key: valid_cert.key.clone() };
     std::fs::write(dir.join("empty"), "no certificate here\n").unwrap();
-    let empty = Credentials { cert: dir.join("empty"), key: good.key.clone() };
+    let empty_cert = Credentials { cert: dir.join("empty"), key: valid_cert.key.clone() };
     let members = format!("1={},2={}", testkit::free_port(), testkit::free_port());
     let cluster_flags = vec!["--members", &members, "--cluster", testkit::CLUSTER_ID];
     for (credentials, ca, extra_args, expected) in [
-        (&expired, &trusted.ca, vec![], "expired"),
-        (&good, &untrusted.ca, vec![], "unknown CA"),
-        (&mismatched, &trusted.ca, vec![], "not the key"),
-        (&missing, &trusted.ca, vec![], "nothing"),
-        (&empty, &trusted.ca, vec![], "no certificate"),
-        (&good, &good.key, vec![], "certificate"),
-        (&good, &trusted.ca, cluster_flags, "node-1.quorate"),
+        (&expired_cert, &trusted_ca.ca, vec![], "expired"),
+        (&valid_cert, &untrusted_ca.ca, vec![], "unknown CA"),
+        (&mismatched_cert, &trusted_ca.ca, vec![], "not the key"),
+        (&missing_cert, &trusted_ca.ca, vec![], "nothing"),
+        (&empty_cert, &trusted_ca.ca, vec![], "no certificate"),
+        (&valid_cert, &valid_cert.key, vec![], "certificate"),
+        (&valid_cert, &trusted_ca.ca, cluster_flags, "node-1.quorate"),
     ] {
         let mut command = Server::new(&dir.join("data")).set_tls(credentials, ca).command(&["serve"]);
         assert_contains(&run_failing(command.args(extra_args)), &[expected]);
     }
 }
 
-/// Goal: three nodes replicate over mTLS while one is killed and restarted. No other client can impersonate a node.
+/// Goal: three nodes replicate over mTLS while one is killed and restarted. No client can impersonate a node.
 #[test]
 fn peers_authenticate_each_other() {
     let dir = &temp_dir();
-    let trusted = Authority::new(dir, "ours");
-    let (mut nodes, credentials) = new_cluster(dir, &trusted);
+    let authority = Authority::new(dir, "ours");
+    let (mut nodes, credentials) = new_cluster(dir, &authority);
     nodes.iter_mut().for_each(Server::spawn);
-    let ann = trusted.issue("ann", "/CN=ann", &["127.0.0.1"], 10);
-    let endpoint = |node: &Node| connect(node, &trusted.ca, Some(&ann), TIMEOUT).expect("the node serves");
+    let ann_cert = authority.issue("ann", "/CN=ann", &["127.0.0.1"], 10);
+    let connect_to = |node: &Node| connect(node, &authority.ca, Some(&ann_cert), TIMEOUT).expect("the node serves");
     // Retry, because requests fail during elections, which are more frequent on a slow machine.
     let put = |client: &mut Client, key: &str| {
         wait_for("a response", || client.put(key.as_bytes(), &[b'v'; 2_000]).ok());
     };
-    let mut client = endpoint(&nodes[0]);
+    let mut client = connect_to(&nodes[0]);
     (0..200).for_each(|n| put(&mut client, &format!("key-{n}")));
     nodes[2].kill();
-    let mut client = endpoint(&nodes[1]);
+    let mut client = connect_to(&nodes[1]);
     (0..200).for_each(|n| put(&mut client, &format!("later-{n}")));
     nodes[2].spawn();
-    let mut client = endpoint(&nodes[2]);
+    let mut client = connect_to(&nodes[2]);
     for key in ["key-7", "later-199"] {
         let record = wait_for("a response", || client.get(key.as_bytes()).ok());
         assert!(record.is_some(), "{key} is gone");
     }
 
     // A client must not be able to pose as node 2, even with a certificate from the same authority.
-    let hello = |from: u8| {
+    let encode_hello = |from: u8| {
         let mut bytes = Vec::new();
         let cluster = ClusterId(u128::from_str_radix(testkit::CLUSTER_ID, 16).unwrap());
         let (from, to) = (MemberId { id: NodeId(from), incarnation: Incarnation(7) }, NodeId(1));
@@ -250,21 +254,21 @@ fn peers_authenticate_each_other() {
     };
     let peer = nodes[0].address("peer");
     let is_rejected = |identity: Option<&Credentials>, bytes: &[u8]| {
-        let mut socket = testkit::connect(peer, Some(&trusted.client_config(identity)), TIMEOUT).unwrap();
+        let mut socket = testkit::connect(peer, Some(&authority.client_config(identity)), TIMEOUT).unwrap();
         let _ = socket.write_all(bytes);
         match socket.read(&mut [0; 64]) {
             Ok(count) => count == 0,
             Err(e) => !matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut),
         }
     };
-    assert!(is_rejected(Some(&ann), &hello(2)));
-    assert!(is_rejected(Some(&credentials[2]), &hello(2)), "node 3's certificate spoke for node 2");
-    assert!(is_rejected(None, &hello(2)));
+    assert!(is_rejected(Some(&ann_cert), &encode_hello(2)));
+    assert!(is_rejected(Some(&credentials[2]), &encode_hello(2)), "node 3's certificate spoke for node 2");
+    assert!(is_rejected(None, &encode_hello(2)));
     nodes[0].await_log("does not name the node");
     nodes[0].await_log("no certificate was presented");
-    let mut plain = testkit::connect(peer, None, TIMEOUT).unwrap();
-    plain.write_all(&hello(2)).unwrap();
-    let _ = plain.read(&mut [0; 64]);
+    let mut plain_socket = testkit::connect(peer, None, TIMEOUT).unwrap();
+    plain_socket.write_all(&encode_hello(2)).unwrap();
+    let _ = plain_socket.read(&mut [0; 64]);
     nodes[0].await_log("the received data is not TLS");
     put(&mut client, "still");
 }

@@ -37,8 +37,8 @@ fn rolling_restart(cluster: &mut Cluster, writers: &WriterPool, name: &str, ids:
 /// Writes a script that runs this release with `--hold-feature-level`. The older `quorate dev` would reject that key in the
 /// configuration.
 fn held_level_script(cluster: &Cluster) -> PathBuf {
-    let (script, new) = (cluster.dir.join("held"), binary_path("QUORATE_NEW"));
-    let text = format!("#!/bin/sh\nexec {new:?} \"$@\" --hold-feature-level {}\n", FEATURE_LEVEL - 1);
+    let (script, new_binary) = (cluster.dir.join("held"), binary_path("QUORATE_NEW"));
+    let text = format!("#!/bin/sh\nexec {new_binary:?} \"$@\" --hold-feature-level {}\n", FEATURE_LEVEL - 1);
     std::fs::write(&script, text).unwrap();
     std::fs::set_permissions(&script, PermissionsExt::from_mode(0o755)).unwrap();
     script
@@ -57,19 +57,19 @@ fn levels(cluster: &Cluster) -> [Option<u64>; 3] {
     [1, 2, 3].map(|id| cluster.node(id).status()["level"].as_u64())
 }
 
-/// Waits until the cluster reaches `level`, which all its nodes must support. Then checks that the `older` build fails to start
+/// Waits until the cluster reaches `level`, which all its nodes must support. Then checks that `older_build` fails to start
 /// and logs the reason.
-fn assert_level_raised(cluster: &mut Cluster, writers: &WriterPool, level: u16, newer: &str, older: &str) {
+fn assert_level_raised(cluster: &mut Cluster, writers: &WriterPool, level: u16, newer_build: &str, older_build: &str) {
     cluster.set_step(format!("waiting for feature level {level}"));
     wait_until("the level is raised", || levels(cluster) == [Some(level.into()); 3]);
     writers.time_to_ack();
 
     cluster.kill(&[3]);
-    cluster.restart_with(3, &["--program", path_str(&binary_path(older))]);
-    let expected = format!("the cluster is at feature level {level}, this build knows levels up to");
-    cluster.node(3).await_log(&expected);
+    cluster.restart_with(3, &["--program", path_str(&binary_path(older_build))]);
+    let expected_line = format!("the cluster is at feature level {level}, this build knows levels up to");
+    cluster.node(3).await_log(&expected_line);
     wait_until("the older build exits", || !cluster.node(3).is_running());
-    cluster.restart_with(3, &["--program", path_str(&binary_path(newer))]);
+    cluster.restart_with(3, &["--program", path_str(&binary_path(newer_build))]);
     cluster.await_ready(&[3]);
     writers.time_to_ack();
 }
@@ -80,7 +80,7 @@ fn a_cluster_is_upgraded_downgraded_and_upgraded_again() {
     let mut cluster = Cluster::start_with(Command::new(binary_path("QUORATE_OLD")), &[]);
     remove_renamed_keys(&cluster);
     let writers = WriterPool::start(&cluster.nodes(), 6, 11);
-    // As long as one member runs the older release, the others can be downgraded to it.
+    // As long as one member runs the older release, the other members can be downgraded to that release.
     rolling_restart(&mut cluster, &writers, "QUORATE_NEW", 1..=2);
     rolling_restart(&mut cluster, &writers, "QUORATE_OLD", 1..=2);
     // With a held feature level, all members can be upgraded and then downgraded.

@@ -17,7 +17,7 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 pub struct Authority {
     pub ca: PathBuf,
     issuer: Issuer<'static, KeyPair>,
-    /// The files of the revoked certificates.
+    /// The paths of the revoked certificates.
     revoked_files: Mutex<Vec<PathBuf>>,
 }
 
@@ -51,8 +51,8 @@ impl Authority {
         Credentials { cert: self.ca.clone(), key: self.ca.with_extension("key") }
     }
 
-    /// Issues a certificate for a subject such as `/O=acme/CN=ann`, and for these host names or IP addresses. It expires in
-    /// `days`, or has expired yesterday if `days` is -1.
+    /// Issues a certificate for a subject such as `/O=acme/CN=ann`, and for these host names or IP addresses. The certificate
+    /// expires after `days` days. If `days` is -1, it expired yesterday.
     pub fn issue(&self, file: &str, subject: &str, names: &[&str], days: i32) -> Credentials {
         let (cert, key) = (self.ca.with_file_name(format!("{file}.pem")), new_key());
         let mut params = params(subject, names, days);
@@ -63,7 +63,7 @@ impl Authority {
         Credentials { key: cert.with_extension("key"), cert }
     }
 
-    /// Issues the certificate of the member `id` on loopback.
+    /// Issues a certificate for the member `id`. It is also valid for `localhost` and the loopback address.
     pub fn issue_node(&self, file: &str, id: u64) -> Credentials {
         self.issue(file, &format!("/CN={file}"), &["127.0.0.1", "localhost", &format!("node-{id}.quorate")], 10)
     }
@@ -73,22 +73,22 @@ impl Authority {
         let mut revoked_files = self.revoked_files.lock().unwrap();
         revoked_files.extend(credentials.map(|credentials| credentials.cert.clone()));
         let now = date_time_ymd(1970, 1, 1) + since_epoch();
-        let entry = |cert: &PathBuf| RevokedCertParams {
+        let to_revocation = |cert: &PathBuf| RevokedCertParams {
             serial_number: serial_number(cert),
             revocation_time: now,
             reason_code: None,
             invalidity_date: None,
         };
-        let list = CertificateRevocationListParams {
+        let crl_params = CertificateRevocationListParams {
             this_update: now,
             next_update: now + 30 * DAY,
             crl_number: (revoked_files.len() as u64 + 1).into(),
             issuing_distribution_point: None,
-            revoked_certs: revoked_files.iter().map(entry).collect(),
+            revoked_certs: revoked_files.iter().map(to_revocation).collect(),
             key_identifier_method: KeyIdMethod::Sha256,
         };
         let file = self.ca.with_file_name("crl.pem");
-        fs::write(&file, list.signed_by(&self.issuer).unwrap().pem().unwrap()).unwrap();
+        fs::write(&file, crl_params.signed_by(&self.issuer).unwrap().pem().unwrap()).unwrap();
         file
     }
 

@@ -121,8 +121,8 @@ impl Cluster {
 
     pub fn await_ready(&self, ids: &[u64]) {
         for id in ids {
-            let ready = poll_until(TIMEOUT, || self.node(*id).is_ready().then_some(()));
-            assert!(ready.is_some(), "node {id} is not ready after {TIMEOUT:?}:\n{}", self.node(*id).log_tail());
+            let wait_result = poll_until(TIMEOUT, || self.node(*id).is_ready().then_some(()));
+            assert!(wait_result.is_some(), "node {id} is not ready after {TIMEOUT:?}:\n{}", self.node(*id).log_tail());
         }
     }
 
@@ -152,7 +152,7 @@ impl Drop for Cluster {
 pub fn read_nodes(dir: &Path) -> Option<Vec<Node>> {
     let text = std::fs::read_to_string(dir.join("cluster.json")).ok()?;
     let file: Value = serde_json::from_str(&text).expect("cluster.json is replaced atomically");
-    let node = |node: &Value| {
+    let parse_node = |node: &Value| {
         let fields = node.as_object().unwrap().iter();
         Node {
             id: node["id"].as_u64().unwrap(),
@@ -161,5 +161,5 @@ pub fn read_nodes(dir: &Path) -> Option<Vec<Node>> {
             addresses: fields.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.parse().ok()?))).collect(),
         }
     };
-    Some(file["nodes"].as_array().unwrap().iter().map(node).collect())
+    Some(file["nodes"].as_array().unwrap().iter().map(parse_node).collect())
 }

@@ -49,7 +49,7 @@ impl Connection {
         let tls = target.tls.as_ref();
         Ok(match target.protocol {
             Protocol::Native => {
-                // A short timeout, because this client keeps trying to reach a dead server.
+                // Use a short timeout, because this client keeps trying to reach a dead server.
                 let config = Config::new([address.to_string()]).timeout(Duration::from_secs(1));
                 Connection::Native(Box::new(Client::connect(config)?))
             }

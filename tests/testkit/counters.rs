@@ -1,7 +1,7 @@
 //! Well-behaved clients of any protocol, which check each response and measure their latency.
 //!
-//! Each client is the only writer of one counter. It writes the counter through one member and reads it linearizably through
-//! the next, so it knows which values the read may return.
+//! Each client is the only writer of one counter. It writes the counter through one member and reads it linearizably through the
+//! next member, so it knows which values the read may return.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -22,7 +22,7 @@ struct Shared {
     is_stopping: AtomicBool,
     outage_ends_at: Mutex<Option<Instant>>,
     violation: OnceLock<String>,
-    /// The number of writes that the next read has returned.
+    /// The number of writes whose value the following read has returned.
     confirmed_writes: AtomicU64,
 }
 
@@ -32,7 +32,8 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// Starts one thread for each target. Its user needs to read and write below `good/`, or below the znode `/good`.
+    /// Starts one thread for each target. The target's user must be allowed to read and write below `good/`, or below the znode
+    /// `/good`.
     pub fn start(targets: Vec<Target>) -> Clients {
         let shared = Arc::new(Shared::default());
         let spawn = |(index, target)| {
@@ -47,7 +48,7 @@ impl Clients {
         *self.shared.outage_ends_at.lock().expect("not poisoned") = Some(Instant::now() + duration);
     }
 
-    /// The number of writes that the next read has returned.
+    /// The number of writes whose value the following read has returned.
     pub fn confirmed_writes(&self) -> u64 {
         self.shared.confirmed_writes.load(Ordering::Relaxed)
     }
@@ -76,7 +77,7 @@ pub struct Report {
     protocol: Protocol,
     /// The latencies of all requests, including failed ones. The client sorts them when it stops.
     latencies: Vec<Duration>,
-    errors: usize,
+    error_count: usize,
     last_error: String,
 }
 
@@ -88,7 +89,7 @@ impl Report {
 
     /// Fails if the p99 is above the limit, or if more than 1% of the requests have failed.
     pub fn check(&self, p99_limit: Duration) -> Result<()> {
-        let was_served = !self.latencies.is_empty() && self.errors * 100 <= self.latencies.len();
+        let was_served = !self.latencies.is_empty() && self.error_count * 100 <= self.latencies.len();
         ensure!(was_served, "a well-behaved client was not served: {self}");
         ensure!(self.percentile(99) <= p99_limit, "the p99 of a well-behaved client is above {p99_limit:?}: {self}");
         Ok(())
@@ -97,18 +98,18 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Report { protocol, latencies, errors, last_error } = self;
+        let Report { protocol, latencies, error_count, last_error } = self;
         let [p50, p99, max] = [50, 99, 100].map(|percent| self.percentile(percent));
         let count = latencies.len();
-        write!(f, "{protocol:?}: {count} requests, p50 {p50:.1?}, p99 {p99:.1?}, max {max:.1?}, {errors} errors")?;
-        if *errors > 0 { write!(f, " (the last: {last_error})") } else { Ok(()) }
+        write!(f, "{protocol:?}: {count} requests, p50 {p50:.1?}, p99 {p99:.1?}, max {max:.1?}, {error_count} errors")?;
+        if *error_count > 0 { write!(f, " (the last: {last_error})") } else { Ok(()) }
     }
 }
 
 /// The values that a read of the counter may return. A missing key counts as 0.
 #[derive(Debug, Default)]
 struct Counter {
-    current: u64,
+    current_value: u64,
     /// Writes without a response. Each may still take effect once, at any time.
     unknown_writes: BTreeSet<u64>,
 }
@@ -116,12 +117,12 @@ struct Counter {
 impl Counter {
     fn accepts(&mut self, value: &[u8]) -> bool {
         let Ok(value) = String::from_utf8_lossy(value).parse() else {
-            return value.is_empty() && self.current == 0;
+            return value.is_empty() && self.current_value == 0;
         };
         if self.unknown_writes.remove(&value) {
-            self.current = value;
+            self.current_value = value;
         }
-        value == self.current
+        value == self.current_value
     }
 }
 
@@ -136,7 +137,8 @@ struct Client {
 
 impl Client {
     fn new(index: usize, target: Target, shared: Arc<Shared>) -> Client {
-        let report = Report { protocol: target.protocol, latencies: Vec::new(), errors: 0, last_error: String::new() };
+        let report =
+            Report { protocol: target.protocol, latencies: Vec::new(), error_count: 0, last_error: String::new() };
         let connections = target.addresses.iter().map(|_| None).collect();
         Client { target, key: format!("good/counter-{index}"), connections, shared, report }
     }
@@ -146,18 +148,19 @@ impl Client {
         while !self.shared.is_stopping.load(Ordering::Relaxed) {
             value += 1;
             if self.request(value, |connection| connection.put(&key, &value.to_string())).is_some() {
-                counter.current = value;
+                counter.current_value = value;
             } else {
                 counter.unknown_writes.insert(value);
             }
-            if let Some(actual) = self.request(value + 1, |connection| connection.get(&key)) {
-                if !counter.accepts(&actual) {
-                    let (protocol, actual) = (self.target.protocol, actual.escape_ascii());
-                    let error = format!("{protocol:?}: a read of {key} returned \"{actual}\", expected {counter:?}");
+            if let Some(read_value) = self.request(value + 1, |connection| connection.get(&key)) {
+                if !counter.accepts(&read_value) {
+                    let (protocol, read_value) = (self.target.protocol, read_value.escape_ascii());
+                    let error =
+                        format!("{protocol:?}: a read of {key} returned \"{read_value}\", expected {counter:?}");
                     self.shared.violation.get_or_init(|| error);
                     break;
                 }
-                self.shared.confirmed_writes.fetch_add(u64::from(counter.current == value), Ordering::Relaxed);
+                self.shared.confirmed_writes.fetch_add(u64::from(counter.current_value == value), Ordering::Relaxed);
             }
             thread::sleep(PAUSE);
         }
@@ -180,7 +183,7 @@ impl Client {
         if self.shared.outage_ends_at.lock().expect("not poisoned").is_none_or(|end| end < started_at) {
             self.report.latencies.push(started_at.elapsed());
             if let Err(error) = &result {
-                self.report.errors += 1;
+                self.report.error_count += 1;
                 self.report.last_error = format!("{address}: {error}");
             }
         }
@@ -194,7 +197,7 @@ mod tests {
 
     #[test]
     fn only_an_unacknowledged_write_may_take_effect_late() {
-        let mut counter = Counter { current: 5, unknown_writes: [3].into() };
+        let mut counter = Counter { current_value: 5, unknown_writes: [3].into() };
         let reads = ["", "4", "5", "3", "5"];
         assert_eq!(reads.map(|value| counter.accepts(value.as_bytes())), [false, false, true, true, false]);
     }

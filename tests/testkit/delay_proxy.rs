@@ -1,4 +1,4 @@
-//! Slow links between nodes of one machine: proxies that forward everything after a delay.
+//! Proxies that forward all bytes after a delay, to simulate slow links between nodes on one machine.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 const CHUNKS_MAX: usize = 4096;
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// Returns the address of a proxy for `to`, which delays each byte in both directions. It runs until this process ends.
+/// Returns the address of a proxy for `to`, which delays each byte in both directions. The proxy runs until this process ends.
 pub fn spawn_delay_proxy(to: SocketAddr, delay: Duration) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = listener.local_addr().unwrap();

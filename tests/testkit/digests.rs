@@ -10,10 +10,10 @@ use crate::{Node, TIMEOUT, poll_until, wait_for};
 /// Downloads a snapshot from each member until all have the same log index, and compares their digests. No client may be writing.
 /// Returns the first member's snapshot file.
 pub fn assert_equal_states(nodes: &[Node], step: &str) -> PathBuf {
-    // The members also write a checkpoint, so that their next start has to load one.
-    let request = || nodes.iter().find_map(|node| node.admin("POST /snapshot")?.json()["index"].as_u64());
+    // The members also write a checkpoint, so that they have to load it at their next start.
+    let request_checkpoint = || nodes.iter().find_map(|node| node.admin("POST /snapshot")?.json()["index"].as_u64());
     let snapshots = wait_for(&format!("a common index after {step}"), || {
-        let min_index = request()?;
+        let min_index = request_checkpoint()?;
         // Wait only briefly and then repeat the request, because a change of the leader can drop it.
         poll_until(TIMEOUT / 20, || {
             let downloads: Vec<_> = nodes.iter().map(|node| download(node, min_index)).collect::<Option<_>>()?;

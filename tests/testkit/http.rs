@@ -58,8 +58,8 @@ pub fn request_on(mut stream: impl Read + Write, call: &str, headers: &str, body
 /// Sends a request to an admin port without TLS, and repeats it with the admin token if the node requires that.
 pub fn admin(address: SocketAddr, call: &str) -> Option<Response> {
     let response = request(address, None, call, "", b"")?;
-    let token = || std::fs::read_to_string(response.json()["token_file"].as_str()?).ok();
-    match (response.status == 403).then(token).flatten() {
+    let read_token = || std::fs::read_to_string(response.json()["token_file"].as_str()?).ok();
+    match (response.status == 403).then(read_token).flatten() {
         Some(token) => request(address, None, call, &format!("Authorization: Bearer {token}\r\n"), b""),
         None => Some(response),
     }

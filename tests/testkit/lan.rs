@@ -15,7 +15,7 @@ const NODES: u64 = 3;
 const BLACKHOLE_MAC: &str = "02:de:ad:00:00:01";
 
 /// The number of clusters that this process has started, used to give each cluster unique names and addresses.
-static STARTED: AtomicU32 = AtomicU32::new(0);
+static CLUSTER_COUNT: AtomicU32 = AtomicU32::new(0);
 
 /// The bridge is `{tag}b`. Node N runs in the namespace `{tag}nN`, at the end `{tag}xN` of a veth pair. The other end, `{tag}vN`,
 /// belongs to the bridge.
@@ -29,7 +29,7 @@ pub struct Lan {
 
 impl Lan {
     pub fn start() -> Lan {
-        let (pid, index) = (std::process::id(), STARTED.fetch_add(1, Ordering::SeqCst));
+        let (pid, index) = (std::process::id(), CLUSTER_COUNT.fetch_add(1, Ordering::SeqCst));
         let subnet_index = pid + index * 251;
         let subnet = format!("10.{}.{}", 150 + subnet_index / 250 % 64, subnet_index % 250);
         let (dir, tag) = (temp_dir(), format!("q{pid:x}_{index:x}"));
@@ -123,7 +123,7 @@ impl Lan {
         for id in 1..=NODES {
             ip_ok(&format!("link set {tag}v{id} up"));
             for other in (1..=NODES).filter(|other| *other != id) {
-                // This fails harmlessly if the entry does not exist.
+                // The command fails harmlessly if the entry does not exist.
                 run(&mut ip(&format!("-n {tag}n{id} neigh del {subnet}.{other} dev {tag}x{id}")));
             }
         }

@@ -80,8 +80,8 @@ impl Node {
 
     #[track_caller]
     pub fn await_log(&self, expected: &str) {
-        let logged = poll_until(TIMEOUT, || self.log().contains(expected).then_some(()));
-        assert!(logged.is_some(), "node {} has not logged {expected:?}:\n{}", self.id, self.log_tail());
+        let wait_result = poll_until(TIMEOUT, || self.log().contains(expected).then_some(()));
+        assert!(wait_result.is_some(), "node {} has not logged {expected:?}:\n{}", self.id, self.log_tail());
     }
 
     /// A field of the process's status, such as `VmRSS`, in KiB.
@@ -92,7 +92,7 @@ impl Node {
     }
 }
 
-/// The node that reports itself as the leader. If several do, returns the one with the highest epoch.
+/// The node that reports itself as the leader. If several nodes claim to lead, returns the node with the highest epoch.
 pub fn leader_of(nodes: impl IntoIterator<Item = Node>) -> Option<Node> {
     let statuses = nodes.into_iter().map(|node| (node.status(), node));
     let leaders = statuses.filter(|(status, node)| status["leader"] == node.id);
@@ -101,12 +101,12 @@ pub fn leader_of(nodes: impl IntoIterator<Item = Node>) -> Option<Node> {
 
 /// Waits until all nodes have committed and applied the same log. No client may write meanwhile.
 pub fn await_agreement(nodes: &[Node]) {
-    let state = |node: &Node| {
+    let read_state = |node: &Node| {
         let status = node.status();
         ["applied", "commit", "damaged_batches", "leader"].map(|key| status[key].as_u64())
     };
     wait_for_ok("agreement on the applied index, commit index, damaged batches and leader", || {
-        let states: Vec<_> = nodes.iter().map(state).collect();
+        let states: Vec<_> = nodes.iter().map(read_state).collect();
         let is_settled = matches!(states[0], [Some(applied), Some(commit), Some(0), Some(_)] if applied == commit);
         if is_settled && states.iter().all(|state| *state == states[0]) { Ok(()) } else { Err(states) }
     });

@@ -12,8 +12,8 @@ use std::sync::Mutex;
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// The reserving sockets. They stay open until this process exits, so that no other test gets the same ports.
-static RESERVED: Mutex<Vec<OwnedFd>> = Mutex::new(Vec::new());
+/// The sockets that reserve the ports. They stay open until this process exits, so that no other test gets the same ports.
+static RESERVED_SOCKETS: Mutex<Vec<OwnedFd>> = Mutex::new(Vec::new());
 
 /// The first port of each listener of `quorate dev`.
 const DEV_PORTS: [u16; 7] = [2181, 2379, 7400, 7411, 7470, 8500, 8600];
@@ -25,7 +25,7 @@ pub fn free_port() -> SocketAddr {
     address
 }
 
-/// Returns a port offset for which the ports of three nodes of `quorate dev` are free. They lie below the ephemeral ports.
+/// Returns a port offset for which the ports of three nodes of `quorate dev` are free. The ports lie below the ephemeral range.
 pub fn free_offset() -> u16 {
     let reserve = |offset: &u16| {
         let ports = DEV_PORTS.into_iter().flat_map(|first| first + offset..first + offset + 3);
@@ -38,13 +38,13 @@ fn hold_until_exit(sockets: Vec<OwnedFd>) {
     // The reservations of all tests exceed the usual soft limit of 1,024 open files.
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
-    RESERVED.lock().unwrap().extend(sockets);
+    RESERVED_SOCKETS.lock().unwrap().extend(sockets);
 }
 
 fn bind(port: u16) -> io::Result<OwnedFd> {
     let socket = net::socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
     net::bind(&socket, &SocketAddrV4::new(Ipv4Addr::LOCALHOST, port))?;
-    // Reuse is allowed only after the port is bound, so that two tests cannot reserve the same one.
+    // Reuse is allowed only after the port is bound, so that two tests cannot reserve the same port.
     net::sockopt::set_socket_reuseaddr(&socket, true)?;
     Ok(socket)
 }

@@ -34,13 +34,13 @@ impl Server {
 
     /// Configures the initial members of a cluster. Their data directories are `node-1`, `node-2` and so on in `dir`.
     pub fn cluster(dir: &Path, count: u64) -> Vec<Server> {
-        let member = |id| {
+        let new_member = |id| {
             let mut server = Server::new(&dir.join(format!("node-{id}")));
             server.node.id = id;
             server.set("node", id).set("cluster", CLUSTER_ID).listen("peer");
             server
         };
-        let mut servers: Vec<Server> = (1..=count).map(member).collect();
+        let mut servers: Vec<Server> = (1..=count).map(new_member).collect();
         Server::set_members(&mut servers, |server| server.address("peer"));
         servers
     }

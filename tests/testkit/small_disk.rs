@@ -31,11 +31,11 @@ impl SmallDisk {
 
     /// Moves the files in `mount_point` to a new file system at the same path.
     pub fn mount_over(mount_point: &Path) -> SmallDisk {
-        let original = mount_point.with_extension("original");
-        std::fs::rename(mount_point, &original).unwrap();
+        let original_dir = mount_point.with_extension("original");
+        std::fs::rename(mount_point, &original_dir).unwrap();
         let disk = SmallDisk::new(mount_point, MEGABYTES);
         std::fs::remove_dir(mount_point.join("lost+found")).unwrap();
-        run_ok(Command::new("cp").arg("-a").arg(original.join(".")).arg(mount_point));
+        run_ok(Command::new("cp").arg("-a").arg(original_dir.join(".")).arg(mount_point));
         disk
     }
 
@@ -57,7 +57,7 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Does not panic, so that the test's own failure is reported. Unmounts lazily, because files may still be open.
+        // Do not panic here, so that the test's own failure is reported. Unmount lazily, because files may still be open.
         if !Command::new("umount").arg("-l").arg(&self.mount_point).status().is_ok_and(|status| status.success()) {
             eprintln!("{} stays mounted", self.mount_point.display());
         }

@@ -24,12 +24,12 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub struct WriteHistory {
     /// The value and revision of each acknowledged write, by key.
-    pub acked: BTreeMap<Vec<u8>, (Vec<u8>, u64)>,
+    pub acked_writes: BTreeMap<Vec<u8>, (Vec<u8>, u64)>,
     /// Writes with an unknown outcome, which may or may not have been applied.
-    pub unknown: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// The number of acknowledged writes to the counter key. `counter_unknown` counts those with an unknown outcome.
-    pub counter_acked: u64,
-    pub counter_unknown: u64,
+    pub unknown_writes: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// The number of acknowledged writes to the counter key. `unknown_counter_writes` counts its writes with an unknown outcome.
+    pub acked_counter_writes: u64,
+    pub unknown_counter_writes: u64,
 }
 
 /// State that the writers and the test share.
@@ -50,7 +50,7 @@ pub struct WriterPool {
 }
 
 impl WriterPool {
-    /// Starts `writers`, spread over the nodes.
+    /// Starts `writers` threads, which are spread over the nodes.
     pub fn start(nodes: &[Node], writers: usize, seed: u64) -> WriterPool {
         WriterPool::paced(nodes, writers, seed, Duration::ZERO)
     }
@@ -60,11 +60,11 @@ impl WriterPool {
         let histories = (0..writers).map(|_| Mutex::default()).collect();
         let shared = Arc::new(Shared { histories, ..Shared::default() });
         let servers: Vec<String> = nodes.iter().map(|node| node.address("native").to_string()).collect();
-        let mut seeds = Rng::new(seed);
+        let mut seed_rng = Rng::new(seed);
         let spawn = |id: usize| {
-            let (shared, rng, mut servers) = (shared.clone(), seeds.fork(), servers.clone());
-            let count = servers.len();
-            servers.rotate_left(id % count);
+            let (shared, rng, mut servers) = (shared.clone(), seed_rng.fork(), servers.clone());
+            let server_count = servers.len();
+            servers.rotate_left(id % server_count);
             std::thread::spawn(move || Writer { id, shared, rng, servers, next_key: 0, pause }.run())
         };
         let threads = (0..writers).map(spawn).collect();
@@ -76,14 +76,14 @@ impl WriterPool {
     }
 
     /// Waits until a write sent after this call is acknowledged, and returns the time taken. Skips one acknowledgement per
-    /// writer, because those may already have been in flight.
+    /// writer, because each writer may already have a write in flight.
     pub fn time_to_ack(&self) -> Duration {
-        let (before, start) = (self.acks(), Instant::now());
+        let (acks_before, started_at) = (self.acks(), Instant::now());
         wait_until("a write is acknowledged", || {
             self.check();
-            self.acks() > before + self.shared.histories.len() as u64
+            self.acks() > acks_before + self.shared.histories.len() as u64
         });
-        start.elapsed()
+        started_at.elapsed()
     }
 
     /// Runs `work` while the writers send no new requests.
@@ -180,12 +180,12 @@ impl Writer {
         let result = client.put(&key, &value);
         let mut history = self.shared.histories[self.id].lock().unwrap();
         let Ok(revision) = result else {
-            history.unknown.insert(key, value);
+            history.unknown_writes.insert(key, value);
             return Ok(false);
         };
-        let previous = history.acked.last_key_value().map_or(0, |(_, (_, previous))| *previous);
-        ensure!(revision > previous, "a write got revision {revision}, an earlier one {previous}");
-        history.acked.insert(key, (value, revision));
+        let previous_revision = history.acked_writes.last_key_value().map_or(0, |(_, (_, revision))| *revision);
+        ensure!(revision > previous_revision, "a write got revision {revision}, an earlier one {previous_revision}");
+        history.acked_writes.insert(key, (value, revision));
         self.shared.acks.fetch_add(1, Ordering::SeqCst);
         Ok(true)
     }
@@ -193,16 +193,16 @@ impl Writer {
     /// Reads and verifies the key of an acknowledged write of a random writer.
     fn read(&mut self, client: &mut Client) -> Result<bool> {
         let writer = self.rng.below(self.shared.histories.len() as u64) as usize;
-        let expected = {
+        let acked_write = {
             let history = self.shared.histories[writer].lock().unwrap();
             // Prefer a recent write, because the latest writes are the most likely to be lost.
-            let skip = self.rng.below(4) as usize * self.rng.below(20) as usize;
-            history.acked.iter().rev().nth(skip).map(|(key, acked)| (key.clone(), acked.clone()))
+            let skip_count = self.rng.below(4) as usize * self.rng.below(20) as usize;
+            history.acked_writes.iter().rev().nth(skip_count).map(|(key, write)| (key.clone(), write.clone()))
         };
-        let Some((key, (value, revision))) = expected else { return Ok(true) };
-        let Ok(actual) = client.get(&key) else { return Ok(false) };
+        let Some((key, (value, revision))) = acked_write else { return Ok(true) };
+        let Ok(actual_kv) = client.get(&key) else { return Ok(false) };
         self.shared.reads.fetch_add(1, Ordering::SeqCst);
-        check_record(&key, &value, revision, actual.as_ref())?;
+        check_record(&key, &value, revision, actual_kv.as_ref())?;
         Ok(true)
     }
 
@@ -210,10 +210,10 @@ impl Writer {
         let is_acked = client.put(counter_key(self.id).as_bytes(), b"counted").is_ok();
         let mut history = self.shared.histories[self.id].lock().unwrap();
         if is_acked {
-            history.counter_acked += 1;
+            history.acked_counter_writes += 1;
             self.shared.acks.fetch_add(1, Ordering::SeqCst);
         } else {
-            history.counter_unknown += 1;
+            history.unknown_counter_writes += 1;
         }
         Ok(is_acked)
     }
@@ -234,37 +234,49 @@ fn check_record(key: &[u8], value: &[u8], revision: u64, actual: Option<&Kv>) ->
 /// Reads all keys through each node, and compares them with the writers' histories and with the other nodes.
 pub fn audit(nodes: &[Node], histories: &[WriteHistory]) {
     await_agreement(nodes);
-    let mut first: Option<Vec<Kv>> = None;
+    let mut first_node_kvs: Option<Vec<Kv>> = None;
     for node in nodes {
         let mut client = node.client();
         let all_keys = Range { key: b"\0".to_vec(), end: b"\0".to_vec(), ..Range::default() };
         // Retry, because a stalled machine causes elections, during which reads fail.
-        let linearizable = wait_for("a linearizable read", || client.range(all_keys.clone()).ok());
+        let linearizable_range = wait_for("a linearizable read", || client.range(all_keys.clone()).ok());
         client.local_reads(true);
-        let local = wait_for("a local read", || client.range(all_keys.clone()).ok());
-        assert!(linearizable.kvs == local.kvs, "the local state of node {} differs from a linearizable read", node.id);
-        audit_node(&local.kvs, histories);
-        assert!(*first.get_or_insert(local.kvs.clone()) == local.kvs, "node {} holds another state", node.id);
+        let local_range = wait_for("a local read", || client.range(all_keys.clone()).ok());
+        assert!(
+            linearizable_range.kvs == local_range.kvs,
+            "the local state of node {} differs from a linearizable read",
+            node.id
+        );
+        audit_node(&local_range.kvs, histories);
+        assert!(
+            *first_node_kvs.get_or_insert(local_range.kvs.clone()) == local_range.kvs,
+            "node {} holds another state",
+            node.id
+        );
     }
 }
 
-fn audit_node(actual: &[Kv], histories: &[WriteHistory]) {
-    let mut actual: BTreeMap<&[u8], &Kv> = actual.iter().map(|kv| (&kv.key[..], kv)).collect();
+fn audit_node(stored_kvs: &[Kv], histories: &[WriteHistory]) {
+    let mut stored_kvs: BTreeMap<&[u8], &Kv> = stored_kvs.iter().map(|kv| (&kv.key[..], kv)).collect();
     for (writer, history) in histories.iter().enumerate() {
-        for (key, (value, revision)) in &history.acked {
-            check_record(key, value, *revision, actual.remove(&key[..])).unwrap();
+        for (key, (value, revision)) in &history.acked_writes {
+            check_record(key, value, *revision, stored_kvs.remove(&key[..])).unwrap();
         }
-        for (key, value) in &history.unknown {
-            if let Some(kv) = actual.remove(&key[..]) {
+        for (key, value) in &history.unknown_writes {
+            if let Some(kv) = stored_kvs.remove(&key[..]) {
                 assert!(kv.value == *value, "{} has a value that was never written", String::from_utf8_lossy(key));
             }
         }
-        let write_count = actual.remove(counter_key(writer).as_bytes()).map_or(0, |kv| kv.version);
-        let expected = history.counter_acked..=history.counter_acked + history.counter_unknown;
-        assert!(expected.contains(&write_count), "an exactly-once key has {write_count} writes, not {expected:?}");
+        let write_count = stored_kvs.remove(counter_key(writer).as_bytes()).map_or(0, |kv| kv.version);
+        let expected_counts =
+            history.acked_counter_writes..=history.acked_counter_writes + history.unknown_counter_writes;
+        assert!(
+            expected_counts.contains(&write_count),
+            "an exactly-once key has {write_count} writes, not {expected_counts:?}"
+        );
     }
     // Tests write keys under "mark/" directly and check them on their own.
-    let unexpected_keys = actual.keys().filter(|key| !key.starts_with(b"mark/"));
+    let unexpected_keys = stored_kvs.keys().filter(|key| !key.starts_with(b"mark/"));
     let unexpected_keys: Vec<_> = unexpected_keys.map(|key| String::from_utf8_lossy(key)).collect();
     assert!(unexpected_keys.is_empty(), "keys that were never written: {unexpected_keys:?}");
 }

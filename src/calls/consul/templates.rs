@@ -1,6 +1,6 @@
 //! Templates for the arguments, parameters and bodies that Consul's routes accept. `values` explains the notation.
 
-/// The templates for all routes whose path starts with `/v1/` and the prefix.
+/// The templates for all routes whose path starts with `/v1/` followed by `prefix`.
 pub struct RouteTemplate {
     pub prefix: &'static str,
     pub argument: &'static str,

@@ -68,7 +68,7 @@ fn fill(template: &Value, rng: &mut Rng, dict: &Dictionary) -> Value {
 }
 
 fn fill_placeholder(kind: &str, rng: &mut Rng, dict: &Dictionary) -> String {
-    let join_several = |template, separator, rng: &mut Rng| {
+    let join_random_parts = |template, separator, rng: &mut Rng| {
         let mut parts = dict.list(rng, 1, |rng, dict| random_text(template, rng, dict));
         if parts.is_empty() || rng.chance(0.3) {
             parts.push(random_text(template, rng, dict));
@@ -83,11 +83,11 @@ fn fill_placeholder(kind: &str, rng: &mut Rng, dict: &Dictionary) -> String {
         }
         "number" => return dict.number(rng).to_string(),
         "base64" => return BASE64_STANDARD.encode(dict.text(rng)),
-        "filter" => return join_several("<test>", pick_alternative(" or | and ", rng), rng),
-        "pattern" => return join_several("<atom><repeat>", *rng.pick(&["", "|"]), rng),
-        "rules" => return join_several("<rule>", "\n", rng),
+        "filter" => return join_random_parts("<test>", pick_alternative(" or | and ", rng), rng),
+        "pattern" => return join_random_parts("<atom><repeat>", *rng.pick(&["", "|"]), rng),
+        "rules" => return join_random_parts("<rule>", "\n", rng),
         "template" => {
-            return join_several("<word>|${name.full}|${name.prefix}|${name.suffix}|${match(0)}", "", rng);
+            return join_random_parts("<word>|${name.full}|${name.prefix}|${name.suffix}|${match(0)}", "", rng);
         }
         "span" => "10s|30s|1h",
         "status" => "passing|passing|warning|critical",

@@ -1,4 +1,5 @@
-//! A cluster of `quorate serve` processes on loopback, with TLS. The processes end when this program ends.
+//! A cluster of `quorate serve` processes that listen on the loopback address and use TLS. The processes end when this program
+//! ends.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -28,12 +29,13 @@ const TOKEN_AUTH_NODE: u8 = 1;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The time limit for sending the output of a closed connection.
-const LINGER: Duration = Duration::from_secs(2);
+const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct ProcessCluster {
     servers: Vec<Server>,
     dir: TempDir,
-    /// The client TLS configurations: without a certificate, with the operator's certificate, and with the last initial member's.
+    /// The client TLS configurations: without a certificate, with the operator's certificate, and with the certificate of the
+    /// last initial member.
     pub anonymous_tls: TlsConfig,
     operator_tls: TlsConfig,
     member_tls: TlsConfig,
@@ -61,8 +63,8 @@ impl ProcessCluster {
         fs::write(dir.join("doors.toml"), &settings.doors_toml)?;
         settings.files.iter().try_for_each(|(name, text)| fs::write(dir.join(name), text))?;
         let authority = Authority::new(dir.path(), "authority");
-        let issue = |id: u64| authority.issue_node(&format!("node-{id}"), id);
-        let credentials: Vec<_> = (1..=INITIAL_NODES.into()).map(issue).collect();
+        let issue_certificate = |id: u64| authority.issue_node(&format!("node-{id}"), id);
+        let credentials: Vec<_> = (1..=INITIAL_NODES.into()).map(issue_certificate).collect();
         let mut servers = Server::cluster(dir.path(), INITIAL_NODES.into());
         for (server, credentials) in servers.iter_mut().zip(&credentials) {
             let program = program.clone();
@@ -125,8 +127,8 @@ impl ProcessCluster {
         Err(anyhow!("the cluster did not {description} within {TIMEOUT:?}"))
     }
 
-    /// Reads from and writes to a connection's socket. Removes a closed connection once its output is sent or `LINGER` has
-    /// passed.
+    /// Reads from and writes to a connection's socket. Removes a closed connection once its output is sent or `LINGER_TIMEOUT`
+    /// has passed.
     fn transfer(&mut self, conn: Conn) {
         let now = self.now();
         let Some((socket, buffers)) = self.links.get_mut(&conn) else { return };
@@ -138,7 +140,9 @@ impl ProcessCluster {
         {
             buffers.output.drain(..count);
         }
-        if buffers.closed_at.is_some_and(|closed| is_sent(socket, buffers) || buffers.is_ended || now > closed + LINGER)
+        if buffers
+            .closed_at
+            .is_some_and(|closed_at| is_sent(socket, buffers) || buffers.is_ended || now > closed_at + LINGER_TIMEOUT)
         {
             self.links.remove(&conn);
         }
@@ -169,7 +173,7 @@ impl Cluster for ProcessCluster {
             _ => Some(&self.anonymous_tls),
         };
         self.last_conn += 1;
-        if let Ok(socket) = testkit::connect(self.address(node, port), tls, LINGER)
+        if let Ok(socket) = testkit::connect(self.address(node, port), tls, LINGER_TIMEOUT)
             && socket.stream().set_nonblocking(true).is_ok()
         {
             self.links.insert(self.last_conn, (socket, Buffers::default()));
@@ -217,10 +221,10 @@ impl Cluster for ProcessCluster {
         set_permissions(self.server(TOKEN_AUTH_NODE));
         self.start(TOKEN_AUTH_NODE)?;
         self.retry("reach the same index on all members", |cluster| {
-            let trailer = |&node: &u8| {
+            let fetch_trailer = |&node: &u8| {
                 Trailer::decode(cluster.request(node, "GET /snapshot")?.body.last_chunk::<PAGE>()?).ok()?
             };
-            let trailers: Vec<Trailer> = nodes.iter().map(trailer).collect::<Option<_>>()?;
+            let trailers: Vec<Trailer> = nodes.iter().map(fetch_trailer).collect::<Option<_>>()?;
             let is_same_index = trailers.iter().all(|trailer| trailer.index == trailers[0].index);
             is_same_index.then(|| trailers.iter().map(|trailer| trailer.data_hash).collect())
         })

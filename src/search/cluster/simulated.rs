@@ -33,7 +33,7 @@ use super::{Buffers, Cluster, Conn, INITIAL_NODES, Port, Settings};
 /// The time that one turn of a node takes.
 const TURN_DURATION: Nanos = Nanos(50_000);
 
-/// The wall clock at the start.
+/// The time on the wall clock when the simulation starts.
 pub const WALL_MS: u64 = 1_700_000_000_000;
 
 // This state is thread-local, because `Host` takes plain functions, which cannot borrow from the cluster.
@@ -120,13 +120,13 @@ impl SimCluster {
         let mut rng = Rng::new(seed);
         RANDOM.set(rng.fork());
         FILES.set(settings.files.clone());
-        let ids = (1..=INITIAL_NODES).map(|id| MemberId { id: NodeId(id), incarnation: Incarnation(id.into()) });
+        let member_ids = (1..=INITIAL_NODES).map(|id| MemberId { id: NodeId(id), incarnation: Incarnation(id.into()) });
         let initial_member = |member_id: MemberId| {
             Member::new(member_id.id, member_id.incarnation, Role::Voter, address(member_id.id).to_string())
         };
-        let members = Membership::new(ids.clone().map(initial_member).collect());
+        let members = Membership::new(member_ids.clone().map(initial_member).collect());
         let mut nodes = Vec::new();
-        for member_id in ids {
+        for member_id in member_ids {
             let mut disk = VirtualDisk::new(rng.fork(), FaultAtlas::none());
             journal::format(&mut disk, CLUSTER, member_id, members.clone(), BootCount(1), &params())?;
             nodes.push(Node { disk, process: None, next_turn: Nanos::MAX });
@@ -148,11 +148,11 @@ impl SimCluster {
         let (now, key) = (self.now, self.dir_key(id.0)?);
         let disk = &mut self.node(id.0).disk;
         disk.now = now;
-        let opened =
+        let opened_journal =
             journal::open(disk, &params(), ExpectedOwner { cluster: Some(CLUSTER), node: Some(id) }, random())?;
-        let origin = Origin::new(id, 0, opened.hard_state.boot);
+        let origin = Origin::new(id, 0, opened_journal.hard_state.boot);
         let tuning = Tuning { seed: random(), order: OrderLimits::from_params(&params()), ..Tuning::default() };
-        let (mut core, mut edges, _admin) = CoreStages::new(now, opened, disk, &tuning, 1)?;
+        let (mut core, mut edges, _admin) = CoreStages::new(now, opened_journal, disk, &tuning, 1)?;
         core.set_signing_key(Some(key), std::array::from_fn(|_| random() as u8));
         core.peers.set_secrets(Secrets::new(self.settings.peer_secret.as_bytes(), false)?);
         core.peers.set_listen_port(address(id).port());
@@ -166,8 +166,8 @@ impl SimCluster {
         let stop = || panic!("a client has stopped a node");
         let mover = self.has_movers.then(|| {
             let is_woken = Arc::new(AtomicBool::new(false));
-            let flag = is_woken.clone();
-            (Arc::new(MoverChannels::new(1, move || flag.store(true, Ordering::Relaxed))), is_woken)
+            let woken_flag = is_woken.clone();
+            (Arc::new(MoverChannels::new(1, move || woken_flag.store(true, Ordering::Relaxed))), is_woken)
         });
         let channels = mover.as_ref().map(|(channels, _)| channels.clone());
         configs.etcd.mover.clone_from(&channels);
@@ -193,7 +193,7 @@ impl SimCluster {
         Ok(Process { core, edge, servers, passwords, requests, responses, _admin, mover })
     }
 
-    /// Runs `action` in a node's process, if it has one, and schedules a turn.
+    /// Runs `action` in a node's process and schedules a turn. Returns `None` if the node is stopped.
     fn with_process<T>(&mut self, id: u8, action: impl FnOnce(&mut Process, &mut VirtualPorts<'_>) -> T) -> Option<T> {
         let Node { disk, process, next_turn } = &mut self.nodes[usize::from(id) - 1];
         let process = process.as_mut()?;
@@ -213,7 +213,7 @@ impl SimCluster {
                 process.passwords.run_next_job();
                 turn.has_more_work = true;
             }
-            // Like the real admin server, trust every request that the peer port forwards.
+            // The real admin server trusts every request that the peer port forwards, so the simulation does too.
             while let Some((conn, _)) = process.requests.try_recv() {
                 process.responses.send((conn, b"{}".to_vec()));
                 turn.has_more_work = true;
@@ -292,13 +292,13 @@ impl SimCluster {
         }
     }
 
-    /// Schedules the new requests to the network and the disks.
+    /// Schedules an event for each new network or disk request.
     fn schedule_io(&mut self) {
-        let net = self.net.outbox.drain(..).map(|(due_at, task)| (due_at, Event::Net(task)));
-        let disks = (1..).zip(&mut self.nodes).flat_map(|(id, node)| {
+        let net_events = self.net.outbox.drain(..).map(|(due_at, task)| (due_at, Event::Net(task)));
+        let disk_events = (1..).zip(&mut self.nodes).flat_map(|(id, node)| {
             node.disk.outbox.drain(..).map(move |(due_at, operation)| (due_at, Event::Disk(id, operation)))
         });
-        for (due_at, event) in net.chain(disks) {
+        for (due_at, event) in net_events.chain(disk_events) {
             self.serial += 1;
             self.events.insert((due_at, self.serial), event);
         }
@@ -344,9 +344,9 @@ impl SimCluster {
 
     /// Stops all nodes, and starts them with the disks of the backup.
     pub fn restore(&mut self, backup: Vec<disk::DiskImage>) -> Result<()> {
-        for (id, copy) in (1..).zip(backup) {
+        for (id, image) in (1..).zip(backup) {
             self.kill(id);
-            self.node(id).disk.restore(copy);
+            self.node(id).disk.restore(image);
         }
         (1..=INITIAL_NODES).try_for_each(|id| self.start(id))
     }
@@ -383,12 +383,12 @@ impl Cluster for SimCluster {
         loop {
             self.schedule_io();
             let (next_turn, id) = self.nodes.iter().map(|node| node.next_turn).zip(1..).min().expect("there are nodes");
-            let event = self.events.first_key_value().map_or(Nanos::MAX, |((due_at, _), _)| *due_at);
-            self.now = self.now.max(next_turn.min(event).min(end));
+            let next_event_at = self.events.first_key_value().map_or(Nanos::MAX, |((due_at, _), _)| *due_at);
+            self.now = self.now.max(next_turn.min(next_event_at).min(end));
             self.net.now = self.now;
-            if next_turn.min(event) > end {
+            if next_turn.min(next_event_at) > end {
                 return Ok(());
-            } else if next_turn < event {
+            } else if next_turn < next_event_at {
                 self.turn(id)?;
             } else if let Some((_, event)) = self.events.pop_first() {
                 self.handle_event(event);
@@ -443,11 +443,11 @@ impl Cluster for SimCluster {
     fn digests(&mut self, nodes: &[u8]) -> Result<Vec<u128>> {
         for _ in 0..1000 {
             self.wait(Duration::from_millis(20))?;
-            let digest = |id: &u8| {
+            let index_and_digest = |id: &u8| {
                 let apply = &mut self.node(*id).process.as_mut()?.core.apply;
                 Some((apply.applied(), apply.digest()?))
             };
-            let digests: Option<Vec<_>> = nodes.iter().map(digest).collect();
+            let digests: Option<Vec<_>> = nodes.iter().map(index_and_digest).collect();
             if let Some(digests) = digests.filter(|digests| digests.iter().all(|(index, _)| *index == digests[0].0)) {
                 return Ok(digests.into_iter().map(|(_, digest)| digest).collect());
             }

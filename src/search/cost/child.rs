@@ -13,7 +13,7 @@ use super::measurement::Cost;
 use super::program::Step;
 
 /// The kernel kills a child after this many seconds of CPU time.
-const SECONDS_MAX: u64 = 5;
+const CPU_SECONDS_MAX: u64 = 5;
 
 #[derive(Serialize, Deserialize)]
 pub enum Report {
@@ -47,9 +47,9 @@ fn exit() -> ! {
 pub unsafe fn run(f: impl FnOnce(&Reporter)) -> (Vec<Report>, Duration) {
     let (reader, writer) = std::io::pipe().expect("cannot create a pipe");
     // SAFETY: there is no other thread that could hold a lock.
-    let child = unsafe { libc::fork() };
-    assert!(child >= 0, "cannot fork: {}", std::io::Error::last_os_error());
-    if child == 0 {
+    let child_pid = unsafe { libc::fork() };
+    assert!(child_pid >= 0, "cannot fork: {}", std::io::Error::last_os_error());
+    if child_pid == 0 {
         drop(reader);
         let reporter: &Reporter = Box::leak(Box::new(Reporter(writer)));
         std::panic::set_hook(Box::new(move |panic| {
@@ -59,7 +59,7 @@ pub unsafe fn run(f: impl FnOnce(&Reporter)) -> (Vec<Report>, Duration) {
             reporter.send(&Report::Found(Finding::Panic { location, message }));
             exit();
         }));
-        for (resource, limit) in [(Resource::Cpu, SECONDS_MAX), (Resource::Core, 0)] {
+        for (resource, limit) in [(Resource::Cpu, CPU_SECONDS_MAX), (Resource::Core, 0)] {
             setrlimit(resource, Rlimit { current: Some(limit), maximum: Some(2 * limit) }).expect("a lower limit");
         }
         f(reporter);
@@ -72,13 +72,13 @@ pub unsafe fn run(f: impl FnOnce(&Reporter)) -> (Vec<Report>, Duration) {
     // SAFETY: zeros are a valid `rusage`, and both pointers refer to live values.
     let usage = unsafe {
         let mut usage: libc::rusage = std::mem::zeroed();
-        assert_eq!(libc::wait4(child, &raw mut status, 0, &raw mut usage), child);
+        assert_eq!(libc::wait4(child_pid, &raw mut status, 0, &raw mut usage), child_pid);
         usage
     };
     if status != 0 {
         reports.push(Report::Found(Finding::Killed(ExitStatus::from_raw(status).to_string())));
     }
-    let times =
+    let cpu_times =
         [usage.ru_utime, usage.ru_stime].map(|time| Duration::new(time.tv_sec as u64, time.tv_usec as u32 * 1000));
-    (reports, times.iter().sum())
+    (reports, cpu_times.iter().sum())
 }

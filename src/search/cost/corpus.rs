@@ -1,4 +1,4 @@
-//! The worst inputs that the search has found. The folder `corpus` has those whose defects are fixed.
+//! The worst inputs that the search has found. The folder `corpus` holds the inputs whose defects have been fixed.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -15,15 +15,15 @@ use super::measurement::Cost;
 use super::program::{Call, Step};
 use super::recording;
 
-/// The maximum number of new connections per step. Equals the server's default limit per address.
+/// The maximum number of new connections per step. It equals the server's default limit per address.
 const CONNECTIONS_MAX: usize = 1000;
 /// The node runs whenever this many request bytes are queued.
 const QUEUE_BYTES: usize = 2 << 20;
 /// An execution ends after this much time. Each byte that the node has allocated extends it by `NANOS_PER_BYTE_HELD`.
 pub const TIME_BUDGET: Duration = Duration::from_millis(300);
 const NANOS_PER_BYTE_HELD: u64 = 8;
-/// An execution also ends when it has logged this much, because this node cannot move its state to disk.
-const STATE_MAX: usize = MEMORY_BYTES / 8;
+/// An execution also ends when it has logged this many bytes, because this node cannot move its state to disk.
+const LOGGED_BYTES_MAX: usize = MEMORY_BYTES / 8;
 
 /// How an execution measures its turns, and the time limit per turn.
 #[derive(Clone, Copy)]
@@ -31,8 +31,8 @@ pub struct Meter {
     pub limit: Duration,
     /// Whether costs come from counted work instead of CPU time, which makes the search deterministic.
     pub is_repeatable: bool,
-    /// If set, an execution ends at the first step that takes longer than this. The bytes that the step sends and allocates
-    /// extend this time.
+    /// An execution ends at the first step that exceeds this timeout, if one is set. The timeout grows with the bytes that the
+    /// step sends and allocates.
     pub step_timeout: Option<Duration>,
 }
 
@@ -57,7 +57,7 @@ pub struct Execution<'a> {
     meter: Meter,
     reporter: &'a Reporter,
     recording: Option<&'a File>,
-    /// The time of all turns, and of generating the requests.
+    /// The time spent in all turns plus the time spent generating the requests.
     pub elapsed: Duration,
     /// The rule that the last step violated.
     pub violated_rule: Option<Rule>,
@@ -105,7 +105,7 @@ impl<'a> Execution<'a> {
     }
 
     pub fn step(&mut self, step: &Step) -> Cost {
-        let (records, state_bytes) = self.node.state_size();
+        let (record_count, state_bytes) = self.node.state_size();
         self.cost = Cost { state_bytes, allocated_bytes: self.node.allocated(), ..Cost::default() };
         self.slowest_turn = Turn::default();
         let elapsed_before = self.elapsed;
@@ -117,19 +117,19 @@ impl<'a> Execution<'a> {
             }
             Step::Close => {
                 self.begin(step, "close".into(), &[]);
-                let open: Vec<u32> = (0..self.next_slot).filter(|slot| self.node.is_open(*slot)).collect();
-                open.into_iter().for_each(|slot| self.play(Event::Close { slot }));
+                let open_slots: Vec<u32> = (0..self.next_slot).filter(|slot| self.node.is_open(*slot)).collect();
+                open_slots.into_iter().for_each(|slot| self.play(Event::Close { slot }));
                 self.play(Event::Run { millis: 0 });
             }
         }
         self.node.output.clear();
         let mut cost = std::mem::take(&mut self.cost);
         cost.elapsed = self.elapsed - elapsed_before;
-        if self.node.has_backlog() || self.node.state_size() != (records, state_bytes) {
+        if self.node.has_backlog() || self.node.state_size() != (record_count, state_bytes) {
             cost.wasted_time = Duration::ZERO;
         }
         cost.retained_bytes = self.node.allocated().saturating_sub(cost.allocated_bytes);
-        cost.added_records = self.node.state_size().0.saturating_sub(records);
+        cost.added_records = self.node.state_size().0.saturating_sub(record_count);
         cost.slowest_turn = (self.slowest_turn.cpu, self.slowest_turn.to_string());
         // In a repeatable search, counted work only guides the search. The parent process checks the turns' CPU time.
         let is_applicable =
@@ -143,8 +143,8 @@ impl<'a> Execution<'a> {
     }
 
     fn begin(&mut self, step: &Step, name: String, request: &[u8]) {
-        let printable = |&byte: &u8| if matches!(byte, b' '..=b'~') { byte.into() } else { '.' };
-        let sample = request.iter().take(240).map(printable).collect();
+        let to_printable = |&byte: &u8| if matches!(byte, b' '..=b'~') { byte.into() } else { '.' };
+        let sample = request.iter().take(240).map(to_printable).collect();
         self.reporter.send(&Report::Started(step.clone(), name.clone(), sample));
         self.cost.name = name;
     }
@@ -152,9 +152,9 @@ impl<'a> Execution<'a> {
     fn call(&mut self, step: &Step, call: &Call) {
         let Call { protocol, is_anonymous, .. } = *call;
         let dict = call.dictionary(self.ids(protocol));
-        let existing = self.clients.remove(&(protocol, is_anonymous)).filter(|(slot, _)| self.node.is_open(*slot));
-        let (mut slot, mut client) = existing.unwrap_or_else(|| self.connect(protocol, is_anonymous));
-        let (mut events, mut pipelined, mut queued_bytes) = (Vec::new(), Vec::new(), 0);
+        let open_client = self.clients.remove(&(protocol, is_anonymous)).filter(|(slot, _)| self.node.is_open(*slot));
+        let (mut slot, mut client) = open_client.unwrap_or_else(|| self.connect(protocol, is_anonymous));
+        let (mut events, mut pipelined_bytes, mut queued_bytes) = (Vec::new(), Vec::new(), 0);
         let repetitions = if call.uses_new_connections { call.times.min(CONNECTIONS_MAX) } else { call.times };
         let text_bytes: usize = dict.texts.iter().map(Vec::len).sum();
         let mut handshake_bytes = self.cost.received_bytes;
@@ -188,7 +188,7 @@ impl<'a> Execution<'a> {
                 false => cpu_time(libc::CLOCK_THREAD_CPUTIME_ID) - start,
             };
             match (call.uses_new_connections, protocol) {
-                (false, _) => pipelined.extend(bytes),
+                (false, _) => pipelined_bytes.extend(bytes),
                 (true, Protocol::Dns) => events.push(Event::Datagram(bytes.split_off(2))),
                 (true, _) => events.push(Event::Bytes { slot, bytes }),
             }
@@ -196,14 +196,14 @@ impl<'a> Execution<'a> {
             let is_last = index + 1 == repetitions || self.elapsed > budget(self.cost.peak_bytes) - TIME_BUDGET / 2;
             if is_last || queued_bytes >= QUEUE_BYTES {
                 events.drain(..).for_each(|event| self.play(event));
-                self.send(slot, std::mem::take(&mut pipelined));
+                self.send(slot, std::mem::take(&mut pipelined_bytes));
                 queued_bytes = 0;
             }
             if is_last || self.has_ended || !self.node.is_open(slot) {
                 break;
             }
         }
-        // A waiting HTTP/1.1 request blocks its connection, so the next step opens another.
+        // A waiting HTTP/1.1 request blocks its connection, so the next step opens a new connection.
         let is_blocked =
             matches!(protocol, Protocol::Consul | Protocol::Gateway) || call.is_stalled || call.is_unfinished;
         if self.node.is_open(slot) && (call.uses_new_connections || !is_blocked) {
@@ -258,7 +258,7 @@ impl<'a> Execution<'a> {
         if let Some(file) = self.recording {
             recording::write_event(file, &event).expect("cannot write a temporary file");
         }
-        let (received, logged_bytes) = (node.ports.sent_bytes, node.ports.logged_bytes);
+        let (received_before, logged_bytes) = (node.ports.sent_bytes, node.ports.logged_bytes);
         node.play(event, |turn| {
             let time = meter.time(&turn);
             *elapsed += time;
@@ -267,23 +267,24 @@ impl<'a> Execution<'a> {
                 cost.wasted_time += time;
             }
             // Give a single write extra time to finish, so that its effect is known.
-            let grace = if cost.requests == 1 { cost.wasted_time.min(3 * TIME_BUDGET) * 2 } else { Duration::ZERO };
+            let grace_time =
+                if cost.requests == 1 { cost.wasted_time.min(3 * TIME_BUDGET) * 2 } else { Duration::ZERO };
             cost.work += turn.work;
             cost.longest_turn = cost.longest_turn.max(time);
             cost.peak_bytes = cost.peak_bytes.max(turn.peak);
             *slowest_turn = std::cmp::max_by_key(*slowest_turn, turn, |turn| turn.cpu);
-            *has_ended = *elapsed > budget(cost.peak_bytes) + grace
+            *has_ended = *elapsed > budget(cost.peak_bytes) + grace_time
                 || turn.peak > MEMORY_BYTES
                 || meter.is_overdue(cost)
                 || !meter.is_repeatable && time > meter.limit;
             !*has_ended
         });
-        cost.received_bytes += node.ports.sent_bytes - received;
+        cost.received_bytes += node.ports.sent_bytes - received_before;
         cost.logged_bytes += node.ports.logged_bytes - logged_bytes;
-        *has_ended |= self.logged_bytes + cost.logged_bytes > STATE_MAX;
+        *has_ended |= self.logged_bytes + cost.logged_bytes > LOGGED_BYTES_MAX;
     }
 }
 
-fn budget(peak: usize) -> Duration {
-    TIME_BUDGET + Duration::from_nanos(peak as u64 * NANOS_PER_BYTE_HELD)
+fn budget(peak_bytes: usize) -> Duration {
+    TIME_BUDGET + Duration::from_nanos(peak_bytes as u64 * NANOS_PER_BYTE_HELD)
 }

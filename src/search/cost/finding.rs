@@ -10,12 +10,12 @@ use serde::{Deserialize, Serialize};
 use super::measurement::Cost;
 
 /// The maximum log growth, in bytes, during a step that lacks permission. It is not zero because the node also writes on its own.
-const LOGGED_MAX: usize = 256 << 10;
+const LOGGED_BYTES_MAX: usize = 256 << 10;
 /// The CPU time allowed for rejecting one request. `TIME_PER_BYTE` is added for each byte of the request and the response.
 const TIME_PER_REQUEST: Duration = Duration::from_micros(250);
 const TIME_PER_BYTE: Duration = Duration::from_nanos(250);
 
-/// Calls whose names contain one of these need no permission: logins, and etcd's API version 2.
+/// A call needs no permission if its name contains one of these strings. They match logins and etcd's API version 2.
 const PUBLIC_CALLS: [&str; 4] = ["Auth/Authenticate", "auth/authenticate", "acl/login", " /v2/"];
 
 /// Whether a node with access control should deny this call to an anonymous client. ZooKeeper lets every client open a session
@@ -49,16 +49,16 @@ impl Rule {
             Rule::Memory => cost.peak_bytes as f64 / MEMORY_BYTES as f64,
             Rule::Turn => cost.longest_turn.div_duration_f64(limit),
             Rule::WastedWrite => {
-                let excess = cost.wasted_time.saturating_sub(TIME_PER_BYTE * cost.sent_bytes as u32);
-                excess.checked_div(cost.requests as u32).unwrap_or_default().div_duration_f64(limit)
+                let excess_time = cost.wasted_time.saturating_sub(TIME_PER_BYTE * cost.sent_bytes as u32);
+                excess_time.checked_div(cost.requests as u32).unwrap_or_default().div_duration_f64(limit)
             }
             _ if !cost.lacks_permission => 0.0,
             Rule::WorkWithoutPermission => {
-                let allowed = TIME_PER_REQUEST * cost.requests as u32
+                let allowed_time = TIME_PER_REQUEST * cost.requests as u32
                     + TIME_PER_BYTE * (cost.sent_bytes + cost.received_bytes) as u32;
-                cost.total_time.saturating_sub(allowed).div_duration_f64(limit)
+                cost.total_time.saturating_sub(allowed_time).div_duration_f64(limit)
             }
-            Rule::LogWithoutPermission => cost.logged_bytes as f64 / LOGGED_MAX as f64,
+            Rule::LogWithoutPermission => cost.logged_bytes as f64 / LOGGED_BYTES_MAX as f64,
         }
     }
 }

@@ -41,8 +41,8 @@ const GOALS: [(Goal, &str); 9] = [
 ];
 
 impl Goal {
-    /// Rates a step for this goal. A higher score means a more expensive step. The constants in the divisors keep the fixed costs
-    /// of tiny steps from winning.
+    /// Rates a step for this goal. A higher score means a more expensive step. The constants in the divisors prevent tiny steps
+    /// from scoring high through their fixed costs.
     fn score(self, cost: &Cost) -> f64 {
         let requests = cost.requests.max(1);
         let nanos = cost.total_time.as_nanos() as f64;
@@ -82,7 +82,7 @@ struct Elite {
 pub struct Population {
     elites: [Vec<Elite>; GOALS.len()],
     /// The index among each goal's elites, by call and shape.
-    indexes: BTreeMap<Shape, usize>,
+    elite_indexes: BTreeMap<Shape, usize>,
     /// For each call, the time that the descendants of its programs have used.
     time_by_call: BTreeMap<String, Duration>,
 }
@@ -90,8 +90,8 @@ pub struct Population {
 impl Population {
     /// Keeps `step`, with the `prefix` that ran before it, for each goal where it beats the best program so far.
     pub fn offer(&mut self, prefix: &Program, time_before: Duration, step: &Step, cost: &Cost) {
-        let count = self.indexes.len();
-        let index = *self.indexes.entry(shape(prefix.initial_state, step, cost)).or_insert(count);
+        let shape_count = self.elite_indexes.len();
+        let index = *self.elite_indexes.entry(shape(prefix.initial_state, step, cost)).or_insert(shape_count);
         for (elites, (goal, _)) in self.elites.iter_mut().zip(GOALS) {
             let score = goal.score(cost);
             let fitness = score / (1.0 + time_before.as_secs_f64() * 200.0).sqrt();
@@ -99,14 +99,14 @@ impl Population {
                 let mut program = prefix.clone();
                 program.steps.push(step.clone());
                 let elite = Elite { name: cost.name.clone(), score, fitness, program };
-                if index == count { elites.push(elite) } else { elites[index] = elite }
+                if index == shape_count { elites.push(elite) } else { elites[index] = elite }
             }
         }
     }
 
-    /// Whether the step is the first of its shape, or beats the best one for some goal.
+    /// Whether the step is the first of its shape, or beats the best step of that shape for some goal.
     pub fn is_progress(&self, initial_state: InitialState, step: &Step, cost: &Cost) -> bool {
-        let Some(&index) = self.indexes.get(&shape(initial_state, step, cost)) else { return true };
+        let Some(&index) = self.elite_indexes.get(&shape(initial_state, step, cost)) else { return true };
         let best_scores = self.elites.iter().map(|elites| elites[index].score);
         best_scores.zip(GOALS).any(|(best, (goal, _))| goal.score(cost) > best * IMPROVEMENT_MIN)
     }
@@ -135,17 +135,17 @@ impl Population {
     }
 
     pub fn contains(&self, name: &str) -> bool {
-        self.indexes.keys().any(|(call_name, ..)| call_name == name)
+        self.elite_indexes.keys().any(|(call_name, ..)| call_name == name)
     }
 
-    /// Prints the five worst calls for each goal.
+    /// Prints the five most expensive calls for each goal.
     pub fn report(&self) {
         for (elites, (_, title)) in self.elites.iter().zip(GOALS) {
             println!("{title} (single measurements):");
-            let mut sorted: Vec<&Elite> = elites.iter().collect();
-            sorted.sort_by(|a, b| b.score.total_cmp(&a.score));
+            let mut sorted_elites: Vec<&Elite> = elites.iter().collect();
+            sorted_elites.sort_by(|a, b| b.score.total_cmp(&a.score));
             let mut seen_names = std::collections::BTreeSet::new();
-            for elite in sorted.into_iter().filter(|elite| seen_names.insert(&elite.name)).take(5) {
+            for elite in sorted_elites.into_iter().filter(|elite| seen_names.insert(&elite.name)).take(5) {
                 println!("{:12.1}  {} ({})", elite.score, elite.name, elite.program.initial_state);
             }
         }

@@ -21,7 +21,7 @@ const LIST_BYTES_MAX: usize = 2 << 20;
 /// The maximum size of the long list in the requests of a survey (see `scaling`).
 const SURVEY_LIST_BYTES: usize = 10 << 10;
 
-/// The strings that a `Text` repeats. Frequent entries make it likely that two calls use the same name.
+/// The strings that a `Text` repeats. Duplicate entries make it likely that two calls use the same name.
 const PIECES: [&str; 12] = ["a", "a", "a", "a", "a", "a", "a/", "a/", "b", "y", "", "\0"];
 
 /// The state with which a program starts.
@@ -89,7 +89,7 @@ pub struct Call {
     /// Determines the structure of the request, and which dictionary value goes into which field.
     pub seed: u64,
     texts: [Text; 3],
-    numbers: [u64; 2],
+    number_arguments: [u64; 2],
     /// The length of long lists. This field and the next three become the `width`, `list_group`, `last_element_seed` and `depth`
     /// of the `Dictionary`.
     pub width: usize,
@@ -141,7 +141,7 @@ impl Call {
                 count: if rng.chance(0.1) { sizes.sample(rng, usize::MAX) } else { 1 },
                 ..Text::random(rng)
             }),
-            numbers: [random_number(sizes, rng), random_number(sizes, rng)],
+            number_arguments: [random_number(sizes, rng), random_number(sizes, rng)],
             width: if rng.chance(0.35) { sizes.sample(rng, 256) } else { 0 },
             list_group: None,
             last_element_seed: None,
@@ -165,16 +165,16 @@ impl Call {
     }
 
     fn base_dictionary(&self, ids: &[Vec<u8>]) -> Dictionary {
-        let text = |text: &Text| {
+        let expand = |text: &Text| {
             let (piece, counter) =
                 (PIECES[text.piece], if text.has_counter { COUNTER_BASE.to_string() } else { String::new() });
             let length = text.count.saturating_sub(counter.len()).max(1);
             (piece.repeat(length.div_ceil(piece.len().max(1))) + &counter).into_bytes()
         };
-        let texts = self.texts.iter().map(text).chain(ids.iter().cloned()).collect();
+        let texts = self.texts.iter().map(expand).chain(ids.iter().cloned()).collect();
         Dictionary {
             texts,
-            numbers: self.numbers.into(),
+            numbers: self.number_arguments.into(),
             depth: self.depth,
             list_group: self.list_group,
             last_element_seed: self.last_element_seed,
@@ -211,10 +211,10 @@ impl Call {
                 break;
             }
         }
-        let (mut counts, texts_to_try) = ([1; 3], *rng.pick(&[0, 0, 1, 2, 3, 3]));
-        for (index, count) in counts.iter_mut().enumerate().take(texts_to_try) {
-            // Lengthen the text slightly, to test whether the request uses it only outside the list. A short text shows that as
-            // well as a long one.
+        let (mut text_lengths, texts_to_try) = ([1; 3], *rng.pick(&[0, 0, 1, 2, 3, 3]));
+        for (index, count) in text_lengths.iter_mut().enumerate().take(texts_to_try) {
+            // Lengthen the text slightly, to test whether the request uses it only outside the list. A short text is enough for
+            // this test.
             self.texts[index].count = 32;
             let encoded_lengths = self.encoded_lengths(ids);
             if encoded_lengths.0 > total_bytes && encoded_lengths.1 <= element_bytes {
@@ -223,7 +223,7 @@ impl Call {
             }
             self.texts[index].count = 1;
         }
-        self.texts.iter_mut().zip(counts).for_each(|(text, count)| text.count = count);
+        self.texts.iter_mut().zip(text_lengths).for_each(|(text, count)| text.count = count);
         if rng.chance(0.6) {
             self.depth = sizes.sample_large(rng, 128);
         }
@@ -241,7 +241,7 @@ impl Call {
             8..12 => sizes.mutate(&mut text.count, rng, usize::MAX),
             12 => sizes.mutate(&mut self.depth, rng, DEPTH_MAX),
             13 => *text = Text::random(rng),
-            14 => self.numbers[rng.below(2) as usize] = random_number(sizes, rng),
+            14 => self.number_arguments[rng.below(2) as usize] = random_number(sizes, rng),
             15 => self.uses_new_connections ^= true,
             16 => self.is_anonymous ^= true,
             17 => self.is_compressed ^= true,
@@ -313,7 +313,7 @@ impl Program {
         program
     }
 
-    /// Changes the program a little, or combines it with another.
+    /// Changes the program a little, or inserts the last step of `other`.
     pub fn mutate(&mut self, other: &Program, sizes: &SizeGenerator, rng: &mut Rng) {
         for _ in 0..log_uniform(rng, 3) {
             let index = rng.below(self.steps.len().max(1) as u64) as usize;

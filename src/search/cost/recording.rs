@@ -51,14 +51,14 @@ impl Recording {
     /// Returns the first `count` turns. Noise only adds time, so each turn reports its minimum CPU time over several replays. The
     /// replays stop once all turns are within the limit.
     pub fn turns(&self, count: Option<usize>, limit: Duration) -> Vec<Turn> {
-        let mut best = self.replay(count);
+        let mut fastest_turns = self.replay(count);
         for _ in 1..REPLAYS {
-            let Some(last) = best.iter().rposition(|turn| turn.cpu > limit) else { break };
-            for (best, replayed) in best.iter_mut().zip(self.replay(Some(last + 1))) {
-                best.cpu = best.cpu.min(replayed.cpu);
+            let Some(last_slow_index) = fastest_turns.iter().rposition(|turn| turn.cpu > limit) else { break };
+            for (turn, replayed_turn) in fastest_turns.iter_mut().zip(self.replay(Some(last_slow_index + 1))) {
+                turn.cpu = turn.cpu.min(replayed_turn.cpu);
             }
         }
-        best
+        fastest_turns
     }
 
     fn replay(&self, count: Option<usize>) -> Vec<Turn> {
@@ -84,19 +84,19 @@ impl Recording {
         GzDecoder::new(file).read_to_end(&mut decompressed).ok()?;
         let mut rest = &decompressed[..];
         while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
-            let mut line = str::from_utf8(&rest[..end]).ok()?.split(' ');
-            let (tag, number, length) = (line.next()?, line.next()?.parse().ok()?, line.next()?.parse().ok()?);
+            let mut fields = str::from_utf8(&rest[..end]).ok()?.split(' ');
+            let (tag, number, length) = (fields.next()?, fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
             let bytes;
             (bytes, rest) = rest[end + 1..].split_at_checked(length)?;
-            let protocol = || Protocol::value_variants().get(usize::from(*bytes.first()?)).copied();
+            let parse_protocol = || Protocol::value_variants().get(usize::from(*bytes.first()?)).copied();
             match tag {
                 "guarded" => recording.setup.has_auth = number == 1,
-                "keys" => recording.setup.keys = Some((protocol()?, number as usize)),
+                "keys" => recording.setup.keys = Some((parse_protocol()?, number as usize)),
                 "values" => recording.setup.value_bytes = number as usize,
                 "stall" => recording.events.push(Event::Stall { slot: number }),
                 "connect" | "stranger" => recording.events.push(Event::Connect {
                     slot: number,
-                    protocol: protocol()?,
+                    protocol: parse_protocol()?,
                     is_anonymous: tag == "stranger",
                 }),
                 "bytes" => recording.events.push(Event::Bytes { slot: number, bytes: bytes.into() }),

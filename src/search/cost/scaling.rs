@@ -21,10 +21,10 @@ use super::sizes::log_uniform;
 const TEXT_BYTES: std::ops::Range<usize> = 2 << 10..48 << 10;
 /// The number of reads after each write with a long list.
 const READS_PER_WRITE: usize = 8;
-/// A survey prefers calls that add records. It repeats the random choice of a call up to this many times to get one.
+/// A survey prefers calls that add records. It repeats the random choice up to this many times to find such a call.
 const RESAMPLES_MAX: usize = 8;
 const SURVEY_STEPS: usize = 150;
-/// A survey ends at the first step that takes longer than this.
+/// A survey ends at the first step that exceeds this timeout.
 pub const SURVEY_STEP_TIMEOUT: Duration = Duration::from_millis(8);
 /// The number of different last elements that `vary_last_element` tries for a long list.
 const LAST_ELEMENT_VARIANTS: usize = 16;
@@ -69,7 +69,7 @@ impl Metric {
 
     /// The bytes or nanoseconds beyond what is usual for a request of this size.
     fn score(self, call: &Call, cost: &Cost) -> f64 {
-        let (amount, fixed, per_byte) = match self {
+        let (amount, fixed_allowance, allowance_per_byte) = match self {
             Metric::Allocated => (cost.growth(), 256 << 10, 32),
             Metric::Logged => (cost.logged_bytes, 16 << 10, 6),
             Metric::Received => (cost.received_bytes, 32 << 10, 4),
@@ -82,7 +82,7 @@ impl Metric {
             }
             Metric::Buffered | Metric::TimeWithoutPermission => return 0.0,
         };
-        amount.saturating_sub(fixed + per_byte * cost.sent_bytes) as f64
+        amount.saturating_sub(fixed_allowance + allowance_per_byte * cost.sent_bytes) as f64
     }
 }
 
@@ -116,35 +116,37 @@ struct Group {
 pub struct Candidates {
     groups: BTreeMap<(Metric, InitialKeys), Group>,
     /// The calls that have added records. Their requests pass through all stages.
-    writers: BTreeSet<(Protocol, usize)>,
+    writing_calls: BTreeSet<(Protocol, usize)>,
     /// The calls that have returned much data from an initially empty state, without writing.
-    readers: BTreeSet<(Protocol, usize)>,
+    reading_calls: BTreeSet<(Protocol, usize)>,
 }
 
 impl Candidates {
     /// Records each step as a candidate, together with the writes before it, for every metric in which it beats its call's best
     /// score.
     fn offer(&mut self, outcome: &Outcome) {
-        let (start, mut writes) = (outcome.program.initial_state, Vec::new());
+        let (initial_state, mut writes) = (outcome.program.initial_state, Vec::new());
         for (step, cost) in outcome.program.steps.iter().zip(&outcome.costs) {
             let Step::Call(call) = step else { continue };
             if cost.added_records > 0 {
-                self.writers.insert((call.protocol, call.index));
+                self.writing_calls.insert((call.protocol, call.index));
             }
-            if start.keys == InitialKeys::None
+            if initial_state.keys == InitialKeys::None
                 && cost.logged_bytes == 0
                 && cost.received_bytes > 2 * cost.sent_bytes + TEXT_BYTES.start
             {
-                self.readers.insert((call.protocol, call.index));
+                self.reading_calls.insert((call.protocol, call.index));
             }
             for metric in Metric::ALL {
-                let (group, score) =
-                    (self.groups.entry((metric, metric.group(start.keys))).or_default(), metric.score(call, cost));
+                let (group, score) = (
+                    self.groups.entry((metric, metric.group(initial_state.keys))).or_default(),
+                    metric.score(call, cost),
+                );
                 let slot = group.slots.entry((cost.name.clone(), cost.logged_bytes > 0)).or_default();
                 if score > slot.best.as_ref().map_or(0.0, |best| best.score) {
                     let steps = writes.iter().copied().chain([step]).cloned().collect();
                     slot.best = Some(Candidate {
-                        program: Program { initial_state: start, steps },
+                        program: Program { initial_state, steps },
                         metric,
                         score,
                         is_logged: cost.logged_bytes > 0,
@@ -189,29 +191,29 @@ impl Search<'_> {
     }
 
     /// Generates and sends the requests of a survey. Runs in the child process.
-    pub fn send_survey(&self, execution: &mut Execution<'_>, start: InitialState, rng: &mut Rng) {
-        let readers = Vec::from_iter(self.candidates.readers.iter().copied());
+    pub fn send_survey(&self, execution: &mut Execution<'_>, initial_state: InitialState, rng: &mut Rng) {
+        let reading_calls = Vec::from_iter(self.candidates.reading_calls.iter().copied());
         // All steps share the long text, so that a read can name what a write has created.
-        let length = (TEXT_BYTES.start * log_uniform(rng, TEXT_BYTES.end / TEXT_BYTES.start)).min(self.sizes.max);
+        let text_bytes = (TEXT_BYTES.start * log_uniform(rng, TEXT_BYTES.end / TEXT_BYTES.start)).min(self.sizes.max);
         for _ in 0..SURVEY_STEPS {
             if execution.has_ended {
                 break;
             }
-            let mut kind = self.weights.choose(start.keys, rng);
+            let mut kind = self.weights.choose(initial_state.keys, rng);
             for _ in 0..RESAMPLES_MAX {
-                if !self.candidates.writers.contains(&kind) {
-                    kind = self.weights.choose(start.keys, rng);
+                if !self.candidates.writing_calls.contains(&kind) {
+                    kind = self.weights.choose(initial_state.keys, rng);
                 }
             }
             let mut call = Call::random(kind, &self.sizes, rng);
-            call.is_anonymous = start.has_auth && rng.chance(0.3);
-            call.enlarge_list_and_texts(length, execution.ids(kind.0), &self.sizes, rng);
-            let can_read = call.width > 0 && start.keys == InitialKeys::None && !readers.is_empty();
+            call.is_anonymous = initial_state.has_auth && rng.chance(0.3);
+            call.enlarge_list_and_texts(text_bytes, execution.ids(kind.0), &self.sizes, rng);
+            let can_read = call.width > 0 && initial_state.keys == InitialKeys::None && !reading_calls.is_empty();
             if execution.step(&Step::Call(call)).added_records == 0 || !can_read {
                 continue;
             }
             for _ in 0..READS_PER_WRITE {
-                let mut read = Call::random(*rng.pick(&readers), &self.sizes, rng);
+                let mut read = Call::random(*rng.pick(&reading_calls), &self.sizes, rng);
                 read.times = 1;
                 read.width = 0;
                 read.is_anonymous = false;
@@ -243,7 +245,7 @@ impl Search<'_> {
         Ok(())
     }
 
-    /// Executes a program, and reports its finding. Returns `None` if the search is done or the last step did not run.
+    /// Executes a program, and reports its finding, if any. Returns `None` if the search is done or the last step did not run.
     fn try_execute(&mut self, program: &Program, step_timeout: Duration) -> Result<Option<Outcome>> {
         if self.is_done() {
             return Ok(None);
@@ -267,22 +269,24 @@ impl Search<'_> {
         Ok(factor)
     }
 
-    /// Removes the earlier writes on which the cost of the last step does not depend. Returns true if the cost needs at most
-    /// three of them.
+    /// Removes the earlier writes on which the cost of the last step does not depend. Returns true if at most three writes
+    /// remain.
     fn isolate(&mut self, candidate: &mut Candidate) -> Result<bool> {
-        let mut remove = |candidate: &mut Candidate, range| {
+        let mut try_remove = |candidate: &mut Candidate, range| {
             let mut program = candidate.program.clone();
             program.steps.drain(range);
             self.try_replace(candidate, program, COST_RATIO_MIN).map(|factor| factor >= COST_RATIO_MIN)
         };
-        let writes = candidate.program.steps.len() - 1;
-        if remove(candidate, 0..writes)? {
+        let write_count = candidate.program.steps.len() - 1;
+        if try_remove(candidate, 0..write_count)? {
             return Ok(true);
         }
         loop {
-            let writes = candidate.program.steps.len() - 1;
-            if writes < 2 || !(remove(candidate, 0..writes / 2)? || remove(candidate, writes / 2..writes)?) {
-                return Ok((1..=3).contains(&writes));
+            let write_count = candidate.program.steps.len() - 1;
+            if write_count < 2
+                || !(try_remove(candidate, 0..write_count / 2)? || try_remove(candidate, write_count / 2..write_count)?)
+            {
+                return Ok((1..=3).contains(&write_count));
             }
         }
     }
@@ -308,23 +312,23 @@ impl Search<'_> {
                 outcomes.extend(self.try_execute(&program, SURVEY_STEP_TIMEOUT)?);
             }
         }
-        // Keep only the variants that differ from the candidate in whether they are logged. The others would only repeat this
-        // candidate.
+        // Keep only the variants that differ from the candidate in whether they are logged. The other variants would only
+        // duplicate this candidate.
         outcomes.retain(|outcome| (outcome.costs[last_index].logged_bytes > 0) != candidate.is_logged);
         Ok(outcomes)
     }
 
-    /// Enlarges the program's sizes round-robin, so that no single one uses up the size limit of a request.
+    /// Enlarges the program's sizes round-robin, so that no single size uses up the size limit of a request.
     fn enlarge(&mut self, candidate: &mut Candidate) -> Result<()> {
         let (mut growing_dimensions, mut limited_dimensions) = (candidate.program.dimensions(), Vec::new());
         while let Some((dimension, size)) = growing_dimensions.pop() {
-            let larger = (size * GROWTH_FACTOR).min(dimension.max_size()).min(self.sizes.max);
-            if larger > size {
+            let larger_size = (size * GROWTH_FACTOR).min(dimension.max_size()).min(self.sizes.max);
+            if larger_size > size {
                 let may_hit_limit = candidate.metric == Metric::Logged || matches!(dimension, Dimension::Width(_));
-                match self.try_replace(candidate, candidate.program.resized(dimension, larger), COST_GAIN_MIN)? {
-                    COST_GAIN_MIN.. => growing_dimensions.insert(0, (dimension, larger)),
+                match self.try_replace(candidate, candidate.program.resized(dimension, larger_size), COST_GAIN_MIN)? {
+                    COST_GAIN_MIN.. => growing_dimensions.insert(0, (dimension, larger_size)),
                     ..COST_RATIO_MIN if may_hit_limit => {
-                        limited_dimensions.push((dimension, self.sizes.limits_between(size, larger)))
+                        limited_dimensions.push((dimension, self.sizes.limits_between(size, larger_size)))
                     }
                     _ => {}
                 }
@@ -334,15 +338,15 @@ impl Search<'_> {
         // list or command that the server accepts.
         for (dimension, sizes) in limited_dimensions {
             let mut rest = &sizes[..];
-            while let (smaller, [size, larger @ ..]) = rest.split_at(rest.len() / 2) {
+            while let (smaller_sizes, [size, larger_sizes @ ..]) = rest.split_at(rest.len() / 2) {
                 let factor = self.try_replace(candidate, candidate.program.resized(dimension, *size), 0.9)?;
-                rest = if factor >= 0.9 { larger } else { smaller };
+                rest = if factor >= 0.9 { larger_sizes } else { smaller_sizes };
             }
         }
         Ok(())
     }
 
-    /// Repeats the last request ever more often, as long as that brings it closer to the limit of some rule.
+    /// Increases the repetitions of the last request, as long as each increase brings the step closer to the limit of some rule.
     fn repeat(&mut self, program: &Program) -> Result<()> {
         let (dimension, limit) = (Dimension::Repetitions(program.steps.len() - 1), self.args.limit());
         let mut previous_utilizations = [0.0; Rule::ALL.len()];

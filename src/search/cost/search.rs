@@ -27,9 +27,9 @@ use crate::planted;
 
 /// The range for the number of probes, which are random calls that follow a program. Within this range, the probes get as much
 /// time as the program took.
-const PROBES: std::ops::Range<usize> = 64..2000;
-/// This many of the first probes are variants of the program's last step.
-const VARIANTS: usize = 40;
+const PROBE_COUNT_RANGE: std::ops::Range<usize> = 64..2000;
+/// The number of initial probes that are variants of the program's last step.
+const VARIANT_PROBES: usize = 40;
 /// The time of a turn that does nothing.
 const TURN_OVERHEAD: Duration = Duration::from_micros(20);
 /// The maximum number of executions for shrinking a finding.
@@ -73,7 +73,7 @@ pub enum Mode<'a> {
     Probe(u64),
     /// Continues with the requests of a survey (see `scaling`) from this seed.
     Survey(u64),
-    /// Gives each step only this much time.
+    /// Limits each step to the given time.
     Measure(Duration),
     /// Checks whether a finding can be reproduced.
     Repeat,
@@ -96,7 +96,7 @@ pub struct Search<'a> {
     nodes: BTreeMap<Setup, Node>,
     population: Population,
     /// The signatures of the findings.
-    findings: BTreeSet<String>,
+    finding_signatures: BTreeSet<String>,
     children_time: Duration,
     executions: u64,
 }
@@ -106,10 +106,10 @@ impl Search<'_> {
     pub fn run(args: &Args, protocol: Protocol) -> Result<usize> {
         let meter = Meter { limit: args.limit(), is_repeatable: args.executions.is_some(), step_timeout: None };
         let sizes = SizeGenerator::from_source(args.size_max);
-        let assertions = if cfg!(debug_assertions) { "with debug assertions" } else { "without debug assertions" };
-        let (Args { seed, keys, .. }, limits) = (args, sizes.limits.len());
+        let build_kind = if cfg!(debug_assertions) { "with debug assertions" } else { "without debug assertions" };
+        let (Args { seed, keys, .. }, limit_count) = (args, sizes.limits.len());
         println!(
-            "cost search: {protocol:?}, seed {seed}, limit {:?}, {keys} keys, {limits} sizes, {assertions}",
+            "cost search: {protocol:?}, seed {seed}, limit {:?}, {keys} keys, {limit_count} sizes, {build_kind}",
             meter.limit
         );
         let mut search = Search {
@@ -122,21 +122,22 @@ impl Search<'_> {
             time_spent: Duration::ZERO,
             nodes: BTreeMap::new(),
             population: Population::default(),
-            findings: BTreeSet::new(),
+            finding_signatures: BTreeSet::new(),
             children_time: Duration::ZERO,
             executions: 0,
         };
         let mut rng = Rng::new(args.seed);
         let mut strategy_time = [Duration::ZERO; STRATEGIES.len()];
         while !search.is_done() {
-            let next = strategy_time.iter_mut().zip(STRATEGIES).min_by_key(|(time, (_, share))| **time / *share);
-            let (strategy_time, (strategy, _)) = next.expect("there are strategies");
+            let next_strategy =
+                strategy_time.iter_mut().zip(STRATEGIES).min_by_key(|(time, (_, share))| **time / *share);
+            let (strategy_time, (strategy, _)) = next_strategy.expect("there are strategies");
             let time_before = search.time_spent;
             strategy(&mut search, &mut rng)?;
             *strategy_time += (search.time_spent - time_before).max(FORK_TIME);
         }
         search.report();
-        Ok(search.findings.len())
+        Ok(search.finding_signatures.len())
     }
 
     fn cpu_time(&self) -> Duration {
@@ -145,22 +146,22 @@ impl Search<'_> {
 
     pub fn is_done(&self) -> bool {
         let is_out_of_time = self.cpu_time().as_secs() >= self.args.secs;
-        let has_found_bug = planted::is_selected() && !self.findings.is_empty();
+        let has_found_bug = planted::is_selected() && !self.finding_signatures.is_empty();
         has_found_bug || self.args.executions.map_or(is_out_of_time, |max| self.executions >= max)
     }
 
     fn evolve(&mut self, starts_empty: bool, rng: &mut Rng) -> Result<()> {
-        let (mut parent, mut program) = self.population.select(rng);
+        let (mut parent_call, mut program) = self.population.select(rng);
         // Try this call in the state that another call builds.
         if rng.chance(0.3) {
-            let last = program.steps.pop();
-            (parent, program) = self.population.select_builder(rng);
-            program.steps.extend(last.filter(|_| rng.chance(0.7)));
+            let last_step = program.steps.pop();
+            (parent_call, program) = self.population.select_builder(rng);
+            program.steps.extend(last_step.filter(|_| rng.chance(0.7)));
         }
         program.mutate(&self.population.select(rng).1, &self.sizes, rng);
         // Start from an empty program. Short programs are fast, and show the cost of a call by itself.
         if starts_empty {
-            (parent, program) = Default::default();
+            (parent_call, program) = Default::default();
         }
         if starts_empty || rng.chance(0.2) {
             program.initial_state =
@@ -169,16 +170,16 @@ impl Search<'_> {
         }
         let outcome = self.execute(&program, Mode::Probe(rng.next_u64()));
         let time_spent = outcome.costs.iter().map(|cost| cost.elapsed).sum();
-        self.population.charge(parent, time_spent);
+        self.population.charge(parent_call, time_spent);
         let passing_steps = outcome.costs.len().saturating_sub(outcome.finding.is_some().into());
         for (index, (step, cost)) in outcome.program.steps.iter().zip(&outcome.costs[..passing_steps]).enumerate() {
             if starts_empty && let Step::Call(call) = step {
                 self.weights.charge((call.protocol, call.index), program.initial_state.keys, cost.elapsed);
             }
             let prefix_len = index.min(program.steps.len());
-            let time = outcome.costs[..prefix_len].iter().map(|cost| cost.total_time).sum();
+            let prefix_time = outcome.costs[..prefix_len].iter().map(|cost| cost.total_time).sum();
             let prefix = Program { initial_state: program.initial_state, steps: program.steps[..prefix_len].into() };
-            self.population.offer(&prefix, time, step, cost);
+            self.population.offer(&prefix, prefix_time, step, cost);
         }
         self.confirm(outcome)
     }
@@ -187,14 +188,14 @@ impl Search<'_> {
     pub fn confirm(&mut self, mut outcome: Outcome) -> Result<()> {
         self.end_at_long_turn(&mut outcome);
         let is_wanted = |signature: &str| self.args.only.as_ref().is_none_or(|pattern| pattern.is_match(signature));
-        let signature = outcome.signature().filter(|text| is_wanted(text) && !self.findings.contains(text));
+        let signature = outcome.signature().filter(|text| is_wanted(text) && !self.finding_signatures.contains(text));
         let Some(signature) = signature else { return Ok(()) };
         if self.is_due_to_bug(&outcome) && (1..REPLAYS).all(|_| self.reproduce(&outcome.program, &signature).is_some())
         {
             println!("finding after {}: {signature}", self.progress());
             let outcome = self.shrink(outcome, &signature);
             self.record(&outcome, &signature)?;
-            self.findings.insert(signature);
+            self.finding_signatures.insert(signature);
         }
         Ok(())
     }
@@ -211,7 +212,7 @@ impl Search<'_> {
     pub fn execute(&mut self, program: &Program, mode: Mode<'_>) -> Outcome {
         let setup = self.setup(program.initial_state);
         let mut node = self.nodes.remove(&setup).unwrap_or_else(|| Node::new(setup));
-        let in_child = |reporter: &child::Reporter| {
+        let run_in_child = |reporter: &child::Reporter| {
             planted::set_enabled(!matches!(mode, Mode::WithoutBug));
             let file = if let Mode::Record(file) = mode { Some(file) } else { None };
             let step_timeout = match mode {
@@ -226,16 +227,16 @@ impl Search<'_> {
             }
             let steps =
                 program.steps.iter().map_while(|step| (!execution.has_ended).then(|| (step, execution.step(step))));
-            let last = steps.fold(None, |_, last| Some(last));
+            let last_step = steps.fold(None, |_, step| Some(step));
             match mode {
-                Mode::Probe(seed) => self.probe(&mut execution, program.initial_state, last, &mut Rng::new(seed)),
+                Mode::Probe(seed) => self.probe(&mut execution, program.initial_state, last_step, &mut Rng::new(seed)),
                 Mode::Survey(seed) => self.send_survey(&mut execution, program.initial_state, &mut Rng::new(seed)),
                 _ => {}
             }
             execution.violated_rule.inspect(|rule| reporter.send(&Report::Found(Finding::Exceeded(*rule))));
         };
         // SAFETY: the cost search starts no threads.
-        let (reports, time) = unsafe { child::run(in_child) };
+        let (reports, time) = unsafe { child::run(run_in_child) };
         self.nodes.insert(setup, node);
         self.children_time += time;
         let mut outcome = Outcome::default();
@@ -263,31 +264,39 @@ impl Search<'_> {
         outcome
     }
 
-    fn probe(&self, execution: &mut Execution<'_>, start: InitialState, last: Option<(&Step, Cost)>, rng: &mut Rng) {
-        let end = if last.is_some() { execution.elapsed * 2 } else { Duration::MAX };
+    fn probe(
+        &self,
+        execution: &mut Execution<'_>,
+        initial_state: InitialState,
+        last_step: Option<(&Step, Cost)>,
+        rng: &mut Rng,
+    ) {
+        let deadline = if last_step.is_some() { execution.elapsed * 2 } else { Duration::MAX };
         // Repetitions tend to use up the rest of the execution's time, so only some executions try them.
-        let can_amplify = last.is_some() && rng.chance(0.25);
-        let amplify = |step: &Step, cost: &Cost| self.amplify(start, step, cost, can_amplify);
-        let mut next = last.as_ref().and_then(|(step, cost)| amplify(step, cost));
+        let can_amplify = last_step.is_some() && rng.chance(0.25);
+        let amplify = |step: &Step, cost: &Cost| self.amplify(initial_state, step, cost, can_amplify);
+        let mut next_step = last_step.as_ref().and_then(|(step, cost)| amplify(step, cost));
         // Long texts are slow to generate, so only the first probes have them. Later probes explore the resulting state.
         let long_texts_until = execution.elapsed
-            + TIME_BUDGET.mul_f64(rng.next_f64().powi(if start.keys == InitialKeys::Many { 6 } else { 1 }));
-        for index in 0..PROBES.end {
-            if execution.has_ended || next.is_none() && index >= PROBES.start && execution.elapsed > end {
+            + TIME_BUDGET.mul_f64(rng.next_f64().powi(if initial_state.keys == InitialKeys::Many { 6 } else { 1 }));
+        for index in 0..PROBE_COUNT_RANGE.end {
+            if execution.has_ended
+                || next_step.is_none() && index >= PROBE_COUNT_RANGE.start && execution.elapsed > deadline
+            {
                 break;
             }
-            let original = last.as_ref().filter(|_| index < VARIANTS);
-            let step = next.or_else(|| original?.0.variant(&self.sizes, rng)).unwrap_or_else(|| {
-                let step = Step::random(self.weights.choose(start.keys, rng), &self.sizes, rng);
+            let original_step = last_step.as_ref().filter(|_| index < VARIANT_PROBES);
+            let step = next_step.or_else(|| original_step?.0.variant(&self.sizes, rng)).unwrap_or_else(|| {
+                let step = Step::random(self.weights.choose(initial_state.keys, rng), &self.sizes, rng);
                 if execution.elapsed > long_texts_until { step.with_short_texts() } else { step }
             });
-            next = amplify(&step, &execution.step(&step));
+            next_step = amplify(&step, &execution.step(&step));
         }
     }
 
     /// Returns the step with more repetitions if it is the most expensive of its shape so far, and repeating it might violate a
     /// rule.
-    fn amplify(&self, start: InitialState, step: &Step, cost: &Cost, has_time: bool) -> Option<Step> {
+    fn amplify(&self, initial_state: InitialState, step: &Step, cost: &Cost, has_time: bool) -> Option<Step> {
         let Step::Call(mut call) = step.clone() else { return None };
         let factor = ROUND_BYTES.checked_div(cost.sent_bytes)?;
         let is_slow = cost.longest_turn.saturating_sub(TURN_OVERHEAD) * factor as u32 > self.meter.limit;
@@ -298,11 +307,11 @@ impl Search<'_> {
         call.times = cost.requests * 8;
         let is_promising = (has_time && (is_slow || adds_records || holds_memory) || serves_anonymous)
             && call.times <= self.sizes.max.min(8192);
-        (is_promising && self.population.is_progress(start, step, cost)).then_some(Step::Call(call))
+        (is_promising && self.population.is_progress(initial_state, step, cost)).then_some(Step::Call(call))
     }
 
-    /// Truncates the outcome after the first step with a long turn, and records the finding. A repeatable execution does not stop
-    /// there by itself, so that timing noise does not change the search.
+    /// Truncates the outcome after the first step with a long turn, and records the finding. A repeatable execution runs on past
+    /// such a step, so that timing noise does not change the search.
     fn end_at_long_turn(&self, outcome: &mut Outcome) {
         if outcome.finding.is_none()
             && let Some(index) = outcome.costs.iter().position(|cost| cost.slowest_turn.0 > self.meter.limit)
@@ -324,36 +333,36 @@ impl Search<'_> {
         if !planted::is_selected() {
             return true;
         }
-        let control = self.execute(&outcome.program, Mode::WithoutBug);
-        let is_cheaper = match (&outcome.finding, outcome.costs.last(), control.costs.last()) {
+        let control_outcome = self.execute(&outcome.program, Mode::WithoutBug);
+        let is_cheaper = match (&outcome.finding, outcome.costs.last(), control_outcome.costs.last()) {
             (Some(Finding::Exceeded(rule)), Some(with_bug), Some(without_bug)) => {
                 2.0 * rule.utilization(without_bug, self.meter.limit) < rule.utilization(with_bug, self.meter.limit)
             }
             _ => true,
         };
-        control.finding.is_none() && control.costs.len() == outcome.costs.len() && is_cheaper
+        control_outcome.finding.is_none() && control_outcome.costs.len() == outcome.costs.len() && is_cheaper
     }
 
     /// Minimizes the program by removing progressively shorter runs of steps, as long as the finding reproduces.
-    fn shrink(&mut self, mut best: Outcome, signature: &str) -> Outcome {
-        let (mut index, mut length) = (0, best.program.steps.len());
+    fn shrink(&mut self, mut smallest_outcome: Outcome, signature: &str) -> Outcome {
+        let (mut index, mut run_length) = (0, smallest_outcome.program.steps.len());
         for _ in 0..SHRINKS_MAX {
-            let last = best.program.steps.len().saturating_sub(1);
-            if index >= last {
+            let last_index = smallest_outcome.program.steps.len().saturating_sub(1);
+            if index >= last_index {
                 index = 0;
-                length = if length > 1 { length.min(last).div_ceil(2) } else { 0 };
+                run_length = if run_length > 1 { run_length.min(last_index).div_ceil(2) } else { 0 };
             }
-            if length == 0 {
+            if run_length == 0 {
                 break;
             }
-            let mut program = best.program.clone();
-            program.steps.drain(index..last.min(index + length));
+            let mut program = smallest_outcome.program.clone();
+            program.steps.drain(index..last_index.min(index + run_length));
             match self.reproduce(&program, signature) {
-                Some(outcome) => best = outcome,
-                None => index += length,
+                Some(outcome) => smallest_outcome = outcome,
+                None => index += run_length,
             }
         }
-        best
+        smallest_outcome
     }
 
     fn record(&mut self, outcome: &Outcome, signature: &str) -> Result<()> {
@@ -396,7 +405,12 @@ impl Search<'_> {
         }
         let names = self.protocol.client(false).call_names();
         let covered_calls = names.iter().filter(|name| self.population.contains(name)).count();
-        println!("{}, {covered_calls} of {} calls, {} findings", self.progress(), names.len(), self.findings.len());
-        self.findings.iter().for_each(|signature| println!("  {signature}"));
+        println!(
+            "{}, {covered_calls} of {} calls, {} findings",
+            self.progress(),
+            names.len(),
+            self.finding_signatures.len()
+        );
+        self.finding_signatures.iter().for_each(|signature| println!("  {signature}"));
     }
 }

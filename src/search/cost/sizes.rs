@@ -9,7 +9,7 @@ use regex::Regex;
 
 const CRATES: [&str; 8] = ["base", "doors", "journal", "pipeline", "protocol", "realms", "state", "wire"];
 
-/// A number from 1 to `max`. Each order of magnitude is equally likely.
+/// Returns a random number from 1 to `max`. Each order of magnitude is equally likely.
 pub fn log_uniform(rng: &mut Rng, max: usize) -> usize {
     (max as f64).powf(rng.next_f64()).round() as usize
 }
@@ -41,7 +41,8 @@ impl SizeGenerator {
         SizeGenerator { limits, max }
     }
 
-    /// Returns a size near a limit of at most `max`. Many sizes are a little smaller, because a limit often includes a header.
+    /// Picks a limit that does not exceed `max`, and returns a size near it. Many sizes are a little below the limit, because a
+    /// limit often includes a header.
     pub fn sample(&self, rng: &mut Rng, max: usize) -> usize {
         let limit = *rng.pick(&self.limits[..self.limits.partition_point(|limit| *limit <= max)]);
         match rng.below(8) {

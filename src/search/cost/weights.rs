@@ -11,14 +11,14 @@ use super::program::InitialKeys;
 
 /// The number of requests from which a call's variety is estimated.
 const SAMPLES: u64 = 48;
-/// A call that takes longer than this on average is chosen less often.
+/// A call whose average time exceeds this value is chosen less often.
 const CHEAP_CALL_MAX: Duration = Duration::from_millis(2);
 
 struct Entry {
     protocol: Protocol,
     call_index: usize,
     variety: f64,
-    /// How often this call has run and its total time. Index 1 is for states with many keys, and index 0 for the others.
+    /// How often this call has run and its total time. Index 1 is for states with many keys, and index 0 for all other states.
     usage: [(u32, Duration); 2],
 }
 
@@ -31,13 +31,13 @@ impl Weights {
             let mut client = protocol.client(true);
             for call_index in 0..client.call_names().len() {
                 let dict = Dictionary { call_index: Some(call_index), ..Dictionary::default() };
-                let length = |seed| {
+                let request_length = |seed| {
                     let mut bytes = Vec::new();
                     client.connect(&mut Rng::new(0));
                     client.write_call(&mut Rng::new(seed), &dict, &mut bytes);
                     bytes.len()
                 };
-                let distinct_lengths = (0..SAMPLES).map(length).collect::<BTreeSet<_>>().len();
+                let distinct_lengths = (0..SAMPLES).map(request_length).collect::<BTreeSet<_>>().len();
                 let share = if protocol == target { 1.0 } else { 0.01 };
                 let variety = share * (25 + distinct_lengths * distinct_lengths) as f64;
                 entries.push(Entry { protocol, call_index, variety, usage: Default::default() });
@@ -52,10 +52,10 @@ impl Weights {
             let (count, time) = entry.usage[usize::from(keys == InitialKeys::Many)];
             entry.variety / (time / (count + 10)).max(CHEAP_CALL_MAX).as_secs_f64()
         };
-        let mut remaining = rng.next_f64() * self.0.iter().map(weight).sum::<f64>();
+        let mut remaining_weight = rng.next_f64() * self.0.iter().map(weight).sum::<f64>();
         let entry = self.0.iter().find(|entry| {
-            remaining -= weight(entry);
-            remaining < 0.0
+            remaining_weight -= weight(entry);
+            remaining_weight < 0.0
         });
         let Entry { protocol, call_index, .. } = entry.unwrap_or(&self.0[0]);
         (*protocol, *call_index)

@@ -112,13 +112,14 @@ pub(crate) fn build_core(setup: Setup, now: Nanos, disk: &mut impl BlockingDisk)
     let members =
         Membership::new(vec![Member::new(LOCAL_MEMBER.id, LOCAL_MEMBER.incarnation, Role::Voter, "127.0.0.1:7400")]);
     quorate_journal::format(disk, CLUSTER, LOCAL_MEMBER, members, BootCount(0), &params).expect("an empty disk");
-    let opened = quorate_journal::open(disk, &params, ExpectedOwner::default(), 0).expect("a formatted disk");
-    let order = OrderLimits { read_ahead_bytes: MEMORY_BYTES / 64, ..OrderLimits::from_params(&params) };
-    let mut tuning = Tuning { order, client_bytes: CLIENT_BYTES, cache_bytes: MEMORY_BYTES / 64, ..Tuning::default() };
+    let opened_journal = quorate_journal::open(disk, &params, ExpectedOwner::default(), 0).expect("a formatted disk");
+    let order_limits = OrderLimits { read_ahead_bytes: MEMORY_BYTES / 64, ..OrderLimits::from_params(&params) };
+    let mut tuning =
+        Tuning { order: order_limits, client_bytes: CLIENT_BYTES, cache_bytes: MEMORY_BYTES / 64, ..Tuning::default() };
     if setup.is_quick {
         tuning.timing.heartbeat = Nanos::from_millis(300);
     }
-    let (core, channels, _) = CoreStages::new(now, opened, disk, &tuning, 2).expect("an empty log");
+    let (core, channels, _) = CoreStages::new(now, opened_journal, disk, &tuning, 2).expect("an empty log");
     (core, channels.try_into().unwrap_or_else(|_| unreachable!("there are two edges")))
 }
 
@@ -169,7 +170,7 @@ pub(crate) fn setup_commands(has_auth: bool) -> Vec<(u8, Vec<u8>)> {
         AuthOp::RoleGrant { name: "a".into(), permission },
         AuthOp::UserGrant { name: USER.into(), role: "a".into() },
     ];
-    let enable = has_auth.then_some(AuthOp::Enable { secret: [7; 32] });
-    commands.extend(auth_ops.into_iter().chain(enable).map(|op| (ops::AUTH, op.encode())));
+    let enable_op = has_auth.then_some(AuthOp::Enable { secret: [7; 32] });
+    commands.extend(auth_ops.into_iter().chain(enable_op).map(|op| (ops::AUTH, op.encode())));
     commands
 }

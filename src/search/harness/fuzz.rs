@@ -79,15 +79,15 @@ impl Target {
         let rng = &mut Rng::new(seed);
         let mut parts: Vec<Vec<u8>> = records(input).take(1 + RECORDS_MAX).map(Vec::from).collect();
         parts[0].resize(1, 0);
-        let count = parts.len() as u64;
+        let part_count = parts.len() as u64;
         // Prefer to mutate later records, because they run on a larger state.
-        let index = rng.below(count).max(rng.below(count)).max(1) as usize;
-        match rng.below(if count == 1 { 6 } else { 24 }) {
+        let index = rng.below(part_count).max(rng.below(part_count)).max(1) as usize;
+        match rng.below(if part_count == 1 { 6 } else { 24 }) {
             0 => parts[0][0] ^= 1 << rng.below(8),
             1..=4 => parts.push(self.random_record(rng)),
             5 => parts.insert(index, self.random_record(rng)),
-            6..=8 => _ = parts.remove(rng.between(1, count - 1) as usize),
-            9 => parts.insert(rng.between(1, count) as usize, parts[index].clone()),
+            6..=8 => _ = parts.remove(rng.between(1, part_count - 1) as usize),
+            9 => parts.insert(rng.between(1, part_count) as usize, parts[index].clone()),
             10 if !parts[index].is_empty() => parts[index][0] ^= 1 << rng.below(6),
             _ => mutate_bytes(&mut parts[index]),
         }
@@ -120,10 +120,10 @@ fn split_once<'a>(bytes: &'a [u8], separator: &[u8]) -> Option<(&'a [u8], &'a [u
 fn records(input: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = Some(input);
     std::iter::from_fn(move || {
-        let remaining = rest?;
+        let unsplit_bytes = rest?;
         let record;
-        (record, rest) = split_once(remaining, &SEPARATOR).unzip();
-        record.or(Some(remaining))
+        (record, rest) = split_once(unsplit_bytes, &SEPARATOR).unzip();
+        record.or(Some(unsplit_bytes))
     })
 }
 

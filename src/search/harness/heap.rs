@@ -3,7 +3,7 @@
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 
-/// Allocations fail above this growth within one call of [`measure`], so that a finding cannot exhaust the machine.
+/// Allocations fail above this growth within one call of [`measure`], so that a defect cannot exhaust the machine's memory.
 const GROWTH_MAX: isize = 1 << 30;
 
 /// The net change in allocated bytes, and its peak.
@@ -23,7 +23,7 @@ pub fn measure<T>(f: impl FnOnce() -> T) -> (T, Growth) {
     (f(), GROWTH.take().unwrap_or_default())
 }
 
-/// Excludes `f` from the current count.
+/// Runs `f` without adding its allocations to the current measurement.
 pub fn exclude<T>(f: impl FnOnce() -> T) -> T {
     let growth = GROWTH.take();
     let result = f();

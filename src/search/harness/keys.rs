@@ -22,7 +22,7 @@ const KEYS_PER_REQUEST: usize = 100;
 pub fn write(node: &mut Node, protocol: Protocol, count: usize, value_bytes: usize) {
     let mut value = b"value".to_vec();
     value.resize(value_bytes.max(value.len()), b'.');
-    let encoded = BASE64_STANDARD.encode(&value);
+    let base64_value = BASE64_STANDARD.encode(&value);
     let mut keys = Vec::new();
     for (prefix, share) in PREFIXES {
         keys.push(prefix.to_owned());
@@ -40,8 +40,8 @@ pub fn write(node: &mut Node, protocol: Protocol, count: usize, value_bytes: usi
         match protocol {
             Protocol::Zk => keys.iter().for_each(|key| write_frame(&mut bytes, |out| zk_create(key, &value, out))),
             Protocol::Consul => {
-                let set = |key| format!(r#"{{"KV":{{"Verb":"set","Key":"{key}","Value":"{encoded}"}}}}"#);
-                bytes = consul_put("txn", &format!("[{}]", Vec::from_iter(keys.iter().map(set)).join(",")));
+                let set_op = |key| format!(r#"{{"KV":{{"Verb":"set","Key":"{key}","Value":"{base64_value}"}}}}"#);
+                bytes = consul_put("txn", &format!("[{}]", Vec::from_iter(keys.iter().map(set_op)).join(",")));
             }
             _ => _ = grpc.call(&mut bytes, rpc::TXN.path, &etcd_puts(keys, &value)),
         }

@@ -23,7 +23,7 @@ use crate::ports::MemoryPorts;
 /// The bytes that arrive between two turns of the edge, and the size of one receive buffer.
 pub const ROUND_BYTES: usize = 64 << 10;
 const BUFFER_BYTES: usize = 8 << 10;
-/// The number of bytes that each event counts against `ROUND_BYTES`, at minimum.
+/// The minimum number of bytes that an event counts against `ROUND_BYTES`.
 const EVENT_BYTES: usize = 512;
 const ROUNDS_MAX: usize = 1_000_000;
 /// The virtual time that one round takes.
@@ -53,7 +53,7 @@ pub enum Event {
     Stall { slot: u32 },
     /// The client disconnects.
     Close { slot: u32 },
-    /// The node runs for this much virtual time, and then until it is idle.
+    /// The node runs for `millis` of virtual time, and then until it is idle.
     Run { millis: u32 },
 }
 
@@ -176,7 +176,8 @@ impl Node {
         self.edge.has_connection(self.conn(slot))
     }
 
-    /// Queues a network event, or runs the stages. A run ends early when `should_continue`, which sees each turn, returns false.
+    /// Queues a network event, or runs the stages. A run calls `should_continue` after each turn, and ends early if it returns
+    /// false.
     pub fn play(&mut self, event: Event, mut should_continue: impl FnMut(Turn) -> bool) {
         match event {
             Event::Run { millis } => self.run(Nanos::from_millis(millis.into()), &mut should_continue),
@@ -219,12 +220,12 @@ impl Node {
         let end = self.ports.now.plus(duration);
         for _ in 0..ROUNDS_MAX {
             self.ports.now = self.ports.now.plus(ROUND_DURATION);
-            let Some(next) = self.round(should_continue) else { return };
-            if self.job_ends_at.is_none() && next > end.max(self.ports.now.plus(ROUND_DURATION)) {
+            let Some(next_round_at) = self.round(should_continue) else { return };
+            if self.job_ends_at.is_none() && next_round_at > end.max(self.ports.now.plus(ROUND_DURATION)) {
                 self.ports.now = self.ports.now.max(end);
                 return;
             }
-            self.ports.now = self.ports.now.max(next);
+            self.ports.now = self.ports.now.max(next_round_at);
         }
         panic!("the node never becomes idle: {}", self.core.describe_progress());
     }
@@ -232,45 +233,45 @@ impl Node {
     /// Gives each stage one turn. Returns the time at which the next round is due, or `None` if `should_continue` has ended the
     /// run.
     fn round(&mut self, should_continue: &mut dyn FnMut(Turn) -> bool) -> Option<Nanos> {
-        let (now, events, mut next) = (self.ports.now, self.next_events(), ports::Turn::IDLE);
-        self.lap();
+        let (now, events, mut merged_turn) = (self.ports.now, self.next_events(), ports::Turn::IDLE);
+        self.cpu_time_since_last_call();
         if self.job_ends_at.take_if(|end| *end <= now).is_some() && self.passwords.has_tasks() {
             should_continue(self.measure("passwords", |node| _ = node.passwords.run_next_job())).then_some(())?;
             self.core.last_turns = LastTurns::default();
         }
         for (stage, name) in STAGES {
-            let turn = self.measure(name, |node| next = next.merge(node.turn(stage, &events)));
+            let turn = self.measure(name, |node| merged_turn = merged_turn.merge(node.turn(stage, &events)));
             should_continue(turn).then_some(())?;
         }
         if let Some(error) = self.core.order.halt_reason() {
             panic!("the node halted: {error}");
         }
         if self.passwords.has_tasks() {
-            next.deadline = next.deadline.min(*self.job_ends_at.get_or_insert(now.plus(JOB_DURATION)));
+            merged_turn.deadline = merged_turn.deadline.min(*self.job_ends_at.get_or_insert(now.plus(JOB_DURATION)));
         }
-        let is_busy = next.has_more_work
+        let is_busy = merged_turn.has_more_work
             || self.edge.has_work()
             || self.core.order.has_pending_messages()
             || !(self.ports.completions.is_empty() && self.ports.dials.is_empty())
             || self.ports.sends.iter().any(|(conn, _)| !self.stalled_conns.contains(conn))
             || self.input.iter().any(|(event, _)| !self.is_paused(event));
-        Some(if is_busy { now } else { next.deadline })
+        Some(if is_busy { now } else { merged_turn.deadline })
     }
 
     /// Returns the CPU time since the last call.
-    fn lap(&mut self) -> Duration {
-        let Some(last) = &mut self.clock else { return Duration::ZERO };
+    fn cpu_time_since_last_call(&mut self) -> Duration {
+        let Some(last_reading) = &mut self.clock else { return Duration::ZERO };
         let now = cpu_time(libc::CLOCK_THREAD_CPUTIME_ID);
-        now.saturating_sub(std::mem::replace(last, now))
+        now.saturating_sub(std::mem::replace(last_reading, now))
     }
 
     fn measure(&mut self, stage: &'static str, f: impl FnOnce(&mut Node)) -> Turn {
-        let work = |node: &Node| node.edge.total_work() + node.core.apply.total_work();
-        let (work_before, has_backlog) = (work(self), self.has_backlog());
+        let total_work = |node: &Node| node.edge.total_work() + node.core.apply.total_work();
+        let (work_before, has_backlog) = (total_work(self), self.has_backlog());
         let ((), growth) = heap::measure(|| f(self));
         let peak = (self.allocated + growth.peak).max(0) as usize;
         self.allocated += growth.net;
-        Turn { stage, cpu: self.lap(), work: work(self) - work_before, peak, has_backlog }
+        Turn { stage, cpu: self.cpu_time_since_last_call(), work: total_work(self) - work_before, peak, has_backlog }
     }
 
     fn turn(&mut self, stage: Stage, events: &[Event]) -> ports::Turn {
@@ -309,8 +310,8 @@ impl Node {
 
     /// Takes one round's share of the input. Bytes for paused connections stay in the queue.
     fn next_events(&mut self) -> Vec<Event> {
-        let (mut events, mut remaining, mut index) = (Vec::new(), ROUND_BYTES, 0);
-        while remaining > 0 && index < self.input.len() {
+        let (mut events, mut remaining_bytes, mut index) = (Vec::new(), ROUND_BYTES, 0);
+        while remaining_bytes > 0 && index < self.input.len() {
             if self.is_paused(&self.input[index].0) {
                 index += 1;
                 continue;
@@ -318,27 +319,27 @@ impl Node {
             if let (Event::Bytes { slot, bytes }, offset) = &mut self.input[index] {
                 let chunk = &bytes[*offset..bytes.len().min(*offset + BUFFER_BYTES)];
                 events.push(Event::Bytes { slot: *slot, bytes: chunk.into() });
-                remaining = remaining.saturating_sub(chunk.len().max(EVENT_BYTES));
+                remaining_bytes = remaining_bytes.saturating_sub(chunk.len().max(EVENT_BYTES));
                 *offset += chunk.len();
                 if *offset == bytes.len() {
                     self.input.remove(index);
                 }
             } else {
                 events.extend(self.input.remove(index).map(|(event, _)| event));
-                remaining = remaining.saturating_sub(EVENT_BYTES);
+                remaining_bytes = remaining_bytes.saturating_sub(EVENT_BYTES);
             }
         }
         events
     }
 
     fn deliver(&mut self, event: &Event) {
-        let (local, mut datagrams) = (SocketAddr::from(([127, 0, 0, 1], 9)), Datagrams::default());
+        let (local_address, mut datagrams) = (SocketAddr::from(([127, 0, 0, 1], 9)), Datagrams::default());
         let event = match *event {
             Event::Connect { slot, protocol, is_anonymous } => {
                 let identity = Identity { subject: format!("CN={}", fixture::USER), ..Identity::default() };
                 let (from, identity) = match is_anonymous {
                     true => (SocketAddr::from(([192, 0, 2, slot as u8], 9)), None),
-                    false => (local, Some(identity.into())),
+                    false => (local_address, Some(identity.into())),
                 };
                 NetEvent::Accepted { conn: self.conn(slot), listener: protocol.listener(), from, identity }
             }
@@ -349,7 +350,7 @@ impl Node {
             }
             Event::Close { slot } => NetEvent::Closed { conn: self.conn(slot), reason: CloseReason::Closed },
             Event::Datagram(ref bytes) => {
-                datagrams.push(local, |out| out.extend_from_slice(bytes));
+                datagrams.push(local_address, |out| out.extend_from_slice(bytes));
                 NetEvent::Datagrams { listener: Protocol::Dns.listener(), datagrams: &datagrams }
             }
             Event::Run { .. } => unreachable!("runs are not queued"),

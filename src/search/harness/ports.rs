@@ -16,7 +16,7 @@ pub struct MemoryPorts {
     /// The sends that have not completed.
     pub sends: Vec<(ConnId, Vec<u8>)>,
     pub dials: Vec<(u64, SocketAddr)>,
-    /// The connections that the node has closed. With `None`, they are not recorded.
+    /// The connections that the node has closed. If the field is `None`, closed connections are not recorded.
     pub closed_conns: Option<Vec<ConnId>>,
     /// The last query that the node has sent to another DNS server.
     pub upstream_query: Option<(Listener, Vec<u8>)>,
@@ -24,14 +24,14 @@ pub struct MemoryPorts {
     pub sent_bytes: usize,
     pub logged_bytes: usize,
     pub completions: Vec<DiskEvent>,
-    lengths: BTreeMap<File, u64>,
+    file_lengths: BTreeMap<File, u64>,
     /// The file contents, by file and offset. These pages do not count as the node's memory.
     pages: BTreeMap<(File, u64), Box<[u8]>>,
 }
 
 impl MemoryPorts {
     fn store(&mut self, file: File, offset: u64, bytes: &[u8]) {
-        self.lengths.entry(file).and_modify(|length| *length = (offset + bytes.len() as u64).max(*length));
+        self.file_lengths.entry(file).and_modify(|length| *length = (offset + bytes.len() as u64).max(*length));
         let pages = (offset..).step_by(PAGE).zip(bytes.chunks(PAGE));
         // Do not store pages of zeros. Most of a new log is zeros, and storing them would slow down every fork of the cost
         // search.
@@ -103,7 +103,7 @@ impl Disk for MemoryPorts {
 
     fn truncate(&mut self, token: u64, file: File, len: u64) {
         self.erase(file, len..u64::MAX);
-        self.lengths.insert(file, len);
+        self.file_lengths.insert(file, len);
         self.completions.push(DiskEvent::Written { token, result: Ok(()) });
     }
 
@@ -115,11 +115,11 @@ impl Disk for MemoryPorts {
 
 impl BlockingDisk for MemoryPorts {
     fn files(&mut self) -> Result<Vec<(File, u64)>, DiskFault> {
-        Ok(self.lengths.clone().into_iter().collect())
+        Ok(self.file_lengths.clone().into_iter().collect())
     }
 
     fn read(&mut self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault> {
-        if self.lengths.get(&file).is_none_or(|length| offset + buf.len() as u64 > *length) {
+        if self.file_lengths.get(&file).is_none_or(|length| offset + buf.len() as u64 > *length) {
             return Err(DiskFault { operation: "read", file, offset, reason: "beyond the end".into() });
         }
         buf.fill(0);
@@ -136,13 +136,13 @@ impl BlockingDisk for MemoryPorts {
 
     fn create(&mut self, file: File, len: u64) -> Result<(), DiskFault> {
         self.erase(file, 0..u64::MAX);
-        self.lengths.insert(file, len);
+        self.file_lengths.insert(file, len);
         Ok(())
     }
 
     fn remove(&mut self, file: File) -> Result<(), DiskFault> {
         self.erase(file, 0..u64::MAX);
-        self.lengths.remove(&file);
+        self.file_lengths.remove(&file);
         Ok(())
     }
 }

@@ -46,8 +46,8 @@ pub struct Client {
     /// The cluster (`SOURCE` or `TARGET`) and the connection to it.
     connection: Option<(usize, Conn)>,
     /// The pending call, its start time, and its response so far.
-    pending: Option<(PendingCall, Nanos, Vec<u8>)>,
-    next_at: Nanos,
+    pending_call: Option<(PendingCall, Nanos, Vec<u8>)>,
+    next_call_at: Nanos,
     write_count: u64,
     /// The revision of the client's last write on this connection, or of the last event that it has received.
     revision: u64,
@@ -57,12 +57,12 @@ pub struct Client {
 
 pub fn create_all(rng: &mut Rng) -> Vec<Client> {
     let roles = [&[Role::Writer; 4][..], &[Role::LeaseHolder; 6], &[Role::Watcher; 2]].concat();
-    let client = |(id, role)| {
-        let (grpc, connection, pending, write_count, revision, lease) = Default::default();
-        let next_at = Nanos::from_millis(1500);
-        Client { role, id, rng: rng.fork(), grpc, connection, pending, next_at, write_count, revision, lease }
+    let create_client = |(id, role)| {
+        let (grpc, connection, pending_call, write_count, revision, lease) = Default::default();
+        let next_call_at = Nanos::from_millis(1500);
+        Client { role, id, rng: rng.fork(), grpc, connection, pending_call, next_call_at, write_count, revision, lease }
     };
-    (0..).zip(roles).map(client).collect()
+    (0..).zip(roles).map(create_client).collect()
 }
 
 /// A gRPC path and an encoded request.
@@ -88,23 +88,26 @@ impl Client {
 
     pub fn step(&mut self, now: Nanos, clusters: &mut [SimCluster; 2], oracle: &mut Oracle) -> Result<()> {
         if let Some((side, conn)) = self.connection {
-            let received = clusters[side].receive(conn);
+            let received_bytes = clusters[side].receive(conn);
             let mut out = Vec::new();
-            let mut is_open = received.is_some();
-            for event in self.grpc.receive(&received.unwrap_or_default(), &mut out)? {
+            let mut is_open = received_bytes.is_some();
+            for event in self.grpc.receive(&received_bytes.unwrap_or_default(), &mut out)? {
                 is_open &= self.on_grpc_event(now, event, oracle).with_context(|| format!("client {}", self.id))?;
             }
-            let is_timed_out = |(pending, sent_at, _): &(PendingCall, Nanos, _)| {
-                !matches!(pending, PendingCall::Watch) && now.since(*sent_at) > TIMEOUT
+            let is_timed_out = |(pending_call, sent_at, _): &(PendingCall, Nanos, _)| {
+                !matches!(pending_call, PendingCall::Watch) && now.since(*sent_at) > TIMEOUT
             };
-            let has_failed = !is_open || self.pending.as_ref().is_some_and(is_timed_out);
-            if has_failed || self.pending.is_none() && self.rng.chance(0.001) {
+            let has_failed = !is_open || self.pending_call.as_ref().is_some_and(is_timed_out);
+            if has_failed || self.pending_call.is_none() && self.rng.chance(0.001) {
                 clusters[side].close(conn);
                 self.connection = None;
-                self.pending = None;
+                self.pending_call = None;
             }
         }
-        if self.pending.is_some() || now < self.next_at || self.role == Role::Watcher && !oracle.is_target_open {
+        if self.pending_call.is_some()
+            || now < self.next_call_at
+            || self.role == Role::Watcher && !oracle.is_target_open
+        {
             return Ok(());
         }
         let (side, conn) = match self.connection {
@@ -118,14 +121,14 @@ impl Client {
                 *self.connection.insert((side, conn))
             }
         };
-        let (pending, (path, request)) = match self.role {
+        let (pending_call, (path, request)) = match self.role {
             Role::Writer => self.random_kv_call(oracle),
             Role::LeaseHolder => self.random_lease_call(),
             Role::Watcher => {
                 let start_revision = if self.revision == 0 { 0 } else { self.revision + 1 };
-                let create =
+                let create_request =
                     WatchCreateRequest { key: vec![0], range_end: vec![0], start_revision, ..Default::default() };
-                let request = WatchRequest { create: Some(create), ..WatchRequest::default() };
+                let request = WatchRequest { create: Some(create_request), ..WatchRequest::default() };
                 (PendingCall::Watch, rpc::WATCH.encode(&request))
             }
         };
@@ -133,8 +136,8 @@ impl Client {
         let stream = self.grpc.start_call(&mut out, path);
         self.grpc.write_message(&mut out, stream, &request, self.role != Role::Watcher);
         clusters[side].send(conn, &out);
-        self.pending = Some((pending, now, Vec::new()));
-        self.next_at = now.plus(Nanos::from_millis(self.rng.between(1, 40)));
+        self.pending_call = Some((pending_call, now, Vec::new()));
+        self.next_call_at = now.plus(Nanos::from_millis(self.rng.between(1, 40)));
         Ok(())
     }
 
@@ -148,8 +151,8 @@ impl Client {
         match self.rng.below(200) {
             // Write many keys, so that deleting them all later takes several commands.
             0..=3 => {
-                let first = self.rng.below(8) * 100;
-                let puts = (first..first + 100).map(|key| put(&format!("many/{key}"), &value, 0));
+                let first_key = self.rng.below(8) * 100;
+                let puts = (first_key..first_key + 100).map(|key| put(&format!("many/{key}"), &value, 0));
                 let success = puts.map(|put| RequestOp { put: Some(put), ..RequestOp::default() }).collect();
                 (PendingCall::Write(value), rpc::TXN.encode(&TxnRequest { success, ..TxnRequest::default() }))
             }
@@ -166,7 +169,8 @@ impl Client {
         }
     }
 
-    /// Picks a lease holder's next call. Holders with even ids replace their leases frequently, and the others rarely.
+    /// Picks a lease holder's next call. Holders with even ids replace their leases frequently, and holders with odd ids do so
+    /// rarely.
     fn random_lease_call(&mut self) -> (PendingCall, Request) {
         let Some((lease, _)) = self.lease else {
             return (PendingCall::Grant, rpc::LEASE_GRANT.encode(&LeaseGrantRequest { ttl: TTL_S, id: 0 }));
@@ -174,7 +178,7 @@ impl Client {
         match self.rng.below(if self.id.is_multiple_of(2) { 6 } else { 40 }) {
             0 => {
                 self.lease = None;
-                // Revoke most leases. The rest are abandoned and must expire.
+                // Revoke most leases. The other leases are abandoned and must expire.
                 if self.rng.chance(0.9) {
                     (PendingCall::Other, rpc::LEASE_REVOKE.encode(&LeaseId { id: lease }))
                 } else {
@@ -192,17 +196,17 @@ impl Client {
 
     /// Handles an event of the pending call and checks its result. Returns false if the client should close this connection.
     fn on_grpc_event(&mut self, now: Nanos, event: GrpcEvent, oracle: &mut Oracle) -> Result<bool> {
-        match (event, &mut self.pending) {
+        match (event, &mut self.pending_call) {
             (GrpcEvent::Message(_, response), Some((PendingCall::Watch, ..))) => self.on_events(&response, oracle),
             (GrpcEvent::Message(_, message), Some((.., response))) => {
                 *response = message;
                 Ok(true)
             }
-            (GrpcEvent::Ended(_, code, text), pending) => {
-                let Some((pending, sent_at, response)) = pending.take() else { return Ok(false) };
+            (GrpcEvent::Ended(_, code, text), pending_call) => {
+                let Some((pending_call, sent_at, response)) = pending_call.take() else { return Ok(false) };
                 let is_expired = text.contains("lease not found")
                     || code == 0
-                        && matches!(pending, PendingCall::Renew)
+                        && matches!(pending_call, PendingCall::Renew)
                         && number_in(&response, LeaseKeepAliveResponse::TTL) == 0;
                 if let Some((lease, expires_at)) = self.lease.take_if(|_| is_expired)
                     && now < expires_at
@@ -211,7 +215,7 @@ impl Client {
                 }
                 let (revision, expires_at) =
                     (header_revision(&response), sent_at.plus(Nanos::from_millis(TTL_S * 1000)));
-                match pending {
+                match pending_call {
                     PendingCall::Write(value) if code == 0 => {
                         self.revision = revision;
                         oracle.on_acknowledged(revision, &value)?;
@@ -229,7 +233,7 @@ impl Client {
                         oracle.count("renewals acknowledged");
                         self.lease.iter_mut().for_each(|lease| lease.1 = expires_at);
                         let pause_ms = if self.id.is_multiple_of(2) { 20 } else { self.rng.between(1, TTL_S * 900) };
-                        self.next_at = now.plus(Nanos::from_millis(pause_ms));
+                        self.next_call_at = now.plus(Nanos::from_millis(pause_ms));
                     }
                     _ => {}
                 }

@@ -56,8 +56,8 @@ struct Node {
 #[derive(Default)]
 pub struct Movers {
     nodes: BTreeMap<u8, Node>,
-    /// Connections that their mover has closed or lost. Their bytes in flight are still delivered.
-    orphans: Vec<Link>,
+    /// The connections that a mover has closed or lost. Their bytes in flight are still delivered.
+    orphaned_links: Vec<Link>,
     pub frozen_node: Option<u8>,
     pub is_disconnected: bool,
     pub delay: Nanos,
@@ -72,14 +72,14 @@ impl Movers {
 
     /// Replaces a node's mover after its process has stopped or started.
     pub fn restart(&mut self, id: u8, clusters: &mut [SimCluster; 2]) {
-        self.orphans.extend(self.nodes.remove(&id).into_iter().flat_map(|node| node.links.into_values()));
+        self.orphaned_links.extend(self.nodes.remove(&id).into_iter().flat_map(|node| node.links.into_values()));
         self.nodes.extend(Node::new(&clusters[TARGET], id).map(|node| (id, node)));
     }
 
     /// Submits the command to each node that considers itself the leader. Returns whether any node accepted it.
     pub fn send_command(&mut self, command: MoveCommand) -> bool {
-        let accepts = |node: &mut Node| node.mailbox.submit(command, 0).map(|()| node.deadline = Nanos(0)).is_ok();
-        self.nodes.values_mut().map(accepts).fold(false, |any_accepted, is_accepted| any_accepted | is_accepted)
+        let try_submit = |node: &mut Node| node.mailbox.submit(command, 0).map(|()| node.deadline = Nanos(0)).is_ok();
+        self.nodes.values_mut().map(try_submit).fold(false, |any_accepted, is_accepted| any_accepted | is_accepted)
     }
 
     pub fn report(&self) -> Value {
@@ -87,8 +87,8 @@ impl Movers {
     }
 
     pub fn step(&mut self, now: Nanos, [source, target]: &mut [SimCluster; 2]) {
-        let arrival = now.plus(self.delay);
-        self.orphans.retain_mut(|link| {
+        let arrives_at = now.plus(self.delay);
+        self.orphaned_links.retain_mut(|link| {
             link.send_due(now, source);
             if link.outbound.is_empty() {
                 source.close(link.conn);
@@ -99,7 +99,7 @@ impl Movers {
             let mut has_events = target.take_wake(*id);
             node.links.retain(|link_id, link| {
                 link.send_due(now, source);
-                link.receive(arrival, source, &mut self.drops_event);
+                link.receive(arrives_at, source, &mut self.drops_event);
                 while let Some((_, bytes)) = link.inbound.front().filter(|(due_at, _)| *due_at <= now) {
                     has_events = true;
                     let Some(bytes) = bytes else { break };
@@ -127,10 +127,10 @@ impl Movers {
                         node.links.insert(link, Link { conn, is_grpc, ..Link::default() });
                     }
                     IoRequest::Send { link, bytes } if !self.is_disconnected => {
-                        node.links.entry(link).and_modify(|link| link.outbound.push_back((arrival, bytes)));
+                        node.links.entry(link).and_modify(|link| link.outbound.push_back((arrives_at, bytes)));
                     }
                     IoRequest::Send { .. } => {}
-                    IoRequest::Close { link } => self.orphans.extend(node.links.remove(&link)),
+                    IoRequest::Close { link } => self.orphaned_links.extend(node.links.remove(&link)),
                 }
             }
         }
@@ -141,9 +141,9 @@ impl Node {
     fn new(cluster: &SimCluster, id: u8) -> Option<Node> {
         let servers =
             (1..=INITIAL_NODES).map(|id| Endpoint { address: format!("old-{id}:2379"), is_tls: false }).collect();
-        let spool = Box::new(|| Ok(Box::new(MemorySpool(Vec::new())) as Box<dyn Spool>));
+        let create_spool = Box::new(|| Ok(Box::new(MemorySpool(Vec::new())) as Box<dyn Spool>));
         let (services, mailbox) =
-            (Services { user: None, random: simulated::random, create_spool: spool }, Arc::new(Mailbox::new(|| {})));
+            (Services { user: None, random: simulated::random, create_spool }, Arc::new(Mailbox::new(|| {})));
         let mover = Mover::new(Config { servers }, services, cluster.mover_channels(id)?, mailbox.clone());
         Some(Node { mover, mailbox, deadline: Nanos(0), links: BTreeMap::new() })
     }
@@ -158,27 +158,27 @@ impl Link {
     }
 
     /// Queues complete frames from the source. If `drops_event` is set, drops one watch response with events and clears the flag.
-    fn receive(&mut self, arrival: Nanos, source: &mut SimCluster, drops_event: &mut bool) {
+    fn receive(&mut self, arrives_at: Nanos, source: &mut SimCluster, drops_event: &mut bool) {
         let Some(bytes) = source.receive(self.conn) else {
             if !std::mem::replace(&mut self.is_ended, true) {
-                self.inbound.push_back((arrival, None));
+                self.inbound.push_back((arrives_at, None));
             }
             return;
         };
         self.partial_frame.extend(bytes);
         let mut forwarded_bytes = if self.is_grpc { Vec::new() } else { std::mem::take(&mut self.partial_frame) };
-        while let Ok(Some(parsed)) = parse_frame(&self.partial_frame) {
-            let has_events = parsed.kind == frame::DATA
-                && matches!(parsed.body.split_first_chunk::<5>(), Some(([_, length @ ..], message))
+        while let Ok(Some(parsed_frame)) = parse_frame(&self.partial_frame) {
+            let has_events = parsed_frame.kind == frame::DATA
+                && matches!(parsed_frame.body.split_first_chunk::<5>(), Some(([_, length @ ..], message))
 if u32::from_be_bytes(*length) as usize == message.len()
 && fields(message).any(|(field, _)| field == WatchResponse::EVENTS));
-            let frame = self.partial_frame.drain(..frame::HEADER_BYTES + parsed.body.len());
+            let frame = self.partial_frame.drain(..frame::HEADER_BYTES + parsed_frame.body.len());
             if !(has_events && std::mem::take(drops_event)) {
                 forwarded_bytes.extend(frame);
             }
         }
         if !forwarded_bytes.is_empty() {
-            self.inbound.push_back((arrival, Some(forwarded_bytes)));
+            self.inbound.push_back((arrives_at, Some(forwarded_bytes)));
         }
     }
 }

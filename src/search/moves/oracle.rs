@@ -15,12 +15,12 @@ pub type Change = (Vec<u8>, Option<Vec<u8>>);
 pub struct Oracle {
     /// The changes of each revision, as read from the first cluster that had the revision.
     history: BTreeMap<u64, Vec<Change>>,
-    /// The revision up to which the oracle has scanned each cluster. `loads` is how often the target had loaded the source's data
-    /// by the last scan.
+    /// The revision up to which the oracle has scanned each cluster. `loads` is the number of times that the target had loaded
+    /// the source's data at the last scan.
     scanned_revisions: [u64; 2],
     loads: u64,
     /// All values written so far. Each request writes a unique value.
-    values: BTreeSet<Vec<u8>>,
+    written_values: BTreeSet<Vec<u8>>,
     rejected_values: BTreeSet<Vec<u8>>,
     /// The highest revision that was acknowledged to any client.
     pub acked_revision: u64,
@@ -49,21 +49,24 @@ impl Oracle {
                 continue;
             }
             if side == TARGET && move_state.loads > self.loads {
-                let (before, after) = (self.scanned_revisions[TARGET], kv.revision());
-                ensure!(after >= before, "a reload has moved the target from revision {before} back to {after}");
+                let (old_revision, new_revision) = (self.scanned_revisions[TARGET], kv.revision());
+                ensure!(
+                    new_revision >= old_revision,
+                    "a reload has moved the target from revision {old_revision} back to {new_revision}"
+                );
                 self.loads = move_state.loads;
                 self.scanned_revisions[TARGET] = kv.compact_revision();
             }
-            let from = self.scanned_revisions[side].max(1);
-            if kv.revision() <= from {
+            let scanned_revision = self.scanned_revisions[side].max(1);
+            if kv.revision() <= scanned_revision {
                 continue;
             }
             let (view, mut changes_by_revision) = (kv.read_view(), BTreeMap::<u64, Vec<Change>>::new());
-            view.walk(&mut view.walk_after(from), &mut { usize::MAX }, |change| {
+            view.walk(&mut view.walk_after(scanned_revision), &mut { usize::MAX }, |change| {
                 let value = (!change.is_deletion).then(|| change.record.value.to_vec());
                 changes_by_revision.entry(change.revision.0).or_default().push((change.record.key.to_vec(), value));
             });
-            for revision in from + 1..=kv.revision() {
+            for revision in scanned_revision + 1..=kv.revision() {
                 self.add(revision, changes_by_revision.remove(&revision).unwrap_or_default())?;
             }
             self.scanned_revisions[side] = kv.revision();
@@ -75,8 +78,8 @@ impl Oracle {
         if self.history.contains_key(&revision) {
             return self.check_events(revision, &changes);
         }
-        let values: BTreeSet<&Vec<u8>> = changes.iter().filter_map(|(_, value)| value.as_ref()).collect();
-        if let Some(value) = values.into_iter().find(|value| !self.values.insert((*value).clone())) {
+        let new_values: BTreeSet<&Vec<u8>> = changes.iter().filter_map(|(_, value)| value.as_ref()).collect();
+        if let Some(value) = new_values.into_iter().find(|value| !self.written_values.insert((*value).clone())) {
             bail!("revision {revision} repeats the write of {}", value.escape_ascii());
         }
         self.history.insert(revision, changes);
@@ -90,9 +93,13 @@ impl Oracle {
             });
             format!("{} changes, beginning with {}", changes.len(), keys.collect::<Vec<_>>().join(" "))
         };
-        let recorded = self.changes_at(revision);
-        if recorded != changes || recorded.is_empty() {
-            bail!("revision {revision} has {} in one place, and {} in another", describe(recorded), describe(changes));
+        let recorded_changes = self.changes_at(revision);
+        if recorded_changes != changes || recorded_changes.is_empty() {
+            bail!(
+                "revision {revision} has {} in one place, and {} in another",
+                describe(recorded_changes),
+                describe(changes)
+            );
         }
         Ok(())
     }
@@ -117,7 +124,7 @@ impl Oracle {
 
     /// Checks that no rejected write took effect, and returns the event counts.
     pub fn finish(&mut self) -> Result<BTreeMap<&'static str, u64>> {
-        match self.rejected_values.intersection(&self.values).next() {
+        match self.rejected_values.intersection(&self.written_values).next() {
             Some(value) => Err(anyhow!("the write of {} was rejected, but took effect", value.escape_ascii())),
             None => Ok(std::mem::take(&mut self.counts)),
         }

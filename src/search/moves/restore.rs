@@ -37,11 +37,11 @@ impl World<'_> {
         self.wait_for("the copy of a write", None, |world| world.has_key("before the restore"))?;
 
         let leader = self.clusters[TARGET].leader().context("the target cluster has no leader")?;
-        let kill = |node| Fault::Kill { side: TARGET, node };
+        let kill_fault = |node| Fault::Kill { side: TARGET, node };
         let faults = match outage {
             Outage::LostLink => vec![Fault::Disconnect],
-            Outage::NewLeader => vec![Fault::Disconnect, kill(leader)],
-            Outage::Restart => (1..=INITIAL_NODES).map(kill).collect(),
+            Outage::NewLeader => vec![Fault::Disconnect, kill_fault(leader)],
+            Outage::Restart => (1..=INITIAL_NODES).map(kill_fault).collect(),
             Outage::WithinSwitch => {
                 let command = MoveCommand::Switch { ignore_clients: true, is_port_closed: false, pause_max: TIMEOUT };
                 self.wait_for("the fence", Some(command), |world| world.move_state().phase == Phase::Fencing)?;
@@ -62,9 +62,9 @@ impl World<'_> {
                 || world.move_state().verification.as_ref().is_some_and(|verification| verification.failure.is_some())
         })?;
         if !is_leading(self) {
-            let loads = self.move_state().loads;
+            let loads_before = self.move_state().loads;
             self.wait_for("a new load", Some(MoveCommand::Start { restart: true }), |world| {
-                world.move_state().loads > loads
+                world.move_state().loads > loads_before
             })?;
             self.wait_for("the switch", Some(SWITCH), is_leading)?;
         }

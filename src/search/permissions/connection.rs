@@ -52,9 +52,9 @@ pub struct Connection {
     /// When the client last sent bytes, and when it last received any.
     sent_at: Duration,
     received_at: Duration,
-    /// The end of the input, before and after decoding. The scanner needs it to find a secret that spans two reads.
-    raw: Vec<u8>,
-    decoded: Vec<u8>,
+    /// The last bytes of the input, before and after decoding. The scanner needs them to find a secret that spans two reads.
+    raw_tail: Vec<u8>,
+    decoded_tail: Vec<u8>,
 }
 
 impl Connection {
@@ -71,8 +71,20 @@ impl Connection {
         };
         let writes_left = if plan.protocol == Protocol::Peer { 1 } else { rng.between(1, 8) };
         let (sent_at, received_at) = (cluster.now(), cluster.now());
-        let (calls, raw, decoded) = Default::default();
-        Connection { plan, conn, close_mode, calls, client, rng, writes_left, sent_at, received_at, raw, decoded }
+        let (calls, raw_tail, decoded_tail) = Default::default();
+        Connection {
+            plan,
+            conn,
+            close_mode,
+            calls,
+            client,
+            rng,
+            writes_left,
+            sent_at,
+            received_at,
+            raw_tail,
+            decoded_tail,
+        }
     }
 
     pub fn response_counts(&self) -> ResponseCounts {
@@ -87,10 +99,10 @@ impl Connection {
         }
         self.received_at = cluster.now();
         let mut out = Vec::new();
-        let is_open = self.client.receive(&bytes, &mut out, &mut self.decoded).is_ok();
+        let is_open = self.client.receive(&bytes, &mut out, &mut self.decoded_tail).is_ok();
         cluster.send(self.conn, &out);
-        self.raw.extend(bytes);
-        if let Err(text) = scanner.scan(&mut self.raw).and_then(|()| scanner.scan(&mut self.decoded)) {
+        self.raw_tail.extend(bytes);
+        if let Err(text) = scanner.scan(&mut self.raw_tail).and_then(|()| scanner.scan(&mut self.decoded_tail)) {
             bail!("a client has received a secret: {text}\n{}", self.describe());
         }
         if self.plan.protocol == Protocol::Peer && self.response_counts().accepted > 0 {
@@ -105,14 +117,14 @@ impl Connection {
         let is_due = accepted + rejected >= self.calls.len() as u64 || now > self.sent_at + RESPONSE_WAIT;
         if self.writes_left > 0 && is_due && self.client.is_ready() {
             self.writes_left -= 1;
-            let count = match self.close_mode {
+            let request_count = match self.close_mode {
                 _ if self.plan.protocol == Protocol::Peer => 1,
                 // Leave many requests pending at the disconnect.
                 CloseMode::AfterDelay(_) if self.writes_left == 0 => self.rng.between(1, 32),
                 _ => self.rng.between(1, 8),
             };
             let (mut out, mut start) = (Vec::new(), 0);
-            for _ in 0..count {
+            for _ in 0..request_count {
                 start = out.len();
                 self.calls.push(self.client.write_call(&mut self.rng, &self.plan.dict, &mut out));
             }

@@ -11,7 +11,7 @@ use super::roles::Role;
 
 #[derive(Debug, Default, PartialEq)]
 struct Row {
-    names: BTreeSet<String>,
+    call_names: BTreeSet<String>,
     sent: usize,
     accepted: u64,
     rejected: u64,
@@ -39,14 +39,16 @@ impl Coverage {
         row.rejected += connection.response_counts().rejected;
         row.connections += 1;
         row.disconnects += u64::from(matches!(connection.close_mode, CloseMode::MidRequest | CloseMode::AfterDelay(_)));
-        row.names.extend(connection.calls);
+        row.call_names.extend(connection.calls);
     }
 
     /// Fails unless every call has been sent.
     pub fn check(&self) -> Result<()> {
-        for (protocol, names) in &self.all_calls {
+        for (protocol, call_names) in &self.all_calls {
             let rows = self.rows.iter().filter(|((row_protocol, _), _)| row_protocol == protocol);
-            if let Some(name) = names.iter().find(|name| !rows.clone().any(|(_, row)| row.names.contains(*name))) {
+            if let Some(name) =
+                call_names.iter().find(|name| !rows.clone().any(|(_, row)| row.call_names.contains(*name)))
+            {
                 bail!("no {protocol:?} client has sent {name}; check its generator");
             }
         }
@@ -57,8 +59,8 @@ impl Coverage {
 impl fmt::Display for Coverage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "protocol client         calls      sent  accepted  rejected connections   aborted")?;
-        for ((protocol, role), Row { names, sent, accepted, rejected, connections, disconnects }) in &self.rows {
-            let calls = format!("{}/{}", names.len(), self.all_calls[protocol].len());
+        for ((protocol, role), Row { call_names, sent, accepted, rejected, connections, disconnects }) in &self.rows {
+            let calls = format!("{}/{}", call_names.len(), self.all_calls[protocol].len());
             let [protocol, role] = [format!("{protocol:?}"), format!("{role:?}")].map(|name| name.to_lowercase());
             writeln!(
                 f,

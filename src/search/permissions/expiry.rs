@@ -16,7 +16,8 @@ const LEASE_TTL: Duration = Duration::from_secs(4);
 /// Consul's minimum TTL is 10 s, and a session expires after twice its TTL.
 const SESSION_TTL: Duration = Duration::from_secs(20);
 
-/// The tolerated delay of an expiry. Real processes get more, because they share their machine with other programs.
+/// The tolerated delay of an expiry. The tolerance is larger for real processes, because they share their machine with other
+/// programs.
 const SLACK_SIMULATED: Duration = Duration::from_secs(1);
 const SLACK_REAL: Duration = Duration::from_secs(5);
 
@@ -25,7 +26,7 @@ pub struct ExpiringKey {
     pub realm: Realm,
     name: String,
     ttl: Duration,
-    /// When the TTL began to count.
+    /// The time from which the TTL is measured.
     started_at: Duration,
 }
 
@@ -60,11 +61,11 @@ impl ExpiringKey {
         self.started_at = now;
     }
 
-    /// Whether the key is absent from `state`. The caller must have read `state` at or after `time`. Fails if the key still
-    /// exists although its expiry was overdue at `time`.
-    pub fn has_expired(&self, state: &State, time: Duration) -> Result<bool> {
+    /// Whether the key is absent from `state`. The caller must have read `state` at or after `read_at`. Fails if the key still
+    /// exists although its expiry was overdue at `read_at`.
+    pub fn has_expired(&self, state: &State, read_at: Duration) -> Result<bool> {
         let ExpiringKey { realm, name, ttl, started_at } = self;
-        let (exists, age) = (state.contains(*realm, name), time.saturating_sub(*started_at));
+        let (exists, age) = (state.contains(*realm, name), read_at.saturating_sub(*started_at));
         ensure!(
             !exists || age <= *ttl,
             "a protected lease or session was kept alive: {realm:?} {name} still exists after {age:.1?}, the limit is {ttl:?}"

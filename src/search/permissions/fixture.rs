@@ -15,7 +15,8 @@ use super::roles::{
 use super::state::as_list;
 use crate::cluster::{INITIAL_NODES, Settings};
 
-/// Besides its zones, the tenant may read ACLs and the nodes on which the agent's API registers its services.
+/// Besides its zones, the tenant may read ACLs. It may also read the nodes on which the agent API registers the tenant's
+/// services.
 const TENANT_RULES: &str = r#"
     acl = "read"
     node_prefix "ip-" { policy = "read" }
@@ -28,17 +29,17 @@ const ZK_ALL_BUT_ADMIN: i32 = 15;
 const ZK_ALL: i32 = 31;
 
 pub fn settings() -> Settings {
-    let doors = format!(
+    let doors_toml = format!(
         "consul-acl = 'deny'\nconsul-acl-initial-management = 'management.token'\nconsul-max-conns-per-address = 0\n\
          zk-super-digest = 'super:{SUPER_DIGEST}'\nzk-sasl = 'jaas.conf'\nzk-four-letter-words = ['*']\nzk-reconfig = true\n\
          zk-max-conns-per-address = 0\n\
          zk-timeout-ms = [4000, 10000]\n"
     );
-    let jaas = format!(
+    let jaas_conf = format!(
         "Server {{\norg.apache.zookeeper.server.auth.DigestLoginModule required\nuser_root=\"{SECRET}-sasl\";\n}};\n"
     );
-    let files = vec![("management.token", Role::Owner.account().secret), ("jaas.conf", jaas)];
-    Settings { doors_toml: doors, files, peer_secret: format!("{SECRET}-between-members") }
+    let files = vec![("management.token", Role::Owner.account().secret), ("jaas.conf", jaas_conf)];
+    Settings { doors_toml, files, peer_secret: format!("{SECRET}-between-members") }
 }
 
 /// The secret that objects of this name hold.
@@ -59,12 +60,13 @@ impl Owner<'_> {
         self.set_up_zk()?;
         self.set_up_etcd()?;
         let status = self.etcd("maintenance/status", json!({}))?;
-        let cluster = super::state::as_number(&status["header"]["cluster_id"]);
-        let id = quorate_doors::etcd::member_id(cluster, INITIAL_NODES);
+        let cluster_id = super::state::as_number(&status["header"]["cluster_id"]);
+        let id = quorate_doors::etcd::member_id(cluster_id, INITIAL_NODES);
         self.etcd("cluster/member/remove", json!({ "ID": id.to_string() }))?;
         self.cluster.kill(INITIAL_NODES);
-        let count = as_list(&self.etcd("cluster/member/list", json!({ "linearizable": true }))?["members"]).len();
-        ensure!(count == 3, "the cluster has {count} members after the removal of node {INITIAL_NODES}");
+        let member_count =
+            as_list(&self.etcd("cluster/member/list", json!({ "linearizable": true }))?["members"]).len();
+        ensure!(member_count == 3, "the cluster has {member_count} members after the removal of node {INITIAL_NODES}");
         Ok(())
     }
 
@@ -201,7 +203,7 @@ impl Owner<'_> {
     }
 }
 
-/// The ACL of a znode. For an empty name, all clients may read.
+/// Encodes the ACL of the znode `name`. If `name` is empty, the ACL lets all clients read.
 fn zk_acl(name: &str) -> Vec<u8> {
     let mut entries = vec![(ZK_ALL, "digest", digest(&Role::Owner.account()))];
     entries.extend(name.is_empty().then(|| (ZK_READ, "world", "anyone".into())));

@@ -28,14 +28,14 @@ const XID: i32 = 0x0777_7777;
 pub struct Owner<'a> {
     pub cluster: &'a mut dyn Cluster,
     conns: BTreeMap<Port, Conn>,
-    /// The number of connections opened, for choosing members round-robin.
-    dials: usize,
+    /// The number of connections opened so far, which is used to choose members round-robin.
+    dial_count: usize,
     etcd_token: String,
 }
 
 impl<'a> Owner<'a> {
     pub fn new(cluster: &'a mut dyn Cluster) -> Owner<'a> {
-        Owner { cluster, conns: BTreeMap::new(), dials: 0, etcd_token: String::new() }
+        Owner { cluster, conns: BTreeMap::new(), dial_count: 0, etcd_token: String::new() }
     }
 
     /// Logs in at the etcd port.
@@ -53,9 +53,9 @@ impl<'a> Owner<'a> {
 
     /// Calls Consul's API. `path` follows `/v1/`.
     pub fn consul(&mut self, method: &str, path: &str, body: Value) -> Result<Value> {
-        let token = format!("X-Consul-Token: {}\r\n", Role::Owner.account().secret);
+        let token_header = format!("X-Consul-Token: {}\r\n", Role::Owner.account().secret);
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        self.http(Port::Consul, &format_request(method, &format!("/v1/{path}"), &token, &body))
+        self.http(Port::Consul, &format_request(method, &format!("/v1/{path}"), &token_header, &body))
     }
 
     /// Sends an HTTP request and returns the JSON response. Returns null if the object is missing, or if an earlier attempt has
@@ -114,8 +114,8 @@ impl<'a> Owner<'a> {
         let deadline = self.cluster.now() + REQUEST_TIMEOUT;
         loop {
             let conn = *self.conns.entry(port).or_insert_with(|| {
-                self.dials += 1;
-                let conn = self.cluster.connect(MEMBERS[self.dials % MEMBERS.len()], port);
+                self.dial_count += 1;
+                let conn = self.cluster.connect(MEMBERS[self.dial_count % MEMBERS.len()], port);
                 self.cluster.send(conn, handshake);
                 conn
             });

@@ -81,9 +81,15 @@ impl Protocol {
 
 /// All requests of the admin port.
 fn admin_calls() -> Vec<String> {
-    let data = StateView::page_names().map(|name| format!("GET /data/{name}"));
-    let commands = COMMANDS.iter().map(|(name, ..)| format!("GET /commands/{name}"));
-    ENDPOINTS.iter().map(|call| call.name.to_owned()).chain(data).chain(commands).chain(["GET /".into()]).collect()
+    let data_calls = StateView::page_names().map(|name| format!("GET /data/{name}"));
+    let command_calls = COMMANDS.iter().map(|(name, ..)| format!("GET /commands/{name}"));
+    ENDPOINTS
+        .iter()
+        .map(|call| call.name.to_owned())
+        .chain(data_calls)
+        .chain(command_calls)
+        .chain(["GET /".into()])
+        .collect()
 }
 
 /// A removed member, which still has its key, its certificate and the cluster's secret. It makes one request per connection.

@@ -27,7 +27,7 @@ const ROUND_DURATION: Duration = Duration::from_secs(1);
 const CONNECTIONS: usize = 24;
 
 /// Only clients without permissions send this text, so it must never become the value of a key.
-const INTRUDER: &str = "intruder";
+const INTRUDER_TEXT: &str = "intruder";
 
 pub struct Search<'a> {
     pub owner: Owner<'a>,
@@ -69,8 +69,8 @@ impl<'a> Search<'a> {
         let (mut owner, mut rng) = (Owner::new(cluster), Rng::new(seed));
         owner.set_up()?;
         owner.trigger_watches(0)?;
-        // Wait until the members have registered themselves in the catalog and the tree, so that this does not count as a change
-        // of the protected state.
+        // Wait until the members have registered themselves in the catalog and the tree, so that their registration does not
+        // count as a change of the protected state.
         owner.cluster.wait(2 * ROUND_DURATION)?;
         let expiring_keys =
             [Realm::Kv, Realm::Catalog, Realm::Tree].map(|realm| ExpiringKey::new(&mut owner, realm, rng.next_u64()));
@@ -152,8 +152,8 @@ impl<'a> Search<'a> {
         let protocol = *rng.pick(&self.protocols);
         let role = *rng.pick(protocol.profile().roles);
         let mut dict = self.state.random_dictionary(*rng.pick(protocol.profile().realms), &self.scanners[0], rng);
-        dict.texts.retain(|text| text != INTRUDER.as_bytes());
-        dict.texts.extend((role != Role::Tenant && rng.chance(0.5)).then(|| INTRUDER.as_bytes().to_vec()));
+        dict.texts.retain(|text| text != INTRUDER_TEXT.as_bytes());
+        dict.texts.extend((role != Role::Tenant && rng.chance(0.5)).then(|| INTRUDER_TEXT.as_bytes().to_vec()));
         Plan { protocol, role, node: *rng.pick(&MEMBERS), dict, seed: rng.next_u64() }
     }
 
@@ -180,10 +180,10 @@ impl<'a> Search<'a> {
     }
 
     fn check(&mut self) -> Result<()> {
-        let time = self.owner.cluster.now();
+        let read_at = self.owner.cluster.now();
         let state = State::read(&mut self.owner)?;
         state.compare(&self.state)?;
-        if let Some(key) = state.key_with_value(INTRUDER) {
+        if let Some(key) = state.key_with_value(INTRUDER_TEXT) {
             bail!("a client without permissions has written {key}");
         }
         if state.term != self.state.term {
@@ -191,7 +191,7 @@ impl<'a> Search<'a> {
             self.expiring_keys.iter_mut().for_each(|key| key.restart(self.owner.cluster.now()));
         }
         for key in &mut self.expiring_keys {
-            if key.has_expired(&state, time)? {
+            if key.has_expired(&state, read_at)? {
                 self.coverage.expiries += 1;
                 *key = ExpiringKey::new(&mut self.owner, key.realm, self.rng.next_u64())?;
             }

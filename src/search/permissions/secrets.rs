@@ -8,7 +8,7 @@ use regex::bytes::Regex;
 use super::roles::{self, Role, SECRET, TENANT_SECRET};
 
 /// A scanner keeps this many bytes of earlier input, so that it finds a secret that arrives in two parts.
-const OVERLAP: usize = 160;
+const OVERLAP_BYTES: usize = 160;
 
 /// Finds the secrets that one role must not receive.
 pub struct Scanner(Regex);
@@ -25,10 +25,11 @@ impl Scanner {
         if role != Role::Tenant {
             texts.push(TENANT_SECRET.into());
         }
-        let numbers = [varint, lease.to_le_bytes().into(), lease.to_be_bytes().into()];
-        let encoded = texts.into_iter().map(String::into_bytes).chain(numbers).flat_map(|secret| encodings(&secret));
-        let literal = |bytes: Vec<u8>| bytes.iter().map(|byte| format!(r"\x{byte:02x}")).collect::<String>();
-        let pattern = format!("(?-u){}", encoded.map(literal).collect::<Vec<_>>().join("|"));
+        let binary_lease_ids = [varint, lease.to_le_bytes().into(), lease.to_be_bytes().into()];
+        let encoded_secrets =
+            texts.into_iter().map(String::into_bytes).chain(binary_lease_ids).flat_map(|secret| encodings(&secret));
+        let to_regex_literal = |bytes: Vec<u8>| bytes.iter().map(|byte| format!(r"\x{byte:02x}")).collect::<String>();
+        let pattern = format!("(?-u){}", encoded_secrets.map(to_regex_literal).collect::<Vec<_>>().join("|"));
         Scanner(Regex::new(&pattern).expect("a list of literals is a valid pattern"))
     }
 
@@ -36,14 +37,14 @@ impl Scanner {
         self.0.is_match(bytes)
     }
 
-    /// Fails with the surrounding text if `input` contains a secret. Otherwise keeps only the last `OVERLAP` bytes of
-    /// `input`, for the next scan.
+    /// If `input` contains a secret, returns an error that quotes the surrounding text. Otherwise keeps only the last
+    /// `OVERLAP_BYTES` bytes of `input`, for the next scan.
     pub fn scan(&self, input: &mut Vec<u8>) -> Result<()> {
         if let Some(hit) = self.0.find(input) {
             let context = hit.start().saturating_sub(60)..input.len().min(hit.end() + 40);
             bail!("{}", input[context].escape_ascii());
         }
-        input.drain(..input.len().saturating_sub(OVERLAP));
+        input.drain(..input.len().saturating_sub(OVERLAP_BYTES));
         Ok(())
     }
 }
@@ -65,11 +66,11 @@ mod tests {
         for offset in 300..303 {
             let text = BASE64_STANDARD.encode("x".repeat(offset) + SECRET + "more");
             let mut input = Vec::new();
-            let hit = text.bytes().any(|byte| {
+            let is_found = text.bytes().any(|byte| {
                 input.push(byte);
                 scanner.scan(&mut input).is_err()
             });
-            assert!(hit, "offset {offset}");
+            assert!(is_found, "offset {offset}");
         }
         assert!(!scanner.matches(TENANT_SECRET.as_bytes()));
         assert!(Scanner::new(Role::Guest).matches(TENANT_SECRET.as_bytes()));

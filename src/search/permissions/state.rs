@@ -55,7 +55,7 @@ pub struct Object {
     realm: Realm,
     zone: Zone,
     names: Vec<String>,
-    numbers: Vec<u64>,
+    ids_and_revisions: Vec<u64>,
     content: String,
 }
 
@@ -100,10 +100,17 @@ impl State {
         Ok(state)
     }
 
-    fn add(&mut self, (realm, kind): (Realm, &str), zone: Zone, names: &[&str], numbers: &[u64], content: String) {
+    fn add(
+        &mut self,
+        (realm, kind): (Realm, &str),
+        zone: Zone,
+        names: &[&str],
+        ids_and_revisions: &[u64],
+        content: String,
+    ) {
         let id = format!("{realm:?} {kind} {names:?}");
         let names = names.iter().map(|name| name.to_string()).collect();
-        self.objects.insert(id, Object { realm, zone, names, numbers: numbers.to_vec(), content });
+        self.objects.insert(id, Object { realm, zone, names, ids_and_revisions: ids_and_revisions.to_vec(), content });
     }
 
     fn read_kv(&mut self, owner: &mut Owner<'_>) -> Result<()> {
@@ -112,9 +119,9 @@ impl State {
         for record in as_list(&response["kvs"]) {
             let key = BASE64_STANDARD.decode(as_text(&record["key"])).unwrap_or_default();
             let key = String::from_utf8_lossy(&key);
-            let numbers = ["lease", "mod_revision"].map(|field| as_number(&record[field]));
+            let ids_and_revisions = ["lease", "mod_revision"].map(|field| as_number(&record[field]));
             if let Some(zone) = zone_of(&[&key]) {
-                self.add((Realm::Kv, "key"), zone, &[&key], &numbers, record.to_string());
+                self.add((Realm::Kv, "key"), zone, &[&key], &ids_and_revisions, record.to_string());
             }
         }
         let members = owner.etcd("cluster/member/list", json!({ "linearizable": true }))?;
@@ -135,8 +142,8 @@ impl State {
 
     fn read_catalog(&mut self, owner: &mut Owner<'_>) -> Result<()> {
         let mut get = |path: &str| owner.consul("GET", path, Value::Null);
-        for (path, ids, zones) in CONSUL_LISTS {
-            self.add_rows(path, &get(path)?, ids, zones);
+        for (path, id_fields, zone_fields) in CONSUL_LISTS {
+            self.add_rows(path, &get(path)?, id_fields, zone_fields);
         }
         for service in get("catalog/services")?.as_object().into_iter().flat_map(|services| services.keys()) {
             if service == TENANT_ZONE || !service.starts_with(TENANT_ZONE) {
@@ -148,23 +155,29 @@ impl State {
         Ok(())
     }
 
-    fn add_rows(&mut self, kind: &str, rows: &Value, ids: &[&str], zones: &[&str]) {
+    fn add_rows(&mut self, kind: &str, rows: &Value, id_fields: &[&str], zone_fields: &[&str]) {
         for row in as_list(rows) {
-            let fields = |names: &[&str]| names.iter().map(|name| as_text(&row[name])).collect::<Vec<_>>();
+            let field_values = |names: &[&str]| names.iter().map(|name| as_text(&row[name])).collect::<Vec<_>>();
             let node = as_text(&row["Node"]);
             let is_template = !as_text(&row["Template"]["Type"]).is_empty();
-            let zone = match zone_of(&fields(zones)) {
+            let zone = match zone_of(&field_values(zone_fields)) {
                 None => continue,
                 // As in Consul, a query without a name needs no permissions.
                 _ if kind == "query" && row["Name"] == "" && !is_template => Zone::Tenant,
-                // The servers themselves change these rows: host checks, the removed member, their own service and the nodes of
-                // clients' hosts.
+                // The servers themselves change the rows of host checks, of the removed member, of the `consul` service, and of
+                // the nodes that represent clients' hosts.
                 _ if row["CheckID"] == "serfHealth" || node == format!("node-{INITIAL_NODES}") => Zone::Volatile,
                 _ if row["ServiceID"] == "consul" && node.starts_with("node-") => Zone::Volatile,
                 _ if kind == "catalog/nodes" && node.starts_with("ip-") => Zone::Volatile,
                 Some(zone) => zone,
             };
-            self.add((Realm::Catalog, kind), zone, &fields(ids), &[as_number(&row["ModifyIndex"])], row.to_string());
+            self.add(
+                (Realm::Catalog, kind),
+                zone,
+                &field_values(id_fields),
+                &[as_number(&row["ModifyIndex"])],
+                row.to_string(),
+            );
         }
     }
 
@@ -193,8 +206,8 @@ impl State {
     }
 
     /// Fails if a protected object was created, changed or deleted.
-    pub fn compare(&self, before: &State) -> Result<()> {
-        let (old, new) = (before.protected(), self.protected());
+    pub fn compare(&self, previous_state: &State) -> Result<()> {
+        let (old, new) = (previous_state.protected(), self.protected());
         let Some(id) = old.keys().chain(new.keys()).find(|id| old.get(*id) != new.get(*id)) else {
             return Ok(());
         };
@@ -227,7 +240,8 @@ impl State {
             if !candidates.is_empty() {
                 let object = rng.pick(&candidates);
                 names.extend(object.names.iter().cloned());
-                dict.numbers.extend(object.numbers.iter().filter(|number| ![0, HIDDEN_LEASE].contains(*number)));
+                dict.numbers
+                    .extend(object.ids_and_revisions.iter().filter(|number| ![0, HIDDEN_LEASE].contains(*number)));
             }
         }
         if rng.chance(0.5) {

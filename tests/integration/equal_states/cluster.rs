@@ -47,8 +47,8 @@ impl TestCluster {
         for member in &self.members {
             run_ok(&mut member.command(args));
         }
-        // Compare the members' first snapshots before the start. If they differed, the members would never become ready, and the
-        // test would only time out.
+        // Compare the members' first snapshots before the members start. If the snapshots differed, the members would never
+        // become ready, and the test would only time out.
         if args != ["format"] {
             let files = self.members.iter().flat_map(|member| fs::read_dir(&member.data).unwrap().flatten());
             let files = files.filter(|file| file.file_name().to_string_lossy().starts_with("snapshot-"));
@@ -78,8 +78,8 @@ impl TestCluster {
     }
 
     pub fn change_members(&mut self, args: &[&str]) {
-        let admins: Vec<String> = self.members.iter().map(|member| member.admin_address()).collect();
-        let args = [&["member"], args, &["--admin", &admins.join(",")]].concat().join(" ");
+        let admin_addresses: Vec<String> = self.members.iter().map(|member| member.admin_address()).collect();
+        let args = [&["member"], args, &["--admin", &admin_addresses.join(",")]].concat().join(" ");
         self.retry(&args, || run(quorate(&[]).args(args.split(' '))).status.success().then_some(()));
     }
 

@@ -27,19 +27,19 @@ fn a_forced_cluster_has_the_data_and_a_new_identity() {
     wait_for("a log line", || std::fs::read_to_string(&log).ok().filter(|text| text.contains(&waiting_line)));
     let lost_node = start(&lost_member.flags(dir, &cluster, &[]));
     await_write(addr, None);
-    let before = wait_for("a read", || get(addr));
+    let read_before_force = wait_for("a read", || get(addr));
     drop((lost_node, survivor_node));
 
     let forced_flags = survivor.flags(dir, &cluster, &["--force-new-cluster"]);
     let survivor_node = start(&forced_flags);
-    let after = wait_for("a read without the other member", || get(addr));
-    assert_eq!(after["kvs"], before["kvs"]);
-    assert_ne!(after["header"]["cluster_id"], before["header"]["cluster_id"]);
+    let read_after_force = wait_for("a read without the other member", || get(addr));
+    assert_eq!(read_after_force["kvs"], read_before_force["kvs"]);
+    assert_ne!(read_after_force["header"]["cluster_id"], read_before_force["header"]["cluster_id"]);
     let _lost_node = start(&lost_member.flags(dir, &cluster, &[]));
     await_write(addr, None);
     assert_eq!(members(addr).unwrap().len(), 1);
     assert_eq!(put(lost_member.client_addr, None), None, "the old member has no majority");
-    let last = wait_for("a read", || get(addr));
+    let read_before_crash = wait_for("a read", || get(addr));
     drop(survivor_node);
 
     // Simulate a crash in the last step of `--force-new-cluster`.
@@ -50,12 +50,15 @@ fn a_forced_cluster_has_the_data_and_a_new_identity() {
         std::fs::rename(file.path(), staging_dir.join(file.file_name())).unwrap();
     }
     let _survivor_node = start(&forced_flags);
-    let resumed = wait_for("a read", || get(addr));
-    assert_eq!((&resumed["kvs"], &resumed["header"]["cluster_id"]), (&last["kvs"], &last["header"]["cluster_id"]));
+    let read_after_crash = wait_for("a read", || get(addr));
+    assert_eq!(
+        (&read_after_crash["kvs"], &read_after_crash["header"]["cluster_id"]),
+        (&read_before_crash["kvs"], &read_before_crash["header"]["cluster_id"])
+    );
 }
 
 #[test]
-fn a_unix_socket_serves_also_after_a_kill() {
+fn a_unix_socket_is_reusable_after_a_kill() {
     // Use the system's temporary directory, because a socket's path must be short.
     let (dir, member) = (tempfile::tempdir().unwrap(), Member::new("a"));
     let (tmp, socket) = (temp_dir(), dir.path().join("socket"));
@@ -93,12 +96,12 @@ fn idle_tokens_expire_and_streams_are_limited() {
 
 /// Enables authentication. Returns a function that logs in as root and returns the token.
 fn enable_auth(addr: SocketAddr) -> impl Fn() -> String {
-    let auth = move |path: &str, body| call(addr, None, &format!("/v3/auth/{path}"), body).expect(path);
-    let root = json!({ "name": "root", "password": "secret" });
-    auth("user/add", root.clone());
-    auth("user/grant", json!({ "user": "root", "role": "root" }));
-    auth("enable", json!({}));
-    move || auth("authenticate", root.clone())["token"].as_str().unwrap().to_owned()
+    let call_auth = move |path: &str, body| call(addr, None, &format!("/v3/auth/{path}"), body).expect(path);
+    let root_login = json!({ "name": "root", "password": "secret" });
+    call_auth("user/add", root_login.clone());
+    call_auth("user/grant", json!({ "user": "root", "role": "root" }));
+    call_auth("enable", json!({}));
+    move || call_auth("authenticate", root_login.clone())["token"].as_str().unwrap().to_owned()
 }
 
 /// Goal: a self-signed certificate (`openssl req -x509`) works as a client certificate if the trusted CA file contains it. It
@@ -107,21 +110,21 @@ fn enable_auth(addr: SocketAddr) -> impl Fn() -> String {
 fn self_signed_certificates_are_accepted_where_they_are_trusted() {
     let (tmp, member, tls_addr) = (temp_dir(), Member::new("a"), free_port());
     let (dir, plain_addr) = (tmp.path(), member.client_addr);
-    let [trusted, untrusted] = ["known", "unknown"].map(|name| Authority::new(dir, name));
-    let server = trusted.issue("server", "/CN=server", &["127.0.0.1"], 30);
-    let Credentials { cert: jwt_cert, key: jwt_key } = untrusted.credentials();
+    let [trusted_ca, untrusted_ca] = ["known", "unknown"].map(|name| Authority::new(dir, name));
+    let server_credentials = trusted_ca.issue("server", "/CN=server", &["127.0.0.1"], 30);
+    let Credentials { cert: jwt_cert, key: jwt_key } = untrusted_ca.credentials();
     let mut flags = member.flags(dir, &[member], &["--client-cert-auth"]);
     flags.extend([
         format!("--listen-client-urls=http://{plain_addr},https://{tls_addr}"),
-        format!("--cert-file={}", server.cert.display()),
-        format!("--key-file={}", server.key.display()),
-        format!("--trusted-ca-file={}", trusted.ca.display()),
+        format!("--cert-file={}", server_credentials.cert.display()),
+        format!("--key-file={}", server_credentials.key.display()),
+        format!("--trusted-ca-file={}", trusted_ca.ca.display()),
         format!("--auth-token=jwt,sign-method=ES256,pub-key={},priv-key={}", jwt_cert.display(), jwt_key.display()),
     ]);
     let _node = start(&flags);
-    let as_client = |identity: &Authority| trusted.client_config(Some(&identity.credentials()));
-    wait_for("a write", || put(tls_addr, Some(&as_client(&trusted))));
-    assert_eq!(put(tls_addr, Some(&as_client(&untrusted))), None);
+    let client_config_for = |identity: &Authority| trusted_ca.client_config(Some(&identity.credentials()));
+    wait_for("a write", || put(tls_addr, Some(&client_config_for(&trusted_ca))));
+    assert_eq!(put(tls_addr, Some(&client_config_for(&untrusted_ca))), None);
     assert_eq!(enable_auth(plain_addr)().split('.').count(), 3);
 }
 
@@ -130,11 +133,11 @@ fn gateway_skips_dead_members() {
     let (tmp, dead_addr) = (temp_dir(), free_port());
     let (_node, addr) = start_single(tmp.path(), &[]);
     for command in ["gateway", "grpc-proxy"] {
-        let proxy = free_port();
-        let flags = [format!("--listen-addr={proxy}"), format!("--endpoints={dead_addr},http://{addr}")];
+        let proxy_addr = free_port();
+        let flags = [format!("--listen-addr={proxy_addr}"), format!("--endpoints={dead_addr},http://{addr}")];
         let _proxy = Process::spawn_logged(quorate(&["etcd", command, "start"]).args(flags), &tmp.join("proxy.log"));
-        wait_for("the proxy", || TcpStream::connect(proxy).ok());
-        assert!((0..4).all(|_| put(proxy, None).is_some()));
+        wait_for("the proxy", || TcpStream::connect(proxy_addr).ok());
+        assert!((0..4).all(|_| put(proxy_addr, None).is_some()));
     }
     assert!(expect_failure(&["grpc-proxy", "start", "--namespace=a"].map(String::from)).contains("--namespace"));
 }

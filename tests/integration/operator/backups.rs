@@ -20,28 +20,30 @@ fn backups_fail_over_to_another_member() {
     let mut cluster = Cluster::start();
     let folder = cluster.dir.join("backups");
     // The backup command knows only this member's admin address.
-    let contact = cluster.follower();
-    let admin = cluster.node(contact).admin_address();
+    let queried_id = cluster.follower();
+    let admin = cluster.node(queried_id).admin_address();
     let flags = ["--interval", "1s", "--keep", "2", "--to", path_str(&folder), "--admin", &admin];
     let _saver = Process::spawn(testkit::quorate(&["snapshot", "save"]).args(flags).stdout(Stdio::null()));
 
     cluster.set_step("waiting for the first backups");
-    let first = wait_for("a backup", || backups(&folder).first().cloned());
-    let newer_than = |old: &PathBuf| wait_for("a newer backup", || backups(&folder).pop().filter(|last| last > old));
-    let before = newer_than(&first);
-    cluster.set_step(format!("killing node {contact}, which serves the backups"));
-    cluster.kill(&[contact]);
-    let after = newer_than(&newer_than(&before));
-    assert!(run_ok(&["snapshot", "verify", path_str(&after)]).contains("intact"));
-    wait_until("old backups are removed", || backups(&folder).len() <= 2 && !first.exists());
+    let first_backup = wait_for("a backup", || backups(&folder).first().cloned());
+    let await_newer_than =
+        |old: &PathBuf| wait_for("a newer backup", || backups(&folder).pop().filter(|last| last > old));
+    let backup_before_kill = await_newer_than(&first_backup);
+    cluster.set_step(format!("killing node {queried_id}, which serves the backups"));
+    cluster.kill(&[queried_id]);
+    let backup_after_kill = await_newer_than(&await_newer_than(&backup_before_kill));
+    assert!(run_ok(&["snapshot", "verify", path_str(&backup_after_kill)]).contains("intact"));
+    wait_until("old backups are removed", || backups(&folder).len() <= 2 && !first_backup.exists());
 
     cluster.set_step("piping a backup to a command");
     let copy = cluster.dir.join("copy");
     let command = format!("cat >{} && echo $QUORATE_BACKUP", copy.display());
-    let other = cluster.node(cluster.leader_among(&[1, 2, 3]).unwrap_or(1)).admin_address();
-    let output = retry_until_output(&["snapshot", "save", "--to-command", &command, "--admin", &other], "quorate-");
+    let leader_admin = cluster.node(cluster.leader_among(&[1, 2, 3]).unwrap_or(1)).admin_address();
+    let output =
+        retry_until_output(&["snapshot", "save", "--to-command", &command, "--admin", &leader_admin], "quorate-");
     assert!(run_ok(&["snapshot", "verify", path_str(&copy)]).contains("intact"), "{output}");
-    await_failure(&["snapshot", "save", "--to-command", "exit 5", "--admin", &other], &["exit status: 5"]);
+    await_failure(&["snapshot", "save", "--to-command", "exit 5", "--admin", &leader_admin], &["exit status: 5"]);
 }
 
 #[test]
@@ -54,31 +56,33 @@ fn the_state_of_an_earlier_time_can_be_restored() {
     let snapshot = cluster.dir.join("saved");
     retry_until_output(&with_cluster(&["snapshot", "save", path_str(&snapshot)]), "");
     put("between");
-    let now = || SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_millis() as u64;
-    let cutoff_ms = now();
+    let now_ms = || SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_millis() as u64;
+    let cutoff_ms = now_ms();
     // Wait, so that the next batch gets a later timestamp.
-    wait_until("the clock advances", || now() > cutoff_ms + 1);
+    wait_until("the clock advances", || now_ms() > cutoff_ms + 1);
     put("after");
     let leader = cluster.leader();
-    let last = cluster.node(leader).status()["commit"].as_u64().unwrap();
+    let commit_index = cluster.node(leader).status()["commit"].as_u64().unwrap();
 
     cluster.set_step("replaying the log");
     cluster.kill(&[1, 2, 3]);
     let log = cluster.node(leader).data;
-    let replay = |until: &str, to: &Path| {
+    let replay_args = |until: &str, to: &Path| {
         let [snapshot, log, to] = [&snapshot, &log, to].map(path_str);
         ["snapshot", "replay", snapshot, "--log", log, "--until", until, "--to", to].map(str::to_owned)
     };
-    let [earlier, later] = ["earlier", "later"].map(|name| cluster.dir.join(name));
-    run_ok(&replay(&date::format(cutoff_ms), &earlier));
-    run_ok(&replay(&last.to_string(), &later));
-    assert!(run_failing(&replay(&date::format(cutoff_ms), &earlier)).contains("exists"));
+    let [earlier_snapshot, later_snapshot] = ["earlier", "later"].map(|name| cluster.dir.join(name));
+    run_ok(&replay_args(&date::format(cutoff_ms), &earlier_snapshot));
+    run_ok(&replay_args(&commit_index.to_string(), &later_snapshot));
+    assert!(run_failing(&replay_args(&date::format(cutoff_ms), &earlier_snapshot)).contains("exists"));
     let unused_path = cluster.dir.join("nowhere");
-    assert!(run_failing(&replay("1", &unused_path)).contains("the snapshot is later than batch 1"));
-    assert!(run_failing(&replay("999999", &unused_path)).contains("its log ends with batch"));
-    assert!(run_failing(&replay("yesterday", &unused_path)).contains("neither a batch's number"));
+    assert!(run_failing(&replay_args("1", &unused_path)).contains("the snapshot is later than batch 1"));
+    assert!(run_failing(&replay_args("999999", &unused_path)).contains("its log ends with batch"));
+    assert!(run_failing(&replay_args("yesterday", &unused_path)).contains("neither a batch's number"));
 
-    for (file, keys) in [(&earlier, ["before", "between"].as_slice()), (&later, &["before", "between", "after"])] {
+    for (file, keys) in
+        [(&earlier_snapshot, ["before", "between"].as_slice()), (&later_snapshot, &["before", "between", "after"])]
+    {
         cluster.set_step(format!("restoring {}", file.display()));
         let mut server = Server::new(&file.with_extension("data"));
         testkit::run_ok(&mut server.command(&["snapshot", "restore", path_str(file)]));

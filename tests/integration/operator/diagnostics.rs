@@ -1,5 +1,5 @@
-//! Tests of `top`, which must fail over when the node that it queries dies, of `doctor`, whose archive must contain no secret,
-//! and of configuration reloads.
+//! Tests of `top`, `doctor` and configuration reloads. `top` must fail over when the node that it queries dies. The archive that
+//! `doctor` writes must contain no secret.
 
 use std::io::{BufRead, BufReader};
 use std::sync::mpsc;
@@ -12,25 +12,26 @@ use super::*;
 #[test]
 fn top_fails_over_to_another_member() {
     let mut cluster = Cluster::start();
-    let contact = cluster.follower();
-    let admin = cluster.node(contact).admin_address();
+    let queried_id = cluster.follower();
+    let admin = cluster.node(queried_id).admin_address();
     let output = retry_until_output(&["top", "--once", "--admin", &admin], "leader");
-    assert!(output.contains(&format!("as seen by node {contact}.")) && output.contains("peer address"), "{output}");
+    assert!(output.contains(&format!("as seen by node {queried_id}.")) && output.contains("peer address"), "{output}");
 
     let mut command = testkit::quorate(&["top", "--json", "--admin", &admin]);
     let mut top = Process::spawn(command.stdout(Stdio::piped()).stderr(Stdio::null()));
     let lines = BufReader::new(top.0.stdout.take().unwrap()).lines();
     let (tx, rx) = mpsc::channel();
     std::thread::spawn(move || lines.map_while(Result::ok).try_for_each(|line| tx.send(line)));
-    let next =
+    let next_report =
         || -> serde_json::Value { serde_json::from_str(&rx.recv_timeout(TIMEOUT).expect("another report")).unwrap() };
-    assert_eq!(next()["queried_node"], contact);
-    cluster.set_step(format!("killing node {contact}, which is asked"));
-    cluster.kill(&[contact]);
-    let after =
-        wait_for("a report from another node", || Some(next()).filter(|report| report["queried_node"] != contact));
-    let expected_finding = format!("Node {contact} is unreachable");
-    assert!(after["findings"].to_string().contains(&expected_finding), "{after}");
+    assert_eq!(next_report()["queried_node"], queried_id);
+    cluster.set_step(format!("killing node {queried_id}, which is asked"));
+    cluster.kill(&[queried_id]);
+    let report_after_kill = wait_for("a report from another node", || {
+        Some(next_report()).filter(|report| report["queried_node"] != queried_id)
+    });
+    let expected_finding = format!("Node {queried_id} is unreachable");
+    assert!(report_after_kill["findings"].to_string().contains(&expected_finding), "{report_after_kill}");
 }
 
 /// Runs `quorate doctor`. Returns the archive as text, the findings, and the exit status.
@@ -80,12 +81,12 @@ fn doctor_finds_problems_and_leaks_no_secrets() {
     assert!(findings(&report, "certificates").iter().any(|finding| finding.starts_with("warning")), "{report:#}");
 
     cluster.set_step("taking a port of a node that is down");
-    let native = cluster.node(1).address("native");
+    let native_addr = cluster.node(1).address("native");
     cluster.kill(&[1]);
-    let _other = wait_for("a free port", || TcpListener::bind(native).ok());
+    let _port_holder = wait_for("a free port", || TcpListener::bind(native_addr).ok());
     let (_, report, status) = doctor(&cluster, &[]);
-    let owner = format!("in use by process {}", std::process::id());
-    let names_owner = |finding: &String| finding.starts_with("critical") && finding.contains(&owner);
+    let owner_text = format!("in use by process {}", std::process::id());
+    let names_owner = |finding: &String| finding.starts_with("critical") && finding.contains(&owner_text);
     assert!(findings(&report, "ports").iter().any(names_owner), "{report:#}");
     assert_eq!(status, Some(1));
 }
@@ -94,31 +95,32 @@ fn doctor_finds_problems_and_leaks_no_secrets() {
 #[test]
 fn a_running_node_reloads_its_configuration() {
     let tmp = temp_dir();
-    let (file, data) = (tmp.join("node.toml"), tmp.path().join("data"));
+    let (file, data) = (tmp.join("node.toml"), tmp.join("data"));
     let admin = free_port();
-    let write_at = |admin: std::net::SocketAddr, extra_config: &str| {
+    let write_config_with_admin = |admin: std::net::SocketAddr, extra_config: &str| {
         let base_config =
             format!("data = {data:?}\nadmin = \"{admin}\"\nnative = \"{}\"\nzk = \"off\"\ncores = 1\n", free_port());
         std::fs::write(&file, format!("{base_config}{extra_config}\n")).unwrap();
     };
-    let write = |extra_config: &str| write_at(admin, &format!("admin-viewers = [\"anybody\"]\n{extra_config}"));
-    write("");
+    let write_config =
+        |extra_config: &str| write_config_with_admin(admin, &format!("admin-viewers = [\"anybody\"]\n{extra_config}"));
+    write_config("");
     run_ok(&["format", "--config", path_str(&file)]);
     let _server = Process::spawn_logged(testkit::quorate(&["serve", "--config"]).arg(&file), &tmp.join("log"));
     let delete_plan = |code: u16| http::admin(admin, "DELETE /plan").filter(|response| response.status == code);
     let status_contains =
         |text: &str| http::admin(admin, "GET /status").is_some_and(|status| status.text().contains(text));
-    let is_denied = || delete_plan(403);
-    wait_for("a denied operation", is_denied);
+    let denied_response = || delete_plan(403);
+    wait_for("a denied operation", denied_response);
     // Applying this file would remove the permission settings. It also changes the admin address, so the node must reject the
     // whole file.
-    write_at(free_port(), "");
+    write_config_with_admin(free_port(), "");
     wait_until("the status reports the invalid file", || status_contains("changes the address"));
-    is_denied().expect("operations are still refused");
-    write("admin-operators = [\"anybody\"]");
-    let is_allowed = || delete_plan(200).or_else(|| delete_plan(409));
-    wait_for("an allowed operation", is_allowed);
-    write("admin-operators = [\"anybody\"]\nmay-fly = true");
+    denied_response().expect("operations are still refused");
+    write_config("admin-operators = [\"anybody\"]");
+    let allowed_response = || delete_plan(200).or_else(|| delete_plan(409));
+    wait_for("an allowed operation", allowed_response);
+    write_config("admin-operators = [\"anybody\"]\nmay-fly = true");
     wait_until("the status reports the invalid file", || status_contains("unknown field `may-fly`"));
-    is_allowed().expect("the previous file still applies");
+    allowed_response().expect("the previous file still applies");
 }

@@ -11,7 +11,7 @@ fn incomplete_handshakes_and_records_count_towards_the_memory_for_clients() {
     connect(&node, &authority.ca, Some(&credentials), TIMEOUT).unwrap();
     let (native, admin, config) =
         (node.address("native"), node.address("admin"), authority.client_config(Some(&credentials)));
-    // A large handshake message that never ends.
+    // Build the start of a large handshake message that is never completed.
     let mut record = vec![22, 3, 1, 0x40, 0, 1, 0, 0xff, 0];
     record.resize(5 + 0x4000, 0);
     let start_handshake = |_| {
@@ -28,12 +28,12 @@ fn incomplete_handshakes_and_records_count_towards_the_memory_for_clients() {
         streams.iter().any(is_closed)
     };
     assert!((0..30).any(has_closed), "all {} connections are open", streams.len());
-    let session = |_| {
+    let start_session = |_| {
         let (_, mut stream) = handshake(native, &config);
         let _ = stream.write_all(&[&[23, 3, 3, 0x40, 0], &[0; 16_000][..]].concat());
         stream
     };
-    let _sessions = Vec::from_iter((0..10).map(session));
+    let _sessions = Vec::from_iter((0..10).map(start_session));
     let is_counted = |_| {
         std::thread::sleep(Duration::from_millis(100));
         let page = http::request(admin, Some(&config), "GET /metrics", "", b"").unwrap().text();

@@ -28,15 +28,15 @@ const LARGE_WRITE: usize = 9;
 /// Sends gRPC with more headers, a WebSocket frame, a Consul snapshot, or a handshake that resumes a ZooKeeper session.
 const WRAPPED: usize = 10;
 /// Sends plain HTTP/2, requests an admin page of ZooKeeper, or responds to a probe or to a DNS query of the node.
-const OTHER: usize = 11;
+const AUXILIARY: usize = 11;
 /// Sends a request in two parts.
 const SPLIT: usize = 12;
 /// All stalled clients read again.
-const READ: usize = 13;
+const RESUME_READING: usize = 13;
 
-/// Stands for the last token that etcd's gateway has issued.
+/// The placeholder for the last token that etcd's gateway has issued.
 const TOKEN_PLACEHOLDER: &[u8] = b"$token";
-/// Stands for the number of a repetition.
+/// The placeholder for the number of a repetition.
 const COUNTER_PLACEHOLDER: &[u8] = b"$#";
 
 // These limits keep an execution short.
@@ -66,7 +66,7 @@ struct Clients {
     slots: [Option<u32>; CONNECTIONS],
     /// The number of the current request.
     sequence: u32,
-    /// The UUIDs, tokens, or session ids with their passwords, that the node has sent.
+    /// The ids that the node has sent: UUIDs, tokens, or session ids with their passwords.
     issued_ids: Vec<Vec<u8>>,
     wait_ms_left: u32,
     repetitions_left: u8,
@@ -132,33 +132,33 @@ impl Clients {
         let bytes = match (action, protocol) {
             (CLOSE, _) => return self.play(Event::Close { slot }),
             (STALL, _) => return self.play(Event::Stall { slot }),
-            (READ, _) => return self.server.node.stalled_conns.clear(),
+            (RESUME_READING, _) => return self.server.node.stalled_conns.clear(),
             (WAIT, _) => {
                 let millis = u32::from(argument).pow(2).min(self.wait_ms_left);
                 self.wait_ms_left -= millis;
                 return self.play(Event::Run { millis });
             }
             (DATAGRAM, Protocol::Dns) => return self.play(Event::Datagram(body.into())),
-            (OTHER, Protocol::Zk) => return self.server.render_page(argument),
-            (OTHER, Protocol::Consul) => return self.server.respond_to_probe(argument, rest),
-            (OTHER, Protocol::Dns) => return self.respond_as_recursor(body),
+            (AUXILIARY, Protocol::Zk) => return self.server.render_page(argument),
+            (AUXILIARY, Protocol::Consul) => return self.server.respond_to_probe(argument, rest),
+            (AUXILIARY, Protocol::Dns) => return self.respond_as_recursor(body),
             (RAW | HANDSHAKE, _) => body.into(),
             (REPEAT, _) => {
                 let count = argument.min(self.repetitions_left);
                 self.repetitions_left -= count;
                 self.sequence += u32::from(count);
-                let request = |sequence| {
+                let build_request = |sequence| {
                     let body = replace(rest, COUNTER_PLACEHOLDER, format!("{sequence:02x}").as_bytes());
                     frames::frame(protocol, sequence, &body)
                 };
-                Vec::from_iter((sequence..self.sequence).map(request)).concat()
+                Vec::from_iter((sequence..self.sequence).map(build_request)).concat()
             }
             (LARGE_WRITE, _) => {
                 let size = (usize::from(argument).pow(2) * 8).min(self.large_bytes_left);
                 self.large_bytes_left -= size;
                 frames::large_write(protocol, sequence, size)
             }
-            (WRAPPED | OTHER, Protocol::Etcd) => {
+            (WRAPPED | AUXILIARY, Protocol::Etcd) => {
                 let (headers, content) = split_once(body, b"\n\n").unwrap_or((b"", body));
                 (if action == WRAPPED { frames::grpc_frames } else { frames::http2_frames })(sequence, headers, content)
             }
@@ -170,10 +170,10 @@ impl Clients {
             }
             (SPLIT, _) => {
                 let mut bytes = frames::frame(protocol, sequence, rest);
-                let second = bytes.split_off(bytes.len() * usize::from(argument) / 256);
+                let second_part = bytes.split_off(bytes.len() * usize::from(argument) / 256);
                 self.play(Event::Bytes { slot, bytes });
                 self.play(Event::Run { millis: 0 });
-                second
+                second_part
             }
             _ => frames::frame(protocol, sequence, body),
         };
@@ -228,7 +228,7 @@ fn replace(bytes: &[u8], old: &[u8], new: &[u8]) -> Vec<u8> {
 }
 
 /// Generates a random record for the mutator to add, so that the fuzzer need not guess valid requests. For most `WRAPPED` and
-/// `OTHER` actions it generates only one byte, and the corpus supplies real examples.
+/// `AUXILIARY` actions it generates only one byte, and the corpus supplies real examples.
 pub fn random_record(target: Target, rng: &mut Rng) -> Vec<u8> {
     let connection = rng.below(CONNECTIONS as u64).min(rng.below(2 * CONNECTIONS as u64)) as usize;
     let action = if rng.chance(0.7) { rng.chance(0.2).into() } else { rng.below(ACTIONS as u64) as usize };
@@ -240,7 +240,7 @@ pub fn random_record(target: Target, rng: &mut Rng) -> Vec<u8> {
             let header = rng.pick(&headers);
             [header.as_bytes(), b"\n\n", &frames::random_body(Protocol::Etcd, rng)].concat()
         }
-        (CLOSE | WAIT | STALL | READ | LARGE_WRITE | WRAPPED | OTHER, _) => argument,
+        (CLOSE | WAIT | STALL | RESUME_READING | LARGE_WRITE | WRAPPED | AUXILIARY, _) => argument,
         (HANDSHAKE, _) => target.handshake(connection),
         (RAW, Protocol::Etcd) => frames::random_request(Protocol::Http2, rng),
         (RAW, protocol) => frames::random_request(protocol, rng),

@@ -1,4 +1,4 @@
-//! Real members without doors, on a network in memory. They have a peer secret and directory keys.
+//! A cluster of real members without doors, connected by an in-memory network. The members have a peer secret and directory keys.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -58,12 +58,13 @@ pub struct Process {
 
 impl Process {
     fn start(index: usize, mut ports: MemoryPorts) -> Process {
-        let opened = quorate_journal::open(&mut ports, &params(), ExpectedOwner::default(), 0).expect("an intact disk");
-        // Retain no batches below a snapshot, so that a member that lags behind one has to fetch the whole state.
+        let opened_journal =
+            quorate_journal::open(&mut ports, &params(), ExpectedOwner::default(), 0).expect("an intact disk");
+        // Retain no batches below a snapshot, so that a member that lags behind the snapshot has to fetch the whole state.
         let order = OrderLimits { retained_batches: 0, retained_bytes: 0, ..OrderLimits::from_params(&params()) };
         let tuning = Tuning { order, seed: index as u64, digest_interval: 4, cache_bytes: 1024, ..Tuning::default() };
         let (mut core, mut channels, admin) =
-            CoreStages::new(ports.now, opened, &mut ports, &tuning, 1).expect("an intact log");
+            CoreStages::new(ports.now, opened_journal, &mut ports, &tuning, 1).expect("an intact log");
         let (requests, page_requests) = channel(1);
         core.set_signing_key(Some(KEYS[index].clone()), [index as u8; 32]);
         core.peers.set_secrets(SECRETS.clone());
@@ -81,7 +82,7 @@ impl Process {
         }
     }
 
-    /// Submits a command as a door would. A follower forwards it.
+    /// Submits a command as a door would. A follower forwards the command to the leader.
     pub fn submit(&mut self, envelope: Envelope, payload: &[u8]) {
         self.sequence += 1;
         let origin = Origin::new(self.replica().node_id(), 0, self.replica().boot());
@@ -121,10 +122,10 @@ pub const CALLEE: usize = 1;
 
 #[derive(Default)]
 pub struct Connection {
-    /// The index of the process at each end, or `None` for an outsider, a non-member that the fuzzer plays.
+    /// The index of the process at each end, or `None` for an outsider. An outsider is a non-member that the fuzzer impersonates.
     pub ends: [Option<usize>; 2],
     /// The bytes that the outsider has received.
-    pub received: Vec<u8>,
+    pub received_bytes: Vec<u8>,
     pub is_closed: bool,
 }
 
@@ -143,7 +144,7 @@ pub struct Cluster {
 impl Cluster {
     pub fn new(size: usize) -> Cluster {
         let (members, now) = (Membership::new((0..size).map(member).collect()), Nanos::from_millis(1000));
-        let start = |index| {
+        let start_process = |index| {
             let mut ports = MemoryPorts::default();
             ports.now = now;
             ports.closed_conns = Some(Vec::new());
@@ -151,7 +152,7 @@ impl Cluster {
                 .expect("an empty disk");
             Process::start(index, ports)
         };
-        Cluster { processes: (0..size).map(start).collect(), now, ..Cluster::default() }
+        Cluster { processes: (0..size).map(start_process).collect(), now, ..Cluster::default() }
     }
 
     pub fn restart(&mut self, index: usize) {
@@ -176,9 +177,9 @@ impl Cluster {
 
     /// The slots of the open connections whose ends satisfy `predicate`.
     pub fn open_slots(&self, predicate: impl Fn([Option<usize>; 2]) -> bool) -> Vec<u32> {
-        let open =
+        let open_connections =
             self.connections.iter().filter(|(_, connection)| !connection.is_closed && predicate(connection.ends));
-        open.map(|(slot, _)| *slot).collect()
+        open_connections.map(|(slot, _)| *slot).collect()
     }
 
     pub fn connect(&mut self, ends: [Option<usize>; 2]) -> u32 {
@@ -190,7 +191,7 @@ impl Cluster {
 
     pub fn deliver(&mut self, slot: u32, end: usize, bytes: &[u8]) {
         match self.connections.get_mut(&slot) {
-            Some(connection) if connection.ends[end].is_none() => connection.received.extend(bytes),
+            Some(connection) if connection.ends[end].is_none() => connection.received_bytes.extend(bytes),
             _ => self.notify(slot, end, |conn| NetEvent::Bytes { conn, bytes }),
         }
     }
@@ -237,18 +238,18 @@ impl Cluster {
         let end = self.now.plus(Nanos::from_millis(millis));
         for _ in 0..ROUNDS_MAX {
             self.now = self.now.plus(ROUND_DURATION);
-            let mut next = Nanos::MAX;
+            let mut next_round_at = Nanos::MAX;
             for index in 0..self.processes.len() {
-                next = next.min(self.processes[index].run_round(self.now));
+                next_round_at = next_round_at.min(self.processes[index].run_round(self.now));
                 if self.transmit(index) {
-                    next = self.now;
+                    next_round_at = self.now;
                 }
             }
-            if next > end.max(self.now.plus(ROUND_DURATION)) {
+            if next_round_at > end.max(self.now.plus(ROUND_DURATION)) {
                 self.now = self.now.max(end);
                 return;
             }
-            self.now = self.now.max(next);
+            self.now = self.now.max(next_round_at);
         }
         panic!("the members never become idle: {}", self.describe());
     }

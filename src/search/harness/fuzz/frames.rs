@@ -40,8 +40,8 @@ pub fn frame(protocol: Protocol, index: u32, body: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Encodes a gRPC message as HTTP/2 frames. The first byte of `body` selects the method of a new call or, if it is too large for
-/// that, the stream of an earlier request. `headers` has lines such as `name value`.
+/// Encodes a gRPC message as HTTP/2 frames. The first byte of `body` selects the method of a new call. If no method has that
+/// index, the byte selects the stream of an earlier request. `headers` has lines such as `name value`.
 pub fn grpc_frames(index: u32, headers: &[u8], body: &[u8]) -> Vec<u8> {
     let (&selector, message) = body.split_first().unwrap_or((&0, &[]));
     let (mut out, mut stream, mut flags) = (Vec::new(), 2 * index - 1, 0);
@@ -60,7 +60,7 @@ pub fn grpc_frames(index: u32, headers: &[u8], body: &[u8]) -> Vec<u8> {
     out
 }
 
-/// An HTTP/2 request with only the given headers.
+/// Encodes an HTTP/2 request that has only the given headers.
 pub fn http2_frames(sequence: u32, headers: &[u8], content: &[u8]) -> Vec<u8> {
     let mut out = http2_headers(2 * sequence - 1, headers);
     put_data(&mut out, content, frame::END_STREAM, 2 * sequence - 1);
@@ -91,14 +91,14 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
     out
 }
 
-/// A WebSocket frame whose mask is zero.
+/// Encodes a WebSocket frame whose mask is zero.
 pub fn websocket_frame(opcode: u8, content: &[u8]) -> Vec<u8> {
     let [high, low] = (content.len() as u16).to_be_bytes();
     let length: &[u8] = if content.len() < 126 { &[0x80 | low] } else { &[0x80 | 126, high, low] };
     [&[opcode], length, &[0; 4], content].concat()
 }
 
-/// A request that restores a Consul snapshot with these records.
+/// Encodes a request that restores a Consul snapshot with these records.
 pub fn restore_request(records: &[u8]) -> Vec<u8> {
     let files = [("meta.json", &b"{}"[..]), ("state.bin", records)];
     let checksums = files.map(|(name, bytes)| format!("{}  {name}\n", hex::encode(digest(&SHA256, bytes)))).concat();
@@ -113,7 +113,7 @@ pub fn restore_request(records: &[u8]) -> Vec<u8> {
     frame(Protocol::Consul, 0, &[head.into(), gzip(&archive)].concat())
 }
 
-/// A request that writes a value of this size below the key `a`.
+/// Encodes a request that writes a value of this size below the key `a`.
 pub fn large_write(protocol: Protocol, sequence: u32, size: usize) -> Vec<u8> {
     let (key, value, mut out) = (format!("a/{sequence}"), "v".repeat(size), Vec::new());
     match protocol {

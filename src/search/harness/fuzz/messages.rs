@@ -40,7 +40,7 @@ pub fn with_checksum(hello: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Adds the header of a message.
+/// Encodes a message from its fixed part and its batches, with a valid header.
 pub fn frame(fixed_part: &[u8], batches: &[u8]) -> Vec<u8> {
     let content = [&(fixed_part.len() as u32).to_le_bytes(), fixed_part].concat();
     let length = ((4 + content.len() + batches.len()) as u32).to_le_bytes();
@@ -53,12 +53,13 @@ pub fn encode(message: &Msg) -> Vec<u8> {
     out
 }
 
-/// A message with a valid batch that continues the receiver's log. `mode` selects the flags, the epoch and the kind of message.
+/// Returns a message with a valid batch that continues the receiver's log. `mode` selects the flags, the epoch and the kind of
+/// message.
 pub fn next_batch(receiver: &Replica, mode: u8, commands: &[u8]) -> Msg {
-    let (last, mut builder) = (receiver.last_index(), BatchBuilder::default());
-    let (epoch, index) = (Epoch(receiver.promised().0 + u64::from(mode >> 3 & 1)), Index(last.0 + 1));
-    let position = |batch: &Batch| LogPosition { index: last, epoch: batch.epoch(), chain: batch.chain() };
-    let prev = receiver.batch(last).map(position).unwrap_or_default();
+    let (last_index, mut builder) = (receiver.last_index(), BatchBuilder::default());
+    let (epoch, index) = (Epoch(receiver.promised().0 + u64::from(mode >> 3 & 1)), Index(last_index.0 + 1));
+    let position = |batch: &Batch| LogPosition { index: last_index, epoch: batch.epoch(), chain: batch.chain() };
+    let prev = receiver.batch(last_index).map(position).unwrap_or_default();
     builder.push(&commands[..commands.len() / 16 * 16], Command::decode_all(commands).count() as u32);
     let batch = builder.seal(CLUSTER, epoch, index, prev.chain, (mode & 7).into(), 0, Nanos::from_millis(100_000));
     if mode & 16 != 0 {
@@ -82,8 +83,8 @@ pub fn random_command(rng: &mut Rng) -> Vec<u8> {
 
 /// Returns a message without its header.
 pub fn random_body(rng: &mut Rng) -> Vec<u8> {
-    let number = |rng: &mut Rng| *rng.pick(&[0, 0, 0, 1, 1, 1, 2, 3, 4, 5, 9, 1000, u64::MAX]);
-    let (epoch, index, node) = (Epoch(number(rng)), Index(number(rng)), NodeId(rng.below(5) as u8));
+    let random_number = |rng: &mut Rng| *rng.pick(&[0, 0, 0, 1, 1, 1, 2, 3, 4, 5, 9, 1000, u64::MAX]);
+    let (epoch, index, node) = (Epoch(random_number(rng)), Index(random_number(rng)), NodeId(rng.below(5) as u8));
     let config =
         Membership::new((0..4).filter(|member_index| *member_index == 2 || rng.chance(0.6)).map(member).collect());
     let message = match rng.below(16) {
@@ -91,7 +92,7 @@ pub fn random_body(rng: &mut Rng) -> Vec<u8> {
         2 => {
             let base = Base { index, epoch, chain: Chain(0), ticks: Nanos(0) };
             let is_leader = rng.chance(0.5);
-            Msg::SnapshotOffer { epoch, is_leader, base, length: number(rng), config, config_index: index }
+            Msg::SnapshotOffer { epoch, is_leader, base, length: random_number(rng), config, config_index: index }
         }
         3 => {
             let address = address(rng.below(5) as usize).to_string();
@@ -111,7 +112,7 @@ pub fn random_body(rng: &mut Rng) -> Vec<u8> {
         _ => {
             // The other messages consist of a kind and some numbers.
             let mut out = vec![rng.below(34) as u8];
-            (0..rng.below(12)).for_each(|_| out.extend(number(rng).to_le_bytes()));
+            (0..rng.below(12)).for_each(|_| out.extend(random_number(rng).to_le_bytes()));
             return out;
         }
     };

@@ -4,8 +4,8 @@
 //! An outsider must neither receive nor change the log or the state. The first half of the connections has the peer secret, and a
 //! key that belongs to no current member.
 //!
-//! A faulty member must not cause a panic. Consensus trusts a member's statements about its log and its votes, so the target only
-//! decodes those. It delivers all other messages.
+//! A faulty member must not cause a panic. Consensus trusts a member's messages about its log and its votes, so the target
+//! decodes such messages but does not deliver them. It delivers all other messages.
 
 use std::collections::BTreeMap;
 
@@ -24,11 +24,11 @@ use crate::heap;
 
 // The bits of `Options`. With `AS_MEMBER`, the fuzzer plays a faulty member instead of outsiders.
 const AS_MEMBER: u8 = 1;
-/// The cluster has a third member. If the fuzzer plays outsiders, that member is removed and they have its key.
+/// The cluster has a third member. If the fuzzer plays outsiders, that member is removed and the outsiders have its key.
 const THREE_MEMBERS: u8 = 2;
 
 // The values of `Record::action`. Any other value sends a message.
-/// A member submits a command. An outsider sends it in a batch.
+/// A member submits a command. An outsider sends the command in a batch.
 const COMMAND: usize = 1;
 const RAW: usize = 2;
 /// An outsider opens a new connection with this hello.
@@ -46,12 +46,12 @@ const RESTART: usize = 11;
 /// Isolates a member, or ends the isolation.
 const ISOLATE: usize = 12;
 
-/// In a record, this separates a message from its batches.
+/// The marker that separates a message from its batches in a record.
 const BATCHES_MARKER: &[u8] = b"$batches";
 const WAIT_MS_MAX: u64 = 12_000;
 const RESTARTS_MAX: usize = 3;
 /// The limit on the heap growth of all members together, in bytes.
-const MEMORY_MAX: isize = 64 << 20;
+const HEAP_GROWTH_MAX: isize = 64 << 20;
 /// The sizes of a callee's challenge and of a caller's signed response.
 const CHALLENGE_BYTES: usize = 72;
 const RESPONSE_BYTES: usize = 104;
@@ -81,7 +81,7 @@ pub fn run<'a>(options: Options, records: impl Iterator<Item = Record<'a>>, on_r
             execution.check_agreement();
         }
     });
-    assert!(growth.peak <= MEMORY_MAX, "the members have allocated {} bytes", growth.peak);
+    assert!(growth.peak <= HEAP_GROWTH_MAX, "the members have allocated {} bytes", growth.peak);
 }
 
 /// Whether the outsider on this connection knows the peer secret.
@@ -120,13 +120,13 @@ impl Execution {
         execution
     }
 
-    /// All members must apply a new write, and have the same state afterwards.
+    /// Checks that all members apply a new write and have the same state afterwards.
     fn check_agreement(&mut self) {
         let revision = |process: &Process| process.core.apply.machine().registers().revision();
-        let before = self.cluster.processes.iter().map(revision).max().unwrap_or(0);
+        let revision_before = self.cluster.processes.iter().map(revision).max().unwrap_or(0);
         self.cluster.isolate(None);
         self.cluster.processes[0].write(0);
-        self.cluster.run_until("apply a write", |process| revision(process) > before);
+        self.cluster.run_until("apply a write", |process| revision(process) > revision_before);
         let apply_stages = self.cluster.processes.iter_mut().map(|process| &mut process.core.apply);
         let states = apply_stages.filter_map(|apply| Some((apply.applied(), apply.digest()?)));
         let mut digests = BTreeMap::new();
@@ -142,10 +142,11 @@ impl Execution {
     }
 
     fn act_as_member(&mut self, record: Record<'_>) {
-        let (size, (argument, rest)) = (self.cluster.processes.len(), record.argument());
-        let from = record.connection % size;
-        let ends = [Some(from), Some((from + 1) % size)];
-        let (link, process) = (self.cluster.open_slots(|other| other == ends).pop(), &mut self.cluster.processes[from]);
+        let (member_count, (argument, rest)) = (self.cluster.processes.len(), record.argument());
+        let from = record.connection % member_count;
+        let ends = [Some(from), Some((from + 1) % member_count)];
+        let (link_slot, process) =
+            (self.cluster.open_slots(|other| other == ends).pop(), &mut self.cluster.processes[from]);
         match record.action {
             WAIT => self.wait(argument),
             WRITE => process.write(argument.into()),
@@ -157,7 +158,7 @@ impl Execution {
             }
             RESTART => {}
             ISOLATE => self.cluster.isolate((argument % 2 == 0).then_some(from)),
-            CLOSE => link.into_iter().for_each(|slot| self.cluster.close(slot)),
+            CLOSE => link_slot.into_iter().for_each(|slot| self.cluster.close(slot)),
             COMMAND => {
                 if let Some(command) = Command::decode(&mut &[rest, &[0; 16]].concat()[..]) {
                     process.submit(command.envelope, command.payload);
@@ -170,7 +171,7 @@ impl Execution {
                 self.is_faulty = true;
             }
             _ => {
-                let bytes = framed(record.body);
+                let bytes = frame_record(record.body);
                 if let Ok(Some(message)) = Msg::decode(&mut &bytes[..]) {
                     let encoded = encode(&message);
                     let decoded = Msg::decode(&mut &encoded[..]).ok().flatten();
@@ -180,7 +181,7 @@ impl Execution {
                     }
                     self.is_faulty = true;
                 }
-                link.into_iter().for_each(|slot| self.cluster.deliver(slot, CALLEE, &bytes));
+                link_slot.into_iter().for_each(|slot| self.cluster.deliver(slot, CALLEE, &bytes));
             }
         }
         self.cluster.run(0);
@@ -193,7 +194,7 @@ impl Execution {
             self.check_agreement();
             return self.check_disclosure();
         }
-        let before = Vec::from_iter(self.cluster.processes.iter().map(position));
+        let positions_before = Vec::from_iter(self.cluster.processes.iter().map(position));
         match action {
             WAIT => self.wait(argument),
             CLOSE => self.slots[connection].into_iter().for_each(|slot| self.cluster.close(slot)),
@@ -219,14 +220,14 @@ impl Execution {
                     COMMAND => {
                         encode(&messages::next_batch(self.cluster.processes[connection % 2].replica(), argument, rest))
                     }
-                    _ => framed(body),
+                    _ => frame_record(body),
                 };
                 self.send(connection, &bytes);
             }
         }
         self.check_disclosure();
-        let after = Vec::from_iter(self.cluster.processes.iter().map(position));
-        assert_eq!(before, after, "an outsider has changed an epoch or a log");
+        let positions_after = Vec::from_iter(self.cluster.processes.iter().map(position));
+        assert_eq!(positions_before, positions_after, "an outsider has changed an epoch or a log");
     }
 
     fn connect(&mut self, connection: usize) {
@@ -238,10 +239,10 @@ impl Execution {
         let slot = self.slots[connection].expect("the outsider has connected");
         self.cluster.deliver(slot, CALLEE, bytes);
         self.cluster.run(0);
-        let received = &self.cluster.connections[&slot].received;
-        let may_receive = has_secret(connection) || received.len() <= CHALLENGE_BYTES;
+        let received_bytes = &self.cluster.connections[&slot].received_bytes;
+        let may_receive = has_secret(connection) || received_bytes.len() <= CHALLENGE_BYTES;
         assert!(may_receive, "a caller without the secret has received a response");
-        received
+        received_bytes
     }
 
     fn handshake(&mut self, connection: usize, hello: Hello, has_key: bool) {
@@ -272,11 +273,11 @@ impl Execution {
     /// Accepts the connections that members open to outsiders, and checks that they disclose only the membership.
     fn check_disclosure(&mut self) {
         for slot in self.cluster.open_slots(|ends| ends[CALLEE].is_none()) {
-            let received = &self.cluster.connections[&slot].received;
+            let received_bytes = &self.cluster.connections[&slot].received_bytes;
             if !self.accepted_offsets.contains_key(&slot)
-                && let Ok(Some(Hello { nonce: Some(nonce), .. })) = Hello::decode(&mut &received[..])
+                && let Ok(Some(Hello { nonce: Some(nonce), .. })) = Hello::decode(&mut &received_bytes[..])
             {
-                self.accepted_offsets.insert(slot, received.len() + RESPONSE_BYTES);
+                self.accepted_offsets.insert(slot, received_bytes.len() + RESPONSE_BYTES);
                 let proof = SECRETS.prove(b"called", &[&CLUSTER.0.to_le_bytes(), &nonce, &[0; 32]]);
                 let challenge = self.challenge.take().unwrap_or([CHALLENGE_PREFIX, &[0; 32], &proof].concat());
                 self.cluster.deliver(slot, CALLER, &challenge);
@@ -284,19 +285,19 @@ impl Execution {
         }
         self.cluster.run(0);
         for (slot, offset) in &mut self.accepted_offsets {
-            let received = &self.cluster.connections[slot].received;
-            let Some(mut rest) = received.get(*offset..) else { continue };
+            let received_bytes = &self.cluster.connections[slot].received_bytes;
+            let Some(mut rest) = received_bytes.get(*offset..) else { continue };
             while let Some(message) = Msg::decode(&mut rest).expect("members send valid messages") {
                 assert!(matches!(message, Msg::Membership { .. }), "an outsider has received {message:?}");
             }
-            *offset = received.len() - rest.len();
+            *offset = received_bytes.len() - rest.len();
         }
         let has_requests = self.cluster.processes.iter().any(|process| !process.page_requests.is_empty());
         assert!(!has_requests, "an outsider has reached the admin port");
     }
 }
 
-fn framed(body: &[u8]) -> Vec<u8> {
+fn frame_record(body: &[u8]) -> Vec<u8> {
     let (fixed_part, batches) = split_once(body, BATCHES_MARKER).unwrap_or((body, b""));
     frame(fixed_part, batches)
 }
@@ -324,7 +325,7 @@ pub fn random_record(rng: &mut Rng) -> Vec<u8> {
         COMMAND => body.extend(messages::random_command(rng)),
         HANDSHAKE => messages::hello(rng.below(5) as usize, connection % 2).encode(&mut body),
         QUERY => body = rng.pick(&["", "status"]).as_bytes().into(),
-        RAW => body = framed(&messages::random_body(rng)),
+        RAW => body = frame_record(&messages::random_body(rng)),
         CLOSE..=ISOLATE => {}
         _ => body = messages::random_body(rng),
     }
@@ -335,7 +336,7 @@ pub fn random_record(rng: &mut Rng) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    /// The third member stops, but is not removed. So the leader sends its log to the outsider at that address.
+    /// The third member stops but is not removed, so the leader sends the log to the outsider at that member's address.
     #[test]
     #[should_panic(expected = "an outsider has received Append")]
     fn the_target_notices_a_disclosed_log() {

@@ -26,8 +26,8 @@ use crate::{Event, Node, Protocol, Setup};
 // The bits of `Options`.
 /// Access control is on.
 const AUTH_ENABLED: u8 = 1;
-/// Local sessions for ZooKeeper, JSON Web Tokens for etcd, and the default policy `allow` for Consul.
-const ALTERNATIVE: u8 = 2;
+/// ZooKeeper uses local sessions, etcd uses JSON Web Tokens, and Consul uses the default policy `allow`.
+const ALTERNATIVE_MODES: u8 = 2;
 /// The doors use their optional restrictions.
 const STRICT: u8 = 4;
 /// Queues and turns are so small that a few requests fill them.
@@ -47,7 +47,7 @@ const PASSWORD_HASH: &str = "$2b$04$......................ab4uk7zdS0i/IlhKXBIf8k
 const WALL_MS: u64 = 1_800_000_000_000;
 
 thread_local! {
-    /// Health checks, and requests to other datacenters, that wait for a response.
+    /// The probes that wait for a response. A probe is a health check or a request to another datacenter.
     static PROBES: RefCell<VecDeque<Probe>> = RefCell::default();
 }
 
@@ -129,7 +129,8 @@ impl Server {
         zk::pages::render(name, &self.stats, &self.zk_config, now.as_millis());
     }
 
-    /// Plays the remote host of the oldest probe. `mode` selects the size of the response's parts, and the way it ends.
+    /// Responds to the oldest probe in place of the remote host. `mode` selects the size of the response's parts and how the
+    /// response ends.
     pub fn respond_to_probe(&mut self, mode: u8, response: &[u8]) {
         let Some(mut probe) = PROBES.with_borrow_mut(VecDeque::pop_front) else { return };
         let (mut event, mut parts) = (probe::Event::Started, response.chunks(4096 >> (mode / 4 % 12)));
@@ -171,7 +172,7 @@ fn zk_config(options: Options) -> zk::Config {
     if options.has(AUTH_ENABLED) {
         config.required_schemes = vec![Scheme::Digest, Scheme::Sasl];
     }
-    if options.has(ALTERNATIVE) {
+    if options.has(ALTERNATIVE_MODES) {
         config.local_sessions =
             if options.has(STRICT) { zk::LocalSessionMode::On } else { zk::LocalSessionMode::Upgrade };
     }
@@ -191,11 +192,11 @@ fn zk_door(origin: Origin, config: &Arc<zk::Config>, stats: &Arc<zk::ServerStats
 fn etcd_door(options: Options, core: &CoreStages, passwords: Arc<etcd::PasswordWorker>) -> etcd::Etcd {
     let mut config =
         etcd::Config { has_v2: true, progress_interval: Nanos::from_millis(5000), ..etcd::Config::default() };
-    if options.has(ALTERNATIVE) {
-        let tokens =
+    if options.has(ALTERNATIVE_MODES) {
+        let jwt_options =
             etcd::JwtOptions::parse("jwt,sign-method=HS256,priv-key=key").ok().flatten().expect("valid options");
-        config.jwt = Some(etcd::Jwt::new(&tokens, None, Some(b"key"), || WALL_MS).expect("a valid key").into());
-        config.jwt_options = Some(tokens);
+        config.jwt = Some(etcd::Jwt::new(&jwt_options, None, Some(b"key"), || WALL_MS).expect("a valid key").into());
+        config.jwt_options = Some(jwt_options);
         config.client_urls = Some("http://127.0.0.1:2379".into());
     }
     if options.has(STRICT) {
@@ -208,9 +209,9 @@ fn etcd_door(options: Options, core: &CoreStages, passwords: Arc<etcd::PasswordW
     }
     let metrics = config.node_metrics.get_or_init(|| node_metrics(core)).clone();
     let door = etcd::Etcd::new(0, config.into(), Arc::default(), passwords.clone());
-    let counts = [door.metrics()];
+    let door_metrics = [door.metrics()];
     passwords.set_metrics_callback(Box::new(move |text, scrape| {
-        etcd::metrics::write(text, &counts);
+        etcd::metrics::write(text, &door_metrics);
         etcd::metrics::write_node(text, &metrics, scrape);
     }));
     door
@@ -253,7 +254,8 @@ fn consul_door(options: Options, core: &CoreStages) -> consul::Consul {
     };
     config.secrets.admin.set(TOKEN);
     if options.has(AUTH_ENABLED) {
-        config.acl_mode = if options.has(ALTERNATIVE) { "allow" } else { "deny" }.parse().expect("a valid policy");
+        config.acl_mode =
+            if options.has(ALTERNATIVE_MODES) { "allow" } else { "deny" }.parse().expect("a valid policy");
         config.secrets.management = TOKEN.into();
     }
     consul::Consul::new(0, config.into())
@@ -261,7 +263,7 @@ fn consul_door(options: Options, core: &CoreStages) -> consul::Consul {
 
 fn dns_door(options: Options) -> consul_dns::Dns {
     let is_strict = options.has(STRICT);
-    let caller = Caller { token: ANONYMOUS, default_allow: options.has(ALTERNATIVE) };
+    let caller = Caller { token: ANONYMOUS, default_allow: options.has(ALTERNATIVE_MODES) };
     let config = consul_dns::Config {
         datacenters: datacenters(),
         recursors: if is_strict { Vec::new() } else { vec![RECURSOR; 2] },

@@ -1,12 +1,11 @@
-//! Rust's etcd-client against a server: interop-etcd-client HOST:PORT[,HOST:PORT...]
+//! Tests the crate `etcd-client` against a server. Usage: `interop-etcd-client HOST:PORT[,HOST:PORT...]`
 
 use std::error::Error;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use etcd_client::{
-    Client, Compare, CompareOp, ConnectOptions, DeleteOptions, EventType, GetOptions, LockOptions,
-    PutOptions, ResignOptions, SortOrder, SortTarget, Txn, TxnOp, TxnOpResponse, WatchFilterType,
-    WatchOptions, WatchStream,
+    Client, Compare, CompareOp, ConnectOptions, DeleteOptions, EventType, GetOptions, LockOptions, PutOptions,
+    ResignOptions, SortOrder, SortTarget, Txn, TxnOp, TxnOpResponse, WatchFilterType, WatchOptions, WatchStream,
 };
 
 type Outcome = Result<(), Box<dyn Error>>;
@@ -16,7 +15,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 macro_rules! ensure_eq {
     ($actual:expr, $expected:expr) => {
-        // The compared value may be a part of a temporary: `match` keeps that alive.
+        // A compared value may borrow from a temporary, which `match` keeps alive.
         match (&$actual, &$expected) {
             (actual, expected) if actual != expected => {
                 return Err(format!("line {}: {actual:?} came, not {expected:?}", line!()).into());
@@ -60,21 +59,20 @@ fn report(name: &str, outcome: Result<(), String>, started_at: Instant) -> bool 
 async fn keys(mut client: Client, root: &str) -> Outcome {
     let key = format!("{root}k");
     ensure_eq!(client.get(&*key, None).await?.count(), 0);
-    let first = client.put(&*key, "one", None).await?;
-    ensure_eq!(first.prev_key().is_none(), true);
-    let second = client.put(&*key, "two", Some(PutOptions::new().with_prev_key())).await?;
-    ensure_eq!(second.prev_key().map(|kv| kv.value().to_vec()), Some(b"one".to_vec()));
+    let first_put = client.put(&*key, "one", None).await?;
+    ensure_eq!(first_put.prev_key().is_none(), true);
+    let second_put = client.put(&*key, "two", Some(PutOptions::new().with_prev_key())).await?;
+    ensure_eq!(second_put.prev_key().map(|kv| kv.value().to_vec()), Some(b"one".to_vec()));
     let response = client.get(&*key, None).await?;
     let kv = &response.kvs()[0];
     ensure_eq!((kv.value_str()?, kv.version()), ("two", 2));
-    ensure_eq!(kv.create_revision(), first.header().ok_or("no header")?.revision());
-    ensure_eq!(kv.mod_revision(), second.header().ok_or("no header")?.revision());
+    ensure_eq!(kv.create_revision(), first_put.header().ok_or("no header")?.revision());
+    ensure_eq!(kv.mod_revision(), second_put.header().ok_or("no header")?.revision());
     for n in 0..5 {
         client.put(format!("{root}{n}"), format!("{}", 9 - n), None).await?;
     }
-    let by_value =
-        GetOptions::new().with_prefix().with_sort(SortTarget::Value, SortOrder::Descend).with_limit(2);
-    let response = client.get(root, Some(by_value)).await?;
+    let sort_by_value = GetOptions::new().with_prefix().with_sort(SortTarget::Value, SortOrder::Descend).with_limit(2);
+    let response = client.get(root, Some(sort_by_value)).await?;
     ensure_eq!((response.count(), response.more()), (6, true));
     ensure_eq!(response.kvs().iter().map(|kv| kv.value_str()).collect::<Result<Vec<_>, _>>()?, ["two", "9"]);
     let deletion = client.delete(root, Some(DeleteOptions::new().with_prefix().with_prev_key())).await?;
@@ -84,26 +82,26 @@ async fn keys(mut client: Client, root: &str) -> Outcome {
 
 async fn transactions(mut client: Client, root: &str) -> Outcome {
     let (a, b) = (format!("{root}a"), format!("{root}b"));
-    let create = Txn::new()
+    let create_txn = Txn::new()
         .when([Compare::create_revision(&*a, CompareOp::Equal, 0)])
         .and_then([TxnOp::put(&*a, "1", None), TxnOp::get(&*a, None)])
         .or_else([TxnOp::get(&*a, None)]);
-    let response = client.txn(create.clone()).await?;
+    let response = client.txn(create_txn.clone()).await?;
     ensure_eq!((response.succeeded(), response.op_responses().len()), (true, 2));
-    let second_response = client.txn(create).await?;
+    let second_response = client.txn(create_txn).await?;
     ensure_eq!(second_response.succeeded(), false);
     let TxnOpResponse::Get(response) = &second_response.op_responses()[0] else { return Err("no range came".into()) };
     ensure_eq!(response.kvs()[0].value_str()?, "1");
-    let inner = Txn::new()
+    let inner_txn = Txn::new()
         .when([Compare::value(&*a, CompareOp::Equal, "1")])
         .and_then([TxnOp::put(&*b, "2", None), TxnOp::delete(&*a, None)]);
-    ensure_eq!(client.txn(Txn::new().and_then([TxnOp::txn(inner)])).await?.succeeded(), true);
+    ensure_eq!(client.txn(Txn::new().and_then([TxnOp::txn(inner_txn)])).await?.succeeded(), true);
     ensure_eq!(client.get(&*a, None).await?.count(), 0);
     ensure_eq!(client.get(&*b, None).await?.kvs()[0].value_str()?, "2");
     Ok(())
 }
 
-/// The next message that has events, as types, keys and values.
+/// Returns the type, key and value of each event in the next message that has events.
 async fn events(stream: &mut WatchStream) -> Result<Vec<(EventType, String, String)>, Box<dyn Error>> {
     loop {
         let message = stream.message().await?.ok_or("the watch ended")?;
@@ -124,18 +122,21 @@ async fn events(stream: &mut WatchStream) -> Result<Vec<(EventType, String, Stri
 async fn watches(mut client: Client, root: &str) -> Outcome {
     let (a, b) = (format!("{root}a"), format!("{root}b"));
     let mut stream = client.watch(root, Some(WatchOptions::new().with_prefix().with_prev_key())).await?;
-    let created = stream.message().await?.ok_or("the watch ended")?;
-    ensure_eq!((created.created(), created.canceled(), created.events().len()), (true, false, 0));
+    let create_response = stream.message().await?.ok_or("the watch ended")?;
+    ensure_eq!(
+        (create_response.created(), create_response.canceled(), create_response.events().len()),
+        (true, false, 0)
+    );
     let first_revision = client.put(&*a, "1", None).await?.header().ok_or("no header")?.revision();
     client.txn(Txn::new().and_then([TxnOp::put(&*b, "2", None), TxnOp::delete(&*a, None)])).await?;
     ensure_eq!(events(&mut stream).await?, [(EventType::Put, a.clone(), "1".to_string())]);
-    let both = [(EventType::Put, b.clone(), "2".to_string()), (EventType::Delete, a.clone(), String::new())];
-    ensure_eq!(events(&mut stream).await?, both);
+    let txn_events = [(EventType::Put, b.clone(), "2".to_string()), (EventType::Delete, a.clone(), String::new())];
+    ensure_eq!(events(&mut stream).await?, txn_events);
     stream.request_progress().await?;
     let progress = stream.message().await?.ok_or("the watch ended")?;
     ensure_eq!((progress.watch_id(), progress.events().len()), (-1, 0));
     ensure_eq!(progress.header().ok_or("no header")?.revision() > first_revision, true);
-    stream.cancel(created.watch_id()).await?;
+    stream.cancel(create_response.watch_id()).await?;
     ensure_eq!(stream.message().await?.ok_or("the watch ended")?.canceled(), true);
 
     // A second watch on the same stream starts at an earlier revision, and reports only deletions.
@@ -170,13 +171,13 @@ async fn locks(mut client: Client, root: &str) -> Outcome {
     let lease = client.lease_grant(60, None).await?.id();
     let lock = client.lock(root, Some(LockOptions::new().with_lease(lease))).await?;
     ensure_eq!(lock.key().starts_with(root.as_bytes()), true);
-    let mut other = client.clone();
+    let mut other_client = client.clone();
     let name = root.to_string();
-    let waiting = tokio::spawn(async move { other.lock(name, None).await.map(|lock| lock.key().to_vec()) });
+    let waiting_task = tokio::spawn(async move { other_client.lock(name, None).await.map(|lock| lock.key().to_vec()) });
     tokio::time::sleep(Duration::from_millis(300)).await;
-    ensure_eq!(waiting.is_finished(), false);
+    ensure_eq!(waiting_task.is_finished(), false);
     client.unlock(lock.key()).await?;
-    client.unlock(waiting.await??).await?;
+    client.unlock(waiting_task.await??).await?;
     Ok(())
 }
 
