@@ -80,6 +80,11 @@ const HISTORY_MIN: u64 = 2 << 20;
 /// The history's budget in bytes, until a `SET_BUDGET` command changes it.
 pub const BUDGET_DEFAULT: u64 = 512 << 20;
 
+/// Converts the visits of a command's last turn into `Effects::work`.
+fn visits_to_work(visit_count: usize) -> usize {
+    visit_count.saturating_sub(COMMAND_BASE_VISITS) * work::RECORD_COST
+}
+
 pub struct Kv {
     store: Store,
     timers: Timers,
@@ -315,7 +320,7 @@ impl Realm for Kv {
                 let freed_count = self.free_history(FREES_PER_STEP, if self.level > 1 { 32 } else { 1 });
                 // A member that replays its log may apply many steps in a row. Count the freed changes, so that its turn
                 // ends in time. The count is capped, because a large step frees mostly changes that need no key lookup.
-                effects.work = freed_count.min(VISITS_PER_TURN).saturating_sub(COMMAND_BASE_VISITS) * work::RECORD_COST;
+                effects.work = visits_to_work(freed_count.min(VISITS_PER_TURN));
                 self.leader.pending_steps = self.leader.pending_steps.saturating_sub(1);
                 Status::Ok
             }

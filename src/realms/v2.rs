@@ -16,7 +16,7 @@ use std::cell::Cell;
 use std::ops::Bound;
 
 use ops::{Action, Change, Node, kind, reply_flag};
-use quorate_base::Nanos;
+use quorate_base::{Nanos, work};
 use quorate_state::{Command, Table};
 
 use super::reply::{self, Status};
@@ -112,7 +112,7 @@ impl V2 {
     }
 
     /// Continues removing a directory.
-    fn continue_removal(&mut self) -> Progress {
+    fn continue_removal(&mut self, effects: &mut Effects) -> Progress {
         let Some(prefix) = &self.removal_prefix else { return Progress::Done };
         let keys = self.tables[NODES].scan_prefix(prefix).take(REMOVALS_PER_TURN).map(|(key, _)| key.to_vec());
         let keys: Vec<_> = keys.collect();
@@ -120,6 +120,8 @@ impl V2 {
         if keys.len() == REMOVALS_PER_TURN {
             return Progress::Pending;
         }
+        // The fixed cost of a command covers the first node.
+        effects.work = keys.len().saturating_sub(1) * (work::TURN_BUDGET / REMOVALS_PER_TURN);
         self.removal_prefix = None;
         Progress::Done
     }
@@ -138,7 +140,7 @@ impl Realm for V2 {
 
     fn apply(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Progress {
         if self.removal_prefix.is_some() {
-            return self.continue_removal();
+            return self.continue_removal(effects);
         }
         self.latest_time = ctx.ticks;
         match command.envelope.kind {
@@ -155,7 +157,7 @@ impl Realm for V2 {
             kind::EXPIRE => self.expire(ctx, command.payload, effects),
             _ => reply::write_status(&mut effects.reply, Status::Ok, self.index),
         }
-        self.continue_removal()
+        self.continue_removal(effects)
     }
 
     fn read_step(&self, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {

@@ -12,9 +12,9 @@ use super::ops::{
     PutRef, Range, Step, Target, Txn, reply_flag,
 };
 use super::store::LATEST;
-use super::{Kv, VISITS_PER_TURN};
+use super::{Kv, VISITS_PER_TURN, visits_to_work};
 use crate::reply::{self, Status};
-use crate::{Effects, Progress};
+use crate::{BYTES_PER_VISIT, Effects, Progress};
 
 /// The payload of an `UPDATE` command:
 ///
@@ -102,7 +102,7 @@ impl Kv {
             Err(status) => self.reject_command(command, status, effects),
         }
         self.spare_execution = execution;
-        self.take_copy_cost();
+        effects.work = visits_to_work(self.take_copy_cost() + effects.reply.len() / BYTES_PER_VISIT);
         self.free_history(2, 1);
         Progress::Done
     }

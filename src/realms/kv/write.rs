@@ -3,7 +3,6 @@
 //! A put runs at once. A deletion, revocation or transaction becomes a plan of steps, which pauses when the turn has visited its
 //! maximum number of records. Readers do not see partial results, because the store's revision advances only at the end.
 
-use quorate_base::work;
 use quorate_state::Command;
 
 use super::Kv;
@@ -15,7 +14,7 @@ use super::ops::{
 };
 use super::read::RangeBuilder;
 use super::store::{LATEST, LEASE_KEYS, PreviousRef, write_deletion};
-use super::{COMMAND_BASE_VISITS, DELETES_PER_TURN, VISITS_PER_TURN, WatchDetail};
+use super::{DELETES_PER_TURN, VISITS_PER_TURN, WatchDetail, visits_to_work};
 use crate::reply::{self, Status};
 use crate::{ApplyContext, BYTES_PER_VISIT, Effects, Progress};
 
@@ -59,7 +58,7 @@ impl Kv {
             execution = execution.reset(next, start_revision);
             visits = visits.saturating_sub(4 + self.take_copy_cost());
         }
-        effects.work = (VISITS_PER_TURN - visits).saturating_sub(COMMAND_BASE_VISITS) * work::RECORD_COST;
+        effects.work = visits_to_work(VISITS_PER_TURN - visits);
         self.spare_execution = execution;
         // Each write also frees some compacted history.
         self.free_history(2 * write.ops.len(), 1);
@@ -94,6 +93,7 @@ impl Kv {
             execution.plan_index += 1;
         }
         self.commit(&mut execution, effects);
+        effects.work = visits_to_work(VISITS_PER_TURN - visits);
         Progress::Done
     }
 
@@ -377,7 +377,7 @@ impl Kv {
             *visits = 0;
             return Progress::Pending;
         }
-        *visits = visits.saturating_sub(keys.len());
+        *visits = visits.saturating_sub(keys.len() + copy_cost);
         self.finish_deletion(execution, effects);
         Progress::Done
     }
@@ -399,6 +399,7 @@ impl Kv {
             *visits = 0;
             return Progress::Pending;
         }
+        *visits = visits.saturating_sub(keys.len() * (VISITS_PER_TURN / DELETES_PER_TURN) + copy_cost);
         self.remove_lease(lease);
         self.finish_deletion(execution, effects);
         Progress::Done

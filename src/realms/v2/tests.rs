@@ -2,7 +2,7 @@ use quorate_base::Nanos;
 
 use super::ops::{Action, Change, Event, Query, QueryKind, code, flag, kind, reply_flag};
 use super::{EVENTS_MAX, V2};
-use crate::tests::{command, decode_reply, due_commands};
+use crate::tests::{apply_all_turns, command, decode_reply, due_commands};
 use crate::{ApplyContext, Effects, Progress, QueryBudget, Realm};
 
 const SECOND: u64 = 1_000_000_000;
@@ -119,6 +119,19 @@ fn a_large_directory_is_deleted_in_slices_as_one_change() {
     let (response, changes, turns) = run_change(&mut realm, &change(Action::Delete, flag::RECURSIVE, "/d", ""));
     assert_eq!((response, &changes[..]), (event(Action::Delete, &["/d", "/d"]), &b"\x01/d"[..]));
     assert_eq!((turns, realm.index(), realm.tables()[super::NODES].len()), (3, 1002, 1));
+}
+
+#[test]
+fn a_removal_reports_the_work_of_its_last_turn() {
+    let mut realm = V2::default();
+    (0..300).for_each(|n| set(&mut realm, &format!("/d/{n}")));
+    let [file_work, directory_work] = ["/d/0", "/d"].map(|path| {
+        let mut payload = Vec::new();
+        change(Action::Delete, flag::RECURSIVE, path, "").encode(&mut payload);
+        apply_all_turns(&mut realm, ApplyContext::default(), command(kind::CHANGE, &payload)).0.work
+    });
+    assert_eq!(file_work, 0);
+    assert!(directory_work > quorate_base::work::TURN_BUDGET / 2, "{directory_work}");
 }
 
 #[test]

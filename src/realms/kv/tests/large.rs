@@ -173,6 +173,29 @@ fn a_lease_with_many_keys_ends_in_one_revision() {
 }
 
 #[test]
+fn deletions_and_large_updates_report_the_work_of_their_last_turn() {
+    let mut kv = Kv::new();
+    for lease in [5, 6] {
+        apply(&mut kv, &Op::Grant(Grant { lease, ttl_s: 10 }));
+        (0..200).for_each(|n| _ = apply(&mut kv, &Op::Put(Put { key: key(n), lease, ..Put::default() })));
+        let effects = match lease {
+            5 => apply_kind(&mut kv, EXPIRE, &lease.to_le_bytes()),
+            _ => apply(&mut kv, &Op::Revoke { lease }),
+        };
+        assert!(effects.work > 200 * work::RECORD_COST, "lease {lease}: {}", effects.work);
+    }
+    let mut update = |key: &[u8], value: &[u8]| {
+        let (put, mut payload) = (PutRef { key, value, ..PutRef::default() }, Vec::new());
+        GuardedPut { put, revision: 0, get_on_failure: true }.write(&mut payload);
+        apply_kind(&mut kv, UPDATE, &payload).work
+    };
+    assert_eq!(update(b"small", b"value"), 0);
+    assert!(update(b"large", &vec![0; 1 << 20]) > 400 * work::RECORD_COST);
+    assert!(update(b"large", b"") > 400 * work::RECORD_COST, "a failed guard copies the value into the reply");
+    assert!(apply(&mut kv, &Op::Delete(delete("large"))).work > 400 * work::RECORD_COST);
+}
+
+#[test]
 fn history_is_returned_in_slices_without_gaps_or_duplicates() {
     let mut kv = kv_with_keys(1_700);
     apply(&mut kv, &Op::Delete(delete_all()));
