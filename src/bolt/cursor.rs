@@ -19,12 +19,12 @@ pub struct Cursor<'a, S> {
     database: &'a mut Database<S>,
     /// The bucket's name, for errors.
     bucket: String,
-    visited: PageSet,
+    visited_pages: PageSet,
     is_inline: bool,
     /// The pages from the bucket's root to the current leaf.
     path: Vec<Page>,
     /// The entry that was returned last, on the last page of `path`.
-    current: Element,
+    current_element: Element,
     /// The last key read, for checking the key order. The next key may be equal only if this key came from a branch page.
     last_key: Vec<u8>,
     is_last_key_in_leaf: bool,
@@ -38,15 +38,15 @@ impl<'a, S: Source> Cursor<'a, S> {
         bucket: &[u8],
         value: &[u8],
         page: u64,
-        visited: PageSet,
+        visited_pages: PageSet,
     ) -> Result<Cursor<'a, S>, Error> {
         let mut cursor = Cursor {
             database,
             bucket: bucket.escape_ascii().to_string(),
-            visited,
+            visited_pages,
             is_inline: false,
             path: Vec::new(),
-            current: Element::default(),
+            current_element: Element::default(),
             last_key: Vec::new(),
             is_last_key_in_leaf: false,
         };
@@ -71,7 +71,7 @@ impl<'a, S: Source> Cursor<'a, S> {
         if !self.advance()? {
             return Ok(None);
         }
-        let Element { key, value, is_bucket, .. } = self.current.clone();
+        let Element { key, value, is_bucket, .. } = self.current_element.clone();
         let page = self.path.last().map_or(&[][..], |page| &page.bytes);
         Ok(Some(Entry { key: &page[key], value: &page[value], is_bucket }))
     }
@@ -85,7 +85,7 @@ impl<'a, S: Source> Cursor<'a, S> {
             return Ok(None);
         }
         let Some(page) = self.path.last() else { return Ok(None) };
-        let Element { key, value, is_bucket, .. } = self.current.clone();
+        let Element { key, value, is_bucket, .. } = self.current_element.clone();
         let (key, value) = (&page.bytes[key], &page.bytes[value]);
         let result = if is_bucket { Err(InvalidRecord::Bucket) } else { decode(key, value) };
         result.map(Some).map_err(|reason| self.corruption(page.id, Corruption::Record(key.to_vec(), reason)))
@@ -93,18 +93,18 @@ impl<'a, S: Source> Cursor<'a, S> {
 
     /// Descends into the nested bucket that `next` has just returned. Skips the rest of the current bucket.
     pub fn enter_bucket(self) -> Result<Cursor<'a, S>, Error> {
-        let Element { key, value, is_bucket, .. } = self.current.clone();
+        let Element { key, value, is_bucket, .. } = self.current_element.clone();
         match self.path.last() {
             Some(page) if is_bucket => {
-                Cursor::new(self.database, &page.bytes[key], &page.bytes[value], page.id, self.visited)
+                Cursor::new(self.database, &page.bytes[key], &page.bytes[value], page.id, self.visited_pages)
             }
             _ => Err(self.corruption(self.page_id(), Corruption::NotABucket(self.last_key.clone()))),
         }
     }
 
     /// Returns the visited pages, so that a scan of another bucket can detect pages that are referenced twice.
-    pub(super) fn into_visited(self) -> PageSet {
-        self.visited
+    pub(super) fn into_visited_pages(self) -> PageSet {
+        self.visited_pages
     }
 
     /// The page of the entry that was returned last.
@@ -136,7 +136,7 @@ impl<'a, S: Source> Cursor<'a, S> {
             self.last_key.extend_from_slice(key);
             self.is_last_key_in_leaf = page.is_leaf;
             if page.is_leaf {
-                self.current = element;
+                self.current_element = element;
                 return Ok(true);
             }
             let child = self.load_page(id, element.child)?;
@@ -164,7 +164,7 @@ impl<'a, S: Source> Cursor<'a, S> {
         if overflow >= page_count - id {
             return Err(self.corruption(id, Corruption::OverflowBeyondEnd(overflow)));
         }
-        if let Some(duplicate) = (id..=id + overflow).find(|page| !self.visited.insert(*page)) {
+        if let Some(duplicate) = (id..=id + overflow).find(|page| !self.visited_pages.insert(*page)) {
             return Err(self.corruption(parent_id, Corruption::ChildInUse(duplicate)));
         }
         if overflow > 0 {

@@ -137,8 +137,8 @@ impl Meta {
 
 /// FNV-1a, 64 bits.
 fn fnv1a(bytes: &[u8]) -> u64 {
-    let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, step)
+    let mix_byte = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, mix_byte)
 }
 
 #[cfg(test)]
@@ -163,8 +163,8 @@ mod tests {
             assert!(Meta::decode(&bytes).is_err(), "a change of byte {offset} is detected");
             bytes[offset] ^= 4;
         }
-        let mut bad_size = Vec::new();
-        Meta { page_size: 5000, ..meta }.write(&mut bad_size);
-        assert_eq!(Meta::decode(&bad_size.try_into().unwrap()), Err(InvalidMeta::PageSize));
+        let mut invalid_meta = Vec::new();
+        Meta { page_size: 5000, ..meta }.write(&mut invalid_meta);
+        assert_eq!(Meta::decode(&invalid_meta.try_into().unwrap()), Err(InvalidMeta::PageSize));
     }
 }

@@ -1,7 +1,7 @@
 //! HashKV, the hash that etcd members compare to check that they hold the same data. Two clusters with the same history have the
 //! same hash, so the hash can verify an import.
 //!
-//! The hash covers all changes up to a revision, except those that a compaction may have removed. At or below the compacted
+//! The hash covers all changes up to a revision, except the changes that a compaction may have removed. At or below the compacted
 //! revision, only the newest version of each key is hashed.
 
 use quorate_base::checksum;
@@ -28,8 +28,8 @@ impl HashKv {
         HashKv { compact_revision, revision, crc, unfiltered_crc: crc, has_live_key: false, buf: Vec::new() }
     }
 
-    /// Adds a change to the hash. `is_newest` returns whether the key exists at the hashed revision with this change as its
-    /// newest version. It is called only when needed.
+    /// Adds a change to the hash. `is_newest` returns whether the key exists at the hashed revision with this change as its newest
+    /// version. `is_newest` is called only if the hash depends on the answer.
     pub fn add(&mut self, change: &Change<'_>, is_newest: impl FnOnce() -> bool) {
         let Revision { main, .. } = change.revision;
         if main > self.revision {

@@ -20,7 +20,7 @@ pub struct Page {
 #[derive(Clone, Debug, Default)]
 pub struct Element {
     pub key: Range<usize>,
-    /// The range of the value. It is empty on a branch page.
+    /// The byte range of the value. Branch pages have no values, so the range is empty there.
     pub value: Range<usize>,
     pub is_bucket: bool,
     /// The id of the child page, whose keys start at `key`. Only set on a branch page.

@@ -27,13 +27,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_counts_as_new_only_when_first_marked() {
-        let mut visited = PageSet::new(130);
+    fn a_page_is_new_only_when_first_inserted() {
+        let mut visited_pages = PageSet::new(130);
         for page in [0, 63, 64, 129] {
-            assert!(visited.insert(page));
-            assert!(!visited.insert(page));
+            assert!(visited_pages.insert(page));
+            assert!(!visited_pages.insert(page));
         }
-        assert!(visited.insert(65));
-        assert!(!visited.insert(1 << 40));
+        assert!(visited_pages.insert(65));
+        assert!(!visited_pages.insert(1 << 40));
     }
 }

@@ -46,19 +46,19 @@ impl<S: Source> Database<S> {
             self.read(start, &mut chunk[..length])?;
             hasher.update(&chunk[..length]);
         }
-        let mut stored = [0; CHECKSUM_BYTES];
-        self.read(end, &mut stored)?;
-        if hasher.finish().as_ref() == stored { Ok(true) } else { Err(Error::ChecksumMismatch) }
+        let mut stored_checksum = [0; CHECKSUM_BYTES];
+        self.read(end, &mut stored_checksum)?;
+        if hasher.finish().as_ref() == stored_checksum { Ok(true) } else { Err(Error::ChecksumMismatch) }
     }
 
     /// Scans all buckets, including nested ones. Detects any corruption that would fail a later scan, and pages that belong to
     /// two buckets. Returns the number of keys.
     pub fn validate(&mut self) -> Result<u64, Error> {
         let mut key_count = 0;
-        let mut visited = PageSet::new(self.meta.page_count);
+        let mut visited_pages = PageSet::new(self.meta.page_count);
         let mut bucket_queue = VecDeque::from([(ROOT_NAME.to_vec(), self.root_value().to_vec(), 0)]);
         while let Some((name, value, page)) = bucket_queue.pop_front() {
-            let mut cursor = Cursor::new(self, &name, &value, page, visited)?;
+            let mut cursor = Cursor::new(self, &name, &value, page, visited_pages)?;
             while let Some(entry) = cursor.next()? {
                 if entry.is_bucket {
                     let (name, value) = (entry.key.to_vec(), entry.value.to_vec());
@@ -67,15 +67,15 @@ impl<S: Source> Database<S> {
                     key_count += 1;
                 }
             }
-            visited = cursor.into_visited();
+            visited_pages = cursor.into_visited_pages();
         }
         Ok(key_count)
     }
 
     /// Returns a cursor over the root bucket, which lists the top-level buckets.
     pub fn root(&mut self) -> Result<Cursor<'_, S>, Error> {
-        let (value, visited) = (self.root_value(), PageSet::new(self.meta.page_count));
-        Cursor::new(self, ROOT_NAME, &value, 0, visited)
+        let (value, visited_pages) = (self.root_value(), PageSet::new(self.meta.page_count));
+        Cursor::new(self, ROOT_NAME, &value, 0, visited_pages)
     }
 
     /// Returns a cursor over the bucket `name`, or `None` if it does not exist.
@@ -122,17 +122,20 @@ fn newest_meta(source: &mut impl Source, length: u64) -> Result<Meta, Error> {
     };
     // The offset of the second meta page is the page size.
     let error = match read(0)? {
-        Ok(first) => {
-            return Ok(read(first.page_size.into())?.ok().filter(|second| second.txid >= first.txid).unwrap_or(first));
+        Ok(first_meta) => {
+            return Ok(read(first_meta.page_size.into())?
+                .ok()
+                .filter(|second_meta| second_meta.txid >= first_meta.txid)
+                .unwrap_or(first_meta));
         }
         Err(error) => error,
     };
     // The page size is unknown without the first meta page, so try all sizes.
     for page_size in (10..=24).map(|bits| 1 << bits) {
-        if let Ok(second) = read(page_size)?
-            && u64::from(second.page_size) == page_size
+        if let Ok(second_meta) = read(page_size)?
+            && u64::from(second_meta.page_size) == page_size
         {
-            return Ok(second);
+            return Ok(second_meta);
         }
     }
     Err(Error::NotEtcdFile(error))

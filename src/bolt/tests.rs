@@ -58,12 +58,12 @@ fn read_buckets(database: &mut Database<&[u8]>) -> Result<Buckets, Error> {
 
 /// Writes a database file, and drains the writer's output after each key.
 fn write_database(buckets: &[(String, Vec<Pair>)]) -> Vec<u8> {
-    let mut plan = LayoutPlanner::default();
+    let mut planner = LayoutPlanner::default();
     for (name, pairs) in buckets {
-        plan.begin_bucket(name);
-        pairs.iter().for_each(|(key, value)| plan.put(key, value.len()));
+        planner.begin_bucket(name);
+        pairs.iter().for_each(|(key, value)| planner.put(key, value.len()));
     }
-    let layout = plan.finish();
+    let layout = planner.finish();
     let (mut writer, mut file) = (Writer::new(layout), Vec::new());
     for (name, pairs) in buckets {
         writer.begin_bucket(name);

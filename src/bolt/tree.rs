@@ -9,8 +9,8 @@ use super::format::{BRANCH_PAGE, ELEMENT_BYTES, HEADER_BYTES, Header, LEAF_PAGE}
 /// machines accept it too.
 pub const PAGE_BYTES: usize = 4096;
 
-/// Assigns consecutive page ids and writes the pages. In the planning pass it only assigns ids.
-/// The default writer is the one for the planning pass.
+/// Assigns consecutive page ids and writes the pages. The planning pass uses `PageWriter::default()`, which assigns ids but writes
+/// nothing.
 #[derive(Default)]
 pub struct PageWriter {
     /// The id of the next page.

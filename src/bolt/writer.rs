@@ -57,10 +57,12 @@ impl LayoutPlanner {
 
 /// The written data did not match the planned layout, so the file is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the state changed while its snapshot was written: {planned:?} was planned, {written:?} was written")]
+#[error(
+    "the state changed while its snapshot was written: {planned_layout:?} was planned, {written_layout:?} was written"
+)]
 pub struct LayoutMismatch {
-    planned: Layout,
-    written: Layout,
+    planned_layout: Layout,
+    written_layout: Layout,
 }
 
 /// Writes a file incrementally. Finished pages accumulate in [`Writer::output`].
@@ -79,7 +81,7 @@ impl Writer {
         &mut self.buckets.pages.out
     }
 
-    /// Begins a bucket. The buckets and keys must be those of the planning pass, in the same order.
+    /// Begins a bucket. The caller must add the same buckets and keys as in the planning pass, in the same order.
     pub fn begin_bucket(&mut self, name: &str) {
         self.buckets.begin_bucket(name);
     }
@@ -90,9 +92,9 @@ impl Writer {
 
     /// Returns the remaining bytes of the file. After an error, the caller must discard all output.
     pub fn finish(mut self) -> Result<Vec<u8>, LayoutMismatch> {
-        let (planned, written) = (self.layout, self.buckets.finish());
-        if planned != written {
-            return Err(LayoutMismatch { planned, written });
+        let (planned_layout, written_layout) = (self.layout, self.buckets.finish());
+        if planned_layout != written_layout {
+            return Err(LayoutMismatch { planned_layout, written_layout });
         }
         Ok(self.buckets.pages.finish())
     }

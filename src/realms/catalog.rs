@@ -19,7 +19,7 @@
 //! | `dual_index` | a table indexed by key and by number |
 //! | `errors` | error texts |
 //!
-//! Clients see the realm's index as `X-Consul-Index`. It grows by one with each command that changes something.
+//! Clients see the realm's index as `X-Consul-Index`. Each command that changes the state increments the index.
 
 pub mod acl;
 mod dual_index;
@@ -92,7 +92,7 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// Returns the state for a reader. That state never includes part of a running command.
+    /// Returns the state for a reader. The changes of an unfinished command are never visible in the returned state.
     pub fn view(&self, query: &[u8]) -> Arc<State> {
         if query == [QUERY_AND_WATCH] {
             self.is_watched.set(true);
@@ -103,7 +103,8 @@ impl Catalog {
         self.view.borrow_mut().get_or_insert_with(|| Arc::new(self.state.view())).clone()
     }
 
-    /// Runs one turn of the command's queued steps. When none remain, ends the command and writes an `Ok` reply without a body.
+    /// Runs one turn of the command's queued steps. Once the queue is empty, ends the command and writes an `Ok` reply without a
+    /// body.
     fn finish(&mut self, effects: &mut Effects) -> Progress {
         let mut remaining_steps = execution::STEPS_PER_TURN;
         if !self.run_steps(&mut remaining_steps) {
@@ -168,14 +169,14 @@ impl Realm for Catalog {
     fn rebuild(&mut self) -> Result<(), InconsistentState> {
         let state = std::mem::take(&mut self.state);
         *self = Catalog { state, is_watched: self.is_watched.clone(), ..Catalog::default() };
-        let inconsistent = |reason: &str| InconsistentState { realm: "catalog", reason: reason.into() };
-        self.state.read_counters().ok_or_else(|| inconsistent("its counters"))?;
+        let inconsistency_error = |reason: &str| InconsistentState { realm: "catalog", reason: reason.into() };
+        self.state.read_counters().ok_or_else(|| inconsistency_error("its counters"))?;
         for (id, token) in self.state.grants(AclKind::Token).filter(|(_, token)| token.ttl > 0) {
             self.timers.set(execution::session_timer_id(&id), Nanos(token.ttl), Nanos(token.issued_at));
         }
         for (id, record) in self.state.tables[TableId::Sessions as usize].ascend(Bound::Unbounded) {
-            let id = id.to_vec().try_into().map_err(|_| inconsistent("a session's id"))?;
-            let session = Session::open(record).ok_or_else(|| inconsistent("a session's record"))?;
+            let id = id.to_vec().try_into().map_err(|_| inconsistency_error("a session's id"))?;
+            let session = Session::open(record).ok_or_else(|| inconsistency_error("a session's record"))?;
             if session.ttl > 0 {
                 self.timers.set(execution::session_timer_id(&id), Nanos(session.ttl), Nanos(session.renewed_at));
             }
@@ -196,8 +197,8 @@ impl Realm for Catalog {
     }
 
     fn poll_due_commands(&mut self, now: Nanos, limit: usize, out: &mut Vec<(u8, Vec<u8>)>) {
-        let (mut expired_timers, remaining) = (Vec::new(), limit.saturating_sub(out.len()));
-        self.timers.expire_due(now, remaining, |timer| expired_timers.push(timer));
+        let (mut expired_timers, remaining_limit) = (Vec::new(), limit.saturating_sub(out.len()));
+        self.timers.expire_due(now, remaining_limit, |timer| expired_timers.push(timer));
         out.extend(expired_timers.drain(..).filter_map(|timer| Some((ops::EXPIRE, self.expire_payload(timer)?))));
         self.heartbeats.expire_due(now, limit.saturating_sub(out.len()), |timer| expired_timers.push(timer));
         out.extend(expired_timers.into_iter().map(|timer| (ops::HEARTBEAT_MISSED, timer.to_le_bytes().to_vec())));

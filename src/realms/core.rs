@@ -49,8 +49,8 @@ pub const SESSIONS_MAX: usize = 100_000;
 pub const TTL_MS_MIN: u32 = 2_000;
 pub const TTL_MS_MAX: u32 = 24 * 3_600_000;
 /// If more sessions than this have changed, `end_batch` copies them into the table. The copy takes about 0.1 ms.
-const DIRTY_MAX: usize = 256;
-/// The number of boots remembered per node, in order to reject commands from a boot that a later one has replaced.
+const DIRTY_SESSIONS_MAX: usize = 256;
+/// The number of boots remembered per node, so that commands from a node's earlier boots can be rejected.
 const BOOTS_MAX: usize = 64;
 /// The encoded length of a result that was not stored.
 const LOST_RESULT_LEN: u32 = u32::MAX;
@@ -266,7 +266,8 @@ impl Default for Core {
 }
 
 impl Core {
-    /// Admits a command if it is the next of its origin. The leader's own commands have no origin and are always admitted.
+    /// Admits a command if it has the next sequence number of its origin. The leader's own commands have no origin and are always
+    /// admitted.
     #[inline]
     pub fn admit(&mut self, origin: Origin, sequence: u64) -> Admission {
         if origin == Origin::default() {
@@ -388,7 +389,7 @@ impl Core {
 
     /// Limits the work that is left for `flush`. Call this after each batch.
     pub fn end_batch(&mut self) {
-        if self.dirty_sessions.len() > DIRTY_MAX {
+        if self.dirty_sessions.len() > DIRTY_SESSIONS_MAX {
             self.flush_sessions();
         }
     }
@@ -464,7 +465,7 @@ impl Realm for Core {
         Progress::Done
     }
 
-    /// Serves the query `ANNOUNCEMENTS`, or checks a session id (u64). The reply to the latter is empty, with status `Ok` or
+    /// Serves the query `ANNOUNCEMENTS`, or checks a session id (u64). The reply to a session check is empty, with status `Ok` or
     /// `SessionExpired`.
     fn read_step(&self, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
         budget.spend(1, 0);
@@ -505,30 +506,31 @@ impl Realm for Core {
     }
 
     fn rebuild(&mut self) -> Result<(), InconsistentState> {
-        let inconsistent = |reason: &str| InconsistentState { realm: "core", reason: reason.into() };
+        let inconsistency_error = |reason: &str| InconsistentState { realm: "core", reason: reason.into() };
         *self = Core { tables: std::mem::take(&mut self.tables), drops: self.drops, ..Core::default() };
         for (key, value) in self.tables[0].ascend(Bound::Unbounded) {
             let key = key.to_vec();
             match key[0] {
                 tag::ORIGIN => {
                     let origin = key[1..].try_into().map(u64::from_be_bytes);
-                    let origin = Origin(origin.map_err(|_| inconsistent("an origin's key"))?);
-                    self.origins.push((origin, decode_u64(value).ok_or_else(|| inconsistent("an origin's counter"))?));
+                    let origin = Origin(origin.map_err(|_| inconsistency_error("an origin's key"))?);
+                    self.origins
+                        .push((origin, decode_u64(value).ok_or_else(|| inconsistency_error("an origin's counter"))?));
                 }
                 tag::SESSION => {
                     let id = key[1..].try_into().map(u64::from_be_bytes);
-                    let id = id.map_err(|_| inconsistent("a session's key"))?;
-                    let session = Session::decode(value).ok_or_else(|| inconsistent("a session's record"))?;
+                    let id = id.map_err(|_| inconsistency_error("a session's key"))?;
+                    let session = Session::decode(value).ok_or_else(|| inconsistency_error("a session's record"))?;
                     self.result_bytes += session.slots.iter().map(|slot| slot.result.len()).sum::<usize>();
                     self.timers.set(id, session.ttl(), Nanos(0));
                     self.sessions.insert(id, session);
                 }
                 tag::LEVEL => {
                     let level = value.try_into().map(u16::from_le_bytes);
-                    self.level = level.map_err(|_| inconsistent("the feature level"))?;
+                    self.level = level.map_err(|_| inconsistency_error("the feature level"))?;
                 }
                 tag::ANNOUNCEMENTS | tag::CONFIG | tag::BOOTS | tag::NEXT_SESSION_ID => {}
-                _ => return Err(inconsistent("a record of an unknown kind")),
+                _ => return Err(inconsistency_error("a record of an unknown kind")),
             }
         }
         Ok(())

@@ -30,7 +30,7 @@ mod store;
 mod tests;
 mod write;
 
-/// The commands and queries of this realm: those of the native protocol, and those that only servers write.
+/// The commands and queries of this realm. Some belong to the native protocol, and the rest are internal to the servers.
 pub mod ops {
     pub use quorate_protocol::ops::*;
 
@@ -76,7 +76,7 @@ const FREES_PER_STEP: usize = 250;
 /// is being replicated.
 const COMPACT_STEPS_MAX: u32 = 4;
 /// Lack of disk space never lowers the history's budget below this size.
-const HISTORY_MIN: u64 = 2 << 20;
+const HISTORY_BYTES_MIN: u64 = 2 << 20;
 /// The history's budget in bytes, until a `SET_BUDGET` command changes it.
 pub const BUDGET_DEFAULT: u64 = 512 << 20;
 
@@ -95,7 +95,7 @@ pub struct Kv {
     /// The number of lease ids generated so far.
     lease_id_counter: u64,
     execution: Option<execution::Execution>,
-    /// The last finished execution, kept so that the next one can reuse its buffers.
+    /// The last finished execution, kept so that the next command can reuse its buffers.
     spare_execution: execution::Execution,
     plan_state: plan::PlanState,
     /// The latest known cluster time, from which the remaining time of leases is computed.
@@ -124,7 +124,7 @@ enum WatchDetail {
 
 /// State that only the leader uses.
 struct LeaderState {
-    /// A local cap on the budget that triggers automatic compaction. `None` disables that compaction.
+    /// A local cap on the budget that triggers automatic compaction. `None` disables automatic compaction by size.
     auto_compact_limit: Option<u64>,
     /// The disk space that remains for the history.
     history_space: u64,
@@ -270,8 +270,10 @@ impl Kv {
 
     /// When the history exceeds three quarters of its budget, returns the revision that drops the older half.
     fn budget_compaction_target(&self) -> Option<u64> {
-        let budget =
-            self.budget.min((self.leader.history_space / 4 * 3).max(HISTORY_MIN)).min(self.leader.auto_compact_limit?);
+        let budget = self
+            .budget
+            .min((self.leader.history_space / 4 * 3).max(HISTORY_BYTES_MIN))
+            .min(self.leader.auto_compact_limit?);
         if self.is_freeing || self.store.history_bytes() < budget / 4 * 3 {
             return None;
         }
@@ -291,8 +293,8 @@ impl Realm for Kv {
         self.level = ctx.level;
         self.store.tables[KEYS].trim_read_cache();
         self.auto_compactor.advance(ctx.ticks, self.store.revision);
-        let number = command.payload.try_into().map(u64::from_le_bytes);
-        let status = match (command.envelope.kind, number) {
+        let payload_u64 = command.payload.try_into().map(u64::from_le_bytes);
+        let status = match (command.envelope.kind, payload_u64) {
             (ops::WRITE, _) => return self.apply_write(ctx, command, effects),
             (ops::UPDATE, _) => return self.update(command, effects),
             (ops::AUTH, _) => {
@@ -410,26 +412,27 @@ impl Realm for Kv {
     }
 
     fn rebuild(&mut self) -> Result<(), InconsistentState> {
-        let inconsistent = |reason: &str| InconsistentState { realm: "kv", reason: reason.into() };
+        let inconsistency_error = |reason: &str| InconsistentState { realm: "kv", reason: reason.into() };
         // Reset all derived state. Keep the loaded tables and history, and the settings that belong to this node.
-        let previous = std::mem::take(self);
-        self.store.tables = previous.store.tables;
-        self.store.history = previous.store.history;
-        self.level = previous.level;
-        self.watch_detail = previous.watch_detail;
-        self.leader = LeaderState { proposed_compaction: 0, pending_steps: 0, ..previous.leader };
+        let old_kv = std::mem::take(self);
+        self.store.tables = old_kv.store.tables;
+        self.store.history = old_kv.store.history;
+        self.level = old_kv.level;
+        self.watch_detail = old_kv.watch_detail;
+        self.leader = LeaderState { proposed_compaction: 0, pending_steps: 0, ..old_kv.leader };
         let Some(meta) = self.store.tables[META].get(b"m") else {
             let is_empty = self.store.tables.iter().all(Table::is_empty) && self.store.history.is_empty();
-            return if is_empty { Ok(()) } else { Err(inconsistent("its counters are missing")) };
+            return if is_empty { Ok(()) } else { Err(inconsistency_error("its counters are missing")) };
         };
-        let (words, []) = meta.as_chunks::<8>() else { return Err(inconsistent("its counters' size")) };
+        let (words, []) = meta.as_chunks::<8>() else { return Err(inconsistency_error("its counters' size")) };
         let mut words = words.iter().map(|word| u64::from_le_bytes(*word));
-        let mut next_word = || words.next().ok_or_else(|| inconsistent("its counters' size"));
-        self.auth = auth::Auth::rebuild(&self.store.tables[META]).ok_or_else(|| inconsistent("users and roles"))?;
+        let mut next_word = || words.next().ok_or_else(|| inconsistency_error("its counters' size"));
+        self.auth =
+            auth::Auth::rebuild(&self.store.tables[META]).ok_or_else(|| inconsistency_error("users and roles"))?;
         let maintenance = Maintenance::rebuild(&self.store.tables[META]);
-        self.maintenance = maintenance.ok_or_else(|| inconsistent("the alarms and the quota"))?;
+        self.maintenance = maintenance.ok_or_else(|| inconsistency_error("the alarms and the quota"))?;
         self.move_state =
-            MoveState::rebuild(&self.store.tables[META]).ok_or_else(|| inconsistent("the record of a move"))?;
+            MoveState::rebuild(&self.store.tables[META]).ok_or_else(|| inconsistency_error("the record of a move"))?;
         self.auto_compactor = AutoCompactor::new(self.maintenance.policy.retention);
         // The order of these words is part of the snapshot format.
         self.store.revision = next_word()?;
@@ -440,34 +443,34 @@ impl Realm for Kv {
         self.lease_id_counter = next_word()?;
         self.is_freeing = next_word()? == 1;
         self.store.freed_changes = next_word()?;
-        let end = next_word()?;
+        let history_end = next_word()?;
         if self.store.history.is_empty() {
-            self.store.history.start_at(end);
+            self.store.history.start_at(history_end);
         }
         let history = &self.store.history;
-        if history.end() != end || !(history.first()..=end).contains(&self.store.freed_changes) {
-            return Err(inconsistent("the numbers of its changes"));
+        if history.end() != history_end || !(history.first()..=history_end).contains(&self.store.freed_changes) {
+            return Err(inconsistency_error("the numbers of its changes"));
         }
         self.store.change_bytes = history.bytes_from(self.store.freed_changes);
-        self.store.rebuild_deleted();
+        self.store.rebuild_deleted_keys();
         if self.store.deleted_keys.len() + self.store.live_keys != self.store.tables[KEYS].len() {
-            return Err(inconsistent("the number of its deleted keys"));
+            return Err(inconsistency_error("the number of its deleted keys"));
         }
         if self.store.revision < self.store.compact_revision {
-            return Err(inconsistent("its revision is below the compacted one"));
+            return Err(inconsistency_error("its revision is below the compacted one"));
         }
         for (key, value) in self.store.tables[LEASES].ascend(Bound::Unbounded) {
             let lease = key.to_vec().try_into().map(u64::from_be_bytes);
             let (Ok(lease), Some(record)) = (lease, lease::LeaseRecord::decode(value)) else {
-                return Err(inconsistent("a lease's record"));
+                return Err(inconsistency_error("a lease's record"));
             };
             self.timers.set(lease, lease::ttl_nanos(record.ttl_s), record.renewed_at);
         }
         Ok(())
     }
 
-    /// Renews a lease's timer. With authentication enabled, it returns true without renewing, because a keep-alive carries no
-    /// user. Leases then need `RENEW`, which checks permissions.
+    /// Renews a lease's timer. If authentication is enabled, returns true without renewing, because a keep-alive carries no user.
+    /// Clients must then renew leases with `RENEW`, which checks permissions.
     fn keep_alive(&mut self, id: u64, now: Nanos) -> bool {
         self.latest_time = self.latest_time.max(now);
         self.auth.is_enabled() || self.timers.renew(id, now)
@@ -483,10 +486,10 @@ impl Realm for Kv {
     fn poll_due_commands(&mut self, now: Nanos, limit: usize, out: &mut Vec<(u8, Vec<u8>)>) {
         self.latest_time = self.latest_time.max(now);
         self.auto_compactor.advance(now, self.store.revision);
-        let remaining = limit.saturating_sub(out.len());
+        let remaining_limit = limit.saturating_sub(out.len());
         let mut expired_leases = Vec::new();
         if self.can_expire_leases() {
-            self.timers.expire_due(now, remaining, |lease| expired_leases.push(lease));
+            self.timers.expire_due(now, remaining_limit, |lease| expired_leases.push(lease));
         }
         let renewed_at = |lease| self.lease_record(lease).map(|record| record.renewed_at.0);
         out.extend(expired_leases.into_iter().map(|lease| {
@@ -509,7 +512,7 @@ impl Realm for Kv {
     fn next_deadline(&self) -> Nanos {
         let needs_free_step = self.is_freeing && self.leader.pending_steps < COMPACT_STEPS_MAX;
         let is_due = needs_free_step || self.compaction_target().is_some();
-        let expiry = if self.can_expire_leases() { self.timers.next_deadline() } else { Nanos::MAX };
-        if is_due { Nanos(0) } else { expiry.min(self.auto_compactor.next_sample_at()) }
+        let next_expiry = if self.can_expire_leases() { self.timers.next_deadline() } else { Nanos::MAX };
+        if is_due { Nanos(0) } else { next_expiry.min(self.auto_compactor.next_sample_at()) }
     }
 }

@@ -25,7 +25,7 @@ pub use quorate_protocol::reply::{self, Status};
 use quorate_state::checkpoint::SummaryFn;
 use quorate_state::{Command, History, PrefetchSet, Table};
 
-/// The log position and time at which a command is applied. It is the same on all replicas.
+/// The log position and time at which a command is applied. Both are the same on all replicas.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ApplyContext {
     /// The index of the command's batch.
@@ -42,9 +42,9 @@ pub struct ApplyContext {
 /// A command's output for the edges. The caller owns the buffers and reuses their capacity.
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// The realm appends the reply here, in the door's wire format. It may omit the reply unless `needs_reply`.
+    /// The realm appends the reply here, in the door's wire format. The reply is optional unless `needs_reply` is set.
     pub reply: Vec<u8>,
-    /// The realm appends the changes for watchers here, in its own encoding. It may omit them if there are no watchers.
+    /// The realm appends the changes for watchers here, in its own encoding. The changes are optional if there are no watchers.
     pub changes: Vec<u8>,
     /// The work of the command's last turn beyond that of a small command, in the unit of `quorate_base::work`.
     pub work: usize,
@@ -207,7 +207,8 @@ pub trait Realm {
     /// Rebuilds all derived state after the tables have been replaced.
     fn rebuild(&mut self) -> Result<(), InconsistentState>;
 
-    /// Leader only: restarts the timer of a session or lease, without a log entry. Returns false if it is unknown or expiring.
+    /// Leader only: restarts the timer of a session or lease, without a log entry. Returns false if the session or lease is unknown
+    /// or expiring.
     fn keep_alive(&mut self, _id: u64, _now: Nanos) -> bool {
         false
     }

@@ -43,7 +43,8 @@ pub enum ApplyResult {
     Done,
     /// The command needs another turn. Call `apply` again with the same command.
     Pending,
-    /// The command was a duplicate, was out of order, or came from an earlier boot of its node. It has no effect and no reply.
+    /// The command was a duplicate, was out of order, or came from an earlier boot of its node. A dropped command has no effect and
+    /// no reply.
     Dropped(Admission),
 }
 
@@ -88,7 +89,7 @@ impl Machine {
         }
     }
 
-    /// Copies the node-local settings from the machine that this one replaces.
+    /// Copies the node-local settings from `other`, the machine that is being replaced.
     pub fn inherit_settings(&mut self, other: &Machine) {
         self.max_level = other.max_level;
         self.kv.set_auto_compact_limit(other.kv.auto_compact_limit());
@@ -139,8 +140,10 @@ impl Machine {
 
     /// The realms that digests and snapshots cover. Level 1 had neither `catalog` nor `v2`.
     fn enabled_realms(&mut self) -> impl Iterator<Item = (RealmId, &mut dyn Realm)> {
-        let has_all = self.core.level() > 1;
-        self.realms_mut().into_iter().filter(move |(id, _)| has_all || !matches!(id, RealmId::Catalog | RealmId::V2))
+        let has_all_realms = self.core.level() > 1;
+        self.realms_mut()
+            .into_iter()
+            .filter(move |(id, _)| has_all_realms || !matches!(id, RealmId::Catalog | RealmId::V2))
     }
 
     fn realm(&self, realm_id: u8) -> Option<&dyn Realm> {
@@ -183,7 +186,7 @@ impl Machine {
     }
 
     /// Applies one command of the log, unless its origin's sequence number or its session's request number shows a duplicate.
-    /// `has_waiter` means that a client of this node needs the reply. It never affects replicated state.
+    /// `has_waiter` means that a client of this node needs the reply. The flag never affects replicated state.
     pub fn apply(
         &mut self,
         ctx: &ApplyContext,
@@ -264,7 +267,7 @@ impl Machine {
         body.len() - rest.len()
     }
 
-    /// Tells the realms that a batch has ended.
+    /// Tells the `core` realm that a batch has ended.
     pub fn end_batch(&mut self) {
         self.core.end_batch();
     }
@@ -338,7 +341,7 @@ impl Machine {
         self.is_mid_command && (self.tree.is_partially_applied() || self.v2.is_partially_applied())
     }
 
-    /// A hash of all realms. It is equal on all replicas at the same index.
+    /// A hash of all realms. Replicas at the same log index have the same hash.
     pub fn digest(&mut self) -> u128 {
         let mut digests = Vec::new();
         for (id, realm) in self.enabled_realms() {
@@ -380,10 +383,10 @@ impl Machine {
     /// Estimates the size of a snapshot. Also limits the `kv` history to the space that the rest of the state leaves.
     pub fn update_size_estimate(&mut self) -> u64 {
         let (records, bytes) = self.size();
-        let total = bytes + 8 * records + bytes / 64;
-        let rest = total - self.kv.history_bytes().0.min(total);
-        self.kv.set_history_space(self.size_limit.saturating_sub(rest));
-        total
+        let total_bytes = bytes + 8 * records + bytes / 64;
+        let non_history_bytes = total_bytes - self.kv.history_bytes().0.min(total_bytes);
+        self.kv.set_history_space(self.size_limit.saturating_sub(non_history_bytes));
+        total_bytes
     }
 
     /// Leader only: sets the state size for which a majority has disk space.

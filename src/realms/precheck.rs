@@ -1,7 +1,8 @@
-//! Checks the permission for a command of the `kv` or `core` realm before it is logged. `tree::precheck` does so for the tree.
+//! Checks the permission for a command of the `kv` or `core` realm before it is logged. `tree::precheck` checks the commands of the
+//! tree realm.
 //!
-//! The result of a precheck may hold a password hash, so clients must not be able to request one. A precheck is therefore a query
-//! of the `core` realm, because clients cannot choose the bytes of such queries.
+//! The result of a precheck may hold a password hash, so clients must not be able to request a precheck. A precheck is therefore a
+//! query of the `core` realm, because clients cannot choose the bytes of such queries.
 
 use quorate_state::{Command, Envelope, RealmId};
 
@@ -70,7 +71,7 @@ impl Machine {
         let result = match self.core().find_request(session, request) {
             _ if !is_core && session == 0 => kv.precheck(command, query_budget, &mut buffer),
             _ if !kv.is_auth_enabled() => Ok(PrecheckResult::Permitted),
-            // Exactly-once sessions have no user, so none can be opened while authentication is enabled.
+            // Exactly-once sessions have no user, so clients cannot open such sessions while authentication is enabled.
             _ if session == 0 => Err(Status::UserEmpty),
             RequestState::Rejected(Status::SessionExpired) => Err(Status::SessionExpired),
             _ if is_core && kind == core::CLOSE_SESSION => Ok(PrecheckResult::Permitted),

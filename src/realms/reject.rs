@@ -1,6 +1,6 @@
-//! Rejects writes before they are logged. The command is replaced by a rejection entry, which has the same envelope, marked as
-//! rejected, but not the payload. This keeps sequence numbers consecutive and makes all replicas reject the same commands. A door
-//! only has to translate the error.
+//! Rejects writes before they are logged. A rejection entry replaces the command in the log. The entry keeps the command's
+//! envelope, marked as rejected, and omits the payload. Sequence numbers therefore stay consecutive, and all replicas reject the
+//! same commands. A door only has to translate the error.
 //!
 //! An edge rejects a command that is too large for a batch. The leader rejects commands that add data unless a majority of the
 //! nodes has disk space for a larger state.

@@ -44,8 +44,8 @@ pub fn due_commands(realm: &mut impl Realm, now_ms: u64) -> Vec<(u8, Vec<u8>)> {
 /// Copies the tables of one realm into another, record by record, as loading a snapshot does.
 pub fn copy_tables(source: &impl Realm, target: &mut impl Realm) {
     for (table, copy) in source.tables().iter().zip(target.tables_mut()) {
-        let (mut frozen, mut builder) = (table.freeze(), Builder::new());
-        while let Some((key, value)) = frozen.next() {
+        let (mut frozen_table, mut builder) = (table.freeze(), Builder::new());
+        while let Some((key, value)) = frozen_table.next() {
             builder.push(&key.to_vec(), value).unwrap();
         }
         *copy = builder.finish();

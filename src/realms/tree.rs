@@ -4,8 +4,8 @@
 //! client's unchanged record. A reply is the part of the response after the xid (`zxid i64, err i32, body`). `read::Query`
 //! encodes queries. The realm does not store watches: it reports `changes`, and the edges fire the watches.
 //!
-//! Every write takes one zxid, even if it fails. Moving a session, announcing an address, and setting the secret or the
-//! settings take none.
+//! Every write takes one zxid, even if it fails. No zxid is taken to move a session, announce an address, or set the secret or the
+//! settings.
 
 pub mod acl;
 mod apply;
@@ -57,7 +57,8 @@ const SASL_LEVEL: u16 = 2;
 const META_RECORD_BYTES: usize = 17;
 
 /// The maximum number of ephemeral znodes that pending session expiries may delete. Deleting this many takes a few milliseconds,
-/// and expiring 10,000 sessions with 10 znodes each takes about 12 such rounds. Twice this value delayed other clients by 70 ms.
+/// and expiring 10,000 sessions with 10 znodes each takes about 12 such rounds. A limit twice as high delayed other clients by 70
+/// ms.
 const EXPIRING_NODES_MAX: usize = 8192;
 
 /// Settings that must be equal on all replicas, and are therefore set through the log.
@@ -162,7 +163,8 @@ impl Tree {
         self.zxid
     }
 
-    /// The number of further session expiries that may be proposed now. It is limited because client commands queue behind expiries.
+    /// The number of further session expiries that may be proposed now. The number is limited because client commands queue behind
+    /// expiries.
     fn expiry_budget(&self) -> usize {
         let mean_ephemerals = self.store.ephemeral_count as usize / self.sessions.len().max(1);
         (EXPIRING_NODES_MAX / (mean_ephemerals + 1)).max(1).saturating_sub(self.pending_expiries)
@@ -283,7 +285,7 @@ impl Realm for Tree {
     }
 
     fn rebuild(&mut self) -> Result<(), InconsistentState> {
-        let inconsistent = |reason: &str| InconsistentState { realm: "tree", reason: reason.into() };
+        let inconsistency_error = |reason: &str| InconsistentState { realm: "tree", reason: reason.into() };
         let tables = &mut self.store.tables;
         let Some(record) = tables[table::META].get(b"tree").and_then(|r| <[u8; META_RECORD_BYTES]>::try_from(r).ok())
         else {
@@ -291,15 +293,15 @@ impl Realm for Tree {
                 *self = Tree::new();
                 return Ok(());
             }
-            return Err(inconsistent("its counters are missing"));
+            return Err(inconsistency_error("its counters are missing"));
         };
         let u64_at = |offset: usize| u64::from_le_bytes(record[offset..offset + 8].try_into().unwrap());
         self.sessions = Sessions::from_table(&tables[table::SESSIONS])
-            .ok_or_else(|| inconsistent("a session's record is short"))?;
+            .ok_or_else(|| inconsistency_error("a session's record is short"))?;
         self.sessions.last_id = u64_at(8);
         self.zxid = u64_at(0);
         self.settings = Settings::from_byte(record[16]);
-        self.store.rebuild().map_err(inconsistent)
+        self.store.rebuild().map_err(inconsistency_error)
     }
 
     fn keep_alive(&mut self, id: u64, now: Nanos) -> bool {
@@ -347,7 +349,12 @@ impl Realm for Tree {
     }
 
     fn next_deadline(&self) -> Nanos {
-        let reap = if self.is_leader && !self.store.reapable_paths.is_empty() { self.next_reap_at } else { Nanos::MAX };
-        if self.is_config_stale && self.is_leader { Nanos(0) } else { self.sessions.timers.next_deadline().min(reap) }
+        let reap_deadline =
+            if self.is_leader && !self.store.reapable_paths.is_empty() { self.next_reap_at } else { Nanos::MAX };
+        if self.is_config_stale && self.is_leader {
+            Nanos(0)
+        } else {
+            self.sessions.timers.next_deadline().min(reap_deadline)
+        }
     }
 }

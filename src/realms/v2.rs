@@ -43,11 +43,11 @@ pub struct V2 {
     index: u64,
     /// The key prefix of the directory that is being removed, which can take several turns. `None` if no removal is in progress.
     removal_prefix: Option<Vec<u8>>,
-    /// The time of the last command. It is not part of the replicated state, since that command may have changed nothing.
+    /// The time of the last command. The time is not replicated state, because the last command may have changed nothing.
     latest_time: Nanos,
     /// A position in `EXPIRIES`. The leader has already proposed an `EXPIRE` command for each key before it.
     expiry_cursor: Vec<u8>,
-    counts: Cell<ActionCounts>,
+    action_counts: Cell<ActionCounts>,
 }
 
 /// An etcd error code and its cause: a path or a failed comparison.
@@ -106,9 +106,9 @@ impl V2 {
     }
 
     fn count_action(&self, action: Action, has_failed: bool) {
-        let mut counts = self.counts.get();
-        counts[action as usize][usize::from(has_failed)] += 1;
-        self.counts.set(counts);
+        let mut action_counts = self.action_counts.get();
+        action_counts[action as usize][usize::from(has_failed)] += 1;
+        self.action_counts.set(action_counts);
     }
 
     /// Continues removing a directory.
@@ -179,8 +179,8 @@ impl Realm for V2 {
     fn rebuild(&mut self) -> Result<(), InconsistentState> {
         let newest_key = self.tables[EVENTS].descend(Bound::Unbounded).next().map(|(key, _)| key.to_vec());
         let index = newest_key.map_or(Some(0), |key| Some(u64::from_be_bytes(key.try_into().ok()?)));
-        let inconsistent = || InconsistentState { realm: "v2", reason: "an event has no index".into() };
-        self.index = index.ok_or_else(inconsistent)?;
+        let inconsistency_error = || InconsistentState { realm: "v2", reason: "an event has no index".into() };
+        self.index = index.ok_or_else(inconsistency_error)?;
         Ok(())
     }
 
@@ -197,7 +197,7 @@ impl Realm for V2 {
     }
 
     fn next_deadline(&self) -> Nanos {
-        let next = self.tables[EXPIRIES].first_from(&self.expiry_cursor);
-        next.map_or(Nanos::MAX, |(expiry_key, _)| change::expiry_time(&expiry_key.to_vec()))
+        let next_expiry = self.tables[EXPIRIES].first_from(&self.expiry_cursor);
+        next_expiry.map_or(Nanos::MAX, |(expiry_key, _)| change::expiry_time(&expiry_key.to_vec()))
     }
 }

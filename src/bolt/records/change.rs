@@ -94,8 +94,8 @@ impl<'a> Change<'a> {
 
     /// The number of bytes that `put_value` appends.
     pub fn value_len(&self) -> usize {
-        let numbers = [self.create_revision, self.mod_revision, self.version, self.lease];
-        bytes_len(self.key) + bytes_len(self.value) + numbers.into_iter().map(number_len).sum::<usize>()
+        let integer_fields = [self.create_revision, self.mod_revision, self.version, self.lease];
+        bytes_len(self.key) + bytes_len(self.value) + integer_fields.into_iter().map(number_len).sum::<usize>()
     }
 }
 

@@ -88,15 +88,15 @@ impl Meta {
 
     pub fn encode(&self) -> Vec<Pair> {
         let revision = |main: u64| Revision { main, sub: 0 }.encode().to_vec();
-        let index = |number: u64| (number != 0).then(|| number.to_be_bytes().to_vec());
+        let encode_number = |number: u64| (number != 0).then(|| number.to_be_bytes().to_vec());
         let version = (!self.storage_version.is_empty()).then(|| self.storage_version.as_bytes().to_vec());
         let entries = [
             (CONF_STATE, self.conf_state.clone()),
-            (CONSISTENT_INDEX, index(self.consistent_index)),
+            (CONSISTENT_INDEX, encode_number(self.consistent_index)),
             (FINISHED_COMPACT, self.finished_compact.map(revision)),
             (SCHEDULED_COMPACT, self.scheduled_compact.map(revision)),
             (STORAGE_VERSION, version),
-            (TERM, index(self.term)),
+            (TERM, encode_number(self.term)),
         ];
         entries.into_iter().filter_map(|(name, value)| Some((name.to_vec(), value?))).collect()
     }

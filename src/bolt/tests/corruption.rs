@@ -38,8 +38,8 @@ fn random_damage_is_reported_or_harmless() {
                 // Corrupt the start of a page, which holds the header and the first elements.
                 2 => file[offset / 1024 * 1024 + offset % 64] ^= 1 << rng.below(8),
                 _ => {
-                    let from = rng.below(file.len() as u64) as usize / 1024 * 1024;
-                    file.copy_within(from..from + 1024, offset / 1024 * 1024);
+                    let source_offset = rng.below(file.len() as u64) as usize / 1024 * 1024;
+                    file.copy_within(source_offset..source_offset + 1024, offset / 1024 * 1024);
                 }
             }
         }
@@ -48,8 +48,8 @@ fn random_damage_is_reported_or_harmless() {
         }
         if rng.chance(0.1) && file.len() > 2048 {
             // Install a meta page that has a valid checksum but random contents.
-            let mut number = || rng.next_u64() >> rng.below(64);
-            let [root, freelist, page_count] = [number(), number(), number()];
+            let mut random_number = || rng.next_u64() >> rng.below(64);
+            let [root, freelist, page_count] = [random_number(), random_number(), random_number()];
             let page_size = 1 << rng.between(10, 13);
             install_meta(&mut file, Meta { page_size, root, freelist, page_count, txid: u64::MAX });
         }
@@ -73,26 +73,26 @@ fn the_checksum_detects_any_bit_flip() {
 /// One valid meta page is enough. If both are valid, the reader uses the newer page.
 #[test]
 fn one_meta_page_is_enough() {
-    for (file, size) in [(load_fixture(NESTED_DB), 1024), (load_fixture(COMPACTED_TWICE_DB), 4096)] {
+    for (file, page_size) in [(load_fixture(NESTED_DB), 1024), (load_fixture(COMPACTED_TWICE_DB), 4096)] {
         let expected = read_buckets(&mut Database::open(&file[..]).unwrap()).unwrap();
-        for offset in [HEADER_BYTES, size + HEADER_BYTES] {
+        for offset in [HEADER_BYTES, page_size + HEADER_BYTES] {
             let mut file = file.clone();
             file[offset + 20] ^= 1;
             assert!(read_buckets(&mut Database::open(&file[..]).unwrap()).unwrap() == expected);
         }
-        let mut both_corrupt = file.clone();
-        both_corrupt[HEADER_BYTES + 20] ^= 0xff;
-        both_corrupt[size + HEADER_BYTES + 20] ^= 0xff;
-        assert!(matches!(Database::open(&both_corrupt[..]), Err(Error::NotEtcdFile(_))));
-        for length in [0, 10, 79, 1000, size, 3 * size] {
+        let mut corrupt_file = file.clone();
+        corrupt_file[HEADER_BYTES + 20] ^= 0xff;
+        corrupt_file[page_size + HEADER_BYTES + 20] ^= 0xff;
+        assert!(matches!(Database::open(&corrupt_file[..]), Err(Error::NotEtcdFile(_))));
+        for length in [0, 10, 79, 1000, page_size, 3 * page_size] {
             assert!(Database::open(&file[..length]).is_err());
         }
     }
-    let meta = |page_count, txid| Meta { page_size: 4096, root: 3, freelist: 2, page_count, txid };
+    let make_meta = |page_count, txid| Meta { page_size: 4096, root: 3, freelist: 2, page_count, txid };
     for (first_txid, second_txid, page_count) in [(5, 4, 4), (5, 6, 6)] {
         let mut file = vec![0; 7 * 4096];
-        install_meta(&mut file, meta(4, first_txid));
-        install_meta(&mut file[4096..], meta(6, second_txid));
+        install_meta(&mut file, make_meta(4, first_txid));
+        install_meta(&mut file[4096..], make_meta(6, second_txid));
         assert_eq!(Database::open(&file[..]).unwrap().meta().page_count, page_count);
     }
 }
@@ -100,8 +100,8 @@ fn one_meta_page_is_enough() {
 /// Overwrites a part of a page in a small file, and returns the error.
 fn corruption_error(page: usize, offset: usize, bytes: &[u8]) -> String {
     // Pages 3 to 5 are the leaves of bucket "a" and page 6 is their branch. Page 7 is bucket "b" and page 8 is the root bucket.
-    let pairs = |count: u8| (1..=count).map(|n| (vec![n], vec![0; 2000])).collect::<Vec<_>>();
-    let mut file = write_database(&[("a".to_owned(), pairs(5)), ("b".to_owned(), pairs(1))]);
+    let make_pairs = |count: u8| (1..=count).map(|n| (vec![n], vec![0; 2000])).collect::<Vec<_>>();
+    let mut file = write_database(&[("a".to_owned(), make_pairs(5)), ("b".to_owned(), make_pairs(1))]);
     read_all(&file).unwrap();
     file.truncate(file.len() - CHECKSUM_BYTES);
     file[page * 4096 + offset..][..bytes.len()].copy_from_slice(bytes);

@@ -142,17 +142,17 @@ fn users_and_leases_are_read_correctly() {
     assert!(bob.password.starts_with(b"$2a$10$"));
 
     let mut roles = database.bucket(AUTH_ROLES).unwrap().unwrap();
-    let reader = roles.next_record(Role::from_entry).unwrap().unwrap();
-    let permission = |perm_type: PermissionType, key: &str, range_end: &str| Permission {
+    let reader_role = roles.next_record(Role::from_entry).unwrap().unwrap();
+    let make_permission = |perm_type: PermissionType, key: &str, range_end: &str| Permission {
         perm_type: perm_type.into(),
         key: key.into(),
         range_end: range_end.into(),
     };
     let permissions = [
-        permission(PermissionType::Read, "/registry/a", "/registry/b"),
-        permission(PermissionType::ReadWrite, "x", "y"),
+        make_permission(PermissionType::Read, "/registry/a", "/registry/b"),
+        make_permission(PermissionType::ReadWrite, "x", "y"),
     ];
-    assert_eq!((&reader.name[..], &reader.permissions[..]), (&b"reader"[..], &permissions[..]));
+    assert_eq!((&reader_role.name[..], &reader_role.permissions[..]), (&b"reader"[..], &permissions[..]));
 
     let mut ttls = Vec::new();
     let mut leases = database.bucket(LEASE).unwrap().unwrap();

@@ -36,12 +36,12 @@ fn all_buckets_may_be_empty() {
 /// Tests key counts near the points at which the tree gains a page or a level.
 #[test]
 fn trees_grow_level_by_level() {
-    let pairs = |count: u32| (0..count).map(|n| (n.to_be_bytes().to_vec(), vec![0; 500]));
+    let make_pairs = |count: u32| (0..count).map(|n| (n.to_be_bytes().to_vec(), vec![0; 500]));
     for count in (1..30).chain(1_400..1_480) {
-        assert_round_trip(vec![bucket("a", pairs(count)), bucket("b", pairs(3))]);
+        assert_round_trip(vec![bucket("a", make_pairs(count)), bucket("b", make_pairs(3))]);
     }
     // This tree has three levels of branches.
-    assert_round_trip(vec![bucket("a", pairs(200_000))]);
+    assert_round_trip(vec![bucket("a", make_pairs(200_000))]);
 }
 
 #[test]
@@ -74,10 +74,10 @@ fn branches_have_two_children_or_more() {
 
 #[test]
 fn writing_fails_if_the_data_differs_from_the_plan() {
-    let mut plan = LayoutPlanner::default();
-    plan.begin_bucket("a");
-    plan.put(b"k", 9_000);
-    let mut writer = Writer::new(plan.finish());
+    let mut planner = LayoutPlanner::default();
+    planner.begin_bucket("a");
+    planner.put(b"k", 9_000);
+    let mut writer = Writer::new(planner.finish());
     writer.begin_bucket("a");
     writer.put(b"k", &[0; 90]);
     assert!(writer.finish().is_err());
@@ -87,7 +87,7 @@ fn writing_fails_if_the_data_differs_from_the_plan() {
 /// two revisions hold many changes.
 fn sample_state(key_count: u64) -> Buckets {
     let mut changes = Vec::new();
-    let mut put = |revision: Revision, change: Change<'_>| changes.push(to_pair(&Change { revision, ..change }));
+    let mut add_change = |revision: Revision, change: Change<'_>| changes.push(to_pair(&Change { revision, ..change }));
     for n in 0..key_count {
         let main = if n < key_count / 2 { n + 2 } else { key_count / 2 + 2 };
         let revision = Revision { main, sub: n.saturating_sub(key_count / 2) };
@@ -95,7 +95,7 @@ fn sample_state(key_count: u64) -> Buckets {
         let lease = if n % 3 == 0 { 77 } else { 0 };
         let (create_revision, mod_revision) = (main, main);
         let change = Change { key: name.as_bytes(), value: &value, version: 1, lease, ..Change::default() };
-        put(revision, Change { create_revision, mod_revision, ..change });
+        add_change(revision, Change { create_revision, mod_revision, ..change });
     }
     let main = key_count / 2 + 3;
     for (sub, n) in (0..key_count).filter(|n| n % 5 == 0 || n % 7 == 0).enumerate() {
@@ -103,19 +103,19 @@ fn sample_state(key_count: u64) -> Buckets {
         let change = Change { key: name.as_bytes(), ..Change::default() };
         let create_revision = (n + 2).min(key_count / 2 + 2);
         let update = Change { create_revision, mod_revision: main, version: 2, value: b"again", ..change };
-        put(revision, if n % 7 == 0 { Change { is_deletion: true, ..change } } else { update });
+        add_change(revision, if n % 7 == 0 { Change { is_deletion: true, ..change } } else { update });
     }
     let value = vec![b'l'; 1_400_000];
     let (main, key) = (main + 1, b"/long");
     let large_put = Change { key, value: &value, version: 1, ..Change::default() };
-    put(Revision { main, sub: 0 }, Change { create_revision: main, mod_revision: main, ..large_put });
+    add_change(Revision { main, sub: 0 }, Change { create_revision: main, mod_revision: main, ..large_put });
 
     let meta = Meta { consistent_index: 9, term: 2, storage_version: "3.6.0".to_owned(), ..Meta::default() };
     let lease = |id| Lease { id, ttl: 86_400, remaining_ttl: 0 }.to_entry();
     let permission =
         Permission { perm_type: PermissionType::ReadWrite.into(), key: "/state/".into(), range_end: "/state0".into() };
     let user = User { name: "root".into(), password: "$2a$10$".into(), roles: vec!["root".into()], options: None };
-    let role = |name: &str, permissions| Role { name: name.into(), permissions }.to_entry();
+    let encode_role = |name: &str, permissions| Role { name: name.into(), permissions }.to_entry();
     let peer_urls = vec!["http://127.0.0.1:2380".to_owned()];
     let member = Member { id: 0x8e9e05c52164694d, peer_urls, name: "a".to_owned(), ..Member::default() };
     let buckets = [
@@ -124,7 +124,7 @@ fn sample_state(key_count: u64) -> Buckets {
         (LEASE, vec![lease(77), lease(1 << 62)]),
         (AUTH, Auth { enabled: false, revision: 4 }.encode()),
         (AUTH_USERS, vec![user.to_entry()]),
-        (AUTH_ROLES, vec![role("reader", vec![permission]), role("root", vec![])]),
+        (AUTH_ROLES, vec![encode_role("reader", vec![permission]), encode_role("root", vec![])]),
         (ALARM, vec![]),
         (CLUSTER, Cluster { version: "3.6.0".to_owned(), downgrade: None }.encode()),
         (MEMBERS, vec![member.encode()]),

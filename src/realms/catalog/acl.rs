@@ -75,7 +75,8 @@ impl State {
         Some((id, Grant::open(record)?))
     }
 
-    /// Whether a session or token has the same first half as `id`. That half identifies the timer, so it must be unique.
+    /// Whether the id of any session or token has the same first half as `id`. Timers are keyed by the first half of an id, so the
+    /// first half must be unique.
     pub(super) fn has_id_prefix(&self, id: &Id) -> bool {
         let id_prefix = id.first_chunk().expect("an id has 16 bytes");
         let session = self.table(TableId::Sessions).first_from(id_prefix);
@@ -85,27 +86,30 @@ impl State {
 }
 
 impl Catalog {
-    pub(super) fn apply_acl_op(&mut self, verb: Verb, kind: AclKind, id: Id, requested: Grant<'_>) -> OpOutcome {
+    pub(super) fn apply_acl_op(&mut self, verb: Verb, kind: AclKind, id: Id, requested_grant: Grant<'_>) -> OpOutcome {
         let record = self.state.copy_record(TableId::Grants, &acl_key(kind, &id));
-        let old = record.as_deref().and_then(Grant::open);
-        let name_owner = self.state.grant_id_by_name(kind, requested.name);
+        let old_grant = record.as_deref().and_then(Grant::open);
+        let name_owner = self.state.grant_id_by_name(kind, requested_grant.name);
         let (index, now, wall_ms) = (self.execution.index, self.execution.now.0, self.execution.wall_ms);
-        let new = match (verb, old) {
+        let new_grant = match (verb, old_grant) {
             (Verb::Delete, _) => {
                 self.delete_grant(kind, &id);
                 return Ok(true);
             }
             // Check that the grant has not changed since the request was prepared. A zero id checks all grants.
             (Verb::CheckIndex, _) => {
-                let current_index =
-                    if id == [0; 16] { Some(self.state.topic_index(Topic::Grants)) } else { old.map(|old| old.modify) };
-                return match current_index == Some(requested.modify) {
+                let current_index = if id == [0; 16] {
+                    Some(self.state.topic_index(Topic::Grants))
+                } else {
+                    old_grant.map(|old_grant| old_grant.modify)
+                };
+                return match current_index == Some(requested_grant.modify) {
                     true => Ok(true),
                     false => Err("a concurrent request has changed the ACLs; try again".into()),
                 };
             }
-            (Verb::Cas, None) if name_owner.is_none() && requested.name.len() <= KEY_MAX => {
-                let (expires_ms, ttl_ms) = match (requested.expires_ms, requested.ttl / 1_000_000) {
+            (Verb::Cas, None) if name_owner.is_none() && requested_grant.name.len() <= KEY_MAX => {
+                let (expires_ms, ttl_ms) = match (requested_grant.expires_ms, requested_grant.ttl / 1_000_000) {
                     (0, 0) => (0, 0),
                     (0, ttl_ms) => (wall_ms + ttl_ms, ttl_ms),
                     (expires_ms, _) => (expires_ms, expires_ms.saturating_sub(wall_ms)),
@@ -120,25 +124,25 @@ impl Catalog {
                     return Ok(false);
                 }
                 let ttl = ttl_ms * 1_000_000;
-                Grant { create: index, created_ms: wall_ms, expires_ms, ttl, issued_at: now, ..requested }
+                Grant { create: index, created_ms: wall_ms, expires_ms, ttl, issued_at: now, ..requested_grant }
             }
-            (Verb::Set, Some(old)) if kind == AclKind::Token || name_owner.is_none_or(|owner| owner == id) => {
-                let Grant { create, created_ms, expires_ms, ttl, issued_at, .. } = old;
-                let name = if kind == AclKind::Token { old.name } else { requested.name };
-                Grant { name, create, created_ms, expires_ms, ttl, issued_at, ..requested }
+            (Verb::Set, Some(old_grant)) if kind == AclKind::Token || name_owner.is_none_or(|owner| owner == id) => {
+                let Grant { create, created_ms, expires_ms, ttl, issued_at, .. } = old_grant;
+                let name = if kind == AclKind::Token { old_grant.name } else { requested_grant.name };
+                Grant { name, create, created_ms, expires_ms, ttl, issued_at, ..requested_grant }
             }
             _ => return Ok(false),
         };
-        if old.is_none_or(|old| !old.same_content(&new)) {
-            let new = Grant { modify: index, ..new };
-            self.state.put(TableId::Grants, &acl_key(kind, &id), &new.encode());
+        if old_grant.is_none_or(|old_grant| !old_grant.same_content(&new_grant)) {
+            let new_grant = Grant { modify: index, ..new_grant };
+            self.state.put(TableId::Grants, &acl_key(kind, &id), &new_grant.encode());
             let names = self.state.table_mut(TableId::GrantNames);
-            if let Some(old) = old {
-                names.remove(&acl_key(kind, old.name.as_bytes()));
-            } else if new.ttl > 0 {
-                self.execution.timers.push((id, Nanos(new.ttl)));
+            if let Some(old_grant) = old_grant {
+                names.remove(&acl_key(kind, old_grant.name.as_bytes()));
+            } else if new_grant.ttl > 0 {
+                self.execution.timers.push((id, Nanos(new_grant.ttl)));
             }
-            self.state.put(TableId::GrantNames, &acl_key(kind, new.name.as_bytes()), &id);
+            self.state.put(TableId::GrantNames, &acl_key(kind, new_grant.name.as_bytes()), &id);
             self.mark_changed(Topic::Grants);
         }
         if let Some(grant) = self.state.grant(kind, &id) {
@@ -150,12 +154,12 @@ impl Catalog {
 
     /// Deletes a grant. Links to it remain, but confer no permissions.
     pub(super) fn delete_grant(&mut self, kind: AclKind, id: &Id) {
-        let Some(old) = self.state.grant(kind, id) else { return };
-        let name = acl_key(kind, old.name.as_bytes());
-        if old.ttl > 0 {
+        let Some(old_grant) = self.state.grant(kind, id) else { return };
+        let name_key = acl_key(kind, old_grant.name.as_bytes());
+        if old_grant.ttl > 0 {
             self.execution.timers.push((*id, Nanos(0)));
         }
-        self.state.table_mut(TableId::GrantNames).remove(&name);
+        self.state.table_mut(TableId::GrantNames).remove(&name_key);
         self.state.table_mut(TableId::Grants).remove(&acl_key(kind, id));
         self.mark_changed(Topic::Grants);
     }

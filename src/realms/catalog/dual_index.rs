@@ -8,16 +8,16 @@ use quorate_state::Table;
 use super::State;
 use super::tables::TableId;
 
-fn by_key(key: &[u8]) -> Vec<u8> {
+fn forward_key(key: &[u8]) -> Vec<u8> {
     [b"k", key].concat()
 }
 
-fn by_number(number: u64, key: &[u8]) -> Vec<u8> {
+fn reverse_key(number: u64, key: &[u8]) -> Vec<u8> {
     [b"n", &number.to_be_bytes()[..], key].concat()
 }
 
-/// The inverse of `by_number`.
-fn decode_by_number(table_key: &[u8]) -> Option<(u64, Vec<u8>)> {
+/// The inverse of `reverse_key`.
+fn decode_reverse_key(table_key: &[u8]) -> Option<(u64, Vec<u8>)> {
     let (number, key) = table_key.strip_prefix(b"n")?.split_first_chunk()?;
     Some((u64::from_be_bytes(*number), key.to_vec()))
 }
@@ -27,25 +27,25 @@ fn decode_number(value: &[u8]) -> u64 {
 }
 
 pub fn get(table: &Table, key: &[u8]) -> Option<u64> {
-    table.get(&by_key(key)).map(decode_number)
+    table.get(&forward_key(key)).map(decode_number)
 }
 
 pub fn set(state: &mut State, table_id: TableId, key: &[u8], number: u64) {
     remove(state.table_mut(table_id), key);
-    state.put(table_id, &by_key(key), &number.to_le_bytes());
-    state.put(table_id, &by_number(number, key), &[]);
+    state.put(table_id, &forward_key(key), &number.to_le_bytes());
+    state.put(table_id, &reverse_key(number, key), &[]);
 }
 
 pub fn remove(table: &mut Table, key: &[u8]) {
-    if let Some(old) = get(table, key) {
-        table.remove(&by_key(key));
-        table.remove(&by_number(old, key));
+    if let Some(old_number) = get(table, key) {
+        table.remove(&forward_key(key));
+        table.remove(&reverse_key(old_number, key));
     }
 }
 
 /// Returns a key that has this number.
 pub fn find_key(table: &Table, number: u64) -> Option<Vec<u8>> {
-    let start = by_number(number, b"");
+    let start = reverse_key(number, b"");
     let (found_key, _) = table.first_from(&start)?;
     found_key.to_vec().strip_prefix(&start[..]).map(<[u8]>::to_vec)
 }
@@ -57,16 +57,16 @@ pub fn entries(table: &Table) -> impl Iterator<Item = (u64, Vec<u8>)> {
 
 /// The key with the smallest number.
 pub fn first(table: &Table) -> Option<(u64, Vec<u8>)> {
-    decode_by_number(&table.first_from(b"n")?.0.to_vec())
+    decode_reverse_key(&table.first_from(b"n")?.0.to_vec())
 }
 
 /// The keys whose number is greater than `threshold`, ordered by number.
 pub fn entries_after(table: &Table, threshold: u64) -> impl Iterator<Item = (u64, Vec<u8>)> {
-    let start = by_number(threshold.saturating_add(1), b"");
-    table.ascend(Bound::Included(&start)).map_while(|(table_key, _)| decode_by_number(&table_key.to_vec()))
+    let start = reverse_key(threshold.saturating_add(1), b"");
+    table.ascend(Bound::Included(&start)).map_while(|(table_key, _)| decode_reverse_key(&table_key.to_vec()))
 }
 
 /// The largest number among the keys with this prefix.
 pub fn max_number(table: &Table, prefix: &[u8]) -> u64 {
-    table.scan_prefix(&by_key(prefix)).map(|(_, value)| decode_number(value)).max().unwrap_or(0)
+    table.scan_prefix(&forward_key(prefix)).map(|(_, value)| decode_number(value)).max().unwrap_or(0)
 }

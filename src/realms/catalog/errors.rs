@@ -40,8 +40,9 @@ pub(super) fn check_session(key: &[u8], entry: Option<Entry<'_>>, session: Optio
     if entry.session == session {
         return Ok(());
     }
-    let [actual, expected] = [entry.session, session].map(|id| id.as_ref().map(format_uuid).unwrap_or_default());
-    Err(format!("failed session check for key {key}, current session {actual:?} != {expected:?}"))
+    let [actual_session, expected_session] =
+        [entry.session, session].map(|id| id.as_ref().map(format_uuid).unwrap_or_default());
+    Err(format!("failed session check for key {key}, current session {actual_session:?} != {expected_session:?}"))
 }
 
 pub(super) fn check_index(key: &[u8], entry: Option<Entry<'_>>, index: u64) -> Result<(), String> {
@@ -56,19 +57,19 @@ pub(super) fn check_index(key: &[u8], entry: Option<Entry<'_>>, index: u64) -> R
 /// Returns the error text for an operation whose condition did not hold in a transaction. Outside a transaction, the client gets
 /// `false` instead of an error.
 pub(super) fn condition_failed(op: &Op<'_>) -> String {
-    let action = |verb: &Verb| if *verb == Verb::DeleteCas { "delete" } else { "set" };
+    let action_name = |verb: &Verb| if *verb == Verb::DeleteCas { "delete" } else { "set" };
     match op {
         Op::Key(Verb::Lock, key, _) => format!("failed to lock key {}, lock is already held", quoted(key)),
         Op::Key(Verb::Unlock, key, _) => {
             format!("failed to unlock key {}, lock isn't held, or is held by another session", quoted(key))
         }
-        Op::Key(verb, key, _) => format!("failed to {} key {}, index is stale", action(verb), quoted(key)),
-        Op::Node(verb, node) => format!("failed to {} node {:?}, index is stale", action(verb), node.name),
+        Op::Key(verb, key, _) => format!("failed to {} key {}, index is stale", action_name(verb), quoted(key)),
+        Op::Node(verb, node) => format!("failed to {} node {:?}, index is stale", action_name(verb), node.name),
         Op::Service(verb, node, service) => {
-            format!("failed to {} service {:?} on node {node:?}, index is stale", action(verb), service.id)
+            format!("failed to {} service {:?} on node {node:?}, index is stale", action_name(verb), service.id)
         }
         Op::Check(verb, node, check) => {
-            format!("failed to {} check {:?} on node {node:?}, index is stale", action(verb), check.id)
+            format!("failed to {} check {:?} on node {node:?}, index is stale", action_name(verb), check.id)
         }
         _ => "its condition does not hold".into(),
     }

@@ -13,23 +13,32 @@ impl Catalog {
     /// Sets a node's coordinate. An unknown node is ignored.
     pub(super) fn set_coordinate(&mut self, coordinate: Coordinate<'_>) {
         let Some(node) = self.state.node(coordinate.node) else { return };
-        let old = self.state.coordinate(coordinate.node);
+        let old_coordinate = self.state.coordinate(coordinate.node);
         let index = self.execution.index;
-        let new =
-            Coordinate { create: old.map_or(index, |old| old.create), modify: index, node: node.name, ..coordinate };
-        if old.is_some_and(|old| old.same_content(&new)) {
+        let new_coordinate = Coordinate {
+            create: old_coordinate.map_or(index, |old_coordinate| old_coordinate.create),
+            modify: index,
+            node: node.name,
+            ..coordinate
+        };
+        if old_coordinate.is_some_and(|old_coordinate| old_coordinate.same_content(&new_coordinate)) {
             return;
         }
-        self.state.put(TableId::Coordinates, &key(&[coordinate.node]), &new.encode());
+        self.state.put(TableId::Coordinates, &key(&[coordinate.node]), &new_coordinate.encode());
         self.mark_changed(Topic::Coordinates);
     }
 
     pub(super) fn set_autopilot_config(&mut self, verb: Verb, config: AutopilotConfig<'_>) -> bool {
-        let (index, old) = (self.execution.index, self.state.autopilot_config());
-        if verb == Verb::Cas && old.map_or(1, |old| old.modify) != config.modify {
+        let (index, old_config) = (self.execution.index, self.state.autopilot_config());
+        if verb == Verb::Cas && old_config.map_or(1, |old_config| old_config.modify) != config.modify {
             return false;
         }
-        let record = AutopilotConfig { create: old.map_or(index, |old| old.create), modify: index, ..config }.encode();
+        let record = AutopilotConfig {
+            create: old_config.map_or(index, |old_config| old_config.create),
+            modify: index,
+            ..config
+        }
+        .encode();
         self.state.put(TableId::Meta, b"s", &record);
         self.execution.has_changed = true;
         true

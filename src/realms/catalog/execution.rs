@@ -100,9 +100,9 @@ pub(super) struct Execution {
 }
 
 impl Execution {
-    /// Returns the create index for a record that is being written. `old` is the create index of the existing record.
-    pub fn create_index_for(&self, old: Option<u64>) -> u64 {
-        old.unwrap_or(if self.create_index > 0 { self.create_index } else { self.index })
+    /// Returns the create index for a record that is being written. `old_index` is the create index of the existing record.
+    pub fn create_index_for(&self, old_index: Option<u64>) -> u64 {
+        old_index.unwrap_or(if self.create_index > 0 { self.create_index } else { self.index })
     }
 
     /// Queues a step that wakes the queries on each service of a node. A repeated call for the same node is skipped, except in a
@@ -360,7 +360,7 @@ impl Catalog {
         Ok(true)
     }
 
-    /// Runs up to `remaining_steps` steps. Returns true if none remain.
+    /// Runs up to `remaining_steps` steps. Returns true if all queued steps have run.
     pub(super) fn run_steps(&mut self, remaining_steps: &mut usize) -> bool {
         while let Some(mut step) = self.execution.steps.pop() {
             if *remaining_steps == 0 {
@@ -379,7 +379,7 @@ impl Catalog {
 
     /// Processes the step's next record. Returns `None` if the step has no more records.
     fn run_step(&mut self, step: &mut Step) -> Option<()> {
-        let last_name = |table_key: &[u8]| {
+        let extract_last_name = |table_key: &[u8]| {
             let name = table_key.rsplit(|byte| *byte == 0).next().unwrap_or_default();
             String::from_utf8_lossy(name).into_owned()
         };
@@ -395,14 +395,14 @@ impl Catalog {
             }
             Step::DeleteChecks { node, prefix } => {
                 let check_key = self.first_key_with_prefix(TableId::ChecksByService, prefix)?;
-                self.delete_check(node, &last_name(&check_key));
+                self.delete_check(node, &extract_last_name(&check_key));
             }
             Step::DeleteServices(node) => {
                 let service_key = self.first_key_with_prefix(TableId::Services, &key(&[node, ""]))?;
-                self.delete_service(node, &last_name(&service_key));
+                self.delete_service(node, &extract_last_name(&service_key));
             }
             Step::Replay { ops, offset } => self.replay(ops, offset)?,
-            Step::ReplayStaged(staged) => self.schedule_staged_slice(staged)?,
+            Step::ReplayStaged(staging_table) => self.schedule_staged_slice(staging_table)?,
             Step::ExpireKeys => self.expire_next_key()?,
             Step::DeleteQueries(session) => self.delete_query(&self.first_session_query(session)?),
             Step::NotifyServices { node, next_key } => {

@@ -127,13 +127,13 @@ impl Catalog {
 
     fn expire_check(&mut self, node: &str, id: &str) {
         let record = self.state.copy_record(TableId::Checks, &key(&[node, id]));
-        let Some(old) = record.as_deref().and_then(Check::open) else { return };
-        let output = match old.output {
+        let Some(old_check) = record.as_deref().and_then(Check::open) else { return };
+        let output = match old_check.output {
             "" => "TTL expired".into(),
             last_output => format!("TTL expired (last output before timeout follows): {last_output}"),
         };
-        // This cannot fail, because the check, its node and its service exist.
-        let _ = self.put_check(node, Check { status: CRITICAL, output: &output, ..old });
+        // `put_check` cannot fail here, because the check, its node and its service exist.
+        let _ = self.put_check(node, Check { status: CRITICAL, output: &output, ..old_check });
     }
 
     /// Recreates the timers from the table, since snapshots do not hold them. See `Realm::rebuild`.

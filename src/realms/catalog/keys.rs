@@ -10,8 +10,8 @@ use super::tables::{KEY_MAX, TableId};
 use super::topics::{Notification, Topic};
 use super::{Catalog, dual_index, errors};
 
-/// The maximum number of records in the tombstone table, where each tombstone takes two. Tombstones let a prefix's index reflect
-/// deletions.
+/// The maximum number of records in the tombstone table. Each tombstone takes two records. Tombstones make the index of a prefix
+/// grow when a key under the prefix is deleted.
 const TOMBSTONE_RECORDS_MAX: u64 = 2 * 4096;
 
 /// Returns the key under which the tombstone table records the deletion of `key`. With `is_tree`, `key` is a deleted prefix.
@@ -24,8 +24,8 @@ impl Catalog {
         if key.len() > KEY_MAX {
             return Err(format!("a key has at most {KEY_MAX} bytes"));
         }
-        let old = self.state.entry(key);
-        let modify_index = old.map(|old| old.modify);
+        let old_entry = self.state.entry(key);
+        let modify_index = old_entry.map(|old_entry| old_entry.modify);
         match verb {
             Verb::Set | Verb::Cas => {
                 // For `Cas`, index 0 requires that the key does not exist.
@@ -33,13 +33,13 @@ impl Catalog {
                 if verb == Verb::Cas && !is_match {
                     return Ok(false);
                 }
-                self.put_key(key, entry, old.and_then(|old| old.session));
+                self.put_key(key, entry, old_entry.and_then(|old_entry| old_entry.session));
                 self.on_key_written(key, is_txn);
             }
             Verb::Lock => return self.lock(key, entry, is_txn),
             Verb::Unlock => {
                 let holder = entry.session.ok_or("missing session")?;
-                if old.and_then(|old| old.session) != Some(holder) {
+                if old_entry.and_then(|old_entry| old_entry.session) != Some(holder) {
                     return Ok(false);
                 }
                 self.put_key(key, entry, None);
@@ -83,18 +83,18 @@ impl Catalog {
     /// Writes a key, unless that would change nothing.
     fn put_key(&mut self, key: &[u8], entry: Entry<'_>, session: Option<Id>) {
         let index = self.execution.index;
-        let old = self.state.entry(key);
-        let old_holder = old.and_then(|old| old.session);
-        let lock_index =
-            old.map_or(entry.lock_index, |old| old.lock_index) + u64::from(session.is_some() && old_holder.is_none());
-        let create = self.execution.create_index_for(old.map(|old| old.create));
-        let new = Entry { create, modify: index, lock_index, session, ..entry };
-        if old.is_some_and(|old| Entry { modify: old.modify, ..new } == old) {
+        let old_entry = self.state.entry(key);
+        let old_holder = old_entry.and_then(|old_entry| old_entry.session);
+        let lock_index = old_entry.map_or(entry.lock_index, |old_entry| old_entry.lock_index)
+            + u64::from(session.is_some() && old_holder.is_none());
+        let create = self.execution.create_index_for(old_entry.map(|old_entry| old_entry.create));
+        let new_entry = Entry { create, modify: index, lock_index, session, ..entry };
+        if old_entry.is_some_and(|old_entry| Entry { modify: old_entry.modify, ..new_entry } == old_entry) {
             return;
         }
         let mut record = std::mem::take(&mut self.record_buf);
         record.clear();
-        new.write(&mut record);
+        new_entry.write(&mut record);
         self.state.put(TableId::Keys, key, &record);
         self.record_buf = record;
         self.update_lock_holder(key, old_holder, session);
@@ -117,8 +117,8 @@ impl Catalog {
 
     /// Deletes a key. With `with_tombstone`, also records a tombstone and wakes queries on the key.
     pub(super) fn remove_key(&mut self, key: &[u8], with_tombstone: bool) {
-        let Some(old) = self.state.entry(key) else { return };
-        let holder = old.session;
+        let Some(old_entry) = self.state.entry(key) else { return };
+        let holder = old_entry.session;
         self.state.table_mut(TableId::Keys).remove(key);
         self.update_lock_holder(key, holder, None);
         if with_tombstone {
@@ -146,16 +146,16 @@ impl Catalog {
         if delete_keys {
             self.remove_key(key, true);
         } else if let Some(record) = self.state.copy_record(TableId::Keys, key)
-            && let Some(old) = Entry::open(&record)
+            && let Some(old_entry) = Entry::open(&record)
         {
-            self.put_key(key, old, None);
+            self.put_key(key, old_entry, None);
         }
         self.state.table_mut(TableId::SessionLocks).remove(&[&id[..], key].concat());
         if lock_delay > 0 {
             let now = self.execution.now.0;
             dual_index::set(&mut self.state, TableId::LockDelays, key, now.saturating_add(lock_delay));
             let delays = self.state.table_mut(TableId::LockDelays);
-            // Remove up to two expired delays for each new one, so that they do not accumulate.
+            // Remove up to two expired delays whenever a delay is added, so that expired delays do not accumulate.
             for _ in 0..2 {
                 match dual_index::first(delays) {
                     Some((deadline, key)) if deadline <= now => dual_index::remove(delays, &key),

@@ -43,7 +43,7 @@ impl Usage {
         self.dropped_bytes > 0
     }
 
-    /// Drops the results if they exceed `RESULT_BYTES_MAX`. If the limits are enforced, this also fails the operation.
+    /// Drops the results if they exceed `RESULT_BYTES_MAX`. If the limits are enforced, the operation also fails.
     pub fn check_results(&mut self, results: &mut Vec<u8>) -> Result<(), OpError> {
         if results.len() <= RESULT_BYTES_MAX {
             return Ok(());
@@ -77,7 +77,7 @@ impl Usage {
         prefix: &[u8],
         results: &mut Vec<u8>,
     ) -> Result<(), OpError> {
-        let mut visible_keys = 0;
+        let mut visible_key_count = 0;
         for (key, entry) in state.entries(prefix, b"") {
             self.visits += 1;
             if self.is_enforced && self.visits > VISITS_MAX {
@@ -88,8 +88,8 @@ impl Usage {
             if !authorizer.can_read(Resource::Key, &key) {
                 continue;
             }
-            visible_keys += 1;
-            if visible_keys > TREE_KEYS_MAX {
+            visible_key_count += 1;
+            if visible_key_count > TREE_KEYS_MAX {
                 return Err(format!(
                     "a transaction that writes reads at most {TREE_KEYS_MAX} keys with one operation; read them in one of their own"
                 ));

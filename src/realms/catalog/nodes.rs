@@ -9,52 +9,56 @@ use super::topics::{Notification, Topic};
 use super::{Catalog, SERF_CHECK_ID};
 
 impl Catalog {
-    pub(super) fn apply_node_op(&mut self, verb: Verb, requested: Node<'_>) -> OpOutcome {
-        let old =
-            if requested.id.is_empty() { self.state.node(requested.name) } else { self.state.node_by_id(requested.id) };
-        let modify_index = old.map(|old| old.modify);
+    pub(super) fn apply_node_op(&mut self, verb: Verb, requested_node: Node<'_>) -> OpOutcome {
+        let old_node = if requested_node.id.is_empty() {
+            self.state.node(requested_node.name)
+        } else {
+            self.state.node_by_id(requested_node.id)
+        };
+        let modify_index = old_node.map(|old_node| old_node.modify);
         match verb {
-            Verb::Set => self.put_node(requested)?,
-            Verb::Cas if self.state.node(requested.name).map_or(0, |old| old.modify) == requested.modify => {
-                self.put_node(requested)?;
+            Verb::Set => self.put_node(requested_node)?,
+            Verb::Cas
+                if self.state.node(requested_node.name).map_or(0, |old_node| old_node.modify)
+                    == requested_node.modify =>
+            {
+                self.put_node(requested_node)?;
             }
-            Verb::DeleteCas if modify_index != Some(requested.modify) => return Ok(false),
+            Verb::DeleteCas if modify_index != Some(requested_node.modify) => return Ok(false),
             Verb::Delete | Verb::DeleteCas => {
-                self.delete_node(requested.name);
+                self.delete_node(requested_node.name);
                 return Ok(true);
             }
             _ => return Ok(false),
         }
-        if let Some(node) = self.state.node(requested.name) {
+        if let Some(node) = self.state.node(requested_node.name) {
             OpResult::Node(node).write(&mut self.execution.results);
         }
         Ok(true)
     }
 
-    pub(super) fn put_node(&mut self, requested: Node<'_>) -> Result<(), OpError> {
-        if requested.name.is_empty()
-            || ![requested.name, requested.id, requested.address].into_iter().all(is_valid_name)
+    pub(super) fn put_node(&mut self, requested_node: Node<'_>) -> Result<(), OpError> {
+        if requested_node.name.is_empty()
+            || ![requested_node.name, requested_node.id, requested_node.address].into_iter().all(is_valid_name)
         {
             return Err("Must provide node".into());
         }
-        if !requested.id.is_empty() {
-            let existing_name = self.state.node_by_id(requested.id).map(|existing_name| existing_name.name.to_string());
-            self.check_name(&requested, existing_name.is_none())?;
-            if let Some(old_name) =
-                existing_name.filter(|existing_name| !existing_name.eq_ignore_ascii_case(requested.name))
-            {
+        if !requested_node.id.is_empty() {
+            let existing_name = self.state.node_by_id(requested_node.id).map(|node| node.name.to_string());
+            self.check_name(&requested_node, existing_name.is_none())?;
+            if let Some(old_name) = existing_name.filter(|name| !name.eq_ignore_ascii_case(requested_node.name)) {
                 self.delete_node(&old_name); // The node was renamed.
             }
         }
-        let record = self.state.copy_record(TableId::Nodes, &key(&[requested.name]));
-        let old = record.as_deref().and_then(Node::open);
-        if old.is_some_and(|old| old.same_content(&requested)) {
+        let record = self.state.copy_record(TableId::Nodes, &key(&[requested_node.name]));
+        let old_node = record.as_deref().and_then(Node::open);
+        if old_node.is_some_and(|old_node| old_node.same_content(&requested_node)) {
             return Ok(());
         }
-        let create = self.execution.create_index_for(old.map(|old| old.create));
-        let node = Node { create, modify: self.execution.index, ..requested };
-        if let Some(old) = old {
-            self.unindex_node(&old);
+        let create = self.execution.create_index_for(old_node.map(|old_node| old_node.create));
+        let node = Node { create, modify: self.execution.index, ..requested_node };
+        if let Some(old_node) = old_node {
+            self.unindex_node(&old_node);
         }
         let name = key(&[node.name]);
         self.state.put(TableId::Nodes, &name, &node.encode());
@@ -69,9 +73,9 @@ impl Catalog {
     }
 
     /// Fails if another node with a healthy host holds the name. With `can_adopt`, a node without an id can be taken over.
-    fn check_name(&self, requested: &Node<'_>, can_adopt: bool) -> Result<(), OpError> {
+    fn check_name(&self, requested_node: &Node<'_>, can_adopt: bool) -> Result<(), OpError> {
         let Some(holder) =
-            self.state.node(requested.name).filter(|holder| !holder.id.eq_ignore_ascii_case(requested.id))
+            self.state.node(requested_node.name).filter(|holder| !holder.id.eq_ignore_ascii_case(requested_node.id))
         else {
             return Ok(());
         };
@@ -82,7 +86,7 @@ impl Catalog {
         let Node { name, id, address, .. } = holder;
         Err(format!(
             "Error while renaming Node ID: {:?}: Node name {} is reserved by node {id} with name {name} ({address})",
-            requested.id, requested.name
+            requested_node.id, requested_node.name
         ))
     }
 

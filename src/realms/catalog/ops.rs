@@ -1,8 +1,9 @@
 //! The catalog's operations, and their encoding in commands and replies.
 //!
-//! A `WRITE` holds a sequence of operations. If any fails, all are rolled back: the reply has the flag `REJECTED`, and its body
-//! holds the number and error text of each failed operation. An unmet condition only sets `CONDITION_FAILED`. With the flag `FLAG_TXN`,
-//! unmet conditions are failures too, and a successful reply holds the results: see `OpResult`.
+//! A `WRITE` holds a sequence of operations. If any operation fails, the whole command is rolled back. The reply then has the flag
+//! `REJECTED`, and its body holds the number and error text of each failed operation. An unmet condition only sets
+//! `CONDITION_FAILED`. With the flag `FLAG_TXN`, unmet conditions are failures too, and a successful reply holds the results: see
+//! `OpResult`.
 //!
 //! Commands carry a token's id. Only the command that creates a token contains its secret.
 
@@ -13,8 +14,8 @@ use super::records::{AutopilotConfig, Check, Coordinate, Entry, Event, Grant, Id
 
 /// Payload: `flags u8`, the caller (see `Caller`), then operations.
 pub const WRITE: u8 = 1;
-/// Renews sessions. The payload has a caller and an id for each. The reply has a tag for each: 0 if the session does not exist, 1
-/// followed by its record, or 2 followed by a permission error.
+/// Renews sessions. The payload holds a caller and an id per session. The reply holds one tag per session: 0 if the session does
+/// not exist, 1 followed by its record, or 2 followed by a permission error.
 pub const RENEW: u8 = 2;
 /// Expires a session or token. Payload: its id and the time of its last renewal. A later renewal voids the command.
 pub const EXPIRE: u8 = 3;
@@ -95,13 +96,13 @@ pub enum Op<'a> {
     CheckStatus(&'a str, Check<'a>),
     /// Starts the heartbeat timer of the server on the given node. See the module `heartbeats`.
     ServerAlive(&'a str),
-    /// A probe result, as (server, node, check). It is ignored unless the server owns the check (see `owners`).
+    /// A probe result, as (server, node, check). The realm ignores the result unless the server owns the check (see `owners`).
     ProbeResult(&'a str, &'a str, Check<'a>),
     CreateSession(Id, Session<'a>),
     DestroySession(Id),
     /// Sets a node's network coordinate.
     SetCoordinate(Coordinate<'a>),
-    /// `Set` creates a prepared query, `Cas` updates one, and `Delete` removes one.
+    /// Creates (`Set`), updates (`Cas`) or removes (`Delete`) a prepared query.
     Query(Verb, Id, Query<'a>),
     FireEvent(Event<'a>),
     Autopilot(Verb, AutopilotConfig<'a>),
@@ -141,23 +142,23 @@ const PROBE_RESULT: u8 = 17;
 impl<'a> Op<'a> {
     pub fn take(fields: &mut FieldReader<'a>) -> Option<Op<'a>> {
         let kind = fields.byte()?;
-        let verb = |fields: &mut FieldReader<'a>| VERBS.get(usize::from(fields.byte()?)).copied();
+        let take_verb = |fields: &mut FieldReader<'a>| VERBS.get(usize::from(fields.byte()?)).copied();
         Some(match kind {
-            KEY => Op::Key(verb(fields)?, fields.bytes()?, Entry::open(fields.bytes()?)?),
-            NODE => Op::Node(verb(fields)?, Node::take(fields)?),
-            SERVICE => Op::Service(verb(fields)?, fields.text()?, Service::take(fields)?),
-            CHECK => Op::Check(verb(fields)?, fields.text()?, Check::take(fields)?),
+            KEY => Op::Key(take_verb(fields)?, fields.bytes()?, Entry::open(fields.bytes()?)?),
+            NODE => Op::Node(take_verb(fields)?, Node::take(fields)?),
+            SERVICE => Op::Service(take_verb(fields)?, fields.text()?, Service::take(fields)?),
+            CHECK => Op::Check(take_verb(fields)?, fields.text()?, Check::take(fields)?),
             CHECK_STATUS => Op::CheckStatus(fields.text()?, Check::take(fields)?),
             CREATE_SESSION => Op::CreateSession(fields.array()?, Session::take(fields)?),
             DESTROY_SESSION => Op::DestroySession(fields.array()?),
             SET_COORDINATE => Op::SetCoordinate(Coordinate::take(fields)?),
-            QUERY => Op::Query(verb(fields)?, fields.array()?, Query::take(fields)?),
+            QUERY => Op::Query(take_verb(fields)?, fields.array()?, Query::take(fields)?),
             FIRE_EVENT => Op::FireEvent(Event::take(fields)?),
-            AUTOPILOT => Op::Autopilot(verb(fields)?, AutopilotConfig::take(fields)?),
+            AUTOPILOT => Op::Autopilot(take_verb(fields)?, AutopilotConfig::take(fields)?),
             SET_INDEXES => Op::SetIndexes(fields.number()?, fields.number()?),
             SET_KEY_TTL => Op::SetKeyTtl(fields.bytes()?, fields.number()?),
             REGISTER_HOST => Op::RegisterHost(Node::take(fields)?, Check::take(fields)?),
-            GRANT => Op::Grant(verb(fields)?, AclKind::take(fields)?, fields.array()?, Grant::take(fields)?),
+            GRANT => Op::Grant(take_verb(fields)?, AclKind::take(fields)?, fields.array()?, Grant::take(fields)?),
             BOOTSTRAP => Op::Bootstrap(fields.number()?, fields.array()?, Grant::take(fields)?),
             SERVER_ALIVE => Op::ServerAlive(fields.text()?),
             PROBE_RESULT => Op::ProbeResult(fields.text()?, fields.text()?, Check::take(fields)?),

@@ -25,22 +25,22 @@ pub fn owners<'a>(servers: &[Server<'a>], node: &str, check: &str) -> [Option<Se
     if let Some(local_server) = servers.iter().find(|server| server.eq_ignore_ascii_case(node)) {
         return [Some(local_server), None];
     }
-    let weight = |server: &&Server<'_>| hash128(&key(&[server, node, check]));
-    let first = servers.iter().max_by_key(weight).copied();
-    let other_servers = servers.iter().filter(|server| Some(**server) != first && check == SERF_CHECK_ID);
-    [first, other_servers.max_by_key(weight).copied()]
+    let server_weight = |server: &&Server<'_>| hash128(&key(&[server, node, check]));
+    let first_owner = servers.iter().max_by_key(server_weight).copied();
+    let other_servers = servers.iter().filter(|server| Some(**server) != first_owner && check == SERF_CHECK_ID);
+    [first_owner, other_servers.max_by_key(server_weight).copied()]
 }
 
 impl Catalog {
     pub(super) fn apply_probe_result(&mut self, server: &str, node: &str, result: Check<'_>) -> OpOutcome {
         let owners = owners(&self.state.servers(), node, result.id).map(|owner| owner.map(str::to_owned));
         let record = self.state.copy_record(TableId::Checks, &key(&[node, result.id]));
-        let old = record.as_deref().and_then(Check::open).filter(|old| !old.probe.is_empty());
-        let Some(old) = old.filter(|_| owners.iter().flatten().any(|owner| owner == server)) else {
+        let old_check = record.as_deref().and_then(Check::open).filter(|old_check| !old_check.probe.is_empty());
+        let Some(old_check) = old_check.filter(|_| owners.iter().flatten().any(|owner| owner == server)) else {
             return Ok(false);
         };
         // A host becomes critical only when all owners of its check have reported it as unreachable.
-        if old.id == SERF_CHECK_ID {
+        if old_check.id == SERF_CHECK_ID {
             if result.status == CRITICAL {
                 self.state.put(TableId::Suspicions, &key(&[node, server]), &[]);
                 self.execution.has_changed = true;
@@ -53,7 +53,7 @@ impl Catalog {
                 self.clear_suspicions(node);
             }
         }
-        self.put_check(node, Check { status: result.status, output: result.output, ..old })?;
+        self.put_check(node, Check { status: result.status, output: result.output, ..old_check })?;
         Ok(true)
     }
 

@@ -81,10 +81,10 @@ impl Authorizer<'_> {
 
     /// Returns false only if the caller can read no key with this prefix.
     pub fn can_read_any_under(&self, prefix: &[u8]) -> bool {
-        let is_below = |rule: &Rule<'_>| rule.resource == Resource::Key && rule.name.starts_with(prefix);
+        let is_under_prefix = |rule: &Rule<'_>| rule.resource == Resource::Key && rule.name.starts_with(prefix);
         self.decide(Resource::Key, Access::ToRead, || {
             level_for_name(self.rules().filter(|rule| !rule.is_exact), Resource::Key, prefix)
-        }) || self.rules().filter(is_below).any(|rule| rule.level.allows(Access::ToRead))
+        }) || self.rules().filter(is_under_prefix).any(|rule| rule.level.allows(Access::ToRead))
     }
 
     /// Returns false only if the caller has this access to no resource at all.
@@ -128,9 +128,9 @@ impl State {
         Ok(authorizer)
     }
 
-    /// Authorizes a `WRITE` before it is logged. Returns the errors of the operations that the realm would deny, encoded as in
-    /// its reply. If an earlier operation may change which permission a later one needs, the later one is left for the realm to
-    /// check.
+    /// Authorizes a `WRITE` before it is logged. Returns the errors of the operations that the realm would deny, encoded as in the
+    /// realm's reply. Skips an operation if an earlier operation may change the required permission. The realm checks skipped
+    /// operations when it applies the command.
     pub fn denials(&self, payload: &[u8]) -> Vec<u8> {
         let (mut fields, mut errors) = (FieldReader(payload), Vec::new());
         let Some((flags, caller @ Some(_))) = ops::take_header(&mut fields) else { return errors };

@@ -26,7 +26,7 @@ fn index_keys(id: &Id, query: &Query<'_>) -> Vec<Vec<u8>> {
 }
 
 impl Catalog {
-    pub(super) fn apply_query_op(&mut self, verb: Verb, id: &Id, requested: Query<'_>) -> OpOutcome {
+    pub(super) fn apply_query_op(&mut self, verb: Verb, id: &Id, requested_query: Query<'_>) -> OpOutcome {
         let is_new = self.state.query(id).is_none();
         if is_new && verb != Verb::Set {
             return Err(format!("Cannot modify non-existent prepared query: '{}'", format_uuid(id)));
@@ -34,28 +34,28 @@ impl Catalog {
         if verb == Verb::Delete {
             self.delete_query(id);
         } else {
-            self.put_query(id, requested)?;
+            self.put_query(id, requested_query)?;
             self.execution.results.extend_from_slice(id);
         }
         Ok(true)
     }
 
-    fn put_query(&mut self, id: &Id, requested: Query<'_>) -> Result<(), OpError> {
+    fn put_query(&mut self, id: &Id, requested_query: Query<'_>) -> Result<(), OpError> {
         let query_index = self.state.table(TableId::QueryIndex);
-        let keys = index_keys(id, &requested);
+        let keys = index_keys(id, &requested_query);
         if keys.iter().any(|key| query_index.get(key).is_some_and(|other| other != id)) {
-            return Err(match requested.name {
+            return Err(match requested_query.name {
                 "" => "a query template with an empty name already exists".into(),
                 name => format!("name '{name}' aliases an existing query name"),
             });
         }
-        if let Ok(session) = requested.session.try_into()
+        if let Ok(session) = requested_query.session.try_into()
             && self.state.session(session).is_none()
         {
             return Err(invalid_session(session));
         }
         let create = self.execution.create_index_for(self.state.query(id).map(|old| old.create));
-        let record = Query { create, modify: self.execution.index, ..requested }.encode();
+        let record = Query { create, modify: self.execution.index, ..requested_query }.encode();
         self.delete_query(id);
         self.state.put(TableId::Queries, id, &record);
         for key in &keys {

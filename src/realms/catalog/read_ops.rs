@@ -27,15 +27,15 @@ pub fn execute_read(
         }
         Op::Service(_, node, requested) => {
             let service = state.service(node, requested.id);
-            let not_found = || format!("service {:?} on node {node:?} doesn't exist", requested.id);
-            let service = service.ok_or_else(not_found)?;
+            let not_found_error = || format!("service {:?} on node {node:?} doesn't exist", requested.id);
+            let service = service.ok_or_else(not_found_error)?;
             if can_read(Resource::Service, service.name) {
                 emit(OpResult::Service(service));
             }
         }
         Op::Check(_, node, requested) => {
-            let not_found = || format!("check {:?} on node {node:?} doesn't exist", requested.id);
-            let check = state.check(node, requested.id).ok_or_else(not_found)?;
+            let not_found_error = || format!("check {:?} on node {node:?} doesn't exist", requested.id);
+            let check = state.check(node, requested.id).ok_or_else(not_found_error)?;
             let service = state.service(node, check.service);
             let is_visible = match service {
                 Some(service) => can_read(Resource::Service, service.name),
@@ -55,7 +55,7 @@ fn read_key(
     authorizer: &Authorizer<'_>,
     verb: Verb,
     key: &[u8],
-    requested: &Entry<'_>,
+    requested_entry: &Entry<'_>,
     mut emit: impl FnMut(OpResult<'_>),
 ) -> Result<(), String> {
     let entry = state.entry(key);
@@ -64,11 +64,11 @@ fn read_key(
         (Verb::Get, None) => return Err(format!("key {} doesn't exist", errors::quoted(key))),
         (Verb::Get | Verb::GetOrEmpty, _) if !can_read(key) => {}
         (Verb::Get | Verb::GetOrEmpty, Some(entry)) => emit(OpResult::Key(key, entry)),
-        (Verb::GetOrEmpty, None) => emit(OpResult::Key(key, Entry { value: &[], ..*requested })),
+        (Verb::GetOrEmpty, None) => emit(OpResult::Key(key, Entry { value: &[], ..*requested_entry })),
         (Verb::GetTree, _) | (Verb::CheckNotExists, None) => {}
         (Verb::CheckNotExists, Some(_)) => return Err(format!("key {} exists", errors::quoted(key))),
-        (Verb::CheckSession, entry) => errors::check_session(key, entry, requested.session)?,
-        (Verb::CheckIndex, entry) => errors::check_index(key, entry, requested.modify)?,
+        (Verb::CheckSession, entry) => errors::check_session(key, entry, requested_entry.session)?,
+        (Verb::CheckIndex, entry) => errors::check_index(key, entry, requested_entry.modify)?,
         _ => return Err("unknown operation type".into()),
     }
     if let (Verb::CheckSession | Verb::CheckIndex, Some(entry)) = (verb, entry) {

@@ -160,7 +160,7 @@ record! {
         name: text,
         /// The id of the session that the query is bound to, or empty.
         session: bytes,
-        /// 1 if the query matches all names that start with its own.
+        /// 1 if the query is a template, which matches every name that starts with the query's name.
         is_template: number,
     }
 }
@@ -193,7 +193,7 @@ record! {
     /// An ACL record: a policy, role, token, auth method or binding rule. A policy has rules, a role also links to policies, and
     /// a token also links to roles.
     Grant {
-        /// Unique within the kind. For a token this is the secret.
+        /// Unique within the kind. The name of a token is its secret.
         name: text,
         /// The grant's own encoded rules: see `rules`.
         rules: bytes,

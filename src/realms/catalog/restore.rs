@@ -82,16 +82,16 @@ impl Catalog {
             self.save_state();
             // Continue above both this cluster's index and the snapshot's, so that no client sees the index go backwards.
             self.execution.restored_index = self.execution.index.max(last_index.saturating_add(1));
-            let servers = server_ops(&self.state);
-            let builtins = builtin_acl_ops(&self.state, self.execution.restored_index);
+            let server_operations = server_ops(&self.state);
+            let builtin_operations = builtin_acl_ops(&self.state, self.execution.restored_index);
             let staging_table = std::mem::take(self.state.table_mut(TableId::RestoreStaging));
             self.state = State { index: self.state.index, ..State::default() };
             self.timers = Timers::default();
             self.heartbeats = Timers::default();
             // Steps form a stack, so the servers are restored first and the built-in ACL records last.
-            self.execution.push_step(Step::Replay { ops: builtins, offset: 0 });
+            self.execution.push_step(Step::Replay { ops: builtin_operations, offset: 0 });
             self.execution.push_step(Step::ReplayStaged(staging_table.into()));
-            self.execution.push_step(Step::Replay { ops: servers, offset: 0 });
+            self.execution.push_step(Step::Replay { ops: server_operations, offset: 0 });
         }
         let mut remaining_steps = super::execution::STEPS_PER_TURN;
         if !self.run_steps(&mut remaining_steps) {

@@ -125,7 +125,7 @@ pub fn level_for_name<'a>(
     matching_rules.map(|rule| (rule.is_exact, rule.name.len(), rule.level)).max().map(|(_, _, level)| level)
 }
 
-/// The access level for writing a whole prefix. It is `Deny` if any effective rule under the prefix does not allow writing.
+/// The access level for writing a whole prefix. Returns `Deny` if any effective rule under the prefix does not allow writing.
 pub fn level_for_prefix<'a>(
     rules: impl Iterator<Item = Rule<'a>> + Clone,
     resource: Resource,
@@ -133,8 +133,8 @@ pub fn level_for_prefix<'a>(
 ) -> Option<AccessLevel> {
     let mut nested_rules = rules.clone().filter(|rule| rule.resource == resource && rule.name.starts_with(prefix));
     let allows_write = |rule: &Rule<'a>| {
-        let same_target = rules.clone().filter(|other| other.has_same_target(rule));
-        same_target.map(|other| other.level).max() == Some(AccessLevel::Write)
+        let competing_rules = rules.clone().filter(|other| other.has_same_target(rule));
+        competing_rules.map(|other| other.level).max() == Some(AccessLevel::Write)
     };
     if !nested_rules.all(|rule| allows_write(&rule)) {
         return Some(AccessLevel::Deny);
@@ -149,13 +149,13 @@ mod tests {
     use super::*;
 
     fn rules<'a>(specs: &[(&'a str, bool, AccessLevel)]) -> Vec<Rule<'a>> {
-        let rule = |&(name, is_exact, level): &(&'a str, bool, AccessLevel)| Rule {
+        let make_rule = |&(name, is_exact, level): &(&'a str, bool, AccessLevel)| Rule {
             resource: Resource::Key,
             name: name.as_bytes(),
             is_exact,
             level,
         };
-        specs.iter().map(rule).collect()
+        specs.iter().map(make_rule).collect()
     }
 
     #[test]
@@ -195,10 +195,14 @@ mod tests {
         assert_eq!(prefix_level(&base_rules, "app/z"), Some(Write));
         assert_eq!(prefix_level(&base_rules, "b/c"), Some(Read));
         assert_eq!(prefix_level(&base_rules, "c"), None);
-        let with_write = [&base_rules[..], &rules(&[("app/x/y", true, Write)])].concat();
-        assert_eq!(prefix_level(&with_write, "app/"), Some(Write), "another policy allows what that rule does not");
-        let with_deny = [&with_write[..], &rules(&[("app/x/y", true, Deny)])].concat();
-        assert_eq!(prefix_level(&with_deny, "app/"), Some(Deny));
+        let rules_with_write = [&base_rules[..], &rules(&[("app/x/y", true, Write)])].concat();
+        assert_eq!(
+            prefix_level(&rules_with_write, "app/"),
+            Some(Write),
+            "another policy allows what that rule does not"
+        );
+        let rules_with_deny = [&rules_with_write[..], &rules(&[("app/x/y", true, Deny)])].concat();
+        assert_eq!(prefix_level(&rules_with_deny, "app/"), Some(Deny));
     }
 
     #[test]

@@ -11,42 +11,48 @@ use super::topics::{Notification, Topic};
 use super::{Catalog, SERVER_SERVICE};
 
 impl Catalog {
-    pub(super) fn apply_service_op(&mut self, verb: Verb, node: &str, requested: Service<'_>) -> OpOutcome {
-        let modify_index = self.state.service(node, requested.id).map(|old| old.modify);
+    pub(super) fn apply_service_op(&mut self, verb: Verb, node: &str, requested_service: Service<'_>) -> OpOutcome {
+        let modify_index = self.state.service(node, requested_service.id).map(|old| old.modify);
         match verb {
-            Verb::Set => self.put_service(node, requested)?,
-            Verb::Cas if modify_index.unwrap_or(0) == requested.modify => self.put_service(node, requested)?,
-            Verb::DeleteCas if modify_index != Some(requested.modify) => return Ok(false),
+            Verb::Set => self.put_service(node, requested_service)?,
+            Verb::Cas if modify_index.unwrap_or(0) == requested_service.modify => {
+                self.put_service(node, requested_service)?
+            }
+            Verb::DeleteCas if modify_index != Some(requested_service.modify) => return Ok(false),
             Verb::Delete | Verb::DeleteCas => {
-                self.delete_service(node, requested.id);
+                self.delete_service(node, requested_service.id);
                 return Ok(true);
             }
             _ => return Ok(false),
         }
-        if let Some(service) = self.state.service(node, requested.id) {
+        if let Some(service) = self.state.service(node, requested_service.id) {
             OpResult::Service(service).write(&mut self.execution.results);
         }
         Ok(true)
     }
 
-    fn put_service(&mut self, node: &str, requested: Service<'_>) -> Result<(), OpError> {
-        if requested.name.is_empty() || ![requested.name, requested.id].into_iter().all(is_valid_name) {
+    fn put_service(&mut self, node: &str, requested_service: Service<'_>) -> Result<(), OpError> {
+        if requested_service.name.is_empty()
+            || ![requested_service.name, requested_service.id].into_iter().all(is_valid_name)
+        {
             return Err("Must provide service name (Service.Service)".into());
         }
         if self.state.node(node).is_none() {
             return Err("Missing node registration".into());
         }
-        let table_key = key(&[node, requested.id]);
-        let old = self.state.copy_record(TableId::Services, &table_key);
-        let old = old.as_deref().and_then(Service::open);
-        if old.is_some_and(|old| old.same_content(&requested)) {
+        let table_key = key(&[node, requested_service.id]);
+        let old_service = self.state.copy_record(TableId::Services, &table_key);
+        let old_service = old_service.as_deref().and_then(Service::open);
+        if old_service.is_some_and(|old_service| old_service.same_content(&requested_service)) {
             return Ok(());
         }
-        let create = self.execution.create_index_for(old.map(|old| old.create));
-        let service = Service { create, modify: self.execution.index, ..requested };
+        let create = self.execution.create_index_for(old_service.map(|old_service| old_service.create));
+        let service = Service { create, modify: self.execution.index, ..requested_service };
         self.state.put(TableId::Services, &table_key, &service.encode());
-        if let Some(old) = old.filter(|old| !old.name.eq_ignore_ascii_case(service.name)) {
-            self.unindex_instance(node, &old);
+        if let Some(old_service) =
+            old_service.filter(|old_service| !old_service.name.eq_ignore_ascii_case(service.name))
+        {
+            self.unindex_instance(node, &old_service);
         }
         self.state.put(TableId::Instances, &key(&[service.name, node, service.id]), &[]);
         self.mark_named_changed(b's', service.name);
@@ -54,7 +60,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Records that a service on `node` has changed, and wakes the queries on nodes as well as those on services.
+    /// Records that a service on `node` has changed, and wakes both the node queries and the service queries.
     fn mark_services_changed(&mut self, node: &str) {
         self.mark_changed(Topic::Services);
         self.mark_changed(Topic::Nodes);
@@ -91,19 +97,21 @@ impl Catalog {
         self.execution.push_step(Step::DeleteChecks { node: node.into(), prefix: key(&[node, id, ""]) });
     }
 
-    pub(super) fn apply_check_op(&mut self, verb: Verb, node: &str, requested: Check<'_>) -> OpOutcome {
-        let modify_index = self.state.check(node, requested.id).map(|old| old.modify);
+    pub(super) fn apply_check_op(&mut self, verb: Verb, node: &str, requested_check: Check<'_>) -> OpOutcome {
+        let modify_index = self.state.check(node, requested_check.id).map(|old| old.modify);
         match verb {
-            Verb::Set => self.set_check(node, requested)?,
-            Verb::Cas if modify_index.unwrap_or(0) == requested.modify => self.set_check(node, requested)?,
-            Verb::DeleteCas if modify_index != Some(requested.modify) => return Ok(false),
+            Verb::Set => self.set_check(node, requested_check)?,
+            Verb::Cas if modify_index.unwrap_or(0) == requested_check.modify => {
+                self.set_check(node, requested_check)?
+            }
+            Verb::DeleteCas if modify_index != Some(requested_check.modify) => return Ok(false),
             Verb::Delete | Verb::DeleteCas => {
-                self.delete_check(node, requested.id);
+                self.delete_check(node, requested_check.id);
                 return Ok(true);
             }
             _ => return Ok(false),
         }
-        if let Some(check) = self.state.check(node, requested.id) {
+        if let Some(check) = self.state.check(node, requested_check.id) {
             let service = self.state.service(node, check.service).unwrap_or_default();
             OpResult::Check(node, check, service).write(&mut self.execution.results);
         }
@@ -111,58 +119,61 @@ impl Catalog {
     }
 
     /// Updates a check's status and output. Returns false if the check does not exist.
-    pub(super) fn set_status(&mut self, node: &str, requested: Check<'_>) -> OpOutcome {
-        let record = self.state.copy_record(TableId::Checks, &key(&[node, requested.id]));
-        let Some(old) = record.as_deref().and_then(Check::open) else { return Ok(false) };
-        self.set_check(node, Check { status: requested.status, output: requested.output, ..old })?;
+    pub(super) fn set_status(&mut self, node: &str, requested_check: Check<'_>) -> OpOutcome {
+        let record = self.state.copy_record(TableId::Checks, &key(&[node, requested_check.id]));
+        let Some(old_check) = record.as_deref().and_then(Check::open) else { return Ok(false) };
+        self.set_check(node, Check { status: requested_check.status, output: requested_check.output, ..old_check })?;
         Ok(true)
     }
 
     /// Writes a check for a client and restarts its TTL.
-    fn set_check(&mut self, node: &str, requested: Check<'_>) -> Result<(), OpError> {
-        let status_differs = |old: Check<'_>| old.status != requested.status;
+    fn set_check(&mut self, node: &str, requested_check: Check<'_>) -> Result<(), OpError> {
+        let status_differs = |old: Check<'_>| old.status != requested_check.status;
         let has_status_changed =
-            !requested.probe.is_empty() && self.state.check(node, requested.id).is_some_and(status_differs);
-        self.put_check(node, requested)?;
+            !requested_check.probe.is_empty() && self.state.check(node, requested_check.id).is_some_and(status_differs);
+        self.put_check(node, requested_check)?;
         if has_status_changed {
-            self.mark_changed(Topic::Probes); // The probing server writes only changes, so it must learn of this one.
+            self.mark_changed(Topic::Probes); // The probing server writes only changes, so it needs the new status.
         }
-        self.restart_check_ttl(node, &requested);
+        self.restart_check_ttl(node, &requested_check);
         Ok(())
     }
 
-    pub(super) fn put_check(&mut self, node: &str, requested: Check<'_>) -> Result<(), OpError> {
-        if requested.id.is_empty() || ![requested.id, requested.service].into_iter().all(is_valid_name) {
+    pub(super) fn put_check(&mut self, node: &str, requested_check: Check<'_>) -> Result<(), OpError> {
+        if requested_check.id.is_empty()
+            || ![requested_check.id, requested_check.service].into_iter().all(is_valid_name)
+        {
             return Err("Must provide a check's id".into());
         }
         if self.state.node(node).is_none() {
             return Err("Missing node registration".into());
         }
-        let service = self.state.service(node, requested.service);
-        if !requested.service.is_empty() && service.is_none() {
+        let service = self.state.service(node, requested_check.service);
+        if !requested_check.service.is_empty() && service.is_none() {
             return Err("Missing service registration".into());
         }
-        let requested = Check { tags: service.map_or(0, |service| hash64(service.tags.as_bytes())), ..requested };
-        if requested.status == CRITICAL {
-            self.execution.push_step(Step::InvalidateSessions(key(&[node, requested.id, ""])));
+        let requested_check =
+            Check { tags: service.map_or(0, |service| hash64(service.tags.as_bytes())), ..requested_check };
+        if requested_check.status == CRITICAL {
+            self.execution.push_step(Step::InvalidateSessions(key(&[node, requested_check.id, ""])));
         }
-        let table_key = key(&[node, requested.id]);
-        let old = self.state.copy_record(TableId::Checks, &table_key);
-        let old = old.as_deref().and_then(Check::open);
-        if old.is_some_and(|old| old.same_content(&requested)) {
+        let table_key = key(&[node, requested_check.id]);
+        let old_check = self.state.copy_record(TableId::Checks, &table_key);
+        let old_check = old_check.as_deref().and_then(Check::open);
+        if old_check.is_some_and(|old_check| old_check.same_content(&requested_check)) {
             return Ok(());
         }
-        let create = self.execution.create_index_for(old.map(|old| old.create));
-        let check = Check { create, modify: self.execution.index, ..requested };
+        let create = self.execution.create_index_for(old_check.map(|old_check| old_check.create));
+        let check = Check { create, modify: self.execution.index, ..requested_check };
         self.state.put(TableId::Checks, &table_key, &check.encode());
-        if let Some(old) = old {
-            self.state.table_mut(TableId::ChecksByService).remove(&key(&[node, old.service, old.id]));
+        if let Some(old_check) = old_check {
+            self.state.table_mut(TableId::ChecksByService).remove(&key(&[node, old_check.service, old_check.id]));
         }
         self.state.put(TableId::ChecksByService, &key(&[node, check.service, check.id]), &[]);
         self.mark_changed(Topic::Checks);
         self.mark_check_changed(node, check.service);
         self.update_deregister_timer(node, &check);
-        if old.map_or("", |old| old.probe) != check.probe {
+        if old_check.map_or("", |old_check| old_check.probe) != check.probe {
             self.mark_changed(Topic::Probes);
         }
         Ok(())

@@ -25,28 +25,28 @@ fn binding_key(node: &str, check: &str, id: &Id) -> Vec<u8> {
 }
 
 impl Catalog {
-    pub(super) fn create_session(&mut self, id: Id, requested: Session<'_>) -> OpOutcome {
+    pub(super) fn create_session(&mut self, id: Id, requested_session: Session<'_>) -> OpOutcome {
         if self.state.has_id_prefix(&id) {
             return Err(format!("the id {} is taken", format_uuid(&id)));
         }
-        if self.state.node(requested.node).is_none() {
+        if self.state.node(requested_session.node).is_none() {
             return Err("Missing node registration".into());
         }
-        for check in requested.check_ids() {
-            let stored_check = self.state.check(requested.node, check);
+        for check in requested_session.check_ids() {
+            let stored_check = self.state.check(requested_session.node, check);
             let stored_check = stored_check.ok_or_else(|| format!("Missing check '{check}' registration"))?;
             if stored_check.status == CRITICAL {
                 return Err(format!("Check '{check}' is in critical state"));
             }
         }
         let (create, modify) = (self.execution.create_index_for(None), self.execution.index);
-        let session = Session { create, modify, renewed_at: self.execution.now.0, ..requested };
+        let session = Session { create, modify, renewed_at: self.execution.now.0, ..requested_session };
         self.state.put(TableId::Sessions, &id, &session.encode());
-        for check in std::iter::once("").chain(requested.check_ids()) {
-            self.state.put(TableId::SessionBindings, &binding_key(requested.node, check, &id), &[]);
+        for check in std::iter::once("").chain(requested_session.check_ids()) {
+            self.state.put(TableId::SessionBindings, &binding_key(requested_session.node, check, &id), &[]);
         }
-        if requested.ttl > 0 {
-            self.execution.timers.push((id, Nanos(requested.ttl)));
+        if requested_session.ttl > 0 {
+            self.execution.timers.push((id, Nanos(requested_session.ttl)));
         }
         self.mark_changed(Topic::Sessions);
         self.execution.results.extend_from_slice(&id);

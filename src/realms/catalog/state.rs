@@ -106,11 +106,11 @@ impl State {
         value.try_into().map(u64::from_le_bytes).ok()
     }
 
-    /// The index of the last deletion under a prefix. It is at least `reaped_index`.
+    /// The index of the last deletion under a prefix. The result is never below `reaped_index`.
     pub fn tombstone_index(&self, prefix: &[u8]) -> u64 {
-        let indexes = [true, false]
+        let deletion_indexes = [true, false]
             .map(|is_tree| dual_index::max_number(self.table(TableId::Tombstones), &tombstone_key(prefix, is_tree)));
-        indexes[0].max(indexes[1]).max(self.reaped_index)
+        deletion_indexes[0].max(deletion_indexes[1]).max(self.reaped_index)
     }
 
     /// The index up to which tombstones may have been discarded.
@@ -247,10 +247,10 @@ impl State {
         self.table(TableId::Queries).get(id).and_then(Query::open)
     }
 
-    /// Finds the query with this name. If there is none, finds the template with the longest matching prefix.
+    /// Finds the query with this name. If no query has the name, finds the template with the longest matching prefix.
     pub fn query_by_name(&self, name: &str) -> Option<(Id, Query<'_>)> {
-        let (table, template) = (self.table(TableId::QueryIndex), topic_key(b't', name));
-        let mut prefixes = (1..=template.len()).rev().map(|end| &template[..end]);
+        let (table, template_key) = (self.table(TableId::QueryIndex), topic_key(b't', name));
+        let mut prefixes = (1..=template_key.len()).rev().map(|end| &template_key[..end]);
         let id = table.get(&topic_key(b'n', name)).or_else(|| prefixes.find_map(|prefix| table.get(prefix)))?;
         let id = id.try_into().ok()?;
         Some((id, self.query(&id)?))
@@ -292,9 +292,9 @@ impl State {
 /// Returns the key for a name, prefixed with a tag. Topics use `n` for a node and `s` for a service. The query index uses `n` for
 /// a name and `t` for a template.
 pub(super) fn topic_key(tag: u8, name: &str) -> Vec<u8> {
-    let mut topic = key(&[name]);
-    topic.insert(0, tag);
-    topic
+    let mut tagged_key = key(&[name]);
+    tagged_key.insert(0, tag);
+    tagged_key
 }
 
 pub(super) fn node_id_key(id: &str) -> Vec<u8> {

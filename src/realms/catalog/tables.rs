@@ -1,4 +1,4 @@
-//! The realm's tables. Add new ones at the end, because snapshots identify them by number.
+//! The realm's tables. Add new tables at the end, because snapshots identify tables by number.
 //!
 //! Names are case-insensitive. Keys hold them in lower case, separated by zero bytes. `records` defines the values.
 

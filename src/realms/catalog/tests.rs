@@ -120,15 +120,15 @@ fn session_op(id: u8, delete_keys: u64, lock_delay: u64) -> Op<'static> {
 #[test]
 fn the_index_advances_only_on_real_changes() {
     let mut harness = Harness::new();
-    let start = harness.state().index();
+    let start_index = harness.state().index();
     harness.write(&[key_op(Verb::Set, "a", "1")]);
     harness.write(&[key_op(Verb::Set, "a", "1")]);
     harness.write(&[key_op(Verb::Delete, "b", "")]);
-    assert_eq!(harness.state().index(), start + 1, "the others changed nothing");
+    assert_eq!(harness.state().index(), start_index + 1, "the others changed nothing");
     assert!(harness.changes.is_empty());
     harness.write(&[key_op(Verb::Set, "b", "1"), key_op(Verb::Set, "c", "1")]);
     let state = harness.state();
-    assert_eq!([b"b", b"c"].map(|key| state.entry(key).unwrap().modify), [start + 2; 2]);
+    assert_eq!([b"b", b"c"].map(|key| state.entry(key).unwrap().modify), [start_index + 2; 2]);
     let expected = [Notification::Topic(Topic::Keys as u8), Notification::Key(b"b"), Notification::Key(b"c")];
     assert_eq!(Notification::decode_all(&harness.changes).collect::<Vec<_>>(), expected);
 }
@@ -136,11 +136,11 @@ fn the_index_advances_only_on_real_changes() {
 #[test]
 fn a_failed_condition_changes_nothing() {
     let mut harness = Harness::new();
-    let cas = |index| Op::Key(Verb::Cas, b"a", Entry { modify: index, value: b"x", ..Entry::default() });
-    assert!(!harness.write(&[cas(7)]) && harness.write(&[cas(0)]) && !harness.write(&[cas(0)]));
+    let cas_op = |index| Op::Key(Verb::Cas, b"a", Entry { modify: index, value: b"x", ..Entry::default() });
+    assert!(!harness.write(&[cas_op(7)]) && harness.write(&[cas_op(0)]) && !harness.write(&[cas_op(0)]));
     let index = harness.state().entry(b"a").unwrap().modify;
-    let (flags, error) =
-        harness.write_with_flags(FLAG_TXN, &[key_op(Verb::Set, "b", ""), cas(index + 1), key_op(Verb::Get, "c", "")]);
+    let (flags, error) = harness
+        .write_with_flags(FLAG_TXN, &[key_op(Verb::Set, "b", ""), cas_op(index + 1), key_op(Verb::Get, "c", "")]);
     assert_eq!(flags, REJECTED);
     assert!(error.contains("failed to set key \"a\", index is stale"), "{error}");
     assert!(error.contains("key \"c\" doesn't exist"), "{error}");
@@ -207,8 +207,8 @@ fn a_check_that_is_registered_under_other_tags_has_changed() {
         harness.write(&[service_with_tags(tags), check_op("c", "w", "passing")]);
         harness.state().check("n1", "c").unwrap().modify
     };
-    let first = register("[]");
-    assert!(register("[]") == first && register("[1]") > first);
+    let first_index = register("[]");
+    assert!(register("[]") == first_index && register("[1]") > first_index);
 }
 
 #[test]
@@ -235,8 +235,8 @@ fn dependent_records_are_removed_in_cascade() {
     harness.write(&[session_op(3, 0, 0)]);
     harness.write(&[Op::Node(Verb::Delete, Node { name: "n1", ..Node::default() })]);
     let state = harness.state();
-    let remaining = (state.nodes().count(), state.instances("web").count(), state.sessions().count());
-    assert_eq!(remaining, (0, 0, 0));
+    let remaining_counts = (state.nodes().count(), state.instances("web").count(), state.sessions().count());
+    assert_eq!(remaining_counts, (0, 0, 0));
     assert_eq!(state.service_index("web"), state.index(), "its readers are notified of the deletion");
     use TableId::*;
     for table_id in [Instances, Checks, ChecksByService, SessionBindings, NodeIndex, Topics] {
@@ -382,8 +382,8 @@ fn only_results_from_the_owner_of_a_check_count() {
         harness.write(&[Op::ProbeResult(caller, "n1", Check { id, status, ..Check::default() })]);
         harness.state().check("n1", id).unwrap().status.to_owned()
     };
-    let other = servers.into_iter().find(|server| *server != owner).unwrap();
-    assert_eq!(report(&mut harness, other, "c", "critical"), "passing");
+    let other_server = servers.into_iter().find(|server| *server != owner).unwrap();
+    assert_eq!(report(&mut harness, other_server, "c", "critical"), "passing");
     assert_eq!(report(&mut harness, &owner, "c", "critical"), "critical");
     // Two servers must agree that a host is unreachable.
     let host_owners = owners(&harness, "n1", SERF_CHECK_ID);

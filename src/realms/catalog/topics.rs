@@ -15,8 +15,8 @@
 
 use super::fields::{FieldReader, FieldWriter};
 
-/// A fixed topic, which covers a whole kind of change instead of one named node or service. Most correspond to a table in Consul.
-/// Add new ones at the end.
+/// A fixed topic, which covers a whole kind of change instead of one named node or service. Most topics correspond to a table in
+/// Consul. Add new topics at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Topic {

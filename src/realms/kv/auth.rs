@@ -1,7 +1,7 @@
 //! Users, roles, and the key ranges that a role may read or write.
 //!
-//! All of this is replicated. Every command and query carries the id of its user. Permissions are checked at execution (see
-//! `permissions`), so a revocation affects every later command in the log. A password change gives the user a new id, which
+//! The whole auth state is replicated. Every command and query carries the id of its user. Permissions are checked at execution
+//! (see `permissions`), so a revocation affects every later command in the log. A password change gives the user a new id, which
 //! invalidates the old tokens.
 
 mod changes;
@@ -259,8 +259,8 @@ impl Auth {
     /// Decodes the auth records of a loaded table.
     pub fn rebuild(table: &Table) -> Option<Auth> {
         let mut auth = Auth::default();
-        if let Some(stored) = table.get(&[tag::SETTINGS]) {
-            auth.settings = rkyv::from_bytes::<Settings, Failure>(stored).ok()?;
+        if let Some(record) = table.get(&[tag::SETTINGS]) {
+            auth.settings = rkyv::from_bytes::<Settings, Failure>(record).ok()?;
         }
         for (table_key, value) in table.ascend(std::ops::Bound::Included(&[tag::ROLE])) {
             match table_key.to_vec().split_first() {
@@ -305,12 +305,13 @@ impl Auth {
     fn resolve_token(&self, token: &[u8], now: Nanos) -> Option<(u32, Nanos)> {
         let text = std::str::from_utf8(token).ok()?;
         let (user, rest) = text.split_once('.')?;
-        let (time, _) = rest.split_once('.')?;
+        let (issued_at, _) = rest.split_once('.')?;
         let user = u32::from_str_radix(user, 16).ok()?;
-        let time = Nanos(u64::from_str_radix(time, 16).ok()?);
+        let issued_at = Nanos(u64::from_str_radix(issued_at, 16).ok()?);
         // Compare the HMACs of the expected and the given token, so that timing reveals nothing about the expected token.
-        let is_valid = self.sign(&self.issue_token(user, time)) == self.sign(token) && now.since(time) < TOKEN_TTL;
-        (is_valid && self.permissions.contains_key(&user)).then_some((user, now.since(time)))
+        let is_valid =
+            self.sign(&self.issue_token(user, issued_at)) == self.sign(token) && now.since(issued_at) < TOKEN_TTL;
+        (is_valid && self.permissions.contains_key(&user)).then_some((user, now.since(issued_at)))
     }
 }
 
@@ -332,8 +333,8 @@ impl Kv {
         reply::finish(out, start, status, 0, self.store.revision);
         let has_changed = self.auth.settings.revision != old_revision || self.auth.is_enabled() != was_enabled;
         // A change recomputes the merged permissions. A listing costs about one record visit per 16 bytes of reply.
-        let records = (self.auth.users.len() + out.len()) / 16;
-        effects.work = if has_changed { work::TURN_BUDGET } else { records * work::RECORD_COST };
+        let visit_count = (self.auth.users.len() + out.len()) / 16;
+        effects.work = if has_changed { work::TURN_BUDGET } else { visit_count * work::RECORD_COST };
         has_changed
     }
 

@@ -1,4 +1,4 @@
-//! Schedules automatic compaction by age or by number of revisions. It follows etcd's rules and uses the cluster's time.
+//! Schedules automatic compaction by age or by number of revisions. The schedule follows etcd's rules and uses the cluster's time.
 //!
 //! Every node samples the revision as it applies commands, so a new leader knows how old the history is. The samples are not
 //! replicated. The leader proposes an ordinary compaction.
@@ -10,11 +10,11 @@ use quorate_base::Nanos;
 use super::maintenance::Retention;
 
 /// The interval between compactions equals the retention time, up to this maximum of one hour.
-const INTERVAL_MAX: u64 = 3_600_000_000_000;
+const INTERVAL_MAX_NS: u64 = 3_600_000_000_000;
 /// The number of samples per compaction interval.
 const SAMPLES_PER_INTERVAL: u64 = 10;
 /// The interval between compactions when retention is by number of revisions.
-const REVISION_MODE_INTERVAL: u64 = 300_000_000_000;
+const REVISION_MODE_INTERVAL_NS: u64 = 300_000_000_000;
 
 #[derive(Default)]
 pub struct AutoCompactor {
@@ -52,10 +52,10 @@ impl AutoCompactor {
         // The delay before the first compaction, the interval between samples, and the number of samples to keep.
         let (period, interval, max_samples) = match self.retention {
             Retention::Period(period) => {
-                let interval = (period.min(INTERVAL_MAX) / SAMPLES_PER_INTERVAL).max(1);
+                let interval = (period.min(INTERVAL_MAX_NS) / SAMPLES_PER_INTERVAL).max(1);
                 (period, interval, period / interval + 1)
             }
-            _ => (REVISION_MODE_INTERVAL, REVISION_MODE_INTERVAL, 1),
+            _ => (REVISION_MODE_INTERVAL_NS, REVISION_MODE_INTERVAL_NS, 1),
         };
         if self.next_sample_at == Nanos(0) {
             self.next_sample_at = now;
@@ -86,8 +86,8 @@ impl AutoCompactor {
     /// Leader only: starts the next interval after a compaction was proposed.
     pub fn start_next_interval(&mut self) {
         let interval = match self.retention {
-            Retention::Period(period) => period.min(INTERVAL_MAX),
-            _ => REVISION_MODE_INTERVAL,
+            Retention::Period(period) => period.min(INTERVAL_MAX_NS),
+            _ => REVISION_MODE_INTERVAL_NS,
         };
         self.next_compaction_at = self.sampled_at.plus(Nanos(interval));
     }
@@ -101,12 +101,12 @@ mod tests {
 
     /// Simulates one revision per minute. Returns the minute and revision of each compaction.
     fn compactions(retention: Retention, minutes: u64) -> Vec<(u64, u64)> {
-        let (mut compactor, mut compacted, mut results) = (AutoCompactor::new(retention), 0, Vec::new());
+        let (mut compactor, mut compact_revision, mut results) = (AutoCompactor::new(retention), 0, Vec::new());
         for minute in 0..minutes {
             compactor.advance(Nanos(7 + minute * MINUTE), minute + 1);
-            if let Some(target_revision) = compactor.due_revision().filter(|revision| *revision > compacted) {
+            if let Some(target_revision) = compactor.due_revision().filter(|revision| *revision > compact_revision) {
                 compactor.start_next_interval();
-                compacted = target_revision;
+                compact_revision = target_revision;
                 results.push((minute, target_revision));
             }
         }
@@ -116,10 +116,10 @@ mod tests {
     /// As in etcd 3.7, a compaction keeps at least the configured time, and at most six minutes more.
     #[test]
     fn history_is_kept_for_the_configured_retention() {
-        let ten_minutes = compactions(Retention::Period(10 * MINUTE), 41);
-        assert_eq!(ten_minutes, [(10, 1), (20, 10), (30, 20), (40, 30)]);
-        let three_hours = compactions(Retention::Period(180 * MINUTE), 361);
-        assert_eq!(three_hours, [(180, 1), (240, 55), (300, 115), (360, 175)]);
+        let ten_minute_schedule = compactions(Retention::Period(10 * MINUTE), 41);
+        assert_eq!(ten_minute_schedule, [(10, 1), (20, 10), (30, 20), (40, 30)]);
+        let three_hour_schedule = compactions(Retention::Period(180 * MINUTE), 361);
+        assert_eq!(three_hour_schedule, [(180, 1), (240, 55), (300, 115), (360, 175)]);
         assert_eq!(compactions(Retention::Revisions(12), 26), [(15, 4), (20, 9), (25, 14)]);
         assert_eq!(compactions(Retention::All, 1_000), []);
     }

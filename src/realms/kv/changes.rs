@@ -60,7 +60,7 @@ pub struct HistoryCursor {
     keys: Vec<u8>,
     /// Whether the walk skips the base versions and yields only later changes.
     skips_base: bool,
-    /// For each change after the compaction, the distance to the next change of its key, or 0 if there is none.
+    /// For each change after the compaction, the distance to the next change of its key, or 0 if the key has no later change.
     next_distances: Vec<u32>,
     /// The number of the first change after the compaction.
     first_change: u64,
@@ -100,7 +100,7 @@ impl HistoryCursor {
     }
 
     /// Moves the oldest version from `unsorted_versions` to `base_versions`.
-    fn sort_one(&mut self) {
+    fn sort_next_version(&mut self) {
         let Some(Reverse((revision, _, location))) = self.unsorted_versions.pop() else { return };
         // Keep the (revision, sub-revision) pairs strictly increasing, because etcd's data file needs a unique pair for each
         // change. Versions from feature level 1 have no sub-revisions and could otherwise collide.
@@ -110,8 +110,8 @@ impl HistoryCursor {
 }
 
 impl ReadView {
-    /// Starts a walk over the changes after `revision`. It may begin below the compaction revision if a move has retained that
-    /// history.
+    /// Starts a walk over the changes after `revision`. The walk may begin below the compaction revision if a move has retained
+    /// that history.
     pub fn walk_after(&self, revision: u64) -> HistoryCursor {
         let first_change = self.store.first_change_at(revision + 1);
         let phase = Phase::LinkChanges(first_change);
@@ -128,9 +128,9 @@ impl ReadView {
 impl Store {
     /// Advances the cursor through its phases until `visits` runs out. Returns true when the walk is complete.
     fn walk(&self, cursor: &mut HistoryCursor, visits: &mut usize, mut visitor: impl FnMut(&KeyChange<'_>)) -> bool {
-        // A history entry stores the version that it replaced, not the one that it wrote. The version that a change wrote is thus
-        // in the next change of the same key or, if there is none, in the table. The first phases link the changes of each key,
-        // so that the last phase finds that version in one step.
+        // A history entry stores only the version that the change replaced. The written version is therefore in the key's next
+        // change, or in the table if the key has no later change. The first phases link the changes of each key, so that the last
+        // phase finds the written version in one step.
         let initial_budget = *visits;
         while !self.should_yield(*visits, initial_budget) {
             match std::mem::take(&mut cursor.phase) {
@@ -159,8 +159,8 @@ impl Store {
                 Phase::LinkChanges(mut position) => {
                     for entry in self.history.iter_from(position).take(*visits) {
                         cursor.next_distances.push(0);
-                        // If the previous change of this key is after the compaction, link it to this one. Otherwise this entry
-                        // holds the key's base version.
+                        // If the key's previous change is after the compaction, link the previous change to the current change.
+                        // Otherwise the current entry holds the key's base version.
                         if let Some(predecessor) =
                             entry.previous.and_then(|predecessor| predecessor.checked_sub(cursor.first_change))
                         {
@@ -178,7 +178,7 @@ impl Store {
                         if position >= self.history.end() { Phase::EmitBase(0) } else { Phase::LinkChanges(position) };
                 }
                 Phase::EmitBase(position) => {
-                    cursor.sort_one();
+                    cursor.sort_next_version();
                     let Some(&(revision, location)) = cursor.base_versions.get(position) else {
                         cursor.unsorted_versions.shrink_to_fit();
                         cursor.phase = Phase::EmitChanges(cursor.first_change, cursor.first_change);
@@ -192,8 +192,10 @@ impl Store {
                             self.get_at(key, LATEST).map(|version| (version.record(key), None))
                         }
                         Location::History(number) => {
-                            let next = self.change(number);
-                            next.and_then(|next| Some((next.previous()?.record(next.key), Some(next.revision))))
+                            let next_change = self.change(number);
+                            next_change.and_then(|next_change| {
+                                Some((next_change.previous()?.record(next_change.key), Some(next_change.revision)))
+                            })
                         }
                     };
                     if let Some((record, replaced_at)) = base_record {
@@ -226,8 +228,11 @@ impl Store {
                         match cursor.next_distances[(position - cursor.first_change) as usize] {
                             0 => (self.tables[KEYS].get(key).map(|record| split_record(record).1), None),
                             distance => {
-                                let next = self.change(position + u64::from(distance));
-                                (next.and_then(|next| next.previous()), next.map(|next| next.revision))
+                                let next_change = self.change(position + u64::from(distance));
+                                (
+                                    next_change.and_then(|next_change| next_change.previous()),
+                                    next_change.map(|next_change| next_change.revision),
+                                )
                             }
                         };
                     if let Some(record) = new_version.map(|version| version.record(key)) {

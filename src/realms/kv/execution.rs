@@ -44,13 +44,14 @@ impl Execution {
         leases.clear();
         plan.clear();
         open_replies.clear();
-        let mut next = Execution { op_index, leases, plan, open_replies, start_revision, ..Execution::default() };
+        let mut next_execution =
+            Execution { op_index, leases, plan, open_replies, start_revision, ..Execution::default() };
         // The limits on reads apply to the whole command.
         if op_index > 0 {
-            next.scanned_records = self.scanned_records;
-            next.dropped_bytes = self.dropped_bytes;
+            next_execution.scanned_records = self.scanned_records;
+            next_execution.dropped_bytes = self.dropped_bytes;
         }
-        next
+        next_execution
     }
 }
 

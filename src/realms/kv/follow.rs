@@ -73,11 +73,11 @@ impl Kv {
         self.store.revision = self.store.revision.max(change.revision.0);
         let lease = if change.is_deletion { 0 } else { record.lease };
         let metadata = Some((record.create_revision, record.version));
-        let previous = match change.is_deletion {
+        let previous_ref = match change.is_deletion {
             true => self.store.delete(change.revision.0, record.key),
             false => self.store.put(change.revision, record.key, record.value, lease, metadata),
         };
-        self.attach(record.key, previous.map_or(0, |previous| previous.lease), lease);
+        self.attach(record.key, previous_ref.map_or(0, |previous_ref| previous_ref.lease), lease);
     }
 
     pub(super) fn load(&mut self, bytes: &[u8], effects: &mut Effects) -> Result<(), Status> {

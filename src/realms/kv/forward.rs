@@ -54,8 +54,8 @@ impl Kv {
         }
     }
 
-    /// Writes a forward reply and returns true if the source system must serve the query. That applies to linearizable queries
-    /// and to queries for a lease's remaining time.
+    /// Writes a forward reply and returns true if the source system must serve the query. The source serves linearizable queries
+    /// and queries for a lease's remaining time.
     #[inline]
     pub fn try_forward_query(&self, user: u32, is_linearizable: bool, query: &[u8], out: &mut Vec<u8>) -> bool {
         if !self.move_state.is_following() || user == INTERNAL_USER {

@@ -14,7 +14,7 @@ use super::ops::{
 use super::store::LATEST;
 use super::{Kv, VISITS_PER_TURN, visits_to_work};
 use crate::reply::{self, Status};
-use crate::{BYTES_PER_VISIT, Effects, Progress};
+use crate::{Effects, Progress};
 
 /// The payload of an `UPDATE` command:
 ///
@@ -93,7 +93,7 @@ impl Kv {
         let mut execution = self.execution.take().unwrap_or_else(|| self.begin_execution());
         let request = GuardedPut::parse(command.payload).ok_or(Status::Malformed);
         let user = command.envelope.principal;
-        match request.and_then(|request| self.update_one(user, &request, &mut execution, effects)) {
+        match request.and_then(|request| self.execute_guarded_put(user, &request, &mut execution, effects)) {
             Ok(Progress::Pending) => {
                 self.execution = Some(execution);
                 return Progress::Pending;
@@ -102,12 +102,12 @@ impl Kv {
             Err(status) => self.reject_command(command, status, effects),
         }
         self.spare_execution = execution;
-        effects.work = visits_to_work(self.take_copy_cost() + effects.reply.len() / BYTES_PER_VISIT);
+        effects.work = visits_to_work(self.take_copy_cost());
         self.free_history(2, 1);
         Progress::Done
     }
 
-    fn update_one(
+    fn execute_guarded_put(
         &mut self,
         user: u32,
         request: &GuardedPut<'_>,
@@ -130,11 +130,11 @@ impl Kv {
         if succeeded {
             self.put(&request.put, execution, effects);
         } else if request.get_on_failure {
-            let current = self.store.get_at(key, LATEST);
-            let count = u32::from(current.is_some());
+            let current_version = self.store.get_at(key, LATEST);
+            let count = u32::from(current_version.is_some());
             let start = reply::begin(&mut effects.reply);
             effects.reply.extend([count, 0, count, 0].into_iter().flat_map(u32::to_le_bytes));
-            if let Some(version) = current {
+            if let Some(version) = current_version {
                 version.write_record(key, true, 0, &mut effects.reply);
             }
             reply::finish(&mut effects.reply, start, Status::Ok, 0, self.store.revision);

@@ -36,12 +36,12 @@ impl KvImporter {
         self.kv.auth.replace(users, secret)
     }
 
-    /// Completes the import. The store's revision becomes at least `revision`, and history below `compacted` is dropped.
-    pub fn finish(mut self, revision: u64, compacted: u64) -> Kv {
+    /// Completes the import. The store's revision becomes at least `revision`, and history below `compact_revision` is dropped.
+    pub fn finish(mut self, revision: u64, compact_revision: u64) -> Kv {
         let kv = &mut self.kv;
-        kv.store.revision = kv.store.revision.max(revision).max(compacted);
-        kv.store.compact_revision = compacted;
-        while !kv.store.free_history(FREES_PER_STEP, 1, compacted) {}
+        kv.store.revision = kv.store.revision.max(revision).max(compact_revision);
+        kv.store.compact_revision = compact_revision;
+        while !kv.store.free_history(FREES_PER_STEP, 1, compact_revision) {}
         kv.store_auth();
         self.kv
     }

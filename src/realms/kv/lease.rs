@@ -26,14 +26,14 @@ pub(super) fn ttl_nanos(ttl_s: u64) -> Nanos {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LeaseRecord {
     pub ttl_s: u64,
-    /// The cluster time of the last `RENEW` command, or 0 if there was none.
+    /// The cluster time of the last `RENEW` command, or 0 if no `RENEW` has renewed the lease.
     pub renewed_at: Nanos,
 }
 
 impl LeaseRecord {
     /// Decodes `ttl_s: u64`, followed by `renewed_at: u64`, which is omitted if it is 0.
-    pub fn decode(stored: &[u8]) -> Option<LeaseRecord> {
-        let (words, []) = stored.as_chunks::<8>() else { return None };
+    pub fn decode(record: &[u8]) -> Option<LeaseRecord> {
+        let (words, []) = record.as_chunks::<8>() else { return None };
         let mut words = words.iter().map(|word| u64::from_le_bytes(*word));
         Some(LeaseRecord { ttl_s: words.next()?, renewed_at: Nanos(words.next().unwrap_or(0)) })
     }

@@ -27,11 +27,11 @@ impl Store {
         self.tables[KEYS].should_pause()
     }
 
-    /// Whether a scan must stop for this turn: it has no visits `remaining`, or `should_pause` is true. A scan pauses only after
+    /// Whether a scan must stop for this turn: `remaining_visits` is 0, or `should_pause` is true. A scan pauses only after
     /// it has used some of its `initial_budget`, so that it always makes progress.
     #[inline]
-    pub fn should_yield(&self, remaining: usize, initial_budget: usize) -> bool {
-        remaining == 0 || remaining < initial_budget && self.should_pause()
+    pub fn should_yield(&self, remaining_visits: usize, initial_budget: usize) -> bool {
+        remaining_visits == 0 || remaining_visits < initial_budget && self.should_pause()
     }
 }
 
@@ -40,13 +40,13 @@ impl Kv {
     /// on all members, so it depends only on the replicated state.
     pub(super) fn scan_cost(&self, range: &ArchivedRange) -> u64 {
         let bounds = (&range.key[..], &range.end[..]);
-        let total = count_records(&self.store.tables[KEYS], bounds);
+        let record_count = count_records(&self.store.tables[KEYS], bounds);
         let limit = range.limit.to_native();
         let stops_early =
             limit > 0 && range.sort == ArchivedSort::Key || range.flags.to_native() & flag::COUNT_ONLY != 0;
         match stops_early && !range.has_filters() && range.revision == 0 {
-            true => total.min(u64::from(limit) + count_records(&self.store.deleted_keys, bounds)),
-            false => total,
+            true => record_count.min(u64::from(limit) + count_records(&self.store.deleted_keys, bounds)),
+            false => record_count,
         }
     }
 

@@ -18,7 +18,7 @@ use crate::reply::{self, Status};
 /// The payload of a `MAINTAIN` command. The reply's body lists the affected alarms, in the layout of `Query::Totals`.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
 pub enum MaintenanceOp {
-    /// Lists the alarms of this kind, or all alarms if it is 0.
+    /// Lists the alarms of this kind, or all alarms if `kind` is 0.
     ListAlarms { kind: u64 },
     /// Activates an alarm. An unknown kind is ignored.
     RaiseAlarm(Alarm),
@@ -84,7 +84,7 @@ const META_KEY: &[u8; 1] = b"L";
 /// The maximum number of alarms. Further alarms are ignored.
 const ALARMS_MAX: usize = 1_000;
 /// The maximum number of bytes that one operation may add. Only puts with `KEEP_VALUE` can exceed it.
-const COST_MAX: u64 = 4 << 20;
+const ADDED_BYTES_MAX: u64 = 4 << 20;
 
 /// etcd's estimates of the overhead of a put and of a lease, in bytes.
 const KEY_COST: u64 = 256;
@@ -107,8 +107,8 @@ impl super::ReadView {
 impl Maintenance {
     /// Decodes the record from a loaded table.
     pub fn rebuild(table: &Table) -> Option<Maintenance> {
-        let stored = table.get(META_KEY);
-        stored.map_or(Some(Maintenance::default()), |stored| rkyv::from_bytes::<_, Failure>(stored).ok())
+        let record = table.get(META_KEY);
+        record.map_or(Some(Maintenance::default()), |record| rkyv::from_bytes::<_, Failure>(record).ok())
     }
 
     pub fn has_alarm(&self, kind: u64) -> bool {
@@ -206,7 +206,7 @@ impl Kv {
     pub(super) fn admit(&mut self, op: &ArchivedOp) -> Result<(), Status> {
         let cost = cost(op, |put| self.put_cost(put));
         self.move_state.admit(cost)?;
-        if cost > COST_MAX && self.level >= LIMITS_LEVEL {
+        if cost > ADDED_BYTES_MAX && self.level >= LIMITS_LEVEL {
             return Err(Status::TooLarge);
         }
         if self.maintenance.has_alarm(alarm::CORRUPT) && !is_read_only(op) {
@@ -232,8 +232,8 @@ impl Kv {
         if is_full && self.maintenance.raise_alarm(Alarm { kind: alarm::NO_SPACE, member }) {
             self.store_maintenance();
         }
-        // A compaction keeps the changes of its own revision. If those alone exceed the budget, only a later revision frees them,
-        // so a fully compacted store must accept the write.
+        // A compaction keeps the changes of its own revision. If these changes alone exceed the budget, only a later revision can
+        // free them, so a fully compacted store must accept the write.
         let can_shrink = self.store.compact_revision < self.store.revision || self.level < OLDEST_LEVEL;
         let is_over_budget = retention == Retention::Budget && self.store.history_bytes() >= self.budget && can_shrink;
         if is_full || is_over_budget || self.maintenance.has_alarm(alarm::NO_SPACE) {
@@ -245,8 +245,8 @@ impl Kv {
     /// Estimates the bytes that a put adds. With `KEEP_VALUE` the existing value counts, because it is written again.
     fn put_cost(&self, put: &PutRef<'_>) -> u64 {
         let keeps_value = put.flags & super::ops::flag::KEEP_VALUE != 0 && self.level >= LIMITS_LEVEL;
-        let current = keeps_value.then(|| self.current_value_len(put.key)).flatten();
-        KEY_COST + (put.key.len() + current.unwrap_or(put.value.len())) as u64
+        let kept_value_len = keeps_value.then(|| self.current_value_len(put.key)).flatten();
+        KEY_COST + (put.key.len() + kept_value_len.unwrap_or(put.value.len())) as u64
     }
 }
 

@@ -78,25 +78,25 @@ impl Model {
     }
 
     fn write(&mut self, key: &[u8], value: Option<(&[u8], u64)>) -> Option<Rc<ModelRecord>> {
-        let previous = self.get_at(key, u64::MAX).cloned();
+        let previous_record = self.get_at(key, u64::MAX).cloned();
         let mod_revision = self.revision + 1;
         let record = match value {
             Some((value, lease)) => ModelRecord {
                 key: key.into(),
                 value: value.into(),
                 mod_revision,
-                create_revision: previous.as_ref().map_or(mod_revision, |record| record.create_revision),
-                version: previous.as_ref().map_or(1, |record| record.version + 1),
+                create_revision: previous_record.as_ref().map_or(mod_revision, |record| record.create_revision),
+                version: previous_record.as_ref().map_or(1, |record| record.version + 1),
                 lease,
             },
             None => ModelRecord { key: key.into(), mod_revision, ..ModelRecord::default() },
         };
-        if value.is_some() || previous.is_some() {
+        if value.is_some() || previous_record.is_some() {
             let record = Rc::new(record);
             self.changes.push(record.clone());
             self.keys.entry(key.into()).or_default().push(record);
         }
-        previous
+        previous_record
     }
 
     pub fn apply(&mut self, op: &Op) -> OpResult {
@@ -175,12 +175,12 @@ impl Model {
     }
 
     fn put(&mut self, put: &Put) -> OpResult {
-        let old = self.get_at(&put.key, u64::MAX).cloned();
-        let old_if_flag = |flag| old.as_ref().filter(|_| put.flags & flag != 0);
-        let value = old_if_flag(flag::KEEP_VALUE).map_or(put.value.clone(), |record| record.value.clone());
-        let lease = old_if_flag(flag::KEEP_LEASE).map_or(put.lease, |record| record.lease);
-        let previous = self.write(&put.key, Some((&value, lease)));
-        OpResult::Put(previous.filter(|_| put.flags & flag::PREV_KV != 0))
+        let old_record = self.get_at(&put.key, u64::MAX).cloned();
+        let old_record_if_set = |flag| old_record.as_ref().filter(|_| put.flags & flag != 0);
+        let value = old_record_if_set(flag::KEEP_VALUE).map_or(put.value.clone(), |record| record.value.clone());
+        let lease = old_record_if_set(flag::KEEP_LEASE).map_or(put.lease, |record| record.lease);
+        let previous_record = self.write(&put.key, Some((&value, lease)));
+        OpResult::Put(previous_record.filter(|_| put.flags & flag::PREV_KV != 0))
     }
 
     fn delete(&mut self, delete: &Delete) -> OpResult {
@@ -238,18 +238,18 @@ impl Model {
     }
 
     fn evaluate_compare(&self, compare: &Compare) -> bool {
-        let satisfies = |order: std::cmp::Ordering| match compare.op {
+        let satisfies_operator = |order: std::cmp::Ordering| match compare.op {
             CompareOp::Equal => order.is_eq(),
             CompareOp::Greater => order.is_gt(),
             CompareOp::Less => order.is_lt(),
             CompareOp::NotEqual => order.is_ne(),
         };
         let matches_record = |record: Option<&Rc<ModelRecord>>| match &compare.target {
-            Target::Version(n) => satisfies(record.map_or(0, |record| record.version).cmp(n)),
-            Target::Create(n) => satisfies(record.map_or(0, |record| record.create_revision).cmp(n)),
-            Target::Mod(n) => satisfies(record.map_or(0, |record| record.mod_revision).cmp(n)),
-            Target::Lease(n) => satisfies(record.map_or(0, |record| record.lease).cmp(n)),
-            Target::Value(value) => record.is_some_and(|record| satisfies(record.value.cmp(value))),
+            Target::Version(n) => satisfies_operator(record.map_or(0, |record| record.version).cmp(n)),
+            Target::Create(n) => satisfies_operator(record.map_or(0, |record| record.create_revision).cmp(n)),
+            Target::Mod(n) => satisfies_operator(record.map_or(0, |record| record.mod_revision).cmp(n)),
+            Target::Lease(n) => satisfies_operator(record.map_or(0, |record| record.lease).cmp(n)),
+            Target::Value(value) => record.is_some_and(|record| satisfies_operator(record.value.cmp(value))),
         };
         let records = self.records_in(&compare.key, &compare.end, u64::MAX);
         if records.is_empty() {

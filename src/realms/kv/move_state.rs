@@ -40,7 +40,7 @@ pub enum Phase {
     Fencing,
     /// This cluster is the primary and replicates its changes to the source.
     Leading,
-    /// A rollback is in progress. New writes wait until the source has received all earlier ones.
+    /// A rollback is in progress. New writes wait until the source has received all earlier writes.
     Returning,
 }
 
@@ -217,8 +217,8 @@ impl Kv {
     }
 
     pub fn comparison(&self) -> Comparison {
-        let stored = self.store.tables[META].get(COMPARISON_KEY);
-        stored.and_then(|stored| rkyv::from_bytes::<_, Failure>(stored).ok()).unwrap_or_default()
+        let record = self.store.tables[META].get(COMPARISON_KEY);
+        record.and_then(|record| rkyv::from_bytes::<_, Failure>(record).ok()).unwrap_or_default()
     }
 
     /// Whether the history budget is nearly used up or the quota is reached, so that this cluster would soon reject writes as the

@@ -41,7 +41,7 @@ impl UserPermissions {
     }
 }
 
-/// Inserts a range and merges it with those that overlap or adjoin it.
+/// Inserts a range and merges it with all overlapping or adjacent ranges.
 fn merge_range(ranges: &mut Vec<KeyRange>, permission: &Permission) {
     let mut from = permission.key.clone();
     let mut end = match &permission.end[..] {
@@ -63,8 +63,8 @@ fn merge_range(ranges: &mut Vec<KeyRange>, permission: &Permission) {
 
 /// The end of the last range that starts at or before `key`.
 fn range_end_for<'a>(ranges: &'a [KeyRange], key: &[u8]) -> Option<&'a Option<Vec<u8>>> {
-    let next = ranges.partition_point(|(start, _)| **start <= *key);
-    Some(&ranges[next.checked_sub(1)?].1)
+    let next_index = ranges.partition_point(|(start, _)| **start <= *key);
+    Some(&ranges[next_index.checked_sub(1)?].1)
 }
 
 /// Whether one of the ranges contains all of `key..end`.
@@ -239,8 +239,9 @@ impl Kv {
     ) -> Result<Progress, Status> {
         while *visits > 0 {
             *visits -= 1;
-            let next = self.store.tables[LEASE_KEYS].ascend(Bound::Included(&attachment_key(lease, from))).next();
-            let Some((key, _)) = next.filter(|(key, _)| key.starts_with(&lease.to_be_bytes())) else {
+            let next_attachment =
+                self.store.tables[LEASE_KEYS].ascend(Bound::Included(&attachment_key(lease, from))).next();
+            let Some((key, _)) = next_attachment.filter(|(key, _)| key.starts_with(&lease.to_be_bytes())) else {
                 return Ok(Progress::Done);
             };
             let key = &key.to_vec()[8..];
@@ -253,7 +254,7 @@ impl Kv {
         Ok(Progress::Pending)
     }
 
-    /// Whether the user may list the page of leases that follows `after`. That requires read permission for all keys of those
+    /// Whether the user may list the page of leases that follows `after`. The user needs read permission for all keys of the listed
     /// leases.
     fn can_list_leases(&self, permissions: &UserPermissions, after: u64, visit_count: &mut usize) -> bool {
         let leases = self.store.tables[LEASES].ascend(Bound::Excluded(&after.to_be_bytes())).take(VISITS_PER_TURN);
@@ -262,9 +263,10 @@ impl Kv {
     }
 
     fn can_read_lease_keys(&self, permissions: &UserPermissions, lease: u64, visit_count: &mut usize) -> bool {
-        let mut remaining = usize::MAX;
-        let is_allowed = self.check_lease_keys(&permissions.read, lease, &mut Vec::new(), &mut remaining).is_ok();
-        *visit_count += usize::MAX - remaining;
+        let mut remaining_visits = usize::MAX;
+        let is_allowed =
+            self.check_lease_keys(&permissions.read, lease, &mut Vec::new(), &mut remaining_visits).is_ok();
+        *visit_count += usize::MAX - remaining_visits;
         is_allowed
     }
 

@@ -16,7 +16,7 @@ use crate::Progress;
 use crate::reply::Status;
 
 /// The maximum number of records that all compares of a transaction may visit.
-const COMPARED_MAX: usize = VISITS_PER_TURN + TXN_STEPS_MAX;
+const COMPARED_RECORDS_MAX: usize = VISITS_PER_TURN + TXN_STEPS_MAX;
 
 #[derive(Default)]
 pub(super) struct PlanState {
@@ -124,7 +124,7 @@ impl Kv {
         if self.store.should_pause() {
             return Ok(None);
         }
-        let satisfies = |order: Ordering| match compare.op {
+        let satisfies_operator = |order: Ordering| match compare.op {
             ArchivedCompareOp::Equal => order.is_eq(),
             ArchivedCompareOp::Greater => order.is_gt(),
             ArchivedCompareOp::Less => order.is_lt(),
@@ -132,7 +132,7 @@ impl Kv {
         };
         let matches_version = |version: Option<Version<'_>>| {
             let compare_number = |actual: fn(&Version<'_>) -> u64, expected: u64| {
-                satisfies(version.as_ref().map_or(0, actual).cmp(&expected))
+                satisfies_operator(version.as_ref().map_or(0, actual).cmp(&expected))
             };
             match &compare.target {
                 ArchivedTarget::Version(n) => compare_number(|version| version.version(), n.to_native()),
@@ -140,30 +140,30 @@ impl Kv {
                 ArchivedTarget::Mod(n) => compare_number(|version| version.mod_revision(), n.to_native()),
                 ArchivedTarget::Lease(n) if self.level > 1 => {
                     let actual = version.as_ref().map_or(0, Version::lease) as i64;
-                    satisfies(actual.cmp(&(n.to_native() as i64))) // etcd's lease ids are signed.
+                    satisfies_operator(actual.cmp(&(n.to_native() as i64))) // etcd's lease ids are signed.
                 }
                 ArchivedTarget::Lease(n) => compare_number(|version| version.lease(), n.to_native()),
                 // Every value comparison fails for an absent key, even `NotEqual`.
                 ArchivedTarget::Value(value) => {
-                    version.is_some_and(|version| satisfies(version.value().cmp(value.as_slice())))
+                    version.is_some_and(|version| satisfies_operator(version.value().cmp(value.as_slice())))
                 }
             }
         };
         let resume_point = self.plan_state.resume_point.take();
         let (from, mut found_any) =
             resume_point.as_ref().map_or((&compare.key[..], false), |(key, found_any)| (key, *found_any));
-        let (mut all_match, mut remaining) = (true, COMPARED_MAX - self.plan_state.visited_count);
-        let next = self.store.scan((from, &compare.end), LATEST, &mut remaining, |_, version| {
+        let (mut all_match, mut remaining_visits) = (true, COMPARED_RECORDS_MAX - self.plan_state.visited_count);
+        let next_key = self.store.scan((from, &compare.end), LATEST, &mut remaining_visits, |_, version| {
             found_any = true;
             all_match &= matches_version(Some(version));
             all_match
         });
-        self.plan_state.visited_count = COMPARED_MAX - remaining;
-        match next {
+        self.plan_state.visited_count = COMPARED_RECORDS_MAX - remaining_visits;
+        match next_key {
             None => Ok(Some(if found_any { all_match } else { matches_version(None) })),
-            Some(_) if remaining == 0 => Err(Status::RangeTooLarge),
-            Some(next) => {
-                self.plan_state.resume_point = Some((next, found_any));
+            Some(_) if remaining_visits == 0 => Err(Status::RangeTooLarge),
+            Some(next_key) => {
+                self.plan_state.resume_point = Some((next_key, found_any));
                 Ok(None)
             }
         }

@@ -17,7 +17,7 @@ use super::permissions::LeaseChecks;
 use super::store::{KEYS, LEASE_KEYS};
 use super::{DELETES_PER_TURN, Kv, VISITS_PER_TURN, follow, remaining_range};
 
-/// The maximum number of records prefetched for the ranges of one turn. It covers a transaction's compares and its steps.
+/// The maximum number of records prefetched for the ranges of one turn. The limit covers a transaction's compares and its steps.
 const RECORDS_MAX: usize = 2 * VISITS_PER_TURN + TXN_STEPS_MAX;
 
 struct Prefetcher<'a> {
@@ -40,26 +40,26 @@ impl<'a> Prefetcher<'a> {
         self.leaves.add_key(key);
     }
 
-    /// Takes up to `records` from the budget.
-    fn take_budget(&mut self, records: usize) -> usize {
-        let granted_records = records.min(self.budget);
+    /// Takes up to `record_count` from the budget.
+    fn take_budget(&mut self, record_count: usize) -> usize {
+        let granted_records = record_count.min(self.budget);
         self.budget -= granted_records;
         self.is_exact = false;
         granted_records
     }
 
-    fn add_range(&mut self, (from, end): (&[u8], &[u8]), reverse: bool, records: usize) {
+    fn add_range(&mut self, (from, end): (&[u8], &[u8]), reverse: bool, record_count: usize) {
         if end.is_empty() {
             return self.add_key(from);
         }
         let range = ScanRange { from, end: Some(end).filter(|end| *end != [0]), reverse };
-        let granted_records = self.take_budget(records);
+        let granted_records = self.take_budget(record_count);
         self.budget += granted_records.saturating_sub(self.leaves.add_range(range, granted_records));
         range.end.into_iter().chain([from]).for_each(|key| self.add_key(key)); // Counting reads the leaves at both ends.
     }
 
-    /// Prefetches for a range read. `next` is the key at which a read in a transaction resumes.
-    fn add_read(&mut self, range: &ArchivedRange, next: Option<&[u8]>) {
+    /// Prefetches for a range read. `next_key` is the key at which a read in a transaction resumes.
+    fn add_read(&mut self, range: &ArchivedRange, next_key: Option<&[u8]>) {
         if range.end.is_empty() {
             return self.add_key(&range.key);
         }
@@ -69,40 +69,40 @@ impl<'a> Prefetcher<'a> {
         // revision.
         let deleted_count = count_records(&self.kv.store.deleted_keys, (&range.key, &range.end)) as usize;
         let is_limited = limit > 0 && by_key && !range.has_filters() && range.revision == 0;
-        let records = if is_limited { VISITS_PER_TURN.min(limit + 1 + deleted_count) } else { VISITS_PER_TURN };
-        self.add_range(remaining_range(&range.key, &range.end, reverse, next), reverse, records);
+        let record_count = if is_limited { VISITS_PER_TURN.min(limit + 1 + deleted_count) } else { VISITS_PER_TURN };
+        self.add_range(remaining_range(&range.key, &range.end, reverse, next_key), reverse, record_count);
     }
 
-    fn add_step(&mut self, step: &ArchivedStep, next: Option<&[u8]>) {
+    fn add_step(&mut self, step: &ArchivedStep, next_key: Option<&[u8]>) {
         match step {
             ArchivedStep::Put(put) => self.add_key(&put.key),
             ArchivedStep::Delete(delete) => {
-                self.add_range(remaining_range(&delete.key, &delete.end, false, next), false, VISITS_PER_TURN)
+                self.add_range(remaining_range(&delete.key, &delete.end, false, next_key), false, VISITS_PER_TURN)
             }
-            ArchivedStep::Range(range) => self.add_read(range, next),
+            ArchivedStep::Range(range) => self.add_read(range, next_key),
             ArchivedStep::Node(_) => {}
         }
     }
 
     /// Prefetches up to `max_keys` keys of a lease, starting at `from`.
     fn add_lease_keys(&mut self, lease: u64, from: &[u8], max_keys: usize) {
-        let (start, first, kv) = (lease.to_be_bytes(), attachment_key(lease, from), self.kv);
-        let entries = kv.store.tables[LEASE_KEYS].ascend(Bound::Included(&first));
-        for (key, _) in entries.take_while(|(key, _)| key.starts_with(&start)).take(self.take_budget(max_keys)) {
-            self.add_key(&key.to_vec()[start.len()..]);
+        let (lease_prefix, start_key, kv) = (lease.to_be_bytes(), attachment_key(lease, from), self.kv);
+        let entries = kv.store.tables[LEASE_KEYS].ascend(Bound::Included(&start_key));
+        for (key, _) in entries.take_while(|(key, _)| key.starts_with(&lease_prefix)).take(self.take_budget(max_keys)) {
+            self.add_key(&key.to_vec()[lease_prefix.len()..]);
         }
     }
 
     /// Prefetches the deleted keys among the next changes that compaction will free.
-    fn add_compacted_keys(&mut self, changes: usize) {
+    fn add_compacted_keys(&mut self, change_count: usize) {
         let kv = self.kv;
         if kv.is_freeing {
-            let next = kv.store.changes(kv.store.freed_changes).take(self.take_budget(changes));
-            next.filter(|(_, change)| change.is_deletion).for_each(|(_, change)| self.add_key(change.key));
+            let next_changes = kv.store.changes(kv.store.freed_changes).take(self.take_budget(change_count));
+            next_changes.filter(|(_, change)| change.is_deletion).for_each(|(_, change)| self.add_key(change.key));
         }
     }
 
-    fn add_op(&mut self, user: u32, op: &ArchivedOp, next: Option<&[u8]>) {
+    fn add_op(&mut self, user: u32, op: &ArchivedOp, next_key: Option<&[u8]>) {
         // A denied operation reads nothing, so it must not make the log wait for the disk.
         if self.leaves.is_full() || self.kv.authorize(user, op, &mut LeaseChecks::default(), &mut 1).is_err() {
             return;
@@ -110,7 +110,7 @@ impl<'a> Prefetcher<'a> {
         match op {
             ArchivedOp::Put(put) => self.add_key(&put.key),
             ArchivedOp::Delete(delete) => {
-                self.add_range(remaining_range(&delete.key, &delete.end, false, next), false, VISITS_PER_TURN)
+                self.add_range(remaining_range(&delete.key, &delete.end, false, next_key), false, VISITS_PER_TURN)
             }
             ArchivedOp::Revoke { lease } => self.add_lease_keys(lease.to_native(), &[], DELETES_PER_TURN),
             ArchivedOp::Grant(_) => {}
@@ -126,12 +126,12 @@ impl<'a> Prefetcher<'a> {
         }
     }
 
-    /// Prefetches for the next turn of a write. While an earlier write is suspended, this may request too few leaves for a later
-    /// write. Missing leaves are harmless, because each write is prefetched again just before it runs.
+    /// Prefetches for the next turn of a write. While an earlier write is suspended, the prefetch may request too few leaves for a
+    /// later write. Missing leaves are harmless, because each write is prefetched again just before it runs.
     fn add_write(&mut self, user: u32, ops: &[ArchivedOp]) {
         let execution = self.kv.execution.as_ref();
         let mut rest = ops.iter().skip(execution.map_or(0, |execution| execution.op_index));
-        let (items, mut next) = execution.map_or((&[][..], None), |execution| execution.remaining());
+        let (items, mut next_key) = execution.map_or((&[][..], None), |execution| execution.remaining());
         match rest.next() {
             Some(ArchivedOp::Txn(txn)) if !items.is_empty() => {
                 for item in items {
@@ -139,11 +139,11 @@ impl<'a> Prefetcher<'a> {
                         && let Some(node) = txn.nodes.get(node)
                         && let Some(step) = (if is_then { &node.then } else { &node.otherwise }).get(index)
                     {
-                        self.add_step(step, next.take());
+                        self.add_step(step, next_key.take());
                     }
                 }
             }
-            Some(op) => self.add_op(user, op, next),
+            Some(op) => self.add_op(user, op, next_key),
             None => {}
         }
         rest.for_each(|op| self.add_op(user, op, None));
@@ -151,16 +151,19 @@ impl<'a> Prefetcher<'a> {
 }
 
 impl Kv {
-    /// The number of records that a range query may visit. It is lower for large records, because they must all fit in memory at
-    /// once.
+    /// The number of records that a range query may visit. The budget is lower for large records, because all visited records must
+    /// fit in memory at once.
     pub(super) fn visit_budget(&self, range: &ArchivedRange) -> usize {
         if range.end.is_empty() || range.sort != ArchivedSort::Key {
             return VISITS_PER_TURN;
         }
         let (limit, reverse) = (range.limit.to_native() as usize, range.flags.to_native() & flag::DESCEND != 0);
-        let records = if limit > 0 && !range.has_filters() { VISITS_PER_TURN.min(limit + 1) } else { VISITS_PER_TURN };
+        let record_count =
+            if limit > 0 && !range.has_filters() { VISITS_PER_TURN.min(limit + 1) } else { VISITS_PER_TURN };
         let range = ScanRange { from: &range.key, end: Some(&range.end[..]).filter(|end| *end != [0]), reverse };
-        self.store.tables[KEYS].record_limit(range, records).map_or(VISITS_PER_TURN, |max| max.min(VISITS_PER_TURN))
+        self.store.tables[KEYS]
+            .record_limit(range, record_count)
+            .map_or(VISITS_PER_TURN, |max| max.min(VISITS_PER_TURN))
     }
 
     pub(super) fn prefetch_command(&self, command: &Command<'_>, prefetch: &mut PrefetchSet) -> bool {
@@ -206,9 +209,9 @@ impl Kv {
             }
             // A history query also reads `KEYS`, because the newest version of each key is stored there.
             Some(ArchivedQuery::HistoryQuery(history)) if history.revision > 0 => {
-                let first = self.store.first_change_at(history.revision.to_native())
+                let first_change = self.store.first_change_at(history.revision.to_native())
                     + u64::from(history.sub_revision.to_native());
-                let keys = self.store.changes(first).take(VISITS_PER_TURN).map(|(_, change)| change.key);
+                let keys = self.store.changes(first_change).take(VISITS_PER_TURN).map(|(_, change)| change.key);
                 keys.filter(|key| ops::in_range(key, &history.key, &history.end))
                     .for_each(|key| prefetcher.add_key(key));
             }

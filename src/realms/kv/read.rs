@@ -32,7 +32,7 @@ pub fn remaining_range<'a>(
     }
 }
 
-/// The continuation key that makes `key` the next one to be visited.
+/// The continuation key with which a scan resumes at `key`.
 pub fn continuation_key(key: &[u8], reverse: bool) -> Vec<u8> {
     if reverse { [key, &[0]].concat() } else { key.to_vec() }
 }
@@ -111,16 +111,16 @@ impl RangeBuilder {
         };
         let range = remaining_range(request.key.as_slice(), request.end.as_slice(), reverse, from);
         *visits -= reserved_visits;
-        let mut next = store.scan_directed(range, reverse, revision, visits, visit);
+        let mut next_key = store.scan_directed(range, reverse, revision, visits, visit);
         *visits += reserved_visits;
         if let Some(count_from) = count_from {
             let range = remaining_range(range.0, range.1, reverse, Some(&count_from));
             let (count, resume_key) = store.count(range, reverse, revision, visits);
             self.count += count;
-            next = resume_key;
+            next_key = resume_key;
         }
         let is_truncated = full_at_key.is_some();
-        (full_at_key.or(next), is_truncated)
+        (full_at_key.or(next_key), is_truncated)
     }
 
     /// Sorts the records if requested, appends the continuation key and fills in the header.
@@ -232,7 +232,7 @@ impl Kv {
         out.extend_from_slice(&[0; 16]);
         // The current event group: its revision, its offset in `out` and its number of events.
         let mut group: Option<(u64, usize, u32)> = None;
-        let mut next = (self.store.revision + 1, 0);
+        let mut next_position = (self.store.revision + 1, 0);
         let mut is_partial = false;
         let first_change = self.store.first_change_at(start_revision);
         for (number, change) in self.store.changes(first_change + u64::from(sub_revision)) {
@@ -245,8 +245,8 @@ impl Kv {
                 close_group(group.take(), out);
             }
             if *visits == 0 || out.len() - start >= RESPONSE_BYTES_MAX {
-                // Stop between two revisions, unless the first one alone exceeds a turn.
-                next = match group.take() {
+                // Stop between two revisions, unless the first revision alone exceeds a turn.
+                next_position = match group.take() {
                     Some((current, offset, _)) if current != start_revision => {
                         out.truncate(offset);
                         (current, 0)
@@ -289,32 +289,32 @@ impl Kv {
         }
         close_group(group, out);
         let body_offset = start + reply::HEADER_BYTES;
-        out[body_offset..body_offset + 8].copy_from_slice(&next.0.to_le_bytes());
-        out[body_offset + 8..body_offset + 12].copy_from_slice(&next.1.to_le_bytes());
+        out[body_offset..body_offset + 8].copy_from_slice(&next_position.0.to_le_bytes());
+        out[body_offset + 8..body_offset + 12].copy_from_slice(&next_position.1.to_le_bytes());
         reply::finish(out, start, Status::Ok, u16::from(is_partial) * reply_flag::PARTIAL, self.store.revision);
         Ok(())
     }
 
     fn query_lease(&self, id: u64, with_keys: bool, from: &[u8], visits: &mut usize, out: &mut Vec<u8>) {
-        let Some(ttl) = self.lease_ttl(id) else {
+        let Some(ttl_s) = self.lease_ttl(id) else {
             return reply::write_status(out, Status::LeaseNotFound, self.store.revision);
         };
         let start = reply::begin(out);
-        let remaining = self.timers.remaining(id, self.latest_time).map_or(0, |remaining| remaining.as_millis());
-        for word in [id, ttl, remaining, 0] {
+        let remaining_ms = self.timers.remaining(id, self.latest_time).map_or(0, |time| time.as_millis());
+        for word in [id, ttl_s, remaining_ms, 0] {
             out.extend_from_slice(&word.to_le_bytes());
         }
-        let (mut count, mut next) = (0u32, Vec::new());
+        let (mut count, mut next_key) = (0u32, Vec::new());
         if with_keys && self.execution.is_some() {
             // An unfinished command may be changing the lease's keys, so make the client retry.
-            next = if from.is_empty() { vec![0] } else { from.to_vec() };
+            next_key = if from.is_empty() { vec![0] } else { from.to_vec() };
         } else if with_keys {
             let (start_key, mut key) = (super::lease::attachment_key(id, from), Vec::new());
             let attachments = self.store.tables[LEASE_KEYS].ascend(Bound::Included(&start_key));
             for (stored_key, _) in attachments.take_while(|(stored_key, _)| stored_key.starts_with(&id.to_be_bytes())) {
                 stored_key.copy_to(&mut key);
                 if *visits == 0 || count > 0 && self.store.should_pause() {
-                    next = key[8..].to_vec();
+                    next_key = key[8..].to_vec();
                     break;
                 }
                 *visits -= 1;
@@ -326,9 +326,9 @@ impl Kv {
         }
         let body_offset = start + reply::HEADER_BYTES;
         out[body_offset + 24..body_offset + 28].copy_from_slice(&count.to_le_bytes());
-        out[body_offset + 28..body_offset + 32].copy_from_slice(&(next.len() as u32).to_le_bytes());
-        out.extend_from_slice(&next);
-        let flags = u16::from(!next.is_empty()) * reply_flag::PARTIAL;
+        out[body_offset + 28..body_offset + 32].copy_from_slice(&(next_key.len() as u32).to_le_bytes());
+        out.extend_from_slice(&next_key);
+        let flags = u16::from(!next_key.is_empty()) * reply_flag::PARTIAL;
         reply::finish(out, start, Status::Ok, flags, self.store.revision);
     }
 
@@ -354,12 +354,14 @@ impl Kv {
 
     fn query_totals(&self, out: &mut Vec<u8>) {
         let start = reply::begin(out);
-        let leases = self.store.tables[LEASES].len();
+        let lease_count = self.store.tables[LEASES].len();
         let Store { compact_revision: compacted, live_keys, live_bytes, .. } = self.store;
-        let (history, total_bytes) = (self.store.history_bytes(), self.store.bytes());
+        let (history_bytes, total_bytes) = (self.store.history_bytes(), self.store.bytes());
         let Maintenance { alarms, policy, downgrade } = &self.maintenance;
         let (quota, downgrade) = (policy.quota, *downgrade);
-        for word in [compacted, live_keys, history, self.budget, leases, live_bytes, total_bytes, quota, downgrade] {
+        for word in
+            [compacted, live_keys, history_bytes, self.budget, lease_count, live_bytes, total_bytes, quota, downgrade]
+        {
             out.extend_from_slice(&word.to_le_bytes());
         }
         write_alarms(out, alarms.iter());

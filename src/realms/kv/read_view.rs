@@ -121,14 +121,14 @@ impl ReadView {
 
     /// Counts the keys of a range at a revision, usually without a scan. Also returns a continuation key like `scan`.
     pub fn count(&self, range: (&[u8], &[u8]), params: &RangeParams, visits: &mut usize) -> (u64, Option<Vec<u8>>) {
-        let (reverse, mut total, mut from) = (params.flags & flag::DESCEND != 0, 0, None::<Vec<u8>>);
+        let (reverse, mut total_count, mut from) = (params.flags & flag::DESCEND != 0, 0, None::<Vec<u8>>);
         loop {
             let rest = super::remaining_range(range.0, range.1, reverse, from.as_deref());
-            let (count, next) = self.with_store(|store| store.count(rest, reverse, params.revision, visits));
-            total += count;
-            from = next;
+            let (count, next_key) = self.with_store(|store| store.count(rest, reverse, params.revision, visits));
+            total_count += count;
+            from = next_key;
             if from.is_none() || *visits == 0 {
-                return (total, from);
+                return (total_count, from);
             }
         }
     }
@@ -157,9 +157,9 @@ impl ReadView {
                 *visits -= reserved_visits;
                 keys.cache_range(range, keys.visit_limit(*visits));
             }
-            let next = store.scan_directed((key, end), reverse, params.revision, visits, visit);
+            let next_key = store.scan_directed((key, end), reverse, params.revision, visits, visit);
             *visits += reserved_visits;
-            next
+            next_key
         })
     }
 }

@@ -95,7 +95,7 @@ pub struct Change<'a> {
     pub revision: u64,
     pub key: &'a [u8],
     pub is_deletion: bool,
-    /// The superseded version, which may be a deletion. Empty if there was none.
+    /// The superseded version, which may be a deletion. Empty if the key had no earlier version.
     previous: &'a [u8],
 }
 
@@ -304,16 +304,16 @@ impl Store {
         let (mut previous, mut old_size, mut entry_bytes, mut was_deleted) = (None, 0, 0, false);
         self.tables[KEYS].put_with(table_key(key), &mut self.record_buf, |old, record| {
             let old_version = old.map(|old| split_record(old).1).filter(Version::is_live);
-            let next = old_version
+            let next_metadata = old_version
                 .map_or((revision, 1), |old_version| (old_version.create_revision(), old_version.version() + 1));
-            let (create_revision, version) = metadata.unwrap_or(next);
-            let sub_flag = if sub_revision > 0 { HAS_SUB_REVISION } else { 0 };
+            let (create_revision, version) = metadata.unwrap_or(next_metadata);
+            let sub_revision_flag = if sub_revision > 0 { HAS_SUB_REVISION } else { 0 };
             was_deleted = old.is_some() && old_version.is_none();
             previous = old_version.map(|old_version| PreviousRef { lease: old_version.lease(), change });
             old_size = old_version.map_or(0, |old_version| key.len() + CHANGE_NUMBER_BYTES + old_version.0.len());
             record.clear();
             record.extend_from_slice(&change.to_le_bytes());
-            record.extend_from_slice(&version_header(revision, create_revision, version | sub_flag, lease));
+            record.extend_from_slice(&version_header(revision, create_revision, version | sub_revision_flag, lease));
             if sub_revision > 0 {
                 record.extend_from_slice(&sub_revision.to_le_bytes());
             }
@@ -371,19 +371,19 @@ impl Store {
         before_change: Option<u64>,
         mut visitor: impl FnMut(u64, Version<'_>) -> bool,
     ) {
-        let predecessor = |change: u64| {
+        let find_predecessor = |change: u64| {
             let entry = self.history.entry(change)?;
             let change = Change::parse(entry);
             Some((entry.previous.filter(|_| change.key == key)?, Version(change.previous)))
         };
-        let mut next = match before_change {
-            Some(change) => predecessor(change),
+        let mut next_version = match before_change {
+            Some(change) => find_predecessor(change),
             None => self.tables[KEYS].get(key).map(split_record),
         };
-        while let Some((change, version)) = next
+        while let Some((change, version)) = next_version
             && visitor(change, version)
         {
-            next = predecessor(change);
+            next_version = find_predecessor(change);
         }
     }
 
@@ -486,11 +486,11 @@ impl Store {
             return (count, None);
         }
         let mut count = 0;
-        let next = self.scan_directed(range, reverse, revision, visits, |_, _| {
+        let next_key = self.scan_directed(range, reverse, revision, visits, |_, _| {
             count += 1;
             true
         });
-        (count, next)
+        (count, next_key)
     }
 
     /// Counts without a scan: the current keys, minus those created after `revision`, plus those deleted after it. Returns `None`
@@ -499,7 +499,8 @@ impl Store {
         if end.is_empty() {
             return None;
         }
-        let current = count_records(&self.tables[KEYS], (from, end)) - count_records(&self.deleted_keys, (from, end));
+        let current_count =
+            count_records(&self.tables[KEYS], (from, end)) - count_records(&self.deleted_keys, (from, end));
         let (mut created_count, mut deleted_count, mut steps) = (0, 0, 0);
         for entry in self.history.lifecycle_entries(self.first_change_at(revision.saturating_add(1))) {
             let change = Change::parse(entry);
@@ -514,11 +515,11 @@ impl Store {
             created_count += u64::from(!change.is_deletion && change.previous().is_none());
         }
         *visits = visits.saturating_sub(1 + steps / COUNT_CHANGES_PER_VISIT);
-        Some(current + deleted_count - created_count)
+        Some(current_count + deleted_count - created_count)
     }
 
     /// Rebuilds `deleted_keys` after the tables and the history have been loaded.
-    pub fn rebuild_deleted(&mut self) {
+    pub fn rebuild_deleted_keys(&mut self) {
         if let Some(summaries) = self.tables[KEYS].take_summaries() {
             self.deleted_keys = summaries;
             return;
@@ -537,9 +538,10 @@ impl Store {
         self.deleted_keys = deleted_keys;
     }
 
-    /// Frees the oldest changes below `below_revision`, and returns true if none remain. One call frees at most `deletions`
-    /// deletions. Other changes need no key lookup, so `weight` of them count as one. Skipped history blocks must count too, or
-    /// replicas would diverge: one that has loaded the history from a snapshot reads blocks that the others skip.
+    /// Frees the oldest changes below `below_revision`, and returns true once all are freed. One call frees at most `deletions`
+    /// deletions. Other changes need no key lookup, so `weight` such changes count as one deletion. Skipped history blocks must
+    /// count too, or replicas would diverge: a replica that has loaded the history from a snapshot reads blocks that other replicas
+    /// skip.
     pub fn free_history(&mut self, deletions: usize, weight: u64, below_revision: u64) -> bool {
         let (mut remaining, mut is_done) = (deletions as u64 * weight, false);
         while remaining > 0 && !is_done {

@@ -224,13 +224,13 @@ fn assert_eq_unordered(result: &OpResult, model: &Model, range: &Range) {
 
 fn check_history(kv: &Kv, model: &Model) {
     walks::check_walk(kv, model);
-    let first = model.compacted.max(1);
-    for from in [first, model.revision.max(first), (first + model.revision) / 2] {
+    let first_revision = model.compacted.max(1);
+    for from in [first_revision, model.revision.max(first_revision), (first_revision + model.revision) / 2] {
         let bytes = query_history(kv, from);
         let reply = decode_reply(&bytes);
         assert_eq!((reply.status, reply.flags), (Status::Ok, 0));
-        let next = u64::from_le_bytes(reply.body[..8].try_into().unwrap());
-        assert_eq!(next, model.revision + 1);
+        let next_revision = u64::from_le_bytes(reply.body[..8].try_into().unwrap());
+        assert_eq!(next_revision, model.revision + 1);
         let (events, previous_versions) = decode_events(&reply.body[16..]);
         assert_eq!(sort_by_revision(events.clone()), sort_by_revision(clone_records(model.events(from))));
         for (event, old) in events.iter().zip(previous_versions) {
@@ -239,11 +239,11 @@ fn check_history(kv: &Kv, model: &Model) {
             }
         }
     }
-    let status = |revision| decode_reply(&query_history(kv, revision)).status;
-    assert_eq!(status(model.revision + 1), Status::Ok);
-    assert_eq!(status(model.revision + 2), Status::FutureRevision);
+    let status_at = |revision| decode_reply(&query_history(kv, revision)).status;
+    assert_eq!(status_at(model.revision + 1), Status::Ok);
+    assert_eq!(status_at(model.revision + 2), Status::FutureRevision);
     if model.compacted > 1 {
-        assert_eq!(status(model.compacted - 1), Status::Compacted);
+        assert_eq!(status_at(model.compacted - 1), Status::Compacted);
     }
 }
 
@@ -293,9 +293,9 @@ fn lease_expiry_deletes_attached_keys() {
     apply(&mut kv, &Op::Put(Put { key: b"k".into(), lease: 7, ..Put::default() }));
     let mut kv = reload(&mut kv);
     query_history(&kv, 0);
-    let second = Nanos::from_millis(1_000);
-    kv.on_become_leader(second);
-    assert!(kv.keep_alive(7, Nanos::from_millis(5_000)) && !kv.keep_alive(99, second));
+    let one_second = Nanos::from_millis(1_000);
+    kv.on_become_leader(one_second);
+    assert!(kv.keep_alive(7, Nanos::from_millis(5_000)) && !kv.keep_alive(99, one_second));
     let lease_of = |(_, payload): &(u8, Vec<u8>)| u64::from_le_bytes(payload[..8].try_into().unwrap());
     assert_eq!(due_commands(&mut kv, 14_999).iter().map(lease_of).collect::<Vec<_>>(), [8, generated_id]);
     let expiry = due_commands(&mut kv, 15_000).remove(0);
@@ -343,31 +343,32 @@ fn over_budget_realm_compacts_or_rejects_writes() {
     kv.on_become_leader(Nanos(0));
     kv.set_auto_compact_limit(None);
     let is_put_rejected = |kv: &mut Kv| status(kv, &put("hot", vec![0; 100])) == Status::NoSpace;
-    let mut writes = 0;
+    let mut write_count = 0;
     while !is_put_rejected(&mut kv) {
-        writes += 1;
-        assert!(writes < 1_000, "the budget is not kept");
+        write_count += 1;
+        assert!(write_count < 1_000, "the budget is not kept");
     }
     // Deletions and compaction still work.
     assert_eq!(status(&mut kv, &Op::Delete(delete("hot"))), Status::Ok);
     assert!(is_put_rejected(&mut kv));
     assert_eq!(kv.next_deadline(), Nanos::MAX);
     kv.set_auto_compact_limit(Some(u64::MAX));
-    let mut commands = 0;
+    let mut command_count = 0;
     for _ in 0..2_000 {
         is_put_rejected(&mut kv);
         if kv.next_deadline() == Nanos(0) {
-            commands += apply_due_commands(&mut kv, 0);
+            command_count += apply_due_commands(&mut kv, 0);
         }
     }
     assert!(!is_put_rejected(&mut kv) && kv.history_bytes().0 < 20_000, "{:?}", kv.history_bytes());
-    assert!(commands > 10, "{commands}");
+    assert!(command_count > 10, "{command_count}");
 }
 
 /// Regression: after four million small writes, a node rejected writes for six seconds as if its disk were full.
 #[test]
 fn history_is_freed_faster_than_it_grows_and_identically_on_all_replicas() {
-    let free = |level, kv: &mut Kv| apply_all_turns(kv, at_level(level), command(COMPACT_STEP, &[])).0.work;
+    let apply_compact_step =
+        |level, kv: &mut Kv| apply_all_turns(kv, at_level(level), command(COMPACT_STEP, &[])).0.work;
     let steps = [1, 2].map(|level| {
         let mut kv = Kv::new();
         (0..20_000).for_each(|n| drop(apply(&mut kv, &put(format!("{n:0100}"), "new"))));
@@ -378,8 +379,8 @@ fn history_is_freed_faster_than_it_grows_and_identically_on_all_replicas() {
         let mut replica = reload(&mut kv);
         let mut steps = 0;
         while kv.is_freeing {
-            let work = free(level, &mut kv);
-            assert_eq!(free(level, &mut replica), work);
+            let work = apply_compact_step(level, &mut kv);
+            assert_eq!(apply_compact_step(level, &mut replica), work);
             assert!(work > 0 || !kv.is_freeing, "a full step counts towards the turn's budget");
             assert_eq!(digests(&mut kv), digests(&mut replica));
             steps += 1;

@@ -54,8 +54,8 @@ impl Kv {
                     self.commit(&mut execution, effects);
                 }
             }
-            let (next, start_revision) = (execution.op_index + 1, execution.start_revision);
-            execution = execution.reset(next, start_revision);
+            let (next_op_index, start_revision) = (execution.op_index + 1, execution.start_revision);
+            execution = execution.reset(next_op_index, start_revision);
             visits = visits.saturating_sub(4 + self.take_copy_cost());
         }
         effects.work = visits_to_work(VISITS_PER_TURN - visits);
@@ -235,8 +235,8 @@ impl Kv {
         let previous = if flags & (flag::KEEP_VALUE | flag::KEEP_LEASE) == 0 {
             self.store.put(position, key, value, lease, None)
         } else {
-            let current = self.store.get_at(key, LATEST).map(|old| (old.value().to_vec(), old.lease()));
-            let (old_value, old_lease) = current.unwrap_or_default();
+            let current_version = self.store.get_at(key, LATEST).map(|old| (old.value().to_vec(), old.lease()));
+            let (old_value, old_lease) = current_version.unwrap_or_default();
             if flags & flag::KEEP_LEASE != 0 {
                 lease = old_lease;
             }
@@ -267,20 +267,22 @@ impl Kv {
     fn write_previous(&self, key: &[u8], previous: Option<PreviousRef>, flags: u16, out: &mut Vec<u8>) {
         let revision = self.store.revision;
         let replaced_version = previous.and_then(|previous| self.store.previous_version(previous));
-        let old = match replaced_version {
-            Some(old) if flags == PREV_KV && old.mod_revision() > revision => self.store.get_at(key, revision),
+        let old_version = match replaced_version {
+            Some(old_version) if flags == PREV_KV && old_version.mod_revision() > revision => {
+                self.store.get_at(key, revision)
+            }
             replaced_version => replaced_version,
         };
-        if let Some(old) = old {
-            old.write_record(key, true, flags, out);
+        if let Some(old_version) = old_version {
+            old_version.write_record(key, true, flags, out);
         }
     }
 
     /// Whether the caller should append an event to `effects.changes`. Starts the event group if necessary.
     fn should_emit_event(&self, execution: &mut Execution, effects: &mut Effects) -> bool {
         let detail = self.watch_detail.get();
-        let is_same = *execution.detail.get_or_insert(detail) == detail;
-        if detail == WatchDetail::Off || execution.has_omitted_events || !is_same {
+        let is_same_detail = *execution.detail.get_or_insert(detail) == detail;
+        if detail == WatchDetail::Off || execution.has_omitted_events || !is_same_detail {
             return false;
         }
         let start = begin_group(execution, effects);
@@ -384,9 +386,9 @@ impl Kv {
 
     fn revoke(&mut self, lease: u64, execution: &mut Execution, visits: &mut usize, effects: &mut Effects) -> Progress {
         Kv::begin_deletion(execution, effects);
-        let start = lease.to_be_bytes();
+        let lease_prefix = lease.to_be_bytes();
         // Deleting a key detaches it, so each turn can start at the lease's first key.
-        let attachments = self.store.tables[LEASE_KEYS].scan_prefix(&start).take(DELETES_PER_TURN);
+        let attachments = self.store.tables[LEASE_KEYS].scan_prefix(&lease_prefix).take(DELETES_PER_TURN);
         let keys: Vec<_> = attachments.map(|(key, _)| key.to_vec()).collect();
         let (mut copy_cost, mut rest) = (0, keys.iter());
         while copy_cost < VISITS_PER_TURN
@@ -419,14 +421,14 @@ impl Kv {
         if execution.scan.is_none() && !range.end.is_empty() && self.level >= crate::level::LIMITS_LEVEL {
             if execution.scanned_records >= SCANNED_MAX {
                 let reverse = range.sort == ArchivedSort::Key && range.flags.to_native() & flag::DESCEND != 0;
-                let next = if reverse { range.end.to_vec() } else { range.key.to_vec() };
+                let next_key = if reverse { range.end.to_vec() } else { range.key.to_vec() };
                 let builder = RangeBuilder::begin(&mut effects.reply);
-                builder.finish(range, Some(next), self.pending_revision(execution), &mut effects.reply);
+                builder.finish(range, Some(next_key), self.pending_revision(execution), &mut effects.reply);
                 return Progress::Done;
             }
             execution.scanned_records += self.scan_cost(range);
         }
-        let length = effects.reply.len();
+        let start_len = effects.reply.len();
         let revision = match range.revision.to_native() {
             0 => LATEST,
             revision => revision,
@@ -440,17 +442,17 @@ impl Kv {
             true => REPLY_BYTES_MAX.saturating_sub(execution.dropped_bytes),
             false => builder.len_limit.min(REPLY_BYTES_MAX),
         };
-        let (next, is_full) =
+        let (next_key, is_full) =
             builder.scan_step(&self.store, range, from.as_deref(), revision, visits, &mut effects.reply);
-        *visits = visits.saturating_sub((effects.reply.len() - length) / BYTES_PER_VISIT);
-        if next.is_some() && !is_full {
-            scan.next_key = next;
+        *visits = visits.saturating_sub((effects.reply.len() - start_len) / BYTES_PER_VISIT);
+        if next_key.is_some() && !is_full {
+            scan.next_key = next_key;
             execution.scan = Some(scan);
             return Progress::Pending;
         }
         if let Some(builder) = scan.builder {
             let unsorted_len = effects.reply.len();
-            builder.finish(range, next, self.pending_revision(execution), &mut effects.reply);
+            builder.finish(range, next_key, self.pending_revision(execution), &mut effects.reply);
             execution.dropped_bytes += unsorted_len.saturating_sub(effects.reply.len());
         }
         Progress::Done

@@ -39,11 +39,11 @@ impl Machine {
     /// See `Realm::request_query_leaves`. Requests no leaves if `user` lacks permission for the query.
     pub fn request_query_leaves(&self, realm: u8, user: u32, query: &[u8], prefetch: &mut PrefetchSet) -> bool {
         let start_len = prefetch.len();
-        let is_single = self.realm(realm).is_some_and(|realm| realm.request_query_leaves(query, prefetch));
+        let reads_single_leaf = self.realm(realm).is_some_and(|realm| realm.request_query_leaves(query, prefetch));
         if prefetch.len() > start_len && self.authorize_query(realm, user, query, &mut 0).is_err() {
             prefetch.truncate(start_len);
         }
-        is_single
+        reads_single_leaf
     }
 
     pub fn registers(&self) -> &Registers {

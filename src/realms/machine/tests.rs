@@ -41,7 +41,7 @@ fn open_session(machine: &mut Machine, window: u16) -> u64 {
     u64::from_le_bytes(decode_reply(&reply).body[..8].try_into().unwrap())
 }
 
-/// Saves a snapshot of the machine and loads it into a new one.
+/// Saves a snapshot of the machine and loads the snapshot into a new machine.
 fn reload(machine: &mut Machine) -> Machine {
     let digest = machine.digest();
     let (mut encoder, mut loader) = (machine.freeze(Index(1)), Loader::new(Index(1)));
@@ -78,21 +78,21 @@ fn write_from_origin(machine: &mut Machine, boot: u64, sequence: u64) -> ApplyRe
 #[test]
 fn commands_of_an_origin_apply_in_sequence() {
     let mut machine = Machine::new();
-    let expect = |machine: &mut Machine, boot, sequence, expected| {
+    let assert_result = |machine: &mut Machine, boot, sequence, expected| {
         assert_eq!(write_from_origin(machine, boot, sequence), expected, "boot {boot}, sequence {sequence}");
     };
-    expect(&mut machine, 1, 2, ApplyResult::Dropped(Admission::OutOfOrder));
-    expect(&mut machine, 1, 1, ApplyResult::Done);
-    expect(&mut machine, 1, 1, ApplyResult::Dropped(Admission::Duplicate));
-    expect(&mut machine, 1, 3, ApplyResult::Dropped(Admission::OutOfOrder));
+    assert_result(&mut machine, 1, 2, ApplyResult::Dropped(Admission::OutOfOrder));
+    assert_result(&mut machine, 1, 1, ApplyResult::Done);
+    assert_result(&mut machine, 1, 1, ApplyResult::Dropped(Admission::Duplicate));
+    assert_result(&mut machine, 1, 3, ApplyResult::Dropped(Admission::OutOfOrder));
     let mut machine = reload(&mut machine);
-    expect(&mut machine, 1, 2, ApplyResult::Done);
+    assert_result(&mut machine, 1, 2, ApplyResult::Done);
     // A command from the node's next boot fences the previous boot on all edges.
-    expect(&mut machine, 2, 1, ApplyResult::Done);
-    expect(&mut machine, 1, 3, ApplyResult::Dropped(Admission::Fenced));
+    assert_result(&mut machine, 2, 1, ApplyResult::Done);
+    assert_result(&mut machine, 1, 3, ApplyResult::Dropped(Admission::Fenced));
     let mut machine = reload(&mut machine);
-    expect(&mut machine, 1, 3, ApplyResult::Dropped(Admission::Fenced));
-    expect(&mut machine, 2, 2, ApplyResult::Done);
+    assert_result(&mut machine, 1, 3, ApplyResult::Dropped(Admission::Fenced));
+    assert_result(&mut machine, 2, 2, ApplyResult::Done);
 }
 
 /// Regression: boot counts start from the wall clock. If a new disk was formatted while the clock was behind, all of that node's
@@ -112,12 +112,12 @@ fn a_retried_request_gets_its_first_result() {
     let mut machine = Machine::new();
     let session = open_session(&mut machine, 2);
     let request_envelope = |request| Envelope { session, request, ..envelope(RealmId::Kv, ops::WRITE) };
-    let first = write(&mut machine, request_envelope(1), 10).1;
-    let second = write(&mut machine, request_envelope(2), 20).1;
-    assert_eq!(write(&mut machine, request_envelope(1), 10).1, first);
+    let first_reply = write(&mut machine, request_envelope(1), 10).1;
+    let second_reply = write(&mut machine, request_envelope(2), 20).1;
+    assert_eq!(write(&mut machine, request_envelope(1), 10).1, first_reply);
     let mut machine = reload(&mut machine);
-    assert_eq!(write(&mut machine, request_envelope(2), 20).1, second);
-    assert_eq!(decode_reply(&first).revision, 2);
+    assert_eq!(write(&mut machine, request_envelope(2), 20).1, second_reply);
+    assert_eq!(decode_reply(&first_reply).revision, 2);
     // The third request pushes the first out of the window.
     assert_eq!(decode_reply(&write(&mut machine, request_envelope(3), 30).1).revision, 4);
     assert_eq!(decode_reply(&write(&mut machine, request_envelope(1), 10).1).status, Status::Stale);

@@ -333,7 +333,7 @@ mod tests {
         set
     }
 
-    fn normalized(entries: &[(i32, &str, &str)], ids: &AuthIdSet) -> Result<Vec<u8>, i32> {
+    fn normalize_entries(entries: &[(i32, &str, &str)], ids: &AuthIdSet) -> Result<Vec<u8>, i32> {
         let mut out = Vec::new();
         normalize(Some(&encode_acl(entries)), ids.ids(), SASL_LEVEL, &mut out).map(|()| out)
     }
@@ -348,8 +348,8 @@ mod tests {
     fn auth_scheme_expands_to_connection_ids() {
         let ids = id_set(&[(Scheme::Ip, "10.0.0.1"), (Scheme::Digest, "a:1"), (Scheme::Digest, "b:2")]);
         let expanded_acl = encode_acl(&[(3, "digest", "a:1"), (3, "digest", "b:2")]);
-        assert_eq!(normalized(&[(3, "auth", "x")], &ids), Ok(expanded_acl));
-        assert_eq!(normalized(&[(3, "auth", "")], &id_set(&[(Scheme::Ip, "10.0.0.1")])), Err(code::INVALID_ACL));
+        assert_eq!(normalize_entries(&[(3, "auth", "x")], &ids), Ok(expanded_acl));
+        assert_eq!(normalize_entries(&[(3, "auth", "")], &id_set(&[(Scheme::Ip, "10.0.0.1")])), Err(code::INVALID_ACL));
     }
 
     #[test]
@@ -364,39 +364,39 @@ mod tests {
             ("sasl", &["a@b@c", "a/b/c@d"]),
         ] {
             for &id in ids {
-                assert_eq!(normalized(&[(1, scheme, id)], &no_ids), Err(code::INVALID_ACL), "{scheme}:{id}");
+                assert_eq!(normalize_entries(&[(1, scheme, id)], &no_ids), Err(code::INVALID_ACL), "{scheme}:{id}");
             }
         }
-        assert_eq!(normalized(&[], &no_ids), Err(code::INVALID_ACL));
+        assert_eq!(normalize_entries(&[], &no_ids), Err(code::INVALID_ACL));
         assert_eq!(normalize(None, no_ids.ids(), 0, &mut Vec::new()), Err(code::INVALID_ACL));
         let duplicate_entries = [(31, "world", "anyone"), (31, "world", "anyone")];
-        assert_eq!(normalized(&duplicate_entries, &no_ids).unwrap(), OPEN);
+        assert_eq!(normalize_entries(&duplicate_entries, &no_ids).unwrap(), OPEN);
     }
 
     #[test]
     fn sasl_acls_require_their_feature_level() {
-        let (bob, no_ids) = (encode_acl(&[(1, "sasl", "bob"), (3, "sasl", "zk/host@REALM")]), id_set(&[]));
-        let normalize_at = |level| normalize(Some(&bob), no_ids.ids(), level, &mut Vec::new());
+        let (sasl_acl, no_ids) = (encode_acl(&[(1, "sasl", "bob"), (3, "sasl", "zk/host@REALM")]), id_set(&[]));
+        let normalize_at = |level| normalize(Some(&sasl_acl), no_ids.ids(), level, &mut Vec::new());
         assert_eq!((normalize_at(SASL_LEVEL - 1), normalize_at(SASL_LEVEL)), (Err(code::INVALID_ACL), Ok(())));
-        assert!(allows(&bob, perm::READ, id_set(&[(Scheme::Sasl, "bob")]).ids()));
-        assert!(!allows(&bob, perm::READ, id_set(&[(Scheme::Sasl, "eve")]).ids()));
-        assert!(allows(&bob, perm::READ, id_set(&[(Scheme::Sasl, "super")]).ids()));
+        assert!(allows(&sasl_acl, perm::READ, id_set(&[(Scheme::Sasl, "bob")]).ids()));
+        assert!(!allows(&sasl_acl, perm::READ, id_set(&[(Scheme::Sasl, "eve")]).ids()));
+        assert!(allows(&sasl_acl, perm::READ, id_set(&[(Scheme::Sasl, "super")]).ids()));
         assert!(!allows(&encode_acl(&[(1, "digest", "a:b")]), perm::READ, id_set(&[(Scheme::Sasl, "super")]).ids()));
     }
 
     #[test]
     fn acl_grants_only_matching_permissions() {
-        let anonymous = id_set(&[(Scheme::Ip, "10.1.2.3")]);
-        assert!(allows(OPEN, perm::ADMIN, anonymous.ids()));
-        assert!(allows(READ_ONLY, perm::READ | perm::ADMIN, anonymous.ids()));
-        assert!(!allows(READ_ONLY, perm::WRITE, anonymous.ids()));
+        let anonymous_ids = id_set(&[(Scheme::Ip, "10.1.2.3")]);
+        assert!(allows(OPEN, perm::ADMIN, anonymous_ids.ids()));
+        assert!(allows(READ_ONLY, perm::READ | perm::ADMIN, anonymous_ids.ids()));
+        assert!(!allows(READ_ONLY, perm::WRITE, anonymous_ids.ids()));
         let network_acl = encode_acl(&[(perm::WRITE, "ip", "10.1.0.0/16")]);
-        assert!(allows(&network_acl, perm::WRITE, anonymous.ids()));
+        assert!(allows(&network_acl, perm::WRITE, anonymous_ids.ids()));
         assert!(!allows(&network_acl, perm::WRITE, id_set(&[(Scheme::Ip, "10.2.0.1")]).ids()));
-        let digest = encode_acl(&[(perm::ALL, "digest", "u:h")]);
-        assert!(allows(&digest, perm::READ, id_set(&[(Scheme::Digest, "u:h")]).ids()));
-        assert!(!allows(&digest, perm::READ, id_set(&[(Scheme::Sasl, "u:h")]).ids()));
-        assert!(allows(&digest, perm::READ, id_set(&[(Scheme::Super, "")]).ids()));
+        let digest_acl = encode_acl(&[(perm::ALL, "digest", "u:h")]);
+        assert!(allows(&digest_acl, perm::READ, id_set(&[(Scheme::Digest, "u:h")]).ids()));
+        assert!(!allows(&digest_acl, perm::READ, id_set(&[(Scheme::Sasl, "u:h")]).ids()));
+        assert!(allows(&digest_acl, perm::READ, id_set(&[(Scheme::Super, "")]).ids()));
     }
 
     #[test]

@@ -141,12 +141,13 @@ impl Tree {
 
     fn apply_client_command(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) {
         let opcode = opcode_of(command.envelope.kind);
-        let parts = RequestContext::parse(ctx, command, self.zxid + 1).and_then(|(request, record)| match opcode {
-            op::MULTI | op::RECONFIG => Some((request, record, None)),
-            _ => Some((request, record, Some(Change::read(opcode, &mut Reader::new(record)).ok()??))),
-        });
-        let Some((request, record, change)) = parts else {
-            // The door rejects malformed records. If one gets here anyway, it changes nothing and takes no zxid.
+        let parsed_command =
+            RequestContext::parse(ctx, command, self.zxid + 1).and_then(|(request, record)| match opcode {
+                op::MULTI | op::RECONFIG => Some((request, record, None)),
+                _ => Some((request, record, Some(Change::read(opcode, &mut Reader::new(record)).ok()??))),
+            });
+        let Some((request, record, change)) = parsed_command else {
+            // The door rejects malformed records. A malformed record that still reaches the log changes nothing and takes no zxid.
             return self.write_reply_header(code::MARSHALLING_ERROR, effects);
         };
         self.zxid += 1;
@@ -166,7 +167,7 @@ impl Tree {
         }
     }
 
-    /// Applies a change that is not part of a multi, and writes its reply. Returns false if it needs another turn.
+    /// Applies a change that is not part of a multi, and writes its reply. Returns false if the change needs another turn.
     #[inline]
     pub(super) fn apply_single(
         &mut self,
@@ -362,7 +363,7 @@ impl Tree {
         Ok(OpResult::Empty)
     }
 
-    /// The secret for session passwords. It is empty until a door has proposed a secret.
+    /// The secret for session passwords. Empty until a door has proposed a secret.
     pub(super) fn secret(&self) -> &[u8] {
         self.store.tables[table::META].get(SECRET_KEY).unwrap_or_default()
     }

@@ -42,7 +42,7 @@ impl AclOffsets {
 pub enum Change<'a> {
     /// A znode was created. `parent_acl` decides which watchers of the parent's children receive an event.
     Created { path: &'a [u8], acl: &'a [u8], parent_acl: &'a [u8] },
-    /// A znode was deleted. The ACLs are those at the time of the deletion.
+    /// A znode was deleted. `acl` and `parent_acl` are the ACLs at the time of the deletion.
     Deleted { path: &'a [u8], acl: &'a [u8], parent_acl: &'a [u8] },
     /// A znode's data was written, possibly with the same bytes.
     DataChanged { path: &'a [u8], acl: &'a [u8] },

@@ -44,13 +44,13 @@ impl Tree {
         if !self.is_leader || self.members.len() < 2 {
             return None;
         }
-        let expected = self.render_config();
-        (!self.is_config_current(&expected)).then_some(expected)
+        let expected_text = self.render_config();
+        (!self.is_config_current(&expected_text)).then_some(expected_text)
     }
 
     fn is_config_current(&self, text: &[u8]) -> bool {
-        let current = self.store.node(PATH).and_then(|node| node.data()).unwrap_or_default();
-        current.strip_prefix(text).is_some_and(|rest| rest.starts_with(b"version="))
+        let current_text = self.store.node(PATH).and_then(|node| node.data()).unwrap_or_default();
+        current_text.strip_prefix(text).is_some_and(|rest| rest.starts_with(b"version="))
     }
 
     /// Writes `server.ID=HOST:PEER:PEER+1000:ROLE[;CLIENTS]` for every member. quorate has only one peer port, but the Java

@@ -10,7 +10,7 @@ use super::store::PATH_MAX;
 use super::{Tree, paths, quota};
 
 /// The maximum TTL of a znode in milliseconds.
-const TTL_MAX: i64 = (1 << 40) - 1;
+const TTL_MAX_MS: i64 = (1 << 40) - 1;
 
 /// The decoded flags of a create.
 #[derive(Clone, Copy, Default)]
@@ -47,7 +47,7 @@ impl Tree {
             return Err(code::UNIMPLEMENTED);
         }
         let is_ttl_valid = match mode.has_ttl {
-            true => (1..=TTL_MAX).contains(&create.ttl),
+            true => (1..=TTL_MAX_MS).contains(&create.ttl),
             false => create.ttl < 0 && create.op != op::CREATE_TTL,
         };
         if !is_ttl_valid {

@@ -56,10 +56,10 @@ impl Tree {
                 self.multi_step(&request, record, multi, effects)
             }
             Task::DeleteSubtree(deletion) => {
-                let parts = RequestContext::parse(ctx, command, self.zxid).and_then(|(request, record)| {
+                let parsed_command = RequestContext::parse(ctx, command, self.zxid).and_then(|(request, record)| {
                     Some((request, Change::read(op::REMOVE_RECURSIVE, &mut Reader::new(record)).ok()??))
                 });
-                let (request, change) = parts.expect("the command was parsed in its first turn");
+                let (request, change) = parsed_command.expect("the command was parsed in its first turn");
                 self.apply_single(&request, op::REMOVE_RECURSIVE, &change, deletion, effects)
             }
         };
@@ -77,12 +77,12 @@ impl Tree {
     }
 
     fn delete_ephemerals(&mut self, session: u64, ephemerals: &mut BTreeSet<Vec<u8>>, effects: &mut Effects) -> bool {
-        while let Some(first) = ephemerals.first() {
+        while let Some(first_path) = ephemerals.first() {
             if self.store.is_budget_exhausted() {
                 return false;
             }
             // Update the parent once for each run of siblings.
-            let parent_path = paths::split(first).0.to_vec();
+            let parent_path = paths::split(first_path).0.to_vec();
             let mut parent = self.node_meta(&parent_path).expect("a node has a parent");
             parent.pzxid = parent.pzxid.max(self.zxid);
             while !self.store.is_budget_exhausted()

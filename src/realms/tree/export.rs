@@ -49,7 +49,7 @@ impl<W: io::Write> ChecksumWriter<'_, W> {
 
 impl Tree {
     /// Writes the snapshot. It includes sessions and their ephemeral znodes, so that clients can resume them on ZooKeeper.
-    /// ZooKeeper rejects the passwords of sessions with `has_secret`, so those expire there.
+    /// ZooKeeper rejects the passwords of sessions with `has_secret`, so these sessions expire after the move to ZooKeeper.
     pub fn export(&self, out: &mut impl io::Write) -> io::Result<()> {
         let nodes = || self.store.tables[table::NODES].ascend(Bound::Unbounded);
         let mut file = ChecksumWriter { out, checksum: Adler32::default(), buf: Vec::new() };

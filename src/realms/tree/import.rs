@@ -65,7 +65,7 @@ pub struct Node {
 const CONTAINER_OWNER: i64 = i64::MIN;
 /// The top byte of a TTL znode's `owner`. The low five bytes hold the TTL in milliseconds.
 const TTL_OWNER_MASK: u64 = 0xff << 56;
-const TTL_MAX: u64 = (1 << 40) - 1;
+const TTL_MAX_MS: u64 = (1 << 40) - 1;
 
 /// An ACL that allows nothing. Used when a fuzzy snapshot refers to an ACL number that it does not define.
 const DENY_ALL_ACL: &[u8] = b"\0\0\0\x01\0\0\0\0\0\0\0\x05world\0\0\0\x06anyone";
@@ -94,7 +94,7 @@ impl Node {
             CONTAINER_OWNER => NodeKind::Container,
             owner if owner as u64 & TTL_OWNER_MASK == TTL_OWNER_MASK => {
                 // Restart the TTL, because the two systems' clocks are not comparable.
-                NodeKind::Ttl { ttl_ms: owner as u64 & TTL_MAX, written_at: Nanos(0) }
+                NodeKind::Ttl { ttl_ms: owner as u64 & TTL_MAX_MS, written_at: Nanos(0) }
             }
             owner => NodeKind::Ephemeral { session: owner as u64 },
         }

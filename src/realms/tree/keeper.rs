@@ -50,12 +50,13 @@ pub(super) fn try_remove_result<T>(delete: Result<T, i32>) -> Result<(), i32> {
 
 /// Fails with `BAD_VERSION` unless `actual` matches every field of `expected` that is not -1.
 pub(super) fn expect_stat(actual: &Stat, expected: &Stat) -> Result<(), i32> {
-    let fields = |stat: &Stat| {
+    let list_fields = |stat: &Stat| {
         let i64_fields = [stat.czxid, stat.mzxid, stat.pzxid, stat.ctime, stat.mtime, stat.ephemeral_owner];
         let i32_fields = [stat.version, stat.cversion, stat.aversion, stat.data_length, stat.num_children];
         i64_fields.into_iter().chain(i32_fields.map(i64::from))
     };
-    let is_match = fields(actual).zip(fields(expected)).all(|(actual, expected)| expected == -1 || expected == actual);
+    let is_match =
+        list_fields(actual).zip(list_fields(expected)).all(|(actual, expected)| expected == -1 || expected == actual);
     if is_match { Ok(()) } else { Err(code::BAD_VERSION) }
 }
 
@@ -87,7 +88,7 @@ impl Tree {
         expect_stat(&node.stat(), expected).map(|()| OpResult::Empty)
     }
 
-    /// Deletes a subtree of at most `limit` znodes, children first. Returns `None` if it needs another turn.
+    /// Deletes a subtree of at most `limit` znodes, children first. Returns `None` if the deletion needs another turn.
     pub(super) fn delete_subtree(
         &mut self,
         request: &RequestContext<'_>,
@@ -120,9 +121,9 @@ impl Tree {
         }
         while !self.store.is_budget_exhausted() {
             let descendant = self.last_descendant(path);
-            let next = descendant.as_deref().unwrap_or(path);
-            let (node, parent) = (self.node_meta(next)?, self.node_meta(paths::split(next).0)?);
-            self.unlink(next, &node, parent, request.zxid, events);
+            let next_path = descendant.as_deref().unwrap_or(path);
+            let (node, parent) = (self.node_meta(next_path)?, self.node_meta(paths::split(next_path).0)?);
+            self.unlink(next_path, &node, parent, request.zxid, events);
             if descendant.is_none() {
                 return Ok(Some(OpResult::Empty));
             }
@@ -130,8 +131,8 @@ impl Tree {
         Ok(None)
     }
 
-    /// Checks the number and the ACLs of a znode's descendants. Returns false if it needs another turn. The first failure in key
-    /// order determines the error, so the result does not depend on the length of a turn.
+    /// Checks the number and the ACLs of a znode's descendants. Returns false if the check needs another turn. The first failure in
+    /// key order determines the error, so the result does not depend on the length of a turn.
     fn validate_subtree(
         &self,
         request: &RequestContext<'_>,
@@ -167,11 +168,11 @@ impl Tree {
     /// Estimates the work of deleting a znode. Its data counts again for each child, because deleting a child rewrites the
     /// parent.
     fn removal_cost(&self, path_bytes: usize, node: Node<'_>) -> u64 {
-        let data = node.data().map_or(0, <[u8]>::len) as u64 * (1 + u64::from(node.children()));
-        work::REMOVAL_COST + data + (path_bytes + self.store.acl(node.acl()).len()) as u64
+        let data_cost = node.data().map_or(0, <[u8]>::len) as u64 * (1 + u64::from(node.children()));
+        work::REMOVAL_COST + data_cost + (path_bytes + self.store.acl(node.acl()).len()) as u64
     }
 
-    /// Returns the descendant with the highest key. That descendant has no children.
+    /// Returns the descendant with the highest key, which is always a leaf.
     fn last_descendant(&self, path: &[u8]) -> Option<Vec<u8>> {
         paths::descendant_prefixes(path).into_iter().rev().find_map(|prefix| {
             let mut end = prefix.clone();

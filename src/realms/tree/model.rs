@@ -233,11 +233,11 @@ impl Model {
             };
             publish(watch_kind, &event.path);
             if watch_kind == WatchKind::Data {
-                let mut current = &event.path[..];
-                publish(WatchKind::Recursive, current);
-                while !paths::is_root(current) {
-                    current = paths::split(current).0;
-                    publish(WatchKind::Recursive, if current.is_empty() { b"/" } else { current });
+                let mut ancestor = &event.path[..];
+                publish(WatchKind::Recursive, ancestor);
+                while !paths::is_root(ancestor) {
+                    ancestor = paths::split(ancestor).0;
+                    publish(WatchKind::Recursive, if ancestor.is_empty() { b"/" } else { ancestor });
                 }
             }
         }
@@ -248,10 +248,10 @@ impl Model {
         let quota_roots: BTreeSet<&[u8]> = quota_roots.collect();
         for root in quota_roots {
             let (count, bytes) = self.usage(root);
-            let stats = quota::node_path(root, quota::STATS_NODE);
-            if let Ok(node) = self.node(&stats) {
+            let stats_path = quota::node_path(root, quota::STATS_NODE);
+            if let Ok(node) = self.node(&stats_path) {
                 let text = format!("count={count},bytes={bytes}").into_bytes();
-                self.put(&stats, Some(Node { data: Some(text.into()), ..node }));
+                self.put(&stats_path, Some(Node { data: Some(text.into()), ..node }));
             }
         }
         self.written_paths.clear();
@@ -400,14 +400,14 @@ impl Model {
             return Err(code::NO_CHILDREN_FOR_EPHEMERALS);
         }
         self.check_quota(&path, create.data.map_or(0, <[u8]>::len) as i64, 1)?;
-        let (zxid, time) = (self.zxid as i64, caller.ctx.wall_ms as i64);
+        let (zxid, wall_ms) = (self.zxid as i64, caller.ctx.wall_ms as i64);
         let (kind, ephemeral_owner) = match create.flags {
             1 | 3 => (NodeKind::Ephemeral { session: caller.session }, caller.session as i64),
             4 => (NodeKind::Container, 0),
             5 | 6 => (NodeKind::Ttl { ttl_ms: create.ttl as u64, written_at: caller.ctx.ticks }, 0),
             _ => (NodeKind::Persistent, 0),
         };
-        let stat = Stat { czxid: zxid, mzxid: zxid, pzxid: zxid, ctime: time, mtime: time, ..Stat::default() };
+        let stat = Stat { czxid: zxid, mzxid: zxid, pzxid: zxid, ctime: wall_ms, mtime: wall_ms, ..Stat::default() };
         let stat = Stat { ephemeral_owner, ..stat };
         let node = Node { stat, data: create.data.map(Into::into), acl: acl.into(), kind, children_created: 0 };
         if !matches!(reply_op, op::CREATE | op::CREATE_IF_NOT_EXISTS) {
@@ -557,7 +557,7 @@ impl Model {
         Ok(())
     }
 
-    /// The event that a watch set at `since_zxid` receives when it is restored at `zxid`. `exists` marks a watch on a missing
+    /// The event that a watch set at `since_zxid` receives when it is restored at `zxid`. `exists` is true for a watch on a missing
     /// znode. For a znode that `ids` may not read, only a deletion is reported.
     pub fn missed_event(
         &self,

@@ -54,12 +54,12 @@ impl Tree {
     ) -> bool {
         let mut parts = MultiOps::new(&record[multi.offset..]);
         // Queries between turns also advance the work meter. Exclude their work, because it differs between replicas.
-        let start = self.store.work.read().wrapping_sub(multi.work);
+        let work_start = self.store.work.read().wrapping_sub(multi.work);
         let is_limited = request.level >= LIMITS_LEVEL;
         while multi.failure.is_none() {
             // Finish counting quota usage first, so that each part sees the effect of the previous part.
             if self.store.is_budget_exhausted() || !quota::count_step(&mut self.store) {
-                multi.work = self.store.work.since(start);
+                multi.work = self.store.work.since(work_start);
                 return false;
             }
             let Some(part) = parts.next() else { break };
@@ -70,13 +70,13 @@ impl Tree {
                 multi.deletion.is_limited = is_limited && !multi.deletion.is_last;
             }
             let is_over_limit =
-                is_limited && !multi.deletion.has_started && self.store.work.since(start) > work::MULTI_MAX;
+                is_limited && !multi.deletion.has_started && self.store.work.since(work_start) > work::MULTI_MAX;
             let outcome = match is_over_limit {
                 true => Some(Err(code::BAD_ARGUMENTS)),
                 false => self.apply_write(request, &change, &mut multi.deletion, &mut effects.changes),
             };
             let Some(outcome) = outcome else {
-                multi.work = self.store.work.since(start);
+                multi.work = self.store.work.since(work_start);
                 return false;
             };
             match outcome {

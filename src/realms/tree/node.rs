@@ -6,9 +6,9 @@
 //! 68 ephemeral: session u64; TTL: milliseconds u64, cluster time of the last write u64
 //!    data
 //! ```
-//! Numbers are little-endian. `children_created` counts the children ever created. It supplies the suffix of sequential names and, with
-//! `children`, the cversion that clients see. It has 64 bits, so suffixes grow longer where ZooKeeper's 32-bit counter would
-//! overflow.
+//! Numbers are little-endian. `children_created` counts the children ever created, and supplies the suffix of sequential names.
+//! The cversion that clients see is derived from `children_created` and `children`. `children_created` has 64 bits, so suffixes
+//! grow longer where ZooKeeper's 32-bit counter would overflow.
 
 use quorate_base::Nanos;
 

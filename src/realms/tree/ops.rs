@@ -102,8 +102,9 @@ pub mod kind {
 /// Error codes of the protocol.
 pub mod code {
     pub const OK: i32 = 0;
-    /// A general server error. It also reports a full disk, which has no code of its own. All clients know this code, and none
-    /// retries it automatically. kazoo and old Java clients disconnect on codes that they do not know, such as `QUOTA_EXCEEDED`.
+    /// A general server error. Also used for a full disk, which has no code of its own. All clients know this code, and no client
+    /// retries automatically after it. kazoo and old Java clients disconnect on codes that they do not know, such as
+    /// `QUOTA_EXCEEDED`.
     pub const SYSTEM_ERROR: i32 = -1;
     pub const RUNTIME_INCONSISTENCY: i32 = -2;
     pub const MARSHALLING_ERROR: i32 = -5;
@@ -151,7 +152,7 @@ pub struct Create<'a> {
     /// The encoded ACL vector, or `None` for null.
     pub acl: Option<&'a [u8]>,
     pub flags: i32,
-    /// The TTL in milliseconds, or -1 if the request has none.
+    /// The TTL in milliseconds, or -1 if the request has no TTL.
     pub ttl: i64,
 }
 
@@ -302,7 +303,7 @@ impl<'a> MultiOps<'a> {
         self.reader.rest()
     }
 
-    /// Validates a whole multi before any part is executed. Returns true if it contains only reads.
+    /// Validates a whole multi before any part is executed. Returns true if the multi contains only reads.
     pub fn check(record: &'a [u8]) -> Result<bool> {
         let mut parts = MultiOps::new(record);
         for part in &mut parts {

@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn legal_and_illegal_paths() {
+    fn only_well_formed_paths_are_valid() {
         for path in ["/", "/a", "/a/b.c", "/a/...", "/a/-", "/\u{e4}/\u{4e2d}", "/a b"] {
             assert!(is_valid(path.as_bytes()), "{path:?}");
         }
@@ -112,7 +112,7 @@ mod tests {
             keys.push(key);
         }
         keys.sort();
-        let order: Vec<_> = keys.iter().map(|k| String::from_utf8_lossy(k).replace('\0', "|")).collect();
-        assert_eq!(order, ["|", "|a", "|a-b", "/a|b", "/a|c", "/a-b|c", "/a/b|c"]);
+        let sorted_keys: Vec<_> = keys.iter().map(|k| String::from_utf8_lossy(k).replace('\0', "|")).collect();
+        assert_eq!(sorted_keys, ["|", "|a", "|a-b", "/a|b", "/a|c", "/a-b|c", "/a/b|c"]);
     }
 }

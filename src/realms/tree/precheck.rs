@@ -32,13 +32,13 @@ pub fn decode_reply(response: &[u8]) -> Option<&[u8]> {
 }
 
 impl Tree {
-    /// Whether any znode has an ACL other than the two built-in ones, which treat all clients alike.
+    /// Whether any znode has an ACL other than the two built-in ACLs, which treat all clients alike.
     pub fn has_acls(&self) -> bool {
         !self.store.tables[table::ACLS].is_empty()
     }
 
-    /// Prechecks a write and appends its reply to `out`. Appends nothing if the write has to be logged. Returns false if it needs
-    /// another turn.
+    /// Prechecks a write and appends its reply to `out`. Appends nothing if the write has to be logged. Returns false if the
+    /// precheck needs another turn.
     pub(super) fn precheck(
         &self,
         session: u64,
@@ -97,10 +97,10 @@ impl Tree {
                     return Ok(true);
                 }
                 Err(err) => {
-                    let (failed_index, remaining) = (cursor.count as i32, parts.count());
-                    *budget = budget.saturating_sub(remaining / 8);
+                    let (failed_index, remaining_parts) = (cursor.count as i32, parts.count());
+                    *budget = budget.saturating_sub(remaining_parts / 8);
                     out.truncate(start + 8);
-                    let part_count = failed_index + 1 + remaining as i32;
+                    let part_count = failed_index + 1 + remaining_parts as i32;
                     multi::write_failed(part_count, failed_index, err, change.path().unwrap_or_default(), out);
                     return Ok(true);
                 }
@@ -118,8 +118,8 @@ impl Tree {
         Ok(true)
     }
 
-    /// Returns true if the client is permitted to change the tree with this operation, and false if the operation succeeds
-    /// without changing anything. The errors and their order are those of `Tree::apply_write`.
+    /// Returns true if the client is permitted to change the tree with this operation, and false if the operation succeeds without
+    /// changing anything. Reports the same errors as `Tree::apply_write`, in the same order.
     fn check_change(&self, request: &RequestContext<'_>, change: &Change<'_>) -> Result<bool, i32> {
         let check_permission =
             |path, perms| self.check_acl(self.node_meta(path)?.acl, perms, request.ids).map(|()| true);

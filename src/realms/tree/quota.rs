@@ -94,13 +94,16 @@ fn parse(store: &Store, node: Node<'_>) -> QuotaStats {
 
 /// Checks that the hard limits allow adding `bytes` bytes and `count` znodes at `path`.
 pub fn check(store: &Store, path: &[u8], bytes: i64, count: i64) -> Result<(), i32> {
-    let Some(prefix) = nearest_quota_root(store, path) else { return Ok(()) };
-    let read_stats = |name| store.node(&node_path(prefix, name)).map(|n| parse(store, n));
+    let Some(quota_root) = nearest_quota_root(store, path) else { return Ok(()) };
+    let read_stats = |name| store.node(&node_path(quota_root, name)).map(|n| parse(store, n));
     let (Some(limits), Some(stats)) = (read_stats(LIMITS_NODE), read_stats(STATS_NODE)) else {
         return Ok(());
     };
-    let exceeds = |delta: i64, usage: i64, limit: i64| delta != 0 && limit > -1 && usage.wrapping_add(delta) > limit;
-    if exceeds(count, stats.count, limits.count_hard_limit) || exceeds(bytes, stats.bytes, limits.byte_hard_limit) {
+    let exceeds_limit =
+        |delta: i64, usage: i64, limit: i64| delta != 0 && limit > -1 && usage.wrapping_add(delta) > limit;
+    if exceeds_limit(count, stats.count, limits.count_hard_limit)
+        || exceeds_limit(bytes, stats.bytes, limits.byte_hard_limit)
+    {
         return Err(code::QUOTA_EXCEEDED);
     }
     Ok(())
@@ -114,7 +117,7 @@ pub struct UsageScan {
     cursor: QueryCursor,
 }
 
-/// Continues the initial count of a new quota's usage, which must finish before any other change. Returns false if it needs
+/// Continues the initial count of a new quota's usage, which must finish before any other change. Returns false if the count needs
 /// another turn.
 pub fn count_step(store: &mut Store) -> bool {
     let Some(mut scan) = store.usage_scan.take() else { return true };
@@ -147,8 +150,8 @@ pub fn update_usage(store: &mut Store, path: &[u8], bytes: i64, count: i64) {
 }
 
 fn add_usage(store: &mut Store, path: &[u8], bytes: i64, count: i64) {
-    let Some(prefix) = nearest_quota_root(store, path) else { return };
-    let stats_path = node_path(prefix, STATS_NODE);
+    let Some(quota_root) = nearest_quota_root(store, path) else { return };
+    let stats_path = node_path(quota_root, STATS_NODE);
     let Some(node) = store.node(&stats_path) else { return };
     let mut usage = parse(store, node);
     // Clients can write any number to the stats znode, so the sums may overflow. They wrap, as in ZooKeeper.

@@ -45,12 +45,12 @@ pub mod internal_op {
 /// The fixed cost of a query, expressed as a number of visited records.
 const QUERY_BASE_VISITS: usize = 2;
 
-/// The maximum size of a response. It is larger than the limits of clients and of a connection's output buffer.
+/// The maximum size of a response. Clients and a connection's output buffer have lower limits.
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
 
 /// The number of znodes that a `multiRead` may always scan. In a large tree the limit is three scans of all znodes, which is what
 /// one full listing takes.
-const SCANNED_MAX: u64 = 500_000;
+const SCANNED_NODES_MAX: u64 = 500_000;
 
 /// A query before it is encoded.
 pub struct Query<'a> {
@@ -108,7 +108,7 @@ impl Tree {
         Progress::Done
     }
 
-    /// Runs a query, or resumes it from `cursor`. Returns false if it needs another turn.
+    /// Runs a query, or resumes it from `cursor`. Returns false if the query needs another turn.
     fn try_execute_query(
         &self,
         query: &[u8],
@@ -190,7 +190,7 @@ impl Tree {
         Ok(())
     }
 
-    /// Appends the children's names. Returns the znode when finished, or `None` if it needs another turn.
+    /// Appends the children's names. Returns the znode when finished, or `None` if the query needs another turn.
     fn get_children(
         &self,
         path: &[u8],
@@ -220,7 +220,7 @@ impl Tree {
         Ok(())
     }
 
-    /// Appends the results of a `multiRead`. Returns false if it needs another turn.
+    /// Appends the results of a `multiRead`. Returns false if the query needs another turn.
     fn multi_read(
         &self,
         opcode: i32,
@@ -243,7 +243,7 @@ impl Tree {
             let Some(part) = parts.next() else { break };
             let part = part?;
             if cursor.key.is_empty() {
-                if cursor.scanned_records > SCANNED_MAX.max(3 * self.store.tables[table::NODES].len()) {
+                if cursor.scanned_records > SCANNED_NODES_MAX.max(3 * self.store.tables[table::NODES].len()) {
                     return Err(code::SYSTEM_ERROR);
                 }
                 cursor.part_start = start_len - cursor.start;
@@ -290,7 +290,7 @@ impl Tree {
         Ok(true)
     }
 
-    /// Appends the session's ephemeral paths that start with `prefix`. Returns false if it needs another turn.
+    /// Appends the session's ephemeral paths that start with `prefix`. Returns false if the query needs another turn.
     fn get_ephemerals(
         &self,
         session: u64,
@@ -337,10 +337,13 @@ impl Tree {
             _ => [&[][..], &[][..]],
         };
         let is_paged = self.store.tables[table::NODES].evicted_count() > 0;
-        let metas = is_paged
+        let metadata_by_path = is_paged
             .then(|| self.store.node_metas([data_watches, exist_watches, child_watches].into_iter().flat_map(strings)));
-        let find_meta =
-            |path| metas.as_ref().map_or_else(|| self.node_meta(path).ok(), |metas| metas.get(path).copied());
+        let find_meta = |path| {
+            metadata_by_path
+                .as_ref()
+                .map_or_else(|| self.node_meta(path).ok(), |metadata_by_path| metadata_by_path.get(path).copied())
+        };
         let visible_event = |node: &NodeMeta, event: u8| match self.check_acl(node.acl, perm::READ, ids) {
             Ok(()) => event,
             Err(_) => event::NONE,

@@ -1,5 +1,5 @@
-//! A copy-on-write view of the tree for reads that take more than one turn. Any thread can read it while writes continue. It is
-//! cheap to create, but later writes must copy the pages that they touch.
+//! A copy-on-write view of the tree for reads that take more than one turn. Any thread can read the view while writes continue. A
+//! view is cheap to create, but later writes must copy the pages that they touch.
 
 use std::fmt;
 use std::sync::Arc;

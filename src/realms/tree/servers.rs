@@ -30,15 +30,16 @@ const WILDCARD_HOST: &str = "0.0.0.0";
 impl ServerSpec {
     /// Parses one line. `key` is the text before the first `=`, such as `server.5`.
     pub fn parse(key: &str, value: &str) -> Result<ServerSpec, InvalidServer> {
-        let invalid = |reason| InvalidServer { line: format!("{key}={value}"), reason };
+        let invalid_line_error = |reason| InvalidServer { line: format!("{key}={value}"), reason };
         let id = key.rsplit('.').next().and_then(|id| id.trim().parse::<u8>().ok()).filter(|id| *id > 0);
-        let id = id.map(NodeId).ok_or_else(|| invalid("ids go from 1 to 255"))?;
+        let id = id.map(NodeId).ok_or_else(|| invalid_line_error("ids go from 1 to 255"))?;
         let (peer, client) = value.split_once(';').map_or((value, None), |(peer, client)| (peer, Some(client.trim())));
-        let first = peer.split('|').next().unwrap_or_default().trim();
-        let format_error = || invalid("expected HOST:PORT:PORT, optionally followed by :participant or :observer");
-        let (host, ports) = match first.strip_prefix('[').and_then(|v6| v6.split_once("]:")) {
+        let first_address = peer.split('|').next().unwrap_or_default().trim();
+        let format_error =
+            || invalid_line_error("expected HOST:PORT:PORT, optionally followed by :participant or :observer");
+        let (host, ports) = match first_address.strip_prefix('[').and_then(|v6| v6.split_once("]:")) {
             Some((host, ports)) => (host, ports),
-            None => first.split_once(':').ok_or_else(format_error)?,
+            None => first_address.split_once(':').ok_or_else(format_error)?,
         };
         let parts: Vec<&str> = ports.split(':').map(str::trim).collect();
         let (ports, is_voter) = match parts[..] {
@@ -48,16 +49,18 @@ impl ServerSpec {
             _ => return Err(format_error()),
         };
         let [Ok(port), Ok(_)] = ports.map(str::parse::<u16>) else {
-            return Err(invalid("the ports must be numbers"));
+            return Err(invalid_line_error("the ports must be numbers"));
         };
         let client = client.map(|text| {
             let (host, port) = text.rsplit_once(':').unwrap_or((WILDCARD_HOST, text));
-            port.parse().map(|port| (host.to_owned(), port)).map_err(|_| invalid("the client port must be a number"))
+            port.parse()
+                .map(|port| (host.to_owned(), port))
+                .map_err(|_| invalid_line_error("the client port must be a number"))
         });
         let server = ServerSpec { id, host: host.to_owned(), port, is_voter, client: client.transpose()? };
         match Member::is_valid_address(&server.address()) {
             true => Ok(server),
-            false => Err(invalid("its host is neither a name nor an address")),
+            false => Err(invalid_line_error("its host is neither a name nor an address")),
         }
     }
 

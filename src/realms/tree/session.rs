@@ -64,11 +64,12 @@ impl Sessions {
     /// does not reuse the ids of its old clients.
     pub fn next_id(&mut self, owner: Origin, wall_ms: u64) -> u64 {
         const COUNTER_MASK: u64 = (1 << 56) - 1;
-        let count = if self.last_id == 0 { (wall_ms << 16) & COUNTER_MASK } else { (self.last_id + 1) & COUNTER_MASK };
+        let counter =
+            if self.last_id == 0 { (wall_ms << 16) & COUNTER_MASK } else { (self.last_id + 1) & COUNTER_MASK };
         // The counter alone makes ids unique. The top byte only shows which node opened the session.
         let NodeId(node) = owner.node();
         let node = if node == TTL_MARKER { 0 } else { node };
-        self.last_id = u64::from(node) << 56 | count.max(1);
+        self.last_id = u64::from(node) << 56 | counter.max(1);
         self.last_id
     }
 

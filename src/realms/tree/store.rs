@@ -55,7 +55,7 @@ pub struct Store {
     /// The unfinished usage count of a new quota, if any.
     pub usage_scan: Option<quota::UsageScan>,
     record_buf: Vec<u8>,
-    /// The turn's remaining budget, in records written. It is atomic only because read views are shared between threads.
+    /// The turn's remaining budget, in records written. The field is atomic only because read views are shared between threads.
     budget: AtomicUsize,
     pub work: work::WorkMeter,
 }
@@ -110,11 +110,11 @@ impl Store {
     pub fn node_metas<'a>(&self, paths: impl Iterator<Item = &'a [u8]>) -> BTreeMap<&'a [u8], NodeMeta> {
         let (mut paths, mut view) = (Vec::from_iter(paths), self.view());
         paths.sort_by_cached_key(|path| path.starts_with(b"/").then(|| with_key(path, <[u8]>::to_vec)));
-        let meta = |path| {
+        let look_up_meta = |path| {
             view.tables[NODES].trim_read_cache();
             Some((path, view.node(path)?.meta()))
         };
-        paths.into_iter().filter_map(meta).collect()
+        paths.into_iter().filter_map(look_up_meta).collect()
     }
 
     pub fn acl(&self, acl_id: u32) -> &[u8] {
@@ -154,7 +154,7 @@ impl Store {
         (FIRST_CUSTOM_ACL..u32::MAX).find(is_free).expect("fewer than four billion ACLs fit into a table")
     }
 
-    fn update_acl_refs(&mut self, acl_id: u32, is_added: bool) {
+    fn update_acl_ref_count(&mut self, acl_id: u32, is_added: bool) {
         if acl_id < FIRST_CUSTOM_ACL {
             return;
         }
@@ -171,8 +171,8 @@ impl Store {
         self.tables[ACLS].put(&acl_id.to_be_bytes(), &value);
     }
 
-    /// Removes unreferenced ACLs. Runs only at the end of a command, because a rollback may need them. Returns false if it needs
-    /// another turn.
+    /// Removes unreferenced ACLs. Runs only at the end of a command, because a rollback may need the ACLs. Returns false if the
+    /// removal needs another turn.
     pub fn remove_unused_acls(&mut self) -> bool {
         while let Some(acl_id) = self.unused_acls.pop() {
             if self.is_budget_exhausted() {
@@ -209,12 +209,12 @@ impl Store {
     fn record_undo(&mut self, key: &[u8]) {
         // Estimate the cost from the size of the last record written.
         self.spend(1 + self.record_buf.len() / BYTES_PER_VISIT);
-        if let Some(undo) = &mut self.undo_log
-            && !undo.contains_key(key)
+        if let Some(undo_log) = &mut self.undo_log
+            && !undo_log.contains_key(key)
         {
-            let old = self.tables[NODES].get(key);
-            self.work.add(old.map_or(0, <[u8]>::len) as u64);
-            undo.insert(key.to_vec(), old.map(<[u8]>::to_vec));
+            let old_record = self.tables[NODES].get(key);
+            self.work.add(old_record.map_or(0, <[u8]>::len) as u64);
+            undo_log.insert(key.to_vec(), old_record.map(<[u8]>::to_vec));
         }
     }
 
@@ -234,9 +234,9 @@ impl Store {
             self.add_to_indexes(path, meta.kind);
         }
         if old_acl != Some(meta.acl) {
-            self.update_acl_refs(meta.acl, true);
+            self.update_acl_ref_count(meta.acl, true);
             if let Some(old_acl) = old_acl {
-                self.update_acl_refs(old_acl, false);
+                self.update_acl_ref_count(old_acl, false);
             }
         }
     }
@@ -246,7 +246,7 @@ impl Store {
         let existed = self.write(path, meta, data);
         assert!(!existed, "an insert found a node in its place");
         self.add_to_indexes(path, meta.kind);
-        self.update_acl_refs(meta.acl, true);
+        self.update_acl_ref_count(meta.acl, true);
     }
 
     /// Replaces an existing znode. Its kind and ACL must stay the same.
@@ -259,9 +259,9 @@ impl Store {
     pub fn put_meta(&mut self, path: &[u8], meta: &NodeMeta) {
         with_key(path, |key| {
             self.record_undo(key);
-            let old = self.tables[NODES].get(key).expect("the znode exists");
-            self.work.add(old.len() as u64);
-            meta.write(Node::new(old).data(), &mut self.record_buf);
+            let old_record = self.tables[NODES].get(key).expect("the znode exists");
+            self.work.add(old_record.len() as u64);
+            meta.write(Node::new(old_record).data(), &mut self.record_buf);
             self.tables[NODES].put(table_key(key), &self.record_buf);
         });
     }
@@ -273,7 +273,7 @@ impl Store {
             let (kind, acl) = (node.kind(), node.acl());
             self.tables[NODES].remove(key);
             self.remove_from_indexes(path, kind);
-            self.update_acl_refs(acl, false);
+            self.update_acl_ref_count(acl, false);
         });
     }
 
@@ -293,7 +293,7 @@ impl Store {
         if let Some(path) = quota::limited_path(path) {
             self.quotas.remove(path);
         }
-        self.update_acl_refs(acl, false);
+        self.update_acl_ref_count(acl, false);
     }
 
     fn add_to_indexes(&mut self, path: &[u8], kind: NodeKind) {
@@ -342,19 +342,20 @@ impl Store {
         self.undo_log = None;
     }
 
-    /// Commits the changes made since `begin_txn`, or undoes them if `is_rollback` is set. Returns false if it needs another turn.
+    /// Commits the changes made since `begin_txn`, or undoes them if `is_rollback` is set. Returns false if the commit or rollback
+    /// needs another turn.
     pub fn end_txn(&mut self, is_rollback: bool) -> bool {
-        let Some(mut undo) = self.undo_log.take() else {
+        let Some(mut undo_log) = self.undo_log.take() else {
             assert!(!is_rollback, "a multi failed after it had dropped its undo log");
             return true;
         };
-        while let Some((key, old)) = undo.pop_first() {
+        while let Some((key, old)) = undo_log.pop_first() {
             if is_rollback {
                 self.spend(1 + old.as_ref().map_or(0, Vec::len) / BYTES_PER_VISIT);
                 self.restore(&key, old);
             }
             if self.is_budget_exhausted() {
-                self.undo_log = Some(undo);
+                self.undo_log = Some(undo_log);
                 return false;
             }
         }
@@ -376,9 +377,9 @@ impl Store {
         }
         if old.map(|old| old.1) != new.map(|new| new.1) {
             if let Some((_, acl)) = old {
-                self.update_acl_refs(acl, true);
+                self.update_acl_ref_count(acl, true);
             }
-            new.inspect(|&(_, acl)| self.update_acl_refs(acl, false));
+            new.inspect(|&(_, acl)| self.update_acl_ref_count(acl, false));
         }
     }
 
@@ -389,7 +390,7 @@ impl Store {
         paths.into_iter().flat_map(move |paths| paths.range::<[u8], _>(range)).map(Vec::as_slice)
     }
 
-    /// This session's ephemeral paths after `path`, followed by those of all later sessions.
+    /// This session's ephemeral paths after `path`, followed by the ephemeral paths of all later sessions.
     pub fn ephemerals_after(&self, session: u64, path: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
         let later_paths = self.ephemerals.range((Bound::Excluded(session), Bound::Unbounded));
         let later_paths = later_paths.flat_map(|(session, paths)| paths.iter().map(|path| (*session, path.as_slice())));

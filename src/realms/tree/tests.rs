@@ -79,8 +79,12 @@ fn checks_run_in_the_same_order_as_in_zookeeper() {
     ] {
         assert_eq!(world.create(path, flags), Err(err), "{path:?}");
     }
-    let no_acl = create_record("/no/b", b"", &0i32.to_be_bytes(), 0);
-    assert_eq!(world.apply_request(op::CREATE, &no_acl).0, code::INVALID_ACL, "the ACL is checked before the parent");
+    let request_without_acl = create_record("/no/b", b"", &0i32.to_be_bytes(), 0);
+    assert_eq!(
+        world.apply_request(op::CREATE, &request_without_acl).0,
+        code::INVALID_ACL,
+        "the ACL is checked before the parent"
+    );
     for (path, err) in [
         ("/", code::BAD_ARGUMENTS),
         ("/zookeeper/quota", code::BAD_ARGUMENTS),
@@ -124,19 +128,19 @@ fn a_session_ends_with_all_its_ephemerals_in_one_command() {
 #[test]
 fn a_reconnected_session_does_not_expire() {
     let mut world = World::new();
-    let (first_session, second) = (world.session, world.open_session());
+    let (first_session, second_session) = (world.session, world.open_session());
     world.ctx.ticks = Nanos::from_millis(9_999);
-    assert_eq!(world.attach_session(second), 0);
+    assert_eq!(world.attach_session(second_session), 0);
     world.ctx.ticks = Nanos::from_millis(10_000);
-    for session in [first_session, second] {
+    for session in [first_session, second_session] {
         world.apply_command(kind::EXPIRE_SESSION, &session.to_be_bytes());
     }
-    assert!(world.tree.has_session(second) && !world.tree.has_session(first_session));
+    assert!(world.tree.has_session(second_session) && !world.tree.has_session(first_session));
     world.ctx.ticks = Nanos::from_millis(19_998);
-    world.apply_command(kind::EXPIRE_SESSION, &second.to_be_bytes());
-    assert!(world.tree.has_session(second), "9,999 ms after its handshake");
-    world.expire(second);
-    assert!(!world.tree.has_session(second));
+    world.apply_command(kind::EXPIRE_SESSION, &second_session.to_be_bytes());
+    assert!(world.tree.has_session(second_session), "9,999 ms after its handshake");
+    world.expire(second_session);
+    assert!(!world.tree.has_session(second_session));
 }
 
 /// Ending a session updates each parent once for all its children. Covers a plain parent, one with a quota, and the root.
@@ -248,9 +252,9 @@ fn containers_and_ttl_nodes_are_reaped_when_they_are_due() {
     let mut world = World::new();
     world.create("/c", 4).unwrap();
     world.create("/c/x", 0).unwrap();
-    let mut ttl = create_record("/t", b"", acl::OPEN, 5);
-    ttl.put_i64(1000);
-    assert_eq!(world.apply_request(op::CREATE_TTL, &ttl).0, 0);
+    let mut ttl_request = create_record("/t", b"", acl::OPEN, 5);
+    ttl_request.put_i64(1000);
+    assert_eq!(world.apply_request(op::CREATE_TTL, &ttl_request).0, 0);
     assert_eq!(world.stat("/t").unwrap().ephemeral_owner, 0);
     world.tree.on_become_leader(Nanos(5));
     world.tree.keep_alive(world.session, Nanos::from_millis(60_001));
@@ -271,7 +275,7 @@ fn containers_and_ttl_nodes_are_reaped_when_they_are_due() {
     world.apply_command(kind::REAP, b"/t");
     assert_eq!(world.events, ["-/t"]);
     world.apply_command(kind::SETTINGS, &[Settings { ttl_nodes: false, enforce_quota: true }.to_byte()]);
-    assert_eq!(world.apply_request(op::CREATE_TTL, &ttl).0, code::UNIMPLEMENTED);
+    assert_eq!(world.apply_request(op::CREATE_TTL, &ttl_request).0, code::UNIMPLEMENTED);
 }
 
 #[test]
@@ -282,17 +286,17 @@ fn quotas_are_tracked_and_enforced() {
     let limits = create_record("/zookeeper/quota/q/zookeeper_limits", hard_limits, acl::OPEN, 0);
     assert_eq!(world.apply_request(op::CREATE, &limits).0, 0);
     world.create("/zookeeper/quota/q/zookeeper_stats", 0).unwrap();
-    let stats = |world: &World| world.data("/zookeeper/quota/q/zookeeper_stats");
-    assert_eq!(stats(&world), "count=2,bytes=8");
+    let read_stats = |world: &World| world.data("/zookeeper/quota/q/zookeeper_stats");
+    assert_eq!(read_stats(&world), "count=2,bytes=8");
     assert_eq!(world.stat("/zookeeper/quota/q/zookeeper_stats").unwrap().version, 0);
     world.create_all(&["/q/b", "/q/over"], 0);
-    assert_eq!(stats(&world), "count=4,bytes=16", "limits are not enforced by default");
+    assert_eq!(read_stats(&world), "count=4,bytes=16", "limits are not enforced by default");
     world.delete("/q/over", -1);
     world.apply_command(kind::SETTINGS, &[Settings { ttl_nodes: true, enforce_quota: true }.to_byte()]);
     assert_eq!(world.create("/q/over", 0), Err(code::QUOTA_EXCEEDED));
     assert!(world.set("/q/a", b"12345678", -1).is_ok());
     assert_eq!(world.set("/q/b", b"123456789", -1), Err(code::QUOTA_EXCEEDED));
-    assert_eq!(stats(&world), "count=3,bytes=16");
+    assert_eq!(read_stats(&world), "count=3,bytes=16");
     world.delete("/zookeeper/quota/q/zookeeper_limits", -1);
     assert!(world.create("/q/over", 0).is_ok());
 }
@@ -310,9 +314,9 @@ fn self_referential_quota_keeps_legacy_count() {
 #[test]
 fn quota_usage_wraps_at_the_largest_number() {
     let mut world = World::new();
-    let stats = "/zookeeper/quota/q/zookeeper_stats";
-    world.create_all(&["/q", "/zookeeper/quota/q", "/zookeeper/quota/q/zookeeper_limits", stats], 0);
-    assert!(world.set(stats, b"count=9223372036854775807,bytes=0", -1).is_ok());
+    let stats_path = "/zookeeper/quota/q/zookeeper_stats";
+    world.create_all(&["/q", "/zookeeper/quota/q", "/zookeeper/quota/q/zookeeper_limits", stats_path], 0);
+    assert!(world.set(stats_path, b"count=9223372036854775807,bytes=0", -1).is_ok());
     world.create("/q/a", 0).unwrap();
 }
 
@@ -321,9 +325,9 @@ fn silent_sessions_expire_but_never_early() {
     let mut world = World::new();
     let ms = Nanos::from_millis;
     world.tree.on_become_leader(ms(7));
-    let second = world.open_session();
+    let second_session = world.open_session();
     assert_eq!(due_commands(&mut world.tree, 100), []);
-    assert!(world.tree.keep_alive(second, ms(4000)));
+    assert!(world.tree.keep_alive(second_session, ms(4000)));
     assert_eq!(due_commands(&mut world.tree, 10_006), []);
     assert!(world.tree.next_deadline() <= ms(10_007));
     assert_eq!(due_commands(&mut world.tree, 10_007), [(kind::EXPIRE_SESSION, world.session.to_be_bytes().to_vec())]);

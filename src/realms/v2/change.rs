@@ -10,7 +10,7 @@ use crate::reply::{self, Status};
 use crate::{ApplyContext, Effects};
 
 /// TTLs are capped at this many seconds, about 34 years.
-const TTL_MAX: u64 = 1 << 30;
+const TTL_MAX_S: u64 = 1 << 30;
 
 /// The key in `EXPIRIES` for a node that expires at `expires_at`.
 pub(super) fn expiry_key(expires_at: u64, key: &[u8]) -> Vec<u8> {
@@ -63,19 +63,26 @@ struct Mutation {
 }
 
 impl Mutation {
-    fn new(now: Nanos, action: Action, flags: u8, path: &[u8], node: &Node<'_>, old: Option<&Node<'_>>) -> Mutation {
+    fn new(
+        now: Nanos,
+        action: Action,
+        flags: u8,
+        path: &[u8],
+        node: &Node<'_>,
+        old_node: Option<&Node<'_>>,
+    ) -> Mutation {
         let flags = flags & flag::REFRESH;
-        let (mut event, mut stored) = (Vec::new(), Vec::new());
+        let (mut event, mut record) = (Vec::new(), Vec::new());
         Event::begin(&mut event, action, flags, now.0);
         Event::put_node(&mut event, path, node);
-        old.into_iter().for_each(|old| Event::put_node(&mut event, path, old));
+        old_node.into_iter().for_each(|old_node| Event::put_node(&mut event, path, old_node));
         let is_deletion = matches!(action, Action::Delete | Action::CompareAndDelete | Action::Expire);
-        node.encode(&mut stored);
+        node.encode(&mut record);
         Mutation {
             path: path.to_vec(),
             event,
-            node: (!is_deletion).then_some((stored, node.expires_at)),
-            old_expires_at: old.map_or(0, |old| old.expires_at),
+            node: (!is_deletion).then_some((record, node.expires_at)),
+            old_expires_at: old_node.map_or(0, |old_node| old_node.expires_at),
             notify: (flags == 0).then_some(is_deletion && node.is_dir()),
         }
     }
@@ -103,9 +110,10 @@ impl V2 {
 
     /// Builds a node at the next index, with the given TTL.
     fn new_node<'a>(&self, ctx: &ApplyContext, ttl_s: Option<u64>, kind: NodeKind, value: &'a [u8]) -> Node<'a> {
-        let next = self.index + 1;
-        let node = Node { kind, created_index: next, modified_index: next, expires_at: 0, expires_ms: 0, value };
-        let Some(ttl_s) = ttl_s.map(|ttl_s| ttl_s.min(TTL_MAX)) else { return node };
+        let next_index = self.index + 1;
+        let node =
+            Node { kind, created_index: next_index, modified_index: next_index, expires_at: 0, expires_ms: 0, value };
+        let Some(ttl_s) = ttl_s.map(|ttl_s| ttl_s.min(TTL_MAX_S)) else { return node };
         let expires_at = ctx.ticks.0.saturating_add(ttl_s * 1_000_000_000).max(1);
         Node { expires_at, expires_ms: ctx.wall_ms + ttl_s * 1000, ..node }
     }
@@ -116,19 +124,23 @@ impl V2 {
         if flags & flag::IN_ORDER != 0 {
             path.extend_from_slice(format!("/{:020}", self.index + 1).as_bytes());
         }
-        let old = match self.find(&path) {
+        let old_node = match self.find(&path) {
             Ok(_) if action == Action::Create => return Err((code::EXISTS, path)),
             Ok(node) if node.is_dir() => return Err((code::NOT_A_FILE, path)),
             Ok(node) => Some(node),
             Err((code::NOT_FOUND, _)) if flags & flag::REFRESH == 0 => None,
             Err(error) => return Err(error),
         };
-        let refreshed_node = old.filter(|_| flags & flag::REFRESH != 0);
+        let refreshed_node = old_node.filter(|_| flags & flag::REFRESH != 0);
         let is_dir = flags & flag::DIR != 0;
         let (kind, value) = if is_dir { (NodeKind::Dir, &[][..]) } else { (NodeKind::File, change.value) };
-        let node =
-            self.new_node(ctx, change.ttl_s, kind, refreshed_node.filter(|_| !is_dir).map_or(value, |old| old.value));
-        let mutation = Mutation::new(ctx.ticks, action, flags, &path, &node, old.as_ref());
+        let node = self.new_node(
+            ctx,
+            change.ttl_s,
+            kind,
+            refreshed_node.filter(|_| !is_dir).map_or(value, |old_node| old_node.value),
+        );
+        let mutation = Mutation::new(ctx.ticks, action, flags, &path, &node, old_node.as_ref());
         let mut parent_record = Vec::new();
         self.new_node(ctx, None, NodeKind::Dir, &[]).encode(&mut parent_record);
         for key in path_prefixes(&path).filter(|prefix| prefix.len() < path.len()).map(path_to_key) {
@@ -141,33 +153,34 @@ impl V2 {
 
     fn update(&self, ctx: &ApplyContext, change: &Change<'_>) -> Result<Mutation, OpError> {
         let Change { action, flags, path, .. } = *change;
-        let old = self.find(path)?;
-        if old.is_dir() && (action == Action::CompareAndSwap || !change.value.is_empty()) {
+        let old_node = self.find(path)?;
+        if old_node.is_dir() && (action == Action::CompareAndSwap || !change.value.is_empty()) {
             return Err((code::NOT_A_FILE, path.to_vec()));
         }
-        check_conditions(change, &old)?;
-        let value = if flags & flag::REFRESH != 0 { old.value } else { change.value };
-        let node = Node { created_index: old.created_index, ..self.new_node(ctx, change.ttl_s, old.kind, value) };
-        Ok(Mutation::new(ctx.ticks, action, flags, path, &node, Some(&old)))
+        check_conditions(change, &old_node)?;
+        let value = if flags & flag::REFRESH != 0 { old_node.value } else { change.value };
+        let node =
+            Node { created_index: old_node.created_index, ..self.new_node(ctx, change.ttl_s, old_node.kind, value) };
+        Ok(Mutation::new(ctx.ticks, action, flags, path, &node, Some(&old_node)))
     }
 
     fn delete(&self, ctx: &ApplyContext, change: &Change<'_>) -> Result<Mutation, OpError> {
         let Change { action, flags, path, .. } = *change;
-        let old = self.find(path)?;
-        if old.is_dir() && (action != Action::Delete || flags & (flag::DIR | flag::RECURSIVE) == 0) {
+        let old_node = self.find(path)?;
+        if old_node.is_dir() && (action != Action::Delete || flags & (flag::DIR | flag::RECURSIVE) == 0) {
             return Err((code::NOT_A_FILE, path.to_vec()));
         }
         if flags & flag::RECURSIVE == 0 && self.tables[NODES].scan_prefix(&path_to_key(path)).nth(1).is_some() {
             return Err((code::NOT_EMPTY, path.to_vec()));
         }
-        check_conditions(change, &old)?;
-        Ok(self.deletion(ctx, action, path, &old))
+        check_conditions(change, &old_node)?;
+        Ok(self.deletion(ctx, action, path, &old_node))
     }
 
-    fn deletion(&self, ctx: &ApplyContext, action: Action, path: &[u8], old: &Node<'_>) -> Mutation {
-        let kind = if old.is_dir() { NodeKind::Dir } else { NodeKind::Deleted };
-        let node = Node { created_index: old.created_index, ..self.new_node(ctx, None, kind, &[]) };
-        Mutation::new(ctx.ticks, action, 0, path, &node, Some(old))
+    fn deletion(&self, ctx: &ApplyContext, action: Action, path: &[u8], old_node: &Node<'_>) -> Mutation {
+        let kind = if old_node.is_dir() { NodeKind::Dir } else { NodeKind::Deleted };
+        let node = Node { created_index: old_node.created_index, ..self.new_node(ctx, None, kind, &[]) };
+        Mutation::new(ctx.ticks, action, 0, path, &node, Some(old_node))
     }
 
     /// Deletes an expired node. `expiry` is the node's key in `EXPIRIES`. Does nothing if the TTL has changed since the expiry

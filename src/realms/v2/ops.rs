@@ -135,7 +135,7 @@ pub struct Query<'a> {
     pub path: &'a [u8],
     /// For events, the first index to return. 0 means the next index.
     pub wait_index: u64,
-    /// The index at which the watcher began to wait. From there on, events of hidden nodes are omitted.
+    /// The index at which the watcher began to wait. Events of hidden nodes are omitted from this index on.
     pub live_index: u64,
 }
 
@@ -143,7 +143,7 @@ pub struct Query<'a> {
 #[repr(u8)]
 pub enum QueryKind {
     Node = 0,
-    /// The first matching event. The body is empty if there is none.
+    /// The first matching event. The body is empty if no event matches.
     Event = 1,
     /// The request statistics. See `ActionCounts`.
     Stats = 2,
@@ -212,8 +212,8 @@ impl<'a> Node<'a> {
 }
 
 /// The result of a request, encoded as `action u8, flags u8, now u64` and a list of nodes, each as `path length u32, node length
-/// u32, path, node`. A change lists the new node and the previous one, if any. `Get` lists the requested node and its
-/// descendants.
+/// u32, path, node`. A change lists the new node, followed by the previous node if the path had a node. `Get` lists the requested
+/// node and its descendants.
 #[derive(Clone, Copy, Debug)]
 pub struct Event<'a> {
     pub action: Action,
@@ -262,7 +262,7 @@ impl<'a> Event<'a> {
         self.action == Action::Create || self.action == Action::Set && self.nodes().nth(1).is_none()
     }
 
-    /// Whether the event matches a watch on `path`. `is_live` is true if it happened while the watcher was waiting.
+    /// Whether the event matches a watch on `path`. `is_live` is true if the event happened while the watcher was waiting.
     pub fn matches_watch(&self, path: &[u8], recursive: bool, is_live: bool) -> bool {
         let mut nodes = self.nodes();
         let Some((event_path, node)) = nodes.next() else { return false };

@@ -18,8 +18,8 @@ impl V2 {
             Some(query) if query.kind == QueryKind::Event => self.query_event(&query, budget, out),
             Some(_) => {
                 let start = reply::begin(out);
-                let counts = self.counts.get();
-                counts.as_flattened().iter().for_each(|count| out.extend_from_slice(&count.to_le_bytes()));
+                let action_counts = self.action_counts.get();
+                action_counts.as_flattened().iter().for_each(|count| out.extend_from_slice(&count.to_le_bytes()));
                 reply::finish(out, start, Status::Ok, 0, self.index);
             }
         }
@@ -29,7 +29,7 @@ impl V2 {
     fn list(&self, query: &Query<'_>, budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
         let prefix = path_to_key(query.path);
         let needs_clock = |node: &ops::Node<'_>| node.expires_at > 0 && query.flags & flag::AFTER_CLOCK == 0;
-        let (start, mut next) = match budget.resume.take() {
+        let (start, mut next_key) = match budget.resume.take() {
             Some(cursor) => (cursor.start, cursor.key),
             None => {
                 let start = out.len();
@@ -50,10 +50,11 @@ impl V2 {
                 (start, [&prefix[..], &[0]].concat())
             }
         };
-        while let Some((key, record)) = self.tables[NODES].first_from(&next).filter(|(key, _)| key.starts_with(&prefix))
+        while let Some((key, record)) =
+            self.tables[NODES].first_from(&next_key).filter(|(key, _)| key.starts_with(&prefix))
         {
             if budget.visits == 0 {
-                budget.resume = Some(QueryCursor { start, key: next, ..QueryCursor::default() });
+                budget.resume = Some(QueryCursor { start, key: next_key, ..QueryCursor::default() });
                 return Progress::Pending;
             }
             budget.spend(1, record.len());
@@ -80,7 +81,7 @@ impl V2 {
             } else {
                 key.push(0);
             }
-            next = key;
+            next_key = key;
         }
         reply::finish(out, start, Status::Ok, 0, self.index);
         Progress::Done

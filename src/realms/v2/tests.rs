@@ -18,15 +18,15 @@ enum Response {
 
 fn decode_response(bytes: &[u8]) -> Response {
     let reply = decode_reply(bytes);
-    let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
+    let to_text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
     match reply.flags {
         reply_flag::NEEDS_CLOCK => Response::NeedsClock,
         reply_flag::ERROR => {
-            let (number, cause) = reply.body.split_first_chunk().unwrap();
-            Response::Error(u16::from_le_bytes(*number), text(cause))
+            let (error_code, cause) = reply.body.split_first_chunk().unwrap();
+            Response::Error(u16::from_le_bytes(*error_code), to_text(cause))
         }
         _ => Event::decode(reply.body).map_or(Response::Empty, |event| {
-            Response::Event(event.action, event.nodes().map(|(path, _)| text(path)).collect())
+            Response::Event(event.action, event.nodes().map(|(path, _)| to_text(path)).collect())
         }),
     }
 }
@@ -80,12 +80,12 @@ fn lists_omit_hidden_nodes_and_recurse_on_request() {
     let expected = event(Action::Get, &["", "/a", "/a/b", "/a/b/c", "/a-b", "/ab"]);
     assert_eq!(run_query(&realm, QueryKind::Node, flag::RECURSIVE, "", 0), expected);
     assert_eq!(run_query(&realm, QueryKind::Node, 0, "/a/_y", 0), event(Action::Get, &["/a/_y", "/a/_y/z"]));
-    let not_a_directory = Response::Error(code::NOT_A_DIRECTORY, "/ab".into());
-    assert_eq!(run_query(&realm, QueryKind::Node, 0, "/ab/c/d", 0), not_a_directory);
+    let not_a_directory_error = Response::Error(code::NOT_A_DIRECTORY, "/ab".into());
+    assert_eq!(run_query(&realm, QueryKind::Node, 0, "/ab/c/d", 0), not_a_directory_error);
     assert_eq!(run_query(&realm, QueryKind::Node, 0, "/a/q/r", 0), Response::Error(code::NOT_FOUND, "/a/q".into()));
 }
 
-/// Expiries are proposed in order, even if a new one precedes one that was already proposed.
+/// Expiries are proposed in order, even if a new node expires before a node whose expiry was already proposed.
 #[test]
 fn nodes_expire_on_time_and_once() {
     let mut realm = V2::default();
@@ -155,7 +155,7 @@ fn a_thousand_events_are_kept() {
     assert_eq!(loaded_realm.index(), EVENTS_MAX + 5);
 }
 
-/// Payloads may come from any release of the door, so malformed ones must be harmless.
+/// Payloads may come from any release of the door, so malformed payloads must be harmless.
 #[test]
 fn a_malformed_change_has_no_effect() {
     let mut realm = V2::default();

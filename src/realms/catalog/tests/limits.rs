@@ -60,17 +60,17 @@ fn at_an_old_level_large_results_are_dropped_and_the_write_takes_effect() {
 
 #[test]
 fn hidden_keys_count_towards_the_limit_of_a_transaction() {
-    let anonymous = Some(Caller { token: crate::catalog::permissions::ANONYMOUS, default_allow: false });
+    let anonymous_caller = Some(Caller { token: crate::catalog::permissions::ANONYMOUS, default_allow: false });
     let mut harness = harness_with_keys(200, "");
-    assert_fails(&mut harness, anonymous, &[key_op(Verb::GetTree, "k/", ""); 127], "visit at most");
+    assert_fails(&mut harness, anonymous_caller, &[key_op(Verb::GetTree, "k/", ""); 127], "visit at most");
     assert!(harness.turns > 1);
 }
 
 #[test]
 fn a_failing_transaction_does_not_delete_a_large_tree_first() {
     let mut harness = harness_with_keys(15_000, "");
-    let (delete, failure) = (key_op(Verb::DeleteTree, "k/", ""), key_op(Verb::Get, "missing", ""));
-    for (ops, turns) in [([failure, delete], 1), ([delete, failure], 52)] {
+    let (delete, failing_read) = (key_op(Verb::DeleteTree, "k/", ""), key_op(Verb::Get, "missing", ""));
+    for (ops, turns) in [([failing_read, delete], 1), ([delete, failing_read], 52)] {
         assert_fails(&mut harness, None, &ops, "");
         assert!(harness.turns <= turns, "{}", harness.turns);
     }

@@ -26,7 +26,7 @@ fn every_operation_needs_exactly_its_permission() {
     let mut harness = Harness::new();
     harness.write(&[service_op("w1"), check_op("c", "w1", "passing"), check_op("host", "", "passing")]);
     harness.write(&[session_op(9, 0, 0), key_op(Verb::Set, "k/a", "1")]);
-    let node = |name| Node { name, address: "10.0.0.9", ..Node::default() };
+    let make_node = |name| Node { name, address: "10.0.0.9", ..Node::default() };
     let delete_service = |id| Op::Service(Verb::Delete, "n1", Service { id, ..Service::default() });
     let permissions = [
         (Resource::Key, "k/", AccessLevel::Read),
@@ -48,8 +48,8 @@ fn every_operation_needs_exactly_its_permission() {
         (key_op(Verb::Lock, "k/a", "2"), &[1]),
         (key_op(Verb::DeleteTree, "k/", ""), &[1]),
         (key_op(Verb::DeleteTree, "k", ""), &[]),
-        (Op::Node(Verb::Set, node("n2")), &[2]),
-        (Op::Node(Verb::Delete, node("n1")), &[2]),
+        (Op::Node(Verb::Set, make_node("n2")), &[2]),
+        (Op::Node(Verb::Delete, make_node("n1")), &[2]),
         (service_op("w1"), &[3]),
         (delete_service("w1"), &[2, 3]),
         (check_op("c", "w1", "warning"), &[3]),
@@ -80,14 +80,14 @@ fn unreadable_records_are_omitted() {
 fn deleting_policy_or_token_revokes_permission() {
     let mut harness = Harness::new();
     let caller = create_token(&mut harness, 1, &[rule(Resource::Key, "", AccessLevel::Write)]);
-    let set = [key_op(Verb::Set, "a", "1")];
-    assert_eq!(harness.write_as(0, caller, &set).0, 0);
+    let set_ops = [key_op(Verb::Set, "a", "1")];
+    assert_eq!(harness.write_as(0, caller, &set_ops).0, 0);
     harness.write(&[Op::Grant(Verb::Delete, AclKind::Policy, [1; 16], Grant::default())]);
-    assert!(harness.write_as(0, caller, &set).1.contains("lacks permission 'key:write' on \"a\""));
+    assert!(harness.write_as(0, caller, &set_ops).1.contains("lacks permission 'key:write' on \"a\""));
     let default_allow = caller.map(|caller| Caller { default_allow: true, ..caller });
-    assert_eq!(harness.write_as(0, default_allow, &set).0, 0, "no rule denies the write");
+    assert_eq!(harness.write_as(0, default_allow, &set_ops).0, 0, "no rule denies the write");
     harness.write(&[Op::Grant(Verb::Delete, AclKind::Token, [1; 16], Grant::default())]);
-    assert!(harness.write_as(0, caller, &set).1.contains(ACL_NOT_FOUND));
+    assert!(harness.write_as(0, caller, &set_ops).1.contains(ACL_NOT_FOUND));
 }
 
 #[test]

@@ -4,7 +4,8 @@ use super::{Auth, AuthOp, Permission, ROOT, Role};
 use crate::reply::Status;
 
 impl Auth {
-    /// Executes an operation that changes users, roles or settings. Returns false if it had no effect. An error changes nothing.
+    /// Executes an operation that changes users, roles or settings. Returns false if the operation had no effect. A failed
+    /// operation changes nothing.
     pub(super) fn apply_change(&mut self, op: AuthOp) -> Result<bool, Status> {
         if self.is_enabled() && op.removes_root() {
             return Err(Status::BadAuth);

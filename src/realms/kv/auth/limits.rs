@@ -7,7 +7,7 @@ use crate::level::LIMITS_LEVEL;
 use crate::reply::Status;
 
 /// The maximum size of a user's role list or a role's permission list. Each list is one record, which every grant rewrites.
-const RECORD_MAX: usize = 1 << 20;
+const RECORD_BYTES_MAX: usize = 1 << 20;
 /// The maximum encoding overhead of one role or permission in such a list.
 const ITEM_OVERHEAD_BYTES: usize = 20;
 
@@ -47,7 +47,7 @@ impl AuthOp {
             }
             _ => 0,
         };
-        if level >= LIMITS_LEVEL && record_bytes > RECORD_MAX { Err(Status::TooLarge) } else { Ok(()) }
+        if level >= LIMITS_LEVEL && record_bytes > RECORD_BYTES_MAX { Err(Status::TooLarge) } else { Ok(()) }
     }
 }
 

@@ -25,7 +25,7 @@ impl EvictedKv {
         EvictedKv::with_keys(KEY_COUNT, 1_100)
     }
 
-    fn resident(count: u64, value_bytes: usize) -> Kv {
+    fn resident_kv(count: u64, value_bytes: usize) -> Kv {
         let mut kv = Kv::new();
         let grant = Op::Grant(Grant { lease: LEASE, ttl_s: 60 });
         let put = |n| Op::Put(Put { key: key(n), value: vec![1; value_bytes], lease: n % 2 * LEASE, ..Put::default() });
@@ -36,7 +36,7 @@ impl EvictedKv {
     }
 
     fn with_keys(count: u64, value_bytes: usize) -> EvictedKv {
-        let mut kv = EvictedKv::resident(count, value_bytes);
+        let mut kv = EvictedKv::resident_kv(count, value_bytes);
         let disk = MemoryDisk::evict(&mut kv.store.tables[KEYS]);
         assert_eq!(kv.store.tables[KEYS].evicted_count(), count);
         EvictedKv { kv, disk }
@@ -91,10 +91,10 @@ fn random_op(rng: &mut Rng) -> Op {
         _ => {
             let (key, end) = random_bounds(rng);
             let compare = exists(key, end);
-            let step = |_| {
+            let random_step = |_| {
                 if rng.chance(0.7) { Step::Range(random_range(rng)) } else { Step::Delete(random_delete(rng)) }
             };
-            let then = (0..3).map(step).collect();
+            let then = (0..3).map(random_step).collect();
             txn(rng.chance(0.4).then_some(compare).into_iter().collect(), then)
         }
     }
@@ -124,11 +124,11 @@ fn query_prefetches_its_leaves() {
 /// Scans all keys from `from` on for one step. Returns the number of visited keys and the continuation key.
 fn scan_step(view: &ReadView, from: &[u8]) -> (u64, Option<Vec<u8>>) {
     let (params, mut key_count) = (RangeParams { revision: u64::MAX, ..Default::default() }, 0);
-    let next = view.scan((from, &[0]), &params, &mut view.visit_budget(VISITS_PER_TURN), |_, _| {
+    let next_key = view.scan((from, &[0]), &params, &mut view.visit_budget(VISITS_PER_TURN), |_, _| {
         key_count += 1;
         true
     });
-    (key_count, next)
+    (key_count, next_key)
 }
 
 #[test]
@@ -173,7 +173,7 @@ fn compare_with_resident(count: u64, value_bytes: usize, op: &Op, should_prefetc
     let EvictedKv { kv, disk } = EvictedKv::with_keys(count, value_bytes);
     let payload = op.clone().encode();
     let (ctx, command) = (at_level(LIMITS_LEVEL), command(WRITE, &payload));
-    let results = [kv, EvictedKv::resident(count, value_bytes)].map(|mut kv| {
+    let results = [kv, EvictedKv::resident_kv(count, value_bytes)].map(|mut kv| {
         let (mut effects, mut progress) = (Effects::new(true), Progress::Pending);
         while progress == Progress::Pending {
             let mut requests = PrefetchSet::new();
@@ -210,8 +210,8 @@ fn a_turn_of_a_write_reads_few_large_records() {
 #[test]
 fn pauses_for_the_disk_do_not_change_the_result_of_a_write() {
     let limit = (VISITS_PER_TURN + ops::TXN_STEPS_MAX) as u64;
-    let at_limit = [limit, limit + 1].map(|end| txn(vec![exists(key(0), key(end))], vec![]));
-    for op in (0..12).map(|seed| random_op(&mut Rng::new(seed))).chain(at_limit) {
+    let boundary_txns = [limit, limit + 1].map(|end| txn(vec![exists(key(0), key(end))], vec![]));
+    for op in (0..12).map(|seed| random_op(&mut Rng::new(seed))).chain(boundary_txns) {
         compare_with_resident(limit + 10, 1_100, &op, false);
     }
 }

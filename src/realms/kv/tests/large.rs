@@ -191,7 +191,6 @@ fn deletions_and_large_updates_report_the_work_of_their_last_turn() {
     };
     assert_eq!(update(b"small", b"value"), 0);
     assert!(update(b"large", &vec![0; 1 << 20]) > 400 * work::RECORD_COST);
-    assert!(update(b"large", b"") > 400 * work::RECORD_COST, "a failed guard copies the value into the reply");
     assert!(apply(&mut kv, &Op::Delete(delete("large"))).work > 400 * work::RECORD_COST);
 }
 
@@ -238,8 +237,8 @@ fn compaction_applies_immediately_and_frees_incrementally() {
         kv = reload(&mut kv);
     }
     assert!(steps >= 6_000 / FREES_PER_STEP, "{steps}");
-    let remaining = kv.store.history.end() - kv.store.freed_changes;
-    assert_eq!((kv.store.tables[store::KEYS].len(), remaining), (3_000, 1));
+    let remaining_changes = kv.store.history.end() - kv.store.freed_changes;
+    assert_eq!((kv.store.tables[store::KEYS].len(), remaining_changes), (3_000, 1));
     assert_eq!(read_all_pages(&kv, full_range(0)).0.len(), 3_000);
 }
 

@@ -8,7 +8,7 @@ fn maintain(kv: &mut Kv, op: &MaintenanceOp) -> (Status, Vec<u64>) {
     (reply.status, reply.body.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word)).collect())
 }
 
-fn single_step(step: Step) -> Op {
+fn single_step_txn(step: Step) -> Op {
     txn(vec![], vec![step])
 }
 
@@ -20,28 +20,28 @@ fn a_write_over_the_quota_raises_the_alarm() {
     for kv in [&mut kv, &mut replica] {
         assert_eq!(maintain(kv, &MaintenanceOp::SetPolicy(policy)), (Status::Ok, vec![]));
     }
-    let mut writes = 0;
+    let mut write_count = 0;
     loop {
         let put_status = status(&mut kv, &put("hot", vec![0; 100]));
         assert_eq!(status(&mut replica, &put("hot", vec![0; 100])), put_status);
         if put_status == Status::NoSpace {
             break;
         }
-        writes += 1;
-        if writes == 50 {
+        write_count += 1;
+        if write_count == 50 {
             replica = reload(&mut replica);
         }
     }
-    assert!((130..140).contains(&writes), "{writes} records of 145 bytes");
+    assert!((130..140).contains(&write_count), "{write_count} records of 145 bytes");
     assert_eq!(digests(&mut kv), digests(&mut replica));
     let mut kv = reload(&mut replica);
     assert_eq!(maintain(&mut kv, &MaintenanceOp::ListAlarms { kind: 0 }), (Status::Ok, vec![alarm::NO_SPACE, 77]));
 
     // Operations that add no data still work, and there is no automatic compaction.
     let Op::Put(inner_put) = put("a", "1") else { unreachable!() };
-    assert_eq!(status(&mut kv, &single_step(Step::Put(inner_put))), Status::NoSpace);
+    assert_eq!(status(&mut kv, &single_step_txn(Step::Put(inner_put))), Status::NoSpace);
     assert_eq!(status(&mut kv, &Op::Grant(Grant::default())), Status::NoSpace);
-    assert_eq!(status(&mut kv, &single_step(Step::Delete(delete("cold")))), Status::Ok);
+    assert_eq!(status(&mut kv, &single_step_txn(Step::Delete(delete("cold")))), Status::Ok);
     assert_eq!(status(&mut kv, &Op::Delete(delete("hot"))), Status::Ok);
     kv.on_become_leader(Nanos(0));
     assert_eq!(kv.next_deadline(), Nanos::MAX);
@@ -53,9 +53,9 @@ fn a_write_over_the_quota_raises_the_alarm() {
 
     // There is space again, but the alarm stays until an operator clears it.
     assert_eq!(status(&mut kv, &put("a", "1")), Status::NoSpace);
-    let no_space = Alarm { kind: alarm::NO_SPACE, member: 77 };
-    assert_eq!(maintain(&mut kv, &MaintenanceOp::ClearAlarm(no_space)), (Status::Ok, vec![alarm::NO_SPACE, 77]));
-    assert_eq!(maintain(&mut kv, &MaintenanceOp::ClearAlarm(no_space)), (Status::Ok, vec![]));
+    let no_space_alarm = Alarm { kind: alarm::NO_SPACE, member: 77 };
+    assert_eq!(maintain(&mut kv, &MaintenanceOp::ClearAlarm(no_space_alarm)), (Status::Ok, vec![alarm::NO_SPACE, 77]));
+    assert_eq!(maintain(&mut kv, &MaintenanceOp::ClearAlarm(no_space_alarm)), (Status::Ok, vec![]));
     assert_eq!(status(&mut kv, &put("a", "1")), Status::Ok);
     assert_eq!(status(&mut kv, &put("a", vec![0; 20_000])), Status::NoSpace, "the size after the write counts");
 }
@@ -66,13 +66,13 @@ fn the_corruption_alarm_blocks_writes() {
     apply(&mut kv, &Op::Grant(Grant { lease: 7, ttl_s: 10 }));
     apply(&mut kv, &Op::Put(Put { key: b"k".into(), lease: 7, ..Put::default() }));
     kv.on_become_leader(Nanos(0));
-    let corrupt = Alarm { kind: alarm::CORRUPT, member: 0 };
-    assert_eq!(maintain(&mut kv, &MaintenanceOp::RaiseAlarm(corrupt)), (Status::Ok, vec![alarm::CORRUPT, 0]));
+    let corruption_alarm = Alarm { kind: alarm::CORRUPT, member: 0 };
+    assert_eq!(maintain(&mut kv, &MaintenanceOp::RaiseAlarm(corruption_alarm)), (Status::Ok, vec![alarm::CORRUPT, 0]));
     assert_eq!(maintain(&mut kv, &MaintenanceOp::RaiseAlarm(Alarm { kind: 9, member: 0 })), (Status::Ok, vec![]));
     for op in [
         put("a", "1"),
         Op::Delete(delete("k")),
-        single_step(Step::Delete(delete("k"))),
+        single_step_txn(Step::Delete(delete("k"))),
         Op::Grant(Grant::default()),
         Op::Revoke { lease: 7 },
         Op::Compact { revision: 1 },
@@ -80,11 +80,11 @@ fn the_corruption_alarm_blocks_writes() {
         assert_eq!(status(&mut kv, &op), Status::Corrupt, "{op:?}");
     }
     let range = Range { key: b"k".into(), ..Range::default() };
-    assert_eq!(status(&mut kv, &single_step(Step::Range(range))), Status::Ok);
+    assert_eq!(status(&mut kv, &single_step_txn(Step::Range(range))), Status::Ok);
 
     // An expired lease survives, and its expiry is proposed again.
     assert_eq!((apply_due_commands(&mut kv, 10_000), apply_due_commands(&mut kv, 19_999), kv.revision()), (1, 0, 2));
-    maintain(&mut kv, &MaintenanceOp::ClearAlarm(corrupt));
+    maintain(&mut kv, &MaintenanceOp::ClearAlarm(corruption_alarm));
     assert_eq!((apply_due_commands(&mut kv, 20_000), kv.revision()), (1, 3));
 }
 

@@ -24,8 +24,8 @@ fn apply_all_ok(kv: &mut Kv, commands: impl IntoIterator<Item = MoveOp>) {
 /// Returns a realm that follows an empty source cluster.
 fn following_kv() -> Kv {
     let mut kv = Kv::new();
-    let load = [MoveOp::Claim, MoveOp::Start { cluster_id: 7 }, MoveOp::Loaded { revision: 1, compacted: 0 }];
-    apply_all_ok(&mut kv, load);
+    let load_ops = [MoveOp::Claim, MoveOp::Start { cluster_id: 7 }, MoveOp::Loaded { revision: 1, compacted: 0 }];
+    apply_all_ok(&mut kv, load_ops);
     kv
 }
 
@@ -62,10 +62,10 @@ fn split_revision_is_never_partially_visible() {
         while !rest.is_empty() {
             let (part, remainder) = rest.split_at(rng.between(1, 4).min(rest.len() as u64) as usize);
             rest = remainder;
-            let next = rest.first().map_or((source.revision() + 1, 0), |change| change.0);
+            let next_position = rest.first().map_or((source.revision() + 1, 0), |change| change.0);
             let changes = part.iter().flat_map(|change| change.1.clone()).collect();
-            apply_all_ok(&mut copy, [MoveOp::Follow { after, changes, complete_revision: next.0 - 1 }]);
-            after = (next.0 - 1, next.1);
+            apply_all_ok(&mut copy, [MoveOp::Follow { after, changes, complete_revision: next_position.0 - 1 }]);
+            after = (next_position.0 - 1, next_position.1);
             copy = if rng.chance(0.2) { reload(&mut copy) } else { copy };
             let query_at = |revision| Query::Range(Range { key: vec![0], end: vec![0], revision, ..Range::default() });
             let (actual, expected) = (read(&copy, &query_at(0)), read(&source, &query_at(after.0)));

@@ -13,9 +13,9 @@ fn kv_with_permissions(permissions: impl Iterator<Item = (Vec<u8>, Vec<u8>)>, le
     for key in leased_keys {
         apply(&mut kv, &leased_put(key));
     }
-    let user = |name: &str, role: &str| (name.into(), Vec::new(), vec![role.into()]);
+    let make_user = |name: &str, role: &str| (name.into(), Vec::new(), vec![role.into()]);
     let roles = vec![("writer".into(), permissions.map(|(key, end)| Permission { key, end, kind: 2 }).collect())];
-    let users = vec![user("root", "root"), user("ann", "writer")];
+    let users = vec![make_user("root", "root"), make_user("ann", "writer")];
     kv.auth.replace(ops::AuthSnapshot { enabled: true, revision: 1, users, roles }, [1; 32]).unwrap();
     kv
 }
@@ -57,7 +57,7 @@ fn a_lease_check_with_many_permissions_takes_several_turns() {
     let keys = numbered_keys(5 * VISITS_PER_TURN);
     let mut kv = kv_with_permissions(keys.iter().map(|key| (key.clone(), Vec::new())), &keys);
     let (first_key, last_key) = (&keys[0], keys.last().unwrap());
-    let update = |lease| {
+    let encode_update = |lease| {
         let put = PutRef { key: first_key, lease, ..PutRef::default() };
         let mut payload = Vec::new();
         GuardedPut { put, revision: 0, get_on_failure: false }.write(&mut payload);
@@ -67,8 +67,8 @@ fn a_lease_check_with_many_permissions_takes_several_turns() {
     let cases = [
         (WRITE, leased_put(first_key).encode(), 6),
         (WRITE, leased_puts_txn([first_key.clone(), last_key.clone()].into_iter()).encode(), 6),
-        (UPDATE, update(LEASE), 6),
-        (UPDATE, update(0), 1),
+        (UPDATE, encode_update(LEASE), 6),
+        (UPDATE, encode_update(0), 1),
         (RENEW, renewals, 11),
     ];
     for (kind, payload, turns) in &cases {

@@ -60,21 +60,25 @@ fn step_size_is_limited_in_bytes() {
 /// Checks that no step takes a large share of the walk's time. Uses each step's minimum over several walks, because the thread
 /// can be preempted at any moment.
 fn assert_even_steps(kv: &Kv) {
-    let (view, mut times) = (kv.read_view(), Vec::new());
+    let (view, mut step_durations) = (kv.read_view(), Vec::new());
     for _ in 0..5 {
         let mut cursor = HistoryCursor::default();
         for step in 0.. {
             let start = Instant::now();
             let is_done = view.walk(&mut cursor, &mut { STEP_VISITS }, |_| {});
-            times.resize(times.len().max(step + 1), Duration::MAX);
-            times[step] = times[step].min(start.elapsed());
+            step_durations.resize(step_durations.len().max(step + 1), Duration::MAX);
+            step_durations[step] = step_durations[step].min(start.elapsed());
             if is_done {
                 break;
             }
         }
     }
-    let (longest_time, total) = (*times.iter().max().unwrap(), times.iter().sum::<Duration>());
-    assert!(longest_time < total / 20, "one of {} slices takes {longest_time:?} of {total:?}", times.len());
+    let (longest_time, total_time) = (*step_durations.iter().max().unwrap(), step_durations.iter().sum::<Duration>());
+    assert!(
+        longest_time < total_time / 20,
+        "one of {} slices takes {longest_time:?} of {total_time:?}",
+        step_durations.len()
+    );
 }
 
 /// Regression: a single step visited all versions of 1,000 keys.

@@ -95,11 +95,11 @@ impl<'a> LogReader<'a> {
         let Some((header, tail)) = rest.split_first_chunk::<12>() else { return Ok(LogItem::Torn) };
         let checksum = i64::from_be_bytes(header[..8].try_into().expect("eight bytes"));
         let length = i32::from_be_bytes(header[8..].try_into().expect("four bytes"));
-        let parts = usize::try_from(length).ok().and_then(|length| tail.split_at_checked(length));
-        let Some((body @ [_, ..], [b'B', ..])) = parts else { return Ok(LogItem::Torn) };
-        let actual = adler32(body);
-        if actual != checksum {
-            let reason = format!("the entry has checksum {actual:#x}, but its header says {checksum:#x}");
+        let body_and_tail = usize::try_from(length).ok().and_then(|length| tail.split_at_checked(length));
+        let Some((body @ [_, ..], [b'B', ..])) = body_and_tail else { return Ok(LogItem::Torn) };
+        let actual_checksum = adler32(body);
+        if actual_checksum != checksum {
+            let reason = format!("the entry has checksum {actual_checksum:#x}, but its header says {checksum:#x}");
             return Err(ImportError::new(self.offset, reason));
         }
         let entry = parse_entry(body).map_err(|error| ImportError::malformed(self.offset + 12, error))?;

@@ -21,7 +21,7 @@ pub const VERSION: i32 = 2;
 const END_MARKER: &[u8] = b"\0\0\0\x01/";
 const OPEN_ACL_ID: i64 = -1;
 
-/// Whether the snapshot was written completely. ZooKeeper skips incomplete ones.
+/// Whether the snapshot was written completely. ZooKeeper skips incomplete snapshots.
 pub fn is_complete(bytes: &[u8]) -> bool {
     bytes.len() > END_MARKER.len() && bytes.ends_with(END_MARKER)
 }
@@ -113,9 +113,9 @@ impl<'a> Cursor<'a> {
         if end_marker != Some(b"/") {
             return Err(ImportError::new(offset, "the checksum is missing"));
         }
-        let actual = adler32(&self.bytes[..offset]);
-        if actual != checksum {
-            let reason = format!("the data has checksum {actual:#x}, but the file says {checksum:#x}");
+        let actual_checksum = adler32(&self.bytes[..offset]);
+        if actual_checksum != checksum {
+            let reason = format!("the data has checksum {actual_checksum:#x}, but the file says {checksum:#x}");
             return Err(ImportError::new(offset, reason));
         }
         Ok(())
@@ -126,13 +126,15 @@ impl<'a> Cursor<'a> {
         const SEAL_BYTES: usize = 8 + 5;
         const DIGEST_TRAILER_BYTES: usize = 8 + 4 + 8 + SEAL_BYTES;
         const ZXID_TRAILER_BYTES: usize = 8 + SEAL_BYTES;
-        let remaining = self.reader.rest().len();
-        let trailer_sizes: &[usize] = match remaining {
+        let remaining_bytes = self.reader.rest().len();
+        let trailer_sizes: &[usize] = match remaining_bytes {
             0 => &[],
             ZXID_TRAILER_BYTES => &[ZXID_TRAILER_BYTES],
             DIGEST_TRAILER_BYTES => &[DIGEST_TRAILER_BYTES],
-            _ if remaining == DIGEST_TRAILER_BYTES + ZXID_TRAILER_BYTES => &[DIGEST_TRAILER_BYTES, ZXID_TRAILER_BYTES],
-            _ => return self.skip_v1_digest(remaining),
+            _ if remaining_bytes == DIGEST_TRAILER_BYTES + ZXID_TRAILER_BYTES => {
+                &[DIGEST_TRAILER_BYTES, ZXID_TRAILER_BYTES]
+            }
+            _ => return self.skip_v1_digest(remaining_bytes),
         };
         for &size in trailer_sizes {
             self.i64()?;
@@ -146,12 +148,12 @@ impl<'a> Cursor<'a> {
     }
 
     /// Skips the trailers of a snapshot with a version 1 digest, which is a string.
-    fn skip_v1_digest(&mut self, remaining: usize) -> Result<(), ImportError> {
+    fn skip_v1_digest(&mut self, remaining_bytes: usize) -> Result<(), ImportError> {
         let offset = self.offset();
         self.i64()?;
         let version = self.i32()?;
         if version >= 2 {
-            return Err(ImportError::new(offset, format!("{remaining} unexpected bytes after the checksum")));
+            return Err(ImportError::new(offset, format!("{remaining_bytes} unexpected bytes after the checksum")));
         }
         self.read(Reader::bytes)?;
         self.verify_seal()?;

@@ -31,19 +31,19 @@ fn replay_is_idempotent() {
         ];
         entries.iter().for_each(|entry| state.apply(entry));
     };
-    let mut replayed_once = ImportState::empty();
-    replay(&mut replayed_once);
-    let (parent, ephemeral) = (node(&replayed_once, "/a"), node(&replayed_once, "/a/e"));
+    let mut first_state = ImportState::empty();
+    replay(&mut first_state);
+    let (parent, ephemeral) = (node(&first_state, "/a"), node(&first_state, "/a/e"));
     assert_eq!((parent.cversion, parent.pzxid, parent.czxid), (3, 9, 2));
-    assert_eq!((ephemeral.owner, ephemeral.ctime, replayed_once.zxid, replayed_once.applied_txns), (7, 1003, 9, 9));
-    assert!(!replayed_once.nodes.contains_key(&b"/a/d"[..]), "a part of it failed");
+    assert_eq!((ephemeral.owner, ephemeral.ctime, first_state.zxid, first_state.applied_txns), (7, 1003, 9, 9));
+    assert!(!first_state.nodes.contains_key(&b"/a/d"[..]), "a part of it failed");
 
     // A fuzzy snapshot that contains all transactions, but is named after zxid 0.
-    let (nodes, sessions) = (replayed_once.nodes.clone(), replayed_once.sessions.clone());
-    let mut replayed_twice = ImportState { nodes, sessions, ..ImportState::default() };
-    replay(&mut replayed_twice);
-    assert_eq!(replayed_twice.nodes, replayed_once.nodes);
-    assert_eq!(replayed_twice.sessions, replayed_once.sessions);
+    let (nodes, sessions) = (first_state.nodes.clone(), first_state.sessions.clone());
+    let mut second_state = ImportState { nodes, sessions, ..ImportState::default() };
+    replay(&mut second_state);
+    assert_eq!(second_state.nodes, first_state.nodes);
+    assert_eq!(second_state.sessions, first_state.sessions);
 }
 
 #[test]
@@ -69,11 +69,11 @@ fn closing_a_session_deletes_its_ephemerals() {
 
 #[test]
 fn the_owner_field_determines_the_node_kind() {
-    let kind = |owner| Node { owner, ..Node::default() }.kind();
-    assert_eq!(kind(0), NodeKind::Persistent);
-    assert_eq!(kind(i64::MIN), NodeKind::Container);
-    assert_eq!(kind(0x0100_0000_0000_0005), NodeKind::Ephemeral { session: 0x0100_0000_0000_0005 });
-    assert_eq!(kind((0xff00_0000_0000_0000u64 | 5000) as i64), NodeKind::Ttl { ttl_ms: 5000, written_at: Nanos(0) });
+    let kind_of = |owner| Node { owner, ..Node::default() }.kind();
+    assert_eq!(kind_of(0), NodeKind::Persistent);
+    assert_eq!(kind_of(i64::MIN), NodeKind::Container);
+    assert_eq!(kind_of(0x0100_0000_0000_0005), NodeKind::Ephemeral { session: 0x0100_0000_0000_0005 });
+    assert_eq!(kind_of((0xff00_0000_0000_0000u64 | 5000) as i64), NodeKind::Ttl { ttl_ms: 5000, written_at: Nanos(0) });
 }
 
 #[test]

@@ -14,8 +14,8 @@ use crate::{BYTES_PER_VISIT, QueryCursor};
 pub struct ListRequest<'a> {
     pub op: i32,
     pub target: WatchedPath<'a>,
-    /// `Some(true)` lists only ephemeral znodes, and `Some(false)` only non-ephemeral ones.
-    ephemeral: Option<bool>,
+    /// `Some(true)` lists only ephemeral znodes, and `Some(false)` lists only non-ephemeral znodes.
+    ephemeral_filter: Option<bool>,
     with_stats: bool,
     with_data: bool,
     limit: u32,
@@ -34,9 +34,9 @@ impl<'a> ListRequest<'a> {
     pub fn read(op: i32, reader: &mut Reader<'a>) -> jute::Result<ListRequest<'a>> {
         let target = WatchedPath { path: reader.bytes()?, watch: op != op::LIST_RECURSIVE && reader.bool()? };
         let mut request =
-            ListRequest { op, target, ephemeral: None, with_stats: false, with_data: false, limit: u32::MAX };
+            ListRequest { op, target, ephemeral_filter: None, with_stats: false, with_data: false, limit: u32::MAX };
         if matches!(op, op::FILTERED_LIST | op::LIST_WITH_DATA) {
-            request.ephemeral = match reader.byte()? {
+            request.ephemeral_filter = match reader.byte()? {
                 1 => Some(false),
                 2 => Some(true),
                 _ => None,
@@ -76,7 +76,7 @@ impl<'a> ListRequest<'a> {
 
     /// Whether each child's ACL must be checked. The parent's ACL covers only the names of the children.
     fn needs_child_acls(&self) -> bool {
-        self.ephemeral.is_some() || self.with_stats || self.with_data || self.op == op::LIST_RECURSIVE
+        self.ephemeral_filter.is_some() || self.with_stats || self.with_data || self.op == op::LIST_RECURSIVE
     }
 }
 
@@ -85,7 +85,7 @@ impl Tree {
         self.store.acl(node.acl()).len() / ACL_BYTES_PER_VISIT
     }
 
-    /// Appends the response to a list request. Returns false if it needs another turn. `cursor.bytes` is the offset of the
+    /// Appends the response to a list request. Returns false if the request needs another turn. `cursor.bytes` is the offset of the
     /// current vector in the response, and `cursor.count` is the vector's length so far.
     pub(in super::super) fn list(
         &self,
@@ -109,7 +109,7 @@ impl Tree {
             let mut write_entry = |cursor: &mut QueryCursor, name: &[u8], node: Node<'_>| {
                 let start_len = out.len();
                 let is_ephemeral = matches!(node.kind(), NodeKind::Ephemeral { .. });
-                if request.ephemeral.is_none_or(|ephemeral| ephemeral == is_ephemeral) {
+                if request.ephemeral_filter.is_none_or(|ephemeral_filter| ephemeral_filter == is_ephemeral) {
                     cursor.count += 1;
                     match column {
                         Column::Names => out.put_bytes(paths::split(name).1),

@@ -6,7 +6,7 @@ use super::super::quota::{self, QuotaStats};
 use super::Model;
 
 impl Model {
-    /// The nearest path at or above this one that has a quota.
+    /// The nearest path with a quota: `path` itself or an ancestor.
     pub(super) fn quota_root<'a>(&self, path: &'a [u8]) -> Option<&'a [u8]> {
         let mut ancestor = path;
         while !ancestor.is_empty() {
@@ -22,8 +22,9 @@ impl Model {
         let Some(root) = self.quota_root(path).filter(|_| self.settings.enforce_quota) else { return Ok(()) };
         let Ok(limits) = self.node(&quota::node_path(root, quota::LIMITS_NODE)) else { return Ok(()) };
         let (limits, (used_count, used_bytes)) = (QuotaStats::parse(limits.data()), self.usage(root));
-        let exceeds = |delta: i64, usage: i64, limit: i64| delta != 0 && limit >= 0 && usage + delta > limit;
-        match exceeds(count, used_count, limits.count_hard_limit) || exceeds(bytes, used_bytes, limits.byte_hard_limit)
+        let exceeds_limit = |delta: i64, usage: i64, limit: i64| delta != 0 && limit >= 0 && usage + delta > limit;
+        match exceeds_limit(count, used_count, limits.count_hard_limit)
+            || exceeds_limit(bytes, used_bytes, limits.byte_hard_limit)
         {
             true => Err(code::QUOTA_EXCEEDED),
             false => Ok(()),

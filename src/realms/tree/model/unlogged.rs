@@ -7,7 +7,7 @@ use super::{Model, Session};
 use crate::ApplyContext;
 
 impl Model {
-    /// Applies a write to a copy of the state at `zxid`. Returns its reply, or `None` if it changes a znode.
+    /// Applies a write to a copy of the state at `zxid`. Returns the reply, or `None` if the write changes a znode.
     pub fn reply_without_change(&self, kind: u8, payload: &[u8], zxid: u64) -> Option<Vec<u8>> {
         let nodes = self.nodes.iter().filter_map(|(path, versions)| {
             Some((path.clone(), vec![versions.iter().rfind(|(write_zxid, _)| *write_zxid <= zxid)?.clone()]))

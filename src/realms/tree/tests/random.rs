@@ -11,12 +11,12 @@ use crate::{QueryCursor, Realm};
 
 /// Applies a random command. It uses only a few paths, so that most commands hit an existing znode.
 fn random_command(world: &mut World, rng: &mut Rng) {
-    let names = ["/a", "/b", "/a/x", "/a/y", "/b/x", "/a/x/z", "/c"];
-    let path = *rng.pick(&names);
+    let paths = ["/a", "/b", "/a/x", "/a/y", "/b/x", "/a/x/z", "/c"];
+    let path = *rng.pick(&paths);
     let custom_acls = [encode_acl(31, "digest", "u:h"), encode_acl(7, "ip", "127.0.0.1")];
     let acl = *rng.pick(&[acl::OPEN, acl::READ_ONLY, &custom_acls[0], &custom_acls[1]]);
     let random_op = |rng: &mut Rng| -> (i32, Vec<u8>) {
-        let path = *rng.pick(&names);
+        let path = *rng.pick(&paths);
         match rng.below(8) {
             5 => (op::TRY_REMOVE, versioned_record(path, -1)),
             6 => (*rng.pick(&[op::CHECK_NOT_EXISTS, op::REMOVE_RECURSIVE]), versioned_record(path, 2)),
@@ -29,9 +29,9 @@ fn random_command(world: &mut World, rng: &mut Rng) {
     match rng.below(12) {
         0 => world.session = world.open_session(),
         1 if rng.chance(0.3) => {
-            let old = world.session;
+            let old_session = world.session;
             world.session = world.open_session();
-            world.expire(old);
+            world.expire(old_session);
         }
         2 => drop(world.apply_request(op::SET_ACL, &set_acl_record(path, acl, -1))),
         3..6 => {
@@ -55,25 +55,25 @@ fn the_same_commands_give_the_same_state_even_across_a_snapshot() {
         for _ in 0..200 {
             worlds.iter_mut().zip(&mut rngs).for_each(|(world, rng)| random_command(world, rng));
         }
-        let [mut first, mut second] = worlds;
-        assert_eq!(digest(&mut first.tree), digest(&mut second.tree), "seed {seed}");
-        assert_eq!(first.events, second.events, "seed {seed}");
-        let old_tree = std::mem::take(&mut second.tree);
-        copy_tables(&old_tree, &mut second.tree);
-        assert_eq!(second.tree.rebuild(), Ok(()));
+        let [mut first_world, mut second_world] = worlds;
+        assert_eq!(digest(&mut first_world.tree), digest(&mut second_world.tree), "seed {seed}");
+        assert_eq!(first_world.events, second_world.events, "seed {seed}");
+        let old_tree = std::mem::take(&mut second_world.tree);
+        copy_tables(&old_tree, &mut second_world.tree);
+        assert_eq!(second_world.tree.rebuild(), Ok(()));
         for _ in 0..200 {
-            random_command(&mut first, &mut rngs[0]);
-            random_command(&mut second, &mut rngs[1]);
+            random_command(&mut first_world, &mut rngs[0]);
+            random_command(&mut second_world, &mut rngs[1]);
         }
-        assert_eq!(digest(&mut first.tree), digest(&mut second.tree), "seed {seed} after a load");
-        assert_eq!(first.events, second.events, "seed {seed} after a load");
-        check_consistency(&first);
+        assert_eq!(digest(&mut first_world.tree), digest(&mut second_world.tree), "seed {seed} after a load");
+        assert_eq!(first_world.events, second_world.events, "seed {seed} after a load");
+        check_consistency(&first_world);
     }
 }
 
 /// Checks that every znode has a parent with the right child count, and that every ephemeral znode has a session.
 fn check_consistency(world: &World) {
-    let mut total = 1;
+    let mut node_count = 1;
     let mut stack = vec!["/".to_string()];
     while let Some(path) = stack.pop() {
         let (stat, mut children) = (world.tree.store.node(path.as_bytes()).unwrap().stat(), Vec::new());
@@ -88,8 +88,8 @@ fn check_consistency(world: &World) {
         if stat.ephemeral_owner != 0 {
             assert!(world.tree.sessions.get(stat.ephemeral_owner as u64).is_some(), "{path} has no owner");
         }
-        total += children.len() as u64;
+        node_count += children.len() as u64;
         stack.extend(children.iter().map(|name| format!("{}/{name}", path.trim_end_matches('/'))));
     }
-    assert_eq!(total, world.tree.store.tables[table::NODES].len());
+    assert_eq!(node_count, world.tree.store.tables[table::NODES].len());
 }
