@@ -23,12 +23,12 @@ const POOL_BLOCKS_MAX: usize = 64;
 /// drop it.
 static POOLS: [Mutex<Vec<Vec<Page>>>; POOLED_SIZES.len()] = [const { Mutex::new(Vec::new()) }; POOLED_SIZES.len()];
 
-fn lock_pool(pages: usize) -> Option<MutexGuard<'static, Vec<Vec<Page>>>> {
-    let pool = &POOLS[POOLED_SIZES.iter().position(|size| *size == pages)?];
+fn lock_pool(page_count: usize) -> Option<MutexGuard<'static, Vec<Vec<Page>>>> {
+    let pool = &POOLS[POOLED_SIZES.iter().position(|size| *size == page_count)?];
     Some(pool.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
-/// Pages that are still being filled by one owner. `len` bytes are in use; all bytes after them are zero.
+/// Pages that one owner is still filling. The first `len` bytes are in use, and all later bytes are zero.
 pub struct BlockMut {
     pages: Vec<Page>,
     len: usize,
@@ -41,9 +41,9 @@ pub struct Block(Arc<BlockMut>);
 impl BlockMut {
     /// Creates an empty block that can hold at least `capacity` bytes without reallocating.
     pub fn with_capacity(capacity: usize) -> BlockMut {
-        let count = capacity.div_ceil(PAGE);
-        let pooled_pages = lock_pool(count).and_then(|mut pool| pool.pop());
-        BlockMut { pages: pooled_pages.unwrap_or_else(|| Vec::with_capacity(count)), len: 0 }
+        let page_count = capacity.div_ceil(PAGE);
+        let pooled_pages = lock_pool(page_count).and_then(|mut pool| pool.pop());
+        BlockMut { pages: pooled_pages.unwrap_or_else(|| Vec::with_capacity(page_count)), len: 0 }
     }
 
     /// Creates a block of `len` zero bytes.
@@ -64,17 +64,18 @@ impl BlockMut {
     /// Appends `bytes`. This is a hot path for the log, so it zeroes only the unused tail of the new pages.
     pub fn extend(&mut self, bytes: &[u8]) {
         let (start, end) = (self.len, self.len + bytes.len());
-        let (old_pages, new_pages) = (self.pages.len(), end.div_ceil(PAGE));
-        self.pages.reserve(new_pages - old_pages);
-        // SAFETY: the vector has capacity for `new_pages` pages, which contain `start..end`, and `bytes` cannot overlap
-        // them. Every byte of the new pages is initialised, because `start` is at or before their beginning.
+        let (old_page_count, new_page_count) = (self.pages.len(), end.div_ceil(PAGE));
+        self.pages.reserve(new_page_count - old_page_count);
+        // SAFETY: the vector has capacity for `new_page_count` pages, which contain `start..end`. `bytes` cannot
+        // overlap those pages. Every byte of the new pages is initialised, because `start` is at or before their
+        // beginning.
         unsafe {
             let memory = self.pages.as_mut_ptr().cast::<u8>();
             memory.add(start).copy_from_nonoverlapping(bytes.as_ptr(), bytes.len());
-            if new_pages > old_pages {
-                memory.add(end).write_bytes(0, new_pages * PAGE - end);
+            if new_page_count > old_page_count {
+                memory.add(end).write_bytes(0, new_page_count * PAGE - end);
             }
-            self.pages.set_len(new_pages);
+            self.pages.set_len(new_page_count);
         }
         self.len = end;
     }
@@ -83,13 +84,13 @@ impl BlockMut {
     pub fn grow(&mut self, count: usize) -> usize {
         let start = self.len;
         self.len += count;
-        let (old_pages, new_pages) = (self.pages.len(), self.len.div_ceil(PAGE));
-        self.pages.reserve(new_pages - old_pages);
+        let (old_page_count, new_page_count) = (self.pages.len(), self.len.div_ceil(PAGE));
+        self.pages.reserve(new_page_count - old_page_count);
         // SAFETY: the capacity was just reserved, and an all-zero page is valid. The safe `resize` would build a
         // temporary page and copy it.
         unsafe {
-            self.pages.as_mut_ptr().add(old_pages).write_bytes(0, new_pages - old_pages);
-            self.pages.set_len(new_pages);
+            self.pages.as_mut_ptr().add(old_page_count).write_bytes(0, new_page_count - old_page_count);
+            self.pages.set_len(new_page_count);
         }
         start
     }
@@ -168,15 +169,15 @@ mod tests {
 
     #[test]
     fn pooled_block_is_reused_and_zeroed() {
-        let first = Block::from_slice(&[7; 16 * PAGE]);
-        let address = first.as_ptr();
-        drop(first);
+        let first_block = Block::from_slice(&[7; 16 * PAGE]);
+        let address = first_block.as_ptr();
+        drop(first_block);
         let _other_allocation = vec![0u8; 8 * PAGE];
-        let mut second = BlockMut::with_capacity(16 * PAGE);
-        second.extend(b"a");
-        let second = second.freeze();
-        assert_eq!(second.as_ptr(), address);
-        assert!(second.padded().len() == PAGE && second.padded()[1..].iter().all(|&byte| byte == 0));
+        let mut second_block = BlockMut::with_capacity(16 * PAGE);
+        second_block.extend(b"a");
+        let second_block = second_block.freeze();
+        assert_eq!(second_block.as_ptr(), address);
+        assert!(second_block.padded().len() == PAGE && second_block.padded()[1..].iter().all(|&byte| byte == 0));
     }
 
     #[test]
@@ -191,15 +192,15 @@ mod tests {
         assert!(block.padded()[5005..].iter().all(|&b| b == 0));
         assert_eq!(&block[..6], b"hello\x07");
         // Test all positions relative to a page boundary, in memory that previously held other data.
-        for first in [0, 1, 4095, 4096, 4097] {
-            for second in [0, 1, 4095, 4096, 8192, 8193] {
+        for first_len in [0, 1, 4095, 4096, 4097] {
+            for second_len in [0, 1, 4095, 4096, 8192, 8193] {
                 drop(Block::from_slice(&[0xff; 16_384]));
                 let mut block = BlockMut::with_capacity(0);
-                block.extend(&vec![1; first]);
-                block.extend(&vec![2; second]);
+                block.extend(&vec![1; first_len]);
+                block.extend(&vec![2; second_len]);
                 let block = block.freeze();
-                let padding = (first + second).next_multiple_of(PAGE) - first - second;
-                assert_eq!(block.padded(), [vec![1; first], vec![2; second], vec![0; padding]].concat());
+                let padding = (first_len + second_len).next_multiple_of(PAGE) - first_len - second_len;
+                assert_eq!(block.padded(), [vec![1; first_len], vec![2; second_len], vec![0; padding]].concat());
             }
         }
     }

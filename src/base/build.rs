@@ -19,7 +19,7 @@ impl Build {
         Build(text)
     }
 
-    /// Whether this release is older than 0.3.0, the oldest one from which a node can be upgraded.
+    /// Whether this release is older than 0.3.0. A node cannot be upgraded from such a release.
     pub fn is_unsupported(&self) -> bool {
         self.0.starts_with(b"0.1.") || self.0.starts_with(b"0.2.")
     }

@@ -37,7 +37,7 @@ pub enum MemberChange {
     TransferLeadership {
         node: NodeId,
     },
-    /// Changes the membership to `to`, step by step, provided that it still equals `from`.
+    /// Changes the membership step by step to the list `to`. Fails unless the current membership equals `from`.
     Reconfigure {
         from: Vec<MemberInfo>,
         to: Vec<MemberInfo>,

@@ -16,7 +16,7 @@ pub fn parse_duration(text: &str) -> Result<Nanos, InvalidDuration> {
 
 /// Like `parse_duration`, but accepts zero.
 pub fn parse_duration_or_zero(text: &str) -> Result<Nanos, InvalidDuration> {
-    let (mut rest, mut total) = (text, 0u64);
+    let (mut rest, mut total_nanos) = (text, 0u64);
     if text == "0" {
         return Ok(Nanos(0));
     }
@@ -40,12 +40,12 @@ pub fn parse_duration_or_zero(text: &str) -> Result<Nanos, InvalidDuration> {
         let (integer, fraction) = number.split_once('.').unwrap_or((number, "0"));
         let integer = integer.parse::<u64>().ok().and_then(|integer| integer.checked_mul(unit_nanos));
         let fraction = format!("0.{fraction}").parse::<f64>().map_err(|_| InvalidDuration)? * unit_nanos as f64;
-        total = integer
-            .and_then(|integer| total.checked_add(integer)?.checked_add(fraction as u64))
+        total_nanos = integer
+            .and_then(|integer| total_nanos.checked_add(integer)?.checked_add(fraction as u64))
             .ok_or(InvalidDuration)?;
         rest = tail;
     }
-    Ok(Nanos(total))
+    Ok(Nanos(total_nanos))
 }
 
 #[cfg(test)]
@@ -59,8 +59,8 @@ mod tests {
         assert_eq!(parse_duration("600000000000ns"), Ok(Nanos(600_000_000_000)));
         assert_eq!(parse_duration("9.9s"), Ok(Nanos(9_900_000_000)));
         assert_eq!((parse_duration_or_zero("0"), parse_duration_or_zero("0s")), (Ok(Nanos(0)), Ok(Nanos(0))));
-        for invalid in ["0", "1.2.3s", ".s", "", "5", "m", "5x", "99999999999999h"] {
-            assert!(parse_duration(invalid).is_err(), "{invalid}");
+        for invalid_text in ["0", "1.2.3s", ".s", "", "5", "m", "5x", "99999999999999h"] {
+            assert!(parse_duration(invalid_text).is_err(), "{invalid_text}");
         }
     }
 }

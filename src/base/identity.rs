@@ -17,9 +17,9 @@ impl Identity {
     /// Whether the certificate is valid for `host`. A wildcard matches exactly one label.
     pub fn matches_host(&self, host: &str) -> bool {
         let host = host.trim_end_matches('.');
-        let parent = host.split_once('.').map(|(_, parent)| parent);
+        let parent_domain = host.split_once('.').map(|(_, parent_domain)| parent_domain);
         self.hosts.iter().any(|pattern| match pattern.strip_prefix("*.") {
-            Some(domain) => parent.is_some_and(|parent| parent.eq_ignore_ascii_case(domain)),
+            Some(domain) => parent_domain.is_some_and(|parent_domain| parent_domain.eq_ignore_ascii_case(domain)),
             None => pattern.eq_ignore_ascii_case(host),
         })
     }

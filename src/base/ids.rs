@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-macro_rules! number {
+macro_rules! define_number {
     ($(#[$doc:meta])* $name:ident($inner:ty)) => {
         $(#[$doc])*
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -27,31 +27,32 @@ macro_rules! format_as_hex {
     )*};
 }
 
-number!(
+define_number!(
     /// The id of a node, from 1 to 255. Zero means no node.
     NodeId(u8)
 );
-number!(
-    /// The term of one leader. An epoch has at most one leader, elected after a majority promised it durably.
+define_number!(
+    /// The term of one leader. An epoch has at most one leader, which is elected after a majority has durably promised
+    /// the epoch.
     Epoch(u64)
 );
-number!(
+define_number!(
     /// The position of a batch in the log. The first batch is 1; 0 stands for the empty log.
     Index(u64)
 );
-number!(
+define_number!(
     /// Identifies one opening of a data directory and increases with every opening. The count starts at the wall-clock
     /// time of formatting, in milliseconds, so successive disks of one node use different counts. The node persists the
     /// new count before it sends any message.
     BootCount(u64)
 );
-number!(
+define_number!(
     /// A duration or a reading of the monotonic clock, in nanoseconds. The clock's origin is arbitrary.
     Nanos(u64)
 );
 
 /// A random id that a data directory gets when it is formatted. A replacement disk is a new incarnation of the same
-/// node. It does not know the promises of the lost disk, so it must not inherit that disk's vote.
+/// node. The new incarnation does not know the promises on the lost disk, so it must not inherit that disk's vote.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Incarnation(pub u64);
 
@@ -98,7 +99,8 @@ pub struct ConnId {
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterId(pub u128);
 
-/// The hash of a batch and of its predecessor's hash. It therefore identifies the whole log up to that batch.
+/// The hash of a batch together with its predecessor's hash. A chain hash therefore identifies the whole log up to that
+/// batch.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Chain(pub u128);
 
@@ -127,9 +129,9 @@ impl Nanos {
         self.0 / 1_000_000
     }
 
-    /// The time needed to transfer `bytes` at `per_second` bytes per second. Uses 128-bit arithmetic to avoid overflow.
-    pub fn for_bytes(bytes: u64, per_second: u64) -> Nanos {
-        Nanos((u128::from(bytes) * 1_000_000_000 / u128::from(per_second)) as u64)
+    /// The time needed to transfer `bytes` at the given rate. Uses 128-bit arithmetic to avoid overflow.
+    pub fn for_bytes(bytes: u64, bytes_per_second: u64) -> Nanos {
+        Nanos((u128::from(bytes) * 1_000_000_000 / u128::from(bytes_per_second)) as u64)
     }
 
     /// Returns `self + duration`, saturating on overflow.

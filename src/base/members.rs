@@ -47,7 +47,7 @@ impl Member {
         self.id == node.id && self.has_incarnation(node.incarnation)
     }
 
-    /// Whether this member has `incarnation`. An unknown incarnation matches all others.
+    /// Whether this member has `incarnation`. A member with an unknown incarnation matches every incarnation.
     pub fn has_incarnation(&self, incarnation: Incarnation) -> bool {
         self.is_incarnation_unknown() || self.incarnation == incarnation
     }
@@ -129,7 +129,7 @@ impl Membership {
         self.members.iter().find(|member| member.key == Some(key))
     }
 
-    /// Whether any member's key is recorded. If so, the other keys are recorded too, or will be shortly.
+    /// Whether any member's key is recorded. Once one key is recorded, the leader soon records the others.
     pub fn has_keys(&self) -> bool {
         self.members.iter().any(|member| member.key.is_some())
     }
@@ -149,11 +149,11 @@ impl Membership {
     }
 
     /// The quorum size for elections and commits. While any founder's incarnation is unknown, the quorum is all voters.
-    /// A founder whose disk is replaced could vote twice, but the other founders cannot, so two conflicting votes
-    /// cannot both be unanimous.
+    /// A founder whose disk is replaced could vote twice, but the other founders cannot. Two candidates therefore
+    /// cannot both win unanimously.
     pub fn majority(&self) -> usize {
-        let voters = self.voters().count();
-        if self.has_unknown_incarnations() { voters } else { voters / 2 + 1 }
+        let voter_count = self.voters().count();
+        if self.has_unknown_incarnations() { voter_count } else { voter_count / 2 + 1 }
     }
 
     /// The number of voters that must lack an entry to prove that it was never committed. With fixed voters, N -
@@ -204,14 +204,14 @@ impl Membership {
         config
     }
 
-    /// Whether this configuration may follow `previous`: their voters differ by one at most. Another incarnation counts
-    /// as another voter; recording the incarnation of a founder is not a change.
+    /// Whether this configuration may follow `previous`, which requires that they differ in at most one voter. A
+    /// different incarnation counts as a different voter. Recording the incarnation of a founder is not a change.
     pub fn can_follow(&self, previous: &Membership) -> bool {
-        let is_same = |new: &Member, old: &Member| {
+        let is_same_voter = |new: &Member, old: &Member| {
             new.id == old.id && (old.is_incarnation_unknown() || old.incarnation == new.incarnation)
         };
-        let added_count = self.voters().filter(|new| !previous.voters().any(|old| is_same(new, old))).count();
-        let removed_count = previous.voters().filter(|old| !self.voters().any(|new| is_same(new, old))).count();
+        let added_count = self.voters().filter(|new| !previous.voters().any(|old| is_same_voter(new, old))).count();
+        let removed_count = previous.voters().filter(|old| !self.voters().any(|new| is_same_voter(new, old))).count();
         added_count + removed_count <= 1 && self.voters().count() > 0
     }
 
@@ -402,10 +402,12 @@ mod tests {
         let replacement = Member::new(NodeId(3), Incarnation(33), Role::Voter, "");
         let (old, new) = (three_voters.members()[2].member_id(), replacement.member_id());
         assert!(three_voters.is_voter(old) && !three_voters.contains(new));
-        let with_replacement = three_voters.with_member(replacement.clone());
-        assert!(!with_replacement.can_follow(&three_voters), "a replacement is two changes");
-        let learner = three_voters.with_member(Member { role: Role::Learner, ..replacement });
-        assert!(learner.can_follow(&three_voters) && with_replacement.can_follow(&learner));
+        let config_with_replacement = three_voters.with_member(replacement.clone());
+        assert!(!config_with_replacement.can_follow(&three_voters), "a replacement is two changes");
+        let config_with_learner = three_voters.with_member(Member { role: Role::Learner, ..replacement });
+        assert!(
+            config_with_learner.can_follow(&three_voters) && config_with_replacement.can_follow(&config_with_learner)
+        );
     }
 
     #[test]
@@ -438,17 +440,17 @@ mod tests {
         }
     }
 
-    /// The keys follow the rest of the encoding, which is the same with and without them.
+    /// The keys come last in the encoding, so they do not change the preceding bytes.
     #[test]
     fn keys_are_encoded_after_all_fields_that_earlier_releases_read() {
         let config = Membership::with_voters(3);
         let key = Fingerprint([7; 16]);
-        let with_key = config.with_member(Member { key: Some(key), ..config.members()[1].clone() });
-        let (keyless_bytes, bytes) = (encode(&config), encode(&with_key));
+        let config_with_key = config.with_member(Member { key: Some(key), ..config.members()[1].clone() });
+        let (keyless_bytes, bytes) = (encode(&config), encode(&config_with_key));
         assert_eq!((&bytes[..keyless_bytes.len()], bytes.len()), (&keyless_bytes[..], keyless_bytes.len() + 18));
-        assert_eq!(Membership::decode(&mut &bytes[..]), Some(with_key.clone()));
+        assert_eq!(Membership::decode(&mut &bytes[..]), Some(config_with_key.clone()));
         assert_eq!(Membership::decode(&mut &bytes[..bytes.len() - 1]), None);
-        assert_eq!(with_key.member_by_key(key).map(|member| member.id), Some(NodeId(2)));
-        assert!(with_key.has_keys() && !config.has_keys() && with_key.can_follow(&config));
+        assert_eq!(config_with_key.member_by_key(key).map(|member| member.id), Some(NodeId(2)));
+        assert!(config_with_key.has_keys() && !config.has_keys() && config_with_key.can_follow(&config));
     }
 }

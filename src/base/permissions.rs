@@ -34,7 +34,7 @@ impl std::fmt::Display for Permission {
     }
 }
 
-/// The wildcard in a list of identities. It matches every client, with or without a certificate.
+/// The wildcard in a list of identities, which matches every client, with or without a certificate.
 pub const ANYBODY: &str = "anybody";
 
 /// The access policy of the admin port.

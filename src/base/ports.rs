@@ -38,7 +38,8 @@ impl Listener {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Endpoints {
     pub remote: SocketAddr,
-    /// The local destination address, if this host has several addresses. The response must be sent from this address.
+    /// The local address at which the datagram arrived, if this host has several addresses. The response must be sent
+    /// from this address.
     pub local: Option<IpAddr>,
 }
 
@@ -57,8 +58,8 @@ pub struct Datagrams {
 }
 
 impl Datagrams {
-    /// Adds a datagram whose content `write` appends to the buffer. `write` must not change the bytes that are already
-    /// there.
+    /// Adds a datagram. The closure `write` appends the datagram's content to the buffer, and must not change earlier
+    /// bytes.
     pub fn push(&mut self, endpoints: impl Into<Endpoints>, write: impl FnOnce(&mut Vec<u8>)) {
         write(&mut self.bytes);
         self.items.push((endpoints.into(), self.bytes.len()));
@@ -102,7 +103,7 @@ pub enum NetEvent<'a> {
     Dialled { token: u64, conn: ConnId, identity: Option<Arc<Identity>> },
     /// The `Net::dial` with this token failed.
     DialFailed { token: u64, reason: CloseReason },
-    /// Bytes were received. The slice is only valid during the call.
+    /// Bytes were received. The slice is valid only during the call.
     Bytes { conn: ConnId, bytes: &'a [u8] },
     /// The buffer passed to `send` was sent completely. It is returned empty for reuse.
     Sent { conn: ConnId, buffer: Vec<u8> },
@@ -130,11 +131,11 @@ pub trait Net {
     /// Sends all of `buffer`. Only one send per connection may be in flight: wait for `Sent`.
     fn send(&mut self, conn: ConnId, buffer: Vec<u8>);
     /// Pauses or resumes receiving on the connection, to apply back-pressure.
-    fn pause(&mut self, conn: ConnId, paused: bool);
+    fn pause(&mut self, conn: ConnId, is_paused: bool);
     /// Like `pause`, but bytes that were already received may still be delivered, so that the caller can account for
     /// them.
-    fn throttle(&mut self, conn: ConnId, paused: bool) {
-        self.pause(conn, paused);
+    fn throttle(&mut self, conn: ConnId, is_paused: bool) {
+        self.pause(conn, is_paused);
     }
     /// Closes the connection after all data has been sent. No `NetEvent::Closed` follows.
     fn close(&mut self, conn: ConnId);
@@ -160,8 +161,8 @@ pub trait Net {
 
 /// Resolves host names.
 pub trait NameResolver: fmt::Debug + Send {
-    /// Resolves `host:port` without blocking. Returns `None` if the address is not currently known, and the caller
-    /// should retry later.
+    /// Resolves `host:port` without blocking. Returns `None` if the address is not known yet. The caller should then
+    /// retry later.
     fn resolve(&self, host: &str) -> Option<SocketAddr>;
 }
 
@@ -200,8 +201,8 @@ impl fmt::Display for File {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             File::Superblock => write!(f, "super"),
-            File::Segment(n) => write!(f, "segment-{n:05}"),
-            File::Pages(n) => write!(f, "pages-{n:05}"),
+            File::Segment(number) => write!(f, "segment-{number:05}"),
+            File::Pages(number) => write!(f, "pages-{number:05}"),
             File::Snapshot(index) => write!(f, "snapshot-{:020}", index.0),
             File::AltSnapshot(index) => write!(f, "twin-{:020}", index.0),
         }
@@ -284,13 +285,14 @@ pub trait BlockingDisk {
     fn write(&mut self, file: File, offset: u64, block: &Block) -> Result<(), DiskFault>;
     fn create(&mut self, file: File, len: u64) -> Result<(), DiskFault>;
     fn remove(&mut self, file: File) -> Result<(), DiskFault>;
-    /// Returns a reader for page files. Without one, the node keeps its whole state in memory.
+    /// Returns a reader for page files. Without a reader, the node keeps its whole state in memory.
     fn page_reader(&mut self) -> Option<Arc<dyn PageReader>> {
         None
     }
 }
 
-/// Blocking reads of page files, for long reads and for the rare leaf that was not prefetched. Usable from any thread.
+/// Reads page files with blocking calls, from any thread. It serves long reads and the rare leaf that was not
+/// prefetched.
 pub trait PageReader: Send + Sync {
     /// Fills `buf`, whose length must be a multiple of the page size.
     fn read(&self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault>;

@@ -79,9 +79,9 @@ mod tests {
             let mut rng = Rng::new(seed);
             (0..100).map(|_| rng.below(1000)).collect::<Vec<_>>()
         };
-        let first = sample(7);
-        assert_eq!(first, sample(7));
-        assert_ne!(first, sample(8));
-        assert!(first.iter().all(|&n| n < 1000));
+        let first_sample = sample(7);
+        assert_eq!(first_sample, sample(7));
+        assert_ne!(first_sample, sample(8));
+        assert!(first_sample.iter().all(|&n| n < 1000));
     }
 }

@@ -67,7 +67,7 @@ impl Replica {
         }
     }
 
-    /// Describes the state of this node, or of its record of `peer_id`, for debugging.
+    /// Returns a text for debugging. It describes this node's record of `peer_id`, or this node if no peer is given.
     pub fn describe(&self, peer_id: Option<NodeId>) -> String {
         match peer_id {
             Some(id) => format!("tracks it as {:?}", self.peer(id)),
@@ -112,7 +112,7 @@ impl Replica {
         match_index >= self.log.config_index() && match_index.0 + 64 > self.log.last_index().0
     }
 
-    /// Whether this node was a member and has been removed.
+    /// Whether this node has been removed from the cluster.
     pub fn is_removed(&self) -> bool {
         self.admission.is_removed
     }
@@ -168,7 +168,7 @@ impl Replica {
     /// The epoch in which this node is a candidate.
     pub fn candidate_epoch(&self) -> Option<Epoch> {
         match &self.state {
-            State::Candidate(ballot) if !ballot.resolve_only => Some(ballot.epoch),
+            State::Candidate(ballot) if !ballot.is_resolve_only => Some(ballot.epoch),
             _ => None,
         }
     }

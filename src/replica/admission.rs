@@ -25,7 +25,7 @@ pub(super) type ConfigPosition = (Epoch, Index);
 pub(super) struct AdvertisedConfig {
     pub position: ConfigPosition,
     pub role: Option<Role>,
-    /// The configuration itself, if the node was a member when it sent it.
+    /// The advertised configuration. `None` if the sender was not a member at that time.
     pub config: Option<Membership>,
     /// Whether the configuration omits the local node.
     excludes_self: bool,
@@ -73,8 +73,8 @@ impl Replica {
                 format!("its epoch {epoch} is implausibly far ahead of this node's epoch {promised}")
             });
         }
-        // Accept a copy of a lost batch even from a removed member, which may have the last one. A batch's hash can be
-        // forged, so if this node verifies keys, the operator must have listed the sender as a trusted peer.
+        // Accept a copy of a lost batch even from a removed member, which may hold the only intact copy. A batch's hash
+        // can be forged, so a node that verifies keys accepts the copy only from a trusted peer.
         let is_repair = matches!(msg, Msg::BatchResponse { batch } if self.log.can_repair_with(batch));
         if is_repair && (!self.verifies_keys() || self.is_trusted_peer(now, sender)) {
             return true;
@@ -114,7 +114,8 @@ impl Replica {
         })
     }
 
-    /// Whether `sender` is in any configuration of this log, or in a newer one advertised by itself or by a member.
+    /// Whether `sender` is in any configuration of this log, or in a newer configuration that `sender` or a member has
+    /// advertised.
     pub fn is_possible_member(&self, sender: MemberId) -> bool {
         self.claimed_role(sender).is_some()
             || self.confirmed_roles(sender).next().is_some()
@@ -135,8 +136,7 @@ impl Replica {
         targets
     }
 
-    /// The sender's most recent role in the older configurations that are still in effect, back to the last committed
-    /// one.
+    /// The sender's most recent role in the configurations in effect, ignoring the newest configuration.
     pub(super) fn previous_role(&self, sender: MemberId) -> Option<Role> {
         self.active_configs().skip(1).find_map(|config| config.role(sender))
     }
@@ -160,9 +160,10 @@ impl Replica {
         false
     }
 
-    /// Detects that this node has been removed. A removed node may never learn that its removal was committed, so it
-    /// also believes a majority of the other voters if their configurations omit it. It ignores reports from
-    /// non-members, because under `quorate etcd` a false report would terminate the process.
+    /// Detects that this node has been removed. A removed node may never learn that its removal was committed. The
+    /// removal therefore also counts as confirmed if a majority of the other voters advertise configurations without
+    /// this node. The check ignores reports from non-members, because under `quorate etcd` a false report would
+    /// terminate the process.
     pub(super) fn detect_removal(&mut self) {
         let (self_id, local_position) = (self.member_id(), self.config_position());
         let confirms_removal = |voter: &Member| {
@@ -186,8 +187,8 @@ impl Replica {
         self.admission.is_removed = is_removed;
     }
 
-    /// The position of the newest configuration. If the snapshot covers it, the snapshot's epoch is used, because no
-    /// later batch in any log has an older epoch.
+    /// The position of the newest configuration. A configuration that the base snapshot covers gets the snapshot's
+    /// epoch, because no later batch in any log has an older epoch.
     pub(super) fn config_position(&self) -> ConfigPosition {
         let (index, base) = (self.log.config_index(), self.log.base());
         let epoch = if index > base.index { self.log.epoch(index) } else { None };

@@ -27,13 +27,13 @@ impl Replica {
     /// having no capacity.
     pub fn quorum_capacity(&self, now: Nanos) -> u64 {
         let timeout = Nanos(2 * self.options.timing.election_timeout.0);
-        let capacity = |member: &Member| {
+        let capacity_of = |member: &Member| {
             Index(match self.peer_of(member) {
                 _ if member.id == self.options.node_id => self.space.capacity(),
                 Some(peer) if now.since(peer.last_contact) < timeout => peer.capacity,
                 _ => 0,
             })
         };
-        self.config().quorum_index(capacity).0
+        self.config().quorum_index(capacity_of).0
     }
 }

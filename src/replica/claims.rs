@@ -7,17 +7,17 @@
 //! | unknown to this node | in the newer configuration of a known member, or in the report of a trusted peer |
 //! | any node, while this node joins | in the report of a trusted peer, because the replayed log names removed members too |
 //!
-//! A *trusted peer* is an address that the operator has configured. If no peer confirms a key, this node logs that and
-//! waits.
+//! A *trusted peer* is an address that the operator has configured. If no peer confirms a key, this node logs the
+//! problem and waits.
 
 use quorate_base::{Epoch, Fingerprint, Member, MemberId, Membership, Nanos, NodeId, Role};
 
 use crate::Msg;
 use crate::core::{Effect, Replica};
 
-/// How long a membership query waits for responses, and how long queries and responses stay valid. Both are in election
-/// timeouts.
+/// How long a membership query waits for responses, in election timeouts.
 const RESPONSE_WAIT_TIMEOUTS: u64 = 2;
+/// How long membership queries and their responses stay valid, in election timeouts.
 const QUERY_TTL_TIMEOUTS: u64 = 10;
 
 /// Builds that do not know this feature level neither confirm new members nor verify them.
@@ -28,15 +28,15 @@ const CLAIMS_FEATURE_LEVEL: u16 = 4;
 pub enum KeyReport {
     /// The key of the node at a member's address.
     Member { id: NodeId, address: String, key: Option<Fingerprint> },
-    /// The key of a trusted peer, and the members that it knows. It reports no members while it joins.
+    /// The key of a trusted peer, and the members that the peer knows. A peer that is still joining reports no members.
     Trusted { address: String, key: Option<Fingerprint>, members: Membership },
 }
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct MembershipClaims {
     query: Option<MembershipQuery>,
-    /// The new member that this node has accepted as the leader of this epoch, and its key. It stays accepted while
-    /// this node replays the configurations before its addition.
+    /// The new member that this node has accepted as leader, with its key and its epoch. The leader stays accepted
+    /// while this node replays older configurations that do not list the leader.
     leader: Option<(MemberId, Option<Fingerprint>, Epoch)>,
     has_joined: bool,
     /// Whether any trusted peer has reported keys. `None` until one has responded.
@@ -111,8 +111,8 @@ impl Replica {
         self.admission.claims.has_joined = self.log.configs().iter().any(|(_, config)| config.is_voter(member_id));
     }
 
-    /// Updates `has_joined`, and drops the accepted leader and the dialled keys once the log records them. Otherwise
-    /// they would still vouch for a member after its removal.
+    /// Updates `has_joined`, and drops the accepted leader and the dialled keys once the log records them. Stale
+    /// entries would keep authenticating a member after its removal.
     pub(super) fn update_claims(&mut self) {
         let mut claims = std::mem::take(&mut self.admission.claims);
         let is_recorded = |config: &Membership, node: MemberId| {
@@ -140,7 +140,7 @@ impl Replica {
         self.active_members().filter(|member| member.key.is_none() && member.id != self.options.node_id)
     }
 
-    /// Whether the node is a member in this log, and has proved that member's key.
+    /// Whether the node is a member in this log, and has authenticated with that member's key.
     pub(super) fn has_member_key(&self, node: MemberId) -> bool {
         let key = self.incarnations.key(node);
         let is_at_address = |member: &Member| {
@@ -153,8 +153,8 @@ impl Replica {
             .any(|member| if member.key.is_some() { member.key == key } else { is_at_address(member) })
     }
 
-    /// Checks the key of a sender that is a member in this log, or of any sender while this node joins. The error is
-    /// for the operator.
+    /// Checks the key of a sender that is a member in this log, or of any sender while this node joins. On failure,
+    /// returns a message for the operator.
     pub(super) fn check_key(&mut self, now: Nanos, sender: MemberId, msg: &Msg) -> Result<(), &'static str> {
         if !self.verifies_keys() {
             if self.is_joining() {
@@ -179,11 +179,11 @@ impl Replica {
 
     /// Whether the node is the accepted leader, or a trusted peer has recently reported its key.
     fn is_trusted(&self, now: Nanos, node: MemberId) -> bool {
-        let confirms = |report: &TrustedReport| {
+        let confirms_key = |report: &TrustedReport| {
             let key = report.members.member(node.id).and_then(|member| member.key);
             key.is_some() && key == self.incarnations.key(node)
         };
-        self.is_new_leader(node) || self.recent_reports(now).any(confirms)
+        self.is_new_leader(node) || self.recent_reports(now).any(confirms_key)
     }
 
     /// Whether the node itself has recently responded at the address of a trusted peer.
@@ -243,8 +243,8 @@ impl Replica {
         is_admitted
     }
 
-    /// Whether this node accepts a claim that no known member has confirmed. Queries the members about it, if
-    /// necessary.
+    /// Whether this node accepts a claim that no known member has confirmed. Sends a membership query unless the sender
+    /// is trusted.
     pub(super) fn accept_claim(&mut self, now: Nanos, sender: MemberId) -> bool {
         if self.is_trusted(now, sender) {
             return true;
@@ -253,7 +253,7 @@ impl Replica {
         !self.verifies_keys() || is_overdue && !self.is_leader_alive(now) && self.has_old_voter()
     }
 
-    /// Whether a voter runs release 0.3.0. It cannot confirm a claim, and it accepts any claim itself.
+    /// Whether a voter runs release 0.3.0. That release cannot confirm claims, and accepts every claim.
     fn has_old_voter(&self) -> bool {
         let is_old = |voter: &Member| {
             let node = voter.member_id();

@@ -74,7 +74,7 @@ pub enum Effect {
     Log(String),
     /// A problem that the operator must see. The node keeps trying.
     Alarm(String),
-    /// Like `Alarm`, but the node must stop.
+    /// A problem that the operator must see. The node must stop.
     Halt(String),
 }
 
@@ -95,7 +95,7 @@ pub(super) enum State {
 #[derive(Clone, Debug)]
 pub struct Replica {
     pub(super) options: Options,
-    /// The fingerprint of this directory's key, if it has one.
+    /// The fingerprint of the data directory's key, if the directory has a key.
     pub(super) key: Option<Fingerprint>,
 
     // Elections.
@@ -192,7 +192,7 @@ impl Replica {
         self.log.evict(up_to.min(self.durable()), self.options.cache_bytes);
     }
 
-    /// Evicts one durable batch out of order. It is read back from disk when needed.
+    /// Evicts one durable batch, regardless of its age. The batch is read back from disk when it is needed.
     pub fn evict_batch(&mut self, index: Index) {
         if index <= self.durable() {
             self.log.evict_batch(index);
@@ -214,7 +214,7 @@ impl Replica {
 
     // Handlers for input.
 
-    /// Handles a message. Returns it if it was admitted but is meant for the order stage.
+    /// Handles a message. An admitted message that is meant for the order stage is returned to the caller.
     pub fn on_message(&mut self, now: Nanos, sender: MemberId, msg: Msg) -> Option<Msg> {
         if !self.admit(now, sender, &msg) {
             return None;
@@ -338,7 +338,7 @@ impl Replica {
         self.log.configs_since(self.commit).rev()
     }
 
-    /// Sends a message. Messages that depend on the promised epoch or the vote are deferred until those are durable.
+    /// Sends a message. A message that depends on the promised epoch or the vote is deferred until both are durable.
     /// Otherwise a crash could make this node break a promise that a peer has already counted.
     pub(super) fn send(&mut self, to: NodeId, msg: Msg) {
         let needs_promise = !matches!(
@@ -406,7 +406,7 @@ impl Replica {
         }
     }
 
-    /// Whether this node believes that a leader is alive. If so, it rejects candidates.
+    /// Whether this node believes that a leader is alive. A node with a live leader rejects candidates.
     pub(super) fn is_leader_alive(&self, now: Nanos) -> bool {
         match &self.state {
             State::Leader(_) => true, // A leader steps down by itself when it loses contact with its quorum.

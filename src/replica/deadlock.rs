@@ -27,8 +27,8 @@ pub(super) struct DataLoss {
 }
 
 impl DataLoss {
-    /// Whether this node may lead although it has lost its snapshot, because no voter is electable. It leads only until
-    /// it has replicated its log to a node that has a state.
+    /// Whether this node may lead although it has lost its snapshot, because no voter is electable. Such a node leads
+    /// only until it has replicated its log to a node with an intact snapshot.
     pub fn allows_stateless_leader(&self) -> bool {
         self.allows_stateless_leader
     }
@@ -57,8 +57,14 @@ impl Replica {
 
     /// Describes the local log for a vote response.
     pub(super) fn log_report(&self) -> LogReport {
-        let (first_unknown, torn) = (self.log.first_unknown(), self.log.is_first_torn());
-        LogReport { last_entry: self.last_entry(), first_unknown, torn, stateless: self.is_stateless(), slot: None }
+        let (first_unknown, is_torn) = (self.log.first_unknown(), self.log.is_first_torn());
+        LogReport {
+            last_entry: self.last_entry(),
+            first_unknown,
+            is_torn,
+            is_stateless: self.is_stateless(),
+            slot: None,
+        }
     }
 
     /// Records a voter's report, replacing any earlier one.
@@ -98,8 +104,8 @@ impl Replica {
             self.data_loss.allows_stateless_leader = false;
             return;
         }
-        // A node that has lost its snapshot must lead if the only node with a state has too short a log to be elected
-        // (seed 5100002789).
+        // A node that has lost its snapshot must lead if the only node with an intact snapshot has too short a log to
+        // be elected (seed 5100002789).
         let base = self.log.base().index;
         self.data_loss.allows_stateless_leader = self.is_stateless()
             && received_reports().any(|report| report.is_intact() && report.last_entry.index >= base);
@@ -107,13 +113,13 @@ impl Replica {
             .iter()
             .map(|(id, report)| match report {
                 None => format!("node {id} does not respond"),
-                Some(LogReport { first_unknown: Some(lost_index), stateless: true, .. }) => {
+                Some(LogReport { first_unknown: Some(lost_index), is_stateless: true, .. }) => {
                     format!("node {id} has lost batch {lost_index} and the checkpoint at the start of its log")
                 }
                 Some(LogReport { first_unknown: Some(lost_index), .. }) => {
                     format!("node {id} has lost batch {lost_index}")
                 }
-                Some(LogReport { stateless: true, .. }) => {
+                Some(LogReport { is_stateless: true, .. }) => {
                     format!("node {id} has lost the checkpoint at the start of its log")
                 }
                 Some(LogReport { last_entry, .. }) => {
@@ -149,8 +155,8 @@ impl Replica {
         }
     }
 
-    /// On a stateless leader, transfers leadership to a node with a state once that node has the whole log. Returns
-    /// false if this has not succeeded within 16 election timeouts.
+    /// On a stateless leader, transfers leadership to a node with an intact snapshot once that node has the whole log.
+    /// Returns false if the transfer has not succeeded within 16 election timeouts.
     pub(super) fn transfer_to_stateful_node(&mut self, now: Nanos) -> bool {
         let last = self.log.last_index();
         let State::Leader(state) = &self.state else { return true };

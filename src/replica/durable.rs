@@ -22,8 +22,8 @@ impl Replica {
         }
     }
 
-    /// Handles the log running out of spare segments, or regaining one. A follower must not append to a full log, or it
-    /// would have to halt.
+    /// Called when the log runs out of spare segments or regains one. A follower must not append to a full log, because
+    /// a failed append would halt the node.
     pub fn on_log_full(&mut self, now: Nanos, is_full: bool) {
         self.space.set_full(is_full);
         if !is_full {
@@ -36,8 +36,8 @@ impl Replica {
     /// other members.
     pub fn on_damage(&mut self, now: Nanos, index: Index) {
         // Ignore reports about a slot that is already known to be damaged or is being repaired.
-        let is_new = !self.log.is_repairing(index) && !self.log.is_unknown(index);
-        if is_new && index > self.log.base().index && index <= self.log.last_index() {
+        let is_new_damage = !self.log.is_repairing(index) && !self.log.is_unknown(index);
+        if is_new_damage && index > self.log.base().index && index <= self.log.last_index() {
             match self.log.batch(index).cloned() {
                 Some(batch) => self.rewrite(batch), // The intact copy is in memory.
                 None => {
@@ -106,8 +106,8 @@ impl Replica {
         }
     }
 
-    /// Recovers lost data while there is no leader to send it. Requests the damaged batch, a snapshot that covers it,
-    /// or the log's base snapshot. Also retries the local read, because the disk error may have been transient.
+    /// Asks the peers for lost data while there is no leader. Requests the damaged batch, a snapshot that covers the
+    /// batch, or the log's base snapshot. Also retries the local read, because the disk error may have been transient.
     pub(super) fn request_lost_data(&mut self) {
         self.request_unknown_batch();
         let lost_index = self.log.first_unknown();
@@ -133,8 +133,8 @@ impl Replica {
         }
     }
 
-    /// Sends a batch to a node that has lost it. This is safe even above a local unknown slot, because the requester
-    /// verifies the batch.
+    /// Sends a batch to a node that has lost it. The batch may lie above an unknown slot of this log, because the
+    /// requester verifies the batch.
     pub(super) fn on_batch_request(&mut self, from: NodeId, index: Index) {
         if self.log.is_unknown(index) || index <= self.log.base().index || index > self.disk.written() {
             return;

@@ -1,4 +1,4 @@
-//! Elections: a node first collects pre-votes, which bind no voter, and then votes.
+//! Elections: a node first collects pre-votes, which do not bind the voters, and then votes.
 //!
 //! A node campaigns when its election timeout expires, or immediately when the leader's port refuses connections.
 //! Voters compare the last log entries (epoch and index), never the promised epochs. A node with unknown slots votes as
@@ -20,9 +20,9 @@ pub(super) struct Ballot {
     /// The index of the batch that the candidate has lost. Each `VoterResponse::slot` reports on this index.
     pub lost_index: Option<Index>,
     /// Whether this election requests only promises and no votes.
-    pub resolve_only: bool,
+    pub is_resolve_only: bool,
     /// Whether the election is part of a leadership transfer.
-    pub transfer: bool,
+    pub is_transfer: bool,
 }
 
 /// One voter's responses in this election.
@@ -30,9 +30,9 @@ pub(super) struct Ballot {
 pub(super) struct VoterResponse {
     pub from: MemberId,
     granted: bool,
-    /// The voter's report on its log, made after it promised this epoch. `slot` is its report on the candidate's first
-    /// unknown slot.
+    /// The voter's report on its log. The voter made the report after it had promised this epoch.
     pub report: Option<LogReport>,
+    /// The voter's report on the candidate's first unknown slot.
     pub slot: Option<SlotReport>,
     /// The voter's batch at `lost_index`, if the local log cannot verify that it is the lost batch.
     pub copy: Option<Batch>,
@@ -77,7 +77,8 @@ impl Replica {
         self.log.first_unknown().is_none() && !self.is_stateless()
     }
 
-    /// Whether this node may lead without a state, only to replicate its complete log to a node that has a state.
+    /// Whether this node may lead although it has lost its snapshot. Its only task is then to replicate its complete
+    /// log to a node with an intact snapshot.
     fn can_lead_stateless(&self) -> bool {
         self.log.first_unknown().is_none() && self.data_loss.allows_stateless_leader()
     }
@@ -100,13 +101,13 @@ impl Replica {
             return;
         }
         if !self.can_campaign() || self.disk.is_truncating() || self.is_finishing_install() {
-            return; // Nodes that may not vote, or are about to get another log or state, do not campaign.
+            return; // Only a voter campaigns, and only while its log and state are not being replaced.
         }
         if self.is_loading_state() && self.log.first_unknown().is_some() {
             return; // The snapshot that is being loaded may cover the lost batch.
         }
         if self.promise.is_pending() {
-            return; // The last promise is not durable yet, and a higher one would only add to the delay.
+            return; // The last promise is not durable yet, and a higher promise would only add to the delay.
         }
         self.become_follower(now, None);
         self.request_lost_data();
@@ -133,9 +134,13 @@ impl Replica {
         }
         let request = match self.state {
             State::PreCandidate(Ballot { epoch, .. }) => Msg::PreVote { epoch, last_entry },
-            State::Candidate(Ballot { epoch, resolve_only, transfer, .. }) => {
-                Msg::Vote(Vote { epoch, last_entry, resolve_only, transfer, lost_index: self.log.first_unknown() })
-            }
+            State::Candidate(Ballot { epoch, is_resolve_only, is_transfer, .. }) => Msg::Vote(Vote {
+                epoch,
+                last_entry,
+                is_resolve_only,
+                is_transfer,
+                lost_index: self.log.first_unknown(),
+            }),
             _ => return,
         };
         self.send_membership(to);
@@ -143,13 +148,13 @@ impl Replica {
     }
 
     pub(super) fn on_pre_vote(&mut self, now: Nanos, from: NodeId, epoch: Epoch, last_entry: LastEntry) {
-        let local = (self.last_entry(), self.options.node_id);
-        let remote = (last_entry, from);
+        let own_rank = (self.last_entry(), self.options.node_id);
+        let sender_rank = (last_entry, from);
         let is_campaigning = self.is_campaigning();
         // If two nodes campaign at once, the lower (last entry, node id) yields, which avoids a split vote. A node that
         // cannot lead always yields.
         let is_eligible = self.can_lead() || self.can_lead_stateless();
-        let should_yield = !is_campaigning || remote > local || !is_eligible;
+        let should_yield = !is_campaigning || sender_rank > own_rank || !is_eligible;
         let granted = self.can_vote()
             && epoch > self.promised()
             && self.is_up_to_date(last_entry)
@@ -165,7 +170,7 @@ impl Replica {
             return self.send(from, msg);
         }
         self.send(from, Msg::PreVoteResponse { epoch, granted });
-        if !granted && remote < local && is_campaigning {
+        if !granted && sender_rank < own_rank && is_campaigning {
             // This node is the better candidate, so request the sender's vote again. The sender may have rejected the
             // earlier request while it still followed a leader.
             self.request_vote(from);
@@ -189,16 +194,16 @@ impl Replica {
 
     /// Starts an election for the next epoch. The local vote counts, and the requests are sent, only once the promise
     /// is durable.
-    fn campaign(&mut self, now: Nanos, transfer: bool) {
+    fn campaign(&mut self, now: Nanos, is_transfer: bool) {
         assert!(!self.is_leader(), "a leader campaigns");
         let epoch = Epoch(self.promised().0 + 1);
         self.advance_epoch(now, epoch);
-        let resolve_only = !self.can_lead() && !self.can_lead_stateless();
-        if !resolve_only {
+        let is_resolve_only = !self.can_lead() && !self.can_lead_stateless();
+        if !is_resolve_only {
             self.promise.vote_for(now, self.member_id());
         }
         self.stats.elections += 1;
-        self.state = State::Candidate(Ballot { epoch, resolve_only, transfer, ..Ballot::default() });
+        self.state = State::Candidate(Ballot { epoch, is_resolve_only, is_transfer, ..Ballot::default() });
         self.request_votes();
         if let Some(lost_index) = self.log.first_unknown() {
             self.check_unknown_slot(now, lost_index); // A sole voter gets no response that would trigger this check.
@@ -224,10 +229,10 @@ impl Replica {
         let self_id = self.member_id();
         let has_own_vote =
             |ballot: &Ballot| ballot.responses.iter().any(|response| response.from == self_id && response.granted);
-        // Check eligibility again. If this node campaigned without a state, it may have learnt since that another voter
-        // can lead.
+        // Check eligibility again. A stateless candidate may have learnt during the election that another voter can
+        // lead.
         let is_eligible = self.can_lead() || self.can_lead_stateless();
-        if matches!(&self.state, State::Candidate(ballot) if !ballot.resolve_only && has_own_vote(ballot))
+        if matches!(&self.state, State::Candidate(ballot) if !ballot.is_resolve_only && has_own_vote(ballot))
             && is_eligible
             && self.has_majority()
         {
@@ -237,13 +242,13 @@ impl Replica {
     }
 
     pub(super) fn on_vote(&mut self, now: Nanos, from: MemberId, request: Vote) {
-        let Vote { epoch, last_entry, resolve_only, transfer, lost_index } = request;
+        let Vote { epoch, last_entry, is_resolve_only, is_transfer, lost_index } = request;
         if !self.can_vote() {
             return; // An earlier incarnation of this node may have voted already.
         }
-        let is_lease_bound = self.lease_bound_until(now).is_some() && !transfer;
+        let is_lease_bound = self.lease_bound_until(now).is_some() && !is_transfer;
         if epoch > self.promised() {
-            if is_lease_bound || self.is_leader_alive(now) && !transfer {
+            if is_lease_bound || self.is_leader_alive(now) && !is_transfer {
                 return; // A node that cannot reach a live leader must not depose it.
             }
             self.advance_epoch(now, epoch);
@@ -253,7 +258,7 @@ impl Replica {
         // Check the old leader's lease again. Another message may already have raised the epoch, so that the check
         // above was skipped.
         let can_vote = is_vote_available && is_leaderless && !is_lease_bound;
-        let granted = epoch == self.promised() && !resolve_only && can_vote && self.is_up_to_date(last_entry);
+        let granted = epoch == self.promised() && !is_resolve_only && can_vote && self.is_up_to_date(last_entry);
         if granted && self.promise.vote_for(now, from) {
             self.superblock.set_dirty();
             self.reset_election_timer(now);
@@ -283,26 +288,28 @@ impl Replica {
         let is_voter = self.config().is_voter(from);
         let lost_index = self.log.first_unknown();
         // A voter whose log ends before the local base cannot rebuild that state either.
-        let lacks_state = self.is_stateless() && (report.stateless || report.last_entry.index < self.log.base().index);
+        let lacks_state =
+            self.is_stateless() && (report.is_stateless || report.last_entry.index < self.log.base().index);
         let State::Candidate(ballot) = &self.state else { return };
         if epoch != ballot.epoch || !is_voter {
             return;
         }
         self.record_report(now, from, report);
         let State::Candidate(ballot) = &mut self.state else { return };
-        if lacks_state && ballot.resolve_only && !std::mem::replace(&mut ballot.response_mut(from).lacks_state, true) {
+        if lacks_state && ballot.is_resolve_only && !std::mem::replace(&mut ballot.response_mut(from).lacks_state, true)
+        {
             self.check_lost_state();
         }
         let State::Candidate(ballot) = &mut self.state else { return };
         if granted && ballot.grant(from) {
             self.maybe_win_election(now);
         } else if let Some(lost_index) = lost_index
-            && ballot.resolve_only
+            && ballot.is_resolve_only
         {
             if ballot.lost_index != Some(lost_index) {
                 // The first unknown slot has advanced, because a loss at an earlier index would have ended the
-                // election. Keep only the `Absent` reports, since a voter that lacks the earlier slot lacks this one
-                // too.
+                // election. Keep only the `Absent` reports, because a voter that lacks the earlier slot also lacks the
+                // later slot.
                 ballot.lost_index = Some(lost_index);
                 let stale_responses =
                     ballot.responses.iter_mut().filter(|response| response.slot != Some(SlotReport::Absent));

@@ -9,7 +9,8 @@ use crate::core::{Effect, Replica, State};
 use crate::msg::{Append, LogPosition};
 
 impl Replica {
-    /// Follows the leader of `epoch`, unless this node has promised a later one. Returns false if it must not follow.
+    /// Follows the leader of `epoch`, unless this node has promised a later epoch. Returns whether the sender was
+    /// accepted as leader.
     pub(super) fn accept_leader(&mut self, now: Nanos, from: NodeId, epoch: Epoch) -> bool {
         if epoch < self.promised() {
             // Reply with the higher epoch, which makes the stale leader step down.
@@ -21,7 +22,7 @@ impl Replica {
         if epoch > self.promised() {
             self.advance_epoch(now, epoch);
         } else if self.follower.dead_leader() == Some(from) {
-            return false; // A late message from a leader whose process has ended.
+            return false; // The leader's process has ended, and this message arrived late.
         }
         if let Some(other) = self.follower.leader_other_than(from) {
             self.halt_on_two_leaders(from, Some(other));
@@ -64,7 +65,7 @@ impl Replica {
         // A node that has lost its state requests a snapshot. It asks again if the install has stalled, because the
         // source may have deleted the snapshot that it offered.
         if self.is_stateless() && !self.is_installing(now) {
-            // Ask for a snapshot at or above the log's base. An older one would leave a gap before the log.
+            // Ask for a snapshot at or above the log's base. An older snapshot would leave a gap before the log.
             self.send(from, Msg::SnapshotRequest { epoch, above: self.log.base().index.prev() });
         }
         if self.disk.is_truncating() || self.is_installing(now) {
@@ -106,9 +107,9 @@ impl Replica {
     /// uncommitted batch is accepted after two election timeouts, because the leader may need this node's
     /// acknowledgement before it can take a snapshot.
     ///
-    /// For a committed batch (a full disk has prevented the last local snapshot), this node first requests the leader's
-    /// snapshot, which replaces the whole log. It accepts the batch after 12 election timeouts, because no snapshot may
-    /// be possible without its acknowledgement (seed 5706).
+    /// A committed batch does not fit if a full disk has prevented the last local snapshot. This node then first
+    /// requests the leader's snapshot, which replaces the whole log. The node accepts the batch after 12 election
+    /// timeouts, because no snapshot may be possible without its acknowledgement (seed 5706).
     fn should_force_append(&mut self, now: Nanos, leader: NodeId, is_committed: bool) -> bool {
         let wait_time = self.space.reject_batch(now);
         let election_timeout = self.options.timing.election_timeout.0;
@@ -118,15 +119,15 @@ impl Replica {
         wait_time > Nanos(if is_committed { 12 } else { 2 } * election_timeout)
     }
 
-    /// Checks that the log matches the leader's up to `prev`. The error is a hint at the index that the leader should
+    /// Checks that the log matches the leader's up to `prev`. On a mismatch, returns the index that the leader should
     /// probe next.
     fn check_log_match(&self, prev: LogPosition) -> Result<(), Index> {
         let base = self.log.base();
         if prev.index < base.index {
             return Ok(()); // Batches covered by a snapshot are committed, so they match the leader's.
         }
-        if let Some(unknown) = self.log.first_unknown().filter(|&unknown| unknown <= prev.index) {
-            return Err(unknown.prev()); // Let the leader send the lost batch again.
+        if let Some(lost_index) = self.log.first_unknown().filter(|&lost_index| lost_index <= prev.index) {
+            return Err(lost_index.prev()); // Let the leader send the lost batch again.
         }
         if prev.index > self.log.last_index() {
             return Err(self.log.last_index());
@@ -139,8 +140,8 @@ impl Replica {
         Err(hint.max(self.commit))
     }
 
-    /// Processes the next batch from the leader. Returns false if the rest of the message must be dropped, for the
-    /// leader to resend.
+    /// Processes the next batch from the leader. Returns false if the rest of the message must be dropped. The leader
+    /// then resends those batches.
     fn accept_batch(&mut self, leader: NodeId, batch: Batch) -> bool {
         let index = batch.index();
         if index <= self.log.base().index {
@@ -183,8 +184,9 @@ impl Replica {
     pub(super) fn send_append_response(&mut self) {
         let State::Follower { leader: Some(leader) } = self.state else { return };
         // Report only up to the first unknown slot, so that the leader resends that batch.
-        let verified = self.follower.verified_index();
-        let received = self.log.first_unknown().map_or(verified, |lost_index| lost_index.prev().min(verified));
+        let verified_index = self.follower.verified_index();
+        let received =
+            self.log.first_unknown().map_or(verified_index, |lost_index| lost_index.prev().min(verified_index));
         let (epoch, read_round) = (self.promised(), self.follower.read_round());
         let durable = self.durable().min(received);
         let snapshot = self.snapshot_index();

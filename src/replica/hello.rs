@@ -15,7 +15,7 @@ pub struct Hello {
     pub peer_state: PeerState,
     /// Numbers the sender's connections within one boot. A newer connection replaces older ones.
     pub connection_seq: u64,
-    /// The sender's address, which the members need if it is a joining node.
+    /// The sender's address. The members need it to reach a joining node.
     pub address: Option<SocketAddr>,
     /// Random bytes for authentication with the cluster's shared secret. `None` if the sender has no secret.
     pub nonce: Option<[u8; 32]>,
@@ -50,7 +50,7 @@ impl KeySignature {
 /// The size of a hello's fixed part. The layout is `magic u64 | total length u16 | from u8 | to u8 | crc u32 over the
 /// rest | cluster u128 | incarnation u64 | ip 16 | port u16 | max_level u16 | zero u32 | boot u64 | promised u64 |
 /// last_index u64 | connection_seq u64`. The optional fields `nonce 32 | public key 32 | signature 64` follow. An
-/// all-zero nonce means none.
+/// all-zero nonce means that the sender has no nonce.
 ///
 /// The ip is an IPv6 or IPv4-mapped address, and port 0 means no address. To allow rolling upgrades, later releases may
 /// only append fields, which earlier releases skip.
@@ -163,15 +163,15 @@ mod tests {
         assert_eq!(Hello::decode(&mut &bytes[..HELLO_BYTES + 3]), Ok(None));
         bytes[33] ^= 7;
         assert!(Hello::decode(&mut &bytes[..]).is_err());
-        let with_nonce = Hello { nonce: Some([7; NONCE_BYTES]), ..hello };
+        let hello_with_nonce = Hello { nonce: Some([7; NONCE_BYTES]), ..hello };
         bytes.clear();
-        with_nonce.encode(&mut bytes);
+        hello_with_nonce.encode(&mut bytes);
         assert_eq!(
-            (Hello::decode(&mut &bytes[..]), with_nonce.auth_input()),
-            (Ok(Some(with_nonce)), hello.auth_input())
+            (Hello::decode(&mut &bytes[..]), hello_with_nonce.auth_input()),
+            (Ok(Some(hello_with_nonce)), hello.auth_input())
         );
         let signature = Some(KeySignature { public_key: [1; 32], signature: [2; 64] });
-        for hello in [Hello { signature, ..hello }, Hello { signature, ..with_nonce }] {
+        for hello in [Hello { signature, ..hello }, Hello { signature, ..hello_with_nonce }] {
             bytes.clear();
             hello.encode(&mut bytes);
             assert_eq!(Hello::decode(&mut &bytes[..]), Ok(Some(hello)));

@@ -17,7 +17,7 @@ use crate::peer::Peer;
 /// The maximum number of tracked incarnations. Non-members are evicted first.
 const INCARNATIONS_MAX: usize = 64;
 
-/// The known progress of one incarnation. It never decreases, unless the disk was restored from an old copy.
+/// The known progress of one incarnation. The progress never decreases, unless the disk was restored from an old copy.
 #[derive(Clone, Debug, Default)]
 pub(super) struct IncarnationState {
     boot: BootCount,
@@ -102,8 +102,8 @@ impl Replica {
             // Evict non-members first, because there may be many. The records of members are needed to detect rollbacks
             // and to learn newer configurations.
             let outsider = states.keys().find(|&&other| !self.is_possible_member(other));
-            let other = || states.keys().find(|&&other| !self.config().contains(other));
-            match outsider.or_else(other).copied() {
+            let find_non_member = || states.keys().find(|&&other| !self.config().contains(other));
+            match outsider.or_else(find_non_member).copied() {
                 Some(outsider) => drop(self.incarnations.0.remove(&outsider)),
                 None => drop(self.incarnations.0.pop_first()),
             }
@@ -183,14 +183,14 @@ impl Replica {
         is_member
     }
 
-    /// Records an acknowledgement, as far as it covers committed batches.
+    /// Records the highest committed index that `node` has acknowledged as durable.
     pub(super) fn record_ack(&mut self, node: MemberId, durable: Index) {
         let committed_index = durable.min(self.commit);
         let state = self.incarnation_state(node);
         state.acked_commit = state.acked_commit.max(committed_index);
     }
 
-    /// The current incarnation of a node: this node's own, or the one in another node's last message.
+    /// The current incarnation of a node. For a peer, this is the incarnation in its last message.
     pub(super) fn incarnation_of(&self, id: NodeId) -> Option<quorate_base::Incarnation> {
         if id == self.options.node_id {
             return Some(self.incarnation());
@@ -213,8 +213,8 @@ impl Replica {
             .filter(|peer| peer.incarnation.is_some_and(|incarnation| member.has_incarnation(incarnation)))
     }
 
-    /// Whether this node may vote, which it may while any configuration still in effect contains its incarnation. The
-    /// newest configuration alone cannot revoke that right, because it may never be committed.
+    /// Whether this node may vote. A node may vote while any configuration in effect contains its incarnation. The
+    /// newest configuration alone cannot revoke that right, because that configuration may never be committed.
     pub(super) fn can_vote(&self) -> bool {
         self.is_active_member(self.member_id())
     }

@@ -1,4 +1,5 @@
-//! Installs a peer's snapshot: fetches it in parts, has it verified and loaded, and continues the log above it.
+//! Installs a peer's snapshot: fetches the snapshot in parts, waits until it is verified and loaded, and continues the
+//! log after it.
 //!
 //! Only the delta from the local checkpoint is fetched. The apply stage builds a new checkpoint from it.
 
@@ -25,11 +26,12 @@ pub struct SnapshotInstall {
     pub base: Base,
     pub config: Membership,
     pub config_index: Index,
-    /// The parts before `offset` have arrived and were passed on; those before `requested_offset` were requested.
+    /// The parts before this offset have arrived and were passed to the apply stage.
     offset: u64,
+    /// The parts before this offset have been requested.
     requested_offset: u64,
     /// Parts that arrived out of order.
-    out_of_order: BTreeMap<u64, Vec<u8>>,
+    out_of_order_parts: BTreeMap<u64, Vec<u8>>,
     /// Parts that the apply stage has not consumed yet.
     unwritten_parts: u64,
     phase: Phase,
@@ -57,8 +59,9 @@ impl SnapshotInstall {
         SnapshotInstall { from, base, config, config_index, ..SnapshotInstall::default() }
     }
 
-    /// Whether `offer` is for the delta that is being fetched. A delta depends on its source.
-    fn is_same(&self, offer: &SnapshotInstall) -> bool {
+    /// Whether `offer` is for the delta that is being fetched. The senders must match too, because each node produces a
+    /// different delta.
+    fn matches_offer(&self, offer: &SnapshotInstall) -> bool {
         (self.base, self.from) == (offer.base, offer.from)
     }
 }
@@ -117,15 +120,15 @@ impl Replica {
             return self.report_log_end(); // The offered snapshot is not needed.
         }
         if length != DELTA_LENGTH {
-            // The sender has only a snapshot file at this index. This request makes it write a checkpoint, and offer
-            // that.
+            // The sender has only a snapshot file at this index. The request makes the sender write and offer a
+            // checkpoint.
             return self.send(from, Msg::SnapshotRequest { epoch: self.promised(), above: base });
         }
         if !self.snapshots.can_fetch(now, base) {
             return; // Ignoring the offer is safe, because the sender repeats it.
         }
         match &mut self.install {
-            Some(current) if current.is_same(&offer) => {
+            Some(current) if current.matches_offer(&offer) => {
                 current.is_stalled = false;
                 current.requested_offset = current.offset; // Request the in-flight parts again, since they may be lost.
             }
@@ -153,7 +156,7 @@ impl Replica {
         while (install.requested_offset - install.offset) / PART_BYTES as u64 + install.unwritten_parts
             < PARTS_IN_FLIGHT_MAX
         {
-            if !install.out_of_order.contains_key(&install.requested_offset) {
+            if !install.out_of_order_parts.contains_key(&install.requested_offset) {
                 offsets.push(install.requested_offset);
             }
             install.requested_offset += PART_BYTES as u64;
@@ -214,8 +217,8 @@ impl Replica {
             return;
         }
         install.progress_at = now;
-        install.out_of_order.insert(offset, bytes);
-        while let Some(bytes) = install.out_of_order.remove(&install.offset) {
+        install.out_of_order_parts.insert(offset, bytes);
+        while let Some(bytes) = install.out_of_order_parts.remove(&install.offset) {
             install.unwritten_parts += 1;
             install.offset += PART_BYTES as u64;
             self.effects.push(Effect::DeltaPart(bytes));
@@ -273,8 +276,8 @@ impl Replica {
     }
 
     /// Called when the snapshot at `base` fails to load. The node fetches it again, or halts if no other node can have
-    /// a copy. No local snapshot is deleted until another one has loaded, because this build or machine may be at
-    /// fault.
+    /// a copy. No local snapshot is deleted until another one has loaded, because the cause may be this build or
+    /// machine instead of the file.
     pub fn on_load_failed(&mut self, now: Nanos, base: Index, reason: &str) {
         let has_other_voters = self.config().voters().any(|member| member.id != self.options.node_id);
         // Do not halt a new member whose configuration is still empty. Other voters exist, and their leader will
@@ -301,8 +304,7 @@ impl Replica {
         self.finish_step(now);
     }
 
-    /// Called when the apply stage has dropped its state in favour of a peer's, and then failed to load the peer's
-    /// state.
+    /// Called when the apply stage has dropped its own state to load a peer's state, and that load has failed.
     pub fn on_state_dropped(&mut self, now: Nanos) {
         self.snapshots.on_state_lost();
         self.step_down(now);
@@ -316,8 +318,8 @@ impl Replica {
         assert!(base.index >= self.commit, "a log reset at {} drops batches that are committed", base.index);
         self.stats.installs += 1;
         self.stats.refetches += u64::from(self.snapshots.on_state_installed());
-        let obsolete = self.older_snapshots(base.index);
-        self.effects.extend(obsolete.into_iter().map(Effect::RemoveSnapshot));
+        let obsolete_indexes = self.older_snapshots(base.index);
+        self.effects.extend(obsolete_indexes.into_iter().map(Effect::RemoveSnapshot));
         self.drop_leftovers(base.index);
         self.log = super::log::Log::new(base, install.config_index, install.config);
         self.disk.on_log_reset(base.index);

@@ -1,7 +1,7 @@
 //! Invariants that hold after every step of a replica.
 //!
-//! All builds assert the cheap ones, because a node that breaks one may lose acknowledged writes if it continues. Debug
-//! builds, the simulator and the model checker also check those that allocate or scan.
+//! All builds assert the cheap invariants, because a node that continues after a violation may lose acknowledged
+//! writes. Debug builds, the simulator and the model checker also run the checks that allocate or scan.
 
 use quorate_base::Index;
 
@@ -62,7 +62,7 @@ impl Replica {
             }
             State::Candidate(ballot) => {
                 let has_voted = self.vote() == Some(self.member_id());
-                check(ballot.resolve_only || has_voted, "the candidate has not voted for itself")?;
+                check(ballot.is_resolve_only || has_voted, "the candidate has not voted for itself")?;
                 check(ballot.epoch == self.promised(), "the candidate has not promised its own epoch")
             }
             State::PreCandidate(_) | State::Follower { .. } => Ok(()),
@@ -71,8 +71,8 @@ impl Replica {
 
     fn check_costly_invariants(&self) -> Result<(), &'static str> {
         let log = &self.log;
-        let durable = self.durable().max(log.base().index);
-        check(self.hard_state().commit <= durable, "the superblock's commit index is ahead of this disk")?;
+        let durable_index = self.durable().max(log.base().index);
+        check(self.hard_state().commit <= durable_index, "the superblock's commit index is ahead of this disk")?;
 
         // Consecutive configurations differ by at most one voter.
         let is_complete = log.first_unknown().is_none(); // A lost slot may hide a change.
@@ -84,8 +84,8 @@ impl Replica {
 
         let State::Leader(state) = &self.state else { return Ok(()) };
         let is_pending = |index: Index| index > self.commit && log.epoch(index) == Some(self.promised());
-        let pending_changes = log.configs().iter().filter(|(index, _)| is_pending(*index)).count();
-        check(pending_changes <= 1, "a change was proposed while another was not committed")?;
+        let pending_change_count = log.configs().iter().filter(|(index, _)| is_pending(*index)).count();
+        check(pending_change_count <= 1, "a change was proposed while another was not committed")?;
         let has_early_read = state.reads.iter().any(|read| read.index < state.start_index);
         check(!has_early_read, "a read index precedes the epoch's first commit")
     }

@@ -19,8 +19,8 @@ impl Replica {
     /// vote.
     pub fn keys(&self) -> Vec<(MemberId, Fingerprint)> {
         let members = self.log.configs().iter().flat_map(|(_, config)| config.members());
-        let key = |member: &Member| Some((member.member_id(), member.key?));
-        let mut keys: Vec<_> = members.filter_map(key).collect();
+        let member_key = |member: &Member| Some((member.member_id(), member.key?));
+        let mut keys: Vec<_> = members.filter_map(member_key).collect();
         keys.sort();
         keys.dedup();
         keys
@@ -31,7 +31,7 @@ impl Replica {
         self.config().members().iter().any(|member| self.unrecorded_key(member, true).is_some())
     }
 
-    /// Whether the configuration lacks the leader's own key. A joining node cannot verify the leader without it.
+    /// Whether the configuration lacks the leader's own key. A joining node needs that key to verify the leader.
     pub(super) fn is_own_key_unrecorded(&self) -> bool {
         self.config().member(self.options.node_id).is_some_and(|member| self.unrecorded_key(member, false).is_some())
     }

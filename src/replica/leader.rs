@@ -23,15 +23,16 @@ pub(super) struct LeaderState {
     /// The index of the epoch's first batch. The commit index does not advance until this batch is committed.
     pub start_index: Index,
     pub tick_at: Nanos,
-    /// The cluster time at the start of the epoch. `elected_at` is the local time at the same moment.
+    /// The cluster time at the start of the epoch.
     start_cluster_time: Nanos,
+    /// The local time at the start of the epoch.
     pub(super) elected_at: Nanos,
     /// The current *read round*, a counter that appends carry and followers echo. A read waits until a quorum has
-    /// acknowledged a round that was first sent after the read arrived. This proves that the node was still the leader
-    /// then.
+    /// acknowledged a round that was first sent after the read arrived. The acknowledgements prove that the node was
+    /// still the leader when the read arrived.
     pub(super) read_round: u64,
     /// Whether an append has carried the current round, so that a later read needs a new round.
-    pub(super) read_round_sent: bool,
+    pub(super) is_read_round_sent: bool,
     pub(super) lease: Lease,
     pub reads: VecDeque<PendingRead>,
     /// Reads that arrived before the epoch's first batch was committed.
@@ -48,9 +49,9 @@ pub(super) struct LeaderState {
 impl LeaderState {
     /// Starts a new read round, if the current round has already been sent.
     pub(super) fn next_read_round(&mut self) {
-        if self.read_round_sent {
+        if self.is_read_round_sent {
             self.read_round += 1;
-            self.read_round_sent = false;
+            self.is_read_round_sent = false;
         }
     }
 }
@@ -102,7 +103,7 @@ impl Replica {
             start_cluster_time: self.log.ticks(),
             elected_at: now,
             read_round: 1,
-            read_round_sent: false,
+            is_read_round_sent: false,
             lease: Lease::default(),
             reads: VecDeque::new(),
             deferred_reads: Vec::new(),
@@ -147,7 +148,7 @@ impl Replica {
         matches!(&self.state, State::Leader(state) if state.transferee.is_none()) && !self.is_stateless()
     }
 
-    /// Appends a body of commands as the next batch.
+    /// Appends the commands in `body` as the next batch.
     pub fn propose(&mut self, now: Nanos, wall_ms: u64, body: BatchBuilder, flags: u16) -> Result<Index, ProposeError> {
         match &self.state {
             State::Leader(_) if self.can_propose() => {}
@@ -184,7 +185,8 @@ impl Replica {
         Ok(index)
     }
 
-    /// Transfers leadership to `transferee` once its log is complete. Nothing is proposed meanwhile.
+    /// Transfers leadership to `transferee` once that node has the whole log. The leader rejects proposals during the
+    /// transfer.
     pub fn transfer_leadership(&mut self, now: Nanos, transferee: NodeId) -> Result<(), ProposeError> {
         let can_lead = |voter| self.peer_of(voter).is_some_and(Peer::can_lead);
         let is_ready = self.config().voters().any(|voter| voter.id == transferee && can_lead(voter));
@@ -290,24 +292,23 @@ impl Replica {
     pub(super) fn try_commit(&mut self, now: Nanos) {
         let State::Leader(state) = &self.state else { return };
         let start_index = state.start_index;
-        // A configuration is proposed only after the previous one is committed, so only the last two need to be
-        // counted. A node that joined later could not count the oldest anyway, because the founding configuration is in
-        // no log.
+        // A configuration is proposed only after its predecessor is committed, so only the last two configurations
+        // matter. A node that joined later does not even know the founding configuration, which is in no log.
         let configs = self.log.configs();
-        let newest = configs.len() - 1;
-        let first = newest.saturating_sub(1);
-        let mut new_commit = configs[first].0.min(self.log.last_index()).max(self.commit);
-        for (position, (index, config)) in configs.iter().enumerate().skip(first) {
+        let newest_position = configs.len() - 1;
+        let first_position = newest_position.saturating_sub(1);
+        let mut new_commit = configs[first_position].0.min(self.log.last_index()).max(self.commit);
+        for (position, (index, config)) in configs.iter().enumerate().skip(first_position) {
             let next = configs.get(position + 1).map(|next| next.0);
             if next.is_some_and(|next| next <= self.commit) {
-                continue; // An older configuration need not count committed batches again.
+                continue; // All batches of this configuration are already committed.
             }
             let quorum_index = config.quorum_index(|member| self.match_index(member));
-            if position > first && quorum_index < *index {
+            if position > first_position && quorum_index < *index {
                 break;
             }
-            // Stop before the next configuration's entry, which needs a majority of both that configuration and this
-            // one. A member whose disk was replaced still counts as a voter in this one, although it cannot respond.
+            // Stop before the next configuration's entry, which needs a majority of both configurations. A member whose
+            // disk was replaced still counts as a voter in the older configuration, although it cannot respond.
             new_commit = new_commit.max(next.map_or(quorum_index, |next| quorum_index.min(next.prev())));
             if next.is_some_and(|next| quorum_index < next) {
                 break;
@@ -385,9 +386,9 @@ impl Replica {
             && let Some(transferee) = self.best_transferee()
             && self.peer(transferee).is_some_and(|peer| peer.match_index > index)
         {
-            let (first, waited_ms) = (index.next(), now.since(since).as_millis());
+            let (first_unwritten, waited_ms) = (index.next(), now.since(since).as_millis());
             self.effects.push(Effect::Log(format!(
-                "batch {first} has waited {waited_ms} ms for this disk, the election timeout is {} ms; \
+                "batch {first_unwritten} has waited {waited_ms} ms for this disk, the election timeout is {} ms; \
                  transferring leadership to node {transferee}. Check the device under the data directory",
                 timing.election_timeout.as_millis()
             )));
@@ -488,7 +489,7 @@ impl Replica {
     pub(super) fn send_append(&mut self, now: Nanos, peer_index: usize, batches: Vec<Batch>, needs_response: bool) {
         let State::Leader(state) = &mut self.state else { return };
         let read_round = state.read_round;
-        state.read_round_sent = true;
+        state.is_read_round_sent = true;
         self.record_read_round_sent(now);
         let to = self.peers[peer_index].id;
         let index = self.peers[peer_index].next_index.prev().max(self.log.base().index);

@@ -3,13 +3,13 @@
 //! The lease is off by default, because it assumes that no clock runs a third faster than another. A follower that
 //! acknowledges a read round is *bound*. It neither campaigns nor votes for one election timeout after the leader's
 //! message, even if it learns that the leader has died. A restarted node does not know its last contact, so it waits
-//! equally long. Each response states how long its sender is bound, which is zero with the lease off, so settings may
-//! differ between nodes. Once a majority has acknowledged a round, the lease lasts for three quarters of their shortest
-//! election timeout. That time counts from when the leader sent the round. There are two hazards. First, a process may
-//! pause between reading the clock and reading its sockets. The leader therefore checks the lease with a timestamp
-//! taken after the read arrived, and a follower counts from a timestamp taken after the leader's message. Second,
-//! followers ignore the lease during a leadership transfer, so the old leader must give it up when it sends
-//! `TimeoutNow`.
+//! one election timeout after its start. Each response states how long its sender is bound, which is zero with the
+//! lease off, so settings may differ between nodes. Once a majority has acknowledged a round, the lease lasts for three
+//! quarters of their shortest election timeout. That time counts from when the leader sent the round. There are two
+//! hazards. First, a process may pause between reading the clock and reading its sockets. The leader therefore checks
+//! the lease with a timestamp taken after the read arrived, and a follower counts from a timestamp taken after the
+//! leader's message. Second, followers ignore the lease during a leadership transfer, so the old leader must give it up
+//! when it sends `TimeoutNow`.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -25,15 +25,15 @@ pub(super) struct Lease {
     read_rounds: VecDeque<(u64, Nanos)>,
     expires_at: Nanos,
     /// Set for the rest of the epoch once `TimeoutNow` has been sent.
-    revoked: bool,
+    is_revoked: bool,
 }
 
 /// The time of this node's last contact with a leader, for the lease.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LeaseContact {
     time: Nanos,
-    /// Whether `time` is provisional. It was read at the start of the turn and may predate the contact, so the next
-    /// later clock reading replaces it.
+    /// Whether `time` is provisional. The clock was read at the start of the turn, possibly before the contact, so the
+    /// first later reading replaces `time`.
     needs_timestamp: bool,
 }
 
@@ -79,10 +79,10 @@ impl Replica {
         (self.lease_contact.needs_timestamp || now < expires_at).then_some(expires_at)
     }
 
-    /// Whether the lease is valid at `now`. This covers only reads that arrived before `now` was taken.
+    /// Whether the lease is valid at `now`. The result applies only to reads that arrived before the clock was read.
     pub fn has_lease(&self, now: Nanos) -> bool {
         let State::Leader(state) = &self.state else { return false };
-        self.options.timing.lease && !state.lease.revoked && now < state.lease.expires_at
+        self.options.timing.lease && !state.lease.is_revoked && now < state.lease.expires_at
     }
 
     /// Records the time at which the current read round was first sent.
@@ -139,11 +139,12 @@ impl Replica {
         }
     }
 
-    /// Ends the lease after a membership change, or `permanently` for a leadership transfer.
-    pub(super) fn end_lease(&mut self, permanently: bool) {
+    /// Ends the lease after a membership change or a leadership transfer. With `is_permanent`, the lease is never
+    /// renewed in this epoch.
+    pub(super) fn end_lease(&mut self, is_permanent: bool) {
         if let State::Leader(state) = &mut self.state {
-            let revoked = state.lease.revoked || permanently;
-            state.lease = Lease { revoked, ..Lease::default() };
+            let is_revoked = state.lease.is_revoked || is_permanent;
+            state.lease = Lease { is_revoked, ..Lease::default() };
             state.next_read_round(); // Responses of former voters to the old round must not renew the lease.
         }
     }

@@ -14,8 +14,8 @@
 //! *last epoch* is the epoch of the last batch in the log. Elections compare the last epoch first, and then the last
 //! index.
 //!
-//! The handlers are grouped by subject (`election`, `leader`, `follower` and so on). The state that they share is in
-//! `parts`.
+//! The handlers are grouped by subject (`election`, `leader`, `follower` and so on). The module `parts` holds the state
+//! that they share.
 
 mod accessors;
 mod admission;

@@ -16,7 +16,8 @@ struct Slot {
     header: Option<BatchHeader>,
     /// The batch, while it is cached in memory.
     batch: Option<Batch>,
-    /// The memory that all batches up to and including this one take, in bytes. The count starts at an arbitrary value.
+    /// The running total of the batches' memory sizes in bytes, including this slot's batch. The total starts at an
+    /// arbitrary value.
     end_offset: u64,
 }
 
@@ -30,7 +31,8 @@ pub struct Log {
     torn_slots: BTreeSet<Index>,
     /// Slots whose batch has been recovered and is being rewritten to disk.
     repairing_slots: BTreeSet<Index>,
-    /// Each configuration with its log index, in ascending order. The list starts with the one in force at the base.
+    /// Each configuration with its log index, in ascending order. The list starts with the configuration in force at
+    /// the base.
     configs: Vec<(Index, Membership)>,
     /// The `Slot::end_offset` of the batch at the base.
     start_offset: u64,
@@ -40,7 +42,7 @@ pub struct Log {
     evicted_index: Index,
 }
 
-/// The memory size of a batch, in whole pages. Counting only the used bytes let small batches take ten times their
+/// The memory size of a batch, in whole pages. If only the used bytes counted, small batches could take ten times the
 /// budget.
 fn memory_size(batch: &Batch) -> usize {
     batch.block().padded().len()
@@ -81,7 +83,7 @@ impl Log {
         self.slot(index.min(self.last_index())).map_or(self.start_offset, |slot| slot.end_offset)
     }
 
-    /// The memory that the batches above `after` and up to `up_to` take, whether or not they are cached.
+    /// The memory size of the batches after `after` and up to `up_to`, whether or not they are cached.
     pub fn bytes_between(&self, after: Index, up_to: Index) -> usize {
         self.end_offset(up_to).saturating_sub(self.end_offset(after)) as usize
     }
@@ -132,8 +134,8 @@ impl Log {
     /// The disk space that the bodies and frames of the batches above `index` occupy.
     pub fn bytes_above(&self, index: Index) -> u64 {
         let count = self.last_index().0.saturating_sub(index.0) as usize;
-        let length = |slot: &Slot| slot.header.map_or(0, |header| header.length as usize).next_multiple_of(PAGE);
-        self.slots.iter().rev().take(count).map(|slot| (length(slot) + PAGE) as u64).sum()
+        let body_size = |slot: &Slot| slot.header.map_or(0, |header| header.length as usize).next_multiple_of(PAGE);
+        self.slots.iter().rev().take(count).map(|slot| (body_size(slot) + PAGE) as u64).sum()
     }
 
     /// Cluster time of the last batch.
@@ -172,7 +174,7 @@ impl Log {
     /// Records the configuration in `batch`, if it has one.
     pub fn record_config(&mut self, batch: &Batch) {
         // The superblock or a snapshot offer may already have supplied a later, committed configuration, which
-        // supersedes this one.
+        // supersedes the configuration in `batch`.
         if batch.has_flag(quorate_journal::flag::CONFIG) && self.config_index() < batch.index() {
             let config = crate::member::decode_config(batch);
             self.configs.push((batch.index(), config));
@@ -209,8 +211,9 @@ impl Log {
         self.unknown_slots = self.unknown_slots.split_off(&base.index.next());
         self.torn_slots = self.torn_slots.split_off(&base.index.next());
         self.repairing_slots = self.repairing_slots.split_off(&base.index.next());
-        let base_config = self.configs.iter().rposition(|&(config_index, _)| config_index <= base.index).unwrap_or(0);
-        self.configs.drain(..base_config);
+        let base_config_position =
+            self.configs.iter().rposition(|&(config_index, _)| config_index <= base.index).unwrap_or(0);
+        self.configs.drain(..base_config_position);
         self.evicted_index = self.evicted_index.max(base.index);
     }
 
@@ -370,8 +373,8 @@ impl Log {
         self.unknown_slots.range(..=up_to).any(|&index| may_be_config(index) && self.lacks_config(index))
     }
 
-    /// The last entry that this node claims in elections, including unknown slots. If its epoch is lost, `promised` is
-    /// a safe upper bound.
+    /// The last entry that this node claims in elections, including unknown slots. If the entry's epoch is lost,
+    /// `promised` serves as a safe upper bound.
     pub fn last_entry(&self, promised: Epoch) -> LastEntry {
         // Epochs only grow along a log, so the last batch has the newest epoch even if earlier batches are lost.
         LastEntry { epoch: self.epoch(self.last_index()).unwrap_or(promised), index: self.last_index() }
@@ -401,7 +404,7 @@ impl Log {
         }
     }
 
-    /// Removes batches up to `up_to` from the cache until it has at most `budget` bytes.
+    /// Evicts batches up to `up_to` until the cache holds at most `budget` bytes.
     pub fn evict(&mut self, up_to: Index, budget: usize) {
         while self.cached_bytes > budget && self.evicted_index < up_to {
             self.evicted_index = self.evicted_index.next();

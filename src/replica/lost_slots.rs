@@ -33,7 +33,7 @@ impl Replica {
 
     /// Evaluates the voters' reports on a slot that this node cannot read.
     ///
-    /// Suppose that `nack_quorum` voters have either nothing in the slot or have sent their batch. Then no other batch
+    /// Suppose that `nack_quorum` voters either have nothing in the slot or have sent their batch. Then no other batch
     /// can have reached a majority, so a committed batch is among those sent (see `resolve_unknown_slot`). Otherwise
     /// *every* voter must have responded, and none may hold an unsent copy. No further copy can then appear, and two
     /// cases remain.
@@ -102,9 +102,10 @@ impl Replica {
     /// survived on one disk.
     fn resolve_unknown_slot(&mut self, now: Nanos, lost_index: Index) {
         let State::Candidate(ballot) = &self.state else { return };
-        let copies = ballot.responses.iter().filter(|response| response.copy.is_some());
-        let best = copies.max_by_key(|response| response.report.map(|report| report.last_entry));
-        match best.and_then(|response| response.copy.clone()) {
+        let responses_with_copies = ballot.responses.iter().filter(|response| response.copy.is_some());
+        let best_response =
+            responses_with_copies.max_by_key(|response| response.report.map(|report| report.last_entry));
+        match best_response.and_then(|response| response.copy.clone()) {
             Some(batch) => {
                 self.stats.lost_slots_replaced += 1;
                 self.repair(batch);
@@ -126,8 +127,8 @@ impl Replica {
         let lacks_state = |member: &Member| {
             member.matches(self.member_id()) || ballot.has_response(member, |response| response.lacks_state)
         };
-        // Check learners too. They get no vote requests, so they never count as lacking the snapshot. A learner that
-        // has it offers it when it is needed.
+        // Check learners too. They get no vote requests, so they never count as lacking the snapshot. A learner with an
+        // intact copy offers that copy on request.
         if self.log.configs_since(base).flat_map(Membership::members).all(lacks_state) {
             self.effects.push(Effect::Halt(format!(
                 "the checkpoint at {base}, where this log starts, is damaged on this node, and no other member has an intact \

@@ -19,8 +19,8 @@ pub fn config_batch(config: &Membership) -> BatchBuilder {
     builder
 }
 
-/// Decodes the configuration in a batch with the configuration flag. A leader wrote it, so an invalid one is a
-/// bug.
+/// Decodes the configuration in a batch with the configuration flag. Panics if the configuration is invalid, because
+/// only a leader writes such batches.
 pub fn decode_config(batch: &Batch) -> Membership {
     let command = Command::decode_all(batch.body()).next().expect("a configuration batch holds a command");
     assert_eq!((command.envelope.realm, command.envelope.kind), (RealmId::Core as u8, CONFIG_KIND));

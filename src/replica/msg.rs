@@ -16,7 +16,7 @@ use quorate_journal::{BATCH_HEADER_BYTES, Batch, BatchHeader};
 use crate::codec::{Reader, Writer};
 use crate::report::{LogReport, SlotReport};
 
-/// The maximum size of a frame. No quorate node sends a longer one.
+/// The maximum size of a frame. No node sends a longer frame.
 pub const FRAME_MAX: usize = 8 << 20;
 /// The maximum number of batches in a frame. It bounds memory, because each decoded batch takes at least a page. A
 /// leader has at most 64 batches in flight per follower.
@@ -60,9 +60,9 @@ pub struct Vote {
     pub epoch: Epoch,
     pub last_entry: LastEntry,
     /// The sender has lost data, and requests only the promise and a log report instead of a vote.
-    pub resolve_only: bool,
+    pub is_resolve_only: bool,
     /// The election is part of a leadership transfer.
-    pub transfer: bool,
+    pub is_transfer: bool,
     /// The first batch that the sender's disk has lost.
     pub lost_index: Option<Index>,
 }
@@ -88,7 +88,7 @@ pub enum Msg {
     },
     Append(Append),
     /// Acknowledges an append. The sender's log matches the leader's up to `received` and is on disk up to `durable`.
-    /// The sender helps elect no other leader for `lease_ms` after it received `read_round` (see `lease`). `capacity`
+    /// The sender neither campaigns nor votes for `lease_ms` after it received `read_round` (see `lease`). `capacity`
     /// is the largest state, in bytes, that fits on its disk.
     AppendResponse {
         epoch: Epoch,
@@ -180,15 +180,15 @@ pub enum Msg {
     Expired {
         ids: Vec<(u8, u64)>,
     },
-    /// Digest of the state after applying `index`, for comparison.
+    /// The digest of the sender's state after it applied `index`. The receiver compares it with its own digest.
     Digest {
         index: Index,
         digest: u128,
     },
     /// The sender is shutting down cleanly, so the coming disconnect is not a crash.
     ShuttingDown,
-    /// Advertises the newest configuration in the sender's log, with its position. This introduces the sender to a
-    /// receiver that does not know it yet.
+    /// Advertises the newest configuration in the sender's log, with its position. The message introduces the sender to
+    /// a receiver whose log does not list the sender yet.
     Membership {
         epoch: Epoch,
         index: Index,
@@ -293,77 +293,80 @@ impl Msg {
         let start = out.len();
         out.extend_from_slice(&[0; HEADER_BYTES]);
         let mut batches: &[Batch] = &[];
-        let w = &mut Writer(out);
+        let writer = &mut Writer(out);
         match self {
-            Msg::PreVote { epoch, last_entry } => w.u8(1).u64(epoch.0).last_entry(*last_entry),
-            Msg::PreVoteResponse { epoch, granted } => w.u8(2).u64(epoch.0).u8(*granted as u8),
-            Msg::Vote(Vote { epoch, last_entry, resolve_only, transfer, lost_index }) => {
-                w.u8(3).u64(epoch.0).last_entry(*last_entry).u8(*resolve_only as u8).u8(*transfer as u8);
-                w.u64(lost_index.map_or(0, |index| index.0))
+            Msg::PreVote { epoch, last_entry } => writer.u8(1).u64(epoch.0).last_entry(*last_entry),
+            Msg::PreVoteResponse { epoch, granted } => writer.u8(2).u64(epoch.0).u8(*granted as u8),
+            Msg::Vote(Vote { epoch, last_entry, is_resolve_only, is_transfer, lost_index }) => {
+                writer.u8(3).u64(epoch.0).last_entry(*last_entry).u8(*is_resolve_only as u8).u8(*is_transfer as u8);
+                writer.u64(lost_index.map_or(0, |index| index.0))
             }
             Msg::VoteResponse { epoch, granted, report } => {
-                w.u8(4).u64(epoch.0).u8(*granted as u8).last_entry(report.last_entry);
-                w.u64(report.first_unknown.map_or(0, |index| index.0)).u8(report.torn as u8).u8(report.stateless as u8);
+                writer.u8(4).u64(epoch.0).u8(*granted as u8).last_entry(report.last_entry);
+                writer
+                    .u64(report.first_unknown.map_or(0, |index| index.0))
+                    .u8(report.is_torn as u8)
+                    .u8(report.is_stateless as u8);
                 match report.slot {
-                    Some((index, slot_report)) => w.u64(index.0).u8(slot_report as u8),
-                    None => w,
+                    Some((index, slot_report)) => writer.u64(index.0).u8(slot_report as u8),
+                    None => writer,
                 }
             }
             Msg::Append(append) => {
                 let Append { epoch, read_round, commit, prev, recyclable, min_match, needs_response, .. } = append;
                 batches = &append.batches;
-                w.u8(5).u64(epoch.0).u64(*read_round).u64(commit.0).u64(prev.index.0).u64(prev.epoch.0);
-                w.u128(prev.chain.0).u64(recyclable.0).u64(min_match.0).u8(*needs_response as u8)
+                writer.u8(5).u64(epoch.0).u64(*read_round).u64(commit.0).u64(prev.index.0).u64(prev.epoch.0);
+                writer.u128(prev.chain.0).u64(recyclable.0).u64(min_match.0).u8(*needs_response as u8)
             }
             Msg::AppendResponse { epoch, read_round, received, durable, snapshot, lease_ms, capacity } => {
-                w.u8(6).u64(epoch.0).u64(*read_round).u64(received.0).u64(durable.0).u64(snapshot.0);
-                w.u32(*lease_ms).u64(*capacity)
+                writer.u8(6).u64(epoch.0).u64(*read_round).u64(received.0).u64(durable.0).u64(snapshot.0);
+                writer.u32(*lease_ms).u64(*capacity)
             }
             Msg::AppendRejected { epoch, read_round, hint, hint_epoch } => {
-                w.u8(7).u64(epoch.0).u64(*read_round).u64(hint.0).u64(hint_epoch.0)
+                writer.u8(7).u64(epoch.0).u64(*read_round).u64(hint.0).u64(hint_epoch.0)
             }
             Msg::SnapshotOffer { epoch, is_leader, base, length, config, config_index } => {
-                w.u8(8).u64(epoch.0).u8(*is_leader as u8).u64(base.index.0).u64(base.epoch.0).u128(base.chain.0);
-                w.u64(base.ticks.0).u64(*length).u64(config_index.0);
-                config.encode(w.0);
-                w
+                writer.u8(8).u64(epoch.0).u8(*is_leader as u8).u64(base.index.0).u64(base.epoch.0).u128(base.chain.0);
+                writer.u64(base.ticks.0).u64(*length).u64(config_index.0);
+                config.encode(writer.0);
+                writer
             }
-            Msg::FetchSnapshot { epoch, index, offset } => w.u8(9).u64(epoch.0).u64(index.0).u64(*offset),
+            Msg::FetchSnapshot { epoch, index, offset } => writer.u8(9).u64(epoch.0).u64(index.0).u64(*offset),
             Msg::SnapshotPart { epoch, index, offset, bytes } => {
-                w.u8(10).u64(epoch.0).u64(index.0).u64(*offset).bytes(bytes)
+                writer.u8(10).u64(epoch.0).u64(index.0).u64(*offset).bytes(bytes)
             }
-            Msg::BatchRequest { index } => w.u8(11).u64(index.0),
+            Msg::BatchRequest { index } => writer.u8(11).u64(index.0),
             Msg::BatchResponse { batch } => {
                 batches = std::slice::from_ref(batch);
-                w.u8(12)
+                writer.u8(12)
             }
-            Msg::ReadIndex { epoch, id } => w.u8(13).u64(epoch.0).u64(*id),
-            Msg::ReadIndexResponse { epoch, id, index } => w.u8(14).u64(epoch.0).u64(*id).u64(index.0),
-            Msg::TimeoutNow { epoch } => w.u8(15).u64(epoch.0),
+            Msg::ReadIndex { epoch, id } => writer.u8(13).u64(epoch.0).u64(*id),
+            Msg::ReadIndexResponse { epoch, id, index } => writer.u8(14).u64(epoch.0).u64(*id).u64(index.0),
+            Msg::TimeoutNow { epoch } => writer.u8(15).u64(epoch.0),
             Msg::Forward { epoch, origin, first_sequence, count, commands } => {
-                w.u8(16).u64(epoch.0).u64(origin.0).u64(*first_sequence).u32(*count).bytes(commands)
+                writer.u8(16).u64(epoch.0).u64(origin.0).u64(*first_sequence).u32(*count).bytes(commands)
             }
-            Msg::KeepAlives { ids } => w.u8(17).ids(ids),
-            Msg::Expired { ids } => w.u8(18).ids(ids),
-            Msg::Digest { index, digest } => w.u8(19).u64(index.0).u128(*digest),
-            Msg::ShuttingDown => w.u8(20),
-            Msg::SnapshotRequest { epoch, above } => w.u8(22).u64(epoch.0).u64(above.0),
+            Msg::KeepAlives { ids } => writer.u8(17).ids(ids),
+            Msg::Expired { ids } => writer.u8(18).ids(ids),
+            Msg::Digest { index, digest } => writer.u8(19).u64(index.0).u128(*digest),
+            Msg::ShuttingDown => writer.u8(20),
+            Msg::SnapshotRequest { epoch, above } => writer.u8(22).u64(epoch.0).u64(above.0),
             Msg::HeartbeatResponse { epoch, read_round, lease_ms } => {
-                w.u8(21).u64(epoch.0).u64(*read_round).u32(*lease_ms)
+                writer.u8(21).u64(epoch.0).u64(*read_round).u32(*lease_ms)
             }
             Msg::Membership { epoch, index, config } => {
-                w.u8(23).u64(epoch.0).u64(index.0);
-                config.encode(w.0);
-                w
+                writer.u8(23).u64(epoch.0).u64(index.0);
+                config.encode(writer.0);
+                writer
             }
-            Msg::MemberChange { id, change } => w.u8(24).u64(*id).bytes(&change.encode()),
-            Msg::MemberChangeResult { id, outcome } => w.u8(25).u64(*id).u8(*outcome as u8),
+            Msg::MemberChange { id, change } => writer.u8(24).u64(*id).bytes(&change.encode()),
+            Msg::MemberChangeResult { id, outcome } => writer.u8(25).u64(*id).u8(*outcome as u8),
             Msg::FetchDelta { epoch, index, since, offset } => {
-                w.u8(26).u64(epoch.0).u64(index.0).u64(since.0).u64(*offset)
+                writer.u8(26).u64(epoch.0).u64(index.0).u64(since.0).u64(*offset)
             }
-            Msg::LeafRequest { offset, request } => w.u8(27).u64(*offset).bytes(request),
-            Msg::LeafResponse { offset, bytes } => w.u8(28).u64(*offset).bytes(bytes),
-            Msg::MembershipRequest => w.u8(29),
+            Msg::LeafRequest { offset, request } => writer.u8(27).u64(*offset).bytes(request),
+            Msg::LeafResponse { offset, bytes } => writer.u8(28).u64(*offset).bytes(bytes),
+            Msg::MembershipRequest => writer.u8(29),
         };
         let fixed_len = (out.len() - start - HEADER_BYTES) as u32;
         for batch in batches {
@@ -416,87 +419,105 @@ impl Msg {
     }
 
     fn decode_fields(fields: &[u8], mut batches: Vec<Batch>) -> Option<Msg> {
-        let r = &mut Reader(fields);
-        let msg = match r.u8()? {
-            1 => Msg::PreVote { epoch: r.epoch()?, last_entry: r.last_entry()? },
-            2 => Msg::PreVoteResponse { epoch: r.epoch()?, granted: r.bool()? },
+        let reader = &mut Reader(fields);
+        let msg = match reader.u8()? {
+            1 => Msg::PreVote { epoch: reader.epoch()?, last_entry: reader.last_entry()? },
+            2 => Msg::PreVoteResponse { epoch: reader.epoch()?, granted: reader.bool()? },
             3 => Msg::Vote(Vote {
-                epoch: r.epoch()?,
-                last_entry: r.last_entry()?,
-                resolve_only: r.bool()?,
-                transfer: r.bool()?,
-                lost_index: r.index().filter(|index| index.0 > 0),
+                epoch: reader.epoch()?,
+                last_entry: reader.last_entry()?,
+                is_resolve_only: reader.bool()?,
+                is_transfer: reader.bool()?,
+                lost_index: reader.index().filter(|index| index.0 > 0),
             }),
             4 => Msg::VoteResponse {
-                epoch: r.epoch()?,
-                granted: r.bool()?,
+                epoch: reader.epoch()?,
+                granted: reader.bool()?,
                 report: LogReport {
-                    last_entry: r.last_entry()?,
-                    first_unknown: Some(r.index()?).filter(|index| index.0 > 0),
-                    torn: r.bool()?,
-                    stateless: r.bool()?,
-                    slot: r.index().zip(r.u8().and_then(SlotReport::from_byte)),
+                    last_entry: reader.last_entry()?,
+                    first_unknown: Some(reader.index()?).filter(|index| index.0 > 0),
+                    is_torn: reader.bool()?,
+                    is_stateless: reader.bool()?,
+                    slot: reader.index().zip(reader.u8().and_then(SlotReport::from_byte)),
                 },
             },
             5 => Msg::Append(Append {
-                epoch: r.epoch()?,
-                read_round: r.u64()?,
-                commit: r.index()?,
-                prev: LogPosition { index: r.index()?, epoch: r.epoch()?, chain: Chain(r.u128()?) },
-                recyclable: r.index()?,
-                min_match: r.index()?,
-                needs_response: r.bool()?,
+                epoch: reader.epoch()?,
+                read_round: reader.u64()?,
+                commit: reader.index()?,
+                prev: LogPosition { index: reader.index()?, epoch: reader.epoch()?, chain: Chain(reader.u128()?) },
+                recyclable: reader.index()?,
+                min_match: reader.index()?,
+                needs_response: reader.bool()?,
                 batches: std::mem::take(&mut batches),
             }),
             6 => Msg::AppendResponse {
-                epoch: r.epoch()?,
-                read_round: r.u64()?,
-                received: r.index()?,
-                durable: r.index()?,
-                snapshot: r.index()?,
-                lease_ms: r.u32()?,
-                capacity: r.u64()?,
+                epoch: reader.epoch()?,
+                read_round: reader.u64()?,
+                received: reader.index()?,
+                durable: reader.index()?,
+                snapshot: reader.index()?,
+                lease_ms: reader.u32()?,
+                capacity: reader.u64()?,
             },
             7 => Msg::AppendRejected {
-                epoch: r.epoch()?,
-                read_round: r.u64()?,
-                hint: r.index()?,
-                hint_epoch: r.epoch()?,
+                epoch: reader.epoch()?,
+                read_round: reader.u64()?,
+                hint: reader.index()?,
+                hint_epoch: reader.epoch()?,
             },
             8 => {
-                let (epoch, is_leader) = (r.epoch()?, r.bool()?);
-                let base =
-                    Base { index: r.index()?, epoch: r.epoch()?, chain: Chain(r.u128()?), ticks: Nanos(r.u64()?) };
-                let (length, config_index) = (r.u64()?, r.index()?);
-                let config = Membership::decode(&mut r.0)?;
+                let (epoch, is_leader) = (reader.epoch()?, reader.bool()?);
+                let base = Base {
+                    index: reader.index()?,
+                    epoch: reader.epoch()?,
+                    chain: Chain(reader.u128()?),
+                    ticks: Nanos(reader.u64()?),
+                };
+                let (length, config_index) = (reader.u64()?, reader.index()?);
+                let config = Membership::decode(&mut reader.0)?;
                 Msg::SnapshotOffer { epoch, is_leader, base, length, config, config_index }
             }
-            9 => Msg::FetchSnapshot { epoch: r.epoch()?, index: r.index()?, offset: r.u64()? },
-            10 => Msg::SnapshotPart { epoch: r.epoch()?, index: r.index()?, offset: r.u64()?, bytes: r.bytes()? },
-            11 => Msg::BatchRequest { index: r.index()? },
-            12 => Msg::BatchResponse { batch: batches.pop()? },
-            13 => Msg::ReadIndex { epoch: r.epoch()?, id: r.u64()? },
-            14 => Msg::ReadIndexResponse { epoch: r.epoch()?, id: r.u64()?, index: r.index()? },
-            15 => Msg::TimeoutNow { epoch: r.epoch()? },
-            16 => Msg::Forward {
-                epoch: r.epoch()?,
-                origin: Origin(r.u64()?),
-                first_sequence: r.u64()?,
-                count: r.u32()?,
-                commands: Arc::new(r.bytes()?),
+            9 => Msg::FetchSnapshot { epoch: reader.epoch()?, index: reader.index()?, offset: reader.u64()? },
+            10 => Msg::SnapshotPart {
+                epoch: reader.epoch()?,
+                index: reader.index()?,
+                offset: reader.u64()?,
+                bytes: reader.bytes()?,
             },
-            17 => Msg::KeepAlives { ids: r.ids()? },
-            18 => Msg::Expired { ids: r.ids()? },
-            19 => Msg::Digest { index: r.index()?, digest: r.u128()? },
+            11 => Msg::BatchRequest { index: reader.index()? },
+            12 => Msg::BatchResponse { batch: batches.pop()? },
+            13 => Msg::ReadIndex { epoch: reader.epoch()?, id: reader.u64()? },
+            14 => Msg::ReadIndexResponse { epoch: reader.epoch()?, id: reader.u64()?, index: reader.index()? },
+            15 => Msg::TimeoutNow { epoch: reader.epoch()? },
+            16 => Msg::Forward {
+                epoch: reader.epoch()?,
+                origin: Origin(reader.u64()?),
+                first_sequence: reader.u64()?,
+                count: reader.u32()?,
+                commands: Arc::new(reader.bytes()?),
+            },
+            17 => Msg::KeepAlives { ids: reader.ids()? },
+            18 => Msg::Expired { ids: reader.ids()? },
+            19 => Msg::Digest { index: reader.index()?, digest: reader.u128()? },
             20 => Msg::ShuttingDown,
-            22 => Msg::SnapshotRequest { epoch: r.epoch()?, above: r.index()? },
-            21 => Msg::HeartbeatResponse { epoch: r.epoch()?, read_round: r.u64()?, lease_ms: r.u32()? },
-            23 => Msg::Membership { epoch: r.epoch()?, index: r.index()?, config: Membership::decode(&mut r.0)? },
-            24 => Msg::MemberChange { id: r.u64()?, change: MemberChange::decode(&r.bytes()?)? },
-            25 => Msg::MemberChangeResult { id: r.u64()?, outcome: ChangeOutcome::from_byte(r.u8()?)? },
-            26 => Msg::FetchDelta { epoch: r.epoch()?, index: r.index()?, since: r.index()?, offset: r.u64()? },
-            27 => Msg::LeafRequest { offset: r.u64()?, request: r.bytes()? },
-            28 => Msg::LeafResponse { offset: r.u64()?, bytes: r.bytes()? },
+            22 => Msg::SnapshotRequest { epoch: reader.epoch()?, above: reader.index()? },
+            21 => Msg::HeartbeatResponse { epoch: reader.epoch()?, read_round: reader.u64()?, lease_ms: reader.u32()? },
+            23 => Msg::Membership {
+                epoch: reader.epoch()?,
+                index: reader.index()?,
+                config: Membership::decode(&mut reader.0)?,
+            },
+            24 => Msg::MemberChange { id: reader.u64()?, change: MemberChange::decode(&reader.bytes()?)? },
+            25 => Msg::MemberChangeResult { id: reader.u64()?, outcome: ChangeOutcome::from_byte(reader.u8()?)? },
+            26 => Msg::FetchDelta {
+                epoch: reader.epoch()?,
+                index: reader.index()?,
+                since: reader.index()?,
+                offset: reader.u64()?,
+            },
+            27 => Msg::LeafRequest { offset: reader.u64()?, request: reader.bytes()? },
+            28 => Msg::LeafResponse { offset: reader.u64()?, bytes: reader.bytes()? },
             29 => Msg::MembershipRequest,
             _ => return None,
         };

@@ -20,15 +20,15 @@ pub(super) enum ReplicationMode {
     Snapshot(Index),
 }
 
-/// Changes whenever the relevant configurations change. The fields are the index of the committed configuration, the
-/// index of the newest one in the log, the number of snapshot installs, and the index of the newest advertised
+/// A value that changes whenever the set of peers may change. The fields are the index of the committed configuration,
+/// the index of the newest one in the log, the number of snapshot installs, and the index of the newest advertised
 /// configuration.
 pub type ConfigVersion = (Index, Index, u64, Index);
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Peer {
     pub id: NodeId,
-    /// The current incarnation of the node; the fields below refer to it.
+    /// The current incarnation of the node. The fields below describe this incarnation.
     pub incarnation: Option<Incarnation>,
     pub is_connected: bool,
     /// The time of the peer's last response in this epoch.
@@ -36,9 +36,9 @@ pub(super) struct Peer {
     pub mode: ReplicationMode,
     /// The next batch to send.
     pub next_index: Index,
-    /// The peer has acknowledged the log up to `received` in memory, and up to `match_index` on disk. The batches
-    /// between `received` and `next_index` are in flight.
+    /// The peer has received the log up to this index. The later batches before `next_index` are in flight.
     pub received: Index,
+    /// The peer has the log on disk up to this index.
     pub match_index: Index,
     /// The highest read round that was sent with `needs_response`.
     pub read_round_sent: u64,
@@ -64,8 +64,8 @@ pub(super) struct Peer {
     pub progress_at: Nanos,
     /// Whether batches for this peer are being read from disk.
     pub is_fetching: bool,
-    /// Batches read from disk for this peer, from `next_index` on. They are kept here because the log's cache would
-    /// evict them first, as its oldest entries.
+    /// Batches read from disk for this peer, from `next_index` on. They are kept here because the log's cache evicts
+    /// the oldest batches first.
     pub prefetched_batches: VecDeque<Batch>,
 }
 
@@ -176,12 +176,17 @@ impl Peers {
 
     /// Adds and removes peers so that the list matches `ids`. Probing of a new peer starts at `last`, the end of this
     /// node's log.
-    fn set_members(&mut self, now: Nanos, ids: &[NodeId], last: Index) {
+    fn set_members(&mut self, now: Nanos, ids: &[NodeId], last_index: Index) {
         self.list.retain(|peer| ids.contains(&peer.id));
         for &id in ids {
             if !self.list.iter().any(|peer| peer.id == id) {
                 let is_connected = self.links.contains(&id);
-                self.list.push(Peer { is_connected, received: last, next_index: last.next(), ..Peer::new(id, now) });
+                self.list.push(Peer {
+                    is_connected,
+                    received: last_index,
+                    next_index: last_index.next(),
+                    ..Peer::new(id, now)
+                });
             }
         }
         self.list.sort_by_key(|peer| peer.id);
@@ -226,8 +231,8 @@ impl DerefMut for Peers {
 }
 
 impl Replica {
-    /// The other members, including those whose removal is not committed yet. Those must learn of the removal, and
-    /// their responses still count.
+    /// The other members, including those whose removal is not committed yet. Such members must learn of their removal,
+    /// and their responses still count.
     pub fn other_members(&self) -> Vec<&Member> {
         let mut other_members: Vec<&Member> = Vec::new();
         for member in self.active_configs().flat_map(Membership::members) {
@@ -239,7 +244,7 @@ impl Replica {
         other_members
     }
 
-    /// The configurations for which `other_members` was computed last.
+    /// The version of the configurations from which the list of peers was built.
     pub fn config_version(&self) -> Option<ConfigVersion> {
         self.peers.config_version
     }
@@ -273,7 +278,7 @@ impl Replica {
         self.peers.iter_mut().find(|peer| peer.id == id)
     }
 
-    /// Handles a new connection to a peer. Messages sent on an earlier one may be lost.
+    /// Handles a new connection to a peer. Messages sent on an earlier connection may have been lost.
     pub fn on_link_up(&mut self, now: Nanos, id: NodeId) {
         self.peers.on_link_up(id);
         self.follower.on_link_up(id);
@@ -298,7 +303,7 @@ impl Replica {
         if was_leader && self.follower.mark_leader_dead(id) {
             self.stats.leader_down_hints += 1;
             if !self.is_loading_state() {
-                // While loading its state, a node campaigns only after its election timeout.
+                // A node that is still loading its state waits for its election timeout instead.
                 self.on_election_timeout(now);
             }
         }

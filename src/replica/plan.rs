@@ -6,7 +6,7 @@ use quorate_base::{Incarnation, Index, MEMBERS_MAX, Member, Membership, Nanos, N
 use crate::ProposeError;
 use crate::core::Replica;
 
-/// The members after a step. `incarnation_of` returns the current incarnation of a node.
+/// Returns the configuration after `step`. `incarnation_of` returns the current incarnation of a node.
 fn apply_step(
     config: &Membership,
     step: &Step,
@@ -44,7 +44,7 @@ pub enum PlanProgress {
     Started,
     /// The last step is committed.
     Done,
-    /// Another plan has replaced this one, or a new leader has truncated its first entry.
+    /// Another plan has replaced this plan, or a new leader has truncated this plan's first entry.
     Replaced,
 }
 
@@ -110,7 +110,7 @@ impl Replica {
         }
     }
 
-    /// The configuration with the founders' incarnations, as far as they are known.
+    /// Returns the configuration with all known incarnations of the founders filled in.
     fn config_with_incarnations(&self) -> Membership {
         let mut config = self.config().clone();
         for member in self.config().voters().filter(|member| member.incarnation == Incarnation::UNKNOWN) {

@@ -80,8 +80,8 @@ impl Replica {
     }
 
     /// The newest read round that a majority of voters has acknowledged, given each peer's `acked_round`. The leader
-    /// implicitly acknowledges every round. So does `requester`, whose request proves that it still followed this
-    /// leader after its reads arrived.
+    /// implicitly acknowledges every round. `requester` does too, because its request proves that it still followed
+    /// this leader after its reads arrived.
     pub(super) fn quorum_read_round(&self, requester: MemberId, acked_round: impl Fn(&Peer) -> u64) -> u64 {
         let member_round = |member: &Member| {
             let is_implicit = member.matches(self.member_id()) || member.matches(requester);
@@ -99,7 +99,7 @@ impl Replica {
         }
         let (mut reads, node_id) = (std::mem::take(&mut state.reads), self.options.node_id);
         let confirmed_round = |requester: MemberId| self.quorum_read_round(requester, |peer| peer.read_round_acked);
-        let (mut confirmed_reads, mut lease_reads) = (Vec::new(), 0);
+        let (mut confirmed_reads, mut lease_read_count) = (Vec::new(), 0);
         let mut requester = (self.member_id(), confirmed_round(self.member_id()));
         reads.retain(|read| {
             if requester.0 != read.from {
@@ -108,13 +108,13 @@ impl Replica {
             // The lease applies only if `now` was taken after the read arrived.
             let has_lease = has_lease && now > read.received_at;
             let is_confirmed = read.read_round <= requester.1 || has_lease;
-            lease_reads += has_lease as u64;
+            lease_read_count += has_lease as u64;
             if is_confirmed {
                 confirmed_reads.push(*read);
             }
             !is_confirmed
         });
-        self.stats.lease_reads += lease_reads;
+        self.stats.lease_reads += lease_read_count;
         for read in confirmed_reads {
             self.effects.push(if read.from.id == node_id {
                 Effect::ReadReady { id: read.id, index: read.index }

@@ -11,9 +11,9 @@ pub struct LogReport {
     /// The voter's first unknown slot.
     pub first_unknown: Option<Index>,
     /// Whether `first_unknown` is above the disk's durable watermark, and so may be a torn write.
-    pub torn: bool,
+    pub is_torn: bool,
     /// Whether the voter's base snapshot is damaged.
-    pub stateless: bool,
+    pub is_stateless: bool,
     /// The state of the slot that the candidate has lost.
     pub slot: Option<(Index, SlotReport)>,
 }
@@ -21,18 +21,18 @@ pub struct LogReport {
 impl LogReport {
     /// Whether the voter has its complete log and the state at the log's base.
     pub fn is_intact(&self) -> bool {
-        self.first_unknown.is_none() && !self.stateless
+        self.first_unknown.is_none() && !self.is_stateless
     }
 
     /// The state of the voter's slot at `lost_index`, or `None` if the report does not determine it. The voter rejects
-    /// leaders of earlier epochs, so an absent batch stays absent. It knows the end of its log even if it has lost
-    /// earlier batches.
+    /// leaders of earlier epochs, so an absent batch stays absent. The voter knows the end of its log even if it has
+    /// lost earlier batches.
     pub fn slot_report(&self, lost_index: Index) -> Option<SlotReport> {
         Some(match (self.first_unknown, self.slot) {
             _ if self.last_entry.index < lost_index => SlotReport::Absent,
             (_, Some((index, slot_report))) if index == lost_index => slot_report,
             (Some(first_unknown), _) if first_unknown < lost_index => return None,
-            (Some(first_unknown), _) if first_unknown == lost_index && self.torn => SlotReport::Torn,
+            (Some(first_unknown), _) if first_unknown == lost_index && self.is_torn => SlotReport::Torn,
             (Some(first_unknown), _) if first_unknown == lost_index => SlotReport::Damaged,
             _ => SlotReport::Present,
         })

@@ -1,4 +1,4 @@
-//! This node's own snapshots: which to keep, when the log below them may be recycled, and which to offer to a lagging
+//! Decides which local snapshots to keep, when to recycle the log below them, and which snapshot to offer to a lagging
 //! member.
 
 use quorate_base::{Epoch, Index, Member, Nanos, NodeId};
@@ -31,8 +31,8 @@ impl Replica {
     pub fn on_snapshot_saved(&mut self, now: Nanos, base: Base) {
         if self.snapshots.on_saved(base) {
             self.stats.snapshots += 1;
-            let in_use = |index| self.peers.iter().any(|peer| peer.mode == ReplicationMode::Snapshot(index));
-            let pruned_indexes = self.snapshots.prune(self.log.base().index, in_use);
+            let is_in_use = |index| self.peers.iter().any(|peer| peer.mode == ReplicationMode::Snapshot(index));
+            let pruned_indexes = self.snapshots.prune(self.log.base().index, is_in_use);
             self.effects.extend(pruned_indexes.into_iter().map(Effect::RemoveSnapshot));
             self.send_append_response();
         } else if base.index != self.log.base().index && !self.snapshots().contains(&base) {
@@ -76,13 +76,13 @@ impl Replica {
         self.active_configs().map(|config| config.quorum_index(snapshot_index)).min().unwrap_or_default()
     }
 
-    /// Sets how far back disk space allows retaining the log. `lag_floor` applies to lagging members, and `fetch_floor`
-    /// to followers that fetch a snapshot.
+    /// Sets the lowest log indexes that the disk has space to retain. `lag_floor` applies to lagging members, and
+    /// `fetch_floor` to followers that fetch a snapshot.
     pub fn set_retention_floors(&mut self, lag_floor: Index, fetch_floor: Index) {
         self.retention.set_floors(lag_floor, fetch_floor);
     }
 
-    /// On the leader: finds the snapshot that followers are fetching, the oldest if there are several.
+    /// On the leader, records the oldest snapshot that any follower is fetching.
     pub(super) fn track_fetches(&mut self, now: Nanos) {
         let timeout = Nanos(FETCH_TIMEOUTS * self.options.timing.election_timeout.0);
         let active_fetch = |peer: &Peer| match peer.mode {
@@ -145,9 +145,10 @@ impl Replica {
     /// Removes the snapshots left over from before startup, now that the snapshot at `index` is loaded.
     pub(super) fn drop_leftovers(&mut self, index: Index) {
         let install_index = self.install.as_ref().map(|install| install.base.index);
-        let in_use = [Some(index), Some(self.log.base().index), install_index];
-        let obsolete = self.snapshots.take_leftovers().into_iter().filter(|&index| !in_use.contains(&Some(index)));
-        self.effects.extend(obsolete.map(Effect::RemoveSnapshot));
+        let retained_indexes = [Some(index), Some(self.log.base().index), install_index];
+        let obsolete_indexes =
+            self.snapshots.take_leftovers().into_iter().filter(|&index| !retained_indexes.contains(&Some(index)));
+        self.effects.extend(obsolete_indexes.map(Effect::RemoveSnapshot));
     }
 
     /// The match index of the slowest member. All nodes retain the log above it while space allows, because catching up
@@ -161,8 +162,8 @@ impl Replica {
     }
 
     /// The newest snapshot that may become the log's base, if it is newer than the current base. The log keeps
-    /// `retained_batches` for slightly lagging members. With `has_space`, it keeps more for members that are far
-    /// behind.
+    /// `retained_batches` for slightly lagging members. With `has_space`, the log also keeps the batches that members
+    /// further behind need.
     pub fn next_base(&self, retained_batches: u64, has_space: bool) -> Option<Base> {
         let limit = if has_space { self.retention.max_base(self.min_match()) } else { Index(u64::MAX) };
         let up_to = self.recyclable().min(limit);
@@ -177,7 +178,7 @@ impl Replica {
                 && is_committed(index)
         };
         // Skip snapshots that may cover a lost membership change. A snapshot does not hold the configuration, so a peer
-        // must supply it, either as the batch or in a snapshot offer.
+        // must supply the configuration, either in the batch or in a snapshot offer.
         let base = self.snapshots.newest(|base| is_eligible(base.index) && !self.log.may_hide_config(base.index))?;
         (base.index > self.log.base().index && self.install.is_none()).then_some(base)
     }
@@ -189,7 +190,7 @@ impl Replica {
         self.snapshots.remove_below(base.index);
         self.log.rebase(base);
         self.update_durable();
-        self.advance_commit(base.index); // A lost slot below the base may have held the commit point back.
+        self.advance_commit(base.index); // A lost slot below the base may have blocked the commit index.
         self.superblock.set_dirty();
         self.effects.push(Effect::Rebased { base, obsolete });
         self.finish_step(now);
@@ -208,8 +209,8 @@ impl Replica {
     /// Offers a snapshot to a follower that needs batches that are no longer in the log.
     pub(super) fn offer_snapshot(&mut self, now: Nanos, peer_index: usize) {
         let (base, up_to) = (self.log.base(), self.quorum_snapshot_index(Some(self.peers[peer_index].id)));
-        let newest = self.snapshots.newest(|snapshot| snapshot.index <= up_to && snapshot.index >= base.index);
-        let base = newest.unwrap_or(base);
+        let newest_base = self.snapshots.newest(|snapshot| snapshot.index <= up_to && snapshot.index >= base.index);
+        let base = newest_base.unwrap_or(base);
         self.peers[peer_index].begin_snapshot(base.index, now);
         self.send_snapshot_offer(self.peers[peer_index].id, base);
     }
@@ -256,22 +257,22 @@ impl Replica {
         if let Some(peer) = self.peer_mut(from) {
             peer.needs_snapshot_countdown = 2;
         }
-        // Offer a snapshot that a majority will have once this follower has it: only then may the follower's log be
-        // dropped. If the follower were not counted, two of three nodes that lost their copies would wait for each
+        // Offer only a snapshot that a majority will have, counting this follower. Otherwise the follower must not drop
+        // its log. If the follower were not counted, two of three nodes that lost their copies would wait for each
         // other forever.
         let up_to = self.quorum_snapshot_index(Some(from));
-        let newest = self.snapshots.newest(|snapshot| snapshot.index <= up_to);
-        let newest = newest.filter(|newest| newest.index > above);
-        if newest.is_none() && above.0 > 0 && self.is_leader() {
+        let newest_base = self.snapshots.newest(|snapshot| snapshot.index <= up_to);
+        let newest_base = newest_base.filter(|newest_base| newest_base.index > above);
+        if newest_base.is_none() && above.0 > 0 && self.is_leader() {
             self.snapshots.request();
         }
-        let Some(newest) = newest else { return }; // The follower will retry.
+        let Some(newest_base) = newest_base else { return }; // The follower will retry.
         if self.is_leader()
             && epoch == self.promised()
             && let Some(peer_index) = self.peers.iter().position(|peer| peer.id == from)
         {
-            self.peers[peer_index].begin_snapshot(newest.index, now);
-            self.send_snapshot_offer(from, newest);
+            self.peers[peer_index].begin_snapshot(newest_base.index, now);
+            self.send_snapshot_offer(from, newest_base);
         }
     }
 }

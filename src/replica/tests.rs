@@ -27,17 +27,18 @@ struct Cluster {
     nodes: Vec<Replica>,
     now: Nanos,
     /// Nodes whose messages are dropped in both directions.
-    isolated: Vec<NodeId>,
+    isolated_nodes: Vec<NodeId>,
     stalled_disk: Option<NodeId>,
     log_lines: Vec<String>,
     reads: Vec<(NodeId, u64, Option<Index>)>,
     /// The latency of superblock writes.
     superblock_delay: Nanos,
     pending_hard_states: Vec<(Nanos, NodeId, HardState)>,
-    /// The batches, from index 1 on, that any node can read back from disk. `fetch_count` counts those reads.
+    /// The batches, from index 1 on, that any node can read back from disk.
     disk: Vec<Batch>,
+    /// The number of reads from `disk`.
     fetch_count: usize,
-    /// The node that all others have as their trusted peer.
+    /// The trusted peer of all other nodes.
     trusted_peer: Option<NodeId>,
     /// If set, collects the effects of all nodes.
     trace: Option<Vec<(NodeId, Effect)>>,
@@ -96,7 +97,9 @@ impl Cluster {
                 }
                 let node = &mut self.nodes[index];
                 match effect {
-                    Effect::Send { to, msg } if !self.isolated.contains(&node_id) && !self.isolated.contains(&to) => {
+                    Effect::Send { to, msg }
+                        if !self.isolated_nodes.contains(&node_id) && !self.isolated_nodes.contains(&to) =>
+                    {
                         let mut bytes = Vec::new();
                         msg.encode(&mut bytes);
                         let msg = Msg::decode(&mut &bytes[..]).unwrap().unwrap();
@@ -125,7 +128,7 @@ impl Cluster {
                     }
                     Effect::ReadReady { id, index } => self.reads.push((node_id, id, Some(index))),
                     Effect::ReadFailed { id } => self.reads.push((node_id, id, None)),
-                    Effect::LookUpKeys { members } if !self.isolated.contains(&node_id) => {
+                    Effect::LookUpKeys { members } if !self.isolated_nodes.contains(&node_id) => {
                         self.look_up_keys(node_id, members)
                     }
                     Effect::Halt(reason) => panic!("{reason}"),
@@ -156,7 +159,8 @@ impl Cluster {
     }
 
     fn leader(&self) -> NodeId {
-        let is_leader = |node: &&Replica| node.leader_epoch().is_some() && !self.isolated.contains(&node.node_id());
+        let is_leader =
+            |node: &&Replica| node.leader_epoch().is_some() && !self.isolated_nodes.contains(&node.node_id());
         let leaders: Vec<_> = self.nodes.iter().filter(is_leader).map(Replica::node_id).collect();
         assert_eq!(leaders.len(), 1, "exactly one connected node leads");
         leaders[0]
@@ -192,7 +196,7 @@ impl Cluster {
 
     /// Isolates one of three nodes and reports its exit to the other two.
     fn kill(&mut self, id: NodeId) {
-        self.isolated = vec![id];
+        self.isolated_nodes = vec![id];
         other_nodes(3, id).for_each(|other| self.report_exit(other, id));
     }
 
@@ -346,7 +350,7 @@ fn damaged_replica_with_config(config: Membership, lost_headers: &[u64], lost_bo
     (node, batches)
 }
 
-/// An append of the leader of epoch 1, which continues the log after `prev`.
+/// Builds an append from the leader of epoch 1. Its batches follow `prev`.
 fn append_after(prev: &Batch, batches: &[Batch]) -> Msg {
     let prev = LogPosition { index: prev.index(), epoch: Epoch(1), chain: prev.chain() };
     let batches = batches.to_vec();
@@ -360,17 +364,17 @@ fn append_from_leader(node: &mut Replica, batches: &[Batch]) -> Vec<Effect> {
     node.poll_effects().collect()
 }
 
-/// Acknowledges the log up to `index` as received and durable.
+/// Builds a response that acknowledges the log up to `index` as received and durable.
 fn append_response(epoch: Epoch, read_round: u64, index: Index) -> Msg {
     let snapshot = Index(0);
     Msg::AppendResponse { epoch, read_round, received: index, durable: index, snapshot, lease_ms: 0, capacity: 0 }
 }
 
-fn vote_request(epoch: Epoch, last_entry: LastEntry, transfer: bool) -> Msg {
-    Msg::Vote(Vote { epoch, last_entry, resolve_only: false, transfer, lost_index: None })
+fn vote_request(epoch: Epoch, last_entry: LastEntry, is_transfer: bool) -> Msg {
+    Msg::Vote(Vote { epoch, last_entry, is_resolve_only: false, is_transfer, lost_index: None })
 }
 
-/// An offer from the leader of epoch 1, with the initial configuration of three voters.
+/// Builds a snapshot offer from the leader of epoch 1, with the initial configuration of three voters.
 fn snapshot_offer(base: Base) -> Msg {
     let (epoch, config) = (Epoch(1), Membership::with_voters(3));
     Msg::SnapshotOffer { epoch, is_leader: true, base, length: DELTA_LENGTH, config, config_index: Index(0) }

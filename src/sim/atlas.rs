@@ -17,7 +17,8 @@ pub struct FaultAtlas {
     policy: DamagePolicy,
     /// The node that may lose its whole disk. It belongs to every region's minority.
     wipeable_node: Option<NodeId>,
-    /// This disk's superblock records the log as durable up to this index. Those batches may lose both body and frame.
+    /// This disk's superblock records the log as durable up to this index. Batches up to the index may lose both body
+    /// and frame.
     pub durable_index: Index,
 }
 
@@ -37,17 +38,17 @@ enum DamagePolicy {
 }
 
 impl FaultAtlas {
-    /// Allows no damage.
+    /// Returns an atlas that allows no damage.
     pub fn none() -> FaultAtlas {
         FaultAtlas::default()
     }
 
-    /// Allows damage anywhere. Used in tests of the disk itself.
+    /// Returns an atlas that allows damage anywhere, for the tests of the virtual disk.
     pub fn everything() -> FaultAtlas {
         FaultAtlas { policy: DamagePolicy::Everything, ..FaultAtlas::none() }
     }
 
-    /// The atlas for `node`, which is one of the founders 1 to `voter_count` or joins them later.
+    /// Creates the atlas for `node`. The nodes 1 to `voter_count` are the founders, and all others join later.
     pub fn new(node: NodeId, voter_count: u8, seed: u64, wipeable_node: Option<NodeId>) -> FaultAtlas {
         FaultAtlas { node, voter_count, seed, policy: DamagePolicy::Minority, wipeable_node, durable_index: Index(0) }
     }
@@ -57,8 +58,8 @@ impl FaultAtlas {
         match self.policy {
             DamagePolicy::Nothing => false,
             DamagePolicy::Everything => true,
-            // Never damage a node that joins later. Together with the founders that have lost the region, it could form
-            // a majority without an intact copy.
+            // Never damage a node that joins later. Together with the founders that have lost the region, such a node
+            // could form a majority without an intact copy.
             DamagePolicy::Minority if self.node.0 > self.voter_count => false,
             DamagePolicy::Minority => {
                 let minority_size = usize::from(self.voter_count.saturating_sub(1) / 2);
@@ -184,8 +185,8 @@ fn region_of(bytes: &[u8]) -> Option<Region> {
 
 /// Returns the header of the batch whose body includes `page`.
 fn batch_containing(image: &[u8], page: usize) -> Option<BatchHeader> {
-    let first = page.saturating_sub(BATCH_MAX / PAGE);
-    (first..=page).rev().find_map(|start| {
+    let first_page = page.saturating_sub(BATCH_MAX / PAGE);
+    (first_page..=page).rev().find_map(|start| {
         let header = BatchHeader::decode(&image[start * PAGE..]).ok()?;
         (start * PAGE + header.length as usize > page * PAGE).then_some(header)
     })

@@ -55,8 +55,9 @@ const EVENT_DELAY_MAX: Nanos = Nanos(6_000_000_000);
 /// `OUTAGE_DURATION`. The other servers must take over its health checks.
 const OUTAGE_START: Nanos = Nanos(5_000_000_000);
 const OUTAGE_DURATION: Nanos = Nanos(9_000_000_000);
-/// Consul clients from number `FIRST_HOST` on register services. Those from `FIRST_WATCHER` on run blocking queries.
+/// The number of the first Consul client that registers services.
 const FIRST_HOST: usize = FIRST_CONSUL_CLIENT + 5;
+/// The number of the first Consul client that runs blocking queries.
 const FIRST_WATCHER: usize = FIRST_HOST + 3;
 
 /// Connection state common to the clients of all protocols.
@@ -138,11 +139,11 @@ pub struct Callers {
     think_time_us: u64,
     /// When the keys or the tree last changed.
     changed_at: Nanos,
-    /// Whether `stop_one_server` has made its single attempt. `stopped_server` records which server it stopped, and
-    /// when.
+    /// Whether `stop_one_server` has made its single attempt.
     has_tried_outage: bool,
+    /// The server that `stop_one_server` stopped, and when.
     stopped_server: Option<(NodeId, Nanos)>,
-    /// When all members were first seen intact and equal after the faults ended.
+    /// When all members were first seen with intact, equal logs after the faults ended.
     healthy_since: Cell<Option<Nanos>>,
 }
 
@@ -232,12 +233,15 @@ impl Callers {
             let mut out = Vec::new();
             read(&query.encode(), &mut out);
             let oracle = &self.shared.oracle;
-            let (revision, next) =
+            let (revision, next_key) =
                 oracle.check_read(&query, &out).map_err(|error| anyhow!("10: node {node}: {error}"))?;
-            let latest = oracle.model.revision;
-            ensure!(revision == latest, "10: node {node} is at revision {revision}, but the model is at {latest}");
-            let Some(next) = next else { return Ok(()) };
-            from = next;
+            let model_revision = oracle.model.revision;
+            ensure!(
+                revision == model_revision,
+                "10: node {node} is at revision {revision}, but the model is at {model_revision}"
+            );
+            let Some(next_key) = next_key else { return Ok(()) };
+            from = next_key;
         }
     }
 }
@@ -286,15 +290,16 @@ impl World {
         }
     }
 
-    /// Passes the batches that the node has started to apply to the model.
+    /// Updates the model with the batches that the node has started to apply.
     pub(super) fn update_model(&mut self, node: NodeId) {
         let Some(callers) = &mut self.callers else { return };
         let Some(process) = &mut self.machines[node].process else { return };
         let batches = process.core.apply.take_recorded_batches();
-        let latest = |callers: &Callers| (callers.shared.oracle.model.revision, callers.shared.oracle.tree.zxid);
-        let before = latest(callers);
+        let model_position =
+            |callers: &Callers| (callers.shared.oracle.model.revision, callers.shared.oracle.tree.zxid);
+        let position_before = model_position(callers);
         let result = batches.iter().try_for_each(|batch| callers.shared.oracle.apply_batch(batch));
-        if latest(callers) > before {
+        if model_position(callers) > position_before {
             callers.changed_at = self.now;
         }
         if let Err(error) = result {

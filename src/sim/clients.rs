@@ -1,5 +1,5 @@
-//! Simulated clients of the register realm. Each runs one operation at a time and records its start, end and result. A
-//! missing response counts as an unknown outcome, never as a failure.
+//! Simulated clients of the register realm. Each client runs one operation at a time and records the operation's start,
+//! end and result. A missing response counts as an unknown outcome, never as a failure.
 //!
 //! These clients use no door. Virtual edges stamp their commands with an origin and a sequence number and put them
 //! directly into a node's channels. When a node dies, the outcomes of its pending requests become unknown.
@@ -32,8 +32,8 @@ pub struct RequestRef {
     pub request_id: u64,
 }
 
-/// A local read and its result. It need not be linearizable, but must not be older than the same process's previous
-/// read.
+/// A local read and its result. The read need not be linearizable, but must not show an older state than the previous
+/// read from the same process.
 #[derive(Clone, Copy, Debug)]
 pub struct LocalRead {
     pub node: NodeId,
@@ -93,7 +93,8 @@ pub struct Clients {
     retried_ops: BTreeSet<usize>,
     /// The values of rejected writes.
     rejected_values: BTreeSet<u64>,
-    /// The last value that any client saw in each register. Swaps expect this value, so that some of them succeed.
+    /// The last value that any client saw in each register. Swaps use it as their expected value, so that some swaps
+    /// succeed.
     seen_values: Vec<u64>,
     pub history: Vec<Operation>,
     pub local_reads: Vec<LocalRead>,
@@ -239,8 +240,8 @@ impl Clients {
         Ok(())
     }
 
-    /// Handles a request that the node accepted but will never respond to. Returns true if the client was waiting for
-    /// it.
+    /// Handles an accepted request whose response will never arrive. Returns true if the client was waiting for that
+    /// response.
     pub fn on_unknown_outcome(&mut self, target: RequestRef, nodes: &[NodeId]) -> bool {
         if !self.is_waiting_for(target) {
             return false;
@@ -285,9 +286,12 @@ impl Clients {
         });
         let writes: BTreeMap<u64, &Operation> = writes.collect();
         for read in &self.local_reads {
-            let previous = last_revisions.entry((read.node, read.boot)).or_default();
-            ensure!(read.revision >= *previous, "a local read went back in time: revision {previous}, then {read:?}");
-            *previous = read.revision;
+            let previous_revision = last_revisions.entry((read.node, read.boot)).or_default();
+            ensure!(
+                read.revision >= *previous_revision,
+                "a local read went back in time: revision {previous_revision}, then {read:?}"
+            );
+            *previous_revision = read.revision;
             if read.value == 0 {
                 continue;
             }

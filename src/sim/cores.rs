@@ -50,10 +50,10 @@ impl SimThreads {
     pub fn new(cores: usize, real_edge: usize) -> SimThreads {
         let mut stages: Vec<Vec<Stage>> =
             layout(cores, cores, PinPolicy::No).into_iter().map(|spec| spec.stages).collect();
-        stages.dedup(); // Collapse the identical edge threads into one, because only one edge is real.
-        let waker = || Arc::new(FlagWaker(AtomicBool::new(true)));
+        stages.dedup(); // Merge the identical edge threads, because only one edge is real.
+        let new_waker = || Arc::new(FlagWaker(AtomicBool::new(true)));
         let threads =
-            stages.into_iter().map(|stages| SimThread { stages, waker: waker(), deadline: Nanos::MAX }).collect();
+            stages.into_iter().map(|stages| SimThread { stages, waker: new_waker(), deadline: Nanos::MAX }).collect();
         SimThreads { threads, real_edge }
     }
 
@@ -88,11 +88,11 @@ impl SimThreads {
         ports: &mut P,
         rng: &mut Rng,
     ) -> Turn {
-        let first = rng.below(self.threads.len() as u64) as usize;
+        let first_index = rng.below(self.threads.len() as u64) as usize;
         let is_reversed = rng.chance(0.5);
         for step in 0..self.threads.len() {
             let step = if is_reversed { self.threads.len() - 1 - step } else { step };
-            let index = (first + step) % self.threads.len();
+            let index = (first_index + step) % self.threads.len();
             let thread = &mut self.threads[index];
             if thread.is_runnable(now) && !rng.chance(SKIP_CHANCE) {
                 thread.waker.0.store(false, Ordering::Relaxed);

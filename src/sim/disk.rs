@@ -2,8 +2,8 @@
 //!
 //! A write is persisted when it completes. On power loss, each write in flight is lost, persisted completely, or torn,
 //! which persists any subset of its 512-byte sectors. If only the process dies, the write is lost or persisted
-//! completely, immediately or later. All other corruption happens only where the `FaultAtlas` permits it, which leaves
-//! an intact copy on enough nodes. Any data loss is therefore a bug in the server.
+//! completely, immediately or later. All other corruption happens only where the `FaultAtlas` permits it. The atlas
+//! leaves an intact copy on enough nodes. Any data loss is therefore a bug in the server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -144,7 +144,8 @@ pub struct VirtualDisk {
     pub now: Nanos,
     /// Operations that the world has not scheduled yet, as (completion time, operation).
     pub outbox: Vec<(Nanos, u64)>,
-    /// The machine dies after this many more writes through `BlockingDisk`. This simulates a crash during recovery.
+    /// The machine dies after this many more writes through `BlockingDisk`. The countdown simulates a crash during
+    /// recovery.
     pub writes_until_crash: Option<u32>,
     /// The crash set by `writes_until_crash` has happened. Every call fails until the world restarts the node.
     pub has_crashed: bool,
@@ -153,13 +154,13 @@ pub struct VirtualDisk {
     pub extent_store: Arc<ExtentStore>,
     /// Files that were corrupted at rest, possibly after the node verified them.
     pub corrupted_files: BTreeSet<File>,
-    /// Set if a write in flight overlapped another write, or its file was removed. That is a bug in the server, because
-    /// the operations could complete in either order.
+    /// Describes a write in flight that overlapped another write, or whose file was removed. Such a conflict is a bug
+    /// in the server, because the operations could complete in either order.
     pub write_conflict: Option<String>,
     /// Increases whenever the disk is replaced.
     pub serial: u32,
-    /// Failed and interrupted writes are persisted completely. Set while this disk may hold the only copy of data that
-    /// another disk has lost.
+    /// Failed and interrupted writes are persisted completely. The world sets this flag while this disk may hold the
+    /// only copy of data that another disk has lost.
     pub persists_all_writes: bool,
 }
 
@@ -235,7 +236,7 @@ impl VirtualDisk {
         !is_full
     }
 
-    /// Replaces the disk with an empty one.
+    /// Replaces the disk with an empty disk.
     pub fn wipe(&mut self) {
         self.contents.clear();
         self.extent_store = Arc::default();
@@ -291,7 +292,7 @@ impl VirtualDisk {
         if is_complete {
             self.record_durable(file, offset, bytes);
         } else if bytes.len() == PAGE && BatchHeader::decode(bytes).is_err() && has_written {
-            // Two torn writes of a frame can add up to an intact one, so record the resulting page. This happens when
+            // Two torn writes of a frame can add up to an intact frame, so record the resulting page. This happens when
             // recovery crashes during a repair.
             let page = image[offset as usize..offset as usize + PAGE].to_vec();
             self.record_durable(file, offset, &page);
@@ -355,29 +356,29 @@ impl VirtualDisk {
 
     fn finish_write(&mut self, file: File, offset: u64, block: &Block) -> Result<(), DiskFault> {
         let bytes = block.padded();
-        let fault = |reason: &str| fault("write", file, offset, reason);
+        let make_fault = |reason: &str| fault("write", file, offset, reason);
         if self.options.is_dead {
             self.fault_stats.errors += 1;
             if self.persists_all_writes {
                 self.persist(file, offset, bytes, |_| true);
             }
-            return Err(fault("input/output error"));
+            return Err(make_fault("input/output error"));
         }
         if self.rng.chance(self.options.write_error) {
             self.fault_stats.errors += 1;
             self.persist_at_crash(file, offset, block); // A failed write may leave any of its sectors behind.
-            return Err(fault("input/output error"));
+            return Err(make_fault("input/output error"));
         }
         match self.contents.get(&file) {
-            None => return Err(fault("no such file")),
+            None => return Err(make_fault("no such file")),
             Some(image) if file.can_grow() => {
                 let extra_bytes = (offset as usize + bytes.len()).saturating_sub(image.len());
                 if !self.has_space(extra_bytes) {
-                    return Err(fault("no space left on device"));
+                    return Err(make_fault("no space left on device"));
                 }
             }
             Some(image) if offset as usize + bytes.len() > image.len() => {
-                return Err(fault("beyond the end of the file"));
+                return Err(make_fault("beyond the end of the file"));
             }
             Some(_) => {}
         }
@@ -404,18 +405,18 @@ impl VirtualDisk {
     }
 
     fn finish_read(&mut self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault> {
-        let fault = |reason: &str| fault("read", file, offset, reason);
-        let image = self.contents.get(&file).ok_or_else(|| fault("no such file"))?;
+        let make_fault = |reason: &str| fault("read", file, offset, reason);
+        let image = self.contents.get(&file).ok_or_else(|| make_fault("no such file"))?;
         let source = image
             .get(offset as usize..offset as usize + buf.len())
-            .ok_or_else(|| fault("beyond the end of the file"))?;
+            .ok_or_else(|| make_fault("beyond the end of the file"))?;
         buf.copy_from_slice(source);
         let pages = offset as usize / PAGE..(offset as usize + buf.len()) / PAGE;
         let is_unreadable = self.has_bad_page(file, pages);
         let is_injected_error = self.rng.chance(self.options.read_error) && self.can_damage(file, offset, buf.len());
         if self.options.is_dead || is_unreadable || is_injected_error {
             self.fault_stats.errors += 1;
-            return Err(fault("input/output error"));
+            return Err(make_fault("input/output error"));
         }
         if self.rng.chance(self.options.misdirected_read)
             && self.can_damage(file, offset, buf.len())
@@ -445,17 +446,17 @@ impl VirtualDisk {
         self.can_damage(file, offset, bytes.len()) && self.atlas.allows_bytes(file, offset, bytes)
     }
 
-    /// Picks another range of the same length that may be damaged, in this file or another.
+    /// Picks another range of the same length that the atlas allows to be damaged. The range may be in any file.
     fn random_damageable_range(&mut self, file: File, offset: u64, len: usize) -> Option<(File, u64)> {
         for _ in 0..8 {
             let files: Vec<File> = self.contents.keys().copied().collect();
-            let other = if self.rng.chance(0.5) { file } else { *self.rng.pick(&files) };
-            let Some(pages) = (self.contents[&other].len() / PAGE).checked_sub(len.div_ceil(PAGE)) else {
+            let other_file = if self.rng.chance(0.5) { file } else { *self.rng.pick(&files) };
+            let Some(last_page) = (self.contents[&other_file].len() / PAGE).checked_sub(len.div_ceil(PAGE)) else {
                 continue;
             };
-            let position = self.rng.below(pages as u64 + 1) * PAGE as u64;
-            if (other, position) != (file, offset) && self.can_damage(other, position, len) {
-                return Some((other, position));
+            let position = self.rng.below(last_page as u64 + 1) * PAGE as u64;
+            if (other_file, position) != (file, offset) && self.can_damage(other_file, position, len) {
+                return Some((other_file, position));
             }
         }
         None

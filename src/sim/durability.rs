@@ -1,4 +1,4 @@
-//! Records which data a disk has reported as durable, by decoding its writes. The oracles use this record, which is
+//! Decodes a disk's writes to record which data the disk has reported as durable. The oracles use this record, which is
 //! independent of the node's own state. A lost write counts as durable if the disk reported success, because the node
 //! cannot detect the loss.
 
@@ -28,7 +28,7 @@ pub struct DurabilityRecord {
     /// How often a segment file was reused.
     pub segment_reuses: u64,
     segment_sequences: BTreeMap<u32, u64>,
-    /// The record of the previous disk, which a leader may have counted toward a quorum before the disk was replaced.
+    /// The record of the previous disk. A leader may have counted that disk toward a quorum before it was replaced.
     previous: Option<Box<DurabilityRecord>>,
 }
 

@@ -1,5 +1,6 @@
 //! Two faults that replication cannot mask: a disk is restored from an old copy, or every copy of one batch is damaged.
-//! They are injected after the cluster has converged. The nodes must detect and report them instead of guessing.
+//! The world injects these faults after the cluster has converged. The nodes must detect and report the damage instead
+//! of guessing.
 
 use std::collections::BTreeSet;
 
@@ -22,8 +23,8 @@ const DETECTION_TIME_MAX: Nanos = Nanos(5_000_000_000);
 #[derive(Debug, Default)]
 pub struct Epilogue {
     backup: Option<DiskBackup>,
-    /// The copy was taken about halfway through the healing phase.
-    is_late_image: bool,
+    /// `backup` was taken about halfway through the healing phase.
+    has_late_backup: bool,
     /// The member whose disk was restored, and when.
     restored_member: Option<(MemberId, Nanos)>,
     /// The batch of which no intact copy remains. 0 means that all snapshots are damaged instead.
@@ -43,12 +44,12 @@ struct DiskBackup {
 }
 
 impl World {
-    /// In a world with three voters, replaces the saved disk copy with a later one once `served_count` reaches 60.
+    /// In a world with three voters, takes a new disk backup once `served_count` reaches 60.
     /// `restore_and_damage_snapshots` needs a copy so recent that the other nodes' logs still reach back to it.
     pub(super) fn capture_late_image(&mut self, served_count: u64) {
         let is_enabled = self.swarm.restores_old_disk && self.swarm.voters == 3;
-        if is_enabled && served_count >= 60 && !self.epilogue.is_late_image {
-            self.epilogue.is_late_image = true;
+        if is_enabled && served_count >= 60 && !self.epilogue.has_late_backup {
+            self.epilogue.has_late_backup = true;
             self.capture_disk_image();
         }
     }
@@ -67,7 +68,7 @@ impl World {
         let last_index = machine.replica().expect("the node is running").durable();
         let (disk_serial, image) = (machine.disk.serial, machine.disk.capture_image());
         self.epilogue.backup = Some(DiskBackup { node, disk_serial, last_index, image });
-        // Sometimes restart the node now. The cluster then sees the boot count that follows the copy's before the copy
+        // Sometimes restart the node now. The cluster then sees a higher boot count than the backup's before the backup
         // is restored.
         if self.fault_rng.chance(0.5) {
             self.kill(node, false);
@@ -90,7 +91,7 @@ impl World {
         let is_voter = replica.config().is_voter(member);
         // The leader must know that this node held more than the copy does, and must be able to lead without it.
         let is_outdated = machine.disk.serial == backup.disk_serial && last_index.0 + 2 < self.oracles.commit_index().0;
-        if is_voter && is_outdated && self.epilogue.is_late_image && self.restore_and_damage_snapshots(&backup) {
+        if is_voter && is_outdated && self.epilogue.has_late_backup && self.restore_and_damage_snapshots(&backup) {
             return true;
         }
         let can_replace_disk = self.swarm.wipeable_node.is_none_or(|wipeable| wipeable == node);
@@ -115,8 +116,8 @@ impl World {
         true
     }
 
-    /// Restarts all other members, so that none remembers the contents of this disk. The node must rejoin, catch up and
-    /// serve its clients. This used to fail when it repeated boot counts that the cluster had already seen.
+    /// Restarts all other members, so that no member remembers the contents of the restored disk. The node must rejoin,
+    /// catch up and serve its clients. It must not repeat a boot count that the cluster has already seen.
     fn restart_other_members(&mut self, node: NodeId) {
         for id in self.machines.ids_where(|machine| machine.should_run && machine.id != node) {
             self.kill(id, false);
@@ -129,23 +130,24 @@ impl World {
         }
     }
 
-    /// Cuts the power of all nodes. One node restarts from `backup`, and so has a shorter log. The others restart with
-    /// damaged base snapshots. Together they still have all data, so the cluster must recover (invariant 32). Returns
-    /// false, and does nothing, if the members or their logs do not suit this scenario.
+    /// Cuts the power of all nodes. One node restarts from `backup`, and so has a shorter log. The other nodes restart
+    /// with damaged base snapshots. Together they still have all data, so the cluster must recover (invariant 32).
+    /// Returns false, and does nothing, if the members or their logs do not suit this scenario.
     fn restore_and_damage_snapshots(&mut self, backup: &DiskBackup) -> bool {
         let DiskBackup { node, last_index, .. } = *backup;
         let nodes = self.machines.members();
         let bases = self.machines.replicas().map(|replica| (replica.node_id(), replica.log().base().index));
-        let others: Vec<(NodeId, Index)> = bases.filter(|(id, _)| *id != node).collect();
+        let other_bases: Vec<(NodeId, Index)> = bases.filter(|(id, _)| *id != node).collect();
         let has_same_config = self.machines.replicas().all(|replica| replica.log().config_index() <= last_index);
-        if nodes.len() != 3 || !has_same_config || others.iter().any(|(_, base)| base.0 == 0 || *base > last_index) {
+        if nodes.len() != 3 || !has_same_config || other_bases.iter().any(|(_, base)| base.0 == 0 || *base > last_index)
+        {
             return false;
         }
-        self.log(|| format!("an old copy of node {node}'s disk is restored, and {others:?} lose their snapshots"));
+        self.log(|| format!("an old copy of node {node}'s disk is restored, and {other_bases:?} lose their snapshots"));
         nodes.iter().for_each(|&id| self.kill(id, true));
         self.oracles.forget(node);
         self.machines[node].disk.restore(backup.image.clone());
-        for (id, base) in others {
+        for (id, base) in other_bases {
             self.machines[id].disk.flip_bit(File::Snapshot(base), 0, 0);
         }
         nodes.iter().for_each(|&id| self.start_after(id, Nanos::from_millis(50)));
@@ -161,10 +163,10 @@ impl World {
         // If the leader has seen a higher boot count, its peer stage rejects the node before any message reaches the
         // replica.
         let boot = self.machines[member.id].replica().map(|replica| replica.boot());
-        let is_older = |latest| boot.is_some_and(|boot| boot < latest);
+        let is_older_boot = |latest| boot.is_some_and(|boot| boot < latest);
         if leader_process.is_some_and(|process| {
             process.replica().rejects_messages_from(member)
-                || process.core.peers.latest_boot(member).is_some_and(is_older)
+                || process.core.peers.latest_boot(member).is_some_and(is_older_boot)
         }) {
             let node = member.id;
             self.log(|| format!("node {node} is rejected, and gets a new disk"));
@@ -181,12 +183,12 @@ impl World {
         }
     }
 
-    /// Damages every copy of one batch that no snapshot covers and that all disks record as durable, or else all
-    /// snapshots. Returns false if no batch qualifies.
+    /// Damages either all snapshots or every copy of one batch. The batch must be durable on all disks, and no snapshot
+    /// may cover it. Returns false if no batch qualifies.
     pub(super) fn lose_all_copies(&mut self) -> bool {
         let nodes = self.machines.members();
-        let (params, committed) = (self.swarm.params, self.oracles.commit_index());
-        let (mut low, mut high, mut logs) = (Index(0), committed, Vec::new());
+        let (params, commit_index) = (self.swarm.params, self.oracles.commit_index());
+        let (mut low_index, mut high_index, mut logs) = (Index(0), commit_index, Vec::new());
         for &node in &nodes {
             let disk = &mut self.machines[node].disk;
             let Ok(recovery) = journal::examine(disk, &params, expected_owner(node)) else { return false };
@@ -198,10 +200,10 @@ impl World {
             let is_config_change = |header: &BatchHeader| header.flags & flag::CONFIG != 0;
             let last_config = recovery.log.slots().filter_map(|slot| slot.header).filter(is_config_change).last();
             let base = recovery.superblock.hard_state.base.index;
-            low = low.max(base).max(last_config.map_or(Index(0), |header| header.index));
+            low_index = low_index.max(base).max(last_config.map_or(Index(0), |header| header.index));
             // The batch must also follow the newest snapshot, which could replace it.
-            low = low.max(recovery.snapshots.last().copied().unwrap_or_default());
-            high = high.min(recovery.report.watermark);
+            low_index = low_index.max(recovery.snapshots.last().copied().unwrap_or_default());
+            high_index = high_index.min(recovery.report.watermark);
             logs.push((node, base, recovery.log));
         }
         let all_have_snapshots = logs.iter().all(|(_, base, _)| base.0 > 0);
@@ -209,10 +211,10 @@ impl World {
             self.lose_all_snapshots(&nodes);
             return true;
         }
-        if low >= high {
+        if low_index >= high_index {
             return false;
         }
-        let lost_index = Index(self.fault_rng.between(low.0 + 1, high.0));
+        let lost_index = Index(self.fault_rng.between(low_index.0 + 1, high_index.0));
         self.log(|| format!("every copy of batch {lost_index} is damaged"));
         for (node, _, log) in &logs {
             let Some(location) = log.location(lost_index) else { return false };
@@ -245,10 +247,10 @@ impl World {
     /// Invariants 5 and 19: no node leads, no node drops the lost batch, and some node reports it.
     pub(super) fn check_loss_reported(&mut self, has_timed_out: bool) {
         let lost_index = self.epilogue.lost_index;
-        let name = if lost_index.0 == 0 { "snapshot".into() } else { format!("batch {lost_index} ") };
+        let lost_item = if lost_index.0 == 0 { "snapshot".into() } else { format!("batch {lost_index} ") };
         if let Some(message) = &self.epilogue.loss_report {
-            if !(message.contains(&name) || lost_index.0 == 0 && message.contains("checkpoint")) {
-                let message = format!("19: every copy of {name} is damaged, but the report is: {message}");
+            if !(message.contains(&lost_item) || lost_index.0 == 0 && message.contains("checkpoint")) {
+                let message = format!("19: every copy of {lost_item} is damaged, but the report is: {message}");
                 return self.fail(message);
             }
             return self.enter_phase(Phase::Finished);
@@ -263,9 +265,9 @@ impl World {
                 .then(|| format!("node {node} {role}, and its log ends at {last_index}"))
         });
         if let Some(violation) = violation {
-            self.fail(format!("19: every copy of {name} is damaged; {violation}"));
+            self.fail(format!("19: every copy of {lost_item} is damaged; {violation}"));
         } else if has_timed_out {
-            self.fail(format!("19: every copy of {name} is damaged, and no node reports it"));
+            self.fail(format!("19: every copy of {lost_item} is damaged, and no node reports it"));
         }
     }
 
@@ -290,7 +292,7 @@ impl World {
     /// 1 if there is none.
     fn is_recoverable(&mut self) -> bool {
         let params = self.swarm.params;
-        let (mut low, mut intact_indexes) = (Index(0), BTreeSet::new());
+        let (mut newest_snapshot, mut intact_indexes) = (Index(0), BTreeSet::new());
         for machine in &mut self.machines.0 {
             let Ok(recovery) = journal::examine(&mut machine.disk, &params, expected_owner(machine.id)) else {
                 continue;
@@ -307,10 +309,10 @@ impl World {
                     checkpoints::load(base, &root, |file, offset, buf| BlockingDisk::read(disk, file, offset, buf))
                         .is_ok()
                 });
-                low = low.max(if is_intact { index } else { low });
+                newest_snapshot = newest_snapshot.max(if is_intact { index } else { newest_snapshot });
             }
         }
-        (low.0 + 1..=self.oracles.commit_index().0).all(|index| intact_indexes.contains(&Index(index)))
+        (newest_snapshot.0 + 1..=self.oracles.commit_index().0).all(|index| intact_indexes.contains(&Index(index)))
     }
 
     /// Whether this node lacks an uncommitted batch that no node can recover. This happens when the only complete copy
@@ -318,7 +320,7 @@ impl World {
     pub(super) fn has_unrecoverable_batch(&self, node: NodeId) -> bool {
         let Some(replica) = self.machines[node].replica() else { return false };
         let Some(lost_index) = replica.log().first_unknown() else { return false };
-        // A truncated batch from an older epoch cannot replace the lost one.
+        // A truncated batch from an older epoch cannot replace the lost batch.
         let epoch = replica.log().header(lost_index).map(|header| header.epoch);
         let has_batch = |machine: &Machine| match &machine.process {
             None => machine.disk.has_batch(lost_index, epoch),

@@ -79,7 +79,7 @@ fault_kinds! {
     Transfer,
     /// A member leaves, joins, or is replaced.
     ChangeMembers,
-    /// A disk is replaced by an empty one.
+    /// A node's disk is replaced by an empty disk.
     Wipe,
     /// The leader receives a request to take a snapshot.
     Snapshot,
@@ -135,13 +135,13 @@ pub struct SwarmConfig {
     pub snapshot_bytes: u64,
     pub retained_batches: u64,
     pub edge_count: u8,
-    /// Nodes may restart with a newer build, or with the older one until the cluster raises its feature level.
+    /// Nodes may restart with a newer build. They may return to the older build until the cluster raises its feature
+    /// level.
     pub has_upgrades: bool,
-    /// The newest feature level of the build that all nodes have at first. The newer build has one more.
+    /// The newest feature level of the build that all nodes have at first. The newer build supports the next level.
     pub feature_level: u16,
     pub checkpoints: CheckpointLimits,
-    /// The only node that may lose its whole disk. In every region of the fault atlas, it is among the nodes that may
-    /// be damaged.
+    /// The only node that may lose its whole disk. The fault atlas counts this node in the minority of every region.
     pub wipeable_node: Option<NodeId>,
     /// The number of faults to inject before healing starts.
     pub fault_count: u64,
@@ -164,7 +164,7 @@ pub struct SwarmConfig {
     pub cores: usize,
 }
 
-/// Seeds that always set the state's memory budget to zero. About half of the other seeds also do.
+/// Seeds that always set the state's memory budget to zero. Other seeds set it to zero about half of the time.
 pub const NO_MEMORY_SEEDS: std::ops::Range<u64> = 60_000_000..70_000_000;
 
 /// Draws from an exponential distribution with the given mean.
@@ -188,7 +188,7 @@ impl SwarmConfig {
         SwarmConfig::random_base(rng).maybe_shrink_disks(&mut side_rng).randomize_checkpoints(&mut side_rng)
     }
 
-    /// Like `random`, but with more than one voter.
+    /// Like `random`, but always has more than one voter.
     pub fn random_replicated(rng: &mut Rng) -> SwarmConfig {
         loop {
             let swarm = SwarmConfig::random(rng);
@@ -205,10 +205,10 @@ impl SwarmConfig {
             self.feature_level = FEATURE_LEVEL - 1;
         }
         if rng.chance(0.75) {
-            let (leaves, allowance) = (rng.between(4, 40), 1 << rng.between(14, 18));
+            let (dirty_leaves_max, allowance) = (rng.between(4, 40), 1 << rng.between(14, 18));
             self.checkpoints = CheckpointLimits {
                 large_state_bytes: 0,
-                dirty_leaves_max: leaves,
+                dirty_leaves_max,
                 log_bytes: self.snapshot_bytes.max(32 << 10) / 2,
                 log_allowance_bytes: allowance,
                 preload_delay: Nanos::from_millis(if rng.chance(0.5) { rng.below(1000) } else { 0 }),
@@ -276,11 +276,11 @@ impl SwarmConfig {
         };
         let (batch_bytes, in_flight_max) = (1 << rng.between(8, 14), rng.between(1, 6));
         let window_batches = rng.between(2, 8) as u32;
-        // Some segments are so small that the batches in flight on a nearly full log, or a few short epochs, span
-        // several.
-        let slots = if rng.chance(0.5) { rng.between(2, 8) } else { rng.between(8, 20) };
-        let header_slots = 2 + slots as u32;
-        let body_pages = (slots + rng.between(0, 8)).max(batch_bytes as u64 / 4096 + 3);
+        // In some worlds the segments are tiny, so that the batches in flight or a few short epochs span several
+        // segments.
+        let slot_count = if rng.chance(0.5) { rng.between(2, 8) } else { rng.between(8, 20) };
+        let header_slots = 2 + slot_count as u32;
+        let body_pages = (slot_count + rng.between(0, 8)).max(batch_bytes as u64 / 4096 + 3);
         let params = Params {
             segment_bytes: (u64::from(header_slots) + body_pages) * 4096,
             header_slots,
@@ -288,7 +288,7 @@ impl SwarmConfig {
             window_bytes: 64 << 10,
             segments: 2,
             segments_max: 64,
-            extra_segments: slots as u32 % 4 * 8,
+            extra_segments: slot_count as u32 % 4 * 8,
             reserved_segments: 1,
         };
         let election_timeout_ms = rng.between(100, 400);

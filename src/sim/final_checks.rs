@@ -44,8 +44,8 @@ impl World {
                     self.machines[leader].replica().map_or(String::new(), |leader| leader.describe(Some(node))),
                 );
             }
-            if let Some(unknown) = replica.log().first_unknown() {
-                return format!("node {node} still has unknown slots, the first at {unknown}");
+            if let Some(lost_index) = replica.log().first_unknown() {
+                return format!("node {node} still has unknown slots, the first at {lost_index}");
             }
         }
         for (node, process) in self.machines.processes() {
@@ -71,7 +71,7 @@ impl World {
         let history = &self.clients.history;
         check_revision_order(history).map_err(|violation| anyhow!("9, 12: {violation}"))?;
         match check_linearizable(history, STATES_MAX).map_err(|violation| *violation) {
-            // Operations with unknown outcomes made the search too long. This is not a failure, because the revision
+            // Operations with unknown outcomes made the search too long. The run does not fail, because the revision
             // check has passed.
             Err(CheckError::SearchLimitReached { .. }) => self.stats.searches_abandoned += 1,
             result => result.map_err(|violation| anyhow!("12: {violation}"))?,
@@ -120,10 +120,10 @@ impl World {
                 || opened_log.hard_state.boot <= hard_state.boot
             {
                 let differs = |position: &usize| slots.get(*position) != slots_after.get(*position);
-                let mismatch = (0..slots.len().max(slots_after.len())).find(differs);
-                let [first, second] = [&slots, &slots_after].map(|slots| slots.get(mismatch?));
+                let mismatch_position = (0..slots.len().max(slots_after.len())).find(differs);
+                let [slot_before, slot_after] = [&slots, &slots_after].map(|slots| slots.get(mismatch_position?));
                 bail!(
-                    "21: two recoveries of node {node} differ: {} and {} slots, {first:?} and {second:?}",
+                    "21: two recoveries of node {node} differ: {} and {} slots, {slot_before:?} and {slot_after:?}",
                     slots.len(),
                     slots_after.len()
                 );

@@ -23,8 +23,9 @@ pub struct Exchange {
     auth: Authenticator,
     attack: Attack,
     inbox: Vec<u8>,
-    /// The bytes to send next. `can_send` is set when the previous send has completed.
+    /// The bytes to send next.
     outbox: Vec<u8>,
+    /// The previous send has completed.
     can_send: bool,
 }
 
@@ -55,9 +56,9 @@ pub fn secrets() -> Secrets {
 }
 
 /// The directory key of the disk with this incarnation.
-pub fn dir_key(disk: MemberId) -> Arc<DirKey> {
-    let mut seed = [disk.id.0; DirKey::SEED_LEN];
-    seed[..8].copy_from_slice(&disk.incarnation.0.to_le_bytes());
+pub fn dir_key(member_id: MemberId) -> Arc<DirKey> {
+    let mut seed = [member_id.id.0; DirKey::SEED_LEN];
+    seed[..8].copy_from_slice(&member_id.incarnation.0.to_le_bytes());
     Arc::new(DirKey::from_seed(&seed))
 }
 
@@ -78,7 +79,7 @@ impl World {
 
     /// Forges an identity: a new voter, or a learner that has no recorded key. Returns the identity and the message
     /// that claims its membership. The target may be joining or partitioned. Returns `None` if the target is down, or
-    /// if an old build or a member without keys leaves it unable to detect the forgery.
+    /// if the target cannot detect the forgery because of an old build or a member without keys.
     fn forge_membership(&mut self, to: NodeId, disk_owner: MemberId) -> Option<(MemberId, Vec<u8>)> {
         let target_replica = self.machines[to].replica()?;
         let has_keys = |node: &Replica| node.log().config_for(node.commit()).1.has_keys();
@@ -101,22 +102,25 @@ impl World {
 
     /// Forwards an admin command or impersonates a member. Returns false if no suitable identity exists.
     pub(super) fn start_attack(&mut self, index: usize, conn: ConnId, hello: Hello, messages: &[u8]) -> bool {
-        let Some(disk) = self.pick_removed_member() else { return false };
+        let Some(removed_member) = self.pick_removed_member() else { return false };
         let salt = std::array::from_fn(|_| self.fault_rng.next_u64() as u8);
-        let mut auth = Authenticator::new(Some(dir_key(disk)), salt);
+        let mut auth = Authenticator::new(Some(dir_key(removed_member)), salt);
         auth.secrets = self.swarm.has_secret.then(secrets);
         let target = hello.to;
         let mut outbox = Vec::new();
         let attack = if self.fault_rng.chance(0.5) {
             // The command includes the real sender, for `check_admin_commands`.
-            let page = format!("order DELETE /member/{} {} {}", hello.to, disk.id, disk.incarnation.0);
+            let page =
+                format!("order DELETE /member/{} {} {}", hello.to, removed_member.id, removed_member.incarnation.0);
             let query = PeerQuery::Page(page);
             outbox = query.encode();
             Attack::AdminCommand(query)
         } else {
-            let member =
-                self.pick_member_with_key(target).filter(|member| *member != disk).map(|member| (member, Vec::new()));
-            let Some((member, claim)) = self.forge_membership(target, disk).or(member) else { return false };
+            let member = self
+                .pick_member_with_key(target)
+                .filter(|member| *member != removed_member)
+                .map(|member| (member, Vec::new()));
+            let Some((member, claim)) = self.forge_membership(target, removed_member).or(member) else { return false };
             let messages = [&claim, messages].concat();
             let hello = auth.sign_hello(Hello { from: member, ..hello });
             hello.encode(&mut outbox);
@@ -163,21 +167,22 @@ impl World {
         self.flush_exchange(index, conn);
     }
 
-    /// Checks the forwarded admin commands that a node has accepted, which all come from impostors. A node may accept a
-    /// command only if its log still lists the sender as a member, or if no keys are recorded yet.
+    /// Checks the forwarded admin commands that a node has accepted. Only impostors send such commands. A node may
+    /// accept a command only if its log still lists the sender as a member, or if no keys are recorded yet.
     pub(super) fn check_admin_commands(&mut self, node: NodeId) {
         let Some(process) = &mut self.machines[node].process else { return };
         let Some(fake_admin) = &mut process.fake_admin else { return };
-        while let Some((_, AdminQuery { signer: sender, page, .. })) = fake_admin.queries.try_recv() {
-            let mut numbers = page.rsplit(' ').map(|word| word.parse::<u64>().unwrap_or(0));
-            let incarnation = Incarnation(numbers.next().unwrap_or(0));
-            let disk = MemberId { id: NodeId(numbers.next().unwrap_or(0) as u8), incarnation };
+        while let Some((_, AdminQuery { signer, page, .. })) = fake_admin.queries.try_recv() {
+            let mut id_parts = page.rsplit(' ').map(|word| word.parse::<u64>().unwrap_or(0));
+            let incarnation = Incarnation(id_parts.next().unwrap_or(0));
+            let sender_id = MemberId { id: NodeId(id_parts.next().unwrap_or(0) as u8), incarnation };
             let order = &process.core.order;
             let (log, commit) = (order.replica().log(), order.replica().commit());
-            let is_member = log.configs().iter().any(|(_, config)| config.contains(disk));
+            let is_member = log.configs().iter().any(|(_, config)| config.contains(sender_id));
             let has_keys = log.config_for(commit).1.has_keys();
-            if has_keys && !is_member || sender.is_some_and(|sender| sender != disk.id) {
-                return self.fail(format!("node {node} accepted a command from {disk} as one from {sender:?}: {page}"));
+            if has_keys && !is_member || signer.is_some_and(|signer| signer != sender_id.id) {
+                return self
+                    .fail(format!("node {node} accepted a command from {sender_id} as one from {signer:?}: {page}"));
             }
         }
     }

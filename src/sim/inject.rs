@@ -127,8 +127,8 @@ impl World {
             }
             Fault::WallJump => {
                 let years = *self.fault_rng.pick(&[-10, -1, 1, 10]);
-                let ms = if self.fault_rng.chance(0.5) { years * 31_557_600_000 } else { years * 360_000 };
-                self.machines[node].clock.jump(ms);
+                let jump_ms = if self.fault_rng.chance(0.5) { years * 31_557_600_000 } else { years * 360_000 };
+                self.machines[node].clock.jump(jump_ms);
             }
             Fault::ClockDrift => {
                 self.machines[node].clock.drift(self.now, self.fault_rng.between(900, 1100));
@@ -192,13 +192,13 @@ impl World {
                 self.machines[node].clock.drift(self.now, 1000);
                 self.wake(node, Nanos(0));
             }
-            FaultStep::Flap(a, b, remaining) => {
-                let is_cut = remaining > 0 && self.phase == Phase::Faults && !self.net.is_cut(a, b);
+            FaultStep::Flap(a, b, remaining_count) => {
+                let is_cut = remaining_count > 0 && self.phase == Phase::Faults && !self.net.is_cut(a, b);
                 self.net.set_cut(a, b, is_cut);
                 self.net.set_cut(b, a, is_cut);
-                if remaining > 0 {
+                if remaining_count > 0 {
                     let delay = Nanos::from_millis(self.fault_rng.between(1, self.swarm.election_timeout_ms));
-                    self.schedule(delay, Event::FaultStep(FaultStep::Flap(a, b, remaining - 1)));
+                    self.schedule(delay, Event::FaultStep(FaultStep::Flap(a, b, remaining_count - 1)));
                 }
             }
             // The remaining steps continue a fault, which must not outlast the fault phase.
@@ -210,14 +210,17 @@ impl World {
                 }
             }
             FaultStep::ResetConnections(0) | FaultStep::CorruptSnapshot(0) => {}
-            FaultStep::ResetConnections(remaining) => {
+            FaultStep::ResetConnections(remaining_count) => {
                 self.reset_connections(&self.machines.ids());
                 let delay = Nanos::from_millis(self.fault_rng.between(1, 60));
-                self.schedule(delay, Event::FaultStep(FaultStep::ResetConnections(remaining - 1)));
+                self.schedule(delay, Event::FaultStep(FaultStep::ResetConnections(remaining_count - 1)));
             }
-            FaultStep::CorruptSnapshot(remaining) => {
+            FaultStep::CorruptSnapshot(remaining_count) => {
                 if !self.corrupt_snapshot() {
-                    self.schedule(Nanos::from_millis(20), Event::FaultStep(FaultStep::CorruptSnapshot(remaining - 1)));
+                    self.schedule(
+                        Nanos::from_millis(20),
+                        Event::FaultStep(FaultStep::CorruptSnapshot(remaining_count - 1)),
+                    );
                 }
             }
             FaultStep::TransferBack(node) => self.transfer_back(node),
@@ -256,12 +259,12 @@ impl World {
         }
     }
 
-    pub fn crash(&mut self, node: NodeId, power_loss: bool, crash_in_recovery: bool) {
+    pub fn crash(&mut self, node: NodeId, is_power_loss: bool, crashes_in_recovery: bool) {
         self.stats.crashes += 1;
-        self.kill(node, power_loss);
-        if crash_in_recovery {
-            let writes = self.fault_rng.below(8) as u32;
-            self.machines[node].disk.writes_until_crash = Some(writes);
+        self.kill(node, is_power_loss);
+        if crashes_in_recovery {
+            let write_count = self.fault_rng.below(8) as u32;
+            self.machines[node].disk.writes_until_crash = Some(write_count);
         }
         let delay = Nanos::from_millis(self.fault_rng.between(1, self.swarm.election_timeout_ms * 3));
         self.start_after(node, delay);
@@ -321,17 +324,17 @@ impl World {
 
     // Disk faults.
 
-    /// Corrupts a random stored page among those that `VirtualDisk::can_damage` allows.
+    /// Corrupts a random stored page, if `VirtualDisk::can_damage` allows that damage.
     fn corrupt_page(&mut self, node: NodeId, fault: Fault, duration: Nanos) {
         for _ in 0..20 {
             let disk = &self.machines[node].disk;
             let files: Vec<(File, usize)> =
                 disk.contents().iter().map(|(file, image)| (*file, image.len() / PAGE)).collect();
-            let (file, pages) = *self.fault_rng.pick(&files);
-            if pages == 0 {
+            let (file, page_count) = *self.fault_rng.pick(&files);
+            if page_count == 0 {
                 continue;
             }
-            let page = self.fault_rng.below(pages as u64) as usize;
+            let page = self.fault_rng.below(page_count as u64) as usize;
             if !disk.can_damage(file, (page * PAGE) as u64, PAGE) {
                 continue;
             }
@@ -384,14 +387,14 @@ impl World {
 
     /// Whether all other members are running and have lost no data.
     pub(super) fn are_others_healthy(&self, node: NodeId) -> bool {
-        let mut others = self.machines.iter().filter(|machine| machine.should_run && machine.id != node);
+        let mut other_members = self.machines.iter().filter(|machine| machine.should_run && machine.id != node);
         // Bootstrap needs all initial members. Until it completes, a membership change cannot replace a lost member.
         let is_healthy = |replica: &Replica| {
             let is_bootstrapped = !replica.config().has_unknown_incarnations();
             let is_config_committed = replica.log().config_index() <= replica.commit();
             is_bootstrapped && is_config_committed && replica.log().first_missing().is_none() && !replica.is_stateless()
         };
-        others.all(|machine| machine.replica().is_some_and(is_healthy))
+        other_members.all(|machine| machine.replica().is_some_and(is_healthy))
     }
 
     // Membership changes.
@@ -406,7 +409,7 @@ impl World {
         }
     }
 
-    /// Plans to replace the highest-numbered initial member with a new node, or to undo that replacement.
+    /// Plans to replace the highest-numbered initial member with a new node, or to undo an earlier replacement.
     pub(super) fn plan_member_change(&mut self) {
         if !self.pending_changes.is_empty() {
             return;
@@ -430,7 +433,8 @@ impl World {
         self.pending_changes.push_back((leaving_node, None));
     }
 
-    /// Sends the pending membership changes to the leader, all at once or one by one, until they are committed.
+    /// Sends the pending membership changes to the leader, all at once or one by one. Removes the committed changes
+    /// from the queue.
     pub fn submit_member_changes(&mut self) {
         self.protect_last_copies();
         if self.pending_changes.is_empty() {

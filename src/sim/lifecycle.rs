@@ -8,8 +8,8 @@ use crate::phases::Phase;
 use crate::world::{Event, World};
 
 impl World {
-    /// Sets `trusted-peers` as an operator would: on a member that knows none of the other current members, and on one
-    /// that has lost a batch while the cluster has no leader.
+    /// Sets `trusted-peers` on the members that need an operator's help. Such a member either knows none of the other
+    /// current members, or has lost a batch while the cluster has no leader.
     pub(super) fn configure_trusted_peers(&mut self) {
         let latest_replica = self.machines.replicas().max_by_key(|node| node.commit());
         let Some(current_config) = latest_replica.map(|node| node.config().clone()) else { return };
@@ -17,12 +17,12 @@ impl World {
         for machine in &mut self.machines.0 {
             let Some(process) = &mut machine.process else { continue };
             let node = process.replica();
-            let others = || current_config.members().iter().filter(|member| member.id != node.node_id());
+            let other_members = || current_config.members().iter().filter(|member| member.id != node.node_id());
             let is_known = |member: &Member| node.config().contains(member.member_id());
             if !has_leader && node.log().first_unknown().is_some() {
                 process.core.peers.set_trusted_peers(machine.peer_addresses.clone());
-            } else if !node.is_joining() && !others().any(is_known) {
-                let addresses = others().map(|member| member.address.clone()).collect();
+            } else if !node.is_joining() && !other_members().any(is_known) {
+                let addresses = other_members().map(|member| member.address.clone()).collect();
                 process.core.peers.set_trusted_peers(addresses);
             }
         }
@@ -67,16 +67,16 @@ impl World {
         }
     }
 
-    /// Picks the feature level of the build with which a node starts. Operators may try a new release and roll it back
-    /// until all nodes have it. Until then, old and new builds must behave alike.
+    /// Picks the feature level of the build with which a node starts. Operators may roll a new release back as long as
+    /// some node still runs the old release. During that time, old and new builds must behave alike.
     fn pick_build_level(&mut self, node: NodeId) -> u16 {
-        let (old, new) = (self.swarm.feature_level, self.swarm.feature_level + 1);
-        let previous = self.machines[node].max_level.clamp(old, new);
+        let (old_level, new_level) = (self.swarm.feature_level, self.swarm.feature_level + 1);
+        let previous_level = self.machines[node].max_level.clamp(old_level, new_level);
         match self.swarm.has_upgrades {
-            false => old,
-            true if self.feature_level > old => new,
-            true if self.fault_rng.chance(0.5) => old + new - previous,
-            true => previous,
+            false => old_level,
+            true if self.feature_level > old_level => new_level,
+            true if self.fault_rng.chance(0.5) => old_level + new_level - previous_level,
+            true => previous_level,
         }
     }
 
@@ -97,8 +97,8 @@ impl World {
         self.start_after(node, retry_delay);
     }
 
-    /// Kills the node's process. With `power_loss`, the machine also loses power.
-    pub fn kill(&mut self, node: NodeId, power_loss: bool) {
+    /// Kills the node's process. With `is_power_loss`, the machine also loses power.
+    pub fn kill(&mut self, node: NodeId, is_power_loss: bool) {
         let endpoints = self.machines.members();
         let machine = &mut self.machines[node];
         machine.boot += 1;
@@ -107,17 +107,17 @@ impl World {
         machine.paused_until = Nanos(0);
         let Some(process) = machine.process.take() else { return };
         machine.disk.now = self.now;
-        machine.disk.crash(power_loss);
+        machine.disk.crash(is_power_loss);
         self.stats.add_process(&process.core);
         let mut lost_requests: Vec<_> = process.in_flight.iter().flat_map(InFlight::pending_requests).collect();
         lost_requests.retain(|&request| self.clients.on_unknown_outcome(request, &endpoints));
         self.net.now = self.now;
-        self.net.stop(node, power_loss);
+        self.net.stop(node, is_power_loss);
         let now = self.now;
-        self.catalog_oracle().filter(|_| power_loss).into_iter().for_each(|oracle| oracle.power_lost_at = now);
+        self.catalog_oracle().filter(|_| is_power_loss).into_iter().for_each(|oracle| oracle.power_lost_at = now);
         for request in lost_requests {
             self.schedule(Nanos::from_millis(1), Event::Client(request.client));
         }
-        self.log(|| format!("node {node} is killed{}", if power_loss { ", and loses power" } else { "" }));
+        self.log(|| format!("node {node} is killed{}", if is_power_loss { ", and loses power" } else { "" }));
     }
 }

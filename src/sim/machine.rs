@@ -47,8 +47,9 @@ pub fn expected_owner(node: NodeId) -> ExpectedOwner {
 /// A machine's clocks. The monotonic clock can drift, and the wall clock can jump.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
-    /// The world time at the last change of `rate`. `base_local` is this clock's reading at that time.
+    /// The world time at the last change of `rate`.
     base_global: Nanos,
+    /// This clock's reading at `base_global`.
     base_local: Nanos,
     /// The clock's speed in thousandths. 1000 is exact.
     rate: u64,
@@ -136,7 +137,7 @@ pub struct Machine {
     pub should_run: bool,
     /// The highest feature level that the installed build supports, or 0 before the first start.
     pub max_level: u16,
-    /// The setting `members`: the peer addresses of all machines.
+    /// The peer addresses of all machines, which the node uses as its `members` setting.
     pub peer_addresses: Vec<String>,
 }
 
@@ -196,8 +197,8 @@ impl Net for VirtualPorts<'_> {
     fn send(&mut self, conn: ConnId, buffer: Vec<u8>) {
         self.net.send(conn, buffer);
     }
-    fn pause(&mut self, conn: ConnId, paused: bool) {
-        self.net.pause(conn, paused);
+    fn pause(&mut self, conn: ConnId, is_paused: bool) {
+        self.net.pause(conn, is_paused);
     }
     fn close(&mut self, conn: ConnId) {
         self.net.close(conn);
@@ -405,12 +406,12 @@ fn build_edge(origin: Origin, channels: EdgeChannels, swarm: &SwarmConfig) -> Ed
     let settings = swarm.has_zk_clients.then_some(Settings { enforce_quota: true, ..Settings::default() });
     let config = Config { timeout_ms: (100, 40_000), per_address_max: 0, settings, ..Config::default() };
     let zk = Zk::new(origin, Arc::new(config), Arc::new(ServerStats::new(origin.edge_id() + 1)));
-    let passwords = PasswordWorker::new(4, usize::from(origin.edge_id()) + 1);
+    let password_worker = PasswordWorker::new(4, usize::from(origin.edge_id()) + 1);
     // Leaders compact revisions older than this.
     let retention = Retention::Period(Nanos::from_millis(500).0);
     let policy = swarm.has_etcd_clients.then_some(StoragePolicy { retention, ..StoragePolicy::default() });
     let config = etcd::Config { storage_policy: policy, ..etcd::Config::default() };
-    let etcd = Etcd::new(origin.edge_id(), Arc::new(config), Arc::default(), Arc::new(passwords));
+    let etcd = Etcd::new(origin.edge_id(), Arc::new(config), Arc::default(), Arc::new(password_worker));
     let native = Some(native::Native::default());
     let hooks = consul::ProcessHooks {
         stop: || {},
@@ -419,15 +420,15 @@ fn build_edge(origin: Origin, channels: EdgeChannels, swarm: &SwarmConfig) -> Ed
         wall_ms: || 0,
         read_file: |_| Err(String::new()),
     };
-    let config =
+    let consul_config =
         || consul::Config { seed: origin.0, hooks: Some(hooks), loopback_checks: true, ..consul::Config::default() };
-    let consul = swarm.has_consul_clients.then(|| consul::Consul::new(0, Arc::new(config())));
+    let consul = swarm.has_consul_clients.then(|| consul::Consul::new(0, Arc::new(consul_config())));
     let consul_dns = swarm.has_dns.then(|| consul::dns::Dns::new(Arc::default(), origin.0, || 0));
     let doors = Doors { native, zk: Some(zk), etcd: Some(etcd), consul, consul_dns, ..Doors::default() };
     Edge::new(origin, RequestLimits::default(), ConnectionLimits::default(), doors, channels)
 }
 
-/// Converts `event` to a `NetEvent` that borrows its bytes, and passes that to `handler`.
+/// Converts `event` to a `NetEvent` that borrows the bytes, and calls `handler` with the result.
 pub fn with_event<R>(event: OwnedNetEvent, handler: impl FnOnce(NetEvent<'_>) -> R) -> R {
     match event {
         OwnedNetEvent::Accepted { conn, from } => {

@@ -2,7 +2,7 @@
 //! and crashes within small bounds.
 //!
 //! The `stateright` crate is unsuitable, because it hashes and compares states as values and has its own actors and
-//! network. Here the state is the replica itself, whose timestamps must not distinguish states and whose effects pass
+//! network. Here the state is the replica itself. Its timestamps must not distinguish states, and its effects pass
 //! through a disk with pending flushes. A hand-written depth-first search takes less code than an adapter would.
 //!
 //! Fingerprints reduce each timestamp to past, recent (within the election timeout) or future. Every violation found is
@@ -29,7 +29,7 @@ pub struct Bounds {
     pub crashes: u8,
     /// A link breaks and loses its messages.
     pub link_breaks: u8,
-    /// The last member's disk is replaced by an empty one. If this is allowed, that member's election timeout never
+    /// The last member's disk is replaced by an empty disk. If wipes are allowed, that member's election timeout never
     /// fires.
     pub wipes: u8,
     /// The leader proposes a membership change.
@@ -92,7 +92,7 @@ struct Model {
     members: Vec<ModelNode>,
     /// Messages in flight, indexed by sender and then receiver.
     links: Vec<VecDeque<Msg>>,
-    remaining: Bounds,
+    remaining_actions: Bounds,
     /// The batches that any node has reported as committed.
     committed_chains: BTreeMap<Index, Chain>,
     leaders: BTreeMap<Epoch, NodeId>,
@@ -149,11 +149,11 @@ impl Model {
             incarnation: Incarnation(index as u64 + 1),
             ..HardState::default()
         };
-        let member = |index| ModelNode::start(index, hard_state(index), Vec::new(), Nanos(1));
+        let start_node = |index| ModelNode::start(index, hard_state(index), Vec::new(), Nanos(1));
         let mut model = Model {
-            members: (0..count).map(member).collect(),
+            members: (0..count).map(start_node).collect(),
             links: vec![VecDeque::new(); count * count],
-            remaining: bounds,
+            remaining_actions: bounds,
             committed_chains: BTreeMap::new(),
             leaders: BTreeMap::new(),
             wiped_batches: Vec::new(),
@@ -182,29 +182,29 @@ impl Model {
                 actions.push(Action::Deliver { from: node, to });
             }
             let is_leader = member.replica.is_leader();
-            if self.remaining.timeouts > 0 && !(self.can_wipe && node + 1 == count) {
+            if self.remaining_actions.timeouts > 0 && !(self.can_wipe && node + 1 == count) {
                 actions.push(Action::Timeout(node));
             }
-            if is_leader && self.remaining.heartbeats > 0 {
+            if is_leader && self.remaining_actions.heartbeats > 0 {
                 actions.push(Action::Heartbeat(node));
             }
-            if is_leader && self.remaining.proposals > 0 && member.replica.can_propose() {
+            if is_leader && self.remaining_actions.proposals > 0 && member.replica.can_propose() {
                 actions.push(Action::Propose(node));
             }
-            if is_leader && self.remaining.changes > 0 {
+            if is_leader && self.remaining_actions.changes > 0 {
                 actions.push(Action::ChangeMembers(node));
             }
             if !is_leader && !member.suspects_leader && member.replica.leader().is_some() {
                 actions.push(Action::SuspectLeader(node));
             }
-            if self.remaining.crashes > 0 {
+            if self.remaining_actions.crashes > 0 {
                 let crash = |persisted_writes| Action::Crash { node, persisted_writes };
                 actions.extend((0..=member.pending_writes.len()).map(crash));
             }
-            if self.remaining.wipes > 0 && node + 1 == count {
+            if self.remaining_actions.wipes > 0 && node + 1 == count {
                 actions.push(Action::Wipe);
             }
-            if self.remaining.link_breaks > 0 {
+            if self.remaining_actions.link_breaks > 0 {
                 actions.extend((node + 1..count).map(|b| Action::BreakLink { a: node, b }));
             }
         }
@@ -245,7 +245,7 @@ impl Model {
                 self.process_effects(node)
             }
             Action::Timeout(node) => {
-                self.remaining.timeouts -= 1;
+                self.remaining_actions.timeouts -= 1;
                 let member = &mut self.members[node];
                 let now = member.now.plus(TIMING.election_timeout).plus(TIMING.election_timeout);
                 member.now = now.max(member.replica.deadline());
@@ -259,22 +259,22 @@ impl Model {
                 Ok(())
             }
             Action::Heartbeat(node) => {
-                self.remaining.heartbeats -= 1;
+                self.remaining_actions.heartbeats -= 1;
                 let member = &mut self.members[node];
                 member.now = member.now.plus(TIMING.heartbeat);
                 member.replica.on_tick(member.now);
                 self.process_effects(node)
             }
             Action::Propose(node) => {
-                self.remaining.proposals -= 1;
+                self.remaining_actions.proposals -= 1;
                 let member = &mut self.members[node];
                 let mut body = BatchBuilder::default();
-                body.push(&[self.remaining.proposals; 64], 1);
+                body.push(&[self.remaining_actions.proposals; 64], 1);
                 member.replica.propose(member.now, 0, body, 0).map_err(|rejection| anyhow!("{rejection}"))?;
                 self.process_effects(node)
             }
             Action::ChangeMembers(node) => {
-                self.remaining.changes -= 1;
+                self.remaining_actions.changes -= 1;
                 // Toggle the highest-numbered other member between voter and learner, which changes the quorums.
                 let other = if node + 1 == count { node } else { count };
                 let other = NodeId(other as u8);
@@ -289,7 +289,7 @@ impl Model {
                 self.process_effects(node)
             }
             Action::Crash { node, persisted_writes } => {
-                self.remaining.crashes -= 1;
+                self.remaining_actions.crashes -= 1;
                 let member = &mut self.members[node];
                 for request in std::mem::take(&mut member.pending_writes).into_iter().take(persisted_writes) {
                     match request {
@@ -307,7 +307,7 @@ impl Model {
                 self.process_effects(node)
             }
             Action::Wipe => {
-                self.remaining.wipes -= 1;
+                self.remaining_actions.wipes -= 1;
                 let node = count - 1;
                 let member = &mut self.members[node];
                 let id = NodeId(node as u8 + 1);
@@ -321,7 +321,7 @@ impl Model {
                 self.process_effects(node)
             }
             Action::BreakLink { a, b } => {
-                self.remaining.link_breaks -= 1;
+                self.remaining_actions.link_breaks -= 1;
                 self.break_link(a, b)
             }
         }
@@ -388,16 +388,16 @@ impl Model {
     /// disk.
     fn check_commit(&mut self, node: usize, up_to: Index) -> Result<()> {
         let replica = &self.members[node].replica;
-        let first = self.committed_chains.keys().next_back().map_or(Index(1), |last| last.next());
+        let first_uncommitted = self.committed_chains.keys().next_back().map_or(Index(1), |last| last.next());
         for index in (1..=up_to.0).map(Index) {
             let Some(chain) = replica.log().chain(index) else { continue };
-            if index >= first && replica.is_leader() {
+            if index >= first_uncommitted && replica.is_leader() {
                 let has_batch = |id: NodeId| {
                     let log = &self.members[usize::from(id.0) - 1].log;
                     log.get(index.0 as usize - 1).is_some_and(|batch| batch.chain() == chain)
                         || self.wiped_batches.contains(&(id, chain))
                 };
-                // A later configuration may have committed the batch, so a majority of either is enough.
+                // A later configuration may have committed the batch, so a majority of any configuration is enough.
                 let mut configs = replica.log().configs().iter().filter(|(index, _)| *index <= up_to);
                 let has_quorum = configs.any(|(_, config)| {
                     config.voters().filter(|voter| has_batch(voter.id)).count() >= config.majority()
@@ -427,7 +427,7 @@ impl Model {
             normalize(text, start, Nanos(0));
         }
         let start = text.len();
-        let _ = write!(text, "{:?}{:?}{:?}", self.links, self.remaining, self.wiped_batches);
+        let _ = write!(text, "{:?}{:?}{:?}", self.links, self.remaining_actions, self.wiped_batches);
         normalize(text, start, Nanos(0));
         checksum::hash128(text.as_bytes())
     }
@@ -471,18 +471,18 @@ pub fn explore(bounds: Bounds) -> Result<Outcome> {
             path.pop();
             continue;
         };
-        let mut next = model.clone();
+        let mut next_model = model.clone();
         path.push(action);
-        next.apply(action).map_err(|error| anyhow!("{error}; after {path:?}"))?;
-        if seen_states.len() < bounds.max_states && seen_states.insert(next.fingerprint(&mut text)) {
+        next_model.apply(action).map_err(|error| anyhow!("{error}; after {path:?}"))?;
+        if seen_states.len() < bounds.max_states && seen_states.insert(next_model.fingerprint(&mut text)) {
             outcome.states_with_leader +=
-                usize::from(next.members.iter().any(|member| member.replica.leader_epoch().is_some()));
-            outcome.states_with_change += usize::from(next.members.iter().any(|member| {
+                usize::from(next_model.members.iter().any(|member| member.replica.leader_epoch().is_some()));
+            outcome.states_with_change += usize::from(next_model.members.iter().any(|member| {
                 let index = member.replica.log().config_index();
                 index.0 > 0 && index <= member.replica.commit()
             }));
-            let actions = next.actions();
-            stack.push((next, actions));
+            let actions = next_model.actions();
+            stack.push((next_model, actions));
         } else {
             outcome.is_exhaustive &= seen_states.len() < bounds.max_states;
             path.pop();

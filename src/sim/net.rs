@@ -1,5 +1,5 @@
-//! A virtual network. As in TCP, a connection delivers bytes in order and without loss until it breaks. The links
-//! beneath it can delay, stall, reset, or be cut in one or both directions.
+//! A virtual network. A connection behaves like TCP: it delivers bytes in order and without loss until it breaks. The
+//! links between machines can delay or stall traffic, reset connections, or be cut in one or both directions.
 //!
 //! A cut link holds back the bytes sent over it. If it stays cut, each side of a connection times out on its own, and
 //! the bytes in flight are lost. Messages are duplicated or reordered only when a sender reconnects and retransmits.
@@ -41,7 +41,8 @@ impl Default for NetOptions {
     }
 }
 
-/// A scheduled network event. `pair` identifies a connection. Its `side` 0 dialled, and its `side` 1 accepted.
+/// A scheduled network event. `pair` identifies a connection. `side` is 0 for the end that dialled, and 1 for the end
+/// that accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NetTask {
     /// The first buffer in flight to `side` arrives.
@@ -141,7 +142,7 @@ struct Host {
 #[derive(Default)]
 pub struct VirtualNet {
     connections: BTreeMap<u64, [Endpoint; 2]>,
-    by_conn: BTreeMap<(NodeId, ConnId), (u64, usize)>,
+    ends_by_conn: BTreeMap<(NodeId, ConnId), (u64, usize)>,
     links: BTreeMap<(NodeId, NodeId), Link>,
     hosts: BTreeMap<NodeId, Host>,
     /// The datagrams in flight, by id.
@@ -153,15 +154,15 @@ pub struct VirtualNet {
     pub options: NetOptions,
     /// How often a link has been cut or restored.
     pub link_changes: u64,
-    /// The number of disturbances (such as restarts, pauses and link faults) per machine. `disturbed_at` is the time of
-    /// the latest.
+    /// The number of disturbances (such as restarts, pauses and link faults) per machine.
     disturbances: BTreeMap<NodeId, u64>,
+    /// The time of the latest disturbance on any machine.
     pub disturbed_at: Nanos,
     pub now: Nanos,
     pub outbox: Vec<(Nanos, NetTask)>,
 }
 
-/// With more than this many bytes in flight to one end, a send completes only after delivery.
+/// A send completes only after delivery if more than this many bytes are in flight to the same end.
 const WINDOW_BYTES: usize = 256 << 10;
 
 /// The timeout of a connection attempt.
@@ -191,7 +192,7 @@ impl VirtualNet {
     /// Returns the index of the session client at the other end of a node's connection, and whether that end is still
     /// open.
     pub fn session_client_of(&self, node: NodeId, conn: ConnId) -> Option<(usize, bool)> {
-        let &(pair, side) = self.by_conn.get(&(node, conn))?;
+        let &(pair, side) = self.ends_by_conn.get(&(node, conn))?;
         let remote_end = &self.connections.get(&pair)?[1 - side];
         as_session_client(remote_end.node).map(|index| (index, remote_end.is_open))
     }
@@ -210,20 +211,20 @@ impl VirtualNet {
         host.boot += 1;
     }
 
-    /// Closes the sockets of a dead process. With `power_loss`, peers notice only by timeout.
-    pub fn stop(&mut self, node: NodeId, power_loss: bool) {
+    /// Closes the sockets of a dead process. With `is_power_loss`, peers notice only by timeout.
+    pub fn stop(&mut self, node: NodeId, is_power_loss: bool) {
         self.record_disturbance(node);
         let host = self.hosts.entry(node).or_default();
         host.is_up = false;
-        host.has_power = !power_loss;
+        host.has_power = !is_power_loss;
         let node_ends: Vec<(u64, usize)> =
-            self.by_conn.iter().filter(|((owner, _), _)| *owner == node).map(|(_, &end_id)| end_id).collect();
+            self.ends_by_conn.iter().filter(|((owner, _), _)| *owner == node).map(|(_, &end_id)| end_id).collect();
         for (pair, side) in node_ends {
             self.release(pair, side);
             if !self.connections.contains_key(&pair) {
                 continue; // The other end was already closed.
             }
-            if power_loss {
+            if is_power_loss {
                 let timeout = self.random_timeout(pair, 1 - side);
                 self.schedule_disconnect(pair, 1 - side, CloseReason::Broken, timeout);
             } else {
@@ -346,7 +347,7 @@ impl VirtualNet {
         end.is_open = false;
         end.inbound.clear();
         let (node, conn) = (end.node, end.conn);
-        self.by_conn.remove(&(node, conn));
+        self.ends_by_conn.remove(&(node, conn));
         let host = self.hosts.get_mut(&node).expect("a connection has a host");
         host.generations[conn.slot as usize] += 1;
         host.free_slots.push(conn.slot);
@@ -380,7 +381,7 @@ impl VirtualNet {
         let link = self.links.get(&(from, to)).copied().unwrap_or_default();
         let end = &mut ends[side];
         if end.is_arrival_scheduled || end.is_paused || !end.is_open || link.is_cut {
-            return; // Resuming the connection or restoring the link calls this again.
+            return; // This function runs again when the connection resumes or the link is restored.
         }
         let Some((due_at, _)) = end.inbound.front() else { return };
         end.is_arrival_scheduled = true;
@@ -498,7 +499,7 @@ impl VirtualNet {
             is_arrival_scheduled: false,
         });
         for (side, end) in ends.iter().enumerate() {
-            self.by_conn.insert((end.node, end.conn), (pair, side));
+            self.ends_by_conn.insert((end.node, end.conn), (pair, side));
         }
         let conn = ends[1].conn;
         self.connections.insert(pair, ends);
@@ -515,13 +516,13 @@ pub struct NodeNet<'a> {
 
 impl Net for NodeNet<'_> {
     fn send(&mut self, conn: ConnId, buffer: Vec<u8>) {
-        let Some(&(pair, side)) = self.net.by_conn.get(&(self.node, conn)) else { return };
+        let Some(&(pair, side)) = self.net.ends_by_conn.get(&(self.node, conn)) else { return };
         let delay = self.net.random_delay();
         let is_lost = self.net.rng.chance(self.net.options.loss_rate);
         let is_reset = self.net.rng.chance(self.net.options.reset_rate);
         let stall = if is_lost { Nanos::from_millis(self.net.rng.between(200, 1000)) } else { Nanos(0) };
         let now = self.net.now;
-        let ends = self.net.connections.get_mut(&pair).expect("`by_conn` lists only existing connections");
+        let ends = self.net.connections.get_mut(&pair).expect("`ends_by_conn` lists only existing connections");
         let local_end = &mut ends[side];
         assert!(local_end.send_buffer.is_none(), "{}: a second send before the first has completed", self.node);
         assert!(!buffer.is_empty(), "{}: an empty send", self.node);
@@ -546,13 +547,13 @@ impl Net for NodeNet<'_> {
     }
 
     fn pause(&mut self, conn: ConnId, is_paused: bool) {
-        let Some(&(pair, side)) = self.net.by_conn.get(&(self.node, conn)) else { return };
+        let Some(&(pair, side)) = self.net.ends_by_conn.get(&(self.node, conn)) else { return };
         self.net.end_mut(pair, side).is_paused = is_paused;
         self.net.schedule_arrival(pair, side);
     }
 
     fn close(&mut self, conn: ConnId) {
-        let Some(&(pair, side)) = self.net.by_conn.get(&(self.node, conn)) else { return };
+        let Some(&(pair, side)) = self.net.ends_by_conn.get(&(self.node, conn)) else { return };
         self.net.end_mut(pair, side).is_closing = true;
         self.net.propagate_close(pair, side);
         self.net.release(pair, side);

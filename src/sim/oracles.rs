@@ -31,19 +31,19 @@ struct NodeView {
     boot: u64,
     /// The current process has not been checked yet.
     is_first_check: bool,
-    /// The newest snapshot that the node has verified. `announced_snapshot` is the newest that it has reported to its
-    /// peers.
+    /// The newest snapshot that the node has verified.
     snapshot: Index,
+    /// The newest snapshot that the node has reported to its peers.
     announced_snapshot: Index,
     /// The newest snapshot that was checked as a checkpoint.
     checkpoint: Index,
-    /// The sealed snapshot files that the node must keep until it has loaded a state. `None` if it is not waiting for a
-    /// state.
+    /// The sealed snapshot files that the node must keep until its state machine is loaded. `None` once the state
+    /// machine is loaded.
     required_snapshots: Option<Vec<File>>,
     has_had_state: bool,
-    /// The furthest durable log position since the last truncation. `log_resets` counts the truncations and installs
-    /// before that.
+    /// The furthest durable log position since the last truncation.
     highest_durable: LastEntry,
+    /// The number of truncations, installs and replaced slots at the last check.
     log_resets: u64,
     vote: Option<(Epoch, MemberId)>,
     /// On a leader, the epoch and match index of each other member at the last check.
@@ -62,13 +62,13 @@ pub struct Oracles {
     /// Batches that the leader of their own epoch has appended.
     proposed_batches: BTreeSet<(Index, Chain)>,
     views: BTreeMap<NodeId, NodeView>,
-    /// The last base of each replaced disk. Delayed messages may still refer to it.
+    /// The last base of each replaced disk. Delayed messages may still refer to that base.
     bases: BTreeMap<NodeId, Index>,
-    /// The newest snapshot that each node has had. It still counts after the disk is replaced.
+    /// The newest snapshot that each node has had. The snapshot still counts after the disk is replaced.
     snapshots: BTreeMap<NodeId, Index>,
     /// Configurations that some leader has used for quorums, by log index.
     configs: BTreeMap<Index, Membership>,
-    /// For each node, a read view of the registers that includes evicted leaves, and its age in checkpoints.
+    /// For each node, a read view of the registers and the view's age in checkpoints. The view includes evicted leaves.
     read_views: BTreeMap<NodeId, Option<(quorate_state::Table, u8)>>,
     /// State digests by index.
     digests: BTreeMap<Index, (NodeId, u128)>,
@@ -308,15 +308,15 @@ impl Oracles {
             view.announced_snapshot = view.announced_snapshot.max(replica.snapshot_index());
         }
         let awaits_state = (replica.is_loading_state() || replica.is_stateless()) && !replica.is_resetting_log();
-        // The node must keep only sealed snapshots. It may delete partly fetched ones.
+        // Only sealed snapshots are required. The node may delete partly fetched snapshots.
         let snapshots = contents.iter().rev().take_while(|(file, _)| file.snapshot_index().is_some());
-        // A node that has dropped its state to fetch a peer's state must keep only its newest snapshot.
+        // A node that has dropped its state to fetch a peer's state needs to keep only its newest snapshot.
         view.has_had_state |= !replica.is_loading_state() && !replica.is_stateless();
         let (newest, has_dropped_state) = (view.snapshot, view.has_had_state);
         let is_required = |file: &File| !has_dropped_state || file.snapshot_index() == Some(newest);
-        let files =
+        let sealed_files =
             || snapshots.filter(|(_, image)| is_sealed(image)).map(|(file, _)| *file).filter(is_required).collect();
-        view.required_snapshots = awaits_state.then(|| view.required_snapshots.take().unwrap_or_else(files));
+        view.required_snapshots = awaits_state.then(|| view.required_snapshots.take().unwrap_or_else(sealed_files));
         let mut required_snapshots = view.required_snapshots.iter().flatten();
         if let Some(deleted_file) = required_snapshots.find(|file| !contents.contains_key(file)) {
             bail!("20: node {node_id} removed {deleted_file} before it had loaded a state");
@@ -383,8 +383,8 @@ impl Oracles {
 
     /// Invariant 10: all nodes have the same state at the same index.
     pub fn check_digest(&mut self, node: NodeId, index: Index, digest: u128) -> Result<()> {
-        let (other, first_digest) = *self.digests.entry(index).or_insert((node, digest));
-        ensure!(digest == first_digest, "10: at {index} the states of nodes {other} and {node} differ");
+        let (other_node, first_digest) = *self.digests.entry(index).or_insert((node, digest));
+        ensure!(digest == first_digest, "10: at {index} the states of nodes {other_node} and {node} differ");
         Ok(())
     }
 }

@@ -2,8 +2,8 @@
 //! members, and some use a member's id with another incarnation. They send random replica messages with arbitrary
 //! epochs. For outsiders that know the cluster secret, see `impostors`.
 //!
-//! These worlds also partition a voter during several membership changes and need its vote afterwards. The rules that
-//! reject outsiders must not lock out such a voter.
+//! These worlds also partition a voter during several membership changes and then require its vote for an election. The
+//! rules that reject outsiders must not lock out such a voter.
 
 use std::sync::Arc;
 
@@ -147,23 +147,23 @@ impl World {
 }
 
 /// Generates a random replica message, with plausible or impossible indexes and epochs.
-fn random_message(rng: &mut Rng, sender: MemberId, promised: Epoch, last: Index) -> Msg {
+fn random_message(rng: &mut Rng, sender: MemberId, promised: Epoch, last_index: Index) -> Msg {
     let epoch = match rng.below(4) {
         0 => promised,
         1 => Epoch(promised.0 + rng.between(1, 3)),
         2 => Epoch(FORGED_EPOCH_MIN + rng.below(FORGED_EPOCH_MIN)),
         _ => Epoch(u64::MAX - rng.below(1 << 62)),
     };
-    let index = Index(last.0.saturating_sub(3) + rng.below(6));
-    let last_entry = LastEntry { epoch, index: Index(last.0 + 1_000) };
+    let index = Index(last_index.0.saturating_sub(3) + rng.below(6));
+    let last_entry = LastEntry { epoch, index: Index(last_index.0 + 1_000) };
     let (read_round, granted) = (rng.below(1_000), rng.chance(0.9));
     let ids: Vec<(u8, u64)> = (0..5).map(|_| (rng.below(3) as u8, rng.below(100))).collect();
     match rng.below(18) {
         0 => Msg::PreVote { epoch, last_entry },
         1 => Msg::PreVoteResponse { epoch, granted },
         2 | 3 => {
-            let (resolve_only, transfer) = (!granted, rng.chance(0.5));
-            Msg::Vote(Vote { epoch, last_entry, resolve_only, transfer, lost_index: Some(index) })
+            let (is_resolve_only, is_transfer) = (!granted, rng.chance(0.5));
+            Msg::Vote(Vote { epoch, last_entry, is_resolve_only, is_transfer, lost_index: Some(index) })
         }
         4 => Msg::VoteResponse {
             epoch,
@@ -181,14 +181,14 @@ fn random_message(rng: &mut Rng, sender: MemberId, promised: Epoch, last: Index)
             batches: vec![],
         }),
         7 => {
-            let (received, durable, snapshot) = (last, last, last);
+            let (received, durable, snapshot) = (last_index, last_index, last_index);
             Msg::AppendResponse { epoch, read_round, received, durable, snapshot, lease_ms: 900, capacity: 0 }
         }
         8 => Msg::AppendRejected { epoch, read_round, hint: index, hint_epoch: promised },
         9 => Msg::SnapshotOffer {
             epoch,
             is_leader: granted,
-            base: Base { index: Index(last.0 + 1_000), epoch, ..Base::default() },
+            base: Base { index: Index(last_index.0 + 1_000), epoch, ..Base::default() },
             length: quorate_replica::DELTA_LENGTH,
             config: Membership::with_voters(1),
             config_index: Index(1),

@@ -23,7 +23,7 @@ pub enum Phase {
     Healing,
     /// The clients have stopped, and all members must reach the same state.
     Converging,
-    /// Every copy of one batch is damaged. A node must report it, and no node may lead.
+    /// Every copy of one batch is damaged. A node must report the loss, and no node may lead.
     DataLoss,
     Finished,
 }

@@ -16,8 +16,8 @@ thread_local! {
     static STARTED_PROBES: RefCell<Vec<Probe>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Queues a probe in `STARTED_PROBES`. The queue is thread-local, because the door calls this through a function
-/// pointer and has no access to the world.
+/// Queues a probe in `STARTED_PROBES`. The queue is thread-local, because the door calls this function through a
+/// function pointer and has no access to the world.
 pub fn enqueue(probe: Probe) {
     STARTED_PROBES.with_borrow_mut(|probes| probes.push(probe));
 }
@@ -67,7 +67,7 @@ impl World {
         }
     }
 
-    /// If the connection fails, returns the error and whether the host responded.
+    /// Returns the connection error and whether the host responded, or `None` if the connection succeeds.
     fn connect_error(
         &mut self,
         node: NodeId,

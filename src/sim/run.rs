@@ -84,8 +84,12 @@ mod tests {
         for (scenario, seed) in
             scenarios.into_iter().flat_map(|scenario| seeds.clone().map(move |seed| (scenario, seed)))
         {
-            let (first, second) = (run(scenario, seed, false), run(scenario, seed, false));
-            assert_eq!((first.hash, &first.failure), (second.hash, &second.failure), "{scenario:?} {seed}");
+            let (first_run, second_run) = (run(scenario, seed, false), run(scenario, seed, false));
+            assert_eq!(
+                (first_run.hash, &first_run.failure),
+                (second_run.hash, &second_run.failure),
+                "{scenario:?} {seed}"
+            );
         }
     }
 }

@@ -47,8 +47,9 @@ impl World {
                         lost_requests.extend(tags.iter().filter_map(|tag| in_flight.reads.remove(tag)));
                     }
                     EdgeOut::OutcomesUnknown { below_sequence } => {
-                        let remaining = in_flight.commands.split_off(&below_sequence);
-                        lost_requests.extend(std::mem::replace(&mut in_flight.commands, remaining).into_values());
+                        let remaining_commands = in_flight.commands.split_off(&below_sequence);
+                        lost_requests
+                            .extend(std::mem::replace(&mut in_flight.commands, remaining_commands).into_values());
                     }
                     EdgeOut::Serving(is_serving) => process.is_serving = is_serving,
                     EdgeOut::MemberChangeResult { tag, outcome } => process.change_results.push((tag, outcome)),
@@ -61,7 +62,7 @@ impl World {
         }
         for (request_ref, outcome) in completed_requests {
             if outcome == Some(Reply::Stale) && !self.clients.is_waiting_for(request_ref) {
-                continue; // An abandoned request was applied after the client's next one.
+                continue; // An abandoned request was applied after the client's next request.
             }
             if outcome == Some(Reply::DiskFull) {
                 if self.clients.on_disk_full(request_ref) {

@@ -1,5 +1,5 @@
-//! ZooKeeper clients that test sessions against a full cluster (`--sessions`). Each has its own machine on the virtual
-//! network. They switch servers, go silent and reconnect while faults hit the nodes.
+//! ZooKeeper clients that test sessions against a full cluster (`--sessions`). Each client has its own machine on the
+//! virtual network. The clients switch servers, go silent and reconnect while faults hit the nodes.
 //!
 //! After the fault phase, the clients follow a script that random faults would rarely produce. Writes stop for a while.
 //! Then leadership moves, possibly with a write in flight, and moves back. Finally some clients go silent.
@@ -19,8 +19,8 @@ use crate::net::{ClientSocket, DialState, OwnedNetEvent, SocketEvent, VirtualNet
 use crate::phases::Phase;
 use crate::world::{Event, World};
 
-/// The timeout for connecting, longer than the network's own. It is needed because a server that dies while accepting
-/// never responds.
+/// The timeout of a connection attempt, which is longer than the network's dial timeout. A server that dies while it
+/// accepts the connection never responds.
 const CONNECT_TIMEOUT: Nanos = Nanos(5_000_000_000);
 
 /// A client and its socket.
@@ -64,8 +64,8 @@ pub struct SessionClients {
 }
 
 impl SessionClients {
-    /// Generates a configuration with several voters, so that a node can be partitioned from a majority. It disables
-    /// `Fault::ChangeMembers` and the epilogue.
+    /// Generates a configuration with several voters, so that a node can be partitioned from a majority. The
+    /// configuration disables `Fault::ChangeMembers` and the epilogue.
     pub fn random_swarm(rng: &mut Rng) -> SwarmConfig {
         let mut swarm = SwarmConfig::random_replicated(rng);
         swarm.enabled_faults.retain(|kind| *kind != Fault::ChangeMembers);
@@ -250,7 +250,8 @@ impl World {
         pool.oracle.on_contact(client.session.id, is_heartbeat, node, self.now, &self.machines, &self.net);
     }
 
-    /// Checks the session invariants after a node's turn. `has_sent_bytes` means that its edge sent bytes in that turn.
+    /// Checks the session invariants after a node's turn. `has_sent_bytes` is true if the node's edge sent bytes in
+    /// that turn.
     pub(crate) fn check_sessions(&mut self, node: NodeId, has_sent_bytes: bool) {
         let Some(pool) = &mut self.session_clients else { return };
         let machine = &self.machines[node];
@@ -275,13 +276,13 @@ impl World {
         self.machines.members().into_iter().try_for_each(|node| pool.check_final_state(&self.machines[node]))
     }
 
-    /// Advances the script and returns true when it has finished. The script starts once the cluster `has_recovered`
-    /// from the faults.
+    /// Advances the script and returns true when it has finished. The script does not start until `has_recovered` is
+    /// true.
     pub(crate) fn advance_script(&mut self, has_recovered: bool) -> bool {
         let Some(pool) = &self.session_clients else { return has_recovered };
         let (now, timeout, script_step) = (self.now, pool.timeout, pool.script_step);
         let elapsed = now.since(pool.step_started_at);
-        let next = match (script_step, self.leader()) {
+        let next_step = match (script_step, self.leader()) {
             (ScriptStep::NotStarted, Some(_)) if has_recovered => ScriptStep::WritesPaused,
             // Wait long enough that a new leader would expire the sessions if it counted from the last write.
             (ScriptStep::WritesPaused, Some(leader)) if elapsed > Nanos(timeout.0 * 2) => {
@@ -311,14 +312,14 @@ impl World {
             }
             (script_step, _) => script_step,
         };
-        if next == script_step {
-            return next == ScriptStep::Finished;
+        if next_step == script_step {
+            return next_step == ScriptStep::Finished;
         }
-        self.log(|| format!("session script: {next:?}"));
+        self.log(|| format!("session script: {next_step:?}"));
         let pool = self.session_clients.as_mut().expect("checked above");
-        pool.script_step = next;
+        pool.script_step = next_step;
         pool.step_started_at = now;
-        if next == ScriptStep::TransferringBack {
+        if next_step == ScriptStep::TransferringBack {
             // Two clients keep their connections open but stop sending.
             pool.clients.iter_mut().take(2).for_each(|slot| slot.silent_until = Nanos::MAX);
         }

@@ -24,17 +24,19 @@ macro_rules! stats {
 
 stats! {
     events,
-    /// The number of injected faults. `crashes` counts the processes that they killed.
+    /// The number of injected faults.
     faults,
+    /// The number of processes that faults have killed.
     crashes,
     crashes_in_recovery,
     halts,
-    /// Clusters that raised their feature level. `outdated_builds` counts the nodes that halted because their build did
-    /// not support the new level.
+    /// Clusters that raised their feature level.
     level_upgrades,
+    /// Nodes that halted because their build did not support the new feature level.
     outdated_builds,
-    /// Acknowledged operations. `unknown_outcomes` counts the operations whose outcome stayed unknown.
+    /// Acknowledged operations.
     acked_ops,
+    /// Operations whose outcome stayed unknown.
     unknown_outcomes,
     /// Writes rejected because no majority had disk space.
     rejected_disk_full,
@@ -148,7 +150,7 @@ impl Stats {
 
     /// Adds a process's counts when the process or the run ends.
     pub fn add_process(&mut self, core: &CoreStages) {
-        let counts = core.order.replica().stats;
+        let replica_stats = core.order.replica().stats;
         let checkpoints = &core.order.volume().checkpoints;
         self.checkpoints += checkpoints.completed.read();
         self.checkpoints_abandoned += checkpoints.abandoned.read();
@@ -156,21 +158,21 @@ impl Stats {
         self.evicted_leaves += checkpoints.evicted_leaves.read();
         self.repaired_leaves += checkpoints.repaired_leaves.read();
         self.received_bytes += checkpoints.received_bytes.read();
-        self.elections += counts.elections;
-        self.alarms += counts.alarms;
-        self.truncations += counts.truncations;
-        self.repaired_bodies += counts.repairs;
-        self.lost_slots_truncated += counts.lost_slots_truncated;
-        self.lost_slots_replaced += counts.lost_slots_replaced;
-        self.installs += counts.installs;
-        self.snapshots += counts.snapshots;
-        self.refetched_snapshots += counts.refetches;
-        self.member_changes += counts.config_changes;
-        self.read_races += counts.reads_rejected;
-        self.lease_reads += counts.lease_reads;
-        self.leader_down_hints += counts.leader_down_hints;
-        self.outsider_messages += counts.outsider_messages;
-        self.resends += counts.resends;
+        self.elections += replica_stats.elections;
+        self.alarms += replica_stats.alarms;
+        self.truncations += replica_stats.truncations;
+        self.repaired_bodies += replica_stats.repairs;
+        self.lost_slots_truncated += replica_stats.lost_slots_truncated;
+        self.lost_slots_replaced += replica_stats.lost_slots_replaced;
+        self.installs += replica_stats.installs;
+        self.snapshots += replica_stats.snapshots;
+        self.refetched_snapshots += replica_stats.refetches;
+        self.member_changes += replica_stats.config_changes;
+        self.read_races += replica_stats.reads_rejected;
+        self.lease_reads += replica_stats.lease_reads;
+        self.leader_down_hints += replica_stats.leader_down_hints;
+        self.outsider_messages += replica_stats.outsider_messages;
+        self.resends += replica_stats.resends;
         self.rejected_frames += core.peers.counters().malformed.read();
     }
 

@@ -1,4 +1,4 @@
-//! Faults that are timed to hit a node at a critical moment, which random timing would rarely do.
+//! Faults that hit a node at a critical moment. Randomly timed faults would rarely hit such moments.
 
 use quorate_base::ports::File;
 use quorate_base::{Epoch, Index, Nanos, NodeId, PAGE};
@@ -66,12 +66,12 @@ pub struct Trap {
     trigger: Trigger,
     action: FaultAction,
     /// How many more times the trap fires.
-    remaining: u32,
+    remaining_count: u32,
     /// The maximum delay between the trigger and the fault.
     max_delay_us: u64,
 }
 
-/// A replica's state at the last check. Triggers are detected by comparing it with the current state.
+/// A replica's state at the last check. A comparison with the current state detects the triggers.
 #[derive(Clone, Debug, Default)]
 pub struct ObservedState {
     boot: u64,
@@ -108,36 +108,36 @@ impl ObservedState {
     }
 
     /// Stores the new state and returns the triggers reached since the last check.
-    fn update(&mut self, current: ObservedState, replica: &Replica) -> Vec<Trigger> {
+    fn update(&mut self, current_state: ObservedState, replica: &Replica) -> Vec<Trigger> {
         let mut truncated_at = self.truncated_at.filter(|index| *index <= replica.last_index().next());
         let is_durable_again = truncated_at.is_some_and(|index| replica.durable() >= index);
-        if current.truncations > self.truncations {
+        if current_state.truncations > self.truncations {
             truncated_at = Some(replica.last_index().next());
         } else if is_durable_again {
             truncated_at = None;
         }
         let conditions = [
-            (Trigger::Truncated, current.truncations > self.truncations),
+            (Trigger::Truncated, current_state.truncations > self.truncations),
             (Trigger::DurableAfterTruncation, is_durable_again),
-            (Trigger::SnapshotInstalled, current.installs > self.installs),
-            (Trigger::Promised, current.promised > self.promised),
-            (Trigger::Campaigning, current.campaign_epoch > self.campaign_epoch),
-            (Trigger::Elected, current.leader_epoch > self.leader_epoch),
-            (Trigger::CommittedInEpoch, current.committed_epoch > self.committed_epoch),
-            (Trigger::ChangeProposed, current.pending_config > self.pending_config),
-            (Trigger::SnapshotSaved, current.snapshot > self.snapshot),
-            (Trigger::TimeoutNowSent, current.transfer_epoch > self.transfer_epoch),
+            (Trigger::SnapshotInstalled, current_state.installs > self.installs),
+            (Trigger::Promised, current_state.promised > self.promised),
+            (Trigger::Campaigning, current_state.campaign_epoch > self.campaign_epoch),
+            (Trigger::Elected, current_state.leader_epoch > self.leader_epoch),
+            (Trigger::CommittedInEpoch, current_state.committed_epoch > self.committed_epoch),
+            (Trigger::ChangeProposed, current_state.pending_config > self.pending_config),
+            (Trigger::SnapshotSaved, current_state.snapshot > self.snapshot),
+            (Trigger::TimeoutNowSent, current_state.transfer_epoch > self.transfer_epoch),
         ];
-        let is_same_boot = current.boot == self.boot;
-        *self = ObservedState { truncated_at, ..current };
+        let is_same_boot = current_state.boot == self.boot;
+        *self = ObservedState { truncated_at, ..current_state };
         conditions.into_iter().filter(|(_, has_fired)| *has_fired && is_same_boot).map(|(trigger, _)| trigger).collect()
     }
 }
 
 impl World {
-    fn set_trap(&mut self, trigger: Trigger, action: FaultAction, remaining: u32) {
+    fn set_trap(&mut self, trigger: Trigger, action: FaultAction, remaining_count: u32) {
         let max_delay_us = 1 << self.fault_rng.between(0, 12);
-        self.traps.push(Trap { trigger, action, remaining, max_delay_us });
+        self.traps.push(Trap { trigger, action, remaining_count, max_delay_us });
     }
 
     /// Fires the traps for the triggers that this node has just reached.
@@ -150,8 +150,8 @@ impl World {
         for trigger in triggers {
             let Some(index) = self.traps.iter().position(|trap| trap.trigger == trigger) else { continue };
             let Trap { action, max_delay_us, .. } = self.traps[index];
-            self.traps[index].remaining -= 1;
-            if self.traps[index].remaining == 0 {
+            self.traps[index].remaining_count -= 1;
+            if self.traps[index].remaining_count == 0 {
                 self.traps.remove(index);
             }
             self.log(|| format!("node {node} has reached {trigger:?}: {action:?}"));
@@ -202,8 +202,8 @@ impl World {
     pub(super) fn trap_new_leaders(&mut self) {
         let trigger = *self.fault_rng.pick(&[Trigger::Elected, Trigger::CommittedInEpoch]);
         let action = *self.fault_rng.pick(&[FaultAction::PowerLoss, FaultAction::Isolate]);
-        let remaining = self.fault_rng.between(1, 3) as u32;
-        self.set_trap(trigger, action, remaining);
+        let remaining_count = self.fault_rng.between(1, 3) as u32;
+        self.set_trap(trigger, action, remaining_count);
     }
 
     /// Sets a trap that may stop a leader before it commits a membership change.
@@ -222,7 +222,7 @@ impl World {
             self.trap_new_leaders();
         }
         if self.fault_rng.chance(0.5) {
-            // Kill the new leader just when the old one returns.
+            // Kill the new leader just when the old leader returns.
             self.schedule(duration, Event::LeaderFault(FaultAction::PowerLoss));
         }
     }
@@ -268,7 +268,7 @@ impl World {
         self.send_admin_request(leader, AdminRequest::TransferLeadership(transferee));
     }
 
-    /// Delays `node`'s messages to the leader while the others hold two elections without it.
+    /// Delays `node`'s messages to the leader while the other nodes hold two elections.
     pub(super) fn delay_follower_messages(&mut self, node: NodeId, leader: NodeId) {
         if node == leader {
             return;
@@ -276,9 +276,9 @@ impl World {
         let duration = self.random_election_window();
         let until = self.now.plus(duration);
         self.net.stall(node, leader, until);
-        let others = self.machines.ids_where(|machine| machine.id != node);
-        let outbound_links = others.iter().filter(|&&id| id != leader).map(|&id| (node, id));
-        let links = others.iter().map(|&id| (id, node)).chain(outbound_links).collect();
+        let other_nodes = self.machines.ids_where(|machine| machine.id != node);
+        let outbound_links = other_nodes.iter().filter(|&&id| id != leader).map(|&id| (node, id));
+        let links = other_nodes.iter().map(|&id| (id, node)).chain(outbound_links).collect();
         self.cut_links(links, duration.plus(Nanos::from_millis(self.swarm.election_timeout_ms)));
         self.send_admin_request(leader, AdminRequest::TransferLeadership(None));
         self.schedule(Nanos(duration.0 / 2), Event::FaultStep(FaultStep::TransferBack(leader)));
@@ -287,17 +287,17 @@ impl World {
     /// Step 1 of `Fault::ForgottenLease`: pauses the clients, so that all logs become equal.
     pub(super) fn begin_lease_fault(&mut self, leader: NodeId) {
         let is_running_follower = |id: &NodeId| *id != leader && self.machines[*id].process.is_some();
-        let others: Vec<NodeId> = (1..=self.swarm.voters).map(NodeId).filter(is_running_follower).collect();
-        if others.len() + 1 < usize::from(self.swarm.voters) {
+        let followers: Vec<NodeId> = (1..=self.swarm.voters).map(NodeId).filter(is_running_follower).collect();
+        if followers.len() + 1 < usize::from(self.swarm.voters) {
             return;
         }
-        let follower = *self.fault_rng.pick(&others);
+        let follower = *self.fault_rng.pick(&followers);
         self.quiet_until = self.now.plus(Nanos::from_millis(50 + 5 * self.swarm.election_timeout_ms));
         self.schedule(Nanos::from_millis(50), Event::FaultStep(FaultStep::PartitionFollower(leader, follower)));
     }
 
-    /// Step 2: partitions one follower from the leader. That follower will campaign, and the others will reject its
-    /// vote requests.
+    /// Step 2: partitions one follower from the leader. That follower will campaign, and the other followers will
+    /// reject its vote requests.
     pub(super) fn partition_follower(&mut self, leader: NodeId, follower: NodeId) {
         let timeout_ms = self.swarm.election_timeout_ms;
         self.cut_links(vec![(leader, follower), (follower, leader)], Nanos::from_millis(4 * timeout_ms));
@@ -330,8 +330,8 @@ impl World {
     // Disk faults.
 
     pub(super) fn corrupt_tail(&mut self, node: NodeId) {
-        // Damage only a committed batch. An uncommitted one may have no other copy, so its outcome could never be
-        // determined.
+        // Damage only a committed batch. An uncommitted batch may have no other copy, and the cluster could then never
+        // determine its outcome.
         let commit_index = self.oracles.commit_index();
         let index = self.machines[node].replica().map(|replica| replica.durable().min(commit_index));
         if index.is_some_and(|index| self.corrupt_batch(node, index, false)) {
@@ -358,14 +358,15 @@ impl World {
     /// Corrupts a node's base snapshot, if the disk's `FaultAtlas` allows that damage and all other nodes are healthy.
     /// Returns false if no node qualifies.
     pub(super) fn corrupt_snapshot(&mut self) -> bool {
-        let base = |node: NodeId| Some(self.machines[node].replica()?.log().base().index).filter(|index| index.0 > 0);
+        let base_of =
+            |node: NodeId| Some(self.machines[node].replica()?.log().base().index).filter(|index| index.0 > 0);
         let is_eligible = |&(node, index): &(NodeId, Index)| {
             let disk = &self.machines[node].disk;
             disk.can_damage(File::Snapshot(index), 0, PAGE) && self.are_others_healthy(node)
         };
         let all_nodes = (1..=self.swarm.voters).map(NodeId);
         let candidates: Vec<(NodeId, Index)> =
-            all_nodes.filter_map(|node| Some((node, base(node)?))).filter(is_eligible).collect();
+            all_nodes.filter_map(|node| Some((node, base_of(node)?))).filter(is_eligible).collect();
         if candidates.is_empty() {
             return false;
         }

@@ -66,9 +66,9 @@ fn change_members(world: &mut World, node: NodeId, change: MemberChange) -> Chan
     process.change_results.clear();
     process.edges[0].to_order.send(EdgeIn::MemberChange { tag: 0, change });
     world.wake(node, Nanos(0));
-    let result = |world: &World| Some(world.machines[node].process.as_ref()?.change_results.first()?.1);
-    run_until(world, "the change has a result", |world| result(world).is_some());
-    result(world).unwrap()
+    let first_outcome = |world: &World| Some(world.machines[node].process.as_ref()?.change_results.first()?.1);
+    run_until(world, "the change has a result", |world| first_outcome(world).is_some());
+    first_outcome(world).unwrap()
 }
 
 /// Regression: the removed leader's response was lost or ignored. The change succeeded, but after five seconds the
@@ -78,33 +78,33 @@ fn a_follower_reports_the_removal_of_the_leader() {
     for seed in 1..=4 {
         let mut world = serving_world(seed);
         let leader = world.leader().expect("the cluster has a leader");
-        let other = NodeId(leader.0 % 3 + 1);
+        let follower = NodeId(leader.0 % 3 + 1);
         let change = MemberChange::Remove { node: leader };
-        assert_eq!(change_members(&mut world, other, change), ChangeOutcome::Done, "seed {seed}");
+        assert_eq!(change_members(&mut world, follower, change), ChangeOutcome::Done, "seed {seed}");
     }
 }
 
-/// Regression: for a moment after a new node reported ready, it could not be promoted and blocked the addition of the
-/// next node.
+/// Regression: a new node that had just reported ready could not be promoted yet, and blocked the addition of the next
+/// node.
 #[test]
 fn a_ready_learner_can_be_promoted_immediately() {
-    let [fourth, fifth] = [4, 5].map(NodeId);
+    let [node_4, node_5] = [4, 5].map(NodeId);
     for (seed, is_voter) in [(1, false), (2, true), (3, false), (4, true)] {
         let mut world = serving_world(seed);
         let address = |node| net::address(node).to_string();
         let add = |node, is_voter| MemberChange::Add { node, address: address(node), is_voter };
-        assert_eq!(change_members(&mut world, NodeId(1), add(fourth, is_voter)), ChangeOutcome::Done);
-        world.machines[fourth].should_run = true;
-        world.format(fourth, Membership::default());
-        world.start_after(fourth, Nanos(0));
+        assert_eq!(change_members(&mut world, NodeId(1), add(node_4, is_voter)), ChangeOutcome::Done);
+        world.machines[node_4].should_run = true;
+        world.format(node_4, Membership::default());
+        world.start_after(node_4, Nanos(0));
         run_until(&mut world, "the node is ready", |world| {
-            let Some(process) = &world.machines[fourth].process else { return false };
+            let Some(process) = &world.machines[node_4].process else { return false };
             let status = process.core.order.status(world.now);
             // The same condition as in `/readyz`.
             status.serving && status.is_bootstrapped && status.leader_commit.0.saturating_sub(status.applied.0) <= 100
         });
-        let next = if is_voter { add(fifth, false) } else { MemberChange::Promote { node: fourth } };
-        assert_eq!(change_members(&mut world, NodeId(2), next), ChangeOutcome::Done, "seed {seed}");
+        let next_change = if is_voter { add(node_5, false) } else { MemberChange::Promote { node: node_4 } };
+        assert_eq!(change_members(&mut world, NodeId(2), next_change), ChangeOutcome::Done, "seed {seed}");
     }
 }
 
@@ -158,7 +158,7 @@ fn a_leader_whose_disk_fails_is_replaced() {
 }
 
 /// All members are killed and one restarts. It must apply the batches that it knew to be committed, even without a
-/// leader. Regression: it knew only the commit index of the last election, and showed an empty state.
+/// leader. Regression: the node knew only the commit index of the last election, and showed an empty state.
 #[test]
 fn an_isolated_member_knows_its_commit_index() {
     for seed in 1..=8 {
@@ -166,13 +166,13 @@ fn an_isolated_member_knows_its_commit_index() {
         let deadline = world.now.plus(Nanos::from_millis(1_000));
         world.quiet_until = deadline;
         run_until(&mut world, "time passes", |world| world.now > deadline);
-        let committed = world.oracles.commit_index();
+        let commit_index = world.oracles.commit_index();
         (1..=3).for_each(|id| world.kill(NodeId(id), seed % 2 == 0));
         world.start_after(NodeId(2), Nanos::from_millis(10));
         let deadline = world.now.plus(Nanos::from_millis(500));
         run_until(&mut world, "the node has started", |world| world.now > deadline);
         let applied = process_of(&world, NodeId(2)).core.apply.applied();
-        assert!(applied >= committed, "seed {seed}: {applied} of {committed}");
+        assert!(applied >= commit_index, "seed {seed}: {applied} of {commit_index}");
         assert_eq!(world.leader(), None);
     }
 }
@@ -206,8 +206,8 @@ fn a_leader_whose_log_stays_full_is_replaced() {
 #[test]
 fn an_old_disk_copy_is_accepted_after_all_nodes_restart() {
     let serve = |world: &mut World| {
-        let target = world.clients.acked_count + 60;
-        run_until(world, "clients are served", |world| world.clients.acked_count > target);
+        let target_acks = world.clients.acked_count + 60;
+        run_until(world, "clients are served", |world| world.clients.acked_count > target_acks);
     };
     for seed in 1..=6 {
         let mut world = fault_free_world(seed, 3);
@@ -215,7 +215,7 @@ fn an_old_disk_copy_is_accepted_after_all_nodes_restart() {
         world.swarm.fault_count = 0;
         world.stats.crashes = 1;
         serve(&mut world);
-        let copy = world.machines[NodeId(2)].disk.capture_image();
+        let disk_image = world.machines[NodeId(2)].disk.capture_image();
         world.kill(NodeId(2), false);
         world.start_after(NodeId(2), Nanos::from_millis(10));
         serve(&mut world);
@@ -226,7 +226,7 @@ fn an_old_disk_copy_is_accepted_after_all_nodes_restart() {
         });
         (1..=3).for_each(|id| world.kill(NodeId(id), true));
         world.oracles.forget(NodeId(2));
-        world.machines[NodeId(2)].disk.restore(copy);
+        world.machines[NodeId(2)].disk.restore(disk_image);
         (1..=3).for_each(|id| world.start_after(NodeId(id), Nanos::from_millis(10)));
         serve(&mut world);
         world.run();
@@ -242,17 +242,17 @@ fn leadership_is_stable_when_all_disks_are_full() {
         run_until(&mut world, "clients are served", |world| world.clients.acked_count > 0 && world.leader().is_some());
         (1..=3).for_each(|id| limit_disk(&mut world, NodeId(id), 0));
         run_until(&mut world, "all logs are full", |world| world.machines.replicas().all(Replica::is_log_full));
-        let epoch = |world: &World| world.machines.replicas().map(Replica::promised).max();
-        let (before, deadline) = (epoch(&world), world.now.plus(Nanos::from_millis(5_000)));
+        let highest_epoch = |world: &World| world.machines.replicas().map(Replica::promised).max();
+        let (epoch_before, deadline) = (highest_epoch(&world), world.now.plus(Nanos::from_millis(5_000)));
         let rejected_count = world.stats.rejected_disk_full;
         run_until(&mut world, "time passes", |world| world.now > deadline);
-        assert_eq!((epoch(&world), &world.failure), (before, &None), "seed {seed}");
+        assert_eq!((highest_epoch(&world), &world.failure), (epoch_before, &None), "seed {seed}");
         assert!(world.stats.rejected_disk_full > rejected_count, "seed {seed}: no write was rejected");
     }
 }
 
 /// One node loses a batch, another loses the snapshot that covers it, and the third never had either. Each loss alone
-/// is repairable, but the combination is not. Regression: no node halted, so none reported the problem.
+/// is repairable, but the combination is not. Regression: no node halted, so no node reported the problem.
 #[test]
 fn a_cluster_without_an_electable_node_reports_it() {
     let [log_holder, snapshot_holder, lagging_node] = [1, 2, 3].map(NodeId);
@@ -277,14 +277,14 @@ fn a_cluster_without_an_electable_node_reports_it() {
 fn world_with_data_loss(seed: u64, [log_holder, snapshot_holder, lagging_node]: [NodeId; 3]) -> Option<(World, Index)> {
     let mut world = fault_free_world(seed, 3);
     run_until(&mut world, "clients are served", |world| world.clients.acked_count > 100 && world.leader().is_some());
-    world.kill(lagging_node, false); // No power loss, which could tear the node's last batches.
+    world.kill(lagging_node, false); // A power loss could tear the node's last batches.
     let lagging_last_index = world.machines[snapshot_holder].replica()?.last_index();
     world.machines[log_holder].disk.options.latency_factor = 20;
-    let base = |world: &World, node| durable_base(process_of(world, node));
+    let base_of = |world: &World, node| durable_base(process_of(world, node));
     run_until(&mut world, "the two nodes must have different bases", |world| {
-        base(world, log_holder) > lagging_last_index && base(world, snapshot_holder) > base(world, log_holder)
+        base_of(world, log_holder) > lagging_last_index && base_of(world, snapshot_holder) > base_of(world, log_holder)
     });
-    let lost_index = base(&world, snapshot_holder);
+    let lost_index = base_of(&world, snapshot_holder);
     let location = world.machines[log_holder].process.as_ref()?.core.store.log().location(lost_index)?;
     world.kill(log_holder, true);
     world.kill(snapshot_holder, true);

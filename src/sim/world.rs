@@ -36,9 +36,9 @@ use crate::targeted_faults::{FaultAction, Trap};
 
 /// A node that runs more turns than this without sleeping is in a busy loop.
 const BUSY_TURNS_MAX: u32 = 20_000;
-/// Mixed into the seed, so that worlds with session clients differ from plain worlds.
+/// The salt for the seeds of worlds with session clients, which makes them differ from plain worlds.
 const SESSIONS_SEED_SALT: u64 = 0x7a6b << 32;
-/// Mixed into the seed of worlds with `Callers`, the simulated clients of the doors.
+/// The salt for the seeds of worlds with `Callers`, the simulated clients of the doors.
 const CALLERS_SEED_SALT: u64 = 0x6b76 << 32;
 /// The number of extra machines that may join the initial members.
 pub const SPARE_MACHINES: u8 = 2;
@@ -70,7 +70,7 @@ pub struct Trace {
     pub hash: u64,
     pub is_printed: bool,
     /// The last printed state of each node.
-    last_printed: [String; 16],
+    last_printed_states: [String; 16],
 }
 
 impl Trace {
@@ -106,10 +106,10 @@ pub struct World {
     pub(super) acked_before_phase: u64,
     /// The highest feature level that any node has reached.
     pub feature_level: u16,
-    /// Pending membership changes, in order. Each gives a node's new role, or `None` to remove the node.
+    /// Pending membership changes, in order. Each entry gives a node's new role, or `None` to remove the node.
     pub pending_changes: VecDeque<(NodeId, Option<Role>)>,
-    /// The node whose last batch was corrupted. The other disks must not fail, as one may hold the only copy (seed
-    /// 9313).
+    /// The node whose last batch was corrupted. The other disks must not fail, because one of them may hold the only
+    /// copy of that batch (seed 9313).
     pub(super) corrupted_node: Option<NodeId>,
     /// Clients start no operations before this time.
     pub quiet_until: Nanos,
@@ -249,10 +249,10 @@ impl World {
     pub fn format(&mut self, node: NodeId, config: Membership) {
         let params = self.swarm.params;
         let incarnation = self.next_incarnation(node);
-        // The first boot count may be lower than the previous disk's, as if the clock had gone back.
+        // The first boot count may be lower than that of the previous disk, as if the clock had gone back.
         let boot = BootCount(incarnation.0 >> 20);
-        let previous = std::mem::replace(&mut self.machines[node].incarnation, incarnation);
-        self.record_former_member(MemberId { id: node, incarnation: previous });
+        let previous_incarnation = std::mem::replace(&mut self.machines[node].incarnation, incarnation);
+        self.record_former_member(MemberId { id: node, incarnation: previous_incarnation });
         let disk = &mut self.machines[node].disk;
         disk.wipe();
         let options = std::mem::take(&mut disk.options);
@@ -466,9 +466,9 @@ impl World {
         self.trace.mix(commit << 32 ^ last << 8 ^ u64::from(node.0));
         if self.trace.is_printed {
             let text = describe(replica);
-            if self.trace.last_printed[usize::from(node.0)] != text {
+            if self.trace.last_printed_states[usize::from(node.0)] != text {
                 println!("{:>14.6}   node {node}: {text}", now.0 as f64 / 1e9);
-                self.trace.last_printed[usize::from(node.0)] = text;
+                self.trace.last_printed_states[usize::from(node.0)] = text;
             }
         }
         machine.busy_turns = if turn.has_more_work || turn.deadline <= local_now { machine.busy_turns + 1 } else { 0 };
@@ -506,7 +506,7 @@ impl World {
         self.machines.iter().find(has_stale_lease).map(|machine| machine.id)
     }
 
-    /// Checks the invariants on this node.
+    /// Checks the invariants after a turn of `node`.
     fn check_invariants(&mut self, node: NodeId) -> Result<()> {
         let Machine { process: Some(process), disk, .. } = &self.machines[node] else { return Ok(()) };
         let replica = process.replica();
@@ -517,8 +517,8 @@ impl World {
         if let Some(conflict) = &disk.write_conflict {
             bail!("7: node {node} writes to {conflict} while an earlier write to it is in flight");
         }
-        if let Some(other) = self.find_stale_leaseholder(node) {
-            bail!("9: node {node} leads, but node {other} still has a valid lease");
+        if let Some(old_leader) = self.find_stale_leaseholder(node) {
+            bail!("9: node {node} leads, but node {old_leader} still has a valid lease");
         }
         let epoch = replica.promised();
         ensure!(epoch.0 < FORGED_EPOCH_MIN, "6: node {node} has promised epoch {epoch}, which came from a non-member");
@@ -538,7 +538,7 @@ impl World {
             self.stats.uncommitted_batches_lost += 1;
             return self.enter_phase(Phase::Finished);
         } else if machine.max_level == self.swarm.feature_level && error.contains("start the newer release") {
-            // All other nodes have the newer build. This node restarts with it, too.
+            // All other nodes have the newer build, so this node restarts with the newer build too.
             self.feature_level = self.swarm.feature_level + 1;
             self.stats.outdated_builds += 1;
         } else if machine.disk.extent_store.is_restart_requested() {

@@ -133,7 +133,8 @@ impl<R> Session<R> {
         self.inbox.extend_from_slice(bytes);
     }
 
-    /// Takes the next complete frame from the received bytes. `is_alive` looks a session id up in the committed state.
+    /// Takes the next complete frame from the received bytes. `is_alive` returns whether the committed state contains a
+    /// session.
     pub fn next_frame(&mut self, now: Nanos, is_alive: impl Fn(u64) -> bool) -> Result<Option<Frame<R>>> {
         let next_frame = wire::take_frame(&self.inbox, u32::MAX >> 1).map_err(|error| anyhow!("{error}"))?;
         let Some((body, size)) = next_frame else { return Ok(None) };
@@ -170,8 +171,8 @@ impl<R> Session<R> {
             let path = reader.bytes().map_err(malformed)?.unwrap_or_default().to_vec();
             return Ok(Frame::Event { zxid, event_type, path });
         }
-        let (expected, request) = self.pending.pop_front().context("a response arrived without a request")?;
-        ensure!(xid == expected, "a response has xid {xid} instead of {expected}");
+        let (expected_xid, request) = self.pending.pop_front().context("a response arrived without a request")?;
+        ensure!(xid == expected_xid, "a response has xid {xid} instead of {expected_xid}");
         if zxid > 0 {
             ensure!(zxid as u64 >= self.last_zxid, "13: the zxid went back from {} to {zxid}", self.last_zxid);
             self.last_zxid = zxid as u64;

@@ -3,7 +3,7 @@ use quorate_journal::BatchBuilder;
 
 use super::*;
 
-fn samples() -> Vec<Msg> {
+fn sample_messages() -> Vec<Msg> {
     let mut builder = BatchBuilder::default();
     builder.push(&[1; 64], 1);
     let batch = builder.seal(ClusterId(1), Epoch(2), Index(3), Chain(4), 0, 5, Nanos(6));
@@ -14,8 +14,8 @@ fn samples() -> Vec<Msg> {
         Msg::Vote(Vote {
             epoch: Epoch(5),
             last_entry,
-            resolve_only: false,
-            transfer: true,
+            is_resolve_only: false,
+            is_transfer: true,
             lost_index: Some(Index(3)),
         }),
         Msg::VoteResponse {
@@ -24,8 +24,8 @@ fn samples() -> Vec<Msg> {
             report: LogReport {
                 last_entry,
                 first_unknown: Some(Index(8)),
-                torn: true,
-                stateless: true,
+                is_torn: true,
+                is_stateless: true,
                 slot: Some((Index(9), SlotReport::Torn)),
             },
         },
@@ -83,9 +83,9 @@ fn samples() -> Vec<Msg> {
 #[test]
 fn messages_round_trip() {
     let mut bytes = Vec::new();
-    samples().iter().for_each(|msg| msg.encode(&mut bytes));
+    sample_messages().iter().for_each(|msg| msg.encode(&mut bytes));
     let mut input = &bytes[..];
-    for msg in samples() {
+    for msg in sample_messages() {
         let decoded_msg = Msg::decode(&mut input).unwrap().unwrap();
         assert_eq!(format!("{decoded_msg:?}"), format!("{msg:?}"));
     }
@@ -95,26 +95,26 @@ fn messages_round_trip() {
 /// Unknown fields and kinds from a later release do not end the connection.
 #[test]
 fn unknown_fields_and_kinds_are_skipped() {
-    let frame = |fields: &[u8]| {
+    let encode_frame = |fields: &[u8]| {
         let length = (fields.len() as u32 + 8).to_le_bytes();
         let body = [&(fields.len() as u32).to_le_bytes()[..], fields].concat();
         let (length_crc, crc) = (checksum::crc32c(&length).to_le_bytes(), checksum::crc32c(&body).to_le_bytes());
         [&length[..], &length_crc, &crc, &body].concat()
     };
     let request = [&[11][..], &7u64.to_le_bytes()].concat();
-    let mut bytes = frame(&[KIND_MAX + 1, 5, 5]);
-    bytes.extend(frame(&[&request[..], b"more"].concat()));
+    let mut bytes = encode_frame(&[KIND_MAX + 1, 5, 5]);
+    bytes.extend(encode_frame(&[&request[..], b"more"].concat()));
     let mut input = &bytes[..];
     assert!(matches!(Msg::decode(&mut input), Ok(Some(Msg::BatchRequest { index: Index(7) }))));
     assert!(matches!(Msg::decode(&mut input), Ok(None)));
-    assert!(Msg::decode(&mut &frame(&request[..8])[..]).is_err(), "a required field is missing");
-    assert!(Msg::decode(&mut &frame(&[0])[..]).is_err());
+    assert!(Msg::decode(&mut &encode_frame(&request[..8])[..]).is_err(), "a required field is missing");
+    assert!(Msg::decode(&mut &encode_frame(&[0])[..]).is_err());
 }
 
 #[test]
 fn flipped_bit_is_rejected() {
     let mut rng = Rng::new(1);
-    for msg in samples() {
+    for msg in sample_messages() {
         let mut bytes = Vec::new();
         msg.encode(&mut bytes);
         for offset in 0..bytes.len() {

@@ -18,7 +18,7 @@ pub struct DiskState {
 }
 
 impl DiskState {
-    /// A disk whose log runs from `base` to `last`, and is intact below `first_missing`.
+    /// Creates the state of a disk whose log runs from `base` to `last`, and is intact below `first_missing`.
     pub fn recover(base: Index, last: Index, first_missing: Option<Index>) -> DiskState {
         let durable_index = first_missing.map_or(last, Index::prev);
         DiskState { durable_index, written_index: last, base, truncate_after: None }
@@ -87,7 +87,7 @@ impl DiskState {
     }
 }
 
-/// Tracks whether the superblock needs a write, and holds those of its values that are constant during a boot.
+/// Tracks whether the superblock needs a write. Also holds the superblock's values that are constant during a boot.
 #[derive(Clone, Debug)]
 pub struct SuperblockState {
     incarnation: Incarnation,
@@ -118,7 +118,7 @@ impl SuperblockState {
         self.is_dirty = true;
     }
 
-    /// Requests a write unless an earlier one already included the configuration at this index.
+    /// Requests a write unless an earlier write already included the configuration at this index.
     pub fn require_config(&mut self, index: Index) {
         self.is_dirty |= index > self.config_index;
     }
@@ -135,7 +135,7 @@ pub struct SpaceState {
     capacity: u64,
     is_full: bool,
     /// When the full log first rejected a batch, and when this node last requested a snapshot to replace the log.
-    /// `None` while no batch is being rejected.
+    /// `None` while the log rejects no batches.
     rejecting_since: Option<(Nanos, Nanos)>,
 }
 

@@ -49,8 +49,8 @@ impl FollowerState {
         self.epoch.dead_leader.is_none() && now.since(self.last_contact) < timeout
     }
 
-    /// The leader, if its process has ended: it announced its shutdown, or its port refused a connection. Its earlier
-    /// messages may still arrive, and must not count as contact.
+    /// The leader, if it has announced its shutdown or its port has refused a connection. The leader's earlier messages
+    /// may still arrive, and must not count as contact.
     pub fn dead_leader(&self) -> Option<NodeId> {
         self.epoch.dead_leader
     }
@@ -62,7 +62,7 @@ impl FollowerState {
         is_new
     }
 
-    /// Clears the dead mark of `id`, because a node that accepts a connection is running.
+    /// Stops treating `id` as a dead leader, because a node that accepts a connection is running.
     pub fn on_link_up(&mut self, id: NodeId) {
         self.epoch.dead_leader.take_if(|dead_leader| *dead_leader == id);
     }

@@ -14,7 +14,7 @@ pub struct Promise {
     epoch: Epoch,
     vote: Option<MemberId>,
     /// The epoch and the vote in the superblock.
-    on_disk: (Epoch, Option<MemberId>),
+    durable_promise: (Epoch, Option<MemberId>),
     /// The time since which a new promise or vote has been waiting for the disk.
     pending_since: Option<Nanos>,
     deferred_messages: Vec<(NodeId, Msg)>,
@@ -27,7 +27,7 @@ impl Promise {
         Promise {
             epoch: promised.max(last_epoch),
             vote: vote.filter(|_| last_epoch <= promised),
-            on_disk: (promised, vote),
+            durable_promise: (promised, vote),
             pending_since: None,
             deferred_messages: Vec::new(),
         }
@@ -42,17 +42,17 @@ impl Promise {
     }
 
     pub fn durable_epoch(&self) -> Epoch {
-        self.on_disk.0
+        self.durable_promise.0
     }
 
     /// Whether the superblock has the current epoch and vote.
     pub fn is_durable(&self) -> bool {
-        self.on_disk == (self.epoch, self.vote)
+        self.durable_promise == (self.epoch, self.vote)
     }
 
     /// Whether the superblock has a vote for `candidate` in the current epoch.
     pub fn has_durable_vote_for(&self, candidate: MemberId) -> bool {
-        self.on_disk == (self.epoch, Some(candidate))
+        self.durable_promise == (self.epoch, Some(candidate))
     }
 
     /// Whether a promise or vote of this boot is waiting for the disk.
@@ -90,13 +90,13 @@ impl Promise {
 
     /// Records that the store has written `hard_state` to the superblock.
     pub fn on_hard_state_saved(&mut self, hard_state: &HardState) {
-        let (saved, (previous, previous_vote)) = (hard_state.promised, self.on_disk);
-        assert!(saved >= previous, "the durable epoch fell from {previous} to {saved}");
-        assert!(saved <= self.epoch, "epoch {saved} was saved, but only {} was promised", self.epoch);
-        if saved == previous && previous_vote.is_some() {
-            assert_eq!(hard_state.vote, previous_vote, "the durable vote of epoch {saved} changed");
+        let (saved_epoch, (previous_epoch, previous_vote)) = (hard_state.promised, self.durable_promise);
+        assert!(saved_epoch >= previous_epoch, "the durable epoch fell from {previous_epoch} to {saved_epoch}");
+        assert!(saved_epoch <= self.epoch, "epoch {saved_epoch} was saved, but only {} was promised", self.epoch);
+        if saved_epoch == previous_epoch && previous_vote.is_some() {
+            assert_eq!(hard_state.vote, previous_vote, "the durable vote of epoch {saved_epoch} changed");
         }
-        self.on_disk = (hard_state.promised, hard_state.vote);
+        self.durable_promise = (hard_state.promised, hard_state.vote);
     }
 
     /// Returns the deferred messages and the time at which the wait began. The promise must be durable.

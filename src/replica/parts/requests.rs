@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use quorate_base::{Index, Nanos, NodeId};
 
-/// The maximum number of requests for batches that are remembered.
+/// The maximum number of pending batch requests.
 const BATCH_REQUESTS_MAX: usize = 64;
 
 /// The reads that this follower has forwarded to its leader, oldest first. Each is confirmed or failed exactly once.
@@ -20,10 +20,10 @@ impl ForwardedReads {
         self.0.front().is_some_and(|(_, sent_at)| now.since(*sent_at) > timeout)
     }
 
-    /// Removes the read `id`, or returns `None` if it is not pending. Responses arrive in order, so those for earlier
-    /// reads were lost with a connection. These reads are removed as well, and returned.
+    /// Removes the read `id`, or returns `None` if it is not pending. Also removes all earlier reads and returns their
+    /// ids. Responses arrive in order, so the responses to those reads were lost with a connection.
     pub fn confirm(&mut self, id: u64) -> Option<impl Iterator<Item = u64>> {
-        let position = self.0.iter().position(|(pending, _)| *pending == id)?;
+        let position = self.0.iter().position(|(pending_id, _)| *pending_id == id)?;
         Some(self.0.drain(..=position).take(position).map(|(id, _)| id))
     }
 
@@ -48,6 +48,6 @@ impl BatchRequests {
 
     /// Removes the requests for this batch, and returns their senders.
     pub fn take(&mut self, index: Index) -> Vec<NodeId> {
-        self.0.extract_if(.., |(_, requested)| *requested == index).map(|(from, _)| from).collect()
+        self.0.extract_if(.., |(_, requested_index)| *requested_index == index).map(|(from, _)| from).collect()
     }
 }

@@ -3,14 +3,15 @@
 use quorate_base::{Index, Nanos};
 use quorate_journal::message::Base;
 
-/// The snapshots on this disk, and whether a state has been loaded from one.
+/// The snapshots on this disk, and the progress of loading the state machine from them.
 ///
-/// The verified snapshots are sorted by index, without duplicates. None is pruned while the node has no state.
+/// The verified snapshots are sorted by index, without duplicates. `prune` removes nothing until the state machine has
+/// been loaded.
 #[derive(Clone, Debug, Default)]
 pub struct Snapshots {
     verified_bases: Vec<Base>,
-    /// Other snapshots that were on the disk at the start. Until a state is loaded, any of them may be the only usable
-    /// one.
+    /// The snapshots other than the base that were on the disk at startup. They are kept until the state is loaded,
+    /// because any of them may be the only intact snapshot.
     leftovers: Vec<Index>,
     /// The snapshot that this node is writing.
     saving_index: Option<Index>,
@@ -21,7 +22,7 @@ pub struct Snapshots {
 }
 
 impl Snapshots {
-    /// The snapshots at startup. `is_stateless` is true if the snapshot at `base` is damaged.
+    /// Creates the list of snapshots at startup. `is_stateless` is true if the snapshot at `base` is damaged.
     pub fn recover(base: Base, is_stateless: bool, leftovers: Vec<Index>) -> Snapshots {
         let verified_bases = if base.index.0 > 0 && !is_stateless { vec![base] } else { Vec::new() };
         Snapshots { verified_bases, leftovers, is_stateless, ..Snapshots::default() }
@@ -57,13 +58,14 @@ impl Snapshots {
 
     /// Removes and returns redundant snapshots, which accumulate while the log is full or cannot be recycled. Keeps the
     /// oldest snapshot above `base` as the next base, and the newest for lagging followers.
-    pub fn prune(&mut self, base: Index, in_use: impl Fn(Index) -> bool) -> Vec<Index> {
+    pub fn prune(&mut self, base: Index, is_in_use: impl Fn(Index) -> bool) -> Vec<Index> {
         if self.is_loading || self.is_stateless {
-            return Vec::new(); // The state may still have to be loaded from any of them.
+            return Vec::new(); // The node may still need any of the snapshots to load its state.
         }
-        let newest = self.verified_bases.last().map(|snapshot| snapshot.index);
-        let next = self.verified_bases.iter().map(|snapshot| snapshot.index).find(|&index| index > base);
-        let should_keep = |index| index <= base || [next, newest].contains(&Some(index)) || in_use(index);
+        let newest_index = self.verified_bases.last().map(|snapshot| snapshot.index);
+        let next_index = self.verified_bases.iter().map(|snapshot| snapshot.index).find(|&index| index > base);
+        let should_keep =
+            |index| index <= base || [next_index, newest_index].contains(&Some(index)) || is_in_use(index);
         let pruned_bases = self.verified_bases.extract_if(.., |snapshot| !should_keep(snapshot.index));
         pruned_bases.map(|snapshot| snapshot.index).collect()
     }
@@ -157,9 +159,9 @@ pub struct Retention {
     min_match: Index,
     /// On the leader: the oldest snapshot that a follower is fetching.
     snapshot_in_transfer: Option<Index>,
-    /// How far back disk space allows the log to be retained. `lag_floor` is the lowest index kept for a lagging
-    /// member, and `fetch_floor` the lowest for a member that fetches a snapshot.
+    /// The lowest index that the disk has space to retain for a lagging member.
     lag_floor: Index,
+    /// The lowest index that the disk has space to retain for a member that fetches a snapshot.
     fetch_floor: Index,
 }
 

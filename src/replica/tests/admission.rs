@@ -35,7 +35,7 @@ fn epoch_raising_messages(epoch: Epoch) -> Vec<Msg> {
     let read_round = 1;
     vec![
         vote_request(epoch, last_entry, true),
-        Msg::Vote(Vote { epoch, last_entry, resolve_only: true, transfer: true, lost_index: None }),
+        Msg::Vote(Vote { epoch, last_entry, is_resolve_only: true, is_transfer: true, lost_index: None }),
         Msg::VoteResponse { epoch, granted: true, report: LogReport { last_entry, ..LogReport::default() } },
         Msg::Append(Append { epoch, read_round, needs_response: true, ..Append::default() }),
         append_response(epoch, read_round, Index(1)),
@@ -60,8 +60,8 @@ fn non_member_cannot_raise_the_epoch() {
     cluster.change_config(|config| config.without_member(NodeId(4)));
     let leader = cluster.leader();
     let epoch_before = cluster.node(leader).promised();
-    let other_disk = MemberId { id: NodeId(leader.0 % 3 + 1), incarnation: Incarnation(77) };
-    for sender in [NODE_4, other_disk, MemberId { incarnation: Incarnation(9), ..NODE_4 }] {
+    let unknown_incarnation = MemberId { id: NodeId(leader.0 % 3 + 1), incarnation: Incarnation(77) };
+    for sender in [NODE_4, unknown_incarnation, MemberId { incarnation: Incarnation(9), ..NODE_4 }] {
         for epoch in [epoch_before.0 + 1, 1 << 30, 1 << 62, u64::MAX] {
             for msg in epoch_raising_messages(Epoch(epoch)) {
                 (1..=3).for_each(|id| cluster.deliver(NodeId(id), sender, msg.clone()));
@@ -108,7 +108,7 @@ fn a_node_that_missed_membership_changes_votes_for_new_members() {
         cluster.transfer_leadership(NodeId(3), NodeId(1)).unwrap();
         cluster.run(1_000);
     }
-    cluster.isolated = vec![NodeId(3)];
+    cluster.isolated_nodes = vec![NodeId(3)];
     for (new, old) in [(4, 2), (5, 1)] {
         cluster.change_config(|config| config.with_member(member(new, Role::Learner)));
         cluster.change_config(|config| config.with_member(member(new, Role::Voter)));
@@ -118,7 +118,7 @@ fn a_node_that_missed_membership_changes_votes_for_new_members() {
     assert!(leader >= NodeId(4), "{leader}");
     assert_eq!(cluster.node(NodeId(3)).config(), &Membership::with_voters(3));
     // Isolate the leader, so that a majority needs the voter that was down.
-    cluster.isolated = vec![NodeId(1), NodeId(2), leader];
+    cluster.isolated_nodes = vec![NodeId(1), NodeId(2), leader];
     cluster.reconnect_all();
     cluster.run(5_000);
     assert_eq!(cluster.leader(), NodeId(9 - leader.0));
@@ -144,7 +144,7 @@ fn forged_membership() -> Msg {
 }
 
 impl Cluster {
-    /// Whether node `to` serves or passes on any request by `from` for its log or state.
+    /// Whether node `to` accepts any request from node `from` for the log or the state.
     fn serves_data(&mut self, to: NodeId, from: MemberId) -> bool {
         let (now, node, index) = (self.now, self.node(to), Index(1));
         let epoch = node.promised();
@@ -169,7 +169,7 @@ impl Cluster {
     }
 
     fn isolate_node_3_and_add_voter(&mut self) {
-        self.isolated = vec![NodeId(3)];
+        self.isolated_nodes = vec![NodeId(3)];
         self.run(5_000);
         for role in [Role::Learner, Role::Voter] {
             self.change_config(|config| config.with_member(member(4, role)));
@@ -179,9 +179,9 @@ impl Cluster {
 
 #[test]
 fn a_forged_configuration_gives_no_access_to_the_log() {
-    for isolated in [vec![], vec![NodeId(3)]] {
+    for isolated_nodes in [vec![], vec![NodeId(3)]] {
         let mut cluster = cluster_with_keys();
-        cluster.isolated = isolated;
+        cluster.isolated_nodes = isolated_nodes;
         for id in (1..=3).map(NodeId).cycle().take(60) {
             cluster.deliver(id, NODE_4, forged_membership());
             assert!(!cluster.serves_data(id, NODE_4), "node {id}");
@@ -196,11 +196,12 @@ fn a_forged_configuration_does_not_make_a_leader_even_during_elections() {
     let mut cluster = cluster_with_keys();
     for round in 0..300 {
         if round % 100 == 50 {
-            cluster.isolated = vec![cluster.leader()];
+            cluster.isolated_nodes = vec![cluster.leader()];
         } else if round % 100 == 0 {
-            cluster.isolated.clear();
+            cluster.isolated_nodes.clear();
         }
-        let connected_nodes: Vec<NodeId> = (1..=3).map(NodeId).filter(|id| !cluster.isolated.contains(id)).collect();
+        let connected_nodes: Vec<NodeId> =
+            (1..=3).map(NodeId).filter(|id| !cluster.isolated_nodes.contains(id)).collect();
         cluster.run(100);
         for id in connected_nodes {
             cluster.deliver(id, NODE_4, forged_membership());
@@ -219,7 +220,7 @@ fn a_known_member_confirms_a_new_one_and_its_key() {
     cluster.run(1_000);
     // With another key, the same id and incarnation are rejected.
     cluster.node(NodeId(3)).set_key(NODE_4, key(9));
-    cluster.isolated.clear();
+    cluster.isolated_nodes.clear();
     cluster.reconnect_all();
     cluster.run(500);
     assert!(!cluster.node(NodeId(3)).config().contains(NODE_4) && !cluster.serves_data(NodeId(3), NODE_4));
@@ -233,7 +234,7 @@ fn a_node_that_reaches_no_known_member_needs_a_trusted_peer() {
     let mut cluster = cluster_with_keys();
     cluster.isolate_node_3_and_add_voter();
     cluster.change_config(|config| config.without_member(NodeId(2)));
-    cluster.isolated = vec![NodeId(1), NodeId(2)];
+    cluster.isolated_nodes = vec![NodeId(1), NodeId(2)];
     cluster.reconnect_all();
     cluster.run(10_000);
     assert!(cluster.try_propose(NODE_4.id).is_err());
@@ -248,12 +249,12 @@ fn a_node_that_reaches_no_known_member_needs_a_trusted_peer() {
 #[test]
 fn a_partitioned_node_does_not_follow_an_unconfirmed_leader() {
     let mut cluster = cluster_with_keys();
-    cluster.isolated = vec![NodeId(3)];
+    cluster.isolated_nodes = vec![NodeId(3)];
     assert!(!cluster.accepts_forged_config(NodeId(3), NODE_4));
 }
 
-/// Release 0.3.0 cannot confirm a new member. While a voter runs it, nodes accept a new member's own claim, or a
-/// rolling upgrade would stall.
+/// Release 0.3.0 cannot confirm a new member. While a voter runs that release, nodes accept a new member's own claim.
+/// Otherwise a rolling upgrade would stall.
 #[test]
 fn a_claim_is_enough_only_while_a_voter_runs_an_old_release() {
     for (max_level, level, is_accepted) in [(3, 3, true), (4, 3, false), (3, 4, false)] {
@@ -262,7 +263,7 @@ fn a_claim_is_enough_only_while_a_voter_runs_an_old_release() {
         cluster.node(NodeId(3)).on_hello(NODE_1, peer_state, None).unwrap();
         cluster.node(NodeId(3)).feature_level = level;
         cluster.exchange_keys();
-        cluster.isolated = vec![NodeId(3)];
+        cluster.isolated_nodes = vec![NodeId(3)];
         assert_eq!(cluster.accepts_forged_config(NodeId(3), NODE_4), is_accepted, "{max_level} {level}");
     }
 }
@@ -278,8 +279,8 @@ fn a_joining_node_follows_only_a_leader_that_its_trusted_peer_confirms() {
     for config in [old_config, Membership::default()] {
         *cluster.node(joiner) = cluster.new_replica(joiner, Incarnation(5), config, 5);
         cluster.exchange_keys();
-        for isolated in [vec![joiner], vec![]] {
-            cluster.isolated = isolated;
+        for isolated_nodes in [vec![joiner], vec![]] {
+            cluster.isolated_nodes = isolated_nodes;
             assert!(
                 !cluster.accepts_forged_config(joiner, removed_node) && !cluster.accepts_forged_config(joiner, NODE_4)
             );
@@ -295,10 +296,10 @@ fn a_new_member_is_authenticated_by_dialling_its_address() {
     for incarnation in [Incarnation::UNKNOWN, NODE_4.incarnation] {
         let mut cluster = cluster_with_keys();
         cluster.nodes[..3].iter_mut().for_each(|node| node.set_key(NODE_4, key(9)));
-        cluster.isolated = vec![NODE_4.id];
+        cluster.isolated_nodes = vec![NODE_4.id];
         cluster.change_config(|config| config.with_member(Member::new(NODE_4.id, incarnation, Role::Learner, "")));
-        for isolated in [vec![NODE_4.id], vec![]] {
-            cluster.isolated = isolated;
+        for isolated_nodes in [vec![NODE_4.id], vec![]] {
+            cluster.isolated_nodes = isolated_nodes;
             for id in (1..=3).map(NodeId) {
                 assert!(!cluster.accepts_forged_config(id, NODE_4) && !cluster.serves_data(id, NODE_4));
             }

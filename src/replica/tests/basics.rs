@@ -14,26 +14,26 @@ fn one_node_commits_alone() {
 
 #[test]
 fn three_nodes_elect_replicate_and_fail_over() {
-    let (mut cluster, first) = Cluster::with_leader(3);
+    let (mut cluster, first_leader) = Cluster::with_leader(3);
     for _ in 0..20 {
-        cluster.propose(first);
+        cluster.propose(first_leader);
     }
     cluster.run(300);
     assert!(cluster.nodes.iter().all(|node| node.commit() == Index(21) && node.durable() == Index(21)));
 
-    cluster.isolated = vec![first];
-    cluster.propose(first); // This batch reaches no other node.
+    cluster.isolated_nodes = vec![first_leader];
+    cluster.propose(first_leader); // This batch reaches no other node.
     cluster.run(4_000);
-    let second = cluster.leader();
-    assert_ne!(first, second);
-    assert!(!cluster.node(first).is_leader(), "a leader without a quorum steps down");
-    cluster.propose(second);
+    let second_leader = cluster.leader();
+    assert_ne!(first_leader, second_leader);
+    assert!(!cluster.node(first_leader).is_leader(), "a leader without a quorum steps down");
+    cluster.propose(second_leader);
     cluster.run(300);
 
-    cluster.isolated.clear();
+    cluster.isolated_nodes.clear();
     cluster.run(3_000);
     cluster.assert_converged();
-    assert_eq!(cluster.node(first).stats.truncations, 1);
+    assert_eq!(cluster.node(first_leader).stats.truncations, 1);
 }
 
 #[test]
@@ -48,12 +48,12 @@ fn connection_refused_triggers_immediate_election() {
 /// The other follower then did not yield either, and both waited for their election timeout.
 #[test]
 fn staggered_failure_detection_elects_immediately() {
-    for higher_first in [true, false] {
+    for is_descending in [true, false] {
         let (mut cluster, old_leader) = Cluster::with_leader(3);
-        cluster.isolated = vec![old_leader];
+        cluster.isolated_nodes = vec![old_leader];
         let now = cluster.now;
         let mut ids: Vec<NodeId> = other_nodes(3, old_leader).collect();
-        if higher_first {
+        if is_descending {
             ids.reverse();
         }
         for id in ids {
@@ -70,22 +70,22 @@ fn staggered_failure_detection_elects_immediately() {
 #[test]
 fn late_messages_of_a_dead_leader_are_ignored() {
     let (mut cluster, old_leader) = Cluster::with_leader(3);
-    let [first, second] = followers_of(old_leader);
+    let [first_follower, second_follower] = followers_of(old_leader);
     let now = cluster.now;
     cluster.propose(old_leader);
     cluster.node(old_leader).flush(now);
     let effects: Vec<Effect> = cluster.node(old_leader).poll_effects().collect();
-    cluster.isolated = vec![old_leader];
-    cluster.report_exit(first, old_leader);
+    cluster.isolated_nodes = vec![old_leader];
+    cluster.report_exit(first_follower, old_leader);
     cluster.run_until_idle();
     for effect in effects {
         if let Effect::Send { to, msg } = effect
-            && to == first
+            && to == first_follower
         {
-            cluster.node(first).on_message(now, member_id(old_leader.0), msg);
+            cluster.node(first_follower).on_message(now, member_id(old_leader.0), msg);
         }
     }
-    cluster.report_exit(second, old_leader);
+    cluster.report_exit(second_follower, old_leader);
     cluster.run_until_idle();
     assert_ne!(cluster.leader(), old_leader);
     assert_eq!(cluster.now, now, "no time has passed");
@@ -105,7 +105,7 @@ fn reads_are_confirmed_by_a_quorum_only() {
     assert_eq!(cluster.reads, expected);
 
     cluster.reads.clear();
-    cluster.isolated = vec![leader];
+    cluster.isolated_nodes = vec![leader];
     cluster.read(leader, 3);
     cluster.run(4_000);
     assert_eq!(cluster.reads, [(leader, 3, None)]);
@@ -148,7 +148,7 @@ fn deferred_read_fails_when_leader_steps_down() {
         cluster.nodes.iter().find(|node| node.is_leader() && node.node_id() != old_leader).expect("elected").node_id();
     assert!(cluster.node(new_leader).leader_epoch().is_none());
     cluster.read(new_leader, 7);
-    cluster.isolated = vec![old_leader, new_leader];
+    cluster.isolated_nodes = vec![old_leader, new_leader];
     cluster.run(3_000);
     assert_eq!(cluster.reads, [(new_leader, 7, None)]);
 }
@@ -170,10 +170,10 @@ fn a_damaged_batch_that_is_still_in_memory_is_written_back() {
 
 #[test]
 fn leadership_transfer_is_immediate() {
-    let (mut cluster, first) = Cluster::with_leader(3);
-    let transferee = cluster.node(first).best_transferee().unwrap();
-    cluster.propose(first);
-    cluster.transfer_leadership(first, transferee).unwrap();
+    let (mut cluster, old_leader) = Cluster::with_leader(3);
+    let transferee = cluster.node(old_leader).best_transferee().unwrap();
+    cluster.propose(old_leader);
+    cluster.transfer_leadership(old_leader, transferee).unwrap();
     cluster.run_until_idle();
     assert_eq!(cluster.leader(), transferee);
     assert!(cluster.node(transferee).promised() > Epoch(1));
@@ -212,14 +212,14 @@ fn a_learner_joins_and_becomes_a_voter() {
     assert!(cluster.node(follower).config().is_voter(sender));
 }
 
-/// Regression: the later of two repairs finished first, and everything up to it was acknowledged.
+/// Regression: the later of two repairs finished first, and the node acknowledged all batches up to the later slot.
 #[test]
 fn an_acknowledgement_waits_for_every_repair_before_it() {
     let (mut node, batches) = damaged_replica(&[], &[5, 7]);
     assert_eq!(node.durable(), Index(4));
     let effects = append_from_leader(&mut node, &batches[4..]);
-    let repairs = effects.iter().filter(|effect| matches!(effect, Effect::Store(StoreIn::Repair { .. }))).count();
-    assert_eq!(repairs, 2);
+    let repair_count = effects.iter().filter(|effect| matches!(effect, Effect::Store(StoreIn::Repair { .. }))).count();
+    assert_eq!(repair_count, 2);
     node.on_repaired(Nanos(2), Index(7));
     node.on_durable(Nanos(2), Index(8));
     assert_eq!(node.durable(), Index(4));
@@ -242,11 +242,11 @@ fn a_batch_lost_after_verification_is_requested_again() {
     node.on_damage(Nanos(4), Index(5));
     assert_eq!(node.log().first_unknown(), Some(Index(5)));
     let effects = append_from_leader(&mut node, &batches[3..4]);
-    let mut received = effects.iter().filter_map(|effect| match effect {
+    let mut received_indexes = effects.iter().filter_map(|effect| match effect {
         Effect::Send { msg: Msg::AppendResponse { received, .. }, .. } => Some(*received),
         _ => None,
     });
-    assert_eq!(received.next_back(), Some(Index(4)));
+    assert_eq!(received_indexes.next_back(), Some(Index(4)));
 }
 
 /// Regression: a completely unreadable slot was truncated and appended again. In between, the node reported a possibly
@@ -256,12 +256,12 @@ fn unreadable_log_tail_is_repaired_not_truncated() {
     let (mut node, batches) = damaged_replica(&[7, 8], &[]);
     let effects = append_from_leader(&mut node, &batches[6..]);
     assert!(!effects.iter().any(|effect| matches!(effect, Effect::Store(StoreIn::Truncate { .. }))), "{effects:?}");
-    let repairs = effects.iter().filter(|effect| matches!(effect, Effect::Store(StoreIn::Repair { .. }))).count();
-    assert_eq!((repairs, node.stats.truncations), (2, 0));
+    let repair_count = effects.iter().filter(|effect| matches!(effect, Effect::Store(StoreIn::Repair { .. }))).count();
+    assert_eq!((repair_count, node.stats.truncations), (2, 0));
 }
 
-/// Found by seeds 14, 26 and 166: a node that had joined became leader after all nodes had lost power. It knew no
-/// configuration for its first batches, and never committed again.
+/// Found by seeds 14, 26 and 166: a node that had joined became leader after all nodes had lost power. That node knew
+/// no configuration for its first batches, and never committed again.
 #[test]
 fn leader_without_bootstrap_config_commits() {
     let (mut cluster, leader) = Cluster::with_leader(3);
@@ -277,10 +277,10 @@ fn leader_without_bootstrap_config_commits() {
     let mut recovered = recovered_state(4, 0, intact_slots(&batches));
     recovered.configs = batches.into_iter().filter(|batch| batch.has_flag(quorate_journal::flag::CONFIG)).collect();
     let mut replica = restart(4, 3, recovered);
-    let others = [1, 2, 3].map(member_id);
+    let other_voters = [1, 2, 3].map(member_id);
     replica.on_tick(replica.deadline());
     let (epoch, last) = (Epoch(replica.promised().0 + 1), replica.last_index());
-    for from in others {
+    for from in other_voters {
         replica.on_message(Nanos(1), from, Msg::PreVoteResponse { epoch, granted: true });
     }
     let as_hard_state = |effect| match effect {
@@ -289,14 +289,14 @@ fn leader_without_bootstrap_config_commits() {
     };
     let hard_state = replica.poll_effects().filter_map(as_hard_state).next_back().expect("the node campaigns");
     replica.on_hard_state_saved(Nanos(2), &hard_state);
-    for from in others {
+    for from in other_voters {
         let report = LogReport { last_entry: LastEntry { epoch: Epoch(1), index: last }, ..LogReport::default() };
         replica.on_message(Nanos(3), from, Msg::VoteResponse { epoch, granted: true, report });
     }
     assert!(replica.is_leader());
     let end = replica.last_index();
     replica.on_durable(Nanos(4), end);
-    for from in others {
+    for from in other_voters {
         replica.on_message(Nanos(5), from, append_response(epoch, 1, end));
     }
     assert_eq!(replica.commit(), end);

@@ -41,7 +41,7 @@ fn without_a_leader_any_node_offers_a_snapshot() {
 /// Seed 52003770: a node moved its base past a lost batch that had added a member, and so never learnt of that member.
 #[test]
 fn possible_lost_config_change_blocks_rebase() {
-    let with_snapshot = |lost_headers: &[u64], lost_bodies: &[u64]| {
+    let replica_with_snapshot = |lost_headers: &[u64], lost_bodies: &[u64]| {
         let (mut node, _) = damaged_replica(lost_headers, lost_bodies);
         let base = base_at(&node, 6);
         node.on_snapshot_saved(Nanos(1), base);
@@ -49,9 +49,9 @@ fn possible_lost_config_change_blocks_rebase() {
         node.applied = base.index;
         (node, base)
     };
-    let (node, base) = with_snapshot(&[], &[3]);
+    let (node, base) = replica_with_snapshot(&[], &[3]);
     assert_eq!(node.next_base(0, false), Some(base), "the header shows that it was an ordinary batch");
-    let (mut node, base) = with_snapshot(&[3], &[]);
+    let (mut node, base) = replica_with_snapshot(&[3], &[]);
     assert_eq!(node.next_base(0, false), None);
     assert!(!node.rebase_past_lost_slot(Nanos(1)), "not even if no node can be elected");
 
@@ -86,22 +86,23 @@ fn a_single_node_reports_a_lost_snapshot() {
 fn full_log_rejects_membership_change() {
     let (mut cluster, leader) = Cluster::with_leader(3);
     let (node, now) = cluster.node_and_time(leader);
-    let with_learner = node.config().with_member(member(4, Role::Learner));
+    let config_with_learner = node.config().with_member(member(4, Role::Learner));
     node.on_log_full(now, true);
-    assert_eq!(node.propose_config(now, 0, &with_learner), Err(ProposeError::LogFull));
+    assert_eq!(node.propose_config(now, 0, &config_with_learner), Err(ProposeError::LogFull));
     node.on_log_full(now, false);
-    assert!(node.propose_config(now, 0, &with_learner).is_ok());
+    assert!(node.propose_config(now, 0, &config_with_learner).is_ok());
 }
 
-/// Seed 7028: a follower with a full log must eventually accept a batch that the leader cannot commit without it.
+/// Seed 7028: a follower with a full log must eventually accept a batch if the leader cannot commit without that
+/// follower.
 #[test]
 fn a_full_log_eventually_accepts_uncommitted_batches() {
     let (mut cluster, leader) = Cluster::with_leader(3);
-    let (others, now) = (followers_of(leader), cluster.now);
-    others.iter().for_each(|&id| cluster.node(id).on_log_full(now, true));
+    let (followers, now) = (followers_of(leader), cluster.now);
+    followers.iter().for_each(|&id| cluster.node(id).on_log_full(now, true));
     let index = cluster.propose(leader);
     cluster.run(900);
-    assert!(others.iter().all(|&id| cluster.node(id).last_index() < index));
+    assert!(followers.iter().all(|&id| cluster.node(id).last_index() < index));
     cluster.run(4_000);
     let leader = cluster.leader();
     assert!(cluster.node(leader).commit() >= index, "a follower must have accepted the batch");
@@ -166,15 +167,15 @@ fn a_stateless_node_leads_until_a_node_with_a_state_has_the_log() {
     assert!(index > Index(8) && cluster.nodes.iter().all(|node| node.commit() >= index));
 }
 
-/// Regression: a node that could not lead rejected the pre-vote of the node that could, because it had an equal log and
-/// a higher id.
+/// Regression: a node that could not lead rejected the pre-vote of an electable node, because their logs were equal and
+/// the rejecting node had the higher id.
 #[test]
 fn a_node_that_cannot_lead_yields() {
     let present = SlotState::Present;
     let mut cluster = Cluster::new(3);
     cluster.nodes[0] = replica_with_losses(1, 0, &[present; 8]);
     cluster.nodes[2] = replica_with_losses(3, 4, &[present; 4]);
-    cluster.isolated = vec![NodeId(2)];
+    cluster.isolated_nodes = vec![NodeId(2)];
     cluster.run(20_000);
     assert_eq!(cluster.leader(), NodeId(1));
 }
@@ -182,10 +183,10 @@ fn a_node_that_cannot_lead_yields() {
 /// Regression: if persisting a promise took longer than the election timeout, no election ever completed.
 #[test]
 fn slow_disks_elect_a_leader() {
-    for ms in [1_000, 3_000, 9_000] {
+    for delay_ms in [1_000, 3_000, 9_000] {
         let mut cluster = Cluster::new(3);
-        cluster.superblock_delay = Nanos::from_millis(ms);
-        cluster.run(ms * 12);
+        cluster.superblock_delay = Nanos::from_millis(delay_ms);
+        cluster.run(delay_ms * 12);
         cluster.leader();
     }
 }
@@ -211,11 +212,11 @@ fn election_deadlock_is_reported_once() {
     }
     // A deadlock with a different reason is reported again.
     let lines_before = cluster.log_lines.len();
-    cluster.isolated = vec![NodeId(3)];
+    cluster.isolated_nodes = vec![NodeId(3)];
     cluster.run(20_000);
     assert!(cluster.log_lines[lines_before].contains("node 3 does not respond"), "{:?}", cluster.log_lines);
     // Reconnect node 3 and give node 2 its state back, which ends the deadlock.
-    cluster.isolated.clear();
+    cluster.isolated_nodes.clear();
     cluster.nodes[1].snapshots.on_state_installed();
     cluster.run(20_000);
     assert!(cluster.nodes[1].is_leader());
@@ -226,17 +227,17 @@ fn election_deadlock_is_reported_once() {
 #[test]
 fn minority_does_not_report_election_deadlock() {
     let (mut cluster, leader) = Cluster::with_leader(3);
-    cluster.isolated = vec![leader, NodeId(leader.0 % 3 + 1)];
+    cluster.isolated_nodes = vec![leader, NodeId(leader.0 % 3 + 1)];
     cluster.run(20_000);
     assert!(cluster.log_lines.is_empty(), "{:?}", cluster.log_lines);
 }
 
-/// Regression: a node that had lost its base snapshot requested any snapshot. It was offered an unusable one from
-/// before the start of its log, and no newer one was made.
+/// Regression: a node that had lost its base snapshot requested any snapshot. The offered snapshot was older than the
+/// start of the node's log, and no peer wrote a newer snapshot.
 #[test]
 fn a_replacement_snapshot_must_reach_the_start_of_the_log() {
     let mut node = replica_with_losses(1, 4, &[SlotState::Present; 4]);
     node.on_tick(node.deadline());
-    let above = |msg: &Msg| if let Msg::SnapshotRequest { above, .. } = msg { Some(*above) } else { None };
-    assert_eq!(sent_messages(&mut node).iter().find_map(above), Some(Index(3)));
+    let requested_index = |msg: &Msg| if let Msg::SnapshotRequest { above, .. } = msg { Some(*above) } else { None };
+    assert_eq!(sent_messages(&mut node).iter().find_map(requested_index), Some(Index(3)));
 }

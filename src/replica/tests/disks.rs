@@ -36,7 +36,7 @@ fn follower_with_full_log_requests_snapshot() {
     assert!(cluster.node(leader).is_snapshot_requested(), "no existing snapshot is new enough for the follower");
 }
 
-/// Regression: a node whose snapshot turned out to be damaged during its election led without a state.
+/// Regression: a candidate found that its snapshot was damaged, but still became leader.
 #[test]
 fn a_candidate_that_loses_its_state_does_not_lead() {
     let (mut cluster, old_leader) = Cluster::with_leader(3);
@@ -119,8 +119,8 @@ fn non_members_do_not_displace_a_member() {
     assert!(node.on_hello(NODE_1, peer_state(80), None).is_err(), "the rollback must be detected");
 }
 
-/// Regression: a disk restored from an old copy voted again in an epoch that already had a leader. A follower then
-/// truncated, for the second leader, batches that it had acknowledged to the first.
+/// Regression: a disk restored from an old copy voted again in an epoch that already had a leader. The second leader
+/// then made a follower truncate batches that the follower had acknowledged to the first leader.
 #[test]
 fn a_node_halts_on_two_leaders_of_one_epoch() {
     let halt_reason = |effects: Vec<Effect>| {
@@ -139,10 +139,12 @@ fn a_node_halts_on_two_leaders_of_one_epoch() {
     let reason = halt_reason(node.poll_effects().collect()).unwrap();
     assert!(reason.contains("node 1 and node 3 both lead epoch 1") && reason.contains("replace"), "{reason}");
 
-    // After a restart the node does not know which leader it followed, but its log shows that it was another one.
+    // After a restart the node does not know which leader it followed, but its log shows that another node led this
+    // epoch.
     let (mut node, _) = damaged_replica(&[], &[]);
-    let other = BatchBuilder::default().seal(CLUSTER, Epoch(1), Index(8), batches[6].chain(), 0, 5, Nanos(9));
-    node.on_message(Nanos(1), second_leader, append_after(&batches[6], &[other]));
+    let conflicting_batch =
+        BatchBuilder::default().seal(CLUSTER, Epoch(1), Index(8), batches[6].chain(), 0, 5, Nanos(9));
+    node.on_message(Nanos(1), second_leader, append_after(&batches[6], &[conflicting_batch]));
     assert!(halt_reason(node.poll_effects().collect()).unwrap().contains("another node and node 3"));
 }
 
@@ -152,7 +154,7 @@ fn a_node_halts_on_two_leaders_of_one_epoch() {
 fn a_leader_that_announces_its_shutdown_is_replaced_at_once() {
     let (mut cluster, old_leader) = Cluster::with_leader(3);
     let (now, sender) = (cluster.now, cluster.node(old_leader).member_id());
-    cluster.isolated = vec![old_leader];
+    cluster.isolated_nodes = vec![old_leader];
     for id in other_nodes(3, old_leader) {
         cluster.node(id).on_message(now, sender, Msg::ShuttingDown);
     }

@@ -95,20 +95,20 @@ fn snapshot_in_transfer_is_retained_while_space_allows() {
 #[test]
 fn late_last_snapshot_part_blocks_appends() {
     let (mut node, batches) = damaged_replica(&[], &[]);
-    let last = &batches[7];
-    let next = BatchBuilder::default().seal(CLUSTER, Epoch(1), Index(9), last.chain(), 0, 5, Nanos(9));
+    let last_batch = &batches[7];
+    let next_batch = BatchBuilder::default().seal(CLUSTER, Epoch(1), Index(9), last_batch.chain(), 0, 5, Nanos(9));
     let base = base_beyond_log();
     node.on_message(Nanos(2), NODE_1, snapshot_offer(base));
     let after_timeout = Nanos(3 * node.options.timing.election_timeout.0);
-    node.on_message(after_timeout, NODE_1, append_after(last, &[]));
+    node.on_message(after_timeout, NODE_1, append_after(last_batch, &[]));
     finish_install(&mut node, after_timeout, base);
-    node.on_message(after_timeout, NODE_1, append_after(last, &[next]));
+    node.on_message(after_timeout, NODE_1, append_after(last_batch, &[next_batch]));
     let is_append = |effect| matches!(effect, Effect::Store(StoreIn::Append { .. }));
     assert!(!node.poll_effects().any(is_append));
 }
 
 /// Seed 48200508: a node with a damaged snapshot became leader while it loaded a peer's snapshot. It discarded the
-/// fetched file, and after loading the state it deleted its own snapshot too.
+/// fetched file, and also deleted its own snapshot after it had loaded the state.
 #[test]
 fn new_leader_keeps_the_snapshot_it_is_loading() {
     let (mut node, batches) = damaged_replica(&[], &[]);

@@ -11,9 +11,9 @@ pub fn key(id: u8) -> Fingerprint {
 impl Cluster {
     /// Gives every node the keys of all nodes, as if they had connected.
     pub(super) fn exchange_keys(&mut self) {
-        let voters: Vec<MemberId> = self.nodes.iter().map(Replica::member_id).collect();
+        let member_ids: Vec<MemberId> = self.nodes.iter().map(Replica::member_id).collect();
         for node in &mut self.nodes {
-            voters.iter().for_each(|&sender| node.set_key(sender, key(sender.id.0)));
+            member_ids.iter().for_each(|&sender| node.set_key(sender, key(sender.id.0)));
         }
     }
 
@@ -21,12 +21,12 @@ impl Cluster {
     pub(super) fn look_up_keys(&mut self, to: NodeId, members: Vec<(NodeId, String)>) {
         let now = self.now;
         for (id, address) in members {
-            if !self.isolated.contains(&id) {
+            if !self.isolated_nodes.contains(&id) {
                 let key = self.node(id).key;
                 self.node(to).on_key_report(now, KeyReport::Member { id, address, key });
             }
         }
-        if let Some(peer) = self.trusted_peer.filter(|peer| !self.isolated.contains(peer)) {
+        if let Some(peer) = self.trusted_peer.filter(|peer| !self.isolated_nodes.contains(peer)) {
             let (key, members) = (self.node(peer).key, self.node(peer).config().clone());
             self.node(to).on_key_report(now, KeyReport::Trusted { address: String::new(), key, members });
         }

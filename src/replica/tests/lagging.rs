@@ -7,17 +7,17 @@ use crate::peer::ReplicationMode;
 /// committed and applied.
 fn cluster_with_lagging_follower() -> (Cluster, NodeId, NodeId, NodeId) {
     let (mut cluster, leader) = Cluster::with_leader(3);
-    let [lagging_follower, other] = followers_of(leader);
-    cluster.isolated = vec![lagging_follower];
+    let [lagging_follower, other_follower] = followers_of(leader);
+    cluster.isolated_nodes = vec![lagging_follower];
     for _ in 0..40 {
         cluster.propose(leader);
     }
     cluster.run(300);
-    for id in [leader, other] {
+    for id in [leader, other_follower] {
         assert_eq!(cluster.node(id).commit(), Index(41));
         cluster.node(id).applied = Index(41);
     }
-    (cluster, leader, lagging_follower, other)
+    (cluster, leader, lagging_follower, other_follower)
 }
 
 /// Regression: batches read for a lagging follower were evicted first from a full cache, so every small message cost a
@@ -29,7 +29,7 @@ fn batches_read_for_lagging_follower_survive_full_cache() {
     cluster.node(leader).options.cache_bytes = 0;
     cluster.node(leader).evict(Index(41));
     assert!(cluster.node(leader).batch(Index(40)).is_none());
-    cluster.isolated.clear();
+    cluster.isolated_nodes.clear();
     cluster.run(3_000);
     assert_eq!(cluster.node(lagging_follower).last_index(), Index(41));
     assert!(cluster.fetch_count <= 2, "{} reads for 40 batches", cluster.fetch_count);
@@ -39,15 +39,15 @@ fn batches_read_for_lagging_follower_survive_full_cache() {
 /// up, so the leader waited forever.
 #[test]
 fn a_follower_that_ignores_an_offer_is_probed_again() {
-    let (mut cluster, leader, lagging_follower, other) = cluster_with_lagging_follower();
+    let (mut cluster, leader, lagging_follower, other_follower) = cluster_with_lagging_follower();
     let now = cluster.now;
-    cluster.save_snapshot(&[leader, other], 20);
+    cluster.save_snapshot(&[leader, other_follower], 20);
     cluster.run(300);
     let peer_index = cluster.node(leader).peers.iter().position(|peer| peer.id == lagging_follower).expect("a member");
-    cluster.node(leader).peers[peer_index].probe_from(Index(1)); // As if the follower had reported an empty log.
+    cluster.node(leader).peers[peer_index].probe_from(Index(1)); // Pretend that the follower has reported an empty log.
     cluster.node(leader).offer_snapshot(now, peer_index);
     cluster.run(10); // The offer does not arrive.
-    cluster.isolated.clear();
+    cluster.isolated_nodes.clear();
     cluster.run(10_000);
     assert_eq!(cluster.node(lagging_follower).last_index(), Index(41));
 }
@@ -56,8 +56,8 @@ fn a_follower_that_ignores_an_offer_is_probed_again() {
 /// heartbeat response made the leader treat the offer as lost.
 #[test]
 fn a_follower_has_one_timeout_to_fetch_a_requested_snapshot() {
-    let (mut cluster, leader, lagging_follower, other) = cluster_with_lagging_follower();
-    cluster.save_snapshot(&[leader, other], 20);
+    let (mut cluster, leader, lagging_follower, other_follower) = cluster_with_lagging_follower();
+    cluster.save_snapshot(&[leader, other_follower], 20);
     cluster.run(1_000); // The nodes learn of each other's snapshots.
     let (now, from) = (cluster.now, cluster.node(lagging_follower).member_id());
     let node = cluster.node(leader);
@@ -75,21 +75,21 @@ fn a_follower_has_one_timeout_to_fetch_a_requested_snapshot() {
 
 #[test]
 fn log_is_retained_for_lagging_member_while_space_allows() {
-    let (mut cluster, leader, _, other) = cluster_with_lagging_follower();
+    let (mut cluster, leader, _, other_follower) = cluster_with_lagging_follower();
     for index in [10, 20] {
-        cluster.save_snapshot(&[leader, other], index);
+        cluster.save_snapshot(&[leader, other_follower], index);
     }
     cluster.run(300);
-    for id in [leader, other] {
+    for id in [leader, other_follower] {
         let node = cluster.node(id);
         let next_base = |node: &Replica, has_space| node.next_base(0, has_space).map(|base| base.index);
         assert_eq!((next_base(node, true), next_base(node, false)), (None, Some(Index(20))), "node {id}");
         node.set_retention_floors(Index(10), Index(10)); // The disk has no space for batches up to index 10.
         assert_eq!(next_base(node, true), Some(Index(10)), "node {id}");
     }
-    cluster.isolated.clear();
+    cluster.isolated_nodes.clear();
     cluster.run(3_000);
-    for id in [leader, other] {
+    for id in [leader, other_follower] {
         assert_eq!(cluster.node(id).next_base(0, true).map(|base| base.index), Some(Index(20)), "node {id}");
     }
 }
@@ -97,9 +97,9 @@ fn log_is_retained_for_lagging_member_while_space_allows() {
 #[test]
 fn the_leader_tracks_the_free_space_of_a_majority() {
     let (mut cluster, leader) = Cluster::with_leader(3);
-    let [follower, other] = followers_of(leader);
+    let [follower, other_follower] = followers_of(leader);
     let quorum_capacity = |cluster: &mut Cluster, sizes: [u64; 3]| {
-        for (id, size) in [leader, follower, other].into_iter().zip(sizes) {
+        for (id, size) in [leader, follower, other_follower].into_iter().zip(sizes) {
             cluster.node(id).set_capacity(size);
         }
         cluster.run(1_000);
@@ -110,6 +110,6 @@ fn the_leader_tracks_the_free_space_of_a_majority() {
     assert_eq!(quorum_capacity(&mut cluster, [0, 800, 500]), 500, "the same holds for the leader's disk");
     assert_eq!(quorum_capacity(&mut cluster, [700, 0, 0]), 0);
     // An unreachable node counts as having no capacity.
-    cluster.isolated = vec![other];
+    cluster.isolated_nodes = vec![other_follower];
     assert_eq!(quorum_capacity(&mut cluster, [700, 0, 500]), 0);
 }

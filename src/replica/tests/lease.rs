@@ -16,8 +16,8 @@ impl Cluster {
         let leader = cluster.leader();
         let within_lease = Nanos(cluster.now.0 + 100 * NANOS_PER_MS);
         assert!(cluster.node(leader).has_lease(within_lease));
-        let mut others = other_nodes(3, leader);
-        (cluster, leader, std::array::from_fn(|_| others.next().unwrap()))
+        let mut followers = other_nodes(3, leader);
+        (cluster, leader, std::array::from_fn(|_| followers.next().unwrap()))
     }
 
     /// Whether `node_id` serves read `id` without any message from another node.
@@ -32,7 +32,7 @@ impl Cluster {
 #[test]
 fn a_leader_reads_locally_until_its_lease_expires() {
     let (mut cluster, leader, _) = Cluster::with_lease();
-    cluster.isolated = vec![leader];
+    cluster.isolated_nodes = vec![leader];
     assert!(cluster.serves_read_locally(leader, 1));
     cluster.now = Nanos(cluster.now.0 + 500 * NANOS_PER_MS);
     assert!(cluster.serves_read_locally(leader, 2));
@@ -70,7 +70,7 @@ fn a_refused_connection_does_not_release_a_follower_from_the_lease() {
 fn a_restarted_node_waits_before_it_votes() {
     let (mut cluster, leader, [follower_a, follower_b]) = Cluster::with_lease();
     let now = cluster.now;
-    cluster.isolated = vec![leader];
+    cluster.isolated_nodes = vec![leader];
     // Follower A restarts and knows no leader. Follower B requests its vote.
     cluster.node(follower_a).lease_contact = LeaseContact::new(now);
     let (epoch, last_entry) = (Epoch(cluster.node(follower_b).promised().0 + 1), cluster.node(follower_b).last_entry());
@@ -90,7 +90,7 @@ fn a_restarted_node_waits_before_it_votes() {
 fn lease_blocks_vote_even_in_promised_epoch() {
     let (mut cluster, leader, [follower_a, follower_b]) = Cluster::with_lease();
     let now = cluster.now;
-    cluster.isolated = vec![leader];
+    cluster.isolated_nodes = vec![leader];
     let epoch = Epoch(cluster.node(follower_b).promised().0 + 1);
     let (last_entry, sender) = (cluster.node(follower_b).last_entry(), cluster.node(follower_b).member_id());
     let report = Msg::VoteResponse { epoch, granted: false, report: LogReport { last_entry, ..LogReport::default() } };
@@ -133,7 +133,7 @@ fn a_node_with_the_lease_off_is_not_bound() {
 #[test]
 fn read_needs_quorum_after_lease_expires() {
     let (mut cluster, leader, _) = Cluster::with_lease();
-    cluster.isolated = vec![leader];
+    cluster.isolated_nodes = vec![leader];
     let after_expiry = Nanos(cluster.now.0 + 800 * NANOS_PER_MS);
     let (node, now) = cluster.node_and_time(leader);
     node.read(now, 1);

@@ -28,7 +28,7 @@ impl Cluster {
     }
 }
 
-fn learner(id: u8, incarnation: Incarnation) -> Step {
+fn add_learner_step(id: u8, incarnation: Incarnation) -> Step {
     Step::AddLearner { id: NodeId(id), incarnation, address: String::new() }
 }
 
@@ -38,14 +38,15 @@ fn is_vote_granted(responses: &[Msg]) -> bool {
         .any(|msg| matches!(msg, Msg::VoteResponse { granted: true, .. } | Msg::PreVoteResponse { granted: true, .. }))
 }
 
-/// Regression: a wiped node followed the leader and replayed the entry that had made its former disk a learner. It took
-/// that as permission to vote, in an epoch in which its former disk had already voted.
+/// Regression: a wiped node followed the leader and replayed the entry that had made its former disk a learner. The
+/// node took that entry as permission to vote, although its former disk had already voted in the epoch.
 #[test]
 fn wiped_voter_does_not_vote_until_readded() {
     let (mut cluster, leader) = Cluster::with_leader(3);
     let replaced_node = NodeId(if leader == NodeId(3) { 2 } else { 3 });
     // Record the old incarnation in the log, first as a learner and then as a voter again.
-    let steps = [learner(replaced_node.0, Incarnation(replaced_node.0.into())), Step::Promote { id: replaced_node }];
+    let steps =
+        [add_learner_step(replaced_node.0, Incarnation(replaced_node.0.into())), Step::Promote { id: replaced_node }];
     cluster.begin_plan(leader, &steps).unwrap();
     cluster.run(300);
     let old_member = member_id(replaced_node.0);
@@ -63,7 +64,10 @@ fn wiped_voter_does_not_vote_until_readded() {
 
     // Only a configuration with the new incarnation makes the node a voter.
     cluster
-        .begin_plan(leader, &[learner(replaced_node.0, Incarnation::UNKNOWN), Step::Promote { id: replaced_node }])
+        .begin_plan(
+            leader,
+            &[add_learner_step(replaced_node.0, Incarnation::UNKNOWN), Step::Promote { id: replaced_node }],
+        )
         .unwrap();
     cluster.run(1_000);
     let new_member = cluster.node(replaced_node).member_id();
@@ -77,19 +81,19 @@ fn wiped_voter_does_not_vote_until_readded() {
 #[test]
 fn acks_from_unknown_incarnation_are_ignored() {
     let (mut cluster, leader) = Cluster::with_leader(3);
-    let others: Vec<NodeId> = other_nodes(3, leader).collect();
-    cluster.isolated = others.clone();
+    let followers: Vec<NodeId> = other_nodes(3, leader).collect();
+    cluster.isolated_nodes = followers.clone();
     let index = cluster.propose(leader);
     cluster.run_until_idle();
     let (now, epoch) = (cluster.now, cluster.node(leader).promised());
     cluster.read(leader, 7);
     cluster.node(leader).flush(now);
-    let outsider = MemberId { id: others[0], incarnation: OTHER_INCARNATION };
+    let outsider = MemberId { id: followers[0], incarnation: OTHER_INCARNATION };
     cluster.responses_to(leader, outsider, append_response(epoch, 99, index));
     assert!(cluster.node(leader).commit() < index, "the acknowledgement of a non-member must not count");
     assert_eq!(cluster.node(leader).stats.outsider_messages, 1);
     // The same message from the member counts.
-    cluster.responses_to(leader, member_id(others[0].0), append_response(epoch, 99, index));
+    cluster.responses_to(leader, member_id(followers[0].0), append_response(epoch, 99, index));
     assert_eq!(cluster.node(leader).commit(), index);
 }
 
@@ -99,23 +103,26 @@ fn a_vote_is_for_an_incarnation() {
     let mut cluster = Cluster::new(5);
     let (epoch, last_entry) = (Epoch(9), LastEntry { epoch: Epoch(8), index: Index(9) });
     let vote = vote_request(epoch, last_entry, true);
-    let first = member_id(3);
-    assert!(is_vote_granted(&cluster.responses_to(NodeId(5), first, vote.clone())));
-    assert!(is_vote_granted(&cluster.responses_to(NodeId(5), first, vote.clone())), "a repeated request is granted");
-    let second = MemberId { incarnation: OTHER_INCARNATION, ..first };
-    assert!(!is_vote_granted(&cluster.responses_to(NodeId(5), second, vote)));
+    let candidate = member_id(3);
+    assert!(is_vote_granted(&cluster.responses_to(NodeId(5), candidate, vote.clone())));
+    assert!(
+        is_vote_granted(&cluster.responses_to(NodeId(5), candidate, vote.clone())),
+        "a repeated request is granted"
+    );
+    let other_incarnation = MemberId { incarnation: OTHER_INCARNATION, ..candidate };
+    assert!(!is_vote_granted(&cluster.responses_to(NodeId(5), other_incarnation, vote)));
 }
 
 /// A node whose disk was restored from an old copy has forgotten promises and batches, so its messages are rejected.
 #[test]
 fn rolled_back_disk_is_rejected() {
     let (mut cluster, leader) = Cluster::with_leader(3);
-    let [other, _] = followers_of(leader);
+    let [follower, _] = followers_of(leader);
     for _ in 0..5 {
         cluster.propose(leader);
     }
     cluster.run(500);
-    let (sender, epoch) = (member_id(other.0), cluster.node(leader).promised());
+    let (sender, epoch) = (member_id(follower.0), cluster.node(leader).promised());
     let current_state = PeerState { boot: BootCount(7), promised: epoch, last_index: Index(6), max_level: 1 };
     cluster.node(leader).on_hello(sender, current_state, None).unwrap();
     for stale_state in [
@@ -127,13 +134,13 @@ fn rolled_back_disk_is_rejected() {
         assert!(error.to_string().contains("restored from an old copy"), "{error}");
         let commit = cluster.node(leader).commit();
         let now = cluster.now;
-        cluster.isolated = vec![NodeId(1), NodeId(2), NodeId(3)];
+        cluster.isolated_nodes = vec![NodeId(1), NodeId(2), NodeId(3)];
         cluster.propose(leader);
         cluster.run_until_idle();
         cluster.node(leader).on_message(now, sender, append_response(epoch, 1, commit.next()));
         assert_eq!(cluster.node(leader).commit(), commit, "the acknowledgement of a rejected node must not count");
-        cluster.isolated.clear();
-        let last = cluster.node(other).last_index();
+        cluster.isolated_nodes.clear();
+        let last = cluster.node(follower).last_index();
         cluster.node(leader).on_hello(sender, PeerState { last_index: last, ..current_state }, None).unwrap();
         cluster.run(200);
     }
@@ -150,10 +157,10 @@ fn bootstrap_with_unknown_incarnations_needs_all_voters() {
     let initial_config = Membership::new((1..=3).map(founder).collect());
     let mut cluster = Cluster::new(3);
     cluster.bootstrap(3, &initial_config);
-    cluster.isolated = vec![NodeId(3)];
+    cluster.isolated_nodes = vec![NodeId(3)];
     cluster.run(5_000);
     assert!(cluster.nodes.iter().all(|node| node.leader_epoch().is_none()), "the first election needs all voters");
-    cluster.isolated.clear();
+    cluster.isolated_nodes.clear();
     cluster.run(5_000);
     let leader = cluster.leader();
     for node in &cluster.nodes {
@@ -177,17 +184,18 @@ fn membership_plan_survives_leader_change() {
     cluster.run(3_000);
     let leader = cluster.leader();
     let [removed_node, _] = followers_of(leader);
-    cluster.isolated = vec![NodeId(4)];
-    let steps = [learner(4, Incarnation::UNKNOWN), Step::Promote { id: NodeId(4) }, Step::Remove { id: removed_node }];
+    cluster.isolated_nodes = vec![NodeId(4)];
+    let steps =
+        [add_learner_step(4, Incarnation::UNKNOWN), Step::Promote { id: NodeId(4) }, Step::Remove { id: removed_node }];
     let plan = cluster.begin_plan(leader, &steps).unwrap();
     assert_eq!(cluster.begin_plan(leader, &steps), Err(ProposeError::ChangePending));
     cluster.run(300);
     assert_eq!(cluster.node(leader).plan_progress(plan), PlanProgress::Started);
-    cluster.isolated.push(leader);
+    cluster.isolated_nodes.push(leader);
     cluster.run(4_000);
-    let next = cluster.leader();
-    assert_ne!(next, leader);
-    cluster.isolated = vec![];
+    let next_leader = cluster.leader();
+    assert_ne!(next_leader, leader);
+    cluster.isolated_nodes = vec![];
     cluster.run(5_000);
     let final_leader = cluster.leader();
     let ids: Vec<u8> = cluster.node(final_leader).config().voters().map(|member| member.id.0).collect();
@@ -204,7 +212,7 @@ fn invalid_plan_is_rejected_and_pending_plan_can_be_cancelled() {
     let remove = |id| Step::Remove { id: NodeId(id) };
     assert_eq!(cluster.begin_plan(leader, &[remove(1), remove(2), remove(3)]), Err(ProposeError::InvalidVoterChange));
     assert_eq!(cluster.begin_plan(leader, &[Step::Promote { id: NodeId(9) }]), Err(ProposeError::MemberNotReady));
-    let join_steps = [learner(9, Incarnation::UNKNOWN), Step::Promote { id: NodeId(9) }];
+    let join_steps = [add_learner_step(9, Incarnation::UNKNOWN), Step::Promote { id: NodeId(9) }];
     let plan = cluster.begin_plan(leader, &join_steps).unwrap();
     cluster.run(300);
     let empty_plan = cluster.begin_plan(leader, &[]).unwrap();
@@ -218,15 +226,15 @@ fn invalid_plan_is_rejected_and_pending_plan_can_be_cancelled() {
 fn removal_that_breaks_quorum_is_rejected() {
     let (mut cluster, leader) = Cluster::with_leader(3);
     let [dead_node, live_node] = followers_of(leader);
-    cluster.isolated = vec![dead_node];
+    cluster.isolated_nodes = vec![dead_node];
     cluster.run(3_000);
     let mut remove = |id| cluster.begin_plan(leader, &[Step::Remove { id }]);
     assert_eq!(remove(live_node), Err(ProposeError::WouldLoseQuorum));
     assert!(remove(dead_node).is_ok());
 }
 
-/// A removed node learns of its removal, whether it was connected or comes back later. Messages from non-members never
-/// convince a member that it was removed.
+/// A removed node learns of its removal, whether it stays connected or reconnects later. Messages from non-members
+/// never convince a member that it was removed.
 #[test]
 fn a_member_learns_of_its_removal() {
     for is_isolated in [false, true] {
@@ -237,12 +245,12 @@ fn a_member_learns_of_its_removal() {
         cluster.responses_to(removed_node, outsider, Msg::Membership { epoch: Epoch(99), index: Index(99), config });
         assert!(!cluster.node(removed_node).is_removed());
         if is_isolated {
-            cluster.isolated = vec![removed_node];
+            cluster.isolated_nodes = vec![removed_node];
             cluster.run(300);
         }
         cluster.begin_plan(leader, &[Step::Remove { id: removed_node }]).unwrap();
         cluster.run(300);
-        cluster.isolated.clear();
+        cluster.isolated_nodes.clear();
         cluster.run(5_000);
         for id in (1..=4).map(NodeId) {
             assert_eq!(cluster.node(id).is_removed(), id == removed_node, "node {id}, isolated: {is_isolated}");
@@ -253,12 +261,12 @@ fn a_member_learns_of_its_removal() {
 #[test]
 fn pending_learner_can_be_removed_and_address_change_keeps_the_vote() {
     let (mut cluster, leader) = Cluster::with_leader(3);
-    let join_steps = [learner(9, Incarnation::UNKNOWN), Step::Promote { id: NodeId(9) }];
+    let join_steps = [add_learner_step(9, Incarnation::UNKNOWN), Step::Promote { id: NodeId(9) }];
     cluster.begin_plan(leader, &join_steps).unwrap();
     cluster.run(300);
-    let mut begin = |step| cluster.begin_plan(leader, &[step]);
-    assert_eq!(begin(Step::Remove { id: NodeId(1) }), Err(ProposeError::ChangePending));
-    let removal = begin(Step::Remove { id: NodeId(9) }).unwrap();
+    let mut begin_plan = |step| cluster.begin_plan(leader, &[step]);
+    assert_eq!(begin_plan(Step::Remove { id: NodeId(1) }), Err(ProposeError::ChangePending));
+    let removal = begin_plan(Step::Remove { id: NodeId(9) }).unwrap();
     cluster.run(300);
     assert_eq!(cluster.node(leader).plan_progress(removal), PlanProgress::Done);
     let address = "b:2".to_owned();
@@ -269,19 +277,19 @@ fn pending_learner_can_be_removed_and_address_change_keeps_the_vote() {
     assert_eq!(config.member(NodeId(2)).unwrap().address, address);
 }
 
-/// The entry that removes a voter also needs a majority of the previous voters: the remaining ones alone could be a
-/// minority of them.
+/// The entry that removes a voter also needs a majority of the previous voters: a majority of the remaining voters
+/// could be a minority of the previous voters.
 #[test]
 fn voter_change_needs_old_and_new_majority() {
     let (mut cluster, leader) = Cluster::with_leader(4);
-    let others: Vec<NodeId> = other_nodes(4, leader).collect();
-    cluster.isolated = others[1..].to_vec();
+    let followers: Vec<NodeId> = other_nodes(4, leader).collect();
+    cluster.isolated_nodes = followers[1..].to_vec();
     // One of four voters is removed. The leader and one more are a majority of the three that remain, but not of the
     // four.
-    let index = cluster.begin_plan(leader, &[Step::Remove { id: others[2] }]).unwrap();
+    let index = cluster.begin_plan(leader, &[Step::Remove { id: followers[2] }]).unwrap();
     cluster.run_until_idle();
     assert!(cluster.node(leader).commit() < index);
-    cluster.isolated.clear();
+    cluster.isolated_nodes.clear();
     cluster.run(300);
     assert!(cluster.node(leader).commit() >= index);
 }
@@ -292,8 +300,8 @@ fn voter_change_needs_old_and_new_majority() {
 fn committed_config_reaches_superblock_once_locally_durable() {
     let (mut cluster, slow_leader) = Cluster::with_leader(3);
     cluster.stalled_disk = Some(slow_leader);
-    let with_learner = cluster.node(slow_leader).config().with_member(member(4, Role::Learner));
-    let index = cluster.propose_config(slow_leader, &with_learner).unwrap();
+    let config_with_learner = cluster.node(slow_leader).config().with_member(member(4, Role::Learner));
+    let index = cluster.propose_config(slow_leader, &config_with_learner).unwrap();
     cluster.run(300);
     let (node, now) = cluster.node_and_time(slow_leader);
     assert!(node.commit() >= index && node.durable() < index);

@@ -24,7 +24,7 @@ fn read_contacts_second_follower_only_if_first_is_slow() {
     };
     let (first_targets, is_complete) = read(&mut cluster, 1);
     assert_eq!((first_targets.len(), is_complete), (1, true));
-    cluster.isolated = first_targets.clone();
+    cluster.isolated_nodes = first_targets.clone();
     assert_eq!(read(&mut cluster, 2), (first_targets.clone(), false));
     cluster.now = cluster.node(leader).deadline();
     let now = cluster.now;

@@ -21,10 +21,10 @@ fn stories_match_expected_output() {
         if should_rewrite {
             fs::write(&path, actual).unwrap();
         } else if actual != expected {
-            let matching_lines = expected.lines().zip(actual.lines()).take_while(|(a, b)| a == b).count();
+            let matching_line_count = expected.lines().zip(actual.lines()).take_while(|(a, b)| a == b).count();
             let [expected_line, actual_line] =
-                [&expected, &actual].map(|text| text.lines().nth(matching_lines).unwrap_or("(end)").trim());
-            let location = format!("{}:{}", path.display(), matching_lines + 1);
+                [&expected, &actual].map(|text| text.lines().nth(matching_line_count).unwrap_or("(end)").trim());
+            let location = format!("{}:{}", path.display(), matching_line_count + 1);
             failures.push(format!("{location}\n  expected: {expected_line}\n  actual:   {actual_line}"));
         }
     }
@@ -85,14 +85,14 @@ impl Cluster {
                 let learner = Step::AddLearner { id: member, incarnation, address: String::new() };
                 self.begin_plan(parse_id(node), &[learner, Step::Promote { id: member }])?;
             }
-            ["isolate", node] => self.isolated.push(parse_id(node)),
+            ["isolate", node] => self.isolated_nodes.push(parse_id(node)),
             ["kill", node] => {
-                self.isolated.push(parse_id(node));
+                self.isolated_nodes.push(parse_id(node));
                 self.nodes.iter_mut().for_each(|other| other.on_link_down(now, parse_id(node), true));
             }
             ["reconnect", node] => {
                 let node = parse_id(node);
-                self.isolated.retain(|&other| other != node);
+                self.isolated_nodes.retain(|&other| other != node);
                 for other in other_nodes(self.nodes.len() as u8, node) {
                     self.node(other).on_link_up(now, node);
                     self.node(node).on_link_up(now, other);
@@ -120,7 +120,7 @@ impl Cluster {
         let trace = self.trace.take().unwrap_or_default();
         let format_line = |(node, effect): &(NodeId, Effect)| match effect {
             Effect::Send { to, msg } => {
-                let is_lost = self.isolated.contains(node) || self.isolated.contains(to);
+                let is_lost = self.isolated_nodes.contains(node) || self.isolated_nodes.contains(to);
                 let is_routine = is_lost || matches!(msg, Msg::Append(_) | Msg::AppendResponse { .. });
                 let is_hidden = msg.is_commit_notice() || words[0] == "wait" && is_routine;
                 let suffix = if is_lost { " (lost)" } else { "" };

@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// Creates three nodes that restart with seven intact batches of epoch 1. `last_slots` has the state of the eighth on
-/// each node.
+/// Creates three nodes that restart with seven intact batches of epoch 1. `last_slots` gives the state of the eighth
+/// batch on each node.
 fn cluster_after_power_loss(last_slots: [Option<SlotState>; 3]) -> Cluster {
     let batches = batch_chain(8);
     let restart_node = |(id, last_slot): (u8, Option<SlotState>)| {
@@ -25,28 +25,28 @@ const INTACT: Option<SlotState> = Some(SlotState::Present);
 /// stayed down.
 #[test]
 fn slot_torn_on_all_nodes_is_truncated_automatically() {
-    for last in [[TORN, TORN, TORN], [TORN, None, TORN], [TORN, TORN, None]] {
-        let mut cluster = cluster_after_power_loss(last);
+    for last_slots in [[TORN, TORN, TORN], [TORN, None, TORN], [TORN, TORN, None]] {
+        let mut cluster = cluster_after_power_loss(last_slots);
         cluster.run(20_000);
         let leader = cluster.leader();
         cluster.propose(leader);
         cluster.run(1_000);
         cluster.assert_converged();
-        assert!(cluster.node(leader).commit() > Index(8), "{last:?}");
-        assert!(cluster.nodes.iter().any(|node| node.stats.lost_slots_truncated > 0), "{last:?}");
+        assert!(cluster.node(leader).commit() > Index(8), "{last_slots:?}");
+        assert!(cluster.nodes.iter().any(|node| node.stats.lost_slots_truncated > 0), "{last_slots:?}");
     }
 }
 
 /// One intact copy is enough. It must never be truncated, because its node may have acknowledged it.
 #[test]
 fn slot_is_repaired_from_single_intact_copy() {
-    for last in [[TORN, INTACT, TORN], [DAMAGED, DAMAGED, INTACT], [INTACT, TORN, DAMAGED]] {
-        let mut cluster = cluster_after_power_loss(last);
+    for last_slots in [[TORN, INTACT, TORN], [DAMAGED, DAMAGED, INTACT], [INTACT, TORN, DAMAGED]] {
+        let mut cluster = cluster_after_power_loss(last_slots);
         let chain = cluster.nodes.iter().find_map(|node| node.log().chain(Index(8)));
         cluster.run(20_000);
         cluster.leader();
-        assert!(cluster.nodes.iter().all(|node| node.log().chain(Index(8)) == chain), "{last:?}");
-        assert!(cluster.nodes.iter().all(|node| node.stats.lost_slots_truncated == 0), "{last:?}");
+        assert!(cluster.nodes.iter().all(|node| node.log().chain(Index(8)) == chain), "{last_slots:?}");
+        assert!(cluster.nodes.iter().all(|node| node.stats.lost_slots_truncated == 0), "{last_slots:?}");
     }
 }
 
@@ -54,15 +54,16 @@ fn slot_is_repaired_from_single_intact_copy() {
 #[test]
 fn nothing_is_truncated_before_every_voter_has_responded() {
     let mut cluster = cluster_after_power_loss([TORN, TORN, INTACT]);
-    cluster.isolated = vec![NodeId(3)];
+    cluster.isolated_nodes = vec![NodeId(3)];
     cluster.run(10_000);
     assert!(cluster.nodes.iter().all(|node| node.leader_epoch().is_none() && node.stats.lost_slots_truncated == 0));
-    cluster.isolated.clear();
+    cluster.isolated_nodes.clear();
     cluster.run(10_000);
     cluster.leader();
 }
 
-/// A batch that a disk did hold may have been committed. If no node has it any more, the cluster reports it and stops.
+/// A batch that was once durable may have been committed. If no node has an intact copy, the cluster reports the loss
+/// and stops.
 #[test]
 #[should_panic(expected = "no other voter has an intact copy")]
 fn a_batch_that_is_damaged_everywhere_stops_the_cluster() {
@@ -87,17 +88,17 @@ fn a_single_node_truncates_a_torn_slot_and_stops_at_a_damaged_one() {
     );
 }
 
-/// Creates node 1 of `voters` in a resolve-only election for epoch 2. It has lost the body of the last of its eight
-/// batches.
-fn candidate_without_its_last_batch(voters: u8, torn: bool) -> (Replica, Epoch) {
-    candidate_in_epoch(2, voters, torn, Some(*batch_chain(8)[7].header()))
+/// Creates node 1 of `voters` in a resolve-only election for epoch 2. The node has lost the body of the last of its
+/// eight batches.
+fn candidate_without_its_last_batch(voters: u8, is_torn: bool) -> (Replica, Epoch) {
+    candidate_in_epoch(2, voters, is_torn, Some(*batch_chain(8)[7].header()))
 }
 
 /// Like `candidate_without_its_last_batch`, with `header` as the surviving header of the lost batch.
-fn candidate_in_epoch(epoch: u64, voters: u8, torn: bool, header: Option<BatchHeader>) -> (Replica, Epoch) {
+fn candidate_in_epoch(epoch: u64, voters: u8, is_torn: bool, header: Option<BatchHeader>) -> (Replica, Epoch) {
     let mut recovered = recovered_state(1, voters, intact_slots(&batch_chain(7)));
     recovered.hard_state.promised = Epoch(epoch - 1);
-    recovered.headers.push((header, SlotState::Unknown { torn }));
+    recovered.headers.push((header, SlotState::Unknown { torn: is_torn }));
     let mut node = restart(1, voters, recovered);
     node.on_tick(node.deadline());
     let epoch = Epoch(epoch);
@@ -114,7 +115,8 @@ fn vote_response(epoch: Epoch, last_index: u64, report: LogReport) -> Msg {
 }
 
 /// Regression: reports about one lost slot were applied to an earlier slot that was lost during the election. Two
-/// voters without batch 8 were counted as lacking batch 6, which they had, and a third report got it truncated.
+/// voters without batch 8 were counted as lacking batch 6, which they had, and a third report made the candidate
+/// truncate that batch.
 #[test]
 fn reports_on_a_slot_do_not_cover_earlier_slots() {
     let (mut node, epoch) = candidate_without_its_last_batch(5, false);
@@ -126,8 +128,8 @@ fn reports_on_a_slot_do_not_cover_earlier_slots() {
 }
 
 /// Seed 236: after a power failure the last batch was torn on two of three nodes, and one of them had also lost an old
-/// batch. It reported only the old one, so the other never learnt that no node had the last batch, and no node could
-/// lead.
+/// batch. That node reported only the old batch, so the candidate never learnt that no node had the last batch. No node
+/// could lead.
 #[test]
 fn a_voter_reports_on_the_requested_slot() {
     let (mut node, epoch) = candidate_without_its_last_batch(3, true);
@@ -160,12 +162,12 @@ fn an_unidentified_lost_batch_is_taken_from_the_best_log() {
 
     // The third voter has the same batch, a stale batch of epoch 2, or nothing. In each case the leader of epoch 3 has
     // committed the batch of epoch 1, followed by a batch of its own.
-    for other in [Some(last), Some(&stale_batch), None] {
+    for third_voter_batch in [Some(last), Some(&stale_batch), None] {
         let (mut node, epoch) = candidate_in_epoch(5, 3, false, None);
         node.on_message(Nanos(2), member_id(2), present_response(3, 9));
         node.on_message(Nanos(3), member_id(2), Msg::BatchResponse { batch: last.clone() });
         assert!(node.log().is_unknown(Index(8)), "a single copy may never have been committed");
-        match other {
+        match third_voter_batch {
             Some(batch) => {
                 node.on_message(Nanos(4), member_id(3), present_response(2, 8));
                 node.on_message(Nanos(5), member_id(3), Msg::BatchResponse { batch: batch.clone() });

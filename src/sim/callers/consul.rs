@@ -1,6 +1,6 @@
 //! A simulated Consul client. It writes, swaps, locks and reads keys, runs blocking queries and renews a session, one
-//! HTTP/1.1 request at a time. Its responses are not checked against the log, but must be consistent with those of the
-//! other clients.
+//! HTTP/1.1 request at a time. Its responses are not checked against the log, but must be consistent with the other
+//! clients' responses.
 
 pub mod history;
 pub mod host;
@@ -43,7 +43,8 @@ pub struct ConsulClient {
     conn: ClientConn,
     pending: Option<PendingRequest>,
     session: Option<String>,
-    /// The session was successfully destroyed. The client keeps using it for a while, which must fail.
+    /// The session was successfully destroyed. The client keeps using the session for a while, and those requests must
+    /// fail.
     is_destroyed: bool,
     sent_at: Nanos,
     /// The last index that this client has seen for each key.
@@ -60,7 +61,7 @@ impl ConsulClient {
         let value = STANDARD.encode(format!("{}-{}", self.conn.client_id, shared.next_id()));
         let (min_index, seen_index) = (shared.consul.min_index(&key), self.seen_indexes.get(&key).copied());
         let txn_request = |fields: Value| encode_request("PUT", "txn", &json!([{ "KV": fields }]).to_string());
-        let read = |parameters: &str, min_index| {
+        let read_request = |parameters: &str, min_index| {
             let bytes = encode_request("GET", &format!("kv/{key}{parameters}"), "");
             (PendingRequest::Read { key: key.clone(), min_index }, bytes)
         };
@@ -104,11 +105,11 @@ impl ConsulClient {
                 let body = json!({ "TTL": format!("{ttl}s"), "LockDelay": "1ms" }).to_string();
                 (PendingRequest::CreateSession, encode_request("PUT", "session/create", &body))
             }
-            (72..80, _) => read("?stale", 0),
+            (72..80, _) => read_request("?stale", 0),
             (80..88, _) if seen_index.is_some() => {
-                read(&format!("?wait=1s&index={}", seen_index.unwrap_or(0)), min_index)
+                read_request(&format!("?wait=1s&index={}", seen_index.unwrap_or(0)), min_index)
             }
-            _ => read("", min_index),
+            _ => read_request("", min_index),
         }
     }
 
@@ -127,10 +128,10 @@ impl ConsulClient {
         }
         let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
         let kv_result = &body["Results"][0]["KV"];
-        let number = |fields: &Value, name: &str| fields[name].as_u64().unwrap_or_default();
+        let number_field = |fields: &Value, name: &str| fields[name].as_u64().unwrap_or_default();
         match (pending, response.status) {
             (PendingRequest::Write { key, value, cas_index, min_index }, 200) => {
-                let index = number(kv_result, "ModifyIndex");
+                let index = number_field(kv_result, "ModifyIndex");
                 let is_first_swap =
                     cas_index.is_none_or(|from| shared.consul.successful_swaps.insert((key.clone(), from)));
                 ensure!(is_first_swap, "12: {key} was swapped twice from index {cas_index:?}");
@@ -138,7 +139,7 @@ impl ConsulClient {
                 self.seen_indexes.insert(key, index);
             }
             (PendingRequest::Read { key, min_index }, 200) => {
-                let index = number(&body[0], "ModifyIndex");
+                let index = number_field(&body[0], "ModifyIndex");
                 shared.consul.observe(&key, index, body[0]["Value"].as_str().unwrap_or_default(), min_index)?;
                 self.seen_indexes.insert(key, index);
             }
@@ -149,7 +150,8 @@ impl ConsulClient {
                 bail!("22: a destroyed session is still usable");
             }
             (PendingRequest::Lock, 200) => {
-                let (lock_index, session) = (number(kv_result, "LockIndex"), self.session.clone().unwrap_or_default());
+                let (lock_index, session) =
+                    (number_field(kv_result, "LockIndex"), self.session.clone().unwrap_or_default());
                 let holder = shared.consul.lock_holders.entry(lock_index).or_insert_with(|| session.clone());
                 ensure!(*holder == session, "29: two sessions hold the lock with lock index {lock_index}");
             }

@@ -39,11 +39,11 @@ const NOT_FOUND: u8 = 5;
 /// All clients compete for this lock.
 const LOCK_NAME: &[u8] = b"lock";
 const WATCHES_MAX: usize = 6;
-/// Clients renew a lease up to this long after its deadline, to race with its expiry.
+/// Clients renew a lease up to this long after its deadline, so that the renewal races with the expiry.
 const RENEW_RACE_WINDOW: Nanos = Nanos(16_000_000);
 
-/// A pending call. `min_revision` is the lowest revision that its response may have, which is the highest that any
-/// client had seen when the call was sent. For a serializable read, it is the highest seen on this connection.
+/// A pending call. Its response must show at least `min_revision`, the highest revision that any client had seen when
+/// the call was sent. For a serializable read, only the revisions seen on this connection count.
 enum PendingCall {
     /// A put, delete or transaction. `payload_hash` is the hash of its command in the log, or `None` if the door must
     /// reject the request.
@@ -243,7 +243,7 @@ impl EtcdClient {
         self.pending_renewals.push_back((lease, shared.oracle.renewals(lease)));
     }
 
-    /// Records a lease's deadline from the TTL just received.
+    /// Computes and records a lease's deadline from the TTL in a response.
     fn record_deadline(&mut self, lease: u64, ttl_s: u64) {
         self.lease_deadlines.retain(|lease, _| self.leases.contains(lease));
         self.lease_deadlines.insert(lease, self.conn.waiting_since.plus(Nanos::from_millis(1_000 * ttl_s)));
@@ -280,8 +280,11 @@ impl EtcdClient {
     }
 
     fn observe_revision(&mut self, revision: u64, shared: &mut SharedState) -> Result<()> {
-        let latest = shared.oracle.model.revision;
-        ensure!(revision <= latest, "12: a response shows revision {revision}, but the log ends at {latest}");
+        let model_revision = shared.oracle.model.revision;
+        ensure!(
+            revision <= model_revision,
+            "12: a response shows revision {revision}, but the log ends at {model_revision}"
+        );
         self.seen_revision = self.seen_revision.max(revision);
         shared.acked_revision = shared.acked_revision.max(revision);
         Ok(())
@@ -390,8 +393,8 @@ impl EtcdClient {
         shared.stats.etcd_replies += 1;
         ensure!(response_lease == lease, "24: lease {response_lease} was renewed instead of {lease}");
         if ttl == 0 {
-            let exists = shared.oracle.model.leases.contains_key(&lease);
-            ensure!(!exists, "24: lease {lease} is reported as expired, but still exists");
+            let lease_exists = shared.oracle.model.leases.contains_key(&lease);
+            ensure!(!lease_exists, "24: lease {lease} is reported as expired, but still exists");
             self.leases.retain(|id| *id != lease);
         } else {
             let is_logged = shared.oracle.renewals(lease) > renewals_before;
@@ -435,7 +438,7 @@ impl EtcdClient {
     }
 }
 
-/// Removes filters and sorts by key, so that the range has only one correct result.
+/// Removes the range's filters and makes it sort by key, so that the range has only one correct result.
 fn simplify_range(range: &mut Range) {
     range.flags &= flag::KEYS_ONLY | flag::COUNT_ONLY | flag::DESCEND;
     let Range { key, end, revision, limit, flags, .. } = std::mem::take(range);
@@ -505,7 +508,7 @@ impl ProtocolClient for EtcdClient {
 
     fn missed_event(&self, shared: &SharedState) -> Option<String> {
         let mut watches = self.watches.values().filter(|watch| !watch.is_cancelling);
-        let missed = watches.find_map(|watch| watch.first_missed(&shared.oracle.model, u64::MAX))?;
-        Some(format!("client {} watches and did not receive {}", self.conn.client_id, abbreviate(missed)))
+        let missed_change = watches.find_map(|watch| watch.first_missed(&shared.oracle.model, u64::MAX))?;
+        Some(format!("client {} watches and did not receive {}", self.conn.client_id, abbreviate(missed_change)))
     }
 }

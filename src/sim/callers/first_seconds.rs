@@ -1,7 +1,7 @@
 //! Worlds in which clients of every door use a node from its first accepted connection (`--first-seconds`).
 //!
 //! When a node starts, some of the ordinary clients move to it, and the usual oracles check their responses. The
-//! `readers` send it local reads to check two more invariants:
+//! `readers` send local reads to the node to check two more invariants:
 //!
 //! - 37: a local read never shows a state older than the node's required state.
 //! - 38: a node that has a required state serves local reads, with or without a leader.
@@ -30,7 +30,7 @@ const SAMPLE_INTERVAL: Nanos = Nanos(20_000_000);
 const SETTLE_TIME: Nanos = Nanos(300_000_000);
 /// The readers query a node for this long after it starts.
 const STARTUP_PERIOD: Nanos = Nanos(2_000_000_000);
-/// The timeout of a local read. It includes loading the snapshot and replaying the log.
+/// The timeout of a local read. The timeout includes the time for loading the snapshot and replaying the log.
 const READ_TIMEOUT: Nanos = Nanos(500_000_000);
 
 /// The state of the `--first-seconds` scenario, which checks local reads right after a node starts.
@@ -172,18 +172,18 @@ impl World {
     /// Kills all members and restarts one. Returns the time at which the others restart.
     fn kill_all_and_restart_one(&mut self) -> Nanos {
         let members = self.machines.members();
-        let (first, is_power_loss) = (*self.fault_rng.pick(&members), self.fault_rng.chance(0.5));
+        let (first_node, is_power_loss) = (*self.fault_rng.pick(&members), self.fault_rng.chance(0.5));
         let downtime = READ_TIMEOUT.plus(Nanos::from_millis(self.fault_rng.between(100, 1_000)));
-        self.log(|| format!("all members are killed, and node {first} returns alone"));
+        self.log(|| format!("all members are killed, and node {first_node} returns alone"));
         self.stats.outages += 1;
         for node in members {
             self.kill(node, is_power_loss);
-            self.start_after(node, if node == first { SAMPLE_INTERVAL } else { downtime });
+            self.start_after(node, if node == first_node { SAMPLE_INTERVAL } else { downtime });
         }
         self.now.plus(downtime)
     }
 
-    /// Delivers a network event to a reader, or else to an ordinary client.
+    /// Delivers a network event to the reader or the ordinary client with this id.
     pub(crate) fn deliver_to_reader_or_caller(&mut self, client_id: usize, event: OwnedNetEvent) {
         let Some(door) = Door::ALL.into_iter().find(|door| door.machine() == caller_id(client_id)) else {
             return self.deliver_to_caller(client_id, event);
@@ -195,10 +195,11 @@ impl World {
 impl FirstSeconds {
     fn on_start(&mut self, world: &mut World, node: NodeId) {
         let (incarnation, boot) = (world.machines[node].incarnation, world.machines[node].boot);
-        let previous = self.nodes.remove(&node).filter(|previous| previous.incarnation == incarnation);
-        let own_progress = previous.map(|previous| previous.durable_progress);
-        // A new member first catches up with a leader. Any other node may be that leader, so require only the oldest of
-        // their durable states.
+        let previous_record =
+            self.nodes.remove(&node).filter(|previous_record| previous_record.incarnation == incarnation);
+        let own_progress = previous_record.map(|previous_record| previous_record.durable_progress);
+        // A new member first catches up with a leader. Any other node may be that leader, so require only the oldest
+        // durable state among the other nodes.
         let oldest_progress = self.nodes.values().map(|other| other.durable_progress).min();
         let record = NodeRecord {
             incarnation,
@@ -226,7 +227,7 @@ impl FirstSeconds {
         Some(world.now.since(record.started_at))
     }
 
-    /// Begins a read at each door of the node that has none pending.
+    /// Begins a read at each of the node's doors, unless a read is already pending there.
     fn begin_reads(&mut self, world: &mut World, node: NodeId) {
         let NodeRecord { boot, durable_progress, min_progress, .. } = self.nodes[&node];
         for door in Door::ALL {
@@ -245,8 +246,10 @@ impl FirstSeconds {
         for (_, read) in self.reads.extract_if(.., |_, read| now.since(read.sent_at) > READ_TIMEOUT) {
             let (node, door) = (read.node, read.reader.door);
             if read.requires_response && world.machines[node].boot == read.boot {
-                let (ms, status) = (READ_TIMEOUT.as_millis(), world.describe_node(node));
-                world.fail(format!("38: node {node} does not serve a local read ({door:?}) within {ms} ms: {status}"));
+                let (timeout_ms, status) = (READ_TIMEOUT.as_millis(), world.describe_node(node));
+                world.fail(format!(
+                    "38: node {node} does not serve a local read ({door:?}) within {timeout_ms} ms: {status}"
+                ));
             }
             read.conn.into_iter().for_each(|conn| world.net.for_node(door.machine()).close(conn));
         }

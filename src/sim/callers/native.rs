@@ -19,7 +19,7 @@ use super::oracle::{abbreviate, is_descending};
 use super::shared::SharedState;
 use super::{ClientConn, ProtocolClient};
 
-/// Session writes use the request ids below this value, and all other requests use those above it.
+/// Session writes use the request ids below this value, and all other requests use higher ids.
 const SESSIONLESS_ID_BASE: u64 = 1 << 40;
 const SESSION_TTL_MS: u32 = 2_000;
 
@@ -55,7 +55,7 @@ pub struct NativeClient {
     pending_requests: BTreeMap<u64, PendingRequest>,
     watches: BTreeMap<u64, Watch>,
     session: Option<ClientSession>,
-    /// The session's writes that have no response, to be retried on the next connection.
+    /// The session's unanswered writes. The client retries them on the next connection.
     writes_to_retry: BTreeMap<u64, (u128, Rc<Vec<u8>>)>,
     leases: Vec<u64>,
     last_request_id: u64,
@@ -250,10 +250,11 @@ impl NativeClient {
                     );
                 }
                 if let (Some(next_key), Query::Range(range)) = (next_key, query) {
-                    let mut rest = range.clone();
-                    rest.revision = if range.revision == 0 { revision } else { range.revision };
-                    *(if is_descending(&range) { &mut rest.end } else { &mut rest.key }) = next_key;
-                    self.read(now, shared, Query::Range(rest), is_linearizable);
+                    let mut remaining_range = range.clone();
+                    remaining_range.revision = if range.revision == 0 { revision } else { range.revision };
+                    *(if is_descending(&range) { &mut remaining_range.end } else { &mut remaining_range.key }) =
+                        next_key;
+                    self.read(now, shared, Query::Range(remaining_range), is_linearizable);
                 }
                 self.observe_revision(revision, shared);
             }
@@ -340,8 +341,14 @@ impl ProtocolClient for NativeClient {
         if is_active && self.session.is_none() && self.conn.rng.chance(shared.workload.session_chance * 0.2) {
             let is_write = |pending: &_| matches!(pending, PendingRequest::OpenSession | PendingRequest::Write { .. });
             if !self.pending_requests.values().any(is_write) {
-                let open = OpenSession { window: shared.workload.pipeline_depth as u16, ttl_ms: SESSION_TTL_MS };
-                self.send_sessionless(now, RequestKind::OpenSession, &open.encode(), PendingRequest::OpenSession);
+                let open_request =
+                    OpenSession { window: shared.workload.pipeline_depth as u16, ttl_ms: SESSION_TTL_MS };
+                self.send_sessionless(
+                    now,
+                    RequestKind::OpenSession,
+                    &open_request.encode(),
+                    PendingRequest::OpenSession,
+                );
             }
             return std::mem::take(&mut self.output);
         }

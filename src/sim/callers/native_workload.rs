@@ -122,13 +122,13 @@ impl NativeGenerator<'_> {
     fn bulk_put(&mut self) -> Write {
         let (folder, _) = folder_range(self.rng.below(FOLDER_COUNT));
         let count = self.rng.between(1, self.workload.bulk_max);
-        let first = self.rng.below(2_000);
+        let first_number = self.rng.below(2_000);
         let lease = if self.rng.chance(0.3) && !self.leases.is_empty() { *self.rng.pick(self.leases) } else { 0 };
         let flags = if self.rng.chance(0.2) { flag::PREV_KV } else { 0 };
-        let size = self.rng.below(20) as usize;
+        let value_size = self.rng.below(20) as usize;
         let put = |offset: u64| {
-            let key = [&folder[..], format!("{:04}", first + offset).as_bytes()].concat();
-            Op::Put(Put { key, value: vec![offset as u8; size], lease, flags })
+            let key = [&folder[..], format!("{:04}", first_number + offset).as_bytes()].concat();
+            Op::Put(Put { key, value: vec![offset as u8; value_size], lease, flags })
         };
         Write { ops: (0..count).map(put).collect() }
     }

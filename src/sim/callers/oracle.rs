@@ -51,7 +51,7 @@ pub struct ModelOracle {
     outcomes: BTreeMap<u128, Vec<ExpectedWrite>>,
     /// How often etcd clients have sent each write. Their writes are not unique.
     pub send_counts: BTreeMap<u128, u64>,
-    /// When each lease was granted and last renewed. The second time is 0 before the first renewal.
+    /// When each lease was granted and last renewed. The renewal time is 0 until the first renewal.
     leases: BTreeMap<u64, (Nanos, Nanos)>,
     /// The number of renewals of each lease, including ended leases.
     renewals: BTreeMap<u64, u64>,
@@ -109,16 +109,16 @@ impl ModelOracle {
         Ok(())
     }
 
-    /// Decides whether to apply a command. It must be the next one from its origin, and must not come from an earlier
-    /// boot of a node than a command that is already applied.
+    /// Decides whether to apply a command. The command must be the next in its origin's sequence. It is rejected if a
+    /// later boot of the same node already has an applied command.
     fn accept_sequence(&mut self, command: &Command<'_>) -> bool {
         let (origin, sequence) = (command.envelope.origin, command.envelope.sequence);
         if origin == Origin::default() {
             return true;
         }
-        if let Some(last) = self.last_sequences.get_mut(&origin) {
-            let is_next = sequence == *last + 1;
-            *last += u64::from(is_next);
+        if let Some(last_sequence) = self.last_sequences.get_mut(&origin) {
+            let is_next = sequence == *last_sequence + 1;
+            *last_sequence += u64::from(is_next);
             return is_next;
         }
         let boots = self.boots.entry(origin.node()).or_default();
@@ -246,7 +246,7 @@ impl ModelOracle {
             results.push((result, self.model.revision));
         }
         // Skip the duplicate check for the leader's compactions and the etcd door's lock writes. The server creates
-        // these, and may create identical ones.
+        // these commands, and may create identical commands twice.
         if command.envelope.origin == Origin::default() || command.payload.windows(5).any(|part| part == b"lock/") {
             return Ok(());
         }
@@ -280,7 +280,8 @@ impl ModelOracle {
         bail!("29: {key} was granted the lock at revision {revision}, but it belongs to {holder}")
     }
 
-    /// Checks the response to an etcd write. It must match the result of one of the identical writes in the log.
+    /// Checks the response to an etcd write. The response must match the result of one of the identical writes in the
+    /// log.
     pub fn check_etcd_write(&self, payload_hash: u128, revision: u64, actual: &OpResult) -> Result<()> {
         let outcomes = self.outcomes.get(&payload_hash).map_or(&[][..], Vec::as_slice);
         if outcomes.iter().any(|outcome| *outcome.results == [(actual.clone(), revision)]) {
@@ -295,9 +296,9 @@ impl ModelOracle {
     /// Checks the response to a native write. Returns the revision that it shows, or `None` if the session has ended.
     pub fn check_write(&self, payload_hash: u128, session: u64, is_retry: bool, body: &[u8]) -> Result<Option<u64>> {
         let mut rest = body;
-        let mut reply = || Reply::decode(&mut rest);
+        let mut next_reply = || Reply::decode(&mut rest);
         let Some([outcome, ..]) = self.outcomes.get(&payload_hash).map(Vec::as_slice) else {
-            return match reply().map(|reply| reply.status) {
+            return match next_reply().map(|reply| reply.status) {
                 Some(Status::SessionExpired) if self.has_ended(session) => Ok(None),
                 Some(Status::DiskFull) => Ok(Some(0)),
                 status => Err(anyhow!("5: a write returned {status:?}, but is not in the log")),
@@ -305,7 +306,7 @@ impl ModelOracle {
         };
         let mut last_revision = 0;
         for (index, (op, (result, revision))) in outcome.write.ops.iter().zip(&outcome.results).enumerate() {
-            let reply = reply().context("11: fewer replies than operations")?;
+            let reply = next_reply().context("11: fewer replies than operations")?;
             match reply.status {
                 // The write was applied, but its retry arrived after the session had ended.
                 Status::SessionExpired if is_retry && self.has_ended(session) => return Ok(None),
@@ -339,50 +340,54 @@ impl ModelOracle {
     pub fn check_read(&self, query: &Query, body: &[u8]) -> Result<(u64, Option<Vec<u8>>)> {
         let reply = Reply::decode(&mut &body[..]).context("a malformed response")?;
         let revision = reply.revision;
-        let latest = self.model.revision;
-        ensure!(revision <= latest, "12: a read returned revision {revision}, but the log ends at {latest}");
-        let mismatch = |detail: String| Err(anyhow!("12: at revision {revision} {detail}: {}", abbreviate(query)));
+        let model_revision = self.model.revision;
+        ensure!(
+            revision <= model_revision,
+            "12: a read returned revision {revision}, but the log ends at {model_revision}"
+        );
+        let mismatch_error =
+            |detail: String| Err(anyhow!("12: at revision {revision} {detail}: {}", abbreviate(query)));
         match (query, reply.status) {
             (Query::Range(range), Status::Ok) => {
-                let (actual, next) = decode::range(&reply)?;
+                let (actual, next_key) = decode::range(&reply)?;
                 let mut page = range.clone();
                 page.revision = if range.revision == 0 { revision } else { range.revision };
-                if !next.is_empty() {
+                if !next_key.is_empty() {
                     let bound = if is_descending(range) { &mut page.key } else { &mut page.end };
-                    *bound = next.to_vec();
+                    *bound = next_key.to_vec();
                 }
                 let mut expected = self.model.range(&page);
-                if let (OpResult::Range { is_complete, .. }, false) = (&mut expected, next.is_empty()) {
+                if let (OpResult::Range { is_complete, .. }, false) = (&mut expected, next_key.is_empty()) {
                     *is_complete = false;
                 }
                 if actual != expected {
                     let (actual, expected) = (abbreviate(&actual), abbreviate(&expected));
-                    return mismatch(format!("a range returned {actual} instead of {expected}"));
+                    return mismatch_error(format!("a range returned {actual} instead of {expected}"));
                 }
-                Ok((revision, (!next.is_empty()).then(|| next.to_vec())))
+                Ok((revision, (!next_key.is_empty()).then(|| next_key.to_vec())))
             }
             (Query::Range(range), Status::Compacted) if range.revision < self.model.compacted => Ok((revision, None)),
             (Query::Range(range), Status::FutureRevision) if range.revision > revision => Ok((revision, None)),
             (Query::Lease { lease, keys, .. }, Status::Ok) => {
                 let (header, records) =
                     reply.body.split_first_chunk::<32>().context("a lease response without a header")?;
-                let next = u32::from_le_bytes([header[28], header[29], header[30], header[31]]) as usize;
-                let records = decode::parse_records(&records[..records.len() - next])?;
+                let next_key_len = u32::from_le_bytes([header[28], header[29], header[30], header[31]]) as usize;
+                let records = decode::parse_records(&records[..records.len() - next_key_len])?;
                 let all_records = self.model.records_in(&[0], &[0], revision);
                 let mut attached_records = all_records.iter().filter(|record| record.lease == *lease);
                 let keys_match =
                     records.iter().all(|record| attached_records.next().is_some_and(|other| record.key == other.key));
-                if keys_match && (!keys || next > 0 || attached_records.next().is_none()) {
+                if keys_match && (!keys || next_key_len > 0 || attached_records.next().is_none()) {
                     return Ok((revision, None));
                 }
-                mismatch(format!("a lease lists {} keys, which differ from its attached keys", records.len()))
+                mismatch_error(format!("a lease lists {} keys, which differ from its attached keys", records.len()))
             }
             // Clients query only leases whose grant was acknowledged, so a missing lease must have ended.
             (Query::Lease { lease, .. }, Status::LeaseNotFound) if !self.model.leases.contains_key(lease) => {
                 Ok((revision, None))
             }
             (Query::Leases { .. } | Query::Totals, Status::Ok) => Ok((revision, None)),
-            (_, status) => mismatch(format!("the status is {status:?}")),
+            (_, status) => mismatch_error(format!("the status is {status:?}")),
         }
     }
 }
@@ -405,8 +410,8 @@ pub fn is_descending(range: &Range) -> bool {
 impl Session {
     /// Records the request and returns true if it is new and not older than the window.
     fn accept(&mut self, request: u64) -> bool {
-        let last = self.slots.get(&(request % self.window)).copied().unwrap_or(0);
-        let is_accepted = request > last && request + self.window > self.max_request;
+        let last_request = self.slots.get(&(request % self.window)).copied().unwrap_or(0);
+        let is_accepted = request > last_request && request + self.window > self.max_request;
         if is_accepted {
             self.slots.insert(request % self.window, request);
             self.max_request = self.max_request.max(request);

@@ -41,7 +41,7 @@ impl SharedState {
     }
 
     /// Registers a write from a client whose writes need not be unique. Returns false if a native client has sent the
-    /// same bytes, which must stay unique.
+    /// same bytes, because native writes must stay unique.
     pub fn try_register_write(&mut self, payload_hash: u128) -> bool {
         if !self.write_hashes.insert(payload_hash) && !self.oracle.send_counts.contains_key(&payload_hash) {
             return false;

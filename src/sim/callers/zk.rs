@@ -25,7 +25,7 @@ const DIGEST_ID: &[u8] = b"user:tpUq/4Pn5A64fVZyQ0gOJ8ZWqkY=";
 /// The maximum number of znodes that a client remembers.
 const KNOWN_ZNODES_MAX: usize = 300;
 
-/// A pending request. `min_zxid` is a zxid seen before it was sent, below which the response must not fall.
+/// A pending request. Its response must show at least `min_zxid`, a zxid that was seen before the request was sent.
 enum PendingRequest {
     Write {
         kind: u8,
@@ -86,7 +86,7 @@ impl ZkClient {
         self.session.send(now, out, code, record, pending);
     }
 
-    /// Abandons the session. The next connection opens a new one.
+    /// Abandons the session. The next connection opens a new session.
     fn abandon_session(&mut self) {
         self.session.abandon();
         self.watches.clear();
@@ -200,13 +200,13 @@ impl ZkClient {
             self.on_watches_restored(last_zxid, zxid, tree)?;
         }
         self.check_events_delivered(zxid, tree)?;
-        self.on_reply(zxid, err, pending, reply, tree)?;
+        self.check_reply(zxid, err, pending, reply, tree)?;
         shared.acked_zxid = shared.acked_zxid.max(zxid);
         Ok(())
     }
 
     /// Compares the body of a response with the model, and registers the watches that the request has set.
-    fn on_reply(&mut self, zxid: u64, err: i32, pending: PendingRequest, reply: &[u8], tree: &Model) -> Result<()> {
+    fn check_reply(&mut self, zxid: u64, err: i32, pending: PendingRequest, reply: &[u8], tree: &Model) -> Result<()> {
         let next_event_index =
             |watch_kind, path: &[u8]| tree.events(watch_kind, path).partition_point(|event| event.zxid <= zxid);
         match pending {
@@ -324,12 +324,12 @@ impl ZkClient {
             if hidden_count > 0 && !is_persistent {
                 return false;
             }
-            let next = events
+            let matching_event = events
                 .get(hidden_count)
                 .filter(|event| (event.zxid, event.event_type) == (zxid, event_type) && *event.path == *path);
-            cursor.next_event += usize::from(next.is_some());
-            is_expected |= next.is_some();
-            next.is_none() || *is_persistent
+            cursor.next_event += usize::from(matching_event.is_some());
+            is_expected |= matching_event.is_some();
+            matching_event.is_none() || *is_persistent
         });
         ensure!(is_expected, "26: event {event_type} of {} at zxid {zxid} was not expected", path.escape_ascii());
         Ok(())
@@ -361,12 +361,12 @@ impl ZkClient {
             (tree.missed_event(watch.0, cursor.was_missing, &watch.2, last_zxid, zxid, self.ids.ids()), watch.clone())
         });
         let expected: Vec<(u8, WatchKey)> = expected.filter(|(event_type, _)| *event_type != event::NONE).collect();
-        let received = std::mem::take(&mut self.catch_up_events);
+        let received_events = std::mem::take(&mut self.catch_up_events);
         let expected_events = expected.iter().map(|(event_type, (.., path))| (*event_type, path.clone()));
-        if received != expected_events.collect::<Vec<_>>() {
+        if received_events != expected_events.collect::<Vec<_>>() {
             bail!(
                 "26: a client restored its watches from zxid {last_zxid}, and received {} instead of {} at {zxid}",
-                abbreviate(&received),
+                abbreviate(&received_events),
                 abbreviate(&expected)
             );
         }
@@ -414,8 +414,8 @@ impl ProtocolClient for ZkClient {
         out
     }
 
-    /// Resets the connection's state. One time in five, also abandons the session, so that it expires with its
-    /// ephemeral znodes.
+    /// Resets the connection's state. In one of five cases, the client also abandons its session, which then expires
+    /// with its ephemeral znodes.
     fn on_disconnect(&mut self, _: &mut SharedState) {
         self.session.disconnect();
         self.catch_up_events.clear();

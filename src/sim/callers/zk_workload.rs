@@ -1,5 +1,5 @@
-//! Generates random ZooKeeper requests. All clients create, read, change and delete znodes in the same few folders, so
-//! that they conflict.
+//! Generates random ZooKeeper requests. All clients create, read, change and delete znodes under the same few parents,
+//! so that their requests conflict.
 
 use quorate_base::Rng;
 use quorate_realms::tree::jute::Write;
@@ -116,8 +116,9 @@ impl ZkGenerator<'_> {
     /// Creates many znodes at once, usually ephemeral ones.
     fn bulk_create(&mut self) -> Vec<(i32, Vec<u8>)> {
         let (parent, flags) = (self.random_parent(), i32::from(self.rng.chance(0.8)));
-        let (count, first) = (self.rng.between(1, self.bulk_max), self.rng.below(10_000));
-        let path = |offset| [&parent[..], format!("/e{}-{:05}", self.client_id, first + offset).as_bytes()].concat();
+        let (count, first_number) = (self.rng.between(1, self.bulk_max), self.rng.below(10_000));
+        let path =
+            |offset| [&parent[..], format!("/e{}-{:05}", self.client_id, first_number + offset).as_bytes()].concat();
         (0..count).map(|offset| (op::CREATE, create_record(&path(offset), b"", acl::OPEN, flags))).collect()
     }
 

@@ -70,8 +70,8 @@ fn main() -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Keeps freed memory in the process for the disks of the next world. Returning it to the kernel in between took a
-/// quarter of the time.
+/// Keeps freed memory in the process for the disks of the next world. Returning the memory to the kernel after each
+/// world took a quarter of the run time.
 fn retain_freed_memory() {
     for option in [libc::M_MMAP_THRESHOLD, libc::M_TRIM_THRESHOLD] {
         // SAFETY: sets two options of the allocator before any other thread runs.
@@ -103,15 +103,15 @@ impl Args {
         let scenario = self.scenario();
         let started_at = Instant::now();
         let seeds = self.first..self.first + self.seeds;
-        let (mut completed_count, mut failures, mut stats) = (0, 0, Stats::default());
+        let (mut completed_count, mut failure_count, mut stats) = (0, 0, Stats::default());
         for (seed, result) in threads::Sweep::new(scenario, seeds, self.threads) {
             completed_count += 1;
             if let Ok(run) = &result {
                 stats.add(&run.stats);
             }
-            failures += u64::from(report_failure(scenario, seed, &result));
-            if self.fail_fast && failures > 0 {
-                return exit_result(failures);
+            failure_count += u64::from(report_failure(scenario, seed, &result));
+            if self.fail_fast && failure_count > 0 {
+                return exit_result(failure_count);
             }
         }
         print!("{stats}");
@@ -121,22 +121,22 @@ impl Args {
         println!("{seconds:.1} s, {:.1} seeds/s", completed_count as f64 / seconds);
         if self.seeds >= COVERAGE_SEEDS_MIN && !missing_counters.is_empty() {
             println!("never happened: {}", missing_counters.join(", "));
-            failures += 1;
+            failure_count += 1;
         }
-        println!("{completed_count} seeds, {failures} failures");
-        exit_result(failures)
+        println!("{completed_count} seeds, {failure_count} failures");
+        exit_result(failure_count)
     }
 }
 
-fn exit_result(failures: u64) -> Result<()> {
-    match failures {
+fn exit_result(failure_count: u64) -> Result<()> {
+    match failure_count {
         0 => Ok(()),
         1 => Err(anyhow!("a check failed; replay the seed with --seed and --trace")),
         _ => Err(anyhow!("several checks failed; replay a seed with --seed and --trace")),
     }
 }
 
-/// Prints a failure. Returns whether there was one.
+/// Prints the seed's failure, if any. Returns whether the seed failed.
 fn report_failure(scenario: Scenario, seed: u64, result: &Result<RunResult>) -> bool {
     let failure = match result {
         Ok(run) => run.failure.clone(),

@@ -20,16 +20,17 @@ thread_local! {
 pub struct Sweep {
     scenario: Scenario,
     seeds: Range<u64>,
-    threads: usize,
+    thread_count: usize,
     running_count: usize,
     sender: Sender<SeedResult>,
     results: Receiver<SeedResult>,
 }
 
 impl Sweep {
-    /// A panic would abort the process, so this installs a panic hook that reports the panic and parks its thread
-    /// forever. Call it only once per process, because the hook cannot be replaced while a thread is inside it.
-    pub fn new(scenario: Scenario, seeds: Range<u64>, threads: usize) -> Sweep {
+    /// Creates a sweep. A panic would abort the process, so this function installs a panic hook that reports the panic
+    /// and parks the thread forever. Call the function only once per process, because the hook cannot be replaced while
+    /// a thread is inside it.
+    pub fn new(scenario: Scenario, seeds: Range<u64>, thread_count: usize) -> Sweep {
         let (sender, results) = mpsc::channel();
         let panic_sender = sender.clone();
         panic::set_hook(Box::new(move |info| {
@@ -40,7 +41,7 @@ impl Sweep {
                 thread::park();
             }
         }));
-        Sweep { scenario, seeds, threads: threads.max(1), running_count: 0, sender, results }
+        Sweep { scenario, seeds, thread_count: thread_count.max(1), running_count: 0, sender, results }
     }
 }
 
@@ -48,7 +49,7 @@ impl Iterator for Sweep {
     type Item = SeedResult;
 
     fn next(&mut self) -> Option<SeedResult> {
-        for seed in self.seeds.by_ref().take(self.threads - self.running_count) {
+        for seed in self.seeds.by_ref().take(self.thread_count - self.running_count) {
             let (scenario, sender) = (self.scenario, self.sender.clone());
             thread::spawn(move || {
                 SEED.set(seed);

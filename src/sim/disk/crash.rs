@@ -73,8 +73,8 @@ impl VirtualDisk {
         } else if self.rng.chance(self.options.tear_chance) {
             self.fault_stats.torn_writes += 1;
             let keep_chance = self.rng.next_f64();
-            let sectors = block.padded().len() / SECTOR;
-            let kept_sectors: Vec<bool> = (0..sectors).map(|_| self.rng.chance(keep_chance)).collect();
+            let sector_count = block.padded().len() / SECTOR;
+            let kept_sectors: Vec<bool> = (0..sector_count).map(|_| self.rng.chance(keep_chance)).collect();
             self.persist(file, offset, block.padded(), |sector| kept_sectors[sector]);
         } else if self.rng.chance(0.5) {
             self.persist(file, offset, block.padded(), |_| true);

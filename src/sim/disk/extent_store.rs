@@ -1,8 +1,8 @@
 //! Undamaged copies of the extents that a disk has reported as written.
 //!
 //! The oracles read checkpoints from this store, so that a bug in the node is never mistaken for a disk fault. Blocking
-//! reads of leaves also use it, because a damaged leaf would terminate the simulator's own process. All other reads are
-//! subject to the disk's faults.
+//! reads of leaves also use the store, because a damaged leaf would terminate the simulator's own process. All other
+//! reads are subject to the disk's faults.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -19,7 +19,7 @@ pub type Extents = BTreeMap<(File, u64), Block>;
 pub struct ExtentStore {
     extents: Mutex<Extents>,
     /// The process has requested a restart. The next process must verify its whole checkpoint.
-    restart_requested: AtomicBool,
+    is_restart_requested: AtomicBool,
     needs_full_check: AtomicBool,
 }
 
@@ -29,11 +29,11 @@ impl ExtentStore {
     }
 
     pub fn is_restart_requested(&self) -> bool {
-        self.restart_requested.load(Ordering::Relaxed)
+        self.is_restart_requested.load(Ordering::Relaxed)
     }
 
     pub fn on_start(&self) {
-        self.needs_full_check.store(self.restart_requested.swap(false, Ordering::Relaxed), Ordering::Relaxed);
+        self.needs_full_check.store(self.is_restart_requested.swap(false, Ordering::Relaxed), Ordering::Relaxed);
     }
 }
 
@@ -51,6 +51,6 @@ impl PageReader for ExtentStore {
     }
 
     fn restart(&self, _reason: &str) {
-        self.restart_requested.store(true, Ordering::Relaxed);
+        self.is_restart_requested.store(true, Ordering::Relaxed);
     }
 }

@@ -31,8 +31,8 @@ impl VirtualDisk {
         Ok(())
     }
 
-    /// Removes a file. Like the real runtime, keeps one removed snapshot file for reuse, and cuts off its last page to
-    /// invalidate it.
+    /// Removes a file. Like the real runtime, the disk keeps one removed snapshot file for reuse, and invalidates that
+    /// file by cutting off its last page.
     pub(super) fn remove_file(&mut self, file: File) {
         let Some(mut image) = self.contents.remove(&file) else { return };
         if file.snapshot_index().is_some() && self.spare_file.is_none() {

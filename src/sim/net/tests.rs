@@ -5,10 +5,10 @@ use super::*;
 /// Handles all network events that are due by `until`.
 fn run(net: &mut VirtualNet, until: Nanos) -> Vec<(NodeId, OwnedNetEvent)> {
     let mut events = Vec::new();
-    while let Some(next) = (0..net.outbox.len()).min_by_key(|&index| net.outbox[index].0)
-        && net.outbox[next].0 <= until
+    while let Some(next_index) = (0..net.outbox.len()).min_by_key(|&index| net.outbox[index].0)
+        && net.outbox[next_index].0 <= until
     {
-        let (due_at, task) = net.outbox.remove(next);
+        let (due_at, task) = net.outbox.remove(next_index);
         net.now = net.now.max(due_at);
         events.extend(net.run_task(task));
     }
@@ -158,11 +158,11 @@ fn datagrams_can_be_reordered_duplicated_or_lost() {
     net.options.loss_rate = 0.2;
     let mut bytes_received = send(&mut net);
     bytes_received.sort_unstable();
-    let duplicates = bytes_received.windows(2).filter(|pair| pair[0] == pair[1]).count();
+    let duplicate_count = bytes_received.windows(2).filter(|pair| pair[0] == pair[1]).count();
     bytes_received.dedup();
     assert!(
-        duplicates > 0 && bytes_received.len() < 100,
-        "{duplicates} duplicates, {} delivered",
+        duplicate_count > 0 && bytes_received.len() < 100,
+        "{duplicate_count} duplicates, {} delivered",
         bytes_received.len()
     );
     net.set_cut(NodeId(1), NodeId(2), true);

@@ -14,8 +14,8 @@ use quorate_state::Table;
 use super::{Oracles, is_intact};
 use crate::disk::VirtualDisk;
 
-/// A read view is verified after this many checkpoints. By then its extent slots would have been reused if they were
-/// not pinned.
+/// A read view is verified after this many checkpoints. By then the node would have reused the view's extent slots,
+/// unless the view pins them.
 const READ_VIEW_AGE: u8 = 5;
 
 /// Decodes a checkpoint root. Returns `None` if the file is damaged.
@@ -37,8 +37,10 @@ impl Oracles {
         if view.is_none() && registers.evicted_count() > 0 {
             *view = Some((registers.view(), 0));
         }
-        let Some(&newest) = replica.snapshots().last() else { return Ok(()) };
-        if std::mem::replace(&mut self.views.entry(node_id).or_default().checkpoint, newest.index) == newest.index {
+        let Some(&newest_base) = replica.snapshots().last() else { return Ok(()) };
+        if std::mem::replace(&mut self.views.entry(node_id).or_default().checkpoint, newest_base.index)
+            == newest_base.index
+        {
             return Ok(());
         }
         let view = self.read_views.entry(node_id).or_default();
@@ -51,8 +53,8 @@ impl Oracles {
                 bail!("43: a read view of node {node_id} has changed since it was created");
             }
         }
-        // Skip an index that has two files, because one may be a damaged root that the other replaces. Also skip
-        // corrupted files, because rolled-back pages can form an intact root that was removed long ago.
+        // Skip an index that has two files, because one file may be a damaged root that the other file replaces. Also
+        // skip corrupted files, because rolled-back pages can form an intact root that was removed long ago.
         let is_corrupted = |index| {
             [File::Snapshot(index), File::AltSnapshot(index)].iter().any(|file| disk.corrupted_files.contains(file))
         };
@@ -71,10 +73,10 @@ impl Oracles {
                 bail!("40: node {node_id} counts its checkpoint at {index}, but slot {slot} lacks its extent");
             }
         }
-        let Some(root) = root_at(newest.index) else { return Ok(()) };
+        let Some(root) = root_at(newest_base.index) else { return Ok(()) };
         let load_result =
-            checkpoints::load(newest, &root, |file, offset, buf| disk.extent_store.read(file, offset, buf));
+            checkpoints::load(newest_base, &root, |file, offset, buf| disk.extent_store.read(file, offset, buf));
         let mut machine = load_result.map_err(|error| anyhow!("39: node {node_id}: {error}"))?;
-        self.check_digest(node_id, newest.index, machine.digest())
+        self.check_digest(node_id, newest_base.index, machine.digest())
     }
 }

@@ -17,9 +17,9 @@ pub struct Elections {
     pub leaders: BTreeMap<Epoch, NodeId>,
     /// Each candidate's last log entry when it began to campaign. The entry does not change during the election.
     candidacies: BTreeMap<(Epoch, NodeId), LastEntry>,
-    /// The member ids that have appeared in any configuration. `unbound_nodes` holds the nodes whose incarnation is
-    /// still unknown.
+    /// The member ids that have appeared in any configuration.
     known_members: BTreeSet<MemberId>,
+    /// The nodes whose incarnation no configuration has recorded yet.
     unbound_nodes: BTreeSet<NodeId>,
 }
 
@@ -44,11 +44,11 @@ impl Oracles {
     /// Records the members of all configurations in the replica's log.
     pub(super) fn record_members(&mut self, replica: &Replica) {
         let view = self.views.entry(replica.node_id()).or_default();
-        let newest = Some((replica.log().config_index(), replica.log().configs().len()));
-        if view.configs == newest {
+        let config_version = Some((replica.log().config_index(), replica.log().configs().len()));
+        if view.configs == config_version {
             return;
         }
-        view.configs = newest;
+        view.configs = config_version;
         for member in replica.log().configs().iter().flat_map(|(_, config)| config.members()) {
             if member.incarnation != Incarnation::UNKNOWN {
                 self.elections.known_members.insert(member.member_id());
@@ -124,7 +124,7 @@ impl Oracles {
             ensure!(other == node_id, "1: nodes {other} and {node_id} both lead epoch {epoch}");
             return Ok(());
         }
-        // This is still the configuration of the election. The leader's first batch does not change it.
+        // The leader's first batch does not change the membership, so the configuration is still that of the election.
         let config = replica.config();
         let has_promised = |member: &&Member| {
             let record = machines[member.id].disk.durability.for_member(member);

@@ -36,7 +36,7 @@ pub(super) enum Request {
 struct PersistentWatch {
     /// The version at which the path was last read.
     last_version: Option<i32>,
-    /// The number of events since that read. `last_event_zxid` is the zxid of the last event.
+    /// The number of events since the path was last read.
     event_count: i32,
     last_event_zxid: i64,
 }
@@ -112,14 +112,14 @@ impl Client {
         self.ephemerals.iter().filter(|_| self.session.is_idle())
     }
 
-    /// Returns the bytes to send: new requests with probability `request_rate`, or else a ping if one is due.
-    /// `acked_zxid` is the zxid of the last write acknowledged to any client.
+    /// Returns the bytes to send. The client sends new requests with probability `request_rate`. Otherwise it sends a
+    /// ping if one is due. `acked_zxid` is the zxid of the last write acknowledged to any client.
     pub fn next_requests(&mut self, now: Nanos, request_rate: f64, acked_zxid: i64) -> Vec<u8> {
         let mut out = Vec::new();
         if request_rate > 0.0 && self.session.pending.len() < 6 && self.rng.chance(request_rate) {
             self.send_random_request(now, acked_zxid, &mut out);
-            // Pipeline several requests. This exposed a bug with seed 1: a ping between two writes showed a higher zxid
-            // than the second write.
+            // Pipeline several requests. Pipelining exposed a bug with seed 1: a ping between two writes showed a
+            // higher zxid than the second write.
             while self.session.pending.len() < 6 && self.rng.chance(0.4) {
                 self.send_random_request(now, acked_zxid, &mut out);
             }
@@ -146,10 +146,13 @@ impl Client {
 
     /// Checks that a path's mzxid never decreases from one response to the next, and that a write increases it.
     fn check_mzxid(&mut self, path: &str, mzxid: i64, is_write: bool) -> Result<()> {
-        let Some(previous) = self.last_mzxids.insert(path.to_owned(), mzxid) else { return Ok(()) };
+        let Some(previous_mzxid) = self.last_mzxids.insert(path.to_owned(), mzxid) else { return Ok(()) };
         let action = if is_write { "written" } else { "read" };
-        let min_mzxid = previous + i64::from(is_write);
-        ensure!(mzxid >= min_mzxid, "13: {path} was {action} at {mzxid}, but the client had seen it at {previous}");
+        let min_mzxid = previous_mzxid + i64::from(is_write);
+        ensure!(
+            mzxid >= min_mzxid,
+            "13: {path} was {action} at {mzxid}, but the client had seen it at {previous_mzxid}"
+        );
         Ok(())
     }
 
@@ -165,10 +168,10 @@ impl Client {
             self.persistent_watches.values_mut().for_each(|watch| *watch = PersistentWatch::default());
             let one_time_watches = self.watches.keys().map(String::as_bytes).collect();
             let persistent_watches = self.persistent_watches.keys().map(String::as_bytes).collect();
-            let (code, count) =
+            let (code, list_count) =
                 if self.persistent_watches.is_empty() { (op::SET_WATCHES, 3) } else { (op::SET_WATCHES2, 5) };
             let lists = [one_time_watches, vec![], vec![], persistent_watches, vec![]];
-            let record = self.session.encode_set_watches(&lists[..count]);
+            let record = self.session.encode_set_watches(&lists[..list_count]);
             self.session.send(now, &mut out, code, &record, Request::SetWatches);
         }
         out
@@ -245,7 +248,7 @@ impl Client {
         }
     }
 
-    /// Abandons the session. The next connection opens a new one.
+    /// Abandons the session. The next connection opens a new session.
     fn abandon_session(&mut self) {
         self.on_disconnect();
         self.set_cutoff(Cutoff::SessionEnd(self.session.id));
@@ -257,8 +260,8 @@ impl Client {
 
     fn on_event(&mut self, zxid: i64, path: &str) -> Result<()> {
         if let Some(watch) = self.persistent_watches.get_mut(path).filter(|_| zxid != -1) {
-            let previous = std::mem::replace(&mut watch.last_event_zxid, zxid);
-            ensure!(zxid > previous, "26: an event of {path} at {zxid} follows one at {previous}");
+            let previous_zxid = std::mem::replace(&mut watch.last_event_zxid, zxid);
+            ensure!(zxid > previous_zxid, "26: an event of {path} at {zxid} follows one at {previous_zxid}");
             watch.event_count += 1;
         }
         match self.watches.remove(path) {
@@ -313,10 +316,12 @@ impl Client {
         }
         if let Some(persistent_watch) = self.persistent_watches.get_mut(&path) {
             let event_count = std::mem::take(&mut persistent_watch.event_count);
-            if let Some(previous) = persistent_watch.last_version.replace(version)
-                && version - previous != event_count
+            if let Some(last_version) = persistent_watch.last_version.replace(version)
+                && version - last_version != event_count
             {
-                bail!("26: {path} went from version {previous} to {version}, but its watch got {event_count} events");
+                bail!(
+                    "26: {path} went from version {last_version} to {version}, but its watch got {event_count} events"
+                );
             }
         }
         if watch {

@@ -40,7 +40,8 @@ struct SessionRecord {
     /// When any server last received bytes from the session.
     last_contact: Nanos,
     heartbeats: Vec<Heartbeat>,
-    /// The cluster time of the session's last handshake in the log. A partitioned server may have delayed it (seed 70).
+    /// The cluster time of the session's last handshake in the log. A partitioned server may have delayed the handshake
+    /// (seed 70).
     logged_handshake: Option<Nanos>,
 }
 
@@ -57,10 +58,10 @@ pub struct SessionOracle {
     /// The zxid and log index of the newest state on any node.
     zxid: u64,
     index: Index,
-    /// The leader of each epoch, and when it was first seen.
+    /// The leader of each epoch, and when the oracle first saw that leader.
     leaderships: BTreeMap<Epoch, (NodeId, Nanos)>,
     sessions: BTreeMap<u64, SessionRecord>,
-    /// Ended sessions, each with a zxid by which it had ended.
+    /// For each ended session, a zxid at or after its end.
     pub end_zxids: BTreeMap<u64, i64>,
     /// The nodes that cannot reach a majority, each with the time at which it lost contact.
     isolated_since: BTreeMap<NodeId, Nanos>,
@@ -98,7 +99,7 @@ impl SessionOracle {
         }
     }
 
-    /// Records that `node` has received bytes from this session. `is_current_conn` means that they came on the
+    /// Records that `node` has received bytes from this session. `is_current_conn` is true if the bytes arrived on the
     /// session's current connection.
     pub fn on_contact(
         &mut self,
@@ -239,24 +240,24 @@ impl SessionOracle {
     }
 
     /// Updates the set of nodes that cannot reach a majority, even through other nodes.
-    pub fn track_partitions(&mut self, net: &VirtualNet, members: u8, now: Nanos) {
+    pub fn track_partitions(&mut self, net: &VirtualNet, voter_count: u8, now: Nanos) {
         if self.link_changes == net.link_changes {
             return;
         }
         self.link_changes = net.link_changes;
-        for node in (1..=members).map(NodeId) {
+        for node in (1..=voter_count).map(NodeId) {
             let mut reachable_nodes = vec![node];
-            let mut next = 0;
-            while let Some(&current) = reachable_nodes.get(next) {
-                next += 1;
+            let mut next_position = 0;
+            while let Some(&current) = reachable_nodes.get(next_position) {
+                next_position += 1;
                 let is_linked = |other: &NodeId| !(net.is_cut(current, *other) && net.is_cut(*other, current));
-                let neighbours: Vec<NodeId> = (1..=members)
+                let neighbours: Vec<NodeId> = (1..=voter_count)
                     .map(NodeId)
                     .filter(|other| !reachable_nodes.contains(other) && is_linked(other))
                     .collect();
                 reachable_nodes.extend(neighbours);
             }
-            if reachable_nodes.len() * 2 > usize::from(members) {
+            if reachable_nodes.len() * 2 > usize::from(voter_count) {
                 self.isolated_since.remove(&node);
             } else {
                 self.isolated_since.entry(node).or_insert(now);

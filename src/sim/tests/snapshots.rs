@@ -41,15 +41,19 @@ fn restart_and_await_progress(world: &mut World) {
     });
 }
 
-/// Regression: the node deleted the newer snapshot without reading it, and halted if no peer could send one.
+/// Regression: the node deleted the newer snapshot without reading it, and halted if no peer could send a snapshot.
 #[test]
 fn a_sealed_snapshot_replaces_a_corrupt_one() {
     for voters in [1, 3] {
         let (mut world, base, newest) = world_with_two_snapshots(voters);
         world.machines[NODE_1].disk.flip_bit(File::Snapshot(base), 100, 3);
         restart_and_await_progress(&mut world);
-        let counts = world.machines[NODE_1].replica().expect("the process runs").stats;
-        assert_eq!((counts.installs, counts.refetches), (0, 0), "{voters} voters: no snapshot is fetched");
+        let replica_stats = world.machines[NODE_1].replica().expect("the process runs").stats;
+        assert_eq!(
+            (replica_stats.installs, replica_stats.refetches),
+            (0, 0),
+            "{voters} voters: no snapshot is fetched"
+        );
 
         // Conversely, the older snapshot and the log replace a damaged newer snapshot.
         let (mut world, _, _) = world_with_two_snapshots(voters);
@@ -61,11 +65,11 @@ fn a_sealed_snapshot_replaces_a_corrupt_one() {
 /// Regression: a single node halted on a damaged batch although its newer snapshot covered that batch.
 #[test]
 fn a_newer_snapshot_covers_a_damaged_batch() {
-    for damage_newest in [false, true] {
+    for damages_newest in [false, true] {
         let (mut world, base, newest) = world_with_two_snapshots(1);
         let disk = &mut world.machines[NODE_1].disk;
         let log = journal::examine(disk, &world.swarm.params, expected_owner(NODE_1)).expect("the log is intact").log;
-        for index in [Some(base.next()), damage_newest.then_some(newest)].into_iter().flatten() {
+        for index in [Some(base.next()), damages_newest.then_some(newest)].into_iter().flatten() {
             let location = log.location(index).expect("the batch is in the log");
             disk.flip_bit(File::Segment(location.file), location.body_offset(), 0);
         }
@@ -78,12 +82,12 @@ fn a_newer_snapshot_covers_a_damaged_batch() {
 fn a_node_falls_back_to_the_older_checkpoint_and_builds_on_it() {
     let (mut world, base, newest) = world_with_two_snapshots(1);
     let disk = &mut world.machines[NODE_1].disk;
-    let [old, new] = [base, newest].map(|index| {
+    let [old_root, new_root] = [base, newest].map(|index| {
         let info = quorate_pipeline::snapshot_files::read_info(disk, CLUSTER, File::Snapshot(index));
         info.expect("it is sealed").1.expect("it is a checkpoint")
     });
-    for extent in new.extents.iter().filter(|extent| old.extent(extent.number).is_none()) {
-        let (file, offset) = locate(extent.slot, new.extent_bytes);
+    for extent in new_root.extents.iter().filter(|extent| old_root.extent(extent.number).is_none()) {
+        let (file, offset) = locate(extent.slot, new_root.extent_bytes);
         disk.flip_bit(file, offset, 0);
     }
     restart_and_await_progress(&mut world);
@@ -155,19 +159,22 @@ fn change_format(world: &mut World, file: File, version: u16) {
 #[test]
 fn snapshot_of_another_build_is_kept_and_reported() {
     let (mut world, _, _) = world_with_two_snapshots(1);
-    let original = world.machines[NODE_1].disk.contents().clone();
+    let original_contents = world.machines[NODE_1].disk.contents().clone();
     let files = world.machines[NODE_1].disk.snapshot_files();
     files.iter().for_each(|&file| change_format(&mut world, file, VERSION + 1));
-    let before = world.machines[NODE_1].disk.contents().clone();
+    let contents_before = world.machines[NODE_1].disk.contents().clone();
     let error = world.machines[NODE_1].open(world.now, &world.swarm, 1, false).unwrap_err().to_string();
     let build = format!("written by quorate {}", env!("CARGO_PKG_VERSION"));
     for expected in [&format!("format {}", VERSION + 1), &format!("reads format {VERSION}"), &build] {
         assert!(error.contains(expected), "{error}");
     }
-    let after = world.machines[NODE_1].disk.contents();
-    assert!(files.iter().all(|file| before.get(file) == after.get(file)), "the files must be unchanged");
+    let contents_after = world.machines[NODE_1].disk.contents();
+    assert!(
+        files.iter().all(|file| contents_before.get(file) == contents_after.get(file)),
+        "the files must be unchanged"
+    );
     for file in files {
-        change_format(&mut world, file, u16::from_le_bytes([original[&file][4], original[&file][5]]));
+        change_format(&mut world, file, u16::from_le_bytes([original_contents[&file][4], original_contents[&file][5]]));
     }
     restart_and_await_progress(&mut world);
 }

@@ -10,7 +10,7 @@ pub struct ConsulHistory {
     /// The value that a key had at an index.
     values: BTreeMap<(String, u64), String>,
     /// The highest index of each key.
-    max_index: BTreeMap<String, u64>,
+    max_indexes: BTreeMap<String, u64>,
     /// The (key, index) pairs against which a compare-and-swap has succeeded.
     pub successful_swaps: BTreeSet<(String, u64)>,
     /// The session that held the lock at each `LockIndex`.
@@ -21,7 +21,7 @@ pub struct ConsulHistory {
 
 impl ConsulHistory {
     pub fn min_index(&self, key: &str) -> u64 {
-        self.max_index.get(key).copied().unwrap_or(0)
+        self.max_indexes.get(key).copied().unwrap_or(0)
     }
 
     /// Checks and records an observed value. `min_index` is the lowest index allowed, given the responses before this
@@ -33,7 +33,7 @@ impl ConsulHistory {
         }
         let recorded_value = self.values.entry((key.into(), index)).or_insert_with(|| value.into());
         ensure!(recorded_value == value, "10: {key} has two values at index {index}");
-        let max_index = self.max_index.entry(key.into()).or_default();
+        let max_index = self.max_indexes.entry(key.into()).or_default();
         *max_index = index.max(*max_index);
         Ok(())
     }

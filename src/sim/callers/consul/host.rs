@@ -1,6 +1,6 @@
 //! A simulated host with services. It registers them through the agent or catalog API, refreshes their TTL checks
-//! (sometimes too late), and deregisters them. It also opens and closes their ports, which the servers must detect by
-//! probing.
+//! (sometimes too late), and deregisters them. It also opens and closes the services' ports, and the servers must
+//! detect those changes by probing.
 
 use anyhow::{Context, Result, bail};
 use quorate_base::Nanos;
@@ -62,11 +62,11 @@ impl ServiceHost {
     }
 
     fn register(&mut self, now: Nanos, shared: &mut SharedState) -> (PendingRequest, Vec<u8>) {
-        let number = shared.next_id();
+        let unique_id = shared.next_id();
         let name = *self.conn.rng.pick(&["a", "b"]);
         let service = Service {
-            id: format!("{name}-{number}"),
-            port: 10_000 + (number % 50_000) as u16,
+            id: format!("{name}-{unique_id}"),
+            port: 10_000 + (unique_id % 50_000) as u16,
             ttl: Nanos::from_millis(self.conn.rng.between(250, 2_000)),
             check_output: 0,
             next_refresh: now,

@@ -78,9 +78,9 @@ impl TtlState {
 pub struct BlockedQuery {
     query_id: usize,
     seen_index: u64,
-    /// When the query was sent. 0 if it may never have arrived.
+    /// When the query was sent, or 0 if the query may never have reached the server.
     sent_at: Nanos,
-    /// Since when a newer result has been available.
+    /// The time at which a newer result became available.
     stale_since: Option<Nanos>,
 }
 
@@ -89,14 +89,16 @@ pub struct CatalogOracle {
     /// Checks and sessions by id. Ids are never reused.
     pub checks: BTreeMap<String, TtlState>,
     pub sessions: BTreeMap<String, TtlState>,
-    /// The closed ports. `toggled_at` records when each port was last opened or closed.
+    /// The ports that their hosts have closed.
     pub closed_ports: BTreeSet<u16>,
+    /// When each port was last opened or closed.
     pub toggled_at: BTreeMap<u16, Nanos>,
     /// The pending query of each watcher, by client id.
     pub blocked_queries: BTreeMap<usize, BlockedQuery>,
-    /// The hash of each response, by query and index. `max_index` has the highest index of each query.
+    /// The hash of each response, by query and index.
     response_hashes: BTreeMap<(usize, u64), u128>,
-    max_index: BTreeMap<usize, u64>,
+    /// The highest index that each query has returned.
+    max_indexes: BTreeMap<usize, u64>,
     /// The newest state of any server.
     state: Arc<State>,
     /// For each query, a lower bound on the index at which its result last changed.
@@ -116,8 +118,7 @@ pub struct CatalogOracle {
     pub is_quiescing: bool,
     /// Since this time there has been no disturbance, and all members have been intact.
     pub stable_since: Option<Nanos>,
-    /// When a server last lost power. A connection opened before then may be dead, although it appears healthy until
-    /// data is sent on it.
+    /// When a server last lost power. An older connection may be dead, but appears healthy until the client sends data.
     pub power_lost_at: Nanos,
     /// When `stop_one_server` stopped a server that is still down.
     pub server_stopped_at: Option<Nanos>,
@@ -128,7 +129,7 @@ pub struct CatalogOracle {
 
 impl CatalogOracle {
     pub fn min_index(&self, query_id: usize) -> u64 {
-        self.max_index.get(&query_id).copied().unwrap_or(0)
+        self.max_indexes.get(&query_id).copied().unwrap_or(0)
     }
 
     /// Invariant 28: a query's index never decreases, and equal indexes mean equal results.
@@ -138,7 +139,7 @@ impl CatalogOracle {
         if *self.response_hashes.entry((query_id, index)).or_insert(content_hash) != content_hash {
             bail!("28: {name} has two different results at index {index}");
         }
-        let max_index = self.max_index.entry(query_id).or_default();
+        let max_index = self.max_indexes.entry(query_id).or_default();
         *max_index = index.max(*max_index);
         Ok(())
     }
@@ -166,8 +167,8 @@ impl CatalogOracle {
             self.check_locks(&state)?;
             self.check_sessions(&state, now)?;
             self.check_ttl_checks(&state, now)?;
-            for (change_index, (_, changed_at)) in self.change_indexes.iter_mut().zip(QUERIES) {
-                match (changed_at(&self.state), changed_at(&state)) {
+            for (change_index, (_, change_index_of)) in self.change_indexes.iter_mut().zip(QUERIES) {
+                match (change_index_of(&self.state), change_index_of(&state)) {
                     (_, Some(index)) => *change_index = index,
                     // The service was removed at some index after the previous state.
                     (Some(_), None) => *change_index = self.state.index() + 1,
@@ -330,9 +331,10 @@ impl CatalogOracle {
 
     /// Describes the sessions and checks that must expire before the run can end.
     pub fn busy_reason(&self) -> Option<String> {
-        let sessions = self.state.sessions().filter(|(_, session)| session.ttl > 0).count();
-        let checks = self.live_ttl_checks().count();
-        (sessions + checks > 0).then(|| format!("{sessions} sessions and {checks} checks have yet to expire"))
+        let session_count = self.state.sessions().filter(|(_, session)| session.ttl > 0).count();
+        let check_count = self.live_ttl_checks().count();
+        (session_count + check_count > 0)
+            .then(|| format!("{session_count} sessions and {check_count} checks have yet to expire"))
     }
 }
 

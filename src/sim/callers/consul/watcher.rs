@@ -10,7 +10,7 @@ use super::super::{ClientConn, ProtocolClient};
 use super::oracle::QUERIES;
 use super::wire::{Response, encode_request, parse_response};
 
-/// The timeout of a blocking query. It is longer than any run, so that only a change can end a query.
+/// The timeout of a blocking query. The timeout is longer than any run, so only a change can end a query.
 const WAIT_TIME: &str = "10m";
 
 struct PendingQuery {

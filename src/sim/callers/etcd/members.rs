@@ -1,4 +1,5 @@
-//! Membership calls that may move the leader but keep the set of members. Each goes through the leader and the log.
+//! Membership calls that may move the leader but keep the set of members. Each call goes through the leader and the
+//! log.
 
 use quorate_base::{NodeId, Rng};
 use quorate_doors::etcd::member_id;
@@ -10,14 +11,14 @@ use crate::net::address;
 /// Generates a random gRPC path and request. Some requests refer to members that do not exist.
 pub fn random_request(rng: &mut Rng) -> (&'static str, Vec<u8>) {
     let node = NodeId(rng.between(1, 4) as u8);
-    let id = |node: NodeId| member_id(CLUSTER.0 as u64, node.0);
+    let etcd_id = |node: NodeId| member_id(CLUSTER.0 as u64, node.0);
     match rng.below(4) {
-        0 | 1 => rpc::MOVE_LEADER.encode(&MoveLeaderRequest { target_id: id(node) }),
+        0 | 1 => rpc::MOVE_LEADER.encode(&MoveLeaderRequest { target_id: etcd_id(node) }),
         2 => {
             let peer_urls = vec![format!("http://{}", address(node))];
-            rpc::MEMBER_UPDATE.encode(&MemberUpdateRequest { id: id(node), peer_urls })
+            rpc::MEMBER_UPDATE.encode(&MemberUpdateRequest { id: etcd_id(node), peer_urls })
         }
-        _ => rpc::MEMBER_REMOVE.encode(&MemberId { id: id(NodeId(99)) }),
+        _ => rpc::MEMBER_REMOVE.encode(&MemberId { id: etcd_id(NodeId(99)) }),
     }
 }
 

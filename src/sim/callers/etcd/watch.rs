@@ -16,13 +16,13 @@ pub struct Watch {
     start_revision: u64,
     /// The revision at which to resume after a reconnect.
     resume_revision: u64,
-    /// The index of the next change to expect in the model. `resume_change` is the index after the last complete
-    /// revision.
+    /// The index of the next expected change in the model.
     next_change: usize,
+    /// The index of the first change after the last completely received revision.
     resume_change: usize,
     filters_puts: bool,
     filters_deletions: bool,
-    prev_kv: bool,
+    wants_prev_kv: bool,
     allows_fragments: bool,
     /// The client has sent a cancel request.
     pub is_cancelling: bool,
@@ -43,7 +43,7 @@ impl Watch {
             resume_change: next_change,
             filters_puts: has_bit(0) && has_bit(1),
             filters_deletions: has_bit(0) && !has_bit(1),
-            prev_kv: has_bit(2),
+            wants_prev_kv: has_bit(2),
             allows_fragments: has_bit(3),
             is_cancelling: false,
         }
@@ -64,7 +64,7 @@ impl Watch {
             range_end: self.end.clone(),
             start_revision: self.resume_revision,
             filters: Vec::from_iter(filter.map(i32::from)),
-            prev_kv: self.prev_kv,
+            prev_kv: self.wants_prev_kv,
             fragment: self.allows_fragments,
             ..WatchCreateRequest::default()
         };
@@ -106,7 +106,7 @@ impl Watch {
             }
             let prev_kv = event.prev_kv.map(to_record);
             let expected_prev = model.get_at(&actual.key, actual.mod_revision - 1).map(|record| &**record);
-            let expected_prev = expected_prev.filter(|record| self.prev_kv && record.version > 0);
+            let expected_prev = expected_prev.filter(|record| self.wants_prev_kv && record.version > 0);
             // Compaction may have removed the previous value.
             let is_compacted = prev_kv.is_none() && actual.mod_revision <= model.compacted + 1;
             if prev_kv.as_ref() != expected_prev && !is_compacted {

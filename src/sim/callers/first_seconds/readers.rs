@@ -55,8 +55,7 @@ impl Door {
     }
 }
 
-/// How far a state has advanced, in the terms that the readers can observe. No field ever decreases as the log is
-/// applied.
+/// The parts of a node's state that the readers can observe. No field ever decreases as the log is applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Progress {
     applied: Index,
@@ -142,8 +141,8 @@ impl Reader {
         while let Ok(ParseResult::Frame(header, body)) = wire::take_frame(&mut rest, u32::MAX) {
             if header.kind == ResponseKind::Reply as u8 {
                 let revision = shared.oracle.check_read(&query(), body).map(|(revision, _)| revision);
-                let min = self.min_progress.revision;
-                return Some(revision.and_then(|revision| check_at_least("revision", revision, min)));
+                let min_revision = self.min_progress.revision;
+                return Some(revision.and_then(|revision| check_at_least("revision", revision, min_revision)));
             }
         }
         None
@@ -175,9 +174,9 @@ impl Reader {
         const NO_ERROR: u8 = 0;
         const NO_SUCH_NAME: u8 = 3;
         let header: &[u8; 12] = self.input.get(2..)?.first_chunk()?;
-        let (code, records) = (header[3] & 0xf, u16::from_be_bytes([header[6], header[7]]));
+        let (code, record_count) = (header[3] & 0xf, u16::from_be_bytes([header[6], header[7]]));
         matches!(code, NO_ERROR | NO_SUCH_NAME)
-            .then(|| check_at_least("address count", records.into(), self.min_progress.has_host.into()))
+            .then(|| check_at_least("address count", record_count.into(), self.min_progress.has_host.into()))
     }
 }
 
@@ -185,7 +184,7 @@ fn query() -> Query {
     Query::Range(Range { key: RANGE_START.into(), end: RANGE_END.into(), ..Range::default() })
 }
 
-fn check_at_least(name: &str, observed: u64, min: u64) -> Result<()> {
-    ensure!(observed >= min, "37: a local read shows {name} {observed}, but the node must know {min}");
+fn check_at_least(name: &str, actual: u64, min: u64) -> Result<()> {
+    ensure!(actual >= min, "37: a local read shows {name} {actual}, but the node must know {min}");
     Ok(())
 }

@@ -29,9 +29,9 @@ impl Watch {
             last_revision = group.revision;
             for record in Record::decode_all(group.bytes) {
                 if record.flags & ops::PREV_KV != 0 {
-                    let previous = model.get_at(record.key, group.revision - 1);
-                    if previous.is_none_or(|previous| **previous != to_model_record(record)) {
-                        let (actual, expected) = (abbreviate(&record), abbreviate(&previous));
+                    let previous_record = model.get_at(record.key, group.revision - 1);
+                    if previous_record.is_none_or(|previous_record| **previous_record != to_model_record(record)) {
+                        let (actual, expected) = (abbreviate(&record), abbreviate(&previous_record));
                         bail!("26: an event has the previous value {actual} instead of {expected}");
                     }
                     continue;
@@ -63,8 +63,8 @@ impl Watch {
         ensure!(code == 0, "26: a watch ends with code {code}");
         let end_index = oracle.first_change_at(revision);
         let unseen_changes = oracle.model.changes.get(self.next_change..end_index).unwrap_or_default();
-        if let Some(missed) = unseen_changes.iter().find(|change| self.matches(change)).map(abbreviate) {
-            bail!("26: a watch ends as complete below revision {revision}, but did not receive {missed}");
+        if let Some(missed_change) = unseen_changes.iter().find(|change| self.matches(change)).map(abbreviate) {
+            bail!("26: a watch ends as complete below revision {revision}, but did not receive {missed_change}");
         }
         Ok(())
     }
