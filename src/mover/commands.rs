@@ -77,8 +77,8 @@ async fn check(shared: &Shared, compare_hashes: bool) -> Result<u64> {
     let (revision, mut hashes) = (shared.source_revision(first_voter).await?, Vec::new());
     for (member, status) in voters() {
         let (url, MemberStatus { id, version, db_size, .. }) = (servers[*member].url(), status);
-        let minor = version.strip_prefix("3.").and_then(|rest| rest.split('.').next()?.parse::<u32>().ok());
-        if minor.is_none_or(|minor| minor < 5) {
+        let minor_version = version.strip_prefix("3.").and_then(|rest| rest.split('.').next()?.parse::<u32>().ok());
+        if minor_version.is_none_or(|minor_version| minor_version < 5) {
             let advice = "upgrade it to 3.5 or later, or use `quorate import etcd`";
             problems.push(format!("{url} runs etcd {version}: {advice}"));
         } else if status.cluster_id != cluster_id {
@@ -108,8 +108,10 @@ async fn check(shared: &Shared, compare_hashes: bool) -> Result<u64> {
     }
     fence::lift(shared, first_voter, 0).await?;
     problems.extend(report::alarms(shared));
-    let (applied, state) = (shared.applied(), shared.move_state());
-    if state.phase == Phase::None && (applied.revision > 1 || applied.leases > 0 || applied.auth_revision > 1) {
+    let (applied_state, state) = (shared.applied(), shared.move_state());
+    if state.phase == Phase::None
+        && (applied_state.revision > 1 || applied_state.leases > 0 || applied_state.auth_revision > 1)
+    {
         problems.push("this cluster has keys, leases or users of its own; move into a new cluster".into());
     }
     if problems.is_empty() { Ok(cluster_id) } else { Err(Error::Blocked(problems)) }
@@ -136,14 +138,14 @@ async fn finish(shared: &Shared) -> Result<()> {
     shared.commit(&MoveOp::Finish).await.map(drop)
 }
 
-/// Ends the move while etcd is the primary. Keeps the local copy if it is complete, and removes it otherwise.
+/// Ends the move while etcd is the primary. Keeps the local copy if the copy is complete, and removes the copy otherwise.
 async fn detach(shared: &Shared) -> Result<()> {
     if shared.move_state().is_sealed {
         return Err(Error::StillSealed);
     }
     if let Ok(member) = shared.best_member() {
-        let fences = shared.move_state().fences;
-        fence::lift(shared, member, fences).await?;
+        let fence_count = shared.move_state().fences;
+        fence::lift(shared, member, fence_count).await?;
     }
     shared.leader.borrow_mut().is_paused = true;
     shared.yield_now().await;

@@ -16,7 +16,7 @@ use crate::shared::Shared;
 
 /// The limits of the sample queue. Excess samples are skipped, because the comparison sends etcd only one read at a time.
 const SAMPLES_MAX: usize = 256;
-const BYTES_MAX: usize = 16 << 20;
+const SAMPLE_BYTES_MAX: usize = 16 << 20;
 /// How long a sample waits for etcd to reach its revision.
 const WAIT_MAX: Nanos = ms(5000);
 /// The maximum number of bytes of a key or value in a mismatch report.
@@ -33,7 +33,7 @@ pub struct Samples {
 
 impl Samples {
     pub fn add(&mut self, now: Nanos, request: Vec<u8>, response: Vec<u8>) {
-        if self.queue.len() >= SAMPLES_MAX || self.bytes >= BYTES_MAX {
+        if self.queue.len() >= SAMPLES_MAX || self.bytes >= SAMPLE_BYTES_MAX {
             self.results.skipped += 1;
             return;
         }
@@ -43,12 +43,13 @@ impl Samples {
 }
 
 pub async fn run(shared: &Shared) {
-    let compare = async {
+    let compare_samples = async {
         loop {
-            let (queued_at, request, local) = shared.wait_for(|| shared.samples.borrow_mut().queue.pop_front()).await;
-            let outcome = compare_sample(shared, queued_at, &request, &local).await;
+            let (queued_at, request, local_response) =
+                shared.wait_for(|| shared.samples.borrow_mut().queue.pop_front()).await;
+            let outcome = compare_sample(shared, queued_at, &request, &local_response).await;
             let samples = &mut *shared.samples.borrow_mut();
-            samples.bytes -= request.len() + local.len();
+            samples.bytes -= request.len() + local_response.len();
             let Some(mismatch) = outcome else {
                 samples.results.skipped += 1;
                 continue;
@@ -70,20 +71,32 @@ pub async fn run(shared: &Shared) {
             shared.propose_detached(&MoveOp::Compared(results));
         }
     };
-    or(compare, record_results).await;
+    or(compare_samples, record_results).await;
 }
 
-/// Repeats a read on etcd, and returns the mismatch if there is one. Returns `None` if the sample must be skipped.
-async fn compare_sample(shared: &Shared, queued_at: Nanos, request: &[u8], local: &[u8]) -> Option<Option<Value>> {
+/// Repeats a read on etcd, and compares the responses. Returns `None` if the sample must be skipped. The inner value describes
+/// the mismatch, if any.
+async fn compare_sample(
+    shared: &Shared,
+    queued_at: Nanos,
+    request: &[u8],
+    local_response: &[u8],
+) -> Option<Option<Value>> {
     let mut request: RangeRequest = decode_untrusted(request).ok()?;
     if request.revision as i64 <= 0 {
-        request.revision = header_revision(local);
+        request.revision = header_revision(local_response);
     }
     request.serializable = true; // The revision is fixed, so any member that has reached it may respond.
     while shared.now().since(queued_at) < WAIT_MAX {
         match shared.call(shared.best_member().ok()?, rpc::RANGE, &request).await {
             Err(error) if error.contains("future revision") => shared.sleep(ms(20)).await,
-            remote => return Some(find_mismatch(&request, &RangeResponse::decode(local).ok()?, &remote.ok()?)),
+            etcd_response => {
+                return Some(find_mismatch(
+                    &request,
+                    &RangeResponse::decode(local_response).ok()?,
+                    &etcd_response.ok()?,
+                ));
+            }
         }
     }
     None
@@ -94,11 +107,18 @@ fn preview(bytes: &[u8]) -> String {
 }
 
 /// Describes the first difference between two responses.
-fn find_mismatch(request: &RangeRequest, local: &RangeResponse, remote: &RangeResponse) -> Option<Value> {
-    if (&local.kvs, local.more, local.count) == (&remote.kvs, remote.more, remote.count) {
+fn find_mismatch(
+    request: &RangeRequest,
+    local_response: &RangeResponse,
+    etcd_response: &RangeResponse,
+) -> Option<Value> {
+    if (&local_response.kvs, local_response.more, local_response.count)
+        == (&etcd_response.kvs, etcd_response.more, etcd_response.count)
+    {
         return None;
     }
-    let index = local.kvs.iter().zip(&remote.kvs).take_while(|(local, remote)| local == remote).count();
+    let index =
+        local_response.kvs.iter().zip(&etcd_response.kvs).take_while(|(local_kv, etcd_kv)| local_kv == etcd_kv).count();
     let describe = |response: &RangeResponse| {
         let record = response.kvs.get(index).map(|record| {
             json!({
@@ -116,8 +136,8 @@ fn find_mismatch(request: &RangeRequest, local: &RangeResponse, remote: &RangeRe
     Some(json!({
         "key": preview(&request.key),
         "end": preview(&request.range_end),
-        "quorate": describe(local),
-        "etcd": describe(remote),
+        "quorate": describe(local_response),
+        "etcd": describe(etcd_response),
     }))
 }
 
@@ -140,11 +160,15 @@ mod tests {
     #[test]
     fn a_mismatch_shows_the_key_both_responses_and_both_revisions() {
         let request = RangeRequest { key: "a".into(), ..RangeRequest::default() };
-        let local = response(7, &["same", "new"]);
-        assert_eq!(find_mismatch(&request, &local, &response(9, &["same", "new"])), None, "etcd may be ahead");
-        let mismatch = find_mismatch(&request, &local, &response(9, &["same", "old"])).unwrap();
-        let side = |name: &str| (mismatch[name]["revision"].as_u64(), mismatch[name]["record"]["value"].as_str());
-        assert_eq!([side("quorate"), side("etcd")], [(Some(7), Some("new")), (Some(9), Some("old"))]);
-        assert!(find_mismatch(&request, &local, &response(9, &["same"])).unwrap()["etcd"]["record"].is_null());
+        let local_response = response(7, &["same", "new"]);
+        assert_eq!(find_mismatch(&request, &local_response, &response(9, &["same", "new"])), None, "etcd may be ahead");
+        let mismatch = find_mismatch(&request, &local_response, &response(9, &["same", "old"])).unwrap();
+        let revision_and_value =
+            |name: &str| (mismatch[name]["revision"].as_u64(), mismatch[name]["record"]["value"].as_str());
+        assert_eq!(
+            [revision_and_value("quorate"), revision_and_value("etcd")],
+            [(Some(7), Some("new")), (Some(9), Some("old"))]
+        );
+        assert!(find_mismatch(&request, &local_response, &response(9, &["same"])).unwrap()["etcd"]["record"].is_null());
     }
 }

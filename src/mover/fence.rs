@@ -1,11 +1,11 @@
 //! The two mechanisms that block writes to etcd.
 //!
-//! The *fence* is a CORRUPT alarm. It blocks all changes, including the mover's, from one position in etcd's log onwards. Each
-//! switch raises its own alarm, which is disarmed only after this cluster's log records the end of that switch. A deposed leader
-//! can therefore never lift its successor's fence.
+//! The *fence* is a CORRUPT alarm. The alarm blocks all changes, including the mover's, from one position in etcd's log onwards.
+//! Each switch raises its own alarm, which is disarmed only after this cluster's log records the end of that switch. A deposed
+//! leader can therefore never lift its successor's fence.
 //!
-//! The *seal* is authentication with a password that only this cluster knows. It replaces the fence during reverse replication.
-//! If etcd already uses authentication, the operator closes its client port instead.
+//! The *seal* is authentication with a password that only this cluster knows. The seal replaces the fence during reverse
+//! replication. If etcd already uses authentication, the operator closes its client port instead.
 
 use quorate_base::Nanos;
 use quorate_realms::kv::move_state::MoveOp;
@@ -49,13 +49,13 @@ pub async fn dry_run(shared: &Shared, member: usize) -> Result<u64> {
     Ok(call_alarm(shared, member, AlarmAction::Get, 0).await?.header.unwrap_or_default().revision)
 }
 
-/// Lifts the fences with numbers up to `last_finished`, and records any alarms that the mover did not raise.
-pub async fn lift(shared: &Shared, member: usize, last_finished: u64) -> Result<()> {
+/// Lifts the fences with numbers up to `last_finished_fence`, and records any alarms that the mover did not raise.
+pub async fn lift(shared: &Shared, member: usize, last_finished_fence: u64) -> Result<()> {
     let (response, mut foreign_alarms) = (call_alarm(shared, member, AlarmAction::Get, 0).await?, Vec::new());
     for AlarmMember { member_id: id, alarm } in response.alarms {
         let is_corrupt = alarm == AlarmType::Corrupt as i32;
         match id.checked_sub(FENCE_ID_BASE).filter(|_| is_corrupt) {
-            Some(number) if number <= last_finished => {
+            Some(number) if number <= last_finished_fence => {
                 _ = call_alarm(shared, member, AlarmAction::Deactivate, id).await?
             }
             Some(number) if number <= shared.move_state().fences => {}
@@ -78,10 +78,11 @@ async fn grant_root_role(shared: &Shared, member: usize, user: &str) -> Result<(
     Ok(shared.call_within(member, rpc::USER_GRANT_ROLE, &request, AUTH_TIMEOUT).await.map(drop)?)
 }
 
-/// Creates the etcd users that `seal` needs to enable authentication. This is slow, so it runs before writes are paused.
+/// Creates the etcd users that `seal` needs to enable authentication. This step is slow, so it runs before writes are paused.
 pub async fn prepare_seal(shared: &Shared, member: usize) -> Result<()> {
-    let root = shared.call_within(member, rpc::USER_GET, &AuthNameRequest { name: "root".into() }, AUTH_TIMEOUT).await;
-    let creates_root = root.map(Some).or_else(|error| error.ignore("not found"))?.is_none();
+    let root_result =
+        shared.call_within(member, rpc::USER_GET, &AuthNameRequest { name: "root".into() }, AUTH_TIMEOUT).await;
+    let creates_root = root_result.map(Some).or_else(|error| error.ignore("not found"))?.is_none();
     let password = hex::encode(shared.random_bytes::<16>());
     shared.commit(&MoveOp::Prepare { password: password.clone(), creates_root }).await?;
     delete_user(shared, member, SEAL_USER).await?;
@@ -90,14 +91,14 @@ pub async fn prepare_seal(shared: &Shared, member: usize) -> Result<()> {
     grant_root_role(shared, member, SEAL_USER).await?;
     if creates_root {
         let options = Some(UserAddOptions { no_password: true });
-        let root = AuthUserAddRequest { name: "root".into(), options, ..AuthUserAddRequest::default() };
-        let result = shared.call_within(member, rpc::USER_ADD, &root, AUTH_TIMEOUT).await;
+        let root_user = AuthUserAddRequest { name: "root".into(), options, ..AuthUserAddRequest::default() };
+        let result = shared.call_within(member, rpc::USER_ADD, &root_user, AUTH_TIMEOUT).await;
         result.or_else(|error| error.ignore("already exists"))?;
     }
     grant_root_role(shared, member, "root").await
 }
 
-/// Enables authentication on etcd to lock out all other clients. The fence alone would let them read stale data.
+/// Enables authentication on etcd to lock out all other clients. The fence alone would let those clients read stale data.
 pub async fn seal(shared: &Shared, member: usize) -> Result<()> {
     shared.call_within(member, rpc::AUTH_ENABLE, &EmptyRequest {}, AUTH_TIMEOUT).await?;
     Ok(())

@@ -19,14 +19,14 @@ use crate::{fence, leases};
 const STALL_TIMEOUT: Nanos = ms(3000);
 
 pub async fn run(shared: &Shared) {
-    let changes = shared.run_periodically("following", ms(0), async || {
+    let watch_task = shared.run_periodically("following", ms(0), async || {
         let member = shared.wait_for(|| shared.best_member().ok()).await;
         let result = or(watch(shared, member), detect_stall(shared, member)).await;
         shared.leader.borrow_mut().watch_member = None;
         result
     });
-    let lag = shared.run_periodically("reading etcd's revision", ms(200), || measure_lag(shared));
-    let lease_copy = shared.run_periodically("copying leases", ms(1000), async || {
+    let lag_task = shared.run_periodically("reading etcd's revision", ms(200), || measure_lag(shared));
+    let lease_task = shared.run_periodically("copying leases", ms(1000), async || {
         let (member, start) = (shared.best_member()?, shared.now());
         let guard = shared.copy_lock.lock(shared).await;
         leases::copy(shared, member).await?;
@@ -35,11 +35,11 @@ pub async fn run(shared: &Shared) {
         shared.sleep(Nanos(shared.now().since(start).0.min(CALL_TIMEOUT.0) * 10)).await;
         Ok(())
     });
-    let compaction = shared.run_periodically("copying compactions", ms(500), async || {
+    let compaction_task = shared.run_periodically("copying compactions", ms(500), async || {
         let _guard = shared.copy_lock.lock(shared).await;
         copy_compaction(shared, shared.best_member()?).await
     });
-    let users = shared.run_periodically("copying users", ms(1000), async || {
+    let user_task = shared.run_periodically("copying users", ms(1000), async || {
         let member = shared.best_member()?;
         if !shared.move_state().is_sealed
             && !has_same_users(shared, member).await?
@@ -49,16 +49,16 @@ pub async fn run(shared: &Shared) {
         }
         Ok(())
     });
-    let alarms = shared.run_periodically("lifting the fence", ms(1000), async || {
-        let last_finished =
+    let fence_task = shared.run_periodically("lifting the fence", ms(1000), async || {
+        let last_finished_fence =
             shared.move_state().fences.saturating_sub(u64::from(shared.move_state().phase != Phase::Following));
-        fence::lift(shared, shared.best_member()?, last_finished).await
+        fence::lift(shared, shared.best_member()?, last_finished_fence).await
     });
-    let seal = shared.run_periodically("removing the seal", ms(1000), async || {
+    let seal_task = shared.run_periodically("removing the seal", ms(1000), async || {
         let _guard = shared.copy_lock.lock(shared).await;
         fence::unseal(shared).await
     });
-    or(or(changes, lag), or(or(lease_copy, compaction), or(users, or(alarms, seal)))).await;
+    or(or(watch_task, lag_task), or(or(lease_task, compaction_task), or(user_task, or(fence_task, seal_task)))).await;
 }
 
 /// The position of an event in etcd's history.
@@ -78,8 +78,8 @@ async fn watch(shared: &Shared, member: usize) -> Result<()> {
     let applied_changes = shared.move_state().partial_changes;
     shared.leader.borrow_mut().resume_revision = revision + u64::from(applied_changes > 0);
     let call = shared.watch(member, (&[0], &[0]), revision + 1);
-    let mut expected = Position { revision: revision + 1, index: 0 };
-    let (mut batch, mut complete_revision) = (ChangeBatcher::default(), revision);
+    let mut next_position = Position { revision: revision + 1, index: 0 };
+    let (mut batcher, mut complete_revision) = (ChangeBatcher::default(), revision);
     // The end of the last proposed command: a complete revision, and the number of changes beyond it.
     let mut proposed_end = (revision, applied_changes);
     let mut make_command = |complete_revision: u64, partial_changes: u32| {
@@ -88,7 +88,7 @@ async fn watch(shared: &Shared, member: usize) -> Result<()> {
     };
     loop {
         let proposal_failure = async {
-            batch.wait_for_pending(0).await?;
+            batcher.wait_for_pending(0).await?;
             std::future::pending().await
         };
         let next_response = async { Ok::<_, Error>(shared.next_message::<WatchResponse>(&call).await?) };
@@ -108,44 +108,46 @@ async fn watch(shared: &Shared, member: usize) -> Result<()> {
             shared.clear_error("following");
         }
         for record in response.events.iter().map(event_record) {
-            if record.mod_revision == expected.revision + 1 && expected.index > 0 {
-                complete_revision = expected.revision;
-                expected = Position { revision: record.mod_revision, index: 0 };
+            if record.mod_revision == next_position.revision + 1 && next_position.index > 0 {
+                complete_revision = next_position.revision;
+                next_position = Position { revision: record.mod_revision, index: 0 };
             }
-            if record.mod_revision != expected.revision {
+            if record.mod_revision != next_position.revision {
                 let url = call.url.clone();
                 return Err(Error::RevisionGap { url, revision: record.mod_revision, previous: complete_revision });
             }
-            let change = KeyChange::new((record.mod_revision, expected.index), record);
+            let change = KeyChange::new((record.mod_revision, next_position.index), record);
             // The watch restarts at the beginning of a revision, so skip the changes that the copy already has.
-            if expected.revision > revision + 1 || expected.index >= applied_changes {
-                if batch.is_full_for(&change)? {
-                    batch.propose(shared, make_command(complete_revision, expected.index)).await?;
+            if next_position.revision > revision + 1 || next_position.index >= applied_changes {
+                if batcher.is_full_for(&change)? {
+                    batcher.propose(shared, make_command(complete_revision, next_position.index)).await?;
                 }
-                batch.push(&change);
+                batcher.push(&change);
             }
-            expected.index += 1;
+            next_position.index += 1;
         }
         // Only a fragment can end within a revision.
-        if !response.fragment && expected.index > 0 {
-            complete_revision = expected.revision;
-            expected = Position { revision: expected.revision + 1, index: 0 };
+        if !response.fragment && next_position.index > 0 {
+            complete_revision = next_position.revision;
+            next_position = Position { revision: next_position.revision + 1, index: 0 };
         }
         // Collect more changes into the same command while further responses are waiting.
-        if !call.has_message() && !batch.is_empty() && expected.index == 0 {
-            batch.propose(shared, make_command(complete_revision, 0)).await?;
+        if !call.has_message() && !batcher.is_empty() && next_position.index == 0 {
+            batcher.propose(shared, make_command(complete_revision, 0)).await?;
         }
     }
 }
 
 /// Fails when the copy lags and makes no progress, or when the member stops responding.
 async fn detect_stall(shared: &Shared, member: usize) -> Result<()> {
-    let position = || (shared.applied().revision, shared.applied().move_state.partial_changes);
+    let copy_position = || (shared.applied().revision, shared.applied().move_state.partial_changes);
     let stall = async {
         loop {
-            let (old_position, start) = (position(), shared.now());
+            let (old_position, start) = (copy_position(), shared.now());
             shared.sleep(STALL_TIMEOUT).await;
-            if position() == old_position && shared.leader.borrow().lagging_since.is_some_and(|since| since <= start) {
+            if copy_position() == old_position
+                && shared.leader.borrow().lagging_since.is_some_and(|since| since <= start)
+            {
                 return Err(Error::WatchStalled);
             }
         }
@@ -205,10 +207,11 @@ pub async fn copy_compaction(shared: &Shared, member: usize) -> Result<()> {
     Err(Error::NoCompactRevision(call.url.clone()))
 }
 
-/// Whether the copy has etcd's users and roles. Ignores the auth revision while authentication is off on both sides, because the
-/// mover changes it when it creates its own user on etcd.
+/// Whether the copy has etcd's users and roles. Ignores the auth revision while authentication is off on both sides, because that
+/// revision changes when the mover creates its own user on etcd.
 pub async fn has_same_users(shared: &Shared, member: usize) -> Result<bool> {
     let status = shared.auth_status(member).await?;
-    let applied = shared.applied();
-    Ok(status.enabled == applied.is_auth_enabled && (!status.enabled || status.auth_revision == applied.auth_revision))
+    let applied_state = shared.applied();
+    Ok(status.enabled == applied_state.is_auth_enabled
+        && (!status.enabled || status.auth_revision == applied_state.auth_revision))
 }

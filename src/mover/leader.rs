@@ -17,7 +17,7 @@ use crate::{commands, fence, follow, leases, load, reverse_replication, verifica
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mode {
     Idle,
-    /// Holds the sequence number of the load, so that a new load restarts the task.
+    /// The field is the sequence number of the load, so that a new load restarts the task.
     Loading(u64),
     Following,
     ReverseReplicating,
@@ -40,11 +40,11 @@ fn current_mode(shared: &Shared) -> Mode {
 pub async fn run(shared: &Shared) {
     loop {
         let epoch = shared.wait_for(|| shared.applied().leader_epoch).await;
-        let leadership_lost = async {
+        let leadership_loss = async {
             shared.wait_until(|| shared.applied().leader_epoch != Some(epoch)).await;
             Err(Error::LeadershipLost)
         };
-        if let Err(error) = or(leadership_lost, run_as_leader(shared)).await {
+        if let Err(error) = or(leadership_loss, run_as_leader(shared)).await {
             shared.mailbox.abort(error);
         }
         shared.leader.take();
@@ -54,24 +54,24 @@ pub async fn run(shared: &Shared) {
 
 /// Claims the move and runs its tasks. Returns when the claim is lost.
 async fn run_as_leader(shared: &Shared) -> Result<()> {
-    let phases = async {
+    let phase_tasks = async {
         shared.wait_until(|| shared.move_state().phase != Phase::None || shared.leader.borrow().owner != 0).await;
         if shared.leader.borrow().owner == 0 {
             commands::claim(shared).await?;
         }
-        let claim_lost = async {
+        let claim_loss = async {
             shared.wait_until(|| shared.leader.borrow().owner == 0).await;
             Err(Error::ClaimLost)
         };
-        let renewals = shared.run_periodically("renewing etcd's leases", ms(20), async || {
+        let renewal_task = shared.run_periodically("renewing etcd's leases", ms(20), async || {
             // The scan for due leases takes linear time, so scan less often if there are many leases.
             let lease_count = shared.leader.borrow().lease_renewals.as_ref().map_or(0, BTreeMap::len) as u64;
             shared.sleep(Nanos(lease_count * 500)).await;
             leases::renew_due(shared).await
         });
-        or(claim_lost, infallible(or(renewals, run_modes(shared)))).await
+        or(claim_loss, infallible(or(renewal_task, run_modes(shared)))).await
     };
-    or(phases, infallible(commands::run(shared))).await
+    or(phase_tasks, infallible(commands::run(shared))).await
 }
 
 /// Gives a task a `Result` type, so that it can be raced against a fallible task.
@@ -106,7 +106,7 @@ async fn run_modes(shared: &Shared) {
 }
 
 async fn run_mode(shared: &Shared, mode: Mode) {
-    let count_clients = shared.run_periodically("", ms(5000), async || {
+    let client_count_task = shared.run_periodically("", ms(5000), async || {
         let _guard = shared.copy_lock.lock(shared).await;
         shared.count_clients().await;
         Ok(())
@@ -125,8 +125,8 @@ async fn run_mode(shared: &Shared, mode: Mode) {
             };
             shared.run_periodically("loading", ms(0), load).await;
         }
-        Mode::Following => or(follow::run(shared), or(verification::run(shared), count_clients)).await,
-        Mode::ReverseReplicating => or(reverse_replication::run(shared), count_clients).await,
+        Mode::Following => or(follow::run(shared), or(verification::run(shared), client_count_task)).await,
+        Mode::ReverseReplicating => or(reverse_replication::run(shared), client_count_task).await,
         Mode::RollbackClosed => {
             shared.run_periodically("fencing etcd", ms(10_000), || fence::raise_final(shared)).await
         }

@@ -1,5 +1,5 @@
-//! Lease handling during a move. Leases produce no watch events, so the mover polls their list. While this cluster is the
-//! primary, the mover also keeps them alive on etcd, because an expiry there would create a conflicting revision.
+//! Copies and renews leases during a move. Leases produce no watch events, so the mover polls their list. While this cluster is
+//! the primary, the mover also keeps the leases alive on etcd, because an expiry there would create a conflicting revision.
 
 use std::collections::BTreeSet;
 
@@ -65,8 +65,8 @@ pub async fn copy(shared: &Shared, member: usize) -> Result<BTreeSet<u64>> {
     Ok(etcd_leases)
 }
 
-/// Creates the leases that keys of the copy refer to but the copy lacks. Otherwise those keys would never expire. Needed when the
-/// move ends while etcd still accepts writes.
+/// Creates the leases that keys of the copy refer to but the copy lacks. Otherwise those keys would never expire. This step is
+/// needed when the move ends while etcd still accepts writes.
 pub async fn create_missing(shared: &Shared) -> Result<()> {
     if let Ok(member) = shared.best_member() {
         let _ = copy(shared, member).await; // Ignore errors, so that the move can end without etcd.
@@ -176,7 +176,7 @@ pub async fn sync_to_source(shared: &Shared, member: usize, view: &ReadView) -> 
         Ok(())
     };
     call_for_each(&find_leases(shared, |lease, _| !view.has_lease(lease)), revoke).await?;
-    // A lease without keys may have expired on etcd during a disconnect. Forget it, so that it is granted again.
+    // A lease without keys may have expired on etcd during a disconnect. Forget such a lease, so that it is granted again.
     shared.leader.borrow_mut().lease_renewals.get_or_insert_default().retain(|_, renew_at| *renew_at != Nanos::MAX);
     grant(shared, member, view, view.leases().map(|(lease, _)| lease)).await
 }

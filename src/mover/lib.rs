@@ -6,8 +6,8 @@
 //! the mover's [`IoRequest`]s. The mover communicates with its own node through `MoverChannels`, and with operators through a
 //! [`Mailbox`]. `README.md` explains the phases and why a switch is safe.
 //!
-//! The procedures are `async` functions, so that each reads sequentially. There is no async executor. Instead, each turn polls
-//! all tasks.
+//! The procedures are `async` functions, so that their code reads sequentially. There is no async executor. Instead, each turn
+//! polls all tasks.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -87,12 +87,13 @@ impl Mover {
         self.shared.links.borrow_mut().on_bytes(now, link, bytes);
     }
 
-    /// Reports that a connection has closed or could not be established. The mover issues no `IoRequest::Close` for it.
+    /// Reports that a connection has closed or could not be established. The mover issues no `IoRequest::Close` for that
+    /// connection.
     pub fn on_closed(&mut self, link: LinkId, reason: &str) {
         self.shared.links.borrow_mut().on_closed(link, reason);
     }
 
-    /// False while the mover has too much unprocessed input from this connection.
+    /// Returns false while the mover has too much unprocessed input from this connection.
     pub fn wants_input(&self, link: LinkId) -> bool {
         self.shared.links.borrow().wants_input(link)
     }

@@ -16,8 +16,8 @@ pub type LinkId = u64;
 
 /// The driver stops reading from a dedicated connection that has this much unprocessed input.
 const UNREAD_BYTES_MAX: usize = 8 << 20;
-/// The maximum total size of the partly received responses to writes on one connection. Beyond it, the call with the largest
-/// response fails.
+/// The maximum total size of the partly received responses to writes on one connection. Beyond this size, the call with the
+/// largest response fails.
 const WRITE_RESPONSES_MAX: usize = 16 << 20;
 /// A connection that has been silent for this long is closed when a call on it times out.
 const IDLE_TIMEOUT: Nanos = ms(2500);
@@ -43,7 +43,7 @@ pub enum IoRequest {
 
 #[derive(Default)]
 struct CallInput {
-    /// Whether the call is a write. A client can make the response to a write very large, so it counts against
+    /// Whether the call is a write. A client can make the response to a write very large, so that response counts against
     /// `WRITE_RESPONSES_MAX`.
     is_write: bool,
     messages: VecDeque<Vec<u8>>,
@@ -53,7 +53,7 @@ struct CallInput {
 
 struct Link {
     server: usize,
-    /// `None` for plain HTTP.
+    /// The gRPC client, or `None` for plain HTTP.
     grpc: Option<GrpcClient>,
     is_ready: bool,
     is_shared: bool,
@@ -100,12 +100,12 @@ impl Link {
     fn cancel_largest_write(&mut self) -> Option<GrpcEvent> {
         const RESOURCE_EXHAUSTED: u8 = 8;
         let grpc = self.grpc.as_mut()?;
-        let writes = self.calls.iter().filter(|(_, input)| input.borrow().is_write);
-        let sizes = writes.map(|(stream, _)| (grpc.buffered(*stream), *stream));
-        if sizes.clone().map(|(bytes, _)| bytes).sum::<usize>() <= WRITE_RESPONSES_MAX {
+        let write_calls = self.calls.iter().filter(|(_, input)| input.borrow().is_write);
+        let response_sizes = write_calls.map(|(stream, _)| (grpc.buffered(*stream), *stream));
+        if response_sizes.clone().map(|(bytes, _)| bytes).sum::<usize>() <= WRITE_RESPONSES_MAX {
             return None;
         }
-        let (_, stream) = sizes.max()?;
+        let (_, stream) = response_sizes.max()?;
         grpc.cancel(&mut self.out, stream);
         Some(GrpcEvent::Ended(stream, RESOURCE_EXHAUSTED, "the response exceeds the memory for relays".into()))
     }
@@ -167,7 +167,7 @@ impl Links {
         grpc.timeout = spec.timeout.map(|duration| format!("{}m", duration.as_millis())).unwrap_or_default();
         grpc.needs_leader = true;
         let stream = grpc.start_call(out, spec.path);
-        // Do not half-close a watch, because that would end it.
+        // Do not half-close a watch, because that would end the watch.
         grpc.send(out, stream, spec.messages, !spec.path.ends_with("/Watch"));
         let call = table.register_call(links, id, stream);
         call.input.borrow_mut().is_write =

@@ -64,9 +64,9 @@ impl<'a> ChangeBatcher<'a> {
     /// Waits until at most `pending_max` commands are pending.
     pub async fn wait_for_pending(&mut self, pending_max: usize) -> Result<()> {
         while self.pending_commits.len() > pending_max
-            && let Some(oldest) = self.pending_commits.front_mut()
+            && let Some(oldest_commit) = self.pending_commits.front_mut()
         {
-            oldest.await?;
+            oldest_commit.await?;
             self.pending_commits.pop_front();
         }
         Ok(())
@@ -86,29 +86,29 @@ pub async fn run(shared: &Shared) -> Result<()> {
     shared.clear_error("loading");
     commit_users(shared, &mut database).await?;
     leases::commit(shared, &snapshot::read_leases(&mut database)?).await?;
-    let (mut batch, mut revision, mut bytes) = (ChangeBatcher::default(), 1, 0);
+    let (mut batcher, mut revision, mut bytes) = (ChangeBatcher::default(), 1, 0);
     if let Some(mut changes) = database.bucket(records::KEY)? {
         while let Some(change) = changes.next_record(Change::decode)? {
             revision = change.revision.main.max(revision);
             let key_change = snapshot::to_key_change(&change);
-            if batch.is_full_for(&key_change)? {
+            if batcher.is_full_for(&key_change)? {
                 shared.leader.borrow_mut().load_progress = LoadProgress { step: "replicating", bytes, total_bytes };
-                batch.propose(shared, |changes| MoveOp::Load { changes }).await?;
+                batcher.propose(shared, |changes| MoveOp::Load { changes }).await?;
             }
             if !change.key.is_empty() {
                 bytes += change.value_len() as u64;
-                batch.push(&key_change);
+                batcher.push(&key_change);
             }
         }
     }
-    batch.propose(shared, |changes| MoveOp::Load { changes }).await?;
-    batch.wait_for_pending(0).await?;
+    batcher.propose(shared, |changes| MoveOp::Load { changes }).await?;
+    batcher.wait_for_pending(0).await?;
     let compacted = snapshot::read_compact_revision(&mut database)?;
     shared.commit(&MoveOp::Loaded { revision, compacted }).await?;
     Ok(())
 }
 
-/// Copies the users and roles. This downloads a whole snapshot, because etcd reveals password hashes nowhere else.
+/// Copies the users and roles. The function downloads a whole snapshot, because etcd reveals password hashes nowhere else.
 pub async fn copy_users(shared: &Shared, member: usize) -> Result<()> {
     commit_users(shared, &mut download(shared, member).await?.0).await
 }
@@ -121,7 +121,7 @@ async fn commit_users(shared: &Shared, database: &mut Database<Box<dyn Spool>>) 
     shared.commit(&command).await.map(drop)
 }
 
-/// Downloads a snapshot that contains all writes acknowledged so far. Also returns its size.
+/// Downloads a snapshot that contains all writes acknowledged so far. Returns the snapshot and its size.
 async fn download(shared: &Shared, member: usize) -> Result<(Database<Box<dyn Spool>>, u64)> {
     // A snapshot reflects only the member's local state, so a linearizable read first makes the member catch up.
     shared.source_revision(member).await?;

@@ -162,13 +162,13 @@ impl Mailbox {
         self.push("notes", text.into().into());
     }
 
-    /// Completes the current command. On success, `result` holds the duration of the write pause, if there was one.
+    /// Completes the current command. On success, `result` holds the duration of the write pause, if the command paused writes.
     pub(crate) fn finish(&self, result: Result<Option<Nanos>>) {
-        let command = &mut self.lock().progress;
-        command["done"] = true.into();
+        let progress = &mut self.lock().progress;
+        progress["done"] = true.into();
         match result {
-            Ok(pause) => command["pause_ms"] = pause.map(|pause| pause.0.div_ceil(1_000_000)).into(),
-            Err(error) => command["error"] = error.to_string().into(),
+            Ok(pause) => progress["pause_ms"] = pause.map(|pause| pause.0.div_ceil(1_000_000)).into(),
+            Err(error) => progress["error"] = error.to_string().into(),
         }
     }
 

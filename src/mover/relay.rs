@@ -31,10 +31,10 @@ const RETRY_INTERVAL: Nanos = ms(10);
 #[derive(Default)]
 pub struct ReadBarrier {
     is_requested: bool,
-    last_started: u64,
+    last_started_round: u64,
     /// The last round that has finished, successfully or not.
-    last_finished: u64,
-    last_succeeded: u64,
+    last_finished_round: u64,
+    last_successful_round: u64,
     /// The revision that the last successful round has read.
     revision: u64,
 }
@@ -68,8 +68,8 @@ struct Relay<'a> {
 }
 
 impl Relay<'_> {
-    /// Returns the result for a request that can no longer be sent to etcd, or `None` if it still can. The request has not been
-    /// executed.
+    /// Returns the result for a request that can no longer be sent to etcd, or `None` if the request can still be sent. The
+    /// request has not been executed.
     fn abort_result(&self) -> Option<RelayResult> {
         let (shared, phase) = (self.shared, self.shared.applied().move_state.phase);
         let has_elapsed = |duration| shared.is_past(self.received_at.plus(duration));
@@ -130,13 +130,13 @@ impl Relay<'_> {
         let revision = header_revision(&response);
         let compact_revision = if let Op::Compact { revision } = op { revision } else { 0 };
         // Acknowledge the write only once the local copy has its revision. If this cluster has become the primary meanwhile, it
-        // has etcd's revisions only up to `switch_revision`, and a later write is lost.
+        // has etcd's revisions only up to `switch_revision`, and a write with a later revision is lost.
         let is_copied = || {
-            let applied = shared.applied();
-            let has_write = applied.revision >= revision && applied.compacted >= compact_revision;
-            match applied.move_state.switches.wrapping_sub(switches) {
-                0 => (applied.move_state.is_following() && has_write).then_some(true),
-                switch_count => Some(switch_count == 1 && revision <= applied.move_state.switch_revision),
+            let applied_state = shared.applied();
+            let has_write = applied_state.revision >= revision && applied_state.compacted >= compact_revision;
+            match applied_state.move_state.switches.wrapping_sub(switches) {
+                0 => (applied_state.move_state.is_following() && has_write).then_some(true),
+                switch_count => Some(switch_count == 1 && revision <= applied_state.move_state.switch_revision),
             }
         };
         match shared.timeout(WAIT_MAX, shared.wait_for(is_copied)).await {
@@ -160,10 +160,10 @@ impl Relay<'_> {
         let responses = responses.iter().map(|response| LeaseKeepAliveResponse::decode(&response[..]));
         let responses: Vec<_> = responses.collect::<Result<_, _>>().map_err(|_| RelayResult::Unknown)?;
         let mut ttls = responses.iter().map(|response| response.ttl.max(0) as u64);
-        let result =
+        let ttl_or_denial =
             |&[_, permission]: &[u64; 2]| if permission == ops::DENIED { Some(permission) } else { ttls.next() };
-        let body = |out: &mut Vec<u8>| put_u64s(out, renewals.iter().filter_map(result));
-        Ok(RelayResult::Reply(build_reply(Status::Ok, self.shared.applied().revision, body)))
+        let write_body = |out: &mut Vec<u8>| put_u64s(out, renewals.iter().filter_map(ttl_or_denial));
+        Ok(RelayResult::Reply(build_reply(Status::Ok, self.shared.applied().revision, write_body)))
     }
 
     async fn query(&self) -> Result<RelayResult, RelayResult> {
@@ -186,12 +186,13 @@ impl Relay<'_> {
     async fn catch_up(&self) -> RelayResult {
         let shared = self.shared;
         // A round that has already started may miss a write that was acknowledged before this read, so wait for the next round.
-        let next_round = shared.barrier.borrow().last_started + 1;
+        let next_round = shared.barrier.borrow().last_started_round + 1;
         let poll_barrier = || {
             let barrier = &mut *shared.barrier.borrow_mut();
-            let ready_revision = (barrier.last_succeeded >= next_round).then_some(barrier.revision);
+            let ready_revision = (barrier.last_successful_round >= next_round).then_some(barrier.revision);
             barrier.is_requested |= ready_revision.is_none()
-                && (barrier.last_started < next_round || barrier.last_started == barrier.last_finished);
+                && (barrier.last_started_round < next_round
+                    || barrier.last_started_round == barrier.last_finished_round);
             ready_revision
         };
         let revision = shared.wait_for(poll_barrier).await;
@@ -202,8 +203,8 @@ impl Relay<'_> {
 
 /// Whether etcd rejected a write before it could take effect.
 fn was_not_executed(failure: &CallError) -> bool {
-    let texts = ["corrupt cluster", "etcdserver: no leader", "too many requests", "proposal dropped"];
-    failure.needs_login() || texts.iter().any(|text| failure.contains(text))
+    let error_texts = ["corrupt cluster", "etcdserver: no leader", "too many requests", "proposal dropped"];
+    failure.needs_login() || error_texts.iter().any(|text| failure.contains(text))
 }
 
 /// Reads etcd's revision whenever a client's read waits for it.
@@ -211,16 +212,16 @@ pub async fn run_read_barrier(shared: &Shared) {
     loop {
         let take_request = || std::mem::take(&mut shared.barrier.borrow_mut().is_requested);
         let member = shared.wait_for(|| shared.best_member().ok().filter(|_| take_request())).await;
-        let round = shared.barrier.borrow().last_started + 1;
-        shared.barrier.borrow_mut().last_started = round;
+        let round = shared.barrier.borrow().last_started_round + 1;
+        shared.barrier.borrow_mut().last_started_round = round;
         match shared.source_revision(member).await {
             Ok(revision) => {
                 let barrier = &mut *shared.barrier.borrow_mut();
-                barrier.last_succeeded = round;
+                barrier.last_successful_round = round;
                 barrier.revision = revision;
             }
             Err(_) => shared.sleep(RETRY_INTERVAL).await,
         }
-        shared.barrier.borrow_mut().last_finished = round;
+        shared.barrier.borrow_mut().last_finished_round = round;
     }
 }

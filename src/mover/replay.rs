@@ -3,8 +3,8 @@
 //! Many requests are in flight at once, and etcd may reorder them. Each request is therefore a transaction whose compares hold
 //! only after the previous revision. A further compare on the request's first key rejects duplicates.
 //!
-//! A read at the previous revision would be a simpler guard, but it makes the members of an etcd 3.5 cluster diverge. Only the
-//! member that received the request executes the read, so only that member rejects the transaction.
+//! A read at the previous revision would be a simpler guard, but such a read makes the members of an etcd 3.5 cluster diverge.
+//! Only the member that received the request executes the read, so only that member rejects the transaction.
 
 use std::ops::RangeInclusive;
 
@@ -21,12 +21,12 @@ const STEPS_PER_LEVEL: usize = 30;
 const BYTES_MAX: usize = (3 << 19) - (1 << 10);
 /// The limits on revisions that are joined into one request. etcd stores and checks all joined revisions each time the request is
 /// sent.
-const JOINED_MAX: usize = 8;
+const JOINED_REVISIONS_MAX: usize = 8;
 const JOINED_STEPS_MAX: usize = 8;
 const JOINED_BYTES_MAX: usize = 16 << 10;
 
 #[derive(Clone, Default)]
-struct KeyAt {
+struct KeyRevision {
     key: Vec<u8>,
     revision: u64,
 }
@@ -35,10 +35,10 @@ struct KeyAt {
 #[derive(Default)]
 pub struct OrderGuards {
     /// The key and revision of the last put, unless the key has been deleted since. No earlier state matches this guard.
-    last_put: Option<KeyAt>,
+    last_put: Option<KeyRevision>,
     /// The deleted key and its create revision, if the last change was a deletion. This guard also matches states before the
     /// key's creation.
-    last_deletion: Option<KeyAt>,
+    last_deletion: Option<KeyRevision>,
 }
 
 /// The changes of one revision.
@@ -47,10 +47,10 @@ pub struct RevisionChanges {
     pub number: u64,
     steps: Vec<Step>,
     /// The first key, and its mod revision before this revision.
-    first_key: KeyAt,
+    first_key: KeyRevision,
     /// The create revision of the key that was deleted last.
     deleted_create_revision: u64,
-    /// The lease of all keys, if the revision only deletes keys of one lease. Otherwise 0.
+    /// The lease of the deleted keys if the revision only deletes keys of one lease, and 0 otherwise.
     revoked_lease: u64,
     /// Whether the revision deletes a key that it also puts.
     has_duplicate_key: bool,
@@ -62,8 +62,8 @@ pub struct ReplayRequest {
     pub revisions: RangeInclusive<u64>,
     pub path: &'static str,
     pub request: Vec<u8>,
-    /// The revision that etcd must confirm before the request is sent, or 0. It is set if the request's compares alone would let
-    /// it execute too early.
+    /// The revision that etcd must confirm before the request is sent, or 0. The field is set if the compares alone would let the
+    /// request execute too early.
     pub required_revision: u64,
     /// Whether the request has few steps and no nested transactions, so that it may be joined with others.
     is_small: bool,
@@ -71,11 +71,11 @@ pub struct ReplayRequest {
 
 impl ReplayRequest {
     /// Merges `next` into this request, and returns false if that is not possible. The merged transaction tries the newest
-    /// revision first and nests the earlier ones in its else branch, so its copies may arrive in any order. `replicated_revision`
-    /// is the last revision that etcd has confirmed.
+    /// revision first and nests the earlier revisions in its else branch, so copies of the request may arrive in any order.
+    /// `replicated_revision` is the last revision that etcd has confirmed.
     pub fn try_join(&mut self, next: &ReplayRequest, replicated_revision: u64) -> bool {
-        let is_within_limits =
-            self.revisions.clone().count() < JOINED_MAX && self.request.len() + next.request.len() <= JOINED_BYTES_MAX;
+        let is_within_limits = self.revisions.clone().count() < JOINED_REVISIONS_MAX
+            && self.request.len() + next.request.len() <= JOINED_BYTES_MAX;
         let can_join = is_within_limits
             && self.is_small
             && next.is_small
@@ -96,7 +96,7 @@ impl RevisionChanges {
         let (key, lease) = (change.record.key.to_vec(), if change.is_deletion { lease } else { 0 });
         if self.steps.is_empty() {
             self.number = change.revision.0;
-            self.first_key = KeyAt { key: key.clone(), revision: mod_revision };
+            self.first_key = KeyRevision { key: key.clone(), revision: mod_revision };
             self.revoked_lease = lease;
         } else if self.revoked_lease != lease {
             self.revoked_lease = 0;
@@ -124,21 +124,23 @@ impl RevisionChanges {
         // creation.
         let create_revision = deletion.as_ref().map_or(0, |deletion| deletion.revision);
         let required_revision = if create_revision > put_revision { create_revision } else { 0 };
-        let deletion_guard = deletion.map(|deletion| KeyAt { revision: 0, ..deletion });
+        let deletion_guard = deletion.map(|deletion| KeyRevision { revision: 0, ..deletion });
         let guards = [order_guards.last_put.clone(), deletion_guard, Some(first_key)];
         let op = CompareOp::Equal;
-        let compare = |KeyAt { key, revision }| Compare { key, end: Vec::new(), op, target: Target::Mod(revision) };
-        let mut nodes = vec![Node { compares: guards.into_iter().flatten().map(compare).collect(), ..Node::default() }];
+        let to_compare =
+            |KeyRevision { key, revision }| Compare { key, end: Vec::new(), op, target: Target::Mod(revision) };
+        let mut nodes =
+            vec![Node { compares: guards.into_iter().flatten().map(to_compare).collect(), ..Node::default() }];
         for step in &steps {
             match step {
-                Step::Put(put) => order_guards.last_put = Some(KeyAt { key: put.key.clone(), revision: number }),
+                Step::Put(put) => order_guards.last_put = Some(KeyRevision { key: put.key.clone(), revision: number }),
                 Step::Delete(delete) => drop(order_guards.last_put.take_if(|put| put.key == delete.key)),
                 _ => {}
             }
         }
         if let Some(Step::Delete(delete)) = steps.last() {
             order_guards.last_deletion =
-                Some(KeyAt { key: delete.key.clone(), revision: self.deleted_create_revision });
+                Some(KeyRevision { key: delete.key.clone(), revision: self.deleted_create_revision });
         }
         if has_duplicate_key {
             steps = nest_steps(steps, 1, &mut nodes); // etcd accepts a duplicate key only in separate nested transactions.
@@ -174,31 +176,31 @@ fn nest_steps(steps: Vec<Step>, width: usize, nodes: &mut Vec<Node>) -> Vec<Step
 
 /// Replaces runs of ascending deletions with range deletions, where the range held no other key at `previous_revision`.
 fn merge_deletions(steps: Vec<Step>, view: &ReadView, previous_revision: u64) -> Vec<Step> {
-    let mut puts: Vec<&[u8]> =
+    let mut put_keys: Vec<&[u8]> =
         steps.iter().filter_map(|step| if let Step::Put(put) = step { Some(&put.key[..]) } else { None }).collect();
-    puts.sort_unstable();
+    put_keys.sort_unstable();
     let deleted_key = |step: &Step| if let Step::Delete(delete) = step { Some(delete.key.clone()) } else { None };
     let is_ascending = |a: &Step, b: &Step| matches!((a, b), (Step::Delete(a), Step::Delete(b)) if a.key < b.key);
     // A stack of the runs still to be examined. A run that does not form one range is split in half.
     let mut runs: Vec<&[Step]> = steps.chunk_by(is_ascending).rev().collect();
     let mut merged_steps = Vec::new();
     while let Some(run) = runs.pop() {
-        let (Some(key), Some(last), true) =
+        let (Some(key), Some(last_key), true) =
             (deleted_key(&run[0]), deleted_key(&run[run.len() - 1]), run.len() > STEPS_PER_LEVEL)
         else {
             merged_steps.extend_from_slice(run);
             continue;
         };
-        let end = [&last[..], &[0]].concat();
-        let has_put = puts.get(puts.partition_point(|put| **put < *key)).is_some_and(|put| **put < *end);
+        let end = [&last_key[..], &[0]].concat();
+        let has_put = put_keys.get(put_keys.partition_point(|put| **put < *key)).is_some_and(|put| **put < *end);
         // Limit how many entries `count` may visit, because a range that contains other keys may be huge.
         let mut visit_budget = 8 * run.len();
         let params = RangeParams { revision: previous_revision, ..RangeParams::default() };
         if !has_put && view.count((&key, &end), &params, &mut visit_budget) == (run.len() as u64, None) {
             merged_steps.push(Step::Delete(Delete { key, end, flags: 0 }));
         } else {
-            let (first, second) = run.split_at(run.len() / 2);
-            runs.extend([second, first]);
+            let (first_half, second_half) = run.split_at(run.len() / 2);
+            runs.extend([second_half, first_half]);
         }
     }
     merged_steps

@@ -27,12 +27,12 @@ pub fn phase_name(phase: Phase) -> &'static str {
     ["none", "loading", "following", "fencing", "leading", "returning"][phase as usize]
 }
 
-/// Returns the lag of the secondary, if known. A measurement in progress counts once it exceeds the last result, or
-/// `SWITCH_LAG_MAX` if there is none.
+/// Returns the lag of the secondary, if known. A measurement in progress counts once it exceeds the last result. Without an
+/// earlier result, it counts once it exceeds `SWITCH_LAG_MAX`.
 fn lag(shared: &Shared) -> Option<Nanos> {
     let leader = shared.leader.borrow();
-    let elapsed = leader.lagging_since.map(|since| shared.now().since(since));
-    leader.lag.max(elapsed.filter(|elapsed| leader.lag.is_some() || *elapsed > SWITCH_LAG_MAX))
+    let pending_lag = leader.lagging_since.map(|since| shared.now().since(since));
+    leader.lag.max(pending_lag.filter(|pending_lag| leader.lag.is_some() || *pending_lag > SWITCH_LAG_MAX))
 }
 
 pub fn is_lag_too_high(shared: &Shared) -> bool {
@@ -46,48 +46,48 @@ pub fn alarms(shared: &Shared) -> Vec<String> {
 
 /// Returns the reasons why a switch, a rehearsal or a rollback cannot begin.
 pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
-    let (state, applied, mut blockers) = (shared.move_state(), shared.applied(), Vec::new());
-    let mut add = |is_transient, text: &str| blockers.push(Blocker { text: text.to_owned(), is_transient });
+    let (state, applied_state, mut blockers) = (shared.move_state(), shared.applied(), Vec::new());
+    let mut add_blocker = |is_transient, text: &str| blockers.push(Blocker { text: text.to_owned(), is_transient });
     if let (MoveCommand::Back { .. }, Some(reason)) = (command, &state.close_reason) {
-        add(false, &format!("rollback is no longer possible: {reason}. Use `quorate export etcd` to return"));
+        add_blocker(false, &format!("rollback is no longer possible: {reason}. Use `quorate export etcd` to return"));
         return blockers;
     }
     match &state.verification {
-        None => add(true, "the data of both systems has not been verified yet"),
+        None => add_blocker(true, "the data of both systems has not been verified yet"),
         Some(Verification { failure: Some(reason), .. }) => {
-            add(false, &format!("verification has failed: {reason}. Run `quorate move start --reload`"))
+            add_blocker(false, &format!("verification has failed: {reason}. Run `quorate move start --reload`"))
         }
         Some(verification) if shared.wall_ms.get().abs_diff(verification.wall_ms) > AGE_MAX_MS => {
-            add(true, "the last verification is too old")
+            add_blocker(true, "the last verification is too old")
         }
         Some(_) if verification::is_missing(shared) => {
-            add(true, "the data has not been verified since the last reconnect to etcd")
+            add_blocker(true, "the data has not been verified since the last reconnect to etcd")
         }
         Some(_) => {}
     }
     match (shared.best_member(), lag(shared)) {
-        (Err(error), _) => add(true, &error.to_string()),
-        (_, None) => add(true, "the lag has not been measured yet"),
+        (Err(error), _) => add_blocker(true, &error.to_string()),
+        (_, None) => add_blocker(true, "the lag has not been measured yet"),
         (_, Some(lag)) if is_lag_too_high(shared) => {
-            add(true, &format!("the lag is {} ms; lower the load", lag.as_millis()))
+            add_blocker(true, &format!("the lag is {} ms; lower the load", lag.as_millis()))
         }
         _ => {}
     }
-    alarms(shared).iter().for_each(|alarm| add(false, alarm));
+    alarms(shared).iter().for_each(|alarm| add_blocker(false, alarm));
     if matches!(command, MoveCommand::Back { .. }) {
         return blockers;
     }
     if state.is_sealed {
-        add(true, "etcd is still sealed from the last switch");
+        add_blocker(true, "etcd is still sealed from the last switch");
     }
     let MoveCommand::Switch { ignore_clients, is_port_closed, .. } = command else { return blockers };
-    if applied.is_nearly_full {
+    if applied_state.is_nearly_full {
         let advice = "compact etcd, or raise --etcd-retention and --etcd-quota";
-        add(false, &format!("the history or the data is near this cluster's limit: {advice}"));
+        add_blocker(false, &format!("the history or the data is near this cluster's limit: {advice}"));
     }
-    if applied.is_auth_enabled && !is_port_closed {
+    if applied_state.is_auth_enabled && !is_port_closed {
         let advice = "close its client port to them, and pass --port-closed";
-        add(false, &format!("etcd's users could write there after the switch: {advice}"));
+        add_blocker(false, &format!("etcd's users could write there after the switch: {advice}"));
     }
     if ignore_clients {
         return blockers;
@@ -96,12 +96,15 @@ pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
         let url = server.url();
         match member.client_counts {
             Some(ClientCounts { watches: 0, .. }) => {}
-            Some(ClientCounts { watches, .. }) => add(
+            Some(ClientCounts { watches, .. }) => add_blocker(
                 false,
                 &format!("{url} has {watches} watches of other clients: move them, or pass --ignore-clients"),
             ),
-            None if !member.is_counted => add(true, &format!("the clients of {url} have not been counted yet")),
-            None => add(false, &format!("{url} shows no metrics, so its clients are unknown: pass --ignore-clients")),
+            None if !member.is_counted => add_blocker(true, &format!("the clients of {url} have not been counted yet")),
+            None => add_blocker(
+                false,
+                &format!("{url} shows no metrics, so its clients are unknown: pass --ignore-clients"),
+            ),
         }
     }
     blockers
@@ -109,14 +112,14 @@ pub fn find_blockers(shared: &Shared, command: MoveCommand) -> Vec<Blocker> {
 
 /// Publishes the report to the mailbox periodically, and whenever the phase or the leadership changes.
 pub async fn publish(shared: &Shared) {
-    let mut next_sample = Nanos(0);
+    let mut next_sample_at = Nanos(0);
     loop {
-        if shared.now() >= next_sample && shared.move_state().phase != Phase::None {
+        if shared.now() >= next_sample_at && shared.move_state().phase != Phase::None {
             let lag = lag(shared).map(Nanos::as_millis);
-            let lags = &mut shared.leader.borrow_mut().lag_history;
-            lags.push_back(lag);
-            lags.drain(..lags.len().saturating_sub(LAG_HISTORY_MAX));
-            next_sample = shared.now().plus(ms(1000));
+            let lag_history = &mut shared.leader.borrow_mut().lag_history;
+            lag_history.push_back(lag);
+            lag_history.drain(..lag_history.len().saturating_sub(LAG_HISTORY_MAX));
+            next_sample_at = shared.now().plus(ms(1000));
         }
         publish_now(shared);
         let phase_and_epoch = || (shared.move_state().phase, shared.applied().leader_epoch);
@@ -126,11 +129,12 @@ pub async fn publish(shared: &Shared) {
 }
 
 pub fn publish_now(shared: &Shared) {
-    let (state, applied) = (shared.move_state(), shared.applied());
-    let mismatches = applied.comparison.differences.iter().filter_map(|text| serde_json::from_str::<Value>(text).ok());
-    let seal = (!state.password.is_empty()).then(|| format!("{SEAL_USER}:{}", state.password));
-    let sensitive_data = json!({ "differences": mismatches.collect::<Vec<_>>(), "seal": seal });
-    shared.mailbox.publish(applied.leader_epoch.is_some(), report(shared), sensitive_data);
+    let (state, applied_state) = (shared.move_state(), shared.applied());
+    let mismatches =
+        applied_state.comparison.differences.iter().filter_map(|text| serde_json::from_str::<Value>(text).ok());
+    let seal_credentials = (!state.password.is_empty()).then(|| format!("{SEAL_USER}:{}", state.password));
+    let sensitive_data = json!({ "differences": mismatches.collect::<Vec<_>>(), "seal": seal_credentials });
+    shared.mailbox.publish(applied_state.leader_epoch.is_some(), report(shared), sensitive_data);
 }
 
 fn members(shared: &Shared) -> Vec<Value> {
@@ -155,7 +159,8 @@ fn members(shared: &Shared) -> Vec<Value> {
 }
 
 fn report(shared: &Shared) -> Value {
-    let (state, applied, leader, lag) = (shared.move_state(), shared.applied(), shared.leader.borrow(), lag(shared));
+    let (state, applied_state, leader, lag) =
+        (shared.move_state(), shared.applied(), shared.leader.borrow(), lag(shared));
     let (primary, next_step, command) = match state.phase {
         Phase::None => ("quorate", Some("start"), None),
         Phase::Loading => ("etcd", None, None),
@@ -174,12 +179,12 @@ fn report(shared: &Shared) -> Value {
     let is_healthy = age_ms.is_some_and(|age| age <= AGE_MAX_MS)
         && lag.is_some_and(|lag| lag < LAG_MAX)
         && shared.best_member().is_ok()
-        && (applied.leader_epoch.is_none() || !verification::is_missing(shared));
+        && (applied_state.leader_epoch.is_none() || !verification::is_missing(shared));
     let etcd_revision =
         shared.members.borrow().iter().filter_map(|member| Some(member.status.as_ref().ok()?.revision)).max();
     let lag_revisions = match state.is_following() {
-        true => etcd_revision.map(|etcd_revision| etcd_revision.saturating_sub(applied.revision)),
-        false => leader.replicated_revision.map(|revision| applied.revision.saturating_sub(revision)),
+        true => etcd_revision.map(|etcd_revision| etcd_revision.saturating_sub(applied_state.revision)),
+        false => leader.replicated_revision.map(|revision| applied_state.revision.saturating_sub(revision)),
     };
     let errors: Vec<String> = leader.task_errors.iter().map(|(task, reason)| format!("{task}: {reason}")).collect();
     let LoadProgress { step, bytes, total_bytes } = leader.load_progress;
@@ -189,11 +194,11 @@ fn report(shared: &Shared) -> Value {
         "phase": phase_name(state.phase),
         "primary": primary,
         "health": if has_failed { "red" } else if is_healthy { "green" } else { "yellow" },
-        "revision": applied.revision,
-        "compacted": applied.compacted,
-        "keys": applied.keys,
-        "leases": applied.leases,
-        "bytes": applied.bytes,
+        "revision": applied_state.revision,
+        "compacted": applied_state.compacted,
+        "keys": applied_state.keys,
+        "leases": applied_state.leases,
+        "bytes": applied_state.bytes,
         "members": members(shared),
         "lag": { "ms": lag.map(Nanos::as_millis), "revisions": lag_revisions, "history": leader.lag_history },
         "verification": state.verification.as_ref().map(|verification| json!({
@@ -211,9 +216,9 @@ fn report(shared: &Shared) -> Value {
         "errors": errors.join("\n"),
         "compare": {
             "one_in": state.sample_interval,
-            "reads": applied.comparison.reads,
-            "skipped": applied.comparison.skipped,
-            "differences": applied.comparison.mismatches,
+            "reads": applied_state.comparison.reads,
+            "skipped": applied_state.comparison.skipped,
+            "differences": applied_state.comparison.mismatches,
         },
         "next": { "step": next_step, "blockers": blockers },
     })

@@ -25,17 +25,17 @@ const VIEW_INTERVAL_MIN: Nanos = ms(2);
 const LEASE_SYNC_INTERVAL: Nanos = ms(1000);
 
 pub async fn run(shared: &Shared) {
-    let fence = shared.run_periodically("sealing etcd", ms(1000), async || {
-        let (member, fences) = (shared.best_member()?, shared.move_state().fences);
+    let fence_task = shared.run_periodically("sealing etcd", ms(1000), async || {
+        let (member, fence_count) = (shared.best_member()?, shared.move_state().fences);
         if !shared.move_state().is_sealed {
             // etcd has its own users, so relayed writes carry a valid token, and only the fence (a CORRUPT alarm) stops them.
-            // Keep it up long enough to reject the writes in flight.
+            // Keep the fence raised long enough to reject the writes in flight.
             shared.sleep(ms(2000)).await;
             shared.commit(&MoveOp::Sealed).await?;
         }
-        fence::lift(shared, member, fences).await
+        fence::lift(shared, member, fence_count).await
     });
-    let replication = shared.run_periodically("replicating to etcd", ms(0), async || {
+    let replication_task = shared.run_periodically("replicating to etcd", ms(0), async || {
         let member = shared.wait_for(|| shared.best_member().ok().filter(|_| shared.move_state().is_sealed)).await;
         let (queue, queued_bytes) = Default::default();
         let result = ReverseReplicator { shared, member, queue, queued_bytes }.run().await;
@@ -45,12 +45,12 @@ pub async fn run(shared: &Shared) {
             result => result,
         }
     });
-    let lag = shared.run_periodically("", ms(200), async || {
+    let lag_task = shared.run_periodically("", ms(200), async || {
         let revision = shared.applied().revision;
         shared.record_lag(|| shared.leader.borrow().replicated_revision >= Some(revision)).await;
         Ok(())
     });
-    let progress = shared.run_periodically("recording etcd's revision", ms(500), async || {
+    let progress_task = shared.run_periodically("recording etcd's revision", ms(500), async || {
         let failure = shared.move_state().verification.as_ref().and_then(|verification| verification.failure.clone());
         let replicated_revision = shared.leader.borrow().replicated_revision;
         match (failure, replicated_revision.filter(|revision| *revision > shared.move_state().replicated_revision)) {
@@ -60,10 +60,14 @@ pub async fn run(shared: &Shared) {
         }
     });
     // Copy any compaction that etcd runs by itself. Verification compares hashes, which agree only at equal compaction revisions.
-    let compaction = shared.run_periodically("copying compactions", ms(1000), async || {
+    let compaction_task = shared.run_periodically("copying compactions", ms(1000), async || {
         follow::copy_compaction(shared, shared.best_member()?).await
     });
-    or(or(fence, or(replication, compaction)), or(or(lag, progress), verification::run(shared))).await;
+    or(
+        or(fence_task, or(replication_task, compaction_task)),
+        or(or(lag_task, progress_task), verification::run(shared)),
+    )
+    .await;
 }
 
 async fn close_rollback(shared: &Shared, reason: String) -> Result<()> {
@@ -81,8 +85,8 @@ struct ReverseReplicator<'a> {
 impl ReverseReplicator<'_> {
     async fn run(&self) -> Result<()> {
         let (shared, member) = (self.shared, self.member);
-        let fences = shared.move_state().fences;
-        fence::lift(shared, member, fences).await?;
+        let fence_count = shared.move_state().fences;
+        fence::lift(shared, member, fence_count).await?;
         let etcd_revision = shared.source_revision(member).await?;
         let replicated_revision = shared.move_state().replicated_revision;
         leases::keep_alive(shared, &leases::list(shared, member).await?);
@@ -99,21 +103,22 @@ impl ReverseReplicator<'_> {
         or(self.enqueue_loop(etcd_revision), self.send_loop()).await
     }
 
-    /// Queues a request for each revision after `last_queued`, and periodically synchronizes leases and compactions.
-    async fn enqueue_loop(&self, mut last_queued: u64) -> Result<()> {
+    /// Queues a request for each revision after `last_queued_revision`, and periodically synchronizes leases and compactions.
+    async fn enqueue_loop(&self, mut last_queued_revision: u64) -> Result<()> {
         let (shared, mut guards) = (self.shared, OrderGuards::default());
         let (mut compact_revision, mut next_sync_at) = (0, Nanos(0));
         let is_sync_requested =
             || shared.leader.borrow().lease_sync_requests > shared.leader.borrow().last_lease_sync.request;
         loop {
-            let has_work =
-                || shared.applied().revision > last_queued || is_sync_requested() || shared.is_past(next_sync_at);
+            let has_work = || {
+                shared.applied().revision > last_queued_revision || is_sync_requested() || shared.is_past(next_sync_at)
+            };
             shared.wait_until(has_work).await;
             let (sync_request, start) = (shared.leader.borrow().lease_sync_requests, shared.now());
             let must_sync = is_sync_requested() || next_sync_at <= start;
             let view = shared.read_view().await?;
-            self.enqueue_revisions(&view, last_queued, &mut guards).await?;
-            last_queued = view.revision();
+            self.enqueue_revisions(&view, last_queued_revision, &mut guards).await?;
+            last_queued_revision = view.revision();
             if must_sync {
                 shared.wait_until(|| self.queue.borrow().is_empty()).await;
                 let start = shared.now();
@@ -124,7 +129,8 @@ impl ReverseReplicator<'_> {
                     let result = shared.call(self.member, rpc::COMPACT, &request).await;
                     result.or_else(|error| error.ignore("has been compacted"))?;
                 }
-                shared.leader.borrow_mut().last_lease_sync = LeaseSync { request: sync_request, revision: last_queued };
+                shared.leader.borrow_mut().last_lease_sync =
+                    LeaseSync { request: sync_request, revision: last_queued_revision };
                 shared.clear_error("replicating to etcd");
                 next_sync_at = shared.now().plus(LEASE_SYNC_INTERVAL.max(Nanos(shared.now().since(start).0 * 10)));
             }
@@ -133,8 +139,14 @@ impl ReverseReplicator<'_> {
         }
     }
 
-    async fn enqueue_revisions(&self, view: &ReadView, last_queued: u64, guards: &mut OrderGuards) -> Result<()> {
-        let (shared, mut cursor, mut next_revision) = (self.shared, view.walk_after(last_queued), last_queued + 1);
+    async fn enqueue_revisions(
+        &self,
+        view: &ReadView,
+        last_queued_revision: u64,
+        guards: &mut OrderGuards,
+    ) -> Result<()> {
+        let (shared, mut cursor, mut next_revision) =
+            (self.shared, view.walk_after(last_queued_revision), last_queued_revision + 1);
         let (mut revisions, mut is_done) = (Vec::<RevisionChanges>::new(), false);
         // The request that later revisions may still join.
         let mut open_request = None::<ReplayRequest>;
@@ -182,9 +194,9 @@ impl ReverseReplicator<'_> {
     async fn send_loop(&self) -> Result<()> {
         let mut sender = Sender::new(self.shared, self.member);
         loop {
-            let step =
+            let poll_sender =
                 || sender.step(&mut self.queue.borrow_mut()).map(|bytes| (bytes > 0).then_some(bytes)).transpose();
-            let freed_bytes = self.shared.wait_for(step).await?;
+            let freed_bytes = self.shared.wait_for(poll_sender).await?;
             self.queued_bytes.set(self.queued_bytes.get() - freed_bytes);
         }
     }

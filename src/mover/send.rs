@@ -41,21 +41,21 @@ impl QueuedRequest {
     /// Returns the revision that `call` created, 0 if it executed too early, or `None` while it is pending.
     fn outcome(&self, call: &Call) -> Option<Result<u64>> {
         let ReplayRequest { revisions, path, .. } = &self.replay;
-        let first = *revisions.start();
+        let first_revision = *revisions.start();
         let fatal_errors = ["too large", "too many operations", "duplicate key", "larger than max"];
         let result =
             call.peek(|response| (*path != rpc::TXN.path || has_succeeded(response), header_revision(response)))?;
         Some(match result {
             Ok((true, revision)) if revisions.contains(&revision) => Ok(revision),
-            Ok((false, revision)) if revision + 1 < first => Ok(0),
+            Ok((false, revision)) if revision + 1 < first_revision => Ok(0),
             // etcd already has this revision, perhaps because a request from a lost connection arrived late. Retry, since the
             // next verification detects any divergence.
-            Ok((false, revision)) if revision >= first => Err(Error::AlreadyReplayed(revision)),
+            Ok((false, revision)) if revision >= first_revision => Err(Error::AlreadyReplayed(revision)),
             Ok(_) => Err(Error::Diverged(format!(
-                "another client has written to etcd, or a lease has expired there, near revision {first}"
+                "another client has written to etcd, or a lease has expired there, near revision {first_revision}"
             ))),
             Err(failure) if fatal_errors.iter().any(|text| failure.contains(text)) => {
-                Err(Error::Diverged(format!("etcd rejects revision {first}: {}", failure.text)))
+                Err(Error::Diverged(format!("etcd rejects revision {first_revision}: {}", failure.text)))
             }
             Err(failure) => Err(failure.into()),
         })
@@ -85,21 +85,21 @@ impl<'a> Sender<'a> {
 
     /// Collects responses, and sends the next request if possible. Returns the total size of the requests removed from `queue`.
     pub fn step(&mut self, queue: &mut VecDeque<QueuedRequest>) -> Result<usize> {
-        let (mut freed_bytes, mut in_flight) = (0, 0);
+        let (mut freed_bytes, mut in_flight_count) = (0, 0);
         for entry in queue.iter_mut().filter(|entry| !entry.calls.is_empty()) {
             self.collect_responses(entry)?;
-            in_flight += entry.calls.len();
+            in_flight_count += entry.calls.len();
         }
         while let Some(entry) = queue.front().filter(|entry| entry.unconfirmed_count == 0) {
             freed_bytes += entry.replay.request.len();
             queue.pop_front();
         }
         // An entry from an earlier round blocks all later entries until its calls have completed.
-        let next = queue
+        let next_entry = queue
             .iter_mut()
             .find(|entry| entry.unconfirmed_count > 0 && (entry.calls.is_empty() || entry.round != self.round));
         let (shared, member) = (self.shared, self.member);
-        if let Some(entry) = next.filter(|entry| entry.calls.is_empty() && in_flight < CALLS_MAX)
+        if let Some(entry) = next_entry.filter(|entry| entry.calls.is_empty() && in_flight_count < CALLS_MAX)
             && self.echo.as_ref().is_none_or(|echo| echo.peek(|_| ()).is_some())
             && shared.leader.borrow().replicated_revision >= Some(entry.replay.required_revision)
             && shared.links.borrow().has_capacity(member)

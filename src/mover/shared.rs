@@ -62,7 +62,7 @@ pub struct LeaderState {
     /// The number of requests to synchronize etcd's leases.
     pub lease_sync_requests: u64,
     pub last_lease_sync: LeaseSync,
-    /// Counts the restarts of replication in either direction. Each restart invalidates the last verification.
+    /// The number of restarts of replication in either direction. Each restart invalidates the last verification.
     pub restart_count: u64,
     /// The connections that were open when this mover began its last verification.
     pub verified_connections: Vec<Connection>,
@@ -107,7 +107,8 @@ pub struct Shared {
     /// The auth token for etcd, or empty.
     pub token: RefCell<Vec<u8>>,
     pub login_lock: Lock,
-    /// Held while leases, the compaction revision or users are copied, so that stale data cannot be committed during a switch.
+    /// The lock that is held while leases, the compaction revision or users are copied, so that stale data cannot be committed
+    /// during a switch.
     pub copy_lock: Lock,
     pub leader: RefCell<LeaderState>,
     pub barrier: RefCell<ReadBarrier>,
@@ -121,7 +122,7 @@ pub struct Shared {
     pub wall_ms: Cell<u64>,
     turn_count: Cell<u64>,
     wake_at: Cell<Nanos>,
-    /// Whether a task resumed in the current polling pass. It may have unblocked another task, so another pass is needed.
+    /// Whether a task resumed in the current polling pass. That task may have unblocked another task, so another pass is needed.
     has_progress: Cell<bool>,
 }
 
@@ -156,9 +157,9 @@ impl Shared {
         self.now.set(now);
         self.wall_ms.set(wall_ms);
         self.turn_count.set(self.turn_count.get() + 1);
-        let applied = self.channels.state();
-        self.update_move_state(&applied.move_state);
-        self.applied.replace(applied);
+        let applied_state = self.channels.state();
+        self.update_move_state(&applied_state.move_state);
+        self.applied.replace(applied_state);
     }
 
     /// Calls `poll_tasks` until no task makes progress. Returns the earliest deadline of any task.
@@ -230,10 +231,10 @@ impl Shared {
 
     /// Yields until the next turn, so that the driver can serve connections during a long computation.
     pub async fn yield_now(&self) {
-        let turn = self.turn_count.get();
+        let start_turn = self.turn_count.get();
         self.wait_until(|| {
             self.wake_at.set(self.now());
-            self.turn_count.get() != turn
+            self.turn_count.get() != start_turn
         })
         .await;
     }
@@ -247,8 +248,8 @@ impl Shared {
         or(async { Some(task.await) }, timer).await
     }
 
-    /// Runs `task` forever, with `interval` between successful runs. The status shows the task's last error until it succeeds or
-    /// calls `clear_error`.
+    /// Runs `task` forever, with `interval` between successful runs. The status shows the task's last error until the task
+    /// succeeds or calls `clear_error`.
     pub async fn run_periodically(
         &self,
         name: &'static str,

@@ -1,4 +1,4 @@
-//! Verifies and reads an etcd snapshot. Used by the mover and by `quorate import etcd`.
+//! Verifies and reads an etcd snapshot. Both the mover and `quorate import etcd` use this module.
 
 use std::io;
 
@@ -31,7 +31,7 @@ impl Source for Box<dyn Spool> {
 /// Checks a snapshot's checksum while the snapshot arrives.
 pub struct ChecksumVerifier {
     hasher: Context,
-    /// The last bytes so far, which may be the checksum.
+    /// The last bytes that have arrived, which may be the checksum.
     tail: Vec<u8>,
 }
 

@@ -59,7 +59,7 @@ impl Default for SourceMember {
     }
 }
 
-/// A count-only read of `PROBE_KEY` at `revision`, or at the current revision if that is 0.
+/// A count-only read of `PROBE_KEY` at `revision`, or at the current revision if `revision` is 0.
 pub fn probe_request(revision: u64) -> RangeRequest {
     RangeRequest { key: PROBE_KEY.into(), revision, count_only: true, ..RangeRequest::default() }
 }
@@ -74,15 +74,16 @@ impl CallError {
     }
 
     pub fn needs_login(&self) -> bool {
-        let texts = ["user name is empty", "invalid auth token", "revision of auth store is old", "permission denied"];
-        texts.iter().any(|text| self.contains(text))
+        let error_texts =
+            ["user name is empty", "invalid auth token", "revision of auth store is old", "permission denied"];
+        error_texts.iter().any(|text| self.contains(text))
     }
 
     pub fn is_compacted(&self) -> bool {
         self.contains("has been compacted")
     }
 
-    /// Converts the error into an empty response if it contains `text`.
+    /// Converts the error into an empty response if the error's message contains `text`.
     pub fn ignore<T: Default>(self, text: &str) -> Result<T, CallError> {
         if self.contains(text) { Ok(T::default()) } else { Err(self) }
     }
@@ -151,19 +152,19 @@ impl Shared {
             let call = self.start_call(member, &CallSpec { path, messages, token, timeout: Some(timeout) });
             self.wait_for(|| call.take_result()).await
         };
-        let url = || self.config.servers[member].url().into();
+        let member_url = || self.config.servers[member].url().into();
         // etcd never responds to a request that it forwarded to a failed leader, so give up soon after a leader change.
         let leader_change = async {
-            let leader =
+            let current_leader =
                 || self.members.borrow()[member].status.as_ref().ok().map(|status| status.leader).filter(|id| *id != 0);
-            let initial_leader = self.wait_for(leader).await;
-            self.wait_until(|| leader().is_some_and(|current| current != initial_leader)).await;
+            let initial_leader = self.wait_for(current_leader).await;
+            self.wait_until(|| current_leader().is_some_and(|id| id != initial_leader)).await;
             self.sleep(ELECTION_GRACE).await;
-            Err(CallError { url: url(), text: "etcd's leader has changed during the request".into() })
+            Err(CallError { url: member_url(), text: "etcd's leader has changed during the request".into() })
         };
         self.timeout(timeout, or(attempt, leader_change)).await.unwrap_or_else(|| {
             self.links.borrow_mut().close_if_silent(self.now(), member);
-            Err(CallError::timed_out(url()))
+            Err(CallError::timed_out(member_url()))
         })
     }
 
@@ -175,16 +176,16 @@ impl Shared {
         messages: &[&[u8]],
         timeout: Nanos,
     ) -> Result<Vec<Vec<u8>>, CallError> {
-        let mut retries = 0;
+        let mut retry_count = 0;
         loop {
             let token = self.token.borrow().clone();
             match self.call_once(member, path, messages, &token, timeout).await {
-                Err(error) if error.needs_login() && retries == 0 => self.log_in(member, &token, error).await?,
+                Err(error) if error.needs_login() && retry_count == 0 => self.log_in(member, &token, error).await?,
                 // A new token is valid at a member only once that member has applied the login.
-                Err(error) if error.contains("invalid auth token") && retries < 5 => self.sleep(ms(50)).await,
+                Err(error) if error.contains("invalid auth token") && retry_count < 5 => self.sleep(ms(50)).await,
                 result => return result,
             }
-            retries += 1;
+            retry_count += 1;
         }
     }
 
@@ -268,14 +269,14 @@ impl Shared {
         });
     }
 
-    /// Keeps the status of all members current while this node may need them.
+    /// Keeps the status of all members current while this node may need to call etcd.
     pub async fn poll_members(&self) {
         let is_needed = || {
-            let (state, applied) = (self.move_state(), self.applied());
+            let (state, applied_state) = (self.move_state(), self.applied());
             match state.phase {
                 Phase::None => false,
                 Phase::Leading => {
-                    applied.leader_epoch.is_some() || state.is_reverse_replicating() && state.sample_interval > 0
+                    applied_state.leader_epoch.is_some() || state.is_reverse_replicating() && state.sample_interval > 0
                 }
                 _ => true,
             }
@@ -294,15 +295,15 @@ impl Shared {
 
     /// Counts the other clients of each member from the member's metrics.
     pub async fn count_clients(&self) {
-        let count = async |member: usize| {
+        let count_member_clients = async |member: usize| {
             let page = self.timeout(CALL_TIMEOUT, self.fetch_metrics(member)).await;
             self.members.borrow_mut()[member].is_counted = page.is_some();
-            let own_watches = u64::from(self.leader.borrow().watch_member == Some(member));
+            let own_watch_count = u64::from(self.leader.borrow().watch_member == Some(member));
             let client_counts = page.flatten().as_deref().and_then(parse_client_counts);
             self.members.borrow_mut()[member].client_counts = client_counts
-                .map(|counts| ClientCounts { watches: counts.watches.saturating_sub(own_watches), ..counts });
+                .map(|counts| ClientCounts { watches: counts.watches.saturating_sub(own_watch_count), ..counts });
         };
-        join_all((0..self.config.servers.len()).map(count)).await;
+        join_all((0..self.config.servers.len()).map(count_member_clients)).await;
     }
 
     async fn fetch_metrics(&self, member: usize) -> Option<String> {
@@ -320,7 +321,7 @@ impl Shared {
     }
 }
 
-/// Reads the counts from a metrics page. They include the mover's own watch.
+/// Reads the counts from a metrics page. The counts include the mover's own watch.
 fn parse_client_counts(page: &str) -> Option<ClientCounts> {
     let sum_metric = |name: &str, label: &str| {
         let lines = page.lines().filter(|line| line.starts_with(name) && line.contains(label));

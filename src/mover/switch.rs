@@ -76,7 +76,7 @@ async fn throttle_writes(shared: &Shared, deadline: Nanos) -> Result<()> {
     Ok(())
 }
 
-/// Aborts the switch or rollback in progress. If that fails, gives up this mover's ownership of the move, because the next
+/// Aborts the switch or rollback in progress. If the abort fails, gives up this mover's ownership of the move, because the next
 /// `commands::claim` performs the abort too.
 async fn abort(shared: &Shared) -> Result<()> {
     shared.commit(&MoveOp::Abort).await.map(drop).inspect_err(|_| shared.leader.borrow_mut().owner = 0)
@@ -108,9 +108,9 @@ pub async fn switch(shared: &Shared, command: MoveCommand) -> Result<Nanos> {
     if shared.move_state().is_following() {
         shared.leader.borrow_mut().lease_renewals = None;
         if let (Ok(member), Err(_)) = (shared.best_member(), &result) {
-            let fences = shared.move_state().fences;
+            let fence_count = shared.move_state().fences;
             // Ignore errors, because the background tasks of the phase retry both steps.
-            let _ = fence::lift(shared, member, fences).await;
+            let _ = fence::lift(shared, member, fence_count).await;
             let _ = fence::unseal(shared).await;
         }
     }
@@ -198,8 +198,8 @@ pub async fn switch_back(shared: &Shared, pause_max: Nanos) -> Result<Nanos> {
         })
         .await?;
         timed_step(shared, &format!("handing over at revision {revision}"), async {
-            let is_same = shared.source_revision(member).await? == revision;
-            if !is_same || verification::verified_connection(shared, member).is_none() {
+            let is_same_revision = shared.source_revision(member).await? == revision;
+            if !is_same_revision || verification::verified_connection(shared, member).is_none() {
                 return Err(Error::SourceInDoubt);
             }
             shared.commit(&MoveOp::HandBack { revision }).await.map(drop)

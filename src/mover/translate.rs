@@ -1,7 +1,7 @@
 //! Translates the realm's operations into etcd's requests, and etcd's responses into the realm's replies.
 //!
-//! Responses are read field by field, because a client controls their size and nesting depth. As prost structs, they would take
-//! many times the memory that `links` allows them.
+//! Responses are read field by field, because a client controls their size and nesting depth. Decoded into prost structs,
+//! responses would take many times the memory that the module `links` allows for them.
 
 use quorate_etcd::Rejection;
 use quorate_realms::kv::ops::{
@@ -44,7 +44,8 @@ fn delete_request(delete: &Delete) -> DeleteRangeRequest {
     DeleteRangeRequest { key: delete.key.clone(), range_end: delete.end.clone(), prev_kv }
 }
 
-/// The request has no sort target, because the door always asks for key order and sorts the records itself.
+/// Converts a range into etcd's request. The request has no sort target, because the door always asks for key order and sorts the
+/// records itself.
 pub fn range_request(range: &Range) -> RangeRequest {
     let clamp = |revision: u64| revision.min(i64::MAX as u64);
     RangeRequest {
@@ -70,7 +71,7 @@ fn to_etcd_compare(compare: &Compare) -> etcd::Compare {
         CompareOp::Less => CompareResult::Less,
         CompareOp::NotEqual => CompareResult::NotEqual,
     };
-    let base = |target: CompareTarget| etcd::Compare {
+    let base_compare = |target: CompareTarget| etcd::Compare {
         result: result.into(),
         target: target.into(),
         key: compare.key.clone(),
@@ -78,16 +79,18 @@ fn to_etcd_compare(compare: &Compare) -> etcd::Compare {
         ..etcd::Compare::default()
     };
     match &compare.target {
-        &Target::Version(version) => etcd::Compare { version: Some(version), ..base(CompareTarget::Version) },
-        &Target::Create(revision) => etcd::Compare { create_revision: Some(revision), ..base(CompareTarget::Create) },
-        &Target::Mod(revision) => etcd::Compare { mod_revision: Some(revision), ..base(CompareTarget::Mod) },
-        Target::Value(value) => etcd::Compare { value: Some(value.clone()), ..base(CompareTarget::Value) },
-        &Target::Lease(lease) => etcd::Compare { lease: Some(lease), ..base(CompareTarget::Lease) },
+        &Target::Version(version) => etcd::Compare { version: Some(version), ..base_compare(CompareTarget::Version) },
+        &Target::Create(revision) => {
+            etcd::Compare { create_revision: Some(revision), ..base_compare(CompareTarget::Create) }
+        }
+        &Target::Mod(revision) => etcd::Compare { mod_revision: Some(revision), ..base_compare(CompareTarget::Mod) },
+        Target::Value(value) => etcd::Compare { value: Some(value.clone()), ..base_compare(CompareTarget::Value) },
+        &Target::Lease(lease) => etcd::Compare { lease: Some(lease), ..base_compare(CompareTarget::Lease) },
     }
 }
 
 fn txn_request(txn: &Txn, node: usize) -> TxnRequest {
-    let request_op = |step: &Step| match step {
+    let to_request_op = |step: &Step| match step {
         Step::Range(range) => RequestOp { range: Some(range_request(range)), ..RequestOp::default() },
         Step::Put(put) => RequestOp { put: Some(put_request(put)), ..RequestOp::default() },
         Step::Delete(delete) => RequestOp { delete_range: Some(delete_request(delete)), ..RequestOp::default() },
@@ -96,8 +99,8 @@ fn txn_request(txn: &Txn, node: usize) -> TxnRequest {
     let node = &txn.nodes[node];
     TxnRequest {
         compare: node.compares.iter().map(to_etcd_compare).collect(),
-        success: node.then.iter().map(request_op).collect(),
-        failure: node.otherwise.iter().map(request_op).collect(),
+        success: node.then.iter().map(to_request_op).collect(),
+        failure: node.otherwise.iter().map(to_request_op).collect(),
     }
 }
 

@@ -20,7 +20,7 @@ use crate::source::probe_request;
 const INTERVAL_MS: u64 = 300_000;
 /// The age at which a verification expires.
 pub const AGE_MAX_MS: u64 = 600_000;
-/// The timeout is long because etcd reads its whole database to compute a hash.
+/// The timeout of a `HashKV` call. It is long because etcd reads its whole database to compute a hash.
 const HASH_TIMEOUT: Nanos = ms(120_000);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,13 +33,13 @@ pub struct MemberHash {
 /// Identifies a period of uninterrupted connection to one etcd member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Connection {
-    /// Changes whenever the watch or reverse replication restarts.
+    /// A counter that changes whenever the watch or reverse replication restarts.
     restart_count: u64,
     pub link: LinkId,
 }
 
-/// The current connection to `member`. `None` unless the member is connected and either the watch or reverse replication is
-/// running.
+/// The current connection to `member`. Returns `None` if the member is not connected, or if neither the watch nor reverse
+/// replication is running.
 fn current_connection(shared: &Shared, member: usize) -> Option<Connection> {
     let leader = shared.leader.borrow();
     let link = shared.links.borrow().shared_id(member)?;
@@ -60,7 +60,7 @@ pub fn is_missing(shared: &Shared) -> bool {
     shared.best_member().is_ok_and(|member| verified_connection(shared, member).is_none())
 }
 
-/// Fetches a member's hash at `revision`, or at the member's current revision if that is 0.
+/// Fetches a member's hash at `revision`, or at the member's current revision if `revision` is 0.
 pub async fn fetch_hash(shared: &Shared, member: usize, revision: u64) -> Result<MemberHash> {
     shared.source_revision(member).await?; // The linearizable read makes the member catch up.
     let response = shared.call_within(member, rpc::HASH_KV, &HashKvRequest { revision }, HASH_TIMEOUT).await?;
@@ -71,7 +71,7 @@ pub async fn fetch_hash(shared: &Shared, member: usize, revision: u64) -> Result
     })
 }
 
-/// Runs a verification whenever none is valid or the last one is older than `INTERVAL_MS`.
+/// Runs a verification whenever no verification is valid, or the last verification is older than `INTERVAL_MS`.
 pub async fn run(shared: &Shared) {
     shared.run_periodically("verification", ms(50), || verify_if_due(shared)).await;
 }
@@ -91,7 +91,7 @@ async fn verify_if_due(shared: &Shared) -> Result<()> {
     result
 }
 
-/// Whether `revision` is the member's compaction revision. Two reads determine this much faster than a hash.
+/// Whether `revision` is the member's compaction revision. Two reads answer that question much faster than a hash.
 async fn has_compacted_to(shared: &Shared, member: usize, revision: u64) -> Result<bool> {
     let is_compacted = async |revision| match shared.call(member, rpc::RANGE, &probe_request(revision)).await {
         Err(error) if !error.is_compacted() => Err(error),

@@ -14,10 +14,10 @@ use crate::state::users::IdleTokens;
 /// This door's id, which must be unique among all doors.
 pub const DOOR_ID: u32 = 2;
 
-/// The listeners for client calls. The second one never uses TLS.
+/// The listeners for client calls. The second listener never uses TLS.
 pub const CLIENT_LISTENER: Listener = Listener { door: DOOR_ID, index: 0 };
 pub const CLIENT_PLAIN_LISTENER: Listener = Listener { door: DOOR_ID, index: 1 };
-/// The listeners that serve only probes and metrics. The second one never uses TLS.
+/// The listeners that serve only probes and metrics. The second listener never uses TLS.
 pub const METRICS_LISTENER: Listener = Listener { door: DOOR_ID, index: 2 };
 pub const METRICS_PLAIN_LISTENER: Listener = Listener { door: DOOR_ID, index: 3 };
 
@@ -26,8 +26,8 @@ pub const VERSION: &str = "3.7.3";
 
 /// The cluster version as etcd reports it: [`VERSION`] with patch level 0.
 pub fn cluster_version() -> String {
-    let (minor, _) = VERSION.rsplit_once('.').expect("the version has three parts");
-    format!("{minor}.0")
+    let (minor_version, _) = VERSION.rsplit_once('.').expect("the version has three parts");
+    format!("{minor_version}.0")
 }
 
 #[derive(Clone, Debug)]
@@ -38,13 +38,13 @@ pub struct Config {
     pub name: Option<String>,
     /// Whether peer URLs use `https`.
     pub has_peer_tls: bool,
-    /// The key that signs tokens if this node enables authentication. Each process generates a new one.
+    /// The key that signs tokens if this node enables authentication. Each process generates a new key.
     pub secret: [u8; 32],
     /// The JWT settings. With `None`, the cluster issues simple tokens.
     pub jwt_options: Option<JwtOptions>,
     /// The signer and verifier built from `jwt_options`.
     pub jwt: Option<Arc<Jwt>>,
-    /// Expires unused simple tokens. With `None`, simple tokens last for a day.
+    /// The tracker that expires unused simple tokens. With `None`, simple tokens last for a day.
     pub idle_tokens: Option<Arc<IdleTokens>>,
     /// The maximum number of concurrent calls per connection.
     pub streams_max: usize,
@@ -58,15 +58,15 @@ pub struct Config {
     pub progress_interval: Nanos,
     /// The quota and history retention that this node proposes at startup. The latest proposal holds for the whole cluster.
     pub storage_policy: Option<StoragePolicy>,
-    /// The origins allowed by CORS. An empty list allows all.
+    /// The origins allowed by CORS. An empty list allows all origins.
     pub cors_origins: Vec<String>,
     /// The `Host` names accepted over HTTP without TLS, as a defence against DNS rebinding (CVE-2018-5702). An empty list accepts
-    /// all.
+    /// all names.
     pub allowed_hosts: Vec<String>,
     /// Whether to reject a membership change after which no majority of members would have stable connections
     /// (`--strict-reconfig-check`).
     pub is_reconfig_strict: bool,
-    /// The node's counters, set once the pipeline has started. They show which links are up.
+    /// The node's counters, set once the pipeline has started. The counters show which peer links are up.
     pub node_metrics: Arc<OnceLock<Arc<NodeMetrics>>>,
     /// The channels to the node's mover, if a move is configured.
     pub mover: Option<Arc<MoverChannels>>,
@@ -84,12 +84,12 @@ impl Config {
         if self.has_peer_tls { "https" } else { "http" }
     }
 
-    /// Whether this `Host` is accepted without TLS.
+    /// Whether a request without TLS may have `host` in its `Host` header.
     pub(crate) fn allows_host(&self, host: &str) -> bool {
         self.allowed_hosts.is_empty() || self.allowed_hosts.iter().any(|allowed_host| allowed_host == host_of(host))
     }
 
-    /// The value of `Access-Control-Allow-Origin` for a request from `origin`. Empty if the origin is not allowed.
+    /// The value of `Access-Control-Allow-Origin` for a request from `origin`. The value is empty if the origin is not allowed.
     pub(crate) fn cors_origin(&self, origin: Option<String>) -> String {
         if self.cors_origins.is_empty() {
             return "*".into();

@@ -39,8 +39,9 @@ impl Door for Etcd {
         remote_addr: SocketAddr,
         identity: Option<&Identity>,
     ) -> Session {
-        let (count, max) = (self.connection_counts.increment(remote_addr.ip()), self.config.per_address_max);
-        if max > 0 && count > max {
+        let (connection_count, connections_max) =
+            (self.connection_counts.increment(remote_addr.ip()), self.config.per_address_max);
+        if connections_max > 0 && connection_count > connections_max {
             self.metrics.limits.connections_rejected.add(1);
             cx.close("too many connections from this address");
         }
@@ -75,8 +76,8 @@ impl Door for Etcd {
         session.usage()
     }
 
-    fn holds_revoked_view(&self, session: &mut Session, revoked: &RevokedViews) -> bool {
-        session.holds_revoked_view(revoked)
+    fn holds_revoked_view(&self, session: &mut Session, revoked_views: &RevokedViews) -> bool {
+        session.holds_revoked_view(revoked_views)
     }
 
     fn on_closed(&mut self, session: &mut Session, conn: ConnId) {
@@ -180,7 +181,8 @@ impl Door for Etcd {
 }
 
 impl Etcd {
-    /// Forwards a client's call to the mover if necessary, and returns true if it did. Requests of the v2 API are never forwarded.
+    /// Forwards a client's call to the mover if necessary, and returns true if the call was forwarded. Requests of the v2 API are
+    /// never forwarded.
     #[inline]
     fn try_forward_call(&mut self, conn: ConnId, token: u64, reply: &[u8]) -> bool {
         token & TOKEN_V2_API == 0 && self.try_forward(Caller { conn: Some(conn), token }, reply)

@@ -17,7 +17,7 @@ use crate::state::recipe::OrphanedKey;
 use crate::state::session::{Connection, Session};
 use crate::state::v2_waiters::V2Waiters;
 
-/// Calls that require a leader fail after this long without one.
+/// A call that requires a leader fails if the node has had no leader for this long.
 const NO_LEADER_TIMEOUT: Nanos = Nanos(3_000_000_000);
 
 impl Session {
@@ -35,8 +35,8 @@ impl Session {
         if self.conn().http1.is_some() {
             return self.on_http1(door, cx, bytes);
         }
-        let (mut rest, mut has_window) = (bytes, false);
-        let stop = loop {
+        let (mut rest, mut has_window_update) = (bytes, false);
+        let stop_reason = loop {
             if self.conn().awaits_permit(cx) {
                 break StopReason::NoPermits;
             }
@@ -65,7 +65,7 @@ impl Session {
                 }
                 Ok(Event::Data { stream, bytes, end_stream }) => self.on_data(door, cx, stream, bytes, end_stream),
                 Ok(Event::Reset { stream }) => self.cancel(door, cx, stream),
-                Ok(Event::WindowUpdate) => has_window = true, // Flush once after the loop: there may be many updates.
+                Ok(Event::WindowUpdate) => has_window_update = true, // One flush after the loop serves all updates.
                 Ok(Event::StreamRefused) => door.metrics.limits.streams_rejected.add(1),
                 Err(error) => {
                     self.conn().server.send_goaway(&error, cx.out());
@@ -74,10 +74,10 @@ impl Session {
                 }
             }
         };
-        if has_window {
+        if has_window_update {
             self.flush(door, cx);
         }
-        Consumed { bytes: bytes.len() - rest.len(), stop }
+        Consumed { bytes: bytes.len() - rest.len(), stop: stop_reason }
     }
 
     /// Sends buffered output as far as flow control allows, then resumes the calls and watches that were waiting for buffer
@@ -159,14 +159,15 @@ impl Session {
         if conn.next_timeout <= cx.now {
             self.expire_calls(door, cx);
         }
-        self.on_tick(door, cx);
+        self.on_progress_tick(door, cx);
         self.unpark(door, cx); // Resume the waiting calls first, because a scan may use up the turn.
         self.step_next_scan(cx);
         self.flush(door, cx);
         self.set_alarm(cx);
     }
 
-    /// Fails calls that have passed their deadline, and calls that require a leader if there has been none for too long.
+    /// Fails the calls that have passed their deadline. If the node has had no leader for too long, also fails the calls that
+    /// require a leader.
     fn expire_calls(&mut self, door: &mut Etcd, cx: &mut Cx<'_>) {
         let (now, conn) = (cx.now, self.conn());
         let is_leader_lost = now.since(conn.leaderless_since) >= NO_LEADER_TIMEOUT && !cx.is_serving;

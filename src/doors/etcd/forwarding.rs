@@ -1,4 +1,4 @@
-//! Request forwarding during a move. The door passes forwarded requests to the mover and delivers their results as if they came
+//! Forwards requests during a move. The door passes forwarded requests to the mover and delivers their results as if they came
 //! from the realm. The services therefore work unchanged while the source etcd cluster is the primary.
 
 use quorate_base::Index;
@@ -87,10 +87,10 @@ impl Etcd {
 }
 
 fn reissue(cx: &mut Cx<'_>, token: u64, request: &ForwardedRequest<'_>, consistency: Consistency) {
-    let payload = |out: &mut Vec<u8>| out.extend_from_slice(request.payload);
+    let write_payload = |out: &mut Vec<u8>| out.extend_from_slice(request.payload);
     cx.user = request.user;
     match request.kind {
-        QUERY => cx.read(RealmId::Kv, consistency, token, payload),
-        kind => _ = cx.write(&WriteHeader { principal: request.user, ..kv_command(kind) }, token, payload),
+        QUERY => cx.read(RealmId::Kv, consistency, token, write_payload),
+        kind => _ = cx.write(&WriteHeader { principal: request.user, ..kv_command(kind) }, token, write_payload),
     }
 }

@@ -32,7 +32,7 @@ fn not_found() -> Route {
     Route::Immediate(404, TEXT, "404 page not found\n".into())
 }
 
-/// The part of etcd's `/debug/vars` that applies here.
+/// Renders the fields of etcd's `/debug/vars` page that apply to this server.
 fn debug_vars(cx: &Cx<'_>) -> String {
     let (cluster_view, header) = (cx.cluster_view(), Header::new(cx.cluster_view()));
     let state = if cluster_view.leader == Some(cluster_view.node_id) { "StateLeader" } else { "StateFollower" };
@@ -49,7 +49,7 @@ fn debug_vars(cx: &Cx<'_>) -> String {
 
 fn find_route(cx: &Cx<'_>, verb: &str, target: &str) -> Route {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
-    let error = |status, code: u8, text: &str| {
+    let error_route = |status, code: u8, text: &str| {
         Route::Immediate(status, JSON, json!({ "code": code, "message": text }).to_string())
     };
     if verb == "OPTIONS" {
@@ -58,8 +58,8 @@ fn find_route(cx: &Cx<'_>, verb: &str, target: &str) -> Route {
     if path.starts_with("/v3/") || path.starts_with("/v3beta/") {
         return match schema::call(path) {
             Some(call) if verb == "POST" => Route::Call { call, headers_sent: false, response: None },
-            Some(_) => error(501, code::UNIMPLEMENTED, "Method Not Allowed"),
-            None => error(404, code::NOT_FOUND, "Not Found"),
+            Some(_) => error_route(501, code::UNIMPLEMENTED, "Method Not Allowed"),
+            None => error_route(404, code::NOT_FOUND, "Not Found"),
         };
     }
     if path.starts_with("/v2/") {
@@ -96,7 +96,7 @@ impl Session {
     /// Handles the input of an HTTP/1.1 connection, one request at a time.
     pub(crate) fn on_http1(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, bytes: &[u8]) -> Consumed {
         let mut rest = bytes;
-        let stop = loop {
+        let stop_reason = loop {
             if cx.is_closing() {
                 break StopReason::SessionBusy;
             }
@@ -142,7 +142,7 @@ impl Session {
                 }
             }
         };
-        Consumed { bytes: bytes.len() - rest.len(), stop }
+        Consumed { bytes: bytes.len() - rest.len(), stop: stop_reason }
     }
 
     /// Handles a request head. The body may follow later.
@@ -178,8 +178,9 @@ impl Session {
             Route::Immediate(status, content_type, text) => Some((*status, *content_type, text.clone())),
             _ => None,
         };
-        let http = HttpStream { route, body: Vec::new(), is_head: verb == "HEAD", headers: cors_headers(origin) };
-        self.conn().http_streams.insert(stream, http);
+        let http_stream =
+            HttpStream { route, body: Vec::new(), is_head: verb == "HEAD", headers: cors_headers(origin) };
+        self.conn().http_streams.insert(stream, http_stream);
         self.on_request(door, cx, stream, RequestHeaders::from_gateway(method, token), end_stream);
         if let Some((status, content_type, text)) = response {
             self.respond_http(cx, stream, status, content_type, &text);
@@ -230,8 +231,8 @@ impl Session {
 
     /// Handles the read result for a probe or scrape. `response` is `None` if no quorum confirmed the read.
     pub(crate) fn on_probe_read(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, response: Option<&[u8]>) {
-        let Some(http) = self.conn().http_streams.get(&stream) else { return };
-        if let Route::Metrics = http.route {
+        let Some(http_stream) = self.conn().http_streams.get(&stream) else { return };
+        if let Route::Metrics = http_stream.route {
             let scrape = Scrape::new(cx.cluster_view(), cx.applied().0, response.unwrap_or_default());
             if let Err(rejection) = self.submit_job(door, cx, stream, Job::RenderMetrics(scrape.into())) {
                 self.reject_json(cx, stream, &rejection);
@@ -246,16 +247,16 @@ impl Session {
 
 /// Converts the JSON objects of a body into framed gRPC messages. A unary call uses only the first object, and treats an empty
 /// body as an empty message.
-fn json_to_grpc(request: &Schema, body: &[u8], is_stream: bool) -> Result<Vec<u8>, DecodeError> {
-    let mut content = Vec::new();
+fn json_to_grpc(schema: &Schema, body: &[u8], is_stream: bool) -> Result<Vec<u8>, DecodeError> {
+    let mut frames = Vec::new();
     for value in json::parse_values(body).take(if is_stream { usize::MAX } else { 1 }) {
         let value = value.map_err(|error| DecodeError(format!("the body is not JSON: {error}")))?;
         let mut message = Vec::new();
-        json::to_protobuf(request, &value, &mut message)?;
-        grpc::put_frame(&mut content, |out| out.extend_from_slice(&message));
+        json::to_protobuf(schema, &value, &mut message)?;
+        grpc::put_frame(&mut frames, |out| out.extend_from_slice(&message));
     }
-    if content.is_empty() && !is_stream {
-        grpc::put_frame(&mut content, |_| {});
+    if frames.is_empty() && !is_stream {
+        grpc::put_frame(&mut frames, |_| {});
     }
-    Ok(content)
+    Ok(frames)
 }

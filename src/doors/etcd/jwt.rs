@@ -65,7 +65,7 @@ pub struct Jwt {
 
 enum Key {
     Secret(hmac::Key),
-    Pair { public: Vec<u8>, private: Option<(Arc<dyn SigningKey>, SignatureScheme)> },
+    Pair { public_key: Vec<u8>, private_key: Option<(Arc<dyn SigningKey>, SignatureScheme)> },
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -138,43 +138,43 @@ fn parse_seconds(text: &str) -> Option<u64> {
 }
 
 impl Jwt {
-    /// Loads the keys and checks that they match. `public` and `private` are the contents of the key files.
+    /// Loads the keys and checks that they match. `public_pem` and `private_pem` are the contents of the key files.
     pub fn new(
         options: &JwtOptions,
-        public: Option<&[u8]>,
-        private: Option<&[u8]>,
+        public_pem: Option<&[u8]>,
+        private_pem: Option<&[u8]>,
         clock: fn() -> u64,
     ) -> Result<Jwt, JwtError> {
         let JwtOptions { method, ttl_s, .. } = *options;
         if let Some((_, algorithm)) = HMAC_METHODS.iter().find(|(name, _)| *name == method) {
-            let key = Key::Secret(hmac::Key::new(*algorithm, private.unwrap_or_default()));
+            let key = Key::Secret(hmac::Key::new(*algorithm, private_pem.unwrap_or_default()));
             return Ok(Jwt { method, key, ttl_s, clock });
         }
         let &(_, scheme) = ASYMMETRIC_METHODS.iter().find(|(name, _)| *name == method).expect("the method is known");
-        let private = private.map(|pem| {
+        let private_key = private_pem.map(|pem| {
             let key = PrivateKeyDer::from_pem_slice(pem).map_err(JwtError::UnreadablePrivateKey)?;
             let key = any_supported_type(&key).map_err(JwtError::UnsupportedPrivateKey)?;
             let supports_scheme = key.choose_scheme(&[scheme]).is_some();
             if supports_scheme { Ok(key) } else { Err(JwtError::WrongKeyType(method)) }
         });
-        let private = private.transpose()?;
-        let derived_key = private.as_ref().and_then(|key| public_key(&key.public_key()?));
-        let configured_key = public.map(|pem| {
-            let from_certificate = || {
+        let private_key = private_key.transpose()?;
+        let derived_key = private_key.as_ref().and_then(|key| public_key(&key.public_key()?));
+        let configured_key = public_pem.map(|pem| {
+            let read_certificate_key = || {
                 let certificate = CertificateDer::from_pem_slice(pem).ok()?;
                 Some(ParsedCertificate::try_from(&certificate).ok()?.subject_public_key_info())
             };
-            let info = SubjectPublicKeyInfoDer::from_pem_slice(pem).ok().or_else(from_certificate);
-            info.and_then(|info| public_key(&info)).ok_or(JwtError::UnreadablePublicKey)
+            let key_info = SubjectPublicKeyInfoDer::from_pem_slice(pem).ok().or_else(read_certificate_key);
+            key_info.and_then(|key_info| public_key(&key_info)).ok_or(JwtError::UnreadablePublicKey)
         });
-        let public = match (derived_key, configured_key.transpose()?) {
+        let public_key = match (derived_key, configured_key.transpose()?) {
             (Some(derived_key), Some(configured_key)) if derived_key != configured_key => {
                 return Err(JwtError::KeyMismatch);
             }
             (derived_key, configured_key) => derived_key.or(configured_key).ok_or(JwtError::MissingPrivateKey)?,
         };
-        let private = private.map(|key| (key, scheme));
-        let key = Key::Pair { public, private };
+        let private_key = private_key.map(|key| (key, scheme));
+        let key = Key::Pair { public_key, private_key };
         Ok(Jwt { method, key, ttl_s, clock })
     }
 
@@ -183,12 +183,12 @@ impl Jwt {
         let claims = json!({ "username": username, "revision": revision, "exp": (self.clock)() / 1000 + self.ttl_s });
         let header = json!({ "alg": self.method, "typ": "JWT" });
         let encode = |value: &Value| URL_SAFE_NO_PAD.encode(value.to_string());
-        let text = format!("{}.{}", encode(&header), encode(&claims));
+        let signing_input = format!("{}.{}", encode(&header), encode(&claims));
         let signature = match &self.key {
-            Key::Secret(key) => hmac::sign(key, text.as_bytes()).as_ref().to_vec(),
-            Key::Pair { private, .. } => {
-                let (key, scheme) = private.as_ref()?;
-                let signature = key.choose_scheme(&[*scheme])?.sign(text.as_bytes()).ok()?;
+            Key::Secret(key) => hmac::sign(key, signing_input.as_bytes()).as_ref().to_vec(),
+            Key::Pair { private_key, .. } => {
+                let (key, scheme) = private_key.as_ref()?;
+                let signature = key.choose_scheme(&[*scheme])?.sign(signing_input.as_bytes()).ok()?;
                 match self.method {
                     "ES256" => fixed_width_signature(&signature, 32)?,
                     "ES384" => fixed_width_signature(&signature, 48)?,
@@ -196,7 +196,7 @@ impl Jwt {
                 }
             }
         };
-        Some(format!("{text}.{}", URL_SAFE_NO_PAD.encode(signature)).into_bytes())
+        Some(format!("{signing_input}.{}", URL_SAFE_NO_PAD.encode(signature)).into_bytes())
     }
 
     /// Returns the claims of a token if its signature is valid and it has not expired.
@@ -204,7 +204,7 @@ impl Jwt {
         let token = Token::parse(token).filter(|token| token.algorithm == self.method)?;
         let is_valid = match &self.key {
             Key::Secret(key) => hmac::verify(key, token.signing_input, &token.signature).is_ok(),
-            Key::Pair { public, .. } => token.is_signed_by(public),
+            Key::Pair { public_key, .. } => token.is_signed_by(public_key),
         };
         parse_claims(&token.claims).filter(|claims| is_valid && (self.clock)() / 1000 < claims.expires_s)
     }
@@ -236,28 +236,28 @@ mod tests {
 
     const NOW_S: u64 = 1_800_000_000;
 
-    fn jwt(text: &str, public: Option<&[u8]>, private: Option<&[u8]>, clock: fn() -> u64) -> Jwt {
-        Jwt::new(&JwtOptions::parse(text).unwrap().unwrap(), public, private, clock).unwrap()
+    fn new_jwt(text: &str, public_pem: Option<&[u8]>, private_pem: Option<&[u8]>, clock: fn() -> u64) -> Jwt {
+        Jwt::new(&JwtOptions::parse(text).unwrap().unwrap(), public_pem, private_pem, clock).unwrap()
     }
 
     #[test]
     fn a_token_verifies_only_with_the_key_that_signed_it() {
-        for (method, private, public) in [
+        for (method, private_pem, public_pem) in [
             ("RS256", include_str!("tests/rsa.pem"), include_str!("tests/rsa.pub.pem")),
             ("PS512", include_str!("tests/rsa.pem"), include_str!("tests/rsa.pub.pem")),
             ("ES256", include_str!("tests/ec.pem"), include_str!("tests/ec.pub.pem")),
             ("EdDSA", include_str!("tests/ed.pem"), include_str!("tests/ed.pub.pem")),
         ] {
-            let (private, public) = (Some(private.as_bytes()), Some(public.as_bytes()));
+            let (private_pem, public_pem) = (Some(private_pem.as_bytes()), Some(public_pem.as_bytes()));
             let options = format!("jwt,sign-method={method},pub-key=f");
-            let signer = jwt(&format!("{options},priv-key=f"), public, private, || 1000 * NOW_S);
-            let verifier = jwt(&options, public, None, || 1000 * NOW_S);
+            let signer = new_jwt(&format!("{options},priv-key=f"), public_pem, private_pem, || 1000 * NOW_S);
+            let verifier = new_jwt(&options, public_pem, None, || 1000 * NOW_S);
             let token = signer.sign("ann", 7).unwrap();
             let expected = Some(Claims { username: "ann".into(), revision: 7, expires_s: NOW_S + DEFAULT_TTL_S });
             assert_eq!(verifier.verify(&token), expected, "{method}");
             assert_eq!(signer.verify(&token), unverified_claims(&token), "{method}");
             assert_eq!(verifier.sign("ann", 7), None);
-            let late_verifier = jwt(&options, public, None, || 1000 * (NOW_S + DEFAULT_TTL_S));
+            let late_verifier = new_jwt(&options, public_pem, None, || 1000 * (NOW_S + DEFAULT_TTL_S));
             assert_eq!(late_verifier.verify(&token), None, "the token has expired");
             for index in 0..token.len() {
                 let mut bad_token = token.clone();
@@ -265,12 +265,12 @@ mod tests {
                 assert!(verifier.verify(&bad_token).is_none() || index + 1 == token.len(), "{method} {index}");
             }
             // Algorithm confusion: an attacker uses the public key as an HMAC secret.
-            let forger = jwt("jwt,sign-method=HS256,priv-key=f", None, public, || 1000 * NOW_S);
+            let forger = new_jwt("jwt,sign-method=HS256,priv-key=f", None, public_pem, || 1000 * NOW_S);
             assert_eq!(verifier.verify(&forger.sign("root", 7).unwrap()), None);
         }
     }
 
-    /// Issued by etcd 3.7.3 with the RSA key of these tests.
+    /// A token issued by etcd 3.7.3 with the RSA key of these tests.
     const ETCD_TOKEN: &str = "eyJhbGciOiJSUzI1NiIsInR5cCI6IkpXVCJ9.\
         eyJleHAiOjE3OTc4MjM2MjYsInJldmlzaW9uIjo4LCJ1c2VybmFtZSI6InJvb3QifQ.\
         KJBVI1pCObwWOOdCgtX_-kgW9bLyqCEP4cQVlVDc21CB_CJ10vAgyrkYJMK6VvHMkXaKG1djFvE_2z-ZNx8TxNPpzRYTC0gUu1-68ld8JVnAub\
@@ -280,8 +280,8 @@ mod tests {
 
     #[test]
     fn verifies_token_issued_by_etcd() {
-        let public = Some(&include_bytes!("tests/rsa.pub.pem")[..]);
-        let verifier = jwt("jwt,sign-method=RS256,pub-key=f", public, None, || 1_797_823_625_000);
+        let public_pem = Some(&include_bytes!("tests/rsa.pub.pem")[..]);
+        let verifier = new_jwt("jwt,sign-method=RS256,pub-key=f", public_pem, None, || 1_797_823_625_000);
         let expected = Claims { username: "root".into(), revision: 8, expires_s: 1_797_823_626 };
         assert_eq!(verifier.verify(ETCD_TOKEN.as_bytes()), Some(expected));
     }

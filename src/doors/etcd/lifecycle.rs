@@ -19,7 +19,7 @@ use crate::state::edge::Etcd;
 use crate::state::session::Session;
 use crate::state::users::USER_CACHE_TTL;
 
-/// The maximum size of a received message. As in etcd, this is the request limit plus 512 KiB.
+/// The maximum size of a received message. As in etcd, the size is the request limit plus 512 KiB.
 const MESSAGE_MAX: usize = 2 << 20;
 /// The maximum decompressed size of a request that is decompressed on arrival. A larger request must pass authentication, and
 /// stays compressed until the edge has time and memory for it.
@@ -78,8 +78,8 @@ impl Session {
         }
         if let Some(op) = lookup {
             self.conn().needs_permit |= !cx.can_admit();
-            let precheck = if matches!(op, AuthOp::ResolveToken { .. }) { TOKEN_PRECHECK } else { 0 };
-            cx.precheck(&auth_command(0), TOKEN_RESOLVE | precheck | u64::from(stream), &op.encode());
+            let precheck_bit = if matches!(op, AuthOp::ResolveToken { .. }) { TOKEN_PRECHECK } else { 0 };
+            cx.precheck(&auth_command(0), TOKEN_RESOLVE | precheck_bit | u64::from(stream), &op.encode());
         }
         let conn = self.conn();
         if deadline < conn.next_timeout {
@@ -101,7 +101,7 @@ impl Session {
         }
         let (method, is_stream, accepts_gzip) = (call.method, call.method.is_bidi_stream(), call.accepts_gzip);
         if !matches!(call.phase, Phase::Receiving) {
-            return; // The request is already running. Only the end of the stream was missing.
+            return; // The request is already running. This frame only ends the stream.
         }
         let user = call.user;
         let mut buffer = std::mem::take(&mut call.message);
@@ -120,9 +120,9 @@ impl Session {
                 grpc::ParseResult::Complete(0, message) => self.on_message(door, cx, stream, method, message),
                 grpc::ParseResult::Complete(compression_flag, message) => {
                     let is_allowed = user != 0 || !cx.cluster_view().is_auth_enabled();
-                    let max = INLINE_DECOMPRESS_MAX.min(DECOMPRESS_RATIO_MAX * message.len());
+                    let size_max = INLINE_DECOMPRESS_MAX.min(DECOMPRESS_RATIO_MAX * message.len());
                     cx.spend(DECOMPRESSOR_COST);
-                    match grpc::decompress(compression_flag, accepts_gzip, message, max) {
+                    match grpc::decompress(compression_flag, accepts_gzip, message, size_max) {
                         Ok(message) => {
                             cx.spend(message.len());
                             self.on_message(door, cx, stream, method, &message);
@@ -170,9 +170,9 @@ impl Session {
     pub(crate) fn on_message(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, method: Method, message: &[u8]) {
         let conn = self.conn();
         // Limit concurrent range scans, because each one pins a read view.
-        let at_list_limit = conn.ready_scans.len() >= PENDING_LISTS_MAX && method == Method::Range;
+        let is_at_list_limit = conn.ready_scans.len() >= PENDING_LISTS_MAX && method == Method::Range;
         let is_congested =
-            conn.is_congested(cx) || at_list_limit && !bytes_field(message, RangeRequest::RANGE_END).is_empty();
+            conn.is_congested(cx) || is_at_list_limit && !bytes_field(message, RangeRequest::RANGE_END).is_empty();
         let is_write = matches!(method, Method::Put | Method::Txn | Method::KeepAlive);
         let is_admitted = if is_write { cx.can_admit_write() } else { cx.can_admit() };
         if !method.is_bidi_stream() && (is_congested || !is_admitted) {

@@ -79,7 +79,7 @@ pub struct EdgeMetrics {
     pub received_bytes: Counter,
     pub sent_bytes: Counter,
     pub limits: Limits,
-    /// Only the first edge counts leader changes, on behalf of the whole node.
+    /// The number of leader changes. Only the first edge counts them, on behalf of the whole node.
     pub leader_changes: Counter,
     /// Events that were sent to watchers.
     pub events: Counter,

@@ -38,7 +38,7 @@ impl Task {
 
 #[derive(Default)]
 struct TaskQueues {
-    /// Each queue is sorted by rank.
+    /// The queued tasks of each client address, sorted by rank.
     queues: BTreeMap<IpAddr, VecDeque<Task>>,
     last_address: Option<IpAddr>,
 }
@@ -124,7 +124,7 @@ impl PasswordWorker {
             return false;
         }
         let index = match **job {
-            Job::RenderMetrics(_) if rank == 0 => 0, // Rendering is fast, so it goes first.
+            Job::RenderMetrics(_) if rank == 0 => 0, // Rendering is fast, so this job runs first.
             _ => queue.partition_point(|task| task.rank <= rank),
         };
         queue.insert(index, Task { caller, rank, job: Arc::downgrade(job) });
@@ -164,14 +164,14 @@ impl PasswordWorker {
         let result = match &*job {
             Job::Hash { password } => bcrypt::hash(password, self.cost).ok().map(String::into_bytes),
             Job::Verify { password, hash } => {
-                let text = std::str::from_utf8(hash).unwrap_or_default();
-                bcrypt::verify(password, text).unwrap_or(false).then(|| hash.clone())
+                let hash_text = std::str::from_utf8(hash).unwrap_or_default();
+                bcrypt::verify(password, hash_text).unwrap_or(false).then(|| hash.clone())
             }
             Job::RenderMetrics(scrape) => {
-                let mut text = MetricsWriter::default();
-                scrape.write(&mut text);
-                self.write_metrics.get().into_iter().for_each(|write_metrics| write_metrics(&mut text, scrape));
-                Some(text.finish().into_bytes())
+                let mut writer = MetricsWriter::default();
+                scrape.write(&mut writer);
+                self.write_metrics.get().into_iter().for_each(|write_metrics| write_metrics(&mut writer, scrape));
+                Some(writer.finish().into_bytes())
             }
         };
         let completions = &self.completions[usize::from(caller.edge_index)];

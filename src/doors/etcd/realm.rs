@@ -80,7 +80,7 @@ pub(crate) fn ok_reply(mut bytes: &[u8]) -> RpcResult<Reply<'_>> {
     }
 }
 
-/// A view of the reply to `Query::Totals`. `ops` documents the layout.
+/// A view of the reply to `Query::Totals`. The module `ops` documents the layout.
 pub struct Totals<'a>(&'a [[u8; 8]]);
 
 impl<'a> Totals<'a> {
@@ -113,22 +113,22 @@ impl<'a> Totals<'a> {
 }
 
 pub fn decode_alarms(words: &[[u8; 8]]) -> impl Iterator<Item = Alarm> {
-    let alarm =
+    let decode_alarm =
         |[kind, member]: &[[u8; 8]; 2]| Alarm { kind: u64::from_le_bytes(*kind), member: u64::from_le_bytes(*member) };
-    words.as_chunks().0.iter().map(alarm)
+    words.as_chunks().0.iter().map(decode_alarm)
 }
 
 pub fn auth_command(user: u32) -> WriteHeader {
     WriteHeader { principal: user, ..kv_command(ops::AUTH) }
 }
 
-/// Replicates this node's client URLs and name. Either may be absent.
+/// Replicates this node's client URLs and name. The URLs and the name are both optional.
 pub fn announce(cx: &mut Cx<'_>, config: &Config) {
-    let write = WriteHeader { realm: RealmId::Core, ..kv_command(core::ANNOUNCE) };
+    let header = WriteHeader { realm: RealmId::Core, ..kv_command(core::ANNOUNCE) };
     let node = cx.cluster_view().node_id;
     let mut text = config.client_urls.clone().unwrap_or_default();
     text.extend(config.name.iter().flat_map(|name| ["\n", name]));
-    cx.write(&write, 0, |out| Announcement { node, text: text.as_bytes() }.write(out));
+    cx.write(&header, 0, |out| Announcement { node, text: text.as_bytes() }.write(out));
 }
 
 /// Returns the header for a `kv` command without a user.

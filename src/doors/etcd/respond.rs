@@ -36,7 +36,7 @@ impl Session {
         self.send_data(cx, stream, |out| grpc::put_frame(out, write));
     }
 
-    /// Sends framed messages or a part of one, preceded by the response headers if necessary.
+    /// Sends framed messages or a part of a message, preceded by the response headers if necessary.
     pub(crate) fn send_data(&mut self, cx: &mut Cx<'_>, stream: u32, write: impl FnOnce(&mut Vec<u8>)) {
         let conn = self.conn();
         let Some(call) = conn.server.call_mut(stream) else { return };
@@ -129,7 +129,8 @@ impl Session {
         is_scrape
     }
 
-    /// Converts a response message to JSON. A streamed message is sent at once, a unary one when the call ends.
+    /// Converts a response message to JSON. The message of a stream is sent at once. The message of a unary call is sent when the
+    /// call ends.
     pub(crate) fn send_json(&mut self, cx: &mut Cx<'_>, stream: u32, message: &[u8]) {
         let Some(HttpStream { route: Route::Call { call, headers_sent, response }, .. }) =
             self.conn().http_streams.get_mut(&stream)
@@ -223,8 +224,8 @@ impl Session {
     pub(crate) fn finish_http(&mut self, cx: &mut Cx<'_>, stream: u32) {
         let conn = self.conn();
         conn.http_streams.remove(&stream);
-        // The call stays open until its output is flushed. Leave `Receiving` so that further input is not parsed as a gRPC
-        // message.
+        // The call stays open until its output is flushed. Move the call out of `Phase::Receiving`, so that further input is not
+        // parsed as a gRPC message.
         if let Some(call) = conn.server.call_mut(stream).filter(|call| matches!(call.phase, Phase::Receiving)) {
             call.phase = Phase::Pending;
         }
@@ -240,7 +241,7 @@ impl Session {
         self.respond_http(cx, stream, error.http_status(), JSON, &error.to_json());
     }
 
-    /// Ends a request that has timed out or cannot be served.
+    /// Ends a v2 request that has timed out or cannot be served.
     pub(crate) fn abort_v2(&mut self, cx: &mut Cx<'_>, stream: u32, reason: &str) {
         match self.v2_request(stream) {
             Some(V2Request { watch_start_index: Some(_), .. }) => self.finish_http(cx, stream),

@@ -31,17 +31,17 @@ impl FromStr for HistoryRetention {
 
     fn from_str(text: &str) -> Result<HistoryRetention, InvalidRetention> {
         let digits = text.trim_end_matches(|c: char| !c.is_ascii_digit());
-        let unit = match &text[digits.len()..] {
+        let unit_ns = match &text[digits.len()..] {
             "h" => Some(3_600_000_000_000),
             "m" => Some(60_000_000_000),
             "s" => Some(1_000_000_000),
             _ => None,
         };
         let number = digits.parse::<u64>().ok().filter(|number| *number > 0);
-        let retention = match (text, number, unit) {
+        let retention = match (text, number, unit_ns) {
             ("budget", ..) => Some(Retention::Budget),
             ("all", ..) => Some(Retention::All),
-            (_, Some(number), Some(unit)) => number.checked_mul(unit).map(Retention::Period),
+            (_, Some(number), Some(unit_ns)) => number.checked_mul(unit_ns).map(Retention::Period),
             (_, Some(number), None) if digits == text => Some(Retention::Revisions(number)),
             _ => None,
         };
@@ -95,9 +95,11 @@ fn auth_token_error(error: impl ToString) -> ConfigError {
 
 /// Loads the JWT keys.
 fn load_jwt(options: &JwtOptions, host: &Host) -> Result<Jwt, ConfigError> {
-    let read = |file: &Option<PathBuf>| file.as_deref().map(host.read_file).transpose().map_err(auth_token_error);
-    let (public, private) = (read(&options.public_key_path)?, read(&options.private_key_path)?);
-    Jwt::new(options, public.as_deref(), private.as_deref(), host.wall_ms).map_err(auth_token_error)
+    let read_key_file =
+        |file: &Option<PathBuf>| file.as_deref().map(host.read_file).transpose().map_err(auth_token_error);
+    let (public_pem, private_pem) =
+        (read_key_file(&options.public_key_path)?, read_key_file(&options.private_key_path)?);
+    Jwt::new(options, public_pem.as_deref(), private_pem.as_deref(), host.wall_ms).map_err(auth_token_error)
 }
 
 pub struct Server {
@@ -123,13 +125,13 @@ impl quorate_door::Server for Server {
             let scheme = if node.has_tls { "https" } else { "http" };
             format!("{scheme}://{}", SocketAddr::from((ip, address.port())))
         });
-        let tokens = args.etcd_auth_token.as_deref().map_or(Ok(None), JwtOptions::parse);
+        let jwt_options = args.etcd_auth_token.as_deref().map_or(Ok(None), JwtOptions::parse);
         let config = Config {
             client_urls: url,
             has_peer_tls: node.has_tls,
             per_address_max: args.etcd_max_conns_per_address.or(address.map(default_conns_per_address)).unwrap_or(0),
             storage_policy: args.storage_policy(),
-            jwt_options: tokens.map_err(auth_token_error)?,
+            jwt_options: jwt_options.map_err(auth_token_error)?,
             ..Config::default()
         };
         Ok((address.map(|address| (CLIENT_LISTENER, address)).into_iter().collect(), config))
@@ -158,8 +160,8 @@ impl quorate_door::Server for Server {
             let kv = state.machine.kv();
             *self.activity.lock().expect("the lock is not poisoned") = (*kv.activity(), kv.auth_revision());
         }
-        if let Some(exchange) = &self.config.mover {
-            exchange.observe(state);
+        if let Some(mover_channels) = &self.config.mover {
+            mover_channels.observe(state);
         }
     }
 

@@ -113,27 +113,27 @@ fn put(key: &[u8], value: u64) -> Op {
 fn a_session_writes_once_however_often_connections_break() {
     for seed in 0..5 {
         let server = Server::start(seed);
-        let mut pipeline =
+        let mut pipe =
             Pipe::connect(server.config().exactly_once(Session { window: 4, ..Session::default() })).unwrap();
-        let history = HistoryQuery { key: b"k".to_vec(), revision: 2, ..HistoryQuery::default() };
-        let watch = pipeline.watch(history).unwrap();
+        let watch_query = HistoryQuery { key: b"k".to_vec(), revision: 2, ..HistoryQuery::default() };
+        let watch = pipe.watch(watch_query).unwrap();
         server.controls.break_rate.store(150, Ordering::Relaxed);
-        let handles: Vec<RequestId> = (0..300).map(|n| pipeline.start_write(&[put(b"k", n)]).unwrap()).collect();
-        for handle in handles {
-            let reply = pipeline.finish(handle).unwrap();
+        let request_ids: Vec<RequestId> = (0..300).map(|n| pipe.start_write(&[put(b"k", n)]).unwrap()).collect();
+        for request_id in request_ids {
+            let reply = pipe.finish(request_id).unwrap();
             assert!(matches!(responses::parse_outcomes(&[put(b"k", 0)], &reply).unwrap()[..], [Outcome::Put { .. }]));
         }
-        assert!(pipeline.reconnects() > 3, "seed {seed}: {} reconnections", pipeline.reconnects());
+        assert!(pipe.reconnects() > 3, "seed {seed}: {} reconnections", pipe.reconnects());
         server.controls.break_rate.store(0, Ordering::Relaxed);
         let mut revisions = Vec::new();
         while revisions.len() < 300 {
-            let changes = pipeline.next_changes(watch, Duration::from_secs(60)).unwrap().expect("more changes");
+            let changes = pipe.next_changes(watch, Duration::from_secs(60)).unwrap().expect("more changes");
             assert_eq!(changes.changes.len(), 1);
             revisions.push(changes.revision);
         }
         assert_eq!(revisions, (2..302).collect::<Vec<u64>>(), "seed {seed}: every change once");
-        pipeline.cancel_watch(watch).unwrap();
-        pipeline.close_session().unwrap();
+        pipe.cancel_watch(watch).unwrap();
+        pipe.close_session().unwrap();
         assert_eq!(server.shutdown().machine().kv().revision(), 301, "seed {seed}");
     }
 }
@@ -141,12 +141,12 @@ fn a_session_writes_once_however_often_connections_break() {
 #[test]
 fn without_a_session_an_interrupted_write_has_an_unknown_outcome() {
     let server = Server::start(7);
-    let mut pipeline = Pipe::connect(server.config()).unwrap();
+    let mut pipe = Pipe::connect(server.config()).unwrap();
     server.controls.break_rate.store(500, Ordering::Relaxed);
     let (mut success_count, mut unknown_count) = (0, 0);
     for n in 0..100 {
-        let handle = pipeline.start_write(&[put(b"k", n)]).unwrap();
-        match pipeline.finish(handle) {
+        let request_id = pipe.start_write(&[put(b"k", n)]).unwrap();
+        match pipe.finish(request_id) {
             Ok(_) => success_count += 1,
             Err(error) => {
                 assert!(error.is_ambiguous(), "{error}");
@@ -162,19 +162,20 @@ fn without_a_session_an_interrupted_write_has_an_unknown_outcome() {
 /// Regression: a client that reconnected to a lagging server read an older state than it had already seen.
 #[test]
 fn reads_of_a_client_are_monotonic() {
-    let (first, second) = (Server::start(1), Server::start(2));
-    let mut pipeline = Pipe::connect(Config::new([first.address.to_string(), second.address.to_string()])).unwrap();
-    let write = pipeline.start_write(&[put(b"k", 1)]).unwrap();
-    pipeline.finish(write).unwrap();
+    let (first_server, second_server) = (Server::start(1), Server::start(2));
+    let mut pipe =
+        Pipe::connect(Config::new([first_server.address.to_string(), second_server.address.to_string()])).unwrap();
+    let write_id = pipe.start_write(&[put(b"k", 1)]).unwrap();
+    pipe.finish(write_id).unwrap();
     let mut get = || {
         let query = Query::Range(Range { key: b"k".to_vec(), ..Range::default() });
-        let handle = pipeline.start_query(&query, true).unwrap();
-        pipeline.finish(handle).unwrap();
+        let request_id = pipe.start_query(&query, true).unwrap();
+        pipe.finish(request_id).unwrap();
     };
     get();
-    assert_eq!(first.shutdown().quorum_reads, 0, "a current server reads locally");
+    assert_eq!(first_server.shutdown().quorum_reads, 0, "a current server reads locally");
     get();
-    assert_eq!(second.shutdown().quorum_reads, 1, "a lagging server asks the leader");
+    assert_eq!(second_server.shutdown().quorum_reads, 1, "a lagging server asks the leader");
 }
 
 #[test]
@@ -186,8 +187,8 @@ fn calls_time_out() {
     assert_eq!(client.put(b"k", b"v"), Err(Error::TimedOut(timeout)));
     server.controls.is_paused.store(false, Ordering::Relaxed);
     // Retry, because a response may miss the timeout on a busy machine.
-    let next = (0..60).find_map(|_| client.get(b"other").ok());
-    assert!(next.expect("the connection stays usable").is_none());
+    let get_result = (0..60).find_map(|_| client.get(b"other").ok());
+    assert!(get_result.expect("the connection stays usable").is_none());
     let address = server.address;
     server.shutdown();
     let error = client.get(b"k").unwrap_err();
@@ -224,15 +225,16 @@ fn the_client_supports_all_operations_of_the_realm() {
     assert_eq!(client.revoke(lease).unwrap(), 1);
     assert_eq!(client.keep_alive(lease), Err(Error::Rejected(Status::LeaseNotFound)));
 
-    let (_, previous) =
+    let (_, previous_kv) =
         client.put_with(Put { key: b"n0000".to_vec(), flags: flag::PREV_KV, ..Put::default() }).unwrap();
-    assert_eq!(previous.unwrap().value, 0u64.to_le_bytes());
-    let is_new = Compare { key: b"t".to_vec(), end: Vec::new(), op: CompareOp::Equal, target: Target::Version(0) };
+    assert_eq!(previous_kv.unwrap().value, 0u64.to_le_bytes());
+    let absence_check =
+        Compare { key: b"t".to_vec(), end: Vec::new(), op: CompareOp::Equal, target: Target::Version(0) };
     let then = vec![
         Step::Put(Put { key: b"t".to_vec(), ..Put::default() }),
         Step::Range(Range { key: b"t".to_vec(), ..Range::default() }),
     ];
-    let txn = Txn { nodes: vec![Node { compares: vec![is_new], then, otherwise: Vec::new() }] };
+    let txn = Txn { nodes: vec![Node { compares: vec![absence_check], then, otherwise: Vec::new() }] };
     let (succeeded, steps) = client.txn(txn.clone()).unwrap();
     assert!(succeeded && matches!(&steps[1], Outcome::Ranged(result) if result.kvs[0].version == 1), "{steps:?}");
     assert_eq!(client.txn(txn).unwrap(), (false, vec![]));
@@ -256,10 +258,10 @@ fn the_client_supports_all_operations_of_the_realm() {
 fn full_window_times_out_without_response() {
     let server = Server::start(1);
     let config = server.config().exactly_once(Session { window: 1, ..Session::default() });
-    let mut pipeline = Pipe::connect(config.timeout(Duration::from_secs(1))).unwrap();
+    let mut pipe = Pipe::connect(config.timeout(Duration::from_secs(1))).unwrap();
     server.controls.is_paused.store(true, Ordering::Relaxed);
-    let _ = pipeline.start_write(&[put(b"k", 0)]).unwrap();
-    assert!(matches!(pipeline.start_write(&[put(b"k", 1)]), Err(Error::TimedOut(_))));
+    let _ = pipe.start_write(&[put(b"k", 0)]).unwrap();
+    assert!(matches!(pipe.start_write(&[put(b"k", 1)]), Err(Error::TimedOut(_))));
 }
 
 #[test]

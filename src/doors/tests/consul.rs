@@ -33,10 +33,16 @@ thread_local! {
 }
 
 pub fn config() -> Config {
-    let probe = |probe| PROBES.with_borrow_mut(|probes| probes.push(probe));
+    let record_probe = |probe| PROBES.with_borrow_mut(|probes| probes.push(probe));
     let secrets = Secrets::default();
     secrets.admin.set("admin");
-    let hooks = ProcessHooks { reload: || (), stop: || {}, probe, wall_ms: || 0, read_file: |_| Err(String::new()) };
+    let hooks = ProcessHooks {
+        reload: || (),
+        stop: || {},
+        probe: record_probe,
+        wall_ms: || 0,
+        read_file: |_| Err(String::new()),
+    };
     Config { secrets, loopback_checks: true, hooks: Some(hooks), ..Config::default() }
 }
 
@@ -70,8 +76,8 @@ fn setup_with(config: Config) -> (World, ConnId) {
 }
 
 fn cluster_view(node: u8, leader: u8, members: &[u8]) -> ClusterView {
-    let member = |id: &u8| Member { node: NodeId(*id), is_voter: true, address: "127.0.0.1:7400".into() };
-    let members = members.iter().map(member).collect();
+    let new_member = |id: &u8| Member { node: NodeId(*id), is_voter: true, address: "127.0.0.1:7400".into() };
+    let members = members.iter().map(new_member).collect();
     ClusterView { node_id: NodeId(node), leader: Some(NodeId(leader)), members, ..ClusterView::default() }
 }
 
@@ -134,9 +140,9 @@ fn keys_are_written_and_read() {
 #[test]
 fn pipelined_requests_are_answered_in_order() {
     let (mut world, conn) = setup();
-    let put = "PUT /v1/kv/a HTTP/1.1\r\nContent-Length: 1\r\n\r\n1";
-    let gets = "GET /v1/kv/a?raw HTTP/1.1\r\n\r\nGET /nix HTTP/1.1\r\nConnection: close\r\n\r\n";
-    world.send_bytes(conn, format!("{put}{gets}").as_bytes());
+    let put_request = "PUT /v1/kv/a HTTP/1.1\r\nContent-Length: 1\r\n\r\n1";
+    let get_requests = "GET /v1/kv/a?raw HTTP/1.1\r\n\r\nGET /nix HTTP/1.1\r\nConnection: close\r\n\r\n";
+    world.send_bytes(conn, format!("{put_request}{get_requests}").as_bytes());
     let output = receive(&mut world, conn);
     let statuses: Vec<&str> = output.split("HTTP/1.1 ").skip(1).map(|part| &part[..3]).collect();
     assert_eq!(statuses, ["200", "200", "404"]);
@@ -223,8 +229,8 @@ fn a_blocking_query_without_changes_returns_at_its_timeout() {
 #[test]
 fn a_service_is_registered_on_the_host_of_the_caller() {
     let (mut world, conn) = setup();
-    let web = r#"{"name":"web","port":80,"Check":{"TTL":"10s"}}"#;
-    assert_eq!(call(&mut world, conn, "PUT /v1/agent/service/register", web).1, "");
+    let service_json = r#"{"name":"web","port":80,"Check":{"TTL":"10s"}}"#;
+    assert_eq!(call(&mut world, conn, "PUT /v1/agent/service/register", service_json).1, "");
     assert_eq!(call(&mut world, conn, "GET /v1/catalog/services", "").1, r#"{"consul":[],"web":[]}"#);
     let instances = parse_json(&call(&mut world, conn, "GET /v1/health/service/web", "").1);
     assert_eq!((&instances[0]["Node"]["Node"], &instances[0]["Service"]["Port"]), (&"node-1".into(), &80.into()));
@@ -240,8 +246,8 @@ fn sessions_are_created_renewed_and_destroyed() {
     let (_, body, _) = call(&mut world, conn, "PUT /v1/session/create", r#"{"TTL":"15s","LockDelay":"0s"}"#);
     let id = body[7..43].to_string();
     assert_eq!(call(&mut world, conn, &format!("PUT /v1/kv/l?acquire={id}"), "x").1, "true");
-    let (status, renewed, _) = call(&mut world, conn, &format!("PUT /v1/session/renew/{id}"), "");
-    assert!(status == 200 && renewed.contains(&id) && renewed.contains(r#""TTL":"15s""#), "{renewed}");
+    let (status, renewal_body, _) = call(&mut world, conn, &format!("PUT /v1/session/renew/{id}"), "");
+    assert!(status == 200 && renewal_body.contains(&id) && renewal_body.contains(r#""TTL":"15s""#), "{renewal_body}");
     assert_eq!(call(&mut world, conn, &format!("PUT /v1/session/destroy/{id}"), "").1, "true");
     world.now.0 += SECOND; // Skip the minimum interval between two batches of renewals.
     assert_eq!(call(&mut world, conn, &format!("PUT /v1/session/renew/{id}"), "").0, 404);
@@ -251,13 +257,13 @@ fn sessions_are_created_renewed_and_destroyed() {
 #[test]
 fn a_transaction_is_atomic() {
     let (mut world, conn) = setup();
-    let run = |world: &mut World, body: &str| call(world, conn, "PUT /v1/txn", body);
-    let set = r#"{"KV":{"Verb":"set","Key":"a","Value":"eA=="}}"#;
-    assert_eq!(run(&mut world, &format!("[{set}]")).0, 200);
-    let (status, body, _) = run(&mut world, &format!(r#"[{set},{{"KV":{{"Verb":"get","Key":"b"}}}}]"#));
+    let run_txn = |world: &mut World, body: &str| call(world, conn, "PUT /v1/txn", body);
+    let set_op = r#"{"KV":{"Verb":"set","Key":"a","Value":"eA=="}}"#;
+    assert_eq!(run_txn(&mut world, &format!("[{set_op}]")).0, 200);
+    let (status, body, _) = run_txn(&mut world, &format!(r#"[{set_op},{{"KV":{{"Verb":"get","Key":"b"}}}}]"#));
     let errors = r#"{"Results":null,"Errors":[{"OpIndex":1,"What":"key \"b\" doesn't exist"}]}"#;
     assert_eq!((status, &body[..]), (409, errors));
-    let (status, body, _) = run(&mut world, r#"[{"KV":{"Verb":"get","Key":"a"}}]"#);
+    let (status, body, _) = run_txn(&mut world, r#"[{"KV":{"Verb":"get","Key":"a"}}]"#);
     assert!(status == 200 && body.contains(r#""Value":"eA==""#) && body.contains("KnownLeader"), "{body}");
 }
 

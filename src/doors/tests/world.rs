@@ -56,7 +56,7 @@ pub struct World {
     /// The number of `Reads` messages that needed a quorum check.
     pub quorum_reads: usize,
     pub keep_alives: Vec<(u8, u64)>,
-    /// The membership changes that the edge has requested. Each gets the response `member_change_outcome`.
+    /// The membership changes that the edge has requested. Each change gets the response `member_change_outcome`.
     pub member_changes: Vec<MemberChange>,
     pub member_change_outcome: ChangeOutcome,
     /// Weak references to all read views of the kv realm that were sent to the edge.
@@ -385,7 +385,7 @@ impl World {
         self.channels.order_to_edge.send(message);
     }
 
-    /// Gives both stages `count` chances to run.
+    /// Runs `count` rounds, each with one turn of the edge and one call of `apply`.
     pub fn run_rounds(&mut self, count: usize) {
         for _ in 0..count {
             self.turn();

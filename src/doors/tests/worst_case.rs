@@ -101,10 +101,10 @@ fn long_requests_are_split_into_many_turns() {
 }
 
 /// The CPU time limit for one call, in milliseconds. It allows for noise such as cache misses and page faults.
-const CALL_MS: f64 = 10.0;
+const CALL_MAX_MS: f64 = 10.0;
 
-/// The higher limit for `COPYING_CASES`, which copy a response of tens of megabytes in one call.
-const COPY_MS: f64 = 40.0;
+/// The higher CPU time limit for `COPYING_CASES`, which copy a response of tens of megabytes in one call.
+const COPY_MAX_MS: f64 = 40.0;
 const COPYING_CASES: [&str; 2] =
     ["kv: a transaction with ranges, compares and deletions", "kv: a transaction that sorts a folder by value"];
 
@@ -115,7 +115,7 @@ fn no_request_holds_a_loop_for_long() {
     for case in cases() {
         let cost = case.measure(1);
         println!("{:60} {cost}", case.name);
-        if cost.longest_ms() > if COPYING_CASES.contains(&case.name) { COPY_MS } else { CALL_MS } {
+        if cost.longest_ms() > if COPYING_CASES.contains(&case.name) { COPY_MAX_MS } else { CALL_MAX_MS } {
             failures.push(case.name);
         }
     }

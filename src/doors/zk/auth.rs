@@ -9,7 +9,8 @@ pub enum AuthResult {
     Accepted,
     /// The client is now the superuser.
     Superuser,
-    /// The superuser's name with a wrong password. It is accepted like any digest, but grants no special permissions.
+    /// The superuser's name with a wrong password. The credentials are accepted like any digest, but grant no special
+    /// permissions.
     WrongSuperPassword,
     /// Authentication failed, and the connection must be closed.
     Rejected,
@@ -25,11 +26,11 @@ pub fn authenticate(
 ) -> AuthResult {
     let (is_added, result) = match scheme {
         b"digest" => {
-            let (digest, expected) = (digest(credentials), super_digest.unwrap_or_default().as_bytes());
-            let user_len = |digest: &[u8]| digest.iter().position(|&b| b == b':').map_or(0, |colon| colon + 1);
-            let result = match constant_time_eq(expected, &digest) {
+            let (digest, super_id) = (digest(credentials), super_digest.unwrap_or_default().as_bytes());
+            let user_prefix_len = |digest: &[u8]| digest.iter().position(|&b| b == b':').map_or(0, |colon| colon + 1);
+            let result = match constant_time_eq(super_id, &digest) {
                 true => AuthResult::Superuser,
-                false if expected.get(..user_len(expected)) == digest.get(..user_len(&digest)) => {
+                false if super_id.get(..user_prefix_len(super_id)) == digest.get(..user_prefix_len(&digest)) => {
                     AuthResult::WrongSuperPassword
                 }
                 false => AuthResult::Accepted,
@@ -71,14 +72,14 @@ mod tests {
 
     #[test]
     fn only_the_right_password_authenticates_the_super_user() {
-        let expected = Some("super:D/InIHSb7yEEbrWz8b9l71RjZJU=");
+        let super_digest = Some("super:D/InIHSb7yEEbrWz8b9l71RjZJU=");
         let mut ids = AuthIdSet::default();
-        assert_eq!(authenticate(b"digest", b"super:no", b"", expected, &mut ids), AuthResult::WrongSuperPassword);
-        assert_eq!(authenticate(b"digest", b"superb:no", b"", expected, &mut ids), AuthResult::Accepted);
+        assert_eq!(authenticate(b"digest", b"super:no", b"", super_digest, &mut ids), AuthResult::WrongSuperPassword);
+        assert_eq!(authenticate(b"digest", b"superb:no", b"", super_digest, &mut ids), AuthResult::Accepted);
         assert_eq!(authenticate(b"digest", b":no", b"", None, &mut ids), AuthResult::Accepted);
         assert!(ids.ids().iter().all(|(scheme, _)| scheme != Scheme::Super));
-        assert_eq!(authenticate(b"digest", b"super:test", b"", expected, &mut ids), AuthResult::Superuser);
+        assert_eq!(authenticate(b"digest", b"super:test", b"", super_digest, &mut ids), AuthResult::Superuser);
         assert!(ids.ids().iter().any(|(scheme, _)| scheme == Scheme::Super));
-        assert_eq!(authenticate(b"sasl", b"", b"", expected, &mut ids), AuthResult::Rejected);
+        assert_eq!(authenticate(b"sasl", b"", b"", super_digest, &mut ids), AuthResult::Rejected);
     }
 }

@@ -28,7 +28,7 @@ impl RequestClass {
     }
 }
 
-/// The read's path, if its watch flag is set.
+/// Returns the path of a read if its watch flag is set.
 pub fn watched_path(record: &[u8]) -> Option<Box<[u8]>> {
     let read = WatchedPath::read(&mut Reader::new(record)).ok()?;
     if read.watch { read.path.map(Into::into) } else { None }
@@ -40,7 +40,7 @@ pub enum RequestKind {
     Realm,
     /// A write that scans a subtree.
     Scan,
-    /// An operation on the watch tables. It runs after all earlier requests and before all later ones.
+    /// An operation on the watch tables. It runs after all earlier requests and before all later requests.
     WatchOp,
     Ping,
     Auth,

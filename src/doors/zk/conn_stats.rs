@@ -11,7 +11,7 @@ use quorate_realms::tree::ops::op;
 pub struct Counter(AtomicU64);
 
 impl Counter {
-    /// Adds `delta`. Only the owning edge may call this, because the update is not an atomic read-modify-write.
+    /// Adds `delta`. Only the owning edge may call this function, because the update is not an atomic read-modify-write.
     pub fn add(&self, delta: u64) {
         self.0.store(self.get().wrapping_add(delta), Ordering::Relaxed);
     }
@@ -50,7 +50,7 @@ struct LastRequest {
     opcode: Counter,
     xid: Counter,
     zxid: Counter,
-    /// A time on the monotonic clock.
+    /// The time of the response, on the monotonic clock.
     completed_at_ms: Counter,
     latency_us: Counter,
 }
@@ -86,7 +86,7 @@ pub struct CompletedRequest {
 
 impl ConnStats {
     pub fn new(remote_addr: SocketAddr, accepted_at_ms: u64) -> ConnStats {
-        let conn = ConnStats {
+        let stats = ConnStats {
             remote_addr,
             accepted_at_ms,
             session: Counter::default(),
@@ -97,8 +97,8 @@ impl ConnStats {
             latencies: Latencies::default(),
             latency_min_us: Counter::default(),
         };
-        conn.reset();
-        conn
+        stats.reset();
+        stats
     }
 
     pub fn set_session(&self, session: u64, timeout_ms: i32) {

@@ -1,4 +1,4 @@
-//! A connection's first request: a four-letter word, or the handshake, which opens a new session or resumes an existing one.
+//! A connection's first request: a four-letter word, or the handshake, which opens or resumes a session.
 
 use quorate_door::{Consistency, Cx, WriteHeader};
 use quorate_realms::machine::LIMITS_LEVEL;
@@ -32,29 +32,29 @@ impl Session {
     }
 
     pub(super) fn on_connect(&mut self, door: &mut Zk, cx: &mut Cx<'_>, body: &[u8]) {
-        let Ok(connect) = wire::ConnectRequest::read(body) else {
+        let Ok(request) = wire::ConnectRequest::read(body) else {
             return cx.close("malformed handshake");
         };
         if !cx.is_serving {
             return cx.close("this node has no leader with a quorum");
         }
         let (min_ms, max_ms) = door.config.timeout_ms;
-        self.timeout_ms = connect.timeout_ms.max(min_ms).min(max_ms);
-        self.last_zxid = connect.last_zxid;
-        self.has_read_only_flag = connect.read_only.is_some();
-        let password = connect.password.and_then(|bytes| bytes.try_into().ok()).unwrap_or_default();
-        let needs_secret = match connect.session {
+        self.timeout_ms = request.timeout_ms.max(min_ms).min(max_ms);
+        self.last_zxid = request.last_zxid;
+        self.has_read_only_flag = request.read_only.is_some();
+        let password = request.password.and_then(|bytes| bytes.try_into().ok()).unwrap_or_default();
+        let needs_secret = match request.session {
             0 => cx.cluster_view().level >= LIMITS_LEVEL,
             id => password != wire::password(id),
         };
         self.phase = Phase::Opening;
         if !needs_secret || door.passwords.has_secret() {
-            return self.open_or_resume(door, cx, connect.session, password);
+            return self.open_or_resume(door, cx, request.session, password);
         }
-        door.passwords.pending_handshakes.insert(cx.conn, (connect.session, password));
-        if connect.session == 0 {
-            let write = WriteHeader { feature: LIMITS_LEVEL, ..write_header(kind::SECRET, 0) };
-            cx.write(&write, 0, |out| out.extend_from_slice(&door.passwords.proposed_secret));
+        door.passwords.pending_handshakes.insert(cx.conn, (request.session, password));
+        if request.session == 0 {
+            let header = WriteHeader { feature: LIMITS_LEVEL, ..write_header(kind::SECRET, 0) };
+            cx.write(&header, 0, |out| out.extend_from_slice(&door.passwords.proposed_secret));
         } else {
             // The read must be linearizable, because this node may lag behind the node that opened the session.
             self.read_internal(cx, Consistency::Linearizable, internal_op::SECRET);
@@ -152,7 +152,7 @@ impl Session {
         self.stats.packets_sent.add(1);
         if self.last_zxid > zxid as i64 {
             // The client has seen a zxid that this cluster has not reached. Either the client belongs to another cluster, or this
-            // cluster's state is older than the one that the client saw.
+            // cluster's state is older than the state that the client saw.
             return cx.close("the client is ahead of this cluster");
         }
         let password = door.passwords.derive(self.id, self.has_secret);

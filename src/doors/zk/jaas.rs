@@ -51,14 +51,14 @@ pub fn parse_users(text: &str) -> Result<BTreeMap<String, String>, JaasError> {
 
 fn tokenize(text: &str) -> Result<Vec<Token>, JaasError> {
     let (mut tokens, mut rest) = (Vec::new(), text.trim_start());
-    while let Some(first) = rest.chars().next() {
-        let after = &rest[first.len_utf8()..];
+    while let Some(first_char) = rest.chars().next() {
+        let tail = &rest[first_char.len_utf8()..];
         rest = if rest.starts_with("//") {
             rest.split_once('\n').map_or("", |(_, rest)| rest)
         } else if let Some(comment) = rest.strip_prefix("/*") {
             comment.split_once("*/").ok_or(JaasError::UnterminatedComment)?.1
-        } else if first == '"' {
-            let (mut value, mut chars) = (String::new(), after.char_indices());
+        } else if first_char == '"' {
+            let (mut value, mut chars) = (String::new(), tail.char_indices());
             let end = loop {
                 match chars.next().ok_or(JaasError::UnterminatedString)? {
                     (index, '"') => break index,
@@ -67,10 +67,10 @@ fn tokenize(text: &str) -> Result<Vec<Token>, JaasError> {
                 }
             };
             tokens.push(Token::Quoted(value));
-            &after[end + 1..]
-        } else if "{}=;".contains(first) {
-            tokens.push(Token::Punct(first));
-            after
+            &tail[end + 1..]
+        } else if "{}=;".contains(first_char) {
+            tokens.push(Token::Punct(first_char));
+            tail
         } else {
             let end = rest.find(|c: char| c.is_whitespace() || "{}=;\"".contains(c)).unwrap_or(rest.len());
             tokens.push(Token::Word(rest[..end].to_owned()));

@@ -7,7 +7,7 @@ use quorate_realms::tree::ops::{MultiOp, MultiOps, WatchedPath, code, op};
 use super::Zk;
 use super::watches::{WatchKind, mode};
 
-/// ClickHouse reads this znode after its handshake. It is not in the tree.
+/// ClickHouse reads this znode after its handshake. The znode is not stored in the tree.
 const FLAGS_PATH: &[u8] = b"/keeper/feature_flags";
 
 /// One bit for each feature, from the highest bit of the first byte on: filtered lists, multi reads, `checkNotExists`,
@@ -17,7 +17,7 @@ const FEATURE_FLAGS: [u8; 8] = [0b1111_1110, 0b1111_0000, 0, 0, 0, 0, 0, 0];
 
 const WATCHES_MAX: usize = 1000;
 
-/// The body of the response, if the request reads the feature flags.
+/// Returns the body of the response if the request reads the feature flags.
 pub fn feature_flags_response(opcode: i32, record: &[u8]) -> Option<Vec<u8>> {
     if opcode != op::GET_DATA || Reader::new(record).bytes() != Ok(Some(FLAGS_PATH)) {
         return None;
@@ -80,8 +80,8 @@ impl Zk {
             op::MULTI_READ => {
                 for part in MultiOps::new(target).flatten() {
                     let err = results.as_mut().map_or(Ok(code::OK), |results| take_result(&part, results));
-                    let succeeds = err.is_ok_and(|err| sets_watch(part.opcode(), err));
-                    if succeeds && let Some((kind, path)) = watch_of(&part) {
+                    let should_watch = err.is_ok_and(|err| sets_watch(part.opcode(), err));
+                    if should_watch && let Some((kind, path)) = watch_of(&part) {
                         self.watches.add(kind, path, conn, mode::ONCE);
                     }
                 }

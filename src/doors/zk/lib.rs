@@ -6,7 +6,8 @@
 //! - `wire` encodes frames. `handshake` and `local_sessions` open sessions.
 //! - `login`, `auth`, `sasl` and `jaas` authenticate clients. `audit` writes the audit log.
 //! - `precheck` keeps writes without permission out of the log.
-//! - `classify` classifies requests, and `session` keeps them in order. `long_reads` and `reconfig` handle those that take several steps.
+//! - `classify` classifies requests, and `session` keeps them in order. `long_reads` and `reconfig` handle the
+//!   requests that take several steps.
 //! - `watches` stores the watches, and `watch_ops` handles the requests that add and remove them.
 //! - `words` and `pages` serve the four-letter words and admin pages from `stats`, `conn_stats` and `listings`.
 
@@ -83,7 +84,7 @@ pub struct Config {
     pub frame_max: u32,
     /// The maximum number of connections from one address. 0 means no limit.
     pub per_address_max: u32,
-    /// The enabled four-letter words. Others are recognized but rejected.
+    /// The enabled four-letter words. The other words are recognized but rejected.
     pub allowed_words: Vec<String>,
     /// The superuser's digest id, as `user:hash`.
     pub super_digest: Option<String>,
@@ -133,7 +134,7 @@ pub struct Zk {
     origin: Origin,
     config: Arc<Config>,
     stats: Arc<ServerStats>,
-    /// `None` if SASL is not configured.
+    /// The users who may log in with SASL, or `None` if SASL is not configured.
     users: Option<Arc<sasl::Users>>,
     watches: Watches,
     /// Maps each session id to its current connection on this edge. The flag is true if the session's password is derived from
@@ -142,7 +143,7 @@ pub struct Zk {
     passwords: passwords::Passwords,
     /// Each connection's session id, or 0 until its handshake is complete.
     session_ids: BTreeMap<ConnId, u64>,
-    /// When this edge noticed that the node has no leader.
+    /// The time at which this edge noticed that the node has no leader.
     leaderless_since: Option<Nanos>,
     /// The highest zxid that this edge has seen applied.
     zxid: u64,
@@ -150,7 +151,7 @@ pub struct Zk {
     event: Vec<u8>,
     recipients: Vec<ConnId>,
     is_notifying: bool,
-    /// Connections with pending long reads. These run one at a time, because a response can take megabytes.
+    /// Connections with pending long reads. Long reads run one at a time, because a response can take megabytes.
     long_reads: VecDeque<ConnId>,
     scans: scans::ScanScheduler,
     /// Connections that wait for `/zookeeper/config` to show a membership change, with their deadlines.
@@ -161,11 +162,11 @@ pub struct Zk {
     is_notifying_parent: bool,
     /// Whether `announce` has run since the node started.
     has_announced: bool,
-    /// When the door last received bytes.
+    /// The time at which the door last received bytes.
     now: Nanos,
     audit: Audit,
     /// Whether this edge has seen a denied write. `Tree::has_acls` alone does not predict denials, because the built-in read-only
-    /// ACL can deny a write while it is false.
+    /// ACL can deny a write while that flag is false.
     has_denied_write: bool,
 }
 
@@ -216,14 +217,14 @@ impl Zk {
         self.session_ids.get(&conn).copied().unwrap_or(0)
     }
 
-    /// Publishes the watch counts. Call this after the watch tables change.
+    /// Publishes the watch counts. Call this function after the watch tables change.
     fn update_watch_stats(&self) {
         let edge_stats = self.edge_stats();
         edge_stats.watches.set(self.watches.len() as u64);
-        let (count, connections, paths) = self.watches.summary();
-        edge_stats.data_watches.set(count as u64);
-        edge_stats.watching_conns.set(connections as u64);
-        edge_stats.watched_paths.set(paths as u64);
+        let (watch_count, connection_count, path_count) = self.watches.summary();
+        edge_stats.data_watches.set(watch_count as u64);
+        edge_stats.watching_conns.set(connection_count as u64);
+        edge_stats.watched_paths.set(path_count as u64);
     }
 
     /// Records and returns the zxid at the start of a reply or change from the realm.
@@ -236,8 +237,8 @@ impl Zk {
         zxid
     }
 
-    /// Sends an event to the watchers of the changed znode or, with `for_parent`, of its parent, if they may read it. Returns false if
-    /// the turn's budget ran out.
+    /// Sends an event to the watchers of the changed znode or, with `for_parent`, of its parent. Skips the watchers that may not
+    /// read that znode. Returns false if the turn's budget ran out.
     fn notify_watchers(
         &mut self,
         sessions: &mut impl SessionAccess<Session>,
@@ -271,9 +272,9 @@ impl Zk {
             }
         }
         // Charge the turn's budget for each recipient's ACL check. Checking a byte of an ACL counts as copying 8 bytes.
-        let work = if acl == acl::OPEN { 0 } else { 8 * acl.len() };
+        let acl_cost = if acl == acl::OPEN { 0 } else { 8 * acl.len() };
         while let Some(&conn) = self.recipients.last() {
-            if !sessions.has_budget(work) {
+            if !sessions.has_budget(acl_cost) {
                 return false;
             }
             self.recipients.pop();
@@ -305,8 +306,8 @@ impl Door for Zk {
     /// Creates the session and enforces the connection limit per address. The subject of a client certificate becomes an `x509`
     /// id without a login.
     fn open(&mut self, cx: &mut Cx<'_>, _: Listener, remote_addr: SocketAddr, identity: Option<&Identity>) -> Session {
-        let max = self.config.per_address_max;
-        if self.stats.addresses.increment(remote_addr.ip()) > max && max > 0 {
+        let connections_max = self.config.per_address_max;
+        if self.stats.addresses.increment(remote_addr.ip()) > connections_max && connections_max > 0 {
             self.edge_stats().rejected_connections.add(1);
             cx.close("too many connections from this address");
         }
@@ -357,8 +358,8 @@ impl Door for Zk {
         }
     }
 
-    fn holds_revoked_view(&self, session: &mut Session, revoked: &RevokedViews) -> bool {
-        session.holds_revoked_view(revoked)
+    fn holds_revoked_view(&self, session: &mut Session, revoked_views: &RevokedViews) -> bool {
+        session.holds_revoked_view(revoked_views)
     }
 
     fn on_closed(&mut self, session: &mut Session, conn: ConnId) {
@@ -440,12 +441,12 @@ impl Door for Zk {
     /// Logs the counts of repeated denials, and builds the list of watches if an admin page has requested it.
     fn on_turn(&mut self, now: Nanos) {
         self.audit.flush(now);
-        let lists = &self.stats.listings;
-        if let Some(slot) = lists.watches.get(usize::from(self.origin.edge_id())) {
-            slot.fill(lists.last_request(), || {
-                let text = |path: &[u8]| String::from_utf8_lossy(path).into_owned();
-                let by_conn = self.watches.by_conn();
-                by_conn.map(|(conn, paths)| (self.session_of(conn), paths.map(text).collect())).collect()
+        let listings = &self.stats.listings;
+        if let Some(slot) = listings.watches.get(usize::from(self.origin.edge_id())) {
+            slot.fill(listings.last_request(), || {
+                let to_text = |path: &[u8]| String::from_utf8_lossy(path).into_owned();
+                let paths_by_conn = self.watches.by_conn();
+                paths_by_conn.map(|(conn, paths)| (self.session_of(conn), paths.map(to_text).collect())).collect()
             });
         }
     }

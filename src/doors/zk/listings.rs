@@ -1,4 +1,5 @@
-//! Lists for the admin pages that are too long to keep up to date. The thread that owns the data builds them on request.
+//! The long lists of the admin pages. Keeping them up to date would cost too much, so the thread that owns the data builds them
+//! on request.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,7 +14,7 @@ pub struct Dump {
     pub ephemerals: SessionPaths,
 }
 
-/// Passes one list from the thread that builds it to the admin page, with the id of the request that it fulfils.
+/// Passes one list from the thread that builds it to the admin page, with the id of the request that the list fulfils.
 #[derive(Debug, Default)]
 pub struct Slot<T> {
     completed_request: AtomicU64,

@@ -1,6 +1,6 @@
 //! Local sessions exist on one server only. They are not written to the log unless they create an ephemeral znode.
 //!
-//! The client of a local session can reconnect to the same server, but not to another one.
+//! The client of a local session can reconnect to the same server, but not to another server.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -60,9 +60,9 @@ struct SessionTable {
 
 #[derive(Debug)]
 struct LocalSession {
-    /// The number of attached connections. It is 2 if the client reconnects before the server notices the disconnect.
-    connections: u32,
-    /// When the session expires if it has no connection.
+    /// The number of attached connections. The number is 2 if the client reconnects before the server notices the disconnect.
+    connection_count: u32,
+    /// The time at which the session expires if it has no connection.
     expires_at: Nanos,
     has_secret: bool,
 }
@@ -85,10 +85,10 @@ impl LocalSessions {
         let id = u64::from(node.0) << 56 | self.next_id.fetch_add(1, Ordering::Relaxed) & COUNTER_MASK;
         let mut table = self.table();
         if table.sessions.len() >= table.sweep_threshold {
-            table.sessions.retain(|_, session| session.connections > 0 || now < session.expires_at);
+            table.sessions.retain(|_, session| session.connection_count > 0 || now < session.expires_at);
             table.sweep_threshold = 2 * table.sessions.len() + 64;
         }
-        table.sessions.insert(id, LocalSession { connections: 1, expires_at: Nanos(0), has_secret });
+        table.sessions.insert(id, LocalSession { connection_count: 1, expires_at: Nanos(0), has_secret });
         id
     }
 
@@ -96,14 +96,18 @@ impl LocalSessions {
     /// `has_secret`. That flag tells whether the password is derived from the cluster's secret.
     pub fn attach(&self, id: u64, now: Nanos, has_secret: bool) -> bool {
         let mut table = self.table();
-        let session = table.sessions.get_mut(&id).filter(|session| session.connections > 0 || now < session.expires_at);
-        session.filter(|session| session.has_secret == has_secret).map(|session| session.connections += 1).is_some()
+        let session =
+            table.sessions.get_mut(&id).filter(|session| session.connection_count > 0 || now < session.expires_at);
+        session
+            .filter(|session| session.has_secret == has_secret)
+            .map(|session| session.connection_count += 1)
+            .is_some()
     }
 
     /// Detaches a closed connection.
     pub fn detach(&self, id: u64, expires_at: Nanos) {
         if let Some(session) = self.table().sessions.get_mut(&id) {
-            session.connections = session.connections.saturating_sub(1);
+            session.connection_count = session.connection_count.saturating_sub(1);
             session.expires_at = expires_at;
         }
     }

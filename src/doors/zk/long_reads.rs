@@ -14,7 +14,7 @@ use super::queue::{QueuedRequest, RequestState};
 use super::session::Session;
 use super::{Zk, wire};
 
-/// A connection's long reads, oldest first. Boxed because few connections ever have one.
+/// A connection's long reads, oldest first. The queue is boxed because few connections ever have a long read.
 pub(super) type LongReads = Option<Box<VecDeque<LongRead>>>;
 
 /// A long read in progress.
@@ -33,7 +33,7 @@ pub(super) struct LongRead {
 }
 
 impl Session {
-    /// The buffer for output to the client. During a long read, this is the queue behind its response.
+    /// The buffer for output to the client. During a long read, the buffer is the queue behind the read's response.
     pub(super) fn out<'a>(&'a mut self, cx: &'a mut Cx<'_>) -> &'a mut Vec<u8> {
         match self.last_long_read() {
             Some(read) => &mut read.queued_output,
@@ -52,14 +52,14 @@ impl Session {
 
     /// The memory that the long reads use, in bytes.
     pub(super) fn long_read_bytes(&self) -> usize {
-        let bytes = |read: &LongRead| {
+        let read_bytes = |read: &LongRead| {
             size_of::<ReadView>() + read.query.len() + read.reply.capacity() + read.queued_output.capacity()
         };
-        self.long_reads().map(bytes).sum()
+        self.long_reads().map(read_bytes).sum()
     }
 
-    pub(super) fn holds_revoked_view(&self, revoked: &RevokedViews) -> bool {
-        self.long_reads().any(|read| revoked.contains(&read.view))
+    pub(super) fn holds_revoked_view(&self, revoked_views: &RevokedViews) -> bool {
+        self.long_reads().any(|read| revoked_views.contains(&read.view))
     }
 
     pub(super) fn is_at_long_read_limit(&self) -> bool {
@@ -98,7 +98,7 @@ impl Session {
         door.long_reads.push_back(cx.conn);
     }
 
-    /// Works on the oldest long read for one turn. Returns false when it is finished.
+    /// Works on the oldest long read for one turn. Returns false when that read is finished.
     pub(super) fn step_long_read(&mut self, door: &mut Zk, cx: &mut Cx<'_>) -> bool {
         let Some(reads) = &mut self.long_reads else { return false };
         let read = reads.front_mut().expect("an empty queue is removed");

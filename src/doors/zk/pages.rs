@@ -45,15 +45,16 @@ pub const COMMANDS: [(&str, &[&str], Permission); 25] = [
 
 /// An HTML page that links to all commands.
 pub fn index_page() -> String {
-    let link = |(name, ..): &(&str, &[&str], Permission)| format!("<a href=\"/commands/{name}\">{name}</a>\n<br/>\n");
-    COMMANDS.iter().map(link).collect()
+    let format_link =
+        |(name, ..): &(&str, &[&str], Permission)| format!("<a href=\"/commands/{name}\">{name}</a>\n<br/>\n");
+    COMMANDS.iter().map(format_link).collect()
 }
 
 /// Looks up a command by name or alias. Returns its full name and required permission.
 pub fn find_command(name: &str) -> Option<(&'static str, Permission)> {
-    let lowercase = name.to_ascii_lowercase();
+    let lowercase_name = name.to_ascii_lowercase();
     let is_match = |(name, aliases, _): &&(&'static str, &[&str], Permission)| {
-        *name == lowercase || aliases.contains(&lowercase.as_str())
+        *name == lowercase_name || aliases.contains(&lowercase_name.as_str())
     };
     COMMANDS.iter().find(is_match).map(|(name, _, permission)| (*name, *permission))
 }
@@ -94,11 +95,13 @@ fn page_body(command: &str, stats: &ServerStats, config: &Config, now_ms: u64) -
             json!({ "session_id_to_watched_paths": by_session(watches) })
         }
         "watches_by_path" => {
-            let mut paths: BTreeMap<String, Vec<i64>> = BTreeMap::new();
+            let mut sessions_by_path: BTreeMap<String, Vec<i64>> = BTreeMap::new();
             for (session, session_paths) in stats.listings.take_watches().ok_or(LISTING_TIMED_OUT)? {
-                session_paths.into_iter().for_each(|path| paths.entry(path).or_default().push(session as i64));
+                session_paths
+                    .into_iter()
+                    .for_each(|path| sessions_by_path.entry(path).or_default().push(session as i64));
             }
-            json!({ "path_to_session_ids": paths })
+            json!({ "path_to_session_ids": sessions_by_path })
         }
         "environment" => json!({
             "zookeeper.version": VERSION,
@@ -159,12 +162,14 @@ fn by_session(paths: SessionPaths) -> Map<String, Value> {
 /// The `dump` page. Only the leader knows the sessions' expiry times.
 fn dump(stats: &ServerStats) -> Option<Value> {
     let Dump { expiries, ephemerals } = stats.listings.dump.take()?;
-    let mut ids: BTreeMap<u64, Vec<i64>> = BTreeMap::new();
+    let mut sessions_by_expiry: BTreeMap<u64, Vec<i64>> = BTreeMap::new();
     if matches!(stats.mode(), Mode::Leader | Mode::Standalone) {
-        expiries.into_iter().for_each(|(session, expiry)| ids.entry(expiry).or_default().push(session as i64));
+        expiries
+            .into_iter()
+            .for_each(|(session, expiry)| sessions_by_expiry.entry(expiry).or_default().push(session as i64));
     }
     Some(json!({
-        "expiry_time_to_session_ids": ids,
+        "expiry_time_to_session_ids": sessions_by_expiry,
         "session_id_to_ephemeral_paths": by_session(ephemerals),
     }))
 }
@@ -206,7 +211,7 @@ fn connections(stats: &ServerStats, is_detailed: bool) -> Value {
 
 fn stats_page(stats: &ServerStats, now_ms: u64) -> Value {
     let (mean, max) = stats.latency_ms();
-    let sizes = json!({ "last_buffer_size": -1, "min_buffer_size": -1, "max_buffer_size": -1 });
+    let buffer_sizes = json!({ "last_buffer_size": -1, "min_buffer_size": -1, "max_buffer_size": -1 });
     json!({
         "version": VERSION,
         "read_only": false,
@@ -214,7 +219,7 @@ fn stats_page(stats: &ServerStats, now_ms: u64) -> Value {
             "packets_sent": stats.sum(|edge| &edge.packets_sent),
             "packets_received": stats.sum(|edge| &edge.packets_received),
             "fsync_threshold_exceed_count": 0,
-            "client_response_stats": sizes,
+            "client_response_stats": buffer_sizes,
             "provider_null": false,
             "data_dir_size": stats.tree.bytes.get(),
             "log_dir_size": stats.tree.bytes.get(),
@@ -230,7 +235,7 @@ fn stats_page(stats: &ServerStats, now_ms: u64) -> Value {
             "non_mtlsremote_conn_count": 0,
             "non_mtlslocal_conn_count": 0,
         },
-        "client_response": sizes,
+        "client_response": buffer_sizes,
         "node_count": stats.tree.nodes.get() + 1,
     })
 }
@@ -243,19 +248,19 @@ mod tests {
     #[test]
     fn pages_have_the_same_keys_as_in_zookeeper() {
         let stats = ServerStats::new(2);
-        let page = |name: &str| render(name, &stats, &Config::default(), 5);
-        let keys = |name: &str| {
-            let page = page(name);
+        let render_page = |name: &str| render(name, &stats, &Config::default(), 5);
+        let page_keys = |name: &str| {
+            let page = render_page(name);
             let keys: Vec<&str> = page.as_object().unwrap().keys().map(String::as_str).collect();
             keys.join(" ")
         };
-        assert_eq!(keys("ruok"), "command error");
-        assert_eq!(keys("isro"), "command error read_only");
-        assert_eq!(keys("cons"), "command connections error secure_connections");
-        assert_eq!(keys("wchs"), "command error num_connections num_paths num_total_watches");
-        assert_eq!(keys("srvr"), "client_response command error node_count read_only server_stats version");
+        assert_eq!(page_keys("ruok"), "command error");
+        assert_eq!(page_keys("isro"), "command error read_only");
+        assert_eq!(page_keys("cons"), "command connections error secure_connections");
+        assert_eq!(page_keys("wchs"), "command error num_connections num_paths num_total_watches");
+        assert_eq!(page_keys("srvr"), "client_response command error node_count read_only server_stats version");
         assert_eq!(
-            keys("STAT"),
+            page_keys("STAT"),
             "client_response command connections error node_count read_only secure_connections server_stats version"
         );
         let request = stats.listings.request();
@@ -270,18 +275,18 @@ mod tests {
         };
         fill_watches(request);
         assert!(stats.listings.are_ready(request));
-        let dump = page("dump");
+        let dump = render_page("dump");
         assert_eq!(dump["expiry_time_to_session_ids"], json!({ "40": [7] }));
         assert_eq!(dump["session_id_to_ephemeral_paths"], json!({ "7": ["/e"] }));
-        assert_eq!(page("wchc")["session_id_to_watched_paths"], json!({ "9": ["/a"], "-1": ["/a", "/b"] }));
-        assert_eq!(page("wchc")["error"], LISTING_TIMED_OUT, "a list can be taken only once");
+        assert_eq!(render_page("wchc")["session_id_to_watched_paths"], json!({ "9": ["/a"], "-1": ["/a", "/b"] }));
+        assert_eq!(render_page("wchc")["error"], LISTING_TIMED_OUT, "a list can be taken only once");
         fill_watches(stats.listings.request());
-        assert_eq!(page("watches_by_path")["path_to_session_ids"], json!({ "/a": [9, -1], "/b": [-1] }));
-        assert_eq!(page("nosuch")["error"], "Unknown command: nosuch");
-        assert_eq!(page("lead")["error"], "server is not initialized");
-        assert_eq!(page("mntr")["server_state"], "standalone");
+        assert_eq!(render_page("watches_by_path")["path_to_session_ids"], json!({ "/a": [9, -1], "/b": [-1] }));
+        assert_eq!(render_page("nosuch")["error"], "Unknown command: nosuch");
+        assert_eq!(render_page("lead")["error"], "server is not initialized");
+        assert_eq!(render_page("mntr")["server_state"], "standalone");
         for (name, aliases, _) in COMMANDS {
-            aliases.iter().chain([&name]).for_each(|alias| assert_eq!(page(alias)["command"], name));
+            aliases.iter().chain([&name]).for_each(|alias| assert_eq!(render_page(alias)["command"], name));
             assert!(index_page().contains(&format!("/commands/{name}\"")));
         }
     }

@@ -67,11 +67,11 @@ impl Session {
         };
         self.precheck = PrecheckState::Needed;
         self.last_reply_zxid = door.observe_reply(reply);
-        let item = self.queue.pop_front().expect("the write is in the queue");
-        self.request_bytes -= item.bytes;
-        self.record_reply(door, &item, cx.now);
-        let reply = door.audit_reply(self, cx.now, item.opcode, reply);
-        wire::write_reply(self.out(cx), item.xid, reply);
+        let request = self.queue.pop_front().expect("the write is in the queue");
+        self.request_bytes -= request.bytes;
+        self.record_reply(door, &request, cx.now);
+        let reply = door.audit_reply(self, cx.now, request.opcode, reply);
+        wire::write_reply(self.out(cx), request.xid, reply);
     }
 
     /// Audits the reply to a logged write, and returns it without the denied path. After a denial, the next write needs a precheck.

@@ -23,7 +23,8 @@ pub(super) struct QueuedRequest {
 pub(super) enum RequestState {
     /// The request's record, held until earlier requests have completed.
     Deferred(Box<[u8]>),
-    /// Issued as a write or read. A read that sets a watch keeps its path here, and a `multiRead` its record.
+    /// The request has been issued as a write or read. If a read sets a watch, the field holds its path, or the whole record of a
+    /// `multiRead`.
     Issued(Option<Box<[u8]>>),
     /// A `setWatches` request, split into pieces that are issued as separate reads.
     SetWatches(VecDeque<Vec<u8>>),

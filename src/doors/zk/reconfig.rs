@@ -16,8 +16,8 @@ use super::audit::log_success;
 use super::session::Session;
 use super::{Zk, wire};
 
-/// The time limit for a change. It is short because pings queue behind the request, and a client leaves a silent server after two
-/// thirds of its session timeout.
+/// The time limit for a change. The limit is short because pings queue behind the request, and a client leaves a silent server
+/// after two thirds of its session timeout.
 const TIMEOUT: Nanos = Nanos(5_000_000_000);
 
 /// The delay before a retry when this node's view of the members differs from the leader's.
@@ -31,7 +31,7 @@ const VOTERS_MIN: usize = 2;
 pub struct Reconfig {
     joining: Option<String>,
     leaving: Option<String>,
-    /// The complete new membership. Overrides `joining` and `leaving`.
+    /// The complete new membership. If set, it overrides `joining` and `leaving`.
     members: Option<String>,
     /// The expected version of the current configuration, or -1 for any.
     version: i64,
@@ -57,8 +57,8 @@ impl Reconfig {
     /// Decodes a request. `record` must already be validated.
     pub fn new(record: &[u8], now: Nanos, timeout_ms: i32) -> Reconfig {
         let mut reader = Reader::new(record);
-        let mut text = || reader.bytes().ok().flatten().map(|text| String::from_utf8_lossy(text).into_owned());
-        let (joining, leaving, members) = (text(), text(), text());
+        let mut read_text = || reader.bytes().ok().flatten().map(|text| String::from_utf8_lossy(text).into_owned());
+        let (joining, leaving, members) = (read_text(), read_text(), read_text());
         let timeout = TIMEOUT.min(Nanos::from_millis(timeout_ms.max(0) as u64 / 3));
         let version = reader.i64().unwrap_or(-1);
         Reconfig { joining, leaving, members, version, deadline: now.plus(timeout), target: None }
@@ -115,17 +115,17 @@ impl Reconfig {
         if [&self.joining, &self.leaving, &self.members].into_iter().flatten().any(is_too_long) {
             return Err(bad_arguments);
         }
-        let parts = |text: &Option<String>| -> Vec<String> {
+        let split_list = |text: &Option<String>| -> Vec<String> {
             let text = text.as_deref().unwrap_or_default();
             let parts = text.split([',', '\n']).map(str::trim).filter(|part| !part.is_empty());
             parts.map(str::to_owned).collect()
         };
         let is_full_list = self.members.is_some();
-        let additions = parts(if is_full_list { &self.members } else { &self.joining });
+        let additions = split_list(if is_full_list { &self.members } else { &self.joining });
         if is_full_list {
             servers.clear();
         } else {
-            for id in parts(&self.leaving) {
+            for id in split_list(&self.leaving) {
                 let id: i64 = id.parse().map_err(|_| code::MARSHALLING_ERROR)?;
                 servers.retain(|server| i64::from(server.id.0) != id);
             }
@@ -146,11 +146,11 @@ impl Reconfig {
             servers.push(server);
         }
         servers.sort_by_key(|server| server.id);
-        let voters = servers.iter().filter(|server| server.is_voter).count();
-        if is_full_list && voters == 0 && !servers.is_empty() {
+        let voter_count = servers.iter().filter(|server| server.is_voter).count();
+        if is_full_list && voter_count == 0 && !servers.is_empty() {
             return Err(code::MARSHALLING_ERROR); // ZooKeeper fails with this code.
         }
-        if voters < VOTERS_MIN || servers.len() > MEMBERS_MAX { Err(bad_arguments) } else { Ok(servers) }
+        if voter_count < VOTERS_MIN || servers.len() > MEMBERS_MAX { Err(bad_arguments) } else { Ok(servers) }
     }
 }
 
@@ -161,8 +161,8 @@ fn member_info(server: &ServerSpec) -> MemberInfo {
 /// The servers in `/zookeeper/config`, and its version.
 fn parse_config(data: &[u8]) -> Option<(Vec<ServerSpec>, i64)> {
     let (servers, version) = std::str::from_utf8(data).ok()?.rsplit_once("version=")?;
-    let server = |line: &str| ServerSpec::parse(line.split_once('=')?.0, line.split_once('=')?.1).ok();
-    let servers = servers.lines().map(server).collect::<Option<_>>()?;
+    let parse_server = |line: &str| ServerSpec::parse(line.split_once('=')?.0, line.split_once('=')?.1).ok();
+    let servers = servers.lines().map(parse_server).collect::<Option<_>>()?;
     Some((servers, i64::from_str_radix(version.trim(), 16).ok()?))
 }
 
@@ -314,8 +314,8 @@ mod tests {
 
     #[test]
     fn a_very_long_list_is_rejected() {
-        let is_accepted = |times| {
-            let list = "1=a:1:2;3,2=b:1:2;3,".repeat(times);
+        let is_accepted = |repeat_count| {
+            let list = "1=a:1:2;3,2=b:1:2;3,".repeat(repeat_count);
             request([Some(&list), None, None], -1).target_servers(Vec::new()).is_ok()
         };
         assert_eq!([100, 200].map(is_accepted), [true, false]);

@@ -52,39 +52,42 @@ impl Users {
 
     /// Verifies a client's response to the challenge with this nonce. The error text is meant for the log.
     pub fn verify(&self, nonce: &str, response: &[u8]) -> Result<SaslSuccess, &'static str> {
-        let fields = parse_directives(response).ok_or("malformed response")?;
-        let get = |key| fields.get(key).map(String::as_str);
-        let realm = get("realm").unwrap_or_default();
-        let (Some(user), Some(cnonce), Some(uri), Some(client_digest)) =
-            (get("username"), get("cnonce"), get("digest-uri"), get("response"))
-        else {
+        let directives = parse_directives(response).ok_or("malformed response")?;
+        let get_directive = |key| directives.get(key).map(String::as_str);
+        let realm = get_directive("realm").unwrap_or_default();
+        let (Some(user), Some(cnonce), Some(uri), Some(client_digest)) = (
+            get_directive("username"),
+            get_directive("cnonce"),
+            get_directive("digest-uri"),
+            get_directive("response"),
+        ) else {
             return Err("the response lacks a required field");
         };
-        if get("nonce") != Some(nonce) || get("nc") != Some("00000001") {
+        if get_directive("nonce") != Some(nonce) || get_directive("nc") != Some("00000001") {
             return Err("a response to another challenge");
         }
         if !["", REALM].contains(&realm) || !uri.eq_ignore_ascii_case(SERVICE) {
             return Err("a response for another service");
         }
-        if !matches!(get("qop"), None | Some("auth")) {
+        if !matches!(get_directive("qop"), None | Some("auth")) {
             return Err("SASL integrity and encryption are not supported");
         }
         let password = self.passwords.get(user).ok_or("no such user")?;
         let secret =
             [encode_latin1(user), b":".to_vec(), encode_latin1(realm), b":".to_vec(), encode_latin1(password)].concat();
         let mut ha1 = [&Md5::digest(&secret)[..], format!(":{nonce}:{cnonce}").as_bytes()].concat();
-        if let Some(authzid) = get("authzid") {
+        if let Some(authzid) = get_directive("authzid") {
             ha1.extend_from_slice(format!(":{authzid}").as_bytes());
         }
         let ha1 = hex::encode(Md5::digest(&ha1));
-        let digest = |method: &str| {
+        let compute_digest = |method: &str| {
             let ha2 = hex::encode(Md5::digest(format!("{method}:{uri}")));
             hex::encode(Md5::digest(format!("{ha1}:{nonce}:00000001:{cnonce}:auth:{ha2}")))
         };
-        if !constant_time_eq(digest("AUTHENTICATE").as_bytes(), client_digest.as_bytes()) {
+        if !constant_time_eq(compute_digest("AUTHENTICATE").as_bytes(), client_digest.as_bytes()) {
             return Err("a wrong password");
         }
-        Ok(SaslSuccess { user: user.to_owned(), reply: format!("rspauth={}", digest("")).into_bytes() })
+        Ok(SaslSuccess { user: user.to_owned(), reply: format!("rspauth={}", compute_digest("")).into_bytes() })
     }
 }
 

@@ -1,5 +1,5 @@
-//! Schedules writes that scan a subtree. Such a request is small, but blocks all later writes while it is applied. An edge
-//! therefore submits only one at a time, round-robin across its connections.
+//! Schedules writes that scan a subtree. Such a write is small, but blocks all later writes while it is applied. An edge
+//! therefore submits only one such write at a time, round-robin across its connections.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -23,9 +23,9 @@ pub struct ScanScheduler {
 impl ScanScheduler {
     /// The waiting connection that may submit its write now.
     pub fn next_ready(&self) -> Option<ConnId> {
-        let first = self.waiting_conns.first().filter(|_| !self.is_pending)?;
-        let after = self.last_conn.map_or(Bound::Unbounded, Bound::Excluded);
-        Some(*self.waiting_conns.range((after, Bound::Unbounded)).next().unwrap_or(first))
+        let first_conn = self.waiting_conns.first().filter(|_| !self.is_pending)?;
+        let lower_bound = self.last_conn.map_or(Bound::Unbounded, Bound::Excluded);
+        Some(*self.waiting_conns.range((lower_bound, Bound::Unbounded)).next().unwrap_or(first_conn))
     }
 
     /// Returns true if the connection may submit its scan now. Otherwise queues the connection.

@@ -127,13 +127,14 @@ impl Args {
         address: Option<SocketAddr>,
         node: &NodeSettings<'_>,
     ) -> Vec<(String, String)> {
-        let data = node.data_dir.display().to_string();
-        let port = |address: Option<SocketAddr>| address.map_or(-1, |address| i32::from(address.port())).to_string();
+        let data_dir = node.data_dir.display().to_string();
+        let format_port =
+            |address: Option<SocketAddr>| address.map_or(-1, |address| i32::from(address.port())).to_string();
         let entries = [
-            ("clientPort", port(address)),
-            ("secureClientPort", port(self.zk_tls)),
-            ("dataDir", data.clone()),
-            ("dataLogDir", data),
+            ("clientPort", format_port(address)),
+            ("secureClientPort", format_port(self.zk_tls)),
+            ("dataDir", data_dir.clone()),
+            ("dataLogDir", data_dir),
             ("tickTime", (timeout_ms.0 / 2).to_string()),
             ("maxClientCnxns", per_address_max.to_string()),
             ("minSessionTimeout", timeout_ms.0.to_string()),
@@ -164,8 +165,8 @@ impl quorate_door::Server for Server {
             return Err(config_error("zk-tls", "needs --tls-cert, --tls-key and --tls-ca"));
         }
         let address = args.zk.unwrap_or(Listen::At(SocketAddr::from(([127, 0, 0, 1], 2181)))).address();
-        let plain = address.map(|address| (PLAIN_LISTENER, address));
-        let addresses = plain.into_iter().chain(args.zk_tls.map(|address| (TLS_LISTENER, address))).collect();
+        let plain_listener = address.map(|address| (PLAIN_LISTENER, address));
+        let addresses = plain_listener.into_iter().chain(args.zk_tls.map(|address| (TLS_LISTENER, address))).collect();
         Ok((addresses, args.config(address, node)?))
     }
 

@@ -1,8 +1,8 @@
 //! One connection's state and its queue of requests.
 //!
 //! Responses are sent in request order. Reads and writes can be in flight together, because each read runs after all earlier
-//! writes and before all later ones. A `sync` waits until all earlier requests have completed. Writes after a `sync` wait for it,
-//! while reads join its quorum check.
+//! writes and before all later writes. A `sync` waits until all earlier requests have completed. Writes after a `sync` wait for
+//! it, while reads join its quorum check.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -63,15 +63,15 @@ pub struct Session {
     pub(super) last_received_at: Nanos,
     pub(super) precheck: PrecheckState,
     pub(super) queue: VecDeque<QueuedRequest>,
-    /// Reads in progress that take several turns. Their responses precede those of all items in `queue`.
+    /// Reads in progress that take several turns. Their responses precede the responses to all requests in `queue`.
     pub(super) long_reads: LongReads,
     /// The index in `queue` of the next request to issue. All earlier requests have been issued or are answered by the door.
     issued_count: usize,
     /// The class of the first issued request, which decides what can be issued along with it.
     in_flight_class: RequestClass,
-    /// The number of issued requests that await a result. `in_flight_lists` counts the list requests among them.
-    in_flight: u32,
-    in_flight_lists: u32,
+    /// The number of issued requests that await a result. `in_flight_list_count` counts the list requests among them.
+    in_flight_count: u32,
+    in_flight_list_count: u32,
     /// The sequence number of this connection's last write, or 0.
     last_write_sequence: u64,
     /// The zxid of the last response from the realm.
@@ -108,8 +108,8 @@ impl Session {
             long_reads: None,
             issued_count: 0,
             in_flight_class: RequestClass::Read,
-            in_flight: 0,
-            in_flight_lists: 0,
+            in_flight_count: 0,
+            in_flight_list_count: 0,
             last_write_sequence: 0,
             last_reply_zxid: 0,
             request_bytes: 0,
@@ -130,8 +130,8 @@ impl Session {
             // `on_connected` sees this flag when the handshake's reply arrives, and closes the connection.
             Phase::Opening => self.is_lost = true,
             // Keep the connection open if the client closed the session itself, because it still needs the response, which may
-            // wait behind a long read. If earlier requests are still queued, close it instead. They must not get a response,
-            // because the session's ephemeral znodes are already deleted.
+            // wait behind a long read. If earlier requests are still queued, close the connection instead. Those requests must
+            // not get a response, because the session's ephemeral znodes are already deleted.
             Phase::Closing if self.queue.front().is_none_or(|first| first.opcode == op::CLOSE_SESSION) => {}
             _ => cx.close(reason),
         }
@@ -139,7 +139,7 @@ impl Session {
 
     pub fn on_bytes(&mut self, door: &mut Zk, cx: &mut Cx<'_>, bytes: &[u8]) -> Consumed {
         let mut consumed_bytes = 0;
-        let stop = loop {
+        let stop_reason = loop {
             let rest = &bytes[consumed_bytes..];
             if cx.is_closing() || self.phase == Phase::Closing {
                 consumed_bytes = bytes.len();
@@ -169,7 +169,7 @@ impl Session {
             }
             let is_queue_full = self.queue.len() >= QUEUED_REQUESTS_MAX
                 || self.request_bytes >= QUEUED_BYTES_MAX
-                || self.in_flight_lists as usize >= PENDING_LISTS_MAX
+                || self.in_flight_list_count as usize >= PENDING_LISTS_MAX
                 || self.precheck.blocks_input()
                 || self.is_at_long_read_limit();
             if is_output_full || matches!(self.phase, Phase::Opening | Phase::FourLetterWord(_)) || is_queue_full {
@@ -192,7 +192,7 @@ impl Session {
                 cx.keep_alive(RealmId::Tree, self.id);
             }
         }
-        Consumed { bytes: consumed_bytes, stop }
+        Consumed { bytes: consumed_bytes, stop: stop_reason }
     }
 
     fn on_request(&mut self, door: &mut Zk, cx: &mut Cx<'_>, body: &[u8]) {
@@ -206,7 +206,7 @@ impl Session {
             return self.on_ping(door, cx, header.xid);
         }
         door.edge_stats().outstanding_requests.add(1);
-        let mut item = QueuedRequest {
+        let mut request = QueuedRequest {
             xid: header.xid,
             opcode: header.opcode,
             received_at: cx.now,
@@ -214,70 +214,70 @@ impl Session {
             state: RequestState::Disconnect,
             is_scan: false,
         };
-        let ready = |err, close_after| RequestState::Ready { err, body: Vec::new(), close_after };
-        let flags = keeper::feature_flags_response(header.opcode, record).filter(|_| door.config.keeper);
+        let ready_state = |err, close_after| RequestState::Ready { err, body: Vec::new(), close_after };
+        let flags_response = keeper::feature_flags_response(header.opcode, record).filter(|_| door.config.keeper);
         let state = match classify(header.opcode, record, self.ids()) {
             _ if !is_authenticated => {
                 door.log_denial(self, cx.now, op::name(header.opcode), b"", "zk-required-auth is not satisfied");
-                ready(code::AUTH_REQUIRED, true)
+                ready_state(code::AUTH_REQUIRED, true)
             }
-            Ok(_) if flags.is_some() => {
+            Ok(_) if flags_response.is_some() => {
                 self.is_keeper = true;
-                RequestState::Ready { err: code::OK, body: flags.unwrap_or_default(), close_after: false }
+                RequestState::Ready { err: code::OK, body: flags_response.unwrap_or_default(), close_after: false }
             }
-            Ok(RequestKind::TooManyWatches) => ready(code::BAD_ARGUMENTS, false),
+            Ok(RequestKind::TooManyWatches) => ready_state(code::BAD_ARGUMENTS, false),
             Ok(RequestKind::Realm) if header.opcode == op::CLOSE_SESSION && self.scope == Scope::Local => {
                 door.stats.local_sessions.close(self.id);
-                ready(code::OK, true)
+                ready_state(code::OK, true)
             }
             Ok(request_kind @ (RequestKind::Realm | RequestKind::Scan)) => {
-                item.is_scan = matches!(request_kind, RequestKind::Scan);
+                request.is_scan = matches!(request_kind, RequestKind::Scan);
                 if self.scope == Scope::Local {
                     self.upgrade_if_needed(door, cx, header.opcode, record);
                 }
-                let is_held = self.hold_for_precheck(door, cx, header.opcode) || item.is_scan;
+                let is_held = self.hold_for_precheck(door, cx, header.opcode) || request.is_scan;
                 if self.issued_count == self.queue.len() && self.can_issue(header.opcode) && !is_held {
                     let state = self.issue(cx, header.opcode, record, false);
-                    self.push(QueuedRequest { state, ..item });
+                    self.push(QueuedRequest { state, ..request });
                     self.issued_count += 1;
                     return;
                 }
                 RequestState::Deferred(record.into())
             }
             Ok(RequestKind::WatchOp) => RequestState::Deferred(record.into()),
-            Ok(RequestKind::Ping) => ready(code::OK, false),
-            Ok(RequestKind::AclTooLong) => ready(code::INVALID_ACL, false),
+            Ok(RequestKind::Ping) => ready_state(code::OK, false),
+            Ok(RequestKind::AclTooLong) => ready_state(code::INVALID_ACL, false),
             Ok(RequestKind::WhoAmI) => RequestState::Ready { err: code::OK, body: self.who_am_i(), close_after: false },
             Ok(RequestKind::Auth) => match self.on_auth(door, cx.now, record) {
-                true => ready(code::OK, false),
+                true => ready_state(code::OK, false),
                 false => {
                     door.edge_stats().auth_failures.add(1);
-                    ready(code::AUTH_FAILED, true)
+                    ready_state(code::AUTH_FAILED, true)
                 }
             },
             Ok(RequestKind::Sasl) => {
                 let (err, body) = self.on_sasl(door, cx, record);
                 RequestState::Ready { err, body, close_after: err != code::OK }
             }
-            Ok(RequestKind::Unknown) => ready(code::UNIMPLEMENTED, true),
+            Ok(RequestKind::Unknown) => ready_state(code::UNIMPLEMENTED, true),
             Err(DecodeError::BadLength { .. }) => RequestState::Disconnect,
-            Err(DecodeError::Truncated | DecodeError::BadMultiOp(_)) => ready(code::MARSHALLING_ERROR, false),
+            Err(DecodeError::Truncated | DecodeError::BadMultiOp(_)) => ready_state(code::MARSHALLING_ERROR, false),
         };
         if matches!(state, RequestState::Ready { close_after: true, .. } | RequestState::Disconnect) {
             self.phase = Phase::Closing;
         }
-        self.push(QueuedRequest { state, ..item });
+        self.push(QueuedRequest { state, ..request });
         self.process_queue(door, cx);
     }
 
-    fn push(&mut self, item: QueuedRequest) {
-        let bytes = match &item.state {
+    fn push(&mut self, request: QueuedRequest) {
+        let bytes = match &request.state {
             RequestState::Issued(None) => 0,
             RequestState::Ready { body, .. } => body.capacity(),
-            _ => item.bytes,
+            _ => request.bytes,
         };
         self.request_bytes += bytes;
-        self.queue.push_back(QueuedRequest { bytes, ..item });
+        self.queue.push_back(QueuedRequest { bytes, ..request });
     }
 
     /// The memory used by the queue and the client's ids, in bytes.
@@ -285,7 +285,7 @@ impl Session {
         self.request_bytes + self.queue.capacity() * size_of::<QueuedRequest>() + self.ids.bytes().len()
     }
 
-    /// The fast path for the most common request, a ping on an idle connection. It bypasses the queue.
+    /// Responds to a ping on an idle connection. This is the most common request, so it bypasses the queue.
     fn on_ping(&self, door: &Zk, cx: &mut Cx<'_>, xid: i32) {
         door.edge_stats().packets_sent.add(1);
         door.edge_stats().latencies.record(0);
@@ -298,9 +298,9 @@ impl Session {
         cx.out().extend_from_slice(&reply);
     }
 
-    /// Whether a request with this opcode can be issued along with the pending ones.
+    /// Whether a request with this opcode can be issued along with the pending requests.
     fn can_issue(&self, opcode: i32) -> bool {
-        self.in_flight == 0 || self.in_flight_class.can_overlap(self.class_of(opcode))
+        self.in_flight_count == 0 || self.in_flight_class.can_overlap(self.class_of(opcode))
     }
 
     /// Classifies a request. If `reconfig` is disabled, it counts as an ordinary write, which the realm rejects.
@@ -310,30 +310,30 @@ impl Session {
 
     fn issue(&mut self, cx: &mut Cx<'_>, opcode: i32, record: &[u8], is_scan: bool) -> RequestState {
         let class = self.class_of(opcode);
-        if self.in_flight == 0 {
+        if self.in_flight_count == 0 {
             self.in_flight_class = class;
         }
-        self.in_flight += 1;
-        self.in_flight_lists += u32::from(is_list(opcode));
+        self.in_flight_count += 1;
+        self.in_flight_list_count += u32::from(is_list(opcode));
         if class == RequestClass::Reconfig {
             self.read_config(cx);
             return RequestState::Reconfig(Box::new(Reconfig::new(record, cx.now, self.timeout_ms)));
         }
         if class == RequestClass::Write {
             let kind = if opcode == op::CLOSE_SESSION { kind::CLOSE_SESSION } else { opcode as u8 };
-            let write = write_header(kind, self.replicated_id());
+            let header = write_header(kind, self.replicated_id());
             if opcode == op::CLOSE_SESSION {
                 self.phase = Phase::Closing;
             }
-            let payload = |out: &mut Vec<u8>| {
+            let write_payload = |out: &mut Vec<u8>| {
                 if opcode != op::CLOSE_SESSION {
                     out.extend_from_slice(self.ids.bytes());
                     out.extend_from_slice(record);
                 }
             };
             self.last_write_sequence = match is_scan {
-                true => cx.write_for_door::<Session>(&write, scans::SCAN_TOKEN, payload),
-                false => cx.write(&write, 0, payload),
+                true => cx.write_for_door::<Session>(&header, scans::SCAN_TOKEN, write_payload),
+                false => cx.write(&header, 0, write_payload),
             };
             return RequestState::Issued(None);
         }
@@ -379,13 +379,13 @@ impl Session {
             return self.on_handshake_reply(door, cx, reply);
         }
         self.last_reply_zxid = door.observe_reply(reply);
-        let item = self.complete_front(door, cx.now);
-        let reply = self.record_denial(door, cx.now, item.opcode, reply);
+        let request = self.complete_front(door, cx.now);
+        let reply = self.record_denial(door, cx.now, request.opcode, reply);
         if wire::error_code(reply) == code::SESSION_MOVED {
             return cx.close("the session has moved to another connection");
         }
-        wire::write_reply(self.out(cx), item.xid, reply);
-        if item.opcode == op::CLOSE_SESSION {
+        wire::write_reply(self.out(cx), request.xid, reply);
+        if request.opcode == op::CLOSE_SESSION {
             return self.close_after_output(cx, "the client closed its session");
         }
         self.process_queue(door, cx);
@@ -420,18 +420,18 @@ impl Session {
             let is_last = chunks.is_empty();
             self.restore_watches(door, cx, opcode, &chunk, &reply[12..]);
             if is_last {
-                let item = self.complete_front(door, cx.now);
-                wire::write_reply(self.out(cx), item.xid, &reply[..12]);
+                let request = self.complete_front(door, cx.now);
+                wire::write_reply(self.out(cx), request.xid, &reply[..12]);
                 self.process_queue(door, cx);
             }
             return;
         }
-        let item = self.complete_front(door, cx.now);
-        let reply = door.audit_reply(self, cx.now, item.opcode, reply);
-        if let RequestState::Issued(Some(watch_target)) = item.state {
-            door.set_read_watches(cx.conn, item.opcode, &watch_target, Some(reply));
+        let request = self.complete_front(door, cx.now);
+        let reply = door.audit_reply(self, cx.now, request.opcode, reply);
+        if let RequestState::Issued(Some(watch_target)) = request.state {
+            door.set_read_watches(cx.conn, request.opcode, &watch_target, Some(reply));
         }
-        wire::write_reply(self.out(cx), item.xid, reply);
+        wire::write_reply(self.out(cx), request.xid, reply);
         self.process_queue(door, cx);
     }
 
@@ -445,30 +445,30 @@ impl Session {
 
     /// Removes the first request from the queue when its result has arrived.
     pub(super) fn complete_front(&mut self, door: &Zk, now: Nanos) -> QueuedRequest {
-        let item = self.queue.pop_front().expect("a response to a request");
-        self.request_bytes -= item.bytes;
-        assert!(item.state.is_issued(), "a completed request never stays at the front");
+        let request = self.queue.pop_front().expect("a response to a request");
+        self.request_bytes -= request.bytes;
+        assert!(request.state.is_issued(), "a completed request never stays at the front");
         self.issued_count -= 1;
-        self.in_flight -= 1;
-        self.in_flight_lists -= u32::from(is_list(item.opcode));
-        self.record_reply(door, &item, now);
-        item
+        self.in_flight_count -= 1;
+        self.in_flight_list_count -= u32::from(is_list(request.opcode));
+        self.record_reply(door, &request, now);
+        request
     }
 
-    /// Responds to the ready items at the front of the queue, and issues as many deferred requests as possible.
+    /// Responds to the finished requests at the front of the queue, and issues as many deferred requests as possible.
     pub(super) fn process_queue(&mut self, door: &mut Zk, cx: &mut Cx<'_>) {
         loop {
             // A watch operation is deferred only until it reaches the front.
-            let is_local = |item: &QueuedRequest| match item.state {
-                RequestState::Deferred(_) => is_watch_op(item.opcode),
-                _ => !item.state.is_issued(),
+            let is_local = |request: &QueuedRequest| match request.state {
+                RequestState::Deferred(_) => is_watch_op(request.opcode),
+                _ => !request.state.is_issued(),
             };
             while self.queue.front().is_some_and(is_local)
-                && let Some(item) = self.queue.pop_front()
+                && let Some(request) = self.queue.pop_front()
             {
-                self.request_bytes -= item.bytes;
+                self.request_bytes -= request.bytes;
                 self.issued_count = self.issued_count.saturating_sub(1);
-                self.respond_locally(door, cx, item);
+                self.respond_locally(door, cx, request);
             }
             if !self.issue_next(door, cx) {
                 return;
@@ -476,7 +476,7 @@ impl Session {
         }
     }
 
-    /// Issues the next request. Returns false if none can be issued now.
+    /// Issues the next request. Returns false if no request can be issued now.
     fn issue_next(&mut self, door: &mut Zk, cx: &mut Cx<'_>) -> bool {
         let Some(opcode) = self.queue.get(self.issued_count).map(|next| next.opcode) else { return false };
         if self.precheck.blocks_input() && self.issued_count + 1 == self.queue.len() {
@@ -484,21 +484,21 @@ impl Session {
             return false;
         }
         let can_issue = !is_watch_op(opcode) && self.can_issue(opcode);
-        let next = &mut self.queue[self.issued_count];
-        match &mut next.state {
+        let next_request = &mut self.queue[self.issued_count];
+        match &mut next_request.state {
             RequestState::Issued(_) | RequestState::SetWatches(_) | RequestState::Reconfig(_) => {
                 unreachable!("this request has not been submitted")
             }
             RequestState::Ready { .. } | RequestState::Disconnect => {
-                // A finished item does not block the requests behind it.
+                // A finished request does not block the requests behind it.
                 self.issued_count += 1;
                 true
             }
             // Retry when the next result arrives.
-            RequestState::Deferred(_) if !can_issue || self.in_flight > 0 && !cx.can_admit() => false,
-            RequestState::Deferred(_) if next.is_scan && !door.scans.try_begin(cx.conn) => false,
+            RequestState::Deferred(_) if !can_issue || self.in_flight_count > 0 && !cx.can_admit() => false,
+            RequestState::Deferred(_) if next_request.is_scan && !door.scans.try_begin(cx.conn) => false,
             RequestState::Deferred(record) => {
-                let (record, is_scan) = (std::mem::take(record), next.is_scan);
+                let (record, is_scan) = (std::mem::take(record), next_request.is_scan);
                 let state = self.issue(cx, opcode, &record, is_scan);
                 self.queue[self.issued_count].state = state;
                 self.issued_count += 1;
@@ -508,41 +508,41 @@ impl Session {
     }
 
     /// Responds to a request that does not involve the realm.
-    fn respond_locally(&mut self, door: &mut Zk, cx: &mut Cx<'_>, item: QueuedRequest) {
-        self.record_reply(door, &item, cx.now);
-        let (err, body, close_after) = match item.state {
+    fn respond_locally(&mut self, door: &mut Zk, cx: &mut Cx<'_>, request: QueuedRequest) {
+        self.record_reply(door, &request, cx.now);
+        let (err, body, close_after) = match request.state {
             RequestState::Disconnect => return self.close_after_output(cx, "invalid length in a request record"),
             RequestState::Ready { err, body, close_after } => (err, body, close_after),
             RequestState::Deferred(record) => {
-                let (err, body) = self.on_watch_op(door, cx, item.opcode, &record);
+                let (err, body) = self.on_watch_op(door, cx, request.opcode, &record);
                 (err, body, false)
             }
             RequestState::Issued(_) | RequestState::SetWatches(_) | RequestState::Reconfig(_) => {
                 unreachable!("the request is pending")
             }
         };
-        let zxid = match item.opcode {
+        let zxid = match request.opcode {
             op::AUTH | op::SASL => 0,
             _ if err == code::AUTH_REQUIRED => 0,
             // ZooKeeper sends this zxid for a request that it did not process.
             _ if err == code::UNIMPLEMENTED => -1,
             // Keep zxids in order. The edge's zxid may be higher than those of the responses still in flight.
-            _ if self.in_flight > 0 => self.last_reply_zxid as i64,
+            _ if self.in_flight_count > 0 => self.last_reply_zxid as i64,
             _ => door.zxid as i64,
         };
-        wire::write_response(self.out(cx), item.xid, zxid, err, &body);
+        wire::write_response(self.out(cx), request.xid, zxid, err, &body);
         if close_after {
             self.close_after_output(cx, "a request that ends the connection");
         }
     }
 
-    pub(super) fn record_reply(&self, door: &Zk, item: &QueuedRequest, now: Nanos) {
-        let edge = door.edge_stats();
-        let latency_us = now.since(item.received_at).0 / 1000;
-        edge.packets_sent.add(1);
-        edge.outstanding_requests.sub(1);
-        edge.latencies.record(latency_us);
-        let QueuedRequest { xid, opcode, .. } = *item;
+    pub(super) fn record_reply(&self, door: &Zk, request: &QueuedRequest, now: Nanos) {
+        let edge_stats = door.edge_stats();
+        let latency_us = now.since(request.received_at).0 / 1000;
+        edge_stats.packets_sent.add(1);
+        edge_stats.outstanding_requests.sub(1);
+        edge_stats.latencies.record(latency_us);
+        let QueuedRequest { xid, opcode, .. } = *request;
         let now_ms = now.as_millis();
         self.stats.record_response(CompletedRequest { xid, opcode, zxid: door.zxid, now_ms, latency_us });
     }

@@ -49,7 +49,7 @@ pub struct EdgeStats {
     pub data_watches: Counter,
     pub watching_conns: Counter,
     pub watched_paths: Counter,
-    /// The edge's connections. Locked only to add, remove or list them.
+    /// The edge's connections. The lock is taken only to add, remove or list connections.
     conns: Mutex<BTreeMap<ConnId, Arc<ConnStats>>>,
 }
 
@@ -126,13 +126,13 @@ impl ServerStats {
 
     /// The mean and maximum request latency in milliseconds.
     pub fn latency_ms(&self) -> (f64, u64) {
-        let count = self.sum(|edge| &edge.latencies.count).max(1) as f64;
-        let mean = self.sum(|edge| &edge.latencies.total_us) as f64 / count / 1000.0;
+        let response_count = self.sum(|edge| &edge.latencies.count).max(1) as f64;
+        let mean = self.sum(|edge| &edge.latencies.total_us) as f64 / response_count / 1000.0;
         let max_us = self.edges.iter().map(|edge| edge.latencies.max_us.get()).max().unwrap_or(0);
         (mean, (max_us + 500) / 1000)
     }
 
-    /// Updates the statistics. Called after each turn of the apply stage.
+    /// Updates the statistics. The apply stage calls this function after each turn.
     pub fn observe(&self, state: &NodeState<'_>) {
         let cluster_view = state.cluster_view;
         // A single node reports itself as standalone.
@@ -148,9 +148,9 @@ impl ServerStats {
             if mode != self.mode() {
                 self.ensemble.leading_since_ms.set(state.now.as_millis());
             }
-            let voters = cluster_view.members.iter().filter(|member| member.is_voter).count();
+            let voter_count = cluster_view.members.iter().filter(|member| member.is_voter).count();
             self.ensemble.leader.set(cluster_view.leader.map_or(0, |node| u64::from(node.0)));
-            self.ensemble.voters.set(voters as u64);
+            self.ensemble.voters.set(voter_count as u64);
             self.ensemble.followers.set(if is_leader { cluster_view.live.followers.read() } else { 0 });
             self.mode.store(mode as u8, Ordering::Relaxed);
         }
@@ -162,8 +162,8 @@ impl ServerStats {
         self.tree.bytes.set(bytes);
         self.tree.sessions.set(sessions);
         self.listings.dump.fill(self.listings.last_request(), || {
-            let text = |path: &[u8]| String::from_utf8_lossy(path).into_owned();
-            let ephemerals = tree.ephemerals().map(|(session, paths)| (session, paths.map(text).collect()));
+            let to_text = |path: &[u8]| String::from_utf8_lossy(path).into_owned();
+            let ephemerals = tree.ephemerals().map(|(session, paths)| (session, paths.map(to_text).collect()));
             Dump { expiries: tree.session_deadlines().collect(), ephemerals: ephemerals.collect() }
         });
     }

@@ -10,7 +10,7 @@ use quorate_door::Cx;
 use crate::session::{Phase, Session};
 use crate::{Zk, idle_timeout};
 
-/// After this long without a leader, clients should look for a server that has one.
+/// After this long without a leader, the door closes its connections, so that clients look for a server that has a leader.
 const NO_LEADER_TIMEOUT: Nanos = Nanos(1_000_000_000);
 
 impl Session {
@@ -26,7 +26,7 @@ impl Session {
         self.awaits_leader(door, cx);
     }
 
-    /// Returns true while the node has no leader. Closes the connection if that lasts too long.
+    /// Returns true while the node has no leader. Closes the connection if the node stays without a leader for too long.
     pub(super) fn awaits_leader(&self, door: &mut Zk, cx: &mut Cx<'_>) -> bool {
         if cx.is_serving {
             door.leaderless_since = None;

@@ -33,12 +33,12 @@ pub(super) fn split_set_watches(record: &[u8]) -> VecDeque<Vec<u8>> {
             chunk.resize(8 + 4 * index, 0);
             let count_offset = chunk.len();
             chunk.put_i32(0);
-            let mut count = 0i32;
+            let mut path_count = 0i32;
             for path in paths.by_ref().take(WATCHES_PER_CHUNK) {
                 chunk.put_bytes(path);
-                count += 1;
+                path_count += 1;
             }
-            chunk[count_offset..count_offset + 4].copy_from_slice(&count.to_be_bytes());
+            chunk[count_offset..count_offset + 4].copy_from_slice(&path_count.to_be_bytes());
             chunk.resize(chunk.len() + 4 * (VECTOR_COUNT - 1 - index), 0);
             chunks.push_back(chunk);
         }
@@ -91,8 +91,8 @@ impl Session {
         (if has_watch { code::OK } else { code::NO_WATCHER }, Vec::new())
     }
 
-    /// Restores a reconnected client's watches. `missed_events` holds the event that each watch has missed, if any. A watch
-    /// that missed an event fires at once, and the others are registered.
+    /// Restores a reconnected client's watches. `missed_events` holds the event that each watch has missed, if any. A watch that
+    /// missed an event fires at once, and the other watches are registered.
     pub(super) fn restore_watches(
         &mut self,
         door: &mut Zk,
@@ -102,7 +102,7 @@ impl Session {
         missed_events: &[u8],
     ) {
         let mut reader = Reader::new(record);
-        let _since = reader.i64();
+        let _last_zxid = reader.i64();
         let tables: &[(WatchKind, u8)] = &[
             (WatchKind::Data, mode::ONCE),
             (WatchKind::Data, mode::ONCE),
@@ -110,9 +110,9 @@ impl Session {
             (WatchKind::Data, mode::PERSISTENT),
             (WatchKind::Data, mode::RECURSIVE),
         ];
-        let count = if opcode == op::SET_WATCHES2 { 5 } else { 3 };
+        let vector_count = if opcode == op::SET_WATCHES2 { 5 } else { 3 };
         let mut missed_events = missed_events.iter();
-        for &(kind, modes) in &tables[..count] {
+        for &(kind, modes) in &tables[..vector_count] {
             let Ok(vector) = reader.string_vector() else { return };
             for path in strings(vector) {
                 match missed_events.next() {

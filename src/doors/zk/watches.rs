@@ -14,10 +14,10 @@ const WATCH_BYTES: usize = 192;
 
 /// Watch modes, as bits that can be combined.
 pub mod mode {
-    /// Removed when it fires.
+    /// The watch is removed when it fires.
     pub const ONCE: u8 = 1;
     pub const PERSISTENT: u8 = 2;
-    /// Persistent, and also covers all descendants.
+    /// The watch is persistent, and also covers all descendants.
     pub const RECURSIVE: u8 = 4;
     pub const ANY: u8 = 7;
 }
@@ -38,7 +38,7 @@ enum PathSet {
     Many(BTreeSet<Arc<[u8]>>, usize),
 }
 
-/// The watchers of one path. Most paths have one.
+/// The watchers of one path. Most paths have a single watcher.
 #[derive(Debug)]
 enum Watchers {
     One(ConnId, u8),
@@ -54,8 +54,8 @@ struct Table {
 
 #[derive(Debug, Default)]
 pub struct Watches {
-    data: Table,
-    child: Table,
+    data_table: Table,
+    child_table: Table,
     /// The number of recursive watches by path length. Only ancestors with these lengths need a lookup.
     recursive_counts: BTreeMap<usize, usize>,
     by_conn: PathsByConn,
@@ -63,7 +63,8 @@ pub struct Watches {
     closed_conns: Vec<(ConnId, PathSet)>,
 }
 
-/// Each connection's watched paths. Indexed by slot, so that an event for thousands of watchers needs no search for each.
+/// Each connection's watched paths. The table is indexed by slot, so that an event for thousands of watchers needs no search per
+/// watcher.
 #[derive(Debug, Default)]
 struct PathsByConn {
     slots: Vec<(u32, PathSet)>,
@@ -102,7 +103,7 @@ impl PathSet {
         }
     }
 
-    /// Removes a path. Returns true if none remain.
+    /// Removes a path. Returns true if no paths remain.
     fn remove(&mut self, path: &[u8]) -> bool {
         match self {
             PathSet::None => return true,
@@ -216,7 +217,7 @@ impl Watchers {
                 visit(*conn, *modes == 0);
                 *modes != 0
             }
-            // Usually all watches are one-time. Dropping the whole map avoids rebalancing it for each.
+            // Usually all watches are one-time. Dropping the whole map avoids rebalancing it after each removal.
             Watchers::Many(map) if map.values().all(|modes| *modes == mode::ONCE) => {
                 std::mem::take(map).into_keys().for_each(|conn| visit(conn, true));
                 false
@@ -261,7 +262,7 @@ impl Table {
 impl Watches {
     /// The number of watches. Each (path, connection) pair counts once per table.
     pub fn len(&self) -> usize {
-        self.data.count + self.child.count
+        self.data_table.count + self.child_table.count
     }
 
     pub fn is_empty(&self) -> bool {
@@ -289,11 +290,11 @@ impl Watches {
     /// The numbers of data watches, watching connections and watched paths. ZooKeeper reports only the data table, but this count
     /// of connections includes those that have only child watches.
     pub fn summary(&self) -> (usize, usize, usize) {
-        (self.data.count, self.by_conn.count, self.data.paths.len())
+        (self.data_table.count, self.by_conn.count, self.data_table.paths.len())
     }
 
     pub fn modes(&self, kind: WatchKind, path: &[u8], conn: ConnId) -> u8 {
-        let table = if kind == WatchKind::Data { &self.data } else { &self.child };
+        let table = if kind == WatchKind::Data { &self.data_table } else { &self.child_table };
         table.modes(path, conn)
     }
 
@@ -313,7 +314,7 @@ impl Watches {
             }
             _ => {}
         }
-        let table = if kind == WatchKind::Data { &mut self.data } else { &mut self.child };
+        let table = if kind == WatchKind::Data { &mut self.data_table } else { &mut self.child_table };
         table.count += usize::from(old_modes == 0);
         table.count -= usize::from(modes == 0);
         if modes != 0 {
@@ -325,14 +326,15 @@ impl Watches {
             return table.set(shared_path, conn, modes);
         }
         table.clear(path, conn);
-        if self.data.modes(path, conn) == 0 && self.child.modes(path, conn) == 0 {
+        if self.data_table.modes(path, conn) == 0 && self.child_table.modes(path, conn) == 0 {
             self.by_conn.remove(conn, path);
         }
     }
 
     /// Adds modes to a connection's watch on a path.
     pub fn add(&mut self, kind: WatchKind, path: &[u8], conn: ConnId, modes: u8) {
-        // Free at least as much as is added, so that clients cannot add watches faster than closed ones are removed.
+        // Free at least as much memory as the new watch takes. Otherwise clients could add watches faster than the door removes
+        // the watches of closed connections.
         let mut freed_bytes = 0;
         while freed_bytes < WATCH_BYTES + path.len() && self.has_pending_cleanup() {
             freed_bytes += self.cleanup_step();
@@ -347,7 +349,7 @@ impl Watches {
         old_modes & modes != 0
     }
 
-    /// Queues a closed connection's watches for gradual removal by `cleanup_step`, because there may be thousands.
+    /// Queues a closed connection's watches for gradual removal by `cleanup_step`, because there may be thousands of them.
     pub fn on_closed(&mut self, conn: ConnId) {
         self.closed_conns.extend(self.by_conn.take(conn).map(|paths| (conn, paths)));
     }
@@ -373,11 +375,11 @@ impl Watches {
     pub fn fire(&mut self, kind: WatchKind, path: &[u8], recipients: &mut Vec<ConnId>) {
         let start = recipients.len();
         let (table, other_table) = match kind {
-            WatchKind::Data => (&mut self.data, &self.child),
-            WatchKind::Child => (&mut self.child, &self.data),
+            WatchKind::Data => (&mut self.data_table, &self.child_table),
+            WatchKind::Child => (&mut self.child_table, &self.data_table),
         };
         if let Some(watchers) = table.paths.get_mut(path) {
-            // Collect and remove the watchers in one pass, because there may be thousands.
+            // Collect and remove the watchers in one pass, because there may be thousands of them.
             let other_watchers = other_table.paths.get(path);
             let (by_conn, mut removed_count) = (&mut self.by_conn, 0);
             let has_watchers = watchers.consume(|conn, is_removed| {
@@ -407,7 +409,7 @@ impl Watches {
         }
         for &length in self.recursive_counts.range(..path.len()).map(|(length, _)| length).rev() {
             let is_ancestor = length == 1 || path[length] == b'/';
-            if let Some(watchers) = self.data.paths.get(&path[..length]).filter(|_| is_ancestor) {
+            if let Some(watchers) = self.data_table.paths.get(&path[..length]).filter(|_| is_ancestor) {
                 watchers.for_each(|conn, modes| {
                     if modes & mode::RECURSIVE != 0 {
                         recipients.push(conn);
@@ -420,13 +422,13 @@ impl Watches {
     /// Each connection with the paths that it watches in the data table.
     pub fn by_conn(&self) -> impl Iterator<Item = (ConnId, impl Iterator<Item = &[u8]>)> {
         self.by_conn.iter().filter(|(_, paths)| !matches!(paths, PathSet::None)).map(move |(conn, paths)| {
-            (conn, paths.iter().map(|path| &path[..]).filter(move |path| self.data.modes(path, conn) != 0))
+            (conn, paths.iter().map(|path| &path[..]).filter(move |path| self.data_table.modes(path, conn) != 0))
         })
     }
 
     /// Each path in the data table with the connections that watch it.
     pub fn by_path(&self) -> impl Iterator<Item = (&[u8], Vec<ConnId>)> {
-        self.data.paths.iter().map(|(path, watchers)| {
+        self.data_table.paths.iter().map(|(path, watchers)| {
             let mut conns = Vec::new();
             watchers.for_each(|conn, _| conns.push(conn));
             (&path[..], conns)
@@ -461,14 +463,14 @@ mod tests {
         assert_eq!(fire(&mut watches, WatchKind::Data, "/a"), [2]);
         assert!(watches.remove(WatchKind::Data, b"/a", conn(2), mode::PERSISTENT));
         assert!(!watches.remove(WatchKind::Data, b"/a", conn(2), mode::ANY));
-        assert!(watches.is_empty() && watches.by_conn.count == 0 && watches.data.paths.is_empty());
+        assert!(watches.is_empty() && watches.by_conn.count == 0 && watches.data_table.paths.is_empty());
     }
 
-    /// Compares random operations with a plain list of registrations.
+    /// Compares random operations with a model, which is a plain map of registrations.
     #[test]
-    fn tables_agree_with_a_list() {
+    fn tables_agree_with_a_model() {
         let mut rng = quorate_base::Rng::new(5);
-        let (mut watches, mut list) = (Watches::default(), BTreeMap::<(bool, String, u32), u8>::new());
+        let (mut watches, mut model) = (Watches::default(), BTreeMap::<(bool, String, u32), u8>::new());
         for _ in 0..20_000 {
             let (is_data, path, slot) = (rng.below(2) == 0, format!("/{}", rng.below(3)), rng.below(6) as u32);
             let kind = if is_data { WatchKind::Data } else { WatchKind::Child };
@@ -476,29 +478,29 @@ mod tests {
             match rng.below(8) {
                 0..4 => {
                     watches.add(kind, path.as_bytes(), conn(slot), modes);
-                    *list.entry((is_data, path, slot)).or_default() |= modes;
+                    *model.entry((is_data, path, slot)).or_default() |= modes;
                 }
                 4 => {
                     watches.remove(kind, path.as_bytes(), conn(slot), modes);
-                    list.entry((is_data, path, slot)).and_modify(|old_modes| *old_modes &= !modes);
+                    model.entry((is_data, path, slot)).and_modify(|old_modes| *old_modes &= !modes);
                 }
                 5 => {
                     watches.on_closed(conn(slot));
                     while watches.has_pending_cleanup() {
                         watches.cleanup_step();
                     }
-                    list.retain(|(_, _, other_slot), _| *other_slot != slot);
+                    model.retain(|(_, _, other_slot), _| *other_slot != slot);
                 }
                 _ => {
                     let is_match = |key: &(bool, String, u32)| key.0 == is_data && key.1 == path;
-                    let recipients: Vec<u32> = list.keys().filter(|key| is_match(key)).map(|key| key.2).collect();
+                    let recipients: Vec<u32> = model.keys().filter(|key| is_match(key)).map(|key| key.2).collect();
                     assert_eq!(fire(&mut watches, kind, &path), recipients);
-                    list.iter_mut().filter(|(key, _)| is_match(key)).for_each(|(_, modes)| *modes &= !mode::ONCE);
+                    model.iter_mut().filter(|(key, _)| is_match(key)).for_each(|(_, modes)| *modes &= !mode::ONCE);
                 }
             }
-            list.retain(|_, modes| *modes != 0);
-            assert_eq!(watches.len(), list.len());
-            let conns: BTreeSet<u32> = list.keys().map(|key| key.2).collect();
+            model.retain(|_, modes| *modes != 0);
+            assert_eq!(watches.len(), model.len());
+            let conns: BTreeSet<u32> = model.keys().map(|key| key.2).collect();
             assert_eq!(watches.summary().1, conns.len());
         }
     }

@@ -100,20 +100,20 @@ pub fn write_connect_response(
     });
 }
 
-/// Writes a frame: a length prefix, followed by the bytes that `body` appends.
-pub fn write_frame(out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
+/// Writes a frame: a length prefix, followed by the bytes that `write_body` appends.
+pub fn write_frame(out: &mut Vec<u8>, write_body: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.put_i32(0);
-    body(out);
+    write_body(out);
     let length = (out.len() - start - 4) as u32;
     out[start..start + 4].copy_from_slice(&length.to_be_bytes());
 }
 
-/// Writes a response frame. `rest` is the realm's reply: the zxid, the error code and the body.
-pub fn write_reply(out: &mut Vec<u8>, xid: i32, rest: &[u8]) {
-    out.put_i32(4 + rest.len() as i32);
+/// Writes a response frame. `reply` is the realm's reply: the zxid, the error code and the body.
+pub fn write_reply(out: &mut Vec<u8>, xid: i32, reply: &[u8]) {
+    out.put_i32(4 + reply.len() as i32);
     out.put_i32(xid);
-    out.extend_from_slice(rest);
+    out.extend_from_slice(reply);
 }
 
 /// The error code in a reply of the realm.
@@ -177,8 +177,8 @@ mod tests {
     fn a_connect_frame_is_read() {
         let bytes = hex("0000002d 00000000 0000000000000000 00007530 0000000000000000
              00000010 00000000000000000000000000000000 00");
-        let (body, consumed) = take_frame(&bytes, DEFAULT_FRAME_MAX).unwrap().unwrap();
-        assert_eq!(consumed, bytes.len());
+        let (body, frame_bytes) = take_frame(&bytes, DEFAULT_FRAME_MAX).unwrap().unwrap();
+        assert_eq!(frame_bytes, bytes.len());
         let connect = ConnectRequest::read(body).unwrap();
         assert_eq!((connect.timeout_ms, connect.session, connect.read_only), (30_000, 0, Some(false)));
         assert_eq!(ConnectRequest::read(&body[..44]).unwrap().read_only, None);

@@ -1,4 +1,4 @@
-//! The four-letter words, in ZooKeeper's formats. A connection that starts with one receives text and is closed.
+//! The four-letter words, in ZooKeeper's formats. A connection that starts with such a word receives text and is closed.
 //!
 //! Counters and connection lists cover the whole node. `wchc` and `wchp` list only the watches of the connection's own edge.
 
@@ -9,7 +9,8 @@ use serde_json::Value;
 use super::Zk;
 use super::stats::{Mode, ServerStats};
 
-/// The reported version: the ZooKeeper release that the door imitates, then quorate's. Some tools require the date.
+/// The reported version: the ZooKeeper release that the door imitates, followed by quorate's version. Some tools require the
+/// date.
 pub const VERSION: &str = concat!("3.9.5-quorate-", env!("CARGO_PKG_VERSION"), ", built on 2026-02-11 20:15 UTC");
 
 /// The response of a node that has no leader.
@@ -74,8 +75,9 @@ pub fn immediate_response(word: Word, door: &Zk, is_serving: bool) -> Option<Str
         }
         Word::Wchs => {
             let stats = &door.stats;
-            let (connections, paths) = (stats.sum(|edge| &edge.watching_conns), stats.sum(|edge| &edge.watched_paths));
-            let _ = writeln!(text, "{connections} connections watching {paths} paths");
+            let (connection_count, path_count) =
+                (stats.sum(|edge| &edge.watching_conns), stats.sum(|edge| &edge.watched_paths));
+            let _ = writeln!(text, "{connection_count} connections watching {path_count} paths");
             let _ = writeln!(text, "Total watches:{}", stats.sum(|edge| &edge.data_watches));
         }
         Word::Wchc => {
@@ -108,7 +110,8 @@ pub fn write_response(word: Word, door: &Zk, zxid: u64, body: &[u8], out: &mut V
         body.get(index * 8..index * 8 + 8).map_or(0, |b| u64::from_be_bytes(b.try_into().expect("eight bytes")))
     };
     // Add 1 to the number of znodes, because ZooKeeper counts the root twice.
-    let (nodes, ephemerals, bytes, sessions) = (read_stat(0) + 1, read_stat(1), read_stat(2), read_stat(3));
+    let (node_count, ephemeral_count, bytes, session_count) =
+        (read_stat(0) + 1, read_stat(1), read_stat(2), read_stat(3));
     let mut text = String::new();
     match word {
         Word::Srvr | Word::Stat => {
@@ -117,10 +120,11 @@ pub fn write_response(word: Word, door: &Zk, zxid: u64, body: &[u8], out: &mut V
                 text += "Clients:\n";
                 write_connections(&door.stats, false, &mut text);
             }
-            write_server_stats(&door.stats, zxid, nodes, &mut text);
+            write_server_stats(&door.stats, zxid, node_count, &mut text);
         }
         Word::Mntr => {
-            for (key, value) in monitor_values(&door.stats, [nodes, ephemerals, bytes, sessions], door.now.as_millis())
+            for (key, value) in
+                monitor_values(&door.stats, [node_count, ephemeral_count, bytes, session_count], door.now.as_millis())
             {
                 let _ = match value.as_str() {
                     Some(word) => writeln!(text, "zk_{key}\t{word}"),
@@ -171,16 +175,16 @@ pub fn round_mean(mean: f64) -> Value {
 /// The values for `mntr`, with ZooKeeper's names and mostly in its order. `tree_stats` holds the counts of znodes, ephemeral znodes,
 /// bytes and sessions.
 pub fn monitor_values(stats: &ServerStats, tree_stats: [u64; 4], now_ms: u64) -> Vec<(&'static str, Value)> {
-    let [nodes, ephemerals, bytes, sessions] = tree_stats;
+    let [node_count, ephemeral_count, bytes, session_count] = tree_stats;
     let (mean, max) = stats.latency_ms();
     let mut values: Vec<(&'static str, Value)> =
         vec![("version", VERSION.into()), ("server_state", stats.mode().name().into())];
     let counters = [
-        ("ephemerals_count", ephemerals),
+        ("ephemerals_count", ephemeral_count),
         ("num_alive_connections", stats.sum(|edge| &edge.connections)),
         ("outstanding_requests", stats.sum(|edge| &edge.outstanding_requests)),
-        ("znode_count", nodes),
-        ("global_sessions", sessions),
+        ("znode_count", node_count),
+        ("global_sessions", session_count),
         ("local_sessions", stats.local_sessions.len() as u64),
         ("packets_sent", stats.sum(|edge| &edge.packets_sent)),
         ("packets_received", stats.sum(|edge| &edge.packets_received)),
@@ -198,14 +202,14 @@ pub fn monitor_values(stats: &ServerStats, tree_stats: [u64; 4], now_ms: u64) ->
         values.push(("quorum_size", stats.ensemble.voters.get().into()));
     }
     if stats.mode() == Mode::Leader {
-        let followers = stats.ensemble.followers.get();
-        let since = stats.ensemble.leading_since_ms.get();
+        let follower_count = stats.ensemble.followers.get();
+        let leading_since_ms = stats.ensemble.leading_since_ms.get();
         values.extend([
-            ("learners", followers.into()),
-            ("synced_followers", followers.into()),
+            ("learners", follower_count.into()),
+            ("synced_followers", follower_count.into()),
             ("synced_observers", 0.into()),
             ("pending_syncs", 0.into()),
-            ("leader_uptime", now_ms.saturating_sub(since).into()),
+            ("leader_uptime", now_ms.saturating_sub(leading_since_ms).into()),
         ]);
     }
     values

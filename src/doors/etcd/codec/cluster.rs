@@ -9,22 +9,22 @@ use quorate_wire::etcd;
 use crate::codec::records::{Header, member_id};
 
 /// Describes all members. `scheme` is the scheme of their peer URLs. `announcements` is the core realm's reply with each member's
-/// name and client URLs. A member that has never started has neither.
+/// name and client URLs. A member that has never started has no name and no URLs.
 pub fn members(cluster_view: &ClusterView, scheme: &str, announcements: &[u8]) -> Vec<etcd::Member> {
-    let cluster = Header::new(cluster_view).cluster;
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let cluster_id = Header::new(cluster_view).cluster;
+    let to_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let describe = |member: &Member| {
         let announcement =
             Announcement::decode_all(announcements).find(|announcement| announcement.node == member.node);
         let name = announcement.as_ref().map(|announcement| match announcement.name() {
-            Some(name) => text(name),
+            Some(name) => to_text(name),
             None => format!("node-{}", member.node),
         });
         etcd::Member {
-            id: member_id(cluster, member.node.0),
+            id: member_id(cluster_id, member.node.0),
             name: name.unwrap_or_default(),
             peer_urls: vec![format!("{scheme}://{}", member.address)],
-            client_urls: announcement.iter().flat_map(Announcement::urls).map(text).collect(),
+            client_urls: announcement.iter().flat_map(Announcement::urls).map(to_text).collect(),
             is_learner: !member.is_voter,
         }
     };
@@ -33,9 +33,9 @@ pub fn members(cluster_view: &ClusterView, scheme: &str, announcements: &[u8]) -
 
 /// Encodes the `members` bucket of an etcd snapshot file. A restore of the snapshot discards this bucket.
 pub fn members_bucket(cluster_view: &ClusterView) -> Vec<Pair> {
-    let cluster = Header::new(cluster_view).cluster;
+    let cluster_id = Header::new(cluster_view).cluster;
     let to_record = |member: &Member| records::Member {
-        id: member_id(cluster, member.node.0),
+        id: member_id(cluster_id, member.node.0),
         peer_urls: vec![format!("http://{}", member.address)],
         is_learner: !member.is_voter,
         name: format!("node-{}", member.node),
@@ -44,10 +44,10 @@ pub fn members_bucket(cluster_view: &ClusterView) -> Vec<Pair> {
     cluster_view.members.iter().map(|member| to_record(member).encode()).collect()
 }
 
-/// The Raft `ConfState` of a snapshot, in JSON.
+/// Encodes the Raft `ConfState` of a snapshot as JSON.
 pub fn conf_state(cluster_view: &ClusterView) -> Vec<u8> {
-    let cluster = Header::new(cluster_view).cluster;
+    let cluster_id = Header::new(cluster_view).cluster;
     let voters = cluster_view.members.iter().filter(|member| member.is_voter);
-    let ids: Vec<String> = voters.map(|member| member_id(cluster, member.node.0).to_string()).collect();
-    format!("{{\"voters\":[{}],\"auto_leave\":false}}", ids.join(",")).into_bytes()
+    let voter_ids: Vec<String> = voters.map(|member| member_id(cluster_id, member.node.0).to_string()).collect();
+    format!("{{\"voters\":[{}],\"auto_leave\":false}}", voter_ids.join(",")).into_bytes()
 }

@@ -162,13 +162,13 @@ impl From<Status> for Rejection {
 impl Rejection {
     /// Formats the error as the cancel reason of a watch. Clients look for the code in this text.
     pub fn to_rpc_error_string(&self) -> String {
-        let name = match self.code {
+        let code_name = match self.code {
             code::INVALID_ARGUMENT => "InvalidArgument",
             code::PERMISSION_DENIED => "PermissionDenied",
             code::UNAUTHENTICATED => "Unauthenticated",
             _ => "Unavailable",
         };
-        format!("rpc error: code = {name} desc = {}", self.text)
+        format!("rpc error: code = {code_name} desc = {}", self.text)
     }
 
     /// The HTTP status that the gateway returns for this error.
@@ -244,8 +244,8 @@ pub fn take_frame<'a>(input: &mut &'a [u8]) -> ParseResult<'a> {
     }
 }
 
-/// Decompresses a message to at most `max` bytes. `is_gzip` is true if the request headers declared gzip.
-pub fn decompress(compression_flag: u8, is_gzip: bool, message: &[u8], max: usize) -> RpcResult<Vec<u8>> {
+/// Decompresses a message to at most `size_max` bytes. `is_gzip` is true if the request headers declared gzip.
+pub fn decompress(compression_flag: u8, is_gzip: bool, message: &[u8], size_max: usize) -> RpcResult<Vec<u8>> {
     use std::io::Read;
     if compression_flag != 1 {
         return Err(rpc_error(code::INTERNAL, format!("grpc: received unexpected payload format {compression_flag}")));
@@ -255,11 +255,11 @@ pub fn decompress(compression_flag: u8, is_gzip: bool, message: &[u8], max: usiz
         return Err(rpc_error(code::INTERNAL, text));
     }
     let mut out = Vec::new();
-    let result = flate2::read::GzDecoder::new(message).take(max as u64 + 1).read_to_end(&mut out);
+    let result = flate2::read::GzDecoder::new(message).take(size_max as u64 + 1).read_to_end(&mut out);
     match result {
-        Ok(length) if length <= max => Ok(out),
+        Ok(length) if length <= size_max => Ok(out),
         Ok(_) => {
-            let text = format!("grpc: received message after decompression larger than max {max}");
+            let text = format!("grpc: received message after decompression larger than max {size_max}");
             Err(rpc_error(code::RESOURCE_EXHAUSTED, text))
         }
         Err(error) => Err(rpc_error(code::INTERNAL, format!("grpc: failed to decompress the message: {error}"))),

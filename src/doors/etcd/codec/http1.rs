@@ -17,7 +17,7 @@ pub struct Http1 {
     /// Whether the client uses HTTP/1.0, which has no chunks and closes connections by default.
     is_http10: bool,
     reader: RequestReader,
-    /// Set after an upgrade to WebSocket. The connection then carries the messages of one call.
+    /// The message reader after an upgrade to WebSocket. An upgraded connection carries the messages of one call.
     pub websocket: Option<MessageReader>,
     /// Whether the current response is chunked.
     is_chunked: bool,
@@ -41,7 +41,7 @@ pub struct HttpRequest {
 pub struct ResponseHead<'a> {
     pub status: u16,
     pub content_type: &'a str,
-    /// `None` for a streamed body.
+    /// The length of the body, or `None` if the body is streamed.
     pub length: Option<usize>,
 }
 
@@ -53,12 +53,12 @@ pub enum ParseResult {
     /// The request is incomplete and needs at least this many bytes of input.
     Incomplete(usize),
     Complete(HttpRequest),
-    /// The request is invalid and the connection must close. Holds the status and the error text.
+    /// The request is invalid and the connection must close. The fields are the HTTP status and the error text.
     Invalid(u16, &'static str),
 }
 
 impl Http1 {
-    /// The bytes held for an incomplete body or message.
+    /// The number of bytes that are buffered for an incomplete body or message.
     pub fn memory_bytes(&self) -> usize {
         self.reader.memory_bytes() + self.websocket.as_ref().map_or(0, MessageReader::memory_bytes)
     }
@@ -76,17 +76,17 @@ impl Http1 {
         self.is_chunked = false;
         self.should_close = should_close;
         self.is_http10 = is_http10;
-        let text = |name| headers.get_all(name).next().map(|value| String::from_utf8_lossy(value).into_owned());
+        let header_text = |name| headers.get_all(name).next().map(|value| String::from_utf8_lossy(value).into_owned());
         let mut request = HttpRequest {
             verb: method.into(),
             target: target.into(),
             token: Some(headers.get("authorization").to_vec()).filter(|token| !token.is_empty()),
-            origin: text("origin"),
-            host: text("host"),
+            origin: header_text("origin"),
+            host: header_text("host"),
             body: body.into_owned(),
         };
         if headers.has_token("upgrade", "websocket") && target.starts_with("/v3/") {
-            let Some(token) = upgrade(headers, out) else {
+            let Some(token) = accept_websocket(headers, out) else {
                 return ParseResult::Invalid(400, "a WebSocket handshake needs a key and version 13");
             };
             self.websocket = Some(MessageReader::default());
@@ -146,7 +146,7 @@ impl Http1 {
     }
 }
 
-/// The CORS headers that allow `origin`, or none if it is empty.
+/// Returns the CORS headers that allow `origin`. The list is empty if `origin` is empty.
 pub fn cors_headers(origin: String) -> Vec<ExtraHeader> {
     if origin.is_empty() {
         return Vec::new();
@@ -159,8 +159,8 @@ pub fn cors_headers(origin: String) -> Vec<ExtraHeader> {
 }
 
 /// Accepts a WebSocket handshake, or returns `None` if it is invalid. The inner value is the token from `Sec-WebSocket-Protocol`,
-/// the only header in which a browser can send one.
-fn upgrade(headers: Headers<'_, '_>, out: &mut Vec<u8>) -> Option<Option<Vec<u8>>> {
+/// the only header in which a browser can send a token.
+fn accept_websocket(headers: Headers<'_, '_>, out: &mut Vec<u8>) -> Option<Option<Vec<u8>>> {
     let key = headers.get("sec-websocket-key");
     if key.is_empty()
         || !headers.has_token("connection", "upgrade")
@@ -170,10 +170,10 @@ fn upgrade(headers: Headers<'_, '_>, out: &mut Vec<u8>) -> Option<Option<Vec<u8>
     }
     let protocols = headers.get("sec-websocket-protocol");
     let token = protocols.strip_prefix(b"Bearer,").map(|token| token.trim_ascii().to_vec());
-    let protocol = if token.is_some() { "Sec-WebSocket-Protocol: Bearer\r\n" } else { "" };
+    let protocol_header = if token.is_some() { "Sec-WebSocket-Protocol: Bearer\r\n" } else { "" };
     let head = format!(
         "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
-         Sec-WebSocket-Accept: {}\r\n{protocol}\r\n",
+         Sec-WebSocket-Accept: {}\r\n{protocol_header}\r\n",
         websocket::accept_key(key)
     );
     out.extend_from_slice(head.as_bytes());

@@ -23,7 +23,7 @@ macro_rules! methods {
 
         const SERVICES: &[&str] = &[$($service),*];
 
-        /// Every method with its service and name, in the order of the enum.
+        /// Every method with its service and name, in the order of the variants of `Method`.
         pub const METHODS: &[(Method, &str, &str)] = &[$($((Method::$Method, $service, $name),)*)*];
     };
 }
@@ -122,7 +122,7 @@ pub struct HeaderError {
     pub rejection: Rejection,
 }
 
-fn quoted(value: &[u8]) -> String {
+fn quote(value: &[u8]) -> String {
     format!("{:?}", String::from_utf8_lossy(&value[..value.len().min(128)]))
 }
 
@@ -137,8 +137,8 @@ impl HeaderSink for RequestHeaders {
             }
             b":method" => self.verb = (value != b"POST").then(|| value.to_vec()),
             b"content-type" => {
-                let kind = value.strip_prefix(b"application/grpc");
-                self.is_grpc = kind.is_some_and(|kind| matches!(kind.first(), None | Some(b'+' | b';')));
+                let suffix = value.strip_prefix(b"application/grpc");
+                self.is_grpc = suffix.is_some_and(|suffix| matches!(suffix.first(), None | Some(b'+' | b';')));
                 if !self.is_grpc {
                     self.reject(415, bad_content_type(value));
                 }
@@ -146,7 +146,7 @@ impl HeaderSink for RequestHeaders {
             b"grpc-timeout" => {
                 self.timeout = parse_timeout(value);
                 if self.timeout.is_none() {
-                    let text = format!("malformed grpc-timeout: {}", quoted(value));
+                    let text = format!("malformed grpc-timeout: {}", quote(value));
                     self.reject(400, rpc_error(code::INTERNAL, text));
                 }
             }
@@ -154,7 +154,7 @@ impl HeaderSink for RequestHeaders {
                 b"gzip" => self.is_gzip = true,
                 b"identity" | b"" => {}
                 _ => {
-                    let text = format!("grpc: Decompressor is not installed for grpc-encoding {}", quoted(value));
+                    let text = format!("grpc: Decompressor is not installed for grpc-encoding {}", quote(value));
                     self.reject(200, rpc_error(code::UNIMPLEMENTED, text));
                 }
             },
@@ -175,7 +175,7 @@ fn strip_bearer(value: &[u8]) -> &[u8] {
 }
 
 fn bad_content_type(value: &[u8]) -> Rejection {
-    rpc_error(code::INVALID_ARGUMENT, format!("invalid gRPC request content-type {}", quoted(value)))
+    rpc_error(code::INVALID_ARGUMENT, format!("invalid gRPC request content-type {}", quote(value)))
 }
 
 impl RequestHeaders {
@@ -185,7 +185,7 @@ impl RequestHeaders {
         RequestHeaders { method: Some(method), is_grpc: true, token, ..RequestHeaders::default() }
     }
 
-    /// Converts to a plain HTTP request if neither the content type nor the path belongs to gRPC.
+    /// Converts the headers to a plain HTTP request if neither the content type nor the path belongs to gRPC.
     pub fn as_http(&mut self) -> Option<HttpRequest> {
         if self.is_grpc || self.method.is_some() {
             return None;
@@ -212,7 +212,7 @@ impl RequestHeaders {
         let (http_status, rejection) = if !self.is_grpc {
             (415, bad_content_type(b""))
         } else if let Some(verb) = &self.verb {
-            let text = format!("Received a HEADERS frame with :method {} which should be POST", quoted(verb));
+            let text = format!("Received a HEADERS frame with :method {} which should be POST", quote(verb));
             (405, rpc_error(code::INTERNAL, text))
         } else if self.method.is_none() {
             (200, self.unknown_method_error())
@@ -244,7 +244,7 @@ fn parse_timeout(text: &[u8]) -> Option<Nanos> {
     let (unit, digits) = text.split_last()?;
     let digits = Some(digits).filter(|digits| digits.len() <= 8 && digits.iter().all(u8::is_ascii_digit))?;
     let number: u64 = std::str::from_utf8(digits).ok()?.parse().ok()?;
-    let nanos = match unit {
+    let unit_ns = match unit {
         b'H' => 3_600_000_000_000,
         b'M' => 60_000_000_000,
         b'S' => 1_000_000_000,
@@ -253,7 +253,7 @@ fn parse_timeout(text: &[u8]) -> Option<Nanos> {
         b'n' => 1,
         _ => return None,
     };
-    Some(Nanos(number.saturating_mul(nanos)))
+    Some(Nanos(number.saturating_mul(unit_ns)))
 }
 
 #[cfg(test)]
@@ -299,7 +299,7 @@ mod tests {
         ] {
             assert_eq!(error_for(name, value), (http_status, code, text.into()));
         }
-        let mut missing_type = RequestHeaders { method: Some(Method::Put), ..RequestHeaders::default() };
-        assert_eq!(missing_type.take_error().unwrap().http_status, 415);
+        let mut untyped_request = RequestHeaders { method: Some(Method::Put), ..RequestHeaders::default() };
+        assert_eq!(untyped_request.take_error().unwrap().http_status, 415);
     }
 }

@@ -24,14 +24,17 @@ const READYZ_CHECKS: &[&str] = &[DATA_CORRUPTION, SERIALIZABLE_READ, LINEARIZABL
 
 impl Probe {
     pub fn parse(path: &str, query: &str) -> Option<Probe> {
-        let values = |name: &str| {
+        let query_values = |name: &str| {
             let pairs = query.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
             pairs.filter(move |(key, _)| *key == name).map(|(_, value)| value).collect::<Vec<_>>()
         };
         if path == "/health" {
-            let check =
-                if values("serializable").first() == Some(&"true") { SERIALIZABLE_READ } else { LINEARIZABLE_READ };
-            let excluded_alarms = values("exclude").into_iter().map(str::to_owned).collect();
+            let check = if query_values("serializable").first() == Some(&"true") {
+                SERIALIZABLE_READ
+            } else {
+                LINEARIZABLE_READ
+            };
+            let excluded_alarms = query_values("exclude").into_iter().map(str::to_owned).collect();
             return Some(Probe { checks: vec![check], excluded_alarms, is_verbose: false, endpoint: "health" });
         }
         let (endpoint, all_checks, rest) = match (path.strip_prefix("/livez"), path.strip_prefix("/readyz")) {
@@ -39,12 +42,12 @@ impl Probe {
             (_, Some(rest)) => ("readyz", READYZ_CHECKS, rest),
             _ => return None,
         };
-        let excluded_checks = values("exclude");
+        let excluded_checks = query_values("exclude");
         let checks: Vec<_> = match rest {
             "" => all_checks.iter().filter(|name| !excluded_checks.contains(name)).copied().collect(),
             _ => vec![*all_checks.iter().find(|name| rest.strip_prefix('/') == Some(name))?],
         };
-        let is_verbose = !values("verbose").is_empty();
+        let is_verbose = !query_values("verbose").is_empty();
         Some(Probe { checks, excluded_alarms: Vec::new(), is_verbose, endpoint })
     }
 
@@ -82,12 +85,12 @@ impl Probe {
             NON_LEARNER if !is_voter => Some("this member is a learner"),
             _ => None,
         };
-        let line = |name: &&str| match failure_reason(name) {
+        let format_line = |name: &&str| match failure_reason(name) {
             Some(reason) => format!("[-]{name} failed: {reason}\n"),
             None => format!("[+]{name} ok\n"),
         };
         self.checks.iter().for_each(|name| record_result(self.endpoint, name, failure_reason(name).is_none()));
-        let lines: String = self.checks.iter().map(line).collect();
+        let lines: String = self.checks.iter().map(format_line).collect();
         let is_healthy = self.checks.iter().all(|name| failure_reason(name).is_none());
         let text = match (is_healthy, self.is_verbose) {
             (false, _) => lines,
@@ -102,7 +105,7 @@ impl Probe {
 mod tests {
     use super::*;
 
-    fn probe(target: &str, read_succeeded: bool) -> Option<(u16, String)> {
+    fn run_probe(target: &str, read_succeeded: bool) -> Option<(u16, String)> {
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let (status, _, text) =
             Probe::parse(path, query)?.response(read_succeeded.then_some(&[]), &ClusterView::default(), |_, _, _| {});
@@ -127,7 +130,7 @@ mod tests {
             ("/health?exclude=NOSPACE", true, Some((200, r#"{"health":"true","reason":""}"#))),
         ] {
             let expected = expected.map(|(status, text)| (status, text.to_owned()));
-            assert_eq!(probe(target, read_succeeded), expected, "{target}");
+            assert_eq!(run_probe(target, read_succeeded), expected, "{target}");
         }
     }
 }

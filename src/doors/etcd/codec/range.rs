@@ -94,15 +94,16 @@ impl RangeOptions {
         Ok(())
     }
 
-    /// The limit on records, if there is one.
+    /// The client's limit on the number of records, or `None` if the request has no limit.
     fn limit(&self) -> Option<u32> {
         u32::try_from(self.limit).ok().filter(|limit| *limit > 0)
     }
 
     /// Converts the options into the parameters of the first query to the realm.
     pub fn range_params(&self) -> RangeParams {
-        // The realm can apply the limit if the records are sorted by key. It can also do so without a sort order and filters,
-        // because etcd then applies the limit before it sorts. Ask for one extra record, to learn whether there are more.
+        // The realm can apply the limit if the records are sorted by key. The realm can also apply it if the request has no sort
+        // order and no filters, because etcd then applies the limit before it sorts. One extra record shows whether the range has
+        // more records.
         let can_limit = self.is_key_order() || self.sort_order == SortOrder::None && !self.has_filters();
         let limit = self.limit().filter(|_| can_limit).map_or(0, |max| max.saturating_add(1));
         let flags = [
@@ -123,8 +124,8 @@ impl RangeOptions {
         }
     }
 
-    /// Converts the request into a transaction step, which the realm reads in one piece. Unlike `range_params`, this keeps a
-    /// negative revision, because only 0 means the newest revision in a transaction.
+    /// Converts the request into a transaction step, which the realm reads in one piece. Unlike `range_params`, this function
+    /// keeps a negative revision, because only 0 means the newest revision in a transaction.
     pub fn to_txn_step(self, key: &[u8], end: &[u8]) -> ops::Range {
         let revision = self.revision as u64;
         let RangeParams { limit, flags, min_mod, max_mod, min_create, max_create, .. } = self.range_params();
@@ -144,10 +145,10 @@ impl RangeOptions {
 
     /// Appends the response fields that follow the header.
     pub fn put_response(&self, out: &mut Vec<u8>, records: &[u8], count: u64) {
-        let max = self.limit().map_or(usize::MAX, |max| max as usize);
+        let records_max = self.limit().map_or(usize::MAX, |max| max as usize);
         let has_more = if self.is_key_order() {
             let mut entries = Record::decode_all(records);
-            entries.by_ref().take(max).for_each(|record| self.put_kv(out, &record));
+            entries.by_ref().take(records_max).for_each(|record| self.put_kv(out, &record));
             entries.next().is_some()
         } else {
             let mut entries: Vec<Record<'_>> = Record::decode_all(records).collect();
@@ -155,8 +156,8 @@ impl RangeOptions {
                 let order = self.sort_key(a).cmp(&self.sort_key(b));
                 if self.is_descending() { order.reverse() } else { order }
             });
-            entries.iter().take(max).for_each(|record| self.put_kv(out, record));
-            entries.len() > max
+            entries.iter().take(records_max).for_each(|record| self.put_kv(out, record));
+            entries.len() > records_max
         };
         put_number(out, RangeResponse::MORE, u64::from(has_more && !self.count_only));
         put_number(out, RangeResponse::COUNT, count);

@@ -19,8 +19,8 @@ impl Header {
         Header { cluster, member: member_id(cluster, cluster_view.node_id.0), term: cluster_view.epoch.0 }
     }
 
-    /// The `header` field of a prost response.
-    pub fn at(&self, revision: u64) -> Option<ResponseHeader> {
+    /// Builds the `header` field of a prost response, with the given store revision.
+    pub fn to_message(&self, revision: u64) -> Option<ResponseHeader> {
         Some(ResponseHeader { cluster_id: self.cluster, member_id: self.member, revision, raft_term: self.term })
     }
 
@@ -49,8 +49,9 @@ pub fn member_id(cluster: u64, node: u8) -> u64 {
 /// Appends an `mvccpb.KeyValue` as field `field`.
 pub fn put_record(out: &mut Vec<u8>, field: u64, record: &Record<'_>) {
     let Record { key, value, mod_revision, create_revision, version, lease, .. } = *record;
-    let numbers_len = number_len(create_revision) + number_len(mod_revision) + number_len(version) + number_len(lease);
-    put_prefix(out, field, bytes_len(key) + bytes_len(value) + numbers_len);
+    let number_fields_len =
+        number_len(create_revision) + number_len(mod_revision) + number_len(version) + number_len(lease);
+    put_prefix(out, field, bytes_len(key) + bytes_len(value) + number_fields_len);
     put_bytes(out, KeyValue::KEY, key);
     put_number(out, KeyValue::CREATE_REVISION, create_revision);
     put_number(out, KeyValue::MOD_REVISION, mod_revision);
@@ -60,7 +61,7 @@ pub fn put_record(out: &mut Vec<u8>, field: u64, record: &Record<'_>) {
 }
 
 /// Appends the fields of an `mvccpb.Event`. Returns their length without `prev_kv`, which comes last.
-pub fn put_event(out: &mut Vec<u8>, event: &Record<'_>, previous: Option<&Record<'_>>) -> usize {
+pub fn put_event(out: &mut Vec<u8>, event: &Record<'_>, prev_kv: Option<&Record<'_>>) -> usize {
     let start = out.len();
     if event.is_deletion() {
         put_number(out, Event::TYPE, EventType::Delete as u64);
@@ -69,8 +70,8 @@ pub fn put_event(out: &mut Vec<u8>, event: &Record<'_>, previous: Option<&Record
         put_record(out, Event::KV, event);
     }
     let length = out.len() - start;
-    if let Some(previous) = previous {
-        put_record(out, Event::PREV_KV, previous);
+    if let Some(prev_kv) = prev_kv {
+        put_record(out, Event::PREV_KV, prev_kv);
     }
     length
 }

@@ -4,13 +4,13 @@ use quorate_realms::v2::ops::{Action, Change, PATH_MAX, Query, QueryKind, flag};
 
 use crate::codec::v2_response::{V2Error, code};
 
-/// The maximum number of path components. It limits the size of a write, which creates all missing ancestors, each with its full
-/// path.
+/// The maximum number of path components. The limit bounds the size of a write, because a write creates all missing ancestors,
+/// each with its full path.
 const DEPTH_MAX: usize = 64;
 
 /// A parsed key request.
 pub enum KeyRequest {
-    /// A write. With `omits_node`, the response omits the node.
+    /// A write. `omits_node` is true if the client has asked for a response without the node.
     Write {
         payload: Vec<u8>,
         omits_node: bool,
@@ -47,18 +47,18 @@ impl KeyRequest {
 /// Decodes percent escapes. In a form, `+` also stands for a space.
 fn percent_decode(text: &[u8], is_form: bool) -> Result<Vec<u8>, V2Error> {
     let (mut out, mut rest) = (Vec::with_capacity(text.len()), text);
-    while let Some((&byte, after)) = rest.split_first() {
-        rest = after;
+    while let Some((&byte, tail)) = rest.split_first() {
+        rest = tail;
         out.push(match byte {
             b'+' if is_form => b' ',
             b'%' => {
-                let digit = |index: usize| char::from(*after.get(index)?).to_digit(16);
-                let (Some(high), Some(low)) = (digit(0), digit(1)) else {
-                    let escape = String::from_utf8_lossy(&text[text.len() - after.len() - 1..]);
+                let hex_digit_at = |index: usize| char::from(*tail.get(index)?).to_digit(16);
+                let (Some(high), Some(low)) = (hex_digit_at(0), hex_digit_at(1)) else {
+                    let escape = String::from_utf8_lossy(&text[text.len() - tail.len() - 1..]);
                     let escape: String = escape.chars().take(3).collect();
                     return Err(V2Error::new(code::INVALID_FORM, format!("invalid URL escape {escape:?}")));
                 };
-                rest = &after[2..];
+                rest = &tail[2..];
                 (high << 4 | low) as u8
             }
             byte => byte,
@@ -131,7 +131,7 @@ fn invalid_param(name: &str, code: u16) -> V2Error {
     V2Error::new(code, format!("invalid value for {quote}{name}{quote}"))
 }
 
-/// Parses a request. The checks run in etcd's order, so that the first error is the same.
+/// Parses a request. The checks run in etcd's order, so that a request with several errors gets the same error as from etcd.
 pub fn parse(verb: &str, path: &str, query: &str, body: &[u8]) -> Result<KeyRequest, V2Error> {
     let has_form = matches!(verb, "PUT" | "POST");
     let form = Form::parse([if has_form { body } else { b"" }, query.as_bytes()])?;
@@ -139,7 +139,7 @@ pub fn parse(verb: &str, path: &str, query: &str, body: &[u8]) -> Result<KeyRequ
     let prev_index = form.get_u64("prevIndex", code::INDEX_NAN)?;
     let wait_index = form.get_u64("waitIndex", code::INDEX_NAN)?;
     let is_recursive = form.is_true("recursive")?;
-    form.is_true("sorted")?; // Only validate this parameter, because results are always sorted.
+    form.is_true("sorted")?; // This parameter is only validated, because results are always sorted.
     let (is_wait, is_dir) = (form.is_true("wait")?, form.is_true("dir")?);
     let (is_quorum_read, is_stream) = (form.is_true("quorum")?, form.is_true("stream")?);
     if is_wait && verb != "GET" {

@@ -39,7 +39,7 @@ pub struct V2Error {
 }
 
 impl V2Error {
-    /// An error that the door detects itself, and which therefore has no index.
+    /// Creates an error that the door has detected itself. Such an error has the index 0.
     pub fn new(code: u16, cause: impl Into<String>) -> V2Error {
         V2Error { code, cause: cause.into(), index: 0 }
     }
@@ -100,14 +100,14 @@ pub fn encode_event(event: &Event<'_>, omits_node: bool) -> String {
     out
 }
 
-/// Encodes a node with its descendants. The event lists them in preorder.
+/// Encodes a node with its descendants. The event lists the nodes in preorder.
 fn write_tree(out: &mut String, event: &Event<'_>) {
     // The directories whose JSON is still open, and whether each has children.
     let mut open_dirs: Vec<(&[u8], bool)> = Vec::new();
-    let close = |out: &mut String, has_nodes: bool| out.push_str(if has_nodes { "]}" } else { "}" });
+    let close_dir = |out: &mut String, has_nodes: bool| out.push_str(if has_nodes { "]}" } else { "}" });
     for (path, node) in event.nodes() {
         while let Some((_, has_nodes)) = open_dirs.pop_if(|(ancestor, _)| strip_ancestor(path, ancestor).is_none()) {
-            close(out, has_nodes);
+            close_dir(out, has_nodes);
         }
         if let Some((_, has_nodes)) = open_dirs.last_mut() {
             out.push_str(if std::mem::replace(has_nodes, true) { "," } else { ",\"nodes\":[" });
@@ -116,7 +116,7 @@ fn write_tree(out: &mut String, event: &Event<'_>) {
         open_dirs.push((path, false));
     }
     while let Some((_, has_nodes)) = open_dirs.pop() {
-        close(out, has_nodes);
+        close_dir(out, has_nodes);
     }
 }
 

@@ -21,14 +21,14 @@ pub fn parse_put(message: &[u8]) -> RpcResult<PutRef<'_>> {
     let mut put = PutRef::default();
     let mut reader = fields(message);
     for (number, value) in &mut reader {
-        let mut set = |flag: u16| if value.number() != 0 { put.flags |= flag } else { put.flags &= !flag };
+        let mut set_flag = |flag: u16| if value.number() != 0 { put.flags |= flag } else { put.flags &= !flag };
         match number {
             PutRequest::KEY => put.key = value.bytes(),
             PutRequest::VALUE => put.value = value.bytes(),
             PutRequest::LEASE => put.lease = value.number(),
-            PutRequest::PREV_KV => set(flag::PREV_KV),
-            PutRequest::IGNORE_VALUE => set(flag::KEEP_VALUE),
-            PutRequest::IGNORE_LEASE => set(flag::KEEP_LEASE),
+            PutRequest::PREV_KV => set_flag(flag::PREV_KV),
+            PutRequest::IGNORE_VALUE => set_flag(flag::KEEP_VALUE),
+            PutRequest::IGNORE_LEASE => set_flag(flag::KEEP_LEASE),
             _ => {}
         }
     }
@@ -59,15 +59,15 @@ pub fn parse_delete(message: &[u8]) -> RpcResult<Delete> {
     Ok(delete)
 }
 
-/// Parses a `TxnRequest`. Adds the number of its compares and operations to `steps`, even if parsing fails.
-pub fn parse_txn(message: &[u8], steps: &mut usize) -> RpcResult<Txn> {
+/// Parses a `TxnRequest`. Adds the number of its compares and operations to `step_count`, even if parsing fails.
+pub fn parse_txn(message: &[u8], step_count: &mut usize) -> RpcResult<Txn> {
     let mut nodes = Vec::new();
-    parse_node(message, TXN_MAX, &mut nodes, steps)?;
+    parse_node(message, TXN_MAX, &mut nodes, step_count)?;
     Ok(Txn { nodes })
 }
 
-/// Recognises, without copying, a transaction that puts a key if it has a given mod revision and optionally reads it otherwise.
-/// Returns `None` for any other message.
+/// Recognises a guarded put without copying it. Such a transaction puts a key if the key has a given mod revision, and may read
+/// the key otherwise. Returns `None` for any other message.
 pub fn parse_guarded(message: &[u8]) -> Option<GuardedPut<'_>> {
     let [mut compare, mut then, mut otherwise] = [None; 3];
     let mut reader = fields(message);
@@ -115,20 +115,20 @@ pub fn parse_guarded(message: &[u8]) -> Option<GuardedPut<'_>> {
     is_valid.then_some(GuardedPut { put, revision, get_on_failure })
 }
 
-/// Appends a transaction to `nodes`, followed by its nested ones. `budget` limits the operations at this level.
-fn parse_node(message: &[u8], budget: usize, nodes: &mut Vec<Node>, steps: &mut usize) -> RpcResult<u32> {
+/// Appends a transaction to `nodes`, followed by its nested transactions. `budget` limits the operations at this level.
+fn parse_node(message: &[u8], budget: usize, nodes: &mut Vec<Node>, step_count: &mut usize) -> RpcResult<u32> {
     let mut reader = fields(message);
     // The number of compares and of operations in each branch, indexed by field number.
-    let mut counts = [0; TxnRequest::FAILURE as usize + 1];
+    let mut field_counts = [0; TxnRequest::FAILURE as usize + 1];
     for (number, _) in &mut reader {
-        if let Some(count) = counts.get_mut(number as usize) {
+        if let Some(count) = field_counts.get_mut(number as usize) {
             *count += 1;
         }
     }
     check_parsed(&reader)?;
-    let nested_budget = budget.checked_sub(counts.into_iter().max().unwrap_or(0)).ok_or(TOO_MANY_OPS)?;
-    *steps += counts[1..].iter().sum::<usize>();
-    if *steps > ops::TXN_STEPS_MAX {
+    let nested_budget = budget.checked_sub(field_counts.into_iter().max().unwrap_or(0)).ok_or(TOO_MANY_OPS)?;
+    *step_count += field_counts[1..].iter().sum::<usize>();
+    if *step_count > ops::TXN_STEPS_MAX {
         return Err(TOO_MANY_OPS);
     }
     let index = nodes.len();
@@ -138,7 +138,7 @@ fn parse_node(message: &[u8], budget: usize, nodes: &mut Vec<Node>, steps: &mut 
     }
     for field in [TxnRequest::SUCCESS, TxnRequest::FAILURE] {
         for op in repeated_field(message, field) {
-            let step = parse_step(op, nested_budget, nodes, steps)?;
+            let step = parse_step(op, nested_budget, nodes, step_count)?;
             let node = &mut nodes[index];
             if field == TxnRequest::SUCCESS { &mut node.then } else { &mut node.otherwise }.push(step);
         }
@@ -152,7 +152,7 @@ fn parse_oneof(op: &[u8]) -> Option<(u64, &[u8])> {
     variants.last().map(|(number, value)| (number, value.bytes()))
 }
 
-fn parse_step(op: &[u8], budget: usize, nodes: &mut Vec<Node>, steps: &mut usize) -> RpcResult<Step> {
+fn parse_step(op: &[u8], budget: usize, nodes: &mut Vec<Node>, step_count: &mut usize) -> RpcResult<Step> {
     Ok(match parse_oneof(op) {
         Some((RequestOp::RANGE, message)) => {
             let (key, end, options) = range::parse(message)?;
@@ -163,7 +163,7 @@ fn parse_step(op: &[u8], budget: usize, nodes: &mut Vec<Node>, steps: &mut usize
             Step::Put(Put { key: key.to_vec(), value: value.to_vec(), lease, flags })
         }
         Some((RequestOp::DELETE_RANGE, message)) => Step::Delete(parse_delete(message)?),
-        Some((_, message)) => Step::Node(parse_node(message, budget, nodes, steps)?),
+        Some((_, message)) => Step::Node(parse_node(message, budget, nodes, step_count)?),
         None => return Err(KEY_NOT_FOUND),
     })
 }
@@ -198,7 +198,7 @@ fn parse_compare(message: &[u8]) -> RpcResult<Compare> {
         number => (op, make_target(number)),
     };
     let (op, target) = match (op, CompareTarget::try_from(target)) {
-        // An unknown operator passes, but a value test still needs the key to exist.
+        // A comparison with an unknown operator is true, except that a comparison of values is false for a missing key.
         (Err(_), Ok(CompareTarget::Value)) => (CompareOp::NotEqual, Target::Version(0)),
         (Err(_), _) => constant_compare(true),
         (Ok(op), Ok(CompareTarget::Version)) => unsigned_compare(op, etcd::Compare::VERSION, Target::Version),
@@ -216,7 +216,7 @@ fn constant_compare(result: bool) -> (CompareOp, Target) {
     (if result { CompareOp::NotEqual } else { CompareOp::Equal }, Target::Version(u64::MAX))
 }
 
-/// Encodes an operation as a command payload, and runs the realm's static checks, such as that for duplicate keys.
+/// Encodes an operation as a command payload, and runs the realm's static checks, such as the check for duplicate keys.
 pub fn encode(op: Op) -> RpcResult<Vec<u8>> {
     let payload = op.encode();
     match ops::Write::open(&payload).map(ops::ArchivedWrite::check_for_etcd) {
@@ -259,8 +259,8 @@ pub fn parse_grant(message: &[u8]) -> RpcResult<Grant> {
 
 /// Appends the fields of a `PutResponse` that follow the header.
 pub fn write_put_response(out: &mut Vec<u8>, reply: &Reply<'_>) {
-    if let Some(previous) = Record::decode_all(reply.body).next() {
-        put_record(out, PutResponse::PREV_KV, &previous);
+    if let Some(prev_kv) = Record::decode_all(reply.body).next() {
+        put_record(out, PutResponse::PREV_KV, &prev_kv);
     }
 }
 
@@ -268,7 +268,7 @@ pub fn write_put_response(out: &mut Vec<u8>, reply: &Reply<'_>) {
 pub fn write_delete_response(out: &mut Vec<u8>, reply: &Reply<'_>) {
     let (deleted_count, records) = reply.body.split_first_chunk::<8>().unwrap_or((&[0; 8], &[]));
     put_number(out, DeleteRangeResponse::DELETED, u64::from_le_bytes(*deleted_count));
-    Record::decode_all(records).for_each(|previous| put_record(out, DeleteRangeResponse::PREV_KVS, &previous));
+    Record::decode_all(records).for_each(|prev_kv| put_record(out, DeleteRangeResponse::PREV_KVS, &prev_kv));
 }
 
 /// Appends the fields of a `TxnResponse` that follow the header. `request` determines the type of each step's reply.
@@ -343,35 +343,39 @@ mod tests {
     /// Generates a Kubernetes-style transaction, sometimes with an extra, missing or changed field.
     fn random_txn(rng: &mut Rng) -> Vec<u8> {
         let mut message = Vec::new();
-        let key = |rng: &mut Rng| if rng.chance(0.9) { &b"/registry/pods/a"[..] } else { &b"b"[..] };
-        let rarely = |rng: &mut Rng| rng.chance(0.05);
+        let random_key = |rng: &mut Rng| if rng.chance(0.9) { &b"/registry/pods/a"[..] } else { &b"b"[..] };
+        let is_rare_case = |rng: &mut Rng| rng.chance(0.05);
         put_message(&mut message, TxnRequest::COMPARE, |out| {
-            put_number(out, etcd::Compare::RESULT, u64::from(rarely(rng)));
-            put_number(out, etcd::Compare::TARGET, if rarely(rng) { rng.below(5) } else { CompareTarget::Mod as u64 });
-            put_bytes(out, etcd::Compare::KEY, key(rng));
-            let operand = if rarely(rng) { etcd::Compare::VERSION } else { etcd::Compare::MOD_REVISION };
-            put_number(out, operand, if rarely(rng) { u64::MAX } else { rng.below(9) });
-            put_bytes(out, etcd::Compare::RANGE_END, if rarely(rng) { b"c" } else { b"" });
+            put_number(out, etcd::Compare::RESULT, u64::from(is_rare_case(rng)));
+            put_number(
+                out,
+                etcd::Compare::TARGET,
+                if is_rare_case(rng) { rng.below(5) } else { CompareTarget::Mod as u64 },
+            );
+            put_bytes(out, etcd::Compare::KEY, random_key(rng));
+            let operand = if is_rare_case(rng) { etcd::Compare::VERSION } else { etcd::Compare::MOD_REVISION };
+            put_number(out, operand, if is_rare_case(rng) { u64::MAX } else { rng.below(9) });
+            put_bytes(out, etcd::Compare::RANGE_END, if is_rare_case(rng) { b"c" } else { b"" });
         });
-        for _ in 0..if rarely(rng) { 2 } else { 1 } {
+        for _ in 0..if is_rare_case(rng) { 2 } else { 1 } {
             put_message(&mut message, TxnRequest::SUCCESS, |out| {
-                put_message(out, if rarely(rng) { RequestOp::DELETE_RANGE } else { RequestOp::PUT }, |out| {
-                    put_bytes(out, PutRequest::KEY, key(rng));
+                put_message(out, if is_rare_case(rng) { RequestOp::DELETE_RANGE } else { RequestOp::PUT }, |out| {
+                    put_bytes(out, PutRequest::KEY, random_key(rng));
                     put_bytes(out, PutRequest::VALUE, &vec![7; rng.below(300) as usize]);
                     put_number(out, PutRequest::LEASE, rng.below(2));
-                    put_number(out, PutRequest::PREV_KV + rng.below(3), u64::from(rarely(rng)));
+                    put_number(out, PutRequest::PREV_KV + rng.below(3), u64::from(is_rare_case(rng)));
                 });
             });
         }
         if rng.chance(0.7) {
             put_message(&mut message, TxnRequest::FAILURE, |out| {
                 put_message(out, RequestOp::RANGE, |out| {
-                    put_bytes(out, RangeRequest::KEY, key(rng));
-                    put_number(out, RangeRequest::LIMIT + rng.below(6), u64::from(rarely(rng)));
+                    put_bytes(out, RangeRequest::KEY, random_key(rng));
+                    put_number(out, RangeRequest::LIMIT + rng.below(6), u64::from(is_rare_case(rng)));
                 });
             });
         }
-        if rarely(rng) {
+        if is_rare_case(rng) {
             message.truncate(rng.below(message.len() as u64) as usize);
         }
         message

@@ -47,7 +47,7 @@ impl AllEdges<'_> {
         self.method_sum(method, |calls| &calls.calls_finished[code])
     }
 
-    fn in_flight(&self, method: Method) -> u64 {
+    fn in_flight_count(&self, method: Method) -> u64 {
         let finished_count = (0..CODE_NAMES.len()).map(|code| self.finished_count(method, code)).sum();
         self.started_count(method).saturating_sub(finished_count)
     }
@@ -64,29 +64,33 @@ pub fn write(writer: &mut MetricsWriter, edges: &[Arc<EdgeMetrics>]) {
         edge.limits.all().for_each(|metric| writer.metric("etcd", metric, &label));
     }
     let edges = AllEdges(edges);
-    let success_count = |method| edges.finished_count(method, 0);
-    let (buckets, reads, _) = Buckets::aggregate(edges.durations(Method::Range, true));
-    let slow_reads = reads - buckets.iter().find(|bucket| bucket.0 >= 0.5).map_or(reads, |bucket| bucket.1);
-    let mut total =
+    let count_successes = |method| edges.finished_count(method, 0);
+    let (buckets, read_count, _) = Buckets::aggregate(edges.durations(Method::Range, true));
+    let slow_reads = read_count - buckets.iter().find(|bucket| bucket.0 >= 0.5).map_or(read_count, |bucket| bucket.1);
+    let mut write_total =
         |name: &str, help, value: u64| writer.unprefixed(Kind::Total, &format!("etcd_{name}"), help, &[], value);
     let leader_changes = edges.sum(|edge| &edge.leader_changes);
-    total("server_leader_changes_seen_total", "Leader changes that this node has seen.", leader_changes);
+    write_total("server_leader_changes_seen_total", "Leader changes that this node has seen.", leader_changes);
     let received_bytes = edges.sum(|edge| &edge.received_bytes);
-    total("network_client_grpc_received_bytes_total", "Message bytes from clients.", received_bytes);
-    total("network_client_grpc_sent_bytes_total", "Message bytes to clients.", edges.sum(|edge| &edge.sent_bytes));
-    total("debugging_mvcc_events_total", "Events sent to watchers.", edges.sum(|edge| &edge.events));
-    let range_count = success_count(Method::Range) + success_count(Method::RangeStream);
-    total("mvcc_range_total", "Ranges that this member has served.", range_count);
-    total("mvcc_txn_total", "Transactions of this member's clients.", success_count(Method::Txn));
-    total("server_slow_read_indexes_total", "Ranges that took more than half a second.", slow_reads);
-    let promotions = success_count(Method::MemberPromote);
-    total("server_learner_promote_successes", "Promotions by this member's clients.", promotions);
+    write_total("network_client_grpc_received_bytes_total", "Message bytes from clients.", received_bytes);
+    write_total(
+        "network_client_grpc_sent_bytes_total",
+        "Message bytes to clients.",
+        edges.sum(|edge| &edge.sent_bytes),
+    );
+    write_total("debugging_mvcc_events_total", "Events sent to watchers.", edges.sum(|edge| &edge.events));
+    let range_count = count_successes(Method::Range) + count_successes(Method::RangeStream);
+    write_total("mvcc_range_total", "Ranges that this member has served.", range_count);
+    write_total("mvcc_txn_total", "Transactions of this member's clients.", count_successes(Method::Txn));
+    write_total("server_slow_read_indexes_total", "Ranges that took more than half a second.", slow_reads);
+    let promotion_count = count_successes(Method::MemberPromote);
+    write_total("server_learner_promote_successes", "Promotions by this member's clients.", promotion_count);
 
     let read_methods = [Method::Range, Method::RangeStream, Method::Hash, Method::HashKv, Method::Snapshot];
-    let open_reads = read_methods.map(|method| edges.in_flight(method)).iter().sum();
+    let open_reads = read_methods.map(|method| edges.in_flight_count(method)).iter().sum();
     for (name, help, value) in [
         ("debugging_mvcc_watcher_total", "Number of watches.", edges.sum(|edge| &edge.limits.watches)),
-        ("debugging_mvcc_watch_stream_total", "Number of watch streams.", edges.in_flight(Method::Watch)),
+        ("debugging_mvcc_watch_stream_total", "Number of watch streams.", edges.in_flight_count(Method::Watch)),
         ("mvcc_db_open_read_transactions", "Reads in progress.", open_reads),
     ] {
         writer.unprefixed_gauge(&format!("etcd_{name}"), help, value);
@@ -99,16 +103,16 @@ pub fn write(writer: &mut MetricsWriter, edges: &[Arc<EdgeMetrics>]) {
 fn write_durations(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
     let help = "From the arrival of a request to its response.";
     for (has_succeeded, success) in [(true, "true"), (false, "false")] {
-        let durations = |method| edges.durations(method, has_succeeded);
+        let durations_of = |method| edges.durations(method, has_succeeded);
         let labels = [("success", success)];
-        writer.merged_histogram("etcd_server_range_duration_seconds", help, &labels, durations(Method::Range));
+        writer.merged_histogram("etcd_server_range_duration_seconds", help, &labels, durations_of(Method::Range));
         for (method, op) in LOGGED_METHODS {
             let labels = [("op", op), ("success", success), ("version", "v3")];
-            writer.merged_histogram("etcd_server_apply_duration_seconds", help, &labels, durations(method));
+            writer.merged_histogram("etcd_server_apply_duration_seconds", help, &labels, durations_of(method));
         }
         for (method, kind) in LOGGED_METHODS.into_iter().chain([(Method::Range, "Range")]) {
             let labels = [("success", success), ("type", kind)];
-            writer.merged_histogram("etcd_server_request_duration_seconds", help, &labels, durations(method));
+            writer.merged_histogram("etcd_server_request_duration_seconds", help, &labels, durations_of(method));
         }
     }
     for (method, name) in DURATION_METRICS {
@@ -117,7 +121,7 @@ fn write_durations(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
 }
 
 fn write_methods(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
-    let mut requests = [0; 2];
+    let mut request_counts = [0; 2];
     for &(method, service, name) in METHODS {
         let kind = match method {
             _ if method.is_bidi_stream() => "bidi_stream",
@@ -126,7 +130,7 @@ fn write_methods(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
         };
         let mut labels = vec![("grpc_method", name), ("grpc_service", service), ("grpc_type", kind)];
         let started_count = edges.started_count(method);
-        requests[usize::from(kind != "unary")] += started_count;
+        request_counts[usize::from(kind != "unary")] += started_count;
         let messages_received = edges.method_sum(method, |calls| &calls.messages_received);
         for (name, help, value) in [
             ("grpc_server_started_total", "Calls started.", started_count),
@@ -147,7 +151,7 @@ fn write_methods(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
             writer.unprefixed(Kind::Total, "grpc_server_handled_total", "Calls completed.", &labels, count);
         }
     }
-    for (kind, count) in ["unary", "stream"].into_iter().zip(requests) {
+    for (kind, count) in ["unary", "stream"].into_iter().zip(request_counts) {
         let labels = [("client_api_version", "unknown"), ("type", kind)];
         writer.unprefixed(Kind::Total, "etcd_server_client_requests_total", "Calls of clients.", &labels, count);
     }
@@ -165,9 +169,9 @@ fn write_probes(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
     }
     for ((endpoint, check), CheckResults { has_passed_last, pass_count, fail_count }) in totals {
         if endpoint == "health" {
-            let mut total = |name, help, count: u64| writer.unprefixed(Kind::Total, name, help, &[], count);
-            total("etcd_server_health_success", "Requests for /health that passed.", pass_count);
-            total("etcd_server_health_failures", "Requests for /health that failed.", fail_count);
+            let mut write_total = |name, help, count: u64| writer.unprefixed(Kind::Total, name, help, &[], count);
+            write_total("etcd_server_health_success", "Requests for /health that passed.", pass_count);
+            write_total("etcd_server_health_failures", "Requests for /health that failed.", fail_count);
             continue;
         }
         let (labels, help) = ([("name", check), ("type", endpoint)], "1 if the check passed last.");

@@ -11,7 +11,7 @@ use crate::config::{VERSION, cluster_version};
 use crate::realm::Totals;
 
 /// etcd metrics that do not apply to this server. They are exported as 0 so that queries that refer to them still work.
-const ALWAYS_ZERO: [(Kind, &str, &str); 3] = [
+const ALWAYS_ZERO_METRICS: [(Kind, &str, &str); 3] = [
     (Kind::Gauge, "etcd_disk_defrag_inflight", "Always 0: there is nothing to defragment."),
     (Kind::Gauge, "etcd_debugging_mvcc_pending_events_total", "Always 0: events are not queued."),
     (Kind::Total, "etcd_server_heartbeat_send_failures_total", "Always 0: heartbeats never wait for the disk."),
@@ -29,8 +29,8 @@ pub struct Scrape {
     revision: u64,
     /// This field and the following ones come from `Query::Totals`.
     compact_revision: u64,
-    keys: u64,
-    leases: u64,
+    key_count: u64,
+    lease_count: u64,
     /// The size of all versions of all keys.
     bytes: u64,
     quota: u64,
@@ -52,8 +52,8 @@ impl Scrape {
             applied_index,
             revision: reply.map_or(0, |reply| reply.revision),
             compact_revision: totals.word(Totals::COMPACT_REVISION),
-            keys: totals.word(Totals::KEYS),
-            leases: totals.word(Totals::LEASES),
+            key_count: totals.word(Totals::KEYS),
+            lease_count: totals.word(Totals::LEASES),
             bytes: totals.word(Totals::DB_SIZE),
             quota: totals.word(Totals::QUOTA),
         }
@@ -61,12 +61,12 @@ impl Scrape {
 
     /// Writes the node's gauges.
     pub fn write(&self, writer: &mut MetricsWriter) {
-        let (member, minor) = (format!("{:x}", self.header.member), cluster_version());
-        let minor = minor.strip_suffix(".0").unwrap_or(&minor);
+        let (member, minor_version) = (format!("{:x}", self.header.member), cluster_version());
+        let minor_version = minor_version.strip_suffix(".0").unwrap_or(&minor_version);
         for (name, help, label) in [
             ("etcd_server_id", "The id of this member.", ("server_id", &member[..])),
             ("etcd_server_version", "The compatible etcd release.", ("server_version", VERSION)),
-            ("etcd_cluster_version", "The compatible etcd minor version.", ("cluster_version", minor)),
+            ("etcd_cluster_version", "The compatible etcd minor version.", ("cluster_version", minor_version)),
         ] {
             writer.unprefixed(Kind::Gauge, name, help, &[label], 1);
         }
@@ -80,13 +80,13 @@ impl Scrape {
             ("mvcc_db_total_size_in_bytes", "Size of the keys and their history.", size),
             ("mvcc_db_total_size_in_use_in_bytes", "Equal to the total size: there is no fragmentation.", size),
             ("server_quota_backend_bytes", "The size quota, or 0 for no limit.", self.quota),
-            ("debugging_mvcc_keys_total", "Number of keys.", self.keys),
+            ("debugging_mvcc_keys_total", "Number of keys.", self.key_count),
             ("debugging_mvcc_current_revision", "The newest revision.", self.revision),
             ("debugging_mvcc_compact_revision", "The revision of the last compaction.", self.compact_revision),
         ] {
             writer.unprefixed_gauge(&format!("etcd_{name}"), help, value);
         }
-        writer.gauge("etcd_leases", "Number of leases.", &[], self.leases);
+        writer.gauge("etcd_leases", "Number of leases.", &[], self.lease_count);
     }
 }
 
@@ -107,13 +107,18 @@ pub fn write_activity(writer: &mut MetricsWriter, activity: &Activity, auth_revi
     }
     writer.unprefixed_gauge("etcd_debugging_mvcc_total_put_size_in_bytes", "Bytes of all puts.", activity.put_bytes);
     writer.unprefixed_gauge("etcd_debugging_auth_revision", "The revision of users and roles.", auth_revision);
-    let bucket = |index: usize| ((1u64 << index) as f64, activity.leases_granted[..=index].iter().sum());
-    let ttls = ((0..TTL_BUCKETS - 1).map(bucket).collect(), grant_count, activity.ttl_sum_s as f64);
-    writer.cumulative_histogram("etcd_debugging_lease_ttl_total", "The TTLs of granted leases, in seconds.", &[], ttls);
+    let bucket_at = |index: usize| ((1u64 << index) as f64, activity.leases_granted[..=index].iter().sum());
+    let ttl_histogram = ((0..TTL_BUCKETS - 1).map(bucket_at).collect(), grant_count, activity.ttl_sum_s as f64);
+    writer.cumulative_histogram(
+        "etcd_debugging_lease_ttl_total",
+        "The TTLs of granted leases, in seconds.",
+        &[],
+        ttl_histogram,
+    );
 }
 
 /// Writes the pipeline's metrics. This server has no separate backend, so the backend commit duration is the time to apply a
-/// batch. The WAL write and fsync durations are equal because one call does both.
+/// batch. The WAL write and fsync durations are equal because every write to the log is a synced write.
 pub fn write_node(writer: &mut MetricsWriter, node: &NodeMetrics, scrape: &Scrape) {
     for name in ["etcd_disk_wal_fsync_duration_seconds", "etcd_disk_wal_write_duration_seconds"] {
         writer.etcd_histogram(name, "Time that a batch waits for this node's disk.", &node.disk_latency);
@@ -125,19 +130,24 @@ pub fn write_node(writer: &mut MetricsWriter, node: &NodeMetrics, scrape: &Scrap
         writer.cumulative_histogram(name, "Time that a checkpoint takes, beside the writes.", &[], durations);
     }
     let (totals, apply_latency) = ((node.totals)(), node.apply_latency.read());
-    let slow_applies = apply_latency.len() - apply_latency.count_between(0, 100_000_000);
+    let slow_apply_count = apply_latency.len() - apply_latency.count_between(0, 100_000_000);
     let is_receiving_state = totals.is_receiving_state.into();
     for (kind, name, help, value) in [
         (Kind::Gauge, "server_proposals_pending", "Pending writes.", totals.writes_pending),
         (Kind::Total, "server_proposals_failed_total", "Writes with an unknown outcome.", totals.writes_unknown),
         (Kind::Total, "server_read_indexes_failed_total", "Reads that no quorum confirmed.", totals.reads_failed),
-        (Kind::Total, "server_slow_apply_total", "Batches that waited more than 100 ms to be applied.", slow_applies),
+        (
+            Kind::Total,
+            "server_slow_apply_total",
+            "Batches that waited more than 100 ms to be applied.",
+            slow_apply_count,
+        ),
         (Kind::Gauge, "disk_wal_write_bytes_total", "Bytes of log that this node has applied.", totals.disk_bytes),
         (Kind::Gauge, "server_snapshot_apply_in_progress_total", "1 while a peer sends its state.", is_receiving_state),
     ] {
         writer.unprefixed(kind, &format!("etcd_{name}"), help, &[], value);
     }
-    ALWAYS_ZERO.iter().for_each(|(kind, name, help)| writer.unprefixed(*kind, name, help, &[], 0));
+    ALWAYS_ZERO_METRICS.iter().for_each(|(kind, name, help)| writer.unprefixed(*kind, name, help, &[], 0));
     scrape.nodes.iter().for_each(|id| write_peer(writer, node, scrape, *id));
 }
 

@@ -24,7 +24,7 @@ use crate::state::session::Session;
 const SIGNATURE_COST: usize = 64 << 10;
 
 /// Tokens are truncated to this length for a lookup. Every valid simple (non-JWT) token is shorter, so the realm still rejects a
-/// truncated one.
+/// truncated token.
 const TOKEN_MAX: usize = 128;
 /// The maximum size of a login request.
 const LOGIN_MAX: usize = 4 << 10;
@@ -39,16 +39,16 @@ pub fn to_realm_permission(permission: etcd::Permission) -> Option<Permission> {
     Some(Permission { key: permission.key, end: permission.range_end, kind: kind as u8 })
 }
 
-/// The user name and password in a request to log in, add a user or change a password. These requests all begin with the same two
-/// fields.
-fn credentials(message: &[u8]) -> RpcResult<(Vec<u8>, Vec<u8>)> {
+/// Parses the user name and password in a request to log in, add a user or change a password. These requests all begin with the
+/// same two fields.
+fn parse_credentials(message: &[u8]) -> RpcResult<(Vec<u8>, Vec<u8>)> {
     decode(message).map(|AuthenticateRequest { name, password }| (name.into(), password.into()))
 }
 
 /// Translates a request into the realm's operation. Returns `None` if a password must be hashed first.
 fn parse_auth_op(door: &Etcd, method: Method, message: &[u8]) -> RpcResult<Option<AuthOp>> {
-    let name = || decode(message).map(|AuthNameRequest { name }| name.into_bytes());
-    let role = || decode(message).map(|AuthRoleRequest { role }| role.into_bytes());
+    let decode_name = || decode(message).map(|AuthNameRequest { name }| name.into_bytes());
+    let decode_role = || decode(message).map(|AuthRoleRequest { role }| role.into_bytes());
     Ok(Some(match method {
         Method::AuthEnable => AuthOp::Enable { secret: door.config.secret },
         Method::AuthDisable => AuthOp::Disable,
@@ -67,9 +67,9 @@ fn parse_auth_op(door: &Etcd, method: Method, message: &[u8]) -> RpcResult<Optio
             }
             AuthOp::UserChangePassword { name: name.into(), hash: hashed_password.into() }
         }
-        Method::UserGet => AuthOp::UserGet { name: name()? },
+        Method::UserGet => AuthOp::UserGet { name: decode_name()? },
         Method::UserList => AuthOp::UserList,
-        Method::UserDelete => AuthOp::UserDelete { name: name()? },
+        Method::UserDelete => AuthOp::UserDelete { name: decode_name()? },
         Method::UserGrantRole => {
             let AuthUserGrantRoleRequest { user, role } = decode(message)?;
             AuthOp::UserGrant { name: user.into(), role: role.into() }
@@ -78,10 +78,10 @@ fn parse_auth_op(door: &Etcd, method: Method, message: &[u8]) -> RpcResult<Optio
             let AuthUserRevokeRoleRequest { name, role } = decode(message)?;
             AuthOp::UserRevoke { name: name.into(), role: role.into() }
         }
-        Method::RoleAdd => AuthOp::RoleAdd { name: name()? },
-        Method::RoleGet => AuthOp::RoleGet { name: role()? },
+        Method::RoleAdd => AuthOp::RoleAdd { name: decode_name()? },
+        Method::RoleGet => AuthOp::RoleGet { name: decode_role()? },
         Method::RoleList => AuthOp::RoleList,
-        Method::RoleDelete => AuthOp::RoleDelete { name: role()? },
+        Method::RoleDelete => AuthOp::RoleDelete { name: decode_role()? },
         Method::RoleGrantPermission => {
             let AuthRoleGrantPermissionRequest { name, perm } = decode(message)?;
             AuthOp::RoleGrant { name: name.into(), permission: perm.and_then(to_realm_permission) }
@@ -90,12 +90,12 @@ fn parse_auth_op(door: &Etcd, method: Method, message: &[u8]) -> RpcResult<Optio
             let AuthRoleRevokePermissionRequest { role, key, range_end } = decode(message)?;
             AuthOp::RoleRevoke { name: role.into(), key, end: range_end }
         }
-        Method::Authenticate => AuthOp::GetPasswordHash { name: credentials(message)?.0 },
+        Method::Authenticate => AuthOp::GetPasswordHash { name: parse_credentials(message)?.0 },
         _ => return Ok(None),
     }))
 }
 
-/// The operation whose permission a request needs.
+/// Returns the operation that the precheck tests in place of a request.
 pub(super) fn precheck_op(door: &Etcd, method: Method, message: &[u8]) -> RpcResult<AuthOp> {
     if method == Method::Authenticate && message.len() > LOGIN_MAX {
         return Err(TOO_LARGE);
@@ -145,7 +145,7 @@ impl Session {
         let Request { stream, method, message } = request;
         self.store_request(stream, message);
         let Some(op) = parse_auth_op(door, method, message)? else {
-            let (name, password) = credentials(message)?;
+            let (name, password) = parse_credentials(message)?;
             if name.is_empty() {
                 return Err(Status::UserEmpty.into());
             }
@@ -173,7 +173,7 @@ impl Session {
         }
         let Some(call) = self.call(stream) else { return };
         let (method, user) = (call.method, call.user);
-        let (Ok((name, _)), Some(hash)) = (credentials(&call.message), result) else {
+        let (Ok((name, _)), Some(hash)) = (parse_credentials(&call.message), result) else {
             return self.reject(cx, stream, &Status::AuthFailed.into());
         };
         if method == Method::Authenticate {
@@ -193,7 +193,7 @@ impl Session {
     /// Queues the comparison of the caller's password with the stored `hash`.
     pub(crate) fn on_stored_hash(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, hash: &[u8]) -> RpcResult {
         let Some(call) = self.call(stream) else { return Ok(()) };
-        let (_, password) = credentials(&call.message)?;
+        let (_, password) = parse_credentials(&call.message)?;
         if hash.is_empty() {
             let text = "auth: authentication failed, password was given for no password user";
             return Err(rpc_error(code::UNKNOWN, text));
@@ -232,10 +232,10 @@ fn to_text(bytes: &[u8]) -> String {
 /// Appends the response fields that follow the header.
 pub fn put_reply(out: &mut Vec<u8>, method: Method, mut body: &[u8]) {
     let header = None;
-    let mut names = || Vec::from_iter(std::iter::from_fn(|| take_string(&mut body).map(to_text)));
+    let mut take_names = || Vec::from_iter(std::iter::from_fn(|| take_string(&mut body).map(to_text)));
     match method {
-        Method::UserList => put_fields(out, &AuthUserListResponse { header, users: names() }),
-        Method::UserGet | Method::RoleList => put_fields(out, &AuthRoleListResponse { header, roles: names() }),
+        Method::UserList => put_fields(out, &AuthUserListResponse { header, users: take_names() }),
+        Method::UserGet | Method::RoleList => put_fields(out, &AuthRoleListResponse { header, roles: take_names() }),
         Method::RoleGet => {
             let permissions = std::iter::from_fn(|| {
                 let perm_type = (*body.split_off_first()?).into();

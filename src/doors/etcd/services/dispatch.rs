@@ -32,7 +32,7 @@ use crate::state::session::Session;
 
 /// The maximum size of a request that changes keys, in bytes.
 const REQUEST_MAX: usize = 3 << 19;
-/// The maximum number of running snapshots per connection. Each holds a copy of all leases and users.
+/// The maximum number of running snapshots per connection. Each snapshot holds a copy of all leases and users.
 const SNAPSHOTS_MAX: usize = 4;
 
 impl Session {
@@ -46,8 +46,8 @@ impl Session {
             Method::Put => {
                 let PutRef { key, value, lease, flags } = write::parse_put(message)?;
                 check_size(message)?;
-                let write = kv_write(cx.user);
-                door.relays.write(cx, &write, token, |out| ops::write_put(out, key, value, lease, flags));
+                let header = kv_write(cx.user);
+                door.relays.write(cx, &header, token, |out| ops::write_put(out, key, value, lease, flags));
             }
             Method::Range => {
                 let (key, end, mut options) = range::parse(message)?;
@@ -70,18 +70,18 @@ impl Session {
             Method::Txn => match write::parse_guarded(message) {
                 Some(guarded_put) => {
                     check_size(message)?;
-                    let update = WriteHeader { kind: ops::UPDATE, ..kv_write(cx.user) };
-                    door.relays.write(cx, &update, token, |out| guarded_put.write(out));
+                    let header = WriteHeader { kind: ops::UPDATE, ..kv_write(cx.user) };
+                    door.relays.write(cx, &header, token, |out| guarded_put.write(out));
                     phase = Phase::GuardedPut;
                 }
                 None => {
-                    let mut steps = 0;
-                    let txn = write::parse_txn(message, &mut steps);
-                    cx.spend(steps * quorate_base::work::COMMAND_COST);
+                    let mut step_count = 0;
+                    let txn = write::parse_txn(message, &mut step_count);
+                    cx.spend(step_count * quorate_base::work::COMMAND_COST);
                     let payload = write::encode(Op::Txn(txn?))?;
                     check_size(message)?;
-                    let write = kv_write(cx.user);
-                    door.relays.write(cx, &write, token, |out| out.extend_from_slice(&payload));
+                    let header = kv_write(cx.user);
+                    door.relays.write(cx, &header, token, |out| out.extend_from_slice(&payload));
                     self.store_request(stream, message);
                 }
             },
@@ -96,11 +96,11 @@ impl Session {
                 return Ok(());
             }
             Method::TimeToLive => {
-                // Write an empty command first. It advances the realm's clock, so the query reports the lease's current remaining
-                // time.
-                let write = cx.write(&kv_command(ops::RENEW), TOKEN_IGNORED | token, |_| {});
+                // Write an empty command first. The command advances the realm's clock, so the query reports the lease's current
+                // remaining time.
+                let write_sequence = cx.write(&kv_command(ops::RENEW), TOKEN_IGNORED | token, |_| {});
                 let query = lease_query(message, Vec::new()).encode();
-                cx.read_after(RealmId::Kv, write, token, |out| out.extend_from_slice(&query));
+                cx.read_after(RealmId::Kv, write_sequence, token, |out| out.extend_from_slice(&query));
                 self.store_request(stream, message);
             }
             Method::Leases => read(cx, Consistency::Linearizable, token, Query::Leases { after: 0 }),
@@ -213,7 +213,7 @@ impl Session {
             },
             Phase::Authorized if method == Method::MemberList => {
                 let members = cluster::members(cx.cluster_view(), door.config.peer_scheme(), ok_reply(bytes)?.body);
-                let header = Header::new(cx.cluster_view()).at(0);
+                let header = Header::new(cx.cluster_view()).to_message(0);
                 self.respond_with(cx, stream, &MemberListResponse { header, members });
                 Ok(())
             }
@@ -277,7 +277,7 @@ impl Session {
         }
     }
 
-    fn running_snapshots(&mut self, cx: &mut Cx<'_>) -> usize {
+    fn count_running_snapshots(&mut self, cx: &mut Cx<'_>) -> usize {
         let mut count = 0;
         for (_, call) in self.conn().server.calls_mut() {
             cx.spend(quorate_base::work::RECORD_COST / 8);
@@ -296,12 +296,12 @@ impl Session {
             return Ok(());
         }
         let (method, message) = (call.method, std::mem::take(&mut call.message));
-        let scan = match method {
+        let scan_phase = match method {
             Method::Hash => Phase::HistoryScan(HistoryScan::hash(view, 0)?.into()),
             Method::HashKv => {
                 Phase::HistoryScan(HistoryScan::hash(view, decode::<HashKvRequest>(&message)?.revision)?.into())
             }
-            Method::Snapshot if self.running_snapshots(cx) >= SNAPSHOTS_MAX => return Err(TOO_MANY_REQUESTS),
+            Method::Snapshot if self.count_running_snapshots(cx) >= SNAPSHOTS_MAX => return Err(TOO_MANY_REQUESTS),
             Method::Snapshot => Phase::HistoryScan(HistoryScan::snapshot(view, cx).into()),
             _ if method.is_member_change() => {
                 self.store_request(stream, &message);
@@ -322,11 +322,11 @@ impl Session {
                 Phase::RangeScan(RangeScan::new(view.clone(), key, end, options, cx.now, pass)?.into())
             }
         };
-        if let Phase::HistoryScan(_) = scan {
+        if let Phase::HistoryScan(_) = scan_phase {
             // Charge a whole turn, because a snapshot starts by copying all leases and users.
             cx.spend(quorate_base::work::TURN_BUDGET);
         }
-        self.schedule_scan(stream, scan);
+        self.schedule_scan(stream, scan_phase);
         self.set_alarm(cx);
         Ok(())
     }
@@ -342,7 +342,7 @@ impl Session {
             Status::Ok => {}
             Status::LeaseNotFound => {
                 let response = LeaseTimeToLiveResponse {
-                    header: header.at(reply.revision),
+                    header: header.to_message(reply.revision),
                     id: lease,
                     ttl: -1,
                     ..Default::default()
@@ -353,10 +353,10 @@ impl Session {
             status => return Err(status.into()),
         }
         let (fixed_fields, rest) = reply.body.split_first_chunk::<32>().ok_or(malformed_reply())?;
-        let [_, granted_s, remaining_ms, counts] =
+        let [_, granted_s, remaining_ms, packed_counts] =
             std::array::from_fn(|index| u64::from_le_bytes(fixed_fields.as_chunks().0[index]));
-        // The reply ends with the first key of the next page. The upper half of `counts` is the length of that key.
-        let next_key = &rest[rest.len().saturating_sub((counts >> 32) as usize)..];
+        // The reply ends with the first key of the next page. The upper half of `packed_counts` is the length of that key.
+        let next_key = &rest[rest.len().saturating_sub((packed_counts >> 32) as usize)..];
         let records = &rest[..rest.len() - next_key.len()];
         // Collect the keys by appending them to the stored request, under an unused field number.
         Record::decode_all(records).for_each(|record| put_field(&mut request, KEYS_FIELD, record.key));
@@ -386,9 +386,9 @@ impl Session {
             });
         }
         if reply.flags & reply_flag::PARTIAL != 0
-            && let Some(last) = leases.last()
+            && let Some(last_lease) = leases.last()
         {
-            read(cx, Consistency::Local, u64::from(stream), Query::Leases { after: u64::from_le_bytes(*last) });
+            read(cx, Consistency::Local, u64::from(stream), Query::Leases { after: u64::from_le_bytes(*last_lease) });
             return Ok(());
         }
         let (header, leases_bytes) = (Header::new(cx.cluster_view()), std::mem::take(&mut call.message));

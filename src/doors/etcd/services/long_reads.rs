@@ -1,7 +1,8 @@
 //! Ranges that are too large for one reply of the realm. They are scanned from a read view, at the client's pace.
 //!
-//! A response starts with its length, so the range is scanned twice: once to measure it and once to write it. Each turn scans
-//! only one part, which keeps other calls running and bounds the buffered output. The gateway needs no length, and scans once.
+//! A gRPC response starts with its length, so the range is scanned twice: once to measure the response and once to write it. Each
+//! turn scans only one part, which keeps other calls running and bounds the buffered output. The gateway needs no length, and
+//! scans once.
 
 use quorate_base::Nanos;
 use quorate_door::Cx;
@@ -27,9 +28,9 @@ const MESSAGE_SIZE_MAX: u64 = u32::MAX as u64;
 
 impl Session {
     /// Stores a range or history scan in its call, and queues the scan's next step.
-    pub(crate) fn schedule_scan(&mut self, stream: u32, scan: Phase) {
+    pub(crate) fn schedule_scan(&mut self, stream: u32, scan_phase: Phase) {
         if let Some(call) = self.call(stream) {
-            call.phase = scan;
+            call.phase = scan_phase;
             self.conn().ready_scans.push_back(stream);
         }
     }

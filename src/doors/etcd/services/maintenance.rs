@@ -33,8 +33,9 @@ fn to_bolt_change<'a>(key_change: &KeyChange<'a>) -> Change<'a> {
 
 /// Adds one slice of the history to a hash at `revision`. Returns true when the hash is complete.
 pub fn hash_slice(view: &ReadView, cursor: &mut HistoryCursor, hash: &mut HashKv, revision: u64) -> bool {
-    let add = |key_change: &KeyChange<'_>| hash.add(&to_bolt_change(key_change), || key_change.is_current_at(revision));
-    view.walk(cursor, &mut view.visit_budget(CHANGES_PER_TURN), add)
+    let add_change =
+        |key_change: &KeyChange<'_>| hash.add(&to_bolt_change(key_change), || key_change.is_current_at(revision));
+    view.walk(cursor, &mut view.visit_budget(CHANGES_PER_TURN), add_change)
 }
 
 impl Session {
@@ -49,18 +50,18 @@ impl Session {
                 }
                 HistoryPass::Hash(hash, revision)
             }
-            HistoryPass::Plan(mut export, mut plan) => {
-                if plan_slice(&view, &mut cursor, &mut plan) {
-                    plan_buckets(&mut plan, &export.trailing_buckets);
+            HistoryPass::Plan(mut export, mut planner) => {
+                if plan_slice(&view, &mut cursor, &mut planner) {
+                    plan_buckets(&mut planner, &export.trailing_buckets);
                     cursor.rewind();
-                    let layout = plan.finish();
+                    let layout = planner.finish();
                     export.remaining_bytes = layout.length();
                     let mut writer = Box::new(Writer::new(layout));
                     write_buckets(&mut writer, &std::mem::take(&mut export.leading_buckets));
                     writer.begin_bucket(records::KEY);
                     HistoryPass::Write(export, writer)
                 } else {
-                    HistoryPass::Plan(export, plan)
+                    HistoryPass::Plan(export, planner)
                 }
             }
             HistoryPass::Write(mut export, mut writer) => {
@@ -77,7 +78,7 @@ impl Session {
     }
 
     fn send_hash(&mut self, cx: &mut Cx<'_>, stream: u32, view: &ReadView, hash: HashKv, revision: u64) {
-        let header = Header::new(cx.cluster_view()).at(view.revision());
+        let header = Header::new(cx.cluster_view()).to_message(view.revision());
         let mut response = HashKvResponse { header, hash: hash.finish(), ..HashKvResponse::default() };
         if self.method(stream) == Some(Method::HashKv) {
             response.compact_revision = compact_revision(view).map_or(-1, |revision| revision as i64);
@@ -115,13 +116,13 @@ impl Session {
 }
 
 /// Adds one slice of the history to a snapshot's layout. Returns true after the last slice.
-fn plan_slice(view: &ReadView, cursor: &mut HistoryCursor, plan: &mut LayoutPlanner) -> bool {
+fn plan_slice(view: &ReadView, cursor: &mut HistoryCursor, planner: &mut LayoutPlanner) -> bool {
     let mut key = Vec::new();
     view.walk(cursor, &mut view.visit_budget(CHANGES_PER_TURN), |key_change| {
         let change = to_bolt_change(key_change);
         key.clear();
         change.put_key(&mut key);
-        plan.put(&key, change.value_len());
+        planner.put(&key, change.value_len());
     })
 }
 

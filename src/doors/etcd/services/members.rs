@@ -20,17 +20,17 @@ use crate::state::session::Session;
 /// How long a peer link must be up before the strict reconfiguration check counts the peer as healthy.
 const HEALTH_INTERVAL: Nanos = Nanos(5_000_000_000);
 
-/// Validates peer URLs and returns the address of the first.
+/// Validates peer URLs and returns the address in the first URL.
 fn parse_peer_address(urls: &[String]) -> RpcResult<String> {
     let mut addresses = urls.iter().map(|url| {
         let host = url.strip_prefix("http://").or(url.strip_prefix("https://"))?;
         base::Member::is_valid_address(host).then(|| host.to_owned())
     });
-    let first = addresses.next().flatten().ok_or(grpc::BAD_URLS)?;
+    let first_address = addresses.next().flatten().ok_or(grpc::BAD_URLS)?;
     if addresses.any(|address| address.is_none()) {
         return Err(grpc::BAD_URLS);
     }
-    Ok(first)
+    Ok(first_address)
 }
 
 /// Runs the checks that need no replicated state.
@@ -41,7 +41,7 @@ pub fn validate(method: Method, message: &[u8]) -> RpcResult {
     Ok(())
 }
 
-/// Picks an unused node id. Avoids the ids of removed members if possible, because their disks might come back.
+/// Picks an unused node id. Avoids the ids of removed members if possible, because such a member might restart with its old disk.
 fn unused_node_id(cluster_view: &ClusterView, announcements: &[u8]) -> Option<NodeId> {
     let is_member = |node: &NodeId| cluster_view.members.iter().any(|member| member.node == *node);
     let is_known =
@@ -115,7 +115,7 @@ fn keeps_majority(
         MemberChange::Add { .. } => voter_count == 1 || 2 * healthy_count > voter_count + 1,
         MemberChange::Remove { node } if voters().any(|voter| voter == *node) => {
             let is_down = *node != cluster_view.node_id && link_uptime(*node).is_none();
-            // Let the removal of the last member through: the leader rejects it with a clearer error.
+            // Allow the removal of the last member here, because the leader rejects it with a clearer error.
             is_down || voter_count == 1 || 2 * healthy_count.saturating_sub(1) > voter_count - 1
         }
         _ => true,
@@ -156,12 +156,12 @@ impl Session {
         outcome: ChangeOutcome,
     ) -> RpcResult {
         let Some(call) = self.call(stream) else { return Ok(()) };
-        let Phase::MemberChange(pending) = std::mem::replace(&mut call.phase, Phase::Pending) else {
+        let Phase::MemberChange(pending_change) = std::mem::replace(&mut call.phase, Phase::Pending) else {
             return Ok(());
         };
         match outcome {
             ChangeOutcome::Done => {}
-            ChangeOutcome::Unknown if matches!(pending.change, MemberChange::TransferLeadership { .. }) => {
+            ChangeOutcome::Unknown if matches!(pending_change.change, MemberChange::TransferLeadership { .. }) => {
                 return Err(grpc::LEADER_TRANSFER_TIMEOUT);
             }
             ChangeOutcome::Unknown => return Err(grpc::TIMED_OUT),
@@ -176,11 +176,11 @@ impl Session {
             }
             ChangeOutcome::CannotLead => return Err(grpc::BAD_TRANSFEREE),
         }
-        let PendingChange { change, announcements } = *pending;
+        let PendingChange { change, announcements } = *pending_change;
         let mut cluster_view = cx.cluster_view().clone();
         apply(&mut cluster_view.members, &change);
         let members = cluster::members(&cluster_view, door.config.peer_scheme(), &announcements);
-        let header = Header::new(&cluster_view).at(0);
+        let header = Header::new(&cluster_view).to_message(0);
         match change {
             MemberChange::TransferLeadership { .. } => self.respond_with(cx, stream, &EmptyResponse { header }),
             MemberChange::Add { node, .. } => {
@@ -214,9 +214,9 @@ mod tests {
 
     #[test]
     fn strict_check_counts_only_healthy_links() {
-        let member = |node| Member { node: NodeId(node), is_voter: node < 4, address: String::new() };
+        let new_member = |node| Member { node: NodeId(node), is_voter: node < 4, address: String::new() };
         let cluster_view =
-            ClusterView { node_id: NodeId(1), members: (1..=4).map(member).collect(), ..ClusterView::default() };
+            ClusterView { node_id: NodeId(1), members: (1..=4).map(new_member).collect(), ..ClusterView::default() };
         let add = MemberChange::Add { node: NodeId(5), address: String::new(), is_voter: false };
         let remove = |node| MemberChange::Remove { node: NodeId(node) };
         let changes = [add, remove(1), remove(2), remove(3), remove(4)];
@@ -233,12 +233,12 @@ mod tests {
 
     #[test]
     fn a_new_member_never_reuses_a_node_id() {
-        let member = |node| Member { node: NodeId(node), is_voter: true, address: String::new() };
-        let cluster_view = ClusterView { members: vec![member(1), member(2)], ..ClusterView::default() };
+        let new_member = |node| Member { node: NodeId(node), is_voter: true, address: String::new() };
+        let cluster_view = ClusterView { members: vec![new_member(1), new_member(2)], ..ClusterView::default() };
         let mut announcements = Vec::new();
         assert_eq!(unused_node_id(&cluster_view, &announcements), Some(NodeId(3)));
         Announcement { node: NodeId(3), text: b"x" }.write(&mut announcements);
-        // Node 3 was removed, and its disk may come back.
+        // Node 3 was removed, but might restart with its old disk.
         assert_eq!(unused_node_id(&cluster_view, &announcements), Some(NodeId(4)));
     }
 }

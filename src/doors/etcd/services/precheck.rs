@@ -1,8 +1,8 @@
 //! Checks the permission for a call before the call writes to the log.
 //!
 //! This precheck costs a linearizable read, and keeps unauthorized callers from filling the log. A user who may write at least
-//! one key could fill the log anyway. After one precheck, such a user's writes on that connection therefore skip it, until a call
-//! is denied or a user or role changes.
+//! one key could fill the log anyway. After one precheck, such a user's writes on that connection therefore skip the precheck,
+//! until a call is denied or a user or role changes.
 
 use quorate_base::Nanos;
 use quorate_door::{Cx, WriteHeader};
@@ -21,7 +21,7 @@ use crate::state::call::{Phase, Request};
 use crate::state::edge::Etcd;
 use crate::state::session::Session;
 
-/// The kind and the payload of the command whose permission a request needs.
+/// Builds the command that the precheck tests in place of a request. Returns the command's kind and payload.
 fn build_command(door: &Etcd, method: Method, message: &[u8]) -> RpcResult<(u8, Vec<u8>)> {
     validate(method, message)?;
     let payload = match method {
@@ -34,7 +34,7 @@ fn build_command(door: &Etcd, method: Method, message: &[u8]) -> RpcResult<(u8, 
         Method::DeleteRange => write::encode_command(RequestOp::DELETE_RANGE, message)?,
         Method::Compact => Op::Compact { revision: 0 }.encode(),
         Method::Revoke => Op::Revoke { lease: number_in(message, LeaseId::ID) }.encode(),
-        Method::Grant | Method::TimeToLive => Vec::new(), // Any user may call these.
+        Method::Grant | Method::TimeToLive => Vec::new(), // Any user may call these methods.
         Method::Alarm | Method::Downgrade => return Ok((ops::MAINTAIN, status::parse(method, message)?.encode())),
         _ if method.is_auth_method() => return Ok((ops::AUTH, auth::precheck_op(door, method, message)?.encode())),
         _ => write::encode(recipes::first_write(method, message)?)?,
@@ -43,19 +43,19 @@ fn build_command(door: &Etcd, method: Method, message: &[u8]) -> RpcResult<(u8, 
 }
 
 fn precheck_renewal(cx: &mut Cx<'_>, stream: u32, lease: u64) {
-    let write = WriteHeader { kind: ops::RENEW, ..kv_write(cx.user) };
-    cx.precheck(&write, TOKEN_PRECHECK | u64::from(stream), &lease.to_le_bytes());
+    let header = WriteHeader { kind: ops::RENEW, ..kv_write(cx.user) };
+    cx.precheck(&header, TOKEN_PRECHECK | u64::from(stream), &lease.to_le_bytes());
 }
 
 impl Session {
     /// Whether `cx.user` may write to keys and leases without a precheck.
     #[inline]
     fn can_skip_precheck(&mut self, cx: &Cx<'_>) -> bool {
-        let revision = cx.cluster_view().live.auth_revision.read();
-        revision == 0 || self.conn().verified_writer == Some((cx.user, revision))
+        let auth_revision = cx.cluster_view().live.auth_revision.read();
+        auth_revision == 0 || self.conn().verified_writer == Some((cx.user, auth_revision))
     }
 
-    /// Executes a request for `cx.user`, after a precheck if it needs one.
+    /// Executes a request for `cx.user`, after a precheck if necessary.
     #[inline]
     pub(crate) fn check_and_execute(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, request: Request<'_>) -> RpcResult {
         use Method::*;
@@ -85,7 +85,7 @@ impl Session {
         Ok(())
     }
 
-    /// Adds a renewal to the next batch, after a precheck if it needs one. A stream's renewals stay in order.
+    /// Adds a renewal to the next batch, after a precheck if necessary. A stream's renewals stay in order.
     pub(crate) fn renew(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, lease: u64) {
         let can_skip = self.can_skip_precheck(cx);
         let Some(call) = self.call(stream) else { return };
@@ -119,8 +119,8 @@ impl Session {
         }
         while let Some(lease) = call.unchecked_renewals.pop_front() {
             door.renewals.push(cx.conn, stream, lease, cx.user);
-            if !can_skip && let Some(&next) = call.unchecked_renewals.front() {
-                precheck_renewal(cx, stream, next);
+            if !can_skip && let Some(&next_lease) = call.unchecked_renewals.front() {
+                precheck_renewal(cx, stream, next_lease);
                 break;
             }
         }

@@ -62,7 +62,7 @@ pub(super) fn first_write(method: Method, message: &[u8]) -> RpcResult<Op> {
         }
         _ => match parse(method, message)? {
             Recipe { lease: 0, .. } => Op::Grant(Grant { lease: 0, ttl_s: LOCK_TTL_S }),
-            mut recipe => recipe.create_key()?,
+            mut recipe => recipe.create_key_txn()?,
         },
     })
 }
@@ -103,7 +103,8 @@ impl Session {
         Ok(())
     }
 
-    /// Handles one page of contender keys. After the last page, watches the caller's predecessor, or responds if there is none.
+    /// Handles one page of contender keys. After the last page, watches the caller's predecessor, or responds if the caller has
+    /// no predecessor.
     pub(crate) fn on_contenders(
         &mut self,
         door: &mut Etcd,
@@ -119,8 +120,8 @@ impl Session {
             return self.on_leader(door, cx, stream, recipe, reply, &result);
         }
         for record in Record::decode_all(result.bytes) {
-            recipe.found_own_key |= record.create_revision == recipe.create_revision && record.key == recipe.key;
-            let is_newest = recipe.predecessor.as_ref().is_none_or(|(create, _)| record.create_revision > *create);
+            recipe.has_found_own_key |= record.create_revision == recipe.create_revision && record.key == recipe.key;
+            let is_newest = recipe.predecessor.as_ref().is_none_or(|(revision, _)| record.create_revision > *revision);
             if record.create_revision < recipe.create_revision && is_newest {
                 recipe.predecessor = Some((record.create_revision, record.key.to_vec()));
             }
@@ -133,14 +134,14 @@ impl Session {
         if std::mem::take(&mut recipe.watch_number) != 0 {
             self.cancel_watches(door, stream);
         }
-        if !std::mem::take(&mut recipe.found_own_key) {
+        if !std::mem::take(&mut recipe.has_found_own_key) {
             return Err(rpc_error(code::UNKNOWN, "mutex: session is expired"));
         }
         if let Some((_, key)) = recipe.predecessor.take() {
             recipe.watch_number = self.open_internal_watch(door, cx, stream, (&key, &[]), reply.revision);
             return self.wait_for_watch(stream, recipe);
         }
-        let header = Header::new(cx.cluster_view()).at(reply.revision);
+        let header = Header::new(cx.cluster_view()).to_message(reply.revision);
         let Recipe { name, key, create_revision, lease, .. } = *recipe;
         if method == Method::Lock {
             self.respond_with(cx, stream, &LockResponse { header, key });
@@ -164,12 +165,12 @@ impl Session {
         let is_observe = self.method(stream) == Some(Method::Observe);
         let scan =
             recipe.leader_scan.take().unwrap_or(LeaderScan { revision: reply.revision, ..LeaderScan::default() });
-        let oldest = Record::decode_all(&scan.oldest)
+        let oldest_record = Record::decode_all(&scan.oldest)
             .chain(Record::decode_all(result.bytes))
             .min_by_key(|record| record.create_revision);
         if reply.flags & reply_flag::PARTIAL != 0 {
             let mut oldest_bytes = Vec::new();
-            oldest.inspect(|record| record.write(true, &mut oldest_bytes));
+            oldest_record.inspect(|record| record.write(true, &mut oldest_bytes));
             recipe.leader_scan = Some(LeaderScan { oldest: oldest_bytes, ..scan });
             read_contenders(cx, stream, &recipe, Consistency::Local, Some(result.next_key));
             self.set_phase(stream, Phase::Recipe(recipe));
@@ -181,14 +182,14 @@ impl Session {
             put_record(out, LeaderResponse::KV, leader);
         };
         if !is_observe {
-            let leader = oldest.ok_or(rpc_error(code::UNKNOWN, "election: no leader"))?;
+            let leader = oldest_record.ok_or(rpc_error(code::UNKNOWN, "election: no leader"))?;
             self.respond(cx, stream, |out| put_leader(out, &leader));
             return Ok(());
         }
-        if let Some(leader) = oldest
-            && (leader.key, leader.mod_revision) != (&recipe.last_sent.0, recipe.last_sent.1)
+        if let Some(leader) = oldest_record
+            && (leader.key, leader.mod_revision) != (&recipe.last_sent_leader.0, recipe.last_sent_leader.1)
         {
-            recipe.last_sent = (leader.key.to_vec(), leader.mod_revision);
+            recipe.last_sent_leader = (leader.key.to_vec(), leader.mod_revision);
             self.send_message(cx, stream, |out| put_leader(out, &leader));
         }
         if recipe.watch_number == 0 {
@@ -212,13 +213,14 @@ impl Session {
 }
 
 impl Recipe {
-    /// Returns the write that creates the caller's key, unless the key for this lease already exists.
-    fn create_key(&mut self) -> RpcResult<Op> {
+    /// Derives the caller's key from its lease. Returns a transaction that creates the key if it is absent, and reads the key
+    /// otherwise.
+    fn create_key_txn(&mut self) -> RpcResult<Op> {
         self.key = [&self.name[..], format!("/{:x}", self.lease).as_bytes()].concat();
         self.step = RecipeStep::CreatingKey;
         check_key(&self.key)?;
-        let get = Step::Range(ops::Range { key: self.key.clone(), ..ops::Range::default() });
-        Ok(txn_if_created_at(&self.key, 0, vec![self.put_step()], vec![get]))
+        let get_step = Step::Range(ops::Range { key: self.key.clone(), ..ops::Range::default() });
+        Ok(txn_if_created_at(&self.key, 0, vec![self.put_step()], vec![get_step]))
     }
 }
 
@@ -233,7 +235,7 @@ impl Etcd {
         } else if recipe.lease == 0 {
             propose(cx, u64::from(stream), first_write(method, message)?)?;
         } else {
-            let payload = write::encode(recipe.create_key()?)?;
+            let payload = write::encode(recipe.create_key_txn()?)?;
             self.last_pending_key_id = self.last_pending_key_id.wrapping_add(1);
             let token = TOKEN_RECIPE_KEY | u64::from(self.last_pending_key_id);
             cx.write_for_door::<Session>(&kv_write(cx.user), token, |out| out.extend_from_slice(&payload));

@@ -23,25 +23,25 @@ pub fn propose_storage_policy(cx: &mut Cx<'_>, policy: StoragePolicy) {
     propose_maintenance(cx, ops::INTERNAL_USER, 0, &MaintenanceOp::SetPolicy(policy));
 }
 
-pub fn propose_maintenance(cx: &mut Cx<'_>, user: u32, token: u64, request: &MaintenanceOp) {
-    let (write, payload) = (WriteHeader { principal: user, ..kv_command(ops::MAINTAIN) }, request.encode());
-    cx.write(&write, token, |out| out.extend_from_slice(&payload));
+pub fn propose_maintenance(cx: &mut Cx<'_>, user: u32, token: u64, op: &MaintenanceOp) {
+    let (header, payload) = (WriteHeader { principal: user, ..kv_command(ops::MAINTAIN) }, op.encode());
+    cx.write(&header, token, |out| out.extend_from_slice(&payload));
 }
 
 /// Translates an `AlarmRequest` or a `DowngradeRequest` into the realm's operation.
 pub fn parse(method: Method, message: &[u8]) -> RpcResult<MaintenanceOp> {
-    let unknown_action = |_| rpc_error(code::UNKNOWN, "etcdserver: unknown method");
+    let unknown_action_error = |_| rpc_error(code::UNKNOWN, "etcdserver: unknown method");
     if method == Method::Alarm {
         let AlarmRequest { action, member_id: member, alarm } = decode(message)?;
         let kind = alarm as u64;
-        return Ok(match AlarmAction::try_from(action).map_err(unknown_action)? {
+        return Ok(match AlarmAction::try_from(action).map_err(unknown_action_error)? {
             AlarmAction::Get => MaintenanceOp::ListAlarms { kind },
             AlarmAction::Activate => MaintenanceOp::RaiseAlarm(Alarm { kind, member }),
             AlarmAction::Deactivate => MaintenanceOp::ClearAlarm(Alarm { kind, member }),
         });
     }
     let DowngradeRequest { action, version } = decode(message)?;
-    let action = DowngradeAction::try_from(action).map_err(unknown_action)?;
+    let action = DowngradeAction::try_from(action).map_err(unknown_action_error)?;
     if action == DowngradeAction::Cancel {
         return Ok(MaintenanceOp::Downgrade { minor: 0, validate_only: false });
     }
@@ -55,10 +55,10 @@ pub fn parse(method: Method, message: &[u8]) -> RpcResult<MaintenanceOp> {
 
 /// Parses the major and minor version from `3.6`, or from `3.6.0` with an optional suffix.
 fn parse_version(text: &str) -> Option<(u64, u64)> {
-    let numbers = text.split(['-', '+']).next()?;
-    let parts: Vec<u64> = numbers.split('.').map(|number| number.parse().ok()).collect::<Option<_>>()?;
+    let version_core = text.split(['-', '+']).next()?;
+    let parts: Vec<u64> = version_core.split('.').map(|number| number.parse().ok()).collect::<Option<_>>()?;
     match parts[..] {
-        [major, minor] if numbers == text => Some((major, minor)),
+        [major, minor] if version_core == text => Some((major, minor)),
         [major, minor, _] => Some((major, minor)),
         _ => None,
     }
@@ -82,7 +82,7 @@ impl Session {
         let totals = Totals::new(reply.body);
         let cluster_view = cx.cluster_view();
         let header = Header::new(cluster_view);
-        let [size, quota, downgrade] =
+        let [size, quota, downgrade_minor] =
             [Totals::DB_SIZE, Totals::QUOTA, Totals::DOWNGRADE_MINOR].map(|index| totals.word(index));
         let size = size.max(1); // etcdctl divides by the size.
         let is_learner =
@@ -94,12 +94,12 @@ impl Session {
             let member_prefix = if member == 0 { String::new() } else { format!("memberID:{member} ") };
             errors.push(format!("{member_prefix}alarm:{name}"));
         }
-        let downgrade_info = match downgrade {
+        let downgrade_info = match downgrade_minor {
             0 => DowngradeInfo::default(),
             minor => DowngradeInfo { enabled: true, target_version: format!("3.{minor}.0") },
         };
         let response = StatusResponse {
-            header: header.at(reply.revision),
+            header: header.to_message(reply.revision),
             version: VERSION.into(),
             db_size: size,
             leader,

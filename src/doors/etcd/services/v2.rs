@@ -24,7 +24,7 @@ fn v2_write(kind: u8) -> WriteHeader {
     WriteHeader { realm: RealmId::V2, ..kv_command(kind) }
 }
 
-fn member_name(cluster_view: &ClusterView, node: NodeId) -> String {
+fn member_id_text(cluster_view: &ClusterView, node: NodeId) -> String {
     format!("{:x}", member_id(Header::new(cluster_view).cluster, node.0))
 }
 
@@ -86,14 +86,14 @@ impl Session {
                 let is_leader = leader == Some(local_id);
                 let stats = json!({
                     "name": door.config.name.clone().unwrap_or_else(|| format!("node-{local_id}")),
-                    "id": member_name(cluster_view, local_id),
+                    "id": member_id_text(cluster_view, local_id),
                     "state": if is_leader { "StateLeader" } else { "StateFollower" },
-                    "leaderInfo": { "leader": leader.map(|leader| member_name(cluster_view, leader)).unwrap_or_default() },
+                    "leaderInfo": { "leader": leader.map(|leader| member_id_text(cluster_view, leader)).unwrap_or_default() },
                 });
                 self.respond_http(cx, stream, 200, JSON, &stats.to_string());
             }
             "/v2/stats/leader" if leader == Some(local_id) => {
-                let stats = json!({ "leader": member_name(cluster_view, local_id), "followers": {} });
+                let stats = json!({ "leader": member_id_text(cluster_view, local_id), "followers": {} });
                 self.respond_http(cx, stream, 200, JSON, &stats.to_string());
             }
             "/v2/stats/leader" => self.respond_http(cx, stream, 403, JSON, "{\"message\":\"not current leader\"}\n"),
@@ -131,8 +131,8 @@ impl Session {
             KeyRequest::Get { flags, .. } if reply.flags & reply_flag::NEEDS_CLOCK != 0 => {
                 *flags |= flag::AFTER_CLOCK;
                 let query = request.query(0).expect("a read has a query");
-                let write = cx.write(&v2_write(kind::CLOCK), TOKEN_IGNORED, |_| {});
-                cx.read_after(RealmId::V2, write, TOKEN_V2_API | u64::from(stream), |out| query.encode(out));
+                let write_sequence = cx.write(&v2_write(kind::CLOCK), TOKEN_IGNORED, |_| {});
+                cx.read_after(RealmId::V2, write_sequence, TOKEN_V2_API | u64::from(stream), |out| query.encode(out));
             }
             KeyRequest::Wait { .. } => self.on_event(door, cx, stream, &reply, event),
             request => {
@@ -151,8 +151,8 @@ impl Session {
         let Some(v2) = self.v2_request(stream) else { return };
         let waiter = v2.waiter(cx.conn, stream);
         let Some(KeyRequest::Wait { wait_index, is_stream, .. }) = &mut v2.request else { return };
-        let next = event.map_or(reply.revision, |event| event.index()) + 1;
-        *wait_index = next.max(*wait_index);
+        let next_index = event.map_or(reply.revision, |event| event.index()) + 1;
+        *wait_index = next_index.max(*wait_index);
         let is_finished = !*is_stream && event.is_some() || reply.flags & reply_flag::ERROR != 0;
         if v2.watch_start_index.is_none() {
             v2.watch_start_index = Some(reply.revision + 1);
@@ -191,7 +191,7 @@ impl Session {
     fn send_v2_info(&mut self, door: &Etcd, cx: &mut Cx<'_>, stream: u32, path: &str, reply: &Reply<'_>) {
         let cluster_view = cx.cluster_view();
         let members = v2_response::members(cluster_view, door.config.peer_scheme(), reply.body);
-        let leader = cluster_view.leader.map(|leader| member_name(cluster_view, leader));
+        let leader = cluster_view.leader.map(|leader| member_id_text(cluster_view, leader));
         match path {
             "/v2/machines" => {
                 let urls = members.iter().flat_map(|member| member["clientURLs"].as_array().into_iter().flatten());
@@ -219,7 +219,7 @@ impl Session {
 
 /// The headers of a response to a key request.
 fn index_headers(cx: &Cx<'_>, index: u64) -> Vec<ExtraHeader> {
-    let (applied, term) = (cx.applied().0, cx.cluster_view().epoch.0);
-    let numbers = [("X-Etcd-Index", index), ("X-Raft-Index", applied), ("X-Raft-Term", term)];
-    numbers.into_iter().map(|(name, number)| (name, number.to_string())).chain([cluster_header(cx)]).collect()
+    let (applied_index, term) = (cx.applied().0, cx.cluster_view().epoch.0);
+    let index_fields = [("X-Etcd-Index", index), ("X-Raft-Index", applied_index), ("X-Raft-Term", term)];
+    index_fields.into_iter().map(|(name, number)| (name, number.to_string())).chain([cluster_header(cx)]).collect()
 }

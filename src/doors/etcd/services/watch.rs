@@ -63,7 +63,7 @@ impl Session {
             }
             Some((etcd::WatchRequest::CANCEL, cancel)) => {
                 let id = number_in(cancel.bytes(), WatchCancelRequest::WATCH_ID) as i64;
-                if let Some(&number) = self.conn().watches.ids.get(&(stream, id)) {
+                if let Some(&number) = self.conn().watches.numbers_by_id.get(&(stream, id)) {
                     self.drop_watch(number);
                     door.watches.cancel(self, number);
                     self.defer(cx, DeferredResponse::Canceled { stream, id, created: false, reason: "".into() });
@@ -85,7 +85,7 @@ impl Session {
             "etcdserver: mvcc: required revision has been compacted"
         } else if !end.is_empty() && end != [0] && key >= end {
             "mvcc: watcher range is empty"
-        } else if watch.id != 0 && watches.ids.contains_key(&(stream, watch.id)) {
+        } else if watch.id != 0 && watches.numbers_by_id.contains_key(&(stream, watch.id)) {
             "mvcc: duplicate watch ID provided on the WatchStream"
         } else if key.len() > KEY_MAX {
             "etcdserver: request is too large"
@@ -98,7 +98,7 @@ impl Session {
         if watch.id == 0 {
             let Connection { server, watches, .. } = self.conn();
             let Some(call) = server.call_mut(stream) else { return };
-            while watches.ids.contains_key(&(stream, call.next_watch_id)) {
+            while watches.numbers_by_id.contains_key(&(stream, call.next_watch_id)) {
                 call.next_watch_id += 1;
             }
             watch.id = call.next_watch_id;
@@ -137,7 +137,7 @@ impl Session {
         let watches = &mut self.conn().watches;
         watches.last_number += 1;
         let number = watches.last_number;
-        watches.ids.insert((watch.stream, watch.id), number);
+        watches.numbers_by_id.insert((watch.stream, watch.id), number);
         watches.by_number.insert(number, watch);
         if !door.watches.open(self, cx, number, request, Consistency::Local) {
             self.drop_watch(number);
@@ -151,7 +151,7 @@ impl Session {
         let watches = &mut self.conn().watches;
         let watch = watches.by_number.remove(&number)?;
         watches.buffered_bytes -= watch.buffered_events.capacity();
-        watches.ids.remove(&(watch.stream, watch.id));
+        watches.numbers_by_id.remove(&(watch.stream, watch.id));
         Some(watch)
     }
 
@@ -162,14 +162,14 @@ impl Session {
 
     /// Cancels all watches of a stream.
     pub(crate) fn cancel_watches(&mut self, door: &mut Etcd, stream: u32) {
-        for number in Vec::from_iter(self.conn().watches.numbers(stream)) {
+        for number in Vec::from_iter(self.conn().watches.watch_numbers(stream)) {
             self.drop_watch(number);
             door.watches.cancel(self, number);
         }
     }
 
     /// Starts the periodic progress notifications if they are due.
-    pub(crate) fn on_tick(&mut self, door: &Etcd, cx: &mut Cx<'_>) {
+    pub(crate) fn on_progress_tick(&mut self, door: &Etcd, cx: &mut Cx<'_>) {
         let watches = &mut self.conn().watches;
         if watches.deadline() > cx.now {
             return;
@@ -208,9 +208,9 @@ impl Session {
                     // of them must therefore have caught up before the response is sent.
                     let watches = &self.conn().watches;
                     let is_covered = |number: &u64| *number <= last_number || watches.by_number[number].is_created;
-                    let numbers: Vec<u64> = watches.numbers(stream).filter(is_covered).collect();
+                    let watch_numbers: Vec<u64> = watches.watch_numbers(stream).filter(is_covered).collect();
                     let is_live = |number: &u64| door.watches.is_live(&self.watch_set, *number, revision);
-                    if !numbers.is_empty() && numbers.iter().all(is_live) {
+                    if !watch_numbers.is_empty() && watch_numbers.iter().all(is_live) {
                         self.send_watch_response(cx, stream, revision, -1, |_| {});
                     }
                 }
@@ -262,8 +262,8 @@ impl Session {
         if watch.is_internal {
             return self.wake_recipe(cx, stream);
         }
-        let mut count = 0;
-        let mut rest = events.inspect(|_| count += 1).peekable();
+        let mut event_count = 0;
+        let mut rest = events.inspect(|_| event_count += 1).peekable();
         while rest.peek().is_some() {
             self.send_watch_response(cx, stream, revision, id, |out| {
                 let start = out.len();
@@ -277,7 +277,7 @@ impl Session {
                 put_number(out, WatchResponse::FRAGMENT, u64::from(has_more));
             });
         }
-        self.conn().metrics.events.add(count);
+        self.conn().metrics.events.add(event_count);
     }
 }
 
@@ -331,10 +331,10 @@ impl Watcher for Session {
     /// only that stream.
     fn is_full(&mut self, cx: &mut Cx<'_>, number: u64) -> bool {
         let conn = self.conn();
-        let stream = || conn.watches.by_number.get(&number).map_or(0, |watch| watch.stream);
+        let watch_stream = || conn.watches.by_number.get(&number).map_or(0, |watch| watch.stream);
         cx.out_len() > UNSENT_BYTES_MAX
             || conn.server.unsent_bytes() > UNSENT_BYTES_MAX
-                && conn.server.stream_unsent_bytes(stream()) > UNSENT_BYTES_MAX
+                && conn.server.stream_unsent_bytes(watch_stream()) > UNSENT_BYTES_MAX
     }
 
     fn encode(event: &Record<'_>, prev_kv: Option<&Record<'_>>, out: &mut Vec<u8>) -> usize {

@@ -40,11 +40,12 @@ pub(crate) struct Call {
     pub is_half_closed: bool,
     /// The number of lease renewals on a keep-alive stream that await a response.
     pub pending_renewals: u32,
-    /// The lease ids of the renewals that wait for a permission check. Only the check of the first is in progress.
+    /// The lease ids of the renewals that wait for a permission check. Only the first renewal's check is in progress.
     pub unchecked_renewals: VecDeque<u64>,
     /// The next watch id to assign on a watch stream.
     pub next_watch_id: i64,
-    /// Buffers a partly received message. Later holds the complete request if the response depends on it.
+    /// The part of a message that has arrived so far. While the call runs, the field holds the complete request if the response
+    /// depends on it.
     pub message: Vec<u8>,
     pub phase: Phase,
     /// The job that the call has queued for the password thread.
@@ -78,7 +79,7 @@ pub(crate) enum Phase {
     MemberChange(Box<PendingChange>),
 }
 
-/// The key to delete if this call ends without success.
+/// Returns the lock or election key that must be deleted if the call fails or is cancelled.
 pub fn orphaned_key(call: &Call) -> Option<OrphanedKey> {
     match &call.phase {
         Phase::Recipe(recipe) if recipe.is_creator => {

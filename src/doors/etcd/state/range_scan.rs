@@ -21,7 +21,7 @@ const VIEW_STALL_TIMEOUT: Nanos = Nanos(1_000_000_000);
 /// The state of a long range response.
 #[derive(Debug)]
 pub struct RangeScan {
-    /// `None` if the read view was released because the client stopped reading, or because all records are sorted.
+    /// The read view, or `None` if it was released because the client stopped reading, or because all records are sorted.
     pub view: Option<Arc<ReadView>>,
     /// The store's revision when the range started.
     pub revision: u64,
@@ -45,7 +45,7 @@ pub struct RangeScan {
     pub tail: Vec<u8>,
     /// The sorted records, if the request asks for an order other than by key. `is_sorting` is true while they are being
     /// collected; `pass` begins afterwards.
-    sorted: SortedRecords,
+    sorted_records: SortedRecords,
     pub is_sorting: bool,
 }
 
@@ -63,9 +63,9 @@ pub enum Pass {
 }
 
 impl RangeScan {
-    /// The bytes that the scan holds, without its read view.
+    /// The memory that the scan uses, in bytes, excluding its read view.
     pub fn memory_bytes(&self) -> usize {
-        size_of::<RangeScan>() + self.key.len() + self.end.len() + self.sorted.memory_bytes()
+        size_of::<RangeScan>() + self.key.len() + self.end.len() + self.sorted_records.memory_bytes()
     }
 
     pub fn new(
@@ -94,7 +94,7 @@ impl RangeScan {
             has_more: false,
             encoded_len: 0,
             tail: Vec::new(),
-            sorted: SortedRecords::default(),
+            sorted_records: SortedRecords::default(),
             is_sorting: !options.is_key_order(),
         })
     }
@@ -127,31 +127,31 @@ impl RangeScan {
         let Some(view) = self.view.clone() else { return false };
         let limit = if self.is_sorting { u64::MAX } else { self.options.records_max() };
         let (is_count_only, is_write_pass) = (self.options.count_only, self.pass == Pass::Write);
-        let mut bytes = 0;
-        // `overflow_key` is where the output filled up. From `count_from` on, records are only counted.
-        let (mut overflow_key, mut count_from, mut budget) = (None, None, view.visit_budget(RECORDS_PER_TURN));
+        let mut emitted_bytes = 0;
+        // `overflow_key` is the key at which the output filled up. From `count_start_key` on, records are only counted.
+        let (mut overflow_key, mut count_start_key, mut budget) = (None, None, view.visit_budget(RECORDS_PER_TURN));
         let (is_descending, has_filters) = (self.params.flags & flag::DESCEND != 0, self.params.has_filters());
         let range = remaining_range(&self.key, &self.end, is_descending, self.resume_key.as_deref());
         let mut next_key = view.scan(range, &self.params, &mut budget, |record, is_match| {
             let is_included = is_match && !is_count_only && self.returned_count < limit;
-            if is_included && bytes >= bytes_max {
+            if is_included && emitted_bytes >= bytes_max {
                 overflow_key = Some(continuation_key(record.key, is_descending));
                 return false;
             }
             self.has_more |= is_match && !is_included;
             if !is_included && !has_filters {
-                count_from = Some(continuation_key(record.key, is_descending));
+                count_start_key = Some(continuation_key(record.key, is_descending));
                 return false;
             }
             self.count += 1;
             if is_included {
-                bytes += emit(record);
+                emitted_bytes += emit(record);
                 self.returned_count += 1;
             }
             !(is_write_pass && self.returned_count == limit) // The `Measure` pass has already counted the rest.
         });
-        if let Some(count_from) = count_from {
-            let range = remaining_range(&self.key, &self.end, is_descending, Some(&count_from));
+        if let Some(count_start_key) = count_start_key {
+            let range = remaining_range(&self.key, &self.end, is_descending, Some(&count_start_key));
             let (count, resume_key) = view.count(range, &self.params, &mut budget);
             self.count += count;
             next_key = resume_key;
@@ -160,35 +160,36 @@ impl RangeScan {
         self.resume_key.is_none()
     }
 
-    /// Scans the next part of the range and adds its records to `sorted`.
+    /// Scans the next part of the range and adds its records to `sorted_records`.
     pub fn sort_part(&mut self) {
-        let (options, mut sorted, mut kv_bytes) = (self.options, std::mem::take(&mut self.sorted), Vec::new());
+        let (options, mut sorted_records, mut kv_bytes) =
+            (self.options, std::mem::take(&mut self.sorted_records), Vec::new());
         let is_last = self.scan_part(quorate_base::work::TURN_BUDGET, |record| {
             kv_bytes.clear();
             options.put_kv(&mut kv_bytes, record);
-            sorted.add(&options, record, &kv_bytes)
+            sorted_records.add(&options, record, &kv_bytes)
         });
         if is_last {
             self.is_sorting = false;
             self.view = None;
             self.returned_count = 0;
-            self.encoded_len = sorted.encoded_len as u64;
-            self.has_more = sorted.added_count > options.records_max();
+            self.encoded_len = sorted_records.encoded_len as u64;
+            self.has_more = sorted_records.added_count > options.records_max();
         }
-        self.sorted = sorted;
+        self.sorted_records = sorted_records;
     }
 
-    /// Encodes about `UNSENT_BYTES_MAX` bytes of records. Also returns whether they were the last.
+    /// Encodes about `UNSENT_BYTES_MAX` bytes of records. Also returns whether this part is the last.
     pub fn encode_part(&mut self) -> (Vec<u8>, bool) {
         let (options, mut part) = (self.options, Vec::new());
         if !options.is_key_order() {
             while part.len() < UNSENT_BYTES_MAX
-                && let Some(record) = self.sorted.pop(options.is_descending())
+                && let Some(record) = self.sorted_records.pop(options.is_descending())
             {
                 part.extend_from_slice(&record);
                 self.returned_count += 1;
             }
-            return (part, self.sorted.is_empty());
+            return (part, self.sorted_records.is_empty());
         }
         let is_last = self.scan_part(UNSENT_BYTES_MAX, |record| {
             let start_len = part.len();

@@ -1,6 +1,6 @@
 //! The state of lock and election calls, and the keys that they create.
 //!
-//! A client may disconnect before its key is written, so the door receives the outcome of that write instead of the session. The
+//! A client may disconnect before its key is written, so the outcome of that write goes to the door and not to the session. The
 //! door continues the call, or deletes the key if the call has ended. It deletes only a key that the call created, and uses the
 //! caller's permissions.
 
@@ -21,13 +21,13 @@ pub struct Recipe {
     /// Whether this call created the key, and so must delete it on failure.
     pub is_creator: bool,
     pub step: RecipeStep,
-    /// The number of the internal watch, or 0 if there is none.
+    /// The number of the internal watch, or 0 if the call has no watch.
     pub watch_number: u64,
     /// The create revision and key of the caller's closest predecessor that the current scan has found.
     pub predecessor: Option<(u64, Vec<u8>)>,
-    pub found_own_key: bool,
+    pub has_found_own_key: bool,
     /// The leader's key and mod revision that were last sent to an observer.
-    pub last_sent: (Vec<u8>, u64),
+    pub last_sent_leader: (Vec<u8>, u64),
     pub leader_scan: Option<LeaderScan>,
 }
 
@@ -38,7 +38,7 @@ pub struct LeaderScan {
     pub revision: u64,
     /// The encoded record of the oldest candidate so far.
     pub oldest: Vec<u8>,
-    /// A candidate has changed since the first page, so an observer needs another scan.
+    /// Whether a candidate has changed since the first page. An observer then needs another scan.
     pub is_stale: bool,
 }
 

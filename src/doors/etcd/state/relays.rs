@@ -18,14 +18,14 @@ const TASK_BYTES: usize = 2 << 10;
 /// The receiver of a request's result.
 #[derive(Clone, Copy, Debug)]
 pub struct Caller {
-    /// `None` for the door's own writes.
+    /// The caller's connection, or `None` for the door's own writes.
     pub conn: Option<ConnId>,
     pub token: u64,
 }
 
 #[derive(Default)]
 pub struct Relays {
-    /// `None` if this node is not configured for a move.
+    /// The channels to the mover, or `None` if this node is not configured for a move.
     pub mover: Option<Arc<MoverChannels>>,
     edge_index: u8,
     /// Encoded `ForwardedRequest`s and their callers, by request id.
@@ -76,18 +76,18 @@ impl Relays {
 
     /// Proposes a write, or forwards it directly to the mover if the realm would only return it for forwarding.
     #[inline]
-    pub fn write(&mut self, cx: &mut Cx<'_>, write: &WriteHeader, token: u64, payload: impl FnOnce(&mut Vec<u8>)) {
+    pub fn write(&mut self, cx: &mut Cx<'_>, header: &WriteHeader, token: u64, payload: impl FnOnce(&mut Vec<u8>)) {
         if self.mover.as_ref().is_some_and(|mover| mover.is_direct()) && self.has_capacity() {
             let mut request = Vec::new();
-            ForwardedRequest { kind: write.kind, is_auth_enabled: false, user: write.principal, payload: &[] }
+            ForwardedRequest { kind: header.kind, is_auth_enabled: false, user: header.principal, payload: &[] }
                 .write(&mut request);
             let start = request.len();
             payload(&mut request);
             if !self.forward(Caller { conn: Some(cx.conn), token }, &request) {
-                cx.write(write, token, |out| out.extend_from_slice(&request[start..]));
+                cx.write(header, token, |out| out.extend_from_slice(&request[start..]));
             }
         } else {
-            cx.write(write, token, payload);
+            cx.write(header, token, payload);
         }
     }
 
@@ -108,7 +108,7 @@ impl Relays {
         self.inbox.pop_front()
     }
 
-    /// Counts a read. Returns true if its response should be verified against the source cluster.
+    /// Counts a read. Returns true if the read's response should be verified against the source cluster.
     #[inline]
     pub fn should_sample(&mut self) -> bool {
         let sample_interval = self.mover.as_ref().map_or(0, |mover| mover.sample_interval());
@@ -124,12 +124,12 @@ mod tests {
     #[test]
     fn all_edges_share_the_relay_budget() {
         let (mover, budget) = (Arc::new(MoverChannels::new(2, || ())), Budget::new(1 << 20));
-        let [mut first, mut second] =
+        let [mut first_relays, mut second_relays] =
             [0, 1].map(|edge_index| Relays::new(edge_index, Some(mover.clone()), budget.clone()));
         let (caller, mut request) = (Caller { conn: None, token: 0 }, Vec::new());
         ForwardedRequest { kind: 1, is_auth_enabled: false, user: 0, payload: &[0; 100_000] }.write(&mut request);
-        assert!(first.forward(caller, &request) && !second.forward(caller, &request));
-        first.take(1);
-        assert!(second.forward(caller, &request));
+        assert!(first_relays.forward(caller, &request) && !second_relays.forward(caller, &request));
+        first_relays.take(1);
+        assert!(second_relays.forward(caller, &request));
     }
 }

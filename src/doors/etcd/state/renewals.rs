@@ -1,7 +1,8 @@
 //! Batches lease renewals and replicates them through the log.
 //!
-//! Because renewals are in the log, every later leader knows each acknowledged renewal, and a deposed leader cannot acknowledge
-//! one. The edge collects renewals for a short interval and proposes them together. An idle edge proposes a renewal immediately.
+//! Because renewals are in the log, every later leader knows each acknowledged renewal, and a deposed leader cannot acknowledge a
+//! renewal. The edge collects renewals for a short interval and proposes them together. An idle edge proposes a renewal
+//! immediately.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +30,7 @@ pub struct RenewalBatcher {
     pub next_batch: Vec<Renewal>,
     /// The renewals of each in-flight command, by token.
     pub pending_batches: BTreeMap<u64, Vec<Renewal>>,
-    token: u32,
+    last_token: u32,
     /// The earliest time for the next command.
     next_flush_at: Nanos,
 }
@@ -45,21 +46,21 @@ impl RenewalBatcher {
         self.next_batch.extend(self.pending_batches.remove(&token).unwrap_or_default());
     }
 
-    /// When the next command is due.
+    /// The time at which the next command is due.
     pub fn deadline(&self) -> Nanos {
         if self.next_batch.is_empty() { Nanos::MAX } else { self.next_flush_at }
     }
 
     pub fn flush(&mut self, cx: &mut Cx<'_>) {
         for batch in std::mem::take(&mut self.next_batch).chunks(BATCH_MAX) {
-            self.token = self.token.wrapping_add(1);
-            cx.write(&kv_command(ops::RENEW), self.token.into(), |out| {
+            self.last_token = self.last_token.wrapping_add(1);
+            cx.write(&kv_command(ops::RENEW), self.last_token.into(), |out| {
                 for Renewal { lease, user, .. } in batch {
                     out.extend_from_slice(&lease.to_le_bytes());
                     out.extend_from_slice(&u64::from(*user).to_le_bytes());
                 }
             });
-            self.pending_batches.insert(self.token.into(), batch.to_vec());
+            self.pending_batches.insert(self.last_token.into(), batch.to_vec());
         }
         self.next_flush_at = cx.now.plus(BATCH_INTERVAL);
     }

@@ -31,7 +31,8 @@ pub struct Session {
 
 /// The state of a connection whose protocol is known.
 pub(crate) struct Connection {
-    /// Set for HTTP/1.1. Its requests also get streams in `server`, but these never appear on the wire.
+    /// The HTTP/1.1 state, or `None` for HTTP/2. Each HTTP/1.1 request also gets a stream in `server`, but that stream never
+    /// appears on the wire.
     pub http1: Option<Http1>,
     pub server: Server<Call>,
     /// The streams that carry plain HTTP instead of gRPC.
@@ -40,7 +41,8 @@ pub(crate) struct Connection {
     pub last_http1_stream: u32,
     /// Streams that wait for an admission permit, or for their client to read its output.
     pub parked_streams: VecDeque<u32>,
-    /// Set when a request that cannot be parked has run without an admission permit. Input pauses until a permit is available.
+    /// Whether a request that cannot be parked has run without an admission permit. Input then pauses until a permit is
+    /// available.
     pub needs_permit: bool,
     /// The user whose writes skip the permission check before the log, and the auth revision at which that user last passed the
     /// check.
@@ -94,7 +96,7 @@ impl Session {
         cx.set_alarm(if conn.ready_scans.is_empty() { conn.next_timeout.min(conn.watches.deadline()) } else { cx.now });
     }
 
-    /// Stores the request in its call, because building the response needs it.
+    /// Stores the request in its call, because the response is built from the request.
     pub(crate) fn store_request(&mut self, stream: u32, message: &[u8]) {
         if let Some(call) = self.call(stream) {
             call.message = message.to_vec();
@@ -136,7 +138,7 @@ impl Connection {
         }
     }
 
-    /// Whether the stream counts as a gRPC call. Probes and other pages do not.
+    /// Whether the stream counts as a gRPC call. Probes and other pages do not count.
     pub fn is_grpc_call(&self, stream: u32) -> bool {
         self.http_streams.get(&stream).is_none_or(HttpStream::is_call)
     }

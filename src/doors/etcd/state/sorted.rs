@@ -1,4 +1,4 @@
-//! Sorts the records of a long range while they are scanned, so that no turn handles all of them.
+//! Sorts the records of a long range while they are scanned, so that no single turn has to sort all records.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ pub struct SortedRecords {
     records: BTreeMap<SortKey, Box<[u8]>>,
     /// The number of records that were added, including those beyond the limit.
     pub added_count: u64,
-    /// The bytes of the records, and of their sort keys.
+    /// The total size of the encoded records. `key_bytes` is the total size of their sort keys.
     pub encoded_len: usize,
     key_bytes: usize,
 }
@@ -32,7 +32,8 @@ impl SortedRecords {
         self.records.is_empty()
     }
 
-    /// Adds a record, and drops the last one if the limit is exceeded. Returns the bytes that it has copied.
+    /// Adds a record. If the request's limit is then exceeded, drops the record that sorts last. Returns the number of bytes that
+    /// the new entry uses.
     pub fn add(&mut self, options: &RangeOptions, record: &Record<'_>, kv_bytes: &[u8]) -> usize {
         let (number, bytes) = options.sort_key(record);
         let sequence = if options.is_descending() { !self.added_count } else { self.added_count };

@@ -11,14 +11,14 @@ use crate::state::renewals::Renewal;
 use crate::state::session::{Connection, Session};
 use crate::state::watches::{DeferredResponse, WatchState};
 
-/// An estimate for the buffers of a hash or a snapshot.
+/// The estimated size of the buffers of a hash or a snapshot.
 const SCAN_BYTES: usize = 64 << 10;
 
 impl Session {
-    pub fn holds_revoked_view(&mut self, revoked: &RevokedViews) -> bool {
+    pub fn holds_revoked_view(&mut self, revoked_views: &RevokedViews) -> bool {
         self.conn.iter_mut().flat_map(|conn| conn.server.calls_mut()).any(|(_, call)| match &call.phase {
-            Phase::RangeScan(scan) => scan.view.as_ref().is_some_and(|view| revoked.contains(view)),
-            Phase::HistoryScan(scan) => revoked.contains(&scan.view),
+            Phase::RangeScan(scan) => scan.view.as_ref().is_some_and(|view| revoked_views.contains(view)),
+            Phase::HistoryScan(scan) => revoked_views.contains(&scan.view),
             _ => false,
         })
     }
@@ -28,15 +28,15 @@ impl Session {
         else {
             return Usage::default();
         };
-        let calls = server.memory_usage(|stream, call| {
+        let call_usage = server.memory_usage(|stream, call| {
             let memory = call_memory(call);
             MemoryUsage { input: memory.input + http_streams.get(&stream).map_or(0, http_memory), ..memory }
         });
         Usage {
-            requests: calls.input
+            requests: call_usage.input
                 + http1.as_ref().map_or(0, Http1::memory_bytes)
                 + parked_streams.capacity() * size_of::<u32>(),
-            responses: calls.output
+            responses: call_usage.output
                 + watches.buffered_bytes
                 + watches.deferred_responses.capacity() * size_of::<DeferredResponse>(),
             // Each watch has entries in two B-trees, whose nodes may be half empty.
@@ -48,8 +48,8 @@ impl Session {
 
 fn call_memory(call: &Call) -> MemoryUsage {
     // A queued password job holds a copy of the password, so count the request twice.
-    let copies = 1 + usize::from(call.job.is_some());
-    let input = copies * call.message.capacity()
+    let copy_count = 1 + usize::from(call.job.is_some());
+    let input = copy_count * call.message.capacity()
         + call.token.as_ref().map_or(0, Vec::capacity)
         + call.unchecked_renewals.capacity() * size_of::<u64>()
         + call.pending_renewals as usize * 2 * size_of::<Renewal>();
@@ -66,7 +66,7 @@ fn call_memory(call: &Call) -> MemoryUsage {
 }
 
 fn http_memory(stream: &HttpStream) -> usize {
-    let headers: usize = stream.headers.iter().map(|header| size_of_val(header) + header.1.len()).sum();
-    let route = if let Route::V2(v2) = &stream.route { v2.memory_bytes() } else { 0 };
-    2 * size_of::<HttpStream>() + stream.body.capacity() + headers + route
+    let header_bytes: usize = stream.headers.iter().map(|header| size_of_val(header) + header.1.len()).sum();
+    let route_bytes = if let Route::V2(v2) = &stream.route { v2.memory_bytes() } else { 0 };
+    2 * size_of::<HttpStream>() + stream.body.capacity() + header_bytes + route_bytes
 }

@@ -7,9 +7,9 @@ use quorate_base::{Identity, Nanos};
 
 /// How long the user of a token or certificate stays cached.
 pub const USER_CACHE_TTL: Nanos = Nanos(30_000_000_000);
-/// How long a token without a user stays cached. This is short because authentication may be enabled at any time.
+/// How long a token without a user stays cached. The time is short because authentication may be enabled at any time.
 const ANONYMOUS_CACHE_TTL: Nanos = Nanos(1_000_000_000);
-const CACHED_MAX: usize = 10_000;
+const CACHED_TOKENS_MAX: usize = 10_000;
 const CACHED_BYTES_MAX: usize = 4 << 20;
 
 /// A cache from tokens to their users.
@@ -25,7 +25,7 @@ impl TokenCache {
     }
 
     pub fn insert(&mut self, token: Vec<u8>, user: u32, now: Nanos, ttl: Nanos) {
-        if self.users.len() >= CACHED_MAX || self.bytes >= CACHED_BYTES_MAX {
+        if self.users.len() >= CACHED_TOKENS_MAX || self.bytes >= CACHED_BYTES_MAX {
             *self = TokenCache::default();
         }
         self.bytes += token.len();
@@ -63,10 +63,10 @@ impl IdleTokens {
         let is_valid = !self.has_expired(token, age, now);
         if is_valid {
             let mut expiries = self.expiries.lock().expect("the lock is not poisoned");
-            if expiries.len() >= CACHED_MAX {
+            if expiries.len() >= CACHED_TOKENS_MAX {
                 // Evict the older half. Clients whose tokens are evicted must log in again.
-                let mut times: Vec<Nanos> = expiries.values().copied().collect();
-                let median = *times.select_nth_unstable(CACHED_MAX / 2).1;
+                let mut expiry_times: Vec<Nanos> = expiries.values().copied().collect();
+                let median = *expiry_times.select_nth_unstable(CACHED_TOKENS_MAX / 2).1;
                 expiries.retain(|_, expiry| *expiry > median);
             }
             expiries.insert(token.to_vec(), now.plus(self.ttl).plus(self.cache_ttl()));

@@ -1,7 +1,7 @@
 //! The waiting v2 watches of one edge, by path.
 //!
-//! This module delivers no events. A woken watch queries the realm for its next event, and waits again if there is none. Replies
-//! and changes arrive in apply order, so no event is lost in between.
+//! This module delivers no events. A woken watch queries the realm for its next event, and waits again if the realm has no such
+//! event. Replies and changes arrive in apply order, so no event is lost in between.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Included};
@@ -15,7 +15,7 @@ pub type Waiter = (Vec<u8>, bool, ConnId, u32);
 #[derive(Default)]
 pub struct V2Waiters {
     waiters: BTreeSet<Waiter>,
-    /// The ranges of waiters to wake. Each excludes its start and includes its end.
+    /// The ranges of waiters to wake. Each range excludes its start and includes its end.
     wake_ranges: VecDeque<(Waiter, Waiter)>,
 }
 
@@ -75,9 +75,9 @@ impl V2Waiters {
                 continue;
             };
             self.waiters.remove(&waiter);
-            let stream = (waiter.2, waiter.3);
+            let conn_and_stream = (waiter.2, waiter.3);
             *from = waiter; // The same change must not wake a watch that registers again.
-            return Some(stream);
+            return Some(conn_and_stream);
         }
     }
 }

@@ -9,14 +9,14 @@ use quorate_wire::etcd::FilterType;
 /// The watches of one connection.
 #[derive(Debug, Default)]
 pub(crate) struct WatchTable {
-    /// The watches, by their number within the connection.
+    /// The watches, by watch number. The door assigns these numbers, which are unique within the connection.
     pub by_number: BTreeMap<u64, WatchState>,
     /// Watch numbers, by stream and watch id.
-    pub ids: BTreeMap<(u32, i64), u64>,
+    pub numbers_by_id: BTreeMap<(u32, i64), u64>,
     pub last_number: u64,
     /// The memory of `WatchState::buffered_events` in all watches.
     pub buffered_bytes: usize,
-    /// The time of the next progress notification, or 0 if no watch wants one.
+    /// The time of the next progress notification, or 0 if no watch has asked for notifications.
     pub next_progress_at: Nanos,
     /// Responses that wait for a read of the current revision. The queue keeps them in order with each other and with events.
     pub deferred_responses: VecDeque<DeferredResponse>,
@@ -26,8 +26,8 @@ pub(crate) struct WatchTable {
 pub enum DeferredResponse {
     /// A watch was cancelled or rejected.
     Canceled { stream: u32, id: i64, created: bool, reason: Cow<'static, str> },
-    /// A progress response. It is sent only if the stream's watches are up to date: those numbered up to `last_number`, and those
-    /// confirmed since.
+    /// A progress response. It is sent only if the stream's watches are up to date: the watches numbered up to `last_number`, and
+    /// the watches confirmed since.
     Progress { stream: u32, last_number: u64 },
 }
 
@@ -54,9 +54,9 @@ impl WatchTable {
         if self.next_progress_at == Nanos(0) { Nanos::MAX } else { self.next_progress_at }
     }
 
-    /// The numbers of a stream's watches.
-    pub fn numbers(&self, stream: u32) -> impl Iterator<Item = u64> {
-        self.ids.range((stream, i64::MIN)..=(stream, i64::MAX)).map(|(_, number)| *number)
+    /// Returns the watch number of each watch on a stream.
+    pub fn watch_numbers(&self, stream: u32) -> impl Iterator<Item = u64> {
+        self.numbers_by_id.range((stream, i64::MIN)..=(stream, i64::MAX)).map(|(_, number)| *number)
     }
 }
 

@@ -72,8 +72,8 @@ fn equal_names_on_two_hosts_are_two_services() {
     world.client_address = "10.0.0.7:1".parse().unwrap();
     let remote_conn = connect(&mut world, 2);
     for (conn, port) in [(local_conn, 1), (remote_conn, 2)] {
-        let web = format!(r#"{{"Name":"web","Port":{port},"Check":{{"TTL":"10s","Status":"passing"}}}}"#);
-        put(&mut world, conn, "service/register", &web);
+        let service_json = format!(r#"{{"Name":"web","Port":{port},"Check":{{"TTL":"10s","Status":"passing"}}}}"#);
+        put(&mut world, conn, "service/register", &service_json);
     }
     let rows = parse_json(&call(&mut world, local_conn, "GET /v1/catalog/service/web", "").1);
     assert_eq!((&rows[0]["Node"], &rows[1]["Node"]), (&"ip-10-0-0-7".into(), &"node-1".into()));
@@ -89,10 +89,10 @@ fn equal_names_on_two_hosts_are_two_services() {
 #[test]
 fn local_health_is_the_worst_status() {
     let (mut world, conn) = setup();
-    let web =
+    let service_json =
         |id: &str, status: &str| format!(r#"{{"Name":"web","ID":"{id}","Check":{{"TTL":"10s","Status":"{status}"}}}}"#);
-    put(&mut world, conn, "service/register", &web("w1", "passing"));
-    put(&mut world, conn, "service/register", &web("w2", "warning"));
+    put(&mut world, conn, "service/register", &service_json("w1", "passing"));
+    put(&mut world, conn, "service/register", &service_json("w2", "warning"));
     assert_eq!(get(&mut world, conn, "health/service/id/w1?format=text"), (200, "passing".into()));
     let (status, rows) = get(&mut world, conn, "health/service/name/web");
     assert_eq!((status, rows.as_array().unwrap().len()), (429, 2));
@@ -110,8 +110,8 @@ fn a_blocking_service_query_returns_when_the_service_changes() {
     let mut world = world();
     let [writer, reader] = [1, 2].map(|slot| connect(&mut world, slot));
     put(&mut world, writer, "service/register", r#"{"Name":"web","Port":1}"#);
-    let (_, web) = get(&mut world, reader, "service/web");
-    let hash = web["ContentHash"].as_str().unwrap();
+    let (_, service_json) = get(&mut world, reader, "service/web");
+    let hash = service_json["ContentHash"].as_str().unwrap();
     send_get(&mut world, reader, &format!("/v1/agent/service/web?hash={hash}"));
     put(&mut world, writer, "service/register", r#"{"Name":"other"}"#);
     assert_eq!(receive(&mut world, reader), "");
@@ -130,8 +130,8 @@ fn invalid_check_is_rejected_with_reason() {
         (r#"{"Name":"c","DockerContainerID":"x","Args":["a"],"Interval":"1s"}"#, 500, "Docker checks are not"),
         (r#"{"Name":"c","OSService":"x","Interval":"1s"}"#, 500, "checks of OS services are not"),
     ] {
-        let (actual, text, _) = call(&mut world, conn, "PUT /v1/agent/check/register", body);
-        assert!(actual == status && text.starts_with(error), "{body}: {actual} {text}");
+        let (actual_status, text, _) = call(&mut world, conn, "PUT /v1/agent/check/register", body);
+        assert!(actual_status == status && text.starts_with(error), "{body}: {actual_status} {text}");
     }
     put(&mut world, conn, "check/register", r#"{"Name":"c","TCP":"a:1","Interval":"1s"}"#);
     let (status, text, _) = call(&mut world, conn, "PUT /v1/agent/check/pass/c", "");
@@ -141,12 +141,12 @@ fn invalid_check_is_rejected_with_reason() {
 #[test]
 fn the_log_is_streamed_as_it_is_written() {
     let (mut world, conn) = setup();
-    let line = |level, text: &str| recent_log::push(LogLine { level, time: "now".into(), text: text.into() });
-    line(Level::WARN, "a house burns");
+    let push_line = |level, text: &str| recent_log::push(LogLine { level, time: "now".into(), text: text.into() });
+    push_line(Level::WARN, "a house burns");
     send_get(&mut world, conn, "/v1/agent/monitor?loglevel=warn");
     assert!(receive(&mut world, conn).ends_with("Transfer-Encoding: chunked\r\n\r\n"));
-    line(Level::INFO, "a bird sings");
-    line(Level::WARN, "a tree falls");
+    push_line(Level::INFO, "a bird sings");
+    push_line(Level::WARN, "a tree falls");
     world.now.0 += SECOND;
     let output = receive(&mut world, conn);
     assert!(output.contains("now [WARN]  agent: a tree falls\n"), "{output}");
@@ -165,8 +165,8 @@ fn metrics_are_streamed_periodically() {
     world.now.0 += 9 * SECOND;
     assert_eq!(receive(&mut world, conn), "");
     world.now.0 += SECOND;
-    let next = receive(&mut world, conn);
-    let (length, body) = next.split_once("\r\n").unwrap();
+    let next_chunk = receive(&mut world, conn);
+    let (length, body) = next_chunk.split_once("\r\n").unwrap();
     assert_eq!(usize::from_str_radix(length, 16).unwrap() + 2, body.len());
     assert!(serde_json::from_str::<Value>(body).unwrap()["Gauges"].is_array());
     let other_conn = connect(&mut world, 2);
@@ -195,8 +195,8 @@ fn the_tokens_of_a_service_and_its_sidecar_are_not_kept() {
     for sidecar in ["SidecarService", "sidecar_service"] {
         let check = r#"{"HTTP":"http://a","Interval":"10s","Header":{"Authorization":["secret"]}}"#;
         let sidecar = format!(r#"{{"{sidecar}":{{"Token":"secret","Check":{check}}}}}"#);
-        let web = format!(r#"{{"Name":"web","Token":"secret","Check":{check},"Connect":{sidecar}}}"#);
-        put(&mut world, conn, "service/register", &web);
+        let service_json = format!(r#"{{"Name":"web","Token":"secret","Check":{check},"Connect":{sidecar}}}"#);
+        put(&mut world, conn, "service/register", &service_json);
         for path in [
             "agent/services",
             "agent/service/web",

@@ -10,13 +10,13 @@ use quorate_wire::tar;
 
 use super::*;
 
-fn run(world: &mut World) {
+fn run_rounds(world: &mut World) {
     world.run_rounds(60);
 }
 
 fn save(world: &mut World, conn: ConnId) -> Vec<u8> {
     world.send_bytes(conn, b"GET /v1/snapshot HTTP/1.0\r\n\r\n");
-    run(world);
+    run_rounds(world);
     let response = world.take_bytes(conn);
     let body_start = response.windows(4).position(|part| part == b"\r\n\r\n").expect("a head") + 4;
     response[body_start..].to_vec()
@@ -31,7 +31,7 @@ fn restore(world: &mut World, conn: ConnId, archive: &[u8]) -> (u16, String, u64
     send_restore_head(world, conn, archive);
     for part in archive.chunks(1_000) {
         world.send_bytes(conn, part);
-        run(world);
+        run_rounds(world);
     }
     parse(&receive(world, conn))
 }
@@ -42,9 +42,9 @@ fn a_snapshot_restores_all_data_in_another_cluster_and_keeps_its_servers() {
     let session = call(&mut source, conn, "PUT /v1/session/create", r#"{"TTL":"30s"}"#).1[7..43].to_string();
     call(&mut source, conn, "PUT /v1/kv/a/1?flags=3", "one");
     call(&mut source, conn, &format!("PUT /v1/kv/a/lock?acquire={session}"), "mine");
-    let web = r#"{"Node":"n","Address":"10.0.0.9","NodeMeta":{"x":"y"},"Service":{"Service":"web","Port":80},
+    let registration = r#"{"Node":"n","Address":"10.0.0.9","NodeMeta":{"x":"y"},"Service":{"Service":"web","Port":80},
         "Check":{"CheckID":"c","ServiceID":"web","Status":"passing","Definition":{"Interval":"10s","HTTP":"http://x"}}}"#;
-    assert_eq!(call(&mut source, conn, "PUT /v1/catalog/register", web).1, "true");
+    assert_eq!(call(&mut source, conn, "PUT /v1/catalog/register", registration).1, "true");
     call(&mut source, conn, "POST /v1/query", r#"{"Name":"q","Service":{"Service":"web"}}"#);
     let paths = ["/v1/kv/?recurse", "/v1/health/service/web", "/v1/query", "/v1/session/list", "/v1/coordinate/nodes"];
     let responses = paths.map(|path| call(&mut source, conn, &format!("GET {path}"), "").1);
@@ -68,20 +68,20 @@ fn a_snapshot_restores_all_data_in_another_cluster_and_keeps_its_servers() {
 #[test]
 fn the_name_of_a_former_server_can_be_reused() {
     let (mut world, conn) = setup();
-    let node = |id: u8, extra_fields: &str| {
+    let node_json = |id: u8, extra_fields: &str| {
         format!(
             r#"{{"Node":"old","Address":"10.0.0.{id}","ID":"00000000-0000-0000-0000-00000000000{id}"{extra_fields}}}"#
         )
     };
-    let server = r#","Service":{"Service":"consul"},"Check":{"CheckID":"serfHealth","Status":"passing"}"#;
-    assert_eq!(call(&mut world, conn, "PUT /v1/catalog/register", &node(1, server)).1, "true");
-    let (_, error, _) = call(&mut world, conn, "PUT /v1/catalog/register", &node(2, ""));
+    let server_fields = r#","Service":{"Service":"consul"},"Check":{"CheckID":"serfHealth","Status":"passing"}"#;
+    assert_eq!(call(&mut world, conn, "PUT /v1/catalog/register", &node_json(1, server_fields)).1, "true");
+    let (_, error, _) = call(&mut world, conn, "PUT /v1/catalog/register", &node_json(2, ""));
     assert!(error.contains("is reserved by node"), "{error}");
     let archive = save(&mut world, conn);
 
     let (mut world, conn) = setup();
     assert_eq!(restore(&mut world, conn, &archive).0, 200);
-    assert_eq!(call(&mut world, conn, "PUT /v1/catalog/register", &node(2, "")).1, "true");
+    assert_eq!(call(&mut world, conn, "PUT /v1/catalog/register", &node_json(2, "")).1, "true");
 }
 
 #[test]
@@ -136,7 +136,7 @@ fn a_stalled_snapshot_upload_is_aborted_and_discarded() {
         call(&mut world, conn, &format!("PUT /v1/kv/{key}"), &value);
     }
     let archive = save(&mut world, conn);
-    let staged_count =
+    let count_staged_records =
         |world: &World| world.machine().catalog_view(&[QUERY_STATE]).table(TableId::RestoreStaging).len();
     let start_upload = |world: &mut World| {
         let conn = connect(world, 2);
@@ -147,44 +147,44 @@ fn a_stalled_snapshot_upload_is_aborted_and_discarded() {
     let conn = start_upload(&mut world);
     for part in archive.chunks(70 << 10) {
         world.send_bytes(conn, part);
-        run(&mut world);
+        run_rounds(&mut world);
         world.now.0 += 25 * SECOND;
-        run(&mut world);
+        run_rounds(&mut world);
     }
     assert_eq!(parse(&receive(&mut world, conn)).0, 200);
     world.disconnect(conn);
 
     let conn = start_upload(&mut world);
     world.send_bytes(conn, &archive[..300 << 10]);
-    run(&mut world);
-    assert!(staged_count(&world) > 0);
+    run_rounds(&mut world);
+    assert!(count_staged_records(&world) > 0);
     for byte in &archive[300 << 10..][..5] {
         world.now.0 += 15 * SECOND;
         world.send_bytes(conn, &[*byte]);
-        run(&mut world);
+        run_rounds(&mut world);
     }
     assert_eq!(parse(&receive(&mut world, conn)).0, 408);
-    assert!(world.net.closed.contains(&conn) && staged_count(&world) == 0);
+    assert!(world.net.closed.contains(&conn) && count_staged_records(&world) == 0);
     world.disconnect(conn);
 
     let conn = start_upload(&mut world);
     world.send_bytes(conn, &archive[..300 << 10]);
-    run(&mut world);
-    assert!(staged_count(&world) > 0);
+    run_rounds(&mut world);
+    assert!(count_staged_records(&world) > 0);
     world.disconnect(conn);
-    run(&mut world);
-    assert_eq!(staged_count(&world), 0, "a disconnect discards the staged records");
+    run_rounds(&mut world);
+    assert_eq!(count_staged_records(&world), 0, "a disconnect discards the staged records");
 }
 
 #[test]
 fn changes_and_deletions_are_returned_in_order() {
     let mut world = world();
     let [conn, waiter] = [1, 2].map(|slot| connect(&mut world, slot));
-    let mut run = |request: &str| call(&mut world, conn, request, "");
+    let mut request_kv = |request: &str| call(&mut world, conn, request, "");
     for key in ["b/1", "a/1", "a/2", "a/x/1"] {
-        run(&format!("PUT /v1/kv/{key}"));
+        request_kv(&format!("PUT /v1/kv/{key}"));
     }
-    let index = run("GET /v1/kv/a/?recurse").2;
+    let index = request_kv("GET /v1/kv/a/?recurse").2;
     for request in [
         "DELETE /v1/kv/a/1",
         "PUT /v1/kv/a/3",
@@ -192,27 +192,27 @@ fn changes_and_deletions_are_returned_in_order() {
         "DELETE /v1/kv/a/x/?recurse",
         "PUT /v1/kv/a/2?flags=1",
     ] {
-        run(request);
+        request_kv(request);
     }
-    let changed_keys = |body: &str| -> Vec<String> {
+    let parse_changed_keys = |body: &str| -> Vec<String> {
         let rows: Vec<serde_json::Value> = serde_json::from_str(body).unwrap();
-        let name = |row: &serde_json::Value| match row["Key"].as_str().unwrap() {
+        let format_row = |row: &serde_json::Value| match row["Key"].as_str().unwrap() {
             key if row["Recurse"] == true => format!("--{key}"),
             key if row["Deleted"] == true => format!("-{key}"),
             key => key.to_owned(),
         };
-        rows.iter().map(name).collect()
+        rows.iter().map(format_row).collect()
     };
-    let (_, body, new_index) = run(&format!("GET /v1/kv/a/?recurse&since={index}"));
-    assert_eq!(changed_keys(&body), ["-a/1", "a/3", "--a/x/", "a/2"]);
-    assert_eq!(changed_keys(&run("GET /v1/kv/?recurse&since=0").1).len(), 6);
-    assert_eq!(run(&format!("GET /v1/kv/a/?recurse&since={new_index}")).1, "[]");
-    assert_eq!(run("GET /v1/kv/a/?recurse&since=1&limit=2").0, 400);
+    let (_, body, new_index) = request_kv(&format!("GET /v1/kv/a/?recurse&since={index}"));
+    assert_eq!(parse_changed_keys(&body), ["-a/1", "a/3", "--a/x/", "a/2"]);
+    assert_eq!(parse_changed_keys(&request_kv("GET /v1/kv/?recurse&since=0").1).len(), 6);
+    assert_eq!(request_kv(&format!("GET /v1/kv/a/?recurse&since={new_index}")).1, "[]");
+    assert_eq!(request_kv("GET /v1/kv/a/?recurse&since=1&limit=2").0, 400);
     send_get(&mut world, waiter, &format!("/v1/kv/a/?recurse&since={new_index}&index={new_index}"));
     call(&mut world, conn, "PUT /v1/kv/b/3", "");
     assert_eq!(receive(&mut world, waiter), "");
     call(&mut world, conn, "DELETE /v1/kv/?recurse", "");
-    assert_eq!(changed_keys(&parse(&receive(&mut world, waiter)).1), ["--"]);
+    assert_eq!(parse_changed_keys(&parse(&receive(&mut world, waiter)).1), ["--"]);
     for n in 0..4_100 {
         call(&mut world, conn, &format!("PUT /v1/kv/{n}"), "");
         call(&mut world, conn, &format!("DELETE /v1/kv/{n}"), "");
@@ -223,16 +223,16 @@ fn changes_and_deletions_are_returned_in_order() {
 #[test]
 fn key_lists_are_paginated() {
     let (mut world, conn) = setup();
-    let mut run = |request: &str| call(&mut world, conn, request, "").1;
+    let mut request_kv = |request: &str| call(&mut world, conn, request, "").1;
     for key in ["a/1", "a/2", "b", "c/1", "c/2", "d"] {
-        run(&format!("PUT /v1/kv/{key}"));
+        request_kv(&format!("PUT /v1/kv/{key}"));
     }
-    assert_eq!(run("GET /v1/kv/?keys&limit=2"), r#"["a/1","a/2"]"#);
-    assert_eq!(run("GET /v1/kv/?keys&limit=2&after=a/2"), r#"["b","c/1"]"#);
-    assert_eq!(run("GET /v1/kv/?keys&separator=/&limit=2&after=a/"), r#"["b","c/"]"#);
-    assert_eq!(run("GET /v1/kv/?keys&separator=/&after=c/"), r#"["d"]"#);
-    assert_eq!(run("GET /v1/kv/?recurse&after=d"), "[]");
-    assert!(run("GET /v1/kv/c/?recurse&limit=1").contains("c/1"));
+    assert_eq!(request_kv("GET /v1/kv/?keys&limit=2"), r#"["a/1","a/2"]"#);
+    assert_eq!(request_kv("GET /v1/kv/?keys&limit=2&after=a/2"), r#"["b","c/1"]"#);
+    assert_eq!(request_kv("GET /v1/kv/?keys&separator=/&limit=2&after=a/"), r#"["b","c/"]"#);
+    assert_eq!(request_kv("GET /v1/kv/?keys&separator=/&after=c/"), r#"["d"]"#);
+    assert_eq!(request_kv("GET /v1/kv/?recurse&after=d"), "[]");
+    assert!(request_kv("GET /v1/kv/c/?recurse&limit=1").contains("c/1"));
 }
 
 #[test]
@@ -246,9 +246,9 @@ fn a_key_with_a_ttl_expires_unless_it_is_rewritten() {
     }
     assert_eq!(call(&mut world, conn, "PUT /v1/kv/a?ttl=soon", "").0, 400);
     call(&mut world, conn, "PUT /v1/kv/b", "x");
-    let keys = |world: &mut World| call(world, conn, "GET /v1/kv/?keys", "").1;
+    let list_keys = |world: &mut World| call(world, conn, "GET /v1/kv/?keys", "").1;
     for (seconds, expected_keys) in [(0, r#"["a","b","c"]"#), (9, r#"["a","b","c"]"#), (1, r#"["b"]"#)] {
         world.run_timers(quorate_base::Nanos(seconds * SECOND));
-        assert_eq!(keys(&mut world), expected_keys, "after {seconds} more seconds");
+        assert_eq!(list_keys(&mut world), expected_keys, "after {seconds} more seconds");
     }
 }

@@ -55,11 +55,11 @@ fn instance(host: Host, address: &str) -> Instance {
 
 fn web_instances() -> Vec<Instance> {
     let meta = vec![("os".into(), "linux".into()), ("rfc1035-x".into(), "v=spf1".into())];
-    let instance = |host, address: &str, port, weight| Instance { port, weight, ..instance(host, address) };
+    let weighted_instance = |host, address: &str, port, weight| Instance { port, weight, ..instance(host, address) };
     vec![
-        instance(Host { meta: meta.into(), ..host("web1", "10.0.0.1") }, "", 80, 1),
-        instance(host("web2", "10.0.0.2"), "10.1.1.2", 81, 2),
-        instance(host("web3", "db.example.com"), "svc.example.com", 82, 1),
+        weighted_instance(Host { meta: meta.into(), ..host("web1", "10.0.0.1") }, "", 80, 1),
+        weighted_instance(host("web2", "10.0.0.2"), "10.1.1.2", 81, 2),
+        weighted_instance(host("web3", "db.example.com"), "svc.example.com", 82, 1),
     ]
 }
 
@@ -69,15 +69,16 @@ fn instances_result(instances: &[Instance], ttl: u32) -> LookupResult<'_> {
 
 #[test]
 fn query_names_are_parsed_into_lookups() {
-    let service = |name: &str, tag: Option<&str>| Lookup::Service { name: name.into(), tag: tag.map(Into::into) };
+    let service_lookup =
+        |name: &str, tag: Option<&str>| Lookup::Service { name: name.into(), tag: tag.map(Into::into) };
     let ipv6_name = "1.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.d.f.ip6.arpa";
     for (name, expected) in [
-        ("web.service.consul", service("web", None)),
-        ("WEB.Service.CONSUL", service("web", None)),
-        ("eu.web.service.consul", service("web", Some("eu"))),
-        ("a.b.web.service.dc1.consul", service("web", Some("a.b"))),
-        ("_web._eu.service.consul", service("web", Some("eu"))),
-        ("_web._tcp.service.dc1.dc.consul", service("web", None)),
+        ("web.service.consul", service_lookup("web", None)),
+        ("WEB.Service.CONSUL", service_lookup("web", None)),
+        ("eu.web.service.consul", service_lookup("web", Some("eu"))),
+        ("a.b.web.service.dc1.consul", service_lookup("web", Some("a.b"))),
+        ("_web._eu.service.consul", service_lookup("web", Some("eu"))),
+        ("_web._tcp.service.dc1.dc.consul", service_lookup("web", None)),
         ("web.service.dc2.consul", Lookup::NonExistent),
         ("web.service.dc1.x.consul", Lookup::NonExistent),
         ("service.consul", Lookup::NonExistent),
@@ -108,10 +109,10 @@ fn answers_match_consul() {
     };
 
     let instances = web_instances();
-    let web = instances_result(&instances, 0);
+    let web_result = instances_result(&instances, 0);
     let addresses = ["answer web.service.consul 0 A 10.0.0.1", "answer web.service.consul 0 A 10.1.1.2"];
-    check("web.service.consul", Rtype::A, &web, &addresses);
-    check("web.service.consul", Rtype::AAAA, &web, &["answer web.service.consul 0 CNAME svc.example.com"]);
+    check("web.service.consul", Rtype::A, &web_result, &addresses);
+    check("web.service.consul", Rtype::AAAA, &web_result, &["answer web.service.consul 0 CNAME svc.example.com"]);
     let srv_records = [
         "answer web.service.consul 0 SRV 1 1 80 web1.node.dc1.consul",
         "answer web.service.consul 0 SRV 1 2 81 0a010102.addr.dc1.consul",
@@ -121,12 +122,12 @@ fn answers_match_consul() {
         "additional web1.node.dc1.consul 0 TXT \"v=spf1\"",
         "additional 0a010102.addr.dc1.consul 0 A 10.1.1.2",
     ];
-    check("web.service.consul", Rtype::SRV, &web, &srv_records);
+    check("web.service.consul", Rtype::SRV, &web_result, &srv_records);
 
     let instances = [instance(host("v6", "fd00::1"), "")];
-    let (ipv6, no_instances) = (instances_result(&instances, 9), instances_result(&[], 0));
-    check("six.service.consul", Rtype::A, &ipv6, &[&format!("authority {soa}")]);
-    check("six.service.consul", Rtype::ANY, &ipv6, &["answer six.service.consul 9 AAAA fd00::1"]);
+    let (ipv6_result, no_instances) = (instances_result(&instances, 9), instances_result(&[], 0));
+    check("six.service.consul", Rtype::A, &ipv6_result, &[&format!("authority {soa}")]);
+    check("six.service.consul", Rtype::ANY, &ipv6_result, &["answer six.service.consul 9 AAAA fd00::1"]);
     check("no.service.consul", Rtype::A, &no_instances, &[&format!("authority {soa}")]);
     check("0a000001.addr.consul", Rtype::A, &no_instances, &["answer 0a000001.addr.consul 0 A 10.0.0.1"]);
 
@@ -151,10 +152,11 @@ fn an_answer_fits_the_size_limit_of_the_client() {
     let instances = (1..=200).map(|n| instance(host(&format!("b{n}"), &format!("10.8.0.{n}")), ""));
     let instances: Vec<Instance> = instances.collect();
     let large_result = instances_result(&instances, 0);
-    let count = |rtype, size| response_records(&question("big.service.consul", rtype, size), &large_result).1.len();
-    assert_eq!(count(Rtype::A, None), 3);
-    assert_eq!(count(Rtype::SRV, None), 6, "each record comes with its address");
-    assert_eq!(count(Rtype::A, Some(4096)), 200);
-    let servers = count(Rtype::SRV, Some(1232));
-    assert!(servers > 30 && servers % 2 == 0, "{servers}");
+    let count_records =
+        |rtype, size| response_records(&question("big.service.consul", rtype, size), &large_result).1.len();
+    assert_eq!(count_records(Rtype::A, None), 3);
+    assert_eq!(count_records(Rtype::SRV, None), 6, "each record comes with its address");
+    assert_eq!(count_records(Rtype::A, Some(4096)), 200);
+    let record_count = count_records(Rtype::SRV, Some(1232));
+    assert!(record_count > 30 && record_count % 2 == 0, "{record_count}");
 }

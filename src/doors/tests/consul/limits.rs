@@ -57,10 +57,10 @@ fn a_read_only_transaction_is_built_as_the_client_reads() {
 #[test]
 fn a_read_only_transaction_skips_a_prefix_without_readable_keys() {
     let (mut world, conn) = setup_with(acl_config());
-    let sets = Value::from_iter((0..128).map(|n| json!({"KV": {"Verb": "set", "Key": format!("k/{n}")}})));
-    assert_eq!(call(&mut world, conn, "PUT /v1/txn?token=root", &sets.to_string()).0, 200);
-    let read = json!({"KV": {"Verb": "get-tree", "Key": "k/"}});
-    send(&mut world, conn, "PUT /v1/txn", &json!(vec![&read; 128]).to_string());
+    let set_ops = Value::from_iter((0..128).map(|n| json!({"KV": {"Verb": "set", "Key": format!("k/{n}")}})));
+    assert_eq!(call(&mut world, conn, "PUT /v1/txn?token=root", &set_ops.to_string()).0, 200);
+    let read_op = json!({"KV": {"Verb": "get-tree", "Key": "k/"}});
+    send(&mut world, conn, "PUT /v1/txn", &json!(vec![&read_op; 128]).to_string());
     run_turns(&mut world);
     let (head, _) = split_response(&world.take_bytes(conn));
     assert!(head.contains("Content-Length"), "the response took several turns: {head}");
@@ -75,7 +75,7 @@ fn a_read_only_transaction_skips_a_prefix_without_readable_keys() {
         };
         put("acl/policy?token=root", json!({"Name": name, "Rules": rules}));
         let token = put("acl/token?token=root", json!({"Policies": [{"Name": name}]}));
-        let response = put(&format!("txn?token={}", token["SecretID"].as_str().unwrap()), json!([read]));
+        let response = put(&format!("txn?token={}", token["SecretID"].as_str().unwrap()), json!([read_op]));
         assert_eq!(response["Results"].as_array().unwrap().len(), count, "{name}");
         assert_eq!(response["ResultsFilteredByACLs"], count < 128, "{name}");
     }

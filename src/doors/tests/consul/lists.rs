@@ -114,19 +114,19 @@ fn folders_are_skipped_and_filters_apply_to_each_row() {
 fn all_waiters_receive_a_long_list() {
     let mut world = world();
     put_keys(&mut world, 3_000);
-    let [first, second, writer] = [1, 2, 3].map(|slot| connect(&mut world, slot));
-    send_get(&mut world, first, "/v1/kv/k/?recurse");
+    let [first_conn, second_conn, writer] = [1, 2, 3].map(|slot| connect(&mut world, slot));
+    send_get(&mut world, first_conn, "/v1/kv/k/?recurse");
     run_turns(&mut world);
-    let (head, _) = split_response(&world.take_bytes(first));
+    let (head, _) = split_response(&world.take_bytes(first_conn));
     let index = parse(&head).2;
-    for conn in [first, second] {
+    for conn in [first_conn, second_conn] {
         send_get(&mut world, conn, &format!("/v1/kv/k/?recurse&index={index}"));
     }
     run_turns(&mut world);
-    assert_eq!((world.take_bytes(first), world.take_bytes(second)), (vec![], vec![]));
+    assert_eq!((world.take_bytes(first_conn), world.take_bytes(second_conn)), (vec![], vec![]));
     call(&mut world, writer, "PUT /v1/kv/k/x", "new");
     run_turns(&mut world);
-    let [first_response, second_response] = [first, second].map(|conn| world.take_bytes(conn));
+    let [first_response, second_response] = [first_conn, second_conn].map(|conn| world.take_bytes(conn));
     let (_, body, new_index) = parse(&String::from_utf8(first_response.clone()).unwrap());
     assert!(new_index > index && first_response == second_response && parse_keys(body.as_bytes()).len() == 3_001);
 }
@@ -138,15 +138,15 @@ fn a_stale_response_reports_its_maximum_age() {
     cluster_view.live.leader_contact_at.set(world.now.0 - 250_000_000);
     world.send_to_edge(EdgeOut::ClusterView(cluster_view.into()));
     let conn = connect(&mut world, 1);
-    let mut age = |query: &str| {
+    let mut get_age = |query: &str| {
         send_get(&mut world, conn, &format!("/v1/catalog/nodes?{query}"));
         let response = receive(&mut world, conn);
-        let header = |name: &str| response.split_once(name).unwrap().1.lines().next().unwrap().to_string();
-        (header("X-Consul-Effective-Consistency: "), header("X-Consul-Lastcontact: "))
+        let header_value = |name: &str| response.split_once(name).unwrap().1.lines().next().unwrap().to_string();
+        (header_value("X-Consul-Effective-Consistency: "), header_value("X-Consul-Lastcontact: "))
     };
     let expected = |level: &str, age: &str| (level.to_string(), age.to_string());
-    assert_eq!(age("stale"), expected("stale", "250"));
-    assert_eq!(age("max_stale=300ms"), expected("stale", "250"));
-    assert_eq!(age("max_stale=200ms"), expected("leader", "0"));
-    assert_eq!(age("consistent"), expected("consistent", "0"));
+    assert_eq!(get_age("stale"), expected("stale", "250"));
+    assert_eq!(get_age("max_stale=300ms"), expected("stale", "250"));
+    assert_eq!(get_age("max_stale=200ms"), expected("leader", "0"));
+    assert_eq!(get_age("consistent"), expected("consistent", "0"));
 }

@@ -21,15 +21,15 @@ fn statuses(response: &str) -> Vec<&str> {
 #[test]
 fn ambiguous_framing_closes_the_connection() {
     let mut world = world();
-    let put = |headers: &str| format!("PUT /v1/kv/a HTTP/1.1\r\n{headers}\r\n\r\n5\r\nhello\r\n0\r\n\r\n");
+    let put_request = |headers: &str| format!("PUT /v1/kv/a HTTP/1.1\r\n{headers}\r\n\r\n5\r\nhello\r\n0\r\n\r\n");
     for (bytes, code) in [
-        (put("Content-Length: 0\r\nTransfer-Encoding: chunked"), "400"),
-        (put("Content-Length: 5\r\nContent-Length: 6"), "400"),
-        (put("Content-Length: -1"), "400"),
-        (put("Content-Length: 99999999999"), "413"),
-        (put("Transfer-Encoding: chunked").replace("5\r\nhello", "ffffffffffffffff\r\nhello"), "400"),
-        (put(&"A: b\r\n".repeat(200)), "431"),
-        (put(&format!("A: {}", "b".repeat(20_000))), "431"),
+        (put_request("Content-Length: 0\r\nTransfer-Encoding: chunked"), "400"),
+        (put_request("Content-Length: 5\r\nContent-Length: 6"), "400"),
+        (put_request("Content-Length: -1"), "400"),
+        (put_request("Content-Length: 99999999999"), "413"),
+        (put_request("Transfer-Encoding: chunked").replace("5\r\nhello", "ffffffffffffffff\r\nhello"), "400"),
+        (put_request(&"A: b\r\n".repeat(200)), "431"),
+        (put_request(&format!("A: {}", "b".repeat(20_000))), "431"),
         ("\x16\x03\x01\x02\0\x01".into(), "400"),
     ] {
         let (response, is_open) = exchange(&mut world, bytes.as_bytes());
@@ -112,21 +112,21 @@ fn equivalent_spellings_of_a_path_are_treated_alike() {
 fn a_malformed_body_fails_only_its_request() {
     let (mut world, conn) = setup();
     let deep_json = format!("{{\"Name\":\"a\",\"Meta\":{}1{}}}", "[".repeat(100_000), "]".repeat(100_000));
-    let txn = |value: &str| format!(r#"[{{"KV":{{"Verb":"set","Key":"a","Value":"{value}"}}}}]"#);
+    let txn_json = |value: &str| format!(r#"[{{"KV":{{"Verb":"set","Key":"a","Value":"{value}"}}}}]"#);
     for (request, body, code) in [
         ("PUT /v1/agent/service/register", &deep_json[..], 400),
         ("PUT /v1/agent/service/register", r#"{"Name":"a","Port":1e999}"#, 400),
         ("PUT /v1/agent/service/register", r#"{"Name":"a","Port":99999999999999999999}"#, 400),
         ("PUT /v1/agent/service/register", "{\"Name\":\"\u{1}\"}", 400),
         ("PUT /v1/catalog/register", "\u{feff}{}", 400),
-        ("PUT /v1/txn", &txn("no base64!"), 400),
-        ("PUT /v1/txn", &txn(&"AAAA".repeat(200_000)), 413),
+        ("PUT /v1/txn", &txn_json("no base64!"), 400),
+        ("PUT /v1/txn", &txn_json(&"AAAA".repeat(200_000)), 413),
         ("PUT /v1/kv/a", &"x".repeat((512 << 10) + 1), 413),
         ("PUT /v1/session/create", r#"{"TTL":"1s"}"#, 500),
         ("PUT /v1/session/create", r#"{"TTL":"25h"}"#, 500),
     ] {
-        let (actual, response, _) = call(&mut world, conn, request, body);
-        assert_eq!(actual, code, "{request} {:.80}: {response:.200}", body);
+        let (actual_code, response, _) = call(&mut world, conn, request, body);
+        assert_eq!(actual_code, code, "{request} {:.80}: {response:.200}", body);
     }
     // For a duplicate field the last value wins, as in Consul.
     assert_eq!(call(&mut world, conn, "PUT /v1/agent/service/register", r#"{"Name":"a","Name":"b"}"#).0, 200);
@@ -147,20 +147,20 @@ fn cross_site_requests_are_rejected() {
         ("Host: evil.example:8500\r\nOrigin: http://evil.example:8500", "403"),
         (&format!("Host: evil.example:8500\r\n{BROWSER}"), "403"),
     ] {
-        let put = format!("PUT /v1/kv/a HTTP/1.1\r\n{headers}\r\nContent-Length: 1\r\n\r\nx");
-        assert_eq!(statuses(&exchange(&mut world, put.as_bytes()).0), [code], "{headers}");
+        let put_request = format!("PUT /v1/kv/a HTTP/1.1\r\n{headers}\r\nContent-Length: 1\r\n\r\nx");
+        assert_eq!(statuses(&exchange(&mut world, put_request.as_bytes()).0), [code], "{headers}");
     }
 }
 
 #[test]
 fn connections_per_address_are_limited() {
     let mut world = world_with(Config { per_address_max: 2, ..config() });
-    let [first, _, third] = [1, 2, 3].map(|slot| connect(&mut world, slot));
-    assert_eq!(statuses(&receive(&mut world, third)), ["429"]);
-    assert!(world.net.closed.contains(&third));
-    world.disconnect(first);
-    let fourth = connect(&mut world, 4);
-    assert_eq!(call(&mut world, fourth, "GET /v1/kv/?keys", "").0, 200);
+    let [first_conn, _, third_conn] = [1, 2, 3].map(|slot| connect(&mut world, slot));
+    assert_eq!(statuses(&receive(&mut world, third_conn)), ["429"]);
+    assert!(world.net.closed.contains(&third_conn));
+    world.disconnect(first_conn);
+    let fourth_conn = connect(&mut world, 4);
+    assert_eq!(call(&mut world, fourth_conn, "GET /v1/kv/?keys", "").0, 200);
 }
 
 /// If the connection stayed open, the unread archive would be parsed as requests.
@@ -174,8 +174,9 @@ fn rejected_snapshot_closes_connection() {
         (AclMode::Off, "/v1/snapshots", "404"),
     ] {
         let mut world = world_with(Config { acl_mode, ..config() });
-        let put = format!("PUT {path} HTTP/1.1\r\nContent-Length: {}\r\n\r\n{hidden_request}", hidden_request.len());
-        let (response, is_open) = exchange(&mut world, put.as_bytes());
+        let put_request =
+            format!("PUT {path} HTTP/1.1\r\nContent-Length: {}\r\n\r\n{hidden_request}", hidden_request.len());
+        let (response, is_open) = exchange(&mut world, put_request.as_bytes());
         assert_eq!((statuses(&response), is_open), (vec![code], false), "{path}");
     }
 }

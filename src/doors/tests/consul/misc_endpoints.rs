@@ -4,7 +4,7 @@ use quorate_wire::pattern;
 
 use super::*;
 
-/// Registers an instance of `web` on the nodes `a`, `b` and `c`. The one on `c` is critical.
+/// Registers an instance of `web` on the nodes `a`, `b` and `c`. The instance on `c` is critical.
 fn register_web_instances(world: &mut World, conn: ConnId) {
     for (node, tag, status) in [("a", "eu", "passing"), ("b", "us", "warning"), ("c", "eu", "critical")] {
         let body = format!(
@@ -36,8 +36,11 @@ fn a_prepared_query_returns_healthy_instances() {
     let strict_query = r#"{"Name":"q","Service":{"Service":"web","OnlyPassing":true,"Tags":["!us"]}}"#;
     assert_eq!(call(&format!("PUT /v1/query/{id}"), strict_query).0, 200);
     assert_eq!(node_names(&call(&format!("GET /v1/query/{id}/execute"), "").1), ["a"]);
-    let duplicate = call("POST /v1/query", r#"{"Name":"Q","Service":{"Service":"x"}}"#);
-    assert_eq!((duplicate.0, &duplicate.1[..]), (500, "raft apply failed: name 'Q' aliases an existing query name"));
+    let duplicate_response = call("POST /v1/query", r#"{"Name":"Q","Service":{"Service":"x"}}"#);
+    assert_eq!(
+        (duplicate_response.0, &duplicate_response.1[..]),
+        (500, "raft apply failed: name 'Q' aliases an existing query name")
+    );
     assert_eq!(call(&format!("DELETE /v1/query/{id}"), "").0, 200);
     assert_eq!((call("GET /v1/query/q/execute", "").0, &call("GET /v1/query", "").1[..]), (404, "[]"));
 }
@@ -86,12 +89,12 @@ fn lists_are_sorted_by_distance() {
         r#"[{"Node":"b","Segment":"","Coord":{"Vec":[1,0,0,0,0,0,0,0],"Error":1.5,"Adjustment":0,"Height":0.00001}}]"#;
     assert_eq!(call("GET /v1/coordinate/node/b", "").1, coordinate);
     assert_eq!((call("GET /v1/coordinate/node/c", "").0, call("GET /v1/coordinate/node/x", "").0), (404, 404));
-    let mut node_order = |near: &str| {
+    let mut list_nodes_near = |near: &str| {
         let instances = parse_json(&call(&format!("GET /v1/catalog/service/web?near={near}"), "").1);
         let rows = instances.as_array().unwrap();
         rows.iter().map(|row| row["Node"].as_str().unwrap()).collect::<String>()
     };
-    assert_eq!(["a", "b", "_agent", "c", ""].map(&mut node_order), ["abc", "bac", "bac", "abc", "abc"]);
+    assert_eq!(["a", "b", "_agent", "c", ""].map(&mut list_nodes_near), ["abc", "bac", "bac", "abc", "abc"]);
     let rejection = call("PUT /v1/coordinate/update", r#"{"Node":"a","Coord":{"Vec":[1]}}"#);
     assert_eq!((rejection.0, &rejection.1[..]), (500, "incompatible coordinate"));
 }
@@ -181,7 +184,7 @@ fn patterns_are_size_limited_and_compiled_once() {
     let (mut world, conn) = setup();
     register_web_instances(&mut world, conn);
     let mut call = |request: &str, body: &str| call(&mut world, conn, request, body);
-    let template = |pattern: &str| {
+    let template_query = |pattern: &str| {
         let template = serde_json::json!({ "Type": "name_prefix_match", "Regexp": pattern });
         let service = serde_json::json!({ "Service": "${match(1)}" });
         serde_json::json!({ "Name": "geo-", "Template": template, "Service": service }).to_string()
@@ -190,7 +193,7 @@ fn patterns_are_size_limited_and_compiled_once() {
         let request = format!("PUT /v1/event/fire/x?node=%5Cw%7B{n}%7D&service=%5Ew{n}");
         assert_eq!(call(&request, "").0, 200);
     }
-    assert_eq!(call("POST /v1/query", &template(r"^geo-(\w{1,200})$")).0, 200);
+    assert_eq!(call("POST /v1/query", &template_query(r"^geo-(\w{1,200})$")).0, 200);
     let compile_count = pattern::compile_count();
     for _ in 0..3 {
         assert_eq!(call("GET /v1/event/list", "").0, 200);
@@ -200,7 +203,7 @@ fn patterns_are_size_limited_and_compiled_once() {
     assert_eq!(pattern::compile_count(), compile_count);
     let (status, error, _) = call("PUT /v1/event/fire/x?node=%5CpL%7B900%7D", "");
     assert!(status == 500 && error.starts_with("Invalid node filter: the pattern is too large"), "{error}");
-    let (status, error, _) = call("POST /v1/query", &template(r"\pL{900}"));
+    let (status, error, _) = call("POST /v1/query", &template_query(r"\pL{900}"));
     let expected = "raft apply failed: failed compiling template: Bad Regexp: the pattern is too large";
     assert!(status == 500 && error.starts_with(expected), "{error}");
 }

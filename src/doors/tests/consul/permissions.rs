@@ -113,12 +113,12 @@ impl Fixture {
     fn new(rules: &str) -> Fixture {
         let (world, conn) = setup_with(acl_config());
         let mut fixture = Fixture { world, conn, ids: BTreeMap::new() };
-        let policy = |name: &str, rules: &str| serde_json::json!({ "Name": name, "Rules": rules }).to_string();
+        let policy_json = |name: &str, rules: &str| serde_json::json!({ "Name": name, "Rules": rules }).to_string();
         for (name, request, body) in [
             ("", "PUT /v1/kv/app/a", "old"),
             ("", "PUT /v1/agent/service/register", r#"{"Name":"web","Check":{"TTL":"10s"}}"#),
             ("session", "PUT /v1/session/create", "{}"),
-            ("policy", "PUT /v1/acl/policy", &policy("all", "")),
+            ("policy", "PUT /v1/acl/policy", &policy_json("all", "")),
             ("role", "PUT /v1/acl/role", r#"{"Name":"all"}"#),
             ("token", "PUT /v1/acl/token", &format!(r#"{{"SecretID":"{OTHER_TOKEN}"}}"#)),
             ("query", "POST /v1/query", &query_with_token("all", OTHER_TOKEN)),
@@ -126,7 +126,7 @@ impl Fixture {
             ("", "PUT /v1/coordinate/update", COORDINATE),
             ("", "PUT /v1/acl/auth-method", AUTH_METHOD),
             ("rule", "PUT /v1/acl/binding-rule", BINDING_RULE),
-            ("tested", "PUT /v1/acl/policy", &policy("tested", rules)),
+            ("tested", "PUT /v1/acl/policy", &policy_json("tested", rules)),
         ] {
             let (status, response) = fixture.request("root", request, body);
             assert_eq!(status, 200, "{request}: {response}");
@@ -196,12 +196,12 @@ fn query_with_token(name: &str, token: &str) -> String {
 
 /// Returns ACL rules that grant `level` on all resource types except `missing_resource`.
 fn rules_except(missing_resource: Resource, level: &str) -> String {
-    let rule = |resource: Resource| match resource.has_names() {
+    let format_rule = |resource: Resource| match resource.has_names() {
         true => format!("{}_prefix \"\" {{ policy = \"{level}\" }}\n", resource.as_str()),
         false => format!("{} = \"{level}\"\n", resource.as_str()),
     };
     let is_granted = |resource: &Resource| *resource != Resource::Public && *resource != missing_resource;
-    Resource::ALL.into_iter().filter(is_granted).map(rule).collect()
+    Resource::ALL.into_iter().filter(is_granted).map(format_rule).collect()
 }
 
 #[test]
@@ -216,29 +216,30 @@ fn every_route_needs_exactly_its_listed_permissions() {
             .flat_map(|(_, extra_resources)| *extra_resources);
         let required_resources: Vec<Resource> =
             extra_resources.copied().chain([resource]).filter(|resource| *resource != Resource::Public).collect();
-        let baseline = Fixture::call_route(&rules_except(Resource::Public, "write"), route);
+        let baseline_response = Fixture::call_route(&rules_except(Resource::Public, "write"), route);
         // Some routes fail even with all permissions, because there is no keyring and no second server.
-        let always_fails =
+        let is_expected_to_fail =
             ["/v1/operator/", "/v1/snapshot", "/v1/agent/health/"].iter().any(|path| route.path.starts_with(path));
         if !required_resources.is_empty()
-            && baseline.0 >= 300
-            && baseline.0 != 404
-            && (!always_fails || baseline.0 == 403)
+            && baseline_response.0 >= 300
+            && baseline_response.0 != 404
+            && (!is_expected_to_fail || baseline_response.0 == 403)
         {
-            failures.push(format!("{} {} with all permissions: {baseline:?}", route.method, route.path));
+            failures.push(format!("{} {} with all permissions: {baseline_response:?}", route.method, route.path));
         }
         for missing_resource in Resource::ALL {
             let response = Fixture::call_route(&rules_except(missing_resource, "write"), route);
             // Callers who may write ACLs see all prepared queries.
             let sees_all_queries =
                 missing_resource == Resource::Query && access == Access::ToRead && has_prefix("/v1/query");
-            if (response != baseline) != (required_resources.contains(&missing_resource) && !sees_all_queries) {
-                let details = format!("{response:?}, with it: {baseline:?}");
+            if (response != baseline_response) != (required_resources.contains(&missing_resource) && !sees_all_queries)
+            {
+                let details = format!("{response:?}, with it: {baseline_response:?}");
                 failures.push(format!("{} {} without {missing_resource:?}: {details}", route.method, route.path));
             }
         }
         let read_only_response = Fixture::call_route(&rules_except(Resource::Public, "read"), route);
-        if (read_only_response == baseline) != (access == Access::ToRead || required_resources.is_empty()) {
+        if (read_only_response == baseline_response) != (access == Access::ToRead || required_resources.is_empty()) {
             failures.push(format!("{} {} with read permissions: {read_only_response:?}", route.method, route.path));
         }
     }
@@ -263,8 +264,8 @@ fn a_blocking_query_is_authorized_again_when_it_wakes() {
     let [user, root] = [(2, TEST_TOKEN), (3, "root")].map(|(slot, token)| {
         fixture.start_blocking_query(slot, &format!("Authorization: Bearer {token}"), "/v1/kv/app/a")
     });
-    let policy = format!("PUT /v1/acl/policy/{}", fixture.ids["tested"]);
-    assert_eq!(fixture.request("root", &policy, r#"{"Name":"tested"}"#).0, 200);
+    let update_request = format!("PUT /v1/acl/policy/{}", fixture.ids["tested"]);
+    assert_eq!(fixture.request("root", &update_request, r#"{"Name":"tested"}"#).0, 200);
     assert_eq!(receive(&mut fixture.world, user), "", "the query still waits");
     fixture.request("root", "PUT /v1/kv/app/a", "new");
     let [user, root] = [user, root].map(|conn| parse(&receive(&mut fixture.world, conn)));

@@ -76,8 +76,8 @@ fn a_status_set_by_a_client_lasts_until_the_next_probe() {
 #[test]
 fn an_alias_check_follows_the_health_of_its_service() {
     let (mut world, conn) = setup();
-    let web = r#"{"Name":"web","Check":{"Name":"w","TTL":"60s","Status":"passing"}}"#;
-    call(&mut world, conn, "PUT /v1/agent/service/register", web);
+    let service_json = r#"{"Name":"web","Check":{"Name":"w","TTL":"60s","Status":"passing"}}"#;
+    call(&mut world, conn, "PUT /v1/agent/service/register", service_json);
     register(&mut world, conn, r#"{"Name":"a","AliasService":"web"}"#);
     wait_for_probes(&mut world, conn, 1);
     assert_eq!(check_status(&mut world, conn, "a"), ("passing".into(), "All checks passing.".into()));

@@ -152,7 +152,7 @@ fn clients_without_a_token_leave_slots_for_queries_to_other_datacenters() {
         send(&mut world, anonymous_conn, "", query, "");
     }
     world.run_until_idle();
-    let _running = PROBES.take();
+    let _running_probes = PROBES.take();
     send(&mut world, conn, TENANT, query, "");
     assert_eq!((receive(&mut world, conn), PROBES.take().len()), (String::new(), 1));
 }

@@ -9,11 +9,11 @@ fn backlogged_client(world: &mut World, put_count: usize) -> Client {
     let mut client = Client::new(world, 0);
     assert_eq!(client.call(world, PUT, &pair(b"large", &vec![7; 1 << 20])).1, 0);
     world.net.stalled.push(client.conn);
-    let ranges = client.encode_calls(RANGE, &bytes(1, b"large"), 3);
-    client.exchange(world, &ranges);
+    let range_calls = client.encode_calls(RANGE, &bytes(1, b"large"), 3);
+    client.exchange(world, &range_calls);
     world.logged_commands.clear();
-    let puts = client.encode_calls(PUT, &pair(b"k", b"v"), put_count);
-    client.exchange(world, &puts);
+    let put_calls = client.encode_calls(PUT, &pair(b"k", b"v"), put_count);
+    client.exchange(world, &put_calls);
     assert!(world.logged_commands.is_empty(), "the puts wait until the client reads its output");
     client
 }

@@ -23,8 +23,8 @@ pub(super) fn post(path: &str, body: &str) -> Vec<u8> {
 #[test]
 fn the_json_gateway_serves_the_same_keys() {
     let (mut world, conn) = setup_http();
-    let put = exchange(&mut world, conn, &post("/v3/kv/put", r#"{"key":"aw==","value":"dg=="}"#));
-    assert!(put.starts_with("HTTP/1.1 200") && put.contains(r#""revision":"2""#), "{put}");
+    let put_response = exchange(&mut world, conn, &post("/v3/kv/put", r#"{"key":"aw==","value":"dg=="}"#));
+    assert!(put_response.starts_with("HTTP/1.1 200") && put_response.contains(r#""revision":"2""#), "{put_response}");
     let response = exchange(&mut world, conn, &post("/v3/kv/range", r#"{"key":"aw==","sort_order":"SOME"}"#));
     assert!(response.contains(r#""value":"dg==""#) && response.contains(r#""count":"1""#), "{response}");
     assert!(exchange(&mut world, conn, &post("/v3/kv/range", r#"{"key":"#)).starts_with("HTTP/1.1 400"));
@@ -112,9 +112,9 @@ fn text_frame(body: &str) -> Vec<u8> {
 fn a_browser_watches_by_websocket() {
     let mut world = world();
     let (conn, writer) = (world.connect_to(0, CLIENT_LISTENER), world.connect_to(1, CLIENT_LISTENER));
-    let upgrade = "GET /v3/watch HTTP/1.1\r\nUpgrade: websocket\r\nConnection: keep-alive, Upgrade\r\n\
+    let upgrade_request = "GET /v3/watch HTTP/1.1\r\nUpgrade: websocket\r\nConnection: keep-alive, Upgrade\r\n\
                    Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n";
-    let response = exchange(&mut world, conn, upgrade.as_bytes());
+    let response = exchange(&mut world, conn, upgrade_request.as_bytes());
     assert!(response.starts_with("HTTP/1.1 101") && response.contains("s3pPLMBiTxaQ9kYGzzhZRbK+xOo="), "{response}");
     let response = exchange(&mut world, conn, &text_frame(r#"{"create_request":{"key":"aw=="}}"#));
     assert!(response.contains(r#"{"result":{"header":{"#) && response.ends_with(r#""created":true}}"#), "{response}");
@@ -168,26 +168,26 @@ fn calls_are_counted_under_etcds_names() {
     client.stream(&mut world, WATCH, &[], false);
     assert_eq!(client.call(&mut world, PUT, b"\x0a\x01k").1, 0);
     assert_eq!(client.call(&mut world, PUT, b"").1, 3);
-    let mut page = || {
+    let mut scrape_page = || {
         assert_eq!(exchange(&mut world, scraper, b"GET /metrics HTTP/1.1\r\n\r\n"), "");
         world.password_worker.run_next_job();
         let page = exchange(&mut world, scraper, b"");
         world.disconnect(client.conn);
         page
     };
-    let (before, after) = (page(), page());
-    let put = r#"grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary""#;
-    let watch = r#"grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream""#;
+    let (page_before, page_after) = (scrape_page(), scrape_page());
+    let put_labels = r#"grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary""#;
+    let watch_labels = r#"grpc_method="Watch",grpc_service="etcdserverpb.Watch",grpc_type="bidi_stream""#;
     for (page, line) in [
-        (&before, "etcd_server_has_leader 0"),
-        (&before, "etcd_mvcc_db_total_size_in_bytes "),
-        (&before, "etcd_debugging_mvcc_current_revision 2"),
-        (&before, "etcd_debugging_mvcc_watcher_total 1"),
-        (&before, &format!("grpc_server_started_total{{{put}}} 2")),
-        (&before, &format!(r#"{{grpc_code="OK",{put}}} 1"#)),
-        (&before, &format!(r#"{{grpc_code="InvalidArgument",{put}}} 1"#)),
-        (&before, &format!(r#"{{grpc_code="Canceled",{watch}}} 0"#)),
-        (&after, &format!(r#"{{grpc_code="Canceled",{watch}}} 2"#)),
+        (&page_before, "etcd_server_has_leader 0"),
+        (&page_before, "etcd_mvcc_db_total_size_in_bytes "),
+        (&page_before, "etcd_debugging_mvcc_current_revision 2"),
+        (&page_before, "etcd_debugging_mvcc_watcher_total 1"),
+        (&page_before, &format!("grpc_server_started_total{{{put_labels}}} 2")),
+        (&page_before, &format!(r#"{{grpc_code="OK",{put_labels}}} 1"#)),
+        (&page_before, &format!(r#"{{grpc_code="InvalidArgument",{put_labels}}} 1"#)),
+        (&page_before, &format!(r#"{{grpc_code="Canceled",{watch_labels}}} 0"#)),
+        (&page_after, &format!(r#"{{grpc_code="Canceled",{watch_labels}}} 2"#)),
     ] {
         assert!(page.contains(&format!("\n{line}")) || page.contains(&format!("_total{line}\n")), "{line}: {page}");
     }

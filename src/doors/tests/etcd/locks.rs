@@ -38,12 +38,12 @@ fn a_denied_lock_deletes_nothing() {
             enable_auth(&mut world);
             let mut root = Client::with_subject(&mut world, 1, Some("CN=root"));
             assert_eq!(root.call(&mut world, PUT, &bytes(1, b"app/secret/beef")).1, 0);
-            let anonymous = send_via_gateway(&mut world, 2, path, "YXBwL3NlY3JldA==");
+            let anonymous_conn = send_via_gateway(&mut world, 2, path, "YXBwL3NlY3JldA==");
             while world.turn() {}
             if has_response {
                 world.run_until_idle();
             }
-            world.disconnect(anonymous);
+            world.disconnect(anonymous_conn);
             world.run_until_idle();
             assert_eq!(count_keys(&mut world, &mut root, "app/secret"), 1, "{path}");
         }
@@ -74,13 +74,13 @@ fn the_key_of_a_disconnected_caller_is_removed() {
         if is_waiting {
             assert_eq!(other_client.call(&mut world, LOCK, &lock_request(7, b"k")).1, 0);
         }
-        let caller = send_via_gateway(&mut world, 2, "/v3/lock/lock", "aw==");
+        let caller_conn = send_via_gateway(&mut world, 2, "/v3/lock/lock", "aw==");
         while world.turn() {}
         if is_waiting {
             world.run_until_idle();
             assert_eq!(count_keys(&mut world, &mut other_client, "k"), 2);
         }
-        world.disconnect(caller);
+        world.disconnect(caller_conn);
         world.run_until_idle();
         assert_eq!(count_keys(&mut world, &mut other_client, "k"), u64::from(is_waiting), "waits: {is_waiting}");
     }
@@ -92,9 +92,9 @@ fn a_disconnected_caller_does_not_release_the_lock_of_another_call() {
     let (mut world, mut holder) = setup();
     holder.grant_lease(&mut world, LEASE);
     assert_eq!(holder.call(&mut world, LOCK, &lock_request(LEASE, b"k")).1, 0);
-    let caller = send_via_gateway(&mut world, 2, "/v3/lock/lock", "aw==");
+    let caller_conn = send_via_gateway(&mut world, 2, "/v3/lock/lock", "aw==");
     while world.turn() {}
-    world.disconnect(caller);
+    world.disconnect(caller_conn);
     world.run_until_idle();
     assert_eq!(count_keys(&mut world, &mut holder, "k"), 1);
 }

@@ -62,8 +62,8 @@ fn the_gateway_sends_a_long_range_in_parts() {
         let mut response = take_head::<HEADERS_MAX>(input).unwrap().unwrap();
         assert!(response.take_body(input, 1 << 30).unwrap() == BodyStatus::Complete);
         let json: Value = serde_json::from_slice(&response.body).unwrap();
-        let revision = |record: &Value| record["mod_revision"].as_str().unwrap().parse::<u64>().unwrap();
-        assert!(json["kvs"].as_array().into_iter().flatten().map(revision).eq(expected), "{options}");
+        let mod_revision_of = |record: &Value| record["mod_revision"].as_str().unwrap().parse::<u64>().unwrap();
+        assert!(json["kvs"].as_array().into_iter().flatten().map(mod_revision_of).eq(expected), "{options}");
         assert!(json["count"] == "3000" && json["header"]["revision"] == "3001", "{options}");
         assert_eq!(json["more"] == true, options.contains("limit"));
     }

@@ -26,34 +26,34 @@ fn world_with_users() -> (World, Client, Client) {
 #[test]
 fn denied_calls_are_not_logged() {
     let (mut world, _, ann) = world_with_users();
-    let (eve, anonymous, mut forger) =
+    let (eve, anonymous_client, mut forger) =
         (Client::with_subject(&mut world, 2, Some("CN=eve")), Client::new(&mut world, 3), Client::new(&mut world, 4));
     forger.grpc.token = b"1.0.00".to_vec();
-    let key = || pair(b"x", b"");
-    for (mut client, code) in [(ann, 7), (eve, 7), (anonymous, 3), (forger, 16)] {
+    let key_message = || pair(b"x", b"");
+    for (mut client, code) in [(ann, 7), (eve, 7), (anonymous_client, 3), (forger, 16)] {
         for (path, message) in [
-            (PUT, key()),
+            (PUT, key_message()),
             (PUT, [pair(b"a", b""), number(3, 7)].concat()),
-            ("/etcdserverpb.KV/DeleteRange", key()),
-            ("/etcdserverpb.KV/Txn", pair(b"", &pair(b"", &key()))),
+            ("/etcdserverpb.KV/DeleteRange", key_message()),
+            ("/etcdserverpb.KV/Txn", pair(b"", &pair(b"", &key_message()))),
             ("/etcdserverpb.KV/Compact", number(1, 1)),
             ("/etcdserverpb.Lease/LeaseRevoke", number(1, 7)),
             (KEEP_ALIVE, number(1, 7)),
             ("/etcdserverpb.Maintenance/Alarm", [number(1, 1), number(3, 1)].concat()),
             ("/etcdserverpb.Maintenance/Downgrade", number(1, 2)),
-            ("/etcdserverpb.Auth/RoleAdd", key()),
-            ("/etcdserverpb.Auth/UserAdd", key()),
-            ("/etcdserverpb.Auth/UserGet", key()),
-            ("/v3lockpb.Lock/Lock", [key(), number(2, 7)].concat()),
-            ("/v3lockpb.Lock/Unlock", key()),
-            ("/v3electionpb.Election/Campaign", [key(), number(2, 7)].concat()),
+            ("/etcdserverpb.Auth/RoleAdd", key_message()),
+            ("/etcdserverpb.Auth/UserAdd", key_message()),
+            ("/etcdserverpb.Auth/UserGet", key_message()),
+            ("/v3lockpb.Lock/Lock", [key_message(), number(2, 7)].concat()),
+            ("/v3lockpb.Lock/Unlock", key_message()),
+            ("/v3electionpb.Election/Campaign", [key_message(), number(2, 7)].concat()),
             ("/v3electionpb.Election/Proclaim", pair(&pair(b"x", b"x/7"), b"")),
             ("/v3electionpb.Election/Resign", pair(&pair(b"x", b"x/7"), b"")),
         ] {
             assert_eq!((client.call(&mut world, path, &message).1, world.logged_commands.len()), (code, 0), "{path}");
         }
         client.call(&mut world, "/etcdserverpb.Auth/AuthStatus", b"");
-        assert_ne!(client.call(&mut world, "/etcdserverpb.Auth/Authenticate", &key()).1, 0);
+        assert_ne!(client.call(&mut world, "/etcdserverpb.Auth/Authenticate", &key_message()).1, 0);
         assert!(world.logged_commands.is_empty());
         assert_eq!(world.net.authenticated.contains(&client.conn), code == 7);
     }
@@ -82,9 +82,12 @@ fn renewals_stay_in_order_behind_a_precheck() {
         let mut events = ann.stream(&mut world, KEEP_ALIVE, &[1, 2, 3].map(|lease| number(1, lease)), true);
         world.now.0 += 100_000_000;
         events.extend(ann.exchange(&mut world, b""));
-        let lease =
+        let renewed_lease =
             |event: &GrpcEvent| if let GrpcEvent::Message(_, body) = event { Some(number_in(body, 2)) } else { None };
-        assert!(events.iter().filter_map(lease).eq(1..=3) && matches!(events.last(), Some(GrpcEvent::Ended(_, 0, _))));
+        assert!(
+            events.iter().filter_map(renewed_lease).eq(1..=3)
+                && matches!(events.last(), Some(GrpcEvent::Ended(_, 0, _)))
+        );
         root.call(&mut world, "/etcdserverpb.Auth/UserRevokeRole", &pair(b"ann", b"writer"));
     }
 }
@@ -114,7 +117,7 @@ fn a_permission_of_an_unknown_type_is_rejected() {
 #[test]
 fn only_the_right_password_and_its_token_reach_the_log() {
     let (mut world, mut root, _) = world_with_users();
-    let with_password = |world: &mut World, client: &mut Client, method: &str, password: &[u8]| {
+    let call_with_password = |world: &mut World, client: &mut Client, method: &str, password: &[u8]| {
         let out = client.encode_calls(&format!("/etcdserverpb.Auth/{method}"), &pair(b"ann", password), 1);
         client.exchange(world, &out);
         world.password_worker.run_next_job();
@@ -123,11 +126,14 @@ fn only_the_right_password_and_its_token_reach_the_log() {
             _ => None,
         })
     };
-    with_password(&mut world, &mut root, "UserChangePassword", b"right").unwrap();
+    call_with_password(&mut world, &mut root, "UserChangePassword", b"right").unwrap();
     world.logged_commands.clear();
     let mut ann = Client::new(&mut world, 2);
-    assert_eq!((with_password(&mut world, &mut ann, "Authenticate", b"wrong"), world.logged_commands.len()), (None, 0));
-    ann.grpc.token = with_password(&mut world, &mut ann, "Authenticate", b"right").unwrap();
+    assert_eq!(
+        (call_with_password(&mut world, &mut ann, "Authenticate", b"wrong"), world.logged_commands.len()),
+        (None, 0)
+    );
+    ann.grpc.token = call_with_password(&mut world, &mut ann, "Authenticate", b"right").unwrap();
     assert_eq!(ann.call(&mut world, PUT, &pair(b"a", b"")).1, 0);
     assert_eq!(world.logged_commands.len(), 3, "the login, the lookup and the put");
 }
@@ -163,19 +169,25 @@ fn denied_native_requests_are_not_logged() {
             conn
         });
     let put = Op::Put(Put { key: b"a".into(), ..Put::default() }).encode();
-    let write = |request| (RequestKind::Write, request, &put[..]);
-    let open = (RequestKind::OpenSession, 9, &OpenSession { window: 8, ttl_ms: 9000 }.encode()[..]);
+    let write_frame = |request| (RequestKind::Write, request, &put[..]);
+    let open_frame = (RequestKind::OpenSession, 9, &OpenSession { window: 8, ttl_ms: 9000 }.encode()[..]);
     publish_auth_enabled(&mut world);
     // The node lags, and authentication is really off.
-    assert_eq!(native_statuses(&mut world, plain_conn, &[write(1), write(2)]), [0, 0]);
-    assert_eq!([open, write(1)].map(|frame| native_statuses(&mut world, first_conn, &[frame])), [[0], [0]]);
+    assert_eq!(native_statuses(&mut world, plain_conn, &[write_frame(1), write_frame(2)]), [0, 0]);
+    assert_eq!([open_frame, write_frame(1)].map(|frame| native_statuses(&mut world, first_conn, &[frame])), [[0], [0]]);
     enable_auth(&mut world);
     world.logged_commands.clear();
     for conn in [first_conn, plain_conn] {
-        assert_eq!(native_statuses(&mut world, conn, &[write(2), open]), [Status::UserEmpty as u16; 2]);
+        assert_eq!(native_statuses(&mut world, conn, &[write_frame(2), open_frame]), [Status::UserEmpty as u16; 2]);
     }
-    assert_eq!(native_statuses(&mut world, resumed_conn, &[write(1), write(3)]), [0, ErrorCode::UnknownOutcome as u16]);
-    let close = (RequestKind::CloseSession, 2, &9u64.to_le_bytes()[..]);
-    assert_eq!(native_statuses(&mut world, forged_conn, &[write(1), close]), [Status::SessionExpired as u16; 2]);
+    assert_eq!(
+        native_statuses(&mut world, resumed_conn, &[write_frame(1), write_frame(3)]),
+        [0, ErrorCode::UnknownOutcome as u16]
+    );
+    let close_frame = (RequestKind::CloseSession, 2, &9u64.to_le_bytes()[..]);
+    assert_eq!(
+        native_statuses(&mut world, forged_conn, &[write_frame(1), close_frame]),
+        [Status::SessionExpired as u16; 2]
+    );
     assert!(world.logged_commands.is_empty());
 }

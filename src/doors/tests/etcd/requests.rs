@@ -139,9 +139,9 @@ fn a_lease_is_granted_renewed_and_revoked() {
         event => panic!("{event:?}"),
     });
     assert_eq!(ttls.collect::<Vec<_>>(), [(9, 60), (8, 0)], "lease 8 does not exist");
-    let lease = number(1, 9);
-    assert_eq!(client.call(&mut world, "/etcdserverpb.Lease/LeaseRevoke", &lease).1, 0);
-    let (_, code, text) = client.call(&mut world, "/etcdserverpb.Lease/LeaseRevoke", &lease);
+    let revoke_request = number(1, 9);
+    assert_eq!(client.call(&mut world, "/etcdserverpb.Lease/LeaseRevoke", &revoke_request).1, 0);
+    let (_, code, text) = client.call(&mut world, "/etcdserverpb.Lease/LeaseRevoke", &revoke_request);
     assert_eq!((code, text.as_str()), (5, "etcdserver: requested lease not found"));
 }
 

@@ -91,8 +91,8 @@ fn a_write_without_a_user_is_not_logged() {
     enable_auth(&mut world);
     world.logged_commands.clear();
     assert_eq!(client.call(&mut world, PUT, &pair(b"a", b"")).1, 3);
-    let login = pair(&[b'n'; 10_000], b"");
-    assert_eq!(client.call(&mut world, "/etcdserverpb.Auth/Authenticate", &login).1, 3);
+    let login_request = pair(&[b'n'; 10_000], b"");
+    assert_eq!(client.call(&mut world, "/etcdserverpb.Auth/Authenticate", &login_request).1, 3);
     assert!(world.logged_commands.is_empty());
 }
 
@@ -102,9 +102,9 @@ fn a_large_request_without_a_user_is_not_decompressed() {
     enable_auth(&mut world);
     publish_auth_enabled(&mut world);
     let mut client = Client::new(&mut world, 0);
-    let (out, work) = (compressed_puts(&mut client, 1), world.edge.total_work());
+    let (out, work_before) = (compressed_puts(&mut client, 1), world.edge.total_work());
     assert_eq!(status_codes(&client.exchange(&mut world, &out)), [3]);
-    assert!(world.logged_commands.is_empty() && world.edge.total_work() - work < 100_000);
+    assert!(world.logged_commands.is_empty() && world.edge.total_work() - work_before < 100_000);
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn a_turn_decompresses_one_large_request() {
 
 #[test]
 fn unfinished_messages_and_watches_are_charged_until_their_calls_end() {
-    let watch = pair(&pair(&[b'k'; 1000], b""), b"");
+    let watch_request = pair(&pair(&[b'k'; 1000], b""), b"");
     let open_partial_put = |client: &mut Client, out: &mut Vec<u8>| {
         let stream = client.grpc.start_call(out, PUT);
         client.grpc.write_message(out, stream, &[0; 8 * frame::SIZE_MAX - 5], false);
@@ -138,7 +138,7 @@ fn unfinished_messages_and_watches_are_charged_until_their_calls_end() {
     };
     let open_watches = |client: &mut Client, out: &mut Vec<u8>| {
         let stream = client.grpc.start_call(out, WATCH);
-        (0..50).for_each(|_| client.grpc.write_message(out, stream, &watch, false));
+        (0..50).for_each(|_| client.grpc.write_message(out, stream, &watch_request, false));
         stream
     };
     check_charges("requests", open_partial_put);

@@ -18,12 +18,12 @@ fn alarm_request(action: u64, member: u64, kind: u64) -> Vec<u8> {
 fn an_alarm_is_raised_seen_and_disarmed() {
     let (mut world, mut client) = setup();
     let http_conn = world.connect_to(1, CLIENT_LISTENER);
-    let health = |world: &mut World, path: &str| {
+    let get_health = |world: &mut World, path: &str| {
         let response = exchange(world, http_conn, format!("GET {path} HTTP/1.1\r\n\r\n").as_bytes());
         (response[9..12].to_owned(), response.split_once("\r\n\r\n").unwrap().1.to_owned())
     };
-    let healthy = ("200".to_owned(), r#"{"health":"true","reason":""}"#.to_owned());
-    assert_eq!(health(&mut world, "/health"), healthy);
+    let healthy_response = ("200".to_owned(), r#"{"health":"true","reason":""}"#.to_owned());
+    assert_eq!(get_health(&mut world, "/health"), healthy_response);
 
     for (kind, code, text, name) in [
         (1, 8, "etcdserver: mvcc: database space exceeded", "NOSPACE"),
@@ -40,9 +40,9 @@ fn an_alarm_is_raised_seen_and_disarmed() {
         let errors: Vec<_> = fields(&status).filter(|(number, _)| *number == 8).collect();
         assert!(errors.iter().any(|(_, error)| error.bytes() == format!("memberID:5 alarm:{name}").as_bytes()));
         let reason = format!(r#"{{"health":"false","reason":"ALARM {name}"}}"#);
-        assert_eq!(health(&mut world, "/health"), ("503".to_owned(), reason));
-        assert_eq!(health(&mut world, &format!("/health?exclude={name}")), healthy);
-        assert_eq!(health(&mut world, "/readyz").0, if kind == 2 { "503" } else { "200" });
+        assert_eq!(get_health(&mut world, "/health"), ("503".to_owned(), reason));
+        assert_eq!(get_health(&mut world, &format!("/health?exclude={name}")), healthy_response);
+        assert_eq!(get_health(&mut world, "/readyz").0, if kind == 2 { "503" } else { "200" });
         assert_eq!(client.call(&mut world, ALARM, &alarm_request(2, 5, kind)).0, raise_response);
         assert_eq!(client.call(&mut world, PUT, b"\x0a\x01k").1, 0);
     }
@@ -80,8 +80,8 @@ fn a_downgrade_is_only_reported_in_the_status() {
     assert_eq!([downgrade(1, "3.6"), downgrade(1, "3.6"), downgrade(0, "3.6")], ["3.7", in_progress, in_progress]);
     let (status, ..) = client.call(&mut world, STATUS, &[]);
     assert_eq!(bytes_field(&status, 13), b"\x08\x01\x12\x053.6.0");
-    let cancel = number(1, 2);
-    assert_eq!([(); 2].map(|()| client.call(&mut world, DOWNGRADE, &cancel).1), [0, 0]);
+    let cancel_request = number(1, 2);
+    assert_eq!([(); 2].map(|()| client.call(&mut world, DOWNGRADE, &cancel_request).1), [0, 0]);
     assert_eq!(bytes_field(&client.call(&mut world, STATUS, &[]).0, 13), b"");
 }
 

@@ -43,15 +43,16 @@ fn a_certificate_names_its_user() {
     assert_eq!(put(&mut world, &mut ann, b"b").0, 0, "authentication is still disabled");
     enable_auth(&mut world);
     assert_eq!(put(&mut world, &mut ann, b"a").0, 3, "the connection had no user; it is now looked up again");
-    let (mut eve, mut anonymous) = (Client::with_subject(&mut world, 1, Some("CN=eve")), Client::new(&mut world, 2));
+    let (mut eve, mut anonymous_client) =
+        (Client::with_subject(&mut world, 1, Some("CN=eve")), Client::new(&mut world, 2));
     assert_eq!(put(&mut world, &mut ann, b"a"), (0, String::new()));
     assert_eq!(put(&mut world, &mut ann, b"b"), (DENIED.0, DENIED.1.into()));
     assert_eq!(put(&mut world, &mut eve, b"a"), (DENIED.0, DENIED.1.into()));
-    assert_eq!(put(&mut world, &mut anonymous, b"a"), (3, "etcdserver: user name is empty".into()));
+    assert_eq!(put(&mut world, &mut anonymous_client, b"a"), (3, "etcdserver: user name is empty".into()));
     assert_eq!(eve.call(&mut world, "/etcdserverpb.Auth/AuthStatus", b"").1, 0, "AuthStatus needs no permission");
 
-    let gateway = world.connect_as(3, CLIENT_LISTENER, Some("CN=ann"));
-    let response = exchange(&mut world, gateway, &post("/v3/kv/put", r#"{"key":"YQ=="}"#));
+    let gateway_conn = world.connect_as(3, CLIENT_LISTENER, Some("CN=ann"));
+    let response = exchange(&mut world, gateway_conn, &post("/v3/kv/put", r#"{"key":"YQ=="}"#));
     assert!(response.starts_with("HTTP/1.1 400") && response.contains("CommonName of client"), "{response}");
 }
 
@@ -73,8 +74,8 @@ fn listing_leases_requires_read_permission_on_their_keys() {
         }
         assert_eq!(root.call(&mut world, LEASES, b"").1, 0);
     }
-    let mut anonymous = Client::new(&mut world, 2);
-    assert_eq!(anonymous.call(&mut world, LEASES, b"").1, 3);
+    let mut anonymous_client = Client::new(&mut world, 2);
+    assert_eq!(anonymous_client.call(&mut world, LEASES, b"").1, 3);
 }
 
 /// Sends a put that carries `token`. Returns the gRPC status code and text.
@@ -104,11 +105,11 @@ fn a_signed_token_is_valid_until_it_expires_or_permissions_change() {
     let (status, ..) = client.call(&mut world, "/etcdserverpb.Auth/AuthStatus", b"");
     let revision = number_in(&status, 3);
     assert!(bytes_field(&status, 1).len() > 1 && revision > 1);
-    let token = |secret: &[u8], revision| new_signer(secret).sign("ann", revision).unwrap();
-    assert_eq!(put_with_token(&mut world, &mut client, &token(b"secret", revision)), (0, String::new()));
-    let stale_result = put_with_token(&mut world, &mut client, &token(b"secret", revision - 1));
+    let sign_token = |secret: &[u8], revision| new_signer(secret).sign("ann", revision).unwrap();
+    assert_eq!(put_with_token(&mut world, &mut client, &sign_token(b"secret", revision)), (0, String::new()));
+    let stale_result = put_with_token(&mut world, &mut client, &sign_token(b"secret", revision - 1));
     assert_eq!(stale_result, (3, "etcdserver: revision of auth store is old".into()));
-    let forged_result = put_with_token(&mut world, &mut client, &token(b"guess", revision));
+    let forged_result = put_with_token(&mut world, &mut client, &sign_token(b"guess", revision));
     assert_eq!(forged_result, (16, "etcdserver: invalid auth token".into()));
 
     // With a flow-control window of 0, a rejected gateway call stays open. The door must not execute a later message on that
@@ -117,7 +118,7 @@ fn a_signed_token_is_valid_until_it_expires_or_permissions_change() {
     quorate_wire::http2::put_settings(&mut out, &[(4, 0)]);
     hpack::put_header(&mut block, (0, b":method"), b"POST");
     hpack::put_header(&mut block, (0, b":path"), b"/v3/kv/put");
-    hpack::put_header(&mut block, (0, b"authorization"), &token(b"secret", revision - 1));
+    hpack::put_header(&mut block, (0, b"authorization"), &sign_token(b"secret", revision - 1));
     put_frame_header(&mut out, block.len(), frame::HEADERS, frame::END_HEADERS, 1);
     world.exchange(client.conn, &[std::mem::take(&mut out), block].concat());
     let revision_before = world.machine().kv().revision();

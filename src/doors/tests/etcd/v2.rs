@@ -62,8 +62,11 @@ fn keys_are_written_listed_and_compared() {
     check("GET /v2/keys/%4", "", 400, "0", text);
     check("PATCH /v2/keys/a", "", 405, "", "Method Not Allowed");
     check("GET /v2/nothing", "", 404, "", "404 page not found");
-    let range = send_request(&mut world, conn, "POST /v3/kv/range", r#"{"key":"AA==","range_end":"AA=="}"#).2;
-    assert!(range.contains(r#""revision":"1""#) && !range.contains("kvs"), "v2 keys are visible in v3: {range}");
+    let range_body = send_request(&mut world, conn, "POST /v3/kv/range", r#"{"key":"AA==","range_end":"AA=="}"#).2;
+    assert!(
+        range_body.contains(r#""revision":"1""#) && !range_body.contains("kvs"),
+        "v2 keys are visible in v3: {range_body}"
+    );
 }
 
 #[test]
@@ -71,8 +74,8 @@ fn a_waiter_receives_the_next_change() {
     let (mut world, writer) = setup();
     let [key_watcher, stream_watcher, history_watcher] = [1, 2, 3].map(|slot| world.connect_to(slot, CLIENT_LISTENER));
     assert_eq!(send_request(&mut world, key_watcher, "GET /v2/keys/d/a?wait=true", ""), (200, "0".into(), "".into()));
-    let watch = "GET /v2/keys/d?wait=true&recursive=true";
-    assert_eq!(send_request(&mut world, stream_watcher, &format!("{watch}&stream=true"), "").0, 200);
+    let watch_request = "GET /v2/keys/d?wait=true&recursive=true";
+    assert_eq!(send_request(&mut world, stream_watcher, &format!("{watch_request}&stream=true"), "").0, 200);
     for key in ["d/_hidden", "d/b", "d/a", "d/c"] {
         assert_eq!(send_request(&mut world, writer, &format!("PUT /v2/keys/{key}"), "value=v").0, 201);
     }
@@ -81,7 +84,7 @@ fn a_waiter_receives_the_next_change() {
     let events = read_response(&mut world, stream_watcher).2;
     let keys: Vec<_> = events.split(r#""key":"/d/"#).skip(1).map(|rest| &rest[..1]).collect();
     assert_eq!(keys, ["b", "a", "c"], "{events}");
-    assert!(send_request(&mut world, history_watcher, &format!("{watch}&waitIndex=3"), "").2.contains("/d/a"));
+    assert!(send_request(&mut world, history_watcher, &format!("{watch_request}&waitIndex=3"), "").2.contains("/d/a"));
     // Two watches have completed. The streaming watch ends when its client disconnects.
     assert!(send_request(&mut world, writer, "GET /v2/stats/store", "").2.contains(r#""watchers":1"#));
     world.disconnect(stream_watcher);

@@ -37,8 +37,8 @@ fn random_bytes_do_not_crash_the_door() {
             world.send_fragmented(conn, &stream, &mut rng);
         }
         world.run_until_idle();
-        let pending = world.edge.counters().writes_pending.read() + world.edge.counters().reads_pending.read();
-        assert_eq!(pending, 0, "seed {seed}: a request was never answered");
+        let pending_count = world.edge.counters().writes_pending.read() + world.edge.counters().reads_pending.read();
+        assert_eq!(pending_count, 0, "seed {seed}: a request was never answered");
     }
 }
 
@@ -73,7 +73,7 @@ struct Client {
     last_write_id: u64,
     last_other_id: u64,
     /// Pending requests by request id. A retryable request keeps its frame for resending.
-    pending: BTreeMap<u64, Option<Vec<u8>>>,
+    pending_requests: BTreeMap<u64, Option<Vec<u8>>>,
     /// The number of puts to the key that only this client writes.
     put_count: u64,
     /// The request id of the client's watch. `seen_revisions` holds the revisions of its events.
@@ -93,8 +93,8 @@ impl Client {
         self.conn = Some(conn);
         let hello = Hello { session: self.session, ttl_ms: 5000, last_seen_revision: 0 };
         world.send_frame(conn, RequestKind::Hello, OTHER_ID_BASE, &hello.encode());
-        self.pending.retain(|_, retry_frame| retry_frame.is_some());
-        self.pending.values().flatten().for_each(|frame| world.send_bytes(conn, frame));
+        self.pending_requests.retain(|_, retry_frame| retry_frame.is_some());
+        self.pending_requests.values().flatten().for_each(|frame| world.send_bytes(conn, frame));
         if self.watch_id.is_some() {
             self.watch(world, self.seen_revisions.last().map_or(1, |revision| revision + 1));
         }
@@ -115,7 +115,7 @@ impl Client {
         };
         let bytes = native_frame(kind, request_id, body);
         world.send_bytes(self.conn.unwrap(), &bytes);
-        self.pending.insert(request_id, is_retryable.then_some(bytes));
+        self.pending_requests.insert(request_id, is_retryable.then_some(bytes));
         request_id
     }
 
@@ -131,7 +131,10 @@ impl Client {
                     }
                 }
                 kind => {
-                    assert!(self.pending.remove(&header.request_id).is_some(), "seed {seed}: {kind:?} comes twice");
+                    assert!(
+                        self.pending_requests.remove(&header.request_id).is_some(),
+                        "seed {seed}: {kind:?} comes twice"
+                    );
                     if kind == ResponseKind::Reply && self.session == 0 && header.request_id > OTHER_ID_BASE {
                         let reply = Reply::decode(&mut &body[..]).unwrap();
                         if reply.status == Status::Ok && reply.body.len() == 16 {
@@ -168,7 +171,7 @@ fn writes_and_events_happen_exactly_once() {
             let client = &mut clients[slot];
             let key = vec![b'a' + slot as u8];
             match rng.below(12) {
-                0..5 if client.pending.len() < 40 => {
+                0..5 if client.pending_requests.len() < 40 => {
                     let put = Op::Put(Put { key, value: vec![1; 20], ..Put::default() });
                     let ops = vec![put; rng.between(1, 3) as usize];
                     client.put_count += ops.len() as u64;
@@ -202,7 +205,11 @@ fn writes_and_events_happen_exactly_once() {
         world.run_until_idle();
         for (slot, client) in clients.iter_mut().enumerate() {
             client.receive(&mut world, seed);
-            assert!(client.pending.is_empty(), "seed {seed}: no answer to {:?}", client.pending.keys());
+            assert!(
+                client.pending_requests.is_empty(),
+                "seed {seed}: no answer to {:?}",
+                client.pending_requests.keys()
+            );
             let query = Query::Range(Range { key: vec![b'a' + slot as u8], ..Range::default() }).encode();
             let mut reply = Vec::new();
             world.machine().read(1, &query, &mut reply);
@@ -210,10 +217,13 @@ fn writes_and_events_happen_exactly_once() {
             let version = Record::decode_all(&body[16..]).next().map_or(0, |record| record.version);
             assert_eq!(version, client.put_count, "seed {seed} client {slot}");
             if client.watch_id.is_some() {
-                let first = *client.seen_revisions.first().unwrap_or(&2);
-                let expected: Vec<u64> = (first..=world.machine().kv().revision()).collect();
+                let first_revision = *client.seen_revisions.first().unwrap_or(&2);
+                let expected: Vec<u64> = (first_revision..=world.machine().kv().revision()).collect();
                 assert_eq!(client.seen_revisions, expected, "seed {seed} client {slot}: events lost or repeated");
-                assert!(first <= 4 || client.start_revision > 1, "seed {seed}: events before {first} are missing");
+                assert!(
+                    first_revision <= 4 || client.start_revision > 1,
+                    "seed {seed}: events before {first_revision} are missing"
+                );
             }
         }
         let counters = world.edge.counters();

@@ -7,7 +7,7 @@ use quorate_realms::core::{OpenSession, TTL_MS_MAX};
 
 use crate::world::{SESSIONS_MAX, World};
 
-/// Opens `count` sessions with a TTL of one day. Each replaces the previous one as the connection's session.
+/// Opens `count` sessions with a TTL of one day. Each new session replaces the previous session as the connection's session.
 fn open_sessions(world: &mut World, conn: ConnId, count: u32) {
     let request = OpenSession { window: 1, ttl_ms: TTL_MS_MAX }.encode();
     let mut out = Vec::new();
@@ -24,22 +24,22 @@ fn closed_session_count(world: &World) -> usize {
 #[test]
 fn a_new_session_evicts_the_least_recently_used_one() {
     let mut world = World::new(RequestLimits::default());
-    let (first, second) = (world.connect_native(1), world.connect_native(2));
-    open_sessions(&mut world, first, 1);
+    let (first_conn, second_conn) = (world.connect_native(1), world.connect_native(2));
+    open_sessions(&mut world, first_conn, 1);
     world.run_until_idle();
     for _ in 0..SESSIONS_MAX + 50 {
-        open_sessions(&mut world, second, 1);
+        open_sessions(&mut world, second_conn, 1);
         world.run_until_idle();
     }
-    let replies = world.take_frames(second);
+    let replies = world.take_frames(second_conn);
     assert!(replies.iter().all(|(header, _)| header.kind == ResponseKind::Reply as u8));
     assert_eq!((replies.len(), closed_session_count(&world)), (SESSIONS_MAX as usize + 50, 51));
 
     // The first client's session is the oldest, but survives because it is in use.
-    world.take_frames(first);
-    world.send_frame(first, RequestKind::CloseSession, 2, &1u64.to_le_bytes());
+    world.take_frames(first_conn);
+    world.send_frame(first_conn, RequestKind::CloseSession, 2, &1u64.to_le_bytes());
     world.run_until_idle();
-    let (header, reply) = world.take_frames(first).remove(0);
+    let (header, reply) = world.take_frames(first_conn).remove(0);
     assert_eq!((header.kind, &reply[..2]), (ResponseKind::Reply as u8, &[0, 0][..]), "the session still existed");
 }
 
@@ -54,8 +54,8 @@ fn pending_sessions_count_towards_the_limit() {
     assert_eq!(rejected_count, 5);
 }
 
-/// The client never learns the id of such a session. If the server did not close the session, it would stay unused until it
-/// expires.
+/// A client that disconnects never learns the id of the session that it was opening. If the server did not close that session,
+/// the session would stay unused until it expires.
 #[test]
 fn a_session_is_closed_if_its_client_disconnects_while_it_opens() {
     let mut world = World::new(RequestLimits::default());

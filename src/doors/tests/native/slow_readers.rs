@@ -16,14 +16,14 @@ fn send(world: &mut World, conn: ConnId, kind: RequestKind, request: u64, body: 
 /// Regression: the server buffered four megabytes for a stalled watcher and then disconnected it.
 #[test]
 fn a_stalled_watcher_receives_the_remaining_events_when_it_reads_again() {
-    const PUTS: u64 = 2_000;
+    const PUT_COUNT: u64 = 2_000;
     let mut world = World::new(RequestLimits::default());
     let (stalled_conn, writer) = (world.connect_native(1), world.connect_native(2));
     let all_keys = HistoryQuery { key: b"k".to_vec(), end: vec![0], ..HistoryQuery::default() };
     send(&mut world, stalled_conn, RequestKind::Watch, 1, &all_keys.encode());
     world.take_frames(stalled_conn);
     world.net.stalled.push(stalled_conn);
-    for n in 0..PUTS {
+    for n in 0..PUT_COUNT {
         let put = Put { key: b"k".to_vec(), value: vec![n as u8; 1000], ..Put::default() };
         send(&mut world, writer, RequestKind::Write, n, &Op::Put(put).encode());
     }
@@ -36,7 +36,7 @@ fn a_stalled_watcher_receives_the_remaining_events_when_it_reads_again() {
         assert_eq!((header.kind, header.request_id), (ResponseKind::Event as u8, 1));
         revisions.extend(EventGroup::decode_all(&body).map(|group| group.revision));
     }
-    assert_eq!(revisions, (2..2 + PUTS).collect::<Vec<_>>());
+    assert_eq!(revisions, (2..2 + PUT_COUNT).collect::<Vec<_>>());
 }
 
 /// Regression: a client that requested thousands of lists without reading them blocked other clients for seconds.
@@ -62,8 +62,8 @@ fn pipelined_reads_of_a_large_value_wait_for_their_client() {
     let put = Put { key: b"k".to_vec(), value: vec![0; 300_000], ..Put::default() };
     send(&mut world, conn, RequestKind::Write, 1, &Op::Put(put).encode());
     world.take_frames(conn);
-    let (get, mut frames) = (Query::Range(Range { key: b"k".to_vec(), ..Range::default() }).encode(), Vec::new());
-    (0..100).for_each(|request| wire::put_frame(&mut frames, RequestKind::ReadLocal as u8, request, &get));
+    let (get_query, mut frames) = (Query::Range(Range { key: b"k".to_vec(), ..Range::default() }).encode(), Vec::new());
+    (0..100).for_each(|request| wire::put_frame(&mut frames, RequestKind::ReadLocal as u8, request, &get_query));
     world.net.stalled.push(conn);
     world.send_bytes(conn, &frames);
     world.run_until_idle();

@@ -36,19 +36,19 @@ fn transcripts_match_their_expected_output() {
             sent_ops: BTreeMap::new(),
             is_apply_paused: false,
         };
-        let mut actual = String::new();
+        let mut actual_text = String::new();
         // Drop the indented result lines and generate them again.
         for line in text.lines().filter(|line| !line.starts_with("  ")) {
-            actual += line;
-            actual += "\n";
+            actual_text += line;
+            actual_text += "\n";
             if let Some(command) = line.strip_prefix("> ") {
-                actual += &runner.run(command);
+                actual_text += &runner.run(command);
             }
         }
         if std::env::var_os("TALKS").is_some_and(|mode| mode == "write") {
-            std::fs::write(&path, actual).unwrap();
+            std::fs::write(&path, actual_text).unwrap();
         } else {
-            assert_eq!(actual, text, "{} differs; update it with TALKS=write", path.display());
+            assert_eq!(actual_text, text, "{} differs; update it with TALKS=write", path.display());
         }
     }
 }
@@ -91,11 +91,12 @@ impl ScriptRunner {
     }
 
     fn send_request(&mut self, client: &str, operation: &str, request: u64, args: &[&str]) {
-        let number = |index: usize| args.get(index).map_or(0, |word| word.parse::<u64>().unwrap());
-        let text = |index: usize| args.get(index).map_or(Vec::new(), |word| parse_bytes(word));
+        let number_arg = |index: usize| args.get(index).map_or(0, |word| word.parse::<u64>().unwrap());
+        let bytes_arg = |index: usize| args.get(index).map_or(Vec::new(), |word| parse_bytes(word));
         let (kind, body) = match operation {
             "hello" => {
-                let hello = Hello { session: number(0), ttl_ms: number(1) as u32, last_seen_revision: number(2) };
+                let hello =
+                    Hello { session: number_arg(0), ttl_ms: number_arg(1) as u32, last_seen_revision: number_arg(2) };
                 (RequestKind::Hello, hello.encode().to_vec())
             }
             "write" => {
@@ -104,22 +105,27 @@ impl ScriptRunner {
                 (RequestKind::Write, ops::Write { ops }.encode())
             }
             "get" | "get-local" => {
-                let query = Query::Range(Range { key: text(0), end: text(1), ..Range::default() });
+                let query = Query::Range(Range { key: bytes_arg(0), end: bytes_arg(1), ..Range::default() });
                 (if operation == "get" { RequestKind::Read } else { RequestKind::ReadLocal }, query.encode())
             }
             "open" => {
-                let open = OpenSession { window: number(0) as u16, ttl_ms: number(1) as u32 };
+                let open = OpenSession { window: number_arg(0) as u16, ttl_ms: number_arg(1) as u32 };
                 (RequestKind::OpenSession, open.encode().to_vec())
             }
-            "close" => (RequestKind::CloseSession, number(0).to_le_bytes().to_vec()),
+            "close" => (RequestKind::CloseSession, number_arg(0).to_le_bytes().to_vec()),
             "watch" => {
                 let flags = if args.contains(&"before") { flag::PREV_KV } else { 0 };
-                let query =
-                    HistoryQuery { key: text(0), end: text(1), revision: number(2), flags, ..HistoryQuery::default() };
+                let query = HistoryQuery {
+                    key: bytes_arg(0),
+                    end: bytes_arg(1),
+                    revision: number_arg(2),
+                    flags,
+                    ..HistoryQuery::default()
+                };
                 (RequestKind::Watch, query.encode())
             }
-            "cancel" => (RequestKind::CancelWatch, number(0).to_le_bytes().to_vec()),
-            "keep-alive" => (RequestKind::KeepAlive, number(0).to_le_bytes().to_vec()),
+            "cancel" => (RequestKind::CancelWatch, number_arg(0).to_le_bytes().to_vec()),
+            "keep-alive" => (RequestKind::KeepAlive, number_arg(0).to_le_bytes().to_vec()),
             "ping" => (RequestKind::Ping, Vec::new()),
             _ => panic!("unknown operation {operation}"),
         };
@@ -149,14 +155,14 @@ impl ScriptRunner {
     }
 
     fn format_frame(&self, name: &str, request: u64, kind: Option<ResponseKind>, body: &[u8]) -> String {
-        let code = || u16::from_le_bytes([body[0], body[1]]);
+        let status_code = || u16::from_le_bytes([body[0], body[1]]);
         match kind {
             Some(ResponseKind::Welcome) => "welcome".into(),
             Some(ResponseKind::Pong) => "pong".into(),
-            Some(ResponseKind::Error) => format!("error {}: {}", code(), String::from_utf8_lossy(&body[2..])),
+            Some(ResponseKind::Error) => format!("error {}: {}", status_code(), String::from_utf8_lossy(&body[2..])),
             Some(ResponseKind::LeaseExpired) => format!("lease {} is gone", wire::decode_u64(body).unwrap()),
             Some(ResponseKind::WatchEnded) => {
-                format!("watch ended: code {}, go on from {}", code(), wire::decode_u64(&body[8..]).unwrap())
+                format!("watch ended: code {}, go on from {}", status_code(), wire::decode_u64(&body[8..]).unwrap())
             }
             Some(ResponseKind::Event) => {
                 let groups = EventGroup::decode_all(body).map(|group| {
@@ -201,17 +207,17 @@ fn parse_bytes(word: &str) -> Vec<u8> {
 }
 
 fn parse_op(words: &[&str]) -> Op {
-    let number = |word: &str| word.parse::<u64>().unwrap();
+    let parse_number = |word: &str| word.parse::<u64>().unwrap();
     match *words {
         ["put", key, value] => Op::Put(Put { key: parse_bytes(key), value: parse_bytes(value), ..Put::default() }),
         ["put", key, value, "lease", lease] => {
-            Op::Put(Put { key: parse_bytes(key), value: parse_bytes(value), lease: number(lease), flags: 0 })
+            Op::Put(Put { key: parse_bytes(key), value: parse_bytes(value), lease: parse_number(lease), flags: 0 })
         }
         ["delete", key] => Op::Delete(Delete { key: parse_bytes(key), ..Delete::default() }),
         ["delete", key, end] => Op::Delete(Delete { key: parse_bytes(key), end: parse_bytes(end), flags: 0 }),
-        ["grant", lease, ttl_s] => Op::Grant(Grant { lease: number(lease), ttl_s: number(ttl_s) }),
-        ["revoke", lease] => Op::Revoke { lease: number(lease) },
-        ["compact", revision] => Op::Compact { revision: number(revision) },
+        ["grant", lease, ttl_s] => Op::Grant(Grant { lease: parse_number(lease), ttl_s: parse_number(ttl_s) }),
+        ["revoke", lease] => Op::Revoke { lease: parse_number(lease) },
+        ["compact", revision] => Op::Compact { revision: parse_number(revision) },
         _ => panic!("no such operation: {words:?}"),
     }
 }

@@ -11,7 +11,7 @@ pub struct FakeNet {
     pub pending_sends: BTreeMap<ConnId, Vec<u8>>,
     pub closed: Vec<ConnId>,
     pub authenticated: Vec<ConnId>,
-    /// Sends to these connections do not complete.
+    /// The connections whose sends do not complete.
     pub stalled: Vec<ConnId>,
     /// Sent datagrams, as (listener, destination, bytes).
     pub datagrams: Vec<(Listener, SocketAddr, Vec<u8>)>,

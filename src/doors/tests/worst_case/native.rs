@@ -69,18 +69,18 @@ fn puts(harness: &mut Harness) {
 
 fn transactions(harness: &mut Harness) {
     let client = harness.connect_native();
-    let txn = |index: usize| {
+    let build_txn = |index: usize| {
         let mut nodes = vec![Node::default()];
         for first in (0..2000).step_by(100) {
-            let next = nodes.len() as u32;
-            nodes[0].then.push(Step::Node(next));
+            let next_node = nodes.len() as u32;
+            nodes[0].then.push(Step::Node(next_node));
             let puts = (first..first + 100).map(|n| Step::Put(put(key("t", index * 2000 + n), 1)));
             nodes.push(Node { then: puts.collect(), ..Node::default() });
         }
         Op::Txn(Txn { nodes })
     };
     harness.start_measuring();
-    write(harness, client, vec![txn(0)]);
+    write(harness, client, vec![build_txn(0)]);
 }
 
 fn wide_transaction(harness: &mut Harness) {
@@ -188,12 +188,12 @@ fn lease_lists(harness: &mut Harness) {
 fn history(harness: &mut Harness) {
     let client = harness.connect_native();
     fill(harness, client, "h", 50_000 / harness.scale, 1_000, 0);
-    let query =
+    let history_query =
         |key: &str| HistoryQuery { key: key.into(), end: vec![0], revision: 2, flags: 1, ..HistoryQuery::default() };
     harness.start_measuring();
-    read(harness, client, &Query::HistoryQuery(query("h")));
-    harness.request(client, RequestKind::Watch, 9, &query("h").encode());
-    harness.request(client, RequestKind::Watch, 10, &query("nothing").encode());
+    read(harness, client, &Query::HistoryQuery(history_query("h")));
+    harness.request(client, RequestKind::Watch, 9, &history_query("h").encode());
+    harness.request(client, RequestKind::Watch, 10, &history_query("nothing").encode());
 }
 
 fn ranges(harness: &mut Harness) {
@@ -214,7 +214,7 @@ fn ranges(harness: &mut Harness) {
 /// Connects clients with as many watches as the door accepts, all on the same range.
 fn watchers(harness: &mut Harness, clients: usize) -> Vec<ConnId> {
     let watch_body = HistoryQuery { key: b"w".to_vec(), end: vec![0], ..HistoryQuery::default() }.encode();
-    let watch = |harness: &mut Harness| {
+    let connect_watcher = |harness: &mut Harness| {
         let client = harness.connect_native();
         let mut frames = Vec::new();
         for request_id in 0..10_000 / harness.scale as u64 {
@@ -223,7 +223,7 @@ fn watchers(harness: &mut Harness, clients: usize) -> Vec<ConnId> {
         harness.send(client, &frames);
         client
     };
-    (0..clients).map(|_| watch(harness)).collect()
+    (0..clients).map(|_| connect_watcher(harness)).collect()
 }
 
 fn watches(harness: &mut Harness) {

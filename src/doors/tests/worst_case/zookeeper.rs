@@ -126,8 +126,8 @@ fn long_acls(harness: &mut Harness) {
     let acl = encode_acl(&[ip_entries(500), vec![("ip", "127.0.0.1".into())]].concat());
     call_ok(harness, client, op::CREATE, &create_with("/a", b"", &acl, 0));
     let record = multi(vec![(op::SET_DATA, [buffer("/a"), buffer(""), int(-1)].concat()); 25_000 / harness.scale]);
-    let other = open(harness);
-    call_ok(harness, other, op::EXISTS, &read_record("/a", true));
+    let other_client = open(harness);
+    call_ok(harness, other_client, op::EXISTS, &read_record("/a", true));
     harness.start_measuring();
     call_ok(harness, client, op::MULTI, &record);
 }
@@ -172,13 +172,13 @@ fn ephemerals(harness: &mut Harness) {
 }
 
 fn close(harness: &mut Harness) {
-    let (client, other) = (open(harness), open(harness));
+    let (client, other_client) = (open(harness), open(harness));
     fill(harness, client, "/e", 100_000 / harness.scale, EPHEMERAL);
-    call_ok(harness, other, op::GET_CHILDREN, &read_record("/e", true));
+    call_ok(harness, other_client, op::GET_CHILDREN, &read_record("/e", true));
     harness.start_measuring();
     call(harness, client, op::CLOSE_SESSION, b"");
     harness.stop_measuring();
-    let (err, names) = call(harness, other, op::GET_CHILDREN, &read_record("/e", false));
+    let (err, names) = call(harness, other_client, op::GET_CHILDREN, &read_record("/e", false));
     assert_eq!((err, names), (0, vec![0; 4]));
 }
 
@@ -212,13 +212,13 @@ fn many_watchers(harness: &mut Harness) {
 }
 
 fn deep_path(harness: &mut Harness) {
-    let (client, other) = (open(harness), open(harness));
+    let (client, other_client) = (open(harness), open(harness));
     let mut path = String::new();
     for _ in 0..10_000 / harness.scale {
         path += "/a";
         call_ok(harness, client, op::CREATE, &create(&path));
     }
-    call_ok(harness, other, op::ADD_WATCH, &path_and_int("/", 1));
+    call_ok(harness, other_client, op::ADD_WATCH, &path_and_int("/", 1));
     harness.start_measuring();
     call_ok(harness, client, op::CREATE, &create(&(path + "/b")));
 }

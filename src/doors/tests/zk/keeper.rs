@@ -11,8 +11,8 @@ use crate::world::World;
 /// flags.
 fn setup() -> (World, Client) {
     let (mut world, mut client) = world_with_client();
-    let flags = client.call(&mut world, op::GET_DATA, &read_record("/keeper/feature_flags", false));
-    assert_eq!((flags.err, flags.body[4]), (0, 0b1111_1110));
+    let flags_reply = client.call(&mut world, op::GET_DATA, &read_record("/keeper/feature_flags", false));
+    assert_eq!((flags_reply.err, flags_reply.body[4]), (0, 0b1111_1110));
     for path in ["/t", "/t/a", "/t/a/x", "/t/b", "/t-"] {
         assert_eq!(client.call(&mut world, op::CREATE, &create_record(path)).err, 0);
     }
@@ -74,7 +74,7 @@ fn listings_do_not_depend_on_the_length_of_a_turn() {
 #[test]
 fn checks_and_tolerant_writes_return_keeper_error_codes() {
     let (mut world, mut client) = setup();
-    let check_child_count = |count: i32| {
+    let child_count_record = |count: i32| {
         let mut record = [path_and_int("/t", -1), vec![0xff; 56]].concat();
         record.put_i32(count);
         record.put_i64(-1);
@@ -84,8 +84,8 @@ fn checks_and_tolerant_writes_return_keeper_error_codes() {
         (op::CHECK_NOT_EXISTS, path_and_int("/none", -1), code::OK),
         (op::CHECK_NOT_EXISTS, path_and_int("/t", 7), code::OK),
         (op::CHECK_NOT_EXISTS, path_and_int("/t", -1), code::NODE_EXISTS),
-        (op::CHECK_STAT, check_child_count(3), code::OK),
-        (op::CHECK_STAT, check_child_count(2), code::BAD_VERSION),
+        (op::CHECK_STAT, child_count_record(3), code::OK),
+        (op::CHECK_STAT, child_count_record(2), code::BAD_VERSION),
         (op::CREATE_IF_NOT_EXISTS, create_record("/t/a"), code::OK),
         (op::CREATE_IF_NOT_EXISTS, create_record("/t/new"), code::OK),
         (op::CREATE_IF_NOT_EXISTS, create_record("/none/new"), code::NO_NODE),
@@ -129,26 +129,27 @@ fn a_large_subtree_is_removed_entirely_or_not_at_all() {
 
 #[test]
 fn a_multi_read_sets_watches_only_for_a_client_of_keeper() {
-    let (mut world, mut keeper) = setup();
+    let (mut world, mut keeper_client) = setup();
     let (mut zk_client, mut writer) = (Client::new(&mut world), Client::new(&mut world));
-    let reads = multi_record(&[
+    let multi_read = multi_record(&[
         (op::GET_DATA, read_record("/none", true)),
         (op::EXISTS, read_record("/later", true)),
         (op::FILTERED_LIST, [read_record("/t/b", true), vec![0]].concat()),
         (op::GET_DATA, read_record("/t/a", true)),
     ]);
-    let reply = keeper.call(&mut world, op::MULTI_READ, &reads);
+    let reply = keeper_client.call(&mut world, op::MULTI_READ, &multi_read);
     let mut body = Reader::new(&reply.body);
     let headers = [(); 3].map(|()| read_multi_header(&mut body));
     assert_eq!(headers, [(op::GET_DATA, code::NO_NODE), (op::EXISTS, code::NO_NODE), (op::FILTERED_LIST, 0)]);
-    let reply = zk_client.call(&mut world, op::MULTI_READ, &reads);
+    let reply = zk_client.call(&mut world, op::MULTI_READ, &multi_read);
     assert_eq!(read_multi_header(&mut Reader::new(&reply.body)), (op::ERROR, code::NO_NODE));
 
     for path in ["/none", "/later", "/t/b/c"] {
         writer.call(&mut world, op::CREATE, &create_record(path));
     }
     writer.call(&mut world, op::SET_DATA, &set_record("/t/a"));
-    let paths: Vec<String> = watch_events(&keeper.receive(&mut world)).into_iter().map(|event| event.2).collect();
+    let paths: Vec<String> =
+        watch_events(&keeper_client.receive(&mut world)).into_iter().map(|event| event.2).collect();
     assert_eq!(paths, ["/later", "/t/b", "/t/a"]);
     assert_eq!(zk_client.receive(&mut world), []);
 }

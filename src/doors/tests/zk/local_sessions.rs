@@ -25,10 +25,10 @@ fn a_local_session_is_upgraded_by_its_first_ephemeral_node() {
     assert!(replies.len() == 2 && replies.iter().all(|frame| frame.err == 0), "{replies:?}");
     assert_eq!((replies[1].xid, &replies[1].body[..4]), (last_xid, &[0, 0, 0, 1][..]));
     assert!(world.machine().tree().has_session(client.session));
-    // The session now closes like a global one, which deletes its ephemeral znode.
+    // The session now closes like a global session, which deletes its ephemeral znode.
     assert_eq!(client.call(&mut world, op::CLOSE_SESSION, &[]).err, 0);
-    let mut other = Client::new(&mut world);
-    assert_eq!(other.call(&mut world, op::EXISTS, &read_record("/a/e", false)).err, code::NO_NODE);
+    let mut other_client = Client::new(&mut world);
+    assert_eq!(other_client.call(&mut world, op::EXISTS, &read_record("/a/e", false)).err, code::NO_NODE);
 }
 
 #[test]

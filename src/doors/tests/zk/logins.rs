@@ -92,8 +92,8 @@ fn an_acl_can_name_a_sasl_user() {
     login(&mut chris, &mut world, |nonce| digest_response("chris", "secret", nonce, None));
     let record = create_with("/his", b"", &encode_acl(&[("sasl", "chris")]), 0);
     assert_eq!(chris.call(&mut world, op::CREATE, &record).err, 0);
-    let mut anonymous = Client::new(&mut world);
-    assert_eq!(anonymous.call(&mut world, op::GET_DATA, &read_record("/his", false)).err, code::NO_AUTH);
+    let mut anonymous_client = Client::new(&mut world);
+    assert_eq!(anonymous_client.call(&mut world, op::GET_DATA, &read_record("/his", false)).err, code::NO_AUTH);
     for (user, password) in [("chris", "secret"), ("super", "all"), ("jürgen", "paß")] {
         let mut client = Client::new(&mut world);
         login(&mut client, &mut world, |nonce| digest_response(user, password, nonce, None));

@@ -16,11 +16,15 @@ use super::setup::{door, world_with_door};
 /// still works.
 pub(super) fn call_in_new_session(code: i32, record: &[u8]) -> (Option<i32>, bool) {
     let mut world = world();
-    let (mut client, mut other) = (Client::new(&mut world), Client::new(&mut world));
+    let (mut client, mut other_client) = (Client::new(&mut world), Client::new(&mut world));
     client.send(&mut world, code, record);
     world.run_until_idle();
     let (out, is_closing) = world.take_output(client.conn);
-    assert_eq!(other.call(&mut world, op::EXISTS, &read_record("/", false)).err, code::OK, "the other session works");
+    assert_eq!(
+        other_client.call(&mut world, op::EXISTS, &read_record("/", false)).err,
+        code::OK,
+        "the other session works"
+    );
     (parse_frames(&out).first().map(|frame| frame.err), is_closing)
 }
 

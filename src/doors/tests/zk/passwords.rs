@@ -59,29 +59,30 @@ fn the_id_of_a_session_does_not_reveal_its_password() {
 
 #[test]
 fn each_cluster_has_its_own_passwords() {
-    let [first, second] = [0, 1].map(|index| Client::new(&mut new_node(index, LocalSessionMode::Off, LIMITS_LEVEL)));
-    assert!(first.session == second.session && first.password != second.password);
+    let [first_client, second_client] =
+        [0, 1].map(|index| Client::new(&mut new_node(index, LocalSessionMode::Off, LIMITS_LEVEL)));
+    assert!(first_client.session == second_client.session && first_client.password != second_client.password);
 }
 
 #[test]
 fn old_imported_and_new_sessions_resume_on_another_node() {
     // The second node may not have seen the new feature level yet.
     for level in [LIMITS_LEVEL - 1, LIMITS_LEVEL] {
-        let mut first = new_node(0, LocalSessionMode::Off, LIMITS_LEVEL - 1);
+        let mut first_node = new_node(0, LocalSessionMode::Off, LIMITS_LEVEL - 1);
         let mut tree = Tree::new();
         tree.import_session(77, 10_000);
-        *first.apply_stage.machine_mut() = Machine::with_tree(tree);
-        let old_client = Client::new(&mut first);
+        *first_node.apply_stage.machine_mut() = Machine::with_tree(tree);
+        let old_client = Client::new(&mut first_node);
         assert_eq!(old_client.password, wire::password(old_client.session));
-        first.set_level(LIMITS_LEVEL);
-        let new_client = Client::new(&mut first);
+        first_node.set_level(LIMITS_LEVEL);
+        let new_client = Client::new(&mut first_node);
 
-        let mut second = new_node(1, LocalSessionMode::Off, level);
-        copy_state(&mut first, &mut second);
-        Client::new(&mut second);
-        assert!(!can_resume(&mut second, new_client.session, wire::password(new_client.session)));
-        assert!(can_resume(&mut second, new_client.session, new_client.password));
-        assert!(can_resume(&mut second, old_client.session, old_client.password));
-        assert!(can_resume(&mut second, 77, wire::password(77)));
+        let mut second_node = new_node(1, LocalSessionMode::Off, level);
+        copy_state(&mut first_node, &mut second_node);
+        Client::new(&mut second_node);
+        assert!(!can_resume(&mut second_node, new_client.session, wire::password(new_client.session)));
+        assert!(can_resume(&mut second_node, new_client.session, new_client.password));
+        assert!(can_resume(&mut second_node, old_client.session, old_client.password));
+        assert!(can_resume(&mut second_node, 77, wire::password(77)));
     }
 }

@@ -166,8 +166,8 @@ fn protected_nodes_stay_hidden_and_each_denial_is_audited() {
             let log = LogCapture::capture(|| frames = caller.try_request(code, &record));
             let secrets = [&b"sesame"[..], b"guessed", b"test", &hash[4..], SECRET];
             assert!(!secrets.iter().any(|secret| contains(log.as_bytes(), secret)), "{case}: {log}");
-            let always_denied = matches!(code, op::RECONFIG | op::SASL | op::AUTH);
-            if let Some(denied_path) = denied_path.filter(|_| always_denied || !caller.is_allowed) {
+            let is_always_denied = matches!(code, op::RECONFIG | op::SASL | op::AUTH);
+            if let Some(denied_path) = denied_path.filter(|_| is_always_denied || !caller.is_allowed) {
                 // The auth request has added `user:super` to the caller's identities.
                 let suffix = if code == op::AUTH { " user:super" } else { "" };
                 let audit_name = format!("{}{suffix}", caller.audit_name).replace("anybody user", "user");
@@ -190,7 +190,7 @@ fn protected_nodes_stay_hidden_and_each_denial_is_audited() {
             for needle in [SECRET, &hash[4..], b"hers", b"child", b"ann"] {
                 assert!(!contains(body, needle), "{case}: {frames:?}");
             }
-            if denied_path.is_some() && !always_denied && !matches!(code, op::MULTI | op::MULTI_READ) {
+            if denied_path.is_some() && !is_always_denied && !matches!(code, op::MULTI | op::MULTI_READ) {
                 assert_eq!((frames[0].err, body), (code::NO_AUTH, &[][..]), "{case}");
             }
         }
@@ -200,7 +200,7 @@ fn protected_nodes_stay_hidden_and_each_denial_is_audited() {
 /// Restored watches report missed changes only for znodes that the client may read.
 #[test]
 fn restored_watches_do_not_reveal_hidden_nodes() {
-    let frame_count = |caller: &Caller| caller.try_request(op::SET_WATCHES, &restore_record(3)).len();
-    assert_eq!(frame_count(&CALLERS[0]), 1);
-    assert!(frame_count(&CALLERS[4]) > 3);
+    let count_frames = |caller: &Caller| caller.try_request(op::SET_WATCHES, &restore_record(3)).len();
+    assert_eq!(count_frames(&CALLERS[0]), 1);
+    assert!(count_frames(&CALLERS[4]) > 3);
 }

@@ -151,29 +151,29 @@ fn reads_between_writes_are_submitted_with_the_writes() {
     let frames = client.receive(&mut world);
     let xids: Vec<_> = frames.iter().map(|frame| frame.xid).collect();
     assert_eq!(xids, [2, -1, 3, 4, -1, 5, 6, -1, 7], "each watch is set before the next write fires it");
-    let version = |index: usize| Stat::read(&mut Reader::new(&frames[index].body[5..])).unwrap().version;
-    assert_eq!([version(0), version(3), version(6)], [0, 1, 2]);
+    let version_in = |index: usize| Stat::read(&mut Reader::new(&frames[index].body[5..])).unwrap().version;
+    assert_eq!([version_in(0), version_in(3), version_in(6)], [0, 1, 2]);
     assert!(!world.apply(), "all three writes were in the log at once");
 }
 
 #[test]
 fn an_event_comes_before_the_reply_that_caused_it() {
     let mut world = world();
-    let (mut first, mut second) = (Client::new(&mut world), Client::new(&mut world));
-    assert_eq!(first.call(&mut world, op::EXISTS, &read_record("/w", true)).err, code::NO_NODE);
-    assert_eq!(first.call(&mut world, op::GET_CHILDREN, &read_record("/", true)).err, 0);
-    assert_eq!(first.call(&mut world, op::GET_DATA, &read_record("/w", true)).err, code::NO_NODE);
-    first.send(&mut world, op::CREATE, &create_record("/w"));
-    let frames = first.receive_all(&mut world);
+    let (mut first_client, mut second_client) = (Client::new(&mut world), Client::new(&mut world));
+    assert_eq!(first_client.call(&mut world, op::EXISTS, &read_record("/w", true)).err, code::NO_NODE);
+    assert_eq!(first_client.call(&mut world, op::GET_CHILDREN, &read_record("/", true)).err, 0);
+    assert_eq!(first_client.call(&mut world, op::GET_DATA, &read_record("/w", true)).err, code::NO_NODE);
+    first_client.send(&mut world, op::CREATE, &create_record("/w"));
+    let frames = first_client.receive_all(&mut world);
     let zxid = frames[2].zxid;
     assert_eq!(watch_events(&frames), [(zxid, 1, "/w".into()), (zxid, 4, "/".into())]);
     assert_eq!(frames[2].err, 0);
-    assert!(second.call(&mut world, op::SET_DATA, &set_record("/w")).err == 0);
-    assert!(first.receive(&mut world).is_empty(), "a one-time watch fires only once");
-    first.call(&mut world, op::GET_DATA, &read_record("/w", true));
-    first.call(&mut world, op::GET_CHILDREN2, &read_record("/w", true));
-    second.send(&mut world, op::DELETE, &path_and_int("/w", -1));
-    assert_events(&first.receive_all(&mut world), &[(2, "/w")]);
+    assert!(second_client.call(&mut world, op::SET_DATA, &set_record("/w")).err == 0);
+    assert!(first_client.receive(&mut world).is_empty(), "a one-time watch fires only once");
+    first_client.call(&mut world, op::GET_DATA, &read_record("/w", true));
+    first_client.call(&mut world, op::GET_CHILDREN2, &read_record("/w", true));
+    second_client.send(&mut world, op::DELETE, &path_and_int("/w", -1));
+    assert_events(&first_client.receive_all(&mut world), &[(2, "/w")]);
 }
 
 #[test]
@@ -197,18 +197,22 @@ fn persistent_watches_stay_until_removed() {
 #[test]
 fn events_require_read_permission() {
     let mut world = world();
-    let (mut first, mut second) = (Client::new(&mut world), Client::new(&mut world));
-    first.send_with_xid(&mut world, -4, op::AUTH, &auth_record(b"digest", b"u:p"));
-    assert_eq!(first.receive(&mut world), [Frame { xid: -4, zxid: 0, err: 0, body: vec![] }]);
-    for client in [&mut first, &mut second] {
+    let (mut first_client, mut second_client) = (Client::new(&mut world), Client::new(&mut world));
+    first_client.send_with_xid(&mut world, -4, op::AUTH, &auth_record(b"digest", b"u:p"));
+    assert_eq!(first_client.receive(&mut world), [Frame { xid: -4, zxid: 0, err: 0, body: vec![] }]);
+    for client in [&mut first_client, &mut second_client] {
         client.call(&mut world, op::EXISTS, &read_record("/mine", true));
     }
     let null_data = int(-1);
-    first.send(&mut world, op::CREATE, &[buffer("/mine"), null_data, encode_acl(&[("auth", "")]), int(0)].concat());
-    assert_eq!(watch_events(&first.receive_all(&mut world)).len(), 1);
-    assert!(second.receive(&mut world).is_empty());
-    assert_eq!(second.call(&mut world, op::GET_DATA, &read_record("/mine", false)).err, code::NO_AUTH);
-    let identities = first.call(&mut world, op::WHO_AM_I, &[]).body;
+    first_client.send(
+        &mut world,
+        op::CREATE,
+        &[buffer("/mine"), null_data, encode_acl(&[("auth", "")]), int(0)].concat(),
+    );
+    assert_eq!(watch_events(&first_client.receive_all(&mut world)).len(), 1);
+    assert!(second_client.receive(&mut world).is_empty());
+    assert_eq!(second_client.call(&mut world, op::GET_DATA, &read_record("/mine", false)).err, code::NO_AUTH);
+    let identities = first_client.call(&mut world, op::WHO_AM_I, &[]).body;
     assert!(identities.ends_with(b"digest\0\0\0\x01u"));
 }
 
@@ -248,9 +252,12 @@ fn resuming_a_session_with_its_password_closes_the_old_connection() {
 #[test]
 fn installing_a_snapshot_closes_all_connections() {
     let mut world = world();
-    let (first, second) = (Client::new(&mut world), Client::new(&mut world));
+    let (first_client, second_client) = (Client::new(&mut world), Client::new(&mut world));
     world.send_to_edge(EdgeOut::OutcomesUnknown { below_sequence: 1 });
-    assert!([first, second].iter().all(|client| world.take_output(client.conn).1), "watches may have missed events");
+    assert!(
+        [first_client, second_client].iter().all(|client| world.take_output(client.conn).1),
+        "watches may have missed events"
+    );
 }
 
 #[test]
@@ -263,12 +270,12 @@ fn connections_per_address_are_counted_across_edges() {
         (conn, world.take_output(conn).1)
     };
     assert!(!connect(&mut edges[0], "10.0.0.7:1").1);
-    let (second, is_rejected) = connect(&mut edges[1], "10.0.0.7:2");
+    let (second_conn, is_rejected) = connect(&mut edges[1], "10.0.0.7:2");
     assert!(!is_rejected && !connect(&mut edges[0], "10.0.0.8:3").1);
-    let (third, is_rejected) = connect(&mut edges[0], "10.0.0.7:3");
+    let (third_conn, is_rejected) = connect(&mut edges[0], "10.0.0.7:3");
     assert!(is_rejected, "the third connection from an address is rejected");
-    edges[0].disconnect(third);
-    edges[1].disconnect(second);
+    edges[0].disconnect(third_conn);
+    edges[1].disconnect(second_conn);
     assert!(!connect(&mut edges[1], "10.0.0.7:4").1, "two connections have closed");
 
     // `cons` lists the connections of all edges.
@@ -307,15 +314,15 @@ fn expire_session(world: &mut World, session: u64) {
 #[test]
 fn a_close_request_gets_a_reply_and_an_expiry_does_not() {
     let mut world = world();
-    let (mut first, second) = (Client::new(&mut world), Client::new(&mut world));
-    first.send(&mut world, op::CLOSE_SESSION, &[]);
-    first.send(&mut world, op::CREATE, &create_record("/late"));
+    let (mut first_client, second_client) = (Client::new(&mut world), Client::new(&mut world));
+    first_client.send(&mut world, op::CLOSE_SESSION, &[]);
+    first_client.send(&mut world, op::CREATE, &create_record("/late"));
     world.run_until_idle();
-    let (out, is_closing) = world.take_output(first.conn);
+    let (out, is_closing) = world.take_output(first_client.conn);
     let frames = parse_frames(&out);
     assert_eq!((frames.len(), frames[0].err, is_closing), (1, 0, true));
-    expire_session(&mut world, second.session);
-    assert_eq!(world.take_output(second.conn), (vec![], true));
+    expire_session(&mut world, second_client.session);
+    assert_eq!(world.take_output(second_client.conn), (vec![], true));
 }
 
 /// Regression: if a session expired while a read and its close request were pending, the read reported the session's ephemeral

@@ -55,7 +55,8 @@ impl World {
         self.connect_as(slot, PLAIN_LISTENER, subject)
     }
 
-    /// Sends bytes and runs the world until it is idle. Returns the same as `take_output`.
+    /// Sends bytes and runs the world until it is idle. Returns the client's output, and whether the edge has closed its
+    /// connection.
     pub fn exchange_zk(&mut self, conn: ConnId, bytes: &[u8]) -> (Vec<u8>, bool) {
         self.send_bytes(conn, bytes);
         self.run_until_idle();

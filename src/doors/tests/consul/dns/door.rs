@@ -20,8 +20,8 @@ pub fn door() -> Dns {
     Dns::new(Arc::new(config), 7, || 7000)
 }
 
-fn client(n: u8) -> SocketAddr {
-    SocketAddr::from(([10, 9, n, 1], 4000))
+fn client(network: u8) -> SocketAddr {
+    SocketAddr::from(([10, 9, network, 1], 4000))
 }
 
 fn query_bytes(name: &str, rtype: Rtype) -> Vec<u8> {
@@ -122,8 +122,8 @@ fn prepared_queries_are_executed_by_name() {
     };
     let expected = ["7 10.1.1.2", "7 10.0.0.4", "7 10.0.0.3"].map(String::from);
     assert_eq!(resolve("all.query.consul", Rtype::A), (Rcode::NOERROR, expected.to_vec()));
-    let expected_template = (Rcode::NOERROR, vec!["3 1 1 80 a.node.dc1.consul".to_string()]);
-    assert_eq!(resolve("_euweb._tcp.query.consul", Rtype::SRV), expected_template);
+    let template_answer = (Rcode::NOERROR, vec!["3 1 1 80 a.node.dc1.consul".to_string()]);
+    assert_eq!(resolve("_euweb._tcp.query.consul", Rtype::SRV), template_answer);
     assert_eq!(resolve("none.query.consul", Rtype::A), (Rcode::NXDOMAIN, vec![]));
 }
 
@@ -160,30 +160,31 @@ fn lookups_use_the_anonymous_token() {
 #[test]
 fn cached_lookups_reflect_changes_soon() {
     let mut world = world_with_instances();
-    let count = |world: &mut World| {
+    let count_answers = |world: &mut World| {
         let responses = send(world, LISTENER, &[(client(1), query_bytes("web.service.consul", Rtype::A))]);
         answers(&responses[0].1).len()
     };
-    assert_eq!(count(&mut world), 2);
+    assert_eq!(count_answers(&mut world), 2);
     let conn = world.connect_to(2, consul::LISTENER);
     http(&mut world, conn, "PUT /v1/catalog/deregister", r#"{"Node":"a"}"#);
     world.now.0 += 1_000_000;
-    assert_eq!(count(&mut world), 1);
+    assert_eq!(count_answers(&mut world), 1);
 }
 
 #[test]
 fn tcp_responses_are_ordered_and_idle_connections_are_closed() {
     let mut world = world_with_instances();
     let conn = world.connect_to(3, LISTENER);
-    let frame = |message: Vec<u8>| [&(message.len() as u16).to_be_bytes()[..], &message].concat();
-    let queries = ["web.service.consul", "b.node.consul"].map(|name| frame(query_bytes(name, Rtype::A))).concat();
+    let add_length_prefix = |message: Vec<u8>| [&(message.len() as u16).to_be_bytes()[..], &message].concat();
+    let queries =
+        ["web.service.consul", "b.node.consul"].map(|name| add_length_prefix(query_bytes(name, Rtype::A))).concat();
     // Send the queries one byte at a time.
     queries.iter().for_each(|byte| world.send_bytes(conn, &[*byte]));
     world.run_until_idle();
     let responses = world.take_bytes(conn);
     let (length, rest) = responses.split_first_chunk::<2>().unwrap();
-    let (first, second) = rest.split_at(u16::from_be_bytes(*length).into());
-    assert_eq!((answers(first).len(), answers(&second[2..])), (2, vec!["0 10.0.0.2".into()]));
+    let (first_response, second_response) = rest.split_at(u16::from_be_bytes(*length).into());
+    assert_eq!((answers(first_response).len(), answers(&second_response[2..])), (2, vec!["0 10.0.0.2".into()]));
 
     // Sending a byte every five seconds does not keep a connection open.
     let slow_conn = world.connect_to(4, LISTENER);
@@ -217,15 +218,15 @@ fn recursive_lookups_are_limited_in_number_and_time() {
     assert!(send(&mut world, upstream, &[(client(1), response.clone()), (*server, wrong_response)]).is_empty());
     let mut servfail = response.clone();
     servfail[3] = 2;
-    let next = send(&mut world, upstream, &[(*server, servfail)]);
-    let [(server, question)] = &next[..] else { panic!("{next:?}") };
+    let retry_datagrams = send(&mut world, upstream, &[(*server, servfail)]);
+    let [(server, question)] = &retry_datagrams[..] else { panic!("{retry_datagrams:?}") };
     assert_eq!(server.to_string(), "192.0.2.2:53");
     response[..2].copy_from_slice(&question[..2]);
     let responses = send(&mut world, upstream, &[(*server, response.clone()), (*server, response.clone())]);
     response[..2].copy_from_slice(&external_query[..2]);
     assert_eq!(responses, [(client(1), response)]);
 
-    // Queries go to the recursor that has answered. Those beyond the limit fail at once.
+    // Queries go to the recursor that has answered. Queries beyond the limit fail at once.
     let queries: Vec<_> = (0..1100).map(|n| (client((n / 100) as u8), external_query.clone())).collect();
     let mut datagrams = send(&mut world, LISTENER, &queries);
     assert!(datagrams.extract_if(.., |(to, _)| to.port() == 53).all(|(to, _)| to.to_string() == "192.0.2.2:53"));
@@ -244,8 +245,8 @@ fn an_external_service_host_is_resolved_to_its_addresses() {
     let upstream = Listener::outbound(LISTENER.door, "192.0.2.1".parse().unwrap());
     let upstream_queries = send(&mut world, LISTENER, &[(client(1), query_bytes("web.service.consul", Rtype::ANY))]);
     let question = Message::from_octets(upstream_queries[0].1.clone()).unwrap();
-    let first = question.sole_question().unwrap();
-    assert_eq!((first.qname().to_string(), first.qtype()), ("db.example.com".into(), Rtype::A));
+    let upstream_question = question.sole_question().unwrap();
+    assert_eq!((upstream_question.qname().to_string(), upstream_question.qtype()), ("db.example.com".into(), Rtype::A));
     let mut response = MessageBuilder::new_vec().start_answer(&question, Rcode::NOERROR).unwrap();
     let name = "db.example.com".parse::<Name<Vec<u8>>>().unwrap();
     response.push((name, 60, domain::rdata::A::from_octets(10, 7, 7, 7))).unwrap();

@@ -52,13 +52,13 @@ fn a_query_needs_exactly_one_complete_question() {
 #[test]
 fn names_must_terminate_within_their_limits() {
     let query_for = |name: &[u8]| message([1, 0, 0, 0], &[name, A_IN]);
-    let label = |length: u8| [&[length][..], &vec![b'a'; length.into()]].concat();
+    let encode_label = |length: u8| [&[length][..], &vec![b'a'; length.into()]].concat();
     assert_rejected(&query_for(&[0xc0, 12]), Rcode::FORMERR); // A pointer to itself.
     assert_rejected(&query_for(&[0xc0, 14, 0xc0, 12]), Rcode::FORMERR); // Two pointers in a loop.
     assert_rejected(&query_for(&[1, b'a', 0xc0, 12]), Rcode::FORMERR); // A loop that lengthens the name.
-    assert!(parse(&query_for(&[label(63), vec![0]].concat())).is_ok());
-    assert_rejected(&query_for(&[label(64), vec![0]].concat()), Rcode::FORMERR);
-    let long_query = |last| query_for(&[label(63).repeat(3), label(last), vec![0]].concat());
+    assert!(parse(&query_for(&[encode_label(63), vec![0]].concat())).is_ok());
+    assert_rejected(&query_for(&[encode_label(64), vec![0]].concat()), Rcode::FORMERR);
+    let long_query = |last| query_for(&[encode_label(63).repeat(3), encode_label(last), vec![0]].concat());
     assert!(parse(&long_query(61)).is_ok(), "255 bytes");
     assert_rejected(&long_query(62), Rcode::FORMERR);
 }
