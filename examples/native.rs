@@ -34,8 +34,8 @@ fn main() -> Result<(), Error> {
     for request in requests? {
         client.pipe().finish(request)?;
     }
-    let numbers = Range { key: b"number/".to_vec(), end: b"number0".to_vec(), limit: 3, ..Range::default() };
-    let result = client.range(numbers)?;
+    let numbers_range = Range { key: b"number/".to_vec(), end: b"number0".to_vec(), limit: 3, ..Range::default() };
+    let result = client.range(numbers_range)?;
     println!("{} of more numbers: {}", result.kvs.len(), result.more);
 
     // This transaction takes the lock only if no other client holds it.

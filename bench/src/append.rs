@@ -48,7 +48,7 @@ impl SyncMode {
     }
 }
 
-/// Removes the scratch file when the program ends.
+/// The path of the scratch file. Dropping this value removes the file.
 struct ScratchFile(PathBuf);
 
 impl Drop for ScratchFile {
@@ -59,35 +59,36 @@ impl Drop for ScratchFile {
 
 pub fn run(args: Args) -> Result<()> {
     let path = args.dir.join(format!("append-{}.scratch", std::process::id()));
-    let context = || format!("cannot write {} with O_DIRECT", path.display());
+    let error_context = || format!("cannot write {} with O_DIRECT", path.display());
     let _scratch = ScratchFile(path.clone());
     let file = OpenOptions::new()
         .write(true)
         .create_new(true)
         .custom_flags(libc::O_DIRECT)
         .open(&path)
-        .with_context(context)?;
-    let size = args.mib << 20;
+        .with_context(error_context)?;
+    let file_bytes = args.mib << 20;
     let zeros = BlockMut::zeroed(1 << 20).freeze();
-    for offset in (0..size).step_by(1 << 20) {
-        file.write_all_at(zeros.padded(), offset).with_context(context)?;
+    for offset in (0..file_bytes).step_by(1 << 20) {
+        file.write_all_at(zeros.padded(), offset).with_context(error_context)?;
     }
-    file.sync_all().with_context(context)?;
+    file.sync_all().with_context(error_context)?;
 
     println!("| sync | KiB | in flight | writes/s | MiB/s | p50 us | p99 us | CPU us per write |");
     println!("|---|---:|---:|---:|---:|---:|---:|---:|");
     for kib in [4, 64] {
         for mode in [SyncMode::Dsync, SyncMode::DsyncFixed, SyncMode::Linked] {
             for depth in [1, 2, 4, 8] {
-                let row = measure(&file, size, kib << 10, depth, mode, args.secs).with_context(context)?;
-                let rate = row.latency_us.len() as f64 / row.secs;
+                let measurement =
+                    measure(&file, file_bytes, kib << 10, depth, mode, args.secs).with_context(error_context)?;
+                let rate = measurement.latency_us.len() as f64 / measurement.secs;
                 println!(
                     "| {} | {kib} | {depth} | {rate:.0} | {:.0} | {} | {} | {:.1} |",
                     mode.name(),
                     rate * kib as f64 / 1024.0,
-                    row.latency_us.value_at_quantile(0.5),
-                    row.latency_us.value_at_quantile(0.99),
-                    row.cpu_us / row.latency_us.len() as f64,
+                    measurement.latency_us.value_at_quantile(0.5),
+                    measurement.latency_us.value_at_quantile(0.99),
+                    measurement.cpu_us / measurement.latency_us.len() as f64,
                 );
             }
         }
@@ -101,14 +102,21 @@ struct Measurement {
     cpu_us: f64,
 }
 
-fn measure(file: &File, size: u64, len: usize, depth: u32, mode: SyncMode, secs: f64) -> io::Result<Measurement> {
+fn measure(
+    file: &File,
+    file_bytes: u64,
+    write_bytes: usize,
+    depth: u32,
+    mode: SyncMode,
+    secs: f64,
+) -> io::Result<Measurement> {
     let mut ring: IoUring =
         IoUring::builder().setup_single_issuer().setup_defer_taskrun().setup_coop_taskrun().build(32)?;
-    let blocks: Vec<Block> = (0..depth).map(|slot| Block::from_slice(&vec![slot as u8 + 1; len])).collect();
+    let blocks: Vec<Block> = (0..depth).map(|slot| Block::from_slice(&vec![slot as u8 + 1; write_bytes])).collect();
     if mode == SyncMode::DsyncFixed {
         let iovecs: Vec<libc::iovec> = blocks
             .iter()
-            .map(|block| libc::iovec { iov_base: block.padded().as_ptr() as *mut _, iov_len: len })
+            .map(|block| libc::iovec { iov_base: block.padded().as_ptr() as *mut _, iov_len: write_bytes })
             .collect();
         // SAFETY: `blocks` outlives the ring's use of them: every write is awaited before this function ends.
         unsafe { ring.submitter().register_buffers(&iovecs)? };
@@ -126,7 +134,7 @@ fn measure(file: &File, size: u64, len: usize, depth: u32, mode: SyncMode, secs:
         {
             start_times[slot as usize] = Instant::now();
             push_write(&mut ring, mode, slot, file, &blocks[slot as usize], offset);
-            offset = (offset + len as u64) % size;
+            offset = (offset + write_bytes as u64) % file_bytes;
             in_flight += 1;
         }
         if in_flight == 0 {
@@ -141,7 +149,10 @@ fn measure(file: &File, size: u64, len: usize, depth: u32, mode: SyncMode, secs:
             if user_data == LINKED_WRITE_TOKEN {
                 continue;
             }
-            assert!(mode == SyncMode::Linked || result as usize == len, "short write: {result} of {len}");
+            assert!(
+                mode == SyncMode::Linked || result as usize == write_bytes,
+                "short write: {result} of {write_bytes}"
+            );
             latency_us.saturating_record(start_times[user_data as usize].elapsed().as_micros() as u64);
             free_slots.push(user_data);
             in_flight -= 1;
@@ -173,9 +184,9 @@ fn push_write(ring: &mut IoUring, mode: SyncMode, slot: u64, file: &File, block:
             .user_data(LINKED_WRITE_TOKEN),
     };
     let sync = opcode::Fsync::new(fd).flags(types::FsyncFlags::DATASYNC).build().user_data(slot);
-    let pair = [write, sync];
-    let entries = if mode == SyncMode::Linked { &pair[..] } else { &pair[..1] };
-    // SAFETY: block and file live until the completion is reaped, which `measure` waits for.
+    let write_and_sync = [write, sync];
+    let entries = if mode == SyncMode::Linked { &write_and_sync[..] } else { &write_and_sync[..1] };
+    // SAFETY: `block` and `file` outlive the write, because `measure` waits for every completion.
     unsafe { ring.submission().push_multiple(entries) }
         .expect("the submission queue is larger than the greatest depth");
 }

@@ -62,7 +62,7 @@ struct ApplyHarness<'a> {
     sequence: u64,
     snapshot: Option<SnapshotEncoder>,
     turn_cpu_secs: Vec<f64>,
-    puts: u64,
+    put_count: u64,
 }
 
 impl ApplyHarness<'_> {
@@ -77,7 +77,7 @@ impl ApplyHarness<'_> {
             sequence: 0,
             snapshot: None,
             turn_cpu_secs: Vec::new(),
-            puts: 0,
+            put_count: 0,
         }
     }
 
@@ -104,7 +104,7 @@ impl ApplyHarness<'_> {
 
     fn push_put(&mut self, key: u64, body: &mut Vec<u8>) {
         self.sequence += 1;
-        self.puts += 1;
+        self.put_count += 1;
         let key = format!("/loadgen/k{key:022}").into_bytes();
         let put = Put { key, value: vec![b'x'; self.args.value], ..Put::default() };
         let payload = Write { ops: vec![Op::Put(put)] }.encode();
@@ -144,19 +144,19 @@ impl ApplyHarness<'_> {
 
     fn report(&mut self, label: &str) {
         let turn_cpu_secs = &mut self.turn_cpu_secs;
-        let mean = turn_cpu_secs.iter().sum::<f64>() * 1e9 / self.puts as f64;
+        let mean_ns = turn_cpu_secs.iter().sum::<f64>() * 1e9 / self.put_count as f64;
         turn_cpu_secs.sort_by(f64::total_cmp);
         let quantile_us = |quantile: f64| turn_cpu_secs[((turn_cpu_secs.len() - 1) as f64 * quantile) as usize] * 1e6;
-        let (records, bytes) = self.machine.size();
+        let (record_count, bytes) = self.machine.size();
         println!(
-            "{label}: {mean:.0} ns per put; turns: median {:.0} us, p99 {:.0}, p99.9 {:.0}, longest {:.0}; \
-             {records} records of {bytes} bytes in all",
+            "{label}: {mean_ns:.0} ns per put; turns: median {:.0} us, p99 {:.0}, p99.9 {:.0}, longest {:.0}; \
+             {record_count} records of {bytes} bytes in all",
             quantile_us(0.5),
             quantile_us(0.99),
             quantile_us(0.999),
             quantile_us(1.0),
         );
         self.turn_cpu_secs.clear();
-        self.puts = 0;
+        self.put_count = 0;
     }
 }

@@ -48,21 +48,21 @@ struct BenchNode {
     origin: Origin,
     sent_count: u64,
     completed_count: Arc<AtomicU64>,
-    stop: Arc<AtomicBool>,
-    outstanding: u64,
+    stop_flag: Arc<AtomicBool>,
+    outstanding_max: u64,
     payload: Vec<u8>,
     is_finished: bool,
 }
 
 impl BenchNode {
-    fn generate(&mut self) {
+    fn generate_load(&mut self) {
         while let Some(message) = self.channels.from_apply.try_recv() {
             if let EdgeOut::Outcomes(outcomes) = message {
                 self.completed_count.fetch_add(outcomes.items.len() as u64, Ordering::Relaxed);
             }
         }
         while self.channels.from_order.try_recv().is_some() {}
-        let free_slots = self.outstanding - (self.sent_count - self.completed_count.load(Ordering::Relaxed));
+        let free_slots = self.outstanding_max - (self.sent_count - self.completed_count.load(Ordering::Relaxed));
         if free_slots == 0 || self.channels.to_order.free_slots() == 0 {
             return;
         }
@@ -94,10 +94,10 @@ impl StageGroup for BenchNode {
     }
 
     fn turn<P: Ports>(&mut self, now: Nanos, ports: &mut P) -> Turn {
-        self.generate();
+        self.generate_load();
         let turn = self.core.stages(None).run_round(now, ports);
-        self.generate();
-        self.is_finished = self.stop.load(Ordering::Relaxed) || self.core.order.halt_reason().is_some();
+        self.generate_load();
+        self.is_finished = self.stop_flag.load(Ordering::Relaxed) || self.core.order.halt_reason().is_some();
         Turn { deadline: turn.deadline.min(now.plus(Nanos::from_millis(50))), ..turn }
     }
 
@@ -128,70 +128,73 @@ pub fn run(args: Args) -> Result<()> {
         members.push(Member::new(NodeId(id), Incarnation(id.into()), Role::Voter, listener.local_addr()?.to_string()));
     }
     let membership = Membership::new(members);
-    let stop = Arc::new(AtomicBool::new(false));
-    let mut counts = Vec::new();
+    let stop_flag = Arc::new(AtomicBool::new(false));
+    let mut completed_counts = Vec::new();
     let mut threads = Vec::new();
     for (index, listener) in listeners.into_iter().enumerate() {
         let id = NodeId(index as u8 + 1);
         let completed_count = Arc::new(AtomicU64::new(0));
-        counts.push(completed_count.clone());
-        let (stop, membership) = (stop.clone(), membership.clone());
+        completed_counts.push(completed_count.clone());
+        let (stop_flag, membership) = (stop_flag.clone(), membership.clone());
         let path = args.data.join(format!("node-{id}"));
-        let (nodes, bytes, in_flight) = (u64::from(args.nodes), args.bytes, args.in_flight);
-        let outstanding = args.outstanding / nodes;
+        let (node_count, bytes, in_flight) = (u64::from(args.nodes), args.bytes, args.in_flight);
+        let outstanding_max = args.outstanding / node_count;
         threads.push(std::thread::spawn(move || {
             let dir = Arc::new(DataDir::open(&path).expect("data directory"));
-            let mut files = FileDisk::new(dir.clone());
+            let mut disk = FileDisk::new(dir.clone());
             let params = Params::default();
             let member = MemberId { id, incarnation: Incarnation(id.0.into()) };
-            format(&mut files, ClusterId(1), member, membership, BootCount(0), &params).expect("format");
-            let journal = open(&mut files, &params, ExpectedOwner::default(), 0).expect("open");
+            format(&mut disk, ClusterId(1), member, membership, BootCount(0), &params).expect("format");
+            let journal = open(&mut disk, &params, ExpectedOwner::default(), 0).expect("open");
             let origin = Origin::new(id, 0, journal.hard_state.boot);
             let mut tuning = Tuning { seed: u64::from(id.0), ..Tuning::default() };
             tuning.order.in_flight_max = in_flight;
             let (core, mut edge_channels, _admin) =
-                CoreStages::new(runtime::now(), journal, &mut files, &tuning, 1).expect("the stages start");
+                CoreStages::new(runtime::now(), journal, &mut disk, &tuning, 1).expect("the stages start");
             let waker = LoopWaker::new().expect("an eventfd");
             let setup =
                 LoopSetup { listeners: vec![(Listener::PEERS, listener)], dir: Some(dir), ..LoopSetup::new(waker) };
             let mut payload = register::encode_write(7, 7);
             payload.resize(bytes, 0);
             let channels = edge_channels.remove(0);
-            let bench = BenchNode {
+            let node = BenchNode {
                 core,
                 channels,
                 origin,
                 sent_count: 0,
                 completed_count,
-                stop,
-                outstanding,
+                stop_flag,
+                outstanding_max,
                 payload,
                 is_finished: false,
             };
-            let bench = runtime::run(Runtime::IoUring, setup, bench).expect("loop");
-            bench.core.order.status(runtime::now())
+            let node = runtime::run(Runtime::IoUring, setup, node).expect("loop");
+            node.core.order.status(runtime::now())
         }));
     }
-    let total = || counts.iter().map(|count| count.load(Ordering::Relaxed)).sum::<u64>();
+    let total_completed = || completed_counts.iter().map(|count| count.load(Ordering::Relaxed)).sum::<u64>();
     let start = Instant::now();
-    while total() == 0 && start.elapsed() < Duration::from_secs(10) {
+    while total_completed() == 0 && start.elapsed() < Duration::from_secs(10) {
         std::thread::sleep(Duration::from_millis(10));
     }
     std::thread::sleep(Duration::from_secs(1));
-    let (ops_before, cpu_before, start) = (total(), cpu_time::process(), Instant::now());
+    let (ops_before, cpu_before, start) = (total_completed(), cpu_time::process(), Instant::now());
     std::thread::sleep(Duration::from_secs(args.secs));
-    let (ops, cpu, secs) =
-        (total() - ops_before, (cpu_time::process() - cpu_before).as_secs_f64(), start.elapsed().as_secs_f64());
-    stop.store(true, Ordering::Relaxed);
-    let mut batches = 0;
+    let (ops, cpu_secs, secs) = (
+        total_completed() - ops_before,
+        (cpu_time::process() - cpu_before).as_secs_f64(),
+        start.elapsed().as_secs_f64(),
+    );
+    stop_flag.store(true, Ordering::Relaxed);
+    let mut batch_count = 0;
     for thread in threads {
         let status = thread.join().expect("node thread");
-        batches = batches.max(status.commit.0);
+        batch_count = batch_count.max(status.commit.0);
         if let Some(error) = status.halt_reason {
             bail!("a node halted: {error}");
         }
     }
-    println!("{:.0} commands/s, {:.2} us CPU each over all nodes", ops as f64 / secs, cpu * 1e6 / ops as f64);
-    println!("{batches} batches in all, {:.0} commands each", total() as f64 / batches as f64);
+    println!("{:.0} commands/s, {:.2} us CPU each over all nodes", ops as f64 / secs, cpu_secs * 1e6 / ops as f64);
+    println!("{batch_count} batches in all, {:.0} commands each", total_completed() as f64 / batch_count as f64);
     std::fs::remove_dir_all(&args.data).with_context(|| format!("cannot remove {}", args.data.display()))
 }

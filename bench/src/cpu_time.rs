@@ -1,4 +1,4 @@
-//! CPU clocks. Unlike wall time, they exclude other work on the machine.
+//! CPU clocks. Unlike wall clocks, they exclude other work on the machine.
 
 use std::time::Duration;
 

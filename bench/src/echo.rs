@@ -64,12 +64,12 @@ pub fn run(args: Args) -> Result<()> {
     let runtime = args.runtime;
     let server = std::thread::spawn(move || {
         let echo = runtime::run(runtime, setup, server::EchoServer::default())?;
-        Ok::<_, std::io::Error>((echo.frames, cpu_time::thread()))
+        Ok::<_, std::io::Error>((echo.frame_count, cpu_time::thread()))
     });
     let stats = run_client(&args, address)?;
     waker.stop();
-    let (frames, cpu) = server.join().expect("the server does not panic")?;
-    print_report(&args, &stats, Some((frames, cpu)));
+    let (frame_count, cpu) = server.join().expect("the server does not panic")?;
+    print_report(&args, &stats, Some((frame_count, cpu)));
     for counter in counters.all().filter(|counter| counter.value > 0) {
         print!("{} {}  ", counter.name, counter.value);
     }
@@ -107,8 +107,8 @@ fn print_report(args: &Args, stats: &ClientStats, server: Option<(u64, Duration)
         quantile_us(0.999),
         stats.cpu.as_secs_f64() * 1e6 / count as f64,
     );
-    if let Some((frames, cpu)) = server {
-        println!("server: {frames} frames, {:.3} us CPU per frame", cpu.as_secs_f64() * 1e6 / frames as f64);
+    if let Some((frame_count, cpu)) = server {
+        println!("server: {frame_count} frames, {:.3} us CPU per frame", cpu.as_secs_f64() * 1e6 / frame_count as f64);
     }
 }
 

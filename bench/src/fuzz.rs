@@ -1,6 +1,6 @@
 //! `bench fuzz NAME`: a seeded in-process fuzzer. Each target corrupts encoded data and passes it to a decoder. The decoder must
-//! not panic or read past the end, and accepted data must re-encode to the same bytes. The seed of a failing round reproduces the
-//! failure.
+//! not panic or read past the end, and any data that it accepts must re-encode to the same bytes. The seed of a failing round
+//! reproduces the failure.
 
 mod consul;
 mod etcd;
@@ -50,29 +50,29 @@ const TARGETS: &[Target] = &[
 ];
 
 pub fn run(args: Args) -> Result<()> {
-    let names = || TARGETS.iter().map(|target| target.name).collect::<Vec<_>>().join(", ");
+    let target_names = || TARGETS.iter().map(|target| target.name).collect::<Vec<_>>().join(", ");
     if args.name == "list" {
-        println!("{}", names());
+        println!("{}", target_names());
         return Ok(());
     }
     let mut targets = TARGETS.iter().filter(|target| args.name == "all" || target.name == args.name).peekable();
     if targets.peek().is_none() {
-        bail!("there is no decoder `{}`; choose one of: all, {}", args.name, names());
+        bail!("there is no decoder `{}`; choose one of: all, {}", args.name, target_names());
     }
     print_seed_on_panic();
     for target in targets {
-        let (start, mut rounds, mut accepted_count) = (Instant::now(), 0u64, 0u64);
-        while rounds == 0 || start.elapsed() < Duration::from_secs_f64(args.secs) {
+        let (start, mut round_count, mut accepted_count) = (Instant::now(), 0u64, 0u64);
+        while round_count == 0 || start.elapsed() < Duration::from_secs_f64(args.secs) {
             for _ in 0..1000 {
                 // Each round has its own seed, so that it can be reproduced in isolation.
-                let seed = args.seed.wrapping_add(rounds.wrapping_mul(0x9e37_79b9));
+                let seed = args.seed.wrapping_add(round_count.wrapping_mul(0x9e37_79b9));
                 ROUND_SEED.store(seed, Ordering::Relaxed);
                 accepted_count += u64::from((target.round)(&mut Rng::new(seed)));
-                rounds += 1;
+                round_count += 1;
             }
         }
-        println!("{:18} {rounds:>10} rounds, {accepted_count} accepted, seed {}", target.name, args.seed);
-        if accepted_count == 0 || accepted_count == rounds {
+        println!("{:18} {round_count:>10} rounds, {accepted_count} accepted, seed {}", target.name, args.seed);
+        if accepted_count == 0 || accepted_count == round_count {
             bail!("{}: the decoder accepted all inputs or none, so the target is ineffective", target.name);
         }
     }
@@ -231,8 +231,8 @@ fn fuzz_superblock(rng: &mut Rng) -> bool {
     corrupt_checksummed(rng, &mut bytes);
     if bytes.len() == superblock::COPY_BYTES {
         let damaged_copy = Err(superblock::CopyError::Damaged);
-        let decoded = Superblock::decode(&bytes, 1);
-        let copies = [damaged_copy.clone(), decoded, damaged_copy.clone(), damaged_copy];
+        let decoded_copy = Superblock::decode(&bytes, 1);
+        let copies = [damaged_copy.clone(), decoded_copy, damaged_copy.clone(), damaged_copy];
         let _ = superblock::choose_newest(&copies);
     }
     Superblock::decode(&bytes, 1).is_ok_and(|superblock| {
@@ -267,10 +267,10 @@ fn fuzz_config(rng: &mut Rng) -> bool {
     Membership::with_voters(rng.below(16) as u8).encode(&mut bytes);
     corrupt(rng, &mut bytes);
     let mut input = &bytes[..];
-    Membership::decode(&mut input).is_some_and(|config| {
-        let mut reencoded = Vec::new();
-        config.encode(&mut reencoded);
-        assert_eq!(reencoded, bytes[..bytes.len() - input.len()]);
+    Membership::decode(&mut input).is_some_and(|membership| {
+        let mut reencoded_bytes = Vec::new();
+        membership.encode(&mut reencoded_bytes);
+        assert_eq!(reencoded_bytes, bytes[..bytes.len() - input.len()]);
         true
     })
 }

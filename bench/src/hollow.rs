@@ -22,7 +22,7 @@ use quorate_doors::native;
 use quorate_runtime::config::Runtime;
 use quorate_runtime::{self as runtime, DataDir, FileDisk, LoopSetup, LoopWaker};
 
-const NODES: u8 = 3;
+const NODE_COUNT: u8 = 3;
 const NATIVE_PORT: u16 = 7411;
 const PEER_PORT: u16 = 7400;
 const LEADER: u8 = 1;
@@ -60,22 +60,22 @@ pub fn run(args: Args) -> Result<()> {
 /// Starts the nodes, writes their addresses to a file, and stops them on a signal.
 fn run_cluster(args: &Args) -> Result<()> {
     block_stop_signals();
-    let cluster = args.data.join("cluster.json");
-    let _ = std::fs::remove_file(&cluster);
+    let cluster_file = args.data.join("cluster.json");
+    let _ = std::fs::remove_file(&cluster_file);
     let mut nodes: Vec<Child> = Vec::new();
     let mut entries = Vec::new();
-    for node in 1..=NODES {
+    for node in 1..=NODE_COUNT {
         let _ = std::fs::remove_dir_all(args.dir(node));
         std::fs::create_dir_all(args.dir(node))
             .with_context(|| format!("cannot create {}", args.dir(node).display()))?;
         let child = spawn_node(args, node).with_context(|| format!("cannot start node {node}"))?;
-        let native = args.address(NATIVE_PORT, node);
-        entries.push(format!(r#"{{"id":{node},"pid":{},"native":"{native}"}}"#, child.id()));
+        let native_address = args.address(NATIVE_PORT, node);
+        entries.push(format!(r#"{{"id":{node},"pid":{},"native":"{native_address}"}}"#, child.id()));
         nodes.push(child);
     }
     let started_at = Instant::now();
     let is_ready = |node| args.dir(node).join("ready").exists();
-    while !(1..=NODES).all(is_ready) {
+    while !(1..=NODE_COUNT).all(is_ready) {
         let has_exited = nodes.iter_mut().any(|node| node.try_wait().is_ok_and(|status| status.is_some()));
         if has_exited || started_at.elapsed() > Duration::from_secs(30) {
             kill_nodes(&mut nodes);
@@ -86,11 +86,11 @@ fn run_cluster(args: &Args) -> Result<()> {
     let temp_path = args.data.join("cluster.json.new");
     let text = format!("{{\"nodes\":[{}]}}\n", entries.join(","));
     std::fs::write(&temp_path, text)
-        .and_then(|()| std::fs::rename(&temp_path, &cluster))
-        .with_context(|| format!("cannot write {}", cluster.display()))?;
-    println!("ready; {} lists the nodes; Ctrl-C stops them", cluster.display());
+        .and_then(|()| std::fs::rename(&temp_path, &cluster_file))
+        .with_context(|| format!("cannot write {}", cluster_file.display()))?;
+    println!("ready; {} lists the nodes; Ctrl-C stops them", cluster_file.display());
     wait_for_stop_signal();
-    let _ = std::fs::remove_file(&cluster);
+    let _ = std::fs::remove_file(&cluster_file);
     kill_nodes(&mut nodes);
     Ok(())
 }
@@ -143,12 +143,12 @@ fn stop_signals() -> libc::sigset_t {
 }
 
 fn block_stop_signals() {
-    // SAFETY: the set is live and only read.
+    // SAFETY: the set outlives the call, which only reads it.
     assert_eq!(unsafe { libc::pthread_sigmask(libc::SIG_BLOCK, &stop_signals(), std::ptr::null_mut()) }, 0);
 }
 
 fn wait_for_stop_signal() {
     let mut signal = 0;
-    // SAFETY: both pointers are to live values.
+    // SAFETY: both pointers refer to values that outlive the call.
     unsafe { libc::sigwait(&stop_signals(), &mut signal) };
 }

@@ -28,35 +28,35 @@ pub struct SealArgs {
     secs: f64,
 }
 
-/// Calls `work`, which processes `bytes` bytes, repeatedly for about `secs` seconds. Returns the bytes per second.
+/// Calls `work` repeatedly for about `secs` seconds. Each call processes `bytes` bytes. Returns the bytes per second.
 fn measure_rate(secs: f64, bytes: usize, mut work: impl FnMut()) -> f64 {
     (0..50).for_each(|_| work());
-    let (start, mut rounds) = (Instant::now(), 0u64);
+    let (start, mut call_count) = (Instant::now(), 0u64);
     while start.elapsed() < Duration::from_secs_f64(secs) {
         (0..50).for_each(|_| work());
-        rounds += 50;
+        call_count += 50;
     }
-    rounds as f64 * bytes as f64 / start.elapsed().as_secs_f64()
+    call_count as f64 * bytes as f64 / start.elapsed().as_secs_f64()
 }
 
 /// Compares the throughput of sealing batches with plain CRC32C. The two measurements alternate, so that changes in machine speed
 /// affect both.
 pub fn seal(args: SealArgs) -> Result<()> {
     let record = vec![7u8; args.record.next_multiple_of(16)];
-    let count = args.batch / record.len();
-    let bytes = count * record.len();
+    let record_count = args.batch / record.len();
+    let bytes = record_count * record.len();
     let data = vec![5u8; bytes];
     let (mut seal_rates, mut checksum_rates) = (Vec::new(), Vec::new());
     for _ in 0..5 {
-        let mut prev = Chain(1);
+        let mut previous_chain = Chain(1);
         let mut index = Index(1);
         seal_rates.push(measure_rate(args.secs / 10.0, bytes, || {
             let mut builder = BatchBuilder::with_capacity(bytes + journal::BATCH_HEADER_BYTES);
-            for _ in 0..count {
+            for _ in 0..record_count {
                 builder.push(&record, 1);
             }
-            let batch = builder.seal(CLUSTER, Epoch(1), index, prev, 0, 1, Nanos(1));
-            prev = batch.chain();
+            let batch = builder.seal(CLUSTER, Epoch(1), index, previous_chain, 0, 1, Nanos(1));
+            previous_chain = batch.chain();
             index = index.next();
             black_box(&batch);
         }));
@@ -66,11 +66,11 @@ pub fn seal(args: SealArgs) -> Result<()> {
     }
     seal_rates.sort_by(f64::total_cmp);
     checksum_rates.sort_by(f64::total_cmp);
-    let (seal, crc) = (seal_rates[2] / 1e9, checksum_rates[2] / 1e9);
+    let (seal_gb_per_s, crc_gb_per_s) = (seal_rates[2] / 1e9, checksum_rates[2] / 1e9);
     println!("batch of {bytes} bytes, records of {} bytes (padded to {}), median of 5", args.record, record.len());
-    println!("seal (copy, CRC32C, chain)  {seal:6.2} GB/s");
-    println!("plain CRC32C                {crc:6.2} GB/s");
-    println!("ratio                       {:6.2}", seal / crc);
+    println!("seal (copy, CRC32C, chain)  {seal_gb_per_s:6.2} GB/s");
+    println!("plain CRC32C                {crc_gb_per_s:6.2} GB/s");
+    println!("ratio                       {:6.2}", seal_gb_per_s / crc_gb_per_s);
     Ok(())
 }
 
@@ -148,18 +148,18 @@ pub fn recover(args: RecoverArgs) -> Result<()> {
     let member = MemberId { id: NodeId(1), incarnation: Incarnation(1) };
     journal::format(&mut disk, CLUSTER, member, Membership::with_voters(3), BootCount(0), &params)?;
     let opened_journal = journal::open(&mut disk, &params, ExpectedOwner::default(), 0)?;
-    let (mut to_store, rx) = channel(64);
-    let (tx, mut from_store) = channel(64);
-    let mut store = Store::new(opened_journal.log, Vec::new(), rx, tx);
+    let (mut to_store, store_input) = channel(64);
+    let (store_output, mut from_store) = channel(64);
+    let mut store = Store::new(opened_journal.log, Vec::new(), store_input, store_output);
     let body = vec![3u8; args.batch.next_multiple_of(16) - journal::BATCH_HEADER_BYTES];
-    let (mut prev, mut index, mut durable) = (Chain(0), Index(1), Index(0));
-    let total = (args.mib << 20) / (body.len() + journal::BATCH_HEADER_BYTES).next_multiple_of(PAGE);
-    while durable.0 < total as u64 {
-        while to_store.free_slots() > 1 && index.0 <= total as u64 {
+    let (mut previous_chain, mut index, mut durable_index) = (Chain(0), Index(1), Index(0));
+    let batch_count = (args.mib << 20) / (body.len() + journal::BATCH_HEADER_BYTES).next_multiple_of(PAGE);
+    while durable_index.0 < batch_count as u64 {
+        while to_store.free_slots() > 1 && index.0 <= batch_count as u64 {
             let mut builder = BatchBuilder::with_capacity(args.batch);
             builder.push(&body, 1);
-            let batch: Batch = builder.seal(CLUSTER, Epoch(1), index, prev, 0, 1, Nanos(1));
-            prev = batch.chain();
+            let batch: Batch = builder.seal(CLUSTER, Epoch(1), index, previous_chain, 0, 1, Nanos(1));
+            previous_chain = batch.chain();
             index = index.next();
             to_store.send(StoreIn::Append { epoch: Epoch(1), batch });
         }
@@ -169,7 +169,7 @@ pub fn recover(args: RecoverArgs) -> Result<()> {
         }
         while let Some(message) = from_store.try_recv() {
             match message {
-                StoreOut::Durable { up_to, .. } => durable = up_to,
+                StoreOut::Durable { up_to, .. } => durable_index = up_to,
                 StoreOut::Failed(error) => bail!("the store failed: {error}"),
                 _ => {}
             }
@@ -177,17 +177,18 @@ pub fn recover(args: RecoverArgs) -> Result<()> {
     }
     drop(store);
     let image_bytes: usize = disk.files.values().map(Vec::len).sum();
-    let mut times = Vec::new();
+    let mut recovery_secs = Vec::new();
     for _ in 0..3 {
         let start = Instant::now();
         let opened_journal = journal::open(&mut disk, &params, ExpectedOwner::default(), 0)?;
-        times.push(start.elapsed().as_secs_f64());
-        if opened_journal.report.present_slots != total as u64 || !opened_journal.report.unknown_slots.is_empty() {
-            bail!("{total} batches were written, recovery found {:?}", opened_journal.report);
+        recovery_secs.push(start.elapsed().as_secs_f64());
+        if opened_journal.report.present_slots != batch_count as u64 || !opened_journal.report.unknown_slots.is_empty()
+        {
+            bail!("{batch_count} batches were written, recovery found {:?}", opened_journal.report);
         }
     }
-    times.sort_by(f64::total_cmp);
-    println!("{total} batches of {} bytes, {} MiB of segments in memory", args.batch, image_bytes >> 20);
-    println!("opened in {:.3} s (median of 3, worst {:.3} s)", times[1], times[2]);
+    recovery_secs.sort_by(f64::total_cmp);
+    println!("{batch_count} batches of {} bytes, {} MiB of segments in memory", args.batch, image_bytes >> 20);
+    println!("opened in {:.3} s (median of 3, worst {:.3} s)", recovery_secs[1], recovery_secs[2]);
     Ok(())
 }

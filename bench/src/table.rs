@@ -43,7 +43,7 @@ fn key(index: u64) -> [u8; 32] {
     key
 }
 
-fn timed(label: &str, count: u64, work: impl FnOnce()) {
+fn time_total(label: &str, count: u64, work: impl FnOnce()) {
     let start = Instant::now();
     work();
     println!("{label:44} {:8.0} ns", start.elapsed().as_nanos() as f64 / count as f64);
@@ -51,32 +51,32 @@ fn timed(label: &str, count: u64, work: impl FnOnce()) {
 
 /// Calls `operation` with each index below `count`, and prints the mean duration of a call.
 fn time_each(label: &str, count: u64, operation: impl FnMut(u64)) {
-    timed(label, count, || (0..count).for_each(operation));
+    time_total(label, count, || (0..count).for_each(operation));
 }
 
 fn bench_table(args: &Args) {
-    let (keys, value) = (args.keys, vec![7; args.value]);
+    let (key_count, value) = (args.keys, vec![7; args.value]);
     let mut table = Table::new();
-    time_each("table: put, new, random keys", keys, |index| _ = table.put(&key(index), &value));
+    time_each("table: put, new, random keys", key_count, |index| _ = table.put(&key(index), &value));
     let mut rng = Rng::new(1);
-    time_each("table: get, random keys", keys, |_| _ = black_box(table.get(&key(rng.below(keys)))));
-    time_each("table: put, replacing, random keys", keys, |_| _ = table.put(&key(rng.below(keys)), &value));
-    timed("table: ascend, per record", keys, || {
+    time_each("table: get, random keys", key_count, |_| _ = black_box(table.get(&key(rng.below(key_count)))));
+    time_each("table: put, replacing, random keys", key_count, |_| _ = table.put(&key(rng.below(key_count)), &value));
+    time_total("table: ascend, per record", key_count, || {
         let bytes: usize = table.ascend(std::ops::Bound::Unbounded).map(|(key, value)| key.len() + value.len()).sum();
         black_box(bytes);
     });
     let mut max_us = 0;
     let frozen_table = table.freeze();
-    time_each("table: put, replacing, while frozen", keys, |_| {
+    time_each("table: put, replacing, while frozen", key_count, |_| {
         let start = Instant::now();
-        table.put(&key(rng.below(keys)), &value);
+        table.put(&key(rng.below(key_count)), &value);
         max_us = max_us.max(start.elapsed().as_micros());
     });
     println!("{:44} {max_us:8} us", "  the longest of them");
     drop(frozen_table);
     let mut encoder = SnapshotEncoder::new(Index(1), vec![(1, 0, table.freeze().into())]);
     let (mut loader, mut chunks) = (Loader::new(Index(1)), Vec::new());
-    timed("snapshot: write, per record", keys, || {
+    time_total("snapshot: write, per record", key_count, || {
         loop {
             match encoder.advance(1_000) {
                 EncodeStep::More => {}
@@ -85,15 +85,17 @@ fn bench_table(args: &Args) {
             }
         }
     });
-    timed("snapshot: load, per record", keys, || {
+    time_total("snapshot: load, per record", key_count, || {
         for block in &chunks {
             loader.feed(block.padded()).expect("just written");
         }
     });
-    let LoadedPart::Table(loaded) = &loader.finish().expect("complete")[0].2 else { unreachable!("a table") };
-    assert_eq!(loaded.digest(), table.digest());
+    let LoadedPart::Table(loaded_table) = &loader.finish().expect("complete")[0].2 else { unreachable!("a table") };
+    assert_eq!(loaded_table.digest(), table.digest());
     let mut ascending_table = Table::new();
-    time_each("table: put, new, ascending keys", keys, |index| _ = ascending_table.put(&index.to_be_bytes(), &value));
+    time_each("table: put, new, ascending keys", key_count, |index| {
+        _ = ascending_table.put(&index.to_be_bytes(), &value)
+    });
 }
 
 fn payload(index: u64, value: &[u8]) -> Vec<u8> {
@@ -124,19 +126,19 @@ fn bench_puts(kv: &mut Kv, label: &str, value: &[u8], keys: impl Iterator<Item =
 }
 
 fn bench_kv(args: &Args) {
-    let (keys, value) = (args.keys, vec![7; args.value]);
+    let (key_count, value) = (args.keys, vec![7; args.value]);
     let mut kv = Kv::new();
     let mut rng = Rng::new(2);
-    bench_puts(&mut kv, "kv: apply put, new keys", &value, 0..keys, true);
-    let random_keys: Vec<u64> = (0..keys).map(|_| rng.below(keys)).collect();
+    bench_puts(&mut kv, "kv: apply put, new keys", &value, 0..key_count, true);
+    let random_keys: Vec<u64> = (0..key_count).map(|_| rng.below(key_count)).collect();
     bench_puts(&mut kv, "kv: apply put, replacing", &value, random_keys.iter().copied(), true);
     let random_keys = random_keys.into_iter().take(500_000);
     bench_puts(&mut kv, "kv: apply put, replacing, reply not wanted", &value, random_keys, false);
-    let queries: Vec<_> = (0..keys.min(500_000))
-        .map(|_| Query::Range(Range { key: key(rng.below(keys)).into(), ..Range::default() }).encode())
+    let queries: Vec<_> = (0..key_count.min(500_000))
+        .map(|_| Query::Range(Range { key: key(rng.below(key_count)).into(), ..Range::default() }).encode())
         .collect();
     let mut out = Vec::new();
-    timed("kv: read one key", queries.len() as u64, || {
+    time_total("kv: read one key", queries.len() as u64, || {
         for query in &queries {
             out.clear();
             kv.read(query, &mut out);
@@ -144,20 +146,20 @@ fn bench_kv(args: &Args) {
     });
     let revision = kv.revision();
     let envelope = Envelope { realm: 1, kind: ops::WRITE, ..Envelope::default() };
-    let compact = Op::Compact { revision }.encode();
+    let compact_payload = Op::Compact { revision }.encode();
     let mut effects = Effects::default();
     let apply = |kv: &mut Kv, kind, payload: &[u8], effects: &mut Effects| {
         let command = Command { envelope: Envelope { kind, ..envelope }, payload };
         assert_eq!(kv.apply(&ApplyContext::default(), &command, effects), Progress::Done);
     };
-    apply(&mut kv, ops::WRITE, &compact, &mut effects);
-    let entries = kv.history().map_or(0, History::len);
-    timed("kv: free one superseded version", entries, || {
-        for _ in 0..entries / 250 + 1 {
+    apply(&mut kv, ops::WRITE, &compact_payload, &mut effects);
+    let history_len = kv.history().map_or(0, History::len);
+    time_total("kv: free one superseded version", history_len, || {
+        for _ in 0..history_len / 250 + 1 {
             apply(&mut kv, ops::COMPACT_STEP, &[], &mut effects);
         }
     });
-    bench_puts(&mut kv, "kv: apply put, replacing, no history", &value, 0..keys.min(200_000), true);
+    bench_puts(&mut kv, "kv: apply put, replacing, no history", &value, 0..key_count.min(200_000), true);
 }
 
 /// Fills the realm as the server would, and prints the memory of the process.

@@ -39,8 +39,8 @@ impl Clock {
     }
 }
 
-/// Returns the Unix time in microseconds, which makes key names unique to this run. The names must be unique because sessions of
-/// an earlier run may still hold their keys.
+/// Returns the Unix time in microseconds. Workloads include this id in their key names. The names must be unique because sessions
+/// of an earlier run may still hold their keys.
 pub fn unique_run_id() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |now| now.as_micros() as u64)
 }

@@ -48,7 +48,7 @@ pub fn main(command: Command) -> Result<Exit, Failure> {
     Ok(Exit::Success)
 }
 
-/// Starts a cluster if the arguments specify a system but no running cluster or servers. Dropping the returned cluster stops it.
+/// Starts a cluster if the arguments name a system but no running servers. The cluster stops when the returned value is dropped.
 fn start_cluster(target: &mut TargetArgs, programs: &ProgramPaths) -> Result<Option<RunningCluster>, Failure> {
     let (Some(system), None, true) = (target.system, &target.cluster, target.servers.is_empty()) else {
         return Ok(None);
@@ -84,19 +84,19 @@ fn run_command(args: &args::RunArgs) -> Result<Exit, Failure> {
     if let Some(job) = plan.job {
         return job_command(args, &plan, job, ceiling);
     }
-    let history = args.check.then(|| {
+    let history_path = args.check.then(|| {
         let name = format!("loadgen-{}.jsonl", std::process::id());
         args.history.clone().unwrap_or_else(|| std::env::temp_dir().join(name))
     });
-    let mut measurement = Measurement { ceiling, ..run::run(&plan, history.as_deref(), &mut Progress::new())? };
-    let report = history.as_ref().and_then(|path| {
-        let result = check_history(path, &measurement.history, args.history.is_some());
+    let mut measurement = Measurement { ceiling, ..run::run(&plan, history_path.as_deref(), &mut Progress::new())? };
+    let report = history_path.as_ref().and_then(|path| {
+        let result = check_history(path, &measurement.history_files, args.history.is_some());
         // If the history cannot be loaded, report the measurements anyway, with a note.
         result.map_err(|error| measurement.notes.push(format!("the history was not checked: {error:#}"))).ok()
     });
     let json = output::run_json(&plan, &measurement, report.as_ref());
     let save_error = save_results(args.results.as_deref(), |dir| results::write(dir, &plan, &measurement, &json));
-    // The printed result includes the error, so it is formatted again.
+    // Build the JSON again, so that the printed result includes any error from saving it.
     measurement.notes.extend(save_error);
     let json = output::run_json(&plan, &measurement, report.as_ref());
     print_result(args.json, &json, &output::format_table(&plan, &measurement, report.as_ref()));
@@ -136,16 +136,16 @@ fn job_command(args: &args::RunArgs, plan: &Plan, job: Job, ceiling: Option<Ceil
 }
 
 /// Concatenates the per-thread history files and verifies the result.
-fn check_history(path: &Path, parts: &[PathBuf], keep_file: bool) -> Result<verify::Report> {
-    let context = || format!("cannot write the history {}", path.display());
-    let mut merged_file = File::create(path).with_context(context)?;
-    for part in parts {
-        io::copy(&mut File::open(part).with_context(context)?, &mut merged_file).with_context(context)?;
-        std::fs::remove_file(part).with_context(context)?;
+fn check_history(path: &Path, part_paths: &[PathBuf], should_keep_file: bool) -> Result<verify::Report> {
+    let error_context = || format!("cannot write the history {}", path.display());
+    let mut merged_file = File::create(path).with_context(error_context)?;
+    for part in part_paths {
+        io::copy(&mut File::open(part).with_context(error_context)?, &mut merged_file).with_context(error_context)?;
+        std::fs::remove_file(part).with_context(error_context)?;
     }
     let entries = verify::load(path)?;
-    if !keep_file {
-        std::fs::remove_file(path).with_context(context)?;
+    if !should_keep_file {
+        std::fs::remove_file(path).with_context(error_context)?;
     }
     Ok(verify::verify(entries))
 }

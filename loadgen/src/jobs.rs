@@ -124,9 +124,9 @@ pub fn to_text(plan: &Plan, result: &JobResult) -> String {
         for (name, value) in object.iter().filter(|(_, value)| value.is_number()) {
             text.push_str(&format!("{name:<28} {value:>14}\n"));
         }
-        for (name, kind) in object.iter().filter(|(_, value)| value["samples"].is_number()) {
+        for (name, op_stats) in object.iter().filter(|(_, value)| value["samples"].is_number()) {
             let [rate, p50, p99, errors] =
-                ["ops_per_s", "p50_us", "p99_us", "errors"].map(|field| kind[field].as_f64().unwrap_or(0.0));
+                ["ops_per_s", "p50_us", "p99_us", "errors"].map(|field| op_stats[field].as_f64().unwrap_or(0.0));
             text += &format!("{name:<18} {rate:>10.0} ops/s  p50 {p50:>8.0} us  p99 {p99:>8.0} us  {errors} errors\n");
         }
     }

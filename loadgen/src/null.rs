@@ -111,8 +111,8 @@ fn handle_event<A: Responder>(conn: &mut Connection<A>, poll: &Poll, event: Read
         match conn.socket.fill() {
             Ok(FillResult::Data) => {
                 let (input, out) = conn.socket.buffers();
-                let Some(consumed) = conn.responder.respond(input, out) else { return false };
-                conn.socket.consume(consumed);
+                let Some(consumed_bytes) = conn.responder.respond(input, out) else { return false };
+                conn.socket.consume(consumed_bytes);
             }
             Ok(FillResult::WouldBlock) => {}
             Ok(FillResult::Closed) | Err(_) => return false,

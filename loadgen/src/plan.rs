@@ -82,7 +82,7 @@ pub struct Plan {
     #[serde(skip)]
     pub nodes: Vec<Node>,
     pub fault: Option<Fault>,
-    /// The workload's default fault. A fault on the command line overrides it.
+    /// The workload's default fault. A fault on the command line overrides this default.
     pub default_fault: Option<FaultKind>,
     #[serde(skip)]
     pub restart_cmd: Option<String>,
@@ -126,13 +126,13 @@ pub struct Plan {
     /// The arguments from which child processes rebuild the security configuration.
     #[serde(skip)]
     pub credentials: Credentials,
-    #[serde(skip)]
     /// The servers' names as given on the command line, each with its resolved address.
-    pub names: Vec<(String, SocketAddr)>,
+    #[serde(skip)]
+    pub server_names: Vec<(String, SocketAddr)>,
 }
 
 impl Plan {
-    /// Builds a plan that includes the fault arguments. With `check`, it also validates that the history can be checked.
+    /// Builds a plan that includes the fault arguments. With `check`, also validates that the history can be checked.
     pub fn with_fault(
         target_args: &args::TargetArgs,
         load: &args::LoadArgs,
@@ -235,9 +235,9 @@ impl Plan {
             Some(_) => nodes.iter().map(|node| node.address).collect(),
             None => target_args.servers.iter().map(|name| resolve(name)).collect::<Result<_>>()?,
         };
-        let names: Vec<(String, SocketAddr)> =
+        let server_names: Vec<(String, SocketAddr)> =
             target_args.servers.iter().cloned().zip(servers.iter().copied()).collect();
-        let security = SecurityConfig::load(&target_args.credentials, target, &names)?;
+        let security = SecurityConfig::load(&target_args.credentials, target, &server_names)?;
         let data_dir = target_args.cluster.as_ref().and_then(|file| file.parent().filter(|dir| dir.is_dir()));
         let mut prefix = args.prefix.clone().unwrap_or_else(|| target.default_prefix().into());
         if is_insert_only(writes, args.reads) {
@@ -288,7 +288,7 @@ impl Plan {
             authenticated: security.user.is_some() || security.token.is_some(),
             security,
             credentials: target_args.credentials.clone(),
-            names,
+            server_names,
             prefix,
         };
         plan.validate(min_digits)?;
@@ -373,7 +373,7 @@ impl Plan {
         is_insert_only(self.writes, self.reads)
     }
 
-    /// The number of logical clients of a job. Several may share one connection.
+    /// The number of logical clients of a job. Several clients may share one connection.
     pub fn clients(&self) -> usize {
         self.conns * self.depth
     }
@@ -398,11 +398,11 @@ impl Plan {
         if self.phases.is_empty() {
             return vec![RateSegment { interval: interval(self.rate), until: until + self.secs * SECOND }];
         }
-        let segment = |phase: &Phase| {
+        let to_segment = |phase: &Phase| {
             until += phase.secs * SECOND;
             RateSegment { interval: interval(phase.rate), until }
         };
-        self.phases.iter().map(segment).collect()
+        self.phases.iter().map(to_segment).collect()
     }
 
     /// Converts a count that is given for the small scale to this plan's scale.
@@ -494,10 +494,10 @@ pub mod tests {
 
     #[test]
     fn insert_only_run_has_a_unique_prefix() {
-        let insert_only = plan("--workload dbt-write-1 --prefix /a/k").expect("valid");
-        assert!(insert_only.is_insert_only() && insert_only.prefix.len() > "/a/k".len() + 9, "{}", insert_only.prefix);
-        let latest = plan("--workload ycsb-d --prefix /a/k").expect("valid");
-        assert!(!latest.is_insert_only() && latest.prefix == "/a/k", "it reads preloaded keys");
+        let insert_plan = plan("--workload dbt-write-1 --prefix /a/k").expect("valid");
+        assert!(insert_plan.is_insert_only() && insert_plan.prefix.len() > "/a/k".len() + 9, "{}", insert_plan.prefix);
+        let mixed_plan = plan("--workload ycsb-d --prefix /a/k").expect("valid");
+        assert!(!mixed_plan.is_insert_only() && mixed_plan.prefix == "/a/k", "it reads preloaded keys");
     }
 
     #[test]

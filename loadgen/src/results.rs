@@ -31,20 +31,20 @@ pub fn prepare_dir(dir: &Path) -> Result<()> {
     if dir.join("result.json").exists() {
         bail!("{name} already contains a result; pass another --results");
     }
-    let probe = dir.join(".probe");
+    let probe_path = dir.join(".probe");
     let check_writable = || {
         fs::create_dir_all(dir)?;
-        fs::write(&probe, [b'x'; 4096])?;
-        fs::remove_file(&probe)
+        fs::write(&probe_path, [b'x'; 4096])?;
+        fs::remove_file(&probe_path)
     };
     check_writable().map_err(|error| {
-        let _ = fs::remove_file(&probe);
+        let _ = fs::remove_file(&probe_path);
         anyhow!("{name}: {error}; nothing was measured, pass another --results")
     })
 }
 
-/// Atomically writes `result.json`, with local paths redacted for publication. It is written last, so its presence marks the
-/// directory as complete.
+/// Atomically writes `result.json`, with local paths redacted for publication. The file is written last, so its presence marks
+/// the directory as complete.
 pub fn write_result(dir: &Path, result: &Value) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     let temp_path = dir.join(".result.json");
@@ -59,7 +59,7 @@ pub fn write_result(dir: &Path, result: &Value) -> io::Result<()> {
 /// Merges the read and write latency histograms of several seconds.
 pub fn merged_latency<'a>(seconds: impl Iterator<Item = &'a PackedHistograms>) -> Histogram<u64> {
     let mut merged_histogram = crate::load::record::histogram();
-    for bytes in seconds.flat_map(|packed| [&packed.read, &packed.write]) {
+    for bytes in seconds.flat_map(|packed| [&packed.read_latency, &packed.write_latency]) {
         unpack_into(bytes, &mut merged_histogram);
     }
     merged_histogram
@@ -71,10 +71,10 @@ pub fn write(dir: &Path, plan: &Plan, measurement: &Measurement, result: &Value)
     let total = &measurement.total;
     type Selector = fn(&PackedHistograms) -> &Vec<u8>;
     let outputs: [(&str, &Histogram<u64>, Selector); 4] = [
-        ("lat-read", &total.read.latency, |packed| &packed.read),
-        ("lat-read.service", &total.read.service_time, |packed| &packed.read_service),
-        ("lat-write", &total.write.latency, |packed| &packed.write),
-        ("lat-write.service", &total.write.service_time, |packed| &packed.write_service),
+        ("lat-read", &total.read.latency, |packed| &packed.read_latency),
+        ("lat-read.service", &total.read.service_time, |packed| &packed.read_service_time),
+        ("lat-write", &total.write.latency, |packed| &packed.write_latency),
+        ("lat-write.service", &total.write.service_time, |packed| &packed.write_service_time),
     ];
     for (name, histogram, select) in outputs {
         if histogram.is_empty() {
@@ -103,7 +103,7 @@ fn series_csv(measurement: &Measurement) -> String {
     let mut text =
         "second,ops,errors,p50_us,p99_us,max_us,server_cpu_us,server_rss_kb,server_disk_bytes,flushes,loopback_bytes,stolen_us\n"
             .to_string();
-    let mut previous = Usage::sum(measurement.servers.iter().map(|(_, before, _)| before));
+    let mut previous_usage = Usage::sum(measurement.servers.iter().map(|(_, before, _)| before));
     let seconds = measurement.series.iter().zip(&measurement.server_series).zip(&measurement.machine_series);
     for ((second, usage), machine) in seconds {
         let _ = writeln!(
@@ -115,14 +115,14 @@ fn series_csv(measurement: &Measurement) -> String {
             second.p50 as f64 / 1e3,
             second.p99 as f64 / 1e3,
             second.max as f64 / 1e3,
-            usage.cpu_us.saturating_sub(previous.cpu_us),
+            usage.cpu_us.saturating_sub(previous_usage.cpu_us),
             usage.rss_kb,
-            usage.disk_write_bytes.saturating_sub(previous.disk_write_bytes),
+            usage.disk_write_bytes.saturating_sub(previous_usage.disk_write_bytes),
             machine.disk_flushes,
             machine.loopback_bytes,
             machine.stolen_us
         );
-        previous = *usage;
+        previous_usage = *usage;
     }
     text
 }
@@ -190,8 +190,11 @@ mod tests {
         }
         let packed = PackedHistograms::from_stats(&stats);
         let plan = crate::plan::tests::plan("").expect("valid");
-        let text =
-            histogram_log([(0, &packed.write[..]), (1, &[][..]), (2, &packed.write[..])].into_iter(), &plan).unwrap();
+        let text = histogram_log(
+            [(0, &packed.write_latency[..]), (1, &[][..]), (2, &packed.write_latency[..])].into_iter(),
+            &plan,
+        )
+        .unwrap();
         let intervals: Vec<_> = IntervalLogIterator::new(&text)
             .filter_map(|entry| match entry.expect("it parses") {
                 LogEntry::Interval(interval) => Some((interval.start_timestamp().as_secs(), interval.max())),

@@ -49,7 +49,7 @@ fn measure_idle(args: &IdleArgs, clients: &mut [Client]) -> Result<String> {
     let clock = Clock::start();
     let period = args.timeout_ms as u64 * MILLI / 3;
     let interval = period / clients.len() as u64;
-    let (mut ping_count, mut replies) = (0u64, 0u64);
+    let (mut ping_count, mut reply_count) = (0u64, 0u64);
     // Warm up for one period, so that every session has pinged once before the measurement begins.
     let (begin, end) = (period, period + args.secs * SECOND);
     let mut baseline = None;
@@ -58,7 +58,7 @@ fn measure_idle(args: &IdleArgs, clients: &mut [Client]) -> Result<String> {
         while ping_count < due_count {
             let position = ping_count as usize % clients.len();
             let client = &mut clients[position];
-            replies += client.read_ping_replies()?;
+            reply_count += client.read_ping_replies()?;
             client.ping()?;
             ping_count += 1;
         }
@@ -67,24 +67,24 @@ fn measure_idle(args: &IdleArgs, clients: &mut [Client]) -> Result<String> {
         }
         clock.sleep_until(clock.now() + MILLI);
     }
-    let Some((started_at, pings_before, server_cpu, client_cpu)) = baseline else {
+    let Some((started_at, pings_before, server_cpu_time, client_cpu_time)) = baseline else {
         bail!("the run is too short; raise --secs");
     };
     let elapsed_secs = (clock.now() - started_at) as f64 / 1e9;
-    let server_cpu = (cpu_us(&args.server_pid) - server_cpu) as f64 / 1e6;
-    let client_cpu = (procfs::process_cpu_us() - client_cpu) as f64 / 1e6;
-    let pings = ping_count - pings_before;
+    let server_cpu_time = (cpu_us(&args.server_pid) - server_cpu_time) as f64 / 1e6;
+    let client_cpu_time = (procfs::process_cpu_us() - client_cpu_time) as f64 / 1e6;
+    let measured_pings = ping_count - pings_before;
     clock.sleep_until(clock.now() + SECOND);
     for client in clients.iter_mut() {
-        replies += client.read_ping_replies()?;
+        reply_count += client.read_ping_replies()?;
     }
     Ok(format!(
-        "idle: {} sessions, timeout {} ms, {pings} pings in {elapsed_secs:.1} s; servers {:.1} % of a core, {:.2} us per ping; \
-         this client {:.1} %; {replies} of {ping_count} pings answered\n",
+        "idle: {} sessions, timeout {} ms, {measured_pings} pings in {elapsed_secs:.1} s; servers {:.1} % of a core, {:.2} us per ping; \
+         this client {:.1} %; {reply_count} of {ping_count} pings answered\n",
         clients.len(),
         args.timeout_ms,
-        server_cpu / elapsed_secs * 100.0,
-        server_cpu * 1e6 / pings as f64,
-        client_cpu / elapsed_secs * 100.0,
+        server_cpu_time / elapsed_secs * 100.0,
+        server_cpu_time * 1e6 / measured_pings as f64,
+        client_cpu_time / elapsed_secs * 100.0,
     ))
 }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-/// Each module imports only those before it, so that there is no cycle. Tests may import anything.
+/// Each module may import only the modules that precede it in this list, so that there is no cycle. Tests may import anything.
 const LAYERS: [&str; 12] =
     ["types", "clock", "wire", "null", "check", "cluster", "plan", "load", "results", "jobs", "sessions", "commands"];
 

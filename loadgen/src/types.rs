@@ -203,7 +203,8 @@ impl Job {
         matches!(self, Job::CheckRenewal | Job::ConsulFailover | Job::BulkRegistration)
     }
 
-    /// The default number of connections. Lease, check and service jobs use at most 100, and the others one per client.
+    /// The default number of connections. Lease, check and service jobs use at most 100, and the other jobs use one connection
+    /// per client.
     pub fn default_connections(self, clients: usize) -> usize {
         if self.needs_etcd_leases() || self.registers_many_services() { clients.min(100) } else { clients }
     }

@@ -96,7 +96,8 @@ pub struct Completion {
     pub verdict: Verdict,
     /// The revision of the value written or read, or 0 if the protocol does not report it.
     pub revision: u64,
-    /// The stamp of the value read, or 0 if there was none. For a conditional write, this is the number of retries.
+    /// The stamp of the value read, or 0 if there was none. For a conditional write, the field holds the number of retries
+    /// instead.
     pub stamp: u64,
 }
 
@@ -173,7 +174,7 @@ pub fn stamp_of(value: &[u8]) -> u64 {
 }
 
 /// The protocol state of one connection. Each outstanding operation has a tag below `depth`, which can be reused after its
-/// `Completion`. Protocols with request ids encode the tag in the id, and the others rely on the order of responses.
+/// `Completion`. Protocols with request ids encode the tag in the id, and the other protocols rely on the order of responses.
 pub trait Driver: Sized {
     /// Whether the protocol uses UDP. In the buffers, each datagram is then preceded by its length.
     const USES_DATAGRAMS: bool = false;

@@ -1,7 +1,8 @@
 //! Checks histories of register operations from the clients' point of view. The simulator and `loadgen` both use this crate.
 //!
-//! Start with [`Operation`]: a history is a slice of them. [`check_linearizable`] searches for an order that explains all responses,
-//! which can take exponential time. [`check_revision_order`] takes O(n log n), but trusts the revisions that the server reports.
+//! A history is a slice of [`Operation`]s, so start with that type. [`check_linearizable`] searches for an order that explains
+//! all responses, which can take exponential time. [`check_revision_order`] takes O(n log n), but trusts the revisions that the
+//! server reports.
 
 mod search;
 #[cfg(test)]
@@ -54,40 +55,43 @@ pub enum CheckError {
     /// The search has reached its limit. The history may or may not be linearizable.
     #[error("register {register}: the search over {operations} operations was abandoned")]
     SearchLimitReached { register: u32, operations: usize },
-    /// The revisions of two operations contradict their order in real time, or their values.
+    /// The revisions of two operations contradict either the operations' values or their order in real time.
     #[error("{reason}: {first:?}, then {second:?}")]
     RevisionOrder { reason: &'static str, first: Operation, second: Operation },
 }
 
 /// Checks the history against the revisions that the server reported. Replaying the writes in revision order must produce every
-/// response. If one operation ended before another began, the later one must not have a lower revision, and must have a higher
-/// one if it changed a register.
+/// response. If one operation ended before another began, the later operation must not have a lower revision. Its revision must
+/// be higher if it changed a register.
 pub fn check_revision_order(history: &[Operation]) -> Result<(), Box<CheckError>> {
     let fail = |reason, first: &Operation, second: &Operation| {
         Err(Box::new(CheckError::RevisionOrder { reason, first: *first, second: *second }))
     };
     let mut completed_ops: Vec<(&Operation, Reply)> =
         history.iter().filter_map(|op| op.reply.map(|reply| (op, reply))).collect();
-    // Real-time order: for each start, track the highest revision that any client had received before it.
-    let mut by_end = completed_ops.clone();
-    by_end.sort_by_key(|(op, _)| op.end);
+    // Check the real-time order. Compare each operation with the highest revision that any client had received before the
+    // operation began.
+    let mut ops_by_end = completed_ops.clone();
+    ops_by_end.sort_by_key(|(op, _)| op.end);
     completed_ops.sort_by_key(|(op, _)| op.start);
-    let (mut by_end, mut newest_op) = (by_end.into_iter().peekable(), None::<(&Operation, Reply)>);
+    let (mut ops_by_end, mut newest_op) = (ops_by_end.into_iter().peekable(), None::<(&Operation, Reply)>);
     for &(op, reply) in &completed_ops {
-        while let Some((earlier, earlier_reply)) = by_end.next_if(|(earlier, _)| earlier.end < Some(op.start)) {
+        while let Some((earlier_op, earlier_reply)) =
+            ops_by_end.next_if(|(earlier_op, _)| earlier_op.end < Some(op.start))
+        {
             if newest_op.is_none_or(|(_, newest_reply)| earlier_reply.revision > newest_reply.revision) {
-                newest_op = Some((earlier, earlier_reply));
+                newest_op = Some((earlier_op, earlier_reply));
             }
         }
-        let Some((earlier, newest_reply)) = newest_op else { continue };
+        let Some((earlier_op, newest_reply)) = newest_op else { continue };
         if reply.revision < newest_reply.revision {
-            return fail("a response is older than one that ended before it began", earlier, op);
+            return fail("a response is older than one that ended before it began", earlier_op, op);
         }
         if is_mutation(op, reply) && reply.revision == newest_reply.revision {
-            return fail("a write has the revision of a response that preceded it", earlier, op);
+            return fail("a write has the revision of a response that preceded it", earlier_op, op);
         }
     }
-    // Replay: each response must show the last known write to its register, or a write with an unknown outcome.
+    // Replay the writes. Each response must show the last known write to its register, or a write with an unknown outcome.
     let mut writes: Vec<(&Operation, Reply)> =
         completed_ops.iter().filter(|(op, reply)| is_mutation(op, *reply)).copied().collect();
     writes.sort_by_key(|(_, reply)| reply.revision);
@@ -100,11 +104,11 @@ pub fn check_revision_order(history: &[Operation]) -> Result<(), Box<CheckError>
     completed_ops.sort_by_key(|(op, reply)| (reply.revision, !is_mutation(op, *reply)));
     let mut last_writes: BTreeMap<u32, &Operation> = BTreeMap::new();
     for &(op, reply) in &completed_ops {
-        let expected = last_writes.get(&op.register).map_or(0, |op| written_value(op.request));
-        let is_unexplained = |value| value != expected && !possible_writes.contains(&(op.register, value));
+        let expected_value = last_writes.get(&op.register).map_or(0, |op| written_value(op.request));
+        let is_unexplained = |value| value != expected_value && !possible_writes.contains(&(op.register, value));
         if reply.previous.is_some_and(is_unexplained) {
-            let earlier = last_writes.get(&op.register).copied().unwrap_or(op);
-            return fail("a response contradicts the changes before its revision", earlier, op);
+            let earlier_op = last_writes.get(&op.register).copied().unwrap_or(op);
+            return fail("a response contradicts the changes before its revision", earlier_op, op);
         }
         if is_mutation(op, reply) {
             last_writes.insert(op.register, op);

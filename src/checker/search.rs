@@ -84,37 +84,38 @@ impl BitSet {
     }
 }
 
-/// A depth-first search. Each step places an operation whose response fits and that no unplaced operation precedes.
+/// A depth-first search. Each step places one operation. Its response must match the register's value, and no unplaced operation
+/// may precede it in real time.
 ///
 /// Two rules prune the search without losing a solution. An operation that reads the current value and changes nothing is placed
 /// at once, because that cannot invalidate any order. A write with an unknown outcome is placed only if a possible next operation
-/// can use its value. Otherwise it would be overwritten unobserved, and can be left out.
+/// can use its value. Any other such write would be overwritten unobserved, so the search can leave it out.
 fn search(register: u32, ops: &[Operation], states_max: usize) -> Result<(), Box<CheckError>> {
     let mut placed_ops = BitSet { words: vec![0; ops.len().div_ceil(64)], full_words: 0, end: 0 };
     // Visited states, as (first unplaced operation, the placed set from there on, the register's value).
     let mut visited_states: HashSet<(usize, Vec<u64>, u64)> = HashSet::new();
     let mut path: Vec<Choice> = Vec::new();
-    let (mut value, mut candidate, mut max_placed) = (0, 0, 0);
+    let (mut value, mut first_candidate, mut max_placed_count) = (0, 0, 0);
     let mut next_ops: Vec<usize> = Vec::new();
-    // Operations without an end need not be placed at all.
+    // Operations with an unknown outcome need not be placed at all.
     let required_count = ops.iter().filter(|op| op.end.is_some()).count();
     let mut placed_count = 0;
     while placed_count < required_count {
         if visited_states.len() > states_max {
             return Err(Box::new(CheckError::SearchLimitReached { register, operations: ops.len() }));
         }
-        let choice = choose(ops, &mut placed_ops, value, candidate, &mut visited_states);
+        let choice = choose(ops, &mut placed_ops, value, first_candidate, &mut visited_states);
         let Some((index, new_value, is_forced)) = choice else {
             // Backtrack to the last choice that had an alternative.
             loop {
-                let Some(Choice { index, previous, is_forced }) = path.pop() else {
+                let Some(Choice { index, previous_value, is_forced }) = path.pop() else {
                     let next_ops = next_ops.into_iter().map(|index| ops[index]).collect();
                     return Err(Box::new(CheckError::NotLinearizable { register, next_ops }));
                 };
                 placed_ops.flip(index);
                 placed_count -= usize::from(ops[index].end.is_some());
-                value = previous;
-                candidate = index + 1;
+                value = previous_value;
+                first_candidate = index + 1;
                 if !is_forced {
                     break;
                 }
@@ -122,12 +123,12 @@ fn search(register: u32, ops: &[Operation], states_max: usize) -> Result<(), Box
             continue;
         };
         placed_ops.flip(index);
-        path.push(Choice { index, previous: value, is_forced });
+        path.push(Choice { index, previous_value: value, is_forced });
         placed_count += usize::from(ops[index].end.is_some());
         value = new_value;
-        candidate = 0;
-        if placed_count > max_placed {
-            max_placed = placed_count;
+        first_candidate = 0;
+        if placed_count > max_placed_count {
+            max_placed_count = placed_count;
             next_ops = (0..ops.len()).filter(|&index| !placed_ops.contains(index)).take(4).collect();
         }
     }
@@ -137,17 +138,17 @@ fn search(register: u32, ops: &[Operation], states_max: usize) -> Result<(), Box
 /// One step of an order: the operation's index, the value before it, and whether alternatives can be skipped.
 struct Choice {
     index: usize,
-    previous: u64,
+    previous_value: u64,
     is_forced: bool,
 }
 
-/// Picks the first eligible operation at or after `candidate` that leads to an unvisited state. Returns its index, the register's
-/// new value, and whether the choice is forced.
+/// Picks the first eligible operation at or after `first_candidate` that leads to an unvisited state. Returns its index, the
+/// register's new value, and whether the choice is forced.
 fn choose(
     ops: &[Operation],
     placed_ops: &mut BitSet,
     value: u64,
-    candidate: usize,
+    first_candidate: usize,
     visited_states: &mut HashSet<(usize, Vec<u64>, u64)>,
 ) -> Option<(usize, u64, bool)> {
     // An operation can come next only if it starts by the earliest end of all unplaced operations. `ops` is sorted by start, so
@@ -166,20 +167,20 @@ fn choose(
     eligible_ops.retain(|&index| ops[index].start <= earliest_end);
     let apply = |index: usize| step(&ops[index], value);
     let observes_value = |index: usize| ops[index].reply.is_some_and(|reply| reply.previous.is_some());
-    if candidate == 0
+    if first_candidate == 0
         && let Some(&index) = eligible_ops.iter().find(|&&index| observes_value(index) && apply(index) == Some(value))
     {
         return Some((index, value, true));
     }
-    for &index in eligible_ops.iter().filter(|&&index| index >= candidate) {
+    for &index in eligible_ops.iter().filter(|&&index| index >= first_candidate) {
         let Some(new_value) = apply(index) else { continue };
         let is_consumer = |other: &usize| *other != index && can_follow(&ops[*other], new_value);
         if ops[index].reply.is_none() && (new_value == value || !eligible_ops.iter().any(is_consumer)) {
             continue;
         }
         placed_ops.flip(index);
-        let low = placed_ops.first_unset();
-        let is_new = visited_states.insert((low, placed_ops.words_from(low), new_value));
+        let first_unplaced = placed_ops.first_unset();
+        let is_new = visited_states.insert((first_unplaced, placed_ops.words_from(first_unplaced), new_value));
         placed_ops.flip(index);
         if is_new {
             return Some((index, new_value, false));

@@ -29,8 +29,9 @@ fn valid_history(seed: u64, count: usize) -> Vec<Operation> {
                     to: index + 1,
                 },
             };
-            let before = values[register];
-            let reported_value = (!matches!(request, RegisterOp::Write(_)) || rng.chance(0.5)).then_some(before);
+            let previous_value = values[register];
+            let reported_value =
+                (!matches!(request, RegisterOp::Write(_)) || rng.chance(0.5)).then_some(previous_value);
             let mut op = Operation {
                 client: client as u32,
                 register: register as u32,
@@ -42,7 +43,7 @@ fn valid_history(seed: u64, count: usize) -> Vec<Operation> {
             // Half of the operations with an unknown outcome take effect.
             let is_unknown = rng.chance(0.1);
             if !is_unknown || rng.chance(0.5) {
-                values[register] = step(&op, before).unwrap();
+                values[register] = step(&op, previous_value).unwrap();
                 revision += u64::from(is_mutation(&op, op.reply.unwrap()));
             }
             op.reply = Some(Reply { previous: reported_value, revision });
@@ -68,27 +69,27 @@ fn valid_histories_pass_both_checks() {
 /// On small random histories, the search agrees with an enumeration of all orders.
 #[test]
 fn the_search_agrees_with_trying_all_orders() {
-    fn has_valid_order(ops: &[Operation], remaining: &mut Vec<usize>, value: u64) -> bool {
-        if remaining.iter().all(|&index| ops[index].end.is_none()) {
+    fn has_valid_order(ops: &[Operation], unplaced_indexes: &mut Vec<usize>, value: u64) -> bool {
+        if unplaced_indexes.iter().all(|&index| ops[index].end.is_none()) {
             return true;
         }
-        let earliest_end = remaining.iter().filter_map(|&index| ops[index].end).min().unwrap_or(u64::MAX);
-        (0..remaining.len()).any(|position| {
-            let index = remaining[position];
+        let earliest_end = unplaced_indexes.iter().filter_map(|&index| ops[index].end).min().unwrap_or(u64::MAX);
+        (0..unplaced_indexes.len()).any(|position| {
+            let index = unplaced_indexes[position];
             if ops[index].start > earliest_end {
                 return false;
             }
-            let Some(after) = step(&ops[index], value) else { return false };
-            remaining.remove(position);
-            let is_valid = has_valid_order(ops, remaining, after);
-            remaining.insert(position, index);
+            let Some(next_value) = step(&ops[index], value) else { return false };
+            unplaced_indexes.remove(position);
+            let is_valid = has_valid_order(ops, unplaced_indexes, next_value);
+            unplaced_indexes.insert(position, index);
             is_valid
         })
     }
-    let mut verdicts = [0, 0];
+    let mut verdict_counts = [0, 0];
     for seed in 0..20_000 {
         let mut rng = Rng::new(seed);
-        // In half of the histories, writes repeat values and do not return the previous one.
+        // In half of the histories, writes repeat values and do not return the previous value.
         let is_blind = seed % 2 == 0;
         let ops: Vec<Operation> = (0..6)
             .map(|index| {
@@ -99,16 +100,16 @@ fn the_search_agrees_with_trying_all_orders() {
                     1 => RegisterOp::Write(if is_blind { rng.below(3) } else { index + 1 }),
                     _ => RegisterOp::CompareAndSwap { from: rng.below(7), to: index + 1 },
                 };
-                let before = (!(is_blind && matches!(request, RegisterOp::Write(_)))).then(|| rng.below(3));
-                let reply = end.map(|_| Reply { previous: before, revision: 0 });
+                let previous_value = (!(is_blind && matches!(request, RegisterOp::Write(_)))).then(|| rng.below(3));
+                let reply = end.map(|_| Reply { previous: previous_value, revision: 0 });
                 Operation { client: index as u32, register: 0, request, start, end, reply }
             })
             .collect();
-        let expected = has_valid_order(&ops, &mut (0..ops.len()).collect(), 0);
-        assert_eq!(check_linearizable(&ops, usize::MAX).is_ok(), expected, "seed {seed}: {ops:?}");
-        verdicts[usize::from(expected)] += 1;
+        let is_linearizable = has_valid_order(&ops, &mut (0..ops.len()).collect(), 0);
+        assert_eq!(check_linearizable(&ops, usize::MAX).is_ok(), is_linearizable, "seed {seed}: {ops:?}");
+        verdict_counts[usize::from(is_linearizable)] += 1;
     }
-    assert!(verdicts.iter().all(|&index| index > 50), "both verdicts must occur: {verdicts:?}");
+    assert!(verdict_counts.iter().all(|&count| count > 50), "both verdicts must occur: {verdict_counts:?}");
 }
 
 /// Adds a stale read to correct histories. Both checks must reject them.
@@ -119,13 +120,13 @@ fn stale_reads_are_rejected() {
         let mut history = valid_history(seed, 150);
         let mut rng = Rng::new(seed ^ 0xbad);
         // Replace a read's response with that of a much earlier read.
-        let Some(late) = (100..history.len()).find(|&index| {
+        let Some(read_index) = (100..history.len()).find(|&index| {
             history[index].request == RegisterOp::Read
                 && history[index].reply.is_some_and(|reply| reply.previous > Some(20))
         }) else {
             continue;
         };
-        let register = history[late].register;
+        let register = history[read_index].register;
         let old_replies: Vec<Reply> = history[..40]
             .iter()
             .filter(|op| op.register == register && op.request == RegisterOp::Read)
@@ -134,7 +135,7 @@ fn stale_reads_are_rejected() {
         if old_replies.is_empty() {
             continue;
         }
-        history[late].reply = Some(*rng.pick(&old_replies));
+        history[read_index].reply = Some(*rng.pick(&old_replies));
         attempts += 1;
         search_rejections += u32::from(check_linearizable(&history, usize::MAX).is_err());
         revision_rejections += u32::from(check_revision_order(&history).is_err());
@@ -145,13 +146,13 @@ fn stale_reads_are_rejected() {
 
 #[test]
 fn lost_and_duplicated_writes_are_rejected() {
-    let op = |request, start, end, before| Operation {
+    let op = |request, start, end, previous_value| Operation {
         client: 0,
         register: 0,
         request,
         start,
         end: Some(end),
-        reply: Some(Reply { previous: Some(before), revision: start }),
+        reply: Some(Reply { previous: Some(previous_value), revision: start }),
     };
     let lost_write = [op(RegisterOp::Write(5), 1, 2, 0), op(RegisterOp::Read, 3, 4, 0)];
     assert!(check_linearizable(&lost_write, usize::MAX).is_err());
@@ -159,12 +160,12 @@ fn lost_and_duplicated_writes_are_rejected() {
         [op(RegisterOp::Write(5), 1, 2, 0), op(RegisterOp::Write(6), 3, 4, 5), op(RegisterOp::Read, 5, 6, 5)];
     assert!(check_linearizable(&duplicated_write, usize::MAX).is_err());
     // A write with an unknown outcome may take effect late, but only once.
-    let mut late =
+    let mut late_write =
         vec![op(RegisterOp::Write(5), 1, 1, 0), op(RegisterOp::Write(6), 2, 3, 0), op(RegisterOp::Read, 4, 5, 5)];
-    late[0] = Operation { end: None, reply: None, ..late[0] };
-    assert!(check_linearizable(&late, usize::MAX).is_ok());
-    late.extend([op(RegisterOp::Write(7), 6, 7, 5), op(RegisterOp::Read, 8, 9, 5)]);
-    assert!(check_linearizable(&late, usize::MAX).is_err());
+    late_write[0] = Operation { end: None, reply: None, ..late_write[0] };
+    assert!(check_linearizable(&late_write, usize::MAX).is_ok());
+    late_write.extend([op(RegisterOp::Write(7), 6, 7, 5), op(RegisterOp::Read, 8, 9, 5)]);
+    assert!(check_linearizable(&late_write, usize::MAX).is_err());
 }
 
 #[test]

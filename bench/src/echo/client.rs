@@ -70,12 +70,13 @@ impl StageGroup for Client {
                 connection.unsent_frames += count;
                 let now = runtime::now();
                 while count > 0 {
-                    let (sent_at, remaining) = connection.in_flight.front_mut().expect("each response has a request");
-                    let matched_count = count.min(*remaining);
+                    let (sent_at, remaining_frames) =
+                        connection.in_flight.front_mut().expect("each response has a request");
+                    let matched_count = count.min(*remaining_frames);
                     self.latency_ns.saturating_record_n(now.since(*sent_at).0, matched_count);
-                    *remaining -= matched_count;
+                    *remaining_frames -= matched_count;
                     count -= matched_count;
-                    if *remaining == 0 {
+                    if *remaining_frames == 0 {
                         connection.in_flight.pop_front();
                     }
                 }

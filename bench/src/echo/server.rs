@@ -16,7 +16,7 @@ pub struct EchoServer {
     dirty_connections: Vec<ConnId>,
     /// Buffers of completed sends, kept for reuse.
     spare_buffers: Vec<Vec<u8>>,
-    pub frames: u64,
+    pub frame_count: u64,
     is_stopping: bool,
 }
 
@@ -44,7 +44,7 @@ impl StageGroup for EchoServer {
                     }
                 }
                 let out = &mut connection.out;
-                self.frames +=
+                self.frame_count +=
                     take_frames(&mut connection.partial_frame, bytes, |frames| out.extend_from_slice(frames));
                 if connection.out.len() > OUTPUT_BYTES_MAX && !connection.is_paused {
                     connection.is_paused = true;

@@ -21,8 +21,8 @@ const REQUESTS: &str = include_str!("captured/consul.txt");
 static PARSED_REQUESTS: LazyLock<Vec<(String, &str)>> = LazyLock::new(|| {
     let parts = REQUESTS.lines().map(|line| line.split_once(r"\r\n\r\n").expect("a head ends"));
     let should_keep = |line: &&str| !line.starts_with("Content-Length") && !line.starts_with("Transfer-");
-    let head = |head: &str| head.split(r"\r\n").filter(should_keep).flat_map(|line| [line, "\r\n"]).collect();
-    parts.map(|(raw_head, body)| (head(raw_head), body)).collect()
+    let build_head = |head: &str| head.split(r"\r\n").filter(should_keep).flat_map(|line| [line, "\r\n"]).collect();
+    parts.map(|(raw_head, body)| (build_head(raw_head), body)).collect()
 });
 
 /// JSON values, some of them malformed, that normal clients do not send.
@@ -77,26 +77,26 @@ fn put_request(rng: &mut Rng, out: &mut Vec<u8>) {
 /// Parses the requests in `stream`, which reaches the parser in chunks of at most `chunk_len` bytes.
 fn parse_requests(stream: &[u8], chunk_len: usize) -> Vec<String> {
     const BODY_MAX: usize = 2000;
-    let (mut requests, mut parsed, mut out) = (RequestReader::default(), Vec::new(), Vec::new());
+    let (mut reader, mut requests, mut out) = (RequestReader::default(), Vec::new(), Vec::new());
     let (mut start, mut end) = (0, chunk_len.min(stream.len()));
     loop {
         let (mut input, mut headers) = (&stream[start..end], EMPTY_HEADERS);
-        match requests.take(&mut input, &mut headers, BODY_MAX, &mut out) {
+        match reader.take(&mut input, &mut headers, BODY_MAX, &mut out) {
             ParseResult::Complete(request) => {
                 assert!(request.body.len() <= BODY_MAX);
-                parsed.push(format!("{} {} {:?}", request.method, request.target, request.body));
+                requests.push(format!("{} {} {:?}", request.method, request.target, request.body));
                 start = end - input.len();
             }
             ParseResult::Incomplete(bytes) => {
                 assert!(bytes > input.len(), "the parser waits for bytes that it already has");
                 if end == stream.len() {
-                    return parsed;
+                    return requests;
                 }
                 end = (end + chunk_len).min(stream.len());
             }
             ParseResult::Invalid(status, _) => {
-                parsed.push(status.to_string());
-                return parsed;
+                requests.push(status.to_string());
+                return requests;
             }
         }
     }
@@ -106,9 +106,9 @@ fn parse_requests(stream: &[u8], chunk_len: usize) -> Vec<String> {
 pub fn fuzz_request_parser(rng: &mut Rng) -> bool {
     let mut stream = Vec::new();
     (0..rng.between(1, 4)).for_each(|_| put_request(rng, &mut stream));
-    let parsed = parse_requests(&stream, stream.len().max(1));
-    assert_eq!(parsed, parse_requests(&stream, rng.between(1, 300) as usize));
-    parsed.last().is_some_and(|last| last.len() > 3)
+    let requests = parse_requests(&stream, stream.len().max(1));
+    assert_eq!(requests, parse_requests(&stream, rng.between(1, 300) as usize));
+    requests.last().is_some_and(|last| last.len() > 3)
 }
 
 const FILTERS: &[&str] = &[
@@ -173,9 +173,9 @@ pub fn fuzz_rules(rng: &mut Rng) -> bool {
     let mut text = rng.pick(RULES).as_bytes().to_vec();
     corrupt(rng, &mut text);
     let text = String::from_utf8_lossy(&text);
-    let Ok(parsed) = hcl::parse(&text) else { return false };
-    let json = serde_json::to_string(&parsed).expect("it can be written");
-    assert_eq!(hcl::parse(&json), Ok(parsed), "{text}");
+    let Ok(value) = hcl::parse(&text) else { return false };
+    let json = serde_json::to_string(&value).expect("it can be written");
+    assert_eq!(hcl::parse(&json), Ok(value), "{text}");
     true
 }
 
@@ -184,32 +184,32 @@ const SNAPSHOT: &[u8] = include_bytes!("captured/consul.snap");
 
 /// Checks that the importer never panics. Most rounds corrupt the archive's contents but keep the gzip layer valid.
 pub fn fuzz_snapshot(rng: &mut Rng) -> bool {
-    static UNPACKED: LazyLock<Vec<u8>> = LazyLock::new(|| {
-        let mut text = Vec::new();
-        flate2::read::GzDecoder::new(SNAPSHOT).read_to_end(&mut text).expect("an archive");
-        text
+    static TAR_BYTES: LazyLock<Vec<u8>> = LazyLock::new(|| {
+        let mut tar_bytes = Vec::new();
+        flate2::read::GzDecoder::new(SNAPSHOT).read_to_end(&mut tar_bytes).expect("an archive");
+        tar_bytes
     });
     let mut archive = SNAPSHOT.to_vec();
     if rng.chance(0.8) {
-        let mut text = UNPACKED.clone();
-        corrupt(rng, &mut text);
+        let mut tar_bytes = TAR_BYTES.clone();
+        corrupt(rng, &mut tar_bytes);
         let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::none());
-        encoder.write_all(&text).expect("writing to a vector cannot fail");
+        encoder.write_all(&tar_bytes).expect("writing to a vector cannot fail");
         archive = encoder.finish().expect("writing to a vector cannot fail");
     } else {
         corrupt(rng, &mut archive);
     }
-    let (mut reader, mut import) =
+    let (mut reader, mut catalog_importer) =
         (ArchiveReader::new(Importer::new("dc1", vec!["node-1".into()], false, true)), CatalogImporter::default());
     for chunk in archive.chunks(rng.between(1, 8000) as usize) {
         let result = reader.feed(chunk);
-        reader.importer.take_chunk(1).into_iter().for_each(|ops| import.add_slice(&ops));
+        reader.importer.take_chunk(1).into_iter().for_each(|ops| catalog_importer.add_slice(&ops));
         if result.is_err() {
             break;
         }
     }
     let is_valid = reader.verify().is_ok();
-    // Finish the import even if a checksum is wrong, because its safety must not depend on checksums.
-    drop(import.finish(reader.importer.last_index));
+    // Finish the import even if a checksum is wrong, because the importer's safety must not depend on checksums.
+    drop(catalog_importer.finish(reader.importer.last_index));
     is_valid
 }

@@ -8,11 +8,11 @@ use quorate_wire::{hpack, json};
 use super::corrupt;
 
 /// HPACK blocks captured from etcdctl, curl and etcd. Each line holds the blocks of one direction of a connection.
-const BLOCKS: &str = include_str!("captured/hpack.txt");
+const HPACK_BLOCKS: &str = include_str!("captured/hpack.txt");
 
 /// Checks that the decoded headers have a bounded size and survive a round trip through an uncompressed encoding.
 pub fn fuzz_headers(rng: &mut Rng) -> bool {
-    let lines: Vec<&str> = BLOCKS.lines().collect();
+    let lines: Vec<&str> = HPACK_BLOCKS.lines().collect();
     let mut decoder = hpack::Decoder::default();
     // The lines share one decoder, so each line sees the dynamic table entries of the previous lines.
     let blocks: Vec<&str> = (0..3).flat_map(|_| rng.pick(&lines).split(' ')).collect();
@@ -21,20 +21,21 @@ pub fn fuzz_headers(rng: &mut Rng) -> bool {
         if rng.chance(0.4) {
             corrupt(rng, &mut block);
         }
-        let (mut headers, mut size) = (Vec::new(), 0);
-        let decoded = decoder.decode(&block, |name, value| {
-            size += name.len() + value.len();
+        let (mut headers, mut header_bytes) = (Vec::new(), 0);
+        let decode_result = decoder.decode(&block, |name, value| {
+            header_bytes += name.len() + value.len();
             headers.push((name.to_vec(), value.to_vec()));
         });
-        assert!(size <= (256 << 10) + 2 * block.len().max(4096), "{size} bytes of headers");
-        if decoded.is_err() {
+        assert!(header_bytes <= (256 << 10) + 2 * block.len().max(4096), "{header_bytes} bytes of headers");
+        if decode_result.is_err() {
             return false;
         }
-        let (mut uncompressed, mut roundtrip) = (Vec::new(), Vec::new());
-        headers.iter().for_each(|(name, value)| hpack::put_header(&mut uncompressed, (0, name), value));
+        let (mut uncompressed_block, mut roundtrip_headers) = (Vec::new(), Vec::new());
+        headers.iter().for_each(|(name, value)| hpack::put_header(&mut uncompressed_block, (0, name), value));
         let mut fresh_decoder = hpack::Decoder::default();
-        let result = fresh_decoder.decode(&uncompressed, |name, value| roundtrip.push((name.to_vec(), value.to_vec())));
-        assert!(result.is_ok() && roundtrip == headers);
+        let result = fresh_decoder
+            .decode(&uncompressed_block, |name, value| roundtrip_headers.push((name.to_vec(), value.to_vec())));
+        assert!(result.is_ok() && roundtrip_headers == headers);
     }
     true
 }
@@ -56,9 +57,9 @@ pub fn fuzz_json(rng: &mut Rng) -> bool {
         }
         _ => corrupt(rng, &mut text),
     }
-    let requests = [PutRequest::schema(), RangeRequest::schema(), TxnRequest::schema()];
-    let responses = [RangeResponse::schema(), TxnResponse::schema(), WatchResponse::schema()];
-    let schema = *rng.pick([requests, responses].as_flattened());
+    let request_schemas = [PutRequest::schema(), RangeRequest::schema(), TxnRequest::schema()];
+    let response_schemas = [RangeResponse::schema(), TxnResponse::schema(), WatchResponse::schema()];
+    let schema = *rng.pick([request_schemas, response_schemas].as_flattened());
     let mut is_accepted = false;
     for value in json::parse_values(&text) {
         let mut message = Vec::new();
@@ -67,10 +68,10 @@ pub fn fuzz_json(rng: &mut Rng) -> bool {
         };
         assert_eq!(schema.validate(&message), Ok(()));
         let json_text = json::from_protobuf(schema, &message);
-        let mut reencoded = Vec::new();
-        json::to_protobuf(schema, &json_text.parse().expect("it is JSON"), &mut reencoded)
+        let mut reencoded_message = Vec::new();
+        json::to_protobuf(schema, &json_text.parse().expect("it is JSON"), &mut reencoded_message)
             .expect("it was written here");
-        assert_eq!(json::from_protobuf(schema, &reencoded), json_text);
+        assert_eq!(json::from_protobuf(schema, &reencoded_message), json_text);
         is_accepted = true;
     }
     is_accepted

@@ -1,5 +1,5 @@
-//! The log, stored in one file that is overwritten circularly. As in the server, each batch is written together with a one-page
-//! frame.
+//! The log. It is stored in one file that is used as a ring buffer. As in the server, each batch is written together with a
+//! one-page frame.
 
 use std::collections::VecDeque;
 
@@ -46,8 +46,8 @@ impl Log {
 
     fn append(&mut self, batch: Batch, disk: &mut impl Disk) {
         let block = batch.block().clone();
-        let pages = (block.padded().len() / PAGE) as u64;
-        if self.next_page < FRAME_SLOTS || self.next_page + pages > FILE_PAGES {
+        let page_count = (block.padded().len() / PAGE) as u64;
+        if self.next_page < FRAME_SLOTS || self.next_page + page_count > FILE_PAGES {
             self.next_page = FRAME_SLOTS;
         }
         self.last_index = batch.index();
@@ -58,7 +58,7 @@ impl Log {
         frame.bytes_mut()[..4].copy_from_slice(&crc.to_le_bytes());
         disk.write(self.last_index.0, FILE, self.next_page * PAGE as u64, block);
         disk.write(self.last_index.0, FILE, self.last_index.0 % FRAME_SLOTS * PAGE as u64, frame.freeze());
-        self.next_page += pages;
+        self.next_page += page_count;
         self.in_flight.push_back((self.last_index, 2));
         self.batches.push_back(batch);
     }

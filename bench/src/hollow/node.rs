@@ -1,4 +1,4 @@
-//! A node of the hollow benchmark. It logs its clients' writes and responds once they are durable on two nodes.
+//! A node of `bench hollow`. The node logs its clients' writes and responds once they are durable on two nodes.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -29,7 +29,7 @@ pub struct Node {
     /// The file that the node creates once it can serve clients.
     ready_file: Option<PathBuf>,
     links: Links,
-    /// The followers if this node is the leader, otherwise only the leader.
+    /// The leader's peers are the followers. A follower's only peer is the leader.
     peers: Vec<Peer>,
     log: Log,
     /// Commands that wait to be batched or forwarded to the leader.
@@ -37,7 +37,7 @@ pub struct Node {
     /// The length in bytes and the command count of each chunk of `proposals`. A batch consists of whole chunks.
     chunks: VecDeque<(usize, u32)>,
     /// The number of commands in `proposals` that are not in a chunk yet.
-    count: u32,
+    unchunked_count: u32,
     commit_index: Index,
     reads: PendingReads,
     responses: CannedResponses,
@@ -85,7 +85,7 @@ impl Node {
             log: Log::default(),
             proposals: Vec::new(),
             chunks: VecDeque::new(),
-            count: 0,
+            unchunked_count: 0,
             commit_index: Index(0),
             reads: PendingReads::default(),
             responses: CannedResponses { write, read },
@@ -134,7 +134,7 @@ impl Node {
                     }
                     self.proposals.extend_from_slice(frame);
                     self.proposals.resize(self.proposals.len().next_multiple_of(16), 0);
-                    self.count += 1;
+                    self.unchunked_count += 1;
                 }
                 Some(RequestKind::Read) => self.reads.unsent_reads.push((conn, header.request_id)),
                 Some(kind) => {
@@ -156,7 +156,7 @@ impl Node {
             MessageKind::Hello => {}
             MessageKind::Forward => {
                 self.proposals.extend_from_slice(payload);
-                self.count += number as u32;
+                self.unchunked_count += number as u32;
                 self.close_chunk();
             }
             MessageKind::Durable => {
@@ -186,16 +186,16 @@ impl Node {
     fn close_chunk(&mut self) {
         let chunked_len: usize = self.chunks.iter().map(|chunk| chunk.0).sum();
         if self.proposals.len() > chunked_len {
-            self.chunks.push_back((self.proposals.len() - chunked_len, std::mem::take(&mut self.count)));
+            self.chunks.push_back((self.proposals.len() - chunked_len, std::mem::take(&mut self.unchunked_count)));
         }
     }
 
     /// Responds to the reads of all rounds up to `round`, after a quorum has confirmed the leader.
     fn confirm_reads(&mut self, round: u64) {
         while self.reads.in_flight.front().is_some_and(|entry| entry.0 <= round) {
-            for (conn, request) in self.reads.in_flight.pop_front().expect("the queue is not empty").1 {
+            for (conn, request_id) in self.reads.in_flight.pop_front().expect("the queue is not empty").1 {
                 if let Some(out) = self.links.out(conn) {
-                    wire::put_frame(out, ResponseKind::Reply as u8, request, &self.responses.read);
+                    wire::put_frame(out, ResponseKind::Reply as u8, request_id, &self.responses.read);
                 }
             }
         }
@@ -214,7 +214,7 @@ impl Node {
         }
     }
 
-    /// Packs the proposals into batches and replicates them, up to the in-flight limit. Leader only.
+    /// Packs the proposals into batches and replicates them, up to the in-flight limit. Only the leader calls this.
     fn propose(&mut self, now: Nanos, ports: &mut impl Ports) {
         self.close_chunk();
         let mut offset = 0;
@@ -222,16 +222,16 @@ impl Node {
             && self.log.last_index.0 - self.commit_index.0 < BATCHES_IN_FLIGHT_MAX
             && self.peers.len() == 2
         {
-            let (mut bytes, mut count) = (0, 0);
-            while let Some((chunk_len, commands)) = self.chunks.front()
-                && (bytes == 0 || bytes + chunk_len <= BATCH_BYTES_MAX)
+            let (mut batch_bytes, mut count) = (0, 0);
+            while let Some((chunk_len, command_count)) = self.chunks.front()
+                && (batch_bytes == 0 || batch_bytes + chunk_len <= BATCH_BYTES_MAX)
             {
-                bytes += chunk_len;
-                count += commands;
+                batch_bytes += chunk_len;
+                count += command_count;
                 self.chunks.pop_front();
             }
-            let block = self.log.seal(&self.proposals[offset..offset + bytes], count, now, ports);
-            offset += bytes;
+            let block = self.log.seal(&self.proposals[offset..offset + batch_bytes], count, now, ports);
+            offset += batch_bytes;
             for index in 0..self.peers.len() {
                 self.peers[index].sent_commit = self.commit_index;
                 self.send(self.peers[index].conn, MessageKind::Append, self.commit_index.0, &block);
@@ -242,8 +242,8 @@ impl Node {
 
     /// Commits the batches that are durable on the leader and on at least one follower.
     fn advance_commit(&mut self) {
-        let follower_durable = self.peers.iter().map(|peer| peer.durable_index).max().unwrap_or_default();
-        self.commit_index = self.commit_index.max(follower_durable.min(self.log.durable_index));
+        let follower_durable_index = self.peers.iter().map(|peer| peer.durable_index).max().unwrap_or_default();
+        self.commit_index = self.commit_index.max(follower_durable_index.min(self.log.durable_index));
         for index in 0..self.peers.len() {
             if self.peers[index].sent_commit < self.commit_index {
                 self.peers[index].sent_commit = self.commit_index;
@@ -261,8 +261,8 @@ impl Node {
                 if u32_at(8) == u32::from(self.node_id)
                     && let Some(out) = self.links.out(ConnId { slot: u32_at(0), generation: u32_at(4) })
                 {
-                    let request = frame[8..16].try_into().map_or(0, u64::from_le_bytes);
-                    wire::put_frame(out, ResponseKind::Reply as u8, request, &self.responses.write);
+                    let request_id = frame[8..16].try_into().map_or(0, u64::from_le_bytes);
+                    wire::put_frame(out, ResponseKind::Reply as u8, request_id, &self.responses.write);
                 }
                 rest = &frame[length.next_multiple_of(16)..];
             }
@@ -314,7 +314,7 @@ impl StageGroup for Node {
             self.advance_commit();
             self.propose(now, ports);
         } else if !self.proposals.is_empty() && !self.peers.is_empty() {
-            let (proposals, count) = (std::mem::take(&mut self.proposals), std::mem::take(&mut self.count));
+            let (proposals, count) = (std::mem::take(&mut self.proposals), std::mem::take(&mut self.unchunked_count));
             self.send(self.peers[0].conn, MessageKind::Forward, u64::from(count), &proposals);
             self.proposals = proposals;
             self.proposals.clear();

@@ -43,7 +43,7 @@ pub struct HistoryEntry {
     pub revision: u64,
 }
 
-/// Writes one thread's part of the history. After a write error, recording stops but the run continues, and `finish` returns the
+/// Writes one thread's part of the history. After a write error, recording stops but the run continues. `finish` returns the
 /// error.
 pub struct HistoryWriter {
     out: BufWriter<File>,

@@ -1,4 +1,4 @@
-//! Converts the history of one key for the linearizability search of `quorate_checker`.
+//! Runs the linearizability search of `quorate_checker` on the history of one key.
 
 use quorate_checker::{CheckError, Operation, RegisterOp, Reply, check_linearizable};
 
@@ -7,7 +7,8 @@ use crate::check::history::{HistoryEntry, HistoryOp, Outcome};
 /// The search gives up after this many states.
 const STATES_MAX: usize = 300_000;
 
-/// Checks the history of one key. Ignores failed operations and local reads. Unknown writes may or may not have taken effect.
+/// Checks the history of one key. Ignores failed operations and local reads. A write with an unknown outcome may or may not have
+/// taken effect.
 pub fn check_key_history(entries: &[HistoryEntry]) -> Result<(), Box<CheckError>> {
     check_linearizable(&entries.iter().filter_map(to_operation).collect::<Vec<_>>(), STATES_MAX)
 }

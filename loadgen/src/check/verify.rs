@@ -100,13 +100,13 @@ pub fn verify(mut entries: Vec<HistoryEntry>) -> Report {
     check_write_order(&entries, &mut report);
     check_sessions(&mut entries, &mut report);
     entries.sort_by_key(|entry| (entry.key, entry.start_ns));
-    let mut by_key: Vec<&[HistoryEntry]> = entries.chunk_by(|a, b| a.key == b.key).collect();
-    report.keys = by_key.len() as u64;
-    for key_history in &by_key {
+    let mut key_histories: Vec<&[HistoryEntry]> = entries.chunk_by(|a, b| a.key == b.key).collect();
+    report.keys = key_histories.len() as u64;
+    for key_history in &key_histories {
         check_key(key_history, &mut report);
     }
-    by_key.sort_by_key(|key_history| std::cmp::Reverse(key_history.len()));
-    for key_history in by_key.into_iter().take(SEARCHED_KEYS_MAX) {
+    key_histories.sort_by_key(|key_history| std::cmp::Reverse(key_history.len()));
+    for key_history in key_histories.into_iter().take(SEARCHED_KEYS_MAX) {
         report.searched_keys += 1;
         match search::check_key_history(&truncate_history(key_history)).map_err(|error| *error) {
             Ok(()) => {}
@@ -128,20 +128,24 @@ fn has_revision(entry: &&HistoryEntry) -> bool {
 /// Finds the revisions that go backwards in real time. Returns each entry of `by_start` that began after an entry of
 /// `predecessors` with a higher revision had ended, together with the predecessor that has the highest revision.
 fn find_regressions<'a>(
-    by_start: impl Iterator<Item = &'a HistoryEntry>,
+    entries_by_start: impl Iterator<Item = &'a HistoryEntry>,
     predecessors: impl Iterator<Item = &'a HistoryEntry>,
 ) -> Vec<(&'a HistoryEntry, &'a HistoryEntry)> {
-    let mut by_end: Vec<&HistoryEntry> = predecessors.collect();
-    by_end.sort_by_key(|entry| entry.end_ns);
-    let mut by_end = by_end.into_iter().peekable();
-    let (mut newest, mut regressions) = (None::<&HistoryEntry>, Vec::new());
-    for entry in by_start {
-        while let Some(earlier) = by_end.next_if(|earlier| earlier.end_ns < entry.start_ns) {
-            if newest.is_none_or(|newest| earlier.revision > newest.revision) {
-                newest = Some(earlier);
+    let mut entries_by_end: Vec<&HistoryEntry> = predecessors.collect();
+    entries_by_end.sort_by_key(|entry| entry.end_ns);
+    let mut entries_by_end = entries_by_end.into_iter().peekable();
+    let (mut newest_entry, mut regressions) = (None::<&HistoryEntry>, Vec::new());
+    for entry in entries_by_start {
+        while let Some(predecessor) = entries_by_end.next_if(|predecessor| predecessor.end_ns < entry.start_ns) {
+            if newest_entry.is_none_or(|newest_entry| predecessor.revision > newest_entry.revision) {
+                newest_entry = Some(predecessor);
             }
         }
-        regressions.extend(newest.filter(|newest| newest.revision > entry.revision).map(|newest| (entry, newest)));
+        regressions.extend(
+            newest_entry
+                .filter(|newest_entry| newest_entry.revision > entry.revision)
+                .map(|newest_entry| (entry, newest_entry)),
+        );
     }
     regressions
 }
@@ -159,16 +163,16 @@ fn infer_revisions(entries: &mut [HistoryEntry]) {
 /// This holds across keys because all writes go through one log.
 fn check_write_order(entries: &[HistoryEntry], report: &mut Report) {
     let writes = entries.iter().filter(has_revision).filter(|entry| entry.op == HistoryOp::Write);
-    let mut by_start: Vec<&HistoryEntry> = writes.clone().collect();
-    let mut by_revision = by_start.clone();
-    by_revision.sort_by_key(|entry| entry.revision);
-    for pair in by_revision.windows(2).filter(|pair| pair[0].revision == pair[1].revision) {
+    let mut writes_by_start: Vec<&HistoryEntry> = writes.clone().collect();
+    let mut writes_by_revision = writes_by_start.clone();
+    writes_by_revision.sort_by_key(|entry| entry.revision);
+    for pair in writes_by_revision.windows(2).filter(|pair| pair[0].revision == pair[1].revision) {
         report.add_violation(|| {
             format!("two writes have revision {}: {:?} and {:?}", pair[0].revision, pair[0], pair[1])
         });
     }
-    by_start.sort_by_key(|entry| entry.start_ns);
-    for (entry, earlier) in find_regressions(by_start.into_iter(), writes) {
+    writes_by_start.sort_by_key(|entry| entry.start_ns);
+    for (entry, earlier) in find_regressions(writes_by_start.into_iter(), writes) {
         report.add_violation(|| format!("real-time order: {entry:?} began after {earlier:?} was acknowledged"));
     }
 }
@@ -254,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn a_good_history_passes() {
+    fn a_valid_history_passes() {
         let report = verify(valid_history());
         assert!(report.passed(), "{report:?}");
         assert_eq!((report.writes, report.reads, report.unknown_outcomes, report.searched_keys), (2, 3, 1, 1));
@@ -274,11 +278,14 @@ mod tests {
             ("revisions differ", |entries| entries[2].revision = 4),
             ("went backwards", |entries| entries.push(entry(2, HistoryOp::LocalRead, 11, (100, 110), Outcome::Ok, 5))),
         ];
-        for (expected, corrupt) in corruptions {
+        for (expected_message, corrupt) in corruptions {
             let mut entries = valid_history();
             corrupt(&mut entries);
             let report = verify(entries);
-            assert!(report.examples.iter().any(|example| example.contains(expected)), "{expected}: {report:?}");
+            assert!(
+                report.examples.iter().any(|example| example.contains(expected_message)),
+                "{expected_message}: {report:?}"
+            );
         }
     }
 

@@ -23,16 +23,16 @@ enum DetectedService {
 }
 
 /// Appends a hint to `error` if the detected protocol explains the failure.
-pub fn explain(error: String, server: SocketAddr, expected: Protocol, tls: bool) -> String {
+pub fn explain(error: String, server: SocketAddr, expected: Protocol, uses_tls: bool) -> String {
     match detect_service(server) {
-        Some(DetectedService::Protocol(detected)) if tls => {
+        Some(DetectedService::Protocol(detected)) if uses_tls => {
             format!("{error}; it speaks {} without TLS: leave --tls-ca out", protocol_name(detected))
         }
         Some(DetectedService::Protocol(detected)) if detected != expected => {
             format!("{error}; {} answers there: pass --target {}", protocol_name(detected), detected.name())
         }
-        Some(DetectedService::Tls) if !tls => format!("{error}; the port speaks TLS: pass --tls-ca FILE"),
-        Some(DetectedService::Http) if !tls => {
+        Some(DetectedService::Tls) if !uses_tls => format!("{error}; the port speaks TLS: pass --tls-ca FILE"),
+        Some(DetectedService::Http) if !uses_tls => {
             format!("{error}; the port serves HTTP, but is neither etcd nor Consul")
         }
         _ => error,
@@ -66,27 +66,30 @@ fn detect_service(server: SocketAddr) -> Option<DetectedService> {
         let is_consul = get("/v1/status/leader")?.starts_with(b"HTTP/1.1 200");
         return Some(if is_consul { DetectedService::Protocol(Protocol::Consul) } else { DetectedService::Http });
     }
-    let zk = send_probe(server, b"srvr", |_| false)?;
-    if zk.starts_with(b"Zookeeper version") || zk.starts_with(b"srvr is not executed") {
+    let zk_response = send_probe(server, b"srvr", |_| false)?;
+    if zk_response.starts_with(b"Zookeeper version") || zk_response.starts_with(b"srvr is not executed") {
         return Some(DetectedService::Protocol(Protocol::Zk));
     }
     let mut hello = Vec::new();
     wire::put_frame(&mut hello, RequestKind::Hello as u8, 0, &Hello::default().encode());
-    let native = send_probe(server, &hello, |response| response.len() >= wire::HEADER_BYTES)?;
-    if native.len() >= wire::HEADER_BYTES && native[5] == ResponseKind::Welcome as u8 {
+    let native_response = send_probe(server, &hello, |response| response.len() >= wire::HEADER_BYTES)?;
+    if native_response.len() >= wire::HEADER_BYTES && native_response[5] == ResponseKind::Welcome as u8 {
         return Some(DetectedService::Protocol(Protocol::Native));
     }
     let mut hello = PREFACE.to_vec();
     put_settings(&mut hello, &[]);
-    let etcd = send_probe(server, &hello, |response| response.len() >= frame::HEADER_BYTES)?;
-    if etcd.len() >= frame::HEADER_BYTES && etcd[3] == frame::SETTINGS && etcd[5..9] == [0; 4] {
+    let etcd_response = send_probe(server, &hello, |response| response.len() >= frame::HEADER_BYTES)?;
+    if etcd_response.len() >= frame::HEADER_BYTES
+        && etcd_response[3] == frame::SETTINGS
+        && etcd_response[5..9] == [0; 4]
+    {
         return Some(DetectedService::Protocol(Protocol::Etcd));
     }
-    let tls = send_probe(server, &client_hello()?, |response| response.len() >= 5)?;
-    matches!(tls[..], [0x15 | 0x16, 3, ..]).then_some(DetectedService::Tls)
+    let tls_response = send_probe(server, &client_hello()?, |response| response.len() >= 5)?;
+    matches!(tls_response[..], [0x15 | 0x16, 3, ..]).then_some(DetectedService::Tls)
 }
 
-/// Builds a TLS ClientHello. The message does not depend on the trusted roots, so none are configured.
+/// Builds a TLS ClientHello. The message does not depend on the trusted roots, so the root store is empty.
 fn client_hello() -> Option<Vec<u8>> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().ok()?;

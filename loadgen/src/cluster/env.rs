@@ -34,9 +34,9 @@ const SYSCTLS: [&str; 9] = [
 ];
 
 pub fn describe(data_dir: &Path) -> Value {
-    let info = read("/proc/cpuinfo");
+    let cpu_info = read("/proc/cpuinfo");
     let cpu_field = |name: &str| {
-        info.lines().find_map(|line| Some(line.strip_prefix(name)?.trim_start().strip_prefix(':')?.trim()))
+        cpu_info.lines().find_map(|line| Some(line.strip_prefix(name)?.trim_start().strip_prefix(':')?.trim()))
     };
     let flags = cpu_field("flags").unwrap_or_default();
     json!({
@@ -88,14 +88,14 @@ fn disk_info(data_dir: &Path) -> Value {
     // A partition uses the queue of its disk.
     let disk_path =
         if Path::new(&device_path).join("queue").exists() { device_path } else { format!("{device_path}/..") };
-    let queue = |name: &str| read(format!("{disk_path}/queue/{name}"));
+    let read_queue_setting = |name: &str| read(format!("{disk_path}/queue/{name}"));
     json!({
         "model": read(format!("{disk_path}/device/model")),
         "size_bytes": read(format!("{disk_path}/size")).parse::<u64>().ok().map(|sectors| sectors * 512),
-        "rotational": queue("rotational"),
-        "write_cache": queue("write_cache"),
-        "fua": queue("fua"),
-        "scheduler": queue("scheduler"),
+        "rotational": read_queue_setting("rotational"),
+        "write_cache": read_queue_setting("write_cache"),
+        "fua": read_queue_setting("fua"),
+        "scheduler": read_queue_setting("scheduler"),
         "file_system": mount_info(data_dir),
     })
 }
@@ -124,8 +124,8 @@ fn limits(text: &str) -> Value {
 fn steal_percent(stat: &str) -> Option<f64> {
     let fields: Vec<f64> =
         stat.lines().next()?.split_whitespace().skip(1).filter_map(|word| word.parse().ok()).collect();
-    let total: f64 = fields.iter().take(8).sum();
-    (total > 0.0).then(|| (fields.get(7).copied().unwrap_or(0.0) / total * 10_000.0).round() / 100.0)
+    let total_ticks: f64 = fields.iter().take(8).sum();
+    (total_ticks > 0.0).then(|| (fields.get(7).copied().unwrap_or(0.0) / total_ticks * 10_000.0).round() / 100.0)
 }
 
 #[cfg(test)]

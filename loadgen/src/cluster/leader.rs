@@ -31,7 +31,7 @@ pub struct Node {
     pub agent: Option<SocketAddr>,
 }
 
-/// Returns the leader, waiting up to `ELECTION_TIMEOUT` for one to be elected.
+/// Returns the leader, waiting up to `ELECTION_TIMEOUT` for an election.
 pub fn find_leader(target: Protocol, nodes: &[Node], security: &SecurityConfig) -> Result<Node> {
     if let [node] = nodes {
         return Ok(node.clone());
@@ -121,12 +121,12 @@ mod tests {
     #[test]
     fn the_leader_is_detected_for_each_system() {
         const EMPTY_RESPONSE: &str = "HTTP/1.1 200 OK\r\n\r\n";
-        let etcd = concat!("HTTP/1.1 200 OK\r\n\r\n", "# TYPE x\netcd_server_is_leader 1\n");
-        let consul = concat!("HTTP/1.1 200 OK\r\n\r\n", r#"{"Stats":{"consul":{"leader":"true"}}}"#);
+        let etcd_response = concat!("HTTP/1.1 200 OK\r\n\r\n", "# TYPE x\netcd_server_is_leader 1\n");
+        let consul_response = concat!("HTTP/1.1 200 OK\r\n\r\n", r#"{"Stats":{"consul":{"leader":"true"}}}"#);
         for (target, follower_response, leader_response) in [
             (Protocol::Zk, "Zxid: 0x1\nMode: follower\n", "Zxid: 0x1\nMode: leader\n"),
-            (Protocol::Etcd, EMPTY_RESPONSE, etcd),
-            (Protocol::Consul, EMPTY_RESPONSE, consul),
+            (Protocol::Etcd, EMPTY_RESPONSE, etcd_response),
+            (Protocol::Consul, EMPTY_RESPONSE, consul_response),
         ] {
             let nodes = [node(1, follower_response), node(2, leader_response), node(3, follower_response)];
             assert_eq!(find_leader(target, &nodes, &SecurityConfig::default()).expect("a leader").id, 2, "{target:?}");

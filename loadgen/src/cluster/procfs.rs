@@ -19,8 +19,8 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// Returns the CPU time used since `before`. It saturates because a dead process reports only the tick-based time, which may
-    /// be lower than the precise time in `before`.
+    /// Returns the CPU time used since `before`. The subtraction saturates because a dead process reports only the tick-based
+    /// time, which may be lower than the precise time in `before`.
     pub fn cpu_since(&self, before: &Usage) -> u64 {
         self.cpu_us.saturating_sub(before.cpu_us)
     }
@@ -51,14 +51,14 @@ pub fn usage(pid: u32) -> Option<Usage> {
     // Take the larger of the two CPU times. `schedstat`, if enabled, has nanosecond precision, but only the tick-based time
     // includes threads that have exited.
     usage.cpu_us = usage.cpu_us.max(run_time_ns / 1000);
-    let io = read(format!("/proc/{pid}/io"));
+    let io_stats = read(format!("/proc/{pid}/io"));
     usage.disk_write_bytes =
-        parse_field(&io, "write_bytes:").saturating_sub(parse_field(&io, "cancelled_write_bytes:"));
+        parse_field(&io_stats, "write_bytes:").saturating_sub(parse_field(&io_stats, "cancelled_write_bytes:"));
     Some(usage)
 }
 
-/// Parses user plus system time from `/proc/PID/stat`. The name in parentheses may contain spaces, so fields are counted from its
-/// end.
+/// Parses user plus system time from `/proc/PID/stat`. The process name may contain spaces, so the fields are counted from the
+/// parenthesis that closes the name.
 fn cpu_us(stat: &str) -> Option<u64> {
     let fields: Vec<&str> = stat[stat.rfind(')')? + 1..].split_whitespace().collect();
     let ticks: u64 = fields.get(11)?.parse::<u64>().ok()? + fields.get(12)?.parse::<u64>().ok()?;

@@ -94,9 +94,9 @@ impl System {
 impl ProgramPaths {
     /// The flags that make `scripts/peers` use the chosen program.
     fn peer_flags(&self, system: System) -> Vec<OsString> {
-        let kind = if system == System::Zookeeper { "home" } else { "bin" };
-        let flags = |program: &PathBuf| vec![format!("--{}-{kind}", system.name()).into(), program.into()];
-        self.program.as_ref().map_or(Vec::new(), flags)
+        let flag_suffix = if system == System::Zookeeper { "home" } else { "bin" };
+        let to_flags = |program: &PathBuf| vec![format!("--{}-{flag_suffix}", system.name()).into(), program.into()];
+        self.program.as_ref().map_or(Vec::new(), to_flags)
     }
 
     fn quorate_program(&self) -> Result<PathBuf> {
@@ -141,14 +141,14 @@ impl RunningCluster {
 
     fn start_quorate(&mut self, paths: &ProgramPaths) -> Result<()> {
         let program = paths.quorate_program()?;
-        let log = self.data_dir.join("dev.log");
-        let out = File::create(&log).with_context(|| format!("cannot create {}", log.display()))?;
+        let log_path = self.data_dir.join("dev.log");
+        let log_file = File::create(&log_path).with_context(|| format!("cannot create {}", log_path.display()))?;
         let child = Command::new(&program)
             .args(["dev", "--nodes", "3", "--port-offset", PORT_OFFSET, "--data"])
             .arg(&self.data_dir)
             .stdin(Stdio::null())
-            .stdout(out.try_clone()?)
-            .stderr(out)
+            .stdout(log_file.try_clone()?)
+            .stderr(log_file)
             .spawn()
             .map_err(|error| anyhow!("{}: {error}; build it, or pass --quorate-bin", program.display()))?;
         let child = self.child.insert(child);
@@ -156,7 +156,7 @@ impl RunningCluster {
         while !self.data_dir.join("cluster.json").exists() {
             let has_exited = child.try_wait()?.is_some();
             if has_exited || start.elapsed() > READY_TIMEOUT {
-                let log_text = fs::read_to_string(&log).unwrap_or_default();
+                let log_text = fs::read_to_string(&log_path).unwrap_or_default();
                 bail!("quorate did not start: {}", log_text.lines().last().unwrap_or("it printed nothing"));
             }
             thread::sleep(Duration::from_millis(50));
@@ -187,7 +187,7 @@ impl Drop for RunningCluster {
             let _ = self.run_peers_script("stop", &[]);
         }
         let _ = fs::remove_dir_all(&self.data_dir);
-        // Also remove the parent directory. This succeeds only if it is empty.
+        // Also remove the parent directory if it is empty.
         let _ = self.data_dir.parent().map_or(Ok(()), |parent: &Path| fs::remove_dir(parent));
     }
 }

@@ -1,5 +1,5 @@
-//! `loadgen abuse`: runs abusive clients alongside well-behaved ones and measures the impact on the latter. `attacker` runs the
-//! abusive connections, `traffic` builds their requests, `servers` monitors the servers, and `verdict` evaluates the results.
+//! `loadgen abuse`: runs abusive clients and measures their impact on well-behaved clients. `attacker` runs the abusive
+//! connections, `traffic` builds their requests, `servers` monitors the servers, and `verdict` evaluates the results.
 
 mod attacker;
 mod servers;
@@ -145,10 +145,10 @@ impl Scenario {
         if plan.job.is_some() || plan.default_fault.is_some() {
             bail!("this workload is scripted; choose a plain read/write workload");
         }
-        let remote = plan.servers.iter().find(|server| !server.ip().is_loopback());
-        if let (Some(remote), false) = (remote, args.allow_remote) {
+        let remote_server = plan.servers.iter().find(|server| !server.ip().is_loopback());
+        if let (Some(remote_server), false) = (remote_server, args.allow_remote) {
             bail!(
-                "{remote} is not on this machine; if it is your own server and may be disrupted, pass --allow-remote"
+                "{remote_server} is not on this machine; if it is your own server and may be disrupted, pass --allow-remote"
             );
         }
         attacker::raise_file_limit(connections + plan.conns)?;
@@ -159,16 +159,16 @@ impl Scenario {
 
 /// The thread that runs the `Attacker`.
 struct AttackThread {
-    stop: Arc<AtomicBool>,
+    stop_flag: Arc<AtomicBool>,
     thread: JoinHandle<Result<AttackStats>>,
 }
 
 impl AttackThread {
     fn start(config: AttackConfig) -> AttackThread {
-        let stop = Arc::new(AtomicBool::new(false));
-        let stop_flag = stop.clone();
+        let stop_flag = Arc::new(AtomicBool::new(false));
+        let thread_flag = stop_flag.clone();
         let thread = thread::spawn(move || {
-            let should_stop = || stop_flag.load(Ordering::Relaxed) || shared::stop_flag().load(Ordering::Relaxed);
+            let should_stop = || thread_flag.load(Ordering::Relaxed) || shared::stop_flag().load(Ordering::Relaxed);
             match config.target {
                 Protocol::Zk => Attacker::<zk::ZkClient>::run(config, should_stop),
                 Protocol::Native => Attacker::<native::NativeClient>::run(config, should_stop),
@@ -178,11 +178,11 @@ impl AttackThread {
             }
             .context("the attack failed")
         });
-        AttackThread { stop, thread }
+        AttackThread { stop_flag, thread }
     }
 
     fn stop(self) -> Result<AttackStats> {
-        self.stop.store(true, Ordering::Relaxed);
+        self.stop_flag.store(true, Ordering::Relaxed);
         self.thread.join().unwrap_or_else(|_| Err(anyhow!("the attack thread panicked")))
     }
 }

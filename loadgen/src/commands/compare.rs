@@ -1,5 +1,5 @@
 //! Compares two systems in interleaved runs (A B B A). The result is the median of the per-pair ratios, with a bootstrap
-//! confidence interval. An interval that includes 1 means "no difference". Systems given by name start with fresh data for every
+//! confidence interval. An interval that includes 1 means "no difference". A system that loadgen starts gets fresh data for every
 //! run.
 
 mod folder;
@@ -23,7 +23,7 @@ use crate::results::output;
 use crate::results::report::NOISE_ROUNDS;
 use crate::types::{Exit, Failure, Job, OrExit, Protocol};
 
-const RESAMPLES: usize = 10_000;
+const RESAMPLE_COUNT: usize = 10_000;
 /// The minimum number of pairs for a meaningful bootstrap interval.
 const PAIRS_MIN: usize = 5;
 const JVM_WARMUP_SECS: u64 = 10;
@@ -57,14 +57,17 @@ impl Side {
     fn parse(text: &str, paths: &ProgramPaths) -> Result<Side> {
         let (name, program) = text.split_once('@').map_or((text, None), |(name, path)| (name, Some(path)));
         if let Ok(system) = System::from_str(name, true) {
-            if let Some(missing) = program.filter(|path| !Path::new(path).exists()) {
-                bail!("{missing:?} does not exist; write the path of the program after {name}@");
+            if let Some(missing_path) = program.filter(|path| !Path::new(path).exists()) {
+                bail!("{missing_path:?} does not exist; write the path of the program after {name}@");
             }
             return Ok(Side::Managed(system, ProgramPaths { program: program.map(PathBuf::from), ..paths.clone() }));
         }
         let (target, cluster) = text.split_once('=').with_context(|| {
-format!("{text:?} is not SYSTEM, SYSTEM@PROGRAM or TARGET=CLUSTER.json; `loadgen compare --help` lists the systems")
-})?;
+            format!(
+                "{text:?} is not SYSTEM, SYSTEM@PROGRAM or TARGET=CLUSTER.json; \
+                 `loadgen compare --help` lists the systems"
+            )
+        })?;
         let target = Protocol::from_str(target, true).map_err(|_| anyhow!("{target} is not a known protocol"))?;
         Ok(Side::Existing(target, cluster.into()))
     }
@@ -86,17 +89,17 @@ pub struct Ratio {
 
 impl Ratio {
     /// Computes the median of the per-pair ratios and its 95% bootstrap confidence interval.
-    pub fn bootstrap(pairs: &[f64], seed: u64) -> Option<Ratio> {
-        if pairs.is_empty() {
+    pub fn bootstrap(ratios: &[f64], seed: u64) -> Option<Ratio> {
+        if ratios.is_empty() {
             return None;
         }
         let mut rng = Rng::new(seed);
-        let mut medians: Vec<f64> = (0..RESAMPLES)
-            .map(|_| median(&mut (0..pairs.len()).map(|_| *rng.pick(pairs)).collect::<Vec<_>>()))
+        let mut medians: Vec<f64> = (0..RESAMPLE_COUNT)
+            .map(|_| median(&mut (0..ratios.len()).map(|_| *rng.pick(ratios)).collect::<Vec<_>>()))
             .collect();
         medians.sort_by(f64::total_cmp);
-        let quantile = |fraction: f64| medians[((RESAMPLES - 1) as f64 * fraction) as usize];
-        Some(Ratio { median: median(&mut pairs.to_vec()), low: quantile(0.025), high: quantile(0.975) })
+        let quantile = |fraction: f64| medians[((RESAMPLE_COUNT - 1) as f64 * fraction) as usize];
+        Some(Ratio { median: median(&mut ratios.to_vec()), low: quantile(0.025), high: quantile(0.975) })
     }
 
     pub fn is_significant(&self) -> bool {
@@ -116,11 +119,11 @@ pub fn run_order(pairs: usize) -> Vec<[bool; 2]> {
 }
 
 pub fn run_command(args: &CompareArgs) -> Result<Exit, Failure> {
-    let side = |text: &str| Side::parse(text, &args.programs).or_exit(Exit::Usage);
-    let (a, b) = (side(&args.a)?, side(&args.b)?);
+    let parse_side = |text: &str| Side::parse(text, &args.programs).or_exit(Exit::Usage);
+    let (a, b) = (parse_side(&args.a)?, parse_side(&args.b)?);
     let folder = args.results.as_deref().map(|dir| folder::open(dir, args, &a, &b)).transpose().or_exit(Exit::Usage)?;
     let run_dir = |side: usize, round: &str| folder.as_ref().map(|folder| folder.run_dir(side, round));
-    let (mut pairs, mut noise, mut exit, mut abort_reason) = (Vec::new(), None, Exit::Success, None);
+    let (mut pairs, mut noise_pair, mut exit, mut abort_reason) = (Vec::new(), None, Exit::Success, None);
     let mut run_pairs = || -> Result<(), Failure> {
         for (index, order) in run_order(args.pairs).into_iter().enumerate() {
             let (mut result_a, mut result_b) = (Value::Null, Value::Null);
@@ -134,7 +137,7 @@ pub fn run_command(args: &CompareArgs) -> Result<Exit, Failure> {
         if !args.no_noise {
             // Run A twice more to estimate the noise.
             let mut run_a = |round| run_once(args, &a, run_dir(0, round), &mut exit);
-            noise = Some((run_a(NOISE_ROUNDS[0])?, run_a(NOISE_ROUNDS[1])?));
+            noise_pair = Some((run_a(NOISE_ROUNDS[0])?, run_a(NOISE_ROUNDS[1])?));
         }
         Ok(())
     };
@@ -145,7 +148,7 @@ pub fn run_command(args: &CompareArgs) -> Result<Exit, Failure> {
         abort_reason = Some(format!("{:#}", failure.error));
         exit = Exit::Partial;
     }
-    let (json, text) = report(args, &pairs, noise.as_ref(), abort_reason, exit);
+    let (json, text) = report(args, &pairs, noise_pair.as_ref(), abort_reason, exit);
     if let Some(Err(error)) = folder.map(|folder| folder.write_verdicts(&json)) {
         eprintln!("loadgen: {error:#}; the results were not saved completely");
         exit = Exit::Partial;

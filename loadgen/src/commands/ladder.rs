@@ -1,6 +1,6 @@
 //! Finds the highest rate that meets a latency objective. A closed-loop run measures the maximum throughput. Open-loop runs at
-//! increasing fractions of that throughput (the ladder) then give the latency curve. Finally, a few bisection steps narrow the
-//! interval between the last passing rate and the first failing rate.
+//! increasing fractions of that throughput then give the latency curve. These runs form the ladder. Finally, a few bisection
+//! steps narrow the interval between the last passing rate and the first failing rate.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -46,13 +46,13 @@ impl FromStr for Objective {
         };
         let limit = limit.trim();
         let digits = limit.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
-        let unit = match &limit[digits.len()..] {
+        let unit_ns = match &limit[digits.len()..] {
             "us" => 1e3,
             "ms" => 1e6,
             "s" => 1e9,
             _ => return Err(syntax_error()),
         };
-        let limit_ns = digits.trim().parse::<f64>().map_err(|_| syntax_error())? * unit;
+        let limit_ns = digits.trim().parse::<f64>().map_err(|_| syntax_error())? * unit_ns;
         if !(0.0..=1.0).contains(&quantile) || limit_ns < 1e3 || !limit_ns.is_finite() {
             return Err(syntax_error());
         }
@@ -83,13 +83,13 @@ pub fn find_max_rate(
 ) -> Result<LadderResult, RunError> {
     let closed_loop = run::run(plan, None, observer)?;
     let max_rate = closed_loop.total.successes() as f64 * plan.batch as f64 / closed_loop.secs;
-    let mut partial_reasons = output::find_problems(plan, &closed_loop).partial;
+    let mut partial_reasons = output::find_problems(plan, &closed_loop).partial_reasons;
     let closed_loop_json = output::run_json(plan, &closed_loop, None);
     let mut steps: Vec<RateStep> = Vec::new();
-    let mut index = 0;
+    let mut step_number = 0;
     let mut save_step = |plan: &Plan, measurement: &Measurement, json: &Value, name: &str| -> Option<String> {
-        index += 1;
-        let dir = dir?.join("steps").join(format!("{index:02}-{name}"));
+        step_number += 1;
+        let dir = dir?.join("steps").join(format!("{step_number:02}-{name}"));
         results::write(&dir, plan, measurement, json).err().map(|error| format!("{}: {error}", dir.display()))
     };
     partial_reasons.extend(save_step(plan, &closed_loop, &closed_loop_json, "closed"));
@@ -106,7 +106,7 @@ pub fn find_max_rate(
         let json = output::run_json(&step_plan, &measurement, None);
         partial_reasons.extend(save_step(&step_plan, &measurement, &json, &format!("{rate:.0}")));
         let should_stop = !measurement.notes.is_empty();
-        partial_reasons.extend(problems.partial);
+        partial_reasons.extend(problems.partial_reasons);
         let mut misses = Vec::new();
         let stats = measurement.total.combined();
         let latency = stats.latency.value_at_quantile(objective.quantile);
@@ -121,7 +121,7 @@ pub fn find_max_rate(
             misses.push(format!("{achieved_rate:.0}/s of {rate:.0}/s"));
         }
         let meets_objective = misses.is_empty();
-        steps.push(RateStep { rate, json, misses, is_invalid: !problems.invalid.is_empty() });
+        steps.push(RateStep { rate, json, misses, is_invalid: !problems.invalid_reasons.is_empty() });
         (!should_stop).then_some(meets_objective)
     };
     let (mut passing_rate, mut failing_rate) = (0.0, max_rate);
@@ -144,10 +144,10 @@ pub fn find_max_rate(
             if !partial_reasons.is_empty() {
                 break;
             }
-            let middle = round_rate((passing_rate + failing_rate) / 2.0);
-            match try_rate(middle, &mut steps, &mut partial_reasons) {
-                Some(true) => passing_rate = middle,
-                Some(false) => failing_rate = middle,
+            let middle_rate = round_rate((passing_rate + failing_rate) / 2.0);
+            match try_rate(middle_rate, &mut steps, &mut partial_reasons) {
+                Some(true) => passing_rate = middle_rate,
+                Some(false) => failing_rate = middle_rate,
                 None => break,
             }
         }
@@ -156,7 +156,7 @@ pub fn find_max_rate(
     Ok(report(plan, objective, max_rate, passing_rate, steps, closed_loop_json, partial_reasons))
 }
 
-/// Rounds a rate before it is tried, so that the reported rate is exactly the one that ran.
+/// Rounds a rate before it is tried, so that the reported rate equals the tested rate.
 fn round_rate(rate: f64) -> f64 {
     (rate * 1000.0).round() / 1000.0
 }
@@ -197,10 +197,10 @@ fn report(
         let _ = writeln!(text, "INVALID: {INVALID_REASON}");
     }
     text += &output::format_reasons("PARTIAL", &partial_reasons);
-    let reason = Vec::from_iter(is_invalid.then_some(INVALID_REASON));
+    let invalid_reasons = Vec::from_iter(is_invalid.then_some(INVALID_REASON));
     let json = json!({
         "objective": objective, "closed_ops_per_s": output::round(max_rate), "within_per_s": best_rate,
-        "invalid": reason, "partial": partial_reasons, "steps": steps_json, "closed": closed_loop, "plan": plan,
+        "invalid": invalid_reasons, "partial": partial_reasons, "steps": steps_json, "closed": closed_loop, "plan": plan,
     });
     LadderResult { json, text, exit: Exit::for_run(!partial_reasons.is_empty(), is_invalid) }
 }

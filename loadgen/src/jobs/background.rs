@@ -7,7 +7,7 @@ use crate::clock::MILLI;
 use crate::load::pool::{ClientEvent, ClientPool, ClientProtocol, Event, Request};
 use crate::load::record::{histogram, record};
 
-const INTERVAL: u64 = MILLI;
+const WRITE_INTERVAL: u64 = MILLI;
 /// Tags from this value upwards are reserved for background writes.
 const FIRST_TAG: u32 = 1 << 24;
 
@@ -38,10 +38,10 @@ impl BackgroundWriter {
     }
 
     fn due_time(&self, index: u64) -> u64 {
-        self.start + index * INTERVAL
+        self.start + index * WRITE_INTERVAL
     }
 
-    /// Sends the writes that are due. Returns when the next write is due.
+    /// Sends the writes that are due. Returns the due time of the next write.
     pub fn send_due<T: ClientProtocol>(&mut self, pool: &mut ClientPool<T>, now: u64) -> u64 {
         while self.due_time(self.sent_count) <= now {
             pool.send(self.client, Request::Put(&self.key), FIRST_TAG + self.sent_count as u32);
@@ -64,7 +64,7 @@ impl BackgroundWriter {
         }
     }
 
-    /// Waits for the outstanding writes, so that the slowest are measured too. Writes that time out count as errors.
+    /// Waits for the outstanding writes, so that the slowest writes are measured too. Writes that time out count as errors.
     pub fn drain<T: ClientProtocol>(&mut self, ctx: &mut JobContext<'_, T>) {
         let deadline = ctx.clock.now() + ctx.plan.timeout();
         if self.completed_count < self.sent_count {

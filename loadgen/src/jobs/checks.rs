@@ -18,8 +18,8 @@ use crate::plan::Plan;
 const TTL_S: u64 = 30;
 const RENEW_INTERVAL: u64 = 10 * SECOND;
 /// The number of registrations in flight on each connection.
-const IN_FLIGHT: usize = 4;
-const TIMEOUT: u64 = 60 * SECOND;
+const IN_FLIGHT_MAX: usize = 4;
+const CATALOG_TIMEOUT: u64 = 60 * SECOND;
 
 /// The instances of one service. Each has a TTL check at the agent that its client is connected to.
 struct Checks {
@@ -42,7 +42,7 @@ impl Checks {
             pool.send(client, Request::Consul(ConsulRequest::Register { service: &service, id: &id, ttl_s }), tag);
         };
         let client_range = first_client..first_client + ctx.plan.conns;
-        ctx.run_batch_with_retries(client_range, count, IN_FLIGHT, send, "checks could not be registered")?;
+        ctx.run_batch_with_retries(client_range, count, IN_FLIGHT_MAX, send, "checks could not be registered")?;
         Ok(Checks { service, clients })
     }
 
@@ -58,7 +58,7 @@ impl Checks {
 
     /// Waits until the catalog shows all checks as passing. Agents sync their checks to the catalog with a delay.
     fn wait_until_passing(&self, ctx: &mut JobContext<'_, impl ClientProtocol>) -> Result<(), RunError> {
-        let deadline = ctx.clock.now() + TIMEOUT;
+        let deadline = ctx.clock.now() + CATALOG_TIMEOUT;
         while self.count_passing(ctx)? < self.clients.len() as i64 {
             if ctx.clock.now() > deadline {
                 return Err(RunError::Prepare("the catalog does not show all checks in time".into()));
@@ -74,10 +74,10 @@ impl Checks {
             let id = format!("{}-{index}", self.service);
             ctx.pool.send(client, Request::Consul(ConsulRequest::Deregister(&id)), index as u32);
         }
-        let mut remaining = self.clients.len();
-        let _ = ctx.run_until(ctx.clock.now() + TIMEOUT, |_, client_event| {
-            remaining -= usize::from(matches!(client_event.event, Event::Done { .. }));
-            Ok(remaining == 0)
+        let mut remaining_responses = self.clients.len();
+        let _ = ctx.run_until(ctx.clock.now() + CATALOG_TIMEOUT, |_, client_event| {
+            remaining_responses -= usize::from(matches!(client_event.event, Event::Done { .. }));
+            Ok(remaining_responses == 0)
         });
     }
 }
@@ -107,7 +107,7 @@ const TAG_CHECK: u32 = 1;
 const TAG_SESSION: u32 = 2;
 const TAG_POLL: u32 = 3;
 
-/// Renews every check, and one session per connection, once a second, and counts those that expire anyway. Run it against the
+/// Renews all checks and sessions once a second, and counts the checks and sessions that expire anyway. Run this job against the
 /// surviving servers during a failover.
 pub fn run_failover<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
@@ -125,20 +125,21 @@ pub fn run_failover<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunErro
     let checks = Checks::register(&mut ctx, first_client, SHORT_TTL_S)?;
     let (start, count) = (clock.now(), plan.clients());
     let deadline = start + plan.secs * SECOND;
-    let (mut renewals, mut poll_rounds, mut redials) = (0, 0, 0u64);
+    let (mut renewal_count, mut poll_rounds, mut redial_count) = (0, 0, 0u64);
     let (mut ended_sessions, mut lost_checks) = (HashSet::new(), 0u64);
-    let (mut min_passing, mut polls, mut latency) = (count as i64, 0u64, histogram());
-    // Agents sync their checks to the catalog with a delay, so a server's polls count only after it has seen all checks pass.
+    let (mut min_passing_checks, mut poll_count, mut latency) = (count as i64, 0u64, histogram());
+    // Agents sync their checks to the catalog with a delay, so a server's polls count only after that server has seen all checks
+    // pass.
     let mut synced_pollers = HashSet::new();
     while clock.now() < deadline {
         let now = clock.now();
-        while start + renewals * SECOND / count as u64 <= now {
-            let index = renewals as usize % count;
+        while start + renewal_count * SECOND / count as u64 <= now {
+            let index = renewal_count as usize % count;
             checks.renew(&mut ctx.pool, index, TAG_CHECK);
             if index < plan.conns {
                 ctx.pool.send(first_client + index, Request::KeepAlive, TAG_SESSION);
             }
-            renewals += 1;
+            renewal_count += 1;
         }
         if start + poll_rounds * POLL_INTERVAL <= now {
             let count_request = Request::Consul(ConsulRequest::CountPassing(&checks.service));
@@ -148,7 +149,7 @@ pub fn run_failover<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunErro
         for client_event in ctx.poll(now + 10 * MILLI)? {
             match client_event.event {
                 Event::Disconnected => {
-                    redials += 1;
+                    redial_count += 1;
                     ctx.pool.redial(client_event.client, ctx.pool.server(client_event.client));
                 }
                 // Only 404 means that the session ended. A server without a leader responds with 500, and the next renewal
@@ -162,8 +163,8 @@ pub fn run_failover<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunErro
                     if !synced_pollers.contains(&client_event.client) {
                         continue;
                     }
-                    polls += 1;
-                    min_passing = min_passing.min(value);
+                    poll_count += 1;
+                    min_passing_checks = min_passing_checks.min(value);
                     record(&mut latency, client_event.time.saturating_sub(start + (poll_rounds - 1) * POLL_INTERVAL));
                 }
                 _ => {}
@@ -171,12 +172,12 @@ pub fn run_failover<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunErro
         }
     }
     checks.deregister(&mut ctx);
-    let flapped_checks = (count as i64 - min_passing) as u64 + lost_checks;
+    let flapped_checks = (count as i64 - min_passing_checks) as u64 + lost_checks;
     let mut metrics = Map::new();
-    metrics.insert("looks".into(), polls.into());
+    metrics.insert("looks".into(), poll_count.into());
     metrics.insert("sessions_ended_early".into(), ended_sessions.len().into());
     metrics.insert("checks_flapped".into(), flapped_checks.into());
-    metrics.insert("redials".into(), redials.into());
+    metrics.insert("redials".into(), redial_count.into());
     metrics.insert("errors".into(), (ended_sessions.len() as u64 + flapped_checks).into());
     let is_unsynced = synced_pollers.len() < plan.servers.len();
     let problems = Vec::from_iter(is_unsynced.then(|| "not every server had seen all checks before the end".into()));

@@ -22,7 +22,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
         ctx.pool.add(plan.servers[index % plan.servers.len()]);
     }
     let mut latency = histogram();
-    let (mut sessions, mut errors) = (0u64, 0u64);
+    let (mut closed_sessions, mut errors) = (0u64, 0u64);
     let _ = ctx.run_until(window.end, |pool, client_event| {
         window.advance(client_event.time);
         let Some(index) = client_event.client.checked_sub(first_client) else { return Ok(false) };
@@ -30,7 +30,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
             Event::Ready => {
                 session_counts[index] += 1;
                 let key = format!("{root}/churn-{index}-{}", session_counts[index]);
-                pool.send(client_event.client, Request::Create { key: &key, ephemeral: true }, TAG_CREATE);
+                pool.send(client_event.client, Request::Create { key: &key, is_ephemeral: true }, TAG_CREATE);
             }
             Event::Done { tag: TAG_CREATE, code, .. } => {
                 errors += u64::from(code != 0);
@@ -39,7 +39,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
             Event::Done { tag: TAG_CLOSE, .. } => {
                 if client_event.time >= window.start {
                     record(&mut latency, client_event.time - start_times[index]);
-                    sessions += 1;
+                    closed_sessions += 1;
                 }
                 start_times[index] = clock.now();
                 pool.disconnect(client_event.client);
@@ -54,5 +54,5 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
         }
         Ok(false)
     });
-    Ok(JobResult { metrics: window.finish(sessions, errors), latency, problems: Vec::new() })
+    Ok(JobResult { metrics: window.finish(closed_sessions, errors), latency, problems: Vec::new() })
 }

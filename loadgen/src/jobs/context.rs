@@ -25,7 +25,7 @@ pub enum WaitError {
     Failed(String),
 }
 
-/// Returns the problems to report after a measurement that ran until the end of its window, for which a timeout is normal.
+/// Returns the problems to report after a measurement. A timeout is not a problem, because it marks the end of the window.
 pub fn connection_problems(result: Result<(), WaitError>) -> Vec<String> {
     match result {
         Err(WaitError::Failed(error)) => vec![format!("a client lost its connection: {error}")],
@@ -65,10 +65,10 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
     pub fn connect_clients(&mut self, count: usize) -> Result<usize, RunError> {
         let servers = &self.plan.servers;
         let first_client = (0..count).map(|index| self.pool.add(servers[index % servers.len()])).min().unwrap_or(0);
-        let mut remaining = count;
+        let mut remaining_handshakes = count;
         let result = self.run_until(self.clock.now() + CONNECT_TIMEOUT, |_, client_event| {
-            remaining -= usize::from(client_event.event == Event::Ready);
-            if client_event.event == Event::Disconnected { Err(()) } else { Ok(remaining == 0) }
+            remaining_handshakes -= usize::from(client_event.event == Event::Ready);
+            if client_event.event == Event::Disconnected { Err(()) } else { Ok(remaining_handshakes == 0) }
         });
         result.map(|()| first_client).map_err(handshake_error)
     }
@@ -98,23 +98,23 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         description: &str,
     ) -> Result<(), RunError> {
         const TAG: u32 = 0x7fff_0002;
-        let (mut remaining, mut error_code) = (0, 0);
+        let (mut remaining_responses, mut error_code) = (0, 0);
         for client in clients {
             self.pool.send(client, request, TAG);
-            remaining += 1;
+            remaining_responses += 1;
         }
         let result = self.run_until(self.clock.now() + timeout, |_, client_event| match client_event.event {
             Event::Done { tag: TAG, code, .. } => {
                 error_code = code;
-                remaining -= 1;
-                if code == 0 { Ok(remaining == 0) } else { Err(()) }
+                remaining_responses -= 1;
+                if code == 0 { Ok(remaining_responses == 0) } else { Err(()) }
             }
             Event::Disconnected => Err(()),
             _ => Ok(false),
         });
         result.map_err(|error| {
             let reason = if error_code == 0 { error.to_string() } else { code_name(self.plan.target, error_code) };
-            RunError::Prepare(format!("{remaining} {description}: {reason}"))
+            RunError::Prepare(format!("{remaining_responses} {description}: {reason}"))
         })
     }
 
@@ -125,7 +125,7 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         Ok(events)
     }
 
-    /// Passes events to `on_event` until it returns true. If `on_event` fails, the result has the pool's last connection error.
+    /// Passes events to `on_event` until it returns true. If `on_event` fails, returns the pool's last connection error.
     pub fn run_until(
         &mut self,
         deadline: u64,
@@ -184,17 +184,17 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         self.exchange(client, request).map(|(_, value)| value).map_err(|error| RunError::Prepare(error.to_string()))
     }
 
-    /// Sends `count` requests from `clients`, with at most `in_flight` outstanding per client. `send` receives a client and the
-    /// index of a request, and must use that index as the tag.
+    /// Sends `count` requests from `clients`, with at most `in_flight_max` outstanding per client. `send` receives a client and
+    /// the index of a request, and must use that index as the tag.
     pub fn run_batch(
         &mut self,
         clients: Range<usize>,
         count: usize,
-        in_flight: usize,
+        in_flight_max: usize,
         mut send: impl FnMut(&mut ClientPool<T>, usize, usize),
     ) -> Result<BatchResult, RunError> {
         let clock = self.clock;
-        let (mut sent_at, mut remaining) = (Vec::with_capacity(count), count);
+        let (mut sent_at, mut remaining_responses) = (Vec::with_capacity(count), count);
         let mut result = BatchResult { failed_indexes: Vec::new(), notifications: 0, latency: histogram() };
         let mut send_next = |pool: &mut ClientPool<T>, client: usize, sent_at: &mut Vec<u64>| {
             if sent_at.len() < count {
@@ -202,14 +202,14 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
                 send(pool, client, sent_at.len() - 1);
             }
         };
-        let initial_count = in_flight.saturating_mul(clients.len()).min(count);
+        let initial_count = in_flight_max.saturating_mul(clients.len()).min(count);
         for client in clients.cycle().take(initial_count) {
             send_next(&mut self.pool, client, &mut sent_at);
         }
         let mut deadline = clock.now() + self.plan.timeout();
-        while remaining > 0 {
+        while remaining_responses > 0 {
             let to_run_error =
-                move |error: String| RunError::Prepare(format!("{remaining} of {count} requests: {error}"));
+                move |error: String| RunError::Prepare(format!("{remaining_responses} of {count} requests: {error}"));
             if clock.now() >= deadline {
                 return Err(to_run_error("timed out".into()));
             }
@@ -221,7 +221,7 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
                         if code != 0 && code != NODE_EXISTS {
                             result.failed_indexes.push(tag as usize);
                         }
-                        remaining -= 1;
+                        remaining_responses -= 1;
                         deadline = client_event.time + self.plan.timeout();
                         send_next(&mut self.pool, client_event.client, &mut sent_at);
                     }
@@ -240,42 +240,43 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         &mut self,
         clients: Range<usize>,
         count: usize,
-        in_flight: usize,
+        in_flight_max: usize,
         mut send: impl FnMut(&mut ClientPool<T>, usize, usize, u32),
         description: &str,
     ) -> Result<(), RunError> {
-        let mut remaining: Vec<usize> = (0..count).collect();
+        let mut pending_indexes: Vec<usize> = (0..count).collect();
         for _ in 0..ATTEMPTS_MAX {
-            let send_one =
-                |pool: &mut ClientPool<T>, client, index: usize| send(pool, client, remaining[index], index as u32);
-            let result = self.run_batch(clients.clone(), remaining.len(), in_flight, send_one)?;
-            remaining = result.failed_indexes.into_iter().map(|index| remaining[index]).collect();
-            if remaining.is_empty() {
+            let send_one = |pool: &mut ClientPool<T>, client, index: usize| {
+                send(pool, client, pending_indexes[index], index as u32)
+            };
+            let result = self.run_batch(clients.clone(), pending_indexes.len(), in_flight_max, send_one)?;
+            pending_indexes = result.failed_indexes.into_iter().map(|index| pending_indexes[index]).collect();
+            if pending_indexes.is_empty() {
                 return Ok(());
             }
             self.pause(RETRY_PAUSE);
         }
-        Err(RunError::Prepare(format!("{} of {count} {description} in {ATTEMPTS_MAX} attempts", remaining.len())))
+        Err(RunError::Prepare(format!("{} of {count} {description} in {ATTEMPTS_MAX} attempts", pending_indexes.len())))
     }
 
-    /// Creates `count` keys through the clients `0..plan.conns`, with at most `in_flight` outstanding requests per client.
+    /// Creates `count` keys through the clients `0..plan.conns`, with at most `in_flight_max` outstanding requests per client.
     pub fn create_keys(
         &mut self,
         count: usize,
-        in_flight: usize,
+        in_flight_max: usize,
         key: impl Fn(usize) -> String,
     ) -> Result<(), RunError> {
         let create = |pool: &mut ClientPool<T>, client, index, tag| {
-            pool.send(client, Request::Create { key: &key(index), ephemeral: false }, tag);
+            pool.send(client, Request::Create { key: &key(index), is_ephemeral: false }, tag);
         };
-        self.run_batch_with_retries(0..self.plan.conns, count, in_flight, create, "keys could not be created")
+        self.run_batch_with_retries(0..self.plan.conns, count, in_flight_max, create, "keys could not be created")
     }
 
-    /// Returns the directory of the keys. If the protocol has directories, the first client creates it.
+    /// Returns the directory of the keys. If the protocol has directories, the first client creates that directory.
     pub fn create_root(&mut self) -> Result<String, RunError> {
         let root = self.plan.prefix.rsplit_once('/').map_or("loadgen", |(root, _)| root).to_string();
         if self.plan.target == Protocol::Zk {
-            self.call(0, Request::Create { key: &root, ephemeral: false }, "create the parent of the keys")?;
+            self.call(0, Request::Create { key: &root, is_ephemeral: false }, "create the parent of the keys")?;
         }
         Ok(root)
     }

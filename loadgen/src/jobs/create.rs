@@ -21,10 +21,10 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let mut pending_creates = Vec::new();
     for client in 0..plan.conns {
         pending_creates.push((0, clock.now()));
-        ctx.pool.send(client, Request::Create { key: &key(client, 0), ephemeral: false }, TAG_CREATE);
+        ctx.pool.send(client, Request::Create { key: &key(client, 0), is_ephemeral: false }, TAG_CREATE);
     }
     let mut latency = histogram();
-    let (mut creates, mut errors, mut last_response_at, mut max_gap) = (0u64, 0u64, window.start, 0);
+    let (mut create_count, mut errors, mut last_response_at, mut max_gap) = (0u64, 0u64, window.start, 0);
     let result = ctx.run_until(window.end, |pool, ClientEvent { client, event, time }| {
         window.advance(time);
         match event {
@@ -34,12 +34,12 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
                     record(&mut latency, time - sent_at);
                     max_gap = max_gap.max(time.saturating_sub(last_response_at));
                     last_response_at = time;
-                    creates += u64::from(code == 0);
+                    create_count += u64::from(code == 0);
                     errors += u64::from(code != 0);
                 }
                 pending_creates[client] = (index + 1, clock.now());
                 pool.send(client, Request::Delete(&key(client, index)), TAG_DELETE);
-                pool.send(client, Request::Create { key: &key(client, index + 1), ephemeral: false }, TAG_CREATE);
+                pool.send(client, Request::Create { key: &key(client, index + 1), is_ephemeral: false }, TAG_CREATE);
             }
             Event::Done { tag: TAG_DELETE, code, .. } => errors += u64::from(window.contains(time) && code != 0),
             Event::Disconnected => return Err(()),
@@ -47,7 +47,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
         }
         Ok(false)
     });
-    let mut metrics = window.finish(creates, errors);
+    let mut metrics = window.finish(create_count, errors);
     metrics.insert("max_gap_ms".into(), super::millis(max_gap));
     Ok(JobResult { metrics, latency, problems: connection_problems(result) })
 }

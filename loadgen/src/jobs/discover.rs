@@ -25,75 +25,75 @@ const TAG_HEARTBEAT: u32 = 3;
 const TAG_LEAVE: u32 = 4;
 
 fn join_request(key: &str) -> Request<'_> {
-    Request::Create { key, ephemeral: true }
+    Request::Create { key, is_ephemeral: true }
 }
 
 fn watch_request(key: &str) -> Request<'_> {
-    Request::WatchPrefix { key, once: false }
+    Request::WatchPrefix { key, is_one_shot: false }
 }
 
 pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
-    let services = plan.conns.div_ceil(INSTANCES_PER_SERVICE);
+    let service_count = plan.conns.div_ceil(INSTANCES_PER_SERVICE);
     let mut ctx = JobContext::<T>::connect(plan, TTL_MS)?;
     let clock = ctx.clock;
     let root = ctx.create_root()?;
     let run_id = unique_run_id();
-    let service = |index: usize| format!("{root}/service-{run_id}-{index:05}");
+    let service_key = |index: usize| format!("{root}/service-{run_id}-{index:05}");
     if plan.target == Protocol::Zk {
-        for index in 0..services {
-            ctx.call(0, Request::Create { key: &service(index), ephemeral: false }, "create a service")?;
+        for index in 0..service_count {
+            ctx.call(0, Request::Create { key: &service_key(index), is_ephemeral: false }, "create a service")?;
         }
     }
     ctx.open_sessions(0..plan.conns)?;
-    let instance = |index: usize| format!("{}/instance-{index:06}", service(index % services));
+    let instance_key = |index: usize| format!("{}/instance-{index:06}", service_key(index % service_count));
     let result = ctx.run_batch(0..plan.conns, plan.conns, 1, |pool, client, index| {
-        pool.send(client, join_request(&instance(client)), index as u32)
+        pool.send(client, join_request(&instance_key(client)), index as u32)
     })?;
-    if let failures @ 1.. = result.failed_indexes.len() {
-        return Err(RunError::Prepare(format!("{failures} of {} instances could not join", plan.conns)));
+    if let failure_count @ 1.. = result.failed_indexes.len() {
+        return Err(RunError::Prepare(format!("{failure_count} of {} instances could not join", plan.conns)));
     }
-    let first_watcher = ctx.connect_clients(services)?;
-    for index in 0..services {
-        ctx.pool.send(first_watcher + index, watch_request(&service(index)), TAG_WATCH);
+    let first_watcher = ctx.connect_clients(service_count)?;
+    for index in 0..service_count {
+        ctx.pool.send(first_watcher + index, watch_request(&service_key(index)), TAG_WATCH);
     }
     ctx.pause(SETTLE_TIME);
 
     let mut window = Window::new(plan, clock);
     let start = window.warmup_start;
     // For each service, the time of the oldest change that its subscriber has not yet been notified of.
-    let mut unnotified_since: Vec<Option<u64>> = vec![None; services];
+    let mut unnotified_since: Vec<Option<u64>> = vec![None; service_count];
     let mut is_registered = vec![true; plan.conns];
     let mut heartbeat_due_at: Vec<u64> =
         (0..plan.conns as u64).map(|index| start + HEARTBEAT_INTERVAL * index / plan.conns as u64).collect();
     let mut heartbeat_sent_at = vec![0; plan.conns];
-    let (mut latency, mut heartbeats) = (histogram(), histogram());
-    let (mut notifications, mut changes, mut merged_changes, mut errors) = (0u64, 0u64, 0u64, 0u64);
-    let (mut next_change, mut next_heartbeat) = (start, 0);
+    let (mut latency, mut heartbeat_latency) = (histogram(), histogram());
+    let (mut notifications, mut change_count, mut merged_changes, mut errors) = (0u64, 0u64, 0u64, 0u64);
+    let (mut next_change_at, mut next_heartbeat_client) = (start, 0);
     let mut problems = Vec::new();
     'window: while clock.now() < window.end {
         let now = clock.now();
         window.advance(now);
-        while heartbeat_due_at[next_heartbeat] <= now {
-            heartbeat_sent_at[next_heartbeat] = now;
-            heartbeat_due_at[next_heartbeat] += HEARTBEAT_INTERVAL;
-            ctx.pool.send(next_heartbeat, Request::KeepAlive, TAG_HEARTBEAT);
-            next_heartbeat = (next_heartbeat + 1) % plan.conns;
+        while heartbeat_due_at[next_heartbeat_client] <= now {
+            heartbeat_sent_at[next_heartbeat_client] = now;
+            heartbeat_due_at[next_heartbeat_client] += HEARTBEAT_INTERVAL;
+            ctx.pool.send(next_heartbeat_client, Request::KeepAlive, TAG_HEARTBEAT);
+            next_heartbeat_client = (next_heartbeat_client + 1) % plan.conns;
         }
-        while next_change <= now {
+        while next_change_at <= now {
             // Change the first instance of every service, then the second of every service, and so on.
-            let index = changes as usize % plan.conns;
-            changes += 1;
-            let oldest_change = &mut unnotified_since[index % services];
-            merged_changes += u64::from(oldest_change.is_some());
-            oldest_change.get_or_insert(next_change);
-            next_change += SECOND / CHANGES_PER_S;
-            let key = instance(index);
+            let index = change_count as usize % plan.conns;
+            change_count += 1;
+            let oldest_change_at = &mut unnotified_since[index % service_count];
+            merged_changes += u64::from(oldest_change_at.is_some());
+            oldest_change_at.get_or_insert(next_change_at);
+            next_change_at += SECOND / CHANGES_PER_S;
+            let key = instance_key(index);
             let (request, tag) =
                 if is_registered[index] { (Request::Delete(&key), TAG_LEAVE) } else { (join_request(&key), TAG_JOIN) };
             is_registered[index] = !is_registered[index];
             ctx.pool.send(index, request, tag);
         }
-        for client_event in ctx.poll(next_change.min(heartbeat_due_at[next_heartbeat]).min(window.end))? {
+        for client_event in ctx.poll(next_change_at.min(heartbeat_due_at[next_heartbeat_client]).min(window.end))? {
             match client_event.event {
                 Event::WatchFired if client_event.client >= first_watcher => {
                     let index = client_event.client - first_watcher;
@@ -103,14 +103,14 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
                         record(&mut latency, client_event.time - sent_at);
                         notifications += 1;
                     }
-                    if T::ONE_SHOT {
-                        ctx.pool.send(client_event.client, watch_request(&service(index)), TAG_WATCH);
+                    if T::HAS_ONE_SHOT_WATCHES {
+                        ctx.pool.send(client_event.client, watch_request(&service_key(index)), TAG_WATCH);
                     }
                 }
                 Event::Done { tag: TAG_HEARTBEAT, code, .. } => {
                     let sent_at = heartbeat_sent_at[client_event.client];
                     if sent_at >= window.start {
-                        record(&mut heartbeats, client_event.time - sent_at);
+                        record(&mut heartbeat_latency, client_event.time - sent_at);
                     }
                     errors += u64::from(code != 0);
                 }
@@ -125,16 +125,16 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     }
     let late_count = unnotified_since.iter().flatten().filter(|sent_at| **sent_at + SECOND < window.end).count();
     // The cost per operation includes the heartbeats, but the throughput counts only notifications.
-    let mut metrics = window.finish(notifications + heartbeats.len(), errors);
+    let mut metrics = window.finish(notifications + heartbeat_latency.len(), errors);
     if late_count > 0 && problems.is_empty() {
         problems.push(format!("{late_count} subscribers were not notified within a second"));
     }
-    let mut object = histogram_json(&heartbeats);
-    object.insert("ops_per_s".into(), round(heartbeats.len() as f64 / plan.secs as f64));
+    let mut object = histogram_json(&heartbeat_latency);
+    object.insert("ops_per_s".into(), round(heartbeat_latency.len() as f64 / plan.secs as f64));
     metrics.insert("heartbeat".into(), Value::Object(object));
     metrics.insert("ops_per_s".into(), round(notifications as f64 / plan.secs as f64));
     metrics.insert("changes_per_s".into(), CHANGES_PER_S.into());
-    metrics.insert("services".into(), services.into());
+    metrics.insert("services".into(), service_count.into());
     metrics.insert("merged".into(), merged_changes.into());
     Ok(JobResult { metrics, latency, problems })
 }

@@ -1,5 +1,5 @@
-//! Leader election among clients, using a lock. The holder either resigns, or crashes so that its session must expire. The job
-//! measures the time until all candidates know that there is a new holder.
+//! Leader election among clients, using a lock. The holder either resigns or crashes. After a crash, its session must expire
+//! first. The job measures the time until all candidates know that there is a new holder.
 
 use std::collections::HashSet;
 
@@ -13,7 +13,7 @@ use crate::plan::Plan;
 use crate::types::Protocol;
 
 const SESSION_MS: u32 = 5_000;
-const TIMEOUT: u64 = 30 * SECOND;
+const ELECTION_TIMEOUT: u64 = 30 * SECOND;
 const TAG_ACQUIRE: u32 = 1;
 const TAG_WATCH: u32 = 2;
 const TAG_RESIGN: u32 = 3;
@@ -56,18 +56,19 @@ impl Election {
         Ok(())
     }
 
-    /// Waits until one candidate holds the lock and all others watch it. Returns the holder and `last_informed_at`.
+    /// Waits until one candidate holds the lock and all other candidates watch the lock. Returns the holder and
+    /// `last_informed_at`.
     fn wait_for_leader<T: ClientProtocol>(
         &mut self,
         ctx: &mut JobContext<'_, T>,
         candidates: &[usize],
     ) -> Result<(usize, u64), RunError> {
-        let result = ctx.run_until(ctx.clock.now() + TIMEOUT, |pool, client_event| {
+        let result = ctx.run_until(ctx.clock.now() + ELECTION_TIMEOUT, |pool, client_event| {
             self.on_event(pool, client_event)?;
             let is_settled = |client: &usize| self.holder == Some(*client) || self.watching_clients.contains(client);
-            let all_informed =
+            let are_all_informed =
                 candidates.iter().all(|client| self.informed_clients.contains(client) && is_settled(client));
-            Ok(self.holder.is_some() && all_informed)
+            Ok(self.holder.is_some() && are_all_informed)
         });
         match (result, self.holder) {
             (Ok(()), Some(holder)) => Ok((holder, self.last_informed_at)),
@@ -75,7 +76,7 @@ impl Election {
                 Err(RunError::Prepare(format!("a candidate lost its connection: {error}")))
             }
             _ => {
-                let secs = TIMEOUT / SECOND;
+                let secs = ELECTION_TIMEOUT / SECOND;
                 Err(RunError::Prepare(format!("no leader was elected and known to all candidates within {secs} s")))
             }
         }
@@ -100,7 +101,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     while clock.now() < deadline || resign_times.is_empty() || (can_crash && crash_times.is_empty()) {
         let should_crash = can_crash && resign_times.len() > crash_times.len();
         let start = clock.now();
-        let expires_at = ctx.pool.last_send(holder) + u64::from(SESSION_MS) * MILLI;
+        let expires_at = ctx.pool.last_send_at(holder) + u64::from(SESSION_MS) * MILLI;
         let other_candidates: Vec<usize> = candidates.iter().copied().filter(|client| *client != holder).collect();
         election.holder = None;
         election.informed_clients.clear();

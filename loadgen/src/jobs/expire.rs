@@ -21,7 +21,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let writer = ctx.connect_clients(2)?;
     let counting_client = writer + 1;
     let root = format!("{}/expire", ctx.create_root()?);
-    ctx.call(writer, Request::Create { key: &root, ephemeral: false }, "create the parent key")?;
+    ctx.call(writer, Request::Create { key: &root, is_ephemeral: false }, "create the parent key")?;
     let first_client = ctx.connect_clients(plan.conns)?;
     create_ephemerals(&mut ctx, first_client, &root)?;
 
@@ -30,31 +30,31 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let surviving_keys = ((plan.conns - disconnected_clients.len()) * EPHEMERALS_PER_SESSION) as i64;
     let session_timeout = u64::from(SESSION_MS) * MILLI;
     let (first_expiry, last_expiry) = disconnected_clients.iter().fold((u64::MAX, 0), |(low, high), &client| {
-        let expiry = ctx.pool.last_send(client) + session_timeout;
+        let expiry = ctx.pool.last_send_at(client) + session_timeout;
         (low.min(expiry), high.max(expiry))
     });
     disconnected_clients.iter().for_each(|&client| ctx.pool.disconnect(client));
     let meter = UsageMeter::start(plan, clock);
     let start = clock.now();
     let deadline = last_expiry + 60 * SECOND;
-    let mut background = BackgroundWriter::new(writer, &root, start);
-    let (mut next_count, mut is_counting) = (start, false);
+    let mut background_writer = BackgroundWriter::new(writer, &root, start);
+    let (mut next_count_at, mut is_counting) = (start, false);
     let (mut first_deleted_at, mut all_deleted_at, mut remaining_keys) = (0, 0, i64::MAX);
-    let total = (plan.conns * EPHEMERALS_PER_SESSION) as i64;
+    let total_keys = (plan.conns * EPHEMERALS_PER_SESSION) as i64;
     while all_deleted_at == 0 && clock.now() < deadline {
         let now = clock.now();
-        let next_write = background.send_due(&mut ctx.pool, now);
-        if !is_counting && next_count <= now {
+        let next_write_at = background_writer.send_due(&mut ctx.pool, now);
+        if !is_counting && next_count_at <= now {
             ctx.pool.send(counting_client, Request::Count(&root), TAG_COUNT);
             is_counting = true;
-            next_count = now + COUNT_INTERVAL;
+            next_count_at = now + COUNT_INTERVAL;
         }
-        for client_event in ctx.poll(next_write.min(next_count.max(now + MILLI)))? {
+        for client_event in ctx.poll(next_write_at.min(next_count_at.max(now + MILLI)))? {
             match client_event.event {
                 Event::Done { tag: TAG_COUNT, value, .. } => {
                     is_counting = false;
                     remaining_keys = value;
-                    if remaining_keys < total && first_deleted_at == 0 {
+                    if remaining_keys < total_keys && first_deleted_at == 0 {
                         first_deleted_at = client_event.time;
                     }
                     if remaining_keys <= surviving_keys {
@@ -62,11 +62,11 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
                     }
                 }
                 Event::Disconnected => return Err(RunError::Prepare(ctx.pool.take_error())),
-                _ => background.on_event(&client_event),
+                _ => background_writer.on_event(&client_event),
             }
         }
     }
-    background.drain(&mut ctx);
+    background_writer.drain(&mut ctx);
     let mut metrics = meter.stop((disconnected_clients.len() * EPHEMERALS_PER_SESSION) as u64);
     let mut problems = Vec::new();
     if all_deleted_at == 0 {
@@ -80,9 +80,9 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
         let early_ns = first_expiry.saturating_sub(first_deleted_at);
         metrics.insert("first_early_ms".into(), millis(early_ns));
     }
-    metrics.insert("stall_ms".into(), millis(background.latency.max()));
-    metrics.insert("errors".into(), background.errors.into());
-    Ok(JobResult { metrics, latency: background.latency, problems })
+    metrics.insert("stall_ms".into(), millis(background_writer.latency.max()));
+    metrics.insert("errors".into(), background_writer.errors.into());
+    Ok(JobResult { metrics, latency: background_writer.latency, problems })
 }
 
 fn create_ephemerals<T: ClientProtocol>(
@@ -95,7 +95,7 @@ fn create_ephemerals<T: ClientProtocol>(
     let mut created_counts = vec![0; count];
     let create = |pool: &mut crate::load::pool::ClientPool<T>, client: usize, index: usize| {
         let key = format!("{root}/e-{}-{index}", client - first_client);
-        pool.send(client, Request::Create { key: &key, ephemeral: true }, TAG_CREATE);
+        pool.send(client, Request::Create { key: &key, is_ephemeral: true }, TAG_CREATE);
     };
     (first_client..first_client + count).for_each(|client| create(&mut ctx.pool, client, 0));
     let mut remaining_creates = count * EPHEMERALS_PER_SESSION;

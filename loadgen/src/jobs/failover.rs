@@ -66,15 +66,15 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     };
     leases.request_each(&mut ctx, "leases could not be bound to a key", attach)?;
 
-    let count = plan.clients();
+    let lease_count = plan.clients();
     let start = clock.now();
     let window_end = start + plan.secs * SECOND;
     // For each lease: when its outstanding renewal was sent, and when its last acknowledged renewal expires.
-    let mut renewal_sent_at = vec![None; count];
-    let mut valid_until = vec![start; count];
-    let (mut write_count, mut renewals) = (0, 0);
+    let mut renewal_sent_at = vec![None; lease_count];
+    let mut valid_until = vec![start; lease_count];
+    let (mut write_count, mut renewal_count) = (0, 0);
     let mut acked_keys = HashSet::new();
-    let (mut early_expiries, mut redials, mut latency) = (0u64, 0u64, histogram());
+    let (mut early_expiries, mut redial_count, mut latency) = (0u64, 0u64, histogram());
     loop {
         let now = clock.now();
         let is_drained = || watchers.iter().all(|watcher| acked_keys.is_subset(&watcher.seen_keys));
@@ -86,11 +86,11 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
             ctx.pool.send(writer, Request::Put(&key), FIRST_WRITE_KEY as u32 + write_count as u32);
             write_count += 1;
         }
-        while start + renewals * RENEW_INTERVAL / count as u64 <= now {
-            let index = renewals as usize % count;
+        while start + renewal_count * RENEW_INTERVAL / lease_count as u64 <= now {
+            let index = renewal_count as usize % lease_count;
             renewal_sent_at[index] = renewal_sent_at[index].or(Some(now));
             leases.renew(&mut ctx.pool, index);
-            renewals += 1;
+            renewal_count += 1;
         }
         for client_event in ctx.poll(now + MILLI)? {
             let watcher = client_event.client.checked_sub(first_watcher).filter(|index| *index < watchers.len());
@@ -98,7 +98,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
                 Event::Disconnected => {
                     let current_server = ctx.pool.server(client_event.client);
                     let index = servers.iter().position(|server| *server == current_server).unwrap_or(0);
-                    redials += 1;
+                    redial_count += 1;
                     ctx.pool.redial(client_event.client, servers[(index + 1) % servers.len()]);
                 }
                 Event::Ready => {
@@ -142,7 +142,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     metrics.insert("missed_events".into(), missed_count.into());
     metrics.insert("repeated_events".into(), duplicates.into());
     metrics.insert("leases_ended_early".into(), early_expiries.into());
-    metrics.insert("redials".into(), redials.into());
+    metrics.insert("redials".into(), redial_count.into());
     metrics.insert("errors".into(), (missed_count as u64 + duplicates + early_expiries).into());
     let problems = Vec::from_iter(acked_keys.is_empty().then(|| "no write was acknowledged".into()));
     Ok(JobResult { metrics, latency, problems })

@@ -14,8 +14,8 @@ use crate::plan::Plan;
 use crate::results::output::round;
 
 const WATCH_TIMEOUT: u64 = 60 * SECOND;
-/// The pause between setting the watches and the write. It lets the watches reach the server, because Consul does not acknowledge
-/// a blocking query.
+/// The pause between setting the watches and the write. Consul does not acknowledge a blocking query, so the job can only wait
+/// for the watches to reach the server.
 const SETTLE_TIME: u64 = 300 * MILLI;
 const NOTIFICATION_TIMEOUT: u64 = 20 * SECOND;
 
@@ -23,7 +23,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
     let writer = ctx.connect_clients(1)?;
     let key = format!("{}/fanout", ctx.create_root()?);
-    ctx.call(writer, Request::Create { key: &key, ephemeral: false }, "create the key")?;
+    ctx.call(writer, Request::Create { key: &key, is_ephemeral: false }, "create the key")?;
     measure_fanout(&mut ctx, writer, Request::Watch(&key), |_| Request::Put(&key))
 }
 
@@ -35,23 +35,23 @@ pub(super) fn measure_fanout<'a, T: ClientProtocol>(
     change: impl Fn(u64) -> Request<'a>,
 ) -> Result<JobResult, RunError> {
     let plan = ctx.plan;
-    let (start, memory_before) = (ctx.clock.now(), memory_mb(plan));
+    let (start, memory_before_mb) = (ctx.clock.now(), memory_mb(plan));
     let first_watcher = ctx.connect_clients(plan.conns)?;
     let connect_ns = ctx.clock.now() - start;
 
     let mut latency = histogram();
-    let (mut fanout_times, mut lost_notifications, mut events) = (Vec::new(), 0u64, 0u64);
+    let (mut fanout_times, mut lost_notifications, mut event_count) = (Vec::new(), 0u64, 0u64);
     let mut metrics = Map::new();
     let (mut server_cpu_us, mut client_cpu_us) = (0.0, 0.0);
-    // At most two rounds are warm-up.
-    let rounds = plan.warmup.min(2) + plan.secs;
-    for round_index in 0..rounds {
-        if round_index == 0 || T::ONE_SHOT {
+    // The warm-up lasts at most two rounds.
+    let round_count = plan.warmup.min(2) + plan.secs;
+    for round_index in 0..round_count {
+        if round_index == 0 || T::HAS_ONE_SHOT_WATCHES {
             set_watches(ctx, first_watcher, watch)?;
         }
         ctx.pause(SETTLE_TIME);
         if round_index == 0 && !plan.pids.is_empty() {
-            metrics.insert("watches_mb".into(), round(memory_mb(plan) - memory_before));
+            metrics.insert("watches_mb".into(), round(memory_mb(plan) - memory_before_mb));
         }
         let is_measured = round_index >= plan.warmup.min(2);
         let meter = UsageMeter::start(plan, ctx.clock);
@@ -66,16 +66,16 @@ pub(super) fn measure_fanout<'a, T: ClientProtocol>(
             metrics.extend(costs);
             fanout_times.push(notifications.last_at - write_time);
             lost_notifications += plan.clients() as u64 - notifications.count;
-            events += notifications.count;
+            event_count += notifications.count;
         }
         ctx.pause((write_time + SECOND).saturating_sub(ctx.clock.now()));
     }
     metrics.remove("server_cpu_percent");
-    if events > 0 && !plan.pids.is_empty() {
-        metrics.insert("server_cpu_us_per_op".into(), round(server_cpu_us / events as f64));
+    if event_count > 0 && !plan.pids.is_empty() {
+        metrics.insert("server_cpu_us_per_op".into(), round(server_cpu_us / event_count as f64));
     }
-    if events > 0 {
-        metrics.insert("client_cpu_us_per_op".into(), round(client_cpu_us / events as f64));
+    if event_count > 0 {
+        metrics.insert("client_cpu_us_per_op".into(), round(client_cpu_us / event_count as f64));
     }
     metrics.insert("last_ms".into(), millis(median(&mut fanout_times)));
     metrics.insert("last_ms_best".into(), millis(fanout_times.first().copied().unwrap_or(0)));
@@ -97,7 +97,7 @@ pub(super) fn memory_mb(plan: &Plan) -> f64 {
     usages.map(|usage| usage.rss_kb as f64 / 1024.0).sum()
 }
 
-/// Sets one watch for each logical client. The connections, which begin at `first_client`, share the watches evenly.
+/// Sets one watch for each logical client. The watches are spread evenly over the connections from `first_client` on.
 pub(super) fn set_watches<T: ClientProtocol>(
     ctx: &mut JobContext<'_, T>,
     first_client: usize,

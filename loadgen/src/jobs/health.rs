@@ -10,12 +10,12 @@ use crate::plan::Plan;
 use crate::results::output::round;
 
 /// The number of instances of the watched service.
-const INSTANCES: usize = 10;
+const INSTANCE_COUNT: usize = 10;
 /// The check TTL. It is longer than any run, so an instance fails only when it reports a failure.
 const TTL_S: u64 = 3600;
-/// The number of connections that fill the catalog. Each has `IN_FLIGHT` outstanding requests.
+/// The number of connections that fill the catalog. Each has `IN_FLIGHT_MAX` outstanding requests.
 const PRELOAD_CLIENTS: usize = 50;
-const IN_FLIGHT: usize = 4;
+const IN_FLIGHT_MAX: usize = 4;
 /// This ratio matches Consul's own benchmark, which ran 172,000 instances on 10,000 nodes.
 const INSTANCES_PER_NODE: usize = 17;
 
@@ -24,13 +24,13 @@ pub fn run_check_failures<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, R
     let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
     let agent = ctx.connect_clients(1)?;
     let service = format!("loadgen-{}", unique_run_id());
-    let ids: Vec<String> = (0..INSTANCES).map(|index| format!("{service}-{index}")).collect();
+    let ids: Vec<String> = (0..INSTANCE_COUNT).map(|index| format!("{service}-{index}")).collect();
     for id in &ids {
-        let register = ConsulRequest::Register { service: &service, id, ttl_s: TTL_S };
-        ctx.call(agent, Request::Consul(register), "register an instance")?;
+        let request = ConsulRequest::Register { service: &service, id, ttl_s: TTL_S };
+        ctx.call(agent, Request::Consul(request), "register an instance")?;
     }
-    let report = |round| Request::Consul(ConsulRequest::UpdateCheck { id: &ids[0], is_healthy: round % 2 == 1 });
-    let result = measure_fanout(&mut ctx, agent, Request::Consul(ConsulRequest::WatchHealth(&service)), report)?;
+    let update_check = |round| Request::Consul(ConsulRequest::UpdateCheck { id: &ids[0], is_healthy: round % 2 == 1 });
+    let result = measure_fanout(&mut ctx, agent, Request::Consul(ConsulRequest::WatchHealth(&service)), update_check)?;
     for id in &ids {
         let _ = ctx.call(agent, Request::Consul(ConsulRequest::Deregister(id)), "deregister an instance");
     }
@@ -42,25 +42,36 @@ pub fn run_deregistrations<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, 
     let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
     let agent = ctx.connect_clients(PRELOAD_CLIENTS)?;
     let other_instances = plan.clients() * INSTANCES_PER_NODE;
-    let fill = |pool: &mut ClientPool<T>, client, index: usize, tag| {
+    let send_registration = |pool: &mut ClientPool<T>, client, index: usize, tag| {
         let (node, id) = (format!("loadgen-vm-{}", index / INSTANCES_PER_NODE), format!("loadgen-{index}"));
-        let service = format!("loadgen-{}", index % (other_instances / INSTANCES).max(1));
-        let join = ConsulRequest::CatalogRegister { node: &node, service: &service, id: &id, checks: 1 };
-        pool.send(client, Request::Consul(join), tag);
+        let service = format!("loadgen-{}", index % (other_instances / INSTANCE_COUNT).max(1));
+        let request = ConsulRequest::CatalogRegister { node: &node, service: &service, id: &id, checks: 1 };
+        pool.send(client, Request::Consul(request), tag);
     };
     let clients = agent..agent + PRELOAD_CLIENTS;
-    ctx.run_batch_with_retries(clients, other_instances, IN_FLIGHT, fill, "instances could not be registered")?;
+    ctx.run_batch_with_retries(
+        clients,
+        other_instances,
+        IN_FLIGHT_MAX,
+        send_registration,
+        "instances could not be registered",
+    )?;
     let service = format!("loadgen-{}", unique_run_id());
-    let nodes: Vec<String> = (0..INSTANCES).map(|index| format!("{service}-{index}")).collect();
-    let join = |node| Request::Consul(ConsulRequest::CatalogRegister { node, service: &service, id: node, checks: 1 });
+    let nodes: Vec<String> = (0..INSTANCE_COUNT).map(|index| format!("{service}-{index}")).collect();
+    let register_request =
+        |node| Request::Consul(ConsulRequest::CatalogRegister { node, service: &service, id: node, checks: 1 });
     for node in &nodes {
-        ctx.call(agent, join(node), "register an instance")?;
+        ctx.call(agent, register_request(node), "register an instance")?;
     }
     let change = |round| {
-        if round % 2 == 1 { join(&nodes[0]) } else { Request::Consul(ConsulRequest::CatalogDeregister(&nodes[0])) }
+        if round % 2 == 1 {
+            register_request(&nodes[0])
+        } else {
+            Request::Consul(ConsulRequest::CatalogDeregister(&nodes[0]))
+        }
     };
     let mut result = measure_fanout(&mut ctx, agent, Request::Consul(ConsulRequest::WatchHealth(&service)), change)?;
-    result.metrics.insert("instances".into(), (other_instances + INSTANCES).into());
+    result.metrics.insert("instances".into(), (other_instances + INSTANCE_COUNT).into());
     Ok(result)
 }
 
@@ -68,21 +79,21 @@ pub fn run_deregistrations<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, 
 pub fn run_registrations<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let mut ctx = JobContext::<T>::connect(plan, SESSION_MS)?;
     let meter = UsageMeter::start(plan, ctx.clock);
-    let join = |pool: &mut ClientPool<T>, client, index: usize| {
+    let send_registration = |pool: &mut ClientPool<T>, client, index: usize| {
         let (node, name) = (format!("loadgen-host-{}", index / 10), format!("loadgen-service-{index}"));
-        let join = ConsulRequest::CatalogRegister { node: &node, service: &name, id: &name, checks: 3 };
-        pool.send(client, Request::Consul(join), index as u32);
+        let request = ConsulRequest::CatalogRegister { node: &node, service: &name, id: &name, checks: 3 };
+        pool.send(client, Request::Consul(request), index as u32);
     };
     let start = ctx.clock.now();
-    let result = ctx.run_batch(0..plan.conns, plan.clients(), 1, join)?;
-    let (secs, failures) = ((ctx.clock.now() - start) as f64 / 1e9, result.failed_indexes.len());
-    let mut metrics = meter.stop((plan.clients() - failures) as u64);
-    metrics.insert("ops_per_s".into(), round((plan.clients() - failures) as f64 / secs));
-    metrics.insert("errors".into(), failures.into());
+    let result = ctx.run_batch(0..plan.conns, plan.clients(), 1, send_registration)?;
+    let (secs, failure_count) = ((ctx.clock.now() - start) as f64 / 1e9, result.failed_indexes.len());
+    let mut metrics = meter.stop((plan.clients() - failure_count) as u64);
+    metrics.insert("ops_per_s".into(), round((plan.clients() - failure_count) as f64 / secs));
+    metrics.insert("errors".into(), failure_count.into());
     ctx.pause(SECOND);
     if !plan.pids.is_empty() {
         metrics.insert("rss_mb_per_node".into(), round(memory_mb(plan) / plan.pids.len() as f64));
     }
-    let problems = if failures > 0 { vec![format!("{failures} services were rejected")] } else { Vec::new() };
+    let problems = if failure_count > 0 { vec![format!("{failure_count} services were rejected")] } else { Vec::new() };
     Ok(JobResult { metrics, latency: result.latency, problems })
 }

@@ -11,15 +11,15 @@ use crate::load::pool::{ClientPool, ClientProtocol, Event, Request};
 use crate::load::record::{histogram, record};
 use crate::plan::Plan;
 
-/// The tag of renewals. It is higher than any tag that is a request index.
+/// The tag of renewals. Other requests use their index as their tag, which is always lower.
 const TAG_RENEW: u32 = 1 << 25;
 /// The number of requests in flight on each connection while leases are granted.
-const IN_FLIGHT: usize = 10;
+const IN_FLIGHT_MAX: usize = 10;
 
 /// The leases of a job, identified by their index.
 pub struct Leases {
     base_id: u64,
-    /// The time at which each lease was requested. Its TTL starts no earlier.
+    /// The time at which each lease was requested. A lease's TTL cannot start before that time.
     requested_at: Vec<u64>,
     /// The clients that renew the leases. Leases are assigned to them round-robin.
     clients: Range<usize>,
@@ -47,7 +47,7 @@ impl Leases {
         let revoke = |pool: &mut ClientPool<T>, client, index: usize| {
             pool.send(client, Request::Etcd(EtcdRequest::Revoke(self.id(index))), index as u32);
         };
-        let _ = ctx.run_batch(self.clients.clone(), self.requested_at.len(), IN_FLIGHT, revoke);
+        let _ = ctx.run_batch(self.clients.clone(), self.requested_at.len(), IN_FLIGHT_MAX, revoke);
     }
 
     /// Sends a request for each lease, on any connection that is free.
@@ -59,7 +59,7 @@ impl Leases {
     ) -> Result<(), RunError> {
         let send =
             |pool: &mut ClientPool<T>, client, index, tag| pool.send(client, Request::Etcd(make_request(index)), tag);
-        ctx.run_batch_with_retries(self.clients.clone(), self.requested_at.len(), IN_FLIGHT, send, description)
+        ctx.run_batch_with_retries(self.clients.clone(), self.requested_at.len(), IN_FLIGHT_MAX, send, description)
     }
 
     pub fn id(&self, index: usize) -> u64 {
@@ -109,15 +109,15 @@ pub(super) fn renew_on_schedule<T: ClientProtocol>(
     let start = window.warmup_start;
     let due_time = |index: u64| start + index * interval / count as u64;
     // The due time of each client's outstanding renewal.
-    let mut in_flight = vec![None; count];
+    let mut pending_due_times = vec![None; count];
     let (mut next_renewal, mut latency) = (0, histogram());
-    let (mut renewals, mut errors, mut problems) = (0u64, 0u64, Vec::new());
+    let (mut renewal_count, mut errors, mut problems) = (0u64, 0u64, Vec::new());
     'window: while clock.now() < window.end {
         let now = clock.now();
         window.advance(now);
         while due_time(next_renewal) <= now {
             let index = next_renewal as usize % count;
-            in_flight[index] = in_flight[index].or(Some(due_time(next_renewal)));
+            pending_due_times[index] = pending_due_times[index].or(Some(due_time(next_renewal)));
             renew(&mut ctx.pool, index);
             next_renewal += 1;
         }
@@ -127,32 +127,34 @@ pub(super) fn renew_on_schedule<T: ClientProtocol>(
                 break 'window;
             }
             let Some((index, is_alive)) = parse_renewal(client_event.event) else { continue };
-            if let Some(sent_at) = in_flight[index].take()
-                && sent_at >= window.start
+            if let Some(due_at) = pending_due_times[index].take()
+                && due_at >= window.start
             {
-                record(&mut latency, client_event.time - sent_at);
-                renewals += u64::from(is_alive);
+                record(&mut latency, client_event.time - due_at);
+                renewal_count += u64::from(is_alive);
                 errors += u64::from(!is_alive);
             }
         }
     }
     // A renewal that has been pending for over a second counts as an error, with its age as its latency.
     let now = clock.now();
-    for sent_at in in_flight.iter().flatten().filter(|sent_at| **sent_at >= window.start && **sent_at + SECOND < now) {
-        record(&mut latency, now - sent_at);
+    for due_at in
+        pending_due_times.iter().flatten().filter(|due_at| **due_at >= window.start && **due_at + SECOND < now)
+    {
+        record(&mut latency, now - due_at);
         errors += 1;
     }
     if errors > 0 {
         problems.push(format!("{errors} renewals failed or timed out"));
     }
-    Ok(JobResult { metrics: window.finish(renewals, errors), latency, problems })
+    Ok(JobResult { metrics: window.finish(renewal_count, errors), latency, problems })
 }
 
 /// The number of keys that one transaction attaches to a lease. By default, etcd accepts at most 128 operations per transaction.
 const KEYS_PER_TXN: u64 = 100;
 /// This TTL leaves enough time to attach all keys before the first lease expires.
 const EXPIRY_TTL_S: u64 = 15;
-const TIMEOUT: u64 = 60 * SECOND;
+const DELETION_TIMEOUT: u64 = 60 * SECOND;
 
 pub fn run_expiry<T: ClientProtocol>(plan: &Plan, keys_per_lease: u64) -> Result<JobResult, RunError> {
     let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
@@ -161,8 +163,8 @@ pub fn run_expiry<T: ClientProtocol>(plan: &Plan, keys_per_lease: u64) -> Result
     let watcher = writer + 1;
     let root = ctx.create_root()?;
     let (prefix, key) = (format!("{root}/expiry-{}", unique_run_id()), format!("{root}/background"));
-    let first = ctx.connect_clients(plan.conns)?;
-    let leases = Leases::grant(&mut ctx, first, EXPIRY_TTL_S)?;
+    let first_client = ctx.connect_clients(plan.conns)?;
+    let leases = Leases::grant(&mut ctx, first_client, EXPIRY_TTL_S)?;
     for offset in (0..keys_per_lease).step_by(KEYS_PER_TXN as usize) {
         let attach = |index: usize| {
             let (first, lease) = (index as u64 * keys_per_lease + offset, leases.id(index));
@@ -180,39 +182,42 @@ pub fn run_expiry<T: ClientProtocol>(plan: &Plan, keys_per_lease: u64) -> Result
         return Err(RunError::Prepare("leases expired before all keys were attached: lower --clients".into()));
     }
     ctx.pause(first_expiry.saturating_sub(clock.now() + SECOND));
-    let mut background = BackgroundWriter::new(writer, &key, clock.now());
-    background.measure_from = first_expiry;
+    let mut background_writer = BackgroundWriter::new(writer, &key, clock.now());
+    background_writer.measure_from = first_expiry;
     let meter = UsageMeter::start(plan, clock);
-    let (mut remaining, mut early_count, mut max_late_ns, mut max_early_ns) =
+    let (mut remaining_keys, mut early_count, mut max_late_ns, mut max_early_ns) =
         (count as u64 * keys_per_lease, 0u64, 0, 0);
-    while remaining > 0 && clock.now() < last_expiry + TIMEOUT {
-        let next_write = background.send_due(&mut ctx.pool, clock.now());
-        for client_event in ctx.poll(next_write)? {
+    while remaining_keys > 0 && clock.now() < last_expiry + DELETION_TIMEOUT {
+        let next_write_at = background_writer.send_due(&mut ctx.pool, clock.now());
+        for client_event in ctx.poll(next_write_at)? {
             match client_event.event {
                 Event::KeyChanged { key_number, is_deleted: true, .. } => {
                     let due_time = due_time(key_number / keys_per_lease);
-                    remaining -= 1;
+                    remaining_keys -= 1;
                     early_count += u64::from(client_event.time < due_time);
                     max_early_ns = max_early_ns.max(due_time.saturating_sub(client_event.time));
                     max_late_ns = max_late_ns.max(client_event.time.saturating_sub(due_time));
                 }
                 Event::Disconnected => return Err(RunError::Prepare(ctx.pool.take_error())),
-                _ => background.on_event(&client_event),
+                _ => background_writer.on_event(&client_event),
             }
         }
     }
     let mut problems = Vec::new();
-    background.drain(&mut ctx);
-    let mut metrics = meter.stop(count as u64 * keys_per_lease - remaining);
-    if remaining == 0 {
+    background_writer.drain(&mut ctx);
+    let mut metrics = meter.stop(count as u64 * keys_per_lease - remaining_keys);
+    if remaining_keys == 0 {
         metrics.insert("gone_after_due_ms".into(), millis(max_late_ns));
     } else {
-        problems.push(format!("{remaining} keys still exist {} s after their leases expired", TIMEOUT / SECOND));
+        problems.push(format!(
+            "{remaining_keys} keys still exist {} s after their leases expired",
+            DELETION_TIMEOUT / SECOND
+        ));
     }
     metrics.insert("first_early_ms".into(), millis(max_early_ns));
     metrics.insert("early".into(), early_count.into());
     metrics.insert("leases".into(), count.into());
-    metrics.insert("stall_ms".into(), millis(background.latency.max()));
-    metrics.insert("errors".into(), background.errors.into());
-    Ok(JobResult { metrics, latency: background.latency, problems })
+    metrics.insert("stall_ms".into(), millis(background_writer.latency.max()));
+    metrics.insert("errors".into(), background_writer.errors.into());
+    Ok(JobResult { metrics, latency: background_writer.latency, problems })
 }

@@ -1,5 +1,5 @@
 //! Lock contention jobs. In the chain variant, each contender watches its predecessor's key, so a release wakes one contender. In
-//! the herd variant, all contenders watch the same key, so a release wakes them all.
+//! the herd variant, all contenders watch the same key, so a release wakes all of them.
 
 use super::context::{WaitError, connection_problems};
 use super::{JobContext, JobResult, SESSION_MS, Window};
@@ -18,7 +18,7 @@ const TAG_ACQUIRE: u32 = 4;
 /// Statistics of the lock handovers within the measurement window.
 struct HandoverStats<'a> {
     window: Window<'a>,
-    requests: u64,
+    request_count: u64,
     errors: u64,
     /// For each handover, the time for which the new holder had waited.
     wait_times: Vec<u64>,
@@ -27,13 +27,13 @@ struct HandoverStats<'a> {
 
 impl HandoverStats<'_> {
     fn new(window: Window<'_>) -> HandoverStats<'_> {
-        HandoverStats { window, requests: 0, errors: 0, wait_times: Vec::new(), latency: histogram() }
+        HandoverStats { window, request_count: 0, errors: 0, wait_times: Vec::new(), latency: histogram() }
     }
 
-    /// Discards the requests of the warm-up once it is over.
+    /// Resets the request count when the warm-up ends.
     fn advance(&mut self, now: u64) {
         if self.window.advance(now) {
-            self.requests = 0;
+            self.request_count = 0;
         }
     }
 
@@ -45,14 +45,14 @@ impl HandoverStats<'_> {
     }
 
     fn into_result(self, result: Result<(), WaitError>) -> JobResult {
-        let handovers = self.wait_times.len() as u64;
-        let mut metrics = self.window.finish(handovers, self.errors);
-        metrics.insert("asked_per_handover".into(), round(self.requests as f64 / handovers.max(1) as f64));
-        let mean = self.wait_times.iter().sum::<u64>() as f64 / handovers.max(1) as f64;
+        let handover_count = self.wait_times.len() as u64;
+        let mut metrics = self.window.finish(handover_count, self.errors);
+        metrics.insert("asked_per_handover".into(), round(self.request_count as f64 / handover_count.max(1) as f64));
+        let mean_wait = self.wait_times.iter().sum::<u64>() as f64 / handover_count.max(1) as f64;
         let max_wait = self.wait_times.iter().max().copied().unwrap_or(0) as f64;
-        metrics.insert("max_wait_over_mean".into(), round(if mean > 0.0 { max_wait / mean } else { 0.0 }));
+        metrics.insert("max_wait_over_mean".into(), round(if mean_wait > 0.0 { max_wait / mean_wait } else { 0.0 }));
         let mut problems = connection_problems(result);
-        if handovers == 0 {
+        if handover_count == 0 {
             problems.push("the lock was never handed over".into());
         }
         JobResult { metrics, latency: self.latency, problems }
@@ -168,7 +168,7 @@ pub fn run_chain<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> 
     let mut queue = LockQueue::new(plan.conns, unique_run_id(), clock.now());
     for index in 0..plan.conns {
         let sequence = queue.enqueue(index, clock.now());
-        ctx.pool.send(index, Request::Create { key: &key(sequence), ephemeral: true }, TAG_ENQUEUE);
+        ctx.pool.send(index, Request::Create { key: &key(sequence), is_ephemeral: true }, TAG_ENQUEUE);
     }
     let mut stats = HandoverStats::new(Window::new(plan, clock));
     let result = ctx.run_until(stats.window.end, |pool, ClientEvent { client, event, time }| {
@@ -188,13 +188,13 @@ pub fn run_chain<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> 
                 stats.on_handover(time, queue.released_at, queue.contenders[index].waiting_since);
                 pool.send(index, Request::Delete(&key(queue.release(index, clock.now()))), TAG_RELEASE);
                 let next_key = key(queue.enqueue(index, clock.now()));
-                pool.send(index, Request::Create { key: &next_key, ephemeral: true }, TAG_ENQUEUE);
-                stats.requests += 3;
+                pool.send(index, Request::Create { key: &next_key, is_ephemeral: true }, TAG_ENQUEUE);
+                stats.request_count += 3;
             }
             LockAction::Watch => {
                 let predecessor = queue.contenders[client].sequence - 1;
                 pool.send(client, Request::WatchOnce(&key(predecessor)), TAG_WATCH);
-                stats.requests += u64::from(!matches!(event, Event::Done { tag: TAG_ENQUEUE, .. }));
+                stats.request_count += u64::from(!matches!(event, Event::Done { tag: TAG_ENQUEUE, .. }));
             }
             LockAction::Wait => {}
         }
@@ -223,17 +223,17 @@ pub fn run_herd<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
                 waiting_since[client] = time;
             }
             Event::Done { tag: TAG_ACQUIRE, code: LOCK_HELD, .. } => {
-                stats.requests += 1;
+                stats.request_count += 1;
                 pool.send(client, Request::WatchOnce(&key), TAG_WATCH);
             }
             Event::Done { tag: TAG_WATCH, code: 0, .. } => is_watching[client] = true,
             // The holder released the lock between the attempt and the watch.
             Event::Done { tag: TAG_WATCH, .. } => {
-                stats.requests += 1;
+                stats.request_count += 1;
                 pool.send(client, Request::Acquire(&key), TAG_ACQUIRE);
             }
             Event::WatchFired => {
-                stats.requests += 1;
+                stats.request_count += 1;
                 is_watching[client] = false;
                 pool.send(client, Request::Acquire(&key), TAG_ACQUIRE);
             }
@@ -248,7 +248,7 @@ pub fn run_herd<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
             holder = None;
             released_at = clock.now();
             is_watching.fill(false);
-            stats.requests += 2;
+            stats.request_count += 2;
             pool.send(client, Request::Delete(&key), TAG_RELEASE);
             pool.send(client, Request::Acquire(&key), TAG_ACQUIRE);
         }
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_that_came_too_late_is_not_waited_for() {
+    fn a_waiter_whose_watch_was_set_too_late_still_takes_the_lock() {
         let mut queue = queue_of_three();
         assert_eq!(queue.on_event(1, done(TAG_ENQUEUE), 12), LockAction::Watch);
         assert_eq!(queue.on_event(1, done(TAG_WATCH), 13), LockAction::Wait);

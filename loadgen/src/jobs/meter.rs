@@ -12,7 +12,7 @@ pub struct UsageMeter<'a> {
     plan: &'a Plan,
     clock: Clock,
     servers: Vec<(u32, Option<Usage>)>,
-    machine: MachineStats,
+    machine_before: MachineStats,
     client_cpu_us: u64,
     start: u64,
 }
@@ -20,8 +20,8 @@ pub struct UsageMeter<'a> {
 impl UsageMeter<'_> {
     pub fn start(plan: &Plan, clock: Clock) -> UsageMeter<'_> {
         let servers = plan.pids.iter().map(|&pid| (pid, procfs::usage(pid))).collect();
-        let machine = MachineStats::now(plan.disk.as_deref());
-        UsageMeter { plan, clock, servers, machine, client_cpu_us: procfs::process_cpu_us(), start: clock.now() }
+        let machine_before = MachineStats::now(plan.disk.as_deref());
+        UsageMeter { plan, clock, servers, machine_before, client_cpu_us: procfs::process_cpu_us(), start: clock.now() }
     }
 
     /// Returns the usage since `start` as metrics, both in total and per operation.
@@ -37,7 +37,7 @@ impl UsageMeter<'_> {
         }
         metrics.insert("client_cpu_us_per_op".into(), per_op(procfs::process_cpu_us() - self.client_cpu_us, ops));
         metrics.insert("servers".into(), usages.iter().map(server_json).collect());
-        let machine = MachineStats::now(self.plan.disk.as_deref()).since(&self.machine);
+        let machine = MachineStats::now(self.plan.disk.as_deref()).since(&self.machine_before);
         add_machine_metrics(self.plan, &machine, secs, &mut metrics);
         metrics
     }
@@ -65,7 +65,8 @@ impl Window<'_> {
         (self.start..self.end).contains(&time)
     }
 
-    /// Starts to measure the resource usage once the warm-up is over. Returns true from the one call that starts it.
+    /// Starts to measure the resource usage once the warm-up is over. Returns true only from the call that starts the
+    /// measurement.
     pub fn advance(&mut self, now: u64) -> bool {
         let should_start = self.meter.is_none() && now >= self.start;
         if should_start {

@@ -1,5 +1,5 @@
 //! Closed-loop workloads that mix several kinds of requests. Each client has one request in flight, and the workload chooses the
-//! next.
+//! next request.
 
 mod catalog;
 mod events;
@@ -32,7 +32,7 @@ const TAG_WATCH: u32 = 2;
 pub trait MixedWorkload<T: ClientProtocol>: Sized {
     /// The names under which the operation kinds are reported.
     const OP_NAMES: &'static [&'static str];
-    /// The number of leading entries in `OP_NAMES` that are writes. These are also reported together.
+    /// The number of leading entries in `OP_NAMES` that are writes. The report also shows the sum of these kinds.
     const WRITE_KINDS: usize = 0;
 
     /// Creates the keys and leases that the workload needs.
@@ -79,22 +79,22 @@ pub fn run<T: ClientProtocol, M: MixedWorkload<T>>(plan: &Plan) -> Result<JobRes
     let clock = ctx.clock;
     let mut window = Window::new(plan, clock);
     // The send time and the kind of each client's outstanding operation.
-    let mut in_flight: Vec<(u64, usize)> =
+    let mut pending_ops: Vec<(u64, usize)> =
         (0..plan.conns).map(|client| (clock.now(), workload.send_next(&mut ctx.pool, client))).collect();
     let mut op_stats = vec![OpStats::default(); M::OP_NAMES.len()];
     let (mut retries, mut notifications, mut last_error) = (0u64, 0u64, None);
     let result = ctx.run_until(window.end, |pool, ClientEvent { client, event, time }| {
         window.advance(time);
-        let in_window = window.contains(time);
+        let is_in_window = window.contains(time);
         match event {
             Event::Done { tag: TAG_REQUEST, code, value } => {
                 let outcome = workload.on_done(pool, client, code, value);
                 if outcome == Outcome::Retry {
-                    retries += u64::from(in_window);
+                    retries += u64::from(is_in_window);
                     return Ok(false);
                 }
-                let (sent_at, kind) = in_flight[client];
-                if in_window {
+                let (sent_at, kind) = pending_ops[client];
+                if is_in_window {
                     record(&mut op_stats[kind].latency, time - sent_at);
                     op_stats[kind].successes += u64::from(outcome == Outcome::Done);
                     op_stats[kind].errors += u64::from(outcome == Outcome::Failed);
@@ -102,10 +102,10 @@ pub fn run<T: ClientProtocol, M: MixedWorkload<T>>(plan: &Plan) -> Result<JobRes
                 if outcome == Outcome::Failed {
                     last_error = Some(code);
                 }
-                in_flight[client] = (clock.now(), workload.send_next(pool, client));
+                pending_ops[client] = (clock.now(), workload.send_next(pool, client));
             }
             Event::WatchFired => {
-                notifications += u64::from(in_window);
+                notifications += u64::from(is_in_window);
                 workload.on_watch_fired(client);
             }
             Event::Disconnected => return Err(()),
@@ -113,8 +113,8 @@ pub fn run<T: ClientProtocol, M: MixedWorkload<T>>(plan: &Plan) -> Result<JobRes
         }
         Ok(false)
     });
-    let total = OpStats::sum(&op_stats);
-    let mut metrics = window.finish(total.successes, total.errors);
+    let total_stats = OpStats::sum(&op_stats);
+    let mut metrics = window.finish(total_stats.successes, total_stats.errors);
     let to_json = |stats: &OpStats| Value::Object(summary_json(stats, plan.secs));
     metrics.extend(M::OP_NAMES.iter().zip(&op_stats).map(|(name, stats)| (name.to_string(), to_json(stats))));
     if M::WRITE_KINDS > 0 {
@@ -123,11 +123,11 @@ pub fn run<T: ClientProtocol, M: MixedWorkload<T>>(plan: &Plan) -> Result<JobRes
     metrics.insert("retries".into(), retries.into());
     metrics.insert("notifications".into(), notifications.into());
     let mut problems = connection_problems(result);
-    if total.successes == 0 {
+    if total_stats.successes == 0 {
         problems.push("no operation succeeded".into());
     }
     if let Some(code) = last_error {
         metrics.insert("last_error".into(), code_name(plan.target, code).into());
     }
-    Ok(JobResult { metrics, latency: total.latency, problems })
+    Ok(JobResult { metrics, latency: total_stats.latency, problems })
 }

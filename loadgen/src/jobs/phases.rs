@@ -13,13 +13,13 @@ use crate::results::output::{histogram_json, round};
 use crate::types::Protocol;
 
 /// The number of znodes at small scale. Full scale uses 10,000.
-const NODES: u64 = 1000;
+const SMALL_SCALE_NODES: u64 = 1000;
 const NOTIFICATION_TIMEOUT: u64 = 60 * SECOND;
 
-/// Returns the limit on outstanding requests per connection. With `all_at_once`, it is as high as the protocol and this client
-/// allow.
-fn max_in_flight(target: Protocol, all_at_once: bool) -> usize {
-    match (all_at_once, target) {
+/// Returns the limit on outstanding requests per connection. With `is_async`, the limit is as high as the protocol and this
+/// client allow.
+fn max_in_flight(target: Protocol, is_async: bool) -> usize {
+    match (is_async, target) {
         (false, _) => 1,
         (true, Protocol::Zk | Protocol::Native) => usize::MAX,
         // More requests would exceed the connection's initial flow-control window.
@@ -28,20 +28,20 @@ fn max_in_flight(target: Protocol, all_at_once: bool) -> usize {
     }
 }
 
-pub fn run<T: ClientProtocol>(plan: &Plan, all_at_once: bool) -> Result<JobResult, RunError> {
+pub fn run<T: ClientProtocol>(plan: &Plan, is_async: bool) -> Result<JobResult, RunError> {
     let mut ctx = JobContext::<T>::connect(plan, SESSION_MS)?;
     let root = ctx.create_root()?;
     ctx.open_sessions(0..plan.conns)?;
     let clock = ctx.clock;
-    let (nodes, in_flight) = (plan.scale_up(NODES) as usize, max_in_flight(plan.target, all_at_once));
+    let (node_count, in_flight_max) = (plan.scale_up(SMALL_SCALE_NODES) as usize, max_in_flight(plan.target, is_async));
     let (persistent_prefix, ephemeral_prefix) = (format!("{root}/lat"), format!("{root}/eph-{}", unique_run_id()));
     type RequestBuilder = fn(&str) -> Request<'_>;
     let phases: [(&str, &str, RequestBuilder); 7] = [
-        ("create", &persistent_prefix, |key| Request::Create { key, ephemeral: false }),
+        ("create", &persistent_prefix, |key| Request::Create { key, is_ephemeral: false }),
         ("set", &persistent_prefix, |key| Request::Put(key)),
-        ("get", &persistent_prefix, |key| Request::Get { key, revision: 0, stale: false }),
+        ("get", &persistent_prefix, |key| Request::Get { key, revision: 0, is_stale: false }),
         ("delete", &persistent_prefix, |key| Request::Delete(key)),
-        ("create_ephemeral", &ephemeral_prefix, |key| Request::Create { key, ephemeral: true }),
+        ("create_ephemeral", &ephemeral_prefix, |key| Request::Create { key, is_ephemeral: true }),
         ("watch", &ephemeral_prefix, |key| Request::WatchOnce(key)),
         ("delete_ephemeral", &ephemeral_prefix, |key| Request::Delete(key)),
     ];
@@ -55,36 +55,36 @@ pub fn run<T: ClientProtocol>(plan: &Plan, all_at_once: bool) -> Result<JobResul
     let (start, mut phase_start) = (clock.now(), 0);
     for (name, prefix, make_request) in &phases {
         phase_start = clock.now();
-        let result = ctx.run_batch(0..plan.conns, nodes, in_flight, |pool, client, index| {
+        let result = ctx.run_batch(0..plan.conns, node_count, in_flight_max, |pool, client, index| {
             pool.send(client, make_request(&format!("{prefix}-{index:06}")), index as u32)
         })?;
         let secs = (clock.now() - phase_start) as f64 / 1e9;
-        let failures = result.failed_indexes.len() as u64;
-        errors += failures;
+        let failure_count = result.failed_indexes.len() as u64;
+        errors += failure_count;
         notifications += result.notifications;
         latency.add(&result.latency).expect("same bounds");
         let mut object = histogram_json(&result.latency);
-        object.insert("ops_per_s".into(), round(nodes as f64 / secs));
-        object.insert("ms_per_op".into(), round(secs * 1e3 / nodes as f64));
-        object.insert("errors".into(), failures.into());
+        object.insert("ops_per_s".into(), round(node_count as f64 / secs));
+        object.insert("ms_per_op".into(), round(secs * 1e3 / node_count as f64));
+        object.insert("errors".into(), failure_count.into());
         metrics.insert((*name).into(), Value::Object(object));
     }
     let mut problems = Vec::new();
     if has_watches {
-        let deadline = if notifications < nodes as u64 { clock.now() + NOTIFICATION_TIMEOUT } else { 0 };
+        let deadline = if notifications < node_count as u64 { clock.now() + NOTIFICATION_TIMEOUT } else { 0 };
         let _ = ctx.run_until(deadline, |_, client_event| {
             notifications += u64::from(client_event.event == Event::WatchFired);
-            Ok(notifications >= nodes as u64)
+            Ok(notifications >= node_count as u64)
         });
         metrics.insert("all_told_ms".into(), super::millis(clock.now() - phase_start));
-        if notifications < nodes as u64 {
-            problems.push(format!("{} notifications did not arrive", nodes as u64 - notifications));
+        if notifications < node_count as u64 {
+            problems.push(format!("{} notifications did not arrive", node_count as u64 - notifications));
         }
     }
-    let ops = (nodes * phases.len()) as u64 - errors;
+    let ops = (node_count * phases.len()) as u64 - errors;
     metrics.extend(meter.stop(ops));
     metrics.insert("ops_per_s".into(), round(ops as f64 / ((clock.now() - start) as f64 / 1e9)));
-    metrics.insert("nodes".into(), nodes.into());
+    metrics.insert("nodes".into(), node_count.into());
     metrics.insert("errors".into(), errors.into());
     Ok(JobResult { metrics, latency, problems })
 }

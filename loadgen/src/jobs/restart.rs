@@ -19,13 +19,13 @@ use crate::load::run;
 use crate::plan::Plan;
 use crate::wire::OpKind;
 
-const TIMEOUT: u64 = 300 * SECOND;
-const DEPTH: usize = 32;
-const KEYS: u64 = 10_000;
+const RESTART_TIMEOUT: u64 = 300 * SECOND;
+const FILL_DEPTH: usize = 32;
+const FILL_KEYS: u64 = 10_000;
 
 pub fn run(plan: &Plan) -> Result<JobResult, RunError> {
     let command = plan.restart_cmd.as_ref().expect("the plan requires --restart-cmd");
-    let fill_plan = Plan { job: None, depth: DEPTH, keys: KEYS, reads: 0.0, warmup: 0, ..plan.clone() };
+    let fill_plan = Plan { job: None, depth: FILL_DEPTH, keys: FILL_KEYS, reads: 0.0, warmup: 0, ..plan.clone() };
     let fill_result = run::run(&fill_plan, None, &mut NoopObserver)?;
     let log_bytes: u64 =
         fill_result.servers.iter().map(|(_, before, after)| after.disk_write_bytes - before.disk_write_bytes).sum();
@@ -48,7 +48,7 @@ pub fn run(plan: &Plan) -> Result<JobResult, RunError> {
         .map_err(|error| RunError::Local(format!("--restart-cmd: {error}")))?;
     let probe_plan = Plan { keys: 1, ..plan.clone() };
     let (mut first_read_at, mut first_write_at, mut attempts) = (0, 0, 0u64);
-    while clock.now() < TIMEOUT && (first_read_at == 0 || first_write_at == 0) {
+    while clock.now() < RESTART_TIMEOUT && (first_read_at == 0 || first_write_at == 0) {
         attempts += 1;
         if first_read_at == 0 && probe::is_serving(&probe_plan, OpKind::Read) {
             first_read_at = clock.now();
@@ -66,7 +66,7 @@ pub fn run(plan: &Plan) -> Result<JobResult, RunError> {
     let mut metrics = Map::new();
     for (name, time) in [("reads_after_ms", first_read_at), ("writes_after_ms", first_write_at)] {
         if time == 0 {
-            problems.push(format!("{name}: no success within {} s", TIMEOUT / SECOND));
+            problems.push(format!("{name}: no success within {} s", RESTART_TIMEOUT / SECOND));
         } else {
             metrics.insert(name.into(), millis(time));
         }

@@ -1,5 +1,5 @@
-//! Reconnection storm. Kills a follower that serves many sessions, measures how long they take to resume on other servers, and
-//! counts the lost sessions.
+//! Reconnection storm. Kills a follower that serves many sessions, measures how long the sessions take to resume on other
+//! servers, and counts the lost sessions.
 
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -12,7 +12,7 @@ use crate::load::record::{histogram, record};
 use crate::plan::Plan;
 
 const TAG_KEEP_ALIVE: u32 = 1;
-const TIMEOUT: u64 = 60 * SECOND;
+const RECONNECT_TIMEOUT: u64 = 60 * SECOND;
 
 pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let leader = find_leader(plan.target, &plan.nodes, &plan.security)
@@ -32,15 +32,15 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let pid = Pid::from_raw(victim.pid as i32).expect("the pid is not 0");
     kill_process(pid, Signal::KILL).map_err(|error| RunError::Local(format!("pid {}: {error}", victim.pid)))?;
     let killed_at = clock.now();
-    let (mut latency, mut reconnected_count, mut lost_sessions, mut redials) = (histogram(), 0usize, 0u64, 0u64);
+    let (mut latency, mut reconnected_count, mut lost_sessions, mut redial_count) = (histogram(), 0usize, 0u64, 0u64);
     let mut reconnect_times = Vec::new();
-    let _ = ctx.run_until(killed_at + TIMEOUT, |pool, client_event| {
+    let _ = ctx.run_until(killed_at + RECONNECT_TIMEOUT, |pool, client_event| {
         match client_event.event {
             Event::Disconnected => {
-                redials += 1;
+                redial_count += 1;
                 pool.redial(
                     client_event.client,
-                    other_servers[(client_event.client + redials as usize) % other_servers.len()],
+                    other_servers[(client_event.client + redial_count as usize) % other_servers.len()],
                 );
             }
             Event::Ready => pool.send(client_event.client, Request::KeepAlive, TAG_KEEP_ALIVE),
@@ -58,14 +58,14 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let mut metrics = meter.stop(reconnected_count as u64);
     metrics.insert("held".into(), affected_count.into());
     metrics.insert("sessions_lost".into(), lost_sessions.into());
-    metrics.insert("redials".into(), redials.into());
+    metrics.insert("redials".into(), redial_count.into());
     let mut problems = Vec::new();
     match reconnect_times.get((affected_count * 99).div_ceil(100) - 1) {
         Some(&time) => drop(metrics.insert("back_99_ms".into(), millis(time))),
         None => problems.push(format!(
             "{} of {affected_count} clients did not reconnect within {} s",
             affected_count - reconnected_count,
-            TIMEOUT / SECOND
+            RECONNECT_TIMEOUT / SECOND
         )),
     }
     metrics.insert("errors".into(), lost_sessions.into());

@@ -18,7 +18,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let clock = ctx.clock;
     let writer = ctx.connect_clients(1)?;
     let key = format!("{}/wake", ctx.create_root()?);
-    ctx.call(writer, Request::Create { key: &key, ephemeral: false }, "create the key")?;
+    ctx.call(writer, Request::Create { key: &key, is_ephemeral: false }, "create the key")?;
     let first_client = ctx.connect_clients(plan.conns)?;
     set_watches(&mut ctx, first_client, Request::Watch(&key))?;
     ctx.pause(SETTLE_TIME);
@@ -34,13 +34,13 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     'window: while clock.now() < window.end + SECOND {
         let now = clock.now();
         window.advance(now);
-        let mut next_write = start + write_times.len() as u64 * SECOND / WRITES_PER_S;
-        while next_write <= now && next_write < window.end {
-            write_times.push(next_write);
+        let mut next_write_at = start + write_times.len() as u64 * SECOND / WRITES_PER_S;
+        while next_write_at <= now && next_write_at < window.end {
+            write_times.push(next_write_at);
             ctx.pool.send(writer, Request::Put(&key), TAG_WRITE);
-            next_write = start + write_times.len() as u64 * SECOND / WRITES_PER_S;
+            next_write_at = start + write_times.len() as u64 * SECOND / WRITES_PER_S;
         }
-        for client_event in ctx.poll(if next_write < window.end { next_write } else { window.end + SECOND })? {
+        for client_event in ctx.poll(if next_write_at < window.end { next_write_at } else { window.end + SECOND })? {
             match client_event.event {
                 Event::WatchFired => {
                     let seen_writes = &mut seen_writes[client_event.client - first_client];
@@ -55,7 +55,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
                         // One notification covers all writes so far.
                         merged_writes += (write_times.len() - *seen_writes - 1) as u64;
                         *seen_writes = write_times.len();
-                        if T::ONE_SHOT {
+                        if T::HAS_ONE_SHOT_WATCHES {
                             ctx.pool.send(client_event.client, Request::Watch(&key), TAG_WATCH);
                         }
                     }

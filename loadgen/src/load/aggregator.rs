@@ -28,7 +28,7 @@ pub struct Aggregator<'a> {
     origin: u64,
     /// The start of the measurement window.
     start: u64,
-    /// The incomplete seconds by their start time, each with the number of threads that have reported it.
+    /// The incomplete seconds by their start time, each with the number of threads that have reported that second.
     pending_seconds: BTreeMap<u64, (usize, Stats)>,
     pub total: Stats,
     /// The statistics of each phase of the plan.
@@ -52,52 +52,52 @@ impl<'a> Aggregator<'a> {
         }
     }
 
-    pub fn drain(&mut self, ticks: &Receiver<SecondReport>, observer: &mut dyn RunObserver) {
-        while let Ok(tick) = ticks.try_recv() {
-            self.add(tick, observer);
+    pub fn drain(&mut self, reports: &Receiver<SecondReport>, observer: &mut dyn RunObserver) {
+        while let Ok(report) = reports.try_recv() {
+            self.add(report, observer);
         }
     }
 
-    pub fn add(&mut self, tick: SecondReport, observer: &mut dyn RunObserver) {
-        let (report_count, stats) = self.pending_seconds.entry(tick.start).or_default();
+    pub fn add(&mut self, report: SecondReport, observer: &mut dyn RunObserver) {
+        let (report_count, stats) = self.pending_seconds.entry(report.start).or_default();
         *report_count += 1;
-        stats.merge(&tick.stats);
+        stats.merge(&report.stats);
         // A second is complete when every thread of every process has reported it.
-        while let Some(first) = self.pending_seconds.first_entry()
-            && first.get().0 == self.plan.total_threads()
+        while let Some(oldest_second) = self.pending_seconds.first_entry()
+            && oldest_second.get().0 == self.plan.total_threads()
         {
-            let (tick_start, (_, stats)) = first.remove_entry();
-            self.close_second(tick_start, stats, observer);
+            let (second_start, (_, stats)) = oldest_second.remove_entry();
+            self.close_second(second_start, stats, observer);
         }
     }
 
     pub fn finish(&mut self, observer: &mut dyn RunObserver) {
-        while let Some((tick_start, (_, stats))) = self.pending_seconds.pop_first() {
-            self.close_second(tick_start, stats, observer);
+        while let Some((second_start, (_, stats))) = self.pending_seconds.pop_first() {
+            self.close_second(second_start, stats, observer);
         }
     }
 
-    fn close_second(&mut self, tick_start: u64, stats: Stats, observer: &mut dyn RunObserver) {
+    fn close_second(&mut self, second_start: u64, stats: Stats, observer: &mut dyn RunObserver) {
         let end = self.start + self.plan.secs * SECOND;
-        observer.on_second(self.plan, tick_start.saturating_sub(self.origin) / SECOND + 1, &stats);
-        if tick_start + SECOND / 2 < self.start {
+        observer.on_second(self.plan, second_start.saturating_sub(self.origin) / SECOND + 1, &stats);
+        if second_start + SECOND / 2 < self.start {
             return; // Warm-up seconds are not recorded.
         }
-        let index = (tick_start + SECOND / 2 - self.start) / SECOND;
+        let index = (second_start + SECOND / 2 - self.start) / SECOND;
         self.histograms.push((index, PackedHistograms::from_stats(&stats)));
-        if tick_start + SECOND / 2 < end {
+        if second_start + SECOND / 2 < end {
             self.total.merge(&stats);
             if let Some(phase) = self.plan.phase_at(index).and_then(|phase| self.phases.get_mut(phase)) {
                 phase.merge(&stats);
             }
-            let combined = stats.combined();
+            let combined_stats = stats.combined();
             self.series.push(SecondStats {
                 index,
-                ops: combined.successes,
-                errors: combined.errors,
-                p50: combined.latency.value_at_quantile(0.5),
-                p99: combined.latency.value_at_quantile(0.99),
-                max: combined.latency.max(),
+                ops: combined_stats.successes,
+                errors: combined_stats.errors,
+                p50: combined_stats.latency.value_at_quantile(0.5),
+                p99: combined_stats.latency.value_at_quantile(0.99),
+                max: combined_stats.latency.max(),
             });
         } else {
             // Operations that ended after the window count in latencies and errors, not in throughput.

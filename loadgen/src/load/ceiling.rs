@@ -1,5 +1,5 @@
-//! Measures this client's maximum rate (its ceiling) before the real run, with the same load against a null server. A result
-//! above half of the ceiling may be limited by the client.
+//! Measures this client's maximum rate (its ceiling) before the real run, by running the same load against a null server. A
+//! result above half of the ceiling may be limited by the client.
 
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
@@ -38,7 +38,8 @@ impl Drop for NullServer {
     }
 }
 
-/// Measures the ceiling for `secs` seconds. Returns `None` if `secs` is 0, and for jobs whose rate the client does not determine.
+/// Measures the ceiling for `secs` seconds. Returns `None` if `secs` is 0, or if the client does not determine the rate of the
+/// plan's job.
 pub fn measure(plan: &Plan, secs: u64) -> Result<Option<Ceiling>, RunError> {
     if secs == 0 || plan.job.is_some_and(|job| job != Job::Create) {
         return Ok(None);
@@ -64,12 +65,12 @@ pub fn measure(plan: &Plan, secs: u64) -> Result<Option<Ceiling>, RunError> {
     let measurement = run::run(&probe_plan, None, &mut NoopObserver)?;
     let ops = measurement.total.successes() * plan.batch as u64;
     let per_op = |cpu: u64| cpu as f64 / ops.max(1) as f64;
-    let null_cpu: u64 = measurement.servers.iter().map(|(_, before, after)| after.cpu_since(before)).sum();
+    let null_cpu_us: u64 = measurement.servers.iter().map(|(_, before, after)| after.cpu_since(before)).sum();
     Ok(Some(Ceiling {
         ops_per_s: ops as f64 / measurement.secs,
         p99_us: measurement.total.combined().latency.value_at_quantile(0.99) as f64 / 1e3,
         client_cpu_us_per_op: per_op(measurement.client_cpu_us),
-        null_cpu_us_per_op: per_op(null_cpu),
+        null_cpu_us_per_op: per_op(null_cpu_us),
         secs,
     }))
 }

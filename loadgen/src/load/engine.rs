@@ -22,28 +22,29 @@ use crate::wire::{Completion, Driver, FinishedOp, Op, RequestSpec, Verdict};
 
 /// The minimum number of slots per connection, so that even a single client can pipeline the creation of its keys.
 const SLOTS_MIN: usize = 64;
-/// A send counts as late if it happens more than this long after it became possible. Late sends mean that the client is too slow.
+/// A send counts as late if loadgen delays it by more than this. Late sends mean that the client is too slow.
 const LATE_THRESHOLD: u64 = MILLI;
-/// The maximum number of connections that an open loop writes to in one turn. Each costs a system call, and a longer turn would
-/// delay sends. At a high rate each connection gets several operations, and the next turn uses the next connections.
+/// The maximum number of connections that an open loop writes to in one turn. Each write costs a system call, and a longer turn
+/// would delay sends. At a high rate each connection gets several operations, and the next turn uses the next connections.
 const CONNS_PER_TURN: usize = 64;
 const HEARTBEAT_INTERVAL: u64 = 8 * SECOND;
 const BACKOFF_MAX: u64 = 100 * MILLI;
 /// The delay before a rejected operation is retried.
 const RETRY_PAUSE: u64 = 10 * MILLI;
-/// How long a run that is stopped waits for outstanding operations.
+/// How long an interrupted run waits for outstanding operations.
 const STOP_TIMEOUT: u64 = SECOND;
 
 pub struct EngineSettings {
     pub servers: Vec<SocketAddr>,
     pub tls: Option<TlsConfig>,
-    /// The number of connections of this thread. They are numbered from `first_conn`, and the number selects the initial server.
+    /// The number of connections of this thread. The connections are numbered from `first_conn`. A connection's number selects
+    /// its initial server.
     pub conns: usize,
     pub first_conn: usize,
     pub depth: usize,
     pub timeout: u64,
     /// Setting this flag ends the run early.
-    pub stop: Arc<AtomicBool>,
+    pub stop_flag: Arc<AtomicBool>,
 }
 
 /// An error, with the server that caused it.
@@ -70,8 +71,8 @@ pub struct Engine<D> {
     unblocked_at: u64,
     /// The rejected operations, as (retry time, link index, link generation, slot).
     retry_queue: VecDeque<(u64, usize, u32, u32)>,
-    next_scan: u64,
-    next_reconnect: u64,
+    next_scan_at: u64,
+    next_reconnect_at: u64,
     ready_events: Vec<ReadyEvent>,
     completions: Vec<Completion>,
     last_error: Option<ServerError>,
@@ -88,8 +89,9 @@ impl<D: Driver> Engine<D> {
         spec: &Arc<RequestSpec>,
         recorder: Recorder,
     ) -> io::Result<Self> {
-        let slots = settings.depth.max(SLOTS_MIN);
-        let new_link = |id: usize| Link::new(id as u32, D::new(spec, slots), id % settings.servers.len(), slots);
+        let slot_count = settings.depth.max(SLOTS_MIN);
+        let new_link =
+            |id: usize| Link::new(id as u32, D::new(spec, slot_count), id % settings.servers.len(), slot_count);
         let links = (settings.first_conn..settings.first_conn + settings.conns).map(new_link).collect();
         Ok(Engine {
             clock,
@@ -102,8 +104,8 @@ impl<D: Driver> Engine<D> {
             outstanding_ops: 0,
             unblocked_at: 0,
             retry_queue: VecDeque::new(),
-            next_scan: 0,
-            next_reconnect: 0,
+            next_scan_at: 0,
+            next_reconnect_at: 0,
             ready_events: Vec::new(),
             completions: Vec::new(),
             last_error: None,
@@ -122,7 +124,7 @@ impl<D: Driver> Engine<D> {
             if self.links.iter().all(|link| link.state == State::Ready) {
                 return Ok(());
             }
-            if self.has_protocol_mismatch || now >= deadline || self.settings.stop.load(Ordering::Relaxed) {
+            if self.has_protocol_mismatch || now >= deadline || self.settings.stop_flag.load(Ordering::Relaxed) {
                 return Err(self.last_error.take().unwrap_or_else(|| self.unresponsive_error()));
             }
             if let Err(error) = self.turn(deadline) {
@@ -132,7 +134,7 @@ impl<D: Driver> Engine<D> {
     }
 
     fn unresponsive_error(&self) -> ServerError {
-        let link = self.links.iter().find(|link| link.state != State::Ready).expect("one is not ready");
+        let link = self.links.iter().find(|link| link.state != State::Ready).expect("a link is not ready");
         let reason = "the server accepts connections but does not respond".into();
         ServerError { server: self.settings.servers[link.server], reason }
     }
@@ -151,7 +153,7 @@ impl<D: Driver> Engine<D> {
         loop {
             let now = self.clock.now();
             self.run_timers(now);
-            if !is_exhausted && self.settings.stop.load(Ordering::Relaxed) {
+            if !is_exhausted && self.settings.stop_flag.load(Ordering::Relaxed) {
                 is_exhausted = true;
                 give_up_at = give_up_at.min(now + STOP_TIMEOUT);
             }
@@ -201,9 +203,12 @@ impl<D: Driver> Engine<D> {
     }
 
     fn wait(&mut self, deadline: u64) -> io::Result<()> {
-        let next_resend = self.retry_queue.front().map_or(u64::MAX, |(time, ..)| *time);
-        let deadline =
-            deadline.min(self.next_scan).min(self.next_reconnect).min(self.recorder.next_tick()).min(next_resend);
+        let next_resend_at = self.retry_queue.front().map_or(u64::MAX, |(time, ..)| *time);
+        let deadline = deadline
+            .min(self.next_scan_at)
+            .min(self.next_reconnect_at)
+            .min(self.recorder.next_tick())
+            .min(next_resend_at);
         let timeout = deadline.saturating_sub(self.clock.now());
         self.poll.wait(Some(timeout), &mut self.ready_events)
     }
@@ -248,21 +253,22 @@ impl<D: Driver> Engine<D> {
     /// Queues an operation on a link. In an open loop, `due_at` is the time at which it should have been sent.
     fn send(&mut self, index: usize, op: Op, intended_at: u64, now: u64, due_at: Option<u64>) {
         let link = &mut self.links[index];
-        let socket = link.socket.as_mut().expect("a ready link has a pipe");
+        let socket = link.socket.as_mut().expect("a ready link has a socket");
         let tag = link.free_slots.pop().expect("the link has a free slot");
         link.slots[tag as usize] = Slot { op, intended_at, sent_at: now, last_sent_at: now, is_busy: true };
         if link.in_flight == 0 {
             link.oldest_sent_at = now;
         }
         link.in_flight += 1;
-        link.last_send = now;
+        link.last_send_at = now;
         self.outstanding_ops += 1;
         link.driver.encode(&op, tag, &mut socket.out);
         if !link.is_dirty {
             link.is_dirty = true;
             self.dirty_links.push(index);
         }
-        // If all slots were busy when the operation became due, the delay is the server's fault. Otherwise it is the client's.
+        // If all slots were busy when the operation became due, the delay is the server's fault. Otherwise the client is at
+        // fault.
         let was_queued = due_at.is_some_and(|due_at| self.unblocked_at > due_at);
         let is_late = due_at.is_some_and(|due_at| now.saturating_sub(due_at.max(self.unblocked_at)) > LATE_THRESHOLD);
         self.recorder.on_send(intended_at, was_queued, is_late);
@@ -304,7 +310,7 @@ impl<D: Driver> Engine<D> {
     fn start_handshake(&mut self, index: usize) {
         let now = self.clock.now();
         let link = &mut self.links[index];
-        let socket = link.socket.as_mut().expect("a connecting link has a pipe");
+        let socket = link.socket.as_mut().expect("a connecting link has a socket");
         if let Err(error) = socket.check_connected() {
             return self.fail_link(index, now, CODE_CONNECTION_LOST, error.to_string());
         }
@@ -315,13 +321,13 @@ impl<D: Driver> Engine<D> {
         self.check_ready(index);
     }
 
-    /// Marks the link as ready once its driver is. Some protocols are ready without a handshake response.
+    /// Marks the link as ready once its driver is ready. Some protocols are ready without a handshake response.
     fn check_ready(&mut self, index: usize) {
         let link = &mut self.links[index];
         if matches!(link.state, State::Handshaking { .. }) && link.driver.is_ready() {
             link.state = State::Ready;
             link.backoff = 0;
-            link.last_send = self.clock.now();
+            link.last_send_at = self.clock.now();
             self.mark_idle(index);
         }
     }
@@ -349,7 +355,7 @@ impl<D: Driver> Engine<D> {
         }
         let (input, out) = socket.buffers();
         match link.driver.decode(input, out, &mut self.completions) {
-            Ok(consumed) => socket.consume(consumed),
+            Ok(consumed_bytes) => socket.consume(consumed_bytes),
             Err(error) => {
                 self.has_protocol_mismatch |= link.is_first_handshake();
                 self.completions.clear();
@@ -436,7 +442,7 @@ impl<D: Driver> Engine<D> {
         link.state = State::Down { retry_at: now + link.backoff };
         link.backoff = (link.backoff * 2).clamp(MILLI, BACKOFF_MAX);
         link.server = (link.server + 1) % self.settings.servers.len();
-        self.next_reconnect = self.next_reconnect.min(now);
+        self.next_reconnect_at = self.next_reconnect_at.min(now);
     }
 
     fn run_timers(&mut self, now: u64) {
@@ -448,17 +454,17 @@ impl<D: Driver> Engine<D> {
             }
             self.recorder.tick(now);
         }
-        if now >= self.next_reconnect {
+        if now >= self.next_reconnect_at {
             self.reconnect(now);
         }
         self.resend_rejected(now);
-        if now >= self.next_scan {
-            self.next_scan = now + (self.settings.timeout / 50).clamp(MILLI, 50 * MILLI);
+        if now >= self.next_scan_at {
+            self.next_scan_at = now + (self.settings.timeout / 50).clamp(MILLI, 50 * MILLI);
             self.check_timeouts(now);
         }
     }
 
-    /// Resends the rejected operations that are due, each on its original connection if that still exists.
+    /// Resends the rejected operations that are due, each on its original connection if that connection is still open.
     fn resend_rejected(&mut self, now: u64) {
         while let Some(&(due_at, index, generation, tag)) = self.retry_queue.front()
             && due_at <= now
@@ -471,19 +477,19 @@ impl<D: Driver> Engine<D> {
             }
             let Some(socket) = link.socket.as_mut() else { continue };
             slot.last_sent_at = now;
-            link.last_send = now;
+            link.last_send_at = now;
             link.driver.encode(&slot.op, tag, &mut socket.out);
             self.flush(index, now);
         }
     }
 
     fn reconnect(&mut self, now: u64) {
-        self.next_reconnect = u64::MAX;
+        self.next_reconnect_at = u64::MAX;
         for index in 0..self.links.len() {
             let link = &mut self.links[index];
             let State::Down { retry_at } = link.state else { continue };
             if retry_at > now {
-                self.next_reconnect = self.next_reconnect.min(retry_at);
+                self.next_reconnect_at = self.next_reconnect_at.min(retry_at);
                 continue;
             }
             link.generation = link.generation.wrapping_add(1);
@@ -515,8 +521,9 @@ impl<D: Driver> Engine<D> {
             };
             if is_overdue {
                 self.fail_link(index, now, CODE_TIMEOUT, format!("no response within {} ms", timeout / MILLI));
-            } else if link.state == State::Ready && link.in_flight == 0 && now - link.last_send > HEARTBEAT_INTERVAL {
-                link.last_send = now;
+            } else if link.state == State::Ready && link.in_flight == 0 && now - link.last_send_at > HEARTBEAT_INTERVAL
+            {
+                link.last_send_at = now;
                 if let Some(socket) = link.socket.as_mut() {
                     link.driver.heartbeat(&mut socket.out);
                 }

@@ -1,4 +1,5 @@
-//! Fault injection. At a given time in the window, it kills, pauses or restarts servers, or runs a user-supplied command.
+//! Injects faults. At a given time in the measurement window, loadgen kills, pauses or restarts servers, or runs a user-supplied
+//! command.
 
 use std::process::{Command, Stdio};
 use std::thread;
@@ -127,12 +128,13 @@ fn restart_node(plan: &Plan, node: &Node) -> Result<()> {
 /// milliseconds.
 fn measure_catch_up(plan: &Plan, node: &Node) -> Result<f64> {
     let command = plan.restart_cmd.clone().context("--restart-cmd is missing")?;
-    let other = plan.nodes.iter().find(|other| other.id != node.id).context("the cluster has only one server")?;
+    let other_node =
+        plan.nodes.iter().find(|other_node| other_node.id != node.id).context("the cluster has only one server")?;
     let start = Instant::now();
     // The current time is a stamp that no earlier run can have written.
     let stamp = SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |now| now.as_nanos() as u64);
     let marker = Op { kind: OpKind::Write, key: plan.keys, stamp };
-    let other_plan = probe::single_server_plan(plan, other.address);
+    let other_plan = probe::single_server_plan(plan, other_node.address);
     probe::run_op(&other_plan, Op { kind: OpKind::Create, ..marker });
     probe::run_op(&other_plan, marker)
         .context("cannot write the key that is used to check whether a node has caught up")?;

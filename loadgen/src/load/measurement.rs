@@ -43,7 +43,7 @@ pub struct Measurement {
     pub watcher_stats: Option<WatcherStats>,
     pub ceiling: Option<Ceiling>,
     /// The history files, one per thread.
-    pub history: Vec<PathBuf>,
+    pub history_files: Vec<PathBuf>,
     /// The most recent connection error.
     pub last_error: Option<String>,
     /// The reasons why the result is incomplete, if any.

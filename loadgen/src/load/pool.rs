@@ -16,7 +16,7 @@ use crate::wire::poll::{Poll, ReadyEvent};
 use crate::wire::security::SecurityConfig;
 use crate::wire::socket::{BufferedSocket, FillResult};
 
-/// The maximum number of concurrent handshakes. It keeps a server's short accept backlog from overflowing.
+/// The maximum number of concurrent handshakes. The limit keeps a server's short accept backlog from overflowing.
 const HANDSHAKES_MAX: usize = 48;
 const BUFFER_BYTES: usize = 2 << 10;
 const HEARTBEAT_SCAN_INTERVAL: u64 = 100 * MILLI;
@@ -31,32 +31,32 @@ pub enum Request<'a> {
     /// Creates a key. An ephemeral key requires a prior `OpenSession`.
     Create {
         key: &'a str,
-        ephemeral: bool,
+        is_ephemeral: bool,
     },
     Put(&'a str),
     Delete(&'a str),
     /// Creates an ephemeral key. Fails with `LOCK_HELD` if the key exists.
     Acquire(&'a str),
-    /// Reports every change of this key, or the next one if `ONE_SHOT`.
+    /// Reports every change of this key, or only the next change if `ClientProtocol::HAS_ONE_SHOT_WATCHES` is true.
     Watch(&'a str),
     /// Reports the next change of this key, once.
     WatchOnce(&'a str),
-    /// Reports changes below this key, or only the next change if `once` is set.
+    /// Reports changes below this key, or only the next change if `is_one_shot` is set.
     WatchPrefix {
         key: &'a str,
-        once: bool,
+        is_one_shot: bool,
     },
-    /// Reads a key at `revision`, where 0 means the latest. With `stale`, the contacted server reads its local state.
+    /// Reads a key at `revision`, where 0 means the latest. With `is_stale`, the contacted server reads its local state.
     Get {
         key: &'a str,
         revision: u64,
-        stale: bool,
+        is_stale: bool,
     },
     /// Lists the keys below `prefix`. ZooKeeper and Consul return all names, and the other protocols at most `limit` records.
     List {
         prefix: &'a str,
         limit: u32,
-        stale: bool,
+        is_stale: bool,
     },
     /// Several operations in one request.
     Multi(&'a [MultiOp<'a>]),
@@ -67,7 +67,7 @@ pub enum Request<'a> {
         revision: u64,
         is_put: bool,
     },
-    /// Counts the keys below this one.
+    /// Counts the keys below the given key.
     Count(&'a str),
     /// Requests that only etcd has.
     Etcd(etcd::requests::EtcdRequest<'a>),
@@ -134,7 +134,7 @@ impl ClientSettings {
 /// throughput.
 pub trait ClientProtocol {
     /// Whether a watch must be set again after it has fired.
-    const ONE_SHOT: bool;
+    const HAS_ONE_SHOT_WATCHES: bool;
     /// Whether the server reports each change separately. If not, one notification may cover several changes.
     const REPORTS_EVERY_CHANGE: bool;
 
@@ -166,7 +166,7 @@ struct Client<T> {
     state: State,
     server: SocketAddr,
     wants_write: bool,
-    last_send: u64,
+    last_send_at: u64,
 }
 
 /// An event with its client and its arrival time.
@@ -184,7 +184,7 @@ pub struct ClientPool<T> {
     clients: Vec<Client<T>>,
     dial_queue: VecDeque<usize>,
     handshake_count: usize,
-    next_scan: u64,
+    next_scan_at: u64,
     ready_events: Vec<ReadyEvent>,
     events: Vec<Event>,
     last_error: Option<String>,
@@ -199,7 +199,7 @@ impl<T: ClientProtocol> ClientPool<T> {
             clients: Vec::new(),
             dial_queue: VecDeque::new(),
             handshake_count: 0,
-            next_scan: 0,
+            next_scan_at: 0,
             ready_events: Vec::new(),
             events: Vec::new(),
             last_error: None,
@@ -215,7 +215,7 @@ impl<T: ClientProtocol> ClientPool<T> {
             state: State::Waiting,
             server,
             wants_write: false,
-            last_send: 0,
+            last_send_at: 0,
         });
         self.dial_queue.push_back(index);
         index
@@ -254,8 +254,8 @@ impl<T: ClientProtocol> ClientPool<T> {
     }
 
     /// The time of the client's last send.
-    pub fn last_send(&self, index: usize) -> u64 {
-        self.clients[index].last_send
+    pub fn last_send_at(&self, index: usize) -> u64 {
+        self.clients[index].last_send_at
     }
 
     pub fn take_error(&mut self) -> String {
@@ -271,16 +271,16 @@ impl<T: ClientProtocol> ClientPool<T> {
         }
     }
 
-    /// Waits for events, at most until `deadline`, and appends them.
+    /// Waits for events, at most until `deadline`, and appends them to `events`.
     pub fn turn(&mut self, deadline: u64, events: &mut Vec<ClientEvent>) -> io::Result<()> {
         let now = self.clock.now();
         self.dial(events);
-        if now >= self.next_scan {
-            self.next_scan = now + HEARTBEAT_SCAN_INTERVAL;
+        if now >= self.next_scan_at {
+            self.next_scan_at = now + HEARTBEAT_SCAN_INTERVAL;
             self.send_heartbeats(now);
         }
-        let wait = deadline.min(self.next_scan).saturating_sub(self.clock.now());
-        self.poll.wait(Some(wait), &mut self.ready_events)?;
+        let timeout = deadline.min(self.next_scan_at).saturating_sub(self.clock.now());
+        self.poll.wait(Some(timeout), &mut self.ready_events)?;
         let mut ready_events = std::mem::take(&mut self.ready_events);
         for event in ready_events.drain(..) {
             self.on_ready(event, events);
@@ -311,11 +311,11 @@ impl<T: ClientProtocol> ClientPool<T> {
         for index in 0..self.clients.len() {
             let client = &mut self.clients[index];
             if client.state == State::Ready
-                && now.saturating_sub(client.last_send) + HEARTBEAT_SCAN_INTERVAL > interval.min(8 * SECOND)
+                && now.saturating_sub(client.last_send_at) + HEARTBEAT_SCAN_INTERVAL > interval.min(8 * SECOND)
                 && let Some(socket) = &mut client.socket
             {
                 client.protocol.heartbeat(&mut socket.out);
-                client.last_send = now;
+                client.last_send_at = now;
                 self.flush(index);
             }
         }
@@ -324,7 +324,7 @@ impl<T: ClientProtocol> ClientPool<T> {
     fn flush(&mut self, index: usize) {
         let client = &mut self.clients[index];
         let Some(socket) = &mut client.socket else { return };
-        client.last_send = self.clock.now();
+        client.last_send_at = self.clock.now();
         // Ignore a write error, because the next read detects the broken socket.
         let is_flushed = socket.flush().unwrap_or(true);
         if is_flushed == client.wants_write {
@@ -370,7 +370,7 @@ impl<T: ClientProtocol> ClientPool<T> {
         let Some(socket) = &mut client.socket else { return };
         let (input, out) = socket.buffers();
         match client.protocol.decode(input, out, &mut self.events) {
-            Ok(consumed) => socket.consume(consumed),
+            Ok(consumed_bytes) => socket.consume(consumed_bytes),
             Err(error) => {
                 self.events.clear();
                 return self.on_disconnect(index, error.0, events);

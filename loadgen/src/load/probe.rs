@@ -54,7 +54,7 @@ fn run_op_with<D: Driver>(plan: &Plan, op: Op) -> Option<u64> {
         first_conn: 0,
         depth: 1,
         timeout: TIMEOUT,
-        stop: Arc::default(),
+        stop_flag: Arc::default(),
     };
     let recorder = Recorder::new(false, channel().0, Arc::default(), None);
     let mut engine = Engine::<D>::new(clock, settings, &plan.request_spec(true), recorder).ok()?;

@@ -1,4 +1,4 @@
-//! Displays the progress of a run. On a terminal it updates one line every second, and otherwise it prints a line every ten
+//! Displays the progress of a run. On a terminal, one line is updated every second. Otherwise a new line is printed every ten
 //! seconds. `--json` and the result files report the same data at the end.
 
 use std::io::{self, IsTerminal, Write};
@@ -54,16 +54,16 @@ impl RunObserver for Progress {
 }
 
 fn format_line(plan: &Plan, elapsed_secs: u64, stats: &Stats, secs: u64, errors: u64) -> String {
-    let combined = stats.combined();
-    let (second, total, label) = match elapsed_secs.checked_sub(plan.warmup + 1) {
+    let combined_stats = stats.combined();
+    let (second, total_secs, label) = match elapsed_secs.checked_sub(plan.warmup + 1) {
         Some(_) => (elapsed_secs - plan.warmup, plan.secs, ""),
         None => (elapsed_secs, plan.warmup, " warm-up"),
     };
     format!(
-        "{second:>4} s of {total}{label}  {:>10} ops/s  p50 {:>8.0} us  p99 {:>8.0} us  {errors} errors",
-        combined.successes / secs,
-        combined.latency.value_at_quantile(0.5) as f64 / 1e3,
-        combined.latency.value_at_quantile(0.99) as f64 / 1e3,
+        "{second:>4} s of {total_secs}{label}  {:>10} ops/s  p50 {:>8.0} us  p99 {:>8.0} us  {errors} errors",
+        combined_stats.successes / secs,
+        combined_stats.latency.value_at_quantile(0.5) as f64 / 1e3,
+        combined_stats.latency.value_at_quantile(0.99) as f64 / 1e3,
     )
 }
 

@@ -31,8 +31,8 @@ pub fn pack(histogram: &Histogram<u64>) -> Vec<u8> {
 
 /// Adds the samples that `pack` has serialized to `histogram`.
 pub fn unpack_into(mut bytes: &[u8], histogram: &mut Histogram<u64>) {
-    if let Ok(unpacked) = Deserializer::new().deserialize::<u64, _>(&mut bytes) {
-        histogram.add(unpacked).expect("same bounds");
+    if let Ok(samples) = Deserializer::new().deserialize::<u64, _>(&mut bytes) {
+        histogram.add(samples).expect("same bounds");
     }
 }
 
@@ -76,7 +76,7 @@ impl OpStats {
 pub struct Stats {
     pub read: OpStats,
     pub write: OpStats,
-    /// Open-loop operations sent more than 1 ms after they were due and a slot was free. They indicate a slow client.
+    /// Open-loop operations that were sent more than 1 ms late although a slot was free. They indicate a slow client.
     pub late_sends: u64,
     /// Open-loop operations that had to wait for a free slot. They indicate a slow server.
     pub queued_sends: u64,
@@ -91,7 +91,7 @@ pub struct Stats {
     pub rejections: u64,
     pub bytes_in: u64,
     pub bytes_out: u64,
-    /// The number of errors per code. A code is either the protocol's or one of the `CODE_*` constants below.
+    /// The number of errors per code. A code is either a protocol error code or one of the `CODE_*` constants below.
     pub error_codes: BTreeMap<i32, u64>,
 }
 
@@ -168,7 +168,7 @@ mod hex_histogram {
 /// Tracks write gaps, the intervals in which no thread had a write acknowledged.
 #[derive(Debug, Default)]
 pub struct GapTracker {
-    last_write: AtomicU64,
+    last_write_at: AtomicU64,
     longest_gap: AtomicU64,
     /// The start time of the longest gap.
     longest_gap_start: AtomicU64,
@@ -193,18 +193,18 @@ impl GapTracker {
     /// Ends the current gap and starts the next. Called when a write is acknowledged, and when the measurement window begins and
     /// ends.
     pub fn on_write(&self, now: u64) {
-        // Threads may report out of order. `fetch_max` keeps `last_write` monotonic, so exactly one thread sees each gap.
-        let previous = self.last_write.fetch_max(now, Ordering::Relaxed);
-        if previous == 0 || now <= previous {
+        // Threads may report out of order. `fetch_max` keeps `last_write_at` monotonic, so exactly one thread sees each gap.
+        let previous_write_at = self.last_write_at.fetch_max(now, Ordering::Relaxed);
+        if previous_write_at == 0 || now <= previous_write_at {
             return;
         }
         if let Some(gaps) = &self.gaps
-            && now - previous > GapTracker::RECORDED_GAP_MIN
+            && now - previous_write_at > GapTracker::RECORDED_GAP_MIN
         {
-            gaps.lock().expect("not poisoned").push((previous, now));
+            gaps.lock().expect("not poisoned").push((previous_write_at, now));
         }
-        if self.longest_gap.fetch_max(now - previous, Ordering::Relaxed) < now - previous {
-            self.longest_gap_start.store(previous, Ordering::Relaxed);
+        if self.longest_gap.fetch_max(now - previous_write_at, Ordering::Relaxed) < now - previous_write_at {
+            self.longest_gap_start.store(previous_write_at, Ordering::Relaxed);
         }
     }
 
@@ -223,11 +223,11 @@ mod tests {
 
     #[test]
     fn tracks_the_longest_gap_and_its_start() {
-        let gap = GapTracker::default();
+        let tracker = GapTracker::default();
         for now in [100, 130, 900, 950] {
-            gap.on_write(now);
+            tracker.on_write(now);
         }
-        assert_eq!((gap.longest_gap(), gap.longest_gap_start()), (770, 130));
+        assert_eq!((tracker.longest_gap(), tracker.longest_gap_start()), (770, 130));
     }
 
     #[test]
@@ -238,11 +238,14 @@ mod tests {
         stats.write.successes = 4999;
         stats.read.errors = 1;
         stats.error_codes.insert(-4, 1);
-        let decoded: Stats = serde_json::from_str(&serde_json::to_string(&stats).expect("JSON")).expect("JSON");
-        assert_eq!((decoded.write.latency.clone(), decoded.read.service_time.len()), (stats.write.latency.clone(), 1));
-        assert_eq!((decoded.successes(), decoded.errors(), decoded.sends), (4999, 1, 9));
-        assert_eq!((decoded.rejections, decoded.bytes_out), (5, 77));
-        assert_eq!(decoded.error_codes, stats.error_codes);
+        let decoded_stats: Stats = serde_json::from_str(&serde_json::to_string(&stats).expect("JSON")).expect("JSON");
+        assert_eq!(
+            (decoded_stats.write.latency.clone(), decoded_stats.read.service_time.len()),
+            (stats.write.latency.clone(), 1)
+        );
+        assert_eq!((decoded_stats.successes(), decoded_stats.errors(), decoded_stats.sends), (4999, 1, 9));
+        assert_eq!((decoded_stats.rejections, decoded_stats.bytes_out), (5, 77));
+        assert_eq!(decoded_stats.error_codes, stats.error_codes);
     }
 
     #[test]

@@ -1,6 +1,6 @@
-//! Records the measurements of one thread. An operation belongs to the measurement window if its intended start time does. A
-//! success counts towards the throughput of the second in which it finished. An operation that never finishes counts as a
-//! failure, with its age as its latency.
+//! Records the measurements of one thread. An operation belongs to the measurement window if its intended start time lies within
+//! the window. A success counts towards the throughput of the second in which it finished. An operation that never finishes
+//! counts as a failure, with its age as its latency.
 
 use std::sync::Arc;
 use std::sync::mpsc::Sender;
@@ -15,7 +15,7 @@ use crate::wire::{FinishedOp, Op, OpKind, Verdict};
 /// One thread's measurements for one second.
 #[derive(Serialize, Deserialize)]
 pub struct SecondReport {
-    /// The start time of this second. During the warm-up, it precedes the window.
+    /// The start time of this second. Seconds of the warm-up start before the measurement window.
     pub start: u64,
     pub stats: Box<Stats>,
 }
@@ -31,8 +31,8 @@ pub struct Recorder {
     stats: Box<Stats>,
     window: (u64, u64),
     next_tick: u64,
-    tick_start: u64,
-    ticks: Sender<SecondReport>,
+    second_start: u64,
+    reports: Sender<SecondReport>,
     gap_tracker: Arc<GapTracker>,
     /// In an open loop, the service time (from the actual send) is recorded in addition to the latency (from the intended start).
     is_open_loop: bool,
@@ -46,7 +46,7 @@ pub struct Recorder {
 impl Recorder {
     pub fn new(
         is_open_loop: bool,
-        ticks: Sender<SecondReport>,
+        reports: Sender<SecondReport>,
         gap_tracker: Arc<GapTracker>,
         history_writer: Option<HistoryWriter>,
     ) -> Recorder {
@@ -54,8 +54,8 @@ impl Recorder {
             stats: Box::default(),
             window: (u64::MAX, u64::MAX),
             next_tick: u64::MAX,
-            tick_start: 0,
-            ticks,
+            second_start: 0,
+            reports,
             gap_tracker,
             is_open_loop,
             history_writer,
@@ -67,7 +67,7 @@ impl Recorder {
     /// Starts recording, with one tick per second from `origin`. The window must start a whole number of seconds after `origin`.
     pub fn begin(&mut self, origin: u64, window: (u64, u64)) {
         self.window = window;
-        self.tick_start = origin;
+        self.second_start = origin;
         self.next_tick = origin + SECOND;
         *self.stats = Stats::default();
     }
@@ -109,7 +109,8 @@ impl Recorder {
         }
         match finished_op.verdict {
             Verdict::Ok => {
-                // Count successes during the warm-up too. Its rate is displayed, although its latencies are not recorded.
+                // Count successes during the warm-up too. The progress line shows the warm-up's rate, although its latencies are
+                // not recorded.
                 op_stats.successes += 1;
                 if began_in_window && matches!(finished_op.op.kind, OpKind::Rmw | OpKind::CompareAndSwap) {
                     self.stats.retries += finished_op.stamp;
@@ -153,7 +154,7 @@ impl Recorder {
 
     pub fn tick(&mut self, now: u64) {
         self.flush();
-        self.tick_start = self.next_tick;
+        self.second_start = self.next_tick;
         while self.next_tick <= now {
             self.next_tick += SECOND;
         }
@@ -163,7 +164,7 @@ impl Recorder {
     pub fn flush(&mut self) {
         let stats = std::mem::take(&mut self.stats);
         // Ignore a send error, because the main thread drops the receiver only when the whole run has failed.
-        let _ = self.ticks.send(SecondReport { start: self.tick_start, stats });
+        let _ = self.reports.send(SecondReport { start: self.second_start, stats });
     }
 
     pub fn end(&mut self) {

@@ -19,7 +19,7 @@ use crate::load::observer::RunObserver;
 use crate::load::probe;
 use crate::load::record::GapTracker;
 use crate::load::recorder::SecondReport;
-use crate::load::shared::{Shared, stop_flag};
+use crate::load::shared::{SharedState, stop_flag};
 use crate::load::subprocess::ProcessPool;
 use crate::load::watchers::WatcherPool;
 use crate::load::worker::{RunContext, SETUP_STEPS, history_part_path, spawn_workers};
@@ -43,26 +43,26 @@ pub fn choose_servers(mut plan: Plan) -> Result<Plan> {
     Ok(plan)
 }
 
-/// Runs the plan. If `history` is given, each thread records its history in a file derived from that path.
-pub fn run(plan: &Plan, history: Option<&Path>, observer: &mut dyn RunObserver) -> Result<Measurement, RunError> {
+/// Runs the plan. If `history_path` is given, each thread records its history in a file whose name is derived from that path.
+pub fn run(plan: &Plan, history_path: Option<&Path>, observer: &mut dyn RunObserver) -> Result<Measurement, RunError> {
     if plan.target == Protocol::Dns && plan.preload {
         probe::register_instances(plan)?;
-        return run(&Plan { preload: false, ..plan.clone() }, history, observer);
+        return run(&Plan { preload: false, ..plan.clone() }, history_path, observer);
     }
     let clock = Clock::start();
     let gap_tracker = Arc::new(if plan.fault.is_some() { GapTracker::recording() } else { GapTracker::default() });
-    let (tick_tx, ticks) = channel();
-    let processes = (plan.procs > 1).then(|| ProcessPool::spawn(plan, history, clock));
+    let (report_sender, reports) = channel();
+    let processes = (plan.procs > 1).then(|| ProcessPool::spawn(plan, history_path, clock));
     let processes = processes.transpose().map_err(RunError::local)?;
-    let shared = Shared::new(1 + if processes.is_some() { plan.procs } else { plan.threads }, stop_flag());
-    let context = RunContext { plan, history, clock, gap_tracker: &gap_tracker, shared: &shared };
+    let shared = SharedState::new(1 + if processes.is_some() { plan.procs } else { plan.threads }, stop_flag());
+    let context = RunContext { plan, history_path, clock, gap_tracker: &gap_tracker, shared: &shared };
     let measurement = thread::scope(|scope| {
         match &processes {
-            Some(processes) => processes.spawn_proxies(scope, &shared, &tick_tx),
-            None => spawn_workers(scope, context, 0..plan.threads, &tick_tx),
+            Some(processes) => processes.spawn_proxies(scope, &shared, &report_sender),
+            None => spawn_workers(scope, context, 0..plan.threads, &report_sender),
         }
-        drop(tick_tx);
-        let measurement = coordinate(context, &ticks, processes.as_ref(), observer);
+        drop(report_sender);
+        let measurement = coordinate(context, &reports, processes.as_ref(), observer);
         if let (None, Some(processes)) = (&measurement, &processes) {
             processes.kill_all();
         }
@@ -74,8 +74,8 @@ pub fn run(plan: &Plan, history: Option<&Path>, observer: &mut dyn RunObserver) 
 
 /// Coordinates the run from the main thread. Returns `None` on failure, with the error in `shared.error`.
 fn coordinate(
-    RunContext { plan, history, clock, gap_tracker, shared }: RunContext<'_>,
-    ticks: &Receiver<SecondReport>,
+    RunContext { plan, history_path, clock, gap_tracker, shared }: RunContext<'_>,
+    reports: &Receiver<SecondReport>,
     processes: Option<&ProcessPool>,
     observer: &mut dyn RunObserver,
 ) -> Option<Measurement> {
@@ -101,15 +101,15 @@ fn coordinate(
     }
 
     let mut aggregator = Aggregator::new(plan, origin);
-    let is_stopped = || shared.stop.load(Ordering::Relaxed);
+    let is_stopped = || shared.stop_flag.load(Ordering::Relaxed);
     for second in 1..=plan.warmup {
         sleep(clock, origin + second * SECOND, &is_stopped);
-        aggregator.drain(ticks, observer);
+        aggregator.drain(reports, observer);
     }
     sleep(clock, start, &is_stopped);
-    let before: Vec<Option<Usage>> = plan.pids.iter().map(|&pid| procfs::usage(pid)).collect();
-    let client_cpu = || procfs::process_cpu_us() + processes.map_or(0, ProcessPool::cpu_us);
-    let client_cpu_before = client_cpu();
+    let usage_before: Vec<Option<Usage>> = plan.pids.iter().map(|&pid| procfs::usage(pid)).collect();
+    let total_client_cpu_us = || procfs::process_cpu_us() + processes.map_or(0, ProcessPool::cpu_us);
+    let client_cpu_before = total_client_cpu_us();
     let machine_before = MachineStats::now(plan.disk.as_deref());
     let fault = plan.fault.clone().map(|fault| {
         let plan = plan.clone();
@@ -119,14 +119,14 @@ fn coordinate(
         })
     });
     let (mut server_series, mut machine_series, mut previous_machine_stats) = (Vec::new(), Vec::new(), machine_before);
-    let mut last_usage = before.clone();
+    let mut latest_usage = usage_before.clone();
     for second in 1..=plan.secs {
         sleep(clock, start + second * SECOND, &is_stopped);
-        for (usage, &pid) in last_usage.iter_mut().zip(&plan.pids) {
+        for (usage, &pid) in latest_usage.iter_mut().zip(&plan.pids) {
             // Keep the last sample of a server that has died.
             *usage = procfs::usage(pid).or(*usage);
         }
-        server_series.push(Usage::sum(last_usage.iter().flatten()));
+        server_series.push(Usage::sum(latest_usage.iter().flatten()));
         let machine_stats = MachineStats::now(plan.disk.as_deref());
         machine_series.push(machine_stats.since(&previous_machine_stats));
         previous_machine_stats = machine_stats;
@@ -134,10 +134,10 @@ fn coordinate(
             break;
         }
         if second < plan.secs {
-            aggregator.drain(ticks, observer);
+            aggregator.drain(reports, observer);
         }
     }
-    let client_cpu_us = client_cpu() - client_cpu_before;
+    let client_cpu_us = total_client_cpu_us() - client_cpu_before;
     let machine = MachineStats::now(plan.disk.as_deref()).since(&machine_before);
     let now = clock.now();
     if is_stopped() && now < end {
@@ -156,8 +156,8 @@ fn coordinate(
     let end = end.min(now);
     gap_tracker.on_write(end);
     // The channel closes once all threads have finished waiting for late responses.
-    while let Ok(tick) = ticks.recv() {
-        aggregator.add(tick, observer);
+    while let Ok(report) = reports.recv() {
+        aggregator.add(report, observer);
     }
     aggregator.finish(observer);
     let (longest_gap, gap_start) =
@@ -170,7 +170,7 @@ fn coordinate(
         shared.add_note(format!("a load thread failed: {error}"));
     }
     let notes = std::mem::take(&mut *shared.notes.lock().expect("not poisoned"));
-    let servers = plan.pids.iter().zip(before).zip(last_usage);
+    let servers = plan.pids.iter().zip(usage_before).zip(latest_usage);
     Some(Measurement {
         secs: (end - start) as f64 / 1e9,
         total: aggregator.total,
@@ -180,7 +180,7 @@ fn coordinate(
         max_gap: (plan.reads < 100.0).then_some(longest_gap),
         max_gap_start: gap_start.saturating_sub(start),
         write_gaps: processes.map_or_else(|| gap_tracker.recorded_gaps(), ProcessPool::gaps),
-        servers: servers.filter_map(|((&pid, before), after)| Some((pid, before?, after?))).collect(),
+        servers: servers.filter_map(|((&pid, usage_before), after)| Some((pid, usage_before?, after?))).collect(),
         server_series,
         client_cpu_us,
         machine,
@@ -189,7 +189,9 @@ fn coordinate(
             .map(|thread| thread.join().unwrap_or_else(|_| Err(anyhow!("the fault injection thread panicked")))),
         watcher_stats,
         ceiling: None,
-        history: (0..plan.total_threads()).filter_map(|thread| Some(history_part_path(history?, thread))).collect(),
+        history_files: (0..plan.total_threads())
+            .filter_map(|thread| Some(history_part_path(history_path?, thread)))
+            .collect(),
         last_error: shared.last_error.lock().expect("not poisoned").take(),
         notes,
     })
@@ -204,20 +206,25 @@ mod tests {
     #[test]
     fn an_error_of_a_load_thread_makes_the_result_partial() {
         let plan = crate::plan::tests::plan("--warmup 0 --secs 1").unwrap();
-        let shared = &Shared::new(2, Arc::default());
-        let (tick_tx, ticks) = channel();
+        let shared = &SharedState::new(2, Arc::default());
+        let (report_sender, reports) = channel();
         let measurement = thread::scope(|scope| {
             // This thread acts as a worker that completes the set-up, waits for the start, and then fails.
             scope.spawn(move || {
                 (0..=SETUP_STEPS).for_each(|_| assert!(shared.finish_step(Ok(()))));
                 shared.set_error(RunError::Local("epoll: bad file descriptor".into()));
-                drop(tick_tx);
+                drop(report_sender);
             });
-            let context =
-                RunContext { plan: &plan, history: None, clock: Clock::start(), gap_tracker: &Arc::default(), shared };
-            coordinate(context, &ticks, None, &mut NoopObserver)
+            let context = RunContext {
+                plan: &plan,
+                history_path: None,
+                clock: Clock::start(),
+                gap_tracker: &Arc::default(),
+                shared,
+            };
+            coordinate(context, &reports, None, &mut NoopObserver)
         });
         let problems = find_problems(&plan, &measurement.unwrap());
-        assert!(problems.partial.iter().any(|problem| problem.contains("bad file descriptor")), "{problems:?}");
+        assert!(problems.partial_reasons.iter().any(|problem| problem.contains("bad file descriptor")), "{problems:?}");
     }
 }

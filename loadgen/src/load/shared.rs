@@ -1,4 +1,4 @@
-//! Synchronises the threads of a run, and stops them on a signal.
+//! Synchronizes the threads of a run, and stops them on a signal.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Barrier, Mutex, OnceLock};
@@ -24,37 +24,38 @@ pub fn stop_flag() -> Arc<AtomicBool> {
 }
 
 /// State that the threads of a run share.
-pub struct Shared {
+pub struct SharedState {
     barrier: Barrier,
     has_failed: AtomicBool,
     error: Mutex<Option<RunError>>,
     /// The start time of the warm-up.
     pub origin: AtomicU64,
-    pub stop: Arc<AtomicBool>,
+    pub stop_flag: Arc<AtomicBool>,
     pub last_error: Mutex<Option<String>>,
     pub notes: Mutex<Vec<String>>,
 }
 
-impl Shared {
-    pub fn new(participants: usize, stop: Arc<AtomicBool>) -> Shared {
-        Shared {
+impl SharedState {
+    pub fn new(participants: usize, stop_flag: Arc<AtomicBool>) -> SharedState {
+        SharedState {
             barrier: Barrier::new(participants),
             has_failed: AtomicBool::new(false),
             error: Mutex::new(None),
             origin: AtomicU64::new(0),
-            stop,
+            stop_flag,
             last_error: Mutex::new(None),
             notes: Mutex::new(Vec::new()),
         }
     }
 
-    /// Waits until all participants have finished a step. Returns false if any of them failed, in which case all must stop.
+    /// Waits until all participants have finished a step. Returns false if any participant failed. All participants must then
+    /// stop.
     pub fn finish_step(&self, result: Result<(), RunError>) -> bool {
         self.finish_step_with(result, |_| Ok(()))
     }
 
     /// Like `finish_step`, but calls `on_all_arrived` once all participants have arrived. The callback can still fail the step. A
-    /// child process uses it to synchronize with its parent.
+    /// child process uses the callback to synchronize with its parent.
     pub fn finish_step_with(
         &self,
         result: Result<(), RunError>,
@@ -65,7 +66,7 @@ impl Shared {
         self.record_error(on_all_arrived(!self.has_failed.load(Ordering::SeqCst)));
         self.barrier.wait();
         let should_continue = !self.has_failed.load(Ordering::SeqCst);
-        self.barrier.wait(); // No participant may fail the next step until all have read the flag.
+        self.barrier.wait(); // No participant may fail the next step until all participants have read the flag.
         should_continue
     }
 

@@ -18,8 +18,8 @@ pub enum NextOp {
 }
 
 pub trait Source {
-    /// Whether the source is an open loop. The engine spreads an open loop's operations round-robin, and otherwise fills one
-    /// connection at a time.
+    /// Whether the source is an open loop. The engine spreads an open loop's operations round-robin over the connections. For
+    /// other sources, it fills one connection at a time.
     const IS_OPEN_LOOP: bool;
 
     fn next(&mut self, now: u64) -> NextOp;
@@ -38,15 +38,15 @@ pub struct OpGenerator {
     rng: Rng,
     picker: KeyPicker,
     read_ratio: f64,
-    stamps: StampGenerator,
+    stamp_generator: StampGenerator,
     write_kind: WriteKind,
     /// The number of keys that this generator has inserted.
     insert_count: u64,
     /// The index of this generator among all `shard_count` generators.
     shard: u64,
     shard_count: u64,
-    /// The number of this source's newest keys that may not exist yet.
-    in_flight: u64,
+    /// The maximum number of inserts in flight. That many of the newest keys may not exist yet.
+    pending_inserts_max: u64,
 }
 
 /// Generates stamps, the numbers that identify written values. The upper bits encode the thread, so stamps are unique within a
@@ -71,34 +71,40 @@ impl StampGenerator {
 }
 
 impl OpGenerator {
-    pub fn new(rng: Rng, picker: KeyPicker, read_percent: f64, stamps: StampGenerator) -> OpGenerator {
+    pub fn new(rng: Rng, picker: KeyPicker, read_percent: f64, stamp_generator: StampGenerator) -> OpGenerator {
         let read_ratio = read_percent / 100.0;
         OpGenerator {
             rng,
             picker,
             read_ratio,
-            stamps,
+            stamp_generator,
             write_kind: WriteKind::Update,
             insert_count: 0,
             shard: 0,
             shard_count: 1,
-            in_flight: 0,
+            pending_inserts_max: 0,
         }
     }
 
-    pub fn with_writes(self, write_kind: WriteKind, shard: u64, shard_count: u64, in_flight: u64) -> OpGenerator {
-        OpGenerator { write_kind, shard, shard_count, in_flight, ..self }
+    pub fn with_writes(
+        self,
+        write_kind: WriteKind,
+        shard: u64,
+        shard_count: u64,
+        pending_inserts_max: u64,
+    ) -> OpGenerator {
+        OpGenerator { write_kind, shard, shard_count, pending_inserts_max, ..self }
     }
 
-    /// Picks a key for an insert workload. Inserts use new keys after the preloaded ones. Reads count back from this generator's
-    /// newest completed insert.
+    /// Picks a key for an insert workload. Inserts use new keys that follow the preloaded keys. Reads count back from this
+    /// generator's newest completed insert.
     fn pick_inserted_key(&mut self, is_read: bool) -> u64 {
         if !is_read {
             self.insert_count += 1;
             return self.picker.key_count() + (self.insert_count - 1) * self.shard_count + self.shard;
         }
         let rank = self.picker.rank(&mut self.rng);
-        match self.insert_count.saturating_sub(self.in_flight).checked_sub(rank + 1) {
+        match self.insert_count.saturating_sub(self.pending_inserts_max).checked_sub(rank + 1) {
             Some(index) => self.picker.key_count() + index * self.shard_count + self.shard,
             None => self.picker.key_count() - 1 - rank % self.picker.key_count(),
         }
@@ -124,12 +130,12 @@ impl OpGenerator {
                 WriteKind::Rmw => OpKind::Rmw,
                 WriteKind::CompareAndSwap => OpKind::CompareAndSwap,
             };
-            Op { kind, key, stamp: self.stamps.next() }
+            Op { kind, key, stamp: self.stamp_generator.next() }
         }
     }
 }
 
-/// A closed-loop source. Each slot sends its next operation as soon as the previous one has completed.
+/// A closed-loop source. Each slot sends its next operation as soon as its previous operation has completed.
 pub struct ClosedLoop {
     pub generator: OpGenerator,
     pub until: u64,
@@ -146,7 +152,7 @@ impl Source for ClosedLoop {
     }
 }
 
-/// An open-loop source. Operations become due on schedule even if the server is slow, and none is skipped.
+/// An open-loop source. Operations become due on schedule even if the server is slow, and no operation is skipped.
 pub struct OpenLoop {
     generator: OpGenerator,
     pacing_rng: Rng,
@@ -237,9 +243,9 @@ mod tests {
 
     #[test]
     fn retried_write_gets_a_unique_value() {
-        let (mut stamps, mut seen_stamps) = (StampGenerator::new(0), std::collections::HashSet::new());
+        let (mut stamp_generator, mut seen_stamps) = (StampGenerator::new(0), std::collections::HashSet::new());
         for key in 0..100 {
-            let mut op = Op { kind: OpKind::Write, key, stamp: stamps.next() };
+            let mut op = Op { kind: OpKind::Write, key, stamp: stamp_generator.next() };
             for _ in 0..10 {
                 assert!(seen_stamps.insert(op.stamp), "key {key} repeats a value");
                 op = StampGenerator::restamp(op);
@@ -317,15 +323,15 @@ mod tests {
         let picker = KeyPicker::new(Distribution::Latest, 1000, 0, 1);
         let generator = OpGenerator::new(Rng::new(1), picker, 50.0, StampGenerator::new(0));
         let mut generator = generator.with_writes(WriteKind::Insert, 1, 3, 20);
-        let mut insert_count = Vec::new();
+        let mut inserted_keys = Vec::new();
         let mut new_key_reads = 0;
         for _ in 0..10_000 {
             let op = generator.generate();
             if op.kind == OpKind::Create {
-                assert_eq!(op.key, 1000 + insert_count.len() as u64 * 3 + 1);
-                insert_count.push(op.key);
+                assert_eq!(op.key, 1000 + inserted_keys.len() as u64 * 3 + 1);
+                inserted_keys.push(op.key);
             } else {
-                let completed_inserts = &insert_count[..insert_count.len().saturating_sub(20)];
+                let completed_inserts = &inserted_keys[..inserted_keys.len().saturating_sub(20)];
                 assert!(op.key < 1000 || completed_inserts.contains(&op.key), "{} is not there yet", op.key);
                 new_key_reads += u64::from(op.key >= 1000);
             }

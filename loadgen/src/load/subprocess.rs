@@ -20,7 +20,7 @@ use crate::cluster::procfs;
 use crate::load::error::RunError;
 use crate::load::record::GapTracker;
 use crate::load::recorder::SecondReport;
-use crate::load::shared::{Shared, stop_flag};
+use crate::load::shared::{SharedState, stop_flag};
 use crate::load::worker::{RunContext, SETUP_STEPS, spawn_workers};
 use crate::plan::Plan;
 use crate::wire::security::{Credentials, SecurityConfig};
@@ -30,8 +30,8 @@ use crate::wire::security::{Credentials, SecurityConfig};
 struct ChildConfig {
     plan: Plan,
     credentials: Credentials,
-    names: Vec<(String, SocketAddr)>,
-    history: Option<PathBuf>,
+    server_names: Vec<(String, SocketAddr)>,
+    history_path: Option<PathBuf>,
     /// The index of this process.
     index: usize,
     /// The machine's monotonic time at which the parent's clock was zero.
@@ -69,7 +69,7 @@ pub struct ProcessPool {
 }
 
 impl ProcessPool {
-    pub fn spawn(plan: &Plan, history: Option<&Path>, clock: Clock) -> Result<ProcessPool> {
+    pub fn spawn(plan: &Plan, history_path: Option<&Path>, clock: Clock) -> Result<ProcessPool> {
         let program = std::env::current_exe().context("cannot find the loadgen executable")?;
         let mut children = Vec::new();
         for index in 0..plan.procs {
@@ -82,8 +82,8 @@ impl ProcessPool {
             let config = ChildConfig {
                 plan: plan.clone(),
                 credentials: plan.credentials.clone(),
-                names: plan.names.clone(),
-                history: history.map(Path::to_path_buf),
+                server_names: plan.server_names.clone(),
+                history_path: history_path.map(Path::to_path_buf),
                 index,
                 epoch: clock.epoch(),
             };
@@ -100,25 +100,25 @@ impl ProcessPool {
     pub fn spawn_proxies<'env>(
         &'env self,
         scope: &'env Scope<'env, '_>,
-        shared: &'env Shared,
-        tick_tx: &Sender<SecondReport>,
+        shared: &'env SharedState,
+        report_sender: &Sender<SecondReport>,
     ) {
         for process in self.children.lock().expect("not poisoned").drain(..) {
-            let tick_tx = tick_tx.clone();
-            scope.spawn(move || self.proxy_child(process, shared, tick_tx));
+            let report_sender = report_sender.clone();
+            scope.spawn(move || self.proxy_child(process, shared, report_sender));
         }
     }
 
-    fn proxy_child(&self, process: ChildProcess, shared: &Shared, tick_tx: Sender<SecondReport>) {
+    fn proxy_child(&self, process: ChildProcess, shared: &SharedState, report_sender: Sender<SecondReport>) {
         let ChildProcess { mut child, mut input, mut output } = process;
         let child_died = || RunError::Local("a worker process died".into());
         for _ in 0..SETUP_STEPS {
-            let step = match receive_message(&mut output) {
+            let step_result = match receive_message(&mut output) {
                 Some(ChildMessage::StepDone) => Ok(()),
                 Some(ChildMessage::Failed(error)) => Err(error),
                 _ => Err(child_died()),
             };
-            let should_continue = shared.finish_step(step);
+            let should_continue = shared.finish_step(step_result);
             if !should_continue || send_message(&mut input, &ParentMessage::Continue).is_err() {
                 let _ = (child.kill(), child.wait());
                 return;
@@ -128,7 +128,7 @@ impl ProcessPool {
         let _ = send_message(&mut input, &ParentMessage::Begin { origin: shared.origin.load(Ordering::SeqCst) });
         loop {
             match receive_message(&mut output) {
-                Some(ChildMessage::SecondReport(tick)) => _ = tick_tx.send(tick),
+                Some(ChildMessage::SecondReport(report)) => _ = report_sender.send(report),
                 Some(ChildMessage::Ended { gaps, error, last_error, notes }) => {
                     self.gaps.lock().expect("not poisoned").push(gaps);
                     if let Some(error) = error {
@@ -170,13 +170,13 @@ impl ProcessPool {
 
     /// Returns the length and the start of the longest interval in which no child had a write acknowledged.
     pub fn longest_gap(&self) -> (u64, u64) {
-        let longest = self.gaps().into_iter().max_by_key(|(from, to)| to - from);
-        longest.map_or((GapTracker::RECORDED_GAP_MIN, 0), |(from, to)| (to - from, from))
+        let longest_gap = self.gaps().into_iter().max_by_key(|(from, to)| to - from);
+        longest_gap.map_or((GapTracker::RECORDED_GAP_MIN, 0), |(from, to)| (to - from, from))
     }
 
     pub fn gaps(&self) -> Vec<(u64, u64)> {
-        let per_child = self.gaps.lock().expect("not poisoned");
-        per_child.iter().cloned().reduce(|common, gaps| intersect(&common, &gaps)).unwrap_or_default()
+        let gaps_per_child = self.gaps.lock().expect("not poisoned");
+        gaps_per_child.iter().cloned().reduce(|common, gaps| intersect(&common, &gaps)).unwrap_or_default()
     }
 }
 
@@ -211,7 +211,7 @@ pub fn run_child() -> Result<()> {
     let mut input = io::stdin().lock();
     let mut config: ChildConfig =
         receive_message(&mut input).context("this command is internal; use `loadgen run --procs`")?;
-    config.plan.security = SecurityConfig::load(&config.credentials, config.plan.target, &config.names)?;
+    config.plan.security = SecurityConfig::load(&config.credentials, config.plan.target, &config.server_names)?;
     run_workers(&config, &mut input);
     Ok(())
 }
@@ -219,15 +219,20 @@ pub fn run_child() -> Result<()> {
 fn run_workers(config: &ChildConfig, input: &mut impl BufRead) {
     let plan = &config.plan;
     let clock = Clock::from_epoch(config.epoch);
-    let shared = Shared::new(plan.threads + 1, stop_flag());
+    let shared = SharedState::new(plan.threads + 1, stop_flag());
     let gap_tracker = Arc::new(GapTracker::recording());
-    let (tick_tx, ticks) = channel();
-    let context =
-        RunContext { plan, history: config.history.as_deref(), clock, gap_tracker: &gap_tracker, shared: &shared };
+    let (report_sender, reports) = channel();
+    let context = RunContext {
+        plan,
+        history_path: config.history_path.as_deref(),
+        clock,
+        gap_tracker: &gap_tracker,
+        shared: &shared,
+    };
     let first_thread = config.index * plan.threads;
     thread::scope(|scope| {
-        spawn_workers(scope, context, first_thread..first_thread + plan.threads, &tick_tx);
-        drop(tick_tx);
+        spawn_workers(scope, context, first_thread..first_thread + plan.threads, &report_sender);
+        drop(report_sender);
         let mut out = io::stdout();
         let parent_died = || RunError::Local("the parent process has exited".into());
         for _ in 0..SETUP_STEPS {
@@ -252,8 +257,8 @@ fn run_workers(config: &ChildConfig, input: &mut impl BufRead) {
         gap_tracker.on_write(origin + plan.warmup * SECOND);
         shared.origin.store(origin, Ordering::SeqCst);
         shared.finish_step(Ok(()));
-        while let Ok(tick) = ticks.recv() {
-            let _ = send_message(&mut out, &ChildMessage::SecondReport(tick));
+        while let Ok(report) = reports.recv() {
+            let _ = send_message(&mut out, &ChildMessage::SecondReport(report));
         }
         gap_tracker.on_write((origin + (plan.warmup + plan.secs) * SECOND).min(clock.now()));
         let final_message = ChildMessage::Ended {

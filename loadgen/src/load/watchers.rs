@@ -13,7 +13,7 @@ use crate::load::pool::{ClientEvent, ClientPool, ClientProtocol, ClientSettings,
 use crate::plan::Plan;
 use crate::types::Protocol;
 
-const TIMEOUT: u64 = 60 * SECOND;
+const SETUP_TIMEOUT: u64 = 60 * SECOND;
 const SESSION_MS: u32 = 30_000;
 const POLL_INTERVAL: u64 = 50 * MILLI;
 
@@ -85,20 +85,20 @@ fn connect_watchers<T: ClientProtocol>(plan: &Plan, clock: Clock) -> Result<Clie
     let mut pool = ClientPool::<T>::new(clock, settings).map_err(RunError::epoll)?;
     (0..plan.watchers).for_each(|index| _ = pool.add(plan.servers[index % plan.servers.len()]));
     let key_dir = plan.prefix.rsplit_once('/').map_or("", |(key_dir, _)| key_dir);
-    let (mut remaining, mut events) = (plan.watchers, Vec::new());
-    let deadline = clock.now() + TIMEOUT;
-    while remaining > 0 {
+    let (mut remaining_watches, mut events) = (plan.watchers, Vec::new());
+    let deadline = clock.now() + SETUP_TIMEOUT;
+    while remaining_watches > 0 {
         pool.turn(deadline, &mut events).map_err(RunError::epoll)?;
         for ClientEvent { client, event, .. } in events.drain(..) {
             match event {
-                Event::Ready => pool.send(client, Request::WatchPrefix { key: key_dir, once: false }, 1),
-                Event::Done { code: 0, .. } => remaining -= 1,
+                Event::Ready => pool.send(client, Request::WatchPrefix { key: key_dir, is_one_shot: false }, 1),
+                Event::Done { code: 0, .. } => remaining_watches -= 1,
                 Event::Done { .. } | Event::Disconnected => return Err(RunError::Prepare(pool.take_error())),
                 _ => {}
             }
         }
         if clock.now() >= deadline {
-            return Err(RunError::Prepare(format!("{remaining} watches were not established in time")));
+            return Err(RunError::Prepare(format!("{remaining_watches} watches were not established in time")));
         }
     }
     Ok(pool)

@@ -17,7 +17,7 @@ use crate::load::engine::{Engine, EngineSettings};
 use crate::load::error::RunError;
 use crate::load::record::{GapTracker, code_name};
 use crate::load::recorder::{Recorder, SecondReport};
-use crate::load::shared::Shared;
+use crate::load::shared::SharedState;
 use crate::load::source::{ClosedLoop, NextOp, OpGenerator, OpList, OpenLoop, Source, StampGenerator};
 use crate::plan::Plan;
 use crate::plan::keys::KeyPicker;
@@ -25,13 +25,13 @@ use crate::types::Protocol;
 use crate::wire::{Driver, Op, OpKind, RequestSpec, Verdict, consul, dns, etcd, native, zk};
 
 const CONNECT_TIMEOUT: u64 = 5 * SECOND;
-/// How long after the measurement window an operation may still be sent, if it was due earlier but no request slot was free.
+/// An operation that was due within the measurement window but found no free slot may be sent this long after the window.
 const UNSENT_GRACE_PERIOD: u64 = SECOND;
 /// The maximum number of attempts to preload a key.
-const PREPARE_ATTEMPTS: usize = 5;
+const PREPARE_ATTEMPTS_MAX: usize = 5;
 
 /// The number of set-up steps: connect, create the parent nodes, and create the keys. All threads finish a step before the next
-/// begins.
+/// step begins.
 pub const SETUP_STEPS: usize = 3;
 
 /// The parameters and the shared state of a run, as all threads of one process see them.
@@ -39,14 +39,14 @@ pub const SETUP_STEPS: usize = 3;
 pub struct RunContext<'a> {
     pub plan: &'a Plan,
     /// The path from which the names of the threads' history files are derived.
-    pub history: Option<&'a Path>,
+    pub history_path: Option<&'a Path>,
     pub clock: Clock,
     pub gap_tracker: &'a Arc<GapTracker>,
-    pub shared: &'a Shared,
+    pub shared: &'a SharedState,
 }
 
-pub fn history_part_path(history: &Path, thread: usize) -> PathBuf {
-    history.with_extension(format!("part{thread}"))
+pub fn history_part_path(history_path: &Path, thread: usize) -> PathBuf {
+    history_path.with_extension(format!("part{thread}"))
 }
 
 /// Starts the load threads of this process. `threads` contains their indexes among the threads of all processes.
@@ -54,7 +54,7 @@ pub fn spawn_workers<'a>(
     scope: &'a Scope<'a, '_>,
     run: RunContext<'a>,
     threads: Range<usize>,
-    ticks: &Sender<SecondReport>,
+    reports: &Sender<SecondReport>,
 ) {
     let run_thread = match run.plan.target {
         Protocol::Zk => run_worker::<zk::ZkDriver>,
@@ -64,14 +64,14 @@ pub fn spawn_workers<'a>(
         Protocol::Dns => run_worker::<dns::DnsDriver>,
     };
     for thread in threads {
-        let ticks = ticks.clone();
-        scope.spawn(move || run_thread(run, thread, ticks));
+        let reports = reports.clone();
+        scope.spawn(move || run_thread(run, thread, reports));
     }
 }
 
-fn run_worker<D: Driver>(run: RunContext<'_>, thread: usize, ticks: Sender<SecondReport>) {
+fn run_worker<D: Driver>(run: RunContext<'_>, thread: usize, reports: Sender<SecondReport>) {
     let shared = run.shared;
-    let mut worker = match Worker::<D>::connect(run, thread, ticks) {
+    let mut worker = match Worker::<D>::connect(run, thread, reports) {
         Ok(worker) => worker,
         Err(error) => {
             shared.finish_step(Err(error));
@@ -94,20 +94,20 @@ struct Worker<'a, D> {
     plan: &'a Plan,
     spec: Arc<RequestSpec>,
     clock: Clock,
-    /// The index among the threads of all processes.
+    /// This thread's index among the threads of all processes.
     thread: usize,
     engine: Engine<D>,
 }
 
 impl<'a, D: Driver> Worker<'a, D> {
-    fn connect(run: RunContext<'a>, thread: usize, ticks: Sender<SecondReport>) -> Result<Worker<'a, D>, RunError> {
-        let RunContext { plan, history, clock, gap_tracker, shared } = run;
-        let history_writer = history.map(|path| history_part_path(path, thread)).map(|path| {
+    fn connect(run: RunContext<'a>, thread: usize, reports: Sender<SecondReport>) -> Result<Worker<'a, D>, RunError> {
+        let RunContext { plan, history_path, clock, gap_tracker, shared } = run;
+        let history_writer = history_path.map(|path| history_part_path(path, thread)).map(|path| {
             HistoryWriter::create(&path, plan.read_mode)
                 .map_err(|error| RunError::Local(format!("{}: {error}", path.display())))
         });
-        let recorder = Recorder::new(plan.is_open_loop(), ticks, gap_tracker.clone(), history_writer.transpose()?);
-        let spec = plan.request_spec(history.is_some());
+        let recorder = Recorder::new(plan.is_open_loop(), reports, gap_tracker.clone(), history_writer.transpose()?);
+        let spec = plan.request_spec(history_path.is_some());
         let first_conn = |index: usize| plan.conns * index / plan.total_threads();
         let settings = EngineSettings {
             servers: plan.servers.clone(),
@@ -116,7 +116,7 @@ impl<'a, D: Driver> Worker<'a, D> {
             first_conn: first_conn(thread),
             depth: plan.depth,
             timeout: plan.timeout(),
-            stop: shared.stop.clone(),
+            stop_flag: shared.stop_flag.clone(),
         };
         let mut engine = Engine::new(clock, settings, &spec, recorder).map_err(RunError::epoll)?;
         engine.connect(CONNECT_TIMEOUT).map_err(|error| {
@@ -146,8 +146,8 @@ impl<'a, D: Driver> Worker<'a, D> {
         }
         self.run_on_own_keys(OpKind::Create, || 0)?;
         if self.spec.records_history {
-            let mut stamps = StampGenerator::new(self.thread + self.plan.total_threads());
-            self.run_on_own_keys(OpKind::Write, || stamps.next())?;
+            let mut stamp_generator = StampGenerator::new(self.thread + self.plan.total_threads());
+            self.run_on_own_keys(OpKind::Write, || stamp_generator.next())?;
         }
         Ok(())
     }
@@ -163,7 +163,7 @@ impl<'a, D: Driver> Worker<'a, D> {
         let engine = &mut self.engine;
         engine.set_depth(None);
         let timeout = self.plan.timeout() + SECOND;
-        for _ in 0..PREPARE_ATTEMPTS {
+        for _ in 0..PREPARE_ATTEMPTS_MAX {
             engine.recorder.failures = Some(Vec::new());
             let mut source = OpList(ops.into_iter().peekable());
             // The timeout limits the time without progress, not the total time.
@@ -193,16 +193,16 @@ impl<'a, D: Driver> Worker<'a, D> {
             ops = failures.iter().map(|failure| StampGenerator::restamp(failure.op)).collect();
         }
         let error = engine.last_error().unwrap_or("no response".into());
-        Err(RunError::Prepare(format!("keys could not be created in {PREPARE_ATTEMPTS} attempts; last: {error}")))
+        Err(RunError::Prepare(format!("keys could not be created in {PREPARE_ATTEMPTS_MAX} attempts; last: {error}")))
     }
 
-    fn measure(&mut self, shared: &Shared) -> Result<(), RunError> {
+    fn measure(&mut self, shared: &SharedState) -> Result<(), RunError> {
         let plan = self.plan;
         let origin = shared.origin.load(Ordering::SeqCst);
         let start = origin + plan.warmup * SECOND;
         let end = start + plan.secs * SECOND;
-        let mut seeds = Rng::new(plan.seed);
-        let mut rng = (0..=self.thread).map(|_| seeds.fork()).last().expect("at least one");
+        let mut seed_rng = Rng::new(plan.seed);
+        let mut rng = (0..=self.thread).map(|_| seed_rng.fork()).last().expect("at least one");
         let pacing_rng = rng.fork();
         let (shard, shard_count) = (self.thread as u64, plan.total_threads() as u64);
         let picker = KeyPicker::new(plan.dist, plan.keys, shard, shard_count);

@@ -15,9 +15,9 @@ pub struct ConsulResponder {
 impl Responder for ConsulResponder {
     fn new(value_size: usize) -> ConsulResponder {
         let full_groups = "dnZ2".repeat(value_size / 3);
-        let tail = ["", "dg==", "dnY="][value_size % 3];
+        let last_group = ["", "dg==", "dnY="][value_size % 3];
         let json = format!(
-            "[{{\"LockIndex\":0,\"Key\":\"k\",\"Flags\":0,\"Value\":\"{full_groups}{tail}\",\"CreateIndex\":2,\"ModifyIndex\":3}}]"
+            "[{{\"LockIndex\":0,\"Key\":\"k\",\"Flags\":0,\"Value\":\"{full_groups}{last_group}\",\"CreateIndex\":2,\"ModifyIndex\":3}}]"
         );
         let get_response = format!(
             "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nX-Consul-Index: 3\r\nX-Consul-Knownleader: true\r\n\
@@ -28,9 +28,9 @@ impl Responder for ConsulResponder {
     }
 
     fn respond(&mut self, input: &[u8], out: &mut Vec<u8>) -> Option<usize> {
-        let mut consumed = 0;
-        while let Some(end) = find_bytes(&input[consumed..], b"\r\n\r\n") {
-            let header = &input[consumed..consumed + end];
+        let mut consumed_bytes = 0;
+        while let Some(end) = find_bytes(&input[consumed_bytes..], b"\r\n\r\n") {
+            let header = &input[consumed_bytes..consumed_bytes + end];
             let body_len = match find_bytes(header, b"Content-Length: ") {
                 Some(offset) => {
                     let digits = header[offset + 16..].split(|byte| !byte.is_ascii_digit()).next()?;
@@ -38,7 +38,7 @@ impl Responder for ConsulResponder {
                 }
                 None => 0usize,
             };
-            if input.len() - consumed < end + 4 + body_len {
+            if input.len() - consumed_bytes < end + 4 + body_len {
                 break;
             }
             match header {
@@ -48,9 +48,9 @@ impl Responder for ConsulResponder {
                 _ => return None,
             }
             self.has_seen_op = true;
-            consumed += end + 4 + body_len;
+            consumed_bytes += end + 4 + body_len;
         }
-        Some(consumed)
+        Some(consumed_bytes)
     }
 
     fn has_seen_op(&self) -> bool {

@@ -27,7 +27,7 @@ impl Responder for EtcdResponder {
     fn new(value_size: usize) -> EtcdResponder {
         let header = Some(ResponseHeader { cluster_id: 1, member_id: 2, revision: 3, raft_term: 4 });
         // This response also serves transactions and authentications. `succeeded` and `token` have the same field number, and a
-        // client ignores the field with the wrong wire type. Clients that sent a put ignore both.
+        // client ignores the field with the wrong wire type. A client that sent a put ignores both fields.
         let mut put_response = TxnResponse { header, succeeded: true, responses: Vec::new() }.encode_to_vec();
         put_field(&mut put_response, AuthenticateResponse::TOKEN, b"t");
         let value = vec![b'v'; value_size];
@@ -43,7 +43,7 @@ impl Responder for EtcdResponder {
     }
 
     fn respond(&mut self, input: &[u8], out: &mut Vec<u8>) -> Option<usize> {
-        let mut consumed = 0;
+        let mut consumed_bytes = 0;
         if !self.is_handshake_done {
             if input.len() < PREFACE.len() {
                 return Some(0);
@@ -51,13 +51,13 @@ impl Responder for EtcdResponder {
             if !input.starts_with(PREFACE) {
                 return None;
             }
-            consumed = PREFACE.len();
+            consumed_bytes = PREFACE.len();
             self.is_handshake_done = true;
             put_settings(out, &[(setting::INITIAL_WINDOW_SIZE, WINDOW_MAX), (setting::HEADER_TABLE_SIZE, 4096)]);
             put_window_update(out, 0, WINDOW_MAX - INITIAL_WINDOW);
         }
-        while let Some(frame) = parse_frame(&input[consumed..]).ok()? {
-            consumed += frame::HEADER_BYTES + frame.body.len();
+        while let Some(frame) = parse_frame(&input[consumed_bytes..]).ok()? {
+            consumed_bytes += frame::HEADER_BYTES + frame.body.len();
             match frame.kind {
                 frame::DATA => {
                     self.received_bytes += frame.body.len() as u32;
@@ -79,7 +79,7 @@ impl Responder for EtcdResponder {
                 _ => {}
             }
         }
-        Some(consumed)
+        Some(consumed_bytes)
     }
 
     fn has_seen_op(&self) -> bool {
@@ -90,8 +90,8 @@ impl Responder for EtcdResponder {
 impl EtcdResponder {
     fn write_response(&mut self, stream: u32, message: &[u8], out: &mut Vec<u8>) {
         self.has_seen_op = true;
-        // A range request has a key and no value. `message` is only the request's last frame. For a put that
-        // spans several frames it does not begin with a key, so it is not mistaken for a range.
+        // A range request has a key and no value. `message` is only the request's last frame. The last frame of a long put does
+        // not begin with a key, so such a put is not mistaken for a range request.
         let mut request_fields = fields(message.get(5..).unwrap_or_default());
         let is_range = matches!(request_fields.next(), Some((RangeRequest::KEY, Value::Bytes(_))))
             && !matches!(request_fields.next(), Some((PutRequest::VALUE, _)));

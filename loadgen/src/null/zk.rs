@@ -24,12 +24,12 @@ impl Responder for ZkResponder {
     }
 
     fn respond(&mut self, input: &[u8], out: &mut Vec<u8>) -> Option<usize> {
-        let mut consumed = 0;
-        while let Some(frame) = take_frame(&input[consumed..]).ok()? {
-            consumed += 4 + frame.len();
+        let mut consumed_bytes = 0;
+        while let Some(frame) = take_frame(&input[consumed_bytes..]).ok()? {
+            consumed_bytes += 4 + frame.len();
             if self.is_handshake_done { self.reply(frame, out)? } else { self.handshake(frame, out)? }
         }
-        Some(consumed)
+        Some(consumed_bytes)
     }
 
     fn has_seen_op(&self) -> bool {

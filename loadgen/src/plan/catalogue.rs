@@ -36,11 +36,11 @@ const SOURCE_KEEPER: &str = "ClickHouse/ClickHouse, programs/keeper-bench";
 const SOURCE_QUORATE: &str = "ours";
 
 const fn read_write(name: &'static str, source: &'static str, load: LoadSpec) -> Workload {
-    Workload { name, description: "", source, published: None, kind: WorkloadKind::LoadSpec(load) }
+    Workload { name, description: "", source, published_results: None, kind: WorkloadKind::LoadSpec(load) }
 }
 
 const fn job(name: &'static str, source: &'static str, job: Job, clients: usize) -> Workload {
-    Workload { name, description: "", source, published: None, kind: WorkloadKind::Job(job, clients) }
+    Workload { name, description: "", source, published_results: None, kind: WorkloadKind::Job(job, clients) }
 }
 
 /// Returns a load in which every operation creates a new key with a value of 1 KB, as in dbtester.

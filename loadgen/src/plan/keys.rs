@@ -24,7 +24,7 @@ const THETA: f64 = 0.99;
 /// billion-record synthetic databases".
 #[derive(Clone, Debug)]
 struct Zipf {
-    items: u64,
+    item_count: u64,
     zeta: f64,
     alpha: f64,
     eta: f64,
@@ -32,29 +32,29 @@ struct Zipf {
 }
 
 impl Zipf {
-    fn new(items: u64) -> Zipf {
-        let zeta: f64 = (1..=items).map(|rank| (rank as f64).powf(-THETA)).sum();
+    fn new(item_count: u64) -> Zipf {
+        let zeta: f64 = (1..=item_count).map(|rank| (rank as f64).powf(-THETA)).sum();
         let zeta2 = 1.0 + 0.5f64.powf(THETA);
         Zipf {
-            items,
+            item_count,
             zeta,
             alpha: 1.0 / (1.0 - THETA),
-            eta: (1.0 - (2.0 / items as f64).powf(1.0 - THETA)) / (1.0 - zeta2 / zeta),
+            eta: (1.0 - (2.0 / item_count as f64).powf(1.0 - THETA)) / (1.0 - zeta2 / zeta),
             zeta2,
         }
     }
 
     fn rank(&self, rng: &mut Rng) -> u64 {
-        let uniform = rng.next_f64();
-        let scaled_sample = uniform * self.zeta;
+        let uniform_sample = rng.next_f64();
+        let scaled_sample = uniform_sample * self.zeta;
         if scaled_sample < 1.0 {
             return 0;
         }
         if scaled_sample < self.zeta2 {
-            return 1.min(self.items - 1);
+            return 1.min(self.item_count - 1);
         }
-        let rank = self.items as f64 * (self.eta * uniform - self.eta + 1.0).powf(self.alpha);
-        (rank as u64).min(self.items - 1)
+        let rank = self.item_count as f64 * (self.eta * uniform_sample - self.eta + 1.0).powf(self.alpha);
+        (rank as u64).min(self.item_count - 1)
     }
 }
 
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn sequential_parts_cover_all_keys_without_overlap() {
+    fn sequential_shards_cover_all_keys_without_overlap() {
         let mut rng = Rng::new(1);
         let mut hits = vec![0; 12];
         for shard in 0..3 {
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn latest_reads_near_the_last_write() {
+    fn the_latest_distribution_reads_near_the_last_write() {
         let mut picker = KeyPicker::new(Distribution::Latest, 1000, 0, 1);
         let mut rng = Rng::new(3);
         for _ in 0..501 {

@@ -1,5 +1,5 @@
-//! Types for predefined workloads, many of which reproduce a published benchmark. Published results are context only, because the
-//! hardware differs by a decade. The workloads themselves are in `catalogue`.
+//! Types for predefined workloads, many of which reproduce a published benchmark. Published results serve only as context,
+//! because they were measured on much older hardware. The workloads themselves are in `catalogue`.
 
 use std::fmt::Write;
 
@@ -57,7 +57,7 @@ pub struct Workload {
     pub description: &'static str,
     pub source: &'static str,
     /// The results that the source has published, if any.
-    pub published: Option<&'static str>,
+    pub published_results: Option<&'static str>,
     pub kind: WorkloadKind,
 }
 
@@ -67,7 +67,7 @@ impl Workload {
     }
 
     pub const fn published(self, results: &'static str) -> Workload {
-        Workload { published: Some(results), ..self }
+        Workload { published_results: Some(results), ..self }
     }
 }
 
@@ -139,8 +139,11 @@ pub fn list() -> String {
             WorkloadKind::Job(_, clients) => writeln!(text, "    {clients} clients by default (--clients)"),
             WorkloadKind::LoadSpec(load) if load.writes == WriteKind::Insert && load.reads == Some(0.0) => {
                 let small_load = load.scaled(Scale::Small);
-                let (small, full, depth) = (small_load.conns, load.conns, load.depth);
-                writeln!(text, "    small: {small} connections x {depth}; full: {full}; every write creates a new key")
+                let (small_conns, full_conns, depth) = (small_load.conns, load.conns, load.depth);
+                writeln!(
+                    text,
+                    "    small: {small_conns} connections x {depth}; full: {full_conns}; every write creates a new key"
+                )
             }
             WorkloadKind::LoadSpec(load) if load.ignores_scale => {
                 writeln!(text, "    {}; full: the same", describe_size(Scale::Small, load))
@@ -149,7 +152,8 @@ pub fn list() -> String {
                 writeln!(text, "    {}; {}", describe_size(Scale::Small, load), describe_size(Scale::Full, load))
             }
         };
-        let _ = writeln!(text, "    source: {}; published: {}", workload.source, workload.published.unwrap_or("-"));
+        let _ =
+            writeln!(text, "    source: {}; published: {}", workload.source, workload.published_results.unwrap_or("-"));
     }
     text
 }
@@ -163,13 +167,13 @@ mod tests {
         for (index, workload) in WORKLOADS.iter().enumerate() {
             assert!(WORKLOADS[index + 1..].iter().all(|other| other.name != workload.name), "{}", workload.name);
         }
-        let small = |name: &str| match find(name).expect("it is in the catalogue").kind {
+        let small_load = |name: &str| match find(name).expect("it is in the catalogue").kind {
             WorkloadKind::LoadSpec(load) => load.scaled(Scale::Small),
             other => panic!("{other:?}"),
         };
-        let ratio = small("zk10-ratio");
-        assert_eq!((ratio.conns, ratio.depth, ratio.keys), (25, 100, 1000));
-        assert_eq!((small("etcd-put-1").conns, small("failover-kill").conns), (1, 9));
+        let ratio_load = small_load("zk10-ratio");
+        assert_eq!((ratio_load.conns, ratio_load.depth, ratio_load.keys), (25, 100, 1000));
+        assert_eq!((small_load("etcd-put-1").conns, small_load("failover-kill").conns), (1, 9));
         assert!(find("nothing").is_err_and(|error| error.to_string().contains("no workload")));
         let text = list();
         assert!(text.contains("    small: 25 connections x 100, 1000 keys; full: 250 connections x 100, 10000 keys\n"));

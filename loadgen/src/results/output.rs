@@ -15,7 +15,7 @@ use crate::plan::{Phase, Plan};
 use crate::results;
 use crate::types::{Exit, FaultKind};
 
-/// A run is invalid if a larger fraction of its sends was late.
+/// A run is invalid if more than this fraction of its sends was late.
 const LATE_FRACTION_MAX: f64 = 0.001;
 /// The CPU utilization above which the client counts as the bottleneck of a run.
 const CLIENT_UTILIZATION_MAX: f64 = 0.95;
@@ -32,9 +32,9 @@ const UNAVAILABLE_THRESHOLD: u64 = 100 * MILLI;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Problems {
     /// Problems of the client that make the results unrepresentative of the servers.
-    pub invalid: Vec<String>,
+    pub invalid_reasons: Vec<String>,
     /// Failures that limited the results to a part of the planned run.
-    pub partial: Vec<String>,
+    pub partial_reasons: Vec<String>,
     /// Open-loop rates that the servers did not sustain, so that latencies grow with the length of the run. A shortfall is a
     /// valid result, not a failure.
     pub shortfalls: Vec<String>,
@@ -42,7 +42,7 @@ pub struct Problems {
 
 impl Problems {
     pub fn exit_code(&self) -> Exit {
-        Exit::for_run(!self.partial.is_empty(), !self.invalid.is_empty())
+        Exit::for_run(!self.partial_reasons.is_empty(), !self.invalid_reasons.is_empty())
     }
 }
 
@@ -50,7 +50,7 @@ pub fn find_problems(plan: &Plan, measurement: &Measurement) -> Problems {
     let mut problems = Problems::default();
     let late_fraction = late_send_fraction(measurement);
     if late_fraction > LATE_FRACTION_MAX {
-        problems.invalid.push(format!(
+        problems.invalid_reasons.push(format!(
             "{:.2} % of the sends were more than 1 ms late; on a host shared with the servers run `chrt -f 1 loadgen ...`",
             late_fraction * 100.0
         ));
@@ -58,30 +58,30 @@ pub fn find_problems(plan: &Plan, measurement: &Measurement) -> Problems {
     // Exempt open loops. They poll their schedule continuously, so high CPU usage does not mean that they are late.
     let utilization = client_utilization(plan, measurement);
     if utilization > CLIENT_UTILIZATION_MAX && !plan.is_open_loop() {
-        problems.invalid.push(format!(
+        problems.invalid_reasons.push(format!(
             "the client was the bottleneck: it used {:.0} % of {}; add --threads",
             utilization * 100.0,
             if plan.total_threads() == 1 { "its core".into() } else { format!("its {} cores", plan.total_threads()) }
         ));
     }
     if let Some(Err(reason)) = &measurement.fault {
-        problems.partial.push(format!("the fault was not injected: {reason:#}"));
+        problems.partial_reasons.push(format!("the fault was not injected: {reason:#}"));
     }
     if measurement.total.successes() == 0 {
-        problems.partial.push("no operation succeeded".into());
+        problems.partial_reasons.push("no operation succeeded".into());
     } else if measurement.series.last().is_some_and(|second| second.ops == 0) && expects_ops_every_second(plan) {
-        problems.partial.push("nothing succeeded in the last second".into());
+        problems.partial_reasons.push("nothing succeeded in the last second".into());
     }
-    if let (Some(reason), Some(error)) = (problems.partial.last_mut(), &measurement.last_error) {
+    if let (Some(reason), Some(error)) = (problems.partial_reasons.last_mut(), &measurement.last_error) {
         reason.push_str(&format!("; last error: {error}"));
     }
-    problems.partial.extend(measurement.notes.iter().cloned());
+    problems.partial_reasons.extend(measurement.notes.iter().cloned());
     problems.shortfalls = rate_shortfalls(plan, measurement);
     problems
 }
 
-/// Returns the throughput that counts as sustaining `rate` in a window of `secs`. It allows the operations of the last `margin`
-/// nanoseconds to be outstanding at the end, which matters in a short window.
+/// Returns the throughput that counts as sustaining `rate` in a window of `secs`. The operations of the last `margin` nanoseconds
+/// may still be outstanding at the end. This allowance matters in a short window.
 pub fn min_sustained_rate(rate: f64, secs: f64, margin: u64) -> f64 {
     rate * (SUSTAINED_RATE_FRACTION - margin.min(TAIL_MARGIN) as f64 / 1e9 / secs)
 }
@@ -98,10 +98,10 @@ fn rate_shortfalls(plan: &Plan, measurement: &Measurement) -> Vec<String> {
         })
     };
     let phases = plan.phases.iter().zip(&measurement.phases);
-    let per_phase = phases.filter_map(|(phase, stats)| check_rate(phase.rate, phase.secs as f64, stats));
+    let phase_shortfalls = phases.filter_map(|(phase, stats)| check_rate(phase.rate, phase.secs as f64, stats));
     let overall_shortfall =
         (plan.rate > 0.0).then(|| check_rate(plan.rate, measurement.secs, &measurement.total)).flatten();
-    per_phase.chain(overall_shortfall).collect()
+    phase_shortfalls.chain(overall_shortfall).collect()
 }
 
 /// Whether the rate is high enough to expect a response in every second.
@@ -117,8 +117,8 @@ fn late_send_fraction(measurement: &Measurement) -> f64 {
 /// the results. Returns `None` if the ceiling was not measured.
 fn is_client_bound(plan: &Plan, measurement: &Measurement) -> Option<bool> {
     let ceiling = measurement.ceiling?;
-    let ops = (measurement.total.successes() * plan.batch as u64) as f64 / measurement.secs;
-    Some(ops > ceiling.ops_per_s * ceiling::CLIENT_BOUND_FRACTION)
+    let ops_per_s = (measurement.total.successes() * plan.batch as u64) as f64 / measurement.secs;
+    Some(ops_per_s > ceiling.ops_per_s * ceiling::CLIENT_BOUND_FRACTION)
 }
 
 fn client_utilization(plan: &Plan, measurement: &Measurement) -> f64 {
@@ -129,8 +129,9 @@ pub fn run_json(plan: &Plan, measurement: &Measurement, report: Option<&Report>)
     let total = &measurement.total;
     // Omit the servers' CPU time if the fault restarts servers, because the usage of their new processes is unknown.
     let has_no_restarts = !plan.fault.as_ref().and_then(|fault| fault.kind).is_some_and(FaultKind::needs_restart);
-    let server_cpu: Option<u64> = (has_no_restarts && !measurement.servers.is_empty())
-        .then(|| measurement.servers.iter().map(|(_, before, after)| after.cpu_since(before)).sum());
+    let server_cpu_us: Option<u64> = (has_no_restarts && !measurement.servers.is_empty()).then(|| {
+        measurement.servers.iter().map(|(_, usage_before, usage_after)| usage_after.cpu_since(usage_before)).sum()
+    });
     let problems = find_problems(plan, measurement);
     let ops = total.successes() * plan.batch as u64;
     let max_gap_ms = measurement.max_gap.map_or(Value::Null, |gap| round(gap as f64 / MILLI as f64));
@@ -139,7 +140,7 @@ pub fn run_json(plan: &Plan, measurement: &Measurement, report: Option<&Report>)
         // Report a cost for reads or for writes only if all successful operations were of that kind. The CPU time of a mixed load
         // cannot be split.
         let cost_ops = if op_stats.successes == total.successes() { ops } else { 0 };
-        object.insert("server_cpu_us_per_op".into(), server_cpu.map_or(Value::Null, |cpu| per_op(cpu, cost_ops)));
+        object.insert("server_cpu_us_per_op".into(), server_cpu_us.map_or(Value::Null, |cpu| per_op(cpu, cost_ops)));
         object.insert("client_cpu_us_per_op".into(), per_op(measurement.client_cpu_us, cost_ops));
         object.insert("max_gap_ms".into(), max_gap_ms.clone());
         object
@@ -166,14 +167,14 @@ pub fn run_json(plan: &Plan, measurement: &Measurement, report: Option<&Report>)
     object.insert("client_cores".into(), round(measurement.client_cpu_us as f64 / (measurement.secs * 1e6)));
     object.insert("wire_bytes_per_op".into(), per_op(total.bytes_in + total.bytes_out, ops));
     if !measurement.servers.is_empty() {
-        let before = Usage::sum(measurement.servers.iter().map(|(_, before, _)| before));
-        let after = Usage::sum(measurement.servers.iter().map(|(_, _, after)| after));
-        let written_bytes = after.disk_write_bytes.saturating_sub(before.disk_write_bytes);
+        let usage_before = Usage::sum(measurement.servers.iter().map(|(_, usage_before, _)| usage_before));
+        let usage_after = Usage::sum(measurement.servers.iter().map(|(_, _, usage_after)| usage_after));
+        let written_bytes = usage_after.disk_write_bytes.saturating_sub(usage_before.disk_write_bytes);
         object.insert("disk_bytes_per_op".into(), per_op(written_bytes, ops));
         // Write amplification is the bytes written per node for each byte that the clients sent.
         let sent_bytes = total.bytes_out * measurement.servers.len() as u64;
         object.insert("write_amplification".into(), per_op(written_bytes, sent_bytes));
-        object.insert("server_rss_mb".into(), round(after.rss_kb as f64 / 1024.0));
+        object.insert("server_rss_mb".into(), round(usage_after.rss_kb as f64 / 1024.0));
     }
     if let Some(watcher_stats) = &measurement.watcher_stats {
         object.insert("events_per_s".into(), round(watcher_stats.events as f64 / measurement.secs));
@@ -199,12 +200,12 @@ pub fn run_json(plan: &Plan, measurement: &Measurement, report: Option<&Report>)
     }
     object.insert("fault".into(), json!(measurement.fault.as_ref().and_then(|fault| fault.as_ref().ok())));
     object.insert("secs".into(), round(measurement.secs));
-    object.insert("invalid".into(), problems.invalid.into());
-    object.insert("partial".into(), problems.partial.into());
+    object.insert("invalid".into(), problems.invalid_reasons.into());
+    object.insert("partial".into(), problems.partial_reasons.into());
     object.insert("behind".into(), problems.shortfalls.into());
-    let codes: Map<String, Value> =
+    let error_counts: Map<String, Value> =
         total.error_codes.iter().map(|(&code, &count)| (code_name(plan.target, code), count.into())).collect();
-    object.insert("error_codes".into(), codes.into());
+    object.insert("error_codes".into(), error_counts.into());
     object.insert("servers".into(), measurement.servers.iter().map(server_json).collect());
     object.insert("series".into(), series_json(measurement));
     if let Some(report) = report {
@@ -263,7 +264,7 @@ pub fn server_json((pid, before, after): &(u32, Usage, Usage)) -> Value {
     })
 }
 
-/// Adds the I/O rates of the servers' disk and the loopback interface to `metrics`. They include other processes on the machine.
+/// Adds the I/O rates of the servers' disk and the loopback interface to `metrics`. The rates include the I/O of other processes.
 pub fn add_machine_metrics(plan: &Plan, machine: &MachineStats, secs: f64, metrics: &mut Map<String, Value>) {
     let per_s = |count: u64| round(count as f64 / secs);
     metrics.insert("loopback_bytes_per_s".into(), per_s(machine.loopback_bytes));
@@ -324,8 +325,8 @@ pub fn format_table(plan: &Plan, measurement: &Measurement, report: Option<&Repo
     let mode = if plan.is_open_loop() {
         let rates: Vec<String> = plan.phases.iter().map(|phase| format!("{}/s", phase.rate)).collect();
         let rate = if rates.is_empty() { format!("{}/s", plan.rate) } else { rates.join(", then ") };
-        let ticks = if plan.tick_us > 0 { format!(", sent every {} us", plan.tick_us) } else { String::new() };
-        format!("open loop at {rate}{}{ticks}", if plan.poisson { ", Poisson" } else { "" })
+        let tick_note = if plan.tick_us > 0 { format!(", sent every {} us", plan.tick_us) } else { String::new() };
+        format!("open loop at {rate}{}{tick_note}", if plan.poisson { ", Poisson" } else { "" })
     } else {
         "closed loop: latencies are service times".into()
     };
@@ -360,14 +361,14 @@ pub fn format_table(plan: &Plan, measurement: &Measurement, report: Option<&Repo
         let _ =
             writeln!(text, "{secs:>3} s at {rate:>9}/s: {ops:>9} ops/s, p50 {p50} us, p99 {p99} us, {errors} errors");
     }
-    let metric = |field: &str| json[field].as_f64().map_or("-".into(), |value| format!("{value:.2}"));
+    let format_metric = |field: &str| json[field].as_f64().map_or("-".into(), |value| format!("{value:.2}"));
     let _ = writeln!(
         text,
         "CPU per op: servers {} us, client {} us ({} cores); longest time without an acknowledged write: {} ms",
-        metric("server_cpu_us_per_op"),
-        metric("client_cpu_us_per_op"),
-        metric("client_cores"),
-        metric("max_gap_ms")
+        format_metric("server_cpu_us_per_op"),
+        format_metric("client_cpu_us_per_op"),
+        format_metric("client_cores"),
+        format_metric("max_gap_ms")
     );
     if let Some(codes) = json["error_codes"].as_object()
         && !codes.is_empty()
@@ -389,9 +390,9 @@ pub fn format_table(plan: &Plan, measurement: &Measurement, report: Option<&Repo
             "{}{node} at {:.2} s; p99.9 before {} us, after {} us; {} ms unavailable (write gaps above 100 ms)",
             fault.kind,
             fault.at_s,
-            metric("p999_before_us"),
-            metric("p999_after_us"),
-            metric("unavailable_ms")
+            format_metric("p999_before_us"),
+            format_metric("p999_after_us"),
+            format_metric("unavailable_ms")
         );
         for (label, duration_ms) in [("all servers back", fault.recovery_ms), ("in sync", fault.catch_up_ms)] {
             if let Some(duration_ms) = duration_ms {
@@ -404,6 +405,6 @@ pub fn format_table(plan: &Plan, measurement: &Measurement, report: Option<&Repo
     }
     let problems = find_problems(plan, measurement);
     text += &format_reasons("BEHIND", &problems.shortfalls);
-    text += &format_reasons("INVALID", &problems.invalid);
-    text + &format_reasons("PARTIAL", &problems.partial)
+    text += &format_reasons("INVALID", &problems.invalid_reasons);
+    text + &format_reasons("PARTIAL", &problems.partial_reasons)
 }

@@ -36,11 +36,11 @@ impl PathRedactor {
             Value::String(text) => self.redact_text(text).into(),
             Value::Array(list) => list.iter().map(|item| self.redact_json(item)).collect(),
             Value::Object(object) => {
-                let field = |(name, value): (&String, &Value)| {
+                let redact_field = |(name, value): (&String, &Value)| {
                     let value = if name == "prefix" { value.clone() } else { self.redact_json(value) };
                     (name.clone(), value)
                 };
-                Value::Object(object.iter().map(field).collect())
+                Value::Object(object.iter().map(redact_field).collect())
             }
             other => other.clone(),
         }

@@ -44,13 +44,13 @@ pub fn run_command(args: &ReportArgs) -> Result<Exit, Failure> {
     };
     let ReportFiles { files, read_errors } = output.or_exit(Exit::Usage)?;
     let mut stale_files = Vec::new();
-    for (path, text) in files {
+    for (path, contents) in files {
         if args.check {
-            if fs::read(&path).ok().as_ref() != Some(&text) {
+            if fs::read(&path).ok().as_ref() != Some(&contents) {
                 stale_files.push(path.display().to_string());
             }
         } else {
-            let result = path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(&path, text));
+            let result = path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(&path, contents));
             result.with_context(|| format!("cannot write {}", path.display())).or_exit(Exit::Partial)?;
             let is_page = |out: &PathBuf| path == out.join("index.html");
             if args.site.as_ref().map_or(path.extension().is_none_or(|kind| kind != "svg"), is_page) {

@@ -11,7 +11,7 @@ use crate::wire::zk::session::{PING, Session, XID_PING, i32_at};
 const PING_REPLY_LEN: usize = 20;
 const FRAME_MAX: usize = 1 << 20;
 /// The number of sessions whose handshakes run concurrently.
-const CONNECT_BATCH: usize = 256;
+const CONNECT_BATCH_SIZE: usize = 256;
 
 pub struct Client {
     socket: TcpStream,
@@ -28,16 +28,16 @@ pub fn open_sessions(servers: &[SocketAddr], count: usize, timeout_ms: i32) -> i
     let mut next_ping_round = ping_interval;
     while clients.len() < count {
         let start = clients.len();
-        for index in start..count.min(start + CONNECT_BATCH) {
+        for index in start..count.min(start + CONNECT_BATCH_SIZE) {
             clients.push(Client::dial(servers[index % servers.len()], &connect_request)?);
         }
         clients[start..].iter_mut().try_for_each(Client::finish_handshake)?;
-        // The first sessions must be kept alive until the last one is open.
+        // The first sessions must be kept alive until the last session is open.
         if clock.now() > next_ping_round {
             next_ping_round = clock.now() + ping_interval;
             next_to_ping = 0;
         }
-        let end = clients.len().min(next_to_ping + 2 * CONNECT_BATCH);
+        let end = clients.len().min(next_to_ping + 2 * CONNECT_BATCH_SIZE);
         for client in clients[next_to_ping..end].iter_mut().filter(|_| next_ping_round > ping_interval) {
             client.read_ping_replies()?;
             client.ping()?;

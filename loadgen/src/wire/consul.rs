@@ -150,8 +150,8 @@ pub fn find_bytes(input: &[u8], needle: &[u8]) -> Option<usize> {
 
 fn number_after(body: &[u8], name: &[u8]) -> Option<u64> {
     let rest = &body[find_bytes(body, name)? + name.len()..];
-    let digits = rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
-    std::str::from_utf8(&rest[..digits]).ok()?.parse().ok()
+    let digit_count = rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
+    std::str::from_utf8(&rest[..digit_count]).ok()?.parse().ok()
 }
 
 /// Decodes the stamp of the base64 value that follows `name`. The first twelve characters contain the stamp's eight bytes.
@@ -227,14 +227,14 @@ mod tests {
         }
         let json =
             r#"[{"LockIndex":0,"Key":"k001","Flags":0,"Value":"TQAAAAAAAAB2dg==","CreateIndex":9,"ModifyIndex":31}]"#;
-        let (first, second) = json.split_at(20);
+        let (first_chunk, second_chunk) = json.split_at(20);
         let responses = format!(
             "HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\ntrue\
-             HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n{:x}\r\n{first}\r\n{:x}\r\n{second}\r\n0\r\n\r\n\
+             HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n{:x}\r\n{first_chunk}\r\n{:x}\r\n{second_chunk}\r\n0\r\n\r\n\
              HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n\
              HTTP/1.1 500 Internal Server Error\r\nContent-Length: 17\r\n\r\nNo cluster leader",
-            first.len(),
-            second.len()
+            first_chunk.len(),
+            second_chunk.len()
         );
         let bytes = responses.as_bytes();
         for split in 0..bytes.len() {
@@ -246,13 +246,13 @@ mod tests {
         }
         assert_eq!(consul.decode(bytes, &mut out, &mut completions), Ok(bytes.len()));
         let outcomes = outcomes(&completions);
-        let expected = [
+        let expected_outcomes = [
             (3, Verdict::Ok, 0, 0),
             (1, Verdict::Ok, 31, 0x4d),
             (2, Verdict::Ok, 0, 0),
             (0, Verdict::Retry(500), 0, 0),
         ];
-        assert_eq!(outcomes, expected);
+        assert_eq!(outcomes, expected_outcomes);
     }
 
     #[test]

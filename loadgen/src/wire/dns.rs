@@ -15,7 +15,7 @@ pub const INCOMPLETE_RESPONSE: i32 = 16;
 /// The maximum response size, advertised through EDNS. Ten instances need more than the default of 512 bytes.
 pub const RESPONSE_BYTES_MAX: u16 = 4096;
 /// The type of the pseudo-record that carries the EDNS options.
-const OPT: u8 = 41;
+const OPT_RECORD_TYPE: u8 = 41;
 
 pub struct DnsDriver {
     /// The encoded query. Only its id changes between requests.
@@ -36,7 +36,7 @@ impl Driver for DnsDriver {
         }
         query.extend_from_slice(&[0, 0, spec.dns_record_type.type_code(), 0, 1]);
         let [high, low] = RESPONSE_BYTES_MAX.to_be_bytes();
-        query.extend_from_slice(&[0, 0, OPT, high, low, 0, 0, 0, 0, 0, 0]);
+        query.extend_from_slice(&[0, 0, OPT_RECORD_TYPE, high, low, 0, 0, 0, 0, 0, 0]);
         let length = query.len() - 2;
         query[..2].copy_from_slice(&(length as u16).to_be_bytes());
         DnsDriver { query, depth, is_ready: false }

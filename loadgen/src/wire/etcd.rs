@@ -27,7 +27,7 @@ const UNAVAILABLE: i32 = 14;
 #[derive(Clone, Default)]
 struct Call {
     kind: Option<OpKind>,
-    /// The response received so far. It is buffered only if the history or the next request needs it.
+    /// The response received so far. The response is buffered only if the history or the next request needs it.
     message: Vec<u8>,
     rmw: RmwState,
 }
@@ -74,7 +74,7 @@ impl Driver for EtcdDriver {
             self.encode_cas(op.key, op.stamp, revision, true);
             return self.send(HeaderField::Txn, tag, out);
         }
-        self.write_message(op);
+        self.encode_message(op);
         let is_read = op.kind.is_read() || op.kind == OpKind::Rmw;
         self.send(if is_read { HeaderField::Range } else { HeaderField::Put }, tag, out);
     }
@@ -165,17 +165,17 @@ impl EtcdDriver {
         let (mut key_bytes, mut value) = (Vec::new(), Vec::new());
         self.spec.push_key(key, &mut key_bytes);
         self.spec.push_value(stamp, &mut value);
-        let (mut get, mut put) = (Vec::new(), Vec::new());
-        put_field(&mut get, RangeRequest::KEY, &key_bytes);
-        put_field(&mut put, PutRequest::KEY, &key_bytes);
-        put_field(&mut put, PutRequest::VALUE, &value);
-        let get = if get_on_failure { txn::encode_op(RequestOp::RANGE, &get) } else { Vec::new() };
+        let (mut get_op, mut put_op) = (Vec::new(), Vec::new());
+        put_field(&mut get_op, RangeRequest::KEY, &key_bytes);
+        put_field(&mut put_op, PutRequest::KEY, &key_bytes);
+        put_field(&mut put_op, PutRequest::VALUE, &value);
+        let get_op = if get_on_failure { txn::encode_op(RequestOp::RANGE, &get_op) } else { Vec::new() };
         self.message.clear();
-        let put = txn::encode_op(RequestOp::PUT, &put);
-        txn::encode_cas(&mut self.message, &key_bytes, ExpectedRevision::Modified(revision), &put, &get);
+        let put_op = txn::encode_op(RequestOp::PUT, &put_op);
+        txn::encode_cas(&mut self.message, &key_bytes, ExpectedRevision::Modified(revision), &put_op, &get_op);
     }
 
-    fn write_message(&mut self, op: &Op) {
+    fn encode_message(&mut self, op: &Op) {
         let message = &mut self.message;
         message.clear();
         put_prefix(message, PutRequest::KEY, self.spec.key_len()); // A range has its key in the same field.

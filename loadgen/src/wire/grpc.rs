@@ -1,4 +1,4 @@
-//! Extracts the gRPC status from an HPACK block without fully decoding it. This requires that the server uses no dynamic table.
+//! Extracts the gRPC status from an HPACK block without fully decoding it. The server must not use a dynamic table.
 
 use quorate_wire::DecodeError;
 use quorate_wire::hpack::{take_int, take_raw_string};
@@ -14,17 +14,17 @@ const GRPC_STATUS: &[u8] = b"grpc-status";
 pub fn grpc_status(mut block: &[u8]) -> Result<i32, DecodeError> {
     let parse_error = || DecodeError("malformed header block".into());
     let mut code = NO_STATUS;
-    while let Some(&first) = block.first() {
-        if first & 0x80 != 0 {
+    while let Some(&first_byte) = block.first() {
+        if first_byte & 0x80 != 0 {
             take_int(&mut block, 7).ok_or_else(parse_error)?; // An indexed field from the static table.
             continue;
         }
-        if first & 0xe0 == 0x20 {
+        if first_byte & 0xe0 == 0x20 {
             take_int(&mut block, 5).ok_or_else(parse_error)?; // A dynamic table size update, always to 0.
             continue;
         }
-        let prefix = if first & 0x40 != 0 { 6 } else { 4 };
-        let name_index = take_int(&mut block, prefix).ok_or_else(parse_error)?;
+        let prefix_bits = if first_byte & 0x40 != 0 { 6 } else { 4 };
+        let name_index = take_int(&mut block, prefix_bits).ok_or_else(parse_error)?;
         let is_status = if name_index == 0 {
             let (is_huffman, bytes) = take_raw_string(&mut block).ok_or_else(parse_error)?;
             bytes == if is_huffman { &GRPC_STATUS_HUFFMAN[..] } else { GRPC_STATUS }
@@ -60,12 +60,12 @@ mod tests {
 
     #[test]
     fn the_status_is_parsed_with_and_without_huffman_coding() {
-        let plain = [&[0, 11], GRPC_STATUS, &[2], b"14"].concat();
-        assert_eq!(grpc_status(&plain), Ok(14));
+        let plain_block = [&[0, 11], GRPC_STATUS, &[2], b"14"].concat();
+        assert_eq!(grpc_status(&plain_block), Ok(14));
         let huffman_block = [&[0x20, 0x40, 0x88][..], &GRPC_STATUS_HUFFMAN, &[1], b"0"].concat();
         assert_eq!(grpc_status(&huffman_block), Ok(0));
-        let digit = [&[0x40, 0x88][..], &GRPC_STATUS_HUFFMAN, &[0x81, 0x1e << 2 | 3]].concat();
-        assert_eq!(grpc_status(&digit), Ok(8));
+        let huffman_digit_block = [&[0x40, 0x88][..], &GRPC_STATUS_HUFFMAN, &[0x81, 0x1e << 2 | 3]].concat();
+        assert_eq!(grpc_status(&huffman_digit_block), Ok(8));
         assert_eq!(grpc_status(&[0x88]), Ok(NO_STATUS));
         assert!(grpc_status(&[0, 11, 1]).is_err());
     }

@@ -32,7 +32,7 @@ pub struct HeaderEncoder {
     is_tls: bool,
     /// For each indexed field, the number of insertions that preceded it.
     table_positions: [Option<u32>; FIELD_COUNT],
-    insertions: u32,
+    insertion_count: u32,
     uses_dynamic_table: bool,
     /// The auth token that is sent with every request. Empty without authentication.
     token: Vec<u8>,
@@ -44,7 +44,7 @@ impl HeaderEncoder {
         HeaderEncoder {
             is_tls,
             table_positions: [None; FIELD_COUNT],
-            insertions: 0,
+            insertion_count: 0,
             uses_dynamic_table: true,
             token: Vec::new(),
             block: Vec::with_capacity(256),
@@ -78,10 +78,10 @@ impl HeaderEncoder {
             }
             match self.table_positions[field as usize] {
                 // The newest entry of the dynamic table has index 62.
-                Some(index) => self.block.push(0x80 | (62 + self.insertions - 1 - index) as u8),
+                Some(index) => self.block.push(0x80 | (62 + self.insertion_count - 1 - index) as u8),
                 None => {
-                    self.table_positions[field as usize] = Some(self.insertions);
-                    self.insertions += 1;
+                    self.table_positions[field as usize] = Some(self.insertion_count);
+                    self.insertion_count += 1;
                     field.write(true, &self.token, &mut self.block);
                 }
             }

@@ -81,10 +81,10 @@ impl Connection {
 
 pub struct NativeDriver {
     spec: Arc<RequestSpec>,
-    write: Template,
-    read: Template,
-    verify_read: Template,
-    cas: Template,
+    write_template: Template,
+    read_template: Template,
+    verify_read_template: Template,
+    cas_template: Template,
     op_kinds: Vec<OpKind>,
     rmw_states: Vec<RmwState>,
     connection: Connection,
@@ -93,17 +93,19 @@ pub struct NativeDriver {
 
 impl Driver for NativeDriver {
     fn new(spec: &Arc<RequestSpec>, depth: usize) -> NativeDriver {
-        let write = |key: &[u8], value: &[u8], _| {
+        let encode_write = |key: &[u8], value: &[u8], _| {
             let put = Put { key: key.into(), value: value.into(), ..Put::default() };
             Write { ops: vec![KvOp::Put(put); spec.batch] }.encode()
         };
-        let read = |key: &[u8], _: &[u8], _| Query::Range(Range { key: key.into(), ..Range::default() }).encode();
-        let cas = |key: &[u8], value: &[u8], revision| encode_cas(key.into(), value.into(), revision, true);
+        let encode_read =
+            |key: &[u8], _: &[u8], _| Query::Range(Range { key: key.into(), ..Range::default() }).encode();
+        let encode_cas_request =
+            |key: &[u8], value: &[u8], revision| encode_cas(key.into(), value.into(), revision, true);
         NativeDriver {
-            write: Template::new(RequestKind::Write, spec, write),
-            read: Template::new(read_kind(spec.read_mode == ReadMode::Local), spec, read),
-            verify_read: Template::new(RequestKind::Read, spec, read),
-            cas: Template::new(RequestKind::Write, spec, cas),
+            write_template: Template::new(RequestKind::Write, spec, encode_write),
+            read_template: Template::new(read_kind(spec.read_mode == ReadMode::Local), spec, encode_read),
+            verify_read_template: Template::new(RequestKind::Read, spec, encode_read),
+            cas_template: Template::new(RequestKind::Write, spec, encode_cas_request),
             op_kinds: vec![OpKind::Read; depth],
             rmw_states: vec![RmwState::default(); depth],
             connection: Connection::default(),
@@ -123,10 +125,10 @@ impl Driver for NativeDriver {
     fn encode(&mut self, op: &Op, tag: u32, out: &mut Vec<u8>) {
         self.op_kinds[tag as usize] = op.kind;
         let template = match op.kind {
-            OpKind::CreateRoot | OpKind::Create | OpKind::Write => &self.write,
-            OpKind::Read | OpKind::Rmw => &self.read,
-            OpKind::VerifyRead => &self.verify_read,
-            OpKind::CompareAndSwap => &self.cas,
+            OpKind::CreateRoot | OpKind::Create | OpKind::Write => &self.write_template,
+            OpKind::Read | OpKind::Rmw => &self.read_template,
+            OpKind::VerifyRead => &self.verify_read_template,
+            OpKind::CompareAndSwap => &self.cas_template,
             OpKind::Scan => {
                 self.key.clear();
                 self.spec.push_key(op.key, &mut self.key);
@@ -286,15 +288,15 @@ pub fn range_body(mod_revision: u64, value: &[u8]) -> Vec<u8> {
 /// reads the key.
 fn encode_cas(key: Vec<u8>, value: Vec<u8>, revision: u64, get_on_failure: bool) -> Vec<u8> {
     let target = Target::Mod(revision);
-    let is_unchanged = Compare { key: key.clone(), end: Vec::new(), op: CompareOp::Equal, target };
+    let comparison = Compare { key: key.clone(), end: Vec::new(), op: CompareOp::Equal, target };
     let get = get_on_failure.then(|| Step::Range(Range { key: key.clone(), ..Range::default() }));
     let then = vec![Step::Put(Put { key, value, ..Put::default() })];
-    let node = Node { compares: vec![is_unchanged], then, otherwise: get.into_iter().collect() };
+    let node = Node { compares: vec![comparison], then, otherwise: get.into_iter().collect() };
     KvOp::Txn(Txn { nodes: vec![node] }).encode()
 }
 
-/// Returns the start of each run of `length` bytes in which two encodings differ. This locates a field without knowing the
-/// archive's layout.
+/// Returns the start of each run of `length` bytes in which two encodings differ. The caller can thus locate a field without
+/// knowing the archive's layout.
 fn diff_offsets(left: &[u8], right: &[u8], length: usize) -> Vec<usize> {
     assert_eq!(left.len(), right.len());
     let mut offsets = Vec::new();

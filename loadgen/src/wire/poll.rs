@@ -45,7 +45,7 @@ impl Poll {
         Ok(epoll::modify(&self.epoll, socket, data, epoll::EventFlags::RDHUP)?)
     }
 
-    /// Waits at most `timeout_ns` (forever when `None`) and appends the sockets that are ready.
+    /// Waits at most `timeout_ns` (forever when `None`) and appends an event for each ready socket to `ready_events`.
     pub fn wait(&mut self, timeout_ns: Option<u64>, ready_events: &mut Vec<ReadyEvent>) -> io::Result<()> {
         let timeout =
             timeout_ns.map(|ns| Timespec { tv_sec: (ns / 1_000_000_000) as i64, tv_nsec: (ns % 1_000_000_000) as _ });

@@ -53,7 +53,7 @@ pub struct TlsConfig {
     /// The configuration without ALPN, used for leader discovery.
     pub no_alpn_config: Arc<ClientConfig>,
     /// The expected certificate name of each server. An unlisted server is verified against its IP address.
-    names: Vec<(SocketAddr, ServerName<'static>)>,
+    server_names: Vec<(SocketAddr, ServerName<'static>)>,
     name: Option<ServerName<'static>>,
 }
 
@@ -92,24 +92,24 @@ impl TlsConfig {
             Protocol::Consul => vec![b"http/1.1".to_vec()],
             Protocol::Zk | Protocol::Native | Protocol::Dns => Vec::new(),
         };
-        let name = |text: &str| {
+        let parse_name = |text: &str| {
             ServerName::try_from(text.to_string()).with_context(|| format!("{text} is not a valid TLS server name"))
         };
-        let host = |text: &str| {
+        let host_of = |text: &str| {
             let host = text.rsplit_once(':').map_or(text, |(host, _)| host);
             host.trim_start_matches('[').trim_end_matches(']').to_string()
         };
-        let names = servers.iter().map(|(server, address)| Ok((*address, name(&host(server))?)));
+        let server_names = servers.iter().map(|(server, address)| Ok((*address, parse_name(&host_of(server))?)));
         Ok(TlsConfig {
             config: Arc::new(config),
             no_alpn_config,
-            names: names.collect::<Result<_>>()?,
-            name: args.tls_name.as_deref().map(name).transpose()?,
+            server_names: server_names.collect::<Result<_>>()?,
+            name: args.tls_name.as_deref().map(parse_name).transpose()?,
         })
     }
 
     pub fn server_name(&self, server: SocketAddr) -> ServerName<'static> {
-        let listed_name = self.names.iter().find(|(address, _)| *address == server).map(|(_, name)| name);
+        let listed_name = self.server_names.iter().find(|(address, _)| *address == server).map(|(_, name)| name);
         self.name.as_ref().or(listed_name).cloned().unwrap_or_else(|| ServerName::from(server.ip()))
     }
 

@@ -18,9 +18,9 @@ const PREFIX_LEN: usize = 2;
 
 #[derive(Debug)]
 pub struct BufferedSocket {
-    /// With `is_datagram`, this wraps a connected UDP socket, which supports the same read and write calls.
+    /// If `is_datagram` is set, this `TcpStream` wraps a connected UDP socket, which supports the same read and write calls.
     stream: TcpStream,
-    /// Each message is one datagram, and is preceded by its length in both buffers.
+    /// Whether each message is one datagram. In both buffers, each datagram is preceded by its length.
     is_datagram: bool,
     tls: Option<Box<ClientConnection>>,
     input: Vec<u8>,
@@ -136,17 +136,17 @@ impl BufferedSocket {
             Err(error) if is_retryable(&error) => return Ok(FillResult::WouldBlock),
             Err(error) => return Err(error),
         }
-        let state = tls.process_new_packets();
+        let tls_result = tls.process_new_packets();
         // Send the handshake responses. Bytes that do not fit into the socket go out with the next request.
         while tls.wants_write() {
             match tls.write_tls(&mut self.stream) {
                 Ok(count) => self.bytes_out += count as u64,
                 Err(error) if is_retryable(&error) => break,
-                Err(_) if state.is_err() => break,
+                Err(_) if tls_result.is_err() => break,
                 Err(error) => return Err(error),
             }
         }
-        state.map_err(|error| io::Error::other(format!("TLS: {}", quorate_tls::describe_error(&error))))?;
+        tls_result.map_err(|error| io::Error::other(format!("TLS: {}", quorate_tls::describe_error(&error))))?;
         let start = self.write_pos;
         loop {
             if self.input.len() - self.write_pos < FREE_SPACE_MIN {

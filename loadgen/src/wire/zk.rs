@@ -38,7 +38,7 @@ struct ScanState {
 
 pub struct ZkDriver {
     spec: Arc<RequestSpec>,
-    kinds: Vec<OpKind>,
+    op_kinds: Vec<OpKind>,
     rmw_states: Vec<RmwState>,
     /// The state of each outstanding scan, indexed by tag.
     scans: Vec<ScanState>,
@@ -52,7 +52,7 @@ impl Driver for ZkDriver {
         assert!(depth < SCAN_BIT as usize);
         ZkDriver {
             spec: spec.clone(),
-            kinds: vec![OpKind::Read; depth],
+            op_kinds: vec![OpKind::Read; depth],
             rmw_states: vec![RmwState::default(); depth],
             scans: vec![ScanState { remaining_replies: 0, verdict: Verdict::Ok }; depth],
             failed_syncs: Vec::new(),
@@ -76,7 +76,7 @@ impl Driver for ZkDriver {
 
     fn encode(&mut self, op: &Op, tag: u32, out: &mut Vec<u8>) {
         let xid = tag as i32;
-        self.kinds[tag as usize] = op.kind;
+        self.op_kinds[tag as usize] = op.kind;
         let frame = match op.kind {
             OpKind::CreateRoot => {
                 let frame = begin_frame(out, xid, CREATE);
@@ -156,7 +156,7 @@ impl ZkDriver {
         self.spec.push_value(stamp, out);
     }
 
-    /// Handles a reply. Returns a completion if the reply is the last one of its operation.
+    /// Handles a reply. Returns a completion if no further reply belongs to the same operation.
     fn on_reply(&mut self, reply: &Reply<'_>, out: &mut Vec<u8>) -> DecodeResult<Option<Completion>> {
         let Reply { xid, err, body } = *reply;
         let unexpected_reply = || DecodeError(format!("a reply to xid {xid}, which was never sent"));
@@ -182,7 +182,7 @@ impl ZkDriver {
             }
             return Ok((scan.remaining_replies == 0).then(|| Completion::new(tag, scan.verdict)));
         }
-        let kind = *self.kinds.get(xid as usize).ok_or_else(unexpected_reply)?;
+        let kind = *self.op_kinds.get(xid as usize).ok_or_else(unexpected_reply)?;
         if kind == OpKind::Rmw {
             return self.on_rmw(reply, out);
         }
@@ -254,7 +254,8 @@ fn split_data_and_stat(body: &[u8]) -> Option<(&[u8], &[u8])> {
 fn verdict_of(kind: OpKind, err: i32) -> Verdict {
     match err {
         0 => Verdict::Ok,
-        // A read of a missing znode succeeds, as in the other protocols. The history check reports it as a lost write.
+        // A read of a missing znode succeeds, as in the other protocols. The history check reports the missing znode as a lost
+        // write.
         NO_NODE if kind.is_read() => Verdict::Ok,
         NODE_EXISTS if matches!(kind, OpKind::Create | OpKind::CreateRoot) => Verdict::Ok,
         CONNECTION_LOSS | OPERATION_TIMEOUT => Verdict::Unknown(err),
@@ -388,7 +389,7 @@ pub mod tests {
     fn a_scan_fails_if_any_of_its_requests_failed() {
         const NO_AUTH: i32 = -102;
         let mut zk = connected_driver(ReadMode::Local);
-        // The scans use the same slot, so the second also shows that a failure does not carry over.
+        // The scans use the same slot, so the second scan also shows that a failure does not carry over.
         for (codes, expected) in [([0, NO_AUTH, 0], Verdict::Failed(NO_AUTH)), ([0, NO_NODE, 0], Verdict::Ok)] {
             let (mut out, mut completions) = (Vec::new(), Vec::new());
             zk.encode(&Op { kind: OpKind::Scan, key: 3, stamp: 2 }, 1, &mut out);
@@ -423,8 +424,8 @@ pub mod tests {
                 assert_eq!(i32_at(&out, out.len() - 4), version, "the write uses the version that was read");
             }
         }
-        let last = reply(2, 0, &[0; STAT_LEN]);
-        assert_eq!(zk.decode(&last, &mut out, &mut completions), Ok(last.len()));
+        let last_reply = reply(2, 0, &[0; STAT_LEN]);
+        assert_eq!(zk.decode(&last_reply, &mut out, &mut completions), Ok(last_reply.len()));
         assert_eq!((completions.len(), completions[0].verdict, completions[0].stamp), (1, Verdict::Ok, 1));
     }
 

@@ -9,7 +9,7 @@ use testkit::Cluster;
 
 use crate::{LOADGEN, NullServer, assert_output, json, stderr_of};
 
-const ATTEMPTS: usize = 3;
+const ATTEMPTS_MAX: usize = 3;
 
 /// Short attacks that a server must withstand. The test checks errors, elections and memory. It ignores latencies because other
 /// programs share the machine.
@@ -33,7 +33,7 @@ fn run_abuse(target_args: &[&str], flags: &str) -> Output {
 /// Runs one attack. Fails if the attack did not run properly, or if it caused harm in every attempt.
 fn check_attack(cluster: &Cluster, target: &str, flags: &str) -> anyhow::Result<()> {
     let mut last_failure = String::new();
-    for _ in 0..ATTEMPTS {
+    for _ in 0..ATTEMPTS_MAX {
         cluster.await_ready(&[1, 2, 3]);
         let file = cluster.file();
         let output = run_abuse(&["--target", target, "--cluster", file.to_str().expect("text")], flags);

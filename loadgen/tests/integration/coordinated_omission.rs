@@ -17,36 +17,36 @@ fn open_loop_latency_includes_the_full_stall() {
         ["p99_us", "p90_us", "service_p99_us", "max_gap_ms"]
             .map(|name| result[name].as_f64().unwrap_or_else(|| panic!("no {name}: {result}")))
     };
-    let mut noise = Vec::new();
+    let mut noise_reports = Vec::new();
     for _ in 0..3 {
         let (null_server, healthy_server) =
             (NullServer::start_with("zk", &["--stall-at", "4", "--stall-ms", "1000"]), NullServer::start("zk"));
-        let (result, control) = thread::scope(|scope| {
-            let control = scope.spawn(|| json(&run("zk", &healthy_server.address, LOAD_FLAGS)));
-            (json(&run("zk", &null_server.address, LOAD_FLAGS)), control.join().expect("the run ends"))
+        let (result, control_run) = thread::scope(|scope| {
+            let control_run = scope.spawn(|| json(&run("zk", &healthy_server.address, LOAD_FLAGS)));
+            (json(&run("zk", &null_server.address, LOAD_FLAGS)), control_run.join().expect("the run ends"))
         });
-        let [p99, p90, service, gap] = metrics(&result);
+        let [p99, p90, service_p99, gap_ms] = metrics(&result);
         assert_eq!(result["samples"], 20_000, "no slot of the schedule is skipped");
         assert_eq!(result["errors"], 0);
         // A tenth of the operations are due during the stall and wait between 0 and 1 s, uniformly. So 1% of all operations wait
         // longer than 0.9 s.
         assert!(p99 >= 855_000.0, "p99 {p99} us, arithmetic says 0.90 s");
-        assert!(gap >= 950.0, "{gap} ms");
-        // Nine tenths of the operations miss the stall. Most of the rest have a short service time, because they were sent only
-        // after the stall.
-        let is_exact = p99 <= 945_000.0 && p90 < 50_000.0 && gap < 1100.0 && service < 50_000.0;
+        assert!(gap_ms >= 950.0, "{gap_ms} ms");
+        // Nine tenths of the operations miss the stall. Most of the other operations have a short service time, because they were
+        // sent only after the stall.
+        let is_exact = p99 <= 945_000.0 && p90 < 50_000.0 && gap_ms < 1100.0 && service_p99 < 50_000.0;
         if is_exact {
             return;
         }
-        let control_metrics = metrics(&control);
-        noise.push(format!(
+        let control_metrics = metrics(&control_run);
+        noise_reports.push(format!(
             "p99, p90, p99 from the send (us), gap (ms): {:?}, beside it {control_metrics:?}",
             metrics(&result)
         ));
         assert!(
             control_metrics[0] > 20_000.0 || control_metrics[3] > 100.0,
-            "more than the stall, on a quiet machine: {noise:#?}"
+            "more than the stall, on a quiet machine: {noise_reports:#?}"
         );
     }
-    println!("too busy a machine to tell what the stall did not do: {noise:#?}");
+    println!("too busy a machine to tell what the stall did not do: {noise_reports:#?}");
 }

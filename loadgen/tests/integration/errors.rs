@@ -36,16 +36,16 @@ fn an_unreachable_server_is_reported() {
 fn a_protocol_mismatch_suggests_the_right_flag() {
     let protocols = ["zk", "native", "etcd", "consul"];
     thread::scope(|scope| {
-        for actual in protocols {
-            for requested in protocols.into_iter().filter(|requested| *requested != actual) {
+        for server_protocol in protocols {
+            for client_protocol in protocols.into_iter().filter(|client_protocol| *client_protocol != server_protocol) {
                 scope.spawn(move || {
-                    let null_server = NullServer::start(actual);
-                    let flag = format!("--target {actual}");
-                    // Expect no suggestion for ZooKeeper. loadgen recognises it by its four-letter admin commands, which the null
-                    // server does not support.
+                    let null_server = NullServer::start(server_protocol);
+                    let flag = format!("--target {server_protocol}");
+                    // Expect no suggestion for ZooKeeper. loadgen recognizes ZooKeeper by its four-letter admin commands, which
+                    // the null server does not support.
                     let fragments: &[&str] =
-                        if actual == "zk" { &[&null_server.address] } else { &[&null_server.address, &flag] };
-                    assert_output(&run(requested, &null_server.address, "--secs 1"), 3, fragments);
+                        if server_protocol == "zk" { &[&null_server.address] } else { &[&null_server.address, &flag] };
+                    assert_output(&run(client_protocol, &null_server.address, "--secs 1"), 3, fragments);
                 });
             }
         }
@@ -58,7 +58,7 @@ fn spawn_canned_server(response: &'static [u8]) -> String {
     let address = listener.local_addr().expect("bound").to_string();
     thread::spawn(move || {
         for stream in listener.incoming() {
-            let mut stream = stream.expect("a guest");
+            let mut stream = stream.expect("a connection");
             let _ = stream.read(&mut [0; 1024]);
             let _ = stream.write_all(response);
             thread::sleep(Duration::from_millis(300));
@@ -80,20 +80,23 @@ fn a_protocol_version_mismatch_is_reported() {
 #[test]
 fn measurements_are_kept_when_the_server_dies() {
     let folder = tempfile::tempdir().expect("scratch");
-    let results = folder.path().join("run");
+    let results_dir = folder.path().join("run");
     let null_server = NullServer::start("zk");
     let mut command = command("zk", &null_server.address, "--secs 5 --check --timeout-ms 1000");
-    let child = command.arg("--results").arg(&results).spawn().expect("loadgen runs");
+    let child = command.arg("--results").arg(&results_dir).spawn().expect("loadgen runs");
     null_server.await_load();
     drop(null_server);
     let output = child.wait_with_output().expect("the run ends");
     // Exit code 1 is acceptable, because a null server's history cannot pass the check.
     assert!(matches!(output.status.code(), Some(1 | 4)), "{output:?}");
     let result = json(&output);
-    let partial = result["partial"].to_string();
+    let partial_reasons = result["partial"].to_string();
     assert!(result["ops"].as_u64().expect("a number") > 100, "{result}");
-    assert!(partial.contains("nothing succeeded in the last second") && partial.contains("refused"), "{partial}");
-    let stored_result = fs::read_to_string(results.join("result.json")).expect("stored");
+    assert!(
+        partial_reasons.contains("nothing succeeded in the last second") && partial_reasons.contains("refused"),
+        "{partial_reasons}"
+    );
+    let stored_result = fs::read_to_string(results_dir.join("result.json")).expect("stored");
     assert_eq!(serde_json::from_str::<serde_json::Value>(&stored_result).expect("JSON"), result);
 }
 
@@ -175,7 +178,7 @@ fn unwritable_folder_is_rejected_before_the_load() {
     );
 }
 
-/// The full disk is a 12 KiB tmpfs in a private mount namespace.
+/// Simulates a full disk with a 12 KiB tmpfs in a private mount namespace.
 #[test]
 #[ignore = "needs root or user namespaces"]
 fn results_are_printed_when_the_disk_is_full() {

@@ -15,8 +15,8 @@ fn processes_share_the_load_and_their_metrics_add_up() {
         json(&run("zk", &null_server.address, "--procs 2 --threads 2 --conns 6 --depth 8 --rate 2000 --secs 2"));
     assert_eq!((&open_loop["samples"], &open_loop["errors"]), (&4000.into(), &0.into()), "{open_loop}");
     assert_eq!(open_loop["series"].as_array().map(Vec::len), Some(2));
-    let gap = open_loop["max_gap_ms"].as_f64().expect("a number");
-    assert!((0.2..1900.0).contains(&gap), "{gap}");
+    let gap_ms = open_loop["max_gap_ms"].as_f64().expect("a number");
+    assert!((0.2..1900.0).contains(&gap_ms), "{gap_ms}");
 
     let folder = tempfile::tempdir().expect("scratch");
     let history = folder.path().join("h.jsonl");
@@ -27,8 +27,8 @@ fn processes_share_the_load_and_their_metrics_add_up() {
     for client in 0..3 {
         assert!(lines.contains(&format!("{{\"client\":{client},")), "no line of client {client}");
     }
-    let writes = lines.lines().filter(|line| line.contains("\"op\":\"write\"")).count() as u64;
-    assert!(writes >= closed_loop["write"]["ops"].as_u64().expect("a number"), "{writes}");
+    let write_count = lines.lines().filter(|line| line.contains("\"op\":\"write\"")).count() as u64;
+    assert!(write_count >= closed_loop["write"]["ops"].as_u64().expect("a number"), "{write_count}");
     assert_eq!(std::fs::read_dir(folder.path()).expect("there").count(), 1, "the parts are gone");
 }
 
@@ -38,7 +38,7 @@ fn dns_lookups_use_udp() {
     let flags = "--no-preload --record srv --conns 4 --depth 8 --rate 2000 --secs 1";
     let result = json(&run("dns", &null_server.address, flags));
     assert_eq!((&result["samples"], &result["errors"]), (&2000.into(), &0.into()), "{result}");
-    // A response after the window counts as a sample but not towards `ops`. A busy machine produces some such responses.
+    // On a busy machine, some responses arrive after the window. They count as samples but not towards `ops`.
     let ops = result["read"]["ops"].as_u64().expect("a number");
     assert!((1000..=2000).contains(&ops), "{result}");
     let stderr = stderr_of(&run("dns", "127.0.0.1:1", "--no-preload --secs 1"));
@@ -59,11 +59,11 @@ fn each_phase_reports_its_own_metrics() {
         result["phases"].as_array().expect("a list").iter().filter_map(|phase| phase["samples"].as_u64()).collect();
     // An operation counts in the phase in which it finishes, so a busy machine shifts samples to the next phase. The total must
     // stay the same.
-    let total = samples.iter().sum::<u64>();
-    assert!((4597..=4600).contains(&total), "a slot at each change of the rate may go: {samples:?}");
+    let total_samples = samples.iter().sum::<u64>();
+    assert!((4597..=4600).contains(&total_samples), "a slot at each change of the rate may go: {samples:?}");
     assert!((250..=500).contains(&samples[0]) && (3500..=4250).contains(&samples[1]), "{samples:?}");
     assert!((90..=600).contains(&samples[2]), "{samples:?}");
-    assert_eq!(total, result["samples"].as_u64().expect("a number"));
+    assert_eq!(total_samples, result["samples"].as_u64().expect("a number"));
 }
 
 #[test]
@@ -80,8 +80,8 @@ fn ladder_finds_the_highest_passing_rate_or_none() {
     let rate = |step: &serde_json::Value| step["rate"].as_f64().expect("a number");
     // Derive the expected rate from the steps' own results, because on a busy machine every step may miss the latency objective.
     let lowest_failing_rate = steps_where(false).map(rate).fold(f64::INFINITY, f64::min);
-    let expected = steps_where(true).map(rate).filter(|rate| *rate < lowest_failing_rate).reduce(f64::max);
-    assert_eq!(best_rate, expected, "{result}");
+    let expected_rate = steps_where(true).map(rate).filter(|rate| *rate < lowest_failing_rate).reduce(f64::max);
+    assert_eq!(best_rate, expected_rate, "{result}");
     assert!(best_rate < max_rate && steps.len() > 2, "{best_rate:?} of {max_rate:?}");
     assert!(steps.iter().all(|step| (step["kept"] == true) == step["misses"].as_array().is_some_and(Vec::is_empty)));
     assert!(dir.join("result.json").exists());
@@ -93,16 +93,16 @@ fn ladder_finds_the_highest_passing_rate_or_none() {
 
 #[test]
 fn compare_results_can_be_reported() {
-    let scratch = tempfile::tempdir().expect("scratch");
+    let scratch_dir = tempfile::tempdir().expect("scratch");
     let servers = ["zk", "consul"].map(|protocol| {
         let null_server = NullServer::start(protocol);
-        let file = scratch.path().join(format!("{protocol}.json"));
+        let file = scratch_dir.path().join(format!("{protocol}.json"));
         let node = serde_json::json!({ "id": 1, "pid": (null_server.process.pid()), protocol: (null_server.address) });
         let cluster = serde_json::json!({ "nodes": [node] });
         std::fs::write(&file, cluster.to_string()).expect("written");
         (null_server, format!("{protocol}={}", file.display()))
     });
-    let dir = scratch.path().join("out");
+    let dir = scratch_dir.path().join("out");
     let compare = || {
         Command::new(LOADGEN)
             .args(["compare", "--a", &servers[0].1, "--b", &servers[1].1, "--pairs", "1", "--secs", "1"])
@@ -137,8 +137,8 @@ esac
 
 #[test]
 fn two_versions_are_started_from_their_own_programs() {
-    let (null_server, scratch) = (NullServer::start("etcd"), tempfile::tempdir().expect("scratch"));
-    let file = |name: &str| scratch.path().join(name);
+    let (null_server, scratch_dir) = (NullServer::start("etcd"), tempfile::tempdir().expect("scratch"));
+    let file = |name: &str| scratch_dir.path().join(name);
     let cluster = serde_json::json!({ "nodes": [{ "id": 1, "etcd": (null_server.address) }] }).to_string();
     for (name, text) in [("script", FAKE_PEERS_SCRIPT), ("cluster.json", &cluster), ("old", ""), ("new", "")] {
         std::fs::write(file(name), text).expect("written");
@@ -149,7 +149,7 @@ fn two_versions_are_started_from_their_own_programs() {
     assert!(install_status.expect("install runs").success());
     let compare = |b: &str| {
         Command::new(LOADGEN)
-            .current_dir(scratch.path())
+            .current_dir(scratch_dir.path())
             .args(["compare", "--a", "etcd@old", "--b", b, "--peers", "./peers", "--results", "out"])
             .args(["--workload", "etcd-txn-put", "--clients", "2", "--pairs", "1", "--no-noise"])
             .args(["--secs", "1", "--warmup", "0"])

@@ -52,21 +52,21 @@ fn write_series(dir: &Path, versions: &Value) {
     fs::remove_dir_all(dir.join("runs")).expect("removed");
 }
 
-/// Creates a temporary project with a `results` folder and generates its site.
+/// Creates a temporary project with a `results_dir` folder and generates its site.
 fn project() -> tempfile::TempDir {
-    let scratch = tempfile::tempdir().expect("scratch");
-    let results = scratch.path().join("results");
-    write_series(&results.join("1-old"), &json!({}));
-    write_series(&results.join("2-new"), &json!({ "commit": "c0ffee", "etcd": { "version": "3.7" } }));
-    write(&results.join("3-state/env.json"), env());
+    let scratch_dir = tempfile::tempdir().expect("scratch");
+    let results_dir = scratch_dir.path().join("results");
+    write_series(&results_dir.join("1-old"), &json!({}));
+    write_series(&results_dir.join("2-new"), &json!({ "commit": "c0ffee", "etcd": { "version": "3.7" } }));
+    write(&results_dir.join("3-state/env.json"), env());
     for (gb, rate, commit) in [(0.5, 4321, "aaa111"), (2.0, 1234, "bbb222")] {
-        let full = json!({ "ops_per_s": rate, "max_gap_ms": 5, "secs": 10 });
-        let cell = json!({ "system": "quorate-3", "size_gb": gb, "commit": commit, "full": full });
-        write(&results.join(format!("3-state/{gb}.cell.json")), cell);
+        let full_load = json!({ "ops_per_s": rate, "max_gap_ms": 5, "secs": 10 });
+        let cell = json!({ "system": "quorate-3", "size_gb": gb, "commit": commit, "full": full_load });
+        write(&results_dir.join(format!("3-state/{gb}.cell.json")), cell);
     }
-    let output = report(scratch.path(), &["--site", "site"]);
+    let output = report(scratch_dir.path(), &["--site", "site"]);
     assert!(output.status.success(), "{output:?}");
-    scratch
+    scratch_dir
 }
 
 fn page(project: &Path, name: &str) -> String {
@@ -87,16 +87,22 @@ fn charts(page: &str) -> Vec<String> {
 #[test]
 fn charts_show_the_figures_of_the_raw_files() {
     let project = project();
-    let gaps = &charts(&page(project.path(), "failover"))[0];
-    assert!(gaps.contains("quorate-etcd: median 14 ms, n = 3"), "{gaps}");
-    assert!(gaps.contains("etcd 3.7 [!]: median 140 ms") && gaps.contains("[!]: the client was late"), "{gaps}");
+    let gap_chart = &charts(&page(project.path(), "failover"))[0];
+    assert!(gap_chart.contains("quorate-etcd: median 14 ms, n = 3"), "{gap_chart}");
+    assert!(
+        gap_chart.contains("etcd 3.7 [!]: median 140 ms") && gap_chart.contains("[!]: the client was late"),
+        "{gap_chart}"
+    );
 
-    let sweeps = page(project.path(), "connections");
-    assert!(sweeps.contains("<td>quorate-etcd</td><td>50</td><td>10,000</td>"), "{sweeps}");
-    assert!(!sweeps.contains("<td>70</td>") && !sweeps.contains("<td>9</td>"), "other loads are no part of the curve");
+    let connections_page = page(project.path(), "connections");
+    assert!(connections_page.contains("<td>quorate-etcd</td><td>50</td><td>10,000</td>"), "{connections_page}");
+    assert!(
+        !connections_page.contains("<td>70</td>") && !connections_page.contains("<td>9</td>"),
+        "other loads are no part of the curve"
+    );
 
-    let state = page(project.path(), "state");
-    assert!(state.contains("<td>0.5</td><td>10</td><td>4,321</td><td>aaa111</td>"), "{state}");
+    let state_page = page(project.path(), "state");
+    assert!(state_page.contains("<td>0.5</td><td>10</td><td>4,321</td><td>aaa111</td>"), "{state_page}");
 }
 
 #[test]
@@ -135,18 +141,18 @@ fn charts_name_their_commit_and_machine() {
 #[test]
 #[ignore = "slow: draws all committed results"]
 fn generated_site_is_self_contained() {
-    let (scratch, results) =
+    let (scratch_dir, results_dir) =
         (tempfile::tempdir().expect("scratch"), concat!(env!("CARGO_MANIFEST_DIR"), "/../results"));
-    let output = report(scratch.path(), &["--site", "site", results]);
+    let output = report(scratch_dir.path(), &["--site", "site", results_dir]);
     assert!(output.status.success(), "{output:?}");
     for name in PAGES {
-        let page = page(scratch.path(), name);
-        for forbidden in ["<script", " src=", "url(", "@import", "NaN"] {
-            assert!(!page.contains(forbidden), "{name} contains {forbidden}");
+        let page = page(scratch_dir.path(), name);
+        for forbidden_text in ["<script", " src=", "url(", "@import", "NaN"] {
+            assert!(!page.contains(forbidden_text), "{name} contains {forbidden_text}");
         }
         for link in between(&page, "href=\"", "\"") {
             let is_relative = !link.starts_with(['/', '.']);
-            assert!(is_relative && scratch.path().join("site").join(link).is_file(), "{name}: {link}");
+            assert!(is_relative && scratch_dir.path().join("site").join(link).is_file(), "{name}: {link}");
         }
         for figure in between(&page, "<figure>", "</figure>") {
             assert!(figure.contains("<td class=\"files\"><a href=\"raw/"), "{figure}");

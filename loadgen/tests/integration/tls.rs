@@ -70,8 +70,9 @@ fn every_protocol_goes_through_tls() {
     let [authority, _] = ["ours", "other"].map(|name| Authority::new(dir, name));
     let server = authority.issue("server", "/CN=server", &["127.0.0.1"], 2);
     let path_of = |name: &str| dir.join(name).display().to_string();
-    let paths = TlsOptions { cert: server.cert, key: server.key, ca: Some(authority.ca), ..TlsOptions::default() };
-    let credentials = Credentials::load(&paths).expect("good certificates");
+    let tls_options =
+        TlsOptions { cert: server.cert, key: server.key, ca: Some(authority.ca), ..TlsOptions::default() };
+    let credentials = Credentials::load(&tls_options).expect("good certificates");
     for protocol in ["zk", "native", "etcd", "consul"] {
         let null_server = NullServer::start(protocol);
         let mut config = ServerConfig::clone(&credentials.server_config(false, false).expect("a door"));
@@ -97,7 +98,7 @@ fn every_protocol_goes_through_tls() {
 fn secrets_are_not_stored_and_mismatched_credentials_are_rejected() {
     let null_server = NullServer::start("zk");
     let folder = tempfile::tempdir().expect("scratch");
-    let results = folder.path().join("run").display().to_string();
+    let results_dir = folder.path().join("run").display().to_string();
     // Credentials for another protocol are rejected before connecting.
     for (target, flags) in
         [("consul", ["--user", "bob:secret"]), ("zk", ["--token", "secret"]), ("zk", ["--user", "bob"])]
@@ -106,10 +107,11 @@ fn secrets_are_not_stored_and_mismatched_credentials_are_rejected() {
     }
     let consul = NullServer::start("consul");
     let mut command = run_command("consul", &consul.address, "--secs 1 --keys 9");
-    let output = command.args(["--results", &results]).env("LOADGEN_TOKEN", "s3cret").output().expect("loadgen runs");
-    let stored_result = std::fs::read_to_string(Path::new(&results).join("result.json")).expect("stored");
+    let output =
+        command.args(["--results", &results_dir]).env("LOADGEN_TOKEN", "s3cret").output().expect("loadgen runs");
+    let stored_result = std::fs::read_to_string(Path::new(&results_dir).join("result.json")).expect("stored");
     assert!(stored_result.contains("\"authenticated\": true"), "{output:?}");
-    for file in std::fs::read_dir(&results).expect("a folder").flatten() {
+    for file in std::fs::read_dir(&results_dir).expect("a folder").flatten() {
         let text = std::fs::read(file.path()).expect("a file");
         assert!(!text.windows(6).any(|window| window == b"s3cret"), "{}", file.path().display());
     }

@@ -41,7 +41,7 @@ struct Case {
     name: &'static str,
     target: Target,
     flags: &'static str,
-    /// The number of concurrent requests. The end of the window may cut off this many of any kind.
+    /// The number of concurrent requests. The end of the window may cut off this many requests of any kind.
     in_flight: f64,
     conditions: &'static [Condition],
     /// Whether the case injects a fault. Such a case runs alone and may lose requests, and dead nodes are restarted afterwards.
@@ -69,7 +69,7 @@ const MOSTLY_READS: Condition = Shares(&[("read", 95.0), ("write", 5.0)]);
 const HAS_SAMPLES: Condition = Within("samples", 1.0, f64::INFINITY);
 /// An open loop at 1,000/s records every scheduled operation, however slow the responses are.
 const THOUSAND_SAMPLES: Condition = Within("samples", 998.0, 1001.0);
-const PHASES: &[Condition] = &[
+const PHASE_CONDITIONS: &[Condition] = &[
     Within("create/samples", 1000.0, 1000.0),
     Within("set/samples", 1000.0, 1000.0),
     Within("get/samples", 1000.0, 1000.0),
@@ -84,8 +84,8 @@ const CASES: &[Case] = &[
     case("zk10-leader", Zk, "--clients 2 --reads 80", 200.0, &[Shares(&[("read", 80.0), ("write", 20.0)])]),
     case("zk10-create", Zk, "", 20.0, &[HAS_SAMPLES]),
     case("zkdoc-ratio", Zk, "--clients 2 --reads 50", 200.0, &[HALF_READS]),
-    case("zklat-sync", Zk, "", 1.0, PHASES),
-    case("zklat-async", Native, "", 1.0, PHASES),
+    case("zklat-sync", Zk, "", 1.0, PHASE_CONDITIONS),
+    case("zklat-async", Native, "", 1.0, PHASE_CONDITIONS),
     case("etcd-put-1", Native, "", 1.0, &[ALL_WRITES]),
     case("etcd-put-1k-leader", Native, "--clients 3", 30.0, &[ALL_WRITES]),
     case("etcd-put-1k-all", Native, "--clients 3", 30.0, &[ALL_WRITES]),
@@ -173,7 +173,7 @@ const CASES: &[Case] = &[
         &[ALL_WRITES, Within("events_per_s", 1.0, f64::INFINITY)],
     ),
     case("k8s-list-storm", Etcd, "", 32.0, &[Within("samples", 1.0, 1.0), Within("objects", 1e3, 1e3)]),
-    // In a chain, only the next contender sends requests for a handover. In a herd, all contenders do.
+    // In a chain, only the next contender sends requests for a handover. In a herd, all contenders send requests.
     case("lock-chain", Native, "--clients 20", 20.0, &[HAS_SAMPLES, Within("asked_per_handover", 1.0, 8.0)]),
     case("lock-herd", Native, "--clients 20", 20.0, &[HAS_SAMPLES, Within("asked_per_handover", 15.0, 60.0)]),
     // This case runs `lock-herd` again, while the key and the sessions of the first run still exist.
@@ -254,9 +254,9 @@ impl Condition {
         let metric = |name: &str| name.split('/').try_fold(result, |value, part| value.get(part))?.as_f64();
         match self {
             Within(name, min, max) => {
-                let (actual, max) = (metric(name), max * f64::from(secs));
-                (!actual.is_some_and(|actual| (*min..=max).contains(&actual)))
-                    .then(|| format!("{name} is {actual:?}, not {min} to {max}"))
+                let (value, max) = (metric(name), max * f64::from(secs));
+                (!value.is_some_and(|value| (*min..=max).contains(&value)))
+                    .then(|| format!("{name} is {value:?}, not {min} to {max}"))
             }
             Shares(shares) => {
                 let count = |op_name: &str| metric(&format!("{op_name}/samples")).unwrap_or(f64::NAN);
@@ -279,7 +279,7 @@ impl Condition {
 }
 
 /// The maximum number of attempts per case. A leader change can make an attempt fail.
-const ATTEMPTS: usize = 5;
+const ATTEMPTS_MAX: usize = 5;
 
 /// The error messages that clients report when a server has lost its leader.
 const LEADERLESS_ERRORS: [&str; 4] =
@@ -308,7 +308,7 @@ fn expand_flags(cluster: &Cluster, flags: &str) -> Vec<String> {
 }
 
 /// Returns each node's count of lost leaders. The boot count is included because a restart resets that counter.
-fn leaderless_counters(cluster: &Cluster) -> Vec<String> {
+fn leader_loss_counters(cluster: &Cluster) -> Vec<String> {
     let pages: String = cluster.nodes().iter().map(Node::metrics).collect();
     let is_selected =
         |line: &&str| line.starts_with("quorate_edge_leader_losses_total") || line.starts_with("quorate_boot_count ");
@@ -324,12 +324,12 @@ fn restart_dead_nodes(cluster: &Cluster) {
 /// fails the case.
 fn run_case(case: &Case, cluster: &Cluster, consul: &str) -> anyhow::Result<()> {
     let (mut errors, mut secs) = (Vec::new(), 1);
-    for attempt in 0..ATTEMPTS {
+    for attempt in 0..ATTEMPTS_MAX {
         cluster.await_ready(&[1, 2, 3]);
-        let counters_before = leaderless_counters(cluster);
+        let counters_before = leader_loss_counters(cluster);
         let reason = match run_case_once(case, attempt, secs, cluster, consul) {
             Ok(()) => return Ok(()),
-            Err(CaseError::LeaderLost(reason)) if leaderless_counters(cluster) != counters_before => {
+            Err(CaseError::LeaderLost(reason)) if leader_loss_counters(cluster) != counters_before => {
                 format!("a leader was lost: {reason}")
             }
             Err(CaseError::NoResponse(reason)) if secs < 32 => {
@@ -370,7 +370,7 @@ fn run_case_once(case: &Case, attempt: usize, secs: u32, cluster: &Cluster, cons
         let reason = format!("no result ({error}): {stderr}");
         if is_leaderless(&stderr) { CaseError::LeaderLost(reason) } else { CaseError::Failed(reason) }
     })?;
-    // An open loop reports errors for operations that a slow machine did not send or complete in time. Tolerate those.
+    // An open loop reports errors for operations that a slow machine did not send or complete in time. Tolerate those errors.
     let codes = result["error_codes"].as_object().cloned().unwrap_or_default();
     let slow_errors: u64 = SLOW_ERRORS.iter().filter_map(|code| codes.get(*code)?.as_u64()).sum();
     let errors = result["errors"].as_u64().unwrap_or(0);

@@ -66,7 +66,7 @@ pub struct AttackStats {
     pub peak_connections: usize,
     #[serde(rename = "held_at_end")]
     pub final_connections: usize,
-    /// Responses received, including the error responses that `errors` counts.
+    /// The number of responses received, including the error responses that `errors` counts.
     pub responses: u64,
     pub errors: u64,
     pub bytes_out: u64,
@@ -105,7 +105,7 @@ struct Connection<T> {
     state: State,
     /// Whether the connection begins with a valid handshake.
     sends_handshake: bool,
-    /// The request that is sent one byte at a time. `sent_bytes` is the position in it.
+    /// The request that is sent one byte at a time. `sent_bytes` is the offset of its next byte.
     slow_request: Vec<u8>,
     sent_bytes: usize,
 }
@@ -119,10 +119,10 @@ pub struct Attacker<T> {
     free_slots: VecDeque<usize>,
     /// The slot to close next, in attacks where each new connection replaces the oldest.
     oldest_slot: usize,
-    next_dial: u64,
+    next_dial_at: u64,
     /// The round-robin cursor for `send_slowly`, which visits each slot once per second.
     slow_send_slot: usize,
-    next_slow_send: u64,
+    next_slow_send_at: u64,
     dial_count: u64,
     events: Vec<Event>,
     stats: AttackStats,
@@ -138,9 +138,9 @@ impl<T: ClientProtocol> Attacker<T> {
             slots: (0..config.connections).map(|_| None).collect(),
             free_slots: (0..config.connections).collect(),
             oldest_slot: 0,
-            next_dial: 0,
+            next_dial_at: 0,
             slow_send_slot: 0,
-            next_slow_send: 0,
+            next_slow_send_at: 0,
             dial_count: 0,
             events: Vec::new(),
             stats: AttackStats::default(),
@@ -149,7 +149,7 @@ impl<T: ClientProtocol> Attacker<T> {
         let mut ready_events: Vec<ReadyEvent> = Vec::new();
         while !should_stop() {
             attacker.run_timers();
-            let deadline = attacker.next_dial.min(attacker.next_slow_send).min(attacker.clock.now() + 20 * MILLI);
+            let deadline = attacker.next_dial_at.min(attacker.next_slow_send_at).min(attacker.clock.now() + 20 * MILLI);
             attacker.poll.wait(Some(deadline.saturating_sub(attacker.clock.now())), &mut ready_events)?;
             // A slot freed here is not reused before the next turn, so no event reaches the wrong connection.
             ready_events.drain(..).for_each(|event| attacker.on_ready(event));
@@ -166,18 +166,18 @@ impl<T: ClientProtocol> Attacker<T> {
     fn run_timers(&mut self) {
         let now = self.clock.now();
         let interval = (SECOND as f64 / self.config.dial_rate) as u64;
-        self.next_dial = self.next_dial.max(now.saturating_sub(LAG_MAX));
-        while self.next_dial <= now {
-            self.next_dial += interval;
+        self.next_dial_at = self.next_dial_at.max(now.saturating_sub(LAG_MAX));
+        while self.next_dial_at <= now {
+            self.next_dial_at += interval;
             self.dial();
         }
         if !matches!(self.config.kind, AbuseKind::Slow | AbuseKind::NoRead) {
-            self.next_slow_send = u64::MAX;
+            self.next_slow_send_at = u64::MAX;
             return;
         }
-        self.next_slow_send = self.next_slow_send.max(now.saturating_sub(LAG_MAX));
-        while self.next_slow_send <= now {
-            self.next_slow_send += SECOND / self.slots.len() as u64;
+        self.next_slow_send_at = self.next_slow_send_at.max(now.saturating_sub(LAG_MAX));
+        while self.next_slow_send_at <= now {
+            self.next_slow_send_at += SECOND / self.slots.len() as u64;
             self.slow_send_slot = (self.slow_send_slot + 1) % self.slots.len();
             self.send_slowly(self.slow_send_slot);
         }
@@ -302,12 +302,12 @@ impl<T: ClientProtocol> Attacker<T> {
     fn handle_input(&mut self, slot: usize) {
         let Some(Connection { protocol, socket, state, .. }) = &mut self.slots[slot] else { return };
         let (input, out) = socket.buffers();
-        let Ok(consumed) = protocol.decode(input, out, &mut self.events) else {
+        let Ok(consumed_bytes) = protocol.decode(input, out, &mut self.events) else {
             self.events.clear();
             self.stats.closed_by_server += 1;
             return self.close(slot);
         };
-        socket.consume(consumed);
+        socket.consume(consumed_bytes);
         let mut should_stall = false;
         for event in self.events.drain(..) {
             if let Event::Done { code, .. } = event {
@@ -334,8 +334,8 @@ impl<T: ClientProtocol> Attacker<T> {
         }
     }
 
-    /// Runs once a second for each connection. It sends one more byte of a slow request, or one more request from a client
-    /// that never reads.
+    /// Sends one more byte of a slow request, or one more request from a client that never reads. Each connection gets one call
+    /// per second.
     fn send_slowly(&mut self, slot: usize) {
         let Some(Connection { protocol, socket, state, slow_request, sent_bytes, .. }) = &mut self.slots[slot] else {
             return;

@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_system_counts_its_elections() {
+    fn election_counts_are_parsed_for_each_system() {
         assert_eq!(zk_epoch("Zookeeper version: 3\nZxid: 0x700000012\nMode: leader\n"), Some(7));
         assert_eq!(etcd_leader_changes("# HELP x\netcd_server_leader_changes_seen_total 3\n"), Some(3));
         assert_eq!((zk_epoch("srvr is not executed"), etcd_leader_changes("")), (None, None));

@@ -1,4 +1,4 @@
-//! Builds the attacker's requests, both valid requests for the workload's keys and malformed ones.
+//! Builds the attacker's requests: valid requests for the workload's keys, and malformed requests.
 
 use std::sync::Arc;
 
@@ -58,7 +58,7 @@ impl AttackTraffic {
 
     /// Encodes an ordinary read of the attacker's key.
     pub fn send_get(&self, protocol: &mut impl ClientProtocol, out: &mut Vec<u8>) {
-        protocol.encode(Request::Get { key: &self.key, revision: 0, stale: false }, TAG, out);
+        protocol.encode(Request::Get { key: &self.key, revision: 0, is_stale: false }, TAG, out);
     }
 
     /// Encodes a persistent watch on all keys of the workload.
@@ -69,18 +69,18 @@ impl AttackTraffic {
             put_i32(out, PERSISTENT_RECURSIVE);
             return end_frame(out, frame);
         }
-        protocol.encode(Request::WatchPrefix { key: &self.parent, once: false }, TAG, out);
+        protocol.encode(Request::WatchPrefix { key: &self.parent, is_one_shot: false }, TAG, out);
     }
 
     pub fn send_list(&self, protocol: &mut impl ClientProtocol, out: &mut Vec<u8>) {
-        protocol.encode(Request::List { prefix: &self.parent, limit: 1000, stale: true }, TAG, out);
+        protocol.encode(Request::List { prefix: &self.parent, limit: 1000, is_stale: true }, TAG, out);
     }
 
     /// Sends a random expensive request: a long list, or the maximum number of reads or writes.
     pub fn send_expensive(&self, protocol: &mut impl ClientProtocol, random: u64, out: &mut Vec<u8>) {
         let ops: Vec<MultiOp<'_>> = match random % 3 {
             0 => {
-                return protocol.encode(Request::List { prefix: &self.parent, limit: 0, stale: false }, TAG, out);
+                return protocol.encode(Request::List { prefix: &self.parent, limit: 0, is_stale: false }, TAG, out);
             }
             1 => self.read_keys.iter().map(|key| MultiOp::Get(key)).collect(),
             _ => self.write_keys.iter().map(|key| MultiOp::Put(key)).collect(),
@@ -97,9 +97,9 @@ impl AttackTraffic {
         match rng.below(4) {
             0 => (0..=rng.below(CORRUPTED_BYTES_MAX)).for_each(|_| corrupt_byte(rng)),
             1 => (0..4 * length).for_each(|_| corrupt_byte(rng)),
-            // Most frames start with a length. Make it huge or negative.
+            // Make the length field, with which most frames start, huge or negative.
             2 => out[start..start + 4.min(length)].fill(if rng.below(2) == 0 { 0x7f } else { 0xff }),
-            // Send half a request, followed by a complete one.
+            // Send half a request, followed by a complete request.
             _ => {
                 out.truncate(start + length / 2);
                 self.send_get(protocol, out);

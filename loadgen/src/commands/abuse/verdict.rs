@@ -14,7 +14,7 @@ use crate::results::output::{self, Problems};
 use crate::types::Exit;
 
 /// The display names of the run's phases.
-const PHASES: [&str; 4] = ["before", "during", "settling", "after"];
+const PHASE_NAMES: [&str; 4] = ["before", "during", "settling", "after"];
 const BASELINE_PHASE: usize = 0;
 /// The phases whose latency is compared with the baseline.
 const CHECKED_PHASES: [usize; 2] = [1, 3];
@@ -36,17 +36,18 @@ impl Findings {
     ) -> Findings {
         let mut problems = output::find_problems(&scenario.plan, measurement);
         let stats = stats.unwrap_or_else(|error| {
-            problems.partial.push(format!("{error:#}"));
+            problems.partial_reasons.push(format!("{error:#}"));
             AttackStats::default()
         });
         let mut violations = Vec::new();
-        for (name, phase_stats) in PHASES.iter().zip(&measurement.phases).skip(BASELINE_PHASE + 1) {
+        for (name, phase_stats) in PHASE_NAMES.iter().zip(&measurement.phases).skip(BASELINE_PHASE + 1) {
             if phase_stats.errors() > 0 {
                 violations.push(format!("{name}: {} requests of well-behaved clients failed", phase_stats.errors()));
             }
         }
-        // Compare latencies only if the run is valid. If loadgen itself fell behind schedule, they do not reflect the servers.
-        if problems.invalid.is_empty() {
+        // Compare latencies only if the run is valid. If loadgen itself fell behind schedule, the latencies do not reflect the
+        // servers.
+        if problems.invalid_reasons.is_empty() {
             let check = |&phase| check_slowdown(scenario.max_slowdown, &measurement.phases, phase);
             violations.extend(CHECKED_PHASES.iter().filter_map(check));
         }
@@ -77,7 +78,7 @@ impl Findings {
             "max_slowdown": scenario.max_slowdown,
             "max_growth_mb": scenario.max_growth_mb,
             "violations": self.violations,
-            "partial": self.problems.partial,
+            "partial": self.problems.partial_reasons,
         })
     }
 
@@ -99,7 +100,7 @@ impl Findings {
             format!("{name:<15} {secs:>5} {rate:>10} {errors:>8} {p50:>10} {p99:>10} {max:>10}\n")
         };
         text += &format_row("phase", ["secs", "ops/s", "errors", "p50 us", "p99 us", "max us"]);
-        for (name, phase) in PHASES.iter().zip(json["phases"].as_array().into_iter().flatten()) {
+        for (name, phase) in PHASE_NAMES.iter().zip(json["phases"].as_array().into_iter().flatten()) {
             let cells = output::format_cells(phase, ["secs", "ops_per_s", "errors", "p50_us", "p99_us", "max_us"]);
             text += &format_row(name, cells.each_ref().map(String::as_str));
         }
@@ -121,8 +122,8 @@ impl Findings {
         }
         let elections = self.servers.elections.map_or("unknown".into(), |count| count.to_string());
         let _ = writeln!(text, "elections: {elections}");
-        text += &output::format_reasons("PARTIAL", &self.problems.partial);
-        text += &output::format_reasons("INVALID", &self.problems.invalid);
+        text += &output::format_reasons("PARTIAL", &self.problems.partial_reasons);
+        text += &output::format_reasons("INVALID", &self.problems.invalid_reasons);
         text += &output::format_reasons("FAILED", &self.violations);
         if self.exit_code() == Exit::Success {
             text.push_str("passed: the well-behaved clients were not affected\n");
@@ -132,8 +133,8 @@ impl Findings {
 }
 
 fn check_slowdown(max_slowdown: f64, phases: &[Stats], phase: usize) -> Option<String> {
-    let p99 = |phase: usize| Some(phases.get(phase)?.combined().latency.value_at_quantile(0.99) as f64 / 1e3);
-    let (baseline, current) = (p99(BASELINE_PHASE)?, p99(phase)?);
-    (current > baseline * max_slowdown)
-        .then(|| format!("{}: p99 is {current:.0} us, {baseline:.0} before", PHASES[phase]))
+    let p99_us = |phase: usize| Some(phases.get(phase)?.combined().latency.value_at_quantile(0.99) as f64 / 1e3);
+    let (baseline_us, current_us) = (p99_us(BASELINE_PHASE)?, p99_us(phase)?);
+    (current_us > baseline_us * max_slowdown)
+        .then(|| format!("{}: p99 is {current_us:.0} us, {baseline_us:.0} before", PHASE_NAMES[phase]))
 }

@@ -1,5 +1,5 @@
 //! Writes the results directory of a comparison for `loadgen report`. The metadata is written before the first run, and the
-//! verdicts after the last.
+//! verdicts after the last run.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ use crate::results::report::VERDICTS_FILE;
 pub struct ResultsDir {
     dir: PathBuf,
     workload: String,
-    sides: [String; 2],
+    side_labels: [String; 2],
 }
 
 /// Creates the results directory and writes its metadata. Fails if the directory already holds results or is not writable.
@@ -29,11 +29,11 @@ pub fn open(dir: &Path, args: &CompareArgs, a: &Side, b: &Side) -> Result<Result
     }
     results::prepare_dir(dir)?;
     let workload = args.load.workload.clone().unwrap_or_else(|| "load".into());
-    let sides = match a.name() == b.name() {
+    let side_labels = match a.name() == b.name() {
         true => [format!("{}-a", a.name()), format!("{}-b", b.name())],
         false => [a.name().into(), b.name().into()],
     };
-    let folder = ResultsDir { dir: dir.to_path_buf(), workload, sides };
+    let folder = ResultsDir { dir: dir.to_path_buf(), workload, side_labels };
     folder.write_metadata(args, [a, b])?;
     Ok(folder)
 }
@@ -46,14 +46,14 @@ impl ResultsDir {
             workload.map_or("custom workload".into(), |workload| format!("{}, {scale} scale", workload.description));
         let command: Vec<String> = std::env::args().skip(1).collect();
         let series = json!({
-            "title": format!("{} against {}: {}", self.sides[0], self.sides[1], self.workload),
-            "about": format!("A is {}, B is {}; runs in the order A B B A.", self.sides[0], self.sides[1]),
-            "command": format!("loadgen {}", command.join(" ")), "systems": self.sides,
+            "title": format!("{} against {}: {}", self.side_labels[0], self.side_labels[1], self.workload),
+            "about": format!("A is {}, B is {}; runs in the order A B B A.", self.side_labels[0], self.side_labels[1]),
+            "command": format!("loadgen {}", command.join(" ")), "systems": self.side_labels,
             "workloads": [{ "name": self.workload, "of": self.workload, "what": description }],
         });
         let mut versions = Map::new();
         versions.insert("loadgen".into(), env!("CARGO_PKG_VERSION").into());
-        for (side, label) in sides.into_iter().zip(&self.sides) {
+        for (side, label) in sides.into_iter().zip(&self.side_labels) {
             if let Side::Managed(system, paths) = side
                 && let Some((name, version)) = system.version(paths)
             {
@@ -69,7 +69,7 @@ impl ResultsDir {
 
     /// Returns the directory for one run of A (`side` 0) or B (`side` 1).
     pub fn run_dir(&self, side: usize, round: &str) -> PathBuf {
-        self.dir.join("runs").join(&self.workload).join(&self.sides[side]).join(round)
+        self.dir.join("runs").join(&self.workload).join(&self.side_labels[side]).join(round)
     }
 
     /// Writes the verdicts. The individual runs are omitted because they have their own files.

@@ -57,14 +57,14 @@ impl<T: ClientProtocol> MixedWorkload<T> for KeeperWorkload {
     fn prepare(ctx: &mut JobContext<'_, T>) -> Result<KeeperWorkload, RunError> {
         // Each run has its own tree, so that its lists contain no nodes of earlier runs.
         let root = format!("{}/keeper-{}", ctx.create_root()?, unique_run_id());
-        let mut tree = vec![root.clone(), format!("{root}/multi")];
-        tree.extend((0..TREE_WIDTH).map(|leaf| format!("{root}/leaf-{leaf}")));
+        let mut tree_keys = vec![root.clone(), format!("{root}/multi")];
+        tree_keys.extend((0..TREE_WIDTH).map(|leaf| format!("{root}/leaf-{leaf}")));
         for dir in 0..TREE_WIDTH {
-            tree.push(format!("{root}/dir-{dir}"));
-            tree.extend((0..TREE_WIDTH).map(|node| format!("{root}/dir-{dir}/node-{node}")));
+            tree_keys.push(format!("{root}/dir-{dir}"));
+            tree_keys.extend((0..TREE_WIDTH).map(|node| format!("{root}/dir-{dir}/node-{node}")));
         }
-        for key in &tree {
-            ctx.call(0, Request::Create { key, ephemeral: false }, "create the tree")?;
+        for key in &tree_keys {
+            ctx.call(0, Request::Create { key, is_ephemeral: false }, "create the tree")?;
         }
         Ok(KeeperWorkload {
             profile: if ctx.plan.job == Some(Job::KeeperWrite) { WRITE_HEAVY } else { READ_HEAVY },
@@ -81,7 +81,7 @@ impl<T: ClientProtocol> MixedWorkload<T> for KeeperWorkload {
         match kind {
             0 => {
                 let dir = format!("{}/dir-{}", self.root, self.rng.below(TREE_WIDTH));
-                pool.send(client, Request::List { prefix: &dir, limit: 0, stale: false }, TAG_REQUEST);
+                pool.send(client, Request::List { prefix: &dir, limit: 0, is_stale: false }, TAG_REQUEST);
             }
             1 => {
                 if self.rng.chance(REMOVE_PROBABILITY)
@@ -91,23 +91,23 @@ impl<T: ClientProtocol> MixedWorkload<T> for KeeperWorkload {
                 } else {
                     let dir = format!("dir-{}", self.rng.below(TREE_WIDTH));
                     let key = self.next_name(&dir);
-                    pool.send(client, Request::Create { key: &key, ephemeral: false }, TAG_REQUEST);
+                    pool.send(client, Request::Create { key: &key, is_ephemeral: false }, TAG_REQUEST);
                     self.pending_creates[client] = Some(key);
                 }
             }
             2 => pool.send(client, Request::Put(&self.random_node()), TAG_REQUEST),
             _ if self.profile.has_write_multis => {
-                let sample: Vec<(bool, String)> = (0..2)
+                let writes: Vec<(bool, String)> = (0..2)
                     .map(|_| match self.rng.chance(0.5) {
                         true => (true, self.next_name("multi")),
                         false => (false, self.random_node()),
                     })
                     .collect();
-                let mut ops: Vec<MultiOp<'_>> = sample
+                let mut ops: Vec<MultiOp<'_>> = writes
                     .iter()
                     .map(|(is_create, key)| if *is_create { MultiOp::Create(key) } else { MultiOp::Put(key) })
                     .collect();
-                if sample[0].1 == sample[1].1 {
+                if writes[0].1 == writes[1].1 {
                     ops.truncate(1); // etcd and Consul reject duplicate keys in a transaction.
                 }
                 pool.send(client, Request::Multi(&ops), TAG_REQUEST);

@@ -1,6 +1,7 @@
 //! Models the requests that Kubernetes sends to etcd, with the weights of etcd's robustness tests. The mix contains writes
 //! conditional on the last seen revision, lists, watches, and linearizable, historical and stale reads. A shared table of
-//! revisions models the API server's cache. In `k8s-mix`, half of the clients write and half read. In `k8s-churn`, all write.
+//! revisions models the API server's cache. In `k8s-mix`, half of the clients write and half read. In `k8s-churn`, all clients
+//! write.
 
 use quorate_base::Rng;
 
@@ -11,8 +12,8 @@ use crate::load::pool::{ClientPool, ClientProtocol, REVISION_MISMATCH, Request};
 use crate::types::Job;
 
 /// The number of objects at small scale. Full scale uses 10,000.
-const OBJECTS: u64 = 1000;
-const NAMESPACES: u64 = 10;
+const SMALL_SCALE_OBJECTS: u64 = 1000;
+const NAMESPACE_COUNT: u64 = 10;
 const PAGE_SIZE: u32 = 500;
 
 pub struct KubeWorkload {
@@ -35,10 +36,11 @@ impl KubeWorkload {
     }
 
     fn key(&self, object: usize) -> String {
-        format!("{}/pod-{object:06}", self.namespace(object as u64 % NAMESPACES))
+        format!("{}/pod-{object:06}", self.namespace(object as u64 % NAMESPACE_COUNT))
     }
 
-    /// Picks a random object whose last seen state matches `exists`. Adds a new object if an absent one is wanted but all exist.
+    /// Picks a random object whose last seen state matches `exists`. If `exists` is false but all objects exist, adds a new
+    /// object.
     fn pick_object(&mut self, exists: bool) -> usize {
         let count = self.revisions.len();
         let start = self.rng.below(count as u64) as usize;
@@ -56,24 +58,24 @@ impl KubeWorkload {
     }
 
     fn read<T: ClientProtocol>(&mut self, pool: &mut ClientPool<T>, client: usize) -> usize {
-        let namespace = self.rng.below(NAMESPACES);
+        let namespace = self.rng.below(NAMESPACE_COUNT);
         let prefix = self.namespace(namespace);
         let object = self.pick_object(true);
         let key = self.key(object);
         let sample = self.rng.below(100);
-        let stale = matches!(sample, 93..);
+        let is_stale = matches!(sample, 93..);
         match sample {
             0..80 | 93..98 => {
-                pool.send(client, Request::List { prefix: &prefix, limit: PAGE_SIZE, stale }, TAG_REQUEST);
+                pool.send(client, Request::List { prefix: &prefix, limit: PAGE_SIZE, is_stale }, TAG_REQUEST);
                 // After a list, the client watches the prefix until the first change.
-                if !stale && !std::mem::replace(&mut self.is_watching[client], true) {
-                    pool.send(client, Request::WatchPrefix { key: &prefix, once: true }, TAG_WATCH);
+                if !is_stale && !std::mem::replace(&mut self.is_watching[client], true) {
+                    pool.send(client, Request::WatchPrefix { key: &prefix, is_one_shot: true }, TAG_WATCH);
                 }
                 3
             }
             _ => {
                 let revision = if sample < 88 { self.latest_revision as u64 } else { 0 };
-                pool.send(client, Request::Get { key: &key, revision, stale }, TAG_REQUEST);
+                pool.send(client, Request::Get { key: &key, revision, is_stale }, TAG_REQUEST);
                 4
             }
         }
@@ -86,27 +88,28 @@ impl<T: ClientProtocol> MixedWorkload<T> for KubeWorkload {
 
     fn prepare(ctx: &mut JobContext<'_, T>) -> Result<KubeWorkload, RunError> {
         let plan = ctx.plan;
-        let objects = plan.scale_up(OBJECTS) as usize;
+        let object_count = plan.scale_up(SMALL_SCALE_OBJECTS) as usize;
         let is_churn = plan.job == Some(Job::KubeChurn);
-        let mut kube = KubeWorkload {
+        let mut workload = KubeWorkload {
             write_weights: if is_churn { [0, 40, 60] } else { [90, 5, 5] },
             has_readers: !is_churn,
             root: ctx.create_root()?,
             rng: Rng::new(plan.seed),
-            revisions: vec![0; objects],
+            revisions: vec![0; object_count],
             pending_writes: vec![None; plan.conns],
             is_watching: vec![false; plan.conns],
             latest_revision: 0,
         };
-        ctx.create_keys(objects, 1, |object| kube.key(object))?;
+        ctx.create_keys(object_count, 1, |object| workload.key(object))?;
         // Learn each object's revision from a conditional write that is meant to fail, because the failure returns the current
         // revision.
-        for object in 0..objects {
-            let request = Request::CompareAndSwap { key: &kube.key(object), revision: u32::MAX.into(), is_put: true };
-            kube.revisions[object] = ctx.query_number(0, request)?;
+        for object in 0..object_count {
+            let request =
+                Request::CompareAndSwap { key: &workload.key(object), revision: u32::MAX.into(), is_put: true };
+            workload.revisions[object] = ctx.query_number(0, request)?;
         }
-        kube.latest_revision = kube.revisions.iter().copied().max().unwrap_or(0);
-        Ok(kube)
+        workload.latest_revision = workload.revisions.iter().copied().max().unwrap_or(0);
+        Ok(workload)
     }
 
     fn send_next(&mut self, pool: &mut ClientPool<T>, client: usize) -> usize {

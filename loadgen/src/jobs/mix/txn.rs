@@ -1,5 +1,5 @@
-//! etcd's `benchmark txn-mixed`, with the parameters of its rw-heatmap: every request is a transaction, which either
-//! reads up to a hundred records or writes one.
+//! etcd's `benchmark txn-mixed`, with the parameters of its rw-heatmap: every request is a transaction, which either reads up to
+//! a hundred records or writes one record.
 
 use quorate_base::Rng;
 
@@ -10,7 +10,7 @@ use crate::load::pool::{ClientPool, ClientProtocol, MultiOp, Request};
 use crate::types::Job;
 
 /// The number of keys at small scale. Full scale uses about 65,536.
-const KEYS: u64 = 6_554;
+const SMALL_SCALE_KEYS: u64 = 6_554;
 const KEY_SIZE: usize = 256;
 const RANGE_LIMIT: u32 = 100;
 
@@ -39,7 +39,8 @@ impl<T: ClientProtocol> MixedWorkload<T> for TxnWorkload {
             _ => 0.5,
         };
         let root = ctx.create_root()?;
-        let workload = TxnWorkload { root, rng: Rng::new(plan.seed), key_count: plan.scale_up(KEYS), read_ratio };
+        let workload =
+            TxnWorkload { root, rng: Rng::new(plan.seed), key_count: plan.scale_up(SMALL_SCALE_KEYS), read_ratio };
         // Preload the keys only if the workload reads them.
         if read_ratio > 0.0 {
             ctx.create_keys(workload.key_count as usize, 1, |index| workload.key(index as u64))?;

@@ -46,7 +46,7 @@ pub struct Link<D> {
     pub is_dirty: bool,
     pub wants_write: bool,
     pub backoff: u64,
-    pub last_send: u64,
+    pub last_send_at: u64,
     /// A lower bound on the send times of the outstanding operations.
     pub oldest_sent_at: u64,
 }
@@ -67,7 +67,7 @@ impl<D> Link<D> {
             is_dirty: false,
             wants_write: false,
             backoff: 0,
-            last_send: 0,
+            last_send_at: 0,
             oldest_sent_at: 0,
         }
     }

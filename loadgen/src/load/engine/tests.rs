@@ -21,7 +21,7 @@ fn engine<D: Driver>(listener: &TcpListener, protocol: Protocol, conns: usize) -
         first_conn: 0,
         depth: 64,
         timeout: 60 * SECOND,
-        stop: Arc::default(),
+        stop_flag: Arc::default(),
     };
     let mut recorder = Recorder::new(true, channel().0, Arc::default(), None);
     recorder.failures = Some(Vec::new());
@@ -53,15 +53,16 @@ fn due_requests_rotate_over_groups_of_connections() {
     engine.connect(60 * SECOND).expect("all handshakes complete");
     engine.set_depth(Some(64));
     let in_flight = |engine: &Engine<NativeDriver>| engine.links.iter().map(|link| link.in_flight).collect::<Vec<_>>();
-    let count = |counts: &[usize], expected: usize| counts.iter().filter(|in_flight| **in_flight == expected).count();
+    let links_with =
+        |counts: &[usize], expected: usize| counts.iter().filter(|in_flight| **in_flight == expected).count();
     let now = engine.clock.now();
     engine.issue(&mut OverdueSource(10 * 64), now);
-    let first = in_flight(&engine);
-    assert_eq!((count(&first, 10), count(&first, 0)), (64, 200 - 64), "{first:?}");
-    // If few operations are due, each gets its own connection, starting with the longest idle.
+    let first_counts = in_flight(&engine);
+    assert_eq!((links_with(&first_counts, 10), links_with(&first_counts, 0)), (64, 200 - 64), "{first_counts:?}");
+    // If few operations are due, each gets its own connection, starting with the connection that has been idle longest.
     engine.issue(&mut OverdueSource(5), now);
-    let second = in_flight(&engine);
-    assert_eq!((count(&second, 10), count(&second, 1)), (64, 5), "{second:?}");
+    let second_counts = in_flight(&engine);
+    assert_eq!((links_with(&second_counts, 10), links_with(&second_counts, 1)), (64, 5), "{second_counts:?}");
     // If more operations are due than `CONNS_PER_TURN` connections can take, other connections are used as well.
     engine.issue(&mut OverdueSource(70 * 64), now);
     assert_eq!(engine.outstanding_ops, 80 * 64 + 5);

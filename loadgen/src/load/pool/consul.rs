@@ -11,8 +11,9 @@ use super::{ClientProtocol, ClientSettings, Event, LOCK_HELD, MultiOp, Request, 
 use crate::wire::DecodeError;
 use crate::wire::consul::agent::AgentConnection;
 
-/// The TTL of a session in seconds. A connection with a blocking query cannot renew it, so it must outlive the run.
-const TTL_S: u64 = 600;
+/// The TTL of a session in seconds. A connection with a blocking query cannot renew its session, so the TTL must be longer than
+/// the run.
+const SESSION_TTL_S: u64 = 600;
 
 #[derive(Clone, Debug)]
 enum ResponseKind {
@@ -28,18 +29,18 @@ enum ResponseKind {
     /// The response provides the index for a blocking query of the same path.
     InitialQuery {
         path: String,
-        once: bool,
+        is_one_shot: bool,
     },
     BlockingQuery {
         path: String,
-        once: bool,
+        is_one_shot: bool,
     },
 }
 
 /// Consul-specific requests for services, health checks and sessions.
 #[derive(Clone, Copy, Debug)]
 pub enum ConsulRequest<'a> {
-    /// Adds an instance of a service to the catalog, on a node, with this many passing checks.
+    /// Adds a service instance on `node` to the catalog. `checks` is the number of its checks, which all pass.
     CatalogRegister {
         node: &'a str,
         service: &'a str,
@@ -75,7 +76,7 @@ pub struct ConsulClient {
 }
 
 impl ClientProtocol for ConsulClient {
-    const ONE_SHOT: bool = false;
+    const HAS_ONE_SHOT_WATCHES: bool = false;
     const REPORTS_EVERY_CHANGE: bool = false;
 
     fn new(settings: &ClientSettings) -> ConsulClient {
@@ -90,17 +91,18 @@ impl ClientProtocol for ConsulClient {
     fn encode(&mut self, request: Request<'_>, tag: u32, out: &mut Vec<u8>) {
         let get = |path: String| ("GET", path, None, ResponseKind::Plain);
         let put = |path: String, body: Vec<u8>, kind| ("PUT", path, Some(body), kind);
-        let watch = |path: String, once| ("GET", path.clone(), None, ResponseKind::InitialQuery { path, once });
+        let watch =
+            |path: String, is_one_shot| ("GET", path.clone(), None, ResponseKind::InitialQuery { path, is_one_shot });
         let put_json = |path: &str, body: Value| put(path.into(), body.to_string().into(), ResponseKind::Plain);
         let (method, path, body, kind) = match request {
             Request::OpenSession => {
-                return self.encode(Request::Consul(ConsulRequest::CreateSession(TTL_S)), tag, out);
+                return self.encode(Request::Consul(ConsulRequest::CreateSession(SESSION_TTL_S)), tag, out);
             }
             Request::KeepAlive => put(format!("session/renew/{}", self.session), Vec::new(), ResponseKind::Renewal),
-            Request::Create { key, ephemeral: true } | Request::Acquire(key) => {
+            Request::Create { key, is_ephemeral: true } | Request::Acquire(key) => {
                 put(format!("kv/{key}?acquire={}", self.session), self.value.clone(), ResponseKind::Boolean)
             }
-            Request::Create { key, ephemeral: false } | Request::Put(key) => {
+            Request::Create { key, is_ephemeral: false } | Request::Put(key) => {
                 // Flip a bit, because writing an unchanged value would not wake blocking queries.
                 if let Some(first) = self.value.first_mut() {
                     *first ^= 1;
@@ -111,10 +113,10 @@ impl ClientProtocol for ConsulClient {
             Request::Watch(key) | Request::WatchOnce(key) => {
                 watch(format!("kv/{key}"), matches!(request, Request::WatchOnce(_)))
             }
-            Request::WatchPrefix { key, once } => watch(format!("kv/{key}/?recurse"), once),
-            Request::Get { key, stale, .. } => get(format!("kv/{key}{}", if stale { "?stale" } else { "" })),
-            Request::List { prefix, stale, .. } => {
-                get(format!("kv/{prefix}/?keys{}", if stale { "&stale" } else { "" }))
+            Request::WatchPrefix { key, is_one_shot } => watch(format!("kv/{key}/?recurse"), is_one_shot),
+            Request::Get { key, is_stale, .. } => get(format!("kv/{key}{}", if is_stale { "?stale" } else { "" })),
+            Request::List { prefix, is_stale, .. } => {
+                get(format!("kv/{prefix}/?keys{}", if is_stale { "&stale" } else { "" }))
             }
             Request::Multi(ops) => {
                 let value = BASE64_STANDARD.encode(&self.value);
@@ -174,7 +176,7 @@ impl ClientProtocol for ConsulClient {
         while let Some(((tag, kind), response)) = self.agent.next_response(&mut rest)? {
             let status = response.status;
             let code = if matches!(status, 200 | 404) { 0 } else { i32::from(status) };
-            let index = || {
+            let parse_index = || {
                 let text = std::str::from_utf8(response.header("x-consul-index")).unwrap_or_default();
                 text.parse().unwrap_or(0)
             };
@@ -199,16 +201,16 @@ impl ClientProtocol for ConsulClient {
                     return Err(DecodeError(format!("a query of {path} returned status {status}")));
                 }
                 // A blocking query for a missing key could wait forever, and block all later requests.
-                ResponseKind::InitialQuery { path, once: true } if status == 404 && !path.contains('?') => {
+                ResponseKind::InitialQuery { path, is_one_shot: true } if status == 404 && !path.contains('?') => {
                     done(WATCH_KEY_MISSING)
                 }
-                ResponseKind::InitialQuery { path, once } => {
-                    self.send_blocking_query(tag, path, once, index(), out);
+                ResponseKind::InitialQuery { path, is_one_shot } => {
+                    self.send_blocking_query(tag, path, is_one_shot, parse_index(), out);
                     done(0)
                 }
-                ResponseKind::BlockingQuery { once: true, .. } => Event::WatchFired,
-                ResponseKind::BlockingQuery { path, once } => {
-                    self.send_blocking_query(tag, path, once, index(), out);
+                ResponseKind::BlockingQuery { is_one_shot: true, .. } => Event::WatchFired,
+                ResponseKind::BlockingQuery { path, is_one_shot } => {
+                    self.send_blocking_query(tag, path, is_one_shot, parse_index(), out);
                     Event::WatchFired
                 }
             });
@@ -221,10 +223,10 @@ impl ClientProtocol for ConsulClient {
 }
 
 impl ConsulClient {
-    fn send_blocking_query(&mut self, tag: u32, path: String, once: bool, index: u64, out: &mut Vec<u8>) {
+    fn send_blocking_query(&mut self, tag: u32, path: String, is_one_shot: bool, index: u64, out: &mut Vec<u8>) {
         let separator = if path.contains('?') { '&' } else { '?' };
         let _ = write!(out, "GET /v1/{path}{separator}index={index}&wait=10m");
-        self.agent.finish_request((tag, ResponseKind::BlockingQuery { path, once }), None, out);
+        self.agent.finish_request((tag, ResponseKind::BlockingQuery { path, is_one_shot }), None, out);
     }
 }
 
@@ -275,7 +277,7 @@ mod tests {
     fn a_one_shot_watch_does_not_block_on_a_missing_key() {
         let (mut consul, mut out, mut events) = connect();
         consul.encode(Request::WatchOnce("a/lock"), 4, &mut out);
-        consul.encode(Request::WatchPrefix { key: "a", once: true }, 5, &mut out);
+        consul.encode(Request::WatchPrefix { key: "a", is_one_shot: true }, 5, &mut out);
         out.clear();
         consul.decode(&response("404 Not Found", 77, ""), &mut out, &mut events).expect("valid");
         assert!(out.is_empty(), "{out:?}");

@@ -43,9 +43,9 @@ enum ResponseKind {
 struct Call {
     tag: u32,
     kind: ResponseKind,
-    /// The response received so far. For `Records`, this holds only the last incomplete message.
+    /// The response received so far. For `Records`, the buffer holds only the last incomplete message.
     response: Vec<u8>,
-    records: u64,
+    record_count: u64,
 }
 
 /// Determines which events of a watch are reported.
@@ -84,7 +84,7 @@ pub struct EtcdClient {
 }
 
 impl ClientProtocol for EtcdClient {
-    const ONE_SHOT: bool = false;
+    const HAS_ONE_SHOT_WATCHES: bool = false;
     const REPORTS_EVERY_CHANGE: bool = true;
 
     fn new(settings: &ClientSettings) -> EtcdClient {
@@ -114,11 +114,11 @@ impl ClientProtocol for EtcdClient {
                 (HeaderField::Grant, ResponseKind::Grant)
             }
             Request::KeepAlive => return self.renew(self.lease, tag, out),
-            Request::Create { key, ephemeral: true } => {
+            Request::Create { key, is_ephemeral: true } => {
                 self.encode_put(&mut message, key, self.lease);
                 (HeaderField::Put, ResponseKind::Plain)
             }
-            Request::Create { key, ephemeral: false } | Request::Put(key) => {
+            Request::Create { key, is_ephemeral: false } | Request::Put(key) => {
                 self.encode_put(&mut message, key, 0);
                 (HeaderField::Put, ResponseKind::Plain)
             }
@@ -132,28 +132,29 @@ impl ClientProtocol for EtcdClient {
                 (HeaderField::Delete, ResponseKind::Plain)
             }
             Request::Watch(key) | Request::WatchOnce(key) | Request::WatchPrefix { key, .. } => {
-                let mut create = Vec::new();
+                let mut create_request = Vec::new();
                 if matches!(request, Request::WatchPrefix { .. }) {
                     let (start, end) = prefix_range(key);
-                    put_field(&mut create, WatchCreateRequest::KEY, &start);
-                    put_field(&mut create, WatchCreateRequest::RANGE_END, &end);
+                    put_field(&mut create_request, WatchCreateRequest::KEY, &start);
+                    put_field(&mut create_request, WatchCreateRequest::RANGE_END, &end);
                 } else {
-                    put_field(&mut create, WatchCreateRequest::KEY, key.as_bytes());
+                    put_field(&mut create_request, WatchCreateRequest::KEY, key.as_bytes());
                 }
-                put_field(&mut message, WatchRequest::CREATE, &create);
-                let once = matches!(request, Request::WatchOnce(_) | Request::WatchPrefix { once: true, .. });
+                put_field(&mut message, WatchRequest::CREATE, &create_request);
+                let is_one_shot =
+                    matches!(request, Request::WatchOnce(_) | Request::WatchPrefix { is_one_shot: true, .. });
                 self.watch
                     .pending_requests
-                    .push_back((tag, if once { WatchMode::Once } else { WatchMode::Continuous }));
+                    .push_back((tag, if is_one_shot { WatchMode::Once } else { WatchMode::Continuous }));
                 return self.send_on_stream(HeaderField::Watch, &message, out);
             }
-            Request::Get { key, revision, stale } => {
-                put_range(&mut message, key.as_bytes(), &[], 0, revision, stale);
+            Request::Get { key, revision, is_stale } => {
+                put_range(&mut message, key.as_bytes(), &[], 0, revision, is_stale);
                 (HeaderField::Range, ResponseKind::Plain)
             }
-            Request::List { prefix: key, limit, stale } => {
+            Request::List { prefix: key, limit, is_stale } => {
                 let (start, end) = prefix_range(key);
-                put_range(&mut message, &start, &end, limit, 0, stale);
+                put_range(&mut message, &start, &end, limit, 0, is_stale);
                 (HeaderField::Range, ResponseKind::Plain)
             }
             Request::Multi(ops) => {
@@ -161,12 +162,21 @@ impl ClientProtocol for EtcdClient {
                 (HeaderField::Txn, ResponseKind::Plain)
             }
             Request::CompareAndSwap { key, revision, is_put } => {
-                let mut delete = Vec::new();
-                put_field(&mut delete, DeleteRangeRequest::KEY, key.as_bytes());
-                let on_success =
-                    if is_put { self.encode_put_op(key, 0) } else { txn::encode_op(RequestOp::DELETE_RANGE, &delete) };
-                let get = self.encode_txn_op(&MultiOp::Get(key));
-                txn::encode_cas(&mut message, key.as_bytes(), ExpectedRevision::Modified(revision), &on_success, &get);
+                let mut delete_request = Vec::new();
+                put_field(&mut delete_request, DeleteRangeRequest::KEY, key.as_bytes());
+                let on_success = if is_put {
+                    self.encode_put_op(key, 0)
+                } else {
+                    txn::encode_op(RequestOp::DELETE_RANGE, &delete_request)
+                };
+                let get_op = self.encode_txn_op(&MultiOp::Get(key));
+                txn::encode_cas(
+                    &mut message,
+                    key.as_bytes(),
+                    ExpectedRevision::Modified(revision),
+                    &on_success,
+                    &get_op,
+                );
                 (HeaderField::Txn, ResponseKind::CompareAndSwap)
             }
             Request::Etcd(request) => match self.encode_etcd_request(request, tag, &mut message, out) {
@@ -177,7 +187,7 @@ impl ClientProtocol for EtcdClient {
             Request::Consul(_) | Request::Count(_) | Request::CloseSession => return,
         };
         let stream = self.connection.call(method, &message, true, out);
-        self.pending_calls.insert(stream, Call { tag, kind, response: Vec::new(), records: 0 });
+        self.pending_calls.insert(stream, Call { tag, kind, response: Vec::new(), record_count: 0 });
     }
 
     fn decode(&mut self, input: &[u8], out: &mut Vec<u8>, events: &mut Vec<Event>) -> Result<usize, DecodeError> {
@@ -273,7 +283,7 @@ impl EtcdClient {
                     if !is_streamed {
                         self.page_revision = header_revision(range);
                     }
-                    call.records += repeated_field(range, RangeResponse::KVS).count() as u64;
+                    call.record_count += repeated_field(range, RangeResponse::KVS).count() as u64;
                 }
             }
         }
@@ -296,7 +306,7 @@ impl EtcdClient {
             }
             ResponseKind::Grant => self.lease = number(LeaseGrantResponse::ID),
             ResponseKind::GrantedTtl => value = number(LeaseGrantResponse::TTL) as i64,
-            ResponseKind::Records { .. } => value = call.records as i64,
+            ResponseKind::Records { .. } => value = call.record_count as i64,
             ResponseKind::Lock if code == 0 && !txn::succeeded(message) => code = LOCK_HELD,
             _ => {}
         }
@@ -305,38 +315,38 @@ impl EtcdClient {
     }
 
     fn on_watch_response(&mut self, message: &[u8], out: &mut Vec<u8>, events: &mut Vec<Event>) -> DecodeResult<()> {
-        let (mut id, mut is_created, mut is_cancelled, mut changes) = (0, false, false, 0);
+        let (mut watch_id, mut is_created, mut is_cancelled, mut event_count) = (0, false, false, 0);
         for (field, value) in fields(message) {
             match (field, value) {
-                (WatchResponse::WATCH_ID, value) => id = value.number(),
+                (WatchResponse::WATCH_ID, value) => watch_id = value.number(),
                 (WatchResponse::CREATED, Value::Varint(1)) => is_created = true,
                 (WatchResponse::CANCELED, Value::Varint(1)) => is_cancelled = true,
-                (WatchResponse::EVENTS, Value::Bytes(_)) => changes += 1,
+                (WatchResponse::EVENTS, Value::Bytes(_)) => event_count += 1,
                 _ => {}
             }
         }
         if is_created && let Some((tag, mode)) = self.watch.pending_requests.pop_front() {
-            self.watches.insert(id, mode);
+            self.watches.insert(watch_id, mode);
             let value = header_revision(message) as i64;
             events.push(Event::Done { tag, code: 0, value });
         }
-        if is_cancelled && self.watches.contains_key(&id) {
+        if is_cancelled && self.watches.contains_key(&watch_id) {
             return Err(DecodeError("the server ended a watch".into()));
         }
-        if changes == 0 {
+        if event_count == 0 {
             return Ok(());
         }
-        match self.watches.get(&id) {
+        match self.watches.get(&watch_id) {
             Some(WatchMode::Once) => {
-                self.watches.remove(&id);
+                self.watches.remove(&watch_id);
                 let mut message = Vec::new();
                 put_message(&mut message, WatchRequest::CANCEL, |out| {
-                    put_number_always(out, WatchCancelRequest::WATCH_ID, id)
+                    put_number_always(out, WatchCancelRequest::WATCH_ID, watch_id)
                 });
                 self.connection.send_message(self.watch.stream_id, &message, out);
                 events.push(Event::WatchFired);
             }
-            Some(WatchMode::Continuous) => events.extend((0..changes).map(|_| Event::WatchFired)),
+            Some(WatchMode::Continuous) => events.extend((0..event_count).map(|_| Event::WatchFired)),
             Some(WatchMode::Detailed) => {
                 events.extend(repeated_field(message, WatchResponse::EVENTS).map(requests::parse_event))
             }
@@ -347,12 +357,12 @@ impl EtcdClient {
 }
 
 /// Writes a range request. Omits the fields that are zero or empty.
-fn put_range(out: &mut Vec<u8>, key: &[u8], end: &[u8], limit: u32, revision: u64, stale: bool) {
+fn put_range(out: &mut Vec<u8>, key: &[u8], end: &[u8], limit: u32, revision: u64, is_stale: bool) {
     put_field(out, RangeRequest::KEY, key);
     put_bytes(out, RangeRequest::RANGE_END, end);
     put_number(out, RangeRequest::LIMIT, limit.into());
     put_number(out, RangeRequest::REVISION, revision);
-    put_number(out, RangeRequest::SERIALIZABLE, stale.into());
+    put_number(out, RangeRequest::SERIALIZABLE, is_stale.into());
 }
 
 /// Removes the first complete gRPC message from a stream's buffer and returns it.

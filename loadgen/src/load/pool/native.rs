@@ -23,7 +23,7 @@ const FIRST_WATCH_ID: u64 = 1 << 32;
 pub struct NativeClient {
     settings: ClientSettings,
     connection: Connection,
-    next_watch: u64,
+    next_watch_id: u64,
     /// The active watches by request id, each with its tag and whether it is one-shot.
     watches: HashMap<u64, (u32, bool)>,
     lease: u64,
@@ -34,14 +34,14 @@ pub struct NativeClient {
 }
 
 impl ClientProtocol for NativeClient {
-    const ONE_SHOT: bool = false;
+    const HAS_ONE_SHOT_WATCHES: bool = false;
     const REPORTS_EVERY_CHANGE: bool = true;
 
     fn new(settings: &ClientSettings) -> NativeClient {
         NativeClient {
             settings: settings.clone(),
             connection: Connection::default(),
-            next_watch: FIRST_WATCH_ID,
+            next_watch_id: FIRST_WATCH_ID,
             watches: HashMap::new(),
             lease: 0,
             grant_tags: Vec::new(),
@@ -75,8 +75,8 @@ impl ClientProtocol for NativeClient {
                 (Kind::Write, Op::Grant(Grant { lease: 0, ttl_s }).encode())
             }
             Request::KeepAlive => (Kind::KeepAlive, self.lease.to_le_bytes().to_vec()),
-            Request::Create { key, ephemeral: true } => (Kind::Write, Op::Put(put(key, self.lease)).encode()),
-            Request::Create { key, ephemeral: false } | Request::Put(key) => {
+            Request::Create { key, is_ephemeral: true } => (Kind::Write, Op::Put(put(key, self.lease)).encode()),
+            Request::Create { key, is_ephemeral: false } | Request::Put(key) => {
                 (Kind::Write, Op::Put(put(key, 0)).encode())
             }
             Request::Acquire(key) => {
@@ -85,33 +85,34 @@ impl ClientProtocol for NativeClient {
             }
             Request::Delete(key) => (Kind::Write, Op::Delete(delete(key)).encode()),
             Request::Watch(key) | Request::WatchOnce(key) | Request::WatchPrefix { key, .. } => {
-                request_id = self.next_watch;
-                self.next_watch += 1;
-                let once = matches!(request, Request::WatchOnce(_) | Request::WatchPrefix { once: true, .. });
-                self.watches.insert(request_id, (tag, once));
+                request_id = self.next_watch_id;
+                self.next_watch_id += 1;
+                let is_one_shot =
+                    matches!(request, Request::WatchOnce(_) | Request::WatchPrefix { is_one_shot: true, .. });
+                self.watches.insert(request_id, (tag, is_one_shot));
                 let (key, end) = match request {
                     Request::WatchPrefix { .. } => prefix_range(key),
                     _ => (key.into(), Vec::new()),
                 };
                 (Kind::Watch, HistoryQuery { key, end, ..HistoryQuery::default() }.encode())
             }
-            Request::Get { key, revision, stale } => {
+            Request::Get { key, revision, is_stale } => {
                 let range = Range { key: key.into(), revision, ..Range::default() };
-                (read_kind(stale), Query::Range(range).encode())
+                (read_kind(is_stale), Query::Range(range).encode())
             }
-            Request::List { prefix: key, limit, stale } => {
+            Request::List { prefix: key, limit, is_stale } => {
                 let (key, end) = prefix_range(key);
-                (read_kind(stale), Query::Range(Range { key, end, limit, ..Range::default() }).encode())
+                (read_kind(is_stale), Query::Range(Range { key, end, limit, ..Range::default() }).encode())
             }
             Request::Multi(ops) => {
-                let step = |op: &MultiOp<'_>| match *op {
+                let to_step = |op: &MultiOp<'_>| match *op {
                     MultiOp::Get(key) => get(key),
                     MultiOp::Page(key, limit) => {
                         Step::Range(Range { key: key.into(), end: vec![0], limit, ..Range::default() })
                     }
                     MultiOp::Create(key) | MultiOp::Put(key) => Step::Put(put(key, 0)),
                 };
-                txn(Vec::new(), ops.iter().map(step).collect(), Vec::new())
+                txn(Vec::new(), ops.iter().map(to_step).collect(), Vec::new())
             }
             Request::CompareAndSwap { key, revision, is_put } => {
                 self.cas_tags.push(tag);
@@ -171,7 +172,8 @@ impl ClientProtocol for NativeClient {
 }
 
 impl NativeClient {
-    /// Returns the result code and the revision of a reply. For a failed compare-and-swap, this is the key's current revision.
+    /// Returns the result code and the revision of a reply. For a failed compare-and-swap, the revision is the key's current
+    /// revision.
     fn on_reply(&mut self, tag: u32, reply: &Reply<'_>) -> (i32, i64) {
         let is_grant = remove_tag(&mut self.grant_tags, tag);
         let is_lock = remove_tag(&mut self.lock_tags, tag);

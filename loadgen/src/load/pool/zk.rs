@@ -23,7 +23,7 @@ pub struct ZkClient {
 }
 
 impl ClientProtocol for ZkClient {
-    const ONE_SHOT: bool = true;
+    const HAS_ONE_SHOT_WATCHES: bool = true;
     const REPORTS_EVERY_CHANGE: bool = false;
 
     fn new(settings: &ClientSettings) -> ZkClient {
@@ -61,8 +61,8 @@ impl ClientProtocol for ZkClient {
         let frame = begin_frame(out, tag as i32, kind);
         match request {
             Request::Acquire(key) => self.put_create(key, EPHEMERAL, out),
-            Request::Create { key, ephemeral } => {
-                self.put_create(key, if ephemeral { EPHEMERAL } else { PERSISTENT }, out)
+            Request::Create { key, is_ephemeral } => {
+                self.put_create(key, if is_ephemeral { EPHEMERAL } else { PERSISTENT }, out)
             }
             Request::Put(key) => self.put_set_data(key, out),
             Request::Delete(key) => {
@@ -130,7 +130,7 @@ fn put_multi_header(kind: i32, is_last: bool, out: &mut Vec<u8>) {
     put_i32(out, -1);
 }
 
-/// Returns the error code of a multi, or 0. In a failed multi, all results are error results, and those before the failed
+/// Returns the error code of a multi, or 0. In a failed multi, all results are error results, and the results before the failed
 /// operation have code 0.
 fn first_error(body: &[u8]) -> i32 {
     const RESULT_LEN: usize = 4 + 1 + 4 + 4;
@@ -179,19 +179,22 @@ mod tests {
 
     #[test]
     fn a_multi_fails_with_the_code_of_the_failed_operation() {
-        let op = |code: i32| {
+        let error_result = |code: i32| {
             let mut out = Vec::new();
             put_multi_header(-1, false, &mut out);
             put_i32(&mut out, code);
             out
         };
-        let mut end = Vec::new();
-        put_multi_header(-1, true, &mut end);
-        assert_eq!(first_error(&[op(0), op(-110), op(-2), end.clone()].concat()), -110);
-        let mut success = Vec::new();
-        put_multi_header(SET_DATA, false, &mut success);
-        success.extend_from_slice(&[0; 68]);
-        assert_eq!(first_error(&[success, end].concat()), 0);
+        let mut terminator = Vec::new();
+        put_multi_header(-1, true, &mut terminator);
+        assert_eq!(
+            first_error(&[error_result(0), error_result(-110), error_result(-2), terminator.clone()].concat()),
+            -110
+        );
+        let mut success_result = Vec::new();
+        put_multi_header(SET_DATA, false, &mut success_result);
+        success_result.extend_from_slice(&[0; 68]);
+        assert_eq!(first_error(&[success_result, terminator].concat()), 0);
     }
 
     #[test]

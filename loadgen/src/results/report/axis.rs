@@ -65,16 +65,16 @@ impl Axis {
                 let unit = 10f64.powf(raw_step.log10().floor());
                 let step = [1.0, 2.0, 5.0, 10.0].map(|factor| factor * unit).into_iter().find(|step| *step >= raw_step);
                 let step = step.unwrap_or(raw_step);
-                let first = (self.low / step).ceil() as i64;
-                (first..).map(|index| index as f64 * step).take_while(|tick| *tick <= self.high).collect()
+                let first_index = (self.low / step).ceil() as i64;
+                (first_index..).map(|index| index as f64 * step).take_while(|tick| *tick <= self.high).collect()
             }
         }
     }
 
-    /// Draws a horizontal axis at `bottom`, with grid lines up to `top`. Without `ticks` it is labelled with numbers.
+    /// Draws a horizontal axis at `bottom`, with grid lines up to `top`. If `ticks` is empty, the axis gets numeric labels.
     pub fn draw_horizontal(&self, name: &str, ticks: &[(f64, String)], (top, bottom): (f64, f64), svg: &mut String) {
-        let numbers: Vec<_> = self.ticks().into_iter().map(|tick| (tick, format_short(tick))).collect();
-        let ticks = if ticks.is_empty() { &numbers[..] } else { ticks };
+        let numeric_ticks: Vec<_> = self.ticks().into_iter().map(|tick| (tick, format_short(tick))).collect();
+        let ticks = if ticks.is_empty() { &numeric_ticks[..] } else { ticks };
         let mut previous_label_end = f64::MIN;
         for (tick, text) in ticks.iter().filter(|(tick, _)| (self.low..=self.high * 1.002).contains(tick)) {
             let (position, half_width) = (self.position(*tick), text.chars().count() as f64 * CHAR_WIDTH / 2.0);

@@ -169,8 +169,8 @@ impl ResultsFolder {
 
 /// The file with the verdicts of a comparison.
 pub const VERDICTS_FILE: &str = "compare.json";
-/// The names of the rounds that measure the same system twice to estimate noise. They are excluded from medians. If only one
-/// exists, it is paired with round 1.
+/// The names of the rounds that measure the same system twice to estimate noise. They are excluded from medians. If only the
+/// first noise round exists, it is paired with round 1.
 pub const NOISE_ROUNDS: [&str; 2] = ["noise-1", "noise-2"];
 
 impl Cell {
@@ -210,8 +210,8 @@ impl UnpackedArchive {
             UnpackedArchive(std::env::temp_dir().join(format!("loadgen-report-{}-{index}", std::process::id())));
         fs::create_dir_all(&unpacked_archive.0)
             .with_context(|| format!("cannot create {}", unpacked_archive.0.display()))?;
-        let tar = Command::new("tar").arg("-xzf").arg(&archive).arg("-C").arg(&unpacked_archive.0).status();
-        let status = tar.with_context(|| format!("cannot run `tar` to unpack {}", archive.display()))?;
+        let tar_result = Command::new("tar").arg("-xzf").arg(&archive).arg("-C").arg(&unpacked_archive.0).status();
+        let status = tar_result.with_context(|| format!("cannot run `tar` to unpack {}", archive.display()))?;
         ensure!(status.success(), "tar cannot unpack {} ({status})", archive.display());
         Ok(Some(unpacked_archive))
     }

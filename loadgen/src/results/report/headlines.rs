@@ -67,7 +67,7 @@ impl Headlines {
 }
 
 impl Row {
-    /// Formats the median over the rounds of the folder's system at this position.
+    /// Formats one system's median over all rounds. `system` is an index into the folder's list of systems.
     fn median(&self, folder: &ResultsFolder, system: usize) -> Result<String> {
         let cell = folder.series.systems.get(system).and_then(|system| folder.cell(&self.workload, system));
         let summary = cell.and_then(|cell| Summary::from_values(&cell.metric_values(&self.metric)));

@@ -19,18 +19,19 @@ pub fn generate(dir: &Path) -> Result<ReportFiles> {
     let entries = fs::read_dir(dir).with_context(|| format!("cannot read {}", dir.display()))?;
     let mut paths: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
     paths.sort();
-    let (series, rest): (Vec<_>, Vec<_>) = paths.into_iter().partition(|path| path.join("series.json").exists());
-    let folders = series.iter().map(|path| ResultsFolder::read(path)).collect::<Result<Vec<_>>>()?;
+    let (series_paths, other_paths): (Vec<_>, Vec<_>) =
+        paths.into_iter().partition(|path| path.join("series.json").exists());
+    let folders = series_paths.iter().map(|path| ResultsFolder::read(path)).collect::<Result<Vec<_>>>()?;
     let headlines = Headlines::read(dir)?;
-    let (mut files, mut top) = (Vec::new(), String::new());
+    let (mut files, mut intro) = (Vec::new(), String::new());
     for (file, title, svg) in site::readme_charts(&folders) {
-        writeln!(top, "<img src=\"{file}\" alt=\"{}\" align=\"top\">", escape(&title))?;
+        writeln!(intro, "<img src=\"{file}\" alt=\"{}\" align=\"top\">", escape(&title))?;
         files.push((dir.join(file), svg));
     }
     if !headlines.notes.is_empty() {
-        writeln!(top, "\n{}", headlines.notes.join("\n"))?;
+        writeln!(intro, "\n{}", headlines.notes.join("\n"))?;
     }
-    files.push((dir.join("README.md"), overview(&top, &folders) + &list_other_folders(&rest)));
+    files.push((dir.join("README.md"), overview(&intro, &folders) + &list_other_folders(&other_paths)));
     let parent_readme = fs::canonicalize(dir).ok().and_then(|dir| Some(dir.parent()?.join("README.md")));
     if let Some(readme) = parent_readme.filter(|readme| readme.exists()) {
         let text = fs::read_to_string(&readme).with_context(|| format!("cannot read {}", readme.display()))?;
@@ -49,9 +50,9 @@ fn provenance(folder: &ResultsFolder) -> String {
     format!("Commit {commit}, on {}.", tables::describe_hardware(&folder.env))
 }
 
-fn overview(top: &str, folders: &[ResultsFolder]) -> String {
+fn overview(intro: &str, folders: &[ResultsFolder]) -> String {
     let mut text = format!(
-        "# Results\n\n{top}\nEach folder holds the raw files of one measurement: `env.json`, `versions.json`, \
+        "# Results\n\n{intro}\nEach folder holds the raw files of one measurement: `env.json`, `versions.json`, \
         `commands.sh`, and in `runs.tar.gz` each run's `result.json`, percentile spectra (`*.hgrm`) and time series. \
         `loadgen report --claims results` generates the tables from them, and a test fails if a table is stale.\n"
     );
@@ -61,9 +62,9 @@ fn overview(top: &str, folders: &[ResultsFolder]) -> String {
     for folder in folders {
         let name = site::folder_name(&folder.path);
         let _ = writeln!(text, "\n## [{}]({name}/README.md)\n", folder.series.title);
-        let runs: usize = folder.cells.iter().map(|cell| cell.runs.len()).sum();
+        let run_count: usize = folder.cells.iter().map(|cell| cell.runs.len()).sum();
         let (command, date) = (&folder.series.command, &folder.series.date);
-        let _ = writeln!(text, "`{command}`, {date}, {runs} runs.\n\n{}", provenance(folder));
+        let _ = writeln!(text, "`{command}`, {date}, {run_count} runs.\n\n{}", provenance(folder));
         if !folder.series.claims.is_empty() {
             let _ = writeln!(text, "\n{}", tables::claims_table(folder).trim_end());
         }
@@ -73,13 +74,13 @@ fn overview(top: &str, folders: &[ResultsFolder]) -> String {
 
 /// Lists the folders whose scripts generate their own README.md, each with that file's title.
 fn list_other_folders(paths: &[PathBuf]) -> String {
-    let line = |path: &PathBuf| {
+    let list_item = |path: &PathBuf| {
         let page = fs::read_to_string(path.join("README.md")).ok()?;
         let title = page.lines().next()?.strip_prefix("# ")?;
         let name = path.file_name()?.to_string_lossy();
         Some(format!("- [{name}]({name}/README.md): {title}\n"))
     };
-    let lines: String = paths.iter().filter_map(line).collect();
+    let lines: String = paths.iter().filter_map(list_item).collect();
     if lines.is_empty() { lines } else { format!("\n## Other measurements\n\n{lines}") }
 }
 

@@ -8,7 +8,7 @@ const MARGIN_LEFT: f64 = 50.0;
 const MARGIN_RIGHT: f64 = 30.0;
 const MARGIN_TOP: f64 = 28.0;
 const MARGIN_BOTTOM: f64 = 44.0;
-const LEGEND_ROW: f64 = 17.0;
+const LEGEND_ROW_HEIGHT: f64 = 17.0;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LineStyle {
@@ -44,16 +44,18 @@ pub struct Drawing {
 }
 
 impl Chart {
-    /// Draws the chart. The legend goes below it, so the drawing is taller than `height`. Returns `None` if it has no data.
+    /// Draws the chart. The legend is added at the bottom, so the drawing is taller than `height`. Returns `None` if the chart
+    /// has no data.
     pub fn draw(&self, width: f64, height: f64) -> Option<Drawing> {
         let all_points = || self.lines.iter().flat_map(|line| &line.points);
-        let x = Axis::fit(self.x.1, all_points().map(|point| point.0), MARGIN_LEFT, width - MARGIN_RIGHT)?;
-        let y = Axis::fit(self.y.1, all_points().map(|point| point.1), height - MARGIN_BOTTOM, MARGIN_TOP)?;
+        let x_axis = Axis::fit(self.x.1, all_points().map(|point| point.0), MARGIN_LEFT, width - MARGIN_RIGHT)?;
+        let y_axis = Axis::fit(self.y.1, all_points().map(|point| point.1), height - MARGIN_BOTTOM, MARGIN_TOP)?;
         let mut body = String::new();
-        x.draw_horizontal(self.x.0, &self.ticks, (y.end, y.start), &mut body);
-        y.draw_vertical(self.y.0, (x.start, x.end), &mut body);
+        x_axis.draw_horizontal(self.x.0, &self.ticks, (y_axis.end, y_axis.start), &mut body);
+        y_axis.draw_vertical(self.y.0, (x_axis.start, x_axis.end), &mut body);
         for line in &self.lines {
-            let points: Vec<_> = line.points.iter().map(|point| (x.position(point.0), y.position(point.1))).collect();
+            let points: Vec<_> =
+                line.points.iter().map(|point| (x_axis.position(point.0), y_axis.position(point.1))).collect();
             line.stroke(&points, &mut body);
             if line.line_style == LineStyle::Points || (line.line_style != LineStyle::Faint && points.len() < 24) {
                 points.iter().for_each(|point| line.dot(*point, &mut body));
@@ -67,10 +69,10 @@ impl Chart {
     fn legend(&self, width: f64, mut top: f64, svg: &mut String) -> f64 {
         let mut left = MARGIN;
         for line in self.lines.iter().filter(|line| line.line_style != LineStyle::Faint) {
-            let length = 36.0 + line.name.chars().count() as f64 * CHAR_WIDTH;
-            if left > MARGIN && left + length > width {
+            let entry_width = 36.0 + line.name.chars().count() as f64 * CHAR_WIDTH;
+            if left > MARGIN && left + entry_width > width {
                 left = MARGIN;
-                top += LEGEND_ROW;
+                top += LEGEND_ROW_HEIGHT;
             }
             line.stroke(&[(left, top + 6.0), (left + 20.0, top + 6.0)], svg);
             if line.line_style == LineStyle::Points {
@@ -78,9 +80,9 @@ impl Chart {
             }
             let _ =
                 writeln!(svg, "<text x=\"{:.1}\" y=\"{:.1}\">{}</text>", left + 25.0, top + 10.0, escape(&line.name));
-            left += length;
+            left += entry_width;
         }
-        top + LEGEND_ROW
+        top + LEGEND_ROW_HEIGHT
     }
 }
 

@@ -16,7 +16,7 @@ use figure::{Figure, Topic};
 use super::ReportFiles;
 use super::folder::{self, ResultsFolder};
 
-/// The files that describe a whole measurement. The site has a copy of those that exist.
+/// The files that describe a whole measurement. The site gets a copy of each such file that exists.
 const METADATA_FILES: [&str; 6] =
     ["README.md", "env.json", "versions.json", "series.json", "commands.sh", "runs.tar.gz"];
 

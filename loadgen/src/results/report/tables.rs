@@ -86,7 +86,8 @@ pub fn readme(folder: &ResultsFolder) -> String {
             continue;
         }
         let _ = writeln!(text, "\n### {}\n\n{}.", workload.name, workload.description);
-        if let Ok(workload::Workload { published: Some(results), source, .. }) = workload::find(&workload.base) {
+        if let Ok(workload::Workload { published_results: Some(results), source, .. }) = workload::find(&workload.base)
+        {
             let _ = writeln!(text, "Published: {results} ({source}).");
         }
         let _ = write!(text, "\n{}", format_table(&cells));
@@ -108,7 +109,7 @@ pub fn readme(folder: &ResultsFolder) -> String {
     text
 }
 
-/// Returns a workload's cells that have at least one run, even a failed one. A cell holds the runs of one system.
+/// Returns a workload's cells that have at least one run, successful or failed. A cell holds the runs of one system.
 fn cells_with_runs<'a>(folder: &'a ResultsFolder, workload: &str) -> impl Iterator<Item = &'a Cell> {
     let cells = folder.series.systems.iter().filter_map(move |system| folder.cell(workload, system));
     cells.filter(|cell| !cell.runs.is_empty() || !cell.failed_rounds.is_empty())
@@ -129,8 +130,8 @@ pub fn cell_flags(cell: &Cell) -> String {
     let any_round = |predicate: &dyn Fn(&Value) -> bool| cell.rounds().any(|run| predicate(&run.result));
     let has_entries =
         |field: &'static str| move |result: &Value| result[field].as_array().is_some_and(|list| !list.is_empty());
-    // The ceiling is the client's rate against a null server. It is measured only once, so every round is compared with that
-    // value.
+    // The ceiling is the client's rate against a null server. The ceiling is measured only once, so every round is compared with
+    // that value.
     let ceiling = cell.runs.iter().find_map(|run| run.metric("ceiling/ops_per_s"));
     let is_client_bound = ceiling.is_some_and(|ceiling| {
         cell.metric_values("ops_per_s").iter().any(|ops| *ops > ceiling * crate::load::ceiling::CLIENT_BOUND_FRACTION)
@@ -190,11 +191,11 @@ fn verdicts_table(comparison: &Value) -> String {
 /// Formats the throughput ratio of two consecutive runs of the same system (A/A).
 fn format_noise(cell: &Cell) -> Option<String> {
     let rate = |round: &str| cell.runs.iter().find(|run| run.round == round)?.metric("ops_per_s");
-    let (first, second) = match rate(NOISE_ROUNDS[1]) {
-        Some(second) => (rate(NOISE_ROUNDS[0])?, second),
+    let (first_rate, second_rate) = match rate(NOISE_ROUNDS[1]) {
+        Some(second_rate) => (rate(NOISE_ROUNDS[0])?, second_rate),
         None => (rate("1")?, rate(NOISE_ROUNDS[0])?),
     };
-    Some(format!("{} / {} = {:.3}", format_number(first), format_number(second), first / second))
+    Some(format!("{} / {} = {:.3}", format_number(first_rate), format_number(second_rate), first_rate / second_rate))
 }
 
 /// The measured value of a claim, and whether it meets the target.
@@ -306,9 +307,9 @@ pub fn describe_hardware(env: &Value) -> String {
         Some(Value::Null) | None => "?".into(),
         Some(other) => other.to_string(),
     };
-    let gib = env["memory_kb"].as_f64().unwrap_or(0.0) / 1024.0 / 1024.0;
+    let memory_gib = env["memory_kb"].as_f64().unwrap_or(0.0) / 1024.0 / 1024.0;
     format!(
-        "{} cores of {}{}{}, {gib:.0} GiB, Linux {}, {} on a disk with a {} cache{}",
+        "{} cores of {}{}{}, {memory_gib:.0} GiB, Linux {}, {} on a disk with a {} cache{}",
         field("/cpu/online"),
         field("/cpu/model"),
         // Include the frequency, because a hypervisor may report the same model name for several CPU generations.

@@ -52,8 +52,8 @@ impl<T> AgentConnection<T> {
     pub fn next_response<'a>(&mut self, input: &mut &'a [u8]) -> Result<Option<(T, Response<'a>)>, DecodeError> {
         while let Some(response) = take_response(input, BODY_MAX)? {
             if self.is_ready {
-                let unexpected_reply = || DecodeError("an unexpected response".into());
-                return Ok(Some((self.pending_requests.pop_front().ok_or_else(unexpected_reply)?, response)));
+                let unexpected_response_error = || DecodeError("an unexpected response".into());
+                return Ok(Some((self.pending_requests.pop_front().ok_or_else(unexpected_response_error)?, response)));
             }
             if response.status != 200 {
                 let status = response.status;

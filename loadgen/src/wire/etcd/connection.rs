@@ -98,7 +98,7 @@ impl GrpcConnection {
         self.message.extend_from_slice(&(message.len() as u32).to_be_bytes());
         self.message.extend_from_slice(message);
         let flow_bytes = self.message.len();
-        // HPACK blocks must reach the server in encoding order, so a blocked message also blocks all later ones.
+        // HPACK blocks must reach the server in encoding order, so a blocked message also blocks all later messages.
         let must_wait = !self.blocked_messages.is_empty() || self.send_window < flow_bytes as i64;
         let mut deferred_frames = Vec::new();
         let out = if must_wait { &mut deferred_frames } else { out };
@@ -254,20 +254,20 @@ mod tests {
         connection.call(HeaderField::Put, &long_message, true, &mut out);
         out.clear();
         assert_eq!(connection.call(HeaderField::Put, &long_message, true, &mut out), 3);
-        // This message would fit, but it must wait because its header block depends on the earlier ones.
+        // This message would fit, but it must wait because its header block depends on the earlier blocks.
         assert_eq!(connection.call(HeaderField::Put, b"short", true, &mut out), 5);
         assert!(out.is_empty());
-        let mut update = Vec::new();
-        put_window_update(&mut update, 0, 20_000);
-        assert_eq!(connection.next_event(&mut &update[..], &mut out), Ok(None));
-        let mut streams = Vec::new();
+        let mut window_update = Vec::new();
+        put_window_update(&mut window_update, 0, 20_000);
+        assert_eq!(connection.next_event(&mut &window_update[..], &mut out), Ok(None));
+        let mut frames = Vec::new();
         let mut rest = &out[..];
         while let Some(frame) = parse_frame(rest).unwrap() {
             rest = &rest[frame::HEADER_BYTES + frame.body.len()..];
-            streams.push((frame.stream, frame.kind, frame.flags & frame::END_STREAM != 0));
+            frames.push((frame.stream, frame.kind, frame.flags & frame::END_STREAM != 0));
         }
         let (header, data) = (frame::HEADERS, frame::DATA);
         let long_frames = [(3, header, false), (3, data, false), (3, data, false), (3, data, true)];
-        assert_eq!(streams, [&long_frames[..], &[(5, header, false), (5, data, true)]].concat());
+        assert_eq!(frames, [&long_frames[..], &[(5, header, false), (5, data, true)]].concat());
     }
 }

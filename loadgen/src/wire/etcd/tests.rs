@@ -56,18 +56,18 @@ pub fn data_frame(stream: u32, message: &[u8]) -> Vec<u8> {
 fn later_requests_use_indexed_headers() {
     let mut etcd = driver();
     let put = Op { kind: OpKind::Write, key: 1, stamp: 9 };
-    let mut first = Vec::new();
-    etcd.encode(&put, 0, &mut first);
-    let mut second = Vec::new();
-    etcd.encode(&put, 1, &mut second);
-    let block = parse_frame(&second).unwrap().unwrap();
+    let mut first_request = Vec::new();
+    etcd.encode(&put, 0, &mut first_request);
+    let mut second_request = Vec::new();
+    etcd.encode(&put, 1, &mut second_request);
+    let header_frame = parse_frame(&second_request).unwrap().unwrap();
     // Dynamic table indexes, newest first: te 62, content-type 63, authority 64, path 65.
-    assert_eq!((block.stream, block.body), (3, &[0x83, 0x86, 0xc1, 0xc0, 0xbf, 0xbe][..]));
-    let mut third = Vec::new();
-    etcd.encode(&Op { kind: OpKind::Read, key: 1, stamp: 0 }, 2, &mut third);
-    etcd.encode(&put, 3, &mut third);
-    let block = parse_frame(&third).unwrap().unwrap();
-    assert!(block.body.ends_with(&[0xc1, 0xc0, 0xbf]), "the range's path pushed them down by one");
+    assert_eq!((header_frame.stream, header_frame.body), (3, &[0x83, 0x86, 0xc1, 0xc0, 0xbf, 0xbe][..]));
+    let mut later_requests = Vec::new();
+    etcd.encode(&Op { kind: OpKind::Read, key: 1, stamp: 0 }, 2, &mut later_requests);
+    etcd.encode(&put, 3, &mut later_requests);
+    let header_frame = parse_frame(&later_requests).unwrap().unwrap();
+    assert!(header_frame.body.ends_with(&[0xc1, 0xc0, 0xbf]), "the range's path pushed them down by one");
 }
 
 #[test]
@@ -87,9 +87,9 @@ fn response_completes_with_its_revision() {
         input.push(0x88);
         input.extend(data_frame(stream, message));
     }
-    let ok = [&[0x40, 0x88][..], &GRPC_STATUS_HUFFMAN, &[1], b"0"].concat();
-    input.extend(trailers(3, &ok));
-    input.extend(trailers(1, &ok));
+    let ok_block = [&[0x40, 0x88][..], &GRPC_STATUS_HUFFMAN, &[1], b"0"].concat();
+    input.extend(trailers(3, &ok_block));
+    input.extend(trailers(1, &ok_block));
     assert_eq!(etcd.decode(&input, &mut out, &mut completions), Ok(input.len()));
     assert_eq!(outcomes(&completions), [(1, Verdict::Ok, 7, 77), (2, Verdict::Ok, 133, 0)]);
 }

@@ -15,7 +15,7 @@ pub enum ExpectedRevision {
 }
 
 /// Encodes a transaction that runs `on_success` if the key has the `expected` revision, and otherwise `on_failure`. Build both
-/// with `encode_op`.
+/// operations with `encode_op`.
 pub fn encode_cas(message: &mut Vec<u8>, key: &[u8], expected: ExpectedRevision, on_success: &[u8], on_failure: &[u8]) {
     let (target, field, revision) = match expected {
         ExpectedRevision::Created(revision) => (CompareTarget::Create, Compare::CREATE_REVISION, revision),
@@ -36,8 +36,8 @@ pub fn succeeded(response: &[u8]) -> bool {
     number_in(response, TxnResponse::SUCCEEDED) == 1
 }
 
-/// Returns the key's current revision. It comes from the header on success, and from the failure branch's range response
-/// otherwise.
+/// Returns the key's current revision. A successful transaction reports the revision in its header. A failed transaction reports
+/// it in the range response of the failure branch.
 pub fn revision(response: &[u8]) -> u64 {
     if succeeded(response) {
         return header_revision(response);

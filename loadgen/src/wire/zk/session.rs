@@ -60,7 +60,7 @@ impl Session {
         }
     }
 
-    /// Writes the connect request of a new connection. It resumes the session, if there is one.
+    /// Writes the connect request of a new connection. The request resumes the previous session, if any.
     pub fn handshake(&mut self, out: &mut Vec<u8>) {
         self.is_handshake_done = false;
         self.is_ready = false;
@@ -101,8 +101,8 @@ impl Session {
             return Err(DecodeError("the response is not in ZooKeeper's protocol".into()));
         }
         if i32_at(frame, 4) <= 0 {
-            // A timeout of 0 or less means that the session has expired. Forget it, so that the next `handshake` requests a new
-            // session.
+            // A timeout of 0 or less means that the session has expired. Forget the session, so that the next `handshake`
+            // requests a new session.
             self.id = 0;
             self.password = [0; 16];
             return Err(DecodeError("the session has expired".into()));
@@ -139,7 +139,7 @@ pub fn end_frame(out: &mut [u8], start: usize) {
     out[start..start + 4].copy_from_slice(&length.to_be_bytes());
 }
 
-/// Authenticates with a digest, if a user was given. The server accepts this right after the connect request.
+/// Authenticates with a digest, if a user was given. The server accepts the auth request right after the connect request.
 fn put_auth(out: &mut Vec<u8>, security: &SecurityConfig) {
     let Some((name, password)) = &security.user else { return };
     let frame = begin_frame(out, XID_AUTH, AUTH);
@@ -149,7 +149,7 @@ fn put_auth(out: &mut Vec<u8>, security: &SecurityConfig) {
     end_frame(out, frame);
 }
 
-/// Writes the ACL and the flags of a create request. The ACL admits only the authenticated user if there is one, and otherwise
+/// Writes the ACL and the flags of a create request. The ACL admits only the authenticated user. Without a user, it admits
 /// everyone.
 pub fn put_acl(out: &mut Vec<u8>, security: &SecurityConfig, flags: i32) {
     let (scheme, id): (&[u8], &[u8]) = if security.user.is_some() { (b"auth", b"") } else { (b"world", b"anyone") };

@@ -90,11 +90,11 @@ impl EtcdClient {
                 (HeaderField::Txn, ResponseKind::Lock)
             }
             EtcdRequest::WatchFrom { prefix: key, revision } => {
-                let ((start, end), mut create) = (prefix_range(key), Vec::new());
-                put_field(&mut create, WatchCreateRequest::KEY, &start);
-                put_field(&mut create, WatchCreateRequest::RANGE_END, &end);
-                put_number_always(&mut create, WatchCreateRequest::START_REVISION, revision);
-                put_field(message, WatchRequest::CREATE, &create);
+                let ((start, end), mut create_request) = (prefix_range(key), Vec::new());
+                put_field(&mut create_request, WatchCreateRequest::KEY, &start);
+                put_field(&mut create_request, WatchCreateRequest::RANGE_END, &end);
+                put_number_always(&mut create_request, WatchCreateRequest::START_REVISION, revision);
+                put_field(message, WatchRequest::CREATE, &create_request);
                 self.watch.pending_requests.push_back((tag, WatchMode::Detailed));
                 self.send_on_stream(HeaderField::Watch, message, out);
                 return None;

@@ -18,9 +18,9 @@ fn failed_cas_returns_the_current_revision() {
     etcd.encode(Request::CompareAndSwap { key: "k", revision: 9, is_put: false }, 2, &mut out);
     let input = [message(1, CAS_FAILED), trailers(1), message(3, CAS_SUCCEEDED), trailers(3)].concat();
     etcd.decode(&input, &mut out, &mut events).expect("valid");
-    let expected =
+    let expected_events =
         [Event::Done { tag: 1, code: REVISION_MISMATCH, value: 9 }, Event::Done { tag: 2, code: 0, value: 21 }];
-    assert_eq!(events, expected);
+    assert_eq!(events, expected_events);
 }
 
 #[test]
@@ -95,8 +95,8 @@ fn lists_count_all_records_and_pages_share_a_revision() {
     let input = [message(1, &two_records), message(1, &two_records), trailers(1), message(3, &first_page), trailers(3)]
         .concat();
     // The input arrives in two pieces.
-    let consumed = etcd.decode(&input[..30], &mut out, &mut events).expect("valid");
-    etcd.decode(&input[consumed..], &mut out, &mut events).expect("valid");
+    let consumed_bytes = etcd.decode(&input[..30], &mut out, &mut events).expect("valid");
+    etcd.decode(&input[consumed_bytes..], &mut out, &mut events).expect("valid");
     assert_eq!(events, [Event::Done { tag: 1, code: 0, value: 4 }, Event::Done { tag: 2, code: 0, value: 1 }]);
     etcd.encode(page(false), 3, &mut out);
     assert!(out.ends_with(b"\x0a\x03a/1\x12\x02a0\x18\x02\x20\x14"), "{out:?}");

@@ -8,11 +8,12 @@ use crate::results::report::axis::{Axis, MARGIN, Scale, escape};
 use crate::results::report::plot::{Chart, Drawing, Line, LineStyle};
 use crate::results::report::tables;
 
-/// The width of a chart. It is about that of a phone screen, so that text is not scaled down there. Wider screens show several
+/// The width of a chart. It roughly matches a phone screen, so that phones do not scale the text down. Wider screens show several
 /// charts in a row.
 const WIDTH: f64 = 380.0;
 const HEIGHT: f64 = 260.0;
-/// The maximum line lengths of the title and the notes. They also fit in DejaVu Sans, the wide default font on Linux.
+/// The maximum line lengths of the title and the notes. Lines of these lengths fit even in DejaVu Sans, the wide default font on
+/// Linux.
 const TITLE_LINE_CHARS: usize = 40;
 const NOTE_LINE_CHARS: usize = 56;
 
@@ -64,7 +65,8 @@ impl Topic {
 pub struct Figure {
     pub topic: Topic,
     pub title: String,
-    /// Whether the chart is a candidate for its topic on the overview page. This depends on the workload, never on the results.
+    /// Whether the chart is a candidate for its topic on the overview page. The choice depends on the workload, never on the
+    /// results.
     pub is_representative: bool,
     pub drawing: Drawing,
     /// The paragraphs of text below the drawing.
@@ -186,19 +188,19 @@ pub fn dot_plot(name: &str, rows: &[DotRow]) -> Option<Drawing> {
     const ROW_HEIGHT: f64 = 58.0;
     const BAND_HEIGHT: f64 = 30.0;
     let values = rows.iter().flat_map(|row| row.values.iter().copied());
-    let x = Axis::fit(Scale::Log, values, 2.0 * MARGIN, WIDTH - 2.0 * MARGIN)?;
+    let x_axis = Axis::fit(Scale::Log, values, 2.0 * MARGIN, WIDTH - 2.0 * MARGIN)?;
     let (mut body, bottom) = (String::new(), rows.len() as f64 * ROW_HEIGHT);
     for (index, row) in rows.iter().enumerate() {
         let top = (index + 1) as f64 * ROW_HEIGHT - BAND_HEIGHT;
         let _ = writeln!(body, "<text x=\"{MARGIN}\" y=\"{}\">{}</text>", top - 7.0, escape(&row.label));
-        x.draw_band((top, top + BAND_HEIGHT), &mut body);
+        x_axis.draw_band((top, top + BAND_HEIGHT), &mut body);
         for (run, value) in row.values.iter().enumerate() {
-            // The dots descend in the order of the runs, which keeps equal values apart.
+            // Draw each run's dot slightly below that of the previous run, so that equal values do not overlap.
             let y = top + 4.0 + (run as f64 + 0.5) / row.values.len() as f64 * (BAND_HEIGHT - 8.0);
-            let (cx, colour) = (x.position(*value), row.colour);
+            let (cx, colour) = (x_axis.position(*value), row.colour);
             let _ = writeln!(body, "<circle cx=\"{cx:.1}\" cy=\"{y:.1}\" r=\"4\" fill=\"{colour}\" opacity=\".8\"/>");
         }
     }
-    x.draw_horizontal(name, &[], (bottom, bottom), &mut body);
+    x_axis.draw_horizontal(name, &[], (bottom, bottom), &mut body);
     Some(Drawing { body, height: bottom + 42.0 })
 }

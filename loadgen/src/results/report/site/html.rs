@@ -65,11 +65,11 @@ fn render_page(slug: &str, heading: &str, description: &str, menu: &[(&str, &str
     let link = |(target, label): &(&str, &str)| {
         format!("<a href=\"{target}.html\"{}>{label}</a>", if *target == slug { " aria-current=\"page\"" } else { "" })
     };
-    let (menu, charts) = (menu.iter().map(link).collect::<String>(), figure::STYLE);
+    let (menu, chart_style) = (menu.iter().map(link).collect::<String>(), figure::STYLE);
     let html = format!(
         "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
          <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n<title>{heading}</title>\n\
-         <style>\n{STYLE}{charts}\n</style>\n</head>\n<body>\n<nav>{menu}</nav>\n<main id=\"{slug}\">\n<h1>{heading}</h1>\n<p>{description}</p>\n\
+         <style>\n{STYLE}{chart_style}\n</style>\n</head>\n<body>\n<nav>{menu}</nav>\n<main id=\"{slug}\">\n<h1>{heading}</h1>\n<p>{description}</p>\n\
          {main}</main>\n<footer><code>loadgen report --site</code> made this page from the raw files.</footer>\n</body>\n</html>\n"
     );
     (format!("{slug}.html"), html)
@@ -117,10 +117,10 @@ fn render_folders(sections: &[Section], topic: Topic) -> String {
         if charts.is_empty() {
             continue;
         }
-        let open = if is_short || html.is_empty() { " open" } else { "" };
+        let open_attribute = if is_short || html.is_empty() { " open" } else { "" };
         let _ = writeln!(
             html,
-            "<details class=\"folder\"{open}>\n<summary><b>{}</b> <span>{}, {}</span></summary>\n<p>{}</p>\n\
+            "<details class=\"folder\"{open_attribute}>\n<summary><b>{}</b> <span>{}, {}</span></summary>\n<p>{}</p>\n\
              <div class=\"charts\">\n{}</div>\n</details>",
             escape(&section.title),
             escape(&section.name),

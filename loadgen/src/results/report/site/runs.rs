@@ -15,15 +15,17 @@ const SWEEP_KEY_FIELDS: [&str; 9] =
 
 pub fn figures(folder: &ResultsFolder, name: &str) -> Vec<Figure> {
     let commits: Vec<&str> = folder.versions["commit"].as_str().into_iter().collect();
-    let charts = ChartBuilder { folder, provenance: figure::provenance(name, &commits, &folder.env) };
+    let chart_builder = ChartBuilder { folder, provenance: figure::provenance(name, &commits, &folder.env) };
     let rows: Vec<WorkloadRuns> =
         folder.series.workloads.iter().filter_map(|workload| WorkloadRuns::new(folder, workload)).collect();
     let mut figures = Vec::new();
     for row in &rows {
-        figures.extend(["write", "read", "job"].into_iter().filter_map(|op_name| charts.latency_chart(row, op_name)));
-        figures.extend(charts.failover_chart(row));
+        figures.extend(
+            ["write", "read", "job"].into_iter().filter_map(|op_name| chart_builder.latency_chart(row, op_name)),
+        );
+        figures.extend(chart_builder.failover_chart(row));
     }
-    figures.extend(sweeps(&rows).iter().filter_map(|sweep| charts.throughput_chart(sweep)));
+    figures.extend(sweeps(&rows).iter().filter_map(|sweep| chart_builder.throughput_chart(sweep)));
     figures
 }
 
@@ -141,7 +143,7 @@ impl ChartBuilder<'_> {
             return None;
         }
         faint_lines.append(&mut bold_lines);
-        let load = match (op_name, row.is_open_loop()) {
+        let load_note = match (op_name, row.is_open_loop()) {
             ("job", _) => "Scripted workload.",
             (_, true) => "Latency counts from the scheduled start.",
             (_, false) => "Closed loop: each system runs at its own highest rate.",
@@ -154,7 +156,9 @@ impl ChartBuilder<'_> {
             is_representative: row.is_open_loop() && op_name == "write",
             drawing: figure::draw_curves("percentile", plot::percentile_ticks(), ("ms", Scale::Log), faint_lines)?,
             notes: vec![
-                format!("Load: {description}. {load} Bold: the round with the median p99. Thin: the other rounds."),
+                format!(
+                    "Load: {description}. {load_note} Bold: the round with the median p99. Thin: the other rounds."
+                ),
                 figure::flag_legend(&flags),
                 self.provenance.clone(),
             ],
@@ -165,7 +169,7 @@ impl ChartBuilder<'_> {
 
     fn throughput_chart(&self, sweep: &[&WorkloadRuns]) -> Option<Figure> {
         let is_pipelined = sweep.iter().any(|row| row.plan_number("depth") > 1.0);
-        let tick = |row: &WorkloadRuns| {
+        let tick_label = |row: &WorkloadRuns| {
             let (conns, depth) = (format_number(row.plan_number("conns")), format_number(row.plan_number("depth")));
             if is_pipelined { format!("{conns}×{depth}") } else { conns }
         };
@@ -181,8 +185,11 @@ impl ChartBuilder<'_> {
                 let range = vec![(conns, rate.min), (conns, rate.max)];
                 lines.push(Line { name: String::new(), colour, points: range, line_style: LineStyle::Faint });
                 system_flags += &tables::cell_flags(cell);
-                let cells =
-                    vec![figure::with_flags(system, &tables::cell_flags(cell)), tick(row), format_number(rate.median)];
+                let cells = vec![
+                    figure::with_flags(system, &tables::cell_flags(cell)),
+                    tick_label(row),
+                    format_number(rate.median),
+                ];
                 rows.push(Row { cells, files: result_files(cell) });
             }
             if !points.is_empty() {
@@ -190,25 +197,25 @@ impl ChartBuilder<'_> {
             }
             flags += &system_flags;
         }
-        let (first, reads) = (sweep[0], sweep[0].plan_number("reads"));
+        let (first_row, reads) = (sweep[0], sweep[0].plan_number("reads"));
         let mut description = match reads {
-            100.0 => format!("{} reads", first.plan("read_mode").as_str().unwrap_or("plain")),
+            100.0 => format!("{} reads", first_row.plan("read_mode").as_str().unwrap_or("plain")),
             0.0 => "writes".into(),
             _ => format!("{} % reads", format_number(reads)),
         };
-        description += &format!(" of {} B", format_number(first.plan_number("value_size")));
-        let point = |row: &&WorkloadRuns| {
+        description += &format!(" of {} B", format_number(first_row.plan_number("value_size")));
+        let point_label = |row: &&WorkloadRuns| {
             let suffix = if row.plan("spread") == "leader" { " (at the leader)" } else { "" };
             format!("{}{suffix}", row.workload.name)
         };
-        let points = sweep.iter().map(point).collect::<Vec<_>>().join(", ");
-        let x = if is_pipelined { "connections × requests in flight on each" } else { "connections" };
-        let ticks = sweep.iter().map(|row| (row.plan_number("conns"), tick(row))).collect();
+        let points = sweep.iter().map(point_label).collect::<Vec<_>>().join(", ");
+        let x_label = if is_pipelined { "connections × requests in flight on each" } else { "connections" };
+        let ticks = sweep.iter().map(|row| (row.plan_number("conns"), tick_label(row))).collect();
         Some(Figure {
             topic: Topic::Connections,
             title: format!("Throughput: {description}"),
             is_representative: sweep.len() > 2 && !is_pipelined,
-            drawing: figure::draw_curves(x, ticks, ("operations a second", Scale::Log), lines)?,
+            drawing: figure::draw_curves(x_label, ticks, ("operations a second", Scale::Log), lines)?,
             notes: vec![
                 format!("Loads: {points}. Dots: medians. Vertical lines: the range of the rounds."),
                 figure::flag_legend(&flags),
@@ -236,7 +243,7 @@ impl ChartBuilder<'_> {
             rows.push(Row { cells: vec![name, tables::format_summary(gap)], files: result_files(cell) });
             flags += &system_flags;
         }
-        let (writers, timeout) =
+        let (writers, timeout_ms) =
             (format_number(row.plan_number("conns")), format_number(row.plan_number("timeout_ms")));
         Some(Figure {
             topic: Topic::Failover,
@@ -245,7 +252,7 @@ impl ChartBuilder<'_> {
             drawing: figure::dot_plot("longest time without an acknowledged write, ms", &dot_rows)?,
             notes: vec![
                 format!(
-                    "Each dot is one run. The load has {writers} connections. A request times out after {timeout} ms, and that wait can lengthen a gap."
+                    "Each dot is one run. The load has {writers} connections. A request times out after {timeout_ms} ms, and that wait can lengthen a gap."
                 ),
                 figure::flag_legend(&flags),
                 self.provenance.clone(),

@@ -33,8 +33,8 @@ impl Point {
 
     fn name(&self) -> String {
         let version = self.cell["program"]["version"].as_str().unwrap_or_default();
-        // Show the label instead of the version if there is one, because it distinguishes two builds of one version. A system's
-        // name ends in `-N` for N nodes. Systems other than quorate run as a single node.
+        // Prefer the label to the version, because a label distinguishes two builds of one version. A system's name ends in `-N`
+        // for N nodes. Systems other than quorate run as a single node.
         let build = if self.text("label").is_empty() { version } else { self.text("label") };
         let (system, nodes) = self.text("system").split_once('-').unwrap_or((self.text("system"), "1"));
         format!("{system} {build}, {nodes} node{}", if nodes == "1" { "" } else { "s" })
@@ -53,7 +53,7 @@ impl Point {
     }
 }
 
-/// Builds the section for a folder, or returns `None` unless it covers several state sizes. Unreadable files are added to
+/// Builds the section for a folder, or returns `None` if the folder has fewer than two state sizes. Unreadable files are added to
 /// `read_errors`.
 pub fn section(path: &Path, read_errors: &mut Vec<String>) -> Option<Section> {
     let mut points = Vec::new();
@@ -94,13 +94,13 @@ fn chart(points: &[Point], title: &str, field: &str, y: (&'static str, Scale), p
     }
     let systems: Vec<String> = series.keys().map(|(label, system)| format!("{system}{label}")).collect();
     let (mut lines, mut rows) = (Vec::new(), Vec::new());
-    for (system, members) in systems.iter().zip(series.values()) {
+    for (system, series_points) in systems.iter().zip(series.values()) {
         let (colour, line_style) = figure::style(&systems, system);
-        let line_style = if members.len() == 1 { LineStyle::Points } else { line_style };
-        let flags: String = members.iter().map(|point| point.flags()).collect();
-        let points = members.iter().filter_map(|point| Some((point.size_gb, point.metric(field)?))).collect();
-        lines.push(Line { name: figure::with_flags(&members[0].name(), &flags), colour, points, line_style });
-        for point in members {
+        let line_style = if series_points.len() == 1 { LineStyle::Points } else { line_style };
+        let flags: String = series_points.iter().map(|point| point.flags()).collect();
+        let points = series_points.iter().filter_map(|point| Some((point.size_gb, point.metric(field)?))).collect();
+        lines.push(Line { name: figure::with_flags(&series_points[0].name(), &flags), colour, points, line_style });
+        for point in series_points {
             let format_metric = |field: &str| point.metric(field).map_or("-".into(), format_number);
             let name = figure::with_flags(&point.name(), &point.flags());
             let cells = vec![
@@ -118,14 +118,16 @@ fn chart(points: &[Point], title: &str, field: &str, y: (&'static str, Scale), p
     ticks.dedup();
     let secs = || points.iter().filter_map(|point| point.metric("secs"));
     let (min, max) = (format_number(secs().reduce(f64::min)?), format_number(secs().reduce(f64::max)?));
-    let length = if min == max { min } else { format!("{min} to {max}") };
+    let duration_text = if min == max { min } else { format!("{min} to {max}") };
     Some(Figure {
         topic: Topic::State,
         title: title.into(),
         is_representative: field == "ops_per_s",
         drawing: figure::draw_curves("state, GB", ticks, y, lines)?,
         notes: vec![
-            format!("Each dot is one run of {length} s at full load. A short run may end before the first snapshot."),
+            format!(
+                "Each dot is one run of {duration_text} s at full load. A short run may end before the first snapshot."
+            ),
             figure::flag_legend(&points.iter().map(Point::flags).collect::<String>()),
             provenance.into(),
         ],
