@@ -23,7 +23,7 @@ fn non_test_code(path: &Path) -> String {
     let text = std::fs::read_to_string(path).unwrap();
     let is_test_file = path.components().any(|part| {
         let part = part.as_os_str().to_string_lossy();
-        part == "tests" || part == "tests.rs" || part.ends_with("_tests.rs")
+        ["tests", "tests.rs", "harness.rs"].contains(&&*part) || part.ends_with("_tests.rs")
     });
     if is_test_file { String::new() } else { text.split("#[cfg(test)]\nmod tests {").next().unwrap().to_owned() }
 }

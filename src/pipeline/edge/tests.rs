@@ -106,6 +106,7 @@ fn a_write_without_an_outcome_has_an_unknown_result() {
     harness.from_apply.send(EdgeOut::OutcomesUnknown { below_sequence: 2 });
     // The first message skips sequence 2. The second repeats 1 and 3 before it delivers 4.
     harness.send_outcomes(&[(3, b"c")]);
+    harness.deliver();
     harness.send_outcomes(&[(1, b"late"), (3, b"late"), (4, b"d")]);
     let kinds: Vec<(u8, u64)> = harness.frames(0).into_iter().map(|(kind, request, _)| (kind, request)).collect();
     let (reply, error) = (ResponseKind::Reply as u8, ResponseKind::Error as u8);
