@@ -266,7 +266,7 @@ pub fn read(disk: &mut impl BlockingDisk) -> Copies {
 /// so the function returns an error.
 ///
 /// Two boots can write the same generation number if the first write was torn and the second boot did not see it. The higher boot
-/// count wins.
+/// count wins, both for the newest generation and for its parent.
 pub fn choose_newest(copies: &Copies) -> Result<Superblock, OpenError> {
     for (copy, result) in (0..).zip(copies) {
         if let Err(CopyError::UnsupportedVersion(found, build)) = result {
@@ -288,13 +288,13 @@ pub fn choose_newest(copies: &Copies) -> Result<Superblock, OpenError> {
     if intact_copies().any(|copy| rank(&copy) == rank(&newest) && copy != newest) {
         return Err(damage_error("two copies of one generation differ"));
     }
-    let parent_copies = || intact_copies().filter(|copy| copy.generation + 1 == newest.generation);
-    if parent_copies().any(|copy| copy.hash() != newest.parent_hash) {
+    let parent = intact_copies().filter(|copy| copy.generation + 1 == newest.generation).max_by_key(rank);
+    if parent.is_some_and(|parent| parent.hash() != newest.parent_hash) {
         return Err(damage_error("the newest generation does not continue the one before"));
     }
     match newest_count {
         2 => Ok(newest.clone()),
-        1 if parent_copies().next().is_some() => Ok(newest.clone()),
+        1 if parent.is_some() => Ok(newest.clone()),
         _ => Err(damage_error("too few copies are intact to know which is the newest")),
     }
 }
@@ -391,6 +391,10 @@ mod tests {
             let copy = next_superblock.target_copies()[stale_copy];
             write_torn(&mut disk, &torn_superblock.encode(copy), copy, COPY_BYTES / 512);
             assert_eq!(read_newest(&mut disk), next_superblock);
+
+            // The earlier copy stays on the disk during the next generation.
+            next_superblock.successor().write(&mut disk).unwrap();
+            assert_eq!(read_newest(&mut disk), next_superblock.successor());
         }
     }
 
