@@ -1,5 +1,6 @@
 //! Registers the services and checks from a server's configuration files through its HTTP API.
 
+use std::cell::OnceCell;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::os::fd::OwnedFd;
@@ -10,12 +11,15 @@ use std::time::{Duration, Instant};
 
 use quorate_doors::consul::local::ADMIN_TOKEN_HEADER;
 use quorate_doors::consul::secrets::SharedToken;
+use quorate_realms::catalog::ACL_NOT_FOUND;
 use quorate_runtime::http_client::{self, HttpRequest, Limits};
 use quorate_tls::Socket;
 use serde_json::Value;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// How long an unknown token is retried. A new cluster creates its initial management token just after its first election.
+const UNKNOWN_TOKEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, PartialEq)]
 pub enum Endpoint {
@@ -26,6 +30,8 @@ pub enum Endpoint {
 struct Server {
     endpoint: Endpoint,
     admin_token: String,
+    /// When the server first reported an unknown token.
+    unknown_token_at: OnceCell<Instant>,
 }
 
 /// A request that registers a service or a check.
@@ -59,7 +65,7 @@ pub fn start(
         while admin_token.get().is_empty() {
             std::thread::sleep(RETRY_DELAY / 10);
         }
-        let server = Server { endpoint, admin_token: admin_token.get() };
+        let server = Server { endpoint, admin_token: admin_token.get(), unknown_token_at: OnceCell::new() };
         let (mut registrations, mut next_update) = (Vec::new(), Some(initial_definitions));
         while let Some(definitions) = next_update {
             registrations = replace(&server, &registrations, definitions);
@@ -101,8 +107,11 @@ fn send(server: &Server, path: &str, definition: &Definition, action: &str) -> b
                 tracing::info!("{} is {action}", definition.id());
                 return true;
             }
-            // The server has no leader yet, or does not listen yet.
+            // The server has no leader yet, has not created the token yet, or does not listen yet.
             Ok((500, body)) if body.contains("No cluster leader") => {}
+            Ok((403, body))
+                if body.contains(ACL_NOT_FOUND)
+                    && server.unknown_token_at.get_or_init(Instant::now).elapsed() < UNKNOWN_TOKEN_TIMEOUT => {}
             Err(error) if error.kind() != io::ErrorKind::InvalidInput => {}
             Err(error) => break error.to_string(),
             Ok((status, body)) => break format!("{status}: {body}"),
@@ -128,7 +137,7 @@ fn connect(endpoint: &Endpoint) -> io::Result<TcpStream> {
 }
 
 fn put(server: &Server, path: &str, Definition { token, body, .. }: &Definition) -> io::Result<(u16, String)> {
-    let Server { endpoint, admin_token } = server;
+    let Server { endpoint, admin_token, .. } = server;
     let host = if let Endpoint::Tcp(address) = endpoint { address.to_string() } else { "localhost".into() };
     let mut request = HttpRequest { body: body.to_string().into(), ..HttpRequest::new("PUT", &host, path) };
     request.headers.push((ADMIN_TOKEN_HEADER.into(), admin_token.clone()));
@@ -139,4 +148,28 @@ fn put(server: &Server, path: &str, Definition { token, body, .. }: &Definition)
     let mut response = http_client::send(Socket::Plain(connect(endpoint)?), &request, limits)?;
     let text = io::read_to_string(response.body_mut().as_reader())?;
     Ok((response.status().as_u16(), text.trim().into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+    use std::net::TcpListener;
+
+    use super::*;
+
+    #[test]
+    fn a_token_that_does_not_exist_yet_is_retried() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let endpoint = Endpoint::Tcp(listener.local_addr().unwrap());
+        std::thread::spawn(move || {
+            for (status, body) in [(403, ACL_NOT_FOUND), (200, "")] {
+                let (mut stream, _) = listener.accept().unwrap();
+                write!(stream, "HTTP/1.1 {status} \r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
+                let _ = stream.read_to_end(&mut Vec::new());
+            }
+        });
+        let server = Server { endpoint, admin_token: "admin".into(), unknown_token_at: OnceCell::new() };
+        let definition = Definition { path: "/", token: "initial".into(), body: Value::Null };
+        assert!(send(&server, definition.path, &definition, "registered"));
+    }
 }
