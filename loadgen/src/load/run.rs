@@ -62,11 +62,7 @@ pub fn run(plan: &Plan, history_path: Option<&Path>, observer: &mut dyn RunObser
             None => spawn_workers(scope, context, 0..plan.threads, &report_sender),
         }
         drop(report_sender);
-        let measurement = coordinate(context, &reports, processes.as_ref(), observer);
-        if let (None, Some(processes)) = (&measurement, &processes) {
-            processes.kill_all();
-        }
-        measurement
+        coordinate(context, &reports, processes.as_ref(), observer)
     });
     measurement
         .ok_or_else(|| shared.take_error().unwrap_or_else(|| RunError::Local("a load thread ended early".into())))

@@ -124,7 +124,11 @@ impl ProcessPool {
                 return;
             }
         }
-        shared.finish_step(Ok(())); // After this barrier, the main thread has set the start time.
+        // After this barrier, the main thread has set the start time, or has failed to start the watchers.
+        if !shared.finish_step(Ok(())) {
+            let _ = (child.kill(), child.wait());
+            return;
+        }
         let _ = send_message(&mut input, &ParentMessage::Begin { origin: shared.origin.load(Ordering::SeqCst) });
         loop {
             match receive_message(&mut output) {
@@ -158,13 +162,6 @@ impl ProcessPool {
     pub fn interrupt(&self) {
         for &pid in &self.pids {
             let _ = kill_process(pid, Signal::INT);
-        }
-    }
-
-    /// Kills all children after the run has failed.
-    pub fn kill_all(&self) {
-        for ChildProcess { mut child, .. } in self.children.lock().expect("not poisoned").drain(..) {
-            let _ = (child.kill(), child.wait());
         }
     }
 
