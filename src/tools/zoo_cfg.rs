@@ -128,9 +128,10 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig> {
         // The file may have Java properties with or without this prefix.
         let key = key.strip_prefix("zookeeper.").unwrap_or(key);
         let parse_number = || value.parse::<u32>().map_err(|_| anyhow!("{key}: {value:?} is not a number"));
+        let parse_port = || value.parse::<u16>().map_err(|_| anyhow!("{key}: {value:?} is not a port number"));
         match key {
             "dataDir" => args.data = Some(PathBuf::from(value)),
-            "clientPort" => client_port = Some(parse_number()? as u16),
+            "clientPort" => client_port = Some(parse_port()?),
             "clientPortAddress" => client_address = value.to_string(),
             "tickTime" => tick_ms = parse_number()?,
             "minSessionTimeout" => min_timeout_ms = value.parse().ok(),
@@ -146,7 +147,7 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig> {
                 zk.zk_max_request_bytes = Some(parse_number()?.clamp(1024, quorate_doors::zk::FRAME_LIMIT))
             }
             "DigestAuthenticationProvider.superDigest" => zk.zk_super_digest = Some(value.to_string()),
-            "secureClientPort" => secure_port = Some(parse_number()? as u16),
+            "secureClientPort" => secure_port = Some(parse_port()?),
             "secureClientPortAddress" => secure_address = value.to_string(),
             _ if key.starts_with("ssl.") && key.ends_with("Store.location") && !value.ends_with(".pem") => {
                 warnings.push(format!(
@@ -172,7 +173,7 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig> {
                 quorum_tls.get_or_insert_with(tls::TlsOptions::default).ca = Some(value.into());
             }
             _ if key.starts_with("ssl.") && key.ends_with("Store.type") && value.eq_ignore_ascii_case("pem") => {}
-            "admin.serverPort" => admin_port = Some(parse_number()? as u16),
+            "admin.serverPort" => admin_port = Some(parse_port()?),
             "admin.serverAddress" => admin_address = value.to_string(),
             _ if key.starts_with("server.") => servers.push(ServerSpec::parse(key, value)?),
             "dynamicConfigFile" => {}

@@ -168,7 +168,8 @@ impl Settings {
         let first_host = hosts.split_whitespace().next().unwrap_or_default();
         let ip = first_host.parse::<IpAddr>();
         let ip = ip.map_err(|_| anyhow!("client_addr: {hosts:?} is not an IP address; templates are not supported"))?;
-        Ok(Listen::At(SocketAddr::new(ip, port as u16)))
+        let port = port.try_into().map_err(|_| anyhow!("ports: {port} is not a port number"))?;
+        Ok(Listen::At(SocketAddr::new(ip, port)))
     }
 
     /// The id of this server among the members, found by its address.

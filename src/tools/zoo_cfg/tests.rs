@@ -139,6 +139,7 @@ fn the_client_port_may_be_given_in_the_server_line() {
 fn invalid_settings_are_reported() {
     for (text, id, expected) in [
         ("clientPort=x", "1", "clientPort"),
+        ("dataDir=/d\nclientPort=70000", "1", "not a port number"),
         ("dataDir=/d\nserver.1=zk1:1:2\nserver.2=nowhere:1:2", "2", "nowhere"),
         ("dataDir=/d\nserver.1=zk1:1:2\nserver.2=zk2:1:2", "3", "myid"),
         ("dataDir=/d", "x", "myid"),
