@@ -75,6 +75,7 @@ impl Tree {
             self.execution = Some(execution);
             return Progress::Pending;
         }
+        effects.work = self.store.turn_work();
         let Execution { reply_offset, changes_offset, has_zxid, .. } = execution;
         if !effects.needs_reply() {
             effects.reply.truncate(reply_offset);

@@ -200,6 +200,13 @@ impl Store {
         self.budget.store(budget.saturating_sub(writes), Ordering::Relaxed);
     }
 
+    /// The work of this turn, in the unit of `quorate_base::work`. The first writes count as the fixed cost of a command.
+    pub fn turn_work(&self) -> usize {
+        const FREE_WRITES: usize = 8;
+        let writes = WRITES_PER_TURN - self.budget.load(Ordering::Relaxed);
+        writes.saturating_sub(FREE_WRITES) * (quorate_base::work::TURN_BUDGET / WRITES_PER_TURN)
+    }
+
     /// Whether the turn's budget is used up.
     pub fn is_budget_exhausted(&self) -> bool {
         self.budget.load(Ordering::Relaxed) == 0 || self.tables[NODES].should_pause()

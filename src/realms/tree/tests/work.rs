@@ -44,6 +44,15 @@ fn a_multi_does_not_remove_a_large_subtree_that_it_may_have_to_restore() {
     }
 }
 
+/// A failed multi has no events, so only this report keeps many of them from running in one turn.
+#[test]
+fn a_multi_that_fits_into_one_turn_reports_its_work() {
+    let mut world = world_with_tree(0, 50);
+    assert_eq!(world.work, 0);
+    first_error(&mut world, &[(op::REMOVE_RECURSIVE, versioned_record("/t", -1))]);
+    assert!(world.work > quorate_base::work::TURN_BUDGET / 4, "{}", world.work);
+}
+
 #[test]
 fn a_multi_does_not_rewrite_a_large_parent_without_limit() {
     assert_eq!(first_error(&mut world_with_tree(1000, 0), &create_and_delete("/t/a", 5000)), code::NO_NODE);

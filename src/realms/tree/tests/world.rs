@@ -19,6 +19,8 @@ pub struct World {
     pub origin: Origin,
     pub ids: AuthIdSet,
     pub events: Vec<String>,
+    /// The work that the last command has reported.
+    pub work: usize,
     /// The simulated disk that holds the evicted znodes. `None` if all znodes are in memory.
     pub disk: Option<std::sync::Arc<crate::tests::MemoryDisk>>,
 }
@@ -37,8 +39,16 @@ impl World {
             ApplyContext { index: Index(1), wall_ms: 1_700_000_000_000, ticks: Nanos(0), ..ApplyContext::default() };
         let mut ids = AuthIdSet::default();
         assert!(ids.add(Scheme::Ip, b"127.0.0.1"));
-        let mut world =
-            World { tree: Tree::new(), ctx, session: 0, origin: origin(1), ids, events: Vec::new(), disk: None };
+        let mut world = World {
+            tree: Tree::new(),
+            ctx,
+            session: 0,
+            origin: origin(1),
+            ids,
+            events: Vec::new(),
+            work: 0,
+            disk: None,
+        };
         world.session = world.open_session();
         world
     }
@@ -75,6 +85,7 @@ impl World {
             progress = self.tree.apply(&self.ctx, &command, &mut effects);
             self.disk.iter().for_each(|disk| disk.end_turn());
         }
+        self.work = effects.work;
         if !effects.changes.is_empty() {
             for change in changes::parse(&effects.changes).1 {
                 self.events.push(match change {
