@@ -1,7 +1,7 @@
 //! Measures the cost of synced direct writes on this machine. The log's write method was chosen from these results.
 //!
-//! The benchmark overwrites a zero-filled file sequentially, as the log overwrites its segments. Each row of the output keeps a
-//! fixed number of writes in flight. A write counts once it is durable.
+//! The benchmark overwrites a zero-filled file sequentially, as the log overwrites its segments. For each row of the output, it
+//! keeps a fixed number of writes in flight. A write counts as complete once it is durable.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -118,7 +118,7 @@ fn measure(
             .iter()
             .map(|block| libc::iovec { iov_base: block.padded().as_ptr() as *mut _, iov_len: write_bytes })
             .collect();
-        // SAFETY: `blocks` outlives the ring's use of them: every write is awaited before this function ends.
+        // SAFETY: `blocks` outlives the ring's use of its buffers, because this function waits for every write to complete.
         unsafe { ring.submitter().register_buffers(&iovecs)? };
         ring.submitter().register_files(&[file.as_raw_fd()])?;
     }
@@ -168,7 +168,7 @@ const LINKED_WRITE_TOKEN: u64 = u64::MAX;
 fn push_write(ring: &mut IoUring, mode: SyncMode, slot: u64, file: &File, block: &Block, offset: u64) {
     let fd = types::Fd(file.as_raw_fd());
     let (ptr, len) = (block.padded().as_ptr(), block.padded().len() as u32);
-    let write = match mode {
+    let write_entry = match mode {
         SyncMode::Dsync => {
             opcode::Write::new(fd, ptr, len).offset(offset).rw_flags(libc::RWF_DSYNC).build().user_data(slot)
         }
@@ -183,8 +183,8 @@ fn push_write(ring: &mut IoUring, mode: SyncMode, slot: u64, file: &File, block:
             .flags(squeue::Flags::IO_LINK)
             .user_data(LINKED_WRITE_TOKEN),
     };
-    let sync = opcode::Fsync::new(fd).flags(types::FsyncFlags::DATASYNC).build().user_data(slot);
-    let write_and_sync = [write, sync];
+    let sync_entry = opcode::Fsync::new(fd).flags(types::FsyncFlags::DATASYNC).build().user_data(slot);
+    let write_and_sync = [write_entry, sync_entry];
     let entries = if mode == SyncMode::Linked { &write_and_sync[..] } else { &write_and_sync[..1] };
     // SAFETY: `block` and `file` outlive the write, because `measure` waits for every completion.
     unsafe { ring.submission().push_multiple(entries) }

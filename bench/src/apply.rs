@@ -147,10 +147,10 @@ impl ApplyHarness<'_> {
         let mean_ns = turn_cpu_secs.iter().sum::<f64>() * 1e9 / self.put_count as f64;
         turn_cpu_secs.sort_by(f64::total_cmp);
         let quantile_us = |quantile: f64| turn_cpu_secs[((turn_cpu_secs.len() - 1) as f64 * quantile) as usize] * 1e6;
-        let (record_count, bytes) = self.machine.size();
+        let (record_count, size_bytes) = self.machine.size();
         println!(
             "{label}: {mean_ns:.0} ns per put; turns: median {:.0} us, p99 {:.0}, p99.9 {:.0}, longest {:.0}; \
-             {record_count} records of {bytes} bytes in all",
+             {record_count} records of {size_bytes} bytes in all",
             quantile_us(0.5),
             quantile_us(0.99),
             quantile_us(0.999),

@@ -1,5 +1,5 @@
-//! `bench core`: sends commands through the order, store, peer and apply stages, by default on three nodes. A generator replaces
-//! the edge stage, so the result excludes the cost of doors and clients.
+//! `bench core`: sends commands through the stages `order`, `store`, `peer` and `apply`, by default on three nodes. A load
+//! generator replaces the `edge` stage, so the result excludes the cost of doors and clients.
 
 use std::net::TcpListener;
 use std::path::PathBuf;
@@ -137,7 +137,7 @@ pub fn run(args: Args) -> Result<()> {
         completed_counts.push(completed_count.clone());
         let (stop_flag, membership) = (stop_flag.clone(), membership.clone());
         let path = args.data.join(format!("node-{id}"));
-        let (node_count, bytes, in_flight) = (u64::from(args.nodes), args.bytes, args.in_flight);
+        let (node_count, payload_bytes, in_flight) = (u64::from(args.nodes), args.bytes, args.in_flight);
         let outstanding_max = args.outstanding / node_count;
         threads.push(std::thread::spawn(move || {
             let dir = Arc::new(DataDir::open(&path).expect("data directory"));
@@ -155,7 +155,7 @@ pub fn run(args: Args) -> Result<()> {
             let setup =
                 LoopSetup { listeners: vec![(Listener::PEERS, listener)], dir: Some(dir), ..LoopSetup::new(waker) };
             let mut payload = register::encode_write(7, 7);
-            payload.resize(bytes, 0);
+            payload.resize(payload_bytes, 0);
             let channels = edge_channels.remove(0);
             let node = BenchNode {
                 core,

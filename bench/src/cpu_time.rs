@@ -1,4 +1,4 @@
-//! CPU clocks. Unlike wall clocks, they exclude other work on the machine.
+//! Reads the CPU time of this thread or process. Unlike wall-clock time, it is not affected by other work on the machine.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! `bench echo`: measures a lower bound on the cost of any door. A server on quorate's event loop echoes complete frames. The
-//! client runs on the same kind of loop and keeps a fixed number of frames outstanding on each connection.
+//! client runs on its own instance of that loop, and keeps a fixed number of frames outstanding on each connection.
 //!
 //! A frame consists of a 16-byte header and a body. The header begins with the body length (u32, little-endian).
 
@@ -68,8 +68,8 @@ pub fn run(args: Args) -> Result<()> {
     });
     let stats = run_client(&args, address)?;
     waker.stop();
-    let (frame_count, cpu) = server.join().expect("the server does not panic")?;
-    print_report(&args, &stats, Some((frame_count, cpu)));
+    let (frame_count, server_cpu_time) = server.join().expect("the server does not panic")?;
+    print_report(&args, &stats, Some((frame_count, server_cpu_time)));
     for counter in counters.all().filter(|counter| counter.value > 0) {
         print!("{} {}  ", counter.name, counter.value);
     }
@@ -107,8 +107,11 @@ fn print_report(args: &Args, stats: &ClientStats, server: Option<(u64, Duration)
         quantile_us(0.999),
         stats.cpu.as_secs_f64() * 1e6 / count as f64,
     );
-    if let Some((frame_count, cpu)) = server {
-        println!("server: {frame_count} frames, {:.3} us CPU per frame", cpu.as_secs_f64() * 1e6 / frame_count as f64);
+    if let Some((frame_count, server_cpu_time)) = server {
+        println!(
+            "server: {frame_count} frames, {:.3} us CPU per frame",
+            server_cpu_time.as_secs_f64() * 1e6 / frame_count as f64
+        );
     }
 }
 
@@ -139,8 +142,8 @@ impl<T> SlotTable<T> {
     }
 }
 
-/// Passes the frames that `bytes` completes to `on_frames`, and returns their number. `partial_frame` holds the beginning of an
-/// incomplete frame between calls.
+/// Appends `bytes` to the incomplete frame in `partial_frame`, passes all frames that are now complete to `on_frames`, and
+/// returns their number. Any remaining bytes are left in `partial_frame`.
 fn take_frames(partial_frame: &mut Vec<u8>, bytes: &[u8], on_frames: impl FnOnce(&[u8])) -> u64 {
     if partial_frame.is_empty() {
         let (complete_len, count) = scan_frames(bytes);

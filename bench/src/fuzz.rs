@@ -33,7 +33,8 @@ struct Target {
     round: fn(&mut Rng) -> bool,
 }
 
-/// The fuzzers in `tests/fuzz` cover the doors and the peer port. The importers of ZooKeeper and etcd have their own tests.
+/// The decoders to fuzz. The doors and the peer port are covered by `tests/fuzz` instead, and the importers for ZooKeeper and
+/// etcd by their own tests.
 const TARGETS: &[Target] = &[
     Target { name: "batch", round: fuzz_batch },
     Target { name: "batch-header", round: fuzz_batch_header },
@@ -157,7 +158,7 @@ fn fuzz_batch_header(rng: &mut Rng) -> bool {
     let mut bytes = random_batch(rng).block()[..BATCH_HEADER_BYTES].to_vec();
     corrupt(rng, &mut bytes);
     if rng.chance(0.5) && bytes.len() >= BATCH_HEADER_BYTES {
-        // Fix the checksum, so that the input reaches the later checks.
+        // Recompute the checksum, so that the input reaches the checks of the other fields.
         let crc = checksum::crc32c(&bytes[..100]);
         bytes[100..104].copy_from_slice(&crc.to_le_bytes());
     }
@@ -255,7 +256,7 @@ fn fuzz_trailer(rng: &mut Rng) -> bool {
     corrupt_checksummed(rng, &mut bytes);
     Trailer::decode(&bytes).is_ok_and(|decoded| {
         decoded.is_some_and(|trailer| {
-            // Huge lengths must not wrap around to an offset inside the file.
+            // A huge length must not overflow and yield an offset inside the data.
             assert!(trailer.offset() >= trailer.length.min(u64::MAX - PAGE as u64) || trailer.length == 0);
             true
         })

@@ -1,7 +1,7 @@
 //! `bench hollow`: a baseline that does only the minimum work for a durable write on three nodes. A fixed leader packs commands
-//! into batches in the server's format. Every node writes each batch and its frame with synced direct writes on the server's
-//! event loop, and two durable copies form a quorum. The nodes parse only frame headers, keep only the log, and do not run the
-//! consensus protocol. The gap between this baseline and the server is the cost of everything else.
+//! into batches in the server's format. Every node runs the server's event loop, and writes each batch and its log frame with
+//! synced direct writes. Two durable copies form a quorum. The nodes parse only the headers of requests, keep no state but the
+//! log, and hold no elections. The difference between this baseline and the server shows what the server's other work costs.
 //!
 //! The nodes use the framing of the native protocol and respond to every read with the same record.
 
@@ -57,7 +57,7 @@ pub fn run(args: Args) -> Result<()> {
     }
 }
 
-/// Starts the nodes, writes their addresses to a file, and stops them on a signal.
+/// Starts the nodes and writes their addresses to `cluster.json`. Stops the nodes when SIGINT or SIGTERM arrives.
 fn run_cluster(args: &Args) -> Result<()> {
     block_stop_signals();
     let cluster_file = args.data.join("cluster.json");

@@ -28,30 +28,30 @@ pub struct SealArgs {
     secs: f64,
 }
 
-/// Calls `work` repeatedly for about `secs` seconds. Each call processes `bytes` bytes. Returns the bytes per second.
-fn measure_rate(secs: f64, bytes: usize, mut work: impl FnMut()) -> f64 {
+/// Calls `work` repeatedly for about `secs` seconds, and returns the throughput in bytes per second.
+fn measure_rate(secs: f64, bytes_per_call: usize, mut work: impl FnMut()) -> f64 {
     (0..50).for_each(|_| work());
     let (start, mut call_count) = (Instant::now(), 0u64);
     while start.elapsed() < Duration::from_secs_f64(secs) {
         (0..50).for_each(|_| work());
         call_count += 50;
     }
-    call_count as f64 * bytes as f64 / start.elapsed().as_secs_f64()
+    call_count as f64 * bytes_per_call as f64 / start.elapsed().as_secs_f64()
 }
 
-/// Compares the throughput of sealing batches with plain CRC32C. The two measurements alternate, so that changes in machine speed
-/// affect both.
+/// Compares the throughput of sealing batches with that of computing only their CRC32C. The two measurements alternate, so that
+/// changes in machine speed affect both.
 pub fn seal(args: SealArgs) -> Result<()> {
     let record = vec![7u8; args.record.next_multiple_of(16)];
     let record_count = args.batch / record.len();
-    let bytes = record_count * record.len();
-    let data = vec![5u8; bytes];
+    let batch_bytes = record_count * record.len();
+    let data = vec![5u8; batch_bytes];
     let (mut seal_rates, mut checksum_rates) = (Vec::new(), Vec::new());
     for _ in 0..5 {
         let mut previous_chain = Chain(1);
         let mut index = Index(1);
-        seal_rates.push(measure_rate(args.secs / 10.0, bytes, || {
-            let mut builder = BatchBuilder::with_capacity(bytes + journal::BATCH_HEADER_BYTES);
+        seal_rates.push(measure_rate(args.secs / 10.0, batch_bytes, || {
+            let mut builder = BatchBuilder::with_capacity(batch_bytes + journal::BATCH_HEADER_BYTES);
             for _ in 0..record_count {
                 builder.push(&record, 1);
             }
@@ -60,14 +60,18 @@ pub fn seal(args: SealArgs) -> Result<()> {
             index = index.next();
             black_box(&batch);
         }));
-        checksum_rates.push(measure_rate(args.secs / 10.0, bytes, || {
+        checksum_rates.push(measure_rate(args.secs / 10.0, batch_bytes, || {
             black_box(checksum::crc32c(black_box(&data)));
         }));
     }
     seal_rates.sort_by(f64::total_cmp);
     checksum_rates.sort_by(f64::total_cmp);
     let (seal_gb_per_s, crc_gb_per_s) = (seal_rates[2] / 1e9, checksum_rates[2] / 1e9);
-    println!("batch of {bytes} bytes, records of {} bytes (padded to {}), median of 5", args.record, record.len());
+    println!(
+        "batch of {batch_bytes} bytes, records of {} bytes (padded to {}), median of 5",
+        args.record,
+        record.len()
+    );
     println!("seal (copy, CRC32C, chain)  {seal_gb_per_s:6.2} GB/s");
     println!("plain CRC32C                {crc_gb_per_s:6.2} GB/s");
     println!("ratio                       {:6.2}", seal_gb_per_s / crc_gb_per_s);
@@ -141,7 +145,7 @@ impl Disk for MemoryDisk {
     }
 }
 
-/// Writes an in-memory log through the store stage, then measures its recovery time.
+/// Writes a log to an in-memory disk through the `store` stage, then measures how long it takes to recover that log.
 pub fn recover(args: RecoverArgs) -> Result<()> {
     let params = Params { segments_max: 4096, ..Params::default() };
     let mut disk = MemoryDisk::default();

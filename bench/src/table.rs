@@ -33,7 +33,7 @@ pub fn run(args: Args) -> Result<()> {
     Ok(())
 }
 
-/// A 32-byte key: a common 16-byte prefix, as in real names, followed by a hash of `index`.
+/// Returns a key of 32 bytes. All keys share a 16-byte prefix, as real keys tend to, which is followed by a hash of `index`.
 fn key(index: u64) -> [u8; 32] {
     let hash = index.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let mut key = *b"/bench/records/-0000000000000000";
@@ -62,8 +62,9 @@ fn bench_table(args: &Args) {
     time_each("table: get, random keys", key_count, |_| _ = black_box(table.get(&key(rng.below(key_count)))));
     time_each("table: put, replacing, random keys", key_count, |_| _ = table.put(&key(rng.below(key_count)), &value));
     time_total("table: ascend, per record", key_count, || {
-        let bytes: usize = table.ascend(std::ops::Bound::Unbounded).map(|(key, value)| key.len() + value.len()).sum();
-        black_box(bytes);
+        let total_bytes: usize =
+            table.ascend(std::ops::Bound::Unbounded).map(|(key, value)| key.len() + value.len()).sum();
+        black_box(total_bytes);
     });
     let mut max_us = 0;
     let frozen_table = table.freeze();
@@ -102,7 +103,7 @@ fn payload(index: u64, value: &[u8]) -> Vec<u8> {
     Op::Put(Put { key: key(index).into(), value: value.into(), ..Put::default() }).encode()
 }
 
-/// Measures puts of the given keys. The payloads are encoded in batches, outside the timed section.
+/// Measures puts of the keys with the given indexes. The payloads are encoded in groups, outside the timed section.
 fn bench_puts(kv: &mut Kv, label: &str, value: &[u8], keys: impl Iterator<Item = u64>, wants_reply: bool) {
     let envelope = Envelope { realm: 1, kind: ops::WRITE, ..Envelope::default() };
     let ctx = ApplyContext { ticks: Nanos(1), ..ApplyContext::default() };
@@ -162,16 +163,16 @@ fn bench_kv(args: &Args) {
     bench_puts(&mut kv, "kv: apply put, replacing, no history", &value, 0..key_count.min(200_000), true);
 }
 
-/// Fills the realm as the server would, and prints the memory of the process.
+/// Fills the `kv` realm as the server would, and prints the memory used per key.
 fn bench_memory(args: &Args) -> Result<()> {
     let value = vec![7; args.value];
     let rss_before = resident_bytes()?;
     let mut kv = Kv::new();
     bench_puts(&mut kv, "kv: apply put, new keys", &value, 0..args.keys, false);
-    let bytes = kv.tables().iter().map(Table::bytes).sum::<u64>() + kv.history().map_or(0, History::bytes);
+    let table_bytes = kv.tables().iter().map(Table::bytes).sum::<u64>() + kv.history().map_or(0, History::bytes);
     let rss_growth = resident_bytes()? - rss_before;
     let per_key = |bytes: u64| bytes as f64 / args.keys as f64;
-    println!("{:44} {:8.1} bytes per key", "records in the tables", per_key(bytes));
+    println!("{:44} {:8.1} bytes per key", "records in the tables", per_key(table_bytes));
     println!("{:44} {:8.1} bytes per key, {} MiB", "resident memory", per_key(rss_growth), rss_growth >> 20);
     Ok(())
 }

@@ -19,13 +19,13 @@ impl Clock {
         Clock(Instant::now())
     }
 
-    /// Recreates the clock of another process from that clock's `epoch`.
+    /// Recreates the clock of another process. `epoch` is the result of `Clock::epoch` in that process.
     pub fn from_epoch(epoch: u64) -> Clock {
         let age = monotonic_now().saturating_sub(epoch);
         Clock(Instant::now() - Duration::from_nanos(age))
     }
 
-    /// The machine's monotonic time at which this clock was zero.
+    /// Returns the reading of the machine's monotonic clock at which this clock was zero.
     pub fn epoch(&self) -> u64 {
         monotonic_now() - self.now()
     }
@@ -39,8 +39,8 @@ impl Clock {
     }
 }
 
-/// Returns the Unix time in microseconds. Workloads include this id in their key names. The names must be unique because sessions
-/// of an earlier run may still hold their keys.
+/// Returns an id for this run, which is the Unix time in microseconds. Workloads put it into their key names, because the
+/// sessions of an earlier run may still own that run's keys.
 pub fn unique_run_id() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |now| now.as_micros() as u64)
 }

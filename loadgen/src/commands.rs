@@ -62,7 +62,7 @@ fn print_result(wants_json: bool, json: &Value, text: &str) {
     if wants_json { println!("{json}") } else { print!("{text}") }
 }
 
-/// Calls `write` with the results directory, if there is one. If the write fails, prints the error message and returns it.
+/// Calls `write` with the results directory, if there is one. If `write` fails, prints an error message and also returns it.
 fn save_results(dir: Option<&Path>, write: impl FnOnce(&Path) -> io::Result<()>) -> Option<String> {
     let dir = dir?;
     let error = write(dir).err()?;
@@ -72,7 +72,7 @@ fn save_results(dir: Option<&Path>, write: impl FnOnce(&Path) -> io::Result<()>)
 }
 
 fn run_command(args: &args::RunArgs) -> Result<Exit, Failure> {
-    let plan = Plan::with_fault(&args.target, &args.load, &args.fault, args.check);
+    let plan = Plan::from_run_args(&args.target, &args.load, &args.fault, args.check);
     let plan = plan.and_then(run::choose_servers).or_exit(Exit::Usage)?;
     if let Some(dir) = &args.results {
         results::prepare_dir(dir).or_exit(Exit::Usage)?;
@@ -135,7 +135,7 @@ fn job_command(args: &args::RunArgs, plan: &Plan, job: Job, ceiling: Option<Ceil
     Ok(if result.problems.is_empty() { Exit::Success } else { Exit::Partial })
 }
 
-/// Concatenates the per-thread history files and verifies the result.
+/// Concatenates the per-thread history files `part_paths` into `path`, and verifies the whole history.
 fn check_history(path: &Path, part_paths: &[PathBuf], should_keep_file: bool) -> Result<verify::Report> {
     let error_context = || format!("cannot write the history {}", path.display());
     let mut merged_file = File::create(path).with_context(error_context)?;

@@ -1,5 +1,5 @@
-//! Jobs are scripted workloads, such as watches, sessions, creates and restarts. Each job returns metrics and a latency
-//! histogram, which are printed and stored like the results of a read/write workload.
+//! Jobs are scripted workloads that exercise watches, sessions, locks, restarts and the like. Each job returns metrics and a
+//! latency histogram, which are printed and stored like the results of a read/write workload.
 
 mod background;
 mod checks;
@@ -37,7 +37,7 @@ use crate::types::{Job, Protocol};
 
 const CONNECT_TIMEOUT: u64 = 120 * SECOND;
 const SESSION_MS: u32 = 30_000;
-/// ZooKeeper's error code for a key that already exists. Jobs treat it as a successful create.
+/// ZooKeeper's error code for a znode that already exists. Jobs accept it as a success when they create their keys.
 const NODE_EXISTS: i32 = -110;
 
 pub struct JobResult {
@@ -99,11 +99,11 @@ fn median(values: &mut [u64]) -> u64 {
     values.get(values.len() / 2).copied().unwrap_or(0)
 }
 
-/// Returns the complete result, as it is printed and stored.
+/// Returns the job's result and its plan as the JSON object that is printed and stored.
 pub fn to_json(plan: &Plan, result: &JobResult) -> Value {
     let mut object = histogram_json(&result.latency);
     object.insert("job".into(), json!(plan.job));
-    object.insert("clients".into(), plan.clients().into());
+    object.insert("clients".into(), plan.client_count().into());
     object.extend(result.metrics.clone());
     object.insert("invalid".into(), json!([]));
     object.insert("partial".into(), json!(result.problems));
@@ -117,7 +117,7 @@ pub fn to_text(plan: &Plan, result: &JobResult) -> String {
         "{:?}, {}, {} clients on {} server(s)\n",
         plan.target,
         plan.workload.as_deref().unwrap_or_default(),
-        plan.clients(),
+        plan.client_count(),
         plan.servers.len()
     );
     if let Value::Object(object) = to_json(plan, result) {

@@ -77,8 +77,9 @@ pub struct Plan {
     /// The servers that the clients use.
     pub servers: Vec<SocketAddr>,
     pub pids: Vec<u32>,
+    /// Which of the servers the clients connect to.
     pub spread: ServerSelection,
-    /// All servers from the cluster file. Empty without a cluster file.
+    /// All servers that `--cluster` lists. Empty without that flag.
     #[serde(skip)]
     pub nodes: Vec<Node>,
     pub fault: Option<Fault>,
@@ -88,10 +89,11 @@ pub struct Plan {
     pub restart_cmd: Option<String>,
     #[serde(skip)]
     pub snapshot_cmd: Option<String>,
-    /// The device number of the disk that holds the cluster file and the servers' data, if known.
+    /// The device number of the disk that holds the `--cluster` file, if known. The servers' data is assumed to be on that disk.
     #[serde(skip)]
     pub disk: Option<String>,
     pub conns: usize,
+    /// The maximum number of outstanding operations per connection.
     pub depth: usize,
     /// The number of clients that watch all keys during the run.
     #[serde(default)]
@@ -108,11 +110,13 @@ pub struct Plan {
     pub key_size: usize,
     pub value_size: usize,
     pub dist: Distribution,
+    /// The percentage of reads.
     pub reads: f64,
     pub read_mode: ReadMode,
     #[serde(default)]
     pub record: DnsRecordType,
     pub writes: WriteKind,
+    /// The number of writes per request.
     pub batch: usize,
     pub preload: bool,
     pub secs: u64,
@@ -123,7 +127,7 @@ pub struct Plan {
     pub authenticated: bool,
     #[serde(skip)]
     pub security: SecurityConfig,
-    /// The arguments from which child processes rebuild the security configuration.
+    /// The TLS and login flags, from which child processes rebuild `security`.
     #[serde(skip)]
     pub credentials: Credentials,
     /// The servers' names as given on the command line, each with its resolved address.
@@ -132,24 +136,25 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Builds a plan that includes the fault arguments. With `check`, also validates that the history can be checked.
-    pub fn with_fault(
+    /// Builds a plan from all flags, including those for faults. If `checks_history` is set, it also rejects flags that would
+    /// make the history of the run impossible to check.
+    pub fn from_run_args(
         target_args: &args::TargetArgs,
         load: &args::LoadArgs,
         fault: &args::FaultArgs,
-        check: bool,
+        checks_history: bool,
     ) -> Result<Plan> {
-        if check && load.value_size < STAMP_LEN {
+        if checks_history && load.value_size < STAMP_LEN {
             bail!("--check needs --value-size {STAMP_LEN} or more: each value carries a unique number");
         }
-        if check && load.batch != 1 {
+        if checks_history && load.batch != 1 {
             bail!("--check and --batch cannot be combined: the history records one key per operation");
         }
-        if check && load.no_preload {
+        if checks_history && load.no_preload {
             bail!("--check needs the preload: every value must have been written within the history");
         }
         let mut plan = Plan::from_args(target_args, load)?;
-        if check && plan.writes != WriteKind::Update {
+        if checks_history && plan.writes != WriteKind::Update {
             bail!("--check supports only plain writes, which this workload does not use");
         }
         if let Some(at_secs) = fault.fault_at {
@@ -241,12 +246,12 @@ impl Plan {
         let data_dir = target_args.cluster.as_ref().and_then(|file| file.parent().filter(|dir| dir.is_dir()));
         let mut prefix = args.prefix.clone().unwrap_or_else(|| target.default_prefix().into());
         if is_insert_only(writes, args.reads) {
-            // Give each run its own prefix, so that its keys are new. Truncate the run id to seconds, because the key length
-            // affects the results.
+            // Give each run its own prefix, so that its keys are new. Shorten the run id to whole seconds, because longer keys
+            // would affect the results.
             prefix.push_str(&format!("{}-", unique_run_id() / 1_000_000));
         }
-        let min_digits = args.keys.saturating_sub(1).max(1).ilog10() as usize + 1;
-        let key_size = args.key_size.unwrap_or(prefix.len() + KEY_DIGITS.max(min_digits));
+        let min_key_digits = args.keys.saturating_sub(1).max(1).ilog10() as usize + 1;
+        let key_size = args.key_size.unwrap_or(prefix.len() + KEY_DIGITS.max(min_key_digits));
         let plan = Plan {
             workload: args.workload.clone(),
             scale: args.workload.is_some().then_some(args.scale),
@@ -291,11 +296,11 @@ impl Plan {
             server_names,
             prefix,
         };
-        plan.validate(min_digits)?;
+        plan.validate(min_key_digits)?;
         Ok(plan)
     }
 
-    fn validate(&self, min_digits: usize) -> Result<()> {
+    fn validate(&self, min_key_digits: usize) -> Result<()> {
         if self.conns == 0 || self.conns > CONNS_MAX {
             bail!("--conns {} is not between 1 and {CONNS_MAX}", self.conns);
         }
@@ -331,8 +336,12 @@ impl Plan {
         if self.keys == 0 || self.secs == 0 || self.timeout_ms == 0 {
             bail!("--keys, --secs and --timeout-ms must be at least 1");
         }
-        if self.key_size < self.prefix.len() + min_digits {
-            bail!("--key-size {} is too small for the prefix {:?} and {min_digits} digits", self.key_size, self.prefix);
+        if self.key_size < self.prefix.len() + min_key_digits {
+            bail!(
+                "--key-size {} is too small for the prefix {:?} and {min_key_digits} digits",
+                self.key_size,
+                self.prefix
+            );
         }
         if self.batch != 1 && (self.target != Protocol::Native || self.reads > 0.0 || self.batch == 0) {
             bail!("--batch supports only native writes: pass --target native --reads 0");
@@ -355,7 +364,7 @@ impl Plan {
         Ok(())
     }
 
-    /// Returns all servers, from the cluster file if there is one, and otherwise from `servers`.
+    /// Returns all servers, from the `--cluster` file if there is one, and otherwise from `self.servers`.
     pub fn all_nodes(&self) -> Vec<Node> {
         if !self.nodes.is_empty() {
             return self.nodes.clone();
@@ -368,13 +377,13 @@ impl Plan {
         self.rate > 0.0 || !self.phases.is_empty()
     }
 
-    /// Whether every operation creates a new key, so that there is nothing to preload.
+    /// Whether every operation creates a new key, so that no keys have to be created before the run.
     pub fn is_insert_only(&self) -> bool {
         is_insert_only(self.writes, self.reads)
     }
 
     /// The number of logical clients of a job. Several clients may share one connection.
-    pub fn clients(&self) -> usize {
+    pub fn client_count(&self) -> usize {
         self.conns * self.depth
     }
 
@@ -382,7 +391,7 @@ impl Plan {
         self.threads * self.procs
     }
 
-    /// Returns the index of the phase that contains this second of the window.
+    /// Returns the index of the phase that contains the given second of the measurement window.
     pub fn phase_at(&self, second: u64) -> Option<usize> {
         let mut end = 0;
         self.phases.iter().position(|phase| {
@@ -391,10 +400,11 @@ impl Plan {
         })
     }
 
-    /// Returns one thread's share of the open-loop schedule. The warm-up runs at the rate of the first phase.
-    pub fn rate_segments(&self, origin: u64) -> Vec<RateSegment> {
+    /// Returns the open-loop schedule of one thread, which sends an equal share of the total rate. The warm-up runs at the rate
+    /// of the first phase.
+    pub fn rate_segments(&self, warmup_start: u64) -> Vec<RateSegment> {
         let interval = |rate: f64| 1e9 * self.total_threads() as f64 / rate;
-        let mut until = origin + self.warmup * SECOND;
+        let mut until = warmup_start + self.warmup * SECOND;
         if self.phases.is_empty() {
             return vec![RateSegment { interval: interval(self.rate), until: until + self.secs * SECOND }];
         }
@@ -405,12 +415,12 @@ impl Plan {
         self.phases.iter().map(to_segment).collect()
     }
 
-    /// Converts a count that is given for the small scale to this plan's scale.
+    /// Converts a count for `Scale::Small` to this plan's scale.
     pub fn scale_up(&self, count: u64) -> u64 {
         if self.scale == Some(Scale::Full) { count * 10 } else { count }
     }
 
-    pub fn timeout(&self) -> u64 {
+    pub fn timeout_ns(&self) -> u64 {
         self.timeout_ms * MILLI
     }
 
@@ -420,13 +430,13 @@ impl Plan {
         Arc::new(RequestSpec {
             protocol: self.target,
             prefix: self.prefix.clone(),
-            digits: self.key_size - self.prefix.len(),
-            keys: self.keys,
+            key_digits: self.key_size - self.prefix.len(),
+            key_count: self.keys,
             value,
             read_mode: self.read_mode,
             dns_record_type: self.record,
             records_history,
-            batch: self.batch,
+            batch_size: self.batch,
             seen_revisions: if self.writes == WriteKind::CompareAndSwap {
                 (0..self.keys).map(|_| AtomicU64::new(0)).collect()
             } else {
@@ -437,8 +447,8 @@ impl Plan {
     }
 }
 
-fn is_insert_only(writes: WriteKind, reads: f64) -> bool {
-    writes == WriteKind::Insert && reads == 0.0
+fn is_insert_only(writes: WriteKind, read_percent: f64) -> bool {
+    writes == WriteKind::Insert && read_percent == 0.0
 }
 
 pub fn resolve(name: &str) -> Result<SocketAddr> {
@@ -446,12 +456,12 @@ pub fn resolve(name: &str) -> Result<SocketAddr> {
     addresses.next().with_context(|| format!("{name} has no address"))
 }
 
-/// Returns the nodes that listen for this protocol, and the pids of all nodes.
+/// Reads a `cluster.json`. Returns the nodes that have an address for the protocol `target`, and the pids of all nodes.
 pub fn read_cluster(file: &Path, target: Protocol) -> Result<(Vec<Node>, Vec<u32>)> {
-    let name = file.display();
-    let text = fs::read_to_string(file).map_err(|error| anyhow!("{name}: {error}; is the cluster started?"))?;
-    let json: Value = serde_json::from_str(&text).with_context(|| format!("{name} is not JSON"))?;
-    let entries = json["nodes"].as_array().with_context(|| format!("{name} has no list \"nodes\""))?;
+    let file_name = file.display();
+    let text = fs::read_to_string(file).map_err(|error| anyhow!("{file_name}: {error}; is the cluster started?"))?;
+    let json: Value = serde_json::from_str(&text).with_context(|| format!("{file_name} is not JSON"))?;
+    let entries = json["nodes"].as_array().with_context(|| format!("{file_name} has no list \"nodes\""))?;
     let (mut nodes, mut pids) = (Vec::new(), Vec::new());
     for node in entries {
         let pid = node["pid"].as_u64().unwrap_or(0) as u32;
@@ -466,7 +476,7 @@ pub fn read_cluster(file: &Path, target: Protocol) -> Result<(Vec<Node>, Vec<u32
         }
     }
     if nodes.is_empty() {
-        bail!("{name} has no node with an address for \"{}\"", target.cluster_file_key());
+        bail!("{file_name} has no node with an address for \"{}\"", target.cluster_file_key());
     }
     Ok((nodes, pids))
 }
@@ -482,7 +492,7 @@ pub mod tests {
         let command_line = format!("loadgen run --target zk --servers 127.0.0.1:2181 {flags}");
         let cli = Cli::try_parse_from(command_line.split_whitespace())?;
         let Command::Run(run) = cli.command else { panic!("not a run") };
-        Plan::with_fault(&run.target, &run.load, &run.fault, run.check)
+        Plan::from_run_args(&run.target, &run.load, &run.fault, run.check)
     }
 
     #[test]

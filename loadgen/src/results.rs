@@ -27,9 +27,9 @@ use crate::results::redact::PathRedactor;
 
 /// Creates the results directory before the run, and checks that it is writable and holds no result.
 pub fn prepare_dir(dir: &Path) -> Result<()> {
-    let name = dir.display();
+    let dir_name = dir.display();
     if dir.join("result.json").exists() {
-        bail!("{name} already contains a result; pass another --results");
+        bail!("{dir_name} already contains a result; pass another --results");
     }
     let probe_path = dir.join(".probe");
     let check_writable = || {
@@ -39,12 +39,12 @@ pub fn prepare_dir(dir: &Path) -> Result<()> {
     };
     check_writable().map_err(|error| {
         let _ = fs::remove_file(&probe_path);
-        anyhow!("{name}: {error}; nothing was measured, pass another --results")
+        anyhow!("{dir_name}: {error}; nothing was measured, pass another --results")
     })
 }
 
-/// Atomically writes `result.json`, with local paths redacted for publication. The file is written last, so its presence marks
-/// the directory as complete.
+/// Atomically writes `result.json`, with local paths redacted for publication. Callers write this file last, so its presence
+/// marks the directory as complete.
 pub fn write_result(dir: &Path, result: &Value) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     let temp_path = dir.join(".result.json");
@@ -112,9 +112,9 @@ fn series_csv(measurement: &Measurement) -> String {
             second.index,
             second.ops,
             second.errors,
-            second.p50 as f64 / 1e3,
-            second.p99 as f64 / 1e3,
-            second.max as f64 / 1e3,
+            second.p50_ns as f64 / 1e3,
+            second.p99_ns as f64 / 1e3,
+            second.max_ns as f64 / 1e3,
             usage.cpu_us.saturating_sub(previous_usage.cpu_us),
             usage.rss_kb,
             usage.disk_write_bytes.saturating_sub(previous_usage.disk_write_bytes),
@@ -158,8 +158,9 @@ fn format_percentiles(histogram: &Histogram<u64>) -> String {
         count += step.count_since_last_iteration();
         let quantile = step.quantile();
         let value = step.value_iterated_to() as f64 / 1e6;
-        let one_in = if quantile < 1.0 { format!("{:.2}", 1.0 / (1.0 - quantile)) } else { "inf".into() };
-        let _ = writeln!(text, "{value:>12.3} {quantile:>14.12} {count:>10} {one_in:>14}");
+        let inverse_tail_fraction =
+            if quantile < 1.0 { format!("{:.2}", 1.0 / (1.0 - quantile)) } else { "inf".into() };
+        let _ = writeln!(text, "{value:>12.3} {quantile:>14.12} {count:>10} {inverse_tail_fraction:>14}");
     }
     let _ = writeln!(
         text,
@@ -210,7 +211,7 @@ mod tests {
         let mut histogram = crate::load::record::histogram();
         (1..=1000).for_each(|index| histogram.saturating_record(index * 10_000));
         let text = format_percentiles(&histogram);
-        let last = text.lines().rfind(|line| !line.starts_with('#')).expect("a line");
-        assert!(last.trim_start().starts_with("10.0") && last.ends_with("inf"), "{last}");
+        let last_line = text.lines().rfind(|line| !line.starts_with('#')).expect("a line");
+        assert!(last_line.trim_start().starts_with("10.0") && last_line.ends_with("inf"), "{last_line}");
     }
 }

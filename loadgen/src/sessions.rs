@@ -1,7 +1,8 @@
-//! Measures the cost of thousands of idle ZooKeeper sessions, which only ping.
+//! Measures the cost of thousands of idle ZooKeeper sessions, which send nothing but pings.
 //!
-//! One thread uses blocking sockets, so each message costs exactly one system call. The limit on open files caps the sessions per
-//! process, but several processes can share the load. Workloads whose sessions watch or expire are in `jobs`.
+//! One thread uses blocking sockets, so each message costs exactly one system call. The limit on open files restricts the number
+//! of sessions per process, so run several processes if you need more. The workloads in which sessions set watches or expire are
+//! in `jobs`.
 
 mod client;
 
@@ -47,22 +48,22 @@ fn cpu_us(pids: &[u32]) -> u64 {
 /// costs one read and one write.
 fn measure_idle(args: &IdleArgs, clients: &mut [Client]) -> Result<String> {
     let clock = Clock::start();
-    let period = args.timeout_ms as u64 * MILLI / 3;
-    let interval = period / clients.len() as u64;
+    let ping_period = args.timeout_ms as u64 * MILLI / 3;
+    let time_between_pings = ping_period / clients.len() as u64;
     let (mut ping_count, mut reply_count) = (0u64, 0u64);
-    // Warm up for one period, so that every session has pinged once before the measurement begins.
-    let (begin, end) = (period, period + args.secs * SECOND);
+    // Warm up until every session has pinged once.
+    let (window_start, window_end) = (ping_period, ping_period + args.secs * SECOND);
     let mut baseline = None;
-    while clock.now() < end {
-        let due_count = clock.now() / interval.max(1);
+    while clock.now() < window_end {
+        let due_count = clock.now() / time_between_pings.max(1);
         while ping_count < due_count {
-            let position = ping_count as usize % clients.len();
-            let client = &mut clients[position];
+            let client_index = ping_count as usize % clients.len();
+            let client = &mut clients[client_index];
             reply_count += client.read_ping_replies()?;
             client.ping()?;
             ping_count += 1;
         }
-        if baseline.is_none() && clock.now() >= begin {
+        if baseline.is_none() && clock.now() >= window_start {
             baseline = Some((clock.now(), ping_count, cpu_us(&args.server_pid), procfs::process_cpu_us()));
         }
         clock.sleep_until(clock.now() + MILLI);

@@ -1,4 +1,5 @@
-//! Checks the layering of loadgen's modules. quorate's own `tidy` checks the per-file rules.
+//! Checks the layering of loadgen's modules. The rules for single files are checked by the workspace's
+//! `tests/integration/tidy.rs`.
 
 use std::fs;
 use std::path::Path;

@@ -19,12 +19,12 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// The key of this protocol's address in a `cluster.json`.
+    /// The key under which `cluster.json` stores a server's address for this protocol.
     pub fn cluster_file_key(self) -> &'static str {
         if self == Protocol::Dns { "consul_dns" } else { self.name() }
     }
 
-    /// The name that `--target` takes.
+    /// The protocol's name as a value of `--target`.
     pub fn name(self) -> &'static str {
         match self {
             Protocol::Zk => "zk",
@@ -35,7 +35,7 @@ impl Protocol {
         }
     }
 
-    /// The prefix of keys, unless `--prefix` is given.
+    /// The default for `--prefix`, the text with which all keys begin.
     pub fn default_prefix(self) -> &'static str {
         match self {
             Protocol::Zk => "/loadgen/k",
@@ -116,7 +116,7 @@ impl FaultKind {
 pub enum Job {
     /// Synchronous creates with asynchronous deletes, as in the ZooKeeper paper.
     Create,
-    /// The time until all watchers of one key are notified.
+    /// Measures the time until all watchers of one key are notified.
     Fanout,
     SessionChurn,
     /// Simultaneous expiry of many ZooKeeper sessions.
@@ -129,7 +129,7 @@ pub enum Job {
     LockChain,
     /// Lock contention in which all contenders watch one key.
     LockHerd,
-    /// The latency from a write to its watch notification.
+    /// Measures the latency from a write to its watch notification.
     WatchLatency,
     /// Leader election among clients.
     Election,
@@ -139,9 +139,9 @@ pub enum Job {
     ZkLatencySync,
     /// Like `ZkLatencySync`, with as many requests in flight as possible.
     ZkLatencyAsync,
-    /// The read-heavy mix of keeper-bench.
+    /// The read-heavy request mix of ClickHouse's keeper-bench.
     KeeperRead,
-    /// The write-heavy mix of keeper-bench.
+    /// The write-heavy request mix of ClickHouse's keeper-bench.
     KeeperWrite,
     /// Read and write transactions, as in etcd's txn-mixed benchmark.
     TxnMixed,
@@ -151,7 +151,7 @@ pub enum Job {
     KubeChurn,
     KubeEvents,
     KubeLists,
-    /// Scheduled renewal of many leases.
+    /// Renewal of many leases at a fixed rate.
     LeaseRenewal,
     /// Simultaneous expiry of many leases.
     LeaseExpiry,
@@ -161,17 +161,17 @@ pub enum Job {
     EtcdFailover,
     /// Registration and deregistration of service instances in Consul's catalog.
     Catalog,
-    /// Like `Catalog`, with a check for each instance.
+    /// Like `Catalog`, with a health check for each instance.
     CatalogWithChecks,
-    /// Scheduled renewal of many Consul TTL checks.
+    /// Renewal of many Consul TTL checks at a fixed rate.
     CheckRenewal,
-    /// Checks that renewed Consul checks and sessions survive a failover.
+    /// Verifies that Consul's health checks and sessions survive a failover while clients keep renewing them.
     ConsulFailover,
-    /// A service instance fails its check, which notifies all clients that watch the service's health.
+    /// The health check of a service instance fails, and all clients that watch the service are notified.
     CheckFailure,
-    /// Like `CheckFailure`, but the instance leaves a large catalog.
+    /// Like `CheckFailure`, but the instance is deregistered from a large catalog.
     Deregistration,
-    /// The time and memory that it takes to register many services.
+    /// Measures the time and memory that it takes to register many services.
     BulkRegistration,
     ServiceDiscovery,
 }
@@ -203,8 +203,8 @@ impl Job {
         matches!(self, Job::CheckRenewal | Job::ConsulFailover | Job::BulkRegistration)
     }
 
-    /// The default number of connections. Lease, check and service jobs use at most 100, and the other jobs use one connection
-    /// per client.
+    /// The default number of connections. Jobs that hold many etcd leases or Consul services use at most 100 connections. The
+    /// other jobs use one connection per client.
     pub fn default_connections(self, clients: usize) -> usize {
         if self.needs_etcd_leases() || self.registers_many_services() { clients.min(100) } else { clients }
     }
@@ -218,7 +218,7 @@ impl Job {
         }
     }
 
-    /// Returns the reason why this job cannot run over `target`, or `None` if it can.
+    /// Returns the reason why this job does not support the protocol `target`, or `None` if it does.
     pub fn unsupported_reason(self, target: Protocol) -> Option<&'static str> {
         let (is_supported, reason) = match self {
             Job::SessionChurn | Job::SessionExpiry => {
@@ -253,9 +253,9 @@ pub enum WriteKind {
     /// Write a key that exists.
     #[default]
     Update,
-    /// Create a new key. Reads favour the newest keys.
+    /// Create a new key. The workload's reads favour the newest keys.
     Insert,
-    /// Create a new key. Reads are scans of up to 100 consecutive keys.
+    /// Create a new key. The workload's reads are scans of up to 100 consecutive keys.
     ScanInsert,
     /// Read a key, then write it if it has not changed.
     Rmw,

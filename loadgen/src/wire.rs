@@ -25,7 +25,7 @@ pub type DecodeResult<T> = Result<T, DecodeError>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpKind {
-    /// Creates a parent directory of the keys. "Already exists" counts as success.
+    /// Creates a parent znode of the keys (ZooKeeper only). "Already exists" counts as success.
     CreateRoot,
     /// Creates a key; "already exists" counts as success.
     Create,
@@ -36,20 +36,20 @@ pub enum OpKind {
     /// Read-modify-write: reads a key, writes it if it is unchanged, and otherwise retries. Counts as a write.
     /// `Completion::stamp` holds the number of retries.
     Rmw,
-    /// A single request that writes a key if it still has the last seen revision, and otherwise reads it. Retried until it
-    /// succeeds, and counted like `Rmw`. Only etcd and native support it.
+    /// A single request that writes a key if it still has the last seen revision, and otherwise reads it. It is retried until it
+    /// succeeds, and the retries are counted as for `Rmw`. Only etcd and the native protocol support it.
     CompareAndSwap,
-    /// Reads `Op::stamp` consecutive keys, starting at `Op::key`.
+    /// Reads consecutive keys, starting at `Op::key`. `Op::stamp` holds the number of keys.
     Scan,
 }
 
-/// The state of a read-modify-write between its two requests.
+/// The state of a read-modify-write or compare-and-swap, which is kept across its requests.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RmwState {
     pub key: u64,
     pub stamp: u64,
     pub retries: u64,
-    /// Whether the outstanding request is the write.
+    /// Whether the outstanding request of a read-modify-write is its write, not its read.
     pub is_writing: bool,
 }
 
@@ -73,8 +73,9 @@ impl OpKind {
 #[derive(Clone, Copy, Debug)]
 pub struct Op {
     pub kind: OpKind,
+    /// The key's number, which is appended to the key prefix.
     pub key: u64,
-    /// Identifies the written value among all values of the run.
+    /// A number that identifies the written value among all values of the run. It is stored in the value's first bytes.
     pub stamp: u64,
 }
 
@@ -96,8 +97,8 @@ pub struct Completion {
     pub verdict: Verdict,
     /// The revision of the value written or read, or 0 if the protocol does not report it.
     pub revision: u64,
-    /// The stamp of the value read, or 0 if there was none. For a conditional write, the field holds the number of retries
-    /// instead.
+    /// The stamp (see `Op::stamp`) of the value that was read, or 0 if there was none. For a conditional write, the field holds
+    /// the number of retries instead.
     pub stamp: u64,
 }
 
@@ -111,6 +112,7 @@ impl Completion {
 pub struct FinishedOp {
     pub client: u32,
     pub op: Op,
+    /// The time at which the operation was scheduled to start. Its latency is measured from this time.
     pub intended_at: u64,
     pub sent_at: u64,
     pub finished_at: u64,
@@ -125,32 +127,33 @@ pub struct RequestSpec {
     pub protocol: Protocol,
     pub prefix: String,
     /// The width of the zero-padded key number, which gives all keys the same length.
-    pub digits: usize,
-    pub keys: u64,
+    pub key_digits: usize,
+    pub key_count: u64,
     pub value: Vec<u8>,
     pub read_mode: ReadMode,
     pub dns_record_type: DnsRecordType,
     /// Whether a history is recorded, in which case completions must include revisions and stamps.
     pub records_history: bool,
     /// The number of writes to consecutive keys per request, if the protocol supports batches.
-    pub batch: usize,
+    pub batch_size: usize,
     /// The last revision that any connection has seen for each key. Empty unless the workload uses compare-and-swap.
     pub seen_revisions: Arc<[AtomicU64]>,
     pub security: SecurityConfig,
 }
 
-/// The length of a stamp, the number at the start of a value that identifies the write. Shorter values carry no stamp.
+/// The length in bytes of a stamp, the number at the start of a value that identifies the write. Values that are shorter than
+/// this carry no stamp.
 pub const STAMP_LEN: usize = 8;
 
 impl RequestSpec {
     pub fn key_len(&self) -> usize {
-        self.prefix.len() + self.digits
+        self.prefix.len() + self.key_digits
     }
 
     pub fn push_key(&self, key: u64, out: &mut Vec<u8>) {
         out.extend_from_slice(self.prefix.as_bytes());
         let start = out.len();
-        out.resize(start + self.digits, b'0');
+        out.resize(start + self.key_digits, b'0');
         let (mut rest, mut offset) = (key, out.len());
         while rest > 0 && offset > start {
             offset -= 1;
@@ -168,20 +171,22 @@ impl RequestSpec {
     }
 }
 
-/// Reads the stamp that `push_value` wrote.
+/// Returns the stamp that `RequestSpec::push_value` wrote at the start of `value`, or 0 if the value is too short.
 pub fn stamp_of(value: &[u8]) -> u64 {
-    value.first_chunk().map_or(0, |first| u64::from_le_bytes(*first))
+    value.first_chunk().map_or(0, |stamp_bytes| u64::from_le_bytes(*stamp_bytes))
 }
 
-/// The protocol state of one connection. Each outstanding operation has a tag below `depth`, which can be reused after its
-/// `Completion`. Protocols with request ids encode the tag in the id, and the other protocols rely on the order of responses.
+/// The protocol state of one connection. Each outstanding operation has a tag, a number below the `depth` given to `new`. A tag
+/// can be reused after its `Completion`. Protocols with request ids put the tag in the id, and the other protocols rely on the
+/// order of responses.
 pub trait Driver: Sized {
     /// Whether the protocol uses UDP. In the buffers, each datagram is then preceded by its length.
     const USES_DATAGRAMS: bool = false;
 
     fn new(spec: &Arc<RequestSpec>, depth: usize) -> Self;
 
-    /// The number of `CreateRoot` operations that an empty server needs. They run in order, with `Op::key` as the index.
+    /// The number of `OpKind::CreateRoot` operations that an empty server needs. They run in order, and `Op::key` is the index of
+    /// each.
     fn root_count(_spec: &RequestSpec) -> u64 {
         0
     }
@@ -194,8 +199,8 @@ pub trait Driver: Sized {
 
     fn encode(&mut self, op: &Op, tag: u32, out: &mut Vec<u8>);
 
-    /// Decodes `input` into `completions` and returns the number of bytes consumed. Protocol-level replies, such as handshake
-    /// messages, are written to `out`.
+    /// Decodes `input` into `completions` and returns the number of bytes consumed. Messages that the client must send in return,
+    /// such as the next step of a handshake, are written to `out`.
     fn decode(&mut self, input: &[u8], out: &mut Vec<u8>, completions: &mut Vec<Completion>) -> DecodeResult<usize>;
 
     /// Writes a heartbeat. Called when the connection has been idle for several seconds.
@@ -215,18 +220,18 @@ pub mod tests {
     }
 
     impl RequestSpec {
-        /// Returns the settings for 1,000 keys and local reads, with a history.
-        pub fn for_test(protocol: Protocol, prefix: &str, digits: usize, value_size: usize) -> RequestSpec {
+        /// Returns settings with 1,000 keys, local reads and history recording.
+        pub fn for_test(protocol: Protocol, prefix: &str, key_digits: usize, value_size: usize) -> RequestSpec {
             RequestSpec {
                 protocol,
                 prefix: prefix.into(),
-                digits,
-                keys: 1000,
+                key_digits,
+                key_count: 1000,
                 value: vec![b'v'; value_size],
                 read_mode: ReadMode::Local,
                 dns_record_type: DnsRecordType::A,
                 records_history: true,
-                batch: 1,
+                batch_size: 1,
                 seen_revisions: Arc::default(),
                 security: SecurityConfig::default(),
             }

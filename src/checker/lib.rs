@@ -29,7 +29,7 @@ pub enum RegisterOp {
 pub struct Reply {
     /// The register's value before the operation. May be `None` for a plain write.
     pub previous: Option<u64>,
-    /// The realm's revision after a write, or the revision at which a read was served.
+    /// The server's revision after a write, or the revision at which a read was served.
     pub revision: u64,
 }
 
@@ -39,9 +39,10 @@ pub struct Operation {
     pub client: u32,
     pub register: u32,
     pub request: RegisterOp,
-    /// The time at which the client sent the request. An operation with an unknown outcome has neither `end` nor `reply`. It may
-    /// take effect at any time after `start`, or never.
+    /// The time at which the client sent the request.
     pub start: u64,
+    /// The time at which the response arrived. An operation with an unknown outcome has neither `end` nor `reply`, and may take
+    /// effect at any time after `start`, or never.
     pub end: Option<u64>,
     pub reply: Option<Reply>,
 }
@@ -49,10 +50,10 @@ pub struct Operation {
 /// The reason why a history failed a check.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum CheckError {
-    /// No order explains this register's operations. The longest valid prefix ends before `next_ops`.
+    /// No order explains this register's operations. `next_ops` are the first operations missing from the longest valid order.
     #[error("register {register} is not linearizable; no order goes past {next_ops:?}")]
     NotLinearizable { register: u32, next_ops: Vec<Operation> },
-    /// The search has reached its limit. The history may or may not be linearizable.
+    /// The search has visited the maximum number of states. The history may or may not be linearizable.
     #[error("register {register}: the search over {operations} operations was abandoned")]
     SearchLimitReached { register: u32, operations: usize },
     /// The revisions of two operations contradict either the operations' values or their order in real time.
@@ -91,7 +92,8 @@ pub fn check_revision_order(history: &[Operation]) -> Result<(), Box<CheckError>
             return fail("a write has the revision of a response that preceded it", earlier_op, op);
         }
     }
-    // Replay the writes. Each response must show the last known write to its register, or a write with an unknown outcome.
+    // Replay the writes in revision order. Each response must show the value of the last acknowledged write to its register, or
+    // the value of a write with an unknown outcome.
     let mut writes: Vec<(&Operation, Reply)> =
         completed_ops.iter().filter(|(op, reply)| is_mutation(op, *reply)).copied().collect();
     writes.sort_by_key(|(_, reply)| reply.revision);

@@ -32,7 +32,7 @@ fn relevant_ops(history: &[Operation]) -> Vec<Operation> {
     ops
 }
 
-/// Returns the register's value after the operation, or `None` if the response contradicts `value`.
+/// Applies `op` to a register that holds `value`. Returns the new value, or `None` if the response contradicts `value`.
 pub(crate) fn step(op: &Operation, value: u64) -> Option<u64> {
     if op.reply.and_then(|reply| reply.previous).is_some_and(|previous| previous != value) {
         return None;
@@ -50,8 +50,8 @@ struct BitSet {
     words: Vec<u64>,
     /// The number of leading words with all bits set.
     full_words: usize,
-    /// All words from this index on are zero.
-    end: usize,
+    /// The number of words up to and including the last nonzero word.
+    used_words: usize,
 }
 
 impl BitSet {
@@ -68,9 +68,9 @@ impl BitSet {
         while self.words.get(self.full_words) == Some(&u64::MAX) {
             self.full_words += 1;
         }
-        self.end = self.end.max(word + 1);
-        while self.end > 0 && self.words[self.end - 1] == 0 {
-            self.end -= 1;
+        self.used_words = self.used_words.max(word + 1);
+        while self.used_words > 0 && self.words[self.used_words - 1] == 0 {
+            self.used_words -= 1;
         }
     }
 
@@ -78,21 +78,22 @@ impl BitSet {
         self.full_words * 64 + self.words.get(self.full_words).map_or(0, |word| word.trailing_ones() as usize)
     }
 
-    /// Returns the words from the word that contains bit `low` up to the last nonzero word.
-    fn words_from(&self, low: usize) -> Vec<u64> {
-        self.words.get(low / 64..self.end).unwrap_or(&[]).to_vec()
+    /// Returns a copy of the words, from the one that contains `first_bit` to the last nonzero word.
+    fn words_from(&self, first_bit: usize) -> Vec<u64> {
+        self.words.get(first_bit / 64..self.used_words).unwrap_or(&[]).to_vec()
     }
 }
 
-/// A depth-first search. Each step places one operation. Its response must match the register's value, and no unplaced operation
-/// may precede it in real time.
+/// Searches depth-first for a valid order of one register's operations. Each step appends ("places") one operation. The
+/// operation's response must match the register's value, and no unplaced operation may precede it in real time.
 ///
 /// Two rules prune the search without losing a solution. An operation that reads the current value and changes nothing is placed
 /// at once, because that cannot invalidate any order. A write with an unknown outcome is placed only if a possible next operation
 /// can use its value. Any other such write would be overwritten unobserved, so the search can leave it out.
 fn search(register: u32, ops: &[Operation], states_max: usize) -> Result<(), Box<CheckError>> {
-    let mut placed_ops = BitSet { words: vec![0; ops.len().div_ceil(64)], full_words: 0, end: 0 };
-    // Visited states, as (first unplaced operation, the placed set from there on, the register's value).
+    let mut placed_ops = BitSet { words: vec![0; ops.len().div_ceil(64)], full_words: 0, used_words: 0 };
+    // A state consists of the index of the first unplaced operation, the words of `placed_ops` from that index on, and the
+    // register's value.
     let mut visited_states: HashSet<(usize, Vec<u64>, u64)> = HashSet::new();
     let mut path: Vec<Choice> = Vec::new();
     let (mut value, mut first_candidate, mut max_placed_count) = (0, 0, 0);
@@ -135,7 +136,8 @@ fn search(register: u32, ops: &[Operation], states_max: usize) -> Result<(), Box
     Ok(())
 }
 
-/// One step of an order: the operation's index, the value before it, and whether alternatives can be skipped.
+/// One step of an order: the index of the placed operation, the register's value before it, and whether backtracking can skip the
+/// alternatives to this step.
 struct Choice {
     index: usize,
     previous_value: u64,
@@ -151,8 +153,8 @@ fn choose(
     first_candidate: usize,
     visited_states: &mut HashSet<(usize, Vec<u64>, u64)>,
 ) -> Option<(usize, u64, bool)> {
-    // An operation can come next only if it starts by the earliest end of all unplaced operations. `ops` is sorted by start, so
-    // the scan is short.
+    // An operation can come next only if it starts no later than the earliest end of all unplaced operations. `ops` is sorted by
+    // start time, so the scan can stop early.
     let mut earliest_end = u64::MAX;
     let mut eligible_ops: Vec<usize> = Vec::new();
     for (index, op) in ops.iter().enumerate().skip(placed_ops.first_unset()) {
@@ -189,7 +191,7 @@ fn choose(
     None
 }
 
-/// Whether `op` can observe `value` or is a completed blind write, so that it may follow a write of `value`.
+/// Whether `op` may directly follow a write of `value`, because it observes that value or is an acknowledged blind write.
 fn can_follow(op: &Operation, value: u64) -> bool {
     match (op.reply, op.request) {
         (Some(reply), _) => reply.previous.is_none_or(|previous| previous == value),

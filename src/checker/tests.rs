@@ -112,7 +112,7 @@ fn the_search_agrees_with_trying_all_orders() {
     assert!(verdict_counts.iter().all(|&count| count > 50), "both verdicts must occur: {verdict_counts:?}");
 }
 
-/// Adds a stale read to correct histories. Both checks must reject them.
+/// Both checks reject a correct history after one of its reads has been made stale.
 #[test]
 fn stale_reads_are_rejected() {
     let (mut search_rejections, mut revision_rejections, mut attempts) = (0, 0, 0);

@@ -27,7 +27,7 @@ pub struct Client {
 
 #[derive(Default)]
 struct Connection {
-    /// The outstanding frames as (send time, frame count), oldest first.
+    /// The send time and the number of unanswered frames of each write to the socket, oldest first.
     in_flight: VecDeque<(Nanos, u64)>,
     /// The number of frames to send with the next write.
     unsent_frames: u64,

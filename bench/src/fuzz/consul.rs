@@ -1,5 +1,5 @@
-//! Fuzz targets for the parsers of the Consul door and importer. The inputs are corrupted requests, filters, ACL rules and
-//! snapshots from real clients and servers.
+//! Fuzz targets for the parsers of the Consul door and of the importer for Consul snapshots. The inputs are corrupted versions of
+//! real requests, filters, ACL rules and snapshots.
 
 use std::io::{Read, Write};
 use std::sync::LazyLock;
@@ -87,8 +87,8 @@ fn parse_requests(stream: &[u8], chunk_len: usize) -> Vec<String> {
                 requests.push(format!("{} {} {:?}", request.method, request.target, request.body));
                 start = end - input.len();
             }
-            ParseResult::Incomplete(bytes) => {
-                assert!(bytes > input.len(), "the parser waits for bytes that it already has");
+            ParseResult::Incomplete(needed_bytes) => {
+                assert!(needed_bytes > input.len(), "the parser waits for bytes that it already has");
                 if end == stream.len() {
                     return requests;
                 }
@@ -108,7 +108,7 @@ pub fn fuzz_request_parser(rng: &mut Rng) -> bool {
     (0..rng.between(1, 4)).for_each(|_| put_request(rng, &mut stream));
     let requests = parse_requests(&stream, stream.len().max(1));
     assert_eq!(requests, parse_requests(&stream, rng.between(1, 300) as usize));
-    requests.last().is_some_and(|last| last.len() > 3)
+    requests.last().is_some_and(|last_request| last_request.len() > 3)
 }
 
 const FILTERS: &[&str] = &[
@@ -134,7 +134,7 @@ const FILTER_FIELDS: &Fields = &[
     ("Checks", FieldType::List(&[("Status", FieldType::Text), ("Output", FieldType::Text)])),
 ];
 
-/// Checks that each row matches either an accepted filter or its negation, but not both.
+/// Checks that, for every filter that parses, each row matches either the filter or its negation, but not both.
 pub fn fuzz_filter(rng: &mut Rng) -> bool {
     static ROWS: LazyLock<Vec<Value>> = LazyLock::new(|| {
         let rows = [
@@ -168,7 +168,7 @@ const RULES: &[&str] = &[
     "{\"service\": {\"name\": \"web\", \"checks\": [{\"http\": \"http://x\", \"interval\": \"10s\"}]}}",
 ];
 
-/// Checks that accepted HCL parses to the same value after conversion to JSON.
+/// Checks that HCL text that parses yields the same value after it has been converted to JSON and parsed again.
 pub fn fuzz_rules(rng: &mut Rng) -> bool {
     let mut text = rng.pick(RULES).as_bytes().to_vec();
     corrupt(rng, &mut text);
@@ -209,7 +209,7 @@ pub fn fuzz_snapshot(rng: &mut Rng) -> bool {
         }
     }
     let is_valid = reader.verify().is_ok();
-    // Finish the import even if a checksum is wrong, because the importer's safety must not depend on checksums.
+    // Finish the import even if a checksum is wrong, because the importer must not rely on checksums to avoid a panic.
     drop(catalog_importer.finish(reader.importer.last_index));
     is_valid
 }

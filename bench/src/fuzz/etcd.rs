@@ -40,7 +40,7 @@ pub fn fuzz_headers(rng: &mut Rng) -> bool {
     true
 }
 
-/// Requests to etcd's gateway, and its responses.
+/// Requests to etcd's JSON gateway and its responses, one per line.
 const JSON_SAMPLES: &str = include_str!("captured/json.txt");
 
 /// Checks that accepted JSON converts to a valid protobuf message, which survives a round trip through JSON.
@@ -49,7 +49,7 @@ pub fn fuzz_json(rng: &mut Rng) -> bool {
     let mut text = rng.pick(&lines).as_bytes().to_vec();
     match rng.below(4) {
         0 => {}
-        // Replace the value of the first field with another sample, so that the text remains JSON.
+        // Replace everything after the first field's name with another sample, so that the text remains JSON.
         1 => {
             let (replacement, colon) =
                 (rng.pick(&lines).as_bytes(), text.iter().position(|byte| *byte == b':').unwrap_or(0));

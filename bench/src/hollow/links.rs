@@ -93,7 +93,8 @@ impl Links {
     }
 }
 
-/// The type of a peer frame. The frame layout is `length u32 | kind u32 | number u64 | payload`.
+/// The kind of a message between nodes. Each message has the layout `length u32 | kind u32 | number u64 | payload`, where
+/// `length` is the size of the payload.
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
 pub enum MessageKind {
@@ -103,9 +104,10 @@ pub enum MessageKind {
     Forward = 2,
     /// Follower to leader: the follower's log is durable up to index `number`.
     Durable = 3,
-    /// Follower to leader: the follower has pending reads. The leader echoes `number`, and the two nodes form a quorum.
+    /// Follower to leader: the follower has pending reads. `number` identifies its read round. The leader's response completes a
+    /// quorum of two nodes.
     ReadIndex = 4,
-    /// Leader to follower: the leader has pending reads. The follower echoes this frame.
+    /// Leader to follower: the leader has pending reads. The follower sends this message back to confirm the leader.
     ReadRound = 5,
     /// Leader to follower: the response to `ReadIndex`.
     ReadIndexResponse = 6,

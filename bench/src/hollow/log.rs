@@ -1,5 +1,5 @@
-//! The log. It is stored in one file that is used as a ring buffer. As in the server, each batch is written together with a
-//! one-page frame.
+//! The log of `bench hollow`, stored in one file that is used as a ring buffer. As in the server, each batch is written together
+//! with a frame, a separate page that repeats the batch's header.
 
 use std::collections::VecDeque;
 
@@ -8,7 +8,7 @@ use quorate_base::{Block, BlockMut, Chain, ClusterId, Epoch, Index, Nanos, PAGE,
 use quorate_journal::{BATCH_HEADER_BYTES, Batch, BatchBuilder};
 
 pub const FILE: File = File::Segment(0);
-/// The size of the log file, a power of two. The first `FRAME_SLOTS` pages hold frames, and the rest holds batches.
+/// The size of the log file, a power of two. The first `FRAME_SLOTS` pages hold frames, and the remaining pages hold batches.
 pub const FILE_BYTES: u64 = 64 << 20;
 const FRAME_SLOTS: u64 = 1024;
 const FILE_PAGES: u64 = FILE_BYTES / PAGE as u64;
@@ -63,7 +63,7 @@ impl Log {
         self.batches.push_back(batch);
     }
 
-    /// Records a completed write. Returns whether the durable index advanced.
+    /// Records that one of the two writes of the batch at `index` has completed. Returns whether the durable index advanced.
     pub fn on_written(&mut self, index: u64) -> bool {
         let durable_before = self.durable_index;
         let first_index = self.in_flight.front().expect("a write is in flight").0.0;
@@ -75,7 +75,7 @@ impl Log {
         self.durable_index > durable_before
     }
 
-    /// Removes and returns the oldest retained batch, if its index is at most `up_to`.
+    /// Removes and returns the oldest uncommitted batch, if its index is at most `up_to`.
     pub fn pop_committed(&mut self, up_to: Index) -> Option<Batch> {
         if self.commit_index >= up_to.min(self.last_index) {
             return None;

@@ -19,7 +19,8 @@ use super::log::Log;
 const BATCH_BYTES_MAX: usize = 512 << 10;
 const BATCHES_IN_FLIGHT_MAX: u64 = 4;
 
-/// The length of the prefix of each client frame in the log: `slot u32 | generation u32 | node u32 | frame length u32`.
+/// The length of the prefix that precedes each client request in the log. The prefix identifies the client's connection and gives
+/// the request's length: `slot u32 | generation u32 | node u32 | length u32`.
 const PREFIX_LEN: usize = 16;
 
 pub struct Node {
@@ -29,12 +30,13 @@ pub struct Node {
     /// The file that the node creates once it can serve clients.
     ready_file: Option<PathBuf>,
     links: Links,
-    /// The leader's peers are the followers. A follower's only peer is the leader.
+    /// The connected nodes: both followers if this node is the leader, and otherwise only the leader.
     peers: Vec<Peer>,
     log: Log,
     /// Commands that wait to be batched or forwarded to the leader.
     proposals: Vec<u8>,
-    /// The length in bytes and the command count of each chunk of `proposals`. A batch consists of whole chunks.
+    /// The length in bytes and the command count of each chunk, a group of consecutive commands in `proposals`. A batch consists
+    /// of whole chunks.
     chunks: VecDeque<(usize, u32)>,
     /// The number of commands in `proposals` that are not in a chunk yet.
     unchunked_count: u32,
@@ -49,8 +51,8 @@ struct Peer {
     sent_commit: Index,
 }
 
-/// Linearizable reads that wait for a read round to start or to be confirmed. In a round, a quorum confirms the leader for a
-/// group of reads.
+/// Linearizable reads that wait for their read round to start or to end. A read round is an exchange in which a quorum confirms
+/// the leader, on behalf of a group of reads.
 #[derive(Default)]
 struct PendingReads {
     unsent_reads: Vec<(ConnId, u64)>,
@@ -214,7 +216,8 @@ impl Node {
         }
     }
 
-    /// Packs the proposals into batches and replicates them, up to the in-flight limit. Only the leader calls this.
+    /// Packs the proposals into batches and replicates them, until `BATCHES_IN_FLIGHT_MAX` batches are uncommitted. Only the
+    /// leader calls this method.
     fn propose(&mut self, now: Nanos, ports: &mut impl Ports) {
         self.close_chunk();
         let mut offset = 0;

@@ -43,8 +43,8 @@ pub struct HistoryEntry {
     pub revision: u64,
 }
 
-/// Writes one thread's part of the history. After a write error, recording stops but the run continues. `finish` returns the
-/// error.
+/// Writes one thread's part of the history to a file. After an I/O error, recording stops but the run continues, and `finish`
+/// returns the error.
 pub struct HistoryWriter {
     out: BufWriter<File>,
     read_op: HistoryOp,
@@ -68,8 +68,8 @@ impl HistoryWriter {
                 OpKind::Write => HistoryOp::Write,
                 OpKind::Read => self.read_op,
                 OpKind::VerifyRead => HistoryOp::Read,
-                // The history records only plain reads and writes. It can omit the preload, because every preloaded value is
-                // overwritten before the first read.
+                // The history records only plain reads and writes. It can omit the creation of the keys, because every initial
+                // value is overwritten before the first read.
                 OpKind::CreateRoot | OpKind::Create | OpKind::Rmw | OpKind::CompareAndSwap | OpKind::Scan => return,
             },
             key: finished_op.op.key,

@@ -4,7 +4,7 @@ use quorate_checker::{CheckError, Operation, RegisterOp, Reply, check_linearizab
 
 use crate::check::history::{HistoryEntry, HistoryOp, Outcome};
 
-/// The search gives up after this many states.
+/// The linearizability search gives up after visiting this many states.
 const STATES_MAX: usize = 300_000;
 
 /// Checks the history of one key. Ignores failed operations and local reads. A write with an unknown outcome may or may not have
@@ -79,8 +79,8 @@ mod tests {
     fn a_long_history_of_a_real_register_is_accepted() {
         let mut rng = Rng::new(5);
         let (mut value, mut entries) = (0, Vec::new());
-        // Each operation takes effect at time `step * 10`. Its interval extends to both sides, so neighbouring operations
-        // overlap.
+        // Each operation takes effect at time `step * 10`. It starts a little earlier and ends a little later, so neighbouring
+        // operations overlap.
         for step in 1..2_000u64 {
             let (start_ns, end_ns) = (step * 10 - rng.below(25).min(step * 10), step * 10 + rng.below(25));
             if rng.chance(0.3) {

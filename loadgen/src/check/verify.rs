@@ -1,5 +1,5 @@
-//! Checks that a history has the consistency that the system promises. Four checks of revisions and values run first, followed by
-//! a full linearizability search on the hottest keys.
+//! Checks that a history has the consistency that the system promises. Fast checks of revisions and values cover the whole
+//! history. A linearizability search then covers the most used keys.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -125,8 +125,8 @@ fn has_revision(entry: &&HistoryEntry) -> bool {
     entry.outcome == Outcome::Ok && entry.revision > 0
 }
 
-/// Finds the revisions that go backwards in real time. Returns each entry of `by_start` that began after an entry of
-/// `predecessors` with a higher revision had ended, together with the predecessor that has the highest revision.
+/// Finds revisions that go backwards in real time. Returns each entry of `entries_by_start` that began after one of
+/// `predecessors` had ended with a higher revision. Each entry is paired with the predecessor whose revision was highest.
 fn find_regressions<'a>(
     entries_by_start: impl Iterator<Item = &'a HistoryEntry>,
     predecessors: impl Iterator<Item = &'a HistoryEntry>,
@@ -172,8 +172,8 @@ fn check_write_order(entries: &[HistoryEntry], report: &mut Report) {
         });
     }
     writes_by_start.sort_by_key(|entry| entry.start_ns);
-    for (entry, earlier) in find_regressions(writes_by_start.into_iter(), writes) {
-        report.add_violation(|| format!("real-time order: {entry:?} began after {earlier:?} was acknowledged"));
+    for (entry, earlier_entry) in find_regressions(writes_by_start.into_iter(), writes) {
+        report.add_violation(|| format!("real-time order: {entry:?} began after {earlier_entry:?} was acknowledged"));
     }
 }
 
@@ -183,8 +183,8 @@ fn check_sessions(entries: &mut [HistoryEntry], report: &mut Report) {
     for session in entries.chunk_by(|a, b| (a.client, a.key) == (b.client, b.key)) {
         let ops = session.iter().filter(has_revision);
         let reads = ops.clone().filter(|entry| entry.op != HistoryOp::Write);
-        for (read, earlier) in find_regressions(reads, ops) {
-            report.add_violation(|| format!("a client's revision went backwards: {read:?} after {earlier:?}"));
+        for (read, earlier_entry) in find_regressions(reads, ops) {
+            report.add_violation(|| format!("a client's revision went backwards: {read:?} after {earlier_entry:?}"));
         }
     }
 }
@@ -221,13 +221,13 @@ fn check_read_freshness(entries: &[HistoryEntry], report: &mut Report) {
     let reads = entries.iter().filter(|entry| entry.op == HistoryOp::Read && entry.outcome == Outcome::Ok);
     // A read of a missing key has revision 0. A read that returned a value without a revision cannot be checked.
     let reads = reads.filter(|read| read.revision > 0 || read.value == 0);
-    for (read, earlier) in find_regressions(reads, predecessors) {
-        report.add_violation(|| format!("lost or stale: {read:?} does not reflect {earlier:?}"));
+    for (read, earlier_entry) in find_regressions(reads, predecessors) {
+        report.add_violation(|| format!("lost or stale: {read:?} does not reflect {earlier_entry:?}"));
     }
 }
 
-/// Returns the first `SEARCHED_OPS_MAX` operations of a key as a valid history. Writes that span the cutoff get an unknown
-/// outcome, and reads that span it are dropped.
+/// Cuts the history of a key after `SEARCHED_OPS_MAX` operations, without introducing violations. Writes that were still running
+/// at the cutoff get an unknown outcome, and such reads are dropped.
 fn truncate_history(entries: &[HistoryEntry]) -> Vec<HistoryEntry> {
     let Some(cutoff_ns) = entries.get(SEARCHED_OPS_MAX).map(|entry| entry.start_ns) else { return entries.to_vec() };
     let mut prefix = entries[..SEARCHED_OPS_MAX].to_vec();
@@ -242,8 +242,15 @@ fn truncate_history(entries: &[HistoryEntry]) -> Vec<HistoryEntry> {
 mod tests {
     use super::*;
 
-    fn entry(client: u32, op: HistoryOp, value: u64, ns: (u64, u64), outcome: Outcome, revision: u64) -> HistoryEntry {
-        HistoryEntry { client, op, key: 1, value, start_ns: ns.0, end_ns: ns.1, outcome, revision }
+    fn entry(
+        client: u32,
+        op: HistoryOp,
+        value: u64,
+        times_ns: (u64, u64),
+        outcome: Outcome,
+        revision: u64,
+    ) -> HistoryEntry {
+        HistoryEntry { client, op, key: 1, value, start_ns: times_ns.0, end_ns: times_ns.1, outcome, revision }
     }
 
     fn valid_history() -> Vec<HistoryEntry> {
@@ -264,7 +271,7 @@ mod tests {
         assert_eq!((report.writes, report.reads, report.unknown_outcomes, report.searched_keys), (2, 3, 1, 1));
     }
 
-    /// Injects each fault separately and checks that the report contains the expected message.
+    /// Each corruption of a valid history is reported as a violation with the expected message.
     #[test]
     fn every_kind_of_fault_is_found_and_named() {
         type Corruption = fn(&mut Vec<HistoryEntry>);

@@ -22,7 +22,7 @@ enum DetectedService {
     Http,
 }
 
-/// Appends a hint to `error` if the detected protocol explains the failure.
+/// Detects which protocol `server` speaks. If that explains the connection error `error`, appends a hint to it.
 pub fn explain(error: String, server: SocketAddr, expected: Protocol, uses_tls: bool) -> String {
     match detect_service(server) {
         Some(DetectedService::Protocol(detected)) if uses_tls => {

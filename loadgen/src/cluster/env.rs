@@ -85,7 +85,7 @@ fn disk_info(data_dir: &Path) -> Value {
         return json!({ "file_system": mount_info(data_dir) });
     };
     let device_path = format!("/sys/dev/block/{device_id}");
-    // A partition uses the queue of its disk.
+    // A partition has no `queue` directory, so use that of its disk.
     let disk_path =
         if Path::new(&device_path).join("queue").exists() { device_path } else { format!("{device_path}/..") };
     let read_queue_setting = |name: &str| read(format!("{disk_path}/queue/{name}"));

@@ -27,7 +27,7 @@ pub struct Node {
     pub address: SocketAddr,
     /// The admin port of a quorate node.
     pub admin: Option<SocketAddr>,
-    /// The HTTP address of the Consul agent, if `address` is a DNS port.
+    /// The HTTP address of the node's Consul agent, if it has one. It is needed when `address` is a DNS port.
     pub agent: Option<SocketAddr>,
 }
 

@@ -19,8 +19,8 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// Returns the CPU time used since `before`. The subtraction saturates because a dead process reports only the tick-based
-    /// time, which may be lower than the precise time in `before`.
+    /// Returns the CPU time used since `before`, in microseconds. The subtraction saturates, because a dead process reports its
+    /// time only in clock ticks, which may be less than the precise time in `before`.
     pub fn cpu_since(&self, before: &Usage) -> u64 {
         self.cpu_us.saturating_sub(before.cpu_us)
     }
@@ -48,7 +48,7 @@ pub fn usage(pid: u32) -> Option<Usage> {
         usage.context_switches +=
             parse_field(&status, "voluntary_ctxt_switches:") + parse_field(&status, "nonvoluntary_ctxt_switches:");
     }
-    // Take the larger of the two CPU times. `schedstat`, if enabled, has nanosecond precision, but only the tick-based time
+    // Take the larger of the two CPU times. The one from `schedstat` has nanosecond precision, but only the one from `stat`
     // includes threads that have exited.
     usage.cpu_us = usage.cpu_us.max(run_time_ns / 1000);
     let io_stats = read(format!("/proc/{pid}/io"));
@@ -57,8 +57,8 @@ pub fn usage(pid: u32) -> Option<Usage> {
     Some(usage)
 }
 
-/// Parses user plus system time from `/proc/PID/stat`. The process name may contain spaces, so the fields are counted from the
-/// parenthesis that closes the name.
+/// Returns the sum of user and system time from the text of `/proc/PID/stat`. The process name may contain spaces, so the fields
+/// are counted from the parenthesis that closes the name.
 fn cpu_us(stat: &str) -> Option<u64> {
     let fields: Vec<&str> = stat[stat.rfind(')')? + 1..].split_whitespace().collect();
     let ticks: u64 = fields.get(11)?.parse::<u64>().ok()? + fields.get(12)?.parse::<u64>().ok()?;
@@ -79,12 +79,12 @@ fn parse_field(text: &str, label: &str) -> u64 {
     first_word_after(text, label).and_then(|number| number.parse().ok()).unwrap_or(0)
 }
 
-/// The I/O of a whole disk and of the loopback interface since boot, for all processes of the machine.
+/// Machine-wide counters since boot: the I/O of one disk and of the loopback interface, and stolen CPU time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct MachineStats {
     pub disk_writes: u64,
     pub disk_write_bytes: u64,
-    /// Flushes of the device's write cache. They make writes durable on devices without FUA.
+    /// The number of flushes of the disk's write cache. Disks without Force Unit Access (FUA) need them to make writes durable.
     pub disk_flushes: u64,
     pub loopback_bytes: u64,
     /// CPU time that the hypervisor gave to other guests, summed over all cores.

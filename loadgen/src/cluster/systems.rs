@@ -75,7 +75,7 @@ impl System {
         }
     }
 
-    /// Returns the name and version that the system's own program reports, if any.
+    /// Returns the name of the server program and its version, or `None` if the version cannot be determined.
     pub fn version(self, paths: &ProgramPaths) -> Option<(&'static str, Value)> {
         let stdout_of = |command: &mut Command| {
             let output = command.stderr(Stdio::null()).output().ok().filter(|output| output.status.success())?;
@@ -92,7 +92,7 @@ impl System {
 }
 
 impl ProgramPaths {
-    /// The flags that make `scripts/peers` use the chosen program.
+    /// Returns the flags that make `scripts/peers` start `self.program`, or no flags if that is unset.
     fn peer_flags(&self, system: System) -> Vec<OsString> {
         let flag_suffix = if system == System::Zookeeper { "home" } else { "bin" };
         let to_flags = |program: &PathBuf| vec![format!("--{}-{flag_suffix}", system.name()).into(), program.into()];

@@ -97,7 +97,7 @@ pub enum AbuseKind {
 }
 
 impl AbuseKind {
-    /// The defaults of `--attack-conns` and `--dial-rate`.
+    /// Returns the default values of `--attack-conns` and `--dial-rate`.
     fn defaults(self) -> (usize, f64) {
         match self {
             AbuseKind::Idle => (10_000, 1000.0),
@@ -190,9 +190,9 @@ impl AttackThread {
 /// Starts and stops the attack at fixed times during the run, and monitors the servers.
 struct AttackScheduler {
     config: Option<AttackConfig>,
-    /// The second of the run, including warm-up, at which the attack starts.
-    start_sec: u64,
-    stop_sec: u64,
+    /// The second of the run at which the attack starts, counted from the start of the warm-up.
+    attack_start_second: u64,
+    attack_stop_second: u64,
     attack: Option<AttackThread>,
     stats: Option<Result<AttackStats>>,
     monitor: ServerMonitor,
@@ -201,13 +201,13 @@ struct AttackScheduler {
 impl RunObserver for AttackScheduler {
     fn on_second(&mut self, _: &Plan, elapsed_secs: u64, _: &Stats) {
         self.monitor.sample_memory(self.config.is_some());
-        if elapsed_secs >= self.start_sec
+        if elapsed_secs >= self.attack_start_second
             && let Some(config) = self.config.take()
         {
             self.monitor.record_term();
             self.attack = Some(AttackThread::start(config));
         }
-        if elapsed_secs >= self.stop_sec {
+        if elapsed_secs >= self.attack_stop_second {
             self.stop_attack();
         }
     }
@@ -227,11 +227,11 @@ pub fn run_command(args: &AbuseArgs) -> Result<Exit, Failure> {
         results::prepare_dir(dir).or_exit(Exit::Usage)?;
     }
     let plan = &scenario.plan;
-    let start_sec = plan.warmup + args.baseline_secs;
+    let attack_start_second = plan.warmup + args.baseline_secs;
     let mut scheduler = AttackScheduler {
         config: Some(scenario.config.clone()),
-        start_sec,
-        stop_sec: start_sec + args.load.secs,
+        attack_start_second,
+        attack_stop_second: attack_start_second + args.load.secs,
         attack: None,
         stats: None,
         monitor: ServerMonitor::new(plan),

@@ -1,6 +1,6 @@
-//! Compares two systems in interleaved runs (A B B A). The result is the median of the per-pair ratios, with a bootstrap
-//! confidence interval. An interval that includes 1 means "no difference". A system that loadgen starts gets fresh data for every
-//! run.
+//! Compares two systems, A and B, in interleaved runs (A B B A). Each pair of runs gives a ratio A/B per metric. The result is
+//! the median ratio, with a bootstrap confidence interval. An interval that includes 1 means "no difference". A system that
+//! loadgen starts gets empty data directories for every run.
 
 mod folder;
 
@@ -28,7 +28,8 @@ const RESAMPLE_COUNT: usize = 10_000;
 const PAIRS_MIN: usize = 5;
 const JVM_WARMUP_SECS: u64 = 10;
 
-/// The compared metrics, each with whether a higher value is better. A metric with `None` is reported without a verdict.
+/// The compared metrics. Each has `Some(true)` if a higher value is better, `Some(false)` if a lower value is better, and `None`
+/// if it is reported without a verdict.
 const METRICS: [(&str, Option<bool>); 14] = [
     ("ops_per_s", Some(true)),
     ("p50_us", Some(false)),
@@ -113,7 +114,8 @@ fn median(values: &mut [f64]) -> f64 {
     if values.len() % 2 == 1 { values[middle] } else { (values[middle - 1] + values[middle]) / 2.0 }
 }
 
-/// Returns the run order of each pair, where `true` means A. The order alternates so that drift favours neither side.
+/// Returns the order of the two runs in each pair, where `true` stands for system A. The order alternates, so that a gradual
+/// change in the machine's speed favours neither system.
 pub fn run_order(pairs: usize) -> Vec<[bool; 2]> {
     (0..pairs).map(|pair| if pair % 2 == 0 { [true, false] } else { [false, true] }).collect()
 }
@@ -157,13 +159,14 @@ pub fn run_command(args: &CompareArgs) -> Result<Exit, Failure> {
     Ok(exit)
 }
 
-/// The warm-up time for both sides. If ZooKeeper is started for each run, the warm-up is extended to cover JIT compilation.
+/// Returns the warm-up time for both systems. If loadgen starts ZooKeeper for each run, the warm-up is long enough for the JVM's
+/// JIT compiler.
 fn warmup_secs(args: &CompareArgs) -> u64 {
     let needs_jit = |side| matches!(Side::parse(side, &args.programs), Ok(Side::Managed(System::Zookeeper, _)));
     if needs_jit(&args.a) || needs_jit(&args.b) { args.load.warmup.max(JVM_WARMUP_SECS) } else { args.load.warmup }
 }
 
-/// Runs the workload once against `side` and returns the result as JSON.
+/// Runs the workload once against `side` and returns the result as JSON. Updates `exit` if the run is partial or invalid.
 fn run_once(args: &CompareArgs, side: &Side, results_dir: Option<PathBuf>, exit: &mut Exit) -> Result<Value, Failure> {
     let (target, cluster, _running_cluster) = match side {
         Side::Managed(system, programs) => {

@@ -1,6 +1,6 @@
-//! Finds the highest rate that meets a latency objective. A closed-loop run measures the maximum throughput. Open-loop runs at
-//! increasing fractions of that throughput then give the latency curve. These runs form the ladder. Finally, a few bisection
-//! steps narrow the interval between the last passing rate and the first failing rate.
+//! Finds the highest rate that meets a latency objective. A closed-loop run measures the maximum throughput. A series of
+//! open-loop runs at increasing fractions of that throughput, the "ladder", then gives the latency curve. Finally, a few
+//! bisection steps narrow the interval between the last passing rate and the first failing rate.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -81,10 +81,10 @@ pub fn find_max_rate(
     dir: Option<&Path>,
     observer: &mut dyn RunObserver,
 ) -> Result<LadderResult, RunError> {
-    let closed_loop = run::run(plan, None, observer)?;
-    let max_rate = closed_loop.total.successes() as f64 * plan.batch as f64 / closed_loop.secs;
-    let mut partial_reasons = output::find_problems(plan, &closed_loop).partial_reasons;
-    let closed_loop_json = output::run_json(plan, &closed_loop, None);
+    let closed_loop_measurement = run::run(plan, None, observer)?;
+    let max_rate = closed_loop_measurement.total.successes() as f64 * plan.batch as f64 / closed_loop_measurement.secs;
+    let mut partial_reasons = output::find_problems(plan, &closed_loop_measurement).partial_reasons;
+    let closed_loop_json = output::run_json(plan, &closed_loop_measurement, None);
     let mut steps: Vec<RateStep> = Vec::new();
     let mut step_number = 0;
     let mut save_step = |plan: &Plan, measurement: &Measurement, json: &Value, name: &str| -> Option<String> {
@@ -92,7 +92,7 @@ pub fn find_max_rate(
         let dir = dir?.join("steps").join(format!("{step_number:02}-{name}"));
         results::write(&dir, plan, measurement, json).err().map(|error| format!("{}: {error}", dir.display()))
     };
-    partial_reasons.extend(save_step(plan, &closed_loop, &closed_loop_json, "closed"));
+    partial_reasons.extend(save_step(plan, &closed_loop_measurement, &closed_loop_json, "closed"));
     let mut try_rate = |rate: f64, steps: &mut Vec<RateStep>, partial_reasons: &mut Vec<String>| -> Option<bool> {
         let step_plan = Plan { rate, preload: false, ..plan.clone() };
         let measurement = match run::run(&step_plan, None, observer) {
@@ -137,7 +137,7 @@ pub fn find_max_rate(
             }
             miss_count += usize::from(!meets_objective);
             if miss_count == 2 {
-                break; // The curve has enough points beyond the objective.
+                break; // Two rates have missed the objective, so skip the higher rates.
             }
         }
         for _ in 0..BISECTION_STEPS {
@@ -167,7 +167,7 @@ fn report(
     max_rate: f64,
     passing_rate: f64,
     steps: Vec<RateStep>,
-    closed_loop: Value,
+    closed_loop_json: Value,
     partial_reasons: Vec<String>,
 ) -> LadderResult {
     let mut text = format!("closed loop: {max_rate:.0} ops/s; open loops of {} s each:\n", plan.secs);
@@ -185,7 +185,7 @@ fn report(
         steps_json.push(json!({ "rate": step.rate, "kept": step.misses.is_empty(), "misses": step.misses,
             "result": step.json }));
     }
-    // A step in which the client was too slow invalidates the result only if the result depends on that step.
+    // A run in which loadgen itself was too slow invalidates the result only if the result depends on that run.
     let is_invalid =
         steps.iter().any(|step| step.is_invalid && step.rate <= passing_rate.max(max_rate * RATE_FRACTIONS[0]));
     let best_rate = if passing_rate > 0.0 { output::round(passing_rate) } else { Value::Null };
@@ -200,7 +200,7 @@ fn report(
     let invalid_reasons = Vec::from_iter(is_invalid.then_some(INVALID_REASON));
     let json = json!({
         "objective": objective, "closed_ops_per_s": output::round(max_rate), "within_per_s": best_rate,
-        "invalid": invalid_reasons, "partial": partial_reasons, "steps": steps_json, "closed": closed_loop, "plan": plan,
+        "invalid": invalid_reasons, "partial": partial_reasons, "steps": steps_json, "closed": closed_loop_json, "plan": plan,
     });
     LadderResult { json, text, exit: Exit::for_run(!partial_reasons.is_empty(), is_invalid) }
 }

@@ -8,7 +8,7 @@ use crate::load::pool::{ClientEvent, ClientPool, ClientProtocol, Event, Request}
 use crate::load::record::{histogram, record};
 
 const WRITE_INTERVAL: u64 = MILLI;
-/// Tags from this value upwards are reserved for background writes.
+/// The request tag of the first background write. Jobs must use lower tags for their own requests.
 const FIRST_TAG: u32 = 1 << 24;
 
 pub struct BackgroundWriter {
@@ -66,7 +66,7 @@ impl BackgroundWriter {
 
     /// Waits for the outstanding writes, so that the slowest writes are measured too. Writes that time out count as errors.
     pub fn drain<T: ClientProtocol>(&mut self, ctx: &mut JobContext<'_, T>) {
-        let deadline = ctx.clock.now() + ctx.plan.timeout();
+        let deadline = ctx.clock.now() + ctx.plan.timeout_ns();
         if self.completed_count < self.sent_count {
             let _ = ctx.run_until(deadline, |_, client_event| {
                 self.on_event(&client_event);

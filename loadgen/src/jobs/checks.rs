@@ -21,7 +21,7 @@ const RENEW_INTERVAL: u64 = 10 * SECOND;
 const IN_FLIGHT_MAX: usize = 4;
 const CATALOG_TIMEOUT: u64 = 60 * SECOND;
 
-/// The instances of one service. Each has a TTL check at the agent that its client is connected to.
+/// The instances of one Consul service. Each instance has a TTL check, registered with the agent that its client is connected to.
 struct Checks {
     service: String,
     /// For each instance, the index of the client that renews its check.
@@ -34,7 +34,7 @@ impl Checks {
         first_client: usize,
         ttl_s: u64,
     ) -> Result<Checks, RunError> {
-        let (service, count) = (format!("loadgen-{}", unique_run_id()), ctx.plan.clients());
+        let (service, count) = (format!("loadgen-{}", unique_run_id()), ctx.plan.client_count());
         let mut clients = vec![first_client; count];
         let send = |pool: &mut ClientPool<_>, client, index: usize, tag| {
             clients[index] = client;
@@ -51,7 +51,7 @@ impl Checks {
         pool.send(self.clients[index], Request::Consul(ConsulRequest::UpdateCheck { id: &id, is_healthy: true }), tag);
     }
 
-    /// Returns the number of passing checks according to the server of the first client.
+    /// Asks the server of client 0 for the number of passing checks.
     fn count_passing<T: ClientProtocol>(&self, ctx: &mut JobContext<'_, T>) -> Result<i64, RunError> {
         ctx.query_number(0, Request::Consul(ConsulRequest::CountPassing(&self.service)))
     }
@@ -107,8 +107,8 @@ const TAG_CHECK: u32 = 1;
 const TAG_SESSION: u32 = 2;
 const TAG_POLL: u32 = 3;
 
-/// Renews all checks and sessions once a second, and counts the checks and sessions that expire anyway. Run this job against the
-/// surviving servers during a failover.
+/// Renews all checks and sessions once a second, and counts those that expire anyway. The job is meant to run while the leader
+/// fails, with its clients connected to the surviving servers.
 pub fn run_failover<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let mut ctx = JobContext::<T>::new(plan, SESSION_MS)?;
     let clock = ctx.clock;
@@ -123,13 +123,13 @@ pub fn run_failover<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunErro
         "sessions could not be opened",
     )?;
     let checks = Checks::register(&mut ctx, first_client, SHORT_TTL_S)?;
-    let (start, count) = (clock.now(), plan.clients());
+    let (start, count) = (clock.now(), plan.client_count());
     let deadline = start + plan.secs * SECOND;
     let (mut renewal_count, mut poll_rounds, mut redial_count) = (0, 0, 0u64);
     let (mut ended_sessions, mut lost_checks) = (HashSet::new(), 0u64);
     let (mut min_passing_checks, mut poll_count, mut latency) = (count as i64, 0u64, histogram());
-    // Agents sync their checks to the catalog with a delay, so a server's polls count only after that server has seen all checks
-    // pass.
+    // Agents sync their checks to the catalog with a delay. So ignore the polls of a server until it has reported all checks as
+    // passing once.
     let mut synced_pollers = HashSet::new();
     while clock.now() < deadline {
         let now = clock.now();
@@ -152,8 +152,8 @@ pub fn run_failover<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunErro
                     redial_count += 1;
                     ctx.pool.redial(client_event.client, ctx.pool.server(client_event.client));
                 }
-                // Only 404 means that the session ended. A server without a leader responds with 500, and the next renewal
-                // retries.
+                // Only status 404 means that the session has ended. A server without a leader responds with 500, and the session
+                // is simply renewed again later.
                 Event::Done { tag: TAG_SESSION, code: 404, .. } => drop(ended_sessions.insert(client_event.client)),
                 Event::Done { tag: TAG_CHECK, code: 404, .. } => lost_checks += 1,
                 Event::Done { tag: TAG_POLL, code: 0, value } => {

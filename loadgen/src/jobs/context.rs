@@ -16,7 +16,7 @@ use crate::types::Protocol;
 const ATTEMPTS_MAX: usize = 10;
 const RETRY_PAUSE: u64 = 200 * MILLI;
 
-/// The reason why `JobContext::run_until` ended before its callback was done.
+/// The reason why `JobContext::run_until` ended before its callback returned `Ok(true)`.
 #[derive(Debug, thiserror::Error)]
 pub enum WaitError {
     #[error("timed out")]
@@ -25,7 +25,8 @@ pub enum WaitError {
     Failed(String),
 }
 
-/// Returns the problems to report after a measurement. A timeout is not a problem, because it marks the end of the window.
+/// Converts the result of `JobContext::run_until` to the problems that the job reports. A timeout is not a problem, because the
+/// deadline is the end of the measurement window.
 pub fn connection_problems(result: Result<(), WaitError>) -> Vec<String> {
     match result {
         Err(WaitError::Failed(error)) => vec![format!("a client lost its connection: {error}")],
@@ -35,7 +36,7 @@ pub fn connection_problems(result: Result<(), WaitError>) -> Vec<String> {
 
 pub struct BatchResult {
     pub failed_indexes: Vec<usize>,
-    /// The number of watches that fired during the batch.
+    /// The number of watch notifications that arrived while the requests were outstanding.
     pub notifications: u64,
     pub latency: Histogram<u64>,
 }
@@ -76,7 +77,7 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
     /// Waits until a reconnecting client has finished its handshake.
     pub fn wait_until_ready(&mut self, client: usize) -> Result<(), RunError> {
         let result =
-            self.run_until(self.clock.now() + self.plan.timeout(), |_, client_event| match client_event.event {
+            self.run_until(self.clock.now() + self.plan.timeout_ns(), |_, client_event| match client_event.event {
                 Event::Ready if client_event.client == client => Ok(true),
                 Event::Disconnected if client_event.client == client => Err(()),
                 _ => Ok(false),
@@ -89,7 +90,8 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         self.send_all(clients, Request::OpenSession, CONNECT_TIMEOUT, "sessions or leases could not be opened")
     }
 
-    /// Sends `request` from each of `clients`, and waits until all requests have succeeded.
+    /// Sends `request` from each of `clients`, and waits until all requests have succeeded. An error message consists of the
+    /// number of unanswered requests, followed by `description`.
     pub fn send_all(
         &mut self,
         clients: impl Iterator<Item = usize>,
@@ -125,7 +127,8 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         Ok(events)
     }
 
-    /// Passes events to `on_event` until it returns true. If `on_event` fails, returns the pool's last connection error.
+    /// Passes events to `on_event` until it returns `Ok(true)` or the deadline passes. If `on_event` fails, the returned error
+    /// contains the pool's last connection error.
     pub fn run_until(
         &mut self,
         deadline: u64,
@@ -135,7 +138,7 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
             for client_event in self.poll(deadline).map_err(|error| WaitError::Failed(error.to_string()))? {
                 match on_event(&mut self.pool, client_event) {
                     Ok(false) => {}
-                    // Drop the remaining events of this turn, which belong to the finished step.
+                    // Drop the other events of this poll. They belong to the step of the job that has just finished.
                     Ok(true) => return Ok(()),
                     Err(()) => return Err(WaitError::Failed(self.pool.take_error())),
                 }
@@ -146,7 +149,7 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         }
     }
 
-    /// Waits for `nanos` while the pool keeps sending heartbeats. Discards all events.
+    /// Waits for `nanos` nanoseconds while the pool keeps sending heartbeats. Discards all events.
     pub fn pause(&mut self, nanos: u64) {
         let _ = self.run_until(self.clock.now() + nanos, |_, _| Ok(false));
     }
@@ -156,7 +159,7 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         const TAG: u32 = 0x7fff_0001;
         self.pool.send(client, request, TAG);
         let mut response = (0, 0);
-        self.run_until(self.clock.now() + self.plan.timeout(), |_, client_event| match client_event.event {
+        self.run_until(self.clock.now() + self.plan.timeout_ns(), |_, client_event| match client_event.event {
             Event::Done { tag: TAG, code, value } if client_event.client == client => {
                 response = (code, value);
                 Ok(true)
@@ -167,7 +170,8 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         Ok(response)
     }
 
-    /// Sends a request and waits for the response. Any error code except `NODE_EXISTS` is a failure.
+    /// Sends a request and waits for the response. Any error code except `NODE_EXISTS` is a failure. `description` names the
+    /// action in error messages.
     pub fn call(&mut self, client: usize, request: Request<'_>, description: &str) -> Result<(), RunError> {
         match self.exchange(client, request) {
             Ok((0 | NODE_EXISTS, _)) => Ok(()),
@@ -184,8 +188,8 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         self.exchange(client, request).map(|(_, value)| value).map_err(|error| RunError::Prepare(error.to_string()))
     }
 
-    /// Sends `count` requests from `clients`, with at most `in_flight_max` outstanding per client. `send` receives a client and
-    /// the index of a request, and must use that index as the tag.
+    /// Sends `count` requests from `clients`, with at most `in_flight_max` outstanding per client. `send` is called with the
+    /// pool, a client and the index of a request. It must send that request with the index as its tag.
     pub fn run_batch(
         &mut self,
         clients: Range<usize>,
@@ -206,14 +210,14 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         for client in clients.cycle().take(initial_count) {
             send_next(&mut self.pool, client, &mut sent_at);
         }
-        let mut deadline = clock.now() + self.plan.timeout();
+        let mut deadline = clock.now() + self.plan.timeout_ns();
         while remaining_responses > 0 {
             let to_run_error =
                 move |error: String| RunError::Prepare(format!("{remaining_responses} of {count} requests: {error}"));
             if clock.now() >= deadline {
                 return Err(to_run_error("timed out".into()));
             }
-            // Handle all events of the turn, because a watch may fire after the last response.
+            // Handle all polled events, because a watch notification may follow the last response.
             for client_event in self.poll(deadline)? {
                 match client_event.event {
                     Event::Done { tag, code, .. } if (tag as usize) < sent_at.len() => {
@@ -222,7 +226,7 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
                             result.failed_indexes.push(tag as usize);
                         }
                         remaining_responses -= 1;
-                        deadline = client_event.time + self.plan.timeout();
+                        deadline = client_event.time + self.plan.timeout_ns();
                         send_next(&mut self.pool, client_event.client, &mut sent_at);
                     }
                     Event::WatchFired => result.notifications += 1,
@@ -234,8 +238,8 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
         Ok(result)
     }
 
-    /// Like `run_batch`, but retries failed requests, because the server may be busy. Fails after `ATTEMPTS_MAX` attempts. `send`
-    /// receives the tag as its last argument.
+    /// Like `run_batch`, but tries each request up to `ATTEMPTS_MAX` times, because the server may be busy. `send` gets an
+    /// additional argument, the tag that it must use.
     pub fn run_batch_with_retries(
         &mut self,
         clients: Range<usize>,
@@ -260,19 +264,20 @@ impl<'a, T: ClientProtocol> JobContext<'a, T> {
     }
 
     /// Creates `count` keys through the clients `0..plan.conns`, with at most `in_flight_max` outstanding requests per client.
+    /// `key_at` maps an index to the name of a key.
     pub fn create_keys(
         &mut self,
         count: usize,
         in_flight_max: usize,
-        key: impl Fn(usize) -> String,
+        key_at: impl Fn(usize) -> String,
     ) -> Result<(), RunError> {
         let create = |pool: &mut ClientPool<T>, client, index, tag| {
-            pool.send(client, Request::Create { key: &key(index), is_ephemeral: false }, tag);
+            pool.send(client, Request::Create { key: &key_at(index), is_ephemeral: false }, tag);
         };
         self.run_batch_with_retries(0..self.plan.conns, count, in_flight_max, create, "keys could not be created")
     }
 
-    /// Returns the directory of the keys. If the protocol has directories, the first client creates that directory.
+    /// Returns the parent path of the job's keys. With ZooKeeper, client 0 also creates the znode at that path.
     pub fn create_root(&mut self) -> Result<String, RunError> {
         let root = self.plan.prefix.rsplit_once('/').map_or("loadgen", |(root, _)| root).to_string();
         if self.plan.target == Protocol::Zk {

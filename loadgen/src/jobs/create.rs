@@ -1,5 +1,5 @@
-//! Chubby's benchmark, as described in the ZooKeeper paper. Each worker repeatedly creates a key synchronously and deletes it
-//! asynchronously.
+//! The create benchmark that the ZooKeeper paper adopts from Chubby. Each client repeatedly creates a key, waits for the
+//! response, and then deletes the key without waiting.
 
 use super::context::connection_problems;
 use super::{JobContext, JobResult, SESSION_MS, Window};

@@ -1,5 +1,5 @@
-//! Service discovery. Each service has one subscriber and ten instances, whose heartbeats keep their ephemeral keys alive. While
-//! instances leave and rejoin, the job measures how long a subscriber's list is stale and what the heartbeats cost.
+//! Service discovery. Each service has one subscriber and ten instances, whose heartbeats keep their ephemeral keys alive.
+//! Instances leave and rejoin. The job measures how long it takes until the subscriber is notified, and what the heartbeats cost.
 
 use serde_json::Value;
 
@@ -15,7 +15,7 @@ use crate::types::Protocol;
 const INSTANCES_PER_SERVICE: usize = 10;
 const TTL_MS: u32 = 10_000;
 const HEARTBEAT_INTERVAL: u64 = 3 * SECOND;
-/// The rate at which instances leave or rejoin. A churn of 1% per minute would give too few samples in a short run.
+/// The rate at which instances leave or rejoin. It is unrealistically high, so that a short run yields enough samples.
 const CHANGES_PER_S: u64 = 10;
 const SETTLE_TIME: u64 = SECOND / 3;
 
@@ -80,7 +80,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
             next_heartbeat_client = (next_heartbeat_client + 1) % plan.conns;
         }
         while next_change_at <= now {
-            // Change the first instance of every service, then the second of every service, and so on.
+            // Take the instances in turn: the first instance of every service, then the second of every service, and so on.
             let index = change_count as usize % plan.conns;
             change_count += 1;
             let oldest_change_at = &mut unnotified_since[index % service_count];
@@ -123,15 +123,15 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
             }
         }
     }
-    let late_count = unnotified_since.iter().flatten().filter(|sent_at| **sent_at + SECOND < window.end).count();
+    let unnotified_count = unnotified_since.iter().flatten().filter(|sent_at| **sent_at + SECOND < window.end).count();
     // The cost per operation includes the heartbeats, but the throughput counts only notifications.
     let mut metrics = window.finish(notifications + heartbeat_latency.len(), errors);
-    if late_count > 0 && problems.is_empty() {
-        problems.push(format!("{late_count} subscribers were not notified within a second"));
+    if unnotified_count > 0 && problems.is_empty() {
+        problems.push(format!("{unnotified_count} subscribers were not notified within a second"));
     }
-    let mut object = histogram_json(&heartbeat_latency);
-    object.insert("ops_per_s".into(), round(heartbeat_latency.len() as f64 / plan.secs as f64));
-    metrics.insert("heartbeat".into(), Value::Object(object));
+    let mut heartbeat_json = histogram_json(&heartbeat_latency);
+    heartbeat_json.insert("ops_per_s".into(), round(heartbeat_latency.len() as f64 / plan.secs as f64));
+    metrics.insert("heartbeat".into(), Value::Object(heartbeat_json));
     metrics.insert("ops_per_s".into(), round(notifications as f64 / plan.secs as f64));
     metrics.insert("changes_per_s".into(), CHANGES_PER_S.into());
     metrics.insert("services".into(), service_count.into());

@@ -1,5 +1,5 @@
-//! Leader election among clients, using a lock. The holder either resigns or crashes. After a crash, its session must expire
-//! first. The job measures the time until all candidates know that there is a new holder.
+//! Leader election among clients, using a lock. The lock's holder either resigns or crashes. After a crash, the lock is free only
+//! when the holder's session has expired. The job measures the time until all candidates know that there is a new holder.
 
 use std::collections::HashSet;
 
@@ -30,8 +30,8 @@ struct Election {
 }
 
 impl Election {
-    /// Handles an event of a candidate. A watch reports only that the key changed, so the candidate then tries to acquire the
-    /// lock again.
+    /// Handles an event that a candidate has received. A watch notification says only that the key has changed, so the candidate
+    /// reacts by trying to acquire the lock again.
     fn on_event<T: ClientProtocol>(&mut self, pool: &mut ClientPool<T>, client_event: ClientEvent) -> Result<(), ()> {
         let ClientEvent { client, event, time } = client_event;
         match event {
@@ -56,8 +56,8 @@ impl Election {
         Ok(())
     }
 
-    /// Waits until one candidate holds the lock and all other candidates watch the lock. Returns the holder and
-    /// `last_informed_at`.
+    /// Waits until one candidate holds the lock and all other candidates watch it. Returns the holder, and the time at which the
+    /// last candidate learned that the lock is held.
     fn wait_for_leader<T: ClientProtocol>(
         &mut self,
         ctx: &mut JobContext<'_, T>,
@@ -93,13 +93,13 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     candidates.iter().for_each(|&client| ctx.pool.send(client, Request::Acquire(&election.key), TAG_ACQUIRE));
     let mut holder = election.wait_for_leader(&mut ctx, &candidates)?.0;
     let meter = UsageMeter::start(plan, clock);
-    let (mut resign_times, mut crash_times, mut expiry_delays, mut latency) =
+    let (mut resign_failover_times, mut crash_failover_times, mut expiry_delays, mut latency) =
         (Vec::new(), Vec::new(), Vec::new(), histogram());
     let deadline = clock.now() + plan.secs * SECOND;
     // A Consul session cannot be renewed on a connection with a pending watch, so crashes are not tested with Consul.
     let can_crash = plan.target != Protocol::Consul;
-    while clock.now() < deadline || resign_times.is_empty() || (can_crash && crash_times.is_empty()) {
-        let should_crash = can_crash && resign_times.len() > crash_times.len();
+    while clock.now() < deadline || resign_failover_times.is_empty() || (can_crash && crash_failover_times.is_empty()) {
+        let should_crash = can_crash && resign_failover_times.len() > crash_failover_times.len();
         let start = clock.now();
         let expires_at = ctx.pool.last_send_at(holder) + u64::from(SESSION_MS) * MILLI;
         let other_candidates: Vec<usize> = candidates.iter().copied().filter(|client| *client != holder).collect();
@@ -112,25 +112,25 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
         }
         let (next_holder, last_informed_at) = election.wait_for_leader(&mut ctx, &other_candidates)?;
         if should_crash {
-            crash_times.push(last_informed_at - start);
+            crash_failover_times.push(last_informed_at - start);
             expiry_delays.push(last_informed_at.saturating_sub(expires_at));
             ctx.pool.reset_session(holder);
             ctx.wait_until_ready(holder)?;
             ctx.open_sessions(holder..holder + 1)?;
         } else {
             record(&mut latency, last_informed_at - start);
-            resign_times.push(last_informed_at - start);
+            resign_failover_times.push(last_informed_at - start);
         }
         // The former holder becomes a candidate again.
         ctx.pool.send(holder, Request::Acquire(&election.key), TAG_ACQUIRE);
         election.wait_for_leader(&mut ctx, &candidates)?;
         holder = next_holder;
     }
-    let mut metrics = meter.stop((resign_times.len() + crash_times.len()) as u64);
-    metrics.insert("elections".into(), (resign_times.len() + crash_times.len()).into());
-    metrics.insert("resigned_ms".into(), millis(median(&mut resign_times)));
-    if !crash_times.is_empty() {
-        metrics.insert("died_ms".into(), millis(median(&mut crash_times)));
+    let mut metrics = meter.stop((resign_failover_times.len() + crash_failover_times.len()) as u64);
+    metrics.insert("elections".into(), (resign_failover_times.len() + crash_failover_times.len()).into());
+    metrics.insert("resigned_ms".into(), millis(median(&mut resign_failover_times)));
+    if !crash_failover_times.is_empty() {
+        metrics.insert("died_ms".into(), millis(median(&mut crash_failover_times)));
         metrics.insert("after_due_ms".into(), millis(median(&mut expiry_delays)));
         metrics.insert("session_ms".into(), SESSION_MS.into());
     }

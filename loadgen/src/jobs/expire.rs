@@ -1,5 +1,5 @@
-//! Disconnects half of all clients without closing their sessions. Measures when their ephemeral keys are deleted, and the impact
-//! on other clients.
+//! Disconnects half of all clients without closing their sessions. Measures when their ephemeral keys are deleted, and how the
+//! deletions affect the latency of another client's writes.
 
 use super::background::BackgroundWriter;
 use super::{JobContext, JobResult, UsageMeter, millis};
@@ -27,11 +27,11 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
 
     let disconnected_clients: Vec<usize> =
         (first_client..first_client + plan.conns).filter(|client| (client - first_client) % 2 == 0).collect();
-    let surviving_keys = ((plan.conns - disconnected_clients.len()) * EPHEMERALS_PER_SESSION) as i64;
+    let surviving_key_count = ((plan.conns - disconnected_clients.len()) * EPHEMERALS_PER_SESSION) as i64;
     let session_timeout = u64::from(SESSION_MS) * MILLI;
-    let (first_expiry, last_expiry) = disconnected_clients.iter().fold((u64::MAX, 0), |(low, high), &client| {
+    let (first_expiry, last_expiry) = disconnected_clients.iter().fold((u64::MAX, 0), |(earliest, latest), &client| {
         let expiry = ctx.pool.last_send_at(client) + session_timeout;
-        (low.min(expiry), high.max(expiry))
+        (earliest.min(expiry), latest.max(expiry))
     });
     disconnected_clients.iter().for_each(|&client| ctx.pool.disconnect(client));
     let meter = UsageMeter::start(plan, clock);
@@ -57,7 +57,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
                     if remaining_keys < total_keys && first_deleted_at == 0 {
                         first_deleted_at = client_event.time;
                     }
-                    if remaining_keys <= surviving_keys {
+                    if remaining_keys <= surviving_key_count {
                         all_deleted_at = client_event.time;
                     }
                 }
@@ -70,8 +70,10 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let mut metrics = meter.stop((disconnected_clients.len() * EPHEMERALS_PER_SESSION) as u64);
     let mut problems = Vec::new();
     if all_deleted_at == 0 {
-        problems
-            .push(format!("{} ephemeral znodes of disconnected sessions still exist", remaining_keys - surviving_keys));
+        problems.push(format!(
+            "{} ephemeral znodes of disconnected sessions still exist",
+            remaining_keys - surviving_key_count
+        ));
     } else {
         metrics.insert("gone_after_due_ms".into(), millis(all_deleted_at.saturating_sub(last_expiry)));
         metrics.insert("all_gone_ms".into(), millis(all_deleted_at - start));

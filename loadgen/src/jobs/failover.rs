@@ -1,6 +1,6 @@
-//! Checks watches and leases while servers fail. One client writes numbered keys, and leases are renewed every second. Each
-//! server starts with one watcher, which resumes from its last revision on another server after a disconnect. The job counts
-//! missed events, duplicate events and leases that expire early.
+//! Verifies etcd's watches and leases while servers fail. One client writes numbered keys, and other clients renew leases every
+//! second. One watcher connects to each server. After a disconnect, it resumes from its last revision on the next server. The job
+//! counts missed events, duplicate events and leases that expire early.
 
 use std::collections::HashSet;
 
@@ -20,11 +20,11 @@ const RENEW_INTERVAL: u64 = SECOND;
 const WRITE_INTERVAL: u64 = 5 * MILLI;
 /// How long to wait for outstanding events after the last write.
 const DRAIN_TIMEOUT: u64 = 10 * SECOND;
-/// The number of the writer's first key. Keys with lower numbers are attached to leases.
+/// The number in the name of the first key that the writing client puts. Keys with lower numbers are attached to leases.
 const FIRST_WRITE_KEY: u64 = 1 << 20;
 const TAG_WATCH: u32 = 2;
 
-/// A client that watches all keys on any server that it can reach.
+/// A client that watches all keys of the job, and moves to another server when its connection is lost.
 #[derive(Default)]
 struct Watcher {
     revision: u64,
@@ -60,16 +60,16 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     let leases = Leases::grant(&mut ctx, first_client, TTL_S)?;
     let attach = |index: usize| EtcdRequest::AttachKeys {
         prefix: &prefix,
-        first: index as u64,
+        first_key_number: index as u64,
         count: 1,
         lease: leases.id(index),
     };
     leases.request_each(&mut ctx, "leases could not be bound to a key", attach)?;
 
-    let lease_count = plan.clients();
+    let lease_count = plan.client_count();
     let start = clock.now();
     let window_end = start + plan.secs * SECOND;
-    // For each lease: when its outstanding renewal was sent, and when its last acknowledged renewal expires.
+    // For each lease: when its oldest unanswered renewal was sent, and until when its last acknowledged renewal keeps it alive.
     let mut renewal_sent_at = vec![None; lease_count];
     let mut valid_until = vec![start; lease_count];
     let (mut write_count, mut renewal_count) = (0, 0);
@@ -93,7 +93,7 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
             renewal_count += 1;
         }
         for client_event in ctx.poll(now + MILLI)? {
-            let watcher = client_event.client.checked_sub(first_watcher).filter(|index| *index < watchers.len());
+            let watcher_index = client_event.client.checked_sub(first_watcher).filter(|index| *index < watchers.len());
             match client_event.event {
                 Event::Disconnected => {
                     let current_server = ctx.pool.server(client_event.client);
@@ -102,12 +102,12 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
                     ctx.pool.redial(client_event.client, servers[(index + 1) % servers.len()]);
                 }
                 Event::Ready => {
-                    if let Some(index) = watcher {
+                    if let Some(index) = watcher_index {
                         watchers[index].resume_watch(&mut ctx.pool, client_event.client, &prefix);
                     }
                 }
                 Event::KeyChanged { key_number, revision, is_deleted } => {
-                    let Some(index) = watcher else { continue };
+                    let Some(index) = watcher_index else { continue };
                     let watcher = &mut watchers[index];
                     watcher.duplicates += u64::from(revision < watcher.revision);
                     watcher.revision = revision.max(watcher.revision);

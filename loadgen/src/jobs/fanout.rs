@@ -14,8 +14,8 @@ use crate::plan::Plan;
 use crate::results::output::round;
 
 const WATCH_TIMEOUT: u64 = 60 * SECOND;
-/// The pause between setting the watches and the write. Consul does not acknowledge a blocking query, so the job can only wait
-/// for the watches to reach the server.
+/// The pause between setting the watches and writing the key. Consul does not acknowledge a blocking query, so the job allows
+/// this much time for the queries to reach the server.
 const SETTLE_TIME: u64 = 300 * MILLI;
 const NOTIFICATION_TIMEOUT: u64 = 20 * SECOND;
 
@@ -27,7 +27,8 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
     measure_fanout(&mut ctx, writer, Request::Watch(&key), |_| Request::Put(&key))
 }
 
-/// Measures the fan-out latency over several rounds. `change` returns the request of each round, which must trigger all watches.
+/// Measures the fan-out latency over several rounds. All clients send the request `watch`. In each round, the client `writer`
+/// sends `change(round_index)`, which must trigger all watches.
 pub(super) fn measure_fanout<'a, T: ClientProtocol>(
     ctx: &mut JobContext<'_, T>,
     writer: usize,
@@ -65,7 +66,7 @@ pub(super) fn measure_fanout<'a, T: ClientProtocol>(
             client_cpu_us += cost_of("client_cpu_us_per_op") * notifications.count as f64;
             metrics.extend(costs);
             fanout_times.push(notifications.last_at - write_time);
-            lost_notifications += plan.clients() as u64 - notifications.count;
+            lost_notifications += plan.client_count() as u64 - notifications.count;
             event_count += notifications.count;
         }
         ctx.pause((write_time + SECOND).saturating_sub(ctx.clock.now()));
@@ -91,19 +92,20 @@ pub(super) fn measure_fanout<'a, T: ClientProtocol>(
     Ok(JobResult { metrics, latency, problems })
 }
 
-/// The total resident memory of all servers.
+/// Returns the total resident memory of all servers, in MiB.
 pub(super) fn memory_mb(plan: &Plan) -> f64 {
     let usages = plan.pids.iter().filter_map(|&pid| procfs::usage(pid));
     usages.map(|usage| usage.rss_kb as f64 / 1024.0).sum()
 }
 
-/// Sets one watch for each logical client. The watches are spread evenly over the connections from `first_client` on.
+/// Sets `plan.client_count()` watches. They are spread evenly over `plan.conns` connections, starting with the pool's client
+/// `first_client`.
 pub(super) fn set_watches<T: ClientProtocol>(
     ctx: &mut JobContext<'_, T>,
     first_client: usize,
     watch: Request<'_>,
 ) -> Result<(), RunError> {
-    let clients = (first_client..first_client + ctx.plan.conns).cycle().take(ctx.plan.clients());
+    let clients = (first_client..first_client + ctx.plan.conns).cycle().take(ctx.plan.client_count());
     ctx.send_all(clients, watch, WATCH_TIMEOUT, "watches could not be set")
 }
 
@@ -119,7 +121,7 @@ fn write_and_wait<T: ClientProtocol>(
     write_time: u64,
     mut latency: Option<&mut Histogram<u64>>,
 ) -> Notifications {
-    let expected_count = ctx.plan.clients() as u64;
+    let expected_count = ctx.plan.client_count() as u64;
     ctx.pool.send(writer, change, 2);
     let mut notifications = Notifications { count: 0, last_at: write_time };
     // Ignore a timeout: the caller counts the watchers that were not notified in time.

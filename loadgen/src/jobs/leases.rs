@@ -11,7 +11,7 @@ use crate::load::pool::{ClientPool, ClientProtocol, Event, Request};
 use crate::load::record::{histogram, record};
 use crate::plan::Plan;
 
-/// The tag of renewals. Other requests use their index as their tag, which is always lower.
+/// The request tag of lease renewals. Other requests use the lease's index as their tag, which is always lower.
 const TAG_RENEW: u32 = 1 << 25;
 /// The number of requests in flight on each connection while leases are granted.
 const IN_FLIGHT_MAX: usize = 10;
@@ -31,7 +31,7 @@ impl Leases {
         first_client: usize,
         ttl_s: u64,
     ) -> Result<Leases, RunError> {
-        let (clock, mut requested_at) = (ctx.clock, vec![0; ctx.plan.clients()]);
+        let (clock, mut requested_at) = (ctx.clock, vec![0; ctx.plan.client_count()]);
         let clients = first_client..first_client + ctx.plan.conns;
         let leases = Leases { base_id: unique_run_id(), requested_at: requested_at.clone(), clients };
         leases.request_each(ctx, "leases could not be granted", |index| {
@@ -41,7 +41,7 @@ impl Leases {
         Ok(Leases { requested_at, ..leases })
     }
 
-    /// Revokes all leases, so that they do not affect later measurements. Failures are ignored, since leases may have
+    /// Revokes all leases, so that they do not affect later measurements. Failures are ignored, because a lease may already have
     /// expired.
     pub fn revoke<T: ClientProtocol>(&self, ctx: &mut JobContext<'_, T>) {
         let revoke = |pool: &mut ClientPool<T>, client, index: usize| {
@@ -50,7 +50,8 @@ impl Leases {
         let _ = ctx.run_batch(self.clients.clone(), self.requested_at.len(), IN_FLIGHT_MAX, revoke);
     }
 
-    /// Sends a request for each lease, on any connection that is free.
+    /// Sends `make_request(index)` for each lease, on any connection that is free. `description` is the error message if requests
+    /// keep failing.
     pub fn request_each<'b, T: ClientProtocol>(
         &self,
         ctx: &mut JobContext<'_, T>,
@@ -88,15 +89,15 @@ pub fn run_renewals<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunErro
     let leases = Leases::grant(&mut ctx, 0, RENEWAL_TTL_S)?;
     let send = |pool: &mut ClientPool<T>, index| leases.renew(pool, index);
     let mut result = renew_on_schedule(&mut ctx, RENEW_INTERVAL, send, |event| leases.parse_renewal(event))?;
-    result.metrics.insert("leases".into(), plan.clients().into());
+    result.metrics.insert("leases".into(), plan.client_count().into());
     if result.problems.is_empty() {
         leases.revoke(&mut ctx);
     }
     Ok(result)
 }
 
-/// Renews each client's lease or check every `interval` nanoseconds. `parse_renewal` maps a response to the index of the lease or
-/// check and to whether it is still alive.
+/// Renews each client's lease or health check every `interval` nanoseconds. `parse_renewal` returns, for the response to a
+/// renewal, the index of the lease or check and whether it is still alive.
 pub(super) fn renew_on_schedule<T: ClientProtocol>(
     ctx: &mut JobContext<'_, T>,
     interval: u64,
@@ -104,7 +105,7 @@ pub(super) fn renew_on_schedule<T: ClientProtocol>(
     parse_renewal: impl Fn(Event) -> Option<(usize, bool)>,
 ) -> Result<JobResult, RunError> {
     let (plan, clock) = (ctx.plan, ctx.clock);
-    let count = plan.clients();
+    let count = plan.client_count();
     let mut window = Window::new(plan, clock);
     let start = window.warmup_start;
     let due_time = |index: u64| start + index * interval / count as u64;
@@ -167,14 +168,19 @@ pub fn run_expiry<T: ClientProtocol>(plan: &Plan, keys_per_lease: u64) -> Result
     let leases = Leases::grant(&mut ctx, first_client, EXPIRY_TTL_S)?;
     for offset in (0..keys_per_lease).step_by(KEYS_PER_TXN as usize) {
         let attach = |index: usize| {
-            let (first, lease) = (index as u64 * keys_per_lease + offset, leases.id(index));
-            EtcdRequest::AttachKeys { prefix: &prefix, first, count: KEYS_PER_TXN.min(keys_per_lease - offset), lease }
+            let (first_key_number, lease) = (index as u64 * keys_per_lease + offset, leases.id(index));
+            EtcdRequest::AttachKeys {
+                prefix: &prefix,
+                first_key_number,
+                count: KEYS_PER_TXN.min(keys_per_lease - offset),
+                lease,
+            }
         };
         leases.request_each(&mut ctx, "leases could not be bound to keys", attach)?;
     }
     ctx.call(watcher, Request::Etcd(EtcdRequest::WatchFrom { prefix: &prefix, revision: 0 }), "watch the keys")?;
 
-    let count = plan.clients();
+    let count = plan.client_count();
     let due_time = |index: u64| leases.requested_at[index as usize] + EXPIRY_TTL_S * SECOND;
     let expiries = || (0..count as u64).map(due_time);
     let (first_expiry, last_expiry) = (expiries().min().unwrap_or(0), expiries().max().unwrap_or(0));

@@ -1,5 +1,5 @@
-//! Models restarting Kubernetes API servers. A client lists all objects once a second, alternating between streaming and
-//! pagination. A second client requests all objects but never reads the response.
+//! Imitates the load of restarting Kubernetes API servers. One client lists all objects once a second, alternating between
+//! streaming and pagination. A second client requests all objects but never reads the response.
 
 use serde_json::Value;
 
@@ -13,10 +13,10 @@ use crate::plan::Plan;
 use crate::plan::workload::Scale;
 use crate::results::output::{histogram_json, round};
 
-/// The number of objects at full scale. The small scale uses a hundredth, because all objects must be written first.
+/// The number of objects at full scale. The small scale uses a hundredth of them, to shorten their creation before the run.
 const FULL_SCALE_OBJECTS: u64 = 100_000;
 const PAGE_SIZE: u32 = 500;
-/// The number of creates in flight on each connection. They must fit into the connection's initial flow-control window.
+/// The number of create requests in flight on each connection. Together they must fit into HTTP/2's initial flow-control window.
 const IN_FLIGHT_MAX: usize = 16;
 const TAG_STALLED: u32 = 1;
 

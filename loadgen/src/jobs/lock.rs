@@ -20,7 +20,7 @@ struct HandoverStats<'a> {
     window: Window<'a>,
     request_count: u64,
     errors: u64,
-    /// For each handover, the time for which the new holder had waited.
+    /// For each handover, how long the new holder had waited.
     wait_times: Vec<u64>,
     latency: hdrhistogram::Histogram<u64>,
 }
@@ -30,7 +30,7 @@ impl HandoverStats<'_> {
         HandoverStats { window, request_count: 0, errors: 0, wait_times: Vec::new(), latency: histogram() }
     }
 
-    /// Resets the request count when the warm-up ends.
+    /// Advances the window to `now`. When the warm-up ends, the request count restarts from zero.
     fn advance(&mut self, now: u64) {
         if self.window.advance(now) {
             self.request_count = 0;
@@ -59,18 +59,19 @@ impl HandoverStats<'_> {
     }
 }
 
-/// The wait queue of the chain variant. It derives the lock holder from the servers' responses. The holder releases the lock
-/// immediately and rejoins the end of the queue.
+/// The queue of contenders in the `LockChain` job. It derives the lock's holder from the servers' responses. A holder releases
+/// the lock immediately and rejoins the end of the queue.
 struct LockQueue {
     contenders: Vec<Contender>,
     next_sequence: u64,
     /// The sequence number of the contender that last released the lock.
     released_sequence: u64,
-    releaser: usize,
+    last_releaser: usize,
     released_at: u64,
     /// Whether the deletion of the last holder's key has been acknowledged.
     is_key_deleted: bool,
-    /// The next contender, if its watch request completed after the release. That watch may have been set too late to fire.
+    /// The contender that is next in line, if its watch request completed after the release. Such a watch may never fire, so this
+    /// contender gets the lock when the deletion is acknowledged.
     late_watcher: Option<usize>,
 }
 
@@ -97,7 +98,7 @@ impl LockQueue {
             contenders: vec![Contender { sequence: 0, waiting_since: now, is_watching: false }; count],
             next_sequence,
             released_sequence: next_sequence - 1,
-            releaser: usize::MAX,
+            last_releaser: usize::MAX,
             released_at: now,
             is_key_deleted: true,
             late_watcher: None,
@@ -112,7 +113,7 @@ impl LockQueue {
 
     fn release(&mut self, index: usize, now: u64) -> u64 {
         self.released_sequence = self.contenders[index].sequence;
-        self.releaser = index;
+        self.last_releaser = index;
         self.released_at = now;
         self.is_key_deleted = false;
         self.late_watcher = None;
@@ -136,7 +137,7 @@ impl LockQueue {
                 }
                 LockAction::Wait
             }
-            Event::Done { tag: TAG_RELEASE, .. } if index == self.releaser => {
+            Event::Done { tag: TAG_RELEASE, .. } if index == self.last_releaser => {
                 self.is_key_deleted = true;
                 self.late_watcher.take().map_or(LockAction::Wait, LockAction::Acquire)
             }
@@ -153,7 +154,7 @@ impl LockQueue {
     }
 }
 
-/// Connects the contenders and opens their sessions or leases. Returns the context and the lock's directory.
+/// Connects the contenders and opens their sessions or leases. Returns the context and the parent path of the lock's keys.
 fn connect_contenders<T: ClientProtocol>(plan: &Plan) -> Result<(JobContext<'_, T>, String), RunError> {
     let mut ctx = JobContext::<T>::connect(plan, SESSION_MS)?;
     let root = ctx.create_root()?;
@@ -227,7 +228,7 @@ pub fn run_herd<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
                 pool.send(client, Request::WatchOnce(&key), TAG_WATCH);
             }
             Event::Done { tag: TAG_WATCH, code: 0, .. } => is_watching[client] = true,
-            // The holder released the lock between the attempt and the watch.
+            // The watch has failed, because the holder released the lock after this client's attempt to acquire it.
             Event::Done { tag: TAG_WATCH, .. } => {
                 stats.request_count += 1;
                 pool.send(client, Request::Acquire(&key), TAG_ACQUIRE);
@@ -265,8 +266,8 @@ mod tests {
         Event::Done { tag, code: 0, value: 0 }
     }
 
-    /// Three contenders with sequence numbers 5, 6 and 7. The first acquires the lock at time 10, releases it, and rejoins with
-    /// number 8.
+    /// Returns a queue of three contenders with sequence numbers 5, 6 and 7. The first contender has acquired the lock at time
+    /// 10, released it at time 11, and rejoined the queue with number 8.
     fn queue_of_three() -> LockQueue {
         let mut queue = LockQueue::new(3, 5, 0);
         (0..3).for_each(|index| assert_eq!(queue.enqueue(index, 0), 5 + index as u64));
@@ -291,7 +292,7 @@ mod tests {
         assert_eq!(queue.on_event(2, Event::WatchFired, 30), LockAction::Acquire(2));
     }
 
-    /// Regression test: an event from before the release was mistaken for the handover, which gave a negative duration.
+    /// A notification that arrived before the release must not count as the handover, whose duration would then be negative.
     #[test]
     fn an_event_from_before_the_release_does_not_grant_the_lock() {
         let mut queue = queue_of_three();

@@ -13,7 +13,7 @@ pub struct UsageMeter<'a> {
     clock: Clock,
     servers: Vec<(u32, Option<Usage>)>,
     machine_before: MachineStats,
-    client_cpu_us: u64,
+    client_cpu_before_us: u64,
     start: u64,
 }
 
@@ -21,10 +21,17 @@ impl UsageMeter<'_> {
     pub fn start(plan: &Plan, clock: Clock) -> UsageMeter<'_> {
         let servers = plan.pids.iter().map(|&pid| (pid, procfs::usage(pid))).collect();
         let machine_before = MachineStats::now(plan.disk.as_deref());
-        UsageMeter { plan, clock, servers, machine_before, client_cpu_us: procfs::process_cpu_us(), start: clock.now() }
+        UsageMeter {
+            plan,
+            clock,
+            servers,
+            machine_before,
+            client_cpu_before_us: procfs::process_cpu_us(),
+            start: clock.now(),
+        }
     }
 
-    /// Returns the usage since `start` as metrics, both in total and per operation.
+    /// Returns the usage since the meter was started as metrics. `ops` is the number of operations, for the costs per operation.
     pub fn stop(self, ops: u64) -> Map<String, Value> {
         let secs = (self.clock.now() - self.start) as f64 / 1e9;
         let mut metrics = Map::new();
@@ -35,7 +42,8 @@ impl UsageMeter<'_> {
             metrics.insert("server_cpu_us_per_op".into(), per_op(cpu_us, ops));
             metrics.insert("server_cpu_percent".into(), round(cpu_us as f64 / 1e4 / secs));
         }
-        metrics.insert("client_cpu_us_per_op".into(), per_op(procfs::process_cpu_us() - self.client_cpu_us, ops));
+        metrics
+            .insert("client_cpu_us_per_op".into(), per_op(procfs::process_cpu_us() - self.client_cpu_before_us, ops));
         metrics.insert("servers".into(), usages.iter().map(server_json).collect());
         let machine = MachineStats::now(self.plan.disk.as_deref()).since(&self.machine_before);
         add_machine_metrics(self.plan, &machine, secs, &mut metrics);
@@ -54,7 +62,7 @@ pub struct Window<'a> {
 }
 
 impl Window<'_> {
-    /// Begins the warm-up now.
+    /// Creates a window whose warm-up begins now.
     pub fn new(plan: &Plan, clock: Clock) -> Window<'_> {
         let warmup_start = clock.now();
         let start = warmup_start + plan.warmup * SECOND;

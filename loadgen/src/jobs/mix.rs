@@ -32,8 +32,8 @@ const TAG_WATCH: u32 = 2;
 pub trait MixedWorkload<T: ClientProtocol>: Sized {
     /// The names under which the operation kinds are reported.
     const OP_NAMES: &'static [&'static str];
-    /// The number of leading entries in `OP_NAMES` that are writes. The report also shows the sum of these kinds.
-    const WRITE_KINDS: usize = 0;
+    /// The number of leading entries in `OP_NAMES` that are writes. The result also shows their combined statistics.
+    const WRITE_KIND_COUNT: usize = 0;
 
     /// Creates the keys and leases that the workload needs.
     fn prepare(ctx: &mut JobContext<'_, T>) -> Result<Self, RunError>;
@@ -65,10 +65,10 @@ impl Outcome {
 
 /// Returns a random index into `weights`. The probability of each index is proportional to its weight.
 fn pick_weighted(rng: &mut Rng, weights: &[u64]) -> usize {
-    let (sample, mut bound) = (rng.below(weights.iter().sum()), 0);
+    let (sample, mut cumulative_weight) = (rng.below(weights.iter().sum()), 0);
     let index = weights.iter().position(|weight| {
-        bound += weight;
-        sample < bound
+        cumulative_weight += weight;
+        sample < cumulative_weight
     });
     index.expect("the sample is below the total weight")
 }
@@ -117,8 +117,8 @@ pub fn run<T: ClientProtocol, M: MixedWorkload<T>>(plan: &Plan) -> Result<JobRes
     let mut metrics = window.finish(total_stats.successes, total_stats.errors);
     let to_json = |stats: &OpStats| Value::Object(summary_json(stats, plan.secs));
     metrics.extend(M::OP_NAMES.iter().zip(&op_stats).map(|(name, stats)| (name.to_string(), to_json(stats))));
-    if M::WRITE_KINDS > 0 {
-        metrics.insert("writes".into(), to_json(&OpStats::sum(&op_stats[..M::WRITE_KINDS])));
+    if M::WRITE_KIND_COUNT > 0 {
+        metrics.insert("writes".into(), to_json(&OpStats::sum(&op_stats[..M::WRITE_KIND_COUNT])));
     }
     metrics.insert("retries".into(), retries.into());
     metrics.insert("notifications".into(), notifications.into());

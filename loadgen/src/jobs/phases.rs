@@ -1,5 +1,5 @@
-//! Runs the phases of zk-latencies in sequence: create, set, get and delete znodes, then create, watch and delete ephemeral
-//! znodes. Finally waits until every watch has fired.
+//! Runs the phases of the zk-latencies benchmark in sequence: create, set, get and delete znodes, then create, watch and delete
+//! ephemeral znodes. At the end, the job waits until every watch has fired.
 
 use serde_json::{Map, Value};
 
@@ -12,7 +12,7 @@ use crate::plan::Plan;
 use crate::results::output::{histogram_json, round};
 use crate::types::Protocol;
 
-/// The number of znodes at small scale. Full scale uses 10,000.
+/// The number of znodes with `--scale small`. The full scale has ten times as many.
 const SMALL_SCALE_NODES: u64 = 1000;
 const NOTIFICATION_TIMEOUT: u64 = 60 * SECOND;
 
@@ -22,7 +22,7 @@ fn max_in_flight(target: Protocol, is_async: bool) -> usize {
     match (is_async, target) {
         (false, _) => 1,
         (true, Protocol::Zk | Protocol::Native) => usize::MAX,
-        // More requests would exceed the connection's initial flow-control window.
+        // More requests would exceed HTTP/2's initial flow-control window.
         (true, Protocol::Etcd) => 100,
         (true, Protocol::Consul | Protocol::Dns) => 16,
     }
@@ -63,11 +63,11 @@ pub fn run<T: ClientProtocol>(plan: &Plan, is_async: bool) -> Result<JobResult, 
         errors += failure_count;
         notifications += result.notifications;
         latency.add(&result.latency).expect("same bounds");
-        let mut object = histogram_json(&result.latency);
-        object.insert("ops_per_s".into(), round(node_count as f64 / secs));
-        object.insert("ms_per_op".into(), round(secs * 1e3 / node_count as f64));
-        object.insert("errors".into(), failure_count.into());
-        metrics.insert((*name).into(), Value::Object(object));
+        let mut phase_json = histogram_json(&result.latency);
+        phase_json.insert("ops_per_s".into(), round(node_count as f64 / secs));
+        phase_json.insert("ms_per_op".into(), round(secs * 1e3 / node_count as f64));
+        phase_json.insert("errors".into(), failure_count.into());
+        metrics.insert((*name).into(), Value::Object(phase_json));
     }
     let mut problems = Vec::new();
     if has_watches {

@@ -25,8 +25,9 @@ pub fn run<T: ClientProtocol>(plan: &Plan) -> Result<JobResult, RunError> {
 
     let mut window = Window::new(plan, clock);
     let start = window.warmup_start;
-    // The due time of each write, and the number of writes that each watcher has been notified of.
+    // The due time of each write so far.
     let mut write_times: Vec<u64> = Vec::new();
+    // For each watcher, the number of writes that it has been notified of.
     let mut seen_writes = vec![0usize; plan.conns];
     let mut latency = histogram();
     let (mut notifications, mut merged_writes, mut errors) = (0u64, 0u64, 0u64);

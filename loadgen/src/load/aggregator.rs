@@ -1,4 +1,4 @@
-//! Merges the per-second measurements of all threads into the window's total, its time series and its phases.
+//! Merges the per-second statistics of all threads into totals for the measurement window, a time series, and totals per phase.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::Receiver;
@@ -16,34 +16,33 @@ pub struct SecondStats {
     pub index: u64,
     pub ops: u64,
     pub errors: u64,
-    pub p50: u64,
-    pub p99: u64,
-    pub max: u64,
+    pub p50_ns: u64,
+    pub p99_ns: u64,
+    pub max_ns: u64,
 }
 
 /// Merges per-second measurements into the totals of the run.
 pub struct Aggregator<'a> {
     plan: &'a Plan,
-    /// The start of the warm-up.
-    origin: u64,
-    /// The start of the measurement window.
-    start: u64,
-    /// The incomplete seconds by their start time, each with the number of threads that have reported that second.
+    warmup_start: u64,
+    window_start: u64,
+    /// The seconds that some threads have not reported yet. Maps a second's start time to the number of reports so far and their
+    /// merged statistics.
     pending_seconds: BTreeMap<u64, (usize, Stats)>,
     pub total: Stats,
     /// The statistics of each phase of the plan.
     pub phases: Vec<Stats>,
     pub series: Vec<SecondStats>,
-    /// Each second's histograms. The last entry holds the operations that ended after the window.
+    /// The index and the histograms of each second. The last entry holds the operations that ended after the window.
     pub histograms: Vec<(u64, PackedHistograms)>,
 }
 
 impl<'a> Aggregator<'a> {
-    pub fn new(plan: &'a Plan, origin: u64) -> Aggregator<'a> {
+    pub fn new(plan: &'a Plan, warmup_start: u64) -> Aggregator<'a> {
         Aggregator {
             plan,
-            origin,
-            start: origin + plan.warmup * SECOND,
+            warmup_start,
+            window_start: warmup_start + plan.warmup * SECOND,
             pending_seconds: BTreeMap::new(),
             total: Stats::default(),
             phases: vec![Stats::default(); plan.phases.len()],
@@ -78,14 +77,14 @@ impl<'a> Aggregator<'a> {
     }
 
     fn close_second(&mut self, second_start: u64, stats: Stats, observer: &mut dyn RunObserver) {
-        let end = self.start + self.plan.secs * SECOND;
-        observer.on_second(self.plan, second_start.saturating_sub(self.origin) / SECOND + 1, &stats);
-        if second_start + SECOND / 2 < self.start {
+        let window_end = self.window_start + self.plan.secs * SECOND;
+        observer.on_second(self.plan, second_start.saturating_sub(self.warmup_start) / SECOND + 1, &stats);
+        if second_start + SECOND / 2 < self.window_start {
             return; // Warm-up seconds are not recorded.
         }
-        let index = (second_start + SECOND / 2 - self.start) / SECOND;
+        let index = (second_start + SECOND / 2 - self.window_start) / SECOND;
         self.histograms.push((index, PackedHistograms::from_stats(&stats)));
-        if second_start + SECOND / 2 < end {
+        if second_start + SECOND / 2 < window_end {
             self.total.merge(&stats);
             if let Some(phase) = self.plan.phase_at(index).and_then(|phase| self.phases.get_mut(phase)) {
                 phase.merge(&stats);
@@ -95,9 +94,9 @@ impl<'a> Aggregator<'a> {
                 index,
                 ops: combined_stats.successes,
                 errors: combined_stats.errors,
-                p50: combined_stats.latency.value_at_quantile(0.5),
-                p99: combined_stats.latency.value_at_quantile(0.99),
-                max: combined_stats.latency.max(),
+                p50_ns: combined_stats.latency.value_at_quantile(0.5),
+                p99_ns: combined_stats.latency.value_at_quantile(0.99),
+                max_ns: combined_stats.latency.max(),
             });
         } else {
             // Operations that ended after the window count in latencies and errors, not in throughput.

@@ -1,5 +1,5 @@
-//! Measures this client's maximum rate (its ceiling) before the real run, by running the same load against a null server. A
-//! result above half of the ceiling may be limited by the client.
+//! Measures loadgen's own maximum rate (its ceiling) before the real run, by running the same load against a null server, which
+//! returns constant responses. A result above half of the ceiling may be limited by loadgen instead of the server.
 
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
@@ -12,7 +12,7 @@ use crate::load::run;
 use crate::plan::{self, Plan};
 use crate::types::Job;
 
-/// A result above this fraction of the ceiling is marked as client-bound.
+/// A throughput above this fraction of the ceiling is marked as limited by the client.
 pub const CLIENT_BOUND_FRACTION: f64 = 0.5;
 
 /// A null server process, which is killed on drop.
@@ -38,8 +38,8 @@ impl Drop for NullServer {
     }
 }
 
-/// Measures the ceiling for `secs` seconds. Returns `None` if `secs` is 0, or if the client does not determine the rate of the
-/// plan's job.
+/// Measures the ceiling for `secs` seconds. Returns `None` if `secs` is 0, or if the plan has a job other than `Job::Create`,
+/// because the client's speed does not limit those jobs.
 pub fn measure(plan: &Plan, secs: u64) -> Result<Option<Ceiling>, RunError> {
     if secs == 0 || plan.job.is_some_and(|job| job != Job::Create) {
         return Ok(None);

@@ -22,10 +22,10 @@ use crate::wire::{Completion, Driver, FinishedOp, Op, RequestSpec, Verdict};
 
 /// The minimum number of slots per connection, so that even a single client can pipeline the creation of its keys.
 const SLOTS_MIN: usize = 64;
-/// A send counts as late if loadgen delays it by more than this. Late sends mean that the client is too slow.
+/// A send counts as late if loadgen delays it by more than this time. Late sends mean that the client is too slow.
 const LATE_THRESHOLD: u64 = MILLI;
-/// The maximum number of connections that an open loop writes to in one turn. Each write costs a system call, and a longer turn
-/// would delay sends. At a high rate each connection gets several operations, and the next turn uses the next connections.
+/// The maximum number of connections over which an open loop spreads the operations that are due at once. Each connection costs a
+/// system call, so using more connections would delay later sends. The next iteration uses the next group of connections.
 const CONNS_PER_TURN: usize = 64;
 const HEARTBEAT_INTERVAL: u64 = 8 * SECOND;
 const BACKOFF_MAX: u64 = 100 * MILLI;
@@ -37,10 +37,11 @@ const STOP_TIMEOUT: u64 = SECOND;
 pub struct EngineSettings {
     pub servers: Vec<SocketAddr>,
     pub tls: Option<TlsConfig>,
-    /// The number of connections of this thread. The connections are numbered from `first_conn`. A connection's number selects
-    /// its initial server.
+    /// The number of connections that this thread opens.
     pub conns: usize,
+    /// The index of this thread's first connection among those of all threads. A connection's index selects its initial server.
     pub first_conn: usize,
+    /// The maximum number of outstanding operations per connection.
     pub depth: usize,
     pub timeout: u64,
     /// Setting this flag ends the run early.
@@ -60,25 +61,25 @@ pub struct Engine<D> {
     poll: Poll,
     settings: EngineSettings,
     links: Vec<Link<D>>,
-    /// The maximum number of outstanding operations per connection. The preload uses a higher value than the measurement.
+    /// The current limit on outstanding operations per connection. It is raised while the keys are created before the run.
     depth: usize,
     /// The indexes of the links that have a free slot, in the order in which they are used.
     idle_links: VecDeque<usize>,
     /// The indexes of the links that have unflushed output.
     dirty_links: Vec<usize>,
-    outstanding_ops: usize,
+    outstanding_op_count: usize,
     /// The last time at which a slot became free after all slots had been busy.
     unblocked_at: u64,
-    /// The rejected operations, as (retry time, link index, link generation, slot).
+    /// The rejected operations that wait for a retry, as (retry time, link index, link generation, slot index).
     retry_queue: VecDeque<(u64, usize, u32, u32)>,
-    next_scan_at: u64,
+    next_timeout_check_at: u64,
     next_reconnect_at: u64,
     ready_events: Vec<ReadyEvent>,
     completions: Vec<Completion>,
     last_error: Option<ServerError>,
     has_protocol_mismatch: bool,
     /// The number of operations that have ended, with any outcome.
-    finished_ops: u64,
+    finished_op_count: u64,
     pub recorder: Recorder,
 }
 
@@ -101,16 +102,16 @@ impl<D: Driver> Engine<D> {
             links,
             idle_links: VecDeque::new(),
             dirty_links: Vec::new(),
-            outstanding_ops: 0,
+            outstanding_op_count: 0,
             unblocked_at: 0,
             retry_queue: VecDeque::new(),
-            next_scan_at: 0,
+            next_timeout_check_at: 0,
             next_reconnect_at: 0,
             ready_events: Vec::new(),
             completions: Vec::new(),
             last_error: None,
             has_protocol_mismatch: false,
-            finished_ops: 0,
+            finished_op_count: 0,
             recorder,
         })
     }
@@ -136,7 +137,7 @@ impl<D: Driver> Engine<D> {
     fn unresponsive_error(&self) -> ServerError {
         let link = self.links.iter().find(|link| link.state != State::Ready).expect("a link is not ready");
         let reason = "the server accepts connections but does not respond".into();
-        ServerError { server: self.settings.servers[link.server], reason }
+        ServerError { server: self.settings.servers[link.server_index], reason }
     }
 
     /// Sets how many operations each connection may have outstanding. `None` lets a connection use all its slots.
@@ -147,7 +148,7 @@ impl<D: Driver> Engine<D> {
         }
     }
 
-    /// Sends operations from `source` until `issue_until`, then waits for responses until `give_up_at`.
+    /// Sends operations from `source` until the time `issue_until`, then waits for responses until the time `give_up_at`.
     pub fn run<S: Source>(&mut self, source: &mut S, issue_until: u64, give_up_at: u64) -> io::Result<()> {
         let (mut is_exhausted, mut give_up_at) = (false, give_up_at);
         loop {
@@ -166,7 +167,7 @@ impl<D: Driver> Engine<D> {
                     NextOp::Op(..) => {}
                 }
             }
-            if (is_exhausted && self.outstanding_ops == 0) || now >= give_up_at {
+            if (is_exhausted && self.outstanding_op_count == 0) || now >= give_up_at {
                 return Ok(());
             }
             self.wait(if is_exhausted { give_up_at } else { wake_at.min(give_up_at) })?;
@@ -184,7 +185,7 @@ impl<D: Driver> Engine<D> {
         }
     }
 
-    /// Fails all outstanding operations and records their age as their latency.
+    /// Ends all outstanding operations with an unknown outcome, and records their age as their latency.
     pub fn abandon(&mut self) {
         let now = self.clock.now();
         for index in 0..self.links.len() {
@@ -205,7 +206,7 @@ impl<D: Driver> Engine<D> {
     fn wait(&mut self, deadline: u64) -> io::Result<()> {
         let next_resend_at = self.retry_queue.front().map_or(u64::MAX, |(time, ..)| *time);
         let deadline = deadline
-            .min(self.next_scan_at)
+            .min(self.next_timeout_check_at)
             .min(self.next_reconnect_at)
             .min(self.recorder.next_tick())
             .min(next_resend_at);
@@ -213,27 +214,29 @@ impl<D: Driver> Engine<D> {
         self.poll.wait(Some(timeout), &mut self.ready_events)
     }
 
-    /// Sends operations while slots are free. Returns `NextOp::Op` if all slots are busy, otherwise the last result of `source`.
+    /// Sends operations while slots are free. Returns a placeholder `NextOp::Op` if all slots are busy. Otherwise returns the
+    /// last result of `source`.
     fn issue<S: Source>(&mut self, source: &mut S, now: u64) -> NextOp {
         let mut last_result = NextOp::Op(FREE_SLOT.op, 0);
-        let (mut position, mut used_links) = (0, 0);
+        let (mut queue_position, mut used_link_count) = (0, 0);
         // A closed loop fills the first link of the queue before it uses the next. An open loop goes round-robin over the first
         // `CONNS_PER_TURN` links, and afterwards moves the links that it used to the end of the queue.
-        while let Some(&index) = self.idle_links.get(position) {
+        while let Some(&index) = self.idle_links.get(queue_position) {
             let link = &mut self.links[index];
             if link.state != State::Ready || link.in_flight >= self.depth {
                 link.is_in_idle_queue = false;
-                self.idle_links.remove(position);
-                position = if position < self.idle_links.len() { position } else { 0 };
+                self.idle_links.remove(queue_position);
+                queue_position = if queue_position < self.idle_links.len() { queue_position } else { 0 };
                 continue;
             }
             match source.next(now) {
                 NextOp::Op(op, intended_at) => {
                     self.send(index, op, intended_at, now, S::IS_OPEN_LOOP.then(|| source.due_at(intended_at)));
                     if S::IS_OPEN_LOOP {
-                        position += 1;
-                        used_links = used_links.max(position);
-                        position = if position < self.idle_links.len().min(CONNS_PER_TURN) { position } else { 0 };
+                        queue_position += 1;
+                        used_link_count = used_link_count.max(queue_position);
+                        queue_position =
+                            if queue_position < self.idle_links.len().min(CONNS_PER_TURN) { queue_position } else { 0 };
                     }
                 }
                 other => {
@@ -242,7 +245,7 @@ impl<D: Driver> Engine<D> {
                 }
             }
         }
-        self.idle_links.rotate_left(used_links.min(self.idle_links.len()));
+        self.idle_links.rotate_left(used_link_count.min(self.idle_links.len()));
         while let Some(index) = self.dirty_links.pop() {
             self.links[index].is_dirty = false;
             self.flush(index, now);
@@ -250,7 +253,8 @@ impl<D: Driver> Engine<D> {
         last_result
     }
 
-    /// Queues an operation on a link. In an open loop, `due_at` is the time at which it should have been sent.
+    /// Encodes an operation into the output buffer of the link at `index`. `intended_at` is the time from which its latency is
+    /// measured. In an open loop, `due_at` is the time at which it should have been sent.
     fn send(&mut self, index: usize, op: Op, intended_at: u64, now: u64, due_at: Option<u64>) {
         let link = &mut self.links[index];
         let socket = link.socket.as_mut().expect("a ready link has a socket");
@@ -261,14 +265,13 @@ impl<D: Driver> Engine<D> {
         }
         link.in_flight += 1;
         link.last_send_at = now;
-        self.outstanding_ops += 1;
+        self.outstanding_op_count += 1;
         link.driver.encode(&op, tag, &mut socket.out);
         if !link.is_dirty {
             link.is_dirty = true;
             self.dirty_links.push(index);
         }
-        // If all slots were busy when the operation became due, the delay is the server's fault. Otherwise the client is at
-        // fault.
+        // If all slots were busy when the operation became due, the delay is the server's fault. Otherwise it is loadgen's.
         let was_queued = due_at.is_some_and(|due_at| self.unblocked_at > due_at);
         let is_late = due_at.is_some_and(|due_at| now.saturating_sub(due_at.max(self.unblocked_at)) > LATE_THRESHOLD);
         self.recorder.on_send(intended_at, was_queued, is_late);
@@ -290,7 +293,7 @@ impl<D: Driver> Engine<D> {
         }
     }
 
-    /// Handles a poll event. Returns the time of the read if operations may have finished.
+    /// Handles a poll event. If it reads from the socket, which may finish operations, it returns the time of that read.
     fn on_ready(&mut self, event: ReadyEvent) -> Option<u64> {
         let index = event.token & 0xffff_ffff;
         if self.links[index].generation as usize != event.token >> 32 || self.links[index].socket.is_none() {
@@ -386,7 +389,7 @@ impl<D: Driver> Engine<D> {
         if let Verdict::Retry(code) = completion.verdict {
             self.recorder.on_rejection(slot.intended_at);
             self.retry_queue.push_back((now + RETRY_PAUSE, index, link.generation, completion.tag));
-            let server = self.settings.servers[link.server];
+            let server = self.settings.servers[link.server_index];
             self.last_error.get_or_insert_with(|| ServerError {
                 server,
                 reason: format!("the server rejected a request with code {code}"),
@@ -394,10 +397,10 @@ impl<D: Driver> Engine<D> {
             return;
         }
         slot.is_busy = false;
-        self.finished_ops += 1;
+        self.finished_op_count += 1;
         link.in_flight -= 1;
         link.free_slots.push(completion.tag);
-        self.outstanding_ops -= 1;
+        self.outstanding_op_count -= 1;
         self.recorder.on_end(&FinishedOp {
             client: link.id,
             op: slot.op,
@@ -423,7 +426,7 @@ impl<D: Driver> Engine<D> {
     }
 
     fn fail_link(&mut self, index: usize, now: u64, code: i32, reason: String) {
-        self.last_error = Some(ServerError { server: self.settings.servers[self.links[index].server], reason });
+        self.last_error = Some(ServerError { server: self.settings.servers[self.links[index].server_index], reason });
         self.on_disconnect(index, now, code);
     }
 
@@ -441,7 +444,7 @@ impl<D: Driver> Engine<D> {
         }
         link.state = State::Down { retry_at: now + link.backoff };
         link.backoff = (link.backoff * 2).clamp(MILLI, BACKOFF_MAX);
-        link.server = (link.server + 1) % self.settings.servers.len();
+        link.server_index = (link.server_index + 1) % self.settings.servers.len();
         self.next_reconnect_at = self.next_reconnect_at.min(now);
     }
 
@@ -458,8 +461,8 @@ impl<D: Driver> Engine<D> {
             self.reconnect(now);
         }
         self.resend_rejected(now);
-        if now >= self.next_scan_at {
-            self.next_scan_at = now + (self.settings.timeout / 50).clamp(MILLI, 50 * MILLI);
+        if now >= self.next_timeout_check_at {
+            self.next_timeout_check_at = now + (self.settings.timeout / 50).clamp(MILLI, 50 * MILLI);
             self.check_timeouts(now);
         }
     }
@@ -494,7 +497,7 @@ impl<D: Driver> Engine<D> {
             }
             link.generation = link.generation.wrapping_add(1);
             let tls = self.settings.tls.as_ref();
-            let server = self.settings.servers[link.server];
+            let server = self.settings.servers[link.server_index];
             let socket = if D::USES_DATAGRAMS {
                 BufferedSocket::connect_udp(server)
             } else {
@@ -537,12 +540,13 @@ impl<D: Driver> Engine<D> {
         self.last_error.as_ref().map(ServerError::to_string)
     }
 
-    pub fn finished_ops(&self) -> u64 {
-        self.finished_ops
+    pub fn finished_op_count(&self) -> u64 {
+        self.finished_op_count
     }
 }
 
-/// Builds the poll token of a link. The generation in the upper 32 bits identifies stale events from an earlier socket.
+/// Builds the poll token of a link. The upper 32 bits hold the link's generation, so that events from an earlier socket can be
+/// recognized.
 fn poll_token(index: usize, generation: u32) -> usize {
     index | (generation as usize) << 32
 }

@@ -38,7 +38,8 @@ pub struct FaultReport {
     pub catch_up_ms: Option<f64>,
 }
 
-/// Injects the fault and returns a report. Blocks until a paused server has resumed and all restarted servers are serving.
+/// Injects the fault and returns a report. `at_s` is the current time, in seconds since the start of the measurement window.
+/// Blocks until a paused server has resumed and all restarted servers are serving.
 pub fn inject(fault: &Fault, plan: &Plan, at_s: f64) -> Result<FaultReport> {
     let start = Instant::now();
     let report = apply_fault(fault, plan)?;
@@ -85,7 +86,7 @@ fn apply_fault(fault: &Fault, plan: &Plan) -> Result<FaultReport> {
     Ok(report)
 }
 
-/// Runs a shell command with `$LOADGEN_NODE` set to `node`. `flag` identifies the command in error messages.
+/// Runs a shell command, with `$LOADGEN_NODE` set if `node` is given. `flag` names the command in error messages.
 pub fn run_shell(flag: &str, command: &str, node: Option<u64>) -> Result<()> {
     let mut shell = Command::new("sh");
     shell.args(["-c", command]).stdout(Stdio::null());
@@ -131,7 +132,7 @@ fn measure_catch_up(plan: &Plan, node: &Node) -> Result<f64> {
     let other_node =
         plan.nodes.iter().find(|other_node| other_node.id != node.id).context("the cluster has only one server")?;
     let start = Instant::now();
-    // The current time is a stamp that no earlier run can have written.
+    // Use the current time as the value's stamp, because no earlier run can have written it.
     let stamp = SystemTime::now().duration_since(UNIX_EPOCH).map_or(1, |now| now.as_nanos() as u64);
     let marker = Op { kind: OpKind::Write, key: plan.keys, stamp };
     let other_plan = probe::single_server_plan(plan, other_node.address);

@@ -20,9 +20,9 @@ pub struct Measurement {
     /// The statistics of each phase of the plan.
     pub phases: Vec<Stats>,
     pub series: Vec<SecondStats>,
-    /// Each second's histograms. The last entry holds the operations that ended after the window.
+    /// The index and the histograms of each second. The last entry holds the operations that ended after the window.
     pub histograms: Vec<(u64, PackedHistograms)>,
-    /// The longest time without an acknowledged write, or `None` for a read-only workload.
+    /// The longest time without an acknowledged write, in nanoseconds, or `None` for a read-only workload.
     pub max_gap: Option<u64>,
     /// The start of the longest gap, relative to the start of the window.
     pub max_gap_start: u64,
@@ -33,16 +33,16 @@ pub struct Measurement {
     /// The summed resource usage of all servers, sampled once per second.
     pub server_series: Vec<Usage>,
     pub client_cpu_us: u64,
-    /// The use of the servers' disk and the loopback interface, by all processes of the machine.
+    /// The activity of the servers' disk and of the loopback interface. It includes all other processes of the machine.
     pub machine: MachineStats,
     /// The per-second breakdown of `machine`.
     pub machine_series: Vec<MachineStats>,
     /// The injected fault, or the error that prevented its injection.
     pub fault: Option<Result<fault::FaultReport>>,
-    /// The watchers' statistics, if the plan has watchers.
+    /// The statistics of the clients that watch keys during the run, if the plan has any.
     pub watcher_stats: Option<WatcherStats>,
     pub ceiling: Option<Ceiling>,
-    /// The history files, one per thread.
+    /// The files in which the operations were recorded for `loadgen verify`, one per thread.
     pub history_files: Vec<PathBuf>,
     /// The most recent connection error.
     pub last_error: Option<String>,

@@ -23,8 +23,8 @@ const HEARTBEAT_SCAN_INTERVAL: u64 = 100 * MILLI;
 
 #[derive(Clone, Copy, Debug)]
 pub enum Request<'a> {
-    /// Opens the lease or session that owns ephemeral keys. A ZooKeeper connection already has a session and sends a ping
-    /// instead.
+    /// Opens the lease or session that owns ephemeral keys. A ZooKeeper connection already has a session, so its client sends a
+    /// ping instead.
     OpenSession,
     /// Renews the lease or session.
     KeepAlive,
@@ -41,7 +41,7 @@ pub enum Request<'a> {
     Watch(&'a str),
     /// Reports the next change of this key, once.
     WatchOnce(&'a str),
-    /// Reports changes below this key, or only the next change if `is_one_shot` is set.
+    /// Reports changes of the keys that begin with `key/`, or only the next change if `is_one_shot` is set.
     WatchPrefix {
         key: &'a str,
         is_one_shot: bool,
@@ -52,7 +52,8 @@ pub enum Request<'a> {
         revision: u64,
         is_stale: bool,
     },
-    /// Lists the keys below `prefix`. ZooKeeper and Consul return all names, and the other protocols at most `limit` records.
+    /// Lists the keys that begin with `prefix/`. ZooKeeper and Consul return all names. The other protocols return at most
+    /// `limit` records.
     List {
         prefix: &'a str,
         limit: u32,
@@ -60,14 +61,14 @@ pub enum Request<'a> {
     },
     /// Several operations in one request.
     Multi(&'a [MultiOp<'a>]),
-    /// Puts or deletes a key if it is still at `revision`, where 0 means absent. Otherwise fails with `REVISION_MISMATCH` and
-    /// returns the current revision as the value. Only etcd and native support it.
+    /// Puts or deletes a key if it is still at `revision`, where 0 means that the key must not exist. Otherwise fails with
+    /// `REVISION_MISMATCH` and reports the key's current revision. Only etcd and the native protocol support this request.
     CompareAndSwap {
         key: &'a str,
         revision: u64,
         is_put: bool,
     },
-    /// Counts the keys below the given key.
+    /// Counts the children of the given znode. Only ZooKeeper supports this request.
     Count(&'a str),
     /// Requests that only etcd has.
     Etcd(etcd::requests::EtcdRequest<'a>),
@@ -83,7 +84,7 @@ pub enum MultiOp<'a> {
     Get(&'a str),
     Create(&'a str),
     Put(&'a str),
-    /// Reads at most the given number of records, starting at the given key. Only etcd and native support it.
+    /// Reads at most the given number of records, starting at the given key. ZooKeeper and Consul read only that key.
     Page(&'a str, u32),
 }
 
@@ -92,7 +93,7 @@ fn prefix_range(key: &str) -> (Vec<u8>, Vec<u8>) {
     (format!("{key}/").into_bytes(), format!("{key}0").into_bytes())
 }
 
-/// The tag for requests whose response is ignored.
+/// The tag of requests whose response is ignored. A tag is a number that the caller chooses, and that `Event::Done` returns.
 pub const NO_TAG: u32 = u32::MAX;
 
 /// The error code of an `Acquire` if another client holds the lock.
@@ -106,7 +107,7 @@ pub const REVISION_MISMATCH: i32 = -103;
 pub enum Event {
     /// The handshake is complete, and the client can send requests.
     Ready,
-    /// A request has completed. `code` is 0 on success, and `value` is the numeric result, if any.
+    /// The request that was sent with `tag` has completed. `code` is 0 on success, and `value` is the numeric result, if any.
     Done { tag: u32, code: i32, value: i64 },
     /// A watched key has changed.
     WatchFired,
@@ -130,8 +131,8 @@ impl ClientSettings {
     }
 }
 
-/// The client side of a protocol for one connection. Unlike `Driver`, it is designed for coordination workloads rather than
-/// throughput.
+/// The client side of a protocol for one connection. Unlike `wire::Driver`, which is built for throughput, it supports sessions,
+/// watches and locks.
 pub trait ClientProtocol {
     /// Whether a watch must be set again after it has fired.
     const HAS_ONE_SHOT_WATCHES: bool;
@@ -147,7 +148,7 @@ pub trait ClientProtocol {
     /// Decodes `input` into `events` and returns the number of bytes consumed.
     fn decode(&mut self, input: &[u8], out: &mut Vec<u8>, events: &mut Vec<Event>) -> Result<usize, DecodeError>;
 
-    /// Sends a heartbeat, which also renews the lease.
+    /// Writes a message that keeps the connection alive, and also the client's lease or session if it has one.
     fn heartbeat(&mut self, _out: &mut Vec<u8>) {}
 }
 
@@ -169,7 +170,7 @@ struct Client<T> {
     last_send_at: u64,
 }
 
-/// An event with its client and its arrival time.
+/// An event, with the index of the client that received it and its arrival time.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientEvent {
     pub client: usize,
@@ -184,7 +185,7 @@ pub struct ClientPool<T> {
     clients: Vec<Client<T>>,
     dial_queue: VecDeque<usize>,
     handshake_count: usize,
-    next_scan_at: u64,
+    next_heartbeat_scan_at: u64,
     ready_events: Vec<ReadyEvent>,
     events: Vec<Event>,
     last_error: Option<String>,
@@ -199,14 +200,14 @@ impl<T: ClientProtocol> ClientPool<T> {
             clients: Vec::new(),
             dial_queue: VecDeque::new(),
             handshake_count: 0,
-            next_scan_at: 0,
+            next_heartbeat_scan_at: 0,
             ready_events: Vec::new(),
             events: Vec::new(),
             last_error: None,
         })
     }
 
-    /// Adds a client to the dial queue and returns its index.
+    /// Adds a client and returns its index. The client connects to `server` during a later call of `turn`.
     pub fn add(&mut self, server: SocketAddr) -> usize {
         let index = self.clients.len();
         self.clients.push(Client {
@@ -275,11 +276,11 @@ impl<T: ClientProtocol> ClientPool<T> {
     pub fn turn(&mut self, deadline: u64, events: &mut Vec<ClientEvent>) -> io::Result<()> {
         let now = self.clock.now();
         self.dial(events);
-        if now >= self.next_scan_at {
-            self.next_scan_at = now + HEARTBEAT_SCAN_INTERVAL;
+        if now >= self.next_heartbeat_scan_at {
+            self.next_heartbeat_scan_at = now + HEARTBEAT_SCAN_INTERVAL;
             self.send_heartbeats(now);
         }
-        let timeout = deadline.min(self.next_scan_at).saturating_sub(self.clock.now());
+        let timeout = deadline.min(self.next_heartbeat_scan_at).saturating_sub(self.clock.now());
         self.poll.wait(Some(timeout), &mut self.ready_events)?;
         let mut ready_events = std::mem::take(&mut self.ready_events);
         for event in ready_events.drain(..) {
@@ -305,7 +306,8 @@ impl<T: ClientProtocol> ClientPool<T> {
         }
     }
 
-    /// Sends a heartbeat on each connection that has been idle for a third of the session timeout, or at most 8 seconds.
+    /// Sends a heartbeat on each connection that has been idle for a third of the session timeout or for 8 seconds, whichever is
+    /// shorter.
     fn send_heartbeats(&mut self, now: u64) {
         let interval = u64::from(self.settings.session_ms) * MILLI / 3;
         for index in 0..self.clients.len() {

@@ -23,12 +23,12 @@ use crate::wire::{Driver, Op, OpKind};
 
 const TIMEOUT: u64 = SECOND;
 
-/// Returns a plan whose probes go only to `server` and read its local state.
+/// Returns a copy of `plan` that contacts only `server`, and reads that server's local state.
 pub fn single_server_plan(plan: &Plan, server: SocketAddr) -> Plan {
     Plan { servers: vec![server], read_mode: ReadMode::Local, ..plan.clone() }
 }
 
-/// Returns whether one operation on the first key succeeds.
+/// Returns whether the plan's servers can execute one operation of the given kind on key 0.
 pub fn is_serving(plan: &Plan, kind: OpKind) -> bool {
     run_op(plan, Op { kind, key: 0, stamp: 1 }).is_some()
 }

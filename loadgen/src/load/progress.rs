@@ -7,7 +7,7 @@ use crate::load::observer::RunObserver;
 use crate::load::record::Stats;
 use crate::plan::Plan;
 
-/// The interval between progress lines when stderr is not a terminal. It keeps log files short.
+/// The interval between progress lines when stderr is not a terminal. It is long, so that log files stay short.
 const LOG_INTERVAL_SECS: u64 = 10;
 
 pub struct Progress {
@@ -35,7 +35,7 @@ impl Drop for Progress {
 impl RunObserver for Progress {
     fn on_second(&mut self, plan: &Plan, elapsed_secs: u64, stats: &Stats) {
         if elapsed_secs == 1 {
-            // The next run of a series begins.
+            // A new run has begun, so forget the statistics of the previous one.
             self.errors = 0;
             self.interval_stats = Stats::default();
         }

@@ -1,4 +1,4 @@
-//! Latency histograms and counters. Each thread collects one set per second, and the main thread merges them.
+//! Latency histograms and counters. Each thread fills one `Stats` per second, and the main thread merges those of all threads.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -20,7 +20,7 @@ pub fn record(histogram: &mut Histogram<u64>, nanos: u64) {
     histogram.saturating_record(nanos);
 }
 
-/// Serializes a histogram. An empty histogram takes no bytes.
+/// Serializes a histogram. An empty histogram yields an empty vector.
 pub fn pack(histogram: &Histogram<u64>) -> Vec<u8> {
     let mut bytes = Vec::new();
     if !histogram.is_empty() {
@@ -29,7 +29,7 @@ pub fn pack(histogram: &Histogram<u64>) -> Vec<u8> {
     bytes
 }
 
-/// Adds the samples that `pack` has serialized to `histogram`.
+/// Decodes `bytes`, the output of `pack`, and adds its samples to `histogram`.
 pub fn unpack_into(mut bytes: &[u8], histogram: &mut Histogram<u64>) {
     if let Ok(samples) = Deserializer::new().deserialize::<u64, _>(&mut bytes) {
         histogram.add(samples).expect("same bounds");
@@ -39,15 +39,15 @@ pub fn unpack_into(mut bytes: &[u8], histogram: &mut Histogram<u64>) {
 /// The statistics of either reads or writes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct OpStats {
-    /// The time from the intended start to completion. In a closed loop, the intended start is the actual send.
+    /// The time from the scheduled start to completion. A closed loop has no schedule, so it measures from the actual send.
     #[serde(with = "hex_histogram")]
     pub latency: Histogram<u64>,
     /// The time from the actual send to completion. Empty in a closed loop, where it would equal `latency`.
     #[serde(with = "hex_histogram")]
     pub service_time: Histogram<u64>,
-    /// Operations that succeeded within the window.
+    /// The number of operations that succeeded within the measurement window.
     pub successes: u64,
-    /// Operations that began within the window and failed, timed out or got no response.
+    /// The number of operations that began within the measurement window and failed, timed out or got no response.
     pub errors: u64,
 }
 
@@ -76,9 +76,10 @@ impl OpStats {
 pub struct Stats {
     pub read: OpStats,
     pub write: OpStats,
-    /// Open-loop operations that were sent more than 1 ms late although a slot was free. They indicate a slow client.
+    /// The number of open-loop operations that were sent more than 1 ms late although a request slot was free. They indicate a
+    /// slow client.
     pub late_sends: u64,
-    /// Open-loop operations that had to wait for a free slot. They indicate a slow server.
+    /// The number of open-loop operations that had to wait for a free request slot. They indicate a slow server.
     pub queued_sends: u64,
     /// Operations that were due within the measurement window and were sent.
     pub sends: u64,
@@ -172,7 +173,7 @@ pub struct GapTracker {
     longest_gap: AtomicU64,
     /// The start time of the longest gap.
     longest_gap_start: AtomicU64,
-    /// All gaps longer than `RECORDED_GAP_MIN`, or `None` if only the longest gap is tracked.
+    /// The start and end times of all gaps longer than `RECORDED_GAP_MIN`, or `None` if only the longest gap is tracked.
     gaps: Option<Mutex<Vec<(u64, u64)>>>,
 }
 
@@ -180,7 +181,7 @@ impl GapTracker {
     /// The threshold in nanoseconds above which a gap is added to `gaps`.
     pub const RECORDED_GAP_MIN: u64 = 200_000;
 
-    pub fn recording() -> GapTracker {
+    pub fn recording_all_gaps() -> GapTracker {
         GapTracker { gaps: Some(Mutex::default()), ..GapTracker::default() }
     }
 

@@ -20,7 +20,7 @@ pub struct SecondReport {
     pub stats: Box<Stats>,
 }
 
-/// An operation that failed during the preload.
+/// An unmeasured operation that failed, such as the creation of a key before the run.
 #[derive(Clone, Copy, Debug)]
 pub struct FailedOp {
     pub op: Op,
@@ -37,9 +37,10 @@ pub struct Recorder {
     /// In an open loop, the service time (from the actual send) is recorded in addition to the latency (from the intended start).
     is_open_loop: bool,
     pub history_writer: Option<HistoryWriter>,
-    /// The failed operations. `Some` only during the preload and for probes.
+    /// The failed operations. They are collected only for unmeasured operations, and the field is `None` otherwise.
     pub failures: Option<Vec<FailedOp>>,
-    /// The stamp (identifying number) of the last value read. Updated only while `failures` is `Some`.
+    /// The stamp of the last finished operation. For a read, the stamp is the number that identifies the returned value. It is
+    /// updated only while `failures` is `Some`.
     pub last_stamp: u64,
 }
 
@@ -64,11 +65,12 @@ impl Recorder {
         }
     }
 
-    /// Starts recording, with one tick per second from `origin`. The window must start a whole number of seconds after `origin`.
-    pub fn begin(&mut self, origin: u64, window: (u64, u64)) {
+    /// Starts recording one report per second from `warmup_start`. `window` holds the start and end times of the measurement
+    /// window, which must start a whole number of seconds after `warmup_start`.
+    pub fn begin(&mut self, warmup_start: u64, window: (u64, u64)) {
         self.window = window;
-        self.second_start = origin;
-        self.next_tick = origin + SECOND;
+        self.second_start = warmup_start;
+        self.next_tick = warmup_start + SECOND;
         *self.stats = Stats::default();
     }
 
@@ -132,7 +134,7 @@ impl Recorder {
         self.stats.rejections += u64::from(self.in_window(intended_at));
     }
 
-    /// Records an operation that was due but was never sent, because no slot became free.
+    /// Records an operation that was due but was never sent, because no connection had a free request slot.
     pub fn on_unsent(&mut self, op: &Op, intended_at: u64, now: u64) {
         if self.in_window(intended_at) {
             let op_stats = stats_for(&mut self.stats, op.kind);
@@ -160,7 +162,7 @@ impl Recorder {
         }
     }
 
-    /// Sends the counts since the last tick to the main thread.
+    /// Sends the statistics collected since the previous report to the main thread.
     pub fn flush(&mut self) {
         let stats = std::mem::take(&mut self.stats);
         // Ignore a send error, because the main thread drops the receiver only when the whole run has failed.

@@ -26,8 +26,7 @@ use crate::load::worker::{RunContext, SETUP_STEPS, history_part_path, spawn_work
 use crate::plan::Plan;
 use crate::types::{Protocol, ServerSelection};
 
-/// Sleeps until `deadline`, or until the run is stopped.
-fn sleep(clock: Clock, deadline: u64, is_stopped: &impl Fn() -> bool) {
+fn sleep_unless_stopped(clock: Clock, deadline: u64, is_stopped: &impl Fn() -> bool) {
     while clock.now() < deadline && !is_stopped() {
         clock.sleep_until(deadline.min(clock.now() + 50 * MILLI));
     }
@@ -50,7 +49,8 @@ pub fn run(plan: &Plan, history_path: Option<&Path>, observer: &mut dyn RunObser
         return run(&Plan { preload: false, ..plan.clone() }, history_path, observer);
     }
     let clock = Clock::start();
-    let gap_tracker = Arc::new(if plan.fault.is_some() { GapTracker::recording() } else { GapTracker::default() });
+    let gap_tracker =
+        Arc::new(if plan.fault.is_some() { GapTracker::recording_all_gaps() } else { GapTracker::default() });
     let (report_sender, reports) = channel();
     let processes = (plan.procs > 1).then(|| ProcessPool::spawn(plan, history_path, clock));
     let processes = processes.transpose().map_err(RunError::local)?;
@@ -81,10 +81,10 @@ fn coordinate(
         }
     }
     let watchers = WatcherPool::start(plan, clock);
-    let origin = clock.now() + 20 * MILLI;
-    let (start, end) = (origin + plan.warmup * SECOND, origin + (plan.warmup + plan.secs) * SECOND);
+    let warmup_start = clock.now() + 20 * MILLI;
+    let (start, end) = (warmup_start + plan.warmup * SECOND, warmup_start + (plan.warmup + plan.secs) * SECOND);
     gap_tracker.on_write(start);
-    shared.origin.store(origin, Ordering::SeqCst);
+    shared.warmup_start.store(warmup_start, Ordering::SeqCst);
     let (watchers, watchers_result) = match watchers {
         Ok(watchers) => (watchers, Ok(())),
         Err(error) => (None, Err(error)),
@@ -96,13 +96,13 @@ fn coordinate(
         watchers.set_window(start, end);
     }
 
-    let mut aggregator = Aggregator::new(plan, origin);
+    let mut aggregator = Aggregator::new(plan, warmup_start);
     let is_stopped = || shared.stop_flag.load(Ordering::Relaxed);
     for second in 1..=plan.warmup {
-        sleep(clock, origin + second * SECOND, &is_stopped);
+        sleep_unless_stopped(clock, warmup_start + second * SECOND, &is_stopped);
         aggregator.drain(reports, observer);
     }
-    sleep(clock, start, &is_stopped);
+    sleep_unless_stopped(clock, start, &is_stopped);
     let usage_before: Vec<Option<Usage>> = plan.pids.iter().map(|&pid| procfs::usage(pid)).collect();
     let total_client_cpu_us = || procfs::process_cpu_us() + processes.map_or(0, ProcessPool::cpu_us);
     let client_cpu_before = total_client_cpu_us();
@@ -117,7 +117,7 @@ fn coordinate(
     let (mut server_series, mut machine_series, mut previous_machine_stats) = (Vec::new(), Vec::new(), machine_before);
     let mut latest_usage = usage_before.clone();
     for second in 1..=plan.secs {
-        sleep(clock, start + second * SECOND, &is_stopped);
+        sleep_unless_stopped(clock, start + second * SECOND, &is_stopped);
         for (usage, &pid) in latest_usage.iter_mut().zip(&plan.pids) {
             // Keep the last sample of a server that has died.
             *usage = procfs::usage(pid).or(*usage);

@@ -14,7 +14,7 @@ pub fn stop_flag() -> Arc<AtomicBool> {
     let install_handlers = || {
         let flag = Arc::new(AtomicBool::new(false));
         for signal in [SIGINT, SIGTERM] {
-            // If signals cannot be caught, they end the program as usual.
+            // Ignore a failure to install the handlers. The signals then end the process as usual.
             let _ = signal_hook::flag::register_conditional_shutdown(signal, 130, flag.clone());
             let _ = signal_hook::flag::register(signal, flag.clone());
         }
@@ -28,8 +28,7 @@ pub struct SharedState {
     barrier: Barrier,
     has_failed: AtomicBool,
     error: Mutex<Option<RunError>>,
-    /// The start time of the warm-up.
-    pub origin: AtomicU64,
+    pub warmup_start: AtomicU64,
     pub stop_flag: Arc<AtomicBool>,
     pub last_error: Mutex<Option<String>>,
     pub notes: Mutex<Vec<String>>,
@@ -41,21 +40,21 @@ impl SharedState {
             barrier: Barrier::new(participants),
             has_failed: AtomicBool::new(false),
             error: Mutex::new(None),
-            origin: AtomicU64::new(0),
+            warmup_start: AtomicU64::new(0),
             stop_flag,
             last_error: Mutex::new(None),
             notes: Mutex::new(Vec::new()),
         }
     }
 
-    /// Waits until all participants have finished a step. Returns false if any participant failed. All participants must then
-    /// stop.
+    /// Reports the calling thread's result for a step of the run, and waits until all participating threads have done so. Returns
+    /// false if any of them failed, in which case all must stop.
     pub fn finish_step(&self, result: Result<(), RunError>) -> bool {
         self.finish_step_with(result, |_| Ok(()))
     }
 
-    /// Like `finish_step`, but calls `on_all_arrived` once all participants have arrived. The callback can still fail the step. A
-    /// child process uses the callback to synchronize with its parent.
+    /// Like `finish_step`, but calls `on_all_arrived` once all threads have arrived, with a flag that is true if none has failed.
+    /// The callback can still fail the step. A child process uses it to synchronize with its parent.
     pub fn finish_step_with(
         &self,
         result: Result<(), RunError>,

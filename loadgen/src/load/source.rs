@@ -1,4 +1,5 @@
-//! Sources of operations: closed loop, open loop, and lists that are sent once.
+//! Sources of operations. A closed loop sends an operation when an earlier one completes, an open loop follows a schedule, and a
+//! list is sent once.
 
 use quorate_base::Rng;
 
@@ -11,7 +12,7 @@ use crate::wire::{Op, OpKind};
 pub enum NextOp {
     /// An operation to send, with its intended start time.
     Op(Op, u64),
-    /// The next operation is due at this time.
+    /// No operation is due yet. The next one is due at the given time.
     WaitUntil(u64),
     /// No more operations will come.
     Exhausted,
@@ -24,7 +25,7 @@ pub trait Source {
 
     fn next(&mut self, now: u64) -> NextOp;
 
-    /// Returns the time at which the source releases an operation with this intended start.
+    /// Returns the time at which an operation that is scheduled for `intended_at` may be sent.
     fn due_at(&self, intended_at: u64) -> u64 {
         intended_at
     }
@@ -42,10 +43,10 @@ pub struct OpGenerator {
     write_kind: WriteKind,
     /// The number of keys that this generator has inserted.
     insert_count: u64,
-    /// The index of this generator among all `shard_count` generators.
+    /// The index of this generator's thread, out of `shard_count` threads. Each thread inserts different keys.
     shard: u64,
     shard_count: u64,
-    /// The maximum number of inserts in flight. That many of the newest keys may not exist yet.
+    /// The maximum number of inserts in flight. Reads avoid that many of the newest keys, because they may not exist yet.
     pending_inserts_max: u64,
 }
 
@@ -63,8 +64,8 @@ impl StampGenerator {
         self.0
     }
 
-    /// Returns the operation for retrying a failed preload. A write gets a new stamp, because the failed attempt may have taken
-    /// effect and the history check requires unique values.
+    /// Prepares a failed operation for a retry. A write gets a new stamp, because the failed attempt may have taken effect and
+    /// the history check requires unique values.
     pub fn restamp(op: Op) -> Op {
         if op.kind == OpKind::Write { Op { stamp: op.stamp + (1 << 32), ..op } } else { op }
     }
@@ -96,8 +97,8 @@ impl OpGenerator {
         OpGenerator { write_kind, shard, shard_count, pending_inserts_max, ..self }
     }
 
-    /// Picks a key for an insert workload. Inserts use new keys that follow the preloaded keys. Reads count back from this
-    /// generator's newest completed insert.
+    /// Picks a key for an insert workload. An insert gets a new key, numbered after the keys that existed before the run. A read
+    /// gets a key at a random distance before this generator's newest completed insert.
     fn pick_inserted_key(&mut self, is_read: bool) -> u64 {
         if !is_read {
             self.insert_count += 1;
@@ -135,7 +136,7 @@ impl OpGenerator {
     }
 }
 
-/// A closed-loop source. Each slot sends its next operation as soon as its previous operation has completed.
+/// A closed-loop source. It provides a new operation whenever the engine has room for one, up to the time `until`.
 pub struct ClosedLoop {
     pub generator: OpGenerator,
     pub until: u64,
@@ -160,13 +161,13 @@ pub struct OpenLoop {
     rate_segments: Vec<RateSegment>,
     is_poisson: bool,
     next_start: f64,
-    /// Operations are released only at multiples of this interval.
+    /// Operations are released only at multiples of this interval, in nanoseconds.
     tick: u64,
 }
 
 impl OpenLoop {
-    /// Creates a source that schedules operations from `start` until the end of the last segment. `rate_segments` is this
-    /// source's share of the schedule.
+    /// Creates a source that schedules operations from `start` until the end of the last segment. `rate_segments` contains the
+    /// rates of this thread alone.
     pub fn new(
         generator: OpGenerator,
         mut pacing_rng: Rng,
@@ -174,7 +175,7 @@ impl OpenLoop {
         is_poisson: bool,
         start: u64,
     ) -> OpenLoop {
-        // Threads begin at different points of the period, so that they do not all send at once.
+        // Delay the first operation by a random fraction of the interval, so that the threads do not all send at once.
         let next_start =
             start as f64 + pacing_rng.next_f64() * rate_segments.first().map_or(0.0, |segment| segment.interval);
         rate_segments.reverse();
@@ -198,8 +199,8 @@ impl Source for OpenLoop {
             if intended_at < segment.until {
                 break segment.interval;
             }
-            // This segment has ended. A slow segment may have scheduled the next start far beyond its own end, so limit that
-            // start to one interval into the following segment.
+            // This segment has ended. If its rate was low, the next operation may be scheduled long after its end. Schedule that
+            // operation at most one interval into the following segment.
             let next_interval = self.rate_segments.iter().rev().nth(1).map_or(0, |next| next.interval as u64);
             intended_at = intended_at.min(segment.until + next_interval);
             self.next_start = self.next_start.min(intended_at as f64);
@@ -233,8 +234,13 @@ mod tests {
     use super::*;
     use crate::plan::keys::Distribution;
 
-    fn generator(reads: f64) -> OpGenerator {
-        OpGenerator::new(Rng::new(1), KeyPicker::new(Distribution::Uniform, 10, 0, 1), reads, StampGenerator::new(0))
+    fn generator(read_percent: f64) -> OpGenerator {
+        OpGenerator::new(
+            Rng::new(1),
+            KeyPicker::new(Distribution::Uniform, 10, 0, 1),
+            read_percent,
+            StampGenerator::new(0),
+        )
     }
 
     fn segment(rate: f64, until: u64) -> Vec<RateSegment> {

@@ -32,9 +32,9 @@ struct ChildConfig {
     credentials: Credentials,
     server_names: Vec<(String, SocketAddr)>,
     history_path: Option<PathBuf>,
-    /// The index of this process.
+    /// The index of the child among all child processes.
     index: usize,
-    /// The machine's monotonic time at which the parent's clock was zero.
+    /// The reading of the machine's monotonic clock at which the parent's `Clock` was zero.
     epoch: u64,
 }
 
@@ -42,7 +42,7 @@ struct ChildConfig {
 #[derive(Serialize, Deserialize)]
 enum ParentMessage {
     Continue,
-    Begin { origin: u64 },
+    Begin { warmup_start: u64 },
 }
 
 /// A message from a child to the parent, sent as one JSON line.
@@ -96,7 +96,8 @@ impl ProcessPool {
         Ok(ProcessPool { pids, children: Mutex::new(children), gaps: Mutex::new(Vec::new()) })
     }
 
-    /// Starts a thread for each child. The thread represents the child at the barriers between the steps of the run.
+    /// Starts a proxy thread for each child. The proxy calls `SharedState::finish_step` on the child's behalf, and forwards the
+    /// child's reports.
     pub fn spawn_proxies<'env>(
         &'env self,
         scope: &'env Scope<'env, '_>,
@@ -124,12 +125,15 @@ impl ProcessPool {
                 return;
             }
         }
-        // After this barrier, the main thread has set the start time, or has failed to start the watchers.
+        // Wait until the main thread has either set the start time or failed to start the watchers.
         if !shared.finish_step(Ok(())) {
             let _ = (child.kill(), child.wait());
             return;
         }
-        let _ = send_message(&mut input, &ParentMessage::Begin { origin: shared.origin.load(Ordering::SeqCst) });
+        let _ = send_message(
+            &mut input,
+            &ParentMessage::Begin { warmup_start: shared.warmup_start.load(Ordering::SeqCst) },
+        );
         loop {
             match receive_message(&mut output) {
                 Some(ChildMessage::SecondReport(report)) => _ = report_sender.send(report),
@@ -217,7 +221,7 @@ fn run_workers(config: &ChildConfig, input: &mut impl BufRead) {
     let plan = &config.plan;
     let clock = Clock::from_epoch(config.epoch);
     let shared = SharedState::new(plan.threads + 1, stop_flag());
-    let gap_tracker = Arc::new(GapTracker::recording());
+    let gap_tracker = Arc::new(GapTracker::recording_all_gaps());
     let (report_sender, reports) = channel();
     let context = RunContext {
         plan,
@@ -250,14 +254,14 @@ fn run_workers(config: &ChildConfig, input: &mut impl BufRead) {
                 return;
             }
         }
-        let Some(ParentMessage::Begin { origin }) = receive_message(input) else { std::process::exit(1) };
-        gap_tracker.on_write(origin + plan.warmup * SECOND);
-        shared.origin.store(origin, Ordering::SeqCst);
+        let Some(ParentMessage::Begin { warmup_start }) = receive_message(input) else { std::process::exit(1) };
+        gap_tracker.on_write(warmup_start + plan.warmup * SECOND);
+        shared.warmup_start.store(warmup_start, Ordering::SeqCst);
         shared.finish_step(Ok(()));
         while let Ok(report) = reports.recv() {
             let _ = send_message(&mut out, &ChildMessage::SecondReport(report));
         }
-        gap_tracker.on_write((origin + (plan.warmup + plan.secs) * SECOND).min(clock.now()));
+        gap_tracker.on_write((warmup_start + (plan.warmup + plan.secs) * SECOND).min(clock.now()));
         let final_message = ChildMessage::Ended {
             gaps: gap_tracker.recorded_gaps(),
             error: shared.take_error(),

@@ -1,4 +1,5 @@
-//! Clients that watch all keys of the workload during a run. They show what notifications cost and whether the servers keep up.
+//! Clients that watch all keys of the workload during a run. They reveal the cost of notifications, and whether the servers
+//! deliver them all in time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -20,7 +21,7 @@ const POLL_INTERVAL: u64 = 50 * MILLI;
 /// The totals of all watchers for the measurement window.
 #[derive(Clone, Debug, Default)]
 pub struct WatcherStats {
-    pub events: u64,
+    pub event_count: u64,
     /// The error that stopped the watchers, if any.
     pub error: Option<String>,
 }
@@ -75,7 +76,9 @@ impl WatcherPool {
     /// Disconnects all watchers and returns their statistics.
     pub fn stop(self) -> WatcherStats {
         self.window.is_over.store(true, Ordering::Relaxed);
-        self.thread.join().unwrap_or_else(|_| WatcherStats { events: 0, error: Some("the thread panicked".into()) })
+        self.thread
+            .join()
+            .unwrap_or_else(|_| WatcherStats { event_count: 0, error: Some("the thread panicked".into()) })
     }
 }
 
@@ -113,7 +116,7 @@ fn count_events<T: ClientProtocol>(pool: &mut ClientPool<T>, window: &Window) ->
         let (start, end) = (window.start.load(Ordering::Relaxed), window.end.load(Ordering::Relaxed));
         for ClientEvent { event, time, .. } in events.drain(..) {
             match event {
-                Event::WatchFired if start > 0 => stats.events += u64::from((start..end).contains(&time)),
+                Event::WatchFired if start > 0 => stats.event_count += u64::from((start..end).contains(&time)),
                 Event::Disconnected => stats.error = Some(pool.take_error()),
                 _ => {}
             }

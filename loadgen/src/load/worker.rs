@@ -25,13 +25,13 @@ use crate::types::Protocol;
 use crate::wire::{Driver, Op, OpKind, RequestSpec, Verdict, consul, dns, etcd, native, zk};
 
 const CONNECT_TIMEOUT: u64 = 5 * SECOND;
-/// An operation that was due within the measurement window but found no free slot may be sent this long after the window.
+/// How long after the end of the measurement window an overdue operation may still be sent.
 const UNSENT_GRACE_PERIOD: u64 = SECOND;
-/// The maximum number of attempts to preload a key.
+/// The maximum number of attempts for an unmeasured operation, such as the creation of a key before the run.
 const PREPARE_ATTEMPTS_MAX: usize = 5;
 
-/// The number of set-up steps: connect, create the parent nodes, and create the keys. All threads finish a step before the next
-/// step begins.
+/// The number of set-up steps: connect, create the keys' parent znodes, and create the keys. All threads finish a step before the
+/// next step begins.
 pub const SETUP_STEPS: usize = 3;
 
 /// The parameters and the shared state of a run, as all threads of one process see them.
@@ -81,7 +81,7 @@ fn run_worker<D: Driver>(run: RunContext<'_>, thread: usize, reports: Sender<Sec
     let is_prepared = shared.finish_step(Ok(()))
         && shared.finish_step(worker.prepare_roots())
         && shared.finish_step(worker.prepare_keys());
-    // One more step waits until the main thread has chosen the start time.
+    // Take part in one more step, which ends when the main thread has chosen the start time.
     if is_prepared
         && shared.finish_step(Ok(()))
         && let Err(error) = worker.measure(shared)
@@ -115,7 +115,7 @@ impl<'a, D: Driver> Worker<'a, D> {
             conns: first_conn(thread + 1) - first_conn(thread),
             first_conn: first_conn(thread),
             depth: plan.depth,
-            timeout: plan.timeout(),
+            timeout: plan.timeout_ns(),
             stop_flag: shared.stop_flag.clone(),
         };
         let mut engine = Engine::new(clock, settings, &spec, recorder).map_err(RunError::epoll)?;
@@ -152,7 +152,7 @@ impl<'a, D: Driver> Worker<'a, D> {
         Ok(())
     }
 
-    /// Runs one operation on each key of this thread's share.
+    /// Runs one operation of the given kind on each key that is assigned to this thread.
     fn run_on_own_keys(&mut self, kind: OpKind, mut next_stamp: impl FnMut() -> u64) -> Result<(), RunError> {
         let own_keys = (self.thread as u64..self.plan.keys).step_by(self.plan.total_threads());
         self.run_ops(own_keys.map(|key| Op { kind, key, stamp: next_stamp() }).collect())
@@ -162,15 +162,15 @@ impl<'a, D: Driver> Worker<'a, D> {
     fn run_ops(&mut self, mut ops: Vec<Op>) -> Result<(), RunError> {
         let engine = &mut self.engine;
         engine.set_depth(None);
-        let timeout = self.plan.timeout() + SECOND;
+        let timeout = self.plan.timeout_ns() + SECOND;
         for _ in 0..PREPARE_ATTEMPTS_MAX {
             engine.recorder.failures = Some(Vec::new());
             let mut source = OpList(ops.into_iter().peekable());
             // The timeout limits the time without progress, not the total time.
             loop {
-                let finished_before = engine.finished_ops();
+                let finished_before = engine.finished_op_count();
                 engine.run(&mut source, u64::MAX, self.clock.now() + timeout).map_err(RunError::epoll)?;
-                if source.0.peek().is_none() || engine.finished_ops() == finished_before {
+                if source.0.peek().is_none() || engine.finished_op_count() == finished_before {
                     break;
                 }
             }
@@ -198,32 +198,33 @@ impl<'a, D: Driver> Worker<'a, D> {
 
     fn measure(&mut self, shared: &SharedState) -> Result<(), RunError> {
         let plan = self.plan;
-        let origin = shared.origin.load(Ordering::SeqCst);
-        let start = origin + plan.warmup * SECOND;
-        let end = start + plan.secs * SECOND;
+        let warmup_start = shared.warmup_start.load(Ordering::SeqCst);
+        let window_start = warmup_start + plan.warmup * SECOND;
+        let window_end = window_start + plan.secs * SECOND;
         let mut seed_rng = Rng::new(plan.seed);
         let mut rng = (0..=self.thread).map(|_| seed_rng.fork()).last().expect("at least one");
         let pacing_rng = rng.fork();
         let (shard, shard_count) = (self.thread as u64, plan.total_threads() as u64);
         let picker = KeyPicker::new(plan.dist, plan.keys, shard, shard_count);
         let generator = OpGenerator::new(rng, picker, plan.reads, StampGenerator::new(self.thread));
-        let generator = generator.with_writes(plan.writes, shard, shard_count, plan.clients() as u64);
+        let generator = generator.with_writes(plan.writes, shard, shard_count, plan.client_count() as u64);
         self.engine.set_depth(Some(plan.depth));
-        self.engine.recorder.begin(origin, (start, end));
-        self.clock.sleep_until(origin);
+        self.engine.recorder.begin(warmup_start, (window_start, window_end));
+        self.clock.sleep_until(warmup_start);
         if plan.is_open_loop() {
-            let source = OpenLoop::new(generator, pacing_rng, plan.rate_segments(origin), plan.poisson, origin);
+            let source =
+                OpenLoop::new(generator, pacing_rng, plan.rate_segments(warmup_start), plan.poisson, warmup_start);
             let mut source = source.with_tick(1_000 * u64::from(plan.tick_us));
-            self.run_source(&mut source, end + UNSENT_GRACE_PERIOD.min(plan.timeout()), end)?;
+            self.run_source(&mut source, window_end + UNSENT_GRACE_PERIOD.min(plan.timeout_ns()), window_end)?;
         } else {
-            self.run_source(&mut ClosedLoop { generator, until: end }, end, end)?;
+            self.run_source(&mut ClosedLoop { generator, until: window_end }, window_end, window_end)?;
         }
         self.engine.recorder.end();
         if let Some(error) = self.engine.last_error() {
             *shared.last_error.lock().expect("not poisoned") = Some(error);
         }
-        // Read all keys back to expose lost writes. A failure here is only a note, because the measurements remain valid even if
-        // the history is incomplete.
+        // Read all keys back to expose lost writes. A failure here only adds a note to the result, because the measurements
+        // remain valid even if the history is incomplete.
         if self.spec.records_history
             && let Err(error) = self.run_on_own_keys(OpKind::VerifyRead, || 0)
         {
@@ -235,8 +236,8 @@ impl<'a, D: Driver> Worker<'a, D> {
         Ok(())
     }
 
-    fn run_source<S: Source>(&mut self, source: &mut S, issue_until: u64, end: u64) -> Result<(), RunError> {
-        self.engine.run(source, issue_until, end + self.plan.timeout()).map_err(RunError::epoll)?;
+    fn run_source<S: Source>(&mut self, source: &mut S, issue_until: u64, window_end: u64) -> Result<(), RunError> {
+        self.engine.run(source, issue_until, window_end + self.plan.timeout_ns()).map_err(RunError::epoll)?;
         self.engine.abandon();
         while let NextOp::Op(op, intended_at) = source.next(u64::MAX) {
             self.engine.recorder.on_unsent(&op, intended_at, self.clock.now());

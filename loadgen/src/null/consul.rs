@@ -14,6 +14,7 @@ pub struct ConsulResponder {
 
 impl Responder for ConsulResponder {
     fn new(value_size: usize) -> ConsulResponder {
+        // The value is `value_size` times the letter v, in base64.
         let full_groups = "dnZ2".repeat(value_size / 3);
         let last_group = ["", "dg==", "dnY="][value_size % 3];
         let json = format!(
@@ -29,8 +30,8 @@ impl Responder for ConsulResponder {
 
     fn respond(&mut self, input: &[u8], out: &mut Vec<u8>) -> Option<usize> {
         let mut consumed_bytes = 0;
-        while let Some(end) = find_bytes(&input[consumed_bytes..], b"\r\n\r\n") {
-            let header = &input[consumed_bytes..consumed_bytes + end];
+        while let Some(header_len) = find_bytes(&input[consumed_bytes..], b"\r\n\r\n") {
+            let header = &input[consumed_bytes..consumed_bytes + header_len];
             let body_len = match find_bytes(header, b"Content-Length: ") {
                 Some(offset) => {
                     let digits = header[offset + 16..].split(|byte| !byte.is_ascii_digit()).next()?;
@@ -38,7 +39,7 @@ impl Responder for ConsulResponder {
                 }
                 None => 0usize,
             };
-            if input.len() - consumed_bytes < end + 4 + body_len {
+            if input.len() - consumed_bytes < header_len + 4 + body_len {
                 break;
             }
             match header {
@@ -48,7 +49,7 @@ impl Responder for ConsulResponder {
                 _ => return None,
             }
             self.has_seen_op = true;
-            consumed_bytes += end + 4 + body_len;
+            consumed_bytes += header_len + 4 + body_len;
         }
         Some(consumed_bytes)
     }

@@ -1,4 +1,4 @@
-//! A null etcd server with constant responses. It recognizes a put by the value in its message.
+//! A null etcd server with constant responses. It ignores the method's path, and tells range requests from puts by their fields.
 
 use quorate_wire::etcd::{
     AuthenticateResponse, KeyValue, PutRequest, RangeRequest, RangeResponse, ResponseHeader, TxnResponse,
@@ -10,7 +10,7 @@ use crate::wire::http2::{
 };
 use crate::wire::protobuf::{Message, Value, fields, put_field};
 
-/// `:status 200`, `content-type: application/grpc`.
+/// The HPACK encoding of `:status: 200` and `content-type: application/grpc`.
 const RESPONSE_HEADERS: &[u8] = b"\x88\x0f\x10\x10application/grpc";
 const TRAILERS: &[u8] = b"\x00\x0bgrpc-status\x010";
 const WINDOW_REFILL_BYTES: u32 = 1 << 29;
@@ -26,8 +26,8 @@ pub struct EtcdResponder {
 impl Responder for EtcdResponder {
     fn new(value_size: usize) -> EtcdResponder {
         let header = Some(ResponseHeader { cluster_id: 1, member_id: 2, revision: 3, raft_term: 4 });
-        // This response also serves transactions and authentications. `succeeded` and `token` have the same field number, and a
-        // client ignores the field with the wrong wire type. A client that sent a put ignores both fields.
+        // One message serves as the response to puts, transactions and authentications. `succeeded` and `token` have the same
+        // field number, but a client ignores the field with the wrong wire type. A client that sent a put ignores both fields.
         let mut put_response = TxnResponse { header, succeeded: true, responses: Vec::new() }.encode_to_vec();
         put_field(&mut put_response, AuthenticateResponse::TOKEN, b"t");
         let value = vec![b'v'; value_size];

@@ -34,7 +34,7 @@ impl Responder for NativeResponder {
                 RequestKind::Write => {
                     self.has_seen_op = true;
                     self.revision += 1;
-                    // All comparisons of a transaction succeed.
+                    // Report success, so that every conditional write appears to have passed its comparisons.
                     wire::put_frame_with(out, ResponseKind::Reply as u8, header.request_id, |out| {
                         put_reply(out, reply_flag::SUCCEEDED, self.revision, &[])
                     });

@@ -19,7 +19,7 @@ pub struct ZkResponder {
 impl Responder for ZkResponder {
     fn new(value_size: usize) -> ZkResponder {
         let mut stat = [0; STAT_LEN];
-        stat[8 + 7] = 1; // mzxid
+        stat[8 + 7] = 1; // Set the last byte of `mzxid`.
         ZkResponder { is_handshake_done: false, has_seen_op: false, zxid: 1, stat, value: vec![b'v'; value_size] }
     }
 

@@ -1,4 +1,4 @@
-//! The predefined workloads that `loadgen list` shows, grouped by source.
+//! The predefined workloads that `loadgen list` shows, grouped by the benchmark or paper that they come from.
 
 use crate::plan::keys::Distribution;
 use crate::plan::workload::{LoadSpec, Workload, WorkloadKind};
@@ -43,7 +43,7 @@ const fn job(name: &'static str, source: &'static str, job: Job, clients: usize)
     Workload { name, description: "", source, published_results: None, kind: WorkloadKind::Job(job, clients) }
 }
 
-/// Returns a load in which every operation creates a new key with a value of 1 KB, as in dbtester.
+/// Returns a load in which every operation creates a new key with a value of 1 KB, as in etcd's dbtester benchmark.
 const fn insert_load(conns: usize, keys: u64) -> LoadSpec {
     load(conns, 1, keys, 1024).reads(0.0).writes(WriteKind::Insert)
 }

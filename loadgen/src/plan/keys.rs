@@ -69,8 +69,8 @@ pub struct KeyPicker {
 }
 
 impl KeyPicker {
-    /// Creates the picker for generator `shard` of `shard_count`. Sequential pickers interleave their keys, so that one pass uses
-    /// each key once.
+    /// Creates the picker for the thread with index `shard`, out of `shard_count` threads. With `Distribution::Sequential`, the
+    /// threads use interleaved keys, so that together they use each key once per pass.
     pub fn new(dist: Distribution, key_count: u64, shard: u64, shard_count: u64) -> KeyPicker {
         assert!(key_count > 0);
         let zipf = matches!(dist, Distribution::Zipfian | Distribution::Latest).then(|| Zipf::new(key_count));
@@ -82,7 +82,8 @@ impl KeyPicker {
         self.key_count
     }
 
-    /// Samples a Zipf rank, or returns 0 if the distribution is not Zipf-based.
+    /// Samples a popularity rank, where 0 is the most frequent. Always returns 0 unless the distribution is `Zipfian` or
+    /// `Latest`.
     pub fn rank(&self, rng: &mut Rng) -> u64 {
         self.zipf.as_ref().map_or(0, |zipf| zipf.rank(rng))
     }
@@ -102,7 +103,7 @@ impl KeyPicker {
     }
 }
 
-/// Hashes a rank, so that hot keys are not neighbours that share a page or a parent.
+/// Hashes a popularity rank, so that the hot keys are scattered over the key space and do not share a page in the server.
 fn hash_rank(rank: u64) -> u64 {
     let hash = (rank.wrapping_add(0x9e37_79b9_7f4a_7c15) ^ (rank >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb) >> 8

@@ -1,5 +1,5 @@
-//! Types for predefined workloads, many of which reproduce a published benchmark. Published results serve only as context,
-//! because they were measured on much older hardware. The workloads themselves are in `catalogue`.
+//! Types for the predefined workloads in `catalogue`, many of which reproduce a published benchmark. The published results are
+//! not comparable with new measurements, because they come from much older hardware.
 
 use std::fmt::Write;
 
@@ -33,7 +33,7 @@ pub struct LoadSpec {
     /// The read consistency, or `None` for the default of the system's own clients.
     pub read_mode: Option<ReadMode>,
     pub spread: ServerSelection,
-    /// Whether `--scale` is ignored.
+    /// Whether the workload has the same size for every `--scale`.
     pub ignores_scale: bool,
     /// Operations per second, or 0 for a closed loop.
     pub rate: f64,
@@ -56,7 +56,7 @@ pub struct Workload {
     pub name: &'static str,
     pub description: &'static str,
     pub source: &'static str,
-    /// The results that the source has published, if any.
+    /// The results that the authors of the original benchmark have published, if any.
     pub published_results: Option<&'static str>,
     pub kind: WorkloadKind,
 }

@@ -20,7 +20,7 @@ const LATE_FRACTION_MAX: f64 = 0.001;
 /// The CPU utilization above which the client counts as the bottleneck of a run.
 const CLIENT_UTILIZATION_MAX: f64 = 0.95;
 
-/// The share of an open loop's rate that a system must complete to keep up.
+/// The fraction of an open loop's request rate that the servers must complete for the rate to count as sustained.
 const SUSTAINED_RATE_FRACTION: f64 = 0.99;
 /// Operations that were due within this time before the end of the window may still be outstanding.
 const TAIL_MARGIN: u64 = 50 * MILLI;
@@ -35,8 +35,8 @@ pub struct Problems {
     pub invalid_reasons: Vec<String>,
     /// Failures that limited the results to a part of the planned run.
     pub partial_reasons: Vec<String>,
-    /// Open-loop rates that the servers did not sustain, so that latencies grow with the length of the run. A shortfall is a
-    /// valid result, not a failure.
+    /// Descriptions of open-loop rates that the servers did not sustain. Latencies then grow with the length of the run. Such a
+    /// shortfall is a valid result, not a failure.
     pub shortfalls: Vec<String>,
 }
 
@@ -55,7 +55,8 @@ pub fn find_problems(plan: &Plan, measurement: &Measurement) -> Problems {
             late_fraction * 100.0
         ));
     }
-    // Exempt open loops. They poll their schedule continuously, so high CPU usage does not mean that they are late.
+    // This check does not apply to open loops. They wake up constantly to follow their schedule, so high CPU usage does not mean
+    // that they are late.
     let utilization = client_utilization(plan, measurement);
     if utilization > CLIENT_UTILIZATION_MAX && !plan.is_open_loop() {
         problems.invalid_reasons.push(format!(
@@ -80,8 +81,8 @@ pub fn find_problems(plan: &Plan, measurement: &Measurement) -> Problems {
     problems
 }
 
-/// Returns the throughput that counts as sustaining `rate` in a window of `secs`. The operations of the last `margin` nanoseconds
-/// may still be outstanding at the end. This allowance matters in a short window.
+/// Returns the lowest throughput that counts as sustaining `rate` for `secs` seconds. It allows for the operations of the last
+/// `margin` nanoseconds, at most `TAIL_MARGIN`, to be still outstanding at the end.
 pub fn min_sustained_rate(rate: f64, secs: f64, margin: u64) -> f64 {
     rate * (SUSTAINED_RATE_FRACTION - margin.min(TAIL_MARGIN) as f64 / 1e9 / secs)
 }
@@ -104,7 +105,7 @@ fn rate_shortfalls(plan: &Plan, measurement: &Measurement) -> Vec<String> {
     phase_shortfalls.chain(overall_shortfall).collect()
 }
 
-/// Whether the rate is high enough to expect a response in every second.
+/// Whether the plan's rate is high enough that every second should have a successful operation.
 fn expects_ops_every_second(plan: &Plan) -> bool {
     !plan.is_open_loop() || plan.rate >= 5.0 || plan.phases.iter().any(|phase| phase.rate >= 5.0)
 }
@@ -137,8 +138,8 @@ pub fn run_json(plan: &Plan, measurement: &Measurement, report: Option<&Report>)
     let max_gap_ms = measurement.max_gap.map_or(Value::Null, |gap| round(gap as f64 / MILLI as f64));
     let to_json = |op_stats: &OpStats, max_gap_ms: &Value| {
         let mut object = op_stats_json(plan, measurement.secs, op_stats);
-        // Report a cost for reads or for writes only if all successful operations were of that kind. The CPU time of a mixed load
-        // cannot be split.
+        // Report the CPU time per read or per write only if all successful operations were of that kind, because the CPU time of
+        // a mixed load cannot be attributed.
         let cost_ops = if op_stats.successes == total.successes() { ops } else { 0 };
         object.insert("server_cpu_us_per_op".into(), server_cpu_us.map_or(Value::Null, |cpu| per_op(cpu, cost_ops)));
         object.insert("client_cpu_us_per_op".into(), per_op(measurement.client_cpu_us, cost_ops));
@@ -171,13 +172,13 @@ pub fn run_json(plan: &Plan, measurement: &Measurement, report: Option<&Report>)
         let usage_after = Usage::sum(measurement.servers.iter().map(|(_, _, usage_after)| usage_after));
         let written_bytes = usage_after.disk_write_bytes.saturating_sub(usage_before.disk_write_bytes);
         object.insert("disk_bytes_per_op".into(), per_op(written_bytes, ops));
-        // Write amplification is the bytes written per node for each byte that the clients sent.
+        // Write amplification is the number of bytes that a node writes to disk for each byte that the clients send.
         let sent_bytes = total.bytes_out * measurement.servers.len() as u64;
         object.insert("write_amplification".into(), per_op(written_bytes, sent_bytes));
         object.insert("server_rss_mb".into(), round(usage_after.rss_kb as f64 / 1024.0));
     }
     if let Some(watcher_stats) = &measurement.watcher_stats {
-        object.insert("events_per_s".into(), round(watcher_stats.events as f64 / measurement.secs));
+        object.insert("events_per_s".into(), round(watcher_stats.event_count as f64 / measurement.secs));
     }
     add_machine_metrics(plan, &measurement.machine, measurement.secs, &mut object);
     object.insert("ceiling".into(), json!(measurement.ceiling));
@@ -191,7 +192,7 @@ pub fn run_json(plan: &Plan, measurement: &Measurement, report: Option<&Report>)
         };
         object.insert("p999_before_us".into(), p999_us(&|second| second < fault_start));
         object.insert("p999_after_us".into(), p999_us(&|second| second >= fault_start));
-        // Allow one more second for the delayed operations to finish.
+        // Extend the fault's period by one second, so that it includes the operations that the fault delayed.
         let fault_end = (fault.at_s + fault.duration_ms / 1e3) as u64 + 1;
         object.insert("p999_during_us".into(), p999_us(&|second| (fault_start..=fault_end).contains(&second)));
         let unavailable_ns = measurement.write_gaps.iter().map(|(from, to)| to - from);
@@ -297,8 +298,8 @@ fn series_json(measurement: &Measurement) -> Value {
             "second": second.index,
             "ops": second.ops,
             "errors": second.errors,
-            "p50_us": round(second.p50 as f64 / 1e3),
-            "p99_us": round(second.p99 as f64 / 1e3),
+            "p50_us": round(second.p50_ns as f64 / 1e3),
+            "p99_us": round(second.p99_ns as f64 / 1e3),
         })
     };
     measurement.series.iter().map(to_json).collect()
@@ -309,7 +310,7 @@ pub fn round(value: f64) -> Value {
     json!((value * 1000.0).round() / 1000.0)
 }
 
-/// Formats these fields of `object` as whole numbers for a table. A missing field is shown as a dash.
+/// Formats the given fields of `object` as whole numbers for a table. A missing field is shown as a dash.
 pub fn format_cells<const N: usize>(object: &Value, fields: [&str; N]) -> [String; N] {
     fields.map(|field| object[field].as_f64().map_or("-".into(), |number| format!("{number:.0}")))
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use serde_json::Value;
 
-/// Pairs of a directory and its replacement, sorted by decreasing path length.
+/// Replaces local directories in texts. It holds each directory's path with its replacement, longest path first.
 pub struct PathRedactor(Vec<(String, &'static str)>);
 
 impl PathRedactor {
@@ -16,10 +16,10 @@ impl PathRedactor {
     }
 
     fn new(folders: impl IntoIterator<Item = (Option<PathBuf>, &'static str)>) -> PathRedactor {
-        let entries = folders.into_iter().filter_map(|(path, name)| {
+        let entries = folders.into_iter().filter_map(|(path, replacement)| {
             let path = path?.to_str()?.trim_end_matches('/').to_string();
-            // Skip relative paths and the root, which is empty after trimming. They reveal no local names.
-            path.starts_with('/').then_some((path, name))
+            // Skip relative paths and the root directory, whose path is empty after trimming. Neither reveals a local name.
+            path.starts_with('/').then_some((path, replacement))
         });
         let mut folders: Vec<_> = entries.collect();
         folders.sort_by_key(|(path, _)| std::cmp::Reverse(path.len()));
@@ -27,7 +27,7 @@ impl PathRedactor {
     }
 
     pub fn redact_text(&self, text: &str) -> String {
-        self.0.iter().fold(text.to_string(), |text, (path, name)| replace_path(&text, path, name))
+        self.0.iter().fold(text.to_string(), |text, (path, replacement)| replace_path(&text, path, replacement))
     }
 
     /// Redacts all strings except the `prefix` field, because ZooKeeper keys look like file paths.
@@ -47,8 +47,9 @@ impl PathRedactor {
     }
 }
 
-/// Replaces `path` with `name`, at path boundaries only. For example, `/a` matches neither `/ab` nor `/x/a`.
-fn replace_path(text: &str, path: &str, name: &str) -> String {
+/// Replaces `path` with `replacement`, but only where it is a whole path or the start of one. For example, `/a` matches neither
+/// `/ab` nor `/x/a`.
+fn replace_path(text: &str, path: &str, replacement: &str) -> String {
     let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
     let mut output = String::with_capacity(text.len());
     let mut rest = text;
@@ -60,8 +61,8 @@ fn replace_path(text: &str, path: &str, name: &str) -> String {
         rest = after;
         match (starts_at_boundary && ends_at_boundary, after.strip_prefix('/')) {
             (false, _) => output.push_str(path),
-            (true, Some(relative)) if name == "." => rest = relative,
-            (true, _) => output.push_str(name),
+            (true, Some(relative)) if replacement == "." => rest = relative,
+            (true, _) => output.push_str(replacement),
         }
     }
     output + rest

@@ -1,5 +1,5 @@
-//! Generates tables and pages, using only the numbers in raw result files. `folder` reads a results folder. `tables` writes its
-//! README.md, `index` writes the overview of all folders, and `site` writes the static site with the charts from `plot`.
+//! Generates tables and pages from raw result files. The module `folder` reads a results folder, and `tables` writes that
+//! folder's README.md. `index` writes the overview of all folders, and `site` writes the static site with the charts from `plot`.
 
 mod axis;
 mod folder;

@@ -32,7 +32,7 @@ pub fn open_sessions(servers: &[SocketAddr], count: usize, timeout_ms: i32) -> i
             clients.push(Client::dial(servers[index % servers.len()], &connect_request)?);
         }
         clients[start..].iter_mut().try_for_each(Client::finish_handshake)?;
-        // The first sessions must be kept alive until the last session is open.
+        // Opening all sessions may take longer than the session timeout, so ping the open sessions in the meantime.
         if clock.now() > next_ping_round {
             next_ping_round = clock.now() + ping_interval;
             next_to_ping = 0;

@@ -33,7 +33,7 @@ const ZK_CODES: [(i32, &str); 24] = [
     (-127, "throttled"),
 ];
 
-/// The gRPC status codes, starting at code 1.
+/// The descriptions of the gRPC status codes, starting at code 1.
 const GRPC_CODES: [&str; 16] = [
     "cancelled",
     "unknown",

@@ -50,8 +50,8 @@ impl Driver for ConsulDriver {
         out.extend_from_slice(b"GET /v1/kv/");
         self.spec.push_key(op.key, out);
         if op.kind == OpKind::Scan {
-            // Consul has no limit parameter, so drop the last two digits and read all 100 keys with that prefix.
-            out.truncate(out.len() - self.spec.digits.min(2));
+            // Consul cannot limit a range, so drop the key's last two digits and read all 100 keys with the remaining prefix.
+            out.truncate(out.len() - self.spec.key_digits.min(2));
             out.extend_from_slice(b"?recurse");
         }
         out.extend_from_slice(match (op.kind, self.spec.read_mode) {
@@ -83,18 +83,19 @@ impl Driver for ConsulDriver {
 }
 
 impl ConsulDriver {
-    /// Encodes a put. With `index`, the put succeeds only if the key's ModifyIndex still has that value.
-    fn put(&mut self, op: &Op, index: Option<u64>, tag: u32, out: &mut Vec<u8>) {
+    /// Encodes a put. If `cas_index` is given, the put succeeds only if it equals the key's `ModifyIndex`.
+    fn put(&mut self, op: &Op, cas_index: Option<u64>, tag: u32, out: &mut Vec<u8>) {
         out.extend_from_slice(b"PUT /v1/kv/");
         self.spec.push_key(op.key, out);
-        if let Some(index) = index {
-            let _ = write!(out, "?cas={index}");
+        if let Some(cas_index) = cas_index {
+            let _ = write!(out, "?cas={cas_index}");
         }
         self.agent.finish_request((tag, op.kind), Some(self.spec.value.len()), out);
         self.spec.push_value(op.stamp, out);
     }
 
-    /// Sends the next request of a read-modify-write. Returns true once the key is written.
+    /// Handles a response within a read-modify-write. Returns true if the key is now written, and otherwise sends the next
+    /// request.
     fn on_rmw(&mut self, tag: u32, body: &[u8], out: &mut Vec<u8>) -> bool {
         let rmw = self.rmw_states[tag as usize];
         let op = rmw.op(OpKind::Rmw);
@@ -154,11 +155,12 @@ fn number_after(body: &[u8], name: &[u8]) -> Option<u64> {
     std::str::from_utf8(&rest[..digit_count]).ok()?.parse().ok()
 }
 
-/// Decodes the stamp of the base64 value that follows `name`. The first twelve characters contain the stamp's eight bytes.
+/// Finds the base64-encoded value that follows `name`, and returns its stamp. The first twelve characters cover the stamp's eight
+/// bytes.
 fn stamp_after(body: &[u8], name: &[u8]) -> Option<u64> {
     let rest = &body[find_bytes(body, name)? + name.len()..];
     let mut value = [0; STAMP_LEN + 1];
-    // A shorter value has no stamp. Its closing quote makes the decoding fail.
+    // A value that is too short for a stamp yields 0, because its closing quote makes the decoding fail.
     let length = rest.get(..12).and_then(|text| BASE64_STANDARD.decode_slice(text, &mut value).ok());
     Some(stamp_of(&value[..length.unwrap_or(0)]))
 }

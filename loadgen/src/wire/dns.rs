@@ -10,9 +10,10 @@ const HEADER_LEN: usize = 12;
 /// The header flags of a query. As in a stub resolver, only "recursion desired" is set.
 const QUERY_FLAGS: [u8; 2] = [1, 0];
 const TRUNCATED_FLAG: u8 = 2;
-/// The error code for a response that is truncated or has no answer records.
+/// loadgen's own error code for a DNS response that is truncated or has no answer records.
 pub const INCOMPLETE_RESPONSE: i32 = 16;
-/// The maximum response size, advertised through EDNS. Ten instances need more than the default of 512 bytes.
+/// The maximum response size, which queries advertise through EDNS. The records of ten service instances exceed the default of
+/// 512 bytes.
 pub const RESPONSE_BYTES_MAX: u16 = 4096;
 /// The type of the pseudo-record that carries the EDNS options.
 const OPT_RECORD_TYPE: u8 = 41;
@@ -35,8 +36,8 @@ impl Driver for DnsDriver {
             query.extend_from_slice(label.as_bytes());
         }
         query.extend_from_slice(&[0, 0, spec.dns_record_type.type_code(), 0, 1]);
-        let [high, low] = RESPONSE_BYTES_MAX.to_be_bytes();
-        query.extend_from_slice(&[0, 0, OPT_RECORD_TYPE, high, low, 0, 0, 0, 0, 0, 0]);
+        let [size_high_byte, size_low_byte] = RESPONSE_BYTES_MAX.to_be_bytes();
+        query.extend_from_slice(&[0, 0, OPT_RECORD_TYPE, size_high_byte, size_low_byte, 0, 0, 0, 0, 0, 0]);
         let length = query.len() - 2;
         query[..2].copy_from_slice(&(length as u16).to_be_bytes());
         DnsDriver { query, depth, is_ready: false }

@@ -27,7 +27,7 @@ const UNAVAILABLE: i32 = 14;
 #[derive(Clone, Default)]
 struct Call {
     kind: Option<OpKind>,
-    /// The response received so far. The response is buffered only if the history or the next request needs it.
+    /// The response bytes received so far. They are kept only if the history or a follow-up request needs them.
     message: Vec<u8>,
     rmw: RmwState,
 }
@@ -37,7 +37,8 @@ pub struct EtcdDriver {
     /// Whether response bodies are parsed rather than only counted.
     parses_responses: bool,
     calls: Vec<Call>,
-    /// The stream id and tag of each call, at index `stream / 2 % len`.
+    /// A hash table with the stream id and the tag of each outstanding call, indexed by `stream_slot`. A free entry has stream id
+    /// 0.
     streams: Vec<(u32, u32)>,
     connection: GrpcConnection,
     message: Vec<u8>,
@@ -124,7 +125,8 @@ impl EtcdDriver {
         (stream != 0 && self.streams[slot].0 == stream).then_some((slot, self.streams[slot].1))
     }
 
-    /// Sends the next request of a read-modify-write. Returns true once the key is written.
+    /// Handles a response within a read-modify-write. Returns true if the key is now written, and otherwise sends the next
+    /// request.
     fn on_rmw(&mut self, tag: u32, out: &mut Vec<u8>) -> bool {
         let call = &mut self.calls[tag as usize];
         let rmw = call.rmw;
@@ -145,8 +147,8 @@ impl EtcdDriver {
         false
     }
 
-    /// Handles the response to a compare-and-swap and saves the key's current revision. Returns true on success, and otherwise
-    /// retries the write.
+    /// Handles the response to a compare-and-swap, and saves the key's current revision. Returns true if the write succeeded.
+    /// Otherwise sends it again and returns false.
     fn on_cas(&mut self, tag: u32, out: &mut Vec<u8>) -> bool {
         let call = &self.calls[tag as usize];
         let (rmw, response) = (call.rmw, call.message.get(5..).unwrap_or_default());
@@ -178,7 +180,7 @@ impl EtcdDriver {
     fn encode_message(&mut self, op: &Op) {
         let message = &mut self.message;
         message.clear();
-        put_prefix(message, PutRequest::KEY, self.spec.key_len()); // A range has its key in the same field.
+        put_prefix(message, PutRequest::KEY, self.spec.key_len()); // A range request uses the same field number for its key.
         self.spec.push_key(op.key, message);
         if !op.kind.is_read() && op.kind != OpKind::Rmw {
             put_prefix(message, PutRequest::VALUE, self.spec.value.len());

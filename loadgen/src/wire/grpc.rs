@@ -3,7 +3,7 @@
 use quorate_wire::DecodeError;
 use quorate_wire::hpack::{take_int, take_raw_string};
 
-/// A pseudo status code for trailers that lack `grpc-status`.
+/// The status code that loadgen reports if the trailers have no `grpc-status`.
 pub const NO_STATUS: i32 = -1;
 
 /// "grpc-status" in HPACK's Huffman code (RFC 7541, appendix B).

@@ -23,14 +23,15 @@ pub enum HeaderField {
 }
 
 const FIELD_COUNT: usize = 14;
-/// The longest token for which indexing stays enabled. A longer token could evict other fields from a small table.
+/// The maximum length of an auth token for which the dynamic table is still used. A longer token could evict other fields from a
+/// small table.
 const INDEXED_TOKEN_MAX: usize = 128;
-/// The smallest dynamic table for which indexing is enabled. All fields together fit into it.
+/// The minimum size in bytes that the server's dynamic table must have to be used. All fields together fit into this size.
 const TABLE_SIZE_MIN: u32 = 1024;
 
 pub struct HeaderEncoder {
     is_tls: bool,
-    /// For each indexed field, the number of insertions that preceded it.
+    /// For each `HeaderField` that is in the server's dynamic table, the number of fields that were inserted before it.
     table_positions: [Option<u32>; FIELD_COUNT],
     insertion_count: u32,
     uses_dynamic_table: bool,
@@ -57,8 +58,8 @@ impl HeaderEncoder {
     }
 
     /// Handles the server's SETTINGS_HEADER_TABLE_SIZE.
-    pub fn on_table_size(&mut self, bytes: u32) {
-        self.uses_dynamic_table = bytes >= TABLE_SIZE_MIN;
+    pub fn on_table_size(&mut self, table_size_bytes: u32) {
+        self.uses_dynamic_table = table_size_bytes >= TABLE_SIZE_MIN;
     }
 
     /// The header block that the last call of `write` encoded.
@@ -68,7 +69,7 @@ impl HeaderEncoder {
 
     pub fn write(&mut self, path: HeaderField) {
         self.block.clear();
-        // :method POST, :scheme http or https
+        // Write `:method` (POST) and `:scheme` (https or http) as indexes into the static table.
         self.block.extend_from_slice(&[0x83, if self.is_tls { 0x87 } else { 0x86 }]);
         let fields = [path, HeaderField::Authority, HeaderField::ContentType, HeaderField::Te, HeaderField::Token];
         for &field in if self.token.is_empty() { &fields[..4] } else { &fields } {

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::types::ReadMode;
 
-/// A pre-encoded request frame, with the offsets at which keys, stamps and the revision are patched.
+/// A pre-encoded request frame, with the offsets of the keys, values and revision that are filled in for each request.
 struct Template {
     frame: Vec<u8>,
     key_offsets: Vec<usize>,
@@ -88,14 +88,14 @@ pub struct NativeDriver {
     op_kinds: Vec<OpKind>,
     rmw_states: Vec<RmwState>,
     connection: Connection,
-    key: Vec<u8>,
+    key_buffer: Vec<u8>,
 }
 
 impl Driver for NativeDriver {
     fn new(spec: &Arc<RequestSpec>, depth: usize) -> NativeDriver {
         let encode_write = |key: &[u8], value: &[u8], _| {
             let put = Put { key: key.into(), value: value.into(), ..Put::default() };
-            Write { ops: vec![KvOp::Put(put); spec.batch] }.encode()
+            Write { ops: vec![KvOp::Put(put); spec.batch_size] }.encode()
         };
         let encode_read =
             |key: &[u8], _: &[u8], _| Query::Range(Range { key: key.into(), ..Range::default() }).encode();
@@ -109,7 +109,7 @@ impl Driver for NativeDriver {
             op_kinds: vec![OpKind::Read; depth],
             rmw_states: vec![RmwState::default(); depth],
             connection: Connection::default(),
-            key: Vec::with_capacity(spec.key_len()),
+            key_buffer: Vec::with_capacity(spec.key_len()),
             spec: spec.clone(),
         }
     }
@@ -130,9 +130,10 @@ impl Driver for NativeDriver {
             OpKind::VerifyRead => &self.verify_read_template,
             OpKind::CompareAndSwap => &self.cas_template,
             OpKind::Scan => {
-                self.key.clear();
-                self.spec.push_key(op.key, &mut self.key);
-                let range = Range { key: self.key.clone(), end: vec![0], limit: op.stamp as u32, ..Range::default() };
+                self.key_buffer.clear();
+                self.spec.push_key(op.key, &mut self.key_buffer);
+                let range =
+                    Range { key: self.key_buffer.clone(), end: vec![0], limit: op.stamp as u32, ..Range::default() };
                 let kind = read_kind(self.spec.read_mode == ReadMode::Local);
                 return wire::put_frame(out, kind as u8, u64::from(tag), &Query::Range(range).encode());
             }
@@ -143,13 +144,13 @@ impl Driver for NativeDriver {
         let frame = &mut out[start..];
         frame[8..16].copy_from_slice(&u64::from(tag).to_le_bytes());
         for (index, &offset) in template.key_offsets.iter().enumerate() {
-            self.key.clear();
-            // The later keys of a batch wrap around at `spec.keys`. The first key must not wrap, because an inserted key lies
-            // beyond `spec.keys`. A compare-and-swap repeats the same key at every offset.
+            self.key_buffer.clear();
+            // In a batch of writes, the key numbers after the first wrap around at `spec.key_count`. The first must not wrap,
+            // because inserts use higher numbers. A compare-and-swap has the same key at every offset.
             let uses_op_key = index == 0 || op.kind == OpKind::CompareAndSwap;
-            let key = if uses_op_key { op.key } else { (op.key + index as u64) % self.spec.keys };
-            self.spec.push_key(key, &mut self.key);
-            frame[offset..offset + self.key.len()].copy_from_slice(&self.key);
+            let key = if uses_op_key { op.key } else { (op.key + index as u64) % self.spec.key_count };
+            self.spec.push_key(key, &mut self.key_buffer);
+            frame[offset..offset + self.key_buffer.len()].copy_from_slice(&self.key_buffer);
         }
         if let Some(offset) = template.revision_offset {
             let seen_revision = self.spec.seen_revisions[op.key as usize].load(Ordering::Relaxed);
@@ -219,7 +220,7 @@ impl NativeDriver {
         Ok(Some(completion))
     }
 
-    /// Sends the next request of a read-modify-write. Returns true once the key is written.
+    /// Handles a reply within a read-modify-write. Returns true if the key is now written, and otherwise sends the next request.
     fn on_rmw(&mut self, tag: u32, reply: &Reply<'_>, out: &mut Vec<u8>) -> bool {
         let rmw = self.rmw_states[tag as usize];
         if rmw.is_writing {
@@ -234,7 +235,8 @@ impl NativeDriver {
         false
     }
 
-    /// Saves the key's current revision from the reply to a compare-and-swap. Returns true if the key is written.
+    /// Handles the reply to a compare-and-swap, and saves the key's current revision. Returns true if the write succeeded.
+    /// Otherwise sends it again and returns false.
     fn on_cas(&mut self, tag: u32, reply: &Reply<'_>, out: &mut Vec<u8>) -> bool {
         let revision =
             if reply.flags & reply_flag::SUCCEEDED != 0 { reply.revision } else { conflicting_revision(reply) };
@@ -275,7 +277,7 @@ pub fn put_reply(out: &mut Vec<u8>, flags: u16, revision: u64, body: &[u8]) {
     reply::finish(out, start, Status::Ok, flags, revision);
 }
 
-/// Builds the body of a range response that contains only the key `k`.
+/// Builds the body of a range response with one record, whose key is "k".
 pub fn range_body(mod_revision: u64, value: &[u8]) -> Vec<u8> {
     // The number of matching keys is followed by the number of records in the response.
     let mut body = [1u64.to_le_bytes(), 1u64.to_le_bytes()].concat();
@@ -295,16 +297,16 @@ fn encode_cas(key: Vec<u8>, value: Vec<u8>, revision: u64, get_on_failure: bool)
     KvOp::Txn(Txn { nodes: vec![node] }).encode()
 }
 
-/// Returns the start of each run of `length` bytes in which two encodings differ. The caller can thus locate a field without
-/// knowing the archive's layout.
-fn diff_offsets(left: &[u8], right: &[u8], length: usize) -> Vec<usize> {
+/// Returns the offsets at which a field of `field_len` bytes occurs, given two encodings that differ in every byte of that field
+/// and nowhere else. The caller can thus locate a field without knowing the archive's layout.
+fn diff_offsets(left: &[u8], right: &[u8], field_len: usize) -> Vec<usize> {
     assert_eq!(left.len(), right.len());
     let mut offsets = Vec::new();
     let mut offset = 0;
     while offset < left.len() {
-        if length > 0 && left[offset] != right[offset] {
+        if field_len > 0 && left[offset] != right[offset] {
             offsets.push(offset);
-            offset += length;
+            offset += field_len;
         } else {
             offset += 1;
         }
@@ -332,8 +334,8 @@ pub mod tests {
         body
     }
 
-    fn driver(batch: usize, value_size: usize) -> NativeDriver {
-        let spec = RequestSpec { batch, ..RequestSpec::for_test(Protocol::Native, "loadgen/k", 4, value_size) };
+    fn driver(batch_size: usize, value_size: usize) -> NativeDriver {
+        let spec = RequestSpec { batch_size, ..RequestSpec::for_test(Protocol::Native, "loadgen/k", 4, value_size) };
         NativeDriver::new(&Arc::new(spec), 8)
     }
 
@@ -346,19 +348,19 @@ pub mod tests {
 
     #[test]
     fn patched_templates_are_archives_with_the_right_keys() {
-        for (batch, value) in [(1, 100), (3, 8), (2, 0), (1, 3)] {
-            let mut native = driver(batch, value);
+        for (batch_size, value_size) in [(1, 100), (3, 8), (2, 0), (1, 3)] {
+            let mut native = driver(batch_size, value_size);
             let mut out = Vec::new();
             native.encode(&Op { kind: OpKind::Write, key: 998, stamp: 0x55 }, 5, &mut out);
             let (header, body) = body(&out);
             assert_eq!((header.kind, header.request_id), (RequestKind::Write as u8, 5));
             let write = Write::open(body).expect("an archive");
-            assert_eq!(write.ops.len(), batch);
+            assert_eq!(write.ops.len(), batch_size);
             for (index, op) in write.ops.iter().enumerate() {
                 let ArchivedOp::Put(put) = op else { panic!("not a put") };
                 assert_eq!(put.key.as_slice(), format!("loadgen/k{:04}", (998 + index) % 1000).as_bytes());
-                assert_eq!(put.value.len(), value);
-                assert_eq!(stamp_of(&put.value), if value >= 8 { 0x55 } else { 0 });
+                assert_eq!(put.value.len(), value_size);
+                assert_eq!(stamp_of(&put.value), if value_size >= 8 { 0x55 } else { 0 });
             }
         }
         let mut out = Vec::new();

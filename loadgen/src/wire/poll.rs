@@ -1,4 +1,4 @@
-//! An epoll wrapper with nanosecond timeouts. loadgen avoids io_uring because it must run wherever a client can.
+//! An epoll wrapper with nanosecond timeouts. loadgen does not use io_uring, so that it also runs on hosts that disable it.
 
 use std::io;
 use std::num::NonZeroU64;
@@ -7,7 +7,8 @@ use std::os::fd::{AsFd, OwnedFd};
 use rustix::event::{Timespec, epoll};
 use rustix::io::Errno;
 
-/// The maximum number of events per wait. It is small, so that the last event of a batch is not delayed for long.
+/// The maximum number of events that one wait returns. It is small, so that the last of these events is handled soon after its
+/// arrival.
 const EVENTS_MAX: usize = 64;
 
 /// A readiness event for the socket that was registered with `token`.
@@ -31,15 +32,15 @@ impl Poll {
         Ok(Poll { epoll: epoll::create(epoll::CreateFlags::CLOEXEC)?, events: Vec::with_capacity(EVENTS_MAX) })
     }
 
-    pub fn add(&self, socket: impl AsFd, token: usize, is_writable: bool) -> io::Result<()> {
-        Ok(epoll::add(&self.epoll, socket, epoll::EventData::new_u64(token as u64), interest_flags(is_writable))?)
+    pub fn add(&self, socket: impl AsFd, token: usize, wants_write: bool) -> io::Result<()> {
+        Ok(epoll::add(&self.epoll, socket, epoll::EventData::new_u64(token as u64), interest_flags(wants_write))?)
     }
 
-    pub fn modify(&self, socket: impl AsFd, token: usize, is_writable: bool) -> io::Result<()> {
-        Ok(epoll::modify(&self.epoll, socket, epoll::EventData::new_u64(token as u64), interest_flags(is_writable))?)
+    pub fn modify(&self, socket: impl AsFd, token: usize, wants_write: bool) -> io::Result<()> {
+        Ok(epoll::modify(&self.epoll, socket, epoll::EventData::new_u64(token as u64), interest_flags(wants_write))?)
     }
 
-    /// Changes the registration so that only hang-ups and errors are reported.
+    /// Changes the socket's registration so that only hang-ups and errors are reported.
     pub fn watch_close_only(&self, socket: impl AsFd, token: usize) -> io::Result<()> {
         let data = epoll::EventData::new_u64(token as u64);
         Ok(epoll::modify(&self.epoll, socket, data, epoll::EventFlags::RDHUP)?)
@@ -69,6 +70,6 @@ impl Poll {
     }
 }
 
-fn interest_flags(is_writable: bool) -> epoll::EventFlags {
-    if is_writable { epoll::EventFlags::IN | epoll::EventFlags::OUT } else { epoll::EventFlags::IN }
+fn interest_flags(wants_write: bool) -> epoll::EventFlags {
+    if wants_write { epoll::EventFlags::IN | epoll::EventFlags::OUT } else { epoll::EventFlags::IN }
 }

@@ -50,11 +50,12 @@ pub struct SecurityConfig {
 #[derive(Clone)]
 pub struct TlsConfig {
     config: Arc<ClientConfig>,
-    /// The configuration without ALPN, used for leader discovery.
+    /// The same configuration without ALPN, for the status requests that find the leader.
     pub no_alpn_config: Arc<ClientConfig>,
     /// The expected certificate name of each server. An unlisted server is verified against its IP address.
     server_names: Vec<(SocketAddr, ServerName<'static>)>,
-    name: Option<ServerName<'static>>,
+    /// The value of `--tls-name`, which replaces all of `server_names`.
+    name_override: Option<ServerName<'static>>,
 }
 
 impl SecurityConfig {
@@ -104,13 +105,13 @@ impl TlsConfig {
             config: Arc::new(config),
             no_alpn_config,
             server_names: server_names.collect::<Result<_>>()?,
-            name: args.tls_name.as_deref().map(parse_name).transpose()?,
+            name_override: args.tls_name.as_deref().map(parse_name).transpose()?,
         })
     }
 
     pub fn server_name(&self, server: SocketAddr) -> ServerName<'static> {
         let listed_name = self.server_names.iter().find(|(address, _)| *address == server).map(|(_, name)| name);
-        self.name.as_ref().or(listed_name).cloned().unwrap_or_else(|| ServerName::from(server.ip()))
+        self.name_override.as_ref().or(listed_name).cloned().unwrap_or_else(|| ServerName::from(server.ip()))
     }
 
     pub fn new_session(&self, server: SocketAddr) -> io::Result<ClientConnection> {

@@ -41,7 +41,7 @@ pub enum FillResult {
 }
 
 impl BufferedSocket {
-    /// Wraps `stream` with buffers of `capacity` bytes initially. Pools with thousands of connections use small buffers.
+    /// Wraps `stream`. Each buffer starts with a size of `capacity` bytes and grows on demand.
     pub fn new(stream: TcpStream, capacity: usize) -> io::Result<BufferedSocket> {
         stream.set_nonblocking(true)?;
         stream.set_nodelay(true)?;
@@ -80,7 +80,8 @@ impl BufferedSocket {
         Ok(socket)
     }
 
-    /// Registers a connecting socket with `poll`, which reports it as writable once the attempt has ended.
+    /// Registers a connecting socket with `poll`, which reports it as writable once the connection attempt has succeeded or
+    /// failed.
     pub fn register(self, poll: &Poll, token: usize) -> io::Result<BufferedSocket> {
         poll.add(&self.stream, token, true).map(|()| self)
     }
@@ -137,7 +138,7 @@ impl BufferedSocket {
             Err(error) => return Err(error),
         }
         let tls_result = tls.process_new_packets();
-        // Send the handshake responses. Bytes that do not fit into the socket go out with the next request.
+        // Send any pending messages of the TLS handshake. Bytes that the socket does not accept now go out with the next request.
         while tls.wants_write() {
             match tls.write_tls(&mut self.stream) {
                 Ok(count) => self.bytes_out += count as u64,

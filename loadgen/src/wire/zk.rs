@@ -12,9 +12,9 @@ use session::{
 use super::{Completion, DecodeError, DecodeResult, Driver, Op, OpKind, RequestSpec, RmwState, Verdict, stamp_of};
 use crate::types::ReadMode;
 
-/// Set in the xid of the `sync` that precedes a linearizable read. The other bits equal the read's xid.
+/// A flag in the xid of the `sync` that precedes a linearizable read. The other bits equal the read's xid.
 const SYNC_BIT: i32 = 1 << 30;
-/// Set in the xid that all requests of one scan share.
+/// A flag in the xid of a scan's requests. All requests of one scan have the same xid.
 const SCAN_BIT: i32 = 1 << 29;
 
 const CONNECTION_LOSS: i32 = -4;
@@ -25,7 +25,7 @@ const NODE_EXISTS: i32 = -110;
 
 const SESSION_MS: i32 = 30_000;
 const STAT_LEN: usize = 68;
-/// The byte offset of the data version within a Stat.
+/// The byte offset of the `version` field within ZooKeeper's `Stat` structure.
 const VERSION_OFFSET: usize = 32;
 
 /// The progress of a scan, which consists of several requests.
@@ -101,19 +101,19 @@ impl Driver for ZkDriver {
             }
             OpKind::Read | OpKind::VerifyRead => {
                 if op.kind == OpKind::VerifyRead || self.spec.read_mode == ReadMode::Linearizable {
-                    let sync = begin_frame(out, xid | SYNC_BIT, SYNC);
+                    let sync_frame = begin_frame(out, xid | SYNC_BIT, SYNC);
                     self.put_path(op.key, out);
-                    end_frame(out, sync);
+                    end_frame(out, sync_frame);
                 }
                 self.begin_get_data(op.key, xid, out)
             }
-            // loadgen already knows the key names, but a real client would have to list the children. The scan therefore includes
-            // that request.
+            // A scan reads the znodes and also lists their parent's children. loadgen already knows the names, but a real client
+            // would have to list them.
             OpKind::Scan => {
                 let xid = xid | SCAN_BIT;
                 self.scans[tag as usize] = ScanState { remaining_replies: op.stamp as u32 + 1, verdict: Verdict::Ok };
                 for index in 0..op.stamp {
-                    let frame = self.begin_get_data((op.key + index) % self.spec.keys, xid, out);
+                    let frame = self.begin_get_data((op.key + index) % self.spec.key_count, xid, out);
                     end_frame(out, frame);
                 }
                 let frame = begin_frame(out, xid, GET_CHILDREN);
@@ -204,7 +204,8 @@ impl ZkDriver {
         frame
     }
 
-    /// Sends the next request of a read-modify-write. Returns a completion once the operation has ended.
+    /// Handles a reply within a read-modify-write. Returns a completion if the operation has ended, and otherwise sends the next
+    /// request.
     fn on_rmw(&mut self, reply: &Reply<'_>, out: &mut Vec<u8>) -> DecodeResult<Option<Completion>> {
         let Reply { xid, err, body } = *reply;
         let rmw = self.rmw_states[xid as usize];
@@ -254,8 +255,8 @@ fn split_data_and_stat(body: &[u8]) -> Option<(&[u8], &[u8])> {
 fn verdict_of(kind: OpKind, err: i32) -> Verdict {
     match err {
         0 => Verdict::Ok,
-        // A read of a missing znode succeeds, as in the other protocols. The history check reports the missing znode as a lost
-        // write.
+        // A read of a missing znode succeeds, as in the other protocols. If the znode should exist, the history check reports a
+        // lost write.
         NO_NODE if kind.is_read() => Verdict::Ok,
         NODE_EXISTS if matches!(kind, OpKind::Create | OpKind::CreateRoot) => Verdict::Ok,
         CONNECTION_LOSS | OPERATION_TIMEOUT => Verdict::Unknown(err),
@@ -389,7 +390,7 @@ pub mod tests {
     fn a_scan_fails_if_any_of_its_requests_failed() {
         const NO_AUTH: i32 = -102;
         let mut zk = connected_driver(ReadMode::Local);
-        // The scans use the same slot, so the second scan also shows that a failure does not carry over.
+        // Both scans use the same tag, so the second scan also shows that the failure of the first is forgotten.
         for (codes, expected) in [([0, NO_AUTH, 0], Verdict::Failed(NO_AUTH)), ([0, NO_NODE, 0], Verdict::Ok)] {
             let (mut out, mut completions) = (Vec::new(), Vec::new());
             zk.encode(&Op { kind: OpKind::Scan, key: 3, stamp: 2 }, 1, &mut out);

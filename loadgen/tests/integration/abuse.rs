@@ -43,7 +43,7 @@ fn check_attack(cluster: &Cluster, target: &str, flags: &str) -> anyhow::Result<
         if report["attack"]["opened"].as_u64() < Some(3) || report["partial"][0].is_string() {
             bail!("the attack opened too few connections: {report}");
         }
-        // Exit code 5 means that the client sent late, which does not matter here.
+        // Exit code 5 means that loadgen sent requests late, which does not matter here.
         if matches!(output.status.code(), Some(0 | 5)) {
             return Ok(());
         }
@@ -52,7 +52,7 @@ fn check_attack(cluster: &Cluster, target: &str, flags: &str) -> anyhow::Result<
     bail!(last_failure)
 }
 
-/// Checks that a server stall of 1.5 s is reported as a violation, even though the attack did not cause it.
+/// A server stall of 1.5 s during an attack is reported as harm to the well-behaved clients.
 #[test]
 fn stall_is_reported() {
     let null_server = NullServer::start_with("zk", &["--stall-at", "2.5", "--stall-ms", "1500"]);

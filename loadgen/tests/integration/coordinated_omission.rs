@@ -7,8 +7,8 @@ use serde_json::Value;
 
 use crate::{NullServer, json, run};
 
-/// The test always asserts the lower bounds, which a client with coordinated omission would miss. A busy machine adds its own
-/// stalls, so the upper bounds apply only if a concurrent control run against a healthy server saw no stall.
+/// The test always asserts lower bounds on the latencies, which a client with coordinated omission would not reach. A busy
+/// machine adds stalls of its own, so the upper bounds apply only if a concurrent run against a healthy server saw no stall.
 #[test]
 #[ignore = "slow: measures for 10 to 30 seconds"]
 fn open_loop_latency_includes_the_full_stall() {
@@ -28,12 +28,12 @@ fn open_loop_latency_includes_the_full_stall() {
         let [p99, p90, service_p99, gap_ms] = metrics(&result);
         assert_eq!(result["samples"], 20_000, "no slot of the schedule is skipped");
         assert_eq!(result["errors"], 0);
-        // A tenth of the operations are due during the stall and wait between 0 and 1 s, uniformly. So 1% of all operations wait
-        // longer than 0.9 s.
+        // A tenth of the operations are due during the stall, and their waiting times are spread evenly between 0 and 1 s. So 1%
+        // of all operations wait longer than 0.9 s.
         assert!(p99 >= 855_000.0, "p99 {p99} us, arithmetic says 0.90 s");
         assert!(gap_ms >= 950.0, "{gap_ms} ms");
-        // Nine tenths of the operations miss the stall. Most of the other operations have a short service time, because they were
-        // sent only after the stall.
+        // Nine tenths of the operations are not affected by the stall. Most of the affected ones have a short service time,
+        // because they were sent only after the stall.
         let is_exact = p99 <= 945_000.0 && p90 < 50_000.0 && gap_ms < 1100.0 && service_p99 < 50_000.0;
         if is_exact {
             return;

@@ -12,7 +12,7 @@ use testkit::{TIMEOUT, poll_until};
 
 use crate::{LOADGEN, NullServer, assert_output, json, run_command};
 
-/// Returns the command for a small load. It has 50 keys, unless `flags` sets their number.
+/// Returns the command for a run with a small load. The run uses 50 keys, unless `flags` contains `--keys`.
 fn command(target: &str, server: &str, flags: &str) -> Command {
     let keys = if flags.contains("--keys") { "" } else { "--keys 50" };
     run_command(target, server, &format!("--conns 2 --depth 4 {keys} {flags}"))
@@ -24,7 +24,7 @@ fn run(target: &str, server: &str, flags: &str) -> Output {
 
 #[test]
 fn an_unreachable_server_is_reported() {
-    // Each run retries for five seconds.
+    // Each run retries its connections for five seconds, so start the runs in parallel.
     thread::scope(|scope| {
         for target in ["zk", "native", "etcd", "consul"] {
             scope.spawn(move || assert_output(&run(target, "127.0.0.1:1", "--secs 1"), 3, &["127.0.0.1:1", "refused"]));
@@ -134,7 +134,7 @@ fn a_rate_too_high_for_the_server_is_reported_but_does_not_fail_the_run() {
 
     let null_server = NullServer::start("etcd");
     let result = json(&run("etcd", &null_server.address, "--secs 1 --rate 500"));
-    // Compare the report with the actual throughput, because on a busy machine even a null server may fall behind.
+    // On a busy machine even a null server may fall behind, so derive the expected report from the measured throughput.
     let is_behind = result["ops"].as_u64() < Some(470);
     assert_eq!(result["behind"] == serde_json::json!([]), !is_behind, "{result}");
 }

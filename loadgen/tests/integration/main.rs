@@ -66,7 +66,7 @@ impl NullServer {
         NullServer { process, address }
     }
 
-    /// Waits until the server has used 100 ms of CPU time, which shows that the load has begun.
+    /// Waits until the server has used 100 ms of CPU time, which shows that loadgen has begun to send requests.
     pub fn await_load(&self) {
         let cpu_ticks = || {
             let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.process.pid())).unwrap_or_default();

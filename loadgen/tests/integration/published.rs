@@ -54,7 +54,8 @@ fn a_user_command_is_stored_without_its_local_paths() {
     }));
 }
 
-/// The benchmark scripts pass all stored commands, server output and configurations through one redaction filter.
+/// The filter through which the benchmark scripts pass stored commands, server output and configurations replaces local paths
+/// with placeholders.
 #[test]
 fn scripts_redact_local_paths() {
     let common_script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/benches/common");

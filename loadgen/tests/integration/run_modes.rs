@@ -1,4 +1,4 @@
-//! Tests multi-process runs, phases, the rate ladder and comparisons against null servers.
+//! Tests multi-process runs, phases, `--ladder` and `loadgen compare` against null servers.
 
 use std::process::{Command, Output};
 
@@ -127,7 +127,8 @@ fn compare_results_can_be_reported() {
     assert_eq!(compare().status.code(), Some(2), "results are never edited");
 }
 
-/// A stand-in for `scripts/peers`: it reports the program as the version, and every cluster is the same null server.
+/// A stand-in for `scripts/peers`. It prints the program's path as its version. Instead of starting a cluster, it copies a
+/// `cluster.json` that points to a null server.
 const FAKE_PEERS_SCRIPT: &str = r#"#!/bin/sh
 case $1 in
   versions) echo "{\"version\": \"$4\"}" ;;
@@ -143,8 +144,8 @@ fn two_versions_are_started_from_their_own_programs() {
     for (name, text) in [("script", FAKE_PEERS_SCRIPT), ("cluster.json", &cluster), ("old", ""), ("new", "")] {
         std::fs::write(file(name), text).expect("written");
     }
-    // Copy the script with `install`. A file that this process wrote may still be open in a forked child, which prevents its
-    // execution.
+    // Let `install` create the executable. A file that this process has written may still be open for writing in a child that
+    // another test forked, and Linux refuses to execute such a file.
     let install_status = Command::new("install").arg(file("script")).arg(file("peers")).status();
     assert!(install_status.expect("install runs").success());
     let compare = |b: &str| {

@@ -23,7 +23,8 @@ fn env() -> Value {
     json!({ "kernel": "6.1", "cpu": { "model": "Testium", "online": 4 } })
 }
 
-/// Writes three rounds of results for two systems and archives them as the scripts do. The second system is ten times slower.
+/// Writes three rounds of results for two systems, and archives them as the benchmark scripts do. The second system is ten times
+/// slower.
 fn write_series(dir: &Path, versions: &Value) {
     let names = ["few", "many", "large", "kill"];
     let workloads = names.map(|name| json!({ "name": name, "what": "<b>writes</b>" }));
@@ -52,7 +53,7 @@ fn write_series(dir: &Path, versions: &Value) {
     fs::remove_dir_all(dir.join("runs")).expect("removed");
 }
 
-/// Creates a temporary project with a `results_dir` folder and generates its site.
+/// Creates a temporary project with a `results` folder, and generates its site.
 fn project() -> tempfile::TempDir {
     let scratch_dir = tempfile::tempdir().expect("scratch");
     let results_dir = scratch_dir.path().join("results");

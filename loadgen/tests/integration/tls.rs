@@ -14,7 +14,8 @@ use testkit::certificates::Authority;
 
 use crate::{NullServer, assert_output, json, run_command};
 
-/// Starts a TLS-terminating proxy and returns its address. Each connection has a thread that polls both sides in turn.
+/// Starts a TLS-terminating proxy and returns its address. One thread per connection alternately polls the client and the
+/// backend.
 fn spawn_tls_proxy(config: Arc<ServerConfig>, backend_address: String) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("bound").to_string();

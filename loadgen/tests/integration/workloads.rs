@@ -1,5 +1,6 @@
 //! Runs every workload of `loadgen list` for one second against three quorate nodes or a null server, and checks its request mix.
-//! Speed is not checked, so the test also passes on a slow machine. `QUORATE_CASE` selects workloads by name.
+//! Speed is not checked, so the test also passes on a slow machine. Set the environment variable `QUORATE_CASE` to run only the
+//! workloads whose name contains its value.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -29,9 +30,9 @@ use Target::{Etcd, Native, NullConsul, Zk};
 
 /// A condition that a result must meet.
 enum Condition {
-    /// Each listed operation kind has the given percentage of the samples of all listed kinds.
+    /// The samples of the listed operation kinds are divided among those kinds in the given percentages.
     Shares(&'static [(&'static str, f64)]),
-    /// The metric lies within this inclusive range.
+    /// The metric with the given name lies between the given minimum and maximum, inclusive.
     Within(&'static str, f64, f64),
 }
 
@@ -41,10 +42,12 @@ struct Case {
     name: &'static str,
     target: Target,
     flags: &'static str,
-    /// The number of concurrent requests. The end of the window may cut off this many requests of any kind.
+    /// The number of concurrent requests. The count of each operation kind may be off by this many, because the run ends while
+    /// they are in flight.
     in_flight: f64,
     conditions: &'static [Condition],
-    /// Whether the case injects a fault. Such a case runs alone and may lose requests, and dead nodes are restarted afterwards.
+    /// Whether the case injects a fault. Such a case runs alone and may lose requests. Nodes that it killed are restarted
+    /// afterwards.
     injects_fault: bool,
 }
 
@@ -173,7 +176,7 @@ const CASES: &[Case] = &[
         &[ALL_WRITES, Within("events_per_s", 1.0, f64::INFINITY)],
     ),
     case("k8s-list-storm", Etcd, "", 32.0, &[Within("samples", 1.0, 1.0), Within("objects", 1e3, 1e3)]),
-    // In a chain, only the next contender sends requests for a handover. In a herd, all contenders send requests.
+    // In `lock-chain`, a handover causes requests from the next contender only. In `lock-herd`, all contenders send requests.
     case("lock-chain", Native, "--clients 20", 20.0, &[HAS_SAMPLES, Within("asked_per_handover", 1.0, 8.0)]),
     case("lock-herd", Native, "--clients 20", 20.0, &[HAS_SAMPLES, Within("asked_per_handover", 15.0, 60.0)]),
     // This case runs `lock-herd` again, while the key and the sessions of the first run still exist.
@@ -249,7 +252,8 @@ const CASES: &[Case] = &[
 ];
 
 impl Condition {
-    /// Describes how `result` violates this condition, if it does. Upper bounds are per second and are multiplied by `secs`.
+    /// Returns a description of how `result` violates this condition, or `None` if it does not. The maximum of `Within` applies
+    /// to a run of one second, so it is multiplied by `secs`.
     fn violation(&self, result: &Value, secs: u32, in_flight: f64) -> Option<String> {
         let metric = |name: &str| name.split('/').try_fold(result, |value, part| value.get(part))?.as_f64();
         match self {
@@ -266,7 +270,8 @@ impl Condition {
                 }
                 shares.iter().find_map(|(op_name, percent)| {
                     let share = percent / 100.0;
-                    // Allow six standard deviations of the binomial distribution, which chance exceeds once in 500 million runs.
+                    // Allow six standard deviations of the binomial distribution. A correct workload deviates further only once
+                    // in 500 million runs.
                     let tolerance = 6.0 * (total * share * (1.0 - share)).sqrt();
                     let max_deviation = if tolerance > 0.0 { tolerance + in_flight } else { 0.0 };
                     let deviation = (count(op_name) - share * total).abs();
@@ -307,7 +312,8 @@ fn expand_flags(cluster: &Cluster, flags: &str) -> Vec<String> {
     flags.split_whitespace().map(expand).collect()
 }
 
-/// Returns each node's count of lost leaders. The boot count is included because a restart resets that counter.
+/// Returns the metric lines that count how often each node has lost its leader. The boot counts are included, because a restart
+/// resets the loss counters.
 fn leader_loss_counters(cluster: &Cluster) -> Vec<String> {
     let pages: String = cluster.nodes().iter().map(Node::metrics).collect();
     let is_selected =
@@ -372,20 +378,20 @@ fn run_case_once(case: &Case, attempt: usize, secs: u32, cluster: &Cluster, cons
     })?;
     // An open loop reports errors for operations that a slow machine did not send or complete in time. Tolerate those errors.
     let codes = result["error_codes"].as_object().cloned().unwrap_or_default();
-    let slow_errors: u64 = SLOW_ERRORS.iter().filter_map(|code| codes.get(*code)?.as_u64()).sum();
+    let slow_error_count: u64 = SLOW_ERRORS.iter().filter_map(|code| codes.get(*code)?.as_u64()).sum();
     let errors = result["errors"].as_u64().unwrap_or(0);
-    if !case.injects_fault && errors > slow_errors {
+    if !case.injects_fault && errors > slow_error_count {
         let reason = format!("{errors} errors: {} {}", result["error_codes"], result["last_error"]);
         // Jobs report no error codes, but some report their last error.
-        let kinds = codes.keys().map(String::as_str).chain(result["last_error"].as_str());
-        let is_unexpected = kinds.filter(|kind| !SLOW_ERRORS.contains(kind)).any(|kind| !is_leaderless(kind));
+        let error_names = codes.keys().map(String::as_str).chain(result["last_error"].as_str());
+        let is_unexpected = error_names.filter(|kind| !SLOW_ERRORS.contains(kind)).any(|kind| !is_leaderless(kind));
         return Err(if is_unexpected { CaseError::Failed(reason) } else { CaseError::LeaderLost(reason) });
     }
     let violation = case.conditions.iter().find_map(|condition| condition.violation(&result, secs, case.in_flight));
     violation.map_or(Ok(()), |reason| {
         let reason = format!("{reason}; partial: {}; {stderr}", result["partial"]);
-        let no_response = errors == 0 && result["samples"] == 0;
-        Err(if no_response { CaseError::NoResponse(reason) } else { CaseError::Failed(reason) })
+        let has_no_response = errors == 0 && result["samples"] == 0;
+        Err(if has_no_response { CaseError::NoResponse(reason) } else { CaseError::Failed(reason) })
     })
 }
 

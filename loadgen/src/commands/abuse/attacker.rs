@@ -1,5 +1,5 @@
-//! Runs all abusive connections on one thread. Connections that the server closes are replaced at the dial rate, so the attack
-//! continues even if the server defends itself.
+//! Runs all abusive connections on one thread. Connections that the server closes are replaced at the rate of `--dial-rate`, so
+//! the attack continues even if the server defends itself.
 
 use std::collections::VecDeque;
 use std::io;
@@ -20,7 +20,7 @@ use crate::wire::poll::{Poll, ReadyEvent};
 use crate::wire::socket::{BufferedSocket, FillResult};
 
 const BUFFER_BYTES: usize = 1 << 10;
-/// The maximum schedule lag that the attacker catches up on.
+/// How far the attacker may fall behind its schedule. It skips actions that are overdue by more than this time.
 const LAG_MAX: u64 = 100 * MILLI;
 /// File descriptors reserved for uses other than connections.
 const RESERVED_FILES: usize = 100;
@@ -93,9 +93,9 @@ pub fn raise_file_limit(connections: usize) -> Result<()> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
     Dialling,
-    /// The connection is established and reads its input.
+    /// The connection is established, and the attacker reads what the server sends.
     Open,
-    /// The connection has stopped reading permanently.
+    /// The attacker has permanently stopped reading from the connection.
     Stalled,
 }
 
@@ -117,10 +117,10 @@ pub struct Attacker<T> {
     rng: Rng,
     slots: Vec<Option<Connection<T>>>,
     free_slots: VecDeque<usize>,
-    /// The slot to close next, in attacks where each new connection replaces the oldest.
+    /// The slot of the connection to close next, in attacks where each new connection replaces the oldest one.
     oldest_slot: usize,
     next_dial_at: u64,
-    /// The round-robin cursor for `send_slowly`, which visits each slot once per second.
+    /// The slot for which `send_slowly` was last called. The calls go round-robin, and reach each slot once per second.
     slow_send_slot: usize,
     next_slow_send_at: u64,
     dial_count: u64,
@@ -151,7 +151,7 @@ impl<T: ClientProtocol> Attacker<T> {
             attacker.run_timers();
             let deadline = attacker.next_dial_at.min(attacker.next_slow_send_at).min(attacker.clock.now() + 20 * MILLI);
             attacker.poll.wait(Some(deadline.saturating_sub(attacker.clock.now())), &mut ready_events)?;
-            // A slot freed here is not reused before the next turn, so no event reaches the wrong connection.
+            // A slot that is freed here is not reused before the next iteration, so no event reaches the wrong connection.
             ready_events.drain(..).for_each(|event| attacker.on_ready(event));
         }
         attacker.stats.final_connections = attacker.open_count();
@@ -334,8 +334,8 @@ impl<T: ClientProtocol> Attacker<T> {
         }
     }
 
-    /// Sends one more byte of a slow request, or one more request from a client that never reads. Each connection gets one call
-    /// per second.
+    /// Sends one more byte of a slow request, or one more request from a client that never reads. It is called once per second
+    /// for each connection.
     fn send_slowly(&mut self, slot: usize) {
         let Some(Connection { protocol, socket, state, slow_request, sent_bytes, .. }) = &mut self.slots[slot] else {
             return;

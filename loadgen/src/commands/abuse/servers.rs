@@ -23,7 +23,7 @@ pub struct ServerMonitor {
     nodes: Vec<Node>,
     security: SecurityConfig,
     memory: Vec<MemoryUsage>,
-    term: Option<u64>,
+    term_before_attack: Option<u64>,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -41,11 +41,11 @@ impl ServerMonitor {
             nodes: plan.all_nodes(),
             security: plan.security.clone(),
             memory,
-            term: None,
+            term_before_attack: None,
         }
     }
 
-    /// Samples each server's memory, once per second. `is_baseline` is true until the attack begins.
+    /// Samples each server's memory. The caller does so once per second, and sets `is_baseline` until the attack begins.
     pub fn sample_memory(&mut self, is_baseline: bool) {
         for memory in &mut self.memory {
             // Keep the last sample of a server that has died.
@@ -60,11 +60,12 @@ impl ServerMonitor {
     }
 
     pub fn record_term(&mut self) {
-        self.term = self.newest_term();
+        self.term_before_attack = self.newest_term();
     }
 
     pub fn report(self) -> Report {
-        let elections = self.term.zip(self.newest_term()).map(|(before, after)| after.saturating_sub(before));
+        let elections =
+            self.term_before_attack.zip(self.newest_term()).map(|(before, after)| after.saturating_sub(before));
         Report { memory: self.memory, elections }
     }
 
@@ -88,7 +89,7 @@ fn fetch_term(target: Protocol, node: &Node, security: &SecurityConfig) -> Optio
     }
 }
 
-/// Parses the epoch, the upper 32 bits of the zxid, from the output of `srvr`.
+/// Parses ZooKeeper's epoch, the upper 32 bits of the zxid, from the output of the `srvr` command.
 fn zk_epoch(response: &str) -> Option<u64> {
     let zxid = response.lines().find_map(|line| line.strip_prefix("Zxid: 0x"))?;
     u64::from_str_radix(zxid.trim(), 16).ok().map(|zxid| zxid >> 32)

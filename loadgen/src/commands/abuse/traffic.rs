@@ -12,12 +12,13 @@ use crate::wire::zk::session::{begin_frame, end_frame, put_bytes, put_i32};
 
 /// All requests share one tag, because responses are only counted.
 const TAG: u32 = 1;
-/// The key length at which a transaction reaches quorate's size limit. The keys differ only in their last digits.
+/// The length of the zero-padded number in a key of a write transaction. Such long keys bring the transaction close to quorate's
+/// size limit.
 const LONG_KEY_LEN: usize = 420;
 /// The opcode of ZooKeeper's `addWatch`, and its persistent recursive mode.
 const ADD_WATCH: i32 = 106;
 const PERSISTENT_RECURSIVE: i32 = 1;
-/// The maximum number of changed bytes in a lightly corrupted frame.
+/// The maximum number of bytes that the mildest kind of corruption overwrites in a request.
 const CORRUPTED_BYTES_MAX: u64 = 8;
 
 #[derive(Clone)]
@@ -76,7 +77,8 @@ impl AttackTraffic {
         protocol.encode(Request::List { prefix: &self.parent, limit: 1000, is_stale: true }, TAG, out);
     }
 
-    /// Sends a random expensive request: a long list, or the maximum number of reads or writes.
+    /// Encodes one of three expensive requests, which `random` selects: a list of all keys, or a transaction with the maximum
+    /// number of reads or of writes.
     pub fn send_expensive(&self, protocol: &mut impl ClientProtocol, random: u64, out: &mut Vec<u8>) {
         let ops: Vec<MultiOp<'_>> = match random % 3 {
             0 => {
@@ -97,7 +99,7 @@ impl AttackTraffic {
         match rng.below(4) {
             0 => (0..=rng.below(CORRUPTED_BYTES_MAX)).for_each(|_| corrupt_byte(rng)),
             1 => (0..4 * length).for_each(|_| corrupt_byte(rng)),
-            // Make the length field, with which most frames start, huge or negative.
+            // Most frames start with a length field. Make that length huge or negative.
             2 => out[start..start + 4.min(length)].fill(if rng.below(2) == 0 { 0x7f } else { 0xff }),
             // Send half a request, followed by a complete request.
             _ => {

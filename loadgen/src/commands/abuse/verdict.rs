@@ -16,7 +16,7 @@ use crate::types::Exit;
 /// The display names of the run's phases.
 const PHASE_NAMES: [&str; 4] = ["before", "during", "settling", "after"];
 const BASELINE_PHASE: usize = 0;
-/// The phases whose latency is compared with the baseline.
+/// The indexes of the phases "during" and "after", whose latency is compared with that before the attack.
 const CHECKED_PHASES: [usize; 2] = [1, 3];
 
 pub struct Findings {

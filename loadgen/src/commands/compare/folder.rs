@@ -67,12 +67,12 @@ impl ResultsDir {
         self.write("versions.json", &versions.into())
     }
 
-    /// Returns the directory for one run of A (`side` 0) or B (`side` 1).
+    /// Returns the directory for one run. `side` is 0 for system A and 1 for system B, and `round` names the pair of runs.
     pub fn run_dir(&self, side: usize, round: &str) -> PathBuf {
         self.dir.join("runs").join(&self.workload).join(&self.side_labels[side]).join(round)
     }
 
-    /// Writes the verdicts. The individual runs are omitted because they have their own files.
+    /// Writes the result of the comparison without the individual runs, which have their own files.
     pub fn write_verdicts(&self, outcome: &Value) -> Result<()> {
         let mut verdicts = outcome.clone();
         verdicts.as_object_mut().expect("the outcome is an object").remove("pairs");

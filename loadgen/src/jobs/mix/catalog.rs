@@ -26,7 +26,12 @@ impl<T: ClientProtocol> MixedWorkload<T> for CatalogWorkload {
         let request = if is_registered {
             ConsulRequest::CatalogDeregister(&name)
         } else {
-            ConsulRequest::CatalogRegister { node: &name, service: "load", id: &name, checks: self.checks_per_instance }
+            ConsulRequest::CatalogRegister {
+                node: &name,
+                service: "load",
+                id: &name,
+                check_count: self.checks_per_instance,
+            }
         };
         pool.send(client, Request::Consul(request), TAG_REQUEST);
         self.is_registered[client] = !is_registered;

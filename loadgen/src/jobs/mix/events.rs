@@ -1,5 +1,5 @@
-//! Models Kubernetes events. Each event is a 1 kB key that is written once and expires with a lease, which about a thousand
-//! events share.
+//! Imitates how Kubernetes stores its Event objects. Each event is a key with a value of 1 kB, is written once, and expires with
+//! a lease. About a thousand events share one lease.
 
 use super::{MixedWorkload, Outcome, TAG_REQUEST};
 use crate::clock::{Clock, SECOND, unique_run_id};
@@ -19,7 +19,7 @@ pub struct EventsWorkload {
     event_count: u64,
     /// The index of the current lease. Its id is `run_id + lease_index`.
     lease_index: u64,
-    lease_events: u64,
+    events_on_lease: u64,
     granted_at: u64,
     /// The client that is requesting the next lease. The other clients keep using the current lease meanwhile.
     granting_client: Option<usize>,
@@ -29,7 +29,7 @@ impl EventsWorkload {
     fn create<T: ClientProtocol>(&mut self, pool: &mut ClientPool<T>, client: usize) {
         let key = format!("{}/registry/events/default/{}.{:08}", self.root, self.run_id, self.event_count);
         self.event_count += 1;
-        self.lease_events += 1;
+        self.events_on_lease += 1;
         let create = EtcdRequest::Create { key: &key, lease: self.run_id + self.lease_index };
         pool.send(client, Request::Etcd(create), TAG_REQUEST);
     }
@@ -48,7 +48,7 @@ impl<T: ClientProtocol> MixedWorkload<T> for EventsWorkload {
             run_id,
             event_count: 0,
             lease_index: 0,
-            lease_events: 0,
+            events_on_lease: 0,
             granted_at,
             granting_client: None,
         })
@@ -56,7 +56,7 @@ impl<T: ClientProtocol> MixedWorkload<T> for EventsWorkload {
 
     fn send_next(&mut self, pool: &mut ClientPool<T>, client: usize) -> usize {
         let needs_new_lease =
-            self.lease_events >= EVENTS_PER_LEASE || self.clock.now() > self.granted_at + LEASE_REUSE_TIME;
+            self.events_on_lease >= EVENTS_PER_LEASE || self.clock.now() > self.granted_at + LEASE_REUSE_TIME;
         if needs_new_lease && self.granting_client.is_none() {
             self.granting_client = Some(client);
             let lease = self.run_id + self.lease_index + 1;
@@ -74,7 +74,7 @@ impl<T: ClientProtocol> MixedWorkload<T> for EventsWorkload {
         self.granting_client = None;
         if code == 0 {
             self.lease_index += 1;
-            self.lease_events = 0;
+            self.events_on_lease = 0;
             self.granted_at = self.clock.now();
         }
         self.create(pool, client);

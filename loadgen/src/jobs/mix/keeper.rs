@@ -1,6 +1,6 @@
-//! ClickHouse's keeper-bench, a mix of list, create, set and multi requests. Four of five creates are replaced by the removal of
-//! an older node. The initial tree has ten leaves and ten directories of ten nodes each. Multi requests create their nodes in a
-//! directory that is never listed.
+//! ClickHouse's keeper-bench, a mix of list, create, set and multi requests. Four out of five create requests are replaced by the
+//! removal of an older znode. The initial tree has ten leaves, and ten directories with ten znodes each. Multi requests create
+//! their znodes in a directory that is never listed.
 
 use std::collections::VecDeque;
 
@@ -14,7 +14,7 @@ use crate::load::pool::{ClientPool, ClientProtocol, MultiOp, Request};
 use crate::types::Job;
 
 const TREE_WIDTH: u64 = 10;
-/// The share of creates that remove an older node instead.
+/// The probability that a create request is replaced by the removal of an older znode.
 const REMOVE_PROBABILITY: f64 = 0.8;
 const GETS_PER_MULTI: usize = 10;
 
@@ -23,7 +23,7 @@ struct Profile {
     /// The relative weights of list, create, set and multi requests.
     weights: [u64; 4],
     name_len: usize,
-    /// Whether a multi writes twice instead of reading ten times.
+    /// Whether a multi request contains two writes instead of ten reads.
     has_write_multis: bool,
 }
 
@@ -35,7 +35,7 @@ pub struct KeeperWorkload {
     root: String,
     rng: Rng,
     next_id: u64,
-    /// For each client, the nodes that it has created and not yet removed, oldest first.
+    /// For each client, the znodes that it has created and not yet removed, oldest first.
     created_keys: Vec<VecDeque<String>>,
     pending_creates: Vec<Option<String>>,
 }
@@ -55,7 +55,7 @@ impl<T: ClientProtocol> MixedWorkload<T> for KeeperWorkload {
     const OP_NAMES: &'static [&'static str] = &["list", "create", "set", "multi"];
 
     fn prepare(ctx: &mut JobContext<'_, T>) -> Result<KeeperWorkload, RunError> {
-        // Each run has its own tree, so that its lists contain no nodes of earlier runs.
+        // Each run has its own tree, so that its list requests return no znodes of earlier runs.
         let root = format!("{}/keeper-{}", ctx.create_root()?, unique_run_id());
         let mut tree_keys = vec![root.clone(), format!("{root}/multi")];
         tree_keys.extend((0..TREE_WIDTH).map(|leaf| format!("{root}/leaf-{leaf}")));

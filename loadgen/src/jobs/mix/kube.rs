@@ -1,7 +1,7 @@
-//! Models the requests that Kubernetes sends to etcd, with the weights of etcd's robustness tests. The mix contains writes
-//! conditional on the last seen revision, lists, watches, and linearizable, historical and stale reads. A shared table of
-//! revisions models the API server's cache. In `k8s-mix`, half of the clients write and half read. In `k8s-churn`, all clients
-//! write.
+//! Imitates the requests that Kubernetes sends to etcd, in the proportions of etcd's robustness tests. Writes are conditional on
+//! the last seen revision. Readers send lists, watches, and linearizable, historical and stale reads. A table of revisions that
+//! all clients share stands in for the API server's cache. In the workload `k8s-mix`, half of the clients write and half read. In
+//! `k8s-churn`, all clients write.
 
 use quorate_base::Rng;
 
@@ -11,7 +11,7 @@ use crate::load::error::RunError;
 use crate::load::pool::{ClientPool, ClientProtocol, REVISION_MISMATCH, Request};
 use crate::types::Job;
 
-/// The number of objects at small scale. Full scale uses 10,000.
+/// The number of objects with `--scale small`. The full scale has ten times as many.
 const SMALL_SCALE_OBJECTS: u64 = 1000;
 const NAMESPACE_COUNT: u64 = 10;
 const PAGE_SIZE: u32 = 500;
@@ -39,16 +39,17 @@ impl KubeWorkload {
         format!("{}/pod-{object:06}", self.namespace(object as u64 % NAMESPACE_COUNT))
     }
 
-    /// Picks a random object whose last seen state matches `exists`. If `exists` is false but all objects exist, adds a new
-    /// object.
-    fn pick_object(&mut self, exists: bool) -> usize {
+    /// Returns the index of a random object that, as last seen, exists or does not exist, as `should_exist` demands. If an absent
+    /// object is needed but all objects exist, adds a new one.
+    fn pick_object(&mut self, should_exist: bool) -> usize {
         let count = self.revisions.len();
         let start = self.rng.below(count as u64) as usize;
-        let matching_object = (start..count).chain(0..start).find(|object| (self.revisions[*object] > 0) == exists);
-        if matching_object.is_none() && !exists {
+        let matching_object =
+            (start..count).chain(0..start).find(|object| (self.revisions[*object] > 0) == should_exist);
+        if matching_object.is_none() && !should_exist {
             self.revisions.push(0);
         }
-        matching_object.unwrap_or(if exists { start } else { count })
+        matching_object.unwrap_or(if should_exist { start } else { count })
     }
 
     fn write<T: ClientProtocol>(&mut self, pool: &mut ClientPool<T>, client: usize, object: usize, is_put: bool) {
@@ -57,6 +58,7 @@ impl KubeWorkload {
         self.pending_writes[client] = Some((object, is_put));
     }
 
+    /// Sends a random list or get request. Returns its kind as an index into `OP_NAMES`.
     fn read<T: ClientProtocol>(&mut self, pool: &mut ClientPool<T>, client: usize) -> usize {
         let namespace = self.rng.below(NAMESPACE_COUNT);
         let prefix = self.namespace(namespace);
@@ -67,7 +69,7 @@ impl KubeWorkload {
         match sample {
             0..80 | 93..98 => {
                 pool.send(client, Request::List { prefix: &prefix, limit: PAGE_SIZE, is_stale }, TAG_REQUEST);
-                // After a list, the client watches the prefix until the first change.
+                // After a linearizable list, the client watches the prefix until the first change.
                 if !is_stale && !std::mem::replace(&mut self.is_watching[client], true) {
                     pool.send(client, Request::WatchPrefix { key: &prefix, is_one_shot: true }, TAG_WATCH);
                 }
@@ -84,7 +86,7 @@ impl KubeWorkload {
 
 impl<T: ClientProtocol> MixedWorkload<T> for KubeWorkload {
     const OP_NAMES: &'static [&'static str] = &["update", "delete", "create", "list", "get"];
-    const WRITE_KINDS: usize = 3;
+    const WRITE_KIND_COUNT: usize = 3;
 
     fn prepare(ctx: &mut JobContext<'_, T>) -> Result<KubeWorkload, RunError> {
         let plan = ctx.plan;

@@ -1,5 +1,5 @@
-//! etcd's `benchmark txn-mixed`, with the parameters of its rw-heatmap: every request is a transaction, which either reads up to
-//! a hundred records or writes one record.
+//! etcd's `benchmark txn-mixed`, with the parameters of etcd's `rw-heatmaps` tool. Every request is a transaction that either
+//! reads up to a hundred records or writes one record.
 
 use quorate_base::Rng;
 
@@ -9,7 +9,7 @@ use crate::load::error::RunError;
 use crate::load::pool::{ClientPool, ClientProtocol, MultiOp, Request};
 use crate::types::Job;
 
-/// The number of keys at small scale. Full scale uses about 65,536.
+/// The number of keys with `--scale small`. The full scale has ten times as many, about 65,536.
 const SMALL_SCALE_KEYS: u64 = 6_554;
 const KEY_SIZE: usize = 256;
 const RANGE_LIMIT: u32 = 100;

@@ -36,7 +36,8 @@ pub struct Link<D> {
     pub driver: D,
     pub socket: Option<BufferedSocket>,
     pub state: State,
-    pub server: usize,
+    /// The index of the link's current server in `EngineSettings::servers`.
+    pub server_index: usize,
     /// Incremented on every connection attempt, so that stale events from an earlier socket can be ignored.
     pub generation: u32,
     pub slots: Vec<Slot>,
@@ -52,13 +53,13 @@ pub struct Link<D> {
 }
 
 impl<D> Link<D> {
-    pub fn new(id: u32, driver: D, server: usize, slot_count: usize) -> Link<D> {
+    pub fn new(id: u32, driver: D, server_index: usize, slot_count: usize) -> Link<D> {
         Link {
             id,
             driver,
             socket: None,
             state: State::Down { retry_at: 0 },
-            server,
+            server_index,
             generation: 0,
             slots: vec![FREE_SLOT; slot_count],
             free_slots: (0..slot_count as u32).rev().collect(),

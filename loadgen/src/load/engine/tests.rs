@@ -29,7 +29,7 @@ fn engine<D: Driver>(listener: &TcpListener, protocol: Protocol, conns: usize) -
     Engine::new(Clock::start(), settings, &spec, recorder).expect("epoll")
 }
 
-/// A source that produces the given number of operations, all of which are overdue.
+/// A source that produces the given number of writes, all of which are already due.
 struct OverdueSource(u64);
 
 impl Source for OverdueSource {
@@ -44,7 +44,7 @@ impl Source for OverdueSource {
     }
 }
 
-/// Regression: a turn that wrote to each of 500 connections took so long that the next operations were late.
+/// The engine writes to at most `CONNS_PER_TURN` connections at once, because writing to hundreds delays the next operations.
 #[test]
 fn due_requests_rotate_over_groups_of_connections() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
@@ -65,13 +65,14 @@ fn due_requests_rotate_over_groups_of_connections() {
     assert_eq!((links_with(&second_counts, 10), links_with(&second_counts, 1)), (64, 5), "{second_counts:?}");
     // If more operations are due than `CONNS_PER_TURN` connections can take, other connections are used as well.
     engine.issue(&mut OverdueSource(70 * 64), now);
-    assert_eq!(engine.outstanding_ops, 80 * 64 + 5);
+    assert_eq!(engine.outstanding_op_count, 80 * 64 + 5);
     assert!(in_flight(&engine).iter().all(|in_flight| *in_flight <= 64));
     engine.run(&mut OverdueSource(0), 0, engine.clock.now() + 60 * SECOND).expect("the engine runs");
-    assert_eq!((engine.outstanding_ops, engine.finished_ops()), (0, 80 * 64 + 5));
+    assert_eq!((engine.outstanding_op_count, engine.finished_op_count()), (0, 80 * 64 + 5));
 }
 
-/// Regression: Consul without a leader rejects requests immediately, so a closed loop counted 79,000 errors within seconds.
+/// A Consul without a leader rejects requests immediately. Without retries, a closed loop would count thousands of errors per
+/// second.
 #[test]
 fn no_leader_rejection_is_retried_and_not_counted_as_an_error() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
@@ -96,7 +97,7 @@ fn no_leader_rejection_is_retried_and_not_counted_as_an_error() {
     engine.recorder.begin(start, (start, u64::MAX));
     let mut source = OpList([Op { kind: OpKind::Write, key: 1, stamp: 1 }].into_iter());
     engine.run(&mut source, u64::MAX, start + 60 * SECOND).expect("the engine runs");
-    assert_eq!((engine.outstanding_ops, engine.finished_ops()), (0, 1));
+    assert_eq!((engine.outstanding_op_count, engine.finished_op_count()), (0, 1));
     assert!(engine.recorder.failures.as_ref().is_some_and(Vec::is_empty), "{:?}", engine.recorder.failures);
     assert!(engine.clock.now() - start >= 2 * RETRY_PAUSE, "the engine pauses before each retry");
     assert!(engine.last_error().is_some_and(|error| error.contains("500")));

@@ -1,5 +1,5 @@
-//! The pool's Consul client. A watch is an ordinary query that fetches the index, followed by a blocking query that occupies the
-//! connection. A lock is a key that a session acquires.
+//! The pool's Consul client. A watch is an ordinary query that fetches the current `X-Consul-Index`, followed by a blocking query
+//! that occupies the connection. A lock is a key that a session acquires.
 
 use std::io::Write;
 
@@ -26,7 +26,7 @@ enum ResponseKind {
     Session,
     /// The body is `true` or `false`, depending on whether the request succeeded.
     Boolean,
-    /// The response provides the index for a blocking query of the same path.
+    /// The response provides the `X-Consul-Index` with which a blocking query of the same path starts.
     InitialQuery {
         path: String,
         is_one_shot: bool,
@@ -40,30 +40,30 @@ enum ResponseKind {
 /// Consul-specific requests for services, health checks and sessions.
 #[derive(Clone, Copy, Debug)]
 pub enum ConsulRequest<'a> {
-    /// Adds a service instance on `node` to the catalog. `checks` is the number of its checks, which all pass.
+    /// Adds a service instance on `node` to the catalog. It has `check_count` health checks, all of which are passing.
     CatalogRegister {
         node: &'a str,
         service: &'a str,
         id: &'a str,
-        checks: usize,
+        check_count: usize,
     },
     /// Removes a node from the catalog, with all its services.
     CatalogDeregister(&'a str),
-    /// Registers a service instance with the contacted agent. Its check passes for `ttl_s` seconds after each update.
+    /// Registers a service instance with the contacted agent. Its health check must be updated at least every `ttl_s` seconds.
     Register {
         service: &'a str,
         id: &'a str,
         ttl_s: u64,
     },
     Deregister(&'a str),
-    /// Reports whether an instance is healthy.
+    /// Sets the health check of the service instance `id` to passing or failing.
     UpdateCheck {
         id: &'a str,
         is_healthy: bool,
     },
     /// Watches the health of a service.
     WatchHealth(&'a str),
-    /// Counts the passing instances of a service with a stale read.
+    /// Counts the healthy instances of a service, using a stale read.
     CountPassing(&'a str),
     /// Like `Request::OpenSession`, with a TTL in seconds.
     CreateSession(u64),
@@ -104,8 +104,8 @@ impl ClientProtocol for ConsulClient {
             }
             Request::Create { key, is_ephemeral: false } | Request::Put(key) => {
                 // Flip a bit, because writing an unchanged value would not wake blocking queries.
-                if let Some(first) = self.value.first_mut() {
-                    *first ^= 1;
+                if let Some(first_byte) = self.value.first_mut() {
+                    *first_byte ^= 1;
                 }
                 put(format!("kv/{key}"), self.value.clone(), ResponseKind::Plain)
             }
@@ -129,12 +129,12 @@ impl ClientProtocol for ConsulClient {
                 put_json("txn", ops.iter().map(to_json).collect())
             }
             Request::Consul(request) => match request {
-                ConsulRequest::CatalogRegister { node, service, id, checks } => {
+                ConsulRequest::CatalogRegister { node, service, id, check_count } => {
                     let check = |index: usize| {
                         let name = format!("{id}:{index}");
                         json!({ "Name": name, "CheckID": name, "ServiceID": id, "Status": "passing" })
                     };
-                    let checks: Vec<Value> = (0..checks).map(check).collect();
+                    let checks: Vec<Value> = (0..check_count).map(check).collect();
                     let service = json!({ "Service": service, "ID": id, "Port": 80 });
                     let body = json!({ "Node": node, "Address": "10.0.0.1", "Service": service, "Checks": checks });
                     put_json("catalog/register", body)
@@ -161,7 +161,7 @@ impl ClientProtocol for ConsulClient {
                     put("session/create".into(), body.to_string().into(), ResponseKind::Session)
                 }
             },
-            // Unsupported. Jobs that need these requests are rejected for this protocol.
+            // This client does not support these requests. The validation of the plan rejects jobs that need them.
             Request::CompareAndSwap { .. } | Request::Count(_) | Request::CloseSession | Request::Etcd(_) => {
                 return;
             }
@@ -239,7 +239,7 @@ mod tests {
         format!("HTTP/1.1 {status}\r\nX-Consul-Index: {index}\r\nContent-Length: {length}\r\n\r\n{body}").into_bytes()
     }
 
-    /// Returns a client that has finished its handshake, with its output and its events so far.
+    /// Returns a client that has finished its handshake, the bytes that it has sent, and its events so far.
     fn connect() -> (ConsulClient, Vec<u8>, Vec<Event>) {
         let mut consul = ConsulClient::new(&ClientSettings::for_test());
         let (mut out, mut events) = (Vec::new(), Vec::new());
@@ -271,8 +271,8 @@ mod tests {
         assert_eq!(events, expected);
     }
 
-    /// Regression test: a contender that watched a lock just after its deletion blocked forever, and its later requests queued
-    /// behind that query.
+    /// A lock contender may watch the lock's key just after its deletion. A blocking query would then wait forever, and hold up
+    /// the contender's later requests.
     #[test]
     fn a_one_shot_watch_does_not_block_on_a_missing_key() {
         let (mut consul, mut out, mut events) = connect();

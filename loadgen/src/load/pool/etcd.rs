@@ -43,7 +43,7 @@ enum ResponseKind {
 struct Call {
     tag: u32,
     kind: ResponseKind,
-    /// The response received so far. For `Records`, the buffer holds only the last incomplete message.
+    /// The response bytes received so far. For `ResponseKind::Records`, complete messages are removed once they are counted.
     response: Vec<u8>,
     record_count: u64,
 }
@@ -74,12 +74,12 @@ pub struct EtcdClient {
     settings: ClientSettings,
     connection: GrpcConnection,
     pending_calls: HashMap<u32, Call>,
-    watch: BidiStream,
+    watch_stream: BidiStream,
     /// The active watches, by server-assigned watch id.
     watches: HashMap<u64, WatchMode>,
-    keep_alive: BidiStream,
+    keep_alive_stream: BidiStream,
     lease: u64,
-    /// The revision that the last page of a list reported. The next page is read at this revision.
+    /// The revision that the previous page of a paginated listing reported. The next page is read at this revision.
     page_revision: u64,
 }
 
@@ -92,9 +92,9 @@ impl ClientProtocol for EtcdClient {
             settings: settings.clone(),
             connection: GrpcConnection::new(&settings.security, 0),
             pending_calls: HashMap::new(),
-            watch: BidiStream::default(),
+            watch_stream: BidiStream::default(),
             watches: HashMap::new(),
-            keep_alive: BidiStream::default(),
+            keep_alive_stream: BidiStream::default(),
             lease: 0,
             page_revision: 0,
         }
@@ -143,7 +143,7 @@ impl ClientProtocol for EtcdClient {
                 put_field(&mut message, WatchRequest::CREATE, &create_request);
                 let is_one_shot =
                     matches!(request, Request::WatchOnce(_) | Request::WatchPrefix { is_one_shot: true, .. });
-                self.watch
+                self.watch_stream
                     .pending_requests
                     .push_back((tag, if is_one_shot { WatchMode::Once } else { WatchMode::Continuous }));
                 return self.send_on_stream(HeaderField::Watch, &message, out);
@@ -183,7 +183,7 @@ impl ClientProtocol for EtcdClient {
                 Some(call) => call,
                 None => return,
             },
-            // Unsupported. Jobs that need these requests are rejected for this protocol.
+            // This client does not support these requests. The validation of the plan rejects jobs that need them.
             Request::Consul(_) | Request::Count(_) | Request::CloseSession => return,
         };
         let stream = self.connection.call(method, &message, true, out);
@@ -209,8 +209,8 @@ impl ClientProtocol for EtcdClient {
         if self.lease > 0 {
             return self.encode(Request::KeepAlive, NO_TAG, out);
         }
-        // gRPC servers close a connection that pings while no stream is open.
-        if !self.pending_calls.is_empty() || self.watch.stream_id > 0 || self.keep_alive.stream_id > 0 {
+        // gRPC servers close a connection whose client sends pings while no stream is open.
+        if !self.pending_calls.is_empty() || self.watch_stream.stream_id > 0 || self.keep_alive_stream.stream_id > 0 {
             self.connection.ping(out);
         }
     }
@@ -219,7 +219,8 @@ impl ClientProtocol for EtcdClient {
 impl EtcdClient {
     /// Sends a message on the watch or keep-alive stream, and opens the stream if necessary.
     fn send_on_stream(&mut self, method: HeaderField, message: &[u8], out: &mut Vec<u8>) {
-        let stream = if matches!(method, HeaderField::Watch) { &mut self.watch } else { &mut self.keep_alive };
+        let stream =
+            if matches!(method, HeaderField::Watch) { &mut self.watch_stream } else { &mut self.keep_alive_stream };
         if stream.stream_id > 0 {
             return self.connection.send_message(stream.stream_id, message, out);
         }
@@ -229,7 +230,7 @@ impl EtcdClient {
     fn renew(&mut self, lease: u64, tag: u32, out: &mut Vec<u8>) {
         let mut message = Vec::new();
         put_number_always(&mut message, LeaseId::ID, lease);
-        self.keep_alive.pending_requests.push_back((tag, WatchMode::Continuous));
+        self.keep_alive_stream.pending_requests.push_back((tag, WatchMode::Continuous));
         self.send_on_stream(HeaderField::KeepAlive, &message, out);
     }
 
@@ -258,17 +259,17 @@ impl EtcdClient {
     }
 
     fn on_data(&mut self, stream: u32, content: &[u8], out: &mut Vec<u8>, events: &mut Vec<Event>) -> DecodeResult<()> {
-        if stream == self.watch.stream_id {
-            self.watch.partial_message.extend_from_slice(content);
-            while let Some(message) = take_message(&mut self.watch.partial_message) {
+        if stream == self.watch_stream.stream_id {
+            self.watch_stream.partial_message.extend_from_slice(content);
+            while let Some(message) = take_message(&mut self.watch_stream.partial_message) {
                 self.on_watch_response(&message, out, events)?;
             }
-        } else if stream == self.keep_alive.stream_id {
-            self.keep_alive.partial_message.extend_from_slice(content);
-            while let Some(message) = take_message(&mut self.keep_alive.partial_message) {
+        } else if stream == self.keep_alive_stream.stream_id {
+            self.keep_alive_stream.partial_message.extend_from_slice(content);
+            while let Some(message) = take_message(&mut self.keep_alive_stream.partial_message) {
                 let lease = number_in(&message, LeaseKeepAliveResponse::ID) as i64;
                 let ttl = number_in(&message, LeaseKeepAliveResponse::TTL);
-                if let Some((tag, _)) = self.keep_alive.pending_requests.pop_front() {
+                if let Some((tag, _)) = self.keep_alive_stream.pending_requests.pop_front() {
                     events.push(Event::Done { tag, code: if ttl > 0 { 0 } else { NOT_FOUND }, value: lease });
                 }
             }
@@ -292,7 +293,7 @@ impl EtcdClient {
 
     /// Completes the call on `stream` with the gRPC status `code`.
     fn on_stream_end(&mut self, stream: u32, mut code: i32, events: &mut Vec<Event>) -> Result<(), DecodeError> {
-        if stream == self.watch.stream_id || stream == self.keep_alive.stream_id {
+        if stream == self.watch_stream.stream_id || stream == self.keep_alive_stream.stream_id {
             return Err(DecodeError("the server ended a stream of watches or leases".into()));
         }
         let Some(call) = self.pending_calls.remove(&stream) else { return Ok(()) };
@@ -325,7 +326,7 @@ impl EtcdClient {
                 _ => {}
             }
         }
-        if is_created && let Some((tag, mode)) = self.watch.pending_requests.pop_front() {
+        if is_created && let Some((tag, mode)) = self.watch_stream.pending_requests.pop_front() {
             self.watches.insert(watch_id, mode);
             let value = header_revision(message) as i64;
             events.push(Event::Done { tag, code: 0, value });
@@ -343,7 +344,7 @@ impl EtcdClient {
                 put_message(&mut message, WatchRequest::CANCEL, |out| {
                     put_number_always(out, WatchCancelRequest::WATCH_ID, watch_id)
                 });
-                self.connection.send_message(self.watch.stream_id, &message, out);
+                self.connection.send_message(self.watch_stream.stream_id, &message, out);
                 events.push(Event::WatchFired);
             }
             Some(WatchMode::Continuous) => events.extend((0..event_count).map(|_| Event::WatchFired)),
@@ -356,7 +357,7 @@ impl EtcdClient {
     }
 }
 
-/// Writes a range request. Omits the fields that are zero or empty.
+/// Encodes a range request. Apart from the key, fields that are zero or empty are omitted.
 fn put_range(out: &mut Vec<u8>, key: &[u8], end: &[u8], limit: u32, revision: u64, is_stale: bool) {
     put_field(out, RangeRequest::KEY, key);
     put_bytes(out, RangeRequest::RANGE_END, end);

@@ -17,7 +17,7 @@ use crate::wire::DecodeError;
 use crate::wire::native::read_kind;
 use crate::wire::native::{Connection, conflicting_revision};
 
-/// The first request id for watches. Other requests use their 32-bit tag as the id.
+/// The lowest request id that a watch can have. Other requests use their 32-bit tag as the id.
 const FIRST_WATCH_ID: u64 = 1 << 32;
 
 pub struct NativeClient {
@@ -119,7 +119,7 @@ impl ClientProtocol for NativeClient {
                 let write = if is_put { Step::Put(put(key, 0)) } else { Step::Delete(delete(key)) };
                 txn(vec![compare_equal(key, Target::Mod(revision))], vec![write], vec![get(key)])
             }
-            // Unsupported. Jobs that need these requests are rejected for this protocol.
+            // This client does not support these requests. The validation of the plan rejects jobs that need them.
             Request::Consul(_) | Request::Etcd(_) => return,
             Request::Count(_) | Request::CloseSession => (Kind::Ping, Vec::new()),
         };
@@ -172,8 +172,7 @@ impl ClientProtocol for NativeClient {
 }
 
 impl NativeClient {
-    /// Returns the result code and the revision of a reply. For a failed compare-and-swap, the revision is the key's current
-    /// revision.
+    /// Returns the result code and the revision of a reply. For a failed compare-and-swap, it returns the key's current revision.
     fn on_reply(&mut self, tag: u32, reply: &Reply<'_>) -> (i32, i64) {
         let is_grant = remove_tag(&mut self.grant_tags, tag);
         let is_lock = remove_tag(&mut self.lock_tags, tag);

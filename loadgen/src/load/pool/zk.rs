@@ -17,6 +17,7 @@ const ANY_VERSION: i32 = -1;
 pub struct ZkClient {
     settings: ClientSettings,
     session: Session,
+    /// The tag and the opcode of each request that awaits its reply, oldest first.
     pending_requests: VecDeque<(u32, i32)>,
     /// The outstanding pings. A ping has a tag if its reply must be reported as an event.
     pings: VecDeque<Option<u32>>,
@@ -52,7 +53,7 @@ impl ClientProtocol for ZkClient {
             Request::WatchPrefix { .. } | Request::List { .. } => GET_CHILDREN,
             Request::Multi(ops) if ops.iter().all(|op| matches!(op, MultiOp::Get(_))) => MULTI_READ,
             Request::Multi(_) => MULTI,
-            // Unsupported. Jobs that need these requests are rejected for this protocol.
+            // This client does not support these requests. The validation of the plan rejects jobs that need them.
             Request::CompareAndSwap { .. } | Request::Consul(_) | Request::Etcd(_) => return,
             Request::Count(_) | Request::WatchOnce(_) => EXISTS,
             Request::CloseSession => CLOSE,
@@ -130,8 +131,8 @@ fn put_multi_header(kind: i32, is_last: bool, out: &mut Vec<u8>) {
     put_i32(out, -1);
 }
 
-/// Returns the error code of a multi, or 0. In a failed multi, all results are error results, and the results before the failed
-/// operation have code 0.
+/// Returns the error code in the response to a multi request, or 0 if it succeeded. If one operation fails, every operation gets
+/// an error result, and those before the failed operation have code 0.
 fn first_error(body: &[u8]) -> i32 {
     const RESULT_LEN: usize = 4 + 1 + 4 + 4;
     let errors = body.chunks_exact(RESULT_LEN).take_while(|op| i32_at(op, 0) == -1);

@@ -4,9 +4,9 @@ use std::fmt::Write;
 
 use super::tables::format_number;
 
-/// The space between the edge of a drawing and its labels.
+/// The space between the edge of a drawing and its labels, in SVG units.
 pub const MARGIN: f64 = 10.0;
-/// The approximate width of a character.
+/// The approximate width of a label's character, in SVG units.
 pub const CHAR_WIDTH: f64 = 6.8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,7 +71,8 @@ impl Axis {
         }
     }
 
-    /// Draws a horizontal axis at `bottom`, with grid lines up to `top`. If `ticks` is empty, the axis gets numeric labels.
+    /// Draws a horizontal axis at the y coordinate `bottom`, with grid lines up to `top`. `ticks` holds the value and label of
+    /// each tick. If it is empty, the ticks are chosen automatically.
     pub fn draw_horizontal(&self, name: &str, ticks: &[(f64, String)], (top, bottom): (f64, f64), svg: &mut String) {
         let numeric_ticks: Vec<_> = self.ticks().into_iter().map(|tick| (tick, format_short(tick))).collect();
         let ticks = if ticks.is_empty() { &numeric_ticks[..] } else { ticks };

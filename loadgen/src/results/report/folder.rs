@@ -1,4 +1,4 @@
-//! Reads a results folder. `series.json` lists the planned measurements and the claims, and
+//! Reads a results folder. `series.json` lists the planned measurements and the performance targets (claims), and
 //! `runs/WORKLOAD/SYSTEM/ROUND/result.json` holds the results. The `runs` directory may be archived as `runs.tar.gz`.
 
 use std::fs;
@@ -20,7 +20,7 @@ pub struct Series {
     #[serde(default)]
     pub date: String,
     pub command: String,
-    /// The measured systems, in table order.
+    /// The measured systems, in the order in which tables show them.
     pub systems: Vec<String>,
     pub workloads: Vec<Workload>,
     #[serde(default)]
@@ -47,7 +47,7 @@ pub struct Claim {
     #[serde(rename = "figure")]
     pub metric: String,
     pub system: String,
-    /// If there is no baseline, the target applies to the metric's absolute value.
+    /// The system with which `system` is compared. Without one, the target applies to the metric's value instead of a ratio.
     #[serde(rename = "over")]
     pub baseline_system: Option<String>,
     #[serde(rename = "over_workload")]
@@ -68,18 +68,18 @@ pub struct Claim {
 pub struct Run {
     /// The path of the run's `result.json`, relative to the results folder.
     pub path: String,
-    /// The name of the round. Runs of the same round were measured back to back.
+    /// The name of the round. A round is one repetition of the measurement, in which all systems run back to back.
     pub round: String,
     pub result: Value,
 }
 
-/// All runs of one workload on one system.
+/// All runs of one workload on one system, which make up one cell of the overview table.
 #[derive(Clone, Debug)]
 pub struct Cell {
     pub workload: String,
     pub system: String,
     pub runs: Vec<Run>,
-    /// The rounds that produced no result, each with the last line of its `failed.txt`.
+    /// The name of each round that produced no result, with the last line of its `failed.txt`.
     pub failed_rounds: Vec<(String, String)>,
 }
 
@@ -143,21 +143,21 @@ impl ResultsFolder {
         Ok(folder)
     }
 
-    /// Resolves a path below `runs`, using the unpacked archive if necessary.
+    /// Resolves a path that is relative to the results folder. If `runs` is archived, the result points into the unpacked copy.
     pub fn file_path(&self, relative_path: &str) -> PathBuf {
         self.unpacked_archive.as_ref().map_or(&self.path, |unpacked_archive| &unpacked_archive.0).join(relative_path)
     }
 
-    /// Reads a run's percentile distribution (its spectrum). A point (x, y) means that one in x samples took at least y
-    /// milliseconds.
+    /// Reads the latency percentiles (the spectrum) of a run's `op_name` operations. A point (x, y) means that one in x
+    /// operations took at least y milliseconds.
     pub fn spectrum(&self, run: &Run, op_name: &str) -> Vec<(f64, f64)> {
         let text = fs::read_to_string(self.file_path(&run.spectrum_path(op_name))).unwrap_or_default();
         text.lines()
             .filter(|line| !line.starts_with('#'))
             .filter_map(|line| {
                 let fields: Vec<f64> = line.split_whitespace().filter_map(|word| word.parse().ok()).collect();
-                let [value, _, _, one_in] = fields[..] else { return None };
-                one_in.is_finite().then_some((one_in.max(1.0), value))
+                let [value, _, _, inverse_tail_fraction] = fields[..] else { return None };
+                inverse_tail_fraction.is_finite().then_some((inverse_tail_fraction.max(1.0), value))
             })
             .collect()
     }
@@ -167,7 +167,7 @@ impl ResultsFolder {
     }
 }
 
-/// The file with the verdicts of a comparison.
+/// The name of the file in which `loadgen compare` stores its result.
 pub const VERDICTS_FILE: &str = "compare.json";
 /// The names of the rounds that measure the same system twice to estimate noise. They are excluded from medians. If only the
 /// first noise round exists, it is paired with round 1.
@@ -233,10 +233,10 @@ pub fn list_dir(dir: &Path) -> Vec<String> {
 }
 
 pub fn read_json(path: &Path) -> Result<Value> {
-    let name = path.display();
-    let text = fs::read_to_string(path).with_context(|| format!("cannot read {name}"))?;
+    let file_name = path.display();
+    let text = fs::read_to_string(path).with_context(|| format!("cannot read {file_name}"))?;
     serde_json::from_str(&text)
-        .map_err(|error| anyhow!("{name} is corrupt: {error}; move it away and measure that row again"))
+        .map_err(|error| anyhow!("{file_name} is corrupt: {error}; move it away and measure that row again"))
 }
 
 /// The median, minimum and maximum of a set of values.

@@ -1,4 +1,5 @@
-//! The figures in the project's README.md. `headlines.json` in the parent of all results folders selects them.
+//! The table of headline results in the project's README.md. `headlines.json`, in the parent of all results folders, selects its
+//! rows.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -36,7 +37,7 @@ struct Row {
 }
 
 impl Headlines {
-    /// Reads `headlines.json` in `dir`. Without that file there are no headlines.
+    /// Reads `headlines.json` in `dir`. Returns empty headlines if the file does not exist.
     pub fn read(dir: &Path) -> Result<Headlines> {
         let path = dir.join("headlines.json");
         if !path.exists() {

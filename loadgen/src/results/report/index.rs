@@ -72,7 +72,7 @@ fn overview(intro: &str, folders: &[ResultsFolder]) -> String {
     text
 }
 
-/// Lists the folders whose scripts generate their own README.md, each with that file's title.
+/// Returns a Markdown list of the folders that have a README.md of their own, with the title of that file.
 fn list_other_folders(paths: &[PathBuf]) -> String {
     let list_item = |path: &PathBuf| {
         let page = fs::read_to_string(path.join("README.md")).ok()?;

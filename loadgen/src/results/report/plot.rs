@@ -30,8 +30,9 @@ pub struct Line {
 
 #[derive(Clone, Debug)]
 pub struct Chart {
-    pub x: (&'static str, Scale),
-    pub y: (&'static str, Scale),
+    /// The label and the scale of the x axis.
+    pub x_axis: (&'static str, Scale),
+    pub y_axis: (&'static str, Scale),
     pub lines: Vec<Line>,
     /// Custom tick labels for the x axis. If empty, the ticks are numeric.
     pub ticks: Vec<(f64, String)>,
@@ -48,11 +49,11 @@ impl Chart {
     /// has no data.
     pub fn draw(&self, width: f64, height: f64) -> Option<Drawing> {
         let all_points = || self.lines.iter().flat_map(|line| &line.points);
-        let x_axis = Axis::fit(self.x.1, all_points().map(|point| point.0), MARGIN_LEFT, width - MARGIN_RIGHT)?;
-        let y_axis = Axis::fit(self.y.1, all_points().map(|point| point.1), height - MARGIN_BOTTOM, MARGIN_TOP)?;
+        let x_axis = Axis::fit(self.x_axis.1, all_points().map(|point| point.0), MARGIN_LEFT, width - MARGIN_RIGHT)?;
+        let y_axis = Axis::fit(self.y_axis.1, all_points().map(|point| point.1), height - MARGIN_BOTTOM, MARGIN_TOP)?;
         let mut body = String::new();
-        x_axis.draw_horizontal(self.x.0, &self.ticks, (y_axis.end, y_axis.start), &mut body);
-        y_axis.draw_vertical(self.y.0, (x_axis.start, x_axis.end), &mut body);
+        x_axis.draw_horizontal(self.x_axis.0, &self.ticks, (y_axis.end, y_axis.start), &mut body);
+        y_axis.draw_vertical(self.y_axis.0, (x_axis.start, x_axis.end), &mut body);
         for line in &self.lines {
             let points: Vec<_> =
                 line.points.iter().map(|point| (x_axis.position(point.0), y_axis.position(point.1))).collect();
@@ -65,7 +66,7 @@ impl Chart {
         Some(Drawing { body, height })
     }
 
-    /// Draws the legend below `top`, and returns the y coordinate of its bottom edge.
+    /// Draws the legend from the y coordinate `top` downwards, and returns the y coordinate of its bottom edge.
     fn legend(&self, width: f64, mut top: f64, svg: &mut String) -> f64 {
         let mut left = MARGIN;
         for line in self.lines.iter().filter(|line| line.line_style != LineStyle::Faint) {
@@ -117,8 +118,12 @@ mod tests {
 
     #[test]
     fn an_empty_chart_is_omitted() {
-        let mut chart =
-            Chart { x: ("s", Scale::Linear), y: ("ops", Scale::Linear), lines: Vec::new(), ticks: Vec::new() };
+        let mut chart = Chart {
+            x_axis: ("s", Scale::Linear),
+            y_axis: ("ops", Scale::Linear),
+            lines: Vec::new(),
+            ticks: Vec::new(),
+        };
         assert!(chart.draw(380.0, 260.0).is_none());
         let points = vec![(0.0, 1.0), (1.0, 2.0)];
         chart.lines.push(Line { name: "a<b".into(), colour: "#000", points, line_style: LineStyle::Solid });

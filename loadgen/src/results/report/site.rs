@@ -1,5 +1,6 @@
 //! Generates the static site, which consists of pages with inline SVG charts and copies of their raw files. It uses no scripts or
-//! external resources. `runs` and `state` build the charts, `figure` adds titles and notes, and `html` arranges them in pages.
+//! external resources. The modules `runs` and `state` build the charts, `figure` adds titles and notes, and `html` arranges the
+//! charts in pages.
 
 mod figure;
 mod html;
@@ -16,7 +17,7 @@ use figure::{Figure, Topic};
 use super::ReportFiles;
 use super::folder::{self, ResultsFolder};
 
-/// The files that describe a whole measurement. The site gets a copy of each such file that exists.
+/// The files that describe a whole results folder. Those that exist are copied to the site.
 const METADATA_FILES: [&str; 6] =
     ["README.md", "env.json", "versions.json", "series.json", "commands.sh", "runs.tar.gz"];
 
@@ -51,8 +52,8 @@ pub fn folder_name(path: &Path) -> String {
     path.file_name().map_or("results".into(), |name| name.to_string_lossy().into_owned())
 }
 
-/// Selects the chart to feature for a topic: the newest representative chart, or else the newest chart. The measured values do
-/// not affect the choice.
+/// Selects the chart that the overview shows for a topic. This is the newest chart with `is_representative`, or the newest chart
+/// if there is none. The measured values do not affect the choice.
 fn featured_figure(sections: &[Section], topic: Topic) -> Option<(&Section, &Figure)> {
     let candidates =
         || sections.iter().rev().flat_map(|section| section.figures(topic).map(move |figure| (section, figure)));
@@ -101,7 +102,8 @@ pub fn generate(dir: &Path, out: &Path) -> Result<ReportFiles> {
     Ok(output)
 }
 
-/// Adds copies of the raw files that a section links to. `locate` resolves the path of a chart's raw file.
+/// Adds copies of the raw files that a section links to. `locate` maps a file's path within the results folder to its path on
+/// disk.
 fn copy_raw_files(
     section: &Section,
     locate: impl Fn(&str) -> PathBuf,

@@ -1,4 +1,4 @@
-//! Writes a folder's README.md: the claims with their outcome, then a table for each workload.
+//! Writes the README.md of a results folder. It shows whether each performance target was met, followed by a table per workload.
 
 use std::collections::HashSet;
 use std::fmt::Write;
@@ -8,7 +8,8 @@ use serde_json::Value;
 use super::folder::{Cell, Claim, NOISE_ROUNDS, ResultsFolder, Summary};
 use crate::plan::workload;
 
-/// The table columns, as (field, heading, divisor). A column is shown only if some run has that metric.
+/// The table columns, as (field in `result.json`, heading, divisor that converts the value to the heading's unit). A column is
+/// shown only if some run has that field.
 const COLUMNS: [(&str, &str, f64); 34] = [
     ("ops_per_s", "ops/s", 1.0),
     ("p50_us", "p50 us", 1.0),
@@ -130,8 +131,7 @@ pub fn cell_flags(cell: &Cell) -> String {
     let any_round = |predicate: &dyn Fn(&Value) -> bool| cell.rounds().any(|run| predicate(&run.result));
     let has_entries =
         |field: &'static str| move |result: &Value| result[field].as_array().is_some_and(|list| !list.is_empty());
-    // The ceiling is the client's rate against a null server. The ceiling is measured only once, so every round is compared with
-    // that value.
+    // The ceiling is loadgen's rate against a null server. Only one round measures it, so compare all rounds with that value.
     let ceiling = cell.runs.iter().find_map(|run| run.metric("ceiling/ops_per_s"));
     let is_client_bound = ceiling.is_some_and(|ceiling| {
         cell.metric_values("ops_per_s").iter().any(|ops| *ops > ceiling * crate::load::ceiling::CLIENT_BOUND_FRACTION)
@@ -188,7 +188,7 @@ fn verdicts_table(comparison: &Value) -> String {
     text
 }
 
-/// Formats the throughput ratio of two consecutive runs of the same system (A/A).
+/// Formats the throughput ratio of two consecutive runs of the same system, which indicates the measurement noise.
 fn format_noise(cell: &Cell) -> Option<String> {
     let rate = |round: &str| cell.runs.iter().find(|run| run.round == round)?.metric("ops_per_s");
     let (first_rate, second_rate) = match rate(NOISE_ROUNDS[1]) {
@@ -198,7 +198,7 @@ fn format_noise(cell: &Cell) -> Option<String> {
     Some(format!("{} / {} = {:.3}", format_number(first_rate), format_number(second_rate), first_rate / second_rate))
 }
 
-/// The measured value of a claim, and whether it meets the target.
+/// The measured value for a performance target, and whether it meets that target.
 struct ClaimOutcome {
     ratio: Option<Summary>,
     is_met: Option<bool>,
@@ -236,7 +236,7 @@ fn evaluate_claim(folder: &ResultsFolder, claim: &Claim) -> ClaimOutcome {
     ClaimOutcome { ratio, is_met, flags }
 }
 
-/// Formats a table of the claims whose workloads were measured in this folder.
+/// Formats a table of the performance targets whose workloads were measured in this folder.
 pub fn claims_table(folder: &ResultsFolder) -> String {
     let mut text = "| what | wanted | measured (least to greatest) | | marks |\n|---|---|---|---|---|\n".to_string();
     for claim in folder.series.claims.iter().filter(|claim| cells_with_runs(folder, &claim.workload).next().is_some()) {
@@ -300,7 +300,7 @@ fn describe_machine(env: &Value) -> String {
     format!("One machine for servers and clients: {hardware}. Absolute figures are not those of a cluster.")
 }
 
-/// Describes the machine of an `env.json`.
+/// Summarizes the hardware and the kernel that the contents of an `env.json` describe.
 pub fn describe_hardware(env: &Value) -> String {
     let field = |pointer: &str| match env.pointer(pointer) {
         Some(Value::String(field)) => field.clone(),

@@ -12,7 +12,7 @@ const BODY_MAX: usize = 16 << 20;
 
 /// A pipelined connection to a Consul agent. `T` is the caller's per-request context, which is returned with the response.
 pub struct AgentConnection<T> {
-    /// The HTTP version and the headers that follow each request's method and target.
+    /// The HTTP version and the headers that all requests share. They follow the request's method and path.
     common_headers: Vec<u8>,
     pending_requests: VecDeque<T>,
     /// Whether the handshake has confirmed that the server is a Consul agent.
@@ -38,11 +38,12 @@ impl<T> AgentConnection<T> {
         out.extend_from_slice(b"\r\n");
     }
 
-    /// Writes the rest of a request's head after the method and target. The caller then appends a body of `length` bytes, if any.
-    pub fn finish_request(&mut self, context: T, length: Option<usize>, out: &mut Vec<u8>) {
+    /// Completes a request's head, whose method and path the caller has written. If `body_len` is given, the caller must then
+    /// append a body of that many bytes.
+    pub fn finish_request(&mut self, context: T, body_len: Option<usize>, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.common_headers);
-        if let Some(length) = length {
-            let _ = write!(out, "Content-Length: {length}\r\n");
+        if let Some(body_len) = body_len {
+            let _ = write!(out, "Content-Length: {body_len}\r\n");
         }
         out.extend_from_slice(b"\r\n");
         self.pending_requests.push_back(context);

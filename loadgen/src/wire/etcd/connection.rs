@@ -1,4 +1,4 @@
-//! A gRPC client connection to etcd over HTTP/2. The server's flow-control window limits the calls in flight.
+//! A gRPC client connection to etcd over HTTP/2. Requests wait in a queue while the server's flow-control window is exhausted.
 //!
 //! The client advertises an HPACK table size of 0, so that each response header block can be decoded independently.
 
@@ -22,7 +22,7 @@ const WINDOW_REFILL_BYTES: u32 = 1 << 29;
 
 pub struct GrpcConnection {
     security: SecurityConfig,
-    /// The length of the longest request, which must fit into the server's stream window.
+    /// The length of the longest request message. It must fit into the server's initial flow-control window for a stream.
     max_message_len: usize,
     header_encoder: HeaderEncoder,
     /// The stream id for the next call.
@@ -30,10 +30,11 @@ pub struct GrpcConnection {
     pub is_ready: bool,
     /// The stream id and the partial response of the pending Authenticate call.
     auth_call: Option<(u32, Vec<u8>)>,
-    /// The bytes remaining in the connection's flow-control window.
+    /// The number of bytes that the client may still send under the connection's flow-control window.
     send_window: i64,
     received_bytes: u32,
-    /// The messages blocked by flow control, each as its encoded frames and the window bytes that it needs.
+    /// The messages that wait for the flow-control window, each with its encoded frames and the number of bytes that count
+    /// against the window.
     blocked_messages: VecDeque<(Vec<u8>, usize)>,
     message: Vec<u8>,
     /// The encoded trailers of the first successful call. Identical trailers need not be parsed again.
@@ -43,7 +44,7 @@ pub struct GrpcConnection {
 /// An event of a call. The first field of each variant is the stream id.
 #[derive(Debug, PartialEq, Eq)]
 pub enum StreamEvent<'a> {
-    /// A chunk of the response messages, each of which begins with gRPC's five-byte prefix.
+    /// A part of the response body. The body consists of messages, each of which begins with gRPC's five-byte prefix.
     Data(u32, &'a [u8]),
     /// The call ended with this gRPC status code.
     Ended(u32, i32),
@@ -78,7 +79,7 @@ impl GrpcConnection {
         put_window_update(out, 0, WINDOW_MAX - INITIAL_WINDOW);
     }
 
-    /// Starts a call with `message` and returns its stream id. `is_last` closes the client's side of the stream.
+    /// Starts a call with `message` and returns its stream id. If `is_last` is set, no more messages can be sent on the stream.
     pub fn call(&mut self, method: HeaderField, message: &[u8], is_last: bool, out: &mut Vec<u8>) -> u32 {
         let stream = self.next_stream_id;
         self.next_stream_id += 2;

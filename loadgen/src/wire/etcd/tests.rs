@@ -8,9 +8,9 @@ use crate::wire::grpc::GRPC_STATUS_HUFFMAN;
 use crate::wire::http2::{INITIAL_WINDOW, frame, parse_frame, put_frame_header, put_settings, setting};
 use crate::wire::tests::outcomes;
 
-/// A failed transaction at revision 20, whose range response has one record with mod revision 9.
+/// The encoded response to a failed transaction at revision 20. It contains one record, with mod revision 9.
 pub const CAS_FAILED: &[u8] = &[0x0a, 2, 0x18, 20, 0x1a, 6, 0x0a, 4, 0x12, 2, 0x18, 9];
-/// A successful transaction at revision 21.
+/// The encoded response to a successful transaction at revision 21.
 pub const CAS_SUCCEEDED: &[u8] = &[0x0a, 2, 0x18, 21, 0x10, 1];
 
 fn spec() -> RequestSpec {
@@ -32,8 +32,7 @@ fn connected_driver(spec: RequestSpec) -> EtcdDriver {
     etcd
 }
 
-/// Builds the trailers of a call. etcd 3.7.3 responds to a put with headers, a message, and trailers with `grpc-status: 0` and an
-/// empty `grpc-message`.
+/// Builds the HEADERS frame that ends a call. `block` is its HPACK-encoded content.
 fn trailers(stream: u32, block: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     put_frame_header(&mut out, block.len(), frame::HEADERS, frame::END_HEADERS | frame::END_STREAM, stream);
@@ -61,7 +60,7 @@ fn later_requests_use_indexed_headers() {
     let mut second_request = Vec::new();
     etcd.encode(&put, 1, &mut second_request);
     let header_frame = parse_frame(&second_request).unwrap().unwrap();
-    // Dynamic table indexes, newest first: te 62, content-type 63, authority 64, path 65.
+    // The indexes in HPACK's dynamic table are, newest first: `te` 62, `content-type` 63, `:authority` 64, `:path` 65.
     assert_eq!((header_frame.stream, header_frame.body), (3, &[0x83, 0x86, 0xc1, 0xc0, 0xbf, 0xbe][..]));
     let mut later_requests = Vec::new();
     etcd.encode(&Op { kind: OpKind::Read, key: 1, stamp: 0 }, 2, &mut later_requests);

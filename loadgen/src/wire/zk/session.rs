@@ -115,7 +115,7 @@ impl Session {
     }
 }
 
-/// Returns the body of a frame once it is complete.
+/// Returns the body of the first frame in `input`, or `None` if that frame is incomplete.
 pub fn take_frame(input: &[u8]) -> Result<Option<&[u8]>, DecodeError> {
     let Some((header, rest)) = input.split_first_chunk::<4>() else { return Ok(None) };
     let length = u32::from_be_bytes(*header) as usize;
@@ -139,7 +139,7 @@ pub fn end_frame(out: &mut [u8], start: usize) {
     out[start..start + 4].copy_from_slice(&length.to_be_bytes());
 }
 
-/// Authenticates with a digest, if a user was given. The server accepts the auth request right after the connect request.
+/// Writes a digest authentication request, if a user was given. It may follow the connect request without waiting for a reply.
 fn put_auth(out: &mut Vec<u8>, security: &SecurityConfig) {
     let Some((name, password)) = &security.user else { return };
     let frame = begin_frame(out, XID_AUTH, AUTH);

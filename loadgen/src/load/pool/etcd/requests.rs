@@ -13,32 +13,32 @@ use crate::wire::protobuf::{bytes_field, number_in, put_field, put_number_always
 
 #[derive(Clone, Copy, Debug)]
 pub enum EtcdRequest<'a> {
-    /// Grants a lease. The response value is its TTL in seconds.
+    /// Grants a lease with the given id. `Event::Done` reports the granted TTL in seconds.
     Grant {
         lease: u64,
         ttl_s: u64,
     },
-    /// Renews a lease. The response value is the lease id, and the code is `NOT_FOUND` if the lease has expired.
+    /// Renews a lease. `Event::Done` reports the lease id, with the code `NOT_FOUND` if the lease has expired.
     Renew(u64),
     Revoke(u64),
-    /// Writes `count` keys below `prefix`, numbered from `first`, and attaches them to `lease`.
+    /// Writes `count` keys below `prefix`, numbered from `first_key_number`, and attaches them to `lease`.
     AttachKeys {
         prefix: &'a str,
-        first: u64,
+        first_key_number: u64,
         count: u64,
         lease: u64,
     },
-    /// Creates a key that must not exist, attached to a lease.
+    /// Creates a key and attaches it to `lease`. Fails if the key exists.
     Create {
         key: &'a str,
         lease: u64,
     },
-    /// Reports each change below `prefix` as `Event::KeyChanged`, starting at `revision`, or now if `revision` is 0.
+    /// Reports each change below `prefix` as `Event::KeyChanged`, starting at `revision`. Revision 0 selects future changes only.
     WatchFrom {
         prefix: &'a str,
         revision: u64,
     },
-    /// Streams all records below a key. The response value is their count.
+    /// Streams all records below the given prefix. `Event::Done` reports their number.
     ListStream(&'a str),
     /// Lists at most `limit` records from `start`. The first page reads the latest revision, and each later page reads the
     /// revision that the previous page reported.
@@ -51,8 +51,8 @@ pub enum EtcdRequest<'a> {
 }
 
 impl EtcdClient {
-    /// Encodes a request into `message` and returns its method and response kind. Returns `None` if the request was already sent
-    /// on a long-lived stream.
+    /// Encodes a unary request into `message` and returns its method and response kind. A request that belongs on the watch or
+    /// keep-alive stream is written to `out` instead, and the result is `None`.
     pub(super) fn encode_etcd_request(
         &mut self,
         request: EtcdRequest<'_>,
@@ -74,8 +74,8 @@ impl EtcdClient {
                 put_number_always(message, LeaseId::ID, lease);
                 (HeaderField::Revoke, ResponseKind::Plain)
             }
-            EtcdRequest::AttachKeys { prefix, first, count, lease } => {
-                for number in first..first + count {
+            EtcdRequest::AttachKeys { prefix, first_key_number, count, lease } => {
+                for number in first_key_number..first_key_number + count {
                     put_field(
                         message,
                         TxnRequest::SUCCESS,
@@ -95,7 +95,7 @@ impl EtcdClient {
                 put_field(&mut create_request, WatchCreateRequest::RANGE_END, &end);
                 put_number_always(&mut create_request, WatchCreateRequest::START_REVISION, revision);
                 put_field(message, WatchRequest::CREATE, &create_request);
-                self.watch.pending_requests.push_back((tag, WatchMode::Detailed));
+                self.watch_stream.pending_requests.push_back((tag, WatchMode::Detailed));
                 self.send_on_stream(HeaderField::Watch, message, out);
                 return None;
             }

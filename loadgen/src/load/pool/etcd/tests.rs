@@ -4,7 +4,7 @@ use super::requests::EtcdRequest;
 use super::*;
 use crate::wire::etcd::tests::{CAS_FAILED, CAS_SUCCEEDED, data_frame as message, ok_trailers as trailers};
 
-/// Returns a client that has sent its handshake, with its output and an empty list of events.
+/// Returns a client that has sent its handshake, the bytes that it has sent, and an empty list of events.
 fn connect() -> (EtcdClient, Vec<u8>, Vec<Event>) {
     let (mut etcd, mut out) = (EtcdClient::new(&ClientSettings::for_test()), Vec::new());
     etcd.handshake(&mut out);
@@ -46,7 +46,7 @@ fn responses_are_matched_by_stream_id() {
     etcd.encode(Request::KeepAlive, 4, &mut out);
     etcd.encode(Request::WatchOnce("k"), 5, &mut out);
     etcd.encode(Request::Watch("k"), 6, &mut out);
-    assert_eq!((etcd.keep_alive.stream_id, etcd.watch.stream_id), (7, 9));
+    assert_eq!((etcd.keep_alive_stream.stream_id, etcd.watch_stream.stream_id), (7, 9));
     let responses = vec![
         message(7, &[0x10, 42, 0x18, 9]),
         message(9, &[0x18, 1]),          // Watch 0 was created.

@@ -1,4 +1,4 @@
-//! A chart of the site. The SVG includes the title and the provenance of the data, so the chart can be embedded anywhere.
+//! A chart of the site. The SVG includes the title and the source of the data, so the chart can be embedded anywhere.
 
 use std::fmt::Write;
 
@@ -8,8 +8,8 @@ use crate::results::report::axis::{Axis, MARGIN, Scale, escape};
 use crate::results::report::plot::{Chart, Drawing, Line, LineStyle};
 use crate::results::report::tables;
 
-/// The width of a chart. It roughly matches a phone screen, so that phones do not scale the text down. Wider screens show several
-/// charts in a row.
+/// The width of a chart in CSS pixels. It roughly matches a phone screen, so that phones do not scale the text down. Wider
+/// screens show several charts side by side.
 const WIDTH: f64 = 380.0;
 const HEIGHT: f64 = 260.0;
 /// The maximum line lengths of the title and the notes. Lines of these lengths fit even in DejaVu Sans, the wide default font on
@@ -28,8 +28,8 @@ const QUORATE_COLOURS: [&str; 4] = ["#2f81f7", "#2da44e", "#7d8590", "#17a2b8"];
 const PEER_COLOURS: [(&str, &str); 3] = [("zookeeper", "#b660cd"), ("etcd", "#d9730d"), ("consul", "#e5487a")];
 const OTHER_COLOURS: [&str; 4] = ["#7d8590", "#b08800", "#17a2b8", "#c4704f"];
 
-/// The warning flags and their meanings. `e` and `n` occur only in state-size charts, and the rest come from
-/// `tables::cell_flags`.
+/// The one-letter warning flags and their meanings. `e` and `n` occur only in the charts of `Topic::State`, and the others come
+/// from `tables::cell_flags`.
 const FLAGS: [(char, &str); 7] = [
     ('c', "the client was the bottleneck"),
     ('!', "the client was late or had no CPU to spare"),
@@ -65,13 +65,12 @@ impl Topic {
 pub struct Figure {
     pub topic: Topic,
     pub title: String,
-    /// Whether the chart is a candidate for its topic on the overview page. The choice depends on the workload, never on the
-    /// results.
+    /// Whether the overview page prefers this chart to others of its topic. That depends on the workload, never on the results.
     pub is_representative: bool,
     pub drawing: Drawing,
     /// The paragraphs of text below the drawing.
     pub notes: Vec<String>,
-    /// The headings of the rows' `cells`.
+    /// The column headings of the table below the chart.
     pub columns: Vec<&'static str>,
     pub rows: Vec<Row>,
 }
@@ -137,7 +136,7 @@ pub fn provenance(folder: &str, commits: &[&str], env: &Value) -> String {
     format!("Data: {folder}, {commit}. Machine: {machine}.")
 }
 
-/// Appends the warning flags, if any, to `name` in brackets.
+/// Returns `name`, followed by the warning flags in brackets if there are any.
 pub fn with_flags(name: &str, flags: &str) -> String {
     let known_flags: String = FLAGS.iter().map(|(flag, _)| *flag).filter(|flag| flags.contains(*flag)).collect();
     if known_flags.is_empty() { name.into() } else { format!("{name} [{known_flags}]") }
@@ -149,8 +148,8 @@ pub fn flag_legend(flags: &str) -> String {
     used_flags.map(|(flag, meaning)| format!("[{flag}]: {meaning}. ")).collect()
 }
 
-/// Returns the colour and style of a system's line. ZooKeeper, etcd and Consul keep their colours in all charts. Only quorate's
-/// lines are solid.
+/// Returns the colour and style of a system's line. ZooKeeper, etcd and Consul each have the same colour in all charts. Only
+/// quorate's lines are solid.
 pub fn style(systems: &[String], system: &str) -> (&'static str, LineStyle) {
     if let Some((_, colour)) = PEER_COLOURS.iter().find(|(peer, _)| *peer == system) {
         return (*colour, LineStyle::Dashed);
@@ -168,12 +167,12 @@ pub fn style(systems: &[String], system: &str) -> (&'static str, LineStyle) {
 
 /// Draws lines over a logarithmic x axis.
 pub fn draw_curves(
-    x: &'static str,
+    x_label: &'static str,
     ticks: Vec<(f64, String)>,
-    y: (&'static str, Scale),
+    y_axis: (&'static str, Scale),
     lines: Vec<Line>,
 ) -> Option<Drawing> {
-    Chart { x: (x, Scale::Log), y, lines, ticks }.draw(WIDTH, HEIGHT)
+    Chart { x_axis: (x_label, Scale::Log), y_axis, lines, ticks }.draw(WIDTH, HEIGHT)
 }
 
 /// A labelled row of dots.
@@ -183,8 +182,8 @@ pub struct DotRow {
     pub values: Vec<f64>,
 }
 
-/// Draws one dot for each value, over a common logarithmic axis.
-pub fn dot_plot(name: &str, rows: &[DotRow]) -> Option<Drawing> {
+/// Draws one dot for each value of each row. All rows share a logarithmic x axis with the label `axis_label`.
+pub fn dot_plot(axis_label: &str, rows: &[DotRow]) -> Option<Drawing> {
     const ROW_HEIGHT: f64 = 58.0;
     const BAND_HEIGHT: f64 = 30.0;
     let values = rows.iter().flat_map(|row| row.values.iter().copied());
@@ -201,6 +200,6 @@ pub fn dot_plot(name: &str, rows: &[DotRow]) -> Option<Drawing> {
             let _ = writeln!(body, "<circle cx=\"{cx:.1}\" cy=\"{y:.1}\" r=\"4\" fill=\"{colour}\" opacity=\".8\"/>");
         }
     }
-    x_axis.draw_horizontal(name, &[], (bottom, bottom), &mut body);
+    x_axis.draw_horizontal(axis_label, &[], (bottom, bottom), &mut body);
     Some(Drawing { body, height: bottom + 42.0 })
 }

@@ -103,11 +103,11 @@ fn inline_to_html(text: &str) -> String {
     wrap_pairs(&wrap_pairs(&escape(text), "**", "b"), "`", "code")
 }
 
-fn chart_count_label(charts: usize) -> String {
-    format!("{charts} chart{}", if charts == 1 { "" } else { "s" })
+fn chart_count_label(chart_count: usize) -> String {
+    format!("{chart_count} chart{}", if chart_count == 1 { "" } else { "s" })
 }
 
-/// Renders the charts of a topic grouped by folder, newest first. On a long page, only the newest folder is expanded.
+/// Renders the charts of a topic, grouped by folder, newest first. If there are many charts, only the newest folder is expanded.
 fn render_folders(sections: &[Section], topic: Topic) -> String {
     const EXPANDED_MAX: usize = 24;
     let is_short = sections.iter().flat_map(|section| section.figures(topic)).count() <= EXPANDED_MAX;

@@ -9,7 +9,7 @@ use crate::results::report::folder::{Cell, ResultsFolder, Run, Summary, Workload
 use crate::results::report::plot::{self, Line, LineStyle};
 use crate::results::report::tables::{self, format_number};
 
-/// Workloads belong to the same sweep over the connection count if their plans agree in these fields.
+/// The plan fields in which workloads must agree to appear in the same chart of throughput over the connection count.
 const SWEEP_KEY_FIELDS: [&str; 9] =
     ["target", "reads", "read_mode", "value_size", "writes", "dist", "batch", "watchers", "authenticated"];
 
@@ -33,7 +33,7 @@ pub fn figures(folder: &ResultsFolder, name: &str) -> Vec<Figure> {
 struct WorkloadRuns<'a> {
     workload: &'a Workload,
     cells: Vec<&'a Cell>,
-    /// The run whose plan represents all runs of the workload.
+    /// The workload's first run. Its plan is assumed to hold for all other runs.
     first_run: &'a Run,
 }
 
@@ -59,7 +59,8 @@ impl<'a> WorkloadRuns<'a> {
     }
 }
 
-/// Groups the closed-loop workloads into sweeps over the connection count. Each sweep is sorted by that count.
+/// Groups the closed-loop workloads into sweeps: sets of workloads that have the same kind of load but different connection
+/// counts. Each sweep is sorted by that count.
 fn sweeps<'a>(rows: &'a [WorkloadRuns<'a>]) -> Vec<Vec<&'a WorkloadRuns<'a>>> {
     let mut sweeps: Vec<Vec<&WorkloadRuns>> = Vec::new();
     let is_plain =
@@ -83,9 +84,9 @@ fn result_files(cell: &Cell) -> Vec<(String, String)> {
     cell.rounds().map(|run| (run.round.clone(), run.path.clone())).collect()
 }
 
-/// Returns the latency that one in `one_in` samples reached. For example, 100 gives the p99.
-fn percentile(spectrum: &[(f64, f64)], one_in: f64) -> Option<f64> {
-    spectrum.iter().find(|point| point.0 >= one_in).or(spectrum.last()).map(|point| point.1)
+/// Returns the latency that one in `inverse_tail_fraction` samples reaches or exceeds. For example, 100 gives the p99.
+fn percentile(spectrum: &[(f64, f64)], inverse_tail_fraction: f64) -> Option<f64> {
+    spectrum.iter().find(|point| point.0 >= inverse_tail_fraction).or(spectrum.last()).map(|point| point.1)
 }
 
 struct ChartBuilder<'a> {
@@ -106,7 +107,8 @@ impl ChartBuilder<'_> {
         figure::style(&self.folder.series.systems, system)
     }
 
-    /// Plots the latency percentiles of every round of every system. Each system's round with the median p99 is bold.
+    /// Plots the latency percentiles of every round of every system. For each system, the round with the median p99 is drawn in
+    /// bold.
     fn latency_chart(&self, row: &WorkloadRuns, op_name: &str) -> Option<Figure> {
         if !row.plan("fault").is_null() {
             return None;
@@ -197,11 +199,11 @@ impl ChartBuilder<'_> {
             }
             flags += &system_flags;
         }
-        let (first_row, reads) = (sweep[0], sweep[0].plan_number("reads"));
-        let mut description = match reads {
+        let (first_row, read_percent) = (sweep[0], sweep[0].plan_number("reads"));
+        let mut description = match read_percent {
             100.0 => format!("{} reads", first_row.plan("read_mode").as_str().unwrap_or("plain")),
             0.0 => "writes".into(),
-            _ => format!("{} % reads", format_number(reads)),
+            _ => format!("{} % reads", format_number(read_percent)),
         };
         description += &format!(" of {} B", format_number(first_row.plan_number("value_size")));
         let point_label = |row: &&WorkloadRuns| {

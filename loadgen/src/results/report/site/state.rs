@@ -12,7 +12,8 @@ use crate::results::report::folder::{list_dir, read_json};
 use crate::results::report::plot::{Line, LineStyle};
 use crate::results::report::tables::format_number;
 
-/// A run is flagged if other processes used more than this fraction of a core. The folder's own tables use the same limit.
+/// A run is flagged if other processes used more than this fraction of a core. The tables of `scripts/bench state` use the same
+/// limit.
 const OTHER_CORES_MAX: f64 = 0.2;
 
 /// The result of one run at full load, which is one point of a chart.
@@ -33,8 +34,8 @@ impl Point {
 
     fn name(&self) -> String {
         let version = self.cell["program"]["version"].as_str().unwrap_or_default();
-        // Prefer the label to the version, because a label distinguishes two builds of one version. A system's name ends in `-N`
-        // for N nodes. Systems other than quorate run as a single node.
+        // Prefer the label to the version, because a label distinguishes two builds of one version. The system's name ends in
+        // `-N` for a cluster of N nodes, and has no suffix for a single node.
         let build = if self.text("label").is_empty() { version } else { self.text("label") };
         let (system, nodes) = self.text("system").split_once('-').unwrap_or((self.text("system"), "1"));
         format!("{system} {build}, {nodes} node{}", if nodes == "1" { "" } else { "s" })
@@ -53,8 +54,8 @@ impl Point {
     }
 }
 
-/// Builds the section for a folder, or returns `None` if the folder has fewer than two state sizes. Unreadable files are added to
-/// `read_errors`.
+/// Builds the site's section for the results folder at `path`. Returns `None` if the folder has results for fewer than two state
+/// sizes. The errors for unreadable files are added to `read_errors`.
 pub fn section(path: &Path, read_errors: &mut Vec<String>) -> Option<Section> {
     let mut points = Vec::new();
     for file in list_dir(path).into_iter().filter(|file| file.ends_with(".cell.json")) {
@@ -76,7 +77,8 @@ pub fn section(path: &Path, read_errors: &mut Vec<String>) -> Option<Section> {
         ("Throughput over the size of the state", "ops_per_s", ("writes a second", Scale::Linear)),
         ("Longest pause over the size of the state", "max_gap_ms", ("ms without a write", Scale::Log)),
     ];
-    let figures = charts.into_iter().filter_map(|(title, field, y)| chart(&points, title, field, y, &provenance));
+    let figures =
+        charts.into_iter().filter_map(|(title, field, y_axis)| chart(&points, title, field, y_axis, &provenance));
     Some(Section {
         figures: figures.collect(),
         name,
@@ -87,7 +89,13 @@ pub fn section(path: &Path, read_errors: &mut Vec<String>) -> Option<Section> {
     })
 }
 
-fn chart(points: &[Point], title: &str, field: &str, y: (&'static str, Scale), provenance: &str) -> Option<Figure> {
+fn chart(
+    points: &[Point],
+    title: &str,
+    field: &str,
+    y_axis: (&'static str, Scale),
+    provenance: &str,
+) -> Option<Figure> {
     let mut series: BTreeMap<(&str, &str), Vec<&Point>> = BTreeMap::new();
     for point in points {
         series.entry((point.text("label"), point.text("system"))).or_default().push(point);
@@ -123,7 +131,7 @@ fn chart(points: &[Point], title: &str, field: &str, y: (&'static str, Scale), p
         topic: Topic::State,
         title: title.into(),
         is_representative: field == "ops_per_s",
-        drawing: figure::draw_curves("state, GB", ticks, y, lines)?,
+        drawing: figure::draw_curves("state, GB", ticks, y_axis, lines)?,
         notes: vec![
             format!(
                 "Each dot is one run of {duration_text} s at full load. A short run may end before the first snapshot."
@@ -131,7 +139,7 @@ fn chart(points: &[Point], title: &str, field: &str, y: (&'static str, Scale), p
             figure::flag_legend(&points.iter().map(Point::flags).collect::<String>()),
             provenance.into(),
         ],
-        columns: vec!["system", "GB", "run, s", y.0, "commit"],
+        columns: vec!["system", "GB", "run, s", y_axis.0, "commit"],
         rows,
     })
 }
