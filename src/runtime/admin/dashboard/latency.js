@@ -1,5 +1,5 @@
-// Answers questions such as "Why was it slow at 14:03?": the last hour of one kind of operation, and below it the waits of its
-// batches.
+// The latency page, which answers questions such as "Why was it slow at 14:03?". It shows the last hour of one kind of operation,
+// and below that the time that batches spent in each stage.
 
 import { PROTOCOLS, KINDS, request, el, millis, morph, number, replace, table } from "/dashboard/page.js";
 
@@ -115,7 +115,7 @@ function heatmap(of, op, title, description) {
   canvas.onpointermove = (event) => {
     if (!map.hour) return;
     const { left, width } = canvas.getBoundingClientRect();
-    const [{ newest }, columns] = [map.hour, width()];
+    const [{ newest }, columns] = [map.hour, visibleColumnCount()];
     point(newest - columns + 1 + Math.min(columns - 1, Math.max(0, Math.floor(((event.clientX - left) / width) * columns))));
   };
   canvas.onpointerleave = () => point(null);
@@ -129,14 +129,14 @@ function heatmap(of, op, title, description) {
     const step = { ArrowLeft: -1, ArrowRight: 1, PageUp: -30, PageDown: 30 }[event.key];
     if (!step || !map.hour) return;
     event.preventDefault();
-    const [{ newest }, columns] = [map.hour, width()];
+    const [{ newest }, columns] = [map.hour, visibleColumnCount()];
     point(Math.min(newest, Math.max(newest - columns + 1, (cursor ?? newest + 1) + step)));
   };
   return map;
 }
 
-/// The number of newest columns to show: those since the first with any operations, so that a young cluster fills the width.
-function width() {
+/// Returns how many of the newest columns to show. Leading empty columns are omitted, so that a young cluster fills the width.
+function visibleColumnCount() {
   const ages = maps.filter((map) => map.hour).map(({ hour }) => hour.newest + 1 - (hour.counts[0]?.[0] ?? hour.newest));
   return Math.min(maps.find((map) => map.hour).hour.columns, Math.max(30, ...ages));
 }
@@ -146,7 +146,7 @@ const timeWithSeconds = (seconds) => new Date(seconds * 1000).toLocaleTimeString
 
 function draw({ canvas, yAxis, xAxis, readout, hour }) {
   const { counts, bounds, newest, span } = hour;
-  const columns = width();
+  const columns = visibleColumnCount();
   const first = newest - columns + 1;
   const used = bounds.map((_, row) => row).filter((row) => counts.some(([, rows]) => rows[row] > 0));
   const [low, high] = used.length ? [Math.max(0, used[0] - 1), Math.min(bounds.length - 1, used.at(-1) + 1)] : [8, 20];
@@ -179,7 +179,7 @@ function draw({ canvas, yAxis, xAxis, readout, hour }) {
   readout.textContent = cursor === null ? "" : `${timeWithSeconds(cursor * span)}: ${all ? describeQuantiles(all, bounds, span) : "none"}`;
 }
 
-/// Quantiles of one column, by the upper bounds of its rows.
+/// Describes the rate and the latency quantiles of one column. Each quantile is rounded up to the upper bound of its row.
 function describeQuantiles(all, bounds, span) {
   const sum = all.reduce((one, other) => one + other, 0);
   const quantile = (part) => {
