@@ -60,10 +60,10 @@ use crate::waker::LoopWaker;
 /// A callback that writes one group of metrics for `/metrics`.
 pub type MetricsSource = Box<dyn Fn(&mut MetricsWriter) + Send>;
 
-/// The interval at which the number of suppressed rejection messages is logged.
+/// How often the node logs the number of rejection messages that the rate limit has suppressed.
 const SUPPRESSED_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The admin port's access to the rest of the node.
+/// The handles through which the admin port reaches the rest of the node.
 pub struct Backend {
     pub node_client: NodeClient,
     pub doors: Arc<Servers>,
@@ -77,9 +77,9 @@ pub struct Backend {
     pub tls: Option<Arc<KeyRing>>,
     pub permissions: SharedPermissions,
     pub token: token::Token,
-    /// The files whose current content failed to reload.
+    /// The errors of the files that have changed but could not be reloaded.
     pub reload_errors: ReloadErrors,
-    /// The setting for whether the dashboard may make changes. See `Permissions::allows_dashboard_writes`.
+    /// Whether the dashboard may make changes, or `None` for the default. See `Permissions::allows_dashboard_writes`.
     pub dashboard_writes: Option<bool>,
     pub admin_address: Option<SocketAddr>,
     pub trackers: RefCell<LatencyTrackers>,
@@ -89,7 +89,7 @@ pub struct Backend {
     pub connections: ConnectionLister,
     /// The mover's mailbox, or `None` if the node is not configured for a move.
     pub mover: Option<Arc<quorate_mover::Mailbox>>,
-    /// Whether to notify the service manager, and log, when this node is ready.
+    /// Whether to notify the service manager and write a log line once this node is ready.
     pub notify_ready: bool,
     /// Whether the process exits once this node has been removed from the cluster.
     pub exit_on_removal: bool,
@@ -112,8 +112,8 @@ pub fn start(listener: Option<TcpListener>, backend: Backend) -> io::Result<()> 
         let _context = runtime.enter();
         listener.map(net::TcpListener::from_std).transpose()?
     };
-    let body = move || LocalSet::new().block_on(&runtime, serve(listener, Rc::new(Server::new(backend))));
-    crate::threads::spawn("admin", body).map(drop)
+    let thread_main = move || LocalSet::new().block_on(&runtime, serve(listener, Rc::new(Server::new(backend))));
+    crate::threads::spawn("admin", thread_main).map(drop)
 }
 
 async fn serve(listener: Option<net::TcpListener>, server: Rc<Server>) {
@@ -158,7 +158,7 @@ mod tests {
     use crate::config::Args;
     use crate::start;
 
-    fn get(address: SocketAddr, request: &str) -> String {
+    fn send_raw(address: SocketAddr, request: &str) -> String {
         let mut stream = TcpStream::connect(address).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
         stream.write_all(request.as_bytes()).unwrap();
@@ -205,9 +205,9 @@ mod tests {
         };
         start(Some(listener), backend).unwrap();
 
-        assert!(get(address, &format!("GET /healthz {request_tail}")).ends_with("\r\n\r\nok\n"));
+        assert!(send_raw(address, &format!("GET /healthz {request_tail}")).ends_with("\r\n\r\nok\n"));
         // A probe must not hang while the node is unresponsive.
-        assert!(get(address, &format!("GET /readyz {request_tail}")).starts_with("HTTP/1.1 503 "));
+        assert!(send_raw(address, &format!("GET /readyz {request_tail}")).starts_with("HTTP/1.1 503 "));
 
         let member = Member::new(NodeId(3), Incarnation(7), Role::Voter, "127.0.0.1:7400");
         let stop_requested = Arc::new(AtomicBool::new(false));
@@ -228,13 +228,13 @@ mod tests {
             }
         });
         let pipelined_requests = format!("GET /status HTTP/1.1\r\n\r\nGET /metrics {request_tail}");
-        let responses = get(address, &pipelined_requests);
+        let responses = send_raw(address, &pipelined_requests);
         assert!(responses.contains("\"leader\":2") && responses.contains("\"commit\":5"), "{responses}");
         assert!(responses.contains("quorate_commit_index 5") && responses.contains("quorate_test 17"), "{responses}");
-        let rejection = get(address, &format!("POST /transfer?to=3 {request_tail}"));
+        let rejection = send_raw(address, &format!("POST /transfer?to=3 {request_tail}"));
         assert!(rejection.starts_with("HTTP/1.1 409 ") && rejection.contains("not the leader"), "{rejection}");
         let active_downloads = vec![downloads; download::CONCURRENT_MAX];
-        let response = get(address, &format!("GET /snapshot {request_tail}"));
+        let response = send_raw(address, &format!("GET /snapshot {request_tail}"));
         assert!(response.starts_with("HTTP/1.1 503 ") && response.contains("downloads are running"), "{response}");
         drop(active_downloads);
         // These members do not authenticate each other, so a request on the peer port may come from any local process.
@@ -249,13 +249,14 @@ mod tests {
         assert!(peer_request("order POST /transfer?to=3").contains("do not authenticate"));
         stop_requested.store(true, Ordering::Relaxed);
         node.join().unwrap();
-        assert!(get(address, "nonsense\r\n\r\n").starts_with("HTTP/1.1 400 "));
-        let post_with_header = |header: &str| get(address, &format!("POST /snapshot HTTP/1.1\r\n{header}\r\n\r\n"));
+        assert!(send_raw(address, "nonsense\r\n\r\n").starts_with("HTTP/1.1 400 "));
+        let post_with_header =
+            |header: &str| send_raw(address, &format!("POST /snapshot HTTP/1.1\r\n{header}\r\n\r\n"));
         assert!(post_with_header("Content-Length: 9999").starts_with("HTTP/1.1 413 "));
         assert!(post_with_header("Transfer-Encoding: chunked").starts_with("HTTP/1.1 400 "));
-        assert!(get(address, &format!("{:a<8192}", "GET /healthz HTTP/1.1\r\nA: ")).starts_with("HTTP/1.1 431 "));
+        assert!(send_raw(address, &format!("{:a<8192}", "GET /healthz HTTP/1.1\r\nA: ")).starts_with("HTTP/1.1 431 "));
         let requests_with_body =
             format!("GET /healthz HTTP/1.1\r\nContent-Length: 3\r\n\r\nabcGET /healthz {request_tail}");
-        assert_eq!(get(address, &requests_with_body).matches("HTTP/1.1 200 ").count(), 2);
+        assert_eq!(send_raw(address, &requests_with_body).matches("HTTP/1.1 200 ").count(), 2);
     }
 }

@@ -1,4 +1,4 @@
-//! `BlockingDisk` on real files, for the tools and for recovery before a loop runs.
+//! Implements `BlockingDisk` on real files. It is used by the tools, and by recovery before the event loops start.
 
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;
@@ -76,7 +76,7 @@ impl BlockingDisk for FileDisk {
     }
 }
 
-/// If this environment variable is set, a node reads and checks its whole checkpoint before it serves.
+/// If this environment variable is set, a node reads and verifies its whole checkpoint before it serves clients.
 const LOAD_ALL_ENV: &str = "QUORATE_LOAD_ALL";
 
 impl PageReader for DataDir {

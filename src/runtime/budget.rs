@@ -1,7 +1,8 @@
 //! A node's memory budget. Determines the available memory, tracks allocations, and divides the budget among its consumers.
 //!
-//! The apply stage evicts leaves while the allocated bytes exceed the heap's share of the budget. Counting allocations covers
-//! every buffer of every thread. The resident set size is unsuitable, because it barely shrinks when memory is freed.
+//! The `apply` stage evicts table leaves from memory while the allocated bytes exceed the heap's share of the budget. Counting
+//! allocations covers every buffer of every thread. The resident set size would be a poor measure, because it barely shrinks when
+//! memory is freed.
 
 mod heap;
 
@@ -10,13 +11,14 @@ use std::path::Path;
 pub use heap::{CountingAllocator, count_in_batches, decay_peak};
 use quorate_pipeline::node::Tuning;
 
-/// The minimum budget with which a node can work.
+/// The smallest memory budget, in bytes, with which a node can work.
 pub const BUDGET_MIN: u64 = 128 << 20;
 
-/// Resident memory that the allocator does not count: code, stacks, kernel buffers, and the unused top of the heap.
+/// The bytes of resident memory that the allocator does not count: code, stacks, kernel buffers, and the unused top of the heap.
 const FIXED_OVERHEAD: u64 = 48 << 20;
 
-/// Returns the default budget: four fifths of the machine's memory or of the container's limit.
+/// Returns the default memory budget in bytes: four fifths of the machine's memory or of the container's limit, whichever is
+/// less.
 pub fn default() -> u64 {
     let read = |path: &Path| std::fs::read_to_string(path).ok();
     (available_memory(read) / 5 * 4).max(BUDGET_MIN)
@@ -40,18 +42,18 @@ fn available_memory(read: impl Fn(&Path) -> Option<String>) -> u64 {
     min_limit
 }
 
-/// Derives the limits in `tuning` and the allocator's settings from `budget`.
-pub fn apply(budget: u64, tuning: &mut Tuning) {
+/// Derives the limits in `tuning` and the allocator's settings from `budget_bytes`, the node's memory budget.
+pub fn apply(budget_bytes: u64, tuning: &mut Tuning) {
     // Reserve a tenth for fragmentation, and for allocations made while leaves are being evicted.
-    let heap_bytes = (budget - FIXED_OVERHEAD) / 10 * 9;
-    heap::configure(heap_bytes / 2, budget / 128);
+    let heap_bytes = (budget_bytes - FIXED_OVERHEAD) / 10 * 9;
+    heap::configure(heap_bytes / 2, budget_bytes / 128);
     let limits = &mut tuning.checkpoints;
     limits.memory_budget = heap_bytes;
     limits.memory_used = heap::allocated;
     limits.dirty_bytes_max = heap_bytes / 24;
-    tuning.kv_auto_compaction = tuning.kv_auto_compaction.map(|max| max.min(budget / 8));
-    tuning.client_bytes = usize::try_from(budget / 4).unwrap_or(usize::MAX);
-    let buffer_bytes = usize::try_from(budget / 64).unwrap_or(usize::MAX);
+    tuning.kv_auto_compaction = tuning.kv_auto_compaction.map(|max| max.min(budget_bytes / 8));
+    tuning.client_bytes = usize::try_from(budget_bytes / 4).unwrap_or(usize::MAX);
+    let buffer_bytes = usize::try_from(budget_bytes / 64).unwrap_or(usize::MAX);
     tuning.cache_bytes = tuning.cache_bytes.min(buffer_bytes);
     tuning.order.read_ahead_bytes = tuning.order.read_ahead_bytes.min(buffer_bytes);
 }

@@ -1,8 +1,8 @@
-//! Decides which client connection to evict when the table is full. All runtimes use this module.
+//! Decides which client connection to evict when an event loop's connection table is full. All I/O runtimes use this module.
 //!
-//! The connections in the first seven eighths of the table are never evicted, so a flood cannot disconnect earlier clients. In the
-//! last eighth, the source address with the most connections loses its oldest connection. Connections without credentials are
-//! evicted first, because on loopback or behind a proxy all clients have the same source address.
+//! Seven eighths of the table's slots are *protected*: their connections are never evicted, so a flood cannot disconnect earlier
+//! clients. Among the remaining slots, the source address with the most connections loses its oldest connection. Connections
+//! without credentials are evicted first, because on loopback or behind a proxy all clients have the same source address.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,8 +13,8 @@ use quorate_base::ConnId;
 /// The maximum number of evicted connections whose I/O requests are still pending. Each still holds a file descriptor.
 pub const EVICTED_MAX: usize = 64;
 
-/// Maps an address to the source under which its connections are counted. All loopback addresses form one source, and so does
-/// each IPv6 /64, because a single host can choose among them.
+/// Maps an address to the source under which its connections are counted. All loopback addresses count as one source, and so do
+/// all addresses of an IPv6 /64 network, because a single host can use any of them.
 fn source_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         address if address.is_loopback() => Ipv4Addr::LOCALHOST.into(),
@@ -29,7 +29,7 @@ struct Pool {
     /// The source address and the arrival number of each connection.
     entries: BTreeMap<ConnId, (IpAddr, u64)>,
     by_source: BTreeMap<IpAddr, BTreeMap<u64, ConnId>>,
-    /// For each source: its number of connections, and the oldest of them. The last entry is the next to be evicted.
+    /// One entry per source address: its number of connections, and its oldest connection. The last entry is evicted next.
     ranking: BTreeSet<(usize, Reverse<u64>, ConnId)>,
 }
 
@@ -71,8 +71,8 @@ pub struct ClientTable {
 }
 
 impl ClientTable {
-    pub fn new(max: usize) -> ClientTable {
-        ClientTable { free_protected_slots: max - max / 8, ..ClientTable::default() }
+    pub fn new(slot_count: usize) -> ClientTable {
+        ClientTable { free_protected_slots: slot_count - slot_count / 8, ..ClientTable::default() }
     }
 
     pub fn insert(&mut self, conn: ConnId, from: IpAddr) {
@@ -98,7 +98,7 @@ impl ClientTable {
 
     /// Removes and returns the connection that must make room for a new connection.
     pub fn evict(&mut self) -> Option<ConnId> {
-        // Anonymous connections keep a quarter of the shared slots, because new clients need time to log in.
+        // Anonymous connections may keep a quarter of the unprotected slots, because new clients need time to log in.
         let pool = match self.authenticated_pool.entries.len() > 3 * self.anonymous_pool.entries.len() {
             true => &mut self.authenticated_pool,
             false => &mut self.anonymous_pool,
@@ -112,7 +112,9 @@ impl ClientTable {
 mod tests {
     use super::*;
 
-    /// Opens 1,000 connections to a table with 64 slots. Returns whether the first 56 and the hundredth stay open.
+    /// Opens 1,000 connections to a table with 64 slots. Returns whether the first 56 connections and connection 100 stay open.
+    /// Connection 100 comes from 10.0.0.1. `from` gives the address of every other connection, and `logs_in` selects those that
+    /// log in.
     fn survives(from: impl Fn(u32) -> String, logs_in: impl Fn(u32) -> bool) -> bool {
         let mut table = ClientTable::new(64);
         (0..1000).all(|slot| {

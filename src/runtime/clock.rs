@@ -1,8 +1,8 @@
-//! The server's only clocks.
+//! The monotonic clock and the wall clock. The server reads the time only through this module.
 
 use quorate_base::Nanos;
 
-/// The monotonic clock.
+/// Returns the time of the monotonic clock.
 pub fn now() -> Nanos {
     let time = read(libc::CLOCK_MONOTONIC);
     Nanos(time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64)

@@ -163,15 +163,16 @@ pub struct Config {
     pub members: Vec<(NodeId, String)>,
     /// The non-voting members among `members`.
     pub learners: Vec<NodeId>,
-    /// Peer addresses whose nodes may confirm the keys of members.
+    /// The peer addresses of the nodes that this node trusts to tell it the public keys of other members.
     pub trusted_peers: Vec<String>,
     pub listen: Vec<(Listener, SocketAddr)>,
-    /// The addresses of listeners that the operator has not requested explicitly. If such a port is in use, the node starts
+    /// The addresses in `listen` that the operator has not requested explicitly. If such a port is in use, the node starts
     /// without that listener.
     pub optional_listeners: Vec<SocketAddr>,
     /// The Unix socket paths on which doors also listen.
     pub listen_unix: Vec<(Listener, PathBuf)>,
-    /// The file of the members' shared secret, if any, and whether members without the secret are also accepted.
+    /// The file with the members' shared secret, and whether members without the secret are also accepted. `None` if no secret is
+    /// used.
     pub peer_secret: Option<(PathBuf, bool)>,
     pub doors: doors::Configs,
     /// The address of the admin port, or `None` if it is disabled.
@@ -195,7 +196,7 @@ pub struct Config {
     pub hold_feature_level: Option<u16>,
     /// Whether the process exits once its node has been removed from the cluster.
     pub exit_on_removal: bool,
-    /// The settings for a move, if one is configured.
+    /// The settings for a live move from etcd, if one is configured.
     pub move_config: Option<MoveConfig>,
     pub log: tracing::Level,
 }
@@ -217,8 +218,9 @@ impl Args {
         }
     }
 
-    /// Returns the file of the peers' shared secret, and whether the secret is optional. Fails if a non-loopback peer address has
-    /// neither a secret nor TLS, because an attacker who impersonates a member can destroy the cluster.
+    /// Returns the file with the members' shared secret, and whether the secret is optional. Fails if `address`, the node's peer
+    /// address, is reachable from other hosts but protected by neither a secret nor TLS. An attacker could then impersonate a
+    /// member and destroy the cluster.
     fn check_peer_secret(
         &self,
         address: Option<SocketAddr>,
@@ -238,7 +240,7 @@ impl Args {
         Ok(self.peer_secret.clone().map(|file| (file, self.peer_secret_optional.unwrap_or(false))))
     }
 
-    /// Validates the `move-*` keys.
+    /// Validates the `move-*` configuration keys. Returns `None` if no move is configured.
     pub fn move_config(&self) -> Result<Option<MoveConfig>, ConfigError> {
         let client_cert = match (self.move_tls_cert.clone(), self.move_tls_key.clone(), &self.move_tls_ca) {
             (None, None, _) => None,
@@ -310,8 +312,8 @@ impl Args {
         listen.extend(peer.map(|address| (Listener::PEERS, address)));
         let peer_secret = self.check_peer_secret(peer, tls.is_some())?;
         if !self.plaintext.unwrap_or(false) {
-            // A TLS door may listen on a public address if it requires client certificates. The admin port needs only TLS,
-            // because by default a client without a certificate has no permissions there.
+            // A door with TLS may listen on a public address if it requires client certificates. For the admin port, TLS alone is
+            // enough, because by default a client without a certificate has no permissions there.
             let requires_cert = matches!(tls, Some((_, ClientAuth::Required)));
             let is_protected = |id: &Listener| match listener(*id).map(|spec| spec.tls) {
                 Some(TlsMode::Off) => false,

@@ -50,13 +50,14 @@ impl EventLog {
     }
 }
 
-/// The test stage's echo listener. The listener that accepts a connection determines how the stage treats it.
+/// The listener whose connections `TestStage` simply echoes. The constants below name listeners with other behaviours.
 const ECHO: Listener = Listener { door: 0, index: 0 };
-/// Echoes all bytes, and pauses for 50 ms after every 100,000 bytes.
+/// The listener whose connections are echoed, but paused for 50 ms after every 100,000 bytes.
 const PAUSING: Listener = Listener { door: 0, index: 1 };
-/// Responds to the first input and closes. Sends 100 bytes if the first byte is 1, and a megabyte otherwise.
+/// The listener whose connections get one response and are then closed. The response has 100 bytes if the first byte of the input
+/// is 1, and a megabyte otherwise.
 const CLOSING: Listener = Listener { door: 0, index: 2 };
-/// Never sends, and pauses the connection after each input.
+/// The listener whose connections never get a response, and are paused for 100 ms after each input.
 const SILENT: Listener = Listener { door: 0, index: 3 };
 
 /// A stage group that exercises the runtime and logs its events.
@@ -404,8 +405,8 @@ fn a_connection_closes_right_after_a_short_final_message() {
     }
 }
 
-/// The kernel posts a completion for each send, usually before the loop sleeps. That completion alone must not cause another loop
-/// iteration.
+/// Echoing a message takes about one system call. The kernel posts a completion for each send, usually before the loop sleeps,
+/// and that completion alone must not cause another loop iteration.
 #[test]
 fn a_round_trip_costs_one_io_uring_enter() {
     if !io_uring::IoUring::new(1).is_ok_and(|ring| ring.params().is_feature_min_timeout()) {

@@ -51,14 +51,14 @@ impl DatagramSockets {
         let length = headers.len() as u32;
         // SAFETY: each header points to an address and to a slice of `receive_buffer`, which all outlive the call.
         let count = unsafe { libc::recvmmsg(fd, headers.as_mut_ptr(), length, libc::MSG_DONTWAIT, null_mut()) };
-        // Treat an error as an empty batch. For example, another loop may have received the datagram first.
-        for (position, buf) in
+        // Treat an error as an empty batch. An error occurs, for example, if another loop has received the datagram first.
+        for (batch_index, buf) in
             self.receive_buffer.chunks_exact(DATAGRAM_BYTES_MAX).take(count.max(0) as usize).enumerate()
         {
-            let header = &batch.headers[position];
+            let header = &batch.headers[batch_index];
             let is_complete = header.msg_hdr.msg_flags & libc::MSG_TRUNC == 0;
-            if let Some(remote) = batch.remote[position].to_socket_addr().filter(|_| is_complete) {
-                let endpoints = Endpoints { remote, local: batch.local[position].ip(&header.msg_hdr) };
+            if let Some(remote) = batch.remote[batch_index].to_socket_addr().filter(|_| is_complete) {
+                let endpoints = Endpoints { remote, local: batch.local[batch_index].ip(&header.msg_hdr) };
                 received.push(endpoints, |out| out.extend_from_slice(&buf[..header.msg_len as usize]));
             }
         }
@@ -122,11 +122,11 @@ impl MessageBatch {
 
     /// Returns the message headers. They point into the batch, which must not move while they are in use.
     fn headers(&mut self) -> &mut [libc::mmsghdr] {
-        for position in 0..self.count {
-            let header = &mut self.headers[position].msg_hdr;
-            self.remote[position].attach_to(header);
-            self.local[position].attach_to(header);
-            header.msg_iov = &mut self.iovecs[position];
+        for batch_index in 0..self.count {
+            let header = &mut self.headers[batch_index].msg_hdr;
+            self.remote[batch_index].attach_to(header);
+            self.local[batch_index].attach_to(header);
+            header.msg_iov = &mut self.iovecs[batch_index];
             header.msg_iovlen = 1;
         }
         &mut self.headers[..self.count]

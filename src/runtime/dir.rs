@@ -20,14 +20,14 @@ use crate::late_writes;
 const LOCK_FILE: &str = "lock";
 const TEMP_SUFFIX: &str = ".new";
 
-/// The *spare* is the last removed root file, which the next root overwrites. The spare reserves space: if other programs fill
-/// the file system, the checkpoint that frees the log can still be completed.
+/// The name of the *spare*: a removed checkpoint root file that is kept, so that the next root file can overwrite it. The spare
+/// reserves disk space. Even if other programs fill the file system, the node can then complete a checkpoint and release its log.
 const SPARE_FILE: &str = "spare";
 
-/// The write size for zero-filling a new file. The size is small so that log writes see little delay.
+/// The size of each write that fills a new file with zeros. It is small, so that concurrent log writes are barely delayed.
 const FILL_CHUNK_BYTES: usize = 256 << 10;
 
-/// The write size for zero-filling when no other writes are in flight.
+/// Replaces `FILL_CHUNK_BYTES` when no other writes compete for the disk.
 const FAST_FILL_CHUNK_BYTES: usize = 4 << 20;
 
 /// A removed file is truncated in steps of this size, with a pause after each. On a file system that trims freed blocks (ext4 with
@@ -55,7 +55,7 @@ pub enum DirError {
     DirectIoUnsupported { dir: PathBuf, error: io::Error },
 }
 
-/// An open data directory. The lock is held until this value is dropped or the process ends.
+/// An open and locked data directory. The lock is held until this value is dropped or the process ends.
 pub struct DataDir {
     path: PathBuf,
     handle: File,
@@ -73,8 +73,8 @@ impl DataDir {
         let mut lock = private_options().read(true).open(path.join(LOCK_FILE)).map_err(open_error)?;
         take_lock(&mut lock, true, path)?;
         lock.set_len(0).map_err(open_error)?;
-        // The process id is needed only for the error message of another process that finds the directory locked. A full file
-        // system must not prevent the start, so ignore that error.
+        // The process id serves only the error message of another process that finds the directory locked. Ignore a full file
+        // system here, because it must not prevent the start.
         write!(lock, "{}", std::process::id()).or_else(ignore_disk_full).map_err(open_error)?;
         let handle = File::open(path).map_err(open_error)?;
         let dir = DataDir { path: path.to_owned(), handle, is_read_only: false, _lock: Some(lock) };
@@ -89,7 +89,7 @@ impl DataDir {
         Ok(dir)
     }
 
-    /// Opens the directory read-only, for tools. A shared lock keeps servers out meanwhile.
+    /// Opens the directory read-only, for the tools. A shared lock prevents a server from opening it at the same time.
     pub fn open_read_only(path: &Path) -> Result<DataDir, DirError> {
         let open_error = |error| DirError::Open { dir: path.to_owned(), error };
         let lock = match File::open(path.join(LOCK_FILE)) {
@@ -131,8 +131,8 @@ impl DataDir {
         })
     }
 
-    /// Opens a file for direct I/O. A completed write is durable, with all metadata needed to read it. The next process to open
-    /// the directory waits until this handle is closed and the kernel has completed its pending requests.
+    /// Opens a file for direct I/O. A completed write is durable, together with all metadata needed to read it. The next process
+    /// that opens the directory waits until this handle is closed and the kernel has completed all I/O on it.
     pub fn open_file(&self, file: ports::File) -> io::Result<File> {
         let handle = OpenOptions::new()
             .read(true)
@@ -151,8 +151,8 @@ impl DataDir {
         self.create_file(file, len, true)
     }
 
-    /// Like `create`, but at full speed. For use before the event loops start, when no other writes compete for the disk. Does
-    /// not reuse the spare, because a blocking writer cannot truncate a file.
+    /// Like `create`, but without pauses between the writes. Use it before the event loops start, when no other writes compete
+    /// for the disk. It never reuses `SPARE_FILE`, because a `BlockingDisk` cannot truncate that file to the right length.
     pub fn create_unthrottled(&self, file: ports::File, len: u64) -> Result<(), DiskFault> {
         self.create_file(file, len, false)
     }
@@ -166,8 +166,8 @@ impl DataDir {
             if is_throttled && file.snapshot_index().is_some() && self.take_spare(file)? {
                 return Ok(());
             }
-            // Once page files exist, most snapshot files are small checkpoint roots. Release a large spare, because the page
-            // files need its space.
+            // Once page files exist, most snapshot files are small checkpoint roots. Delete the spare file if it is large,
+            // because the page files need its space.
             if matches!(file, ports::File::Pages(_))
                 && self.spare_path().metadata().is_ok_and(|spare| spare.len() > SHRINK_STEP_BYTES)
             {
@@ -185,9 +185,10 @@ impl DataDir {
         Ok(())
     }
 
-    /// Begins to remove a file by renaming it. Each `shrink_step` on the result frees part of its space. Returns `None` if the
-    /// file is kept as `SPARE_FILE` instead. A snapshot is kept if there is no spare yet. However, a large snapshot is not kept
-    /// once page files exist.
+    /// Begins to remove a file by renaming it. Each `shrink_step` on the result frees part of the file's space.
+    ///
+    /// Returns `None` if the file becomes `SPARE_FILE` instead. This happens to a snapshot file if there is no spare yet, unless
+    /// the snapshot file is large and page files exist.
     pub fn begin_remove(&self, file: ports::File) -> Result<Option<ShrinkingFile>, DiskFault> {
         let path = self.path.join(format!("{file}.left{TEMP_SUFFIX}"));
         let attempt = || {
@@ -228,8 +229,8 @@ impl DataDir {
         attempt().map_err(|e| disk_fault("truncation", file, len, e))
     }
 
-    /// Renames the spare to `file`, or returns false if there is no spare. First removes the last page, which held the old
-    /// trailer, so that recovery cannot mistake the file for the old snapshot.
+    /// Renames `SPARE_FILE` to `file`, or returns false if there is no spare. First cuts off the last page, which holds the old
+    /// snapshot's trailer, so that recovery cannot mistake the file for that snapshot.
     fn take_spare(&self, file: ports::File) -> io::Result<bool> {
         let spare = match OpenOptions::new().write(true).open(self.spare_path()) {
             Ok(spare) => spare,
@@ -245,7 +246,7 @@ impl DataDir {
         Ok(true)
     }
 
-    /// Reserves space for the first snapshot, in case other programs fill the file system.
+    /// Creates `SPARE_FILE`, which reserves space for the first snapshot in case other programs fill the file system.
     pub fn create_spare(&self) -> io::Result<()> {
         let spare = private_options().open(self.spare_path())?;
         reserve_space(&spare, 0);
@@ -272,7 +273,7 @@ impl DataDir {
             temp_file.write_all_at(&zeros.padded()[..chunk_len as usize], offset)?;
             offset += chunk_len;
             if is_throttled {
-                // Leave half of the disk's time for client requests.
+                // Sleep as long as the write took, which leaves half of the disk's time for client requests.
                 std::thread::sleep(started_at.elapsed());
             }
         }
@@ -397,8 +398,8 @@ fn parse_file_name(name: &str) -> Option<ports::File> {
     (file.to_string() == name).then_some(file)
 }
 
-/// Retries a call for up to a second, because the io_uring of a killed process releases its files and ports shortly after the
-/// process exits.
+/// Repeats `attempt` for up to a second while `is_busy` holds for its result. Retries are needed because the io_uring of a killed
+/// process releases its files and ports only shortly after the process has exited.
 pub fn retry_while_busy<T>(mut attempt: impl FnMut() -> T, is_busy: impl Fn(&T) -> bool) -> T {
     for _ in 0..20 {
         let result = attempt();

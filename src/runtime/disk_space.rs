@@ -15,20 +15,20 @@ use quorate_pipeline::volume::VolumeStats;
 use crate::config::Config;
 use crate::start_error::StartError;
 
-/// The bounds of the reserve, which is 1/32 of the file system's size. The reserve is left to other programs and to the file
-/// system itself.
+/// The lower and upper bound of the space that a node leaves free for other programs and for the file system itself. Within these
+/// bounds, that reserve is 1/32 of the file system's size.
 const RESERVE_BYTES: std::ops::RangeInclusive<u64> = 4 << 20..=1 << 30;
 
-/// Time between two measurements.
+/// The time between two measurements of the disk space.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Divides the available space evenly among `nodes` data directories under `dir`.
-pub fn space_per_node(dir: &Path, nodes: u64) -> io::Result<u64> {
+/// Divides the available space evenly among `node_count` data directories under `dir`. Returns the bytes for each.
+pub fn space_per_node(dir: &Path, node_count: u64) -> io::Result<u64> {
     let sizes = std::fs::read_dir(dir)?.flatten().map(|node| allocated_bytes(&node.path()));
-    Ok(usable_bytes(dir, sizes.sum())? / nodes)
+    Ok(usable_bytes(dir, sizes.sum())? / node_count)
 }
 
-/// Returns `used_bytes` plus the free space of the file system, minus the reserve.
+/// Returns `used_bytes` plus the free space of the file system, minus the reserve (see `RESERVE_BYTES`).
 fn usable_bytes(dir: &Path, used_bytes: u64) -> io::Result<u64> {
     let stat = rustix::fs::statvfs(dir)?;
     let (free_bytes, total_bytes) = (stat.f_bavail * stat.f_frsize, stat.f_blocks * stat.f_frsize);
@@ -57,8 +57,8 @@ pub fn for_new_directory(config: &Config) -> Result<DiskSpace, StartError> {
     DiskSpace::for_new_directory(limit).map_err(|error| too_small_error(config, limit, error))
 }
 
-/// Returns the `DiskSpace` of an existing directory. A node starts even if its file system is full. Only a configured limit can
-/// be too small.
+/// Returns the `DiskSpace` of an existing directory. Fails if the configured limit is too small, but not if the file system is
+/// full, because a node must be able to start on a full disk.
 pub fn for_existing_directory(config: &Config, disk: &mut impl BlockingDisk) -> Result<DiskSpace, StartError> {
     let (limit, _) = measure(&config.data_dir, config.disk_limit).map_err(|error| measure_error(config, error))?;
     // Use the default segment size if the superblock is unreadable. Opening the directory reports that error later.

@@ -6,7 +6,7 @@ pub fn random() -> u64 {
     u64::from_le_bytes(random_bytes())
 }
 
-/// Random bytes from the kernel.
+/// Returns random bytes from the kernel.
 pub fn random_bytes<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     let result = std::fs::File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut bytes));

@@ -26,8 +26,9 @@ use crate::round::{RoundTimer, SHUTDOWN_TIMEOUT};
 use crate::setup::LoopSetup;
 use crate::waker::LoopWaker;
 
-/// After this many consecutive rounds with only keep-alives, the loop coalesces events. Thousands of idle clients then cost a few
-/// hundred rounds per second. Requests and timers are delayed by at most `COALESCE_DELAY`.
+/// After this many consecutive rounds that handle only clients' keep-alive messages, the loop coalesces events: it sleeps until
+/// `COALESCE_EVENTS_MAX` events have arrived or `COALESCE_DELAY` has passed. Thousands of idle clients then cost only a few
+/// hundred rounds per second.
 const QUIET_ROUNDS: u32 = 16;
 const COALESCE_DELAY: Nanos = Nanos(4_000_000);
 const COALESCE_EVENTS_MAX: usize = 64;
@@ -46,17 +47,17 @@ pub struct EventLoop {
     /// This field must be first, so that it is dropped before the memory that pending kernel requests use.
     kernel: Box<dyn Kernel>,
     sockets: SocketTable,
-    /// The disk state, or `None` if this loop does not use the disk.
+    /// The open files and pending disk operations, or `None` if this loop does not use the disk.
     files: Option<disk::DiskState>,
     /// The number of disk reads and writes in flight.
-    disk_pending: u64,
+    pending_disk_ops: u64,
     listeners: Vec<(Listener, TcpListener)>,
     datagrams: DatagramSockets,
     /// A reusable buffer for received datagrams.
     received_datagrams: Datagrams,
     /// Closing connections, with the deadline at which each is aborted. The delay is constant, so the queue is sorted.
     close_deadlines: VecDeque<(Nanos, ConnId)>,
-    /// Pending dials with their deadlines, in deadline order.
+    /// The outgoing connections that are still being established, each with its deadline, earliest first.
     dial_deadlines: VecDeque<(Nanos, ConnId)>,
     /// Detects dead connections to other nodes.
     link_monitor: LinkMonitor,
@@ -95,7 +96,7 @@ impl EventLoop {
             kernel,
             sockets: SocketTable::new(setup.connections_max),
             files,
-            disk_pending: 0,
+            pending_disk_ops: 0,
             listeners: setup.listeners,
             datagrams: DatagramSockets::new(setup.datagrams),
             received_datagrams: Datagrams::default(),
@@ -122,7 +123,7 @@ impl EventLoop {
                 stage_group.on_wake();
             }
             let now = self.process_events(&mut completions, buffers, stage_group);
-            // Coalesce only frequent keep-alives, because delaying rare keep-alives would save nothing.
+            // Coalesce keep-alives only if they are frequent. Delaying rare ones would save nothing.
             let is_frequent = now.since(last_round_at) < COALESCE_DELAY;
             last_round_at = now;
             round.begin(now);
@@ -138,7 +139,7 @@ impl EventLoop {
             }
             self.counters.iterations.add(1);
             self.counters.connections.set(self.sockets.in_use() as u64);
-            self.counters.disk_pending.set(self.disk_pending);
+            self.counters.disk_pending.set(self.pending_disk_ops);
             let deadline = turn.deadline.min(self.next_deadline());
             let is_idle = !turn.has_more_work && self.local_events.is_empty();
             quiet_rounds = if stage_group.is_quiet() && (is_frequent || quiet_rounds >= QUIET_ROUNDS) {
@@ -199,8 +200,8 @@ impl EventLoop {
         now
     }
 
-    /// Waits up to `SHUTDOWN_TIMEOUT` for pending sends and disk operations. Then drains the kernel, so that it no longer uses
-    /// the loop's memory.
+    /// Waits up to `SHUTDOWN_TIMEOUT` for pending sends and disk operations. Then waits until the kernel no longer uses any of
+    /// the loop's buffers.
     fn shut_down<S: StageGroup>(&mut self, buffers: &mut BufferPool, stage_group: &mut S) {
         let (deadline, mut completions) = (clock::now().plus(SHUTDOWN_TIMEOUT), Vec::new());
         loop {
@@ -208,7 +209,7 @@ impl EventLoop {
             self.process_events(&mut completions, buffers, stage_group);
             let is_sending = self.sockets.iter().any(|socket| socket.is_sending && socket.phase != Phase::Dead);
             let remaining = deadline.since(clock::now());
-            if remaining.0 == 0 || !is_sending && self.disk_pending == 0 {
+            if remaining.0 == 0 || !is_sending && self.pending_disk_ops == 0 {
                 break;
             }
             self.start_writes();

@@ -39,7 +39,7 @@ pub enum LoopError {
     Io(io::Error),
     #[error("its thread panicked")]
     Panicked,
-    /// The order stage has halted the node.
+    /// The `order` stage has halted the node.
     #[error("{reason}")]
     Halted { reason: String, is_data_damaged: bool },
 }

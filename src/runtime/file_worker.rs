@@ -19,12 +19,12 @@ pub enum Job {
     Remove { token: u64, file: File },
 }
 
-/// The handle of an event loop's file thread. The queue needs no limit, because the store stage requests only a few operations
-/// per file.
+/// An event loop's handle to its file thread. The job queue needs no limit, because the `store` stage requests only a few
+/// operations per file.
 pub struct FileWorker {
     jobs: Sender<Job>,
     results: Receiver<DiskEvent>,
-    /// The number of jobs whose result has not been polled.
+    /// The number of jobs whose results `poll` has not returned yet.
     pending_jobs: usize,
 }
 
@@ -59,8 +59,8 @@ impl FileWorker {
     }
 }
 
-/// Works until a job is complete, and returns its result. Returns `None` once the event loop has ended. `shrinking_files` holds the
-/// unfinished truncations and removals with their tokens.
+/// Executes jobs until one of them completes, and returns that job's result. Returns `None` once the event loop has ended.
+/// `shrinking_files` holds the unfinished truncations and removals, each with its job's token.
 fn next_event(
     dir: &DataDir,
     jobs: &Receiver<Job>,

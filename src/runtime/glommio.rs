@@ -137,7 +137,7 @@ struct Executor {
     link_monitor: LinkMonitor,
     peer_count: usize,
     clients: ClientTable,
-    /// Evicted connections whose readers have not ended yet.
+    /// The evicted connections whose reader tasks have not ended yet.
     evicted_conns: Vec<ConnId>,
     connections_max: usize,
     dial_timeout: Duration,
@@ -252,7 +252,7 @@ async fn accept(listener_id: ports::Listener, listener: TcpListener, queue: Rc<E
     }
 }
 
-/// Queues an event whenever the socket has datagrams, and waits until the main task has handled it.
+/// Queues an event whenever the socket has datagrams. After each event, waits until the main task has emptied the queue.
 async fn watch_datagrams(index: usize, socket: UdpSocket, queue: Rc<EventQueue>) {
     loop {
         if socket.peek_from(&mut [0]).await.is_err() {
@@ -490,12 +490,12 @@ impl Executor {
             if let Some(handle) = files.borrow().get(&file) {
                 return Ok(handle.clone());
             }
-            // With O_DSYNC a write completes when it is on stable media.
+            // With `O_DSYNC`, a write completes only when its data is on stable storage.
             let mut options = OpenOptions::new();
             options.read(true).write(true).custom_flags(libc::O_DSYNC);
             let handle = Rc::new(options.dma_open(dir.path().join(file.to_string())).await?);
-            // SAFETY: the file stays open during the borrow. The kernel treats a duplicate as the same open file, so pending
-            // requests keep its lock.
+            // SAFETY: the file stays open during the borrow. The duplicate refers to the same open file description, so the lock
+            // that is taken through it lasts until all pending I/O on the file has completed.
             let duplicate = unsafe { BorrowedFd::borrow_raw(handle.as_raw_fd()) }.try_clone_to_owned()?;
             late_writes::lock_for_writing(&duplicate.into())?;
             files.borrow_mut().insert(file, handle.clone());

@@ -1,7 +1,7 @@
-//! Sends one HTTP request over a connected socket, for health checks and for the commands.
+//! Sends one HTTP request over a connected socket. Health checks and the command-line tools use this module.
 //!
-//! The caller opens the connection, so only the caller decides which address a request reaches. ureq only implements the protocol
-//! here: it resolves no names, uses no proxy and follows no redirects.
+//! The caller opens the connection, so only the caller decides which address a request reaches. The crate `ureq` is used only for
+//! the HTTP protocol: it resolves no names, uses no proxy and follows no redirects.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::sync::Mutex;
@@ -15,7 +15,7 @@ use ureq::unversioned::resolver::{ResolvedSocketAddrs, Resolver};
 use ureq::unversioned::transport::{Buffers, ConnectionDetails, Connector, LazyBuffers, NextTimeout, Transport};
 use ureq::{Agent, Error};
 
-/// The size of the input buffer, which also limits the head of a response.
+/// The size of the input buffer, which is also the maximum size of a response's head.
 const INPUT_BYTES: usize = 64 << 10;
 const OUTPUT_BYTES_MIN: usize = 4 << 10;
 
@@ -26,11 +26,11 @@ pub type Response = ureq::http::Response<ureq::Body>;
 pub struct Limits {
     /// The time at which the exchange fails. Without a deadline, the socket's own timeouts apply to each read and write.
     pub deadline: Option<Instant>,
-    /// After this many bytes from the server, the connection appears to be closed.
+    /// The maximum number of bytes to receive. After that, the connection behaves as if the server had closed it.
     pub received_bytes: Option<usize>,
 }
 
-/// Sends the request, and returns as soon as the head of the response has arrived. The connection ends with the response.
+/// Sends the request, and returns as soon as the head of the response has arrived. The connection is not reused afterwards.
 pub fn send(socket: Socket, request: &HttpRequest, limits: Limits) -> io::Result<Response> {
     let HttpRequest { method, host, target, headers, body } = request;
     // The host in the URI is only a placeholder. The server sees the `Host` header.
@@ -88,7 +88,7 @@ impl Connector for SingleSocketConnector {
 struct SocketTransport {
     socket: Socket,
     buffers: LazyBuffers,
-    /// The limits, reduced by the bytes that have been received so far.
+    /// The remaining limits: `received_bytes` decreases with each read.
     limits: Limits,
 }
 
@@ -99,7 +99,8 @@ impl std::fmt::Debug for SocketTransport {
 }
 
 impl SocketTransport {
-    /// Sets both timeouts of the socket, because with TLS a read may also write.
+    /// Sets the socket's read and write timeouts to the time until the deadline. Both are needed, because a TLS read may also
+    /// write.
     fn apply_deadline(&self) -> io::Result<()> {
         let Some(deadline) = self.limits.deadline else { return Ok(()) };
         let remaining = deadline.saturating_duration_since(Instant::now());
@@ -151,8 +152,8 @@ mod tests {
 
     use super::*;
 
-    /// Sends a request to a server that responds with `start`, and then repeats `filler` for as long as it can. Returns the status
-    /// with the body, and the bytes that the server has received.
+    /// Sends a request to a server that responds with `start`, and then repeats `filler` for as long as it can. Returns the
+    /// status code and body of the response, and the request as the server has received it.
     fn exchange(
         request: &HttpRequest,
         limits: Limits,

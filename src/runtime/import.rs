@@ -15,8 +15,8 @@ use crate::config::Config;
 use crate::start_error::{StartError, journal_error};
 use crate::{DataDir, FileDisk, blocker_files, disk_space};
 
-/// Formats the data directory and returns the cluster id. `chunks` hold a snapshot at index 1. All founding members must get the
-/// same chunks, or their logs will not match.
+/// Formats the data directory and returns the cluster id. `chunks` are the consecutive parts of a snapshot at log index 1. All
+/// founding members must receive the same chunks, or their logs will not match.
 pub fn import(config: &Config, chunks: impl Iterator<Item = Block>) -> Result<ClusterId, StartError> {
     let index = Index(1);
     format_with_checkpoint(config, index, BootCount(0), |conversion, disk, _| {
@@ -41,7 +41,8 @@ pub fn format_from_snapshot(
     format_with_checkpoint(config, old_base.index, max_boot, |conversion, disk, cluster| {
         let file = File::Snapshot(old_base.index);
         conversion.feed_file(disk, &backup.trailer, |_, offset, buf| source.read(file, offset, buf))?;
-        // All founders derive the same chain without communicating. The cluster id makes the chain unique to this cluster.
+        // All founding members derive the same chain hash without communicating. The cluster id makes that hash unique to this
+        // cluster.
         let chain_seed = [cluster.0.to_le_bytes(), old_base.chain.0.to_le_bytes()].concat();
         Ok(Base { chain: Chain(hash128(&chain_seed)), ..old_base })
     })

@@ -1,5 +1,5 @@
-//! The interface through which an event loop submits I/O requests and receives completions. `ring` implements it with io_uring,
-//! and `epoll` with epoll for systems that forbid io_uring. The two differ only in performance.
+//! The interface through which an event loop submits I/O requests and receives completions. The module `ring` implements it with
+//! io_uring. The module `epoll` implements it for systems that forbid io_uring. The two differ only in performance.
 
 mod buffers;
 mod epoll;
@@ -93,11 +93,11 @@ pub enum Request {
 pub struct Completion {
     pub kind: RequestKind,
     pub slot: u32,
-    /// The number of bytes, a descriptor, or a negative error code.
+    /// The result of the system call: a number of bytes, a file descriptor, or a negated `errno`.
     pub result: i32,
     /// Whether the request is still active and will produce more completions.
     pub has_more: bool,
-    /// The buffer that holds received bytes.
+    /// The id of the `BufferPool` buffer that holds the received bytes, if this is the completion of a receive.
     pub buffer_id: Option<u16>,
 }
 

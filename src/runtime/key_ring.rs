@@ -1,5 +1,5 @@
 //! Certificates and keys for a node's connections. They are loaded at startup and reloaded when the files change. A reload keeps
-//! existing connections open, except those of peers whose certificate was revoked.
+//! existing connections open, except those of peers whose certificates have been revoked.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,7 +13,7 @@ use rustls::{ClientConfig, ServerConfig};
 use crate::config::{ClientAuth, Config, HostTls};
 use crate::reload::Reloader;
 
-/// The rustls configuration for each kind of connection. `None` means plaintext.
+/// The rustls configuration for each kind of connection. A kind whose configuration is `None` does not use TLS.
 #[derive(Default)]
 pub struct TlsConfigs {
     doors: Option<Arc<ServerConfig>>,
@@ -39,8 +39,8 @@ impl TlsConfigs {
         }
     }
 
-    /// Reads the files, and checks that they match each other and are issued to this node. Returns `None` if TLS is not
-    /// configured.
+    /// Reads the certificate and key files. Checks that they match each other, and that the certificate is issued to this node.
+    /// Returns `None` if TLS is not configured.
     fn read(config: &Config) -> Result<Option<TlsConfigs>, TlsError> {
         if let Some(host_tls) = &config.host_tls {
             return TlsConfigs::from_host_tls(host_tls).map(Some);

@@ -3,7 +3,7 @@
 //! A direct write that has reached the device completes even if the process is killed meanwhile. The directory lock does not
 //! protect against such a write, because that lock is released when the process exits. A writer therefore holds a shared lock on
 //! each file, through the same open file description that it writes to. The kernel keeps that file open and locked until its last
-//! request has completed. Once the next process obtains an exclusive lock, no earlier write can still land.
+//! request has completed. Once the next process obtains an exclusive lock, no earlier write can reach the disk any more.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
     use crate::{DataDir, FileDisk};
 
-    /// Regression: a new process read the log before the last write of its killed predecessor had landed.
+    /// Regression test: a new process once read the log before the last write of its killed predecessor had reached the disk.
     #[test]
     fn opening_a_directory_waits_for_the_writes_of_a_dead_process() {
         let temp_dir = temp_dir();
@@ -155,11 +155,11 @@ mod tests {
             let write = io_uring::opcode::Write::new(fd, block.padded().as_ptr(), CHUNK_BYTES as u32)
                 .offset(index * CHUNK_BYTES as u64)
                 .rw_flags(libc::RWF_DSYNC);
-            // SAFETY: block and file live until the process ends, and the kernel keeps the pages for pending requests.
+            // SAFETY: `block` and `file` live until the process ends, and the kernel keeps the pages of pending requests.
             unsafe { ring.submission().push(&write.build()).unwrap() };
         }
         ring.submit().unwrap();
-        // SAFETY: no pointers; the process ends here.
+        // SAFETY: the call takes no pointers, and the process ends here.
         unsafe { libc::kill(libc::getpid(), libc::SIGKILL) };
         unreachable!("killed");
     }

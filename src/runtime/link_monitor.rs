@@ -14,10 +14,10 @@ use crate::socket;
 const CHECK_INTERVAL: Nanos = Nanos(200_000_000);
 
 /// A connection is aborted after this many consecutive checks that found unacknowledged bytes and no acknowledgement since the
-/// previous check. That is 1.2 to 1.4 s, enough for even an intercontinental link to recover from a lost packet.
+/// previous check. These checks take 1.2 to 1.4 s, which lets even an intercontinental link recover from a lost packet.
 const SILENT_CHECKS_MAX: u8 = 7;
 
-/// The watched connections of one loop.
+/// Monitors the peer connections of one event loop.
 #[derive(Default)]
 pub struct LinkMonitor {
     /// The connections, each with its number of consecutive checks without an acknowledgement.

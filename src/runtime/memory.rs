@@ -1,8 +1,9 @@
 //! Lets the process use huge pages where the kernel has them.
 //!
-//! The state occupies gigabytes in small allocations that are accessed at random. With 4 KiB pages, every access pays for a TLB
-//! miss. The kernel also frees the memory of a killed process so slowly that peers detect the failure late. glibc reads its
-//! tunables only at startup, so the process re-executes itself to set them.
+//! The replicated state occupies gigabytes in small allocations that are accessed at random. With 4 KiB pages, nearly every
+//! access causes a TLB miss. The kernel also takes so long to free the small pages of a killed process that peers detect the
+//! failure late. Huge pages are enabled through glibc's tunables. glibc reads them only at startup, so the process re-executes
+//! itself to set them.
 //!
 //! A huge page is zeroed on first access. That takes 0.1 ms on bare metal, and 1 ms or more if a hypervisor must allocate the
 //! memory first. The heap therefore grows by several pages at a time, and a background thread prefaults them before the event
@@ -17,6 +18,7 @@ use std::thread::Thread;
 
 const TUNABLES_ENV: &str = "GLIBC_TUNABLES";
 
+/// The settings for glibc's malloc:
 /// - `hugetlb=1` puts the heap in transparent huge pages.
 /// - `arena_max=1` uses only the main arena. Other arenas grow in steps too small for huge pages.
 /// - The two thresholds let malloc reuse a batch's memory instead of mapping, zeroing and unmapping it each time.
@@ -24,14 +26,14 @@ const TUNABLES_ENV: &str = "GLIBC_TUNABLES";
 const MALLOC_TUNABLES: &str = "glibc.malloc.hugetlb=1:glibc.malloc.arena_max=1:glibc.malloc.top_pad=16777216:\
     glibc.malloc.mmap_threshold=33554432:glibc.malloc.trim_threshold=134217728";
 
-/// The maximum amount of new heap memory that is prefaulted at once. Greater growth comes from a single large allocation, which
-/// is already in use.
+/// The maximum number of bytes of new heap memory that are prefaulted at once. If the heap grows by more, the cause is a single
+/// large allocation, which is already in use.
 const PREFAULT_BYTES_MAX: usize = 64 << 20;
 const PAGE: usize = 4096;
-/// The amount prefaulted per system call. An event loop that maps memory during the call blocks until the call returns.
+/// The number of bytes prefaulted per system call. An event loop that maps memory during the call blocks until the call returns.
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 
-/// The end of the heap when an event loop last checked it.
+/// The address at which the heap ended when an event loop last checked.
 static HEAP_END: AtomicUsize = AtomicUsize::new(0);
 static PREFAULT_THREAD: OnceLock<Thread> = OnceLock::new();
 
@@ -80,8 +82,8 @@ pub fn start_prefault_thread() -> std::io::Result<()> {
     Ok(())
 }
 
-/// Wakes the prefault thread if the end of the heap has moved. Every event loop calls this function in every round, at the cost
-/// of two loads.
+/// Wakes the prefault thread if the end of the heap has moved. Every event loop calls this function in every iteration, which
+/// costs only two memory reads.
 pub fn check_heap_growth() {
     let Some(thread) = PREFAULT_THREAD.get() else { return };
     let end = heap_end();
@@ -106,8 +108,8 @@ fn prefault_loop() {
     }
 }
 
-/// Faults in the pages of `start..end`. Errors are ignored, because the heap may have shrunk meanwhile and Linux before 5.14
-/// lacks `MADV_POPULATE_WRITE`. On such kernels a page is zeroed on first use.
+/// Faults in the pages of `start..end`. Errors are ignored, because the heap may have shrunk meanwhile, and because Linux before
+/// 5.14 lacks `MADV_POPULATE_WRITE`. On such kernels, each page is faulted in when it is first used.
 fn prefault(start: usize, end: usize) {
     for address in (start..end).step_by(HUGE_PAGE_BYTES) {
         let (address, length) = (address as *mut libc::c_void, HUGE_PAGE_BYTES.min(end - address));

@@ -1,4 +1,4 @@
-//! The sources of `/metrics` for each event loop, channel, stage and edge. The admin thread reads them.
+//! The callbacks that write `/metrics` for each event loop, channel, stage and edge. The admin thread calls them.
 
 use std::sync::Arc;
 
@@ -112,8 +112,8 @@ pub fn write_process_metrics(writer: &mut MetricsWriter) {
     let fields: Vec<u64> =
         stat.rsplit(')').next().unwrap_or_default().split(' ').map(|field| field.parse().unwrap_or(0)).collect();
     let field = |index: usize| fields.get(index).copied().unwrap_or(0);
-    // Counting from the end of the process name, field 1 is the state, 12 and 13 are the user and system ticks, 20 is the start
-    // time, 21 the virtual size and 22 the resident pages.
+    // The indexes count from the end of the process name. Fields 12 and 13 are the user and system CPU time in clock ticks, field
+    // 20 is the start time, field 21 is the virtual size, and field 22 is the number of resident pages.
     let resident_bytes = field(22) * quorate_base::PAGE as u64;
     writer.unprefixed_gauge("process_resident_memory_bytes", "Resident memory of the process.", resident_bytes);
     let cpu_seconds = (field(12) + field(13)) as f64 / 100.0;

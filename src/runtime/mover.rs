@@ -1,4 +1,4 @@
-//! The thread that runs the mover, with its connections to the source cluster and its temporary file.
+//! The thread that runs the mover during a live move. It also owns the mover's connections to etcd and its temporary file.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -41,8 +41,8 @@ impl MoveConfig {
         Some((ca, client_cert.as_ref().map(|(cert, key)| (cert.as_path(), key.as_path()))))
     }
 
-    /// Builds the TLS configuration for a connection to the source, or returns `None` if TLS is not configured. Reads the files
-    /// each time, so that renewed certificates take effect.
+    /// Builds the TLS configuration for a connection to the source cluster, or returns `None` if TLS is not configured. Reads the
+    /// files on every call, so that renewed certificates take effect.
     fn tls_config(&self, is_grpc: bool) -> Result<Option<Arc<ClientConfig>>, TlsError> {
         let Some((ca, client_cert)) = self.tls_files() else { return Ok(None) };
         let mut config = Arc::unwrap_or_clone(tls::client_config(ca, client_cert)?);
@@ -109,6 +109,7 @@ impl Spool for TempFile {
 }
 
 #[derive(Default)]
+/// A connection to a server of the source cluster.
 struct Link {
     /// The socket, or `None` while connecting.
     socket: Option<Socket>,
@@ -119,6 +120,7 @@ struct Link {
 
 type DialResult = (LinkId, io::Result<Socket>);
 
+/// Runs the mover's turns, and performs the I/O that the mover requests.
 struct Driver {
     mover: Mover,
     resources: PreparedMover,
@@ -188,7 +190,7 @@ impl Driver {
     fn wait(&self, deadline: Nanos) -> Vec<LinkId> {
         let waker = &self.resources.waker;
         let (mut ids, mut fds) = (Vec::new(), vec![PollFd::from_borrowed_fd(waker.as_fd(), PollFlags::IN)]);
-        let mut has_more = false;
+        let mut has_buffered_input = false;
         for (id, link) in &self.links {
             let Some(socket) = &link.socket else { continue };
             let mut flags = PollFlags::empty();
@@ -197,13 +199,16 @@ impl Driver {
             flags.set(PollFlags::OUT, socket.has_pending_output() || can_send);
             if !flags.is_empty() {
                 let is_ready = link.may_have_input && flags.contains(PollFlags::IN);
-                has_more |= is_ready;
+                has_buffered_input |= is_ready;
                 ids.push((*id, is_ready));
                 fds.push(PollFd::new(socket.stream(), flags));
             }
         }
-        let timeout_ns =
-            if !has_more && waker.try_sleep() { deadline.since(clock::now()).0.min(1_000_000_000) } else { 0 };
+        let timeout_ns = if !has_buffered_input && waker.try_sleep() {
+            deadline.since(clock::now()).0.min(1_000_000_000)
+        } else {
+            0
+        };
         let timeout =
             Timespec { tv_sec: (timeout_ns / 1_000_000_000) as i64, tv_nsec: (timeout_ns % 1_000_000_000) as i64 };
         let _ = poll(&mut fds, Some(&timeout)); // An interrupted call only starts a turn early.

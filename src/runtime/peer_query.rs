@@ -20,12 +20,14 @@ pub struct QueryTarget<'a> {
     pub host: &'a str,
     pub tls: Option<&'a Arc<ClientConfig>>,
     pub secrets: Option<&'a Secrets>,
-    /// The id of the contacted member. This field and `key`, the key of the local data directory, are used only by page queries.
+    /// The id of the queried member. Only `PeerQuery::Page` uses this field and `key`, which is the key of the local data
+    /// directory.
     pub node: NodeId,
     pub key: Option<&'a DirKey>,
 }
 
-/// Sends `query` and returns the response. `timeout` applies separately to the connect and to each read and write.
+/// Sends `query` and returns the response. `timeout` applies separately to establishing the connection and to each read and
+/// write.
 pub fn query_peer(target: &QueryTarget<'_>, query: &PeerQuery, timeout: Duration) -> io::Result<Vec<u8>> {
     let stream = TcpStream::connect_timeout(&target.address, timeout)?;
     stream.set_read_timeout(Some(timeout))?;

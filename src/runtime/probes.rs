@@ -1,4 +1,5 @@
-//! Runs probes of other hosts, such as health checks. A probe uses blocking I/O, so it runs on a thread outside the event loops.
+//! Runs probes, which are exchanges with other hosts such as Consul's health checks. A probe uses blocking I/O, so it runs on a
+//! thread outside the event loops.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
@@ -21,9 +22,9 @@ use rustls::ClientConfig;
 use crate::http_client::{self, HttpRequest, Limits, Response};
 
 const STACK_BYTES: usize = 256 << 10;
-/// The limit on the output read from a program.
+/// The maximum number of bytes read from each output stream of a check's program.
 const OUTPUT_BYTES_MAX: u64 = 64 << 10;
-/// Reading an HTTP response stops after this many bytes, since the status is known by then.
+/// Reading an HTTP response stops after this many bytes, because a check needs mainly the status code.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 struct ProbeQueue {
@@ -86,8 +87,8 @@ impl Interrupter {
         self.cancel.as_ref().is_some_and(CancelToken::is_cancelled)
     }
 
-    /// Shuts the socket down at `deadline`. TLS may read many times for one record, so a target that trickles a record would
-    /// never trigger the socket's timeout.
+    /// Shuts the socket down at `deadline`. The socket's own timeout is not enough with TLS: it restarts with each read, so a
+    /// server that sends a TLS record byte by byte would never trigger it.
     fn shut_down_at(&mut self, deadline: Instant) -> io::Result<()> {
         let Some(socket) = self.socket.clone() else { return Ok(()) };
         let (timer, stop_signal) = mpsc::channel();
@@ -302,7 +303,8 @@ fn send_http(conn: Connection, request: &HttpRequest, deadline: Instant) -> io::
     }
 }
 
-/// Runs a program without a shell. Kills it once `should_continue` returns false.
+/// Runs a program without a shell, and returns its exit code and output. Kills the program once `should_continue` returns false.
+/// `timeout` appears only in the error message.
 fn run_program(
     args: &[String],
     timeout: Duration,
@@ -353,7 +355,7 @@ mod tests {
 
     use super::*;
 
-    /// Takes one step, and then waits for input.
+    /// A probe protocol that performs the given step, and then waits for input.
     struct IdleProtocol(Option<Step>);
 
     impl ProbeProtocol for IdleProtocol {
@@ -365,7 +367,7 @@ mod tests {
         }
     }
 
-    /// Starts a probe that takes `step`. Returns the channel that receives its output.
+    /// Starts a probe that performs `step`. Returns the channel that receives the probe's output.
     fn start_probe(step: Step, timeout_ms: u64, cancel: Option<CancelToken>) -> mpsc::Receiver<String> {
         let (sender, receiver) = mpsc::channel();
         let protocol = Box::new(IdleProtocol(Some(step)));

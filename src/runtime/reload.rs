@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use crate::threads;
 
-/// Time between two checks of the files.
+/// The time between two checks of whether the files have changed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A set of files that are read again when they have changed.
@@ -88,7 +88,7 @@ pub fn request() {
     let _ = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::HUP);
 }
 
-/// Starts the thread that checks the files. The thread runs until the process ends.
+/// Starts the thread that checks the files for changes until the process ends. Returns a handle to the current reload errors.
 pub fn watch(mut reloaders: Vec<Reloader>) -> io::Result<ReloadErrors> {
     let errors = ReloadErrors::default();
     let shared_errors = errors.clone();

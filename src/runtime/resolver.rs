@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use quorate_base::ports::NameResolver;
 
-/// Time between two lookups of a name.
+/// The time between two lookups of the same name.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The address of each host, or `None` if the host has not been resolved yet or has no address. Hosts are never removed.
@@ -58,8 +58,8 @@ impl AddressCache {
         hosts.len()
     }
 
-    /// Waits until there are more than `host_count` hosts, or `timeout` expires. The count reveals a host that was added during
-    /// a refresh, when no thread was waiting for the notification.
+    /// Waits until the cache has more than `host_count` hosts, or `timeout` expires. Comparing the count also detects a host that
+    /// was added during a refresh, when no thread was waiting for the notification.
     fn wait_for_new_host(&self, host_count: usize, timeout: Duration) {
         drop(self.host_added.wait_timeout_while(self.lock(), timeout, |addresses| addresses.len() == host_count));
     }

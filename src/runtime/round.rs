@@ -14,10 +14,10 @@ const TURNS_PER_ROUND: usize = 8;
 /// The time limit for pending sends and disk operations after the stage group has finished.
 pub const SHUTDOWN_TIMEOUT: Nanos = Nanos(500_000_000);
 
-/// After this time a round starts no more turns, so that the loop polls for I/O again.
+/// Once a round has lasted this long, it starts no more turns, so that the loop polls for I/O again.
 const ROUND_TIME_MAX: Nanos = Nanos(1_000_000);
 
-/// A round of this length delays requests noticeably, and is reported.
+/// A round that lasts at least this long delays requests noticeably, and is logged.
 const SLOW_THRESHOLD: Nanos = Nanos(100_000_000);
 
 #[derive(Default)]

@@ -22,7 +22,7 @@ use crate::{DataDir, FileDisk, admin, blocker_files, disk_space, start, threads}
 
 /// Runs a node until it receives SIGTERM or SIGINT, or fails. Each reloader runs on SIGHUP, and when one of its files changes.
 pub fn serve(mut config: Config, reloaders: Vec<Reloader>) -> Result<(), ServeError> {
-    // Spans have the level `error`, so that they also annotate the log of a node that records only errors.
+    // The span has the level `error`, so that its fields appear in the log even if the node logs only errors.
     let _span = tracing::error_span!("node", id = %config.node).entered();
     threads::block_signals();
     let runtime = start::check_host(&config)?;
@@ -57,7 +57,7 @@ impl Storage {
     fn recover(config: &Config, dir: DataDir) -> Result<Storage, StartError> {
         let _span = tracing::error_span!("recovery").entered();
         let dir = Arc::new(dir);
-        // Use a temporary `FileDisk`, because opening the log waits until no file is open for writing.
+        // Use a temporary `FileDisk` and drop it, because `journal::open` waits until no file is open for writing.
         let params = disk_space::for_existing_directory(config, &mut FileDisk::new(dir.clone()))?.params();
         let mut disk = FileDisk::new(dir.clone());
         let expected_owner = ExpectedOwner { cluster: config.cluster, node: Some(config.node) };
@@ -68,8 +68,8 @@ impl Storage {
     }
 }
 
-/// Returns the node that owns the data directory, or `None` if the directory is new or its formatting was interrupted. Removes
-/// the superblock of an interrupted format.
+/// Returns the id of the node that owns the data directory, or `None` if the directory is new. If the formatting of the directory
+/// was interrupted, removes the incomplete superblock and returns `None` as well.
 pub fn data_dir_owner(config: &Config) -> Result<Option<NodeId>, StartError> {
     if !config.data_dir.join(File::Superblock.to_string()).exists() {
         return Ok(None);
@@ -85,11 +85,12 @@ pub fn data_dir_owner(config: &Config) -> Result<Option<NodeId>, StartError> {
     }
 }
 
-/// Formats the data directory of a new node. Returns the cluster id and the node's incarnation.
-pub fn format(config: &Config, join: bool) -> Result<(ClusterId, Incarnation), StartError> {
+/// Formats the data directory of a new node. `is_joining` is set if the node will join an existing cluster instead of founding
+/// one. Returns the cluster id and the node's incarnation.
+pub fn format(config: &Config, is_joining: bool) -> Result<(ClusterId, Incarnation), StartError> {
     let dir = Arc::new(DataDir::open(&config.data_dir)?);
     let mut disk = FileDisk::new(dir.clone());
-    let (cluster, member_id, members, boot) = bootstrap_values(config, join);
+    let (cluster, member_id, members, boot) = bootstrap_values(config, is_joining);
     let params = disk_space::for_new_directory(config)?.params();
     journal::format(&mut disk, cluster, member_id, members, boot, &params)
         .map_err(|error| journal_error(config, error))?;
@@ -103,9 +104,9 @@ pub fn random_cluster_id() -> ClusterId {
     ClusterId(u128::from(random()) << 64 | u128::from(random()))
 }
 
-/// The initial values of a new directory: the cluster id, the member id, the founding members (none for a joining node), and the
-/// first boot count.
-pub(super) fn bootstrap_values(config: &Config, join: bool) -> (ClusterId, MemberId, Membership, BootCount) {
+/// Returns the initial values of a new data directory: the cluster id, the member id, the founding members (none for a joining
+/// node), and the first boot count.
+pub(super) fn bootstrap_values(config: &Config, is_joining: bool) -> (ClusterId, MemberId, Membership, BootCount) {
     let cluster = config.cluster.unwrap_or_else(random_cluster_id);
     let incarnation = Incarnation(random().max(1));
     let member_id = MemberId { id: config.node, incarnation };
@@ -119,7 +120,7 @@ pub(super) fn bootstrap_values(config: &Config, join: bool) -> (ClusterId, Membe
         false => Member::new(*id, voter_incarnation, Role::Voter, address.clone()),
     };
     // A learner or a joining node receives the membership from the other nodes.
-    let members = match (join || is_learner(&config.node), config.members.is_empty()) {
+    let members = match (is_joining || is_learner(&config.node), config.members.is_empty()) {
         (true, _) => Vec::new(),
         (false, true) => vec![Member::new(config.node, voter_incarnation, Role::Voter, "")],
         (false, false) => config.members.iter().map(to_founding_member).collect(),

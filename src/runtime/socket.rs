@@ -14,7 +14,7 @@ use quorate_base::ports::CloseReason;
 use rustix::net::addr::SocketAddrArg;
 use rustix::net::{AddressFamily, SocketAddrAny, SocketFlags, SocketType, sockopt};
 
-/// The time limit for a closed connection to send its last bytes and to be closed by the peer.
+/// How long a connection that this node has closed may take to send its last bytes and to be closed by the other side.
 pub const LINGER: Nanos = Nanos(2_000_000_000);
 
 /// The delay before accepting again after a persistent error, such as too many open files.
@@ -38,7 +38,7 @@ impl RawAddr {
         raw
     }
 
-    /// Returns `None` if the address is neither IPv4 nor IPv6.
+    /// Converts the address. Returns `None` if it is neither an IPv4 nor an IPv6 address.
     pub fn to_socket_addr(&self) -> Option<SocketAddr> {
         // SAFETY: the whole storage is initialised, and `ss_family` indicates which kind of address it holds.
         let addr = unsafe { SocketAddrAny::read((&raw const self.storage).cast(), size_of_val(&self.storage) as _) };
@@ -66,7 +66,8 @@ impl RawAddr {
 #[repr(C)]
 pub struct LocalAddr {
     header: libc::cmsghdr,
-    /// An `in_pktinfo`: interface, local address, destination address; or an `in6_pktinfo`: address, interface.
+    /// The message's data. For IPv4, this is an `in_pktinfo` (interface, local address, destination address). For IPv6, it is an
+    /// `in6_pktinfo` (address, interface).
     info: [u8; 24],
 }
 
@@ -116,7 +117,7 @@ impl LocalAddr {
         addr
     }
 
-    /// The address that the kernel has reported with a message.
+    /// Returns the local address that the kernel has reported for the received message `header`.
     pub fn ip(&self, header: &libc::msghdr) -> Option<IpAddr> {
         if header.msg_controllen == 0 {
             return None;
@@ -167,7 +168,7 @@ pub fn close_reason(error: &io::Error) -> CloseReason {
 /// Starts a non-blocking connect. When it finishes, the socket becomes writable or reports an error.
 pub fn start_connect(fd: BorrowedFd<'_>, address: &RawAddr) -> io::Result<()> {
     rustix::io::ioctl_fionbio(fd, true)?;
-    // SAFETY: pointer and length describe the address.
+    // SAFETY: the pointer and the length both come from `address`, which outlives the call.
     if unsafe { libc::connect(fd.as_raw_fd(), address.as_ptr(), address.len()) } == 0 {
         return Ok(());
     }
@@ -186,7 +187,8 @@ pub fn limit_unsent(fd: BorrowedFd<'_>) {
     set_option(fd, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX);
 }
 
-/// The unsent output that the kernel may buffer for one socket. This amount keeps the socket busy until the loop's next round.
+/// The number of unsent bytes that the kernel may buffer for one socket. They keep the socket busy until the loop's next
+/// iteration.
 const UNSENT_BYTES_MAX: libc::c_int = 128 << 10;
 
 /// Enables TCP keep-alive. The kernel probes an idle peer every second, and closes the connection after five consecutive
@@ -199,15 +201,15 @@ pub fn set_keepalive(fd: BorrowedFd<'_>) {
 }
 
 fn set_option(fd: BorrowedFd<'_>, level: libc::c_int, name: libc::c_int, value: libc::c_int) {
-    // SAFETY: pointer and length describe one int. Errors are ignored, because a socket that rejects the option is already dead,
-    // which the next receive reports.
+    // SAFETY: the pointer and the length describe `value`. Errors are ignored, because a socket that rejects the option is
+    // already dead, and the next receive reports that.
     unsafe {
         let length = size_of::<libc::c_int>() as libc::socklen_t;
         libc::setsockopt(fd.as_raw_fd(), level, name, (&raw const value).cast(), length);
     }
 }
 
-/// Returns the time since the peer's last acknowledgement, or `None` if no data and no keep-alive probe is unacknowledged.
+/// Returns the milliseconds since the peer's last acknowledgement, or `None` if all data and keep-alive probes are acknowledged.
 pub fn unacked_ms(fd: BorrowedFd<'_>) -> Option<u32> {
     // SAFETY: the kernel writes at most `length` bytes into the struct, and all zeros are a valid `tcp_info`.
     let info = unsafe {
@@ -230,7 +232,7 @@ pub fn abort(fd: BorrowedFd<'_>) {
 
 /// Shuts down one or both directions. Has no effect on a disconnected socket.
 pub fn shutdown(fd: BorrowedFd<'_>, how: libc::c_int) {
-    // SAFETY: no pointers.
+    // SAFETY: the call takes no pointers.
     unsafe { libc::shutdown(fd.as_raw_fd(), how) };
 }
 
@@ -256,7 +258,8 @@ mod tests {
 
     use super::*;
 
-    /// Regression: the server produced a gigabyte for 500 watchers that never read, and tripled other clients' p99 latency.
+    /// Regression test: the server once produced a gigabyte of output for 500 watchers that never read it, which tripled the p99
+    /// latency of other clients.
     #[test]
     fn the_kernel_buffers_little_for_a_client_that_does_not_read() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -16,45 +16,45 @@ use crate::setup::PEERS_MAX;
 use crate::start_error::StartError;
 use crate::{clock, kernel, probes, reload::Reloader};
 
-/// Returns the number of receive buffers per loop. With io_uring the buffers are locked memory, so the loops share 1 MiB. Each
-/// loop gets at least 8 buffers.
-pub fn buffer_count(runtime: Runtime, loops: usize) -> u16 {
-    let buffers_per_loop = if runtime == Runtime::IoUring { 128 / loops.max(1) } else { 128 };
+/// Returns the number of receive buffers per loop. With io_uring, the buffers are locked memory, so all loops together get 1 MiB,
+/// but each loop gets at least 8 buffers.
+pub fn buffer_count(runtime: Runtime, loop_count: usize) -> u16 {
+    let buffers_per_loop = if runtime == Runtime::IoUring { 128 / loop_count.max(1) } else { 128 };
     (1 << buffers_per_loop.max(1).ilog2()).clamp(8, 128)
 }
 
-/// Returns the memory that all rings register or lock. Each loop needs its queues (56 KiB) and its receive buffers (8 KiB each,
-/// 128 across all loops). Log blocks are not registered (see the design decision on syncing). The state and the channels use
-/// ordinary memory.
-pub fn locked_bytes(loops: usize) -> usize {
-    loops * kernel::footprint(buffer_count(Runtime::IoUring, loops))
+/// Returns the bytes of memory that the io_uring instances of `loop_count` loops lock. Each loop needs its queues (56 KiB) and
+/// its receive buffers (see `buffer_count`). All other memory, including the log's blocks, is not locked.
+pub fn locked_bytes(loop_count: usize) -> usize {
+    loop_count * kernel::footprint(buffer_count(Runtime::IoUring, loop_count))
 }
 
-/// File descriptors reserved for peers, the log, snapshots and the admin port.
+/// The number of file descriptors that are reserved for peers, the log, snapshots and the admin port.
 const RESERVED_FILES: u64 = PEERS_MAX as u64 + 256;
 
 /// The default limit of client connections per loop. This limit leaves room for the 10,000 blocking queries that a Consul
 /// deployment can have at one node.
 const DEFAULT_CLIENTS_MAX: usize = 50_000;
 
-/// Startup logs a warning if the open file limit allows fewer client connections per loop than this.
+/// At startup, the node logs a warning if the limit of open files allows fewer than this many client connections per loop.
 const CLIENTS_WARN_THRESHOLD: usize = 10_000;
 
 fn files_needed(clients: usize, config: &Config) -> u64 {
     (clients * config.loops.len()) as u64 + RESERVED_FILES
 }
 
-/// The number of open files that a node of this configuration should be allowed.
+/// Returns the recommended limit of open files for a node with this configuration.
 pub fn recommended_file_limit(config: &Config) -> u64 {
     files_needed(config.connections_max.unwrap_or(CLIENTS_WARN_THRESHOLD), config)
 }
 
-/// The number of files that this process may have open.
+/// Returns the number of files that this process may have open.
 pub fn files_max() -> u64 {
     get_rlimit(Resource::Nofile).0
 }
 
-/// The limit of client connections per loop: the configured number, or fewer if this process may not open so many files.
+/// Returns the limit of client connections per loop: the configured number, or fewer if the limit of open files is too low for
+/// it.
 pub fn clients_max(config: &Config) -> usize {
     let file_limit = files_max();
     let client_files = file_limit - RESERVED_FILES.min(file_limit / 2);
@@ -117,7 +117,7 @@ fn read_secrets<T, E: ToString>(path: &Path, parse: impl FnOnce(&[u8]) -> Result
     parse(&text).map_err(|error| secret_error(error.to_string()))
 }
 
-/// The services that the process provides to doors.
+/// Returns the services, such as clocks and file access, that the process provides to the doors.
 pub fn host(edge_count: usize) -> Host {
     let read = |file: &Path| std::fs::read(file).map_err(|error| format!("{} cannot be read: {error}", file.display()));
     Host {

@@ -16,7 +16,7 @@ use crate::waker::LoopWaker;
 /// Signals that stop the server.
 const STOP_SIGNALS: [libc::c_int; 2] = [libc::SIGTERM, libc::SIGINT];
 
-/// The running loops.
+/// The threads of the running event loops.
 pub struct LoopThreads {
     runtime: Runtime,
     threads: Vec<LoopThread>,
@@ -101,7 +101,7 @@ pub fn request_stop() {
 /// Blocks SIGTERM and SIGINT, which `LoopThreads::wait` receives, and SIGHUP, which `wait_for_sighup` receives. Must be called
 /// before any thread is started, so that all threads inherit the signal mask.
 pub fn block_signals() {
-    // SAFETY: the set is initialised by sigemptyset and only read afterwards.
+    // SAFETY: `signal_set` returns an initialised set, which the kernel only reads.
     unsafe {
         let set = signal_set(&[&STOP_SIGNALS[..], &[libc::SIGHUP]].concat());
         assert_eq!(libc::pthread_sigmask(libc::SIG_BLOCK, &set, std::ptr::null_mut()), 0);
@@ -123,7 +123,7 @@ fn signal_set(signals: &[libc::c_int]) -> libc::sigset_t {
 /// Waits for SIGHUP. Returns false on timeout.
 pub fn wait_for_sighup(timeout: Duration) -> bool {
     let timeout = libc::timespec { tv_sec: timeout.as_secs() as libc::time_t, tv_nsec: timeout.subsec_nanos().into() };
-    // SAFETY: the kernel reads the set and the time, and writes nothing.
+    // SAFETY: the kernel only reads the signal set and the timeout, and both outlive the call.
     unsafe { libc::sigtimedwait(&signal_set(&[libc::SIGHUP]), std::ptr::null_mut(), &timeout) == libc::SIGHUP }
 }
 
@@ -149,7 +149,7 @@ fn pin_to_core(core: usize) {
 
 /// Lets this thread use the same cores as the main thread. A program started with `exec` inherits the calling thread's cores.
 pub fn unpin() {
-    // SAFETY: a zeroed cpu_set is valid, and both calls get its true size.
+    // SAFETY: all zeros are a valid `cpu_set_t`, and both calls are given the actual size of `set`.
     unsafe {
         let mut set: libc::cpu_set_t = std::mem::zeroed();
         if libc::sched_getaffinity(libc::getpid(), size_of_val(&set), &mut set) == 0 {

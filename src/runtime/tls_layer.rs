@@ -24,11 +24,11 @@ const HANDSHAKE_TIMEOUT: Nanos = Nanos(5_000_000_000);
 
 /// The estimated memory of an idle TLS session: its keys, its smallest input buffer, and a spare output buffer.
 const SESSION_BYTES: usize = 12 << 10;
-/// The largest output buffer that a client's connection keeps between sends.
+/// The capacity of the largest output buffer that a client's connection keeps for reuse between sends.
 const SPARE_BYTES_MAX: usize = 2 << 10;
 /// The maximum amount of input that rustls buffers.
 const INPUT_BYTES_MAX: usize = 64 << 10;
-/// A closing connection may finish sending this much output even if the budget is exhausted.
+/// A closing connection may finish sending up to this many bytes, even if the memory budget `TlsState::budget` is exhausted.
 const SMALL_OUTPUT_BYTES_MAX: usize = 16 << 10;
 
 /// Wraps a stage group and adds TLS if keys are configured.
@@ -73,15 +73,16 @@ struct TlsState {
     deadlines: VecDeque<(Nanos, ConnId)>,
     /// Connections on the peer port that have not completed the handshake yet.
     unauthenticated_peers: UnauthenticatedPeers,
-    /// Rate-limits warnings, keyed by remote address and hash of the reason.
+    /// Limits the rate of warnings, separately for each pair of a remote address and a hash of the failure's reason.
     throttle: Throttle<(IpAddr, u64)>,
     /// Reusable buffer for the decrypted bytes that are passed to the stage group.
     plaintext: Vec<u8>,
     audit: Audit,
-    /// The memory budget for clients that are handshaking or closing. The stage group does not see these connections.
+    /// The memory budget for client connections that are in their handshake or closing. The stage group does not see these
+    /// connections, so it cannot account for their memory.
     budget: Budget,
-    /// The position in `deadlines` at which `TlsLayer::charge` resumes its search for a connection to evict. The earlier entries
-    /// have nothing charged to `budget`.
+    /// The index in `deadlines` at which `TlsLayer::charge` resumes its search for a connection to evict. The connections at
+    /// lower indexes have nothing charged to `budget`.
     eviction_cursor: usize,
 }
 
@@ -89,20 +90,20 @@ struct TlsConn {
     conn: ConnId,
     session: Connection,
     state: ConnState,
-    /// Whether the remote end is a member or claims to be one: the connection was dialled, or accepted on the peer port.
+    /// Whether the remote end is a member or claims to be one: this node opened the connection, or accepted it on the peer port.
     is_peer: bool,
-    /// The stage group's send buffer. Its content has been copied into the session. The buffer is returned once that content has
-    /// been sent.
+    /// The plaintext buffer of the stage group's current send. Its content has already been copied into `session`. The buffer is
+    /// returned to the stage group once the ciphertext has been sent.
     pending_buffer: Option<Vec<u8>>,
     /// Whether the send in flight includes the end of `pending_buffer`.
     is_pending_buffer_in_flight: bool,
     is_sending: bool,
     /// The ciphertext buffer, kept for reuse between sends.
     spare_buffer: Vec<u8>,
-    /// The bytes received since the last plaintext, and the highest such count so far. The layer uses both to estimate the size
-    /// of the input buffer, which rustls does not report.
+    /// The number of ciphertext bytes received since the last complete plaintext, and the peak of that number. The layer needs
+    /// both to estimate the size of the input buffer of rustls, which rustls does not report.
     incomplete_bytes: usize,
-    incomplete_bytes_max: usize,
+    incomplete_bytes_peak: usize,
     /// The memory charged to `TlsState::budget`. Set only for a client that is handshaking or closing.
     charge: Option<Charge>,
 }
@@ -122,7 +123,7 @@ enum ConnState {
     Closing,
 }
 
-/// The ports that the stage group uses. They encrypt the data sent on TLS connections.
+/// The `Ports` that the wrapped stage group uses. They encrypt the data that it sends on TLS connections.
 struct TlsPorts<'a, P> {
     now: Nanos,
     ports: &'a mut P,
@@ -147,7 +148,8 @@ impl<S: StageGroup> TlsLayer<S> {
             let input_len = bytes.len();
             let read_result = tls_conn.session.read_tls(&mut bytes).map_err(|_| None);
             if matches!(read_result, Ok(0)) {
-                // The session consumes no input after close_notify. Close the connection, or this loop would never end.
+                // The session consumes no input after TLS's `close_notify` alert. Close the connection, or this loop would never
+                // end.
                 return self.fail(now, conn, "it sent data after it had closed the TLS session", ports);
             }
             let io_state = read_result.and_then(|_| tls_conn.session.process_new_packets().map_err(Some));
@@ -158,8 +160,9 @@ impl<S: StageGroup> TlsLayer<S> {
             let has_plaintext = io_state.is_ok_and(|state| state.plaintext_bytes_to_read() > 0);
             tls_conn.incomplete_bytes =
                 if has_plaintext { 0 } else { tls_conn.incomplete_bytes + input_len - bytes.len() };
-            let has_grown = tls_conn.incomplete_bytes > tls_conn.incomplete_bytes_max && !tls_conn.is_peer;
-            tls_conn.incomplete_bytes_max = tls_conn.incomplete_bytes_max.max(tls_conn.incomplete_bytes);
+            let has_input_buffer_grown =
+                tls_conn.incomplete_bytes > tls_conn.incomplete_bytes_peak && !tls_conn.is_peer;
+            tls_conn.incomplete_bytes_peak = tls_conn.incomplete_bytes_peak.max(tls_conn.incomplete_bytes);
             let state = tls_conn.state;
             let is_handshake_done = tls_conn.state.is_handshaking() && !tls_conn.session.is_handshaking();
             tls_conn.flush(ports);
@@ -177,18 +180,18 @@ impl<S: StageGroup> TlsLayer<S> {
                     ConnState::Open | ConnState::Closing => unreachable!("a handshake completes only once"),
                 };
                 self.dispatch(now, event, ports);
-            } else if has_grown && state == ConnState::Open {
+            } else if has_input_buffer_grown && state == ConnState::Open {
                 // An empty event makes the stage group account for the larger input buffer.
                 self.dispatch(now, NetEvent::Bytes { conn, bytes: &[] }, ports);
-            } else if has_grown {
+            } else if has_input_buffer_grown {
                 self.charge(now, conn, ports);
             }
             self.deliver_plaintext(now, conn, ports);
         }
     }
 
-    /// Charges a handshaking or closing client to the budget. Closes this loop's oldest charged connections until the new charge
-    /// fits.
+    /// Charges the memory of a client connection that is in its handshake or closing to `TlsState::budget`. While the charge does
+    /// not fit, closes the oldest of this loop's charged connections.
     fn charge<P: Ports>(&mut self, now: Nanos, conn: ConnId, ports: &mut P) {
         while let Some(tls) = self.tls.as_deref_mut()
             && find_conn(&mut tls.connections, conn).is_some_and(|tls_conn| !tls_conn.charge_to(&tls.budget))
@@ -208,7 +211,8 @@ impl<S: StageGroup> TlsLayer<S> {
         let Some(tls_conn) = tls_conn.filter(|tls_conn| tls_conn.state == ConnState::Open) else { return };
         let mut plaintext = std::mem::take(&mut tls.plaintext);
         plaintext.clear();
-        // The read stops at `WouldBlock` or at the peer's close_notify. After close_notify, the peer closes its socket next.
+        // The read stops at `WouldBlock` or at a `close_notify` alert. The alert needs no handling, because a socket close
+        // follows it.
         let _ = tls_conn.session.reader().read_to_end(&mut plaintext);
         if !plaintext.is_empty() {
             self.dispatch(now, NetEvent::Bytes { conn, bytes: &plaintext }, ports);
@@ -373,7 +377,8 @@ impl<S: StageGroup> StageGroup for TlsLayer<S> {
         self.stage_group.is_quiet()
     }
 
-    /// Always true with TLS, because a session sends records of its own, which can delay the stage group's output.
+    /// Always true if TLS is configured, because a TLS session sends records of its own, which can delay the stage group's
+    /// output.
     fn is_blocked_on_send(&self) -> bool {
         self.tls.is_some() || self.stage_group.is_blocked_on_send()
     }
@@ -423,7 +428,7 @@ impl TlsState {
             is_sending: false,
             spare_buffer: Vec::new(),
             incomplete_bytes: 0,
-            incomplete_bytes_max: 0,
+            incomplete_bytes_peak: 0,
             charge: None,
         };
         self.connections[slot] = Some(Box::new(tls_conn));
@@ -442,12 +447,13 @@ impl ConnState {
 }
 
 impl TlsConn {
-    /// Estimates the memory of this session. The input counts twice, because its buffer grows by doubling.
+    /// Estimates the memory of this session. Buffered input is counted twice, because the input buffer grows by doubling.
     fn memory_bytes(&self) -> usize {
-        SESSION_BYTES + INPUT_BYTES_MAX.min(2 * self.incomplete_bytes_max)
+        SESSION_BYTES + INPUT_BYTES_MAX.min(2 * self.incomplete_bytes_peak)
     }
 
-    /// Charges this session and its output to `budget`. Returns false if they do not fit. Peers have limits of their own.
+    /// Charges the memory of this session and of its output to `budget`. Returns false if that memory does not fit. A peer
+    /// connection is never charged, because peers have separate limits.
     fn charge_to(&mut self, budget: &Budget) -> bool {
         let output_bytes = self.pending_buffer.as_ref().map_or(0, |buffer| buffer.capacity() + buffer.len());
         let bytes = self.memory_bytes() + output_bytes;
@@ -531,7 +537,7 @@ impl<P: Ports> Net for TlsPorts<'_, P> {
         self.ports.dial(token, address);
     }
 
-    /// Datagrams are not encrypted: their protocols have no encryption.
+    /// Sends the datagrams unencrypted, because the protocols that use datagrams do not support encryption.
     fn send_datagrams(&mut self, listener: Listener, datagrams: &Datagrams) {
         self.ports.send_datagrams(listener, datagrams);
     }

@@ -58,8 +58,8 @@ impl LoopWaker {
         self.state.compare_exchange(AWAKE, ASLEEP, Ordering::SeqCst, Ordering::SeqCst).is_ok()
     }
 
-    /// Marks the loop as awake, and returns whether `wake` was called since the last call. Call this method before polling the
-    /// channels, so that any later send makes `try_sleep` fail.
+    /// Marks the loop as awake, and returns whether `wake` has been called since the previous `mark_awake`. Call this method
+    /// before polling the channels, so that any later message makes `try_sleep` fail.
     pub(super) fn mark_awake(&self) -> bool {
         self.state.swap(AWAKE, Ordering::SeqCst) == NOTIFIED
     }

@@ -1,6 +1,6 @@
-//! Verification against a CA file. The file may also list self-signed certificates of individual clients or servers, which are
-//! valid themselves but must not issue other certificates. rustls lets every trust anchor issue certificates, so this module
-//! keeps two verifiers.
+//! Verifies certificates against a CA file. Besides CAs, the file may list self-signed certificates of individual clients or
+//! servers. Such a certificate is valid itself, but must not issue other certificates. rustls lets every trust anchor issue
+//! certificates, so this module keeps two verifiers.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ const KEY_CERT_SIGN: u8 = 0x04;
 #[derive(Debug)]
 pub struct Verifiers<V: ?Sized> {
     listed_certs: Vec<CertificateDer<'static>>,
-    /// Trusts every certificate in the file as an anchor, so it must be used only for certificates that are themselves listed.
+    /// Trusts every certificate in the CA file as an anchor. Use it only to verify certificates that are themselves in that file.
     pub listed_verifier: Arc<V>,
     /// Verifies all other certificates against the listed CAs. `None` if the file contains no CA.
     issued_verifier: Option<Arc<V>>,
@@ -64,8 +64,8 @@ fn nested_elements(sequence: &TaggedDerValue) -> ASN1Result<Vec<TaggedDerValue>>
     elements(&yasna::construct_der(|writer| writer.write_tagged_der(sequence)))
 }
 
-/// Whether a certificate may issue other certificates. As in Go, an issuer needs `CA:TRUE`, and also `keyCertSign` if it has a
-/// key usage extension. A version 1 certificate has no extensions and is accepted.
+/// Whether a certificate may issue other certificates. The rules are those of Go's `crypto/x509`: an issuer needs `CA:TRUE`, and
+/// also `keyCertSign` if it has a key usage extension. A version 1 certificate has no extensions, and may issue.
 fn can_issue(certificate: &[u8]) -> ASN1Result<bool> {
     let Some(fields) = elements(certificate)?.first().map(nested_elements).transpose()? else {
         return Ok(false);

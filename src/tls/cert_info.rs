@@ -16,7 +16,7 @@ pub struct CertInfo {
     pub file: PathBuf,
     /// The subject of a certificate, or the issuer of a revocation list.
     pub name: String,
-    /// The expiry time, such as `2026-12-31T23:59:59Z`. A revocation list should be replaced by then, but stays in force.
+    /// The expiry time, such as `2026-12-31T23:59:59Z`. An expired revocation list should be replaced, but is still enforced.
     pub expires_at: String,
 }
 
@@ -51,7 +51,7 @@ fn format_time(time: ASN1Time) -> String {
     format!("{}T{:02}:{:02}:{:02}Z", time.date(), time.hour(), time.minute(), time.second())
 }
 
-/// The DNS names and IP addresses among a certificate's alternative names.
+/// Returns the DNS names and IP addresses among a certificate's subject alternative names.
 pub fn hosts(certificate: &X509Certificate<'_>) -> Vec<String> {
     let Ok(Some(extension)) = certificate.subject_alternative_name() else { return Vec::new() };
     let host = |name: &GeneralName<'_>| match *name {

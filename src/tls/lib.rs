@@ -68,8 +68,8 @@ fn load_private_key(file: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     PrivateKeyDer::from_pem_file(file).map_err(|error| tls_error(file, format!("no private key can be read: {error}")))
 }
 
-/// Builds the configuration for a client of a door. `ca` holds the CA certificates for the servers. `client_cert` is the client's
-/// certificate file and key file.
+/// Builds the TLS configuration for a client of a door. The file `ca` holds the CA certificates against which servers are
+/// verified. `client_cert` holds the paths of the client's certificate and private key.
 pub fn client_config(ca: &Path, client_cert: Option<(&Path, &Path)>) -> Result<Arc<ClientConfig>, TlsError> {
     let verifier = Verifiers::new(ca, &load_certificates(ca)?, |roots| {
         WebPkiServerVerifier::builder_with_provider(roots, provider()).build().map_err(|e| tls_error(ca, e.to_string()))

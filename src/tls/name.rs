@@ -1,4 +1,4 @@
-//! A certificate's subject in the notation of RFC 2253, as ZooKeeper's x509 scheme uses it.
+//! Formats a certificate's subject in the notation of RFC 2253, which ZooKeeper's `x509` ACL scheme uses.
 
 use yasna::models::ObjectIdentifier;
 use yasna::tags::{TAG_IA5STRING, TAG_PRINTABLESTRING, TAG_TELETEXSTRING, TAG_UTF8STRING};
@@ -17,13 +17,13 @@ const ATTRIBUTE_NAMES: [(&[u64], &str); 9] = [
     (&[0, 9, 2342, 19200300, 100, 1, 1], "UID"),
 ];
 
-/// Formats an encoded X.509 `Name`, which lists attribute sets with the most general first. Returns `None` if the name is
-/// malformed.
+/// Formats a DER-encoded X.509 `Name`. Returns `None` if the name is malformed. The encoding lists the most general attribute
+/// first, and the text lists it last.
 ///
-/// This function reads the name with yasna, because x509-parser silently drops all attributes after a malformed one. ACLs compare
-/// the result, so two different names must not have the same text.
+/// The name is parsed with the crate `yasna`, because `x509-parser` silently drops all attributes after a malformed one. ACLs
+/// compare the resulting texts, so two different names must never produce the same text.
 pub fn format_rfc2253(name: &[u8]) -> Option<String> {
-    // Read BER, because some CAs do not sort the attributes of a set as DER requires.
+    // Parse the name as BER, because some CAs do not sort the attributes of a set, although DER requires that.
     let sets =
         yasna::parse_ber(name, |name| name.collect_sequence_of(|set| set.collect_set_of(read_attribute))).ok()?;
     Some(sets.iter().rev().map(|attributes| attributes.join("+")).collect::<Vec<_>>().join(","))

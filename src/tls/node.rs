@@ -37,7 +37,7 @@ pub struct Credentials {
     trust: Option<Arc<TrustStore>>,
 }
 
-/// The name in a node's certificate that proves its id.
+/// Returns the DNS name that a node's certificate must contain to prove the node id `id`.
 pub fn node_name(id: NodeId) -> String {
     format!("node-{id}.quorate")
 }
@@ -78,7 +78,7 @@ impl Credentials {
         })
     }
 
-    /// The nodes whose ids this certificate proves.
+    /// Returns the node ids that this certificate proves (see `node_name`).
     pub fn node_ids(&self) -> Vec<NodeId> {
         node_ids(&self.chain[0])
     }
@@ -94,9 +94,9 @@ impl Credentials {
         [vec![cert_info], trust_info].concat()
     }
 
-    /// Builds the server configuration for a door. `require_cert` rejects clients without a certificate. `http2` offers HTTP/2 as
-    /// the preferred ALPN protocol.
-    pub fn server_config(&self, require_cert: bool, http2: bool) -> Result<Arc<ServerConfig>, TlsError> {
+    /// Builds the server configuration for a door. If `require_cert` is set, clients without a certificate are rejected. If
+    /// `offers_http2` is set, HTTP/2 is the preferred ALPN protocol.
+    pub fn server_config(&self, require_cert: bool, offers_http2: bool) -> Result<Arc<ServerConfig>, TlsError> {
         let verifier = match &self.trust {
             Some(trust) => trust.client_verifier(require_cert, self.options.allowed_names.clone()),
             None => WebPkiClientVerifier::no_client_auth(),
@@ -109,14 +109,14 @@ impl Credentials {
         // Send no TLS 1.3 session tickets, which would keep state for closed connections.
         config.send_tls13_tickets = 0;
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
-        if http2 {
+        if offers_http2 {
             config.alpn_protocols.insert(0, b"h2".to_vec());
         }
         Ok(Arc::new(config))
     }
 
-    /// Builds the configuration for dialling peers, with this node's certificate as the client certificate. The peer stage checks
-    /// the remote node's id.
+    /// Builds the configuration for connecting to peers, with this node's certificate as the client certificate. The handshake
+    /// does not check the remote node's id. The `peer` stage does that afterwards.
     pub fn client_config(&self, allowed_names: &AllowedNames) -> Result<Arc<ClientConfig>, TlsError> {
         let verifier = match &self.trust {
             Some(trust) => trust.server_verifier(allowed_names.clone()),

@@ -62,8 +62,8 @@ impl Read for Socket {
         loop {
             match session.reader().read(buf) {
                 Err(e) if e.kind() == ErrorKind::WouldBlock => {}
-                // Treat a missing close_notify as a normal end of the stream, because a crashed server sends none. Frames carry
-                // their length, so the caller still detects truncation.
+                // Treat a missing `close_notify` alert as a normal end of the stream, because a crashed server sends none. The
+                // protocols' messages carry their length, so the caller still detects truncation.
                 Err(e) if e.kind() == ErrorKind::UnexpectedEof => return Ok(0),
                 result => return result,
             }
@@ -88,7 +88,7 @@ impl Read for Socket {
 }
 
 impl Write for Socket {
-    /// Accepts no new bytes until all buffered output is sent.
+    /// Sends all buffered TLS output first, and accepts new bytes only if that succeeds.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.flush_tls()?;
         let written_bytes = match self {

@@ -15,7 +15,8 @@ fn params(name: &str) -> CertificateParams {
     params
 }
 
-/// Whether a door, a dialling peer and a client accept the certificate.
+/// Returns whether the certificate is accepted, in this order, by a door as a client certificate, by a node that connects to a
+/// peer, and by a client as a server certificate.
 fn accepted_by(ca: &Path, certificate: &CertificateDer<'static>, key: &KeyPair) -> [bool; 3] {
     let (trust, now) = (TrustStore::load(ca, None).unwrap(), UnixTime::now());
     let name = ServerName::try_from("localhost").unwrap();

@@ -55,7 +55,8 @@ pub struct TrustStore {
     roots: Arc<Verifiers<RootCertStore>>,
     /// The CRL file and the revocation lists that it contains.
     revocations: Option<(PathBuf, Vec<CertificateRevocationListDer<'static>>)>,
-    /// The verifiers for outbound and inbound connections. Both use the same CAs, because peers dial each other.
+    /// The verifiers for outbound and inbound connections. Both use the same CAs, because each node acts as both client and
+    /// server.
     server_verifier: Arc<Verifiers<WebPkiServerVerifier>>,
     client_verifier: Arc<Verifiers<dyn ClientCertVerifier>>,
 }
@@ -80,7 +81,7 @@ impl TrustStore {
         Ok(TrustStore { ca: ca.to_owned(), server_verifier, client_verifier, authorities, roots, revocations })
     }
 
-    /// The anchors against which this certificate is verified.
+    /// Returns the trust anchors against which `certificate` must be verified.
     pub fn roots_for(&self, certificate: &CertificateDer<'_>) -> Result<&RootCertStore, Error> {
         self.roots.verifier_for(certificate)
     }
@@ -90,7 +91,8 @@ impl TrustStore {
         Arc::new(ClientVerifier { verifier: self.client_verifier.clone(), require_cert, names })
     }
 
-    /// Returns the verifier for dialled peers. The peer stage checks which node the certificate belongs to.
+    /// Returns the verifier for the peers that this node connects to. It does not check node ids, which the `peer` stage does
+    /// later.
     pub fn server_verifier(&self, names: AllowedNames) -> ServerVerifier {
         ServerVerifier { verifier: Some(self.server_verifier.clone()), names }
     }
@@ -149,9 +151,9 @@ fn load_crls(
     Ok(lists)
 }
 
-/// Whether a listed certificate was rejected only because it is a CA certificate, as `openssl req -x509` creates by default. Go
-/// accepts such certificates. Accepting them is safe, because the key's owner could issue any certificate anyway. An expired
-/// certificate fails with a different error.
+/// Whether a certificate from the CA file was rejected only because it is a CA certificate, which `openssl req -x509` creates by
+/// default. Go accepts such a certificate from a client or server. That is safe, because the owner of its key could issue any
+/// certificate anyway. An expired certificate fails with a different error.
 fn is_listed_ca<V: ?Sized>(verifiers: &Verifiers<V>, end_entity: &CertificateDer<'_>, error: &Error) -> bool {
     matches!(error, Error::InvalidCertificate(CertificateError::Other(_))) && verifiers.is_listed(end_entity)
 }

@@ -63,7 +63,7 @@ pub fn run(args: &[String]) -> Result<()> {
     let mut plan = build_plan(settings, warnings).context(serve::InvalidConfig)?;
     serve::init_logging(plan.config.log, &plan.warnings);
     if plan.is_ephemeral {
-        // Fail if the directory already exists, because another user may have prepared it.
+        // Fail if the directory already exists, because another user may have created it to gain access to the data.
         let result = std::fs::DirBuilder::new().mode(0o700).create(&plan.config.data_dir);
         result.with_context(|| format!("cannot create {}", plan.config.data_dir.display()))?;
     }

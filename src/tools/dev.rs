@@ -1,7 +1,7 @@
 //! `quorate dev` runs a local cluster as child processes, which exit with the parent.
 //!
-//! The directory has a configuration, a log file and a data directory for each node. While the nodes run, it also has
-//! `cluster.json`, and a socket on which this process listens for `quorate dev restart`.
+//! The cluster's directory contains a configuration file, a log file and a data directory for each node. While the nodes run, it
+//! also contains `cluster.json`, and a socket on which the parent listens for `quorate dev restart`.
 
 mod control;
 mod nodes;
@@ -69,7 +69,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a node may take to transfer leadership and stop before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often this process checks its children, requests and signals.
+/// How often `quorate dev` checks for exited nodes, restart requests and signals.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub fn run(args: Args) -> Result<()> {
@@ -122,9 +122,9 @@ fn await_ready(nodes: &mut [Node], stop_requested: &AtomicBool) -> Result<()> {
             bail!("stopped before every node was ready");
         }
         if started_at.elapsed() > READY_TIMEOUT {
-            let unready: Vec<_> = nodes.iter().zip(&is_ready).filter(|(_, is_ready)| !**is_ready).collect();
-            let unready: Vec<_> = unready.iter().map(|(node, _)| node.spec.log.display().to_string()).collect();
-            bail!("not ready after {READY_TIMEOUT:?}; see {}", unready.join(", "));
+            let unready_nodes: Vec<_> = nodes.iter().zip(&is_ready).filter(|(_, is_ready)| !**is_ready).collect();
+            let log_paths: Vec<_> = unready_nodes.iter().map(|(node, _)| node.spec.log.display().to_string()).collect();
+            bail!("not ready after {READY_TIMEOUT:?}; see {}", log_paths.join(", "));
         }
         for (node, is_ready) in nodes.iter_mut().zip(&mut is_ready) {
             if let Some(exit_status) = node.poll_exit() {

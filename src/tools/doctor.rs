@@ -84,7 +84,7 @@ impl Report {
     }
 }
 
-/// Runs the checks. The exit status has the same meaning as for `quorate status`.
+/// Runs the checks. The exit status reflects the most severe finding, as for `quorate status`.
 pub fn run(args: Args) -> Result<ExitCode> {
     let config = args.node.load()?;
     let mut report = Report::default();
@@ -139,7 +139,7 @@ impl RunningNode {
         let is_responding = status.is_some_and(|status| status["node"] == config.node.0);
         let listener_pid = config.admin.filter(|_| is_responding).and_then(ports::owner).map(|(pid, _)| pid);
         match DataDir::open_read_only(&config.data_dir) {
-            // Prefer the listener's pid, because the pid in the lock file may be from a container's namespace.
+            // Prefer the pid of the admin port's owner, because the pid in the lock file may be from a container's pid namespace.
             Err(DirError::InUse { pid, .. }) => {
                 Some(RunningNode { pid: listener_pid.or_else(|| pid.trim().parse().ok()) })
             }
@@ -170,7 +170,7 @@ fn fetch_page(endpoint: &AdminEndpoint, path: &str) -> Result<String> {
     }
 }
 
-/// Checks the members' secret and the certificates.
+/// Checks the members' shared secret and the node's certificates.
 fn check_credentials(config: &Config, report: &mut Report) {
     match runtime::load_secrets(config) {
         Err(error) => report.error("secret", "critical", &error),

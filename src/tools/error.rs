@@ -5,7 +5,7 @@ use std::fmt::Display;
 use anyhow::{Error, Result, anyhow};
 
 pub trait Hint<T> {
-    /// Appends advice to the error's message, whereas `context` prepends text.
+    /// Appends advice to the error's message. This complements `anyhow::Context::context`, which prepends text.
     fn hint(self, advice: impl Display) -> Result<T>;
 }
 

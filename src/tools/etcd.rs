@@ -97,8 +97,8 @@ fn apply_settings(raw_values: RawSettings) -> Result<(Settings, Vec<String>)> {
     if !ignored_flags.is_empty() {
         warnings.push(format!("ignoring tuning flags that do not apply: --{}", ignored_flags.join(", --")));
     }
-    if !raw_values.unknown.is_empty() {
-        warnings.push(format!("ignoring unknown settings: {}", raw_values.unknown.join(", ")));
+    if !raw_values.unknown_names.is_empty() {
+        warnings.push(format!("ignoring unknown settings: {}", raw_values.unknown_names.join(", ")));
     }
     Ok((settings, warnings))
 }

@@ -1,5 +1,5 @@
-//! `quorate export` writes data for another system. `etcd FILE` saves a running cluster's keys, leases, users and roles in the
-//! format of `etcdctl snapshot save`. `etcdutl snapshot restore` creates an etcd cluster from that file.
+//! `quorate export` writes data for another system. `quorate export etcd FILE` saves a running cluster's keys, leases, users and
+//! roles in the format of `etcdctl snapshot save`. `etcdutl snapshot restore` creates an etcd cluster from that file.
 
 mod zookeeper;
 
@@ -44,12 +44,12 @@ pub fn run(export: Export) -> Result<()> {
 
 fn export_etcd(args: Args) -> Result<()> {
     let (path, temp_path) = (&args.file, temp_path_for(&args.file)?);
-    let bytes = save(&args, &temp_path).and_then(|bytes| {
+    let size_bytes = save(&args, &temp_path).and_then(|size_bytes| {
         publish(&temp_path, path).with_context(|| path.display().to_string())?;
-        Ok(bytes)
+        Ok(size_bytes)
     });
-    let bytes = bytes.inspect_err(|_| drop(std::fs::remove_file(&temp_path)))?;
-    println!("{}: {bytes} bytes, checksum verified; restore it with `etcdutl snapshot restore`", path.display());
+    let size_bytes = size_bytes.inspect_err(|_| drop(std::fs::remove_file(&temp_path)))?;
+    println!("{}: {size_bytes} bytes, checksum verified; restore it with `etcdutl snapshot restore`", path.display());
     Ok(())
 }
 

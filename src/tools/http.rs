@@ -55,7 +55,8 @@ pub fn open(
     Ok((response.status().as_u16(), Box::new(response.into_body().into_reader())))
 }
 
-/// Responds to a node's challenge. Returns `None` if there is no challenge, or this client does not know the token.
+/// Returns the proof that answers a node's challenge for its admin token. Returns `None` if `challenge` is not such a challenge,
+/// or if this client does not know the token.
 fn prove_token(endpoint: &AdminEndpoint, challenge: &Value, request_line: &str) -> Option<String> {
     let (file, nonce) = (challenge["token_file"].as_str()?, challenge["nonce"].as_str()?.parse().ok()?);
     let token = token::read(file.as_ref(), endpoint.address).or_else(token::from_environment)?;

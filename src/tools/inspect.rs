@@ -1,4 +1,4 @@
-//! `quorate log inspect DIR`: shows the content of a data directory, as recovery would see it. Never writes.
+//! `quorate log inspect DIR` shows the content of a data directory as recovery would see it. The command never writes.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -49,7 +49,7 @@ fn describe_checkpoint(disk: &mut impl BlockingDisk, cluster: ClusterId, index: 
 }
 
 /// Appends the lines of the report to `out`, and returns whether everything is intact. On error, `out` holds the findings so far.
-fn describe(disk: &mut impl BlockingDisk, all_batches: bool, out: &mut Vec<String>) -> Result<bool, OpenError> {
+fn describe(disk: &mut impl BlockingDisk, lists_all_batches: bool, out: &mut Vec<String>) -> Result<bool, OpenError> {
     let mut is_intact = true;
     disk.wait_for_prior_writes()?;
     if disk.files()?.iter().any(|(file, bytes)| *file == File::Superblock && *bytes >= superblock::FILE_BYTES) {
@@ -61,7 +61,7 @@ fn describe(disk: &mut impl BlockingDisk, all_batches: bool, out: &mut Vec<Strin
     }
     let recovery = examine(disk, &Params::default(), ExpectedOwner::default())?;
     describe_superblock(&recovery.superblock, out);
-    is_intact &= describe_segments(&recovery, all_batches, out);
+    is_intact &= describe_segments(&recovery, lists_all_batches, out);
     for &index in &recovery.snapshots {
         match snapshot::read_verified(disk, recovery.superblock.cluster, index, |_| {}) {
             Ok(verified_snapshot) => {
@@ -123,7 +123,7 @@ fn describe_superblock(superblock: &Superblock, out: &mut Vec<String>) {
 }
 
 /// Describes the log, file by file. Returns whether every batch is intact.
-fn describe_segments(recovery: &RecoveryPlan, all_batches: bool, out: &mut Vec<String>) -> bool {
+fn describe_segments(recovery: &RecoveryPlan, lists_all_batches: bool, out: &mut Vec<String>) -> bool {
     let log = &recovery.log;
     for scan in &recovery.files {
         let is_in_file = |slot: &&Slot| log.location(slot.index).is_some_and(|location| location.file == scan.file);
@@ -135,7 +135,9 @@ fn describe_segments(recovery: &RecoveryPlan, all_batches: bool, out: &mut Vec<S
             (Some(first), last) => format!("{name}: batches {first} to {}; {usage}", last.unwrap_or(first)),
         });
     }
-    out.extend(log.slots().filter(|slot| all_batches || !slot.is_present()).map(|slot| describe_slot(recovery, slot)));
+    out.extend(
+        log.slots().filter(|slot| lists_all_batches || !slot.is_present()).map(|slot| describe_slot(recovery, slot)),
+    );
     log.slots().all(|slot| slot.is_present())
 }
 

@@ -19,7 +19,7 @@ use serde_json::{Map, Value, json};
 
 use crate::tools::nodes::{TlsArgs, read_cluster_file};
 
-/// The exit statuses, for scripts.
+/// The help text that explains the exit statuses to the authors of scripts.
 pub const EXIT_STATUS_HELP: &str = "Exit status: 0 success; 1 failure; 2 wrong arguments.\n\
     Commands on keys: 3 there is no such key, or a condition does not hold; 4 the outcome is unknown.\n\
     `status` and `doctor`: 0 healthy; 1 clients are affected, or no node responds; 3 working, but needs attention.";

@@ -184,7 +184,8 @@ fn print_seal(nodes: &AdminTargets) {
     }
 }
 
-/// Starts a move command and prints its steps until it finishes.
+/// Starts the move command `target` (its name and query string), and prints its steps until it finishes. Returns the command's
+/// report.
 fn run_command(nodes: &AdminTargets, target: &str) -> Result<Value> {
     let id =
         nodes::send_command(&nodes.node_with_leader()?.endpoint, "POST", &format!("/move/{target}"))?["command"].take();
@@ -213,7 +214,7 @@ fn run_command(nodes: &AdminTargets, target: &str) -> Result<Value> {
     }
 }
 
-/// Prints the progress of the initial load until the copy has been verified.
+/// Prints the progress of copying etcd's data, until the copy has been verified.
 fn await_verification(nodes: &AdminTargets) -> Result<()> {
     let (mut last_line, mut printed_at) = (String::new(), Instant::now());
     loop {

@@ -67,7 +67,7 @@ impl NodeStatus {
     }
 }
 
-/// Reads each node's address for `door` from the cluster.json of a `quorate dev`.
+/// Reads each node's address for the listener `door` from the file `cluster.json` that `quorate dev` writes.
 pub fn read_cluster_file(file: &Path, door: &str) -> Result<Vec<String>> {
     let read_json = || anyhow::Ok(serde_json::from_str(&std::fs::read_to_string(file)?)?);
     let value: Value =
@@ -108,25 +108,25 @@ impl AdminTargets {
         threads.into_iter().map(|thread| thread.join().map_err(|_| anyhow!("a request thread panicked"))).collect()
     }
 
-    /// Fetches the status of all members from the first node that responds. Moves that node to the front of the address list.
-    /// Appends the admin addresses that the node reports, as fallbacks for later calls.
+    /// Fetches the status of all members from the first node that responds, and moves that node to the front of the address list.
+    /// Also appends the admin addresses that the node reports to that list, as fallbacks for later calls.
     pub fn overview(&mut self) -> Result<Value> {
-        let (mut names, mut failures) = (self.addresses()?, Vec::new());
+        let (mut addresses_to_try, mut failures) = (self.addresses()?, Vec::new());
         for (index, endpoint) in self.endpoints()?.iter().enumerate() {
             match fetch_json(endpoint, "/cluster", "members") {
                 Ok(cluster) => {
-                    names[..=index].rotate_right(1);
+                    addresses_to_try[..=index].rotate_right(1);
                     let members = json::items(&cluster["members"]);
                     for (_, admin) in members.filter_map(|member| member["admin"].as_str()?.split_once("://")) {
                         let address = admin.to_socket_addrs().ok().and_then(|mut candidates| candidates.next());
                         // Another host's loopback address cannot be reached from here.
                         let is_reachable =
                             |address: SocketAddr| endpoint.address.ip().is_loopback() || !address.ip().is_loopback();
-                        if address.is_some_and(is_reachable) && !names.iter().any(|name| name == admin) {
-                            names.push(admin.to_owned());
+                        if address.is_some_and(is_reachable) && !addresses_to_try.iter().any(|name| name == admin) {
+                            addresses_to_try.push(admin.to_owned());
                         }
                     }
-                    self.admin = names;
+                    self.admin = addresses_to_try;
                     self.cluster = None;
                     return Ok(cluster);
                 }
@@ -204,14 +204,14 @@ pub fn fetch_status(endpoint: &AdminEndpoint) -> Result<Value> {
     fetch_json(endpoint, "/status", "node")
 }
 
-/// Fetches JSON from `path`. A valid response must contain the field `key`.
-fn fetch_json(endpoint: &AdminEndpoint, path: &str, key: &str) -> Result<Value> {
+/// Fetches JSON from `path`. The response counts as valid only if it contains the field `required_key`.
+fn fetch_json(endpoint: &AdminEndpoint, path: &str, required_key: &str) -> Result<Value> {
     let address = endpoint.address;
     let (code, body) =
         http::request(endpoint, "GET", path, REQUEST_TIMEOUT).map_err(|e| unreachable_error(address, &e))?;
     let value: Option<Value> = serde_json::from_str(&body).ok();
     match (code, value) {
-        (200, Some(value)) if !value[key].is_null() => Ok(value),
+        (200, Some(value)) if !value[required_key].is_null() => Ok(value),
         (404, Some(_)) => {
             bail!("{address} runs an older release, which has no page {path}; name the admin port of a newer member")
         }
@@ -234,7 +234,7 @@ struct NoLeaderReason {
     is_transient: bool,
 }
 
-/// Explains why none of these nodes is the leader, and whether waiting may help.
+/// Explains why none of the nodes in `statuses` is the leader, and whether waiting may help.
 fn explain_no_leader(statuses: &[NodeStatus]) -> NoLeaderReason {
     let failures: Vec<String> =
         statuses.iter().filter_map(|status| status.status.as_ref().err()).map(|error| format!("{error:#}")).collect();

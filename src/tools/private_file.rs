@@ -1,11 +1,11 @@
-//! Output files that contain secrets.
+//! Creates output files that contain secrets.
 
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// Creates an empty file that only this user can read, and replaces a regular file at `path`.
+/// Creates an empty file at `path` that only this user can read. An existing regular file is removed first.
 ///
 /// Another user may have prepared a file or a symbolic link at `path`, so this function never opens an existing file.
 pub fn create(path: &Path) -> io::Result<File> {

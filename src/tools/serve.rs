@@ -55,8 +55,8 @@ pub fn report_exit(result: Result<()>) -> ExitCode {
 /// Reloads the configuration of a running node. Only the admin permissions and the log level take effect.
 fn reload_config(args: &ZooCfgArgs, initial_config: &Config) -> Result<()> {
     let (config, _) = args.load(false)?;
-    // Reject the reload if the admin address or the TLS settings have changed. A new loopback address would grant all permissions
-    // by default, while the admin port still listens on the old address.
+    // Reject the reload if the admin address or the TLS settings have changed. The admin port would keep listening on the old
+    // address, but get the permissions of the new one, and the defaults for a loopback address are far more generous.
     if (config.admin, &config.tls) != (initial_config.admin, &initial_config.tls) {
         bail!(
             "the configuration changes the address or certificates of the admin port; restart the node to apply these and the \
@@ -64,7 +64,7 @@ fn reload_config(args: &ZooCfgArgs, initial_config: &Config) -> Result<()> {
         );
     }
     if let Some(filter) = LOG_FILTER.get() {
-        filter.reload(targets(config.log))?;
+        filter.reload(log_filter(config.log))?;
     }
     initial_config.permissions.replace(config.permissions.current());
     tracing::info!(
@@ -76,15 +76,15 @@ fn reload_config(args: &ZooCfgArgs, initial_config: &Config) -> Result<()> {
 /// The handle for changing the log level at run time.
 static LOG_FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 
-/// Returns the log filter for `level`. Audit events are logged regardless of the level. The HTTP client never logs, because
-/// its requests contain tokens.
-fn targets(level: Level) -> Targets {
+/// Returns the log filter for `level`. Audit events are logged regardless of the level. The HTTP client `ureq` is silenced,
+/// because its log lines would show requests that contain tokens.
+fn log_filter(level: Level) -> Targets {
     Targets::new().with_default(level).with_target(audit::TARGET, Level::INFO).with_target("ureq", LevelFilter::OFF)
 }
 
-/// Sets up logging to standard error, and logs the `warnings` that were collected earlier.
+/// Sets up logging to standard error, and then logs `warnings`, which were collected before logging was available.
 pub fn init_logging(level: Level, warnings: &[String]) {
-    let (filter, handle) = reload::Layer::new(targets(level));
+    let (filter, handle) = reload::Layer::new(log_filter(level));
     let _ = LOG_FILTER.set(handle);
     let stderr_layer = tracing_subscriber::fmt::layer()
         .with_ansi(std::io::stderr().is_terminal())
@@ -116,8 +116,8 @@ pub fn raise_file_limit() {
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
 }
 
-/// Returns whether the data directory is already formatted. If so, sets `config.node` to the id on disk, and clears
-/// `config.cluster` so that the cluster id on disk applies.
+/// Returns whether the data directory is already formatted. If so, sets `config.node` to the node id on disk, and clears
+/// `config.cluster`, so that the cluster id on disk applies.
 pub fn load_owner(config: &mut Config) -> Result<bool> {
     let owner = runtime::data_dir_owner(config)?;
     if let Some(node) = owner {

@@ -36,7 +36,7 @@ fn has_severities(findings: &Value) -> [bool; 2] {
     ["critical", "warning"].map(|severity| json::items(findings).any(|finding| finding["severity"] == severity))
 }
 
-/// The exit status for these findings.
+/// Returns the exit status for these findings: 1 if any is critical, `EXIT_WARNING` if any is a warning, and 0 otherwise.
 pub fn exit_code(findings: &Value) -> ExitCode {
     match has_severities(findings) {
         [true, _] => ExitCode::FAILURE,
@@ -124,7 +124,7 @@ fn format_checkpoint(status: &Value) -> String {
     }
 }
 
-/// The findings with their remedies; empty if there are none.
+/// Formats the findings with their remedies. Returns an empty string if there are no findings.
 pub fn format_findings(cluster: &Value) -> String {
     let format_finding = |finding: &Value| {
         let text = |key: &str| json::text(&finding[key]);

@@ -19,22 +19,22 @@ pub fn format_table(headers: &[&str], rows: &[Vec<String>]) -> String {
 }
 
 /// Formats a byte count in the largest binary unit in which it is at least 1.
-pub fn format_bytes(count: u64) -> String {
-    let (mut value, mut unit) = (count as f64, 0);
+pub fn format_bytes(size_bytes: u64) -> String {
+    let (mut value, mut unit) = (size_bytes as f64, 0);
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     while value >= 1024.0 && unit + 1 < UNITS.len() {
         value /= 1024.0;
         unit += 1;
     }
-    let digits = usize::from(value < 10.0 && unit > 0);
-    format!("{value:.digits$} {}", UNITS[unit])
+    let decimal_places = usize::from(value < 10.0 && unit > 0);
+    format!("{value:.decimal_places$} {}", UNITS[unit])
 }
 
 pub fn format_millis(seconds: f64) -> String {
     format!("{:.2}", seconds * 1e3)
 }
 
-/// Formats a per-second rate as an integer, or as `< 1`.
+/// Formats a rate per second as an integer, or as `< 1` if it lies between 0 and 1.
 pub fn format_rate(value: f64) -> String {
     if value > 0.0 && value < 1.0 { "< 1".into() } else { format!("{value:.0}") }
 }

@@ -66,7 +66,7 @@ fn print_overview(cluster: &Value, json: bool) -> io::Result<()> {
     }
 }
 
-/// Renders one screen. Findings come before the tables, because the bottom may not fit in the terminal.
+/// Renders one screen. The findings come before the tables, because the terminal may cut off the bottom.
 fn render(cluster: &Value) -> String {
     let parts = [headline(cluster), format_findings(cluster), "\n".into(), format_members(cluster), "\n".into()];
     parts.concat() + &format_operations(cluster)
@@ -87,7 +87,7 @@ fn format_operations(cluster: &Value) -> String {
     format_table(&["protocol", "operation", ">ops/s", ">p50 ms", ">p99 ms", ">p99.9 ms", ">max ms"], &rows)
 }
 
-/// The terminal's alternate screen. The previous content returns when this value is dropped.
+/// A guard that switches the terminal to its alternate screen. Dropping it restores the previous content.
 struct Screen;
 
 impl Screen {
@@ -112,7 +112,8 @@ impl Drop for Screen {
     }
 }
 
-/// Clips the text to the size of the terminal. Removes control characters, which nodes might send.
+/// Returns the terminal output that draws `text`, clipped to `rows` and `columns`. Removes control characters, because parts of
+/// the text come from the nodes.
 fn frame(text: &str, rows: usize, columns: usize) -> String {
     let clip = |line: &str| line.chars().filter(|c| !c.is_control()).take(columns).collect::<String>();
     let lines: Vec<String> = text.lines().take(rows).map(clip).collect();

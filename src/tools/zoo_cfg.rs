@@ -22,7 +22,8 @@ use quorate_tls as tls;
 
 use crate::tools::config_file::{self, ConfigArgs};
 
-/// Keys that are ignored silently, because this server manages election timing, file sizes and purging automatically.
+/// Keys that are ignored silently, because quorate manages election timing, file sizes and the purging of old files
+/// automatically.
 const IGNORED_KEYS: [&str; 16] = [
     "initLimit",
     "syncLimit",
@@ -47,7 +48,7 @@ const IGNORED_KEYS: [&str; 16] = [
 struct ZooConfig {
     /// The settings, converted to arguments of `quorate serve`.
     args: config::Args,
-    /// The servers, if the file lists more than one.
+    /// The ensemble of servers, if the file lists more than one server.
     ensemble: Option<Ensemble>,
     /// Whether SASL authentication is configured. The users are defined in a separate JAAS file.
     has_sasl: bool,
@@ -67,8 +68,10 @@ pub struct ZooCfgArgs {
 
 impl ZooCfgArgs {
     /// Merges the flags, the quorate configuration file and an optional `zoo.cfg`. Returns the validated configuration and
-    /// warnings for the operator. `is_bootstrap` means that the data directory is about to be created. Only then is the cluster id
-    /// derived from `zoo.cfg`, whose server list may change later.
+    /// warnings for the operator.
+    ///
+    /// `is_bootstrap` means that the data directory is about to be created. Only then is the cluster id derived from the server
+    /// list in `zoo.cfg`, because that list may change later.
     pub fn load(&self, is_bootstrap: bool) -> Result<(Config, Vec<String>)> {
         let Some(zoo_cfg) = &self.zoo_cfg else { return Ok((self.base.load()?, Vec::new())) };
         let ZooConfig { args, ensemble, has_sasl, mut warnings } = read(zoo_cfg)?;
@@ -89,7 +92,7 @@ impl ZooCfgArgs {
     }
 }
 
-/// Access to the files and hosts that a `zoo.cfg` refers to.
+/// The functions that read the files and resolve the host names that a `zoo.cfg` refers to. Tests replace them.
 struct Environment<'a> {
     read: &'a dyn Fn(&Path) -> Option<String>,
     resolve: &'a dyn Fn(&str, u16) -> Option<SocketAddr>,
@@ -125,7 +128,7 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig> {
         }
     };
     for (key, value) in text.lines().chain(dynamic_config.lines()).filter_map(parse_property) {
-        // The file may have Java properties with or without this prefix.
+        // The names of Java system properties may appear with or without the prefix `zookeeper.`.
         let key = key.strip_prefix("zookeeper.").unwrap_or(key);
         let parse_number = || value.parse::<u32>().map_err(|_| anyhow!("{key}: {value:?} is not a number"));
         let parse_port = || value.parse::<u16>().map_err(|_| anyhow!("{key}: {value:?} is not a port number"));
@@ -140,7 +143,7 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig> {
             "4lw.commands.whitelist" => {
                 zk.zk_four_letter_words = Some(value.split(',').map(|word| word.trim().to_string()).collect());
             }
-            // In ZooKeeper, this key enables nodes with a TTL. ZooKeeper disables such nodes by default.
+            // In ZooKeeper, this key enables znodes with a TTL, which are disabled by default.
             "extendedTypesEnabled" => zk.zk_ttl_nodes = Some(value == "true"),
             "enforceQuota" => zk.zk_enforce_quota = Some(value == "true"),
             "jute.maxbuffer" => {
@@ -229,7 +232,7 @@ fn parse(text: &str, environment: &Environment<'_>) -> Result<ZooConfig> {
     Ok(ZooConfig { args, ensemble, has_sasl, warnings })
 }
 
-/// Parses a line of a properties file. `None` for comments and blank lines.
+/// Parses a line of a Java properties file into a key and a value. Returns `None` for comments and for lines without `=`.
 fn parse_property(line: &str) -> Option<(&str, &str)> {
     let line = line.trim();
     if line.starts_with(['#', '!']) {

@@ -1,4 +1,4 @@
-//! Limits connections to the admin port, so that slow clients do not delay others.
+//! Limits the connections to the admin port, so that slow clients do not delay others.
 //!
 //! A connection is *evictable* while it sends a request or receives a short response. An evictable connection has a deadline. If
 //! there are too many such connections, the oldest is closed. Slow clients therefore cannot delay a probe. Status requests are
@@ -20,14 +20,14 @@ const EVICTABLE_MAX: usize = 128;
 /// The maximum number of concurrent privileged requests, such as membership changes, snapshots and listings.
 const PRIVILEGED_MAX: usize = 64;
 
-/// The time limit for each step of a connection: the handshake, a whole request with the idle time before it, or a part of a
-/// download.
+/// The time limit for each step of a connection. A step is the TLS handshake, one request (including the idle time before it), or
+/// one chunk of a download.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub struct Admission {
-    next_position: Cell<u64>,
-    /// The evictable connections, oldest first.
+    next_queue_key: Cell<u64>,
+    /// The eviction queue: the deadlines of the evictable connections. The keys increase, so the oldest connection is first.
     evictable: RefCell<BTreeMap<u64, Rc<Deadline>>>,
     privileged_count: Cell<usize>,
 }
@@ -44,19 +44,19 @@ pub struct Permit {
     admission: Rc<Admission>,
     deadline: Rc<Deadline>,
     /// The key in `Admission::evictable`, or `None` for a privileged connection.
-    position: Cell<Option<u64>>,
+    queue_key: Cell<Option<u64>>,
 }
 
 impl Admission {
     /// Admits a new connection, which is evictable.
     pub fn admit(self: &Rc<Admission>) -> Permit {
         let deadline = Rc::new(Deadline::default());
-        let position = Cell::new(Some(self.enqueue(&deadline)));
+        let queue_key = Cell::new(Some(self.enqueue(&deadline)));
         deadline.time.set(Some(Instant::now() + TIMEOUT));
-        Permit { admission: self.clone(), deadline, position }
+        Permit { admission: self.clone(), deadline, queue_key }
     }
 
-    /// Appends a connection to the queue, and returns its position. Evicts the oldest connection if the queue is full.
+    /// Appends a connection to the eviction queue, and returns its key. Evicts the oldest connection if the queue is full.
     fn enqueue(&self, deadline: &Rc<Deadline>) -> u64 {
         let mut evictable = self.evictable.borrow_mut();
         if evictable.len() >= EVICTABLE_MAX
@@ -65,18 +65,19 @@ impl Admission {
             oldest.time.set(Some(Instant::now()));
             oldest.eviction_signal.notify_one();
         }
-        let position = self.next_position.replace(self.next_position.get() + 1);
-        evictable.insert(position, deadline.clone());
-        position
+        let queue_key = self.next_queue_key.replace(self.next_queue_key.get() + 1);
+        evictable.insert(queue_key, deadline.clone());
+        queue_key
     }
 }
 
 impl Permit {
-    /// Restarts the timeout, because the connection has completed a step. An evictable connection also becomes the newest.
+    /// Restarts the timeout after the connection has completed a step. Also moves an evictable connection to the end of the
+    /// queue.
     pub fn renew(&self) {
-        if let Some(position) = self.position.get() {
-            self.admission.evictable.borrow_mut().remove(&position);
-            self.position.set(Some(self.admission.enqueue(&self.deadline)));
+        if let Some(queue_key) = self.queue_key.get() {
+            self.admission.evictable.borrow_mut().remove(&queue_key);
+            self.queue_key.set(Some(self.admission.enqueue(&self.deadline)));
         }
         self.deadline.time.set(Some(Instant::now() + TIMEOUT));
     }
@@ -88,8 +89,8 @@ impl Permit {
         if count.get() >= PRIVILEGED_MAX {
             return false;
         }
-        if let Some(position) = self.position.take() {
-            self.admission.evictable.borrow_mut().remove(&position);
+        if let Some(queue_key) = self.queue_key.take() {
+            self.admission.evictable.borrow_mut().remove(&queue_key);
             count.set(count.get() + 1);
         }
         self.deadline.time.set(None);
@@ -97,7 +98,7 @@ impl Permit {
     }
 
     pub fn is_privileged(&self) -> bool {
-        self.position.get().is_none()
+        self.queue_key.get().is_none()
     }
 
     /// Runs `work`. Cancels it and returns `None` if the connection times out or is evicted.
@@ -119,8 +120,8 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        match self.position.get() {
-            Some(position) => drop(self.admission.evictable.borrow_mut().remove(&position)),
+        match self.queue_key.get() {
+            Some(queue_key) => drop(self.admission.evictable.borrow_mut().remove(&queue_key)),
             None => self.admission.privileged_count.set(self.admission.privileged_count.get() - 1),
         }
     }

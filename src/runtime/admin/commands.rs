@@ -13,8 +13,8 @@ use super::http::{self, Reply, Request};
 use super::routes::{self, Route, RouteMatch};
 use super::terminate::TerminationTarget;
 
-/// The time that the leader waits for a forwarded command. After that time the leader responds with 202, and the command
-/// continues to run.
+/// How long the leader waits for a forwarded command to complete. After that time, the leader responds with HTTP status 202, and
+/// the command continues to run.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(4);
 /// The time that the forwarding node waits for the response.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,7 +36,7 @@ impl Backend {
         is_tls || self.peer_client.secrets.is_some()
     }
 
-    /// Returns the leader, unless there is none or this node is the leader.
+    /// Returns the leader if it is known and is another node.
     pub async fn remote_leader(&self) -> Option<Member> {
         let status = self.node_client.cached_status().await.ok()?;
         let leader = status.leader.filter(|leader| *leader != status.node)?;

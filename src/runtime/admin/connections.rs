@@ -15,22 +15,22 @@ use super::node_client::NodeError;
 use super::{Backend, json};
 use crate::clock;
 
-/// The maximum number of rows in a response, which is also the limit of each edge's list.
+/// The maximum number of connections in a response. Each edge reports at most the same number.
 const ROWS_MAX: usize = 200;
-/// The minimum and maximum interval over which request rates are measured.
+/// The minimum and maximum length of the time window over which request rates are measured.
 const RATE_WINDOW_MIN: Duration = Duration::from_secs(1);
 const RATE_WINDOW_MAX: Nanos = Nanos(10_000_000_000);
-/// The maximum number of polls for an edge's list, `POLL_INTERVAL` apart.
+/// How many times to check, `POLL_INTERVAL` apart, whether the edges have listed their connections.
 const POLLS_MAX: u32 = 500;
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// The timeout for a peer's list. The timeout is long because the peer may first have to measure request rates.
+/// How long to wait for another member to list its connections. That member may first have to measure request rates.
 const PEER_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Default)]
 pub struct ConnectionLister {
     /// The admin handle of each edge, by edge index.
     edges: Vec<Arc<EdgeAdminHandle>>,
-    /// The time of the last listing.
+    /// The time at which the edges last listed their connections.
     last_listed_at: Cell<Nanos>,
     /// Serializes listings, because an edge builds one list at a time.
     list_lock: sync::Mutex<()>,
@@ -81,7 +81,7 @@ impl Backend {
         lists.into_iter().map(Option::unwrap_or_default).collect()
     }
 
-    /// The connections of this node.
+    /// Lists the client connections of this node.
     pub async fn local_connections(&self, sort_key: SortKey) -> Value {
         let _guard = self.connections.list_lock.lock().await;
         let node = self.node_client.cached_status().await.map_or(0, |status| status.node.0);
@@ -90,9 +90,9 @@ impl Backend {
             self.list_by_edge(sort_key).await;
             time::sleep(RATE_WINDOW_MIN).await;
         }
-        let (mut rows, mut doors) = (Vec::new(), BTreeMap::new());
+        let (mut rows, mut count_by_door) = (Vec::new(), BTreeMap::new());
         for (edge_index, list) in self.list_by_edge(sort_key).await.into_iter().enumerate() {
-            list.count_by_door.iter().for_each(|(door, count)| *doors.entry(*door).or_insert(0) += count);
+            list.count_by_door.iter().for_each(|(door, count)| *count_by_door.entry(*door).or_insert(0) += count);
             rows.extend(list.rows.into_iter().map(|row| {
                 let (ip, port) = row.remote_addr;
                 let session = Some(row.client.session).filter(|id| *id != 0).map(|id| format!("{id:x}"));
@@ -108,10 +108,10 @@ impl Backend {
                 })
             }));
         }
-        json!({ "rows": rows, "protocols": doors })
+        json!({ "rows": rows, "protocols": count_by_door })
     }
 
-    /// The connections of all members.
+    /// Lists the client connections of all members, in descending order of `sort_key`.
     pub async fn connections(&self, sort_key: SortKey) -> Result<Value, NodeError> {
         let peers = self.node_client.cached_status().await?.other_members();
         let page = format!("connections {}", sort_key_name(sort_key));
@@ -120,13 +120,13 @@ impl Backend {
         let unreachable_ids: Vec<u8> =
             peers.iter().zip(&results).filter(|(_, result)| result.is_err()).map(|(member, _)| member.id.0).collect();
         let reports: Vec<Value> = results.into_iter().flatten().chain([local_report]).collect();
-        let mut doors: BTreeMap<&str, u64> = BTreeMap::new();
+        let mut count_by_door: BTreeMap<&str, u64> = BTreeMap::new();
         for (door, count) in reports.iter().filter_map(|report| report["protocols"].as_object()).flatten() {
-            *doors.entry(door).or_default() += count.as_u64().unwrap_or(0);
+            *count_by_door.entry(door).or_default() += count.as_u64().unwrap_or(0);
         }
         let mut rows: Vec<&Value> = reports.iter().flat_map(|report| json::items(&report["rows"])).collect();
         rows.sort_by_key(|row| std::cmp::Reverse(row[sort_key_name(sort_key)].as_u64()));
         rows.truncate(ROWS_MAX);
-        Ok(json!({ "rows": rows, "protocols": doors, "unreachable": unreachable_ids }))
+        Ok(json!({ "rows": rows, "protocols": count_by_door, "unreachable": unreachable_ids }))
     }
 }

@@ -1,5 +1,5 @@
-//! Protects against cross-site request forgery, in which a foreign page makes a browser send a request with its user's certificate
-//! or from inside the network. Only browsers send the headers `Origin` and `Sec-Fetch-Site`.
+//! Protects against cross-site request forgery. In this attack, a page of another site makes a browser send a request, which then
+//! carries the user's certificate or comes from inside the network. Only browsers send the headers `Origin` and `Sec-Fetch-Site`.
 
 use std::net::{IpAddr, SocketAddr};
 

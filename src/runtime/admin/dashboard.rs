@@ -21,7 +21,7 @@ const FILES: &[File] = files! {
     "clients.js" "value.js" "diff.js" "move.js" "steps.js"
 };
 
-/// Returns the file that is served at `path`. The page itself is served only at the root.
+/// Returns the file that is served at `path`. `index.html` is served only for the empty path, which stands for `/`.
 fn find(path: &str) -> Option<&'static File> {
     FILES.iter().find(|file| match file.name {
         "index.html" => path.is_empty(),
@@ -34,8 +34,8 @@ pub fn has_file(path: &str) -> bool {
     find(path).is_some()
 }
 
-/// Serves a dashboard file. `members` lists the admin URLs of the other members, to which the page may fail over.
-pub fn serve_file(path: &str, members: &[String]) -> Reply {
+/// Serves a dashboard file. The page may fail over to `member_urls`, the admin URLs of the other members.
+pub fn serve_file(path: &str, member_urls: &[String]) -> Reply {
     let file = find(path).expect("the route has checked `has_file`");
     let content_type = match file.name.rsplit('.').next() {
         Some("html") => "text/html; charset=utf-8",
@@ -51,7 +51,7 @@ pub fn serve_file(path: &str, members: &[String]) -> Reply {
     let policy = format!(
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self' {}; base-uri 'none'; \
          form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'",
-        members.join(" ")
+        member_urls.join(" ")
     );
     Reply { code: 200, content_type, body, csp: Cow::Owned(policy) }
 }

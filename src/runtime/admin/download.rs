@@ -17,7 +17,7 @@ use tokio::time;
 use super::Backend;
 use super::http::Reply;
 
-/// The maximum time to wait for the node to freeze its state.
+/// The maximum time to wait for the node to freeze its state, which means taking a copy-on-write view of it.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -27,11 +27,11 @@ pub const CONCURRENT_MAX: usize = 2;
 /// The number of records to process before yielding to other requests.
 const RECORDS_PER_TURN: usize = 4096;
 
-/// A frozen snapshot that has been measured and is ready to send.
+/// A snapshot download whose state has been frozen and whose length is known.
 pub struct Download {
     cluster: ClusterId,
     state: FrozenState,
-    /// The length of the snapshot data, without the seal and the trailer.
+    /// The length of the snapshot data in bytes, without the two pages at the end of the file (see `seal_and_trailer`).
     data_len: u64,
     encoded_len: u64,
     hasher: checksum::Hasher,

@@ -9,13 +9,13 @@ use serde_json::Value;
 use super::json;
 use super::member_status::{MemberStatus, reports};
 
-/// Certificates are reported this long before they expire.
+/// A certificate is reported once it expires within this many milliseconds.
 pub const EXPIRY_WARNING_MS: u64 = 14 * 86_400_000;
-/// A node that is this many batches behind is reported as lagging.
+/// A node that is more than this many batches behind is reported as lagging.
 const LAG_MAX: u64 = 1_000;
 /// The clock skew at which a node is reported as unsynchronized.
 const CLOCK_SKEW_MAX_MS: u64 = 1_000;
-/// A disk is slow if a batch waits this many milliseconds for it.
+/// A disk is reported as slow once a batch has waited this many milliseconds to be written.
 const SLOW_DISK_MS: u64 = 500;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -35,7 +35,8 @@ pub struct Finding {
     remedy: String,
 }
 
-/// Returns the findings, sorted by severity. `max_commit` is the highest commit index of any member.
+/// Returns the findings, sorted by severity. `max_commit` is the highest commit index of any member. Certificates that expire
+/// before `expiry_cutoff`, an RFC 3339 time, are reported.
 pub fn diagnose(members: &[MemberStatus], leader: Option<u64>, max_commit: u64, expiry_cutoff: &str) -> Vec<Finding> {
     let mut findings = Findings::default();
     findings.check_quorum(members, leader);
@@ -208,7 +209,7 @@ impl Findings {
         }
     }
 
-    /// Adds the problems that the doors report. Several nodes report the same problem, so duplicates are removed.
+    /// Adds the problems that the doors report. A problem that several nodes report is added only once.
     fn check_doors(&mut self, members: &[MemberStatus]) {
         let mut problems: Vec<&Value> = Vec::new();
         for problem in reports(members).flat_map(|report| json::items(&report["problems"])) {

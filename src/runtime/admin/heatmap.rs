@@ -1,5 +1,5 @@
-//! A latency heatmap of the last hour, with one histogram per ten seconds. Each kind of operation uses 60 KiB once it has
-//! occurred.
+//! A latency heatmap of the last hour, with one histogram (a column) per ten seconds. The heatmap of one kind of operation takes
+//! no memory until the first such operation, and up to 60 KiB afterwards.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,20 +8,19 @@ use serde_json::{Value, json};
 /// The time span of one column, in seconds.
 pub const COLUMN_SECS: u64 = 10;
 const COLUMNS: usize = 360;
-/// The number of latency buckets. Each upper bound is sqrt(2) times the previous one, and the first bucket starts at zero.
+/// The number of latency buckets (rows). The upper bound of each bucket is sqrt(2) times that of the previous bucket.
 const ROWS: usize = 40;
 /// The upper bound of the first row, in nanoseconds.
 const FIRST_BUCKET_NANOS: f64 = 20_000.0;
 const BUCKET_FACTOR: f64 = std::f64::consts::SQRT_2;
 
-/// The number of operations in each row.
+/// The latency histogram of one time span: the number of operations in each bucket.
 type Column = [u32; ROWS];
 
 #[derive(Default)]
 pub struct Heatmap {
     columns: VecDeque<Column>,
-    /// The number of the newest column, which is its Unix time divided by `COLUMN_SECS`. The columns of all nodes therefore
-    /// align.
+    /// The id of the newest column. A column's id is its Unix time divided by `COLUMN_SECS`, so the columns of all nodes align.
     newest_column: u64,
 }
 
@@ -31,7 +30,7 @@ fn row_index(nanos: u64) -> usize {
 }
 
 impl Heatmap {
-    /// Adds one second of samples, as (latency in nanoseconds, count) pairs.
+    /// Adds the samples of the second `wall_s` (Unix time). Each sample is a pair of a latency in nanoseconds and a count.
     pub fn add(&mut self, wall_s: u64, samples: &[(u64, u64)]) {
         if samples.is_empty() && self.columns.is_empty() {
             return;

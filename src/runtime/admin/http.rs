@@ -1,4 +1,4 @@
-//! The admin port's requests and replies. Performs no I/O.
+//! The admin port's requests and replies. This module performs no I/O.
 
 use std::borrow::Cow;
 
@@ -14,7 +14,7 @@ use serde_json::json;
 
 use crate::admin::node_client::NodeError;
 
-/// The maximum apply lag, in batches, at which a node reports that it is ready.
+/// A node reports that it is ready only if at most this many committed batches remain to be applied.
 const READY_LAG_MAX: u64 = 100;
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub struct Request {
     pub fetch_site: Option<String>,
     /// Whether the request has the dashboard script's `X-Quorate` header. Links, forms and cross-site scripts cannot add it.
     pub is_from_dashboard: bool,
-    /// Whether a health check sent the request, on behalf of the client that registered the check.
+    /// Whether a Consul health check sent the request. Any client that can register a check can cause such a request.
     pub is_health_check: bool,
     /// The admin token that the client presents. Empty if there is none.
     pub token: String,
@@ -89,7 +89,7 @@ impl Reply {
         Reply::json(code, json!({ "error": reason.into() }))
     }
 
-    /// The text of an error, for the log.
+    /// Returns the error message in the body, or an empty string if the body has none.
     pub fn error_text(&self) -> String {
         let value: serde_json::Value = serde_json::from_str(&self.body).unwrap_or_default();
         value["error"].as_str().unwrap_or_default().to_owned()
@@ -104,7 +104,7 @@ impl Reply {
             .header(X_CONTENT_TYPE_OPTIONS, "nosniff")
             .header(REFERRER_POLICY, "no-referrer")
             .body(self.body);
-        // The status of a forwarded request and the URLs in the policy come from other members, so they can be invalid.
+        // Building can fail, because other members supply the status code of a forwarded request and the URLs in the policy.
         response
             .unwrap_or_else(|error| Reply::error(503, format!("cannot build the response: {error}")).into_response())
     }
@@ -149,7 +149,7 @@ pub fn readyz(status: Result<Status, NodeError>) -> Reply {
         (Some(reason), _) => not_ready(&format!("halted: {reason}")),
         _ if status.removed => not_ready("this node has been removed from the cluster: stop it"),
         (None, None) => not_ready(status.election_deadlock.as_deref().unwrap_or("no leader")),
-        // Report not ready, because the ZooKeeper door rejects clients in this state.
+        // The ZooKeeper door rejects clients in this state, so the node is not ready.
         (None, Some(leader)) if !status.serving => {
             not_ready(&format!("node {leader} is the leader, but no quorum has confirmed it yet"))
         }
@@ -357,9 +357,10 @@ mod tests {
             let reply = readyz(Ok(Status { disk, ..ready_status.clone() }));
             assert!(reply.code == 200 && reply.body.contains("full"), "{reply:?}");
         }
-        // Regression: with slow disks, a leader was reported ready before its first batch was durable, and then rejected clients.
+        // Regression test: a leader with a slow disk was reported as ready before its first batch was durable, but rejected
+        // clients.
         assert_eq!(readyz(Ok(Status { serving: false, ..ready_status.clone() })).code, 503);
-        // The node is not ready yet. If a founding member failed now, all other members would have to wait for that member.
+        // The node is not ready until the log records the founding members. Before that, one failed member blocks all others.
         assert_eq!(readyz(Ok(Status { is_bootstrapped: false, ..ready_status.clone() })).code, 503);
         let reply = readyz(Ok(Status { removed: true, ..ready_status.clone() }));
         assert!(reply.code == 503 && reply.body.contains("removed"));

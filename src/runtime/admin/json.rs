@@ -1,4 +1,4 @@
-//! Reads the JSON that admin ports return.
+//! Helpers for reading the JSON responses of admin ports.
 
 use serde_json::Value;
 

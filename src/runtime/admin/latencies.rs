@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::heatmap::Heatmap;
 
-/// The window for percentiles. The window is long enough for a 99.9th percentile even on a quiet node.
+/// The number of seconds over which percentiles are computed. Ten seconds yield a 99.9th percentile even on a quiet node.
 pub const WINDOW_SECS: usize = 10;
 /// The number of seconds for which the per-second operation counts are kept.
 pub const HISTORY_SECS: usize = 180;
@@ -31,6 +31,7 @@ struct LatencyTracker {
 }
 
 #[derive(Default)]
+/// Samples the latencies of the doors' operations and of the stages.
 pub struct LatencyTrackers {
     doors: Vec<LatencyTracker>,
     /// The latencies of batches in each stage.
@@ -49,7 +50,7 @@ impl LatencyTracker {
         }
     }
 
-    /// Adds the operations since the last call to the window and the heatmap, and returns their number.
+    /// Adds the operations since the last call to `recent_samples` and to the heatmap. Returns the number of these operations.
     fn sample(&mut self, wall_s: u64) -> u64 {
         let samples = self.take_samples();
         let count = samples.iter().map(|(_, count)| count).sum();

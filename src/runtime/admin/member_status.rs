@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::peer_client::PeerError;
 
-/// A member of the latest configuration, with its status report or the error from querying it.
+/// A member of the cluster, with its status report or the reason why the report could not be fetched.
 pub struct MemberStatus {
     pub member: Member,
     pub report: Result<Value, PeerError>,

@@ -1,4 +1,4 @@
-//! Parses operators' membership changes.
+//! Parses the membership changes that operators request.
 
 use quorate_base::{Incarnation, Member, NodeId, Step};
 

@@ -1,4 +1,4 @@
-//! The admin requests for a move, which the leader's mover handles.
+//! The admin requests for a live move from etcd. The mover on the leader handles them.
 
 use quorate_mover::MoveCommand;
 use serde_json::{Value, json};
@@ -29,8 +29,8 @@ impl Backend {
         }
     }
 
-    /// Returns the sampled reads that differed from etcd's, and the password with which the mover locks other clients out of
-    /// etcd. Both are replicated, so any node can serve them.
+    /// Returns the sensitive data of the move: the sampled reads whose results differed from etcd's, and the password with which
+    /// the mover locks other clients out of etcd. Both are replicated, so any node can serve them.
     pub fn move_data(&self) -> Reply {
         let Some(mailbox) = &self.mover else { return Reply::error(409, NOT_CONFIGURED_MESSAGE) };
         Reply::json(200, mailbox.sensitive_data())

@@ -1,5 +1,5 @@
-//! The admin thread's client for the order stage. Several requests may be pending at once, because a membership plan gets its
-//! response only when its last step commits and must not block other requests.
+//! The admin thread's client for the `order` stage. Several requests may be pending at once. A membership change, for example,
+//! gets its response only when its last step commits, and must not block other requests until then.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -17,8 +17,8 @@ use crate::waker::LoopWaker;
 /// The timeout for an ordinary request.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The timeout for a membership plan, after which the operator is referred to `/status`. The timeout is long because a new member
-/// must first receive all data.
+/// The timeout for a membership change. It is long because a new member must first receive all data. After the timeout, the error
+/// message refers the operator to `/status`.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The lifetime of the cached status.
@@ -40,12 +40,12 @@ pub enum NodeError {
 pub struct NodeClient {
     requests: RefCell<Tx<(u64, AdminRequest)>>,
     responses: RefCell<Rx<(u64, AdminResponse)>>,
-    /// Wakes the event loop that runs the order stage.
+    /// Wakes the event loop that runs the `order` stage.
     waker: Arc<LoopWaker>,
     last_request_id: Cell<u64>,
     /// The requests whose caller is still waiting, by request id. An entry holds the response once the response has arrived.
     pending_requests: RefCell<BTreeMap<u64, Option<AdminResponse>>>,
-    /// The status, shared by all probes.
+    /// The node's most recent status, which concurrent probes share.
     cached_status: ResponseCache<Result<Status, NodeError>>,
 }
 
@@ -74,7 +74,7 @@ impl NodeClient {
         }
     }
 
-    /// The status, at most `STATUS_MAX_AGE` old.
+    /// Returns the node's status, which may be up to `STATUS_MAX_AGE` old.
     pub async fn cached_status(&self) -> Result<Status, NodeError> {
         self.cached_status.get_or_fetch(async || self.status().await).await
     }

@@ -15,7 +15,7 @@ use super::{http, server::Server};
 use crate::threads;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The interval between two checks for a removal, and the delay before the exit.
+/// The interval between two checks of whether this node has been removed. Also the delay between that finding and the exit.
 const REMOVAL_DELAY: Duration = Duration::from_secs(1);
 
 pub async fn notify_when_ready(server: Rc<Server>) {
@@ -45,7 +45,7 @@ pub async fn exit_when_removed(server: Rc<Server>) {
     threads::request_stop();
 }
 
-/// Parses a path, or an abstract name after an `@`.
+/// Parses the address of a Unix socket: either a path, or `@` followed by a name in the abstract namespace.
 fn parse_socket_address(text: &[u8]) -> std::io::Result<SocketAddr> {
     match text.strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name),

@@ -17,7 +17,7 @@ use super::{Backend, heatmap, json};
 use crate::clock;
 
 impl Backend {
-    /// This node's status, for its own pages and for other nodes.
+    /// Returns this node's status report, which becomes part of the cluster overview on this node and on the other members.
     pub async fn local_status(&self) -> Result<Value, NodeError> {
         let status = self.node_client.cached_status().await?;
         let member = status.config.members().iter().find(|member| member.id == status.node);
@@ -49,7 +49,7 @@ impl Backend {
         Ok(heatmap::merge(heatmaps, clock::wall_ms() / 1000))
     }
 
-    /// The status of all members.
+    /// Queries all members for their status reports, and returns the cluster overview.
     pub async fn cluster_status(&self) -> Result<Value, NodeError> {
         let status = self.node_client.cached_status().await?;
         let local_report = self.local_status().await?;
@@ -74,11 +74,11 @@ impl Backend {
     }
 }
 
-/// Returns the browser URL of the admin port. If the port listens on a wildcard address, uses the host of the node's peer
-/// address.
-fn url(address: SocketAddr, is_tls: bool, peer: &str) -> String {
+/// Returns the URL under which a browser reaches the admin port. If the port listens on a wildcard address, the URL contains the
+/// host of `peer_address`, the node's address for other members.
+fn url(address: SocketAddr, is_tls: bool, peer_address: &str) -> String {
     let scheme = if is_tls { "https" } else { "http" };
-    match host_of(peer) {
+    match host_of(peer_address) {
         host if host.is_empty() || !address.ip().is_unspecified() => format!("{scheme}://{address}"),
         host if host.contains(':') => format!("{scheme}://[{host}]:{}", address.port()),
         host => format!("{scheme}://{host}:{}", address.port()),
@@ -148,7 +148,7 @@ fn member_json(node: &MemberStatus, leader: Option<u64>, max_commit: u64) -> Val
     })
 }
 
-/// Returns the operations per second for one kind of operation on one node.
+/// Returns the operations per second in `tracker`, which is the entry for one kind of operation in a node's `report`.
 fn rate(report: &Value, tracker: &Value) -> f64 {
     let count: u64 = json::items(&tracker["histogram"]).filter_map(|pair| pair[1].as_u64()).sum();
     count as f64 / report["latencies"]["seconds"].as_u64().unwrap_or(1).max(1) as f64
@@ -167,25 +167,25 @@ fn write_latency_breakdown(statuses: &[MemberStatus], leader: Option<u64>) -> Op
     Some(json!({ "disk": disk, "peers": commit - disk, "apply": apply, "rest": rest }))
 }
 
-/// Returns the mean latency of the operation `op` in `trackers`, or `None` if they have no samples of it.
+/// Returns the mean latency of the operation `op`, or `None` if `trackers` contain no samples of that operation.
 fn mean_seconds<'a>(trackers: impl Iterator<Item = &'a Value>, op: &str) -> Option<f64> {
     let latency = merge_histograms(trackers.filter(|tracker| tracker["op"] == op).map(|tracker| &tracker["histogram"]));
     (!latency.is_empty()).then(|| latency.mean() / 1e9)
 }
 
-/// Returns the cluster-wide rate and latency percentiles, in seconds, of each kind of operation.
+/// Returns the cluster-wide rate (per second) and latency percentiles (in seconds) of each kind of operation.
 fn operation_stats(statuses: &[MemberStatus]) -> Vec<Value> {
     let mut kinds: BTreeMap<(&str, &str), (Vec<&Value>, f64)> = BTreeMap::new();
     for report in reports(statuses) {
         for tracker in json::items(&report["latencies"]["protocols"]) {
             let [door, op] = ["source", "op"].map(|key| tracker[key].as_str().unwrap_or_default());
-            let (samples, total) = kinds.entry((door, op)).or_default();
-            samples.push(&tracker["histogram"]);
-            *total += rate(report, tracker);
+            let (histograms, total_rate) = kinds.entry((door, op)).or_default();
+            histograms.push(&tracker["histogram"]);
+            *total_rate += rate(report, tracker);
         }
     }
-    let to_json = |((door, op), (samples, rate)): ((&str, &str), (Vec<&Value>, f64))| {
-        let latency = merge_histograms(samples.into_iter());
+    let to_json = |((door, op), (histograms, rate)): ((&str, &str), (Vec<&Value>, f64))| {
+        let latency = merge_histograms(histograms.into_iter());
         let percentile = |quantile: f64| latency.value_at_quantile(quantile) as f64 / 1e9;
         json!({
             "source": door, "op": op, "rate": rate, "mean": latency.mean() / 1e9,

@@ -8,10 +8,10 @@ use super::Backend;
 use super::http::{CSP_DENY_ALL, Reply};
 use crate::clock;
 
-/// The maximum number of polls for the event loops to produce a page.
+/// How many times to check, `PAGE_POLL_INTERVAL` apart, whether the event loops have collected the data for a page.
 const PAGE_POLLS_MAX: u32 = 200;
 const PAGE_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The maximum number of polls for a read view, which takes one turn to create.
+/// How many times to check, `VIEW_POLL_INTERVAL` apart, whether a requested view of the replicated state is ready.
 const VIEW_POLLS_MAX: u32 = 1_000;
 const VIEW_POLL_INTERVAL: Duration = Duration::from_millis(2);
 

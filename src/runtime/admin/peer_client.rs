@@ -1,4 +1,4 @@
-//! Sends admin queries to other members. Uses their peer ports, because admin ports usually listen only on loopback.
+//! Sends admin queries to other members. The queries go to the peer ports, because admin ports usually listen only on loopback.
 
 use std::io::{self, ErrorKind};
 use std::net::ToSocketAddrs;
@@ -14,11 +14,11 @@ use crate::clock;
 use crate::key_ring::KeyRing;
 use crate::peer_query::{QueryTarget, query_peer};
 
-/// The timeout for each step of a status query. The timeout is short because open dashboards repeat the query. A slower member is
-/// shown as unreachable.
+/// The timeout for each network operation of a status query. It is short because open dashboards repeat the query anyway. A
+/// member that takes longer is shown as unreachable.
 pub const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The reason why a member did not respond to a query. Messages quote the reason after the member's id.
+/// The reason why a member did not respond to a query. The texts follow a mention of the member, so they refer to it as "it".
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
     #[error("its process does not run")]
@@ -47,7 +47,7 @@ pub struct PeerClient {
     /// The TLS keys, or `None` if peer connections do not use TLS.
     pub keys: Option<Arc<KeyRing>>,
     pub secrets: Option<Secrets>,
-    /// The key of this node's data directory.
+    /// The private key that is stored in this node's data directory. The node uses it to authenticate itself to other members.
     pub key: Option<Arc<DirKey>>,
 }
 
@@ -63,7 +63,7 @@ impl PeerClient {
         results
     }
 
-    /// Starts a query immediately, on another thread. The future waits for the response.
+    /// Starts a query immediately, on another thread. The returned future waits for the response.
     pub fn query_one(
         &self,
         member: &Member,

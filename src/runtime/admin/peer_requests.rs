@@ -32,7 +32,7 @@ impl ChannelWaker for NotifyWaker {
 }
 
 impl Mailbox {
-    /// Returns both ends of the mailbox. `peer_waker` wakes the event loop that runs the peer stage.
+    /// Returns both ends of the mailbox. `peer_waker` wakes the event loop that runs the `peer` stage.
     pub fn open(peer_waker: Arc<LoopWaker>) -> (Mailbox, peer::Mailbox) {
         let waker = Arc::new(NotifyWaker::default());
         let (request_tx, requests) = channel_with_waker(CHANNEL_CAPACITY, waker.clone());

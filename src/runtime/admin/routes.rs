@@ -18,11 +18,12 @@ pub enum Route {
     Status,
     /// The status of all members, side by side.
     Cluster,
-    /// The latencies of one operation over the last hour. Holds the door and the operation's name.
+    /// The latencies of one operation over the last hour. Holds the component (a door's name or `batch`) and the operation's
+    /// name.
     LatencyHistory(String, String),
     /// The traces of the batches that the given selector chooses. The module `traces` describes the selectors.
     Traces(String),
-    /// The newest lines of the log.
+    /// The newest lines of the process's diagnostic log.
     Log,
     /// Downloads a snapshot of the current state.
     Download,
@@ -36,7 +37,7 @@ pub enum Route {
     Connections(SortKey),
     /// Terminates a connection, session or lease.
     Terminate(TerminationTarget),
-    /// The status of the move.
+    /// The status of the live move from etcd.
     Move,
     /// The sensitive data of the move: sampled reads that differed from etcd's, and the mover's password for etcd.
     MoveData,
@@ -133,7 +134,7 @@ fn query_param<'a>(query: &'a str, name: &str) -> Option<&'a str> {
 
 /// The endpoint that matches a request. The caller checks `permission` before `into_route` parses the arguments.
 pub struct RouteMatch<'a> {
-    /// The name in `ENDPOINTS`.
+    /// The name of the endpoint, such as `GET /status`.
     pub name: &'static str,
     pub permission: Option<Permission>,
     parse: Box<dyn FnOnce() -> Result<Route, BadRequest> + 'a>,
@@ -148,8 +149,8 @@ impl RouteMatch<'_> {
 pub fn match_route<'a>(request: &'a Request, doors: &Servers) -> Result<RouteMatch<'a>, Reply> {
     let path = request.path.trim_end_matches('/');
     if dashboard::has_file(path) && request.method == "GET" {
-        // The static files need no permission. They reveal nothing about the cluster, and they explain to users why access is
-        // denied.
+        // The static files need no permission, because they reveal nothing about the cluster. The dashboard can therefore load,
+        // and tell the user why other requests are denied.
         let parse = Box::new(move || Ok(Route::File(path.to_owned())));
         return Ok(RouteMatch { name: "GET /", permission: None, parse });
     }

@@ -44,7 +44,7 @@ pub struct Client {
 /// An authorized request.
 pub struct Job {
     route: Route,
-    /// The name in `ENDPOINTS`. Unlike the request line, this name contains no text from the client.
+    /// The name of the endpoint, such as `GET /status`. Unlike the request line, this name contains no text from the client.
     endpoint: &'static str,
     /// The required permission, or `None` for a public endpoint.
     permission: Option<Permission>,
@@ -209,7 +209,7 @@ impl Server {
             Route::Healthz => Reply::text(200, "ok\n"),
             Route::Readyz => match http::readyz(backend.node_client.cached_status().await) {
                 reply if self.is_allowed(client, Permission::View) => reply,
-                // Other clients get only the status, without the reason.
+                // A client without the `View` permission learns whether the node is ready, but not the reason.
                 Reply { code, .. } => Reply::text(code, if code == 200 { "ready\n" } else { "not ready\n" }),
             },
             Route::File(path) => dashboard::serve_file(&path, &self.peer_admin_urls(client).await),

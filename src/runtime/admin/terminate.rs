@@ -11,7 +11,7 @@ use tokio::time;
 use super::Backend;
 use super::http::{BadRequest, Reply};
 
-/// The maximum number of polls for the command to be applied locally, `POLL_INTERVAL` apart.
+/// How many times to check, `POLL_INTERVAL` apart, whether this node has applied the command that ends a session.
 const POLLS_MAX: u32 = 40;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -1,8 +1,9 @@
 //! The admin token. By presenting the token, a client proves that it can read the node's data directory.
 //!
-//! Any local process can take the port of a stopped node. So a node generates a new token at each start, and the CLI never sends
-//! the token itself. The CLI sends a *proof*: an HMAC over the node's nonce, the dialled address, and the request. A node accepts
-//! each nonce once, and only with its own address, so an impostor can neither replay a proof nor relay it to another port.
+//! Any local process can take over the port of a stopped node. For this reason, a node generates a new token at each start, and
+//! the CLI never sends the token itself. Instead it sends a *proof*: an HMAC over a nonce from the node, the address that the CLI
+//! connected to, and the request. A node accepts each nonce only once, and only with its own address, so an impostor can neither
+//! replay a proof nor relay it to another port.
 
 use std::cell::RefCell;
 use std::io::{self, Read, Write};
@@ -20,7 +21,7 @@ use crate::entropy::random_bytes;
 /// The name of the token's file in the data directory.
 pub const FILE_NAME: &str = "admin-token";
 
-/// The environment variable with a second token, which stays valid across restarts and can be the same for all nodes.
+/// The environment variable that can set a second token, which stays valid across restarts and can be the same for all nodes.
 pub const ENV_VAR: &str = "QUORATE_ADMIN_TOKEN";
 
 const NONCE_TTL: Nanos = Nanos(30_000_000_000);
@@ -29,8 +30,8 @@ pub fn from_environment() -> Option<String> {
     std::env::var(ENV_VAR).ok().filter(|token| !token.is_empty())
 }
 
-/// Reads the token for `admin_address` from `file`. The path comes from the server, which may be an impostor, so this function
-/// returns the content only if the content is a token for that address.
+/// Reads the token for `admin_address` from `file`. Returns `None` unless the file contains a token for that address. The path
+/// comes from the server, and an impostor must not be able to make the caller use any other file.
 pub fn read(file: &Path, admin_address: SocketAddr) -> Option<String> {
     if !file.ends_with(FILE_NAME) || !file.is_file() {
         return None;
@@ -41,14 +42,14 @@ pub fn read(file: &Path, admin_address: SocketAddr) -> Option<String> {
     (secret.bytes().all(|byte| byte.is_ascii_hexdigit()) && address == admin_address.to_string()).then_some(token)
 }
 
-/// 128 random bits in hexadecimal.
+/// Returns 128 random bits in hexadecimal.
 pub fn generate() -> String {
     format!("{:032x}", u128::from_le_bytes(random_bytes()))
 }
 
 /// Returns an HMAC that proves knowledge of `token` for one request, such as `GET /log`. The proof is valid only at
-/// `dialled_addr`. A token of the form `SECRET@ADDRESS` overrides that address, because behind a tunnel the node listens at a
-/// different address.
+/// `dialled_addr`, the address that the client connected to. If the token has the form `SECRET@ADDRESS`, the proof is valid at
+/// ADDRESS instead. This supports tunnels, where the two addresses differ.
 pub fn prove(token: &str, dialled_addr: SocketAddr, nonce: u128, request: &str) -> String {
     let secret_and_addr = token.rsplit_once('@').and_then(|(secret, addr)| Some((secret, addr.parse().ok()?)));
     let (secret, addr) = secret_and_addr.unwrap_or((token, dialled_addr));
@@ -66,7 +67,7 @@ pub struct Token {
     file: PathBuf,
     env_secret: Option<String>,
     admin_addr: Option<SocketAddr>,
-    /// The creation times of the nonces that valid proofs have used, until they expire.
+    /// The creation times of the nonces that have been used in valid proofs. An entry is removed once its nonce has expired.
     used_nonces: RefCell<Vec<Nanos>>,
 }
 
@@ -84,7 +85,7 @@ impl Token {
         Token { secret, file, env_secret: from_environment(), admin_addr, used_nonces: RefCell::default() }
     }
 
-    /// Whether the request has a token, or a proof of one.
+    /// Whether the request carries a valid token, or a valid proof that the client knows a token.
     pub(super) fn accepts(&self, now: Nanos, request: &Request) -> bool {
         self.secrets().any(|secret| matches(secret, &request.token)) || self.accepts_proof(now, request)
     }
@@ -109,8 +110,8 @@ impl Token {
         is_valid
     }
 
-    /// Builds a nonce from `now` and an HMAC of it. The node can verify such a nonce by recomputing it, so it stores nothing for
-    /// clients without a token.
+    /// Builds a nonce from `now` and an HMAC of `now`. The node verifies such a nonce by recomputing it, so it need not store the
+    /// nonces that it hands out to unauthenticated clients.
     fn nonce(&self, now: Nanos) -> u128 {
         mac(&self.secret, &format!("nonce {}", now.0)) << 64 | u128::from(now.0)
     }

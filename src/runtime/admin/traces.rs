@@ -102,7 +102,8 @@ impl Backend {
     }
 }
 
-/// Keeps the traces that a leader recorded, up to `BATCHES_MAX`. Sorts the slowest first, unless `newest_first` is set.
+/// Returns up to `BATCHES_MAX` of the traces that a leader recorded. The slowest come first, or the newest if `newest_first` is
+/// set.
 fn leader_traces(mut traces: Vec<Value>, newest_first: bool) -> Vec<Value> {
     traces.retain(|batch| batch["is_leader"] == true);
     let sort_field = if newest_first { "batch" } else { "total" };

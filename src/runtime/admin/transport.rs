@@ -23,7 +23,7 @@ use super::download::Download;
 use super::http::{Reply, Request};
 use super::server::{Client, Job, Outcome, Server};
 
-/// The size limit for a request's head, and separately for its body.
+/// The size limit for the head of a request. The same limit applies separately to the body.
 const REQUEST_BYTES_MAX: usize = 8 << 10;
 
 type DownloadBody = StreamBody<stream::BoxedLocal<io::Result<Frame<Bytes>>>>;
@@ -33,7 +33,8 @@ struct Connection {
     server: Rc<Server>,
     permit: Permit,
     client: Client,
-    /// The download on this connection, for the audit log: its client, its request line and its length.
+    /// The client, the request line and the total size in bytes of the download on this connection. They are kept for the audit
+    /// log.
     download: RefCell<Option<(Client, String, u64)>>,
     downloaded_bytes: Cell<u64>,
     /// Whether the connection sent all its output before it ended.
@@ -72,7 +73,8 @@ async fn serve_http(server: Rc<Server>, permit: Permit, client: Client, stream: 
         .title_case_headers(true)
         .serve_connection(TokioIo::new(stream), service_fn(|request| connection.clone().respond(request)));
     if let Some(result) = connection.permit.run(http_future).await {
-        // The shutdown fails if the client closes first, which it may do as soon as it has the whole response.
+        // A shutdown error is harmless: it occurs if the client closes first, which it may do as soon as it has the whole
+        // response.
         connection.is_flushed.set(result.err().is_none_or(|error| error.is_shutdown()));
     }
 }

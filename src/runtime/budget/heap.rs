@@ -10,13 +10,14 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// An event loop adds its thread-local count of allocated bytes to `ALLOCATED` once that count has changed by this much.
 const FLUSH_BYTES: i64 = 32 << 10;
-/// The minimum size of a *large* allocation, such as a batch, an extent or a history block.
+/// The minimum size of a *large* allocation. Typical large allocations are log batches and checkpoint extents.
 const LARGE_ALLOC_BYTES: usize = 32 << 10;
-/// The limits on the size and the number of cached blocks.
+/// The size in bytes of the largest block that `BlockCache` accepts.
 const CACHED_SIZE_MAX: usize = 1 << 20;
+/// The capacity of `BlockCache`, in blocks.
 const CACHED_BLOCKS_MAX: usize = 128;
 
-/// The bytes of small allocations (index 0), and of large allocations including cached blocks (index 1).
+/// The bytes in use: in small allocations at index 0, and in large allocations (including cached blocks) at index 1.
 static ALLOCATED: [AtomicI64; 2] = [const { AtomicI64::new(0) }; 2];
 /// The recent peak of the bytes in large allocations.
 static LARGE_PEAK: AtomicI64 = AtomicI64::new(0);
@@ -26,13 +27,13 @@ static IS_COMPACT: AtomicBool = AtomicBool::new(false);
 static BLOCK_CACHE: Mutex<BlockCache> = Mutex::new(BlockCache::new(0));
 
 thread_local! {
-    /// The bytes that this thread has not added to `ALLOCATED` yet, and the amount at which it adds them.
+    /// This thread's change in allocated bytes that is not in `ALLOCATED` yet. It is added once it reaches `FLUSH_THRESHOLD`.
     static UNFLUSHED_BYTES: Cell<i64> = const { Cell::new(0) };
     static FLUSH_THRESHOLD: Cell<i64> = const { Cell::new(0) };
 }
 
-/// Lets this thread update the shared count in batches. A thread's last batch is lost when it exits, so only threads that run as
-/// long as the process may call this function.
+/// Lets this thread update the process-wide count of allocated bytes in batches, instead of on every allocation. The last batch
+/// is lost when the thread exits, so only threads that live as long as the process may call this function.
 pub fn count_in_batches() {
     FLUSH_THRESHOLD.set(FLUSH_BYTES);
 }
@@ -58,7 +59,7 @@ impl BlockCache {
         address
     }
 
-    /// Takes the most recently freed block that fits `layout` and is less than 1.5 times its size.
+    /// Removes the most recently freed block that fits `layout` and is less than 1.5 times as large. Returns the block's address.
     fn take(&mut self, layout: Layout) -> Option<usize> {
         let fits = |(address, size): &(usize, usize)| {
             (layout.size()..layout.size() / 2 * 3).contains(size) && address.is_multiple_of(layout.align())
@@ -66,7 +67,7 @@ impl BlockCache {
         self.blocks[..self.count].iter().rposition(fits).map(|index| self.remove(index))
     }
 
-    /// Caches a block. Evicts the oldest blocks through `free` while the cache exceeds its limits.
+    /// Caches a block. While the cache exceeds its limits, evicts the oldest block and passes its address to `free`.
     fn put(&mut self, address: usize, size: usize, mut free: impl FnMut(usize)) {
         self.blocks[self.count] = (address, size);
         self.count += 1;
@@ -86,7 +87,7 @@ fn is_cacheable(size: usize) -> bool {
     (LARGE_ALLOC_BYTES..=CACHED_SIZE_MAX).contains(&size) && IS_COMPACT.load(Ordering::Relaxed)
 }
 
-/// Accounts for the glibc chunk of an allocation of `size` bytes. `sign` is 1 for an allocation and -1 for a deallocation.
+/// Adds the memory that glibc uses for a block of `size` bytes to the counts (`sign` is 1), or subtracts it (`sign` is -1).
 ///
 /// # Safety
 /// `ptr` must be null or a live glibc allocation.
@@ -189,9 +190,11 @@ pub fn configure(compact_threshold: u64, cache_bytes: u64) {
     COMPACT_THRESHOLD.store(i64::try_from(compact_threshold).unwrap_or(i64::MAX), Ordering::Relaxed);
 }
 
-/// Returns the bytes that this process has allocated, or 0 unless `CountingAllocator` is the global allocator. Large allocations
-/// count at their recent peak. Otherwise cached table pages (leaves) would fill the budget between two peaks. The next peak would
-/// then exceed the budget, because evicting leaves does not shrink the heap.
+/// Returns the bytes that this process has allocated, or 0 if `CountingAllocator` is not the global allocator. Enters compact
+/// mode if the heap has exceeded the threshold.
+///
+/// Large allocations are counted at their recent peak. Otherwise, cached table leaves would fill the memory budget between two
+/// peaks, and the next peak would exceed the budget, because evicting leaves does not shrink the heap.
 pub fn allocated() -> u64 {
     let [small_bytes, large_bytes] = ALLOCATED.each_ref().map(|bytes| bytes.load(Ordering::Relaxed));
     let peak = LARGE_PEAK.load(Ordering::Relaxed);
@@ -205,13 +208,14 @@ pub fn allocated() -> u64 {
     (small_bytes + large_bytes.max(peak)).max(0) as u64
 }
 
-/// Decays the recorded peak of large allocations. Call this function every few seconds.
+/// Lowers the recorded peak of large allocations by 1/64. Call this function every few seconds.
 pub fn decay_peak() {
     LARGE_PEAK.fetch_sub(LARGE_PEAK.load(Ordering::Relaxed) / 64, Ordering::Relaxed);
 }
 
-/// Makes glibc map large allocations separately. Evicted leaves leave small holes, so a large allocation that fits in no hole
-/// would grow the heap permanently. Separate mappings cost page faults, so this mode starts only when memory is short.
+/// Makes glibc map large allocations separately. Evicting table leaves frees only small holes in the heap, and a large allocation
+/// that fits in no hole would grow the heap permanently. Separate mappings cost page faults, so this mode starts only when memory
+/// is short.
 fn enable_compact_mode() {
     IS_COMPACT.store(true, Ordering::Relaxed);
     for (option, value) in [(libc::M_MMAP_THRESHOLD, LARGE_ALLOC_BYTES as i32), (libc::M_TOP_PAD, 2 << 20)] {
@@ -237,7 +241,8 @@ mod tests {
         assert_eq!(cache.bytes, 50);
     }
 
-    /// The test binary does not use `CountingAllocator` globally, so only this test changes the counters.
+    /// Reused blocks keep their contents and are counted correctly. The counters are static, but no other test changes them,
+    /// because the test binary does not install `CountingAllocator`.
     #[test]
     fn blocks_keep_their_bytes_and_their_count_through_reuse() {
         configure(0, 4 << 20);

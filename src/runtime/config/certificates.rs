@@ -15,7 +15,7 @@ pub enum ClientAuth {
     Optional,
 }
 
-/// etcd-style TLS, with separate settings for clients and peers. `None` disables TLS for that side.
+/// etcd-style TLS, with separate settings for clients and peers. If `clients` or `peers` is `None`, those connections use no TLS.
 #[derive(Clone, Debug, Default)]
 pub struct HostTls {
     pub clients: Option<tls::TlsOptions>,
@@ -25,7 +25,7 @@ pub struct HostTls {
 }
 
 impl Args {
-    /// Validates the TLS keys. The certificate, key and CA files must be given together or not at all.
+    /// Validates the `tls-*` settings. The certificate, key and CA files must be given together or not at all.
     pub(super) fn tls(&self) -> Result<Option<(tls::TlsOptions, ClientAuth)>, ConfigError> {
         match (self.tls_cert.clone(), self.tls_key.clone(), self.tls_ca.clone()) {
             (Some(cert), Some(key), Some(ca)) => {

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use quorate_base::Permissions;
 
-/// All clones refer to the same permissions, so a reload can replace those that the admin port uses.
+/// A handle to the admin port's permissions. All clones share one value, so a reload through any clone takes effect at the port.
 #[derive(Clone, Debug)]
 pub struct SharedPermissions(Arc<Mutex<Arc<Permissions>>>);
 

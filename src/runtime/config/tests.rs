@@ -1,4 +1,4 @@
-//! Valid and invalid configurations, and their errors.
+//! Tests that valid configurations are accepted, and that invalid ones produce helpful errors.
 
 use clap::FromArgMatches;
 use quorate_doors::{etcd::HistoryRetention, zk};

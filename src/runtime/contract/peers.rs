@@ -13,7 +13,7 @@ fn start_with_peer_listener(runtime: Runtime, stage: TestStage, clients_max: usi
     (harness, address)
 }
 
-/// Regression: 10,000 idle client connections kept a node from accepting and dialling its peers.
+/// Regression test: 10,000 idle client connections once kept a node from accepting and opening peer connections.
 #[test]
 fn clients_cannot_take_the_slots_reserved_for_peers() {
     for runtime in RUNTIMES {
@@ -29,8 +29,8 @@ fn clients_cannot_take_the_slots_reserved_for_peers() {
     }
 }
 
-/// A peer that stops reading must not count as dead. Its kernel acknowledges data, but keeps the receive window closed for longer
-/// than the timeout for unacknowledged data.
+/// A peer that stops reading must not be treated as dead. Its kernel still sends acknowledgements, although it keeps the receive
+/// window closed for longer than the timeout for unacknowledged data.
 #[test]
 fn a_peer_that_is_only_slow_keeps_its_link() {
     for runtime in RUNTIMES {

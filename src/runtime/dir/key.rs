@@ -1,5 +1,5 @@
-//! The directory key, with which a node authenticates to its peers. The file `key` holds its 32-byte random seed. Anyone who can
-//! read that file can impersonate the node.
+//! The private key of a data directory, with which a node authenticates itself to its peers. The file `key` holds the key's
+//! 32-byte random seed. Anyone who can read that file can impersonate the node.
 
 use std::fs;
 use std::io::{self, Write};
@@ -12,8 +12,8 @@ use crate::entropy::random_bytes;
 const KEY_FILE: &str = "key";
 
 impl DataDir {
-    /// Reads the key, or generates one if the directory comes from a release without keys. Returns `None` if the file system is
-    /// full, in which case the next start tries again.
+    /// Reads the key, or generates one if the directory was created by a release without keys. Returns `None` if the file system
+    /// has no space for a new key. The next start then tries again.
     pub fn key(&self) -> Result<Option<DirKey>, DirError> {
         let contents = match fs::read(self.path.join(KEY_FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return self.generate_key(),

@@ -1,8 +1,8 @@
 //! The event loop's implementation of `Disk`: concurrent direct reads and synced direct writes.
 //!
-//! Neither files nor buffers are registered with io_uring. According to `bench append`, registration would save about 2 us of the
-//! 18 us of CPU per write, and a whole batch shares that cost. It would also pin the log's memory, which counts against the
-//! locked-memory limit.
+//! Neither files nor buffers are registered with io_uring. According to `bench append`, registration would save only about 2 of
+//! the 18 microseconds of CPU time per write, and one write carries a whole batch. Registration would also pin the log's memory,
+//! which counts against the locked-memory limit.
 
 use std::io;
 use std::os::fd::AsRawFd;
@@ -37,7 +37,8 @@ struct QueuedWrite {
     block: Block,
 }
 
-struct Op {
+/// A disk read or write that has been submitted to the kernel.
+struct DiskOp {
     token: u64,
     file: File,
     offset: u64,
@@ -55,7 +56,7 @@ pub struct DiskState {
     pub file_worker: FileWorker,
     /// The open files. There are only a few, so a linear search is fastest.
     handles: Vec<(File, Arc<std::fs::File>)>,
-    ops: Vec<Option<Op>>,
+    ops: Vec<Option<DiskOp>>,
     free_slots: Vec<u32>,
     queued_writes: Vec<QueuedWrite>,
 }
@@ -76,7 +77,7 @@ impl DiskState {
         Ok(handle)
     }
 
-    fn insert(&mut self, op: Op) -> u32 {
+    fn insert(&mut self, op: DiskOp) -> u32 {
         if let Some(slot) = self.free_slots.pop() {
             self.ops[slot as usize] = Some(op);
             return slot;
@@ -85,7 +86,7 @@ impl DiskState {
         self.ops.len() as u32 - 1
     }
 
-    fn take(&mut self, slot: u32) -> Op {
+    fn take(&mut self, slot: u32) -> DiskOp {
         self.free_slots.push(slot);
         self.ops[slot as usize].take().expect("an operation completes once")
     }
@@ -163,7 +164,8 @@ impl EventLoop {
         );
         match self.files().handle(file) {
             Ok(handle) => {
-                let slot = self.files().insert(Op { token, file, offset, transferred_bytes: 0, len, payload, handle });
+                let slot =
+                    self.files().insert(DiskOp { token, file, offset, transferred_bytes: 0, len, payload, handle });
                 self.submit_op(slot);
             }
             Err(e) => {
@@ -202,11 +204,11 @@ impl EventLoop {
         // SAFETY: the operation stays in `ops` until its completion, and owns its file handle and its memory. That memory is
         // either immutable blocks with their iovecs, or a read buffer that has no other user.
         unsafe { self.kernel.enqueue(op.handle.as_raw_fd(), slot, request) };
-        self.disk_pending += 1;
+        self.pending_disk_ops += 1;
     }
 
     pub(super) fn on_disk<S: StageGroup>(&mut self, now: Nanos, completion: Completion, stage_group: &mut S) {
-        self.disk_pending -= 1;
+        self.pending_disk_ops -= 1;
         let op = self.files().ops[completion.slot as usize].as_mut().expect("the slot holds a pending operation");
         if completion.result > 0 {
             op.transferred_bytes += completion.result as usize;

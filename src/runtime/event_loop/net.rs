@@ -106,7 +106,7 @@ impl Net for EventLoop {
     }
 
     fn send_datagrams(&mut self, listener: Listener, datagrams: &Datagrams) {
-        // If no socket can be created, the datagrams are dropped and the sender's request times out.
+        // If no socket can be created, the datagrams are dropped, and the request that they carry times out.
         if let Ok(Some(new_socket)) = self.datagrams.send(listener, datagrams) {
             self.await_datagrams(new_socket);
         }
@@ -114,24 +114,27 @@ impl Net for EventLoop {
 }
 
 impl EventLoop {
-    pub(super) fn start_accept(&mut self, listener: usize) {
+    pub(super) fn start_accept(&mut self, listener_index: usize) {
         // SAFETY: listeners stay open for as long as the loop runs.
-        unsafe { self.kernel.enqueue(self.listeners[listener].1.as_raw_fd(), listener as u32, Request::Accept) };
+        unsafe {
+            self.kernel.enqueue(self.listeners[listener_index].1.as_raw_fd(), listener_index as u32, Request::Accept)
+        };
     }
 
-    pub(super) fn await_datagrams(&mut self, socket: usize) {
+    pub(super) fn await_datagrams(&mut self, socket_index: usize) {
         // SAFETY: these sockets stay open for as long as the loop runs.
-        unsafe { self.kernel.enqueue(self.datagrams.fd(socket), socket as u32, Request::Datagrams) };
+        unsafe { self.kernel.enqueue(self.datagrams.fd(socket_index), socket_index as u32, Request::Datagrams) };
     }
 
     pub(super) fn on_datagrams<S: StageGroup>(&mut self, now: Nanos, completion: Completion, stage_group: &mut S) {
-        let (socket, mut received_datagrams) = (completion.slot as usize, std::mem::take(&mut self.received_datagrams));
-        self.datagrams.receive(socket, &mut received_datagrams);
+        let (socket_index, mut received_datagrams) =
+            (completion.slot as usize, std::mem::take(&mut self.received_datagrams));
+        self.datagrams.receive(socket_index, &mut received_datagrams);
         if !completion.has_more {
-            self.await_datagrams(socket);
+            self.await_datagrams(socket_index);
         }
         if !received_datagrams.is_empty() {
-            let listener_id = self.datagrams.listener(socket);
+            let listener_id = self.datagrams.listener(socket_index);
             stage_group.on_net(
                 now,
                 NetEvent::Datagrams { listener: listener_id, datagrams: &received_datagrams },
@@ -143,24 +146,24 @@ impl EventLoop {
     }
 
     pub(super) fn on_accept<S: StageGroup>(&mut self, now: Nanos, completion: Completion, stage_group: &mut S) {
-        let listener = completion.slot as usize;
+        let listener_index = completion.slot as usize;
         if completion.result < 0 {
             self.counters.accept_errors.add(1);
             let transient_errors = [libc::ECONNABORTED, libc::EINTR, libc::EAGAIN, libc::ENOBUFS];
             if !completion.has_more {
                 let backoff = if transient_errors.contains(&-completion.result) { Nanos(0) } else { ACCEPT_BACKOFF };
-                self.accept_retries.push((now.plus(backoff), listener));
+                self.accept_retries.push((now.plus(backoff), listener_index));
             }
             return;
         }
         // SAFETY: the kernel has just returned this descriptor, which has no other owner.
         let fd = unsafe { OwnedFd::from_raw_fd(completion.result) };
         if !completion.has_more {
-            self.start_accept(listener);
+            self.start_accept(listener_index);
         }
         socket::set_nodelay(fd.as_fd());
         let Ok(from) = socket::peer_addr(fd.as_fd()) else { return }; // The client has disconnected already.
-        let listener_id = self.listeners[listener].0;
+        let listener_id = self.listeners[listener_index].0;
         let class = if listener_id == Listener::PEERS { ConnClass::Peer } else { ConnClass::Client };
         if class == ConnClass::Client {
             socket::limit_unsent(fd.as_fd());
@@ -328,8 +331,8 @@ impl EventLoop {
         }
     }
 
-    /// Handles the end of a connection. Notifies the stage group unless the group closed the connection itself. Defers the
-    /// notification while buffered input remains.
+    /// Handles the end of a connection. Notifies the stage group, unless the group has closed the connection itself. If input
+    /// from a pause is still buffered, the notification is deferred until that input has been delivered.
     fn on_closed<S: StageGroup>(&mut self, now: Nanos, slot: u32, reason: CloseReason, stage_group: &mut S) {
         let socket = self.sockets.get_mut(slot);
         match socket.phase {
@@ -393,8 +396,8 @@ impl EventLoop {
             }
         }
         while let Some(index) = self.accept_retries.iter().position(|&(deadline, _)| deadline <= now) {
-            let (_, listener) = self.accept_retries.swap_remove(index);
-            self.start_accept(listener);
+            let (_, listener_index) = self.accept_retries.swap_remove(index);
+            self.start_accept(listener_index);
         }
     }
 

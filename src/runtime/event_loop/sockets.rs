@@ -1,4 +1,5 @@
-//! The connection table. Each slot has a generation and tracks its pending kernel requests.
+//! An event loop's table of connections. Each slot counts its pending kernel requests, and has a generation number that increases
+//! whenever the slot is released.
 //!
 //! A slot is reused only after the kernel has completed all requests of its last connection. The slot index alone therefore
 //! identifies the connection of a completion.
@@ -31,7 +32,7 @@ pub enum Phase {
 pub enum ConnClass {
     #[default]
     Client,
-    /// Another node, or any connection at the peer port.
+    /// A connection that this node has opened to another node, or that was accepted on the peer port.
     Peer,
     /// A client that was evicted in favour of a new connection.
     Evicted,
@@ -53,13 +54,13 @@ pub struct Socket {
     pub paused_input: Vec<u8>,
     /// Whether input that arrives during a pause is delivered instead of buffered. See `Net::throttle`.
     pub delivers_while_paused: bool,
-    /// The reason for a close that is reported after `paused_input` has been delivered.
+    /// Why the connection has ended, if the stage group has not been told yet because `paused_input` must be delivered first.
     pub close_reason: Option<CloseReason>,
     pub is_sending: bool,
     /// The buffer being sent. Its first `sent_bytes` bytes have been written.
     pub send_buffer: Vec<u8>,
     pub sent_bytes: usize,
-    /// The target address of a dial. It is stored here because the kernel reads it through a pointer.
+    /// The address to which the socket is connecting. It is stored here because the kernel reads it through a pointer.
     pub address: Option<Box<RawAddr>>,
 }
 
@@ -76,7 +77,7 @@ impl Socket {
 pub struct SocketTable {
     slots: Vec<Socket>,
     free_slots: Vec<u32>,
-    /// The current number of connections in each `ConnClass`.
+    /// The current number of connections, indexed by `ConnClass`. `limits` holds the maximum for each class.
     counts: [usize; 3],
     limits: [usize; 3],
     pub clients: ClientTable,
@@ -152,13 +153,13 @@ impl SocketTable {
         ConnId { slot, generation: self.slots[slot as usize].generation }
     }
 
-    /// The slot of an open connection; `None` if it has ended or is being closed.
+    /// Returns the slot of an open connection, or `None` if the connection has ended or is being closed.
     pub fn find(&self, conn: ConnId) -> Option<u32> {
         let socket = self.slots.get(conn.slot as usize)?;
         (socket.generation == conn.generation && socket.phase == Phase::Open).then_some(conn.slot)
     }
 
-    /// The descriptor of an open connection.
+    /// Returns the file descriptor of an open connection.
     pub fn open_fd(&self, conn: ConnId) -> Option<BorrowedFd<'_>> {
         self.find(conn).map(|slot| self.slots[slot as usize].borrow_fd())
     }

@@ -1,5 +1,5 @@
 //! Receive buffers that all connections of an event loop share. A buffer is taken only when bytes arrive, so idle connections
-//! hold none. With io_uring the kernel takes buffers from the queue. The epoll backend calls `take` instead.
+//! hold none. With io_uring, the kernel takes buffers from the queue of free buffers. The epoll backend calls `take` instead.
 
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::io;
@@ -9,11 +9,11 @@ use io_uring::IoUring;
 use io_uring::types::BufRingEntry;
 use quorate_base::PAGE;
 
-/// The id of each ring's only buffer group.
+/// The io_uring buffer group id of the receive buffers. Each ring has only this one group.
 pub const GROUP_ID: u16 = 0;
 
-/// The size of one buffer. A typical connection sends half as much in a turn: 32 writes of 128 bytes. With a larger size,
-/// there would be fewer buffers, and small frames would leave them mostly empty.
+/// The size of one buffer. A typical connection sends half as much per turn (32 writes of 128 bytes). A larger size would allow
+/// fewer buffers, and small requests would leave them mostly empty.
 pub const BUFFER_BYTES: usize = 8 << 10;
 
 /// Page-aligned memory that does not move until it is dropped.
@@ -52,12 +52,12 @@ pub struct BufferPool {
 }
 
 impl BufferPool {
-    /// The memory that `count` buffers and their queue take.
+    /// Returns the bytes of memory that `count` buffers and their queue take.
     pub const fn footprint(count: u16) -> usize {
         count as usize * (BUFFER_BYTES + size_of::<BufRingEntry>())
     }
 
-    /// `count` must be a power of two.
+    /// Allocates `count` buffers. `count` must be a power of two.
     pub fn new(count: u16) -> BufferPool {
         assert!(count.is_power_of_two());
         let queue = AlignedPages::zeroed(count as usize * size_of::<BufRingEntry>());
@@ -94,7 +94,7 @@ impl BufferPool {
         unsafe { std::slice::from_raw_parts_mut(self.memory.start.add(id as usize * BUFFER_BYTES), BUFFER_BYTES) }
     }
 
-    /// The received bytes in a buffer.
+    /// Returns the first `len` bytes of buffer `id`, which a receive has filled.
     pub fn bytes(&self, id: u16, len: usize) -> &[u8] {
         assert!(id < self.count && len <= BUFFER_BYTES);
         // SAFETY: the assertion checks the bounds, and `zeroed` initialised the memory. The kernel does not touch the buffer

@@ -1,5 +1,5 @@
-//! The epoll backend, for systems that forbid io_uring. Socket I/O is driven by readiness, and file I/O runs on the threads of
-//! `workers`. Each receive and each send costs one system call.
+//! The epoll backend, for systems that forbid io_uring. Sockets are read and written when epoll reports them as ready, and file
+//! I/O runs on the threads of `DiskWorkers`. Each receive and each send costs one system call.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, IntoRawFd, OwnedFd, RawFd};
@@ -44,8 +44,8 @@ struct PendingSend {
 
 pub struct Epoll {
     epoll: OwnedFd,
-    /// Holds at most one event per receive buffer. With more events, the sockets at the end of the list would be starved of
-    /// buffers.
+    /// The events of the last poll. The capacity is one event per receive buffer. With more events, no buffer would be left for
+    /// the sockets at the end of the list.
     events: Vec<epoll::Event>,
     sockets: Vec<SocketState>,
     /// The listening sockets, indexed by listener number.
@@ -55,8 +55,8 @@ pub struct Epoll {
     jobs: Vec<Job>,
     workers: Option<DiskWorkers>,
     completions: Vec<Completion>,
-    /// Whether `completions` contains anything other than completions of small sends.
-    has_events: bool,
+    /// Whether `completions` contains anything other than completions of small sends (see `Request::Send`).
+    has_urgent_completions: bool,
     /// Whether `epoll_pwait2` is available. Linux before 5.11 lacks it, and the seccomp filters of older container runtimes block
     /// it.
     has_pwait2: bool,
@@ -87,7 +87,7 @@ impl Epoll {
             jobs: Vec::new(),
             workers,
             completions: Vec::new(),
-            has_events: false,
+            has_urgent_completions: false,
             has_pwait2: true,
             counters: setup.counters.clone(),
         };
@@ -103,7 +103,7 @@ impl Epoll {
     }
 
     fn complete(&mut self, kind: RequestKind, slot: u32, result: i32) {
-        self.has_events = true;
+        self.has_urgent_completions = true;
         self.completions.push(Completion { kind, slot, result, has_more: false, buffer_id: None });
     }
 
@@ -169,9 +169,9 @@ impl Epoll {
         };
         let is_immediate = pending_send.is_small && result > 0 && !was_blocked;
         socket.pending_send = None;
-        let had_events = self.has_events;
+        let had_urgent_completions = self.has_urgent_completions;
         self.complete(RequestKind::Send, slot, result);
-        self.has_events = had_events || !is_immediate;
+        self.has_urgent_completions = had_urgent_completions || !is_immediate;
         if was_blocked {
             self.update_interest(slot);
         }
@@ -184,8 +184,8 @@ impl Epoll {
             let Some(id) = buffers.take() else { return };
             let recv_result = recv(fd, buffers.buffer_mut(id), RecvFlags::DONTWAIT);
             if let Ok((len @ 1.., _)) = recv_result {
-                let (kind, result, buffer) = (RequestKind::Receive, len as i32, Some(id));
-                self.completions.push(Completion { kind, slot, result, has_more: true, buffer_id: buffer });
+                let (kind, result, buffer_id) = (RequestKind::Receive, len as i32, Some(id));
+                self.completions.push(Completion { kind, slot, result, has_more: true, buffer_id });
                 if len < BUFFER_BYTES {
                     return;
                 }
@@ -237,8 +237,8 @@ impl Epoll {
         assert!(matches!(result, Ok(_) | Err(Errno::INTR)), "epoll_wait failed: {result:?}");
     }
 
-    /// Polls with `epoll_wait`, the fallback, which has millisecond resolution. Uses libc because a build of rustix offers only
-    /// one of the two system calls.
+    /// Polls with `epoll_wait`, which has only millisecond resolution. This is the fallback if `epoll_pwait2` is unavailable. It
+    /// calls libc, because any one build of the crate `rustix` offers only one of the two system calls.
     fn poll_events_ms(&mut self, timeout: Nanos) -> Result<usize, Errno> {
         const { assert!(size_of::<epoll::Event>() == size_of::<libc::epoll_event>()) };
         let timeout_ms = i32::try_from(timeout.0.div_ceil(1_000_000)).unwrap_or(i32::MAX);
@@ -342,7 +342,7 @@ impl Kernel for Epoll {
     fn park_ignoring_small_sends(&mut self, timeout: Nanos) {
         self.submit_queued();
         self.counters.sleeps.add(1);
-        self.poll_events(if self.has_events { Nanos(0) } else { timeout });
+        self.poll_events(if self.has_urgent_completions { Nanos(0) } else { timeout });
     }
 
     /// Sleeps for the whole timeout before polling, because epoll would return at the first event.
@@ -388,7 +388,7 @@ impl Kernel for Epoll {
         if let Some(workers) = &self.workers {
             workers.reap(&mut self.completions);
         }
-        self.has_events = false;
+        self.has_urgent_completions = false;
         completions.append(&mut self.completions);
     }
 

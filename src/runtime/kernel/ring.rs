@@ -23,17 +23,17 @@ const SQ_ENTRIES: u32 = 256;
 /// which complete during submission. On overflow the kernel loses no completions, but allocates memory for each extra completion.
 const CQ_ENTRIES: u32 = 2048;
 
-/// After this time any completion ends the sleep, even that of a small send. This bounds the delay of other events when a send
-/// unexpectedly blocks. The value exceeds a timer tick, because a shorter time would reprogram the hardware timer before every
-/// sleep.
+/// The time, in microseconds, after which any completion ends the loop's sleep, even the completion of a small send. This bounds
+/// the delay of other events when a send unexpectedly blocks. The value exceeds the kernel's timer tick, because a shorter time
+/// would reprogram the hardware timer before every sleep.
 const MIN_WAIT_US: u32 = 5_000;
 
-/// The size of the two queues: 64 bytes per request, 16 per completion, and two pages of headers.
+/// The size of the submission and completion queues: 64 bytes per request, 16 per completion, and two pages of headers.
 const QUEUE_BYTES: usize = SQ_ENTRIES as usize * 64 + CQ_ENTRIES as usize * 16 + 8192;
 
 const SEND_FLAGS: i32 = libc::MSG_NOSIGNAL | libc::MSG_WAITALL;
 
-/// The memory that a loop with `count` receive buffers registers or locks: buffers and both queues.
+/// Returns the bytes of memory that a loop with `count` receive buffers locks: the buffers and both io_uring queues.
 pub const fn footprint(count: u16) -> usize {
     BufferPool::footprint(count) + QUEUE_BYTES
 }
@@ -45,7 +45,8 @@ pub fn probe() -> io::Result<()> {
     buffers.register(&ring.ring)
 }
 
-/// Returns the optional kernel features that speed up an event loop, as (name, first Linux release, available here).
+/// Returns the optional kernel features that speed up an event loop. Each entry holds the feature's name, the first Linux release
+/// that has it, and whether this machine has it.
 pub fn optional_features() -> [(&'static str, &'static str, bool); 2] {
     let has_min_timeout = full_featured_builder().build(SQ_ENTRIES).map(|ring| ring.params().is_feature_min_timeout());
     [
@@ -58,7 +59,7 @@ pub struct Ring {
     ring: IoUring,
     /// The number of requests whose final completion has not been reaped.
     pending_requests: usize,
-    /// The number of small sends since the last `reap`. They are expected to complete during submission.
+    /// The number of sends with `is_small` set since the last `reap`. They are expected to complete during submission.
     small_send_count: usize,
     /// Whether the kernel supports `IORING_FEAT_MIN_TIMEOUT` (Linux 6.12). With that feature, a wait for several completions ends
     /// with the first completion once a minimum time has passed.
@@ -181,9 +182,9 @@ impl Kernel for Ring {
         self.wait(1, 0, timeout);
     }
 
-    /// Waits for one completion more than there are small sends, so that those sends alone do not wake the loop. This saves one
-    /// system call and one loop iteration per message. A send that blocks because the receiver's buffers are full delays the next
-    /// event by at most `MIN_WAIT_US`.
+    /// Waits for `small_send_count + 1` completions, so that small sends alone do not wake the loop. This saves one system call
+    /// and one loop iteration per message. If such a send blocks because the receiver's buffers are full, the next event is
+    /// delayed by at most `MIN_WAIT_US`.
     fn park_ignoring_small_sends(&mut self, timeout: Nanos) {
         match self.small_send_count {
             0 => self.park(timeout),
@@ -270,7 +271,7 @@ mod tests {
         while full_socket.write(&[0; 4096]).is_ok() {}
         full_socket.set_nonblocking(false).unwrap();
         let byte = [1];
-        // SAFETY: socket and byte outlive `drain`.
+        // SAFETY: `full_socket` and `byte` outlive the call to `drain`, which ends the request.
         unsafe {
             ring.enqueue(full_socket.as_raw_fd(), 0, Request::Send { buf: byte.as_ptr(), len: 1, is_small: true });
         }

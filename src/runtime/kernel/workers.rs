@@ -13,8 +13,7 @@ use rustix::io::{Errno, pread, pwrite, pwritev};
 use super::{Completion, Request, RequestKind};
 use crate::waker::LoopWaker;
 
-/// The number of disk threads. A snapshot keeps four writes in flight, and the remaining threads ensure that log writes do not
-/// queue behind them.
+/// The number of disk threads, which limits how many reads and writes run at once. Further jobs wait in a queue.
 const WORKER_COUNT: usize = 8;
 
 pub struct Job {
@@ -59,7 +58,7 @@ impl DiskWorkers {
         Ok(workers)
     }
 
-    /// Queues the jobs of a turn, and wakes only as many workers as they need.
+    /// Moves all `jobs` into the queue, and wakes at most one idle worker per job.
     pub fn submit(&self, jobs: &mut Vec<Job>) {
         let mut queue = self.shared.lock();
         let wake_count = jobs.len().min(queue.idle_workers);

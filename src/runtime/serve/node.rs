@@ -34,7 +34,7 @@ use crate::threads::{self, LoopThreads};
 use crate::tls_layer::TlsLayer;
 use crate::{DataDir, LoopSetup, LoopWaker, budget, clock, disk_space, memory, metric_sources};
 
-/// A node whose stages are connected, but do not run yet.
+/// A node whose stages are connected but not running yet.
 pub struct Node<'a> {
     config: &'a Config,
     security: Security,
@@ -51,7 +51,7 @@ pub struct Node<'a> {
 }
 
 impl<'a> Node<'a> {
-    /// Creates the stages and the doors. Also returns the admin port's channels to the order stage.
+    /// Creates the stages and the doors. Also returns the admin port's channels to the `order` stage.
     pub fn build(
         config: &'a Config,
         storage: Storage,
@@ -155,8 +155,8 @@ impl<'a> Node<'a> {
         let setups = setups.collect::<io::Result<Vec<_>>>()?;
         let stage_groups = LoopStages::distribute(loops, self.core, self.edges, self.doors);
         let mut start_order: Vec<_> = loops.iter().zip(setups).zip(stage_groups).collect();
-        // Loops stop in the order in which they were started. The loop with the order stage must stop first, because that stage
-        // needs the other loops to transfer leadership.
+        // Loops stop in the order in which they were started. The loop that runs the `order` stage must stop first, because that
+        // stage needs the other loops to transfer leadership.
         start_order.rotate_left(Endpoint::Stage(Stage::Order).loop_index(loops));
         let mut threads = LoopThreads::new(runtime);
         for ((spec, setup), stages) in start_order {
@@ -199,7 +199,7 @@ impl<'a> Node<'a> {
         })
     }
 
-    /// The waker of the loop that runs `endpoint`.
+    /// Returns the waker of the loop that runs `endpoint`.
     fn waker(&self, endpoint: Endpoint) -> Arc<LoopWaker> {
         self.wakers[endpoint.loop_index(&self.config.loops)].clone()
     }
@@ -221,8 +221,8 @@ fn tuning(config: &Config, params: &Params, memory_budget: u64) -> Tuning {
     tuning
 }
 
-/// Logs an error if the cluster configuration records a different key for this node, because other members will then reject this
-/// node.
+/// Logs an error if the cluster's membership records a key for this node that differs from `key`, the key in the data directory.
+/// Other members will then reject this node.
 fn check_directory_key(replica: &Replica, key: Option<&DirKey>) {
     let (member_id, fingerprint) = (replica.member_id(), key.map(DirKey::fingerprint));
     if replica.keys().iter().any(|(member, key)| *member == member_id && Some(*key) != fingerprint) {
@@ -275,8 +275,8 @@ fn build_edges(
     channels.into_iter().enumerate().map(build_edge).collect()
 }
 
-/// Duplicates the sockets that a loop serves. Every edge gets all client sockets, and the kernel wakes one edge per connection.
-/// Only the peer stage gets the peer listener.
+/// Duplicates the sockets that the loop `spec` serves. Every loop with an edge gets all client sockets, and the kernel wakes one
+/// of these loops per connection. Only the loop with the `peer` stage gets the peer listener.
 fn sockets_for<S>(
     spec: &LoopSpec,
     sockets: &[(Listener, S)],

@@ -47,7 +47,7 @@ use crate::tools::private_file;
 const STACK_BYTES: usize = 512 << 10;
 /// The maximum number of threads for one port.
 const THREADS_MAX: usize = 4096;
-/// The maximum number of connections for one port. This limit leaves 256 threads for evicted connections that are still ending.
+/// The maximum number of connections for one port. It leaves 256 threads for evicted connections that have not ended yet.
 const CONNECTIONS_MAX: usize = THREADS_MAX - 256;
 /// The memory limit for the buffered requests of one port.
 const BUFFERED_BYTES_MAX: usize = 32 << 20;
@@ -88,8 +88,8 @@ fn spawn(work: impl FnOnce() + Send + 'static) {
     }
 }
 
-/// Runs `work` on a new thread, or drops it if `THREADS_MAX` threads are running. Each running thread holds a clone of
-/// `thread_count`.
+/// Runs `work` on a new thread, or drops `work` if `THREADS_MAX` threads are running. Each running thread holds a clone of
+/// `thread_count`, so its reference count tracks the threads.
 fn spawn_limited(thread_count: &Arc<()>, work: impl FnOnce() + Send + 'static) {
     if Arc::strong_count(thread_count) <= THREADS_MAX {
         let thread_count = thread_count.clone();
@@ -214,7 +214,7 @@ impl Agent {
         }
     }
 
-    /// Applies the settings that a reload can change, apart from the registrations.
+    /// Applies the settings that a reload can change, except for the definitions of services and checks.
     fn apply_config(&self, config: &AgentConfig) {
         self.default_token.set(&config.default_token);
         self.agent_token.set(&config.agent_token);

@@ -10,11 +10,12 @@ pub type Setter = fn(&mut Settings, &Value) -> Result<()>;
 
 pub enum Effect {
     Set(Setter),
-    /// The key tunes gossip, which does not exist here, or something that this server manages automatically.
+    /// The key is ignored silently. It tunes either gossip, which quorate does not use, or something that quorate manages
+    /// automatically.
     Ignored,
-    /// The key has no effect and causes a warning with this hint.
+    /// The key has no effect. Using it causes a warning that includes the given hint.
     Unsupported(&'static str),
-    /// Ignoring the key would be unsafe, so startup fails with this hint.
+    /// Ignoring the key would be unsafe. Using it makes the startup fail with an error that includes the given hint.
     Rejected(&'static str),
 }
 
@@ -25,7 +26,7 @@ pub struct Key {
     pub flag: &'static str,
     /// Whether the flag may be given without a value.
     pub is_switch: bool,
-    /// The value with the same effect as leaving out the key.
+    /// The value that has the same effect as omitting the key.
     pub default: &'static str,
     pub effect: Effect,
 }
@@ -94,9 +95,9 @@ pub const KEYS: &[Key] = &[
     setting("datacenter", "datacenter", |s, v| set_string(v, &mut s.datacenter)),
     setting("node_id", "node-id", |s, v| s.set_node_id(v)),
     setting("node_meta", "node-meta", |s, v| s.set_node_meta(v)),
-    // For client agents.
-    setting("retry_join", "retry-join", |s, v| append_list(v, &mut s.join)),
-    setting("start_join", "join", |s, v| append_list(v, &mut s.join)),
+    // Keys for client agents.
+    setting("retry_join", "retry-join", |s, v| append_list(v, &mut s.join_addresses)),
+    setting("start_join", "join", |s, v| append_list(v, &mut s.join_addresses)),
     bool_setting("enable_local_script_checks", "enable-local-script-checks", |s, v| {
         set_bool(v, &mut s.allows_local_scripts)
     }),
@@ -114,7 +115,7 @@ pub const KEYS: &[Key] = &[
         s.extra_config = v.as_str().map(Into::into);
         Ok(())
     }),
-    // TLS.
+    // Settings for TLS.
     setting("ports.https", "https-port", |s, v| set_port(v, &mut s.https_port)),
     setting("addresses.https", "", |s, v| set_string(v, &mut s.https_addr)),
     setting("cert_file", "", |s, v| set_string(v, &mut s.tls.defaults.cert)),

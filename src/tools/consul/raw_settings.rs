@@ -1,5 +1,5 @@
-//! Reads the settings: flags in Go's syntax, and agent files. Flags take precedence over files, and a later file takes precedence
-//! over an earlier file. Lists are merged.
+//! Reads the settings from the flags, which use Go's syntax, and from the agent's configuration files. Flags take precedence over
+//! files, and a later file takes precedence over an earlier one. Values that are lists are concatenated.
 
 use std::path::{Path, PathBuf};
 
@@ -52,7 +52,7 @@ pub fn read(args: &[String]) -> Result<RawSettings> {
     Ok(settings)
 }
 
-/// Returns the file, or the files of a directory in the order of their names.
+/// Returns `path` itself if it is a file. For a directory, returns its `.hcl` and `.json` files, sorted by name.
 fn config_files(path: &Path) -> Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(vec![path.into()]);
@@ -73,7 +73,8 @@ impl RawSettings {
         Ok(())
     }
 
-    /// Adds the keys of a file, or of an object within it.
+    /// Adds the keys of `object`, which is a whole file or a part of it. `prefix` is the dotted path of `object`, and empty for a
+    /// file.
     pub fn add(&mut self, object: &Map<String, Value>, prefix: &str) {
         for (name, value) in object {
             let path = if prefix.is_empty() { name.clone() } else { format!("{prefix}.{name}") };

@@ -18,7 +18,8 @@ use serde_json::Value;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// How long an unknown token is retried. A new cluster creates its initial management token just after its first election.
+/// How long a registration is retried while the server does not know its token. A new cluster creates its initial management
+/// token only after its first election.
 const UNKNOWN_TOKEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, PartialEq)]
@@ -52,9 +53,9 @@ impl Definition {
     }
 }
 
-/// Starts a thread that registers `initial_definitions` once the server is up. Each list sent on the returned channel replaces
-/// the previous list. `admin_token` is set once the server has bound its ports, and proves that the definitions come from the
-/// server's own files.
+/// Starts a thread that registers `initial_definitions` once the server is up. Each set of definitions that is sent on the
+/// returned channel replaces the previous set. The server fills in `admin_token` once it has bound its ports. That token proves
+/// that the definitions come from the server's own files.
 pub fn start(
     endpoint: Option<Endpoint>,
     admin_token: SharedToken,
@@ -99,7 +100,8 @@ fn replace(server: &Server, old_definitions: &[Definition], mut new_definitions:
     new_definitions
 }
 
-/// Sends the request, retrying until the server has a leader. Returns whether the request succeeded.
+/// Sends `definition` to `path`, and retries until the server is ready for it. Returns whether the request succeeded. `action` is
+/// the word for the log: "registered" or "deregistered".
 fn send(server: &Server, path: &str, definition: &Definition, action: &str) -> bool {
     let error = loop {
         match put(server, path, definition) {
@@ -107,7 +109,7 @@ fn send(server: &Server, path: &str, definition: &Definition, action: &str) -> b
                 tracing::info!("{} is {action}", definition.id());
                 return true;
             }
-            // The server has no leader yet, has not created the token yet, or does not listen yet.
+            // Retry if the server has no leader yet, has not created the token yet, or is not listening yet.
             Ok((500, body)) if body.contains("No cluster leader") => {}
             Ok((403, body))
                 if body.contains(ACL_NOT_FOUND)

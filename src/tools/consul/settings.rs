@@ -54,8 +54,8 @@ pub struct Settings {
     pub datacenters: Vec<String>,
     pub id: Option<String>,
     pub meta: Map<String, Value>,
-    /// The initial server list of a client agent.
-    pub join: Vec<String>,
+    /// The addresses of the servers that a client agent contacts first.
+    pub join_addresses: Vec<String>,
     pub allows_local_scripts: bool,
     pub leaves_on_terminate: bool,
     pub skip_leave_on_interrupt: bool,
@@ -125,8 +125,8 @@ impl Settings {
         Ok(())
     }
 
-    /// Adds the servers of other datacenters, given as an object with the addresses for each name or as `NAME=ADDRESS,...` from
-    /// the command line.
+    /// Adds the servers of other datacenters. In a file, `value` is an object that maps each datacenter's name to its addresses.
+    /// On the command line, it has the form `NAME=ADDRESS,...`.
     pub fn add_datacenters(&mut self, value: &Value) -> Result<()> {
         let Some(items) = value.as_object() else { return append_list(value, &mut self.datacenters) };
         for (name, addresses) in items {
@@ -141,13 +141,13 @@ impl Settings {
         Some(self.raw_log_level.to_ascii_lowercase()).filter(|level| level != "err").unwrap_or("error".into())
     }
 
-    /// Sets a `verify_incoming` key that covers both HTTPS clients and connections between servers.
+    /// Applies the `verify_incoming` key called `name`, which covers both HTTPS clients and connections between servers.
     pub fn set_verify_incoming(&mut self, name: &'static str, value: &Value) -> Result<()> {
         self.tls.defaults.set_verify_incoming(value)?;
         self.tls.require_server_tls(name, value)
     }
 
-    /// Adds one service or check, or a list of them.
+    /// Adds the definition of one service or check, or an array of such definitions.
     pub fn add_definitions(&mut self, value: &Value, is_service: bool) -> Result<()> {
         let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
         for body in items {
@@ -172,7 +172,7 @@ impl Settings {
         Ok(Listen::At(SocketAddr::new(ip, port)))
     }
 
-    /// The id of this server among the members, found by its address.
+    /// Returns this server's id: that of the member whose host is this server's advertise or bind address.
     fn local_member_id(&self) -> Result<u8> {
         let own_host = if self.advertise_addr.is_empty() { &self.bind_addr } else { &self.advertise_addr };
         let is_own_member = |member: &&String| {
@@ -215,7 +215,7 @@ impl Settings {
         if !self.members.is_empty() {
             args.node = Some(extra_args.node.map_or_else(|| self.local_member_id(), Ok)?);
             self.members.sort();
-            // Hash the sorted member list, so that all founders derive the same cluster id independently.
+            // Hash the sorted member list, so that all founding members independently derive the same cluster id.
             args.cluster = Some(format!("{:032x}", hash128(self.members.join("\n").as_bytes()).max(1)));
             args.members = Some(std::mem::take(&mut self.members));
         } else if self.bootstrap_expect > 1 {
@@ -252,7 +252,7 @@ impl Settings {
         if http == Listen::Off && socket_path.is_none() && !self.definitions.is_empty() {
             bail!("ports.http: this port is needed to register the services and checks of agent files; enable it");
         }
-        if !self.join.is_empty() {
+        if !self.join_addresses.is_empty() {
             warnings
                 .push("retry_join has no effect on a server: there is no gossip; -members names the servers".into());
         }

@@ -22,7 +22,7 @@ pub struct TlsSection {
 pub struct TlsSettings {
     pub defaults: TlsSection,
     pub https: TlsSection,
-    /// The name of a key that requires authentication or encryption between servers, if there is one.
+    /// The name of the first configuration key that has requested authentication or encryption between servers, if any.
     pub server_tls_setting: Option<&'static str>,
 }
 
@@ -59,7 +59,7 @@ impl TlsSettings {
         [&self.https, &self.defaults].iter().any(|section| !section.cert.is_empty() || !section.key.is_empty())
     }
 
-    /// The certificate files for HTTPS.
+    /// Returns the certificate files and options for HTTPS. The section `https` takes precedence over `defaults`.
     pub fn https_options(&self) -> Result<TlsOptions> {
         let file = |name, field: fn(&TlsSection) -> &String| {
             let path = [field(&self.https), field(&self.defaults)].into_iter().find(|file| !file.is_empty());

@@ -14,8 +14,8 @@ use crate::tools::dev::path_error;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns a short path to the control socket, and a directory handle that must stay open while the path is used. The path goes
-/// through that handle, because a socket's path is limited to 108 bytes and `dir` may be longer.
+/// Returns a short path to the control socket, and a handle of `dir` that must stay open while the path is used. The path refers
+/// to that handle under `/proc/self/fd`, because a socket's path is limited to 108 bytes and `dir` may be longer.
 fn socket_path(dir: &Path) -> Result<(File, PathBuf)> {
     let dir_handle = File::open(dir).map_err(|e| path_error(dir, e))?;
     let path = PathBuf::from(format!("/proc/self/fd/{}/dev.socket", dir_handle.as_raw_fd()));
@@ -54,7 +54,7 @@ fn handle_connection(mut stream: &UnixStream, handler: &mut impl FnMut(&str) -> 
     }
 }
 
-/// Sends a request to the `quorate dev` of this directory.
+/// Sends a request to the `quorate dev` process that runs in `dir`, and returns its response.
 pub fn send_request(dir: &Path, request: &str) -> Result<String> {
     let (_dir_handle, path) = socket_path(dir)?;
     let not_running_error =

@@ -25,8 +25,8 @@ fn listeners() -> impl Iterator<Item = (&'static str, u16)> {
     doors.chain([("admin", 7470), ("peer", 7400)])
 }
 
-/// The maximum number of nodes. They use consecutive ports for each door, so more nodes would run into the ports of the next
-/// door.
+/// The maximum number of nodes. The nodes use consecutive port numbers for each listener, so with more nodes, the port ranges of
+/// two listeners would overlap.
 const NODES_MAX: u8 = 9;
 
 #[derive(Clone)]
@@ -37,12 +37,12 @@ pub struct NodeSpec {
     pub log: PathBuf,
     /// The cores reserved for this node. If empty, the node shares all cores with the others.
     cores: Vec<usize>,
-    /// The number of cores for which the node starts threads, regardless of the available cores.
+    /// The value of `--cores`, which overrides the number of cores for which the node starts threads.
     core_count: Option<usize>,
     max_connections: Option<usize>,
     /// The node's disk limit, an equal share of the cluster's total.
     disk_bytes: u64,
-    /// The node's memory budget, unless its configuration sets a budget.
+    /// The node's memory budget. A limit in the node's configuration file takes precedence.
     memory_bytes: u64,
 }
 
@@ -60,7 +60,7 @@ impl NodeSpec {
     }
 
     /// Reads the ports from the node's configuration. An existing cluster must keep its ports, because its log records the
-    /// members' addresses. With `must_match`, a port that differs from the requested port is an error.
+    /// members' addresses. If `must_match` is set, a configured port that differs from the requested one is an error.
     fn load_ports(&mut self, dir: &Path, must_match: bool) -> Result<()> {
         let config = self.load_config()?;
         let address_of = |name: &str| {
@@ -89,8 +89,8 @@ pub fn prepare_cluster(dir: &Path, args: &Args) -> Result<Vec<NodeSpec>> {
     let config_path = |id: u8| dir.join(format!("node-{id}.toml"));
     let log_path = |id: u8| dir.join(format!("node-{id}.log"));
     let existing_count = (1..=NODES_MAX).take_while(|id| config_path(*id).exists()).count() as u8;
-    // Without configuration files, `bootstrap` runs and deletes any data left by an interrupted attempt. A log file proves that
-    // nodes have run here, so their data must not be deleted.
+    // If there are no configuration files, `bootstrap` runs below and deletes any data that an interrupted attempt has left. A
+    // log file proves that nodes have run here, in which case their data must not be deleted.
     if existing_count == 0
         && let Some(log) = (1..=NODES_MAX).map(log_path).find(|log| log.exists())
     {
@@ -141,21 +141,21 @@ pub fn prepare_cluster(dir: &Path, args: &Args) -> Result<Vec<NodeSpec>> {
     Ok(specs)
 }
 
-/// Formats a startup error. `DiskTooSmall` reports the space for one node, so this function scales that number to match `--disk`,
-/// which covers all `count` nodes.
-fn describe_error(error: runtime::StartError, count: u64) -> anyhow::Error {
+/// Converts a startup error for display. `DiskTooSmall` reports the space that one node needs. The message multiplies it by
+/// `node_count`, because `--disk` covers all nodes together.
+fn describe_error(error: runtime::StartError, node_count: u64) -> anyhow::Error {
     match error {
-        runtime::StartError::DiskTooSmall { available_mib, required_mib, .. } if count > 1 => anyhow!(
-            "each of the {count} nodes gets {available_mib} MiB, but an empty node needs {required_mib}: pass --disk {}M or more, \
+        runtime::StartError::DiskTooSmall { available_mib, required_mib, .. } if node_count > 1 => anyhow!(
+            "each of the {node_count} nodes gets {available_mib} MiB, but an empty node needs {required_mib}: pass --disk {}M or more, \
              on a file system with that much free space",
-            required_mib * count
+            required_mib * node_count
         ),
         error => error.into(),
     }
 }
 
-/// Bootstraps a new cluster by formatting the data directories and writing the configurations. The first node's configuration is
-/// written last and marks completion, so an interrupted bootstrap starts over.
+/// Bootstraps a new cluster by formatting the data directories and writing the configuration files. The file of the first node is
+/// written last, so that an interrupted bootstrap can be detected and repeated.
 fn bootstrap(dir: &Path, nodes: &[NodeSpec]) -> Result<()> {
     let cluster = format!("{:032x}", runtime::random_cluster_id().0);
     let member_entry = |node: &NodeSpec| Some(format!("\"{}=127.0.0.1:{}\"", node.id, node.port("peer")?));
@@ -170,15 +170,15 @@ fn bootstrap(dir: &Path, nodes: &[NodeSpec]) -> Result<()> {
         let data_dir = dir.join(format!("node-{}", node.id));
         let mut text = format!("node = {}\ndata = {:?}\ncluster = \"{cluster}\"\n", node.id, data_dir);
         if !members.is_empty() {
-            // Each node gets only its share of the cores: with more loops, the nodes of one host would compete for the cores.
+            // Each node gets only its share of the cores. With more event loops, the nodes would compete for the host's cores.
             let cores = node.cores.len().max(1);
             text += &format!("members = [{members}]\npeer-secret = {secret_path:?}\ncores = {cores}\npin = \"no\"\n");
         }
         for (door, port) in node.ports.iter().filter(|(door, _)| *door != "peer") {
             text += &format!("{door} = \"127.0.0.1:{port}\"\n");
         }
-        // In a development cluster, allow all four-letter words. Disable the per-address limit, because all clients have the same
-        // address.
+        // In a development cluster, allow all of ZooKeeper's four-letter commands. Disable the limit of connections per address,
+        // because all clients have the same address.
         text += "zk-four-letter-words = [\"*\"]\nzk-max-conns-per-address = 0\n";
         let _ = std::fs::remove_dir_all(&data_dir);
         let args = config::Args { disk: Some(config::Size(node.disk_bytes)), ..config::Args::from_toml(&text)? };
@@ -188,10 +188,10 @@ fn bootstrap(dir: &Path, nodes: &[NodeSpec]) -> Result<()> {
     Ok(())
 }
 
-/// The binary of this process, even if its file has been replaced by a build.
+/// A path to the binary of this process. It stays valid even if a build has replaced the file.
 pub const SELF_EXE: &str = "/proc/self/exe";
 
-/// An admin token that all nodes accept, so that the dashboard can move between them.
+/// An admin token that all nodes accept, so that the dashboard can fail over from one node to another.
 pub static TOKEN: LazyLock<String> = LazyLock::new(|| token::from_environment().unwrap_or_else(token::generate));
 
 /// The process of a node.
@@ -218,7 +218,8 @@ impl Node {
         let config = spec.load_config()?;
         command.arg("--disk").arg(config.disk_limit.unwrap_or(spec.disk_bytes).to_string());
         if program == SELF_EXE {
-            // Pass these flags only to this binary, because another release may not support them.
+            // Pass these flags only if the node runs the same binary as this process, because another release may not support
+            // them.
             command.args(["--admin-write", "--consul-loopback-checks=true"]);
             command.arg("--memory").arg(config.memory_limit.unwrap_or(spec.memory_bytes).to_string());
         }

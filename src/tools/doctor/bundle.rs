@@ -1,4 +1,4 @@
-//! Writes an archive for support. Secrets are removed from all its files.
+//! Writes the support bundle: an archive with diagnostics that a user can attach to a bug report. Secrets are removed from it.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};

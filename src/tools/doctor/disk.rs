@@ -14,9 +14,10 @@ use quorate_runtime::disk_space;
 use super::Report;
 use crate::tools::table::{format_bytes, format_millis};
 
-/// The number of pages to write, one after the other.
+/// The number of pages that the latency measurement writes, one after the other.
 const WRITE_COUNT: usize = 64;
-/// Each client write waits for a synced write on a majority of disks. Above this time, the disk dominates the latency.
+/// A disk is reported as slow if its median synced write takes longer than this. Every client write waits for such a write on a
+/// majority of the disks.
 const SLOW_THRESHOLD: Duration = Duration::from_millis(10);
 /// A disk that syncs faster than this cannot be making its writes durable.
 const PLAUSIBLE_SYNC_MIN: Duration = Duration::from_micros(4);
@@ -54,7 +55,7 @@ pub fn check_latency(config: &Config, report: &mut Report) {
     }
 }
 
-/// Times writes with the log's access pattern: sequential, synced pages in a pre-filled file.
+/// Measures the latency of writes that resemble those of the log: sequential, synced pages in a file that is already filled.
 fn measure(dir: &Path) -> io::Result<Vec<Duration>> {
     // A server deletes `.new` files at startup, so the file does not leak if this process dies.
     let path = dir.join(format!("doctor-{}.new", std::process::id()));

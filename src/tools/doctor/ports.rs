@@ -71,7 +71,7 @@ pub fn has_socket(pid: u32, sockets: &[String]) -> bool {
     links.any(|link| sockets.iter().any(|socket| link.as_os_str() == socket.as_str()))
 }
 
-/// Returns the sockets that listen at `port`, in the notation of the links in `/proc/PID/fd`.
+/// Returns the sockets that listen at `port`, each in the form `socket:[INODE]` that the links in `/proc/PID/fd` use.
 pub fn listening_sockets(port: u16) -> Vec<String> {
     const TCP_LISTEN: &str = "0A";
     let parse_socket = |line: &str| {

@@ -1,4 +1,4 @@
-//! Removes passwords, secrets and keys from texts for the archive.
+//! Removes passwords, secrets and keys from the texts that go into a support bundle.
 
 use std::fs;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use regex::Regex;
 
 const REDACTED: &str = "(left out)";
 
-/// Values whose names suggest secrets, credentials in URLs, and private keys in PEM form.
+/// The patterns that match secrets: values whose names suggest a secret, credentials in URLs, and private keys in PEM form.
 const PATTERNS: [&str; 3] = [
     r#"(?i)([\w.-]*(?:passw|passphrase|secret|token|credential|authorization|zk-super|superdigest)[\w.-]*\\?["']?\s*[:=]\s*)(?:(?:bearer|basic)\s+)?(?:"[^"\n]*"|'[^'\n]*'|\[[^\]]*\]|[^\s,}]+)"#,
     r"(://)[^\s/@]+@",
@@ -22,12 +22,12 @@ pub struct Redactor {
 }
 
 impl Redactor {
-    /// `file` is the text of the configuration. The content of every file that it refers to is treated as secret, even if the
-    /// file is unused.
-    pub fn new(config: &Config, file: &str) -> Redactor {
+    /// Creates a redactor. `config_text` is the content of the configuration file. The content of every file that it refers to is
+    /// treated as secret, even if the node does not use that file.
+    pub fn new(config: &Config, config_text: &str) -> Redactor {
         let secret = config.peer_secret.iter().map(|(file, _)| file.clone());
         let keys = config.tls.iter().map(|(paths, _)| paths.key.clone());
-        let table: toml::Table = file.parse().unwrap_or_default();
+        let table: toml::Table = config_text.parse().unwrap_or_default();
         let referenced_files = table.values().filter_map(|value| value.as_str()).map(PathBuf::from);
         let contents = secret.chain(keys).chain(referenced_files).filter_map(|file| fs::read_to_string(file).ok());
         // Match single lines, because a key may appear without its PEM header and footer.

@@ -20,18 +20,19 @@ pub enum ValueKind {
 
 pub enum Effect {
     Set(fn(&mut Settings, &str) -> Result<()>),
-    /// The flag tunes something that this server manages automatically.
+    /// The flag is ignored, because it tunes something that quorate manages automatically.
     Ignored,
-    /// The flag has no effect and causes a warning with this hint.
+    /// The flag has no effect. Using it causes a warning that includes the given hint.
     Unsupported(&'static str),
-    /// Ignoring the flag would be unsafe or would bootstrap a different cluster, so startup fails with this hint.
+    /// Ignoring the flag would be unsafe or would bootstrap a different cluster. Using it makes the startup fail with the given
+    /// hint.
     Rejected(&'static str),
 }
 
 pub struct Flag {
     pub name: &'static str,
     pub value_kind: ValueKind,
-    /// The value with the same effect as leaving out the flag.
+    /// The value that has the same effect as omitting the flag.
     pub default: &'static str,
     pub effect: Effect,
 }
@@ -74,7 +75,7 @@ fn set_path(value: &str, target: &mut Option<PathBuf>) -> Result<()> {
     Ok(())
 }
 
-/// Sets a comma-separated list. `*` allows everything and is stored as an empty list.
+/// Parses a comma-separated list into `target`. A list that contains `*` allows everything, and is stored as an empty list.
 fn set_list(value: &str, target: &mut Vec<String>) -> Result<()> {
     *target = value.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect();
     if target.iter().any(|item| item == "*") {
@@ -118,7 +119,7 @@ pub const FLAGS: &[Flag] = &[
     ignored_switch("memory-mlock"),
     setting("quota-backend-bytes", |s, v| {
         let bytes: i64 = v.parse().map_err(|_| anyhow!("is not a number of bytes"))?;
-        // 0 selects the default. A negative value disables the quota.
+        // As in etcd, 0 selects the default quota, and a negative value disables the quota.
         s.quota = if bytes == 0 { s.quota } else { bytes.max(0) as u64 };
         Ok(())
     }),
@@ -226,7 +227,7 @@ pub const FLAGS: &[Flag] = &[
     ignored("distributed-tracing-sampling-rate"),
     // Features.
     ignored("corrupt-check-time"),
-    // This flag needs no setting, because the check is always on: the members compare their digests after every start.
+    // This flag changes nothing, because the check is always on: the members compare hashes of their state after every start.
     bool_setting("initial-corrupt-check", |_, _| Ok(())),
     ignored_switch("compact-hash-check-enabled"),
     ignored("compact-hash-check-time"),
@@ -258,7 +259,7 @@ pub const FLAGS: &[Flag] = &[
     setting("quorate-config", |s, v| set_path(v, &mut s.extra_config)),
 ];
 
-/// Looks up a flag by name. Ignores the prefix `experimental-`, which some flags have before etcd 3.6.
+/// Looks up a flag by name. Ignores the prefix `experimental-`, which some flags had before etcd 3.6.
 pub fn find(name: &str) -> Option<&'static Flag> {
     let name = name.strip_prefix("experimental-").unwrap_or(name);
     FLAGS.iter().find(|flag| flag.name == name)

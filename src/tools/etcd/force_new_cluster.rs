@@ -1,7 +1,7 @@
 //! `--force-new-cluster` creates a single-member cluster from the data of a member whose cluster has lost its quorum.
 //!
-//! The new cluster has a new id, so the old members cannot join or disrupt it. The old files are kept. A directory rename marks
-//! the end of each phase, so a start after a crash either finds the old data intact or completes the swap.
+//! The new cluster has a new id, so the old members cannot join or disrupt it. The old files are kept. Each phase ends by
+//! renaming a directory, so a start after a crash either finds the old data intact or completes the replacement.
 
 use std::fs::{self, File};
 use std::io;
@@ -22,7 +22,7 @@ const BACKUP_DIR: &str = "before-force";
 pub fn run(plan: &StartupPlan) -> Result<()> {
     let data_dir = &plan.config.data_dir;
     let (backup_dir, new_dir) = (data_dir.join(BACKUP_DIR), data_dir.join(STAGE_DIRS[0]));
-    // Apply the flag only once. Otherwise a flag left in a manifest would remove all new members at the next start.
+    // Apply the flag only once. Otherwise, a flag left in a deployment manifest would remove all new members at the next start.
     if backup_dir.exists() {
         tracing::warn!(
             "--force-new-cluster has been applied already: remove the flag. To apply it again, delete {}",
@@ -52,8 +52,8 @@ pub fn run(plan: &StartupPlan) -> Result<()> {
     complete(data_dir)
 }
 
-/// Replaces the old files with those of a finished staging directory, if there is one. This function is safe to repeat after a
-/// crash.
+/// Replaces the files of the data directory with those of a completely written staging directory, if there is one. This function
+/// is safe to repeat after a crash.
 pub fn complete(data_dir: &Path) -> Result<()> {
     let [_, ready_dir, installing_dir] = STAGE_DIRS.map(|stage| data_dir.join(stage));
     if !ready_dir.exists() && !installing_dir.exists() {

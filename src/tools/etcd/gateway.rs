@@ -48,7 +48,7 @@ struct Args {
     retry_delay: quorate_base::Nanos,
 }
 
-/// Each member's address, and the time at which its backoff ends.
+/// Each member's address, and the time until which it is tried only as a last resort because a connection to it has failed.
 type Members = Vec<(String, Mutex<Instant>)>;
 
 pub fn run(command: &str, flags: &[String]) -> Result<()> {
@@ -90,14 +90,17 @@ fn thread_builder() -> std::thread::Builder {
     std::thread::Builder::new().stack_size(STACK_BYTES)
 }
 
-/// Connects to a member, chosen round-robin. Members in backoff are tried last rather than skipped, so that a recovered cluster
-/// is reachable immediately.
-fn dial(members: &Members, index: usize, delay: Duration) -> Option<TcpStream> {
+/// Connects to a member, chosen round-robin by `connection_index`. A member that has failed within the last `retry_delay` is
+/// tried last rather than skipped, so that a recovered cluster is reachable immediately.
+fn dial(members: &Members, connection_index: usize, retry_delay: Duration) -> Option<TcpStream> {
     let now = Instant::now();
     let is_backing_off = |member: &&(String, Mutex<Instant>)| member.1.lock().is_ok_and(|retry_at| *retry_at > now);
     let (failed_members, healthy_members): (Vec<_>, Vec<_>) = members.iter().partition(is_backing_off);
-    let rotation =
-        healthy_members.iter().cycle().skip(index % healthy_members.len().max(1)).take(healthy_members.len());
+    let rotation = healthy_members
+        .iter()
+        .cycle()
+        .skip(connection_index % healthy_members.len().max(1))
+        .take(healthy_members.len());
     rotation.chain(&failed_members).find_map(|(address, retry_at)| {
         let mut candidates = address.to_socket_addrs().ok()?;
         let stream = candidates.find_map(|candidate| TcpStream::connect_timeout(&candidate, DIAL_TIMEOUT).ok());
@@ -105,12 +108,13 @@ fn dial(members: &Members, index: usize, delay: Duration) -> Option<TcpStream> {
         if stream.is_none() && *retry_at <= now {
             tracing::warn!("{address} does not respond; new connections go to the other members");
         }
-        *retry_at = if stream.is_some() { now } else { Instant::now() + delay };
+        *retry_at = if stream.is_some() { now } else { Instant::now() + retry_delay };
         stream
     })
 }
 
-/// Copies in both directions. A client may half-close its side. The connection ends when the member closes it.
+/// Copies bytes in both directions until the member closes the connection. If the client half-closes its side, responses still
+/// flow.
 fn relay(client: &TcpStream, member: &TcpStream) {
     for stream in [client, member] {
         let _ = stream.set_nodelay(true);

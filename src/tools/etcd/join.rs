@@ -1,5 +1,5 @@
-//! A node with an empty data directory queries the members in `--initial-cluster` for the membership. A joining node learns its
-//! id this way. A former member that has lost its disk gets an error.
+//! The checks of a node with an empty data directory, which queries the members in `--initial-cluster` for the membership. A
+//! joining node learns its id this way. A former member that has lost its disk gets an error.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ use crate::tools::discovery::{self, MembersResult};
 use crate::tools::etcd::settings::StartupPlan;
 use crate::tools::etcd::urls::Url;
 
-/// How long to wait until a member knows this node. A recent `etcdctl member add` may not have reached all members yet.
+/// How long to wait for a member that knows this node. A recent `etcdctl member add` may not have reached all members yet.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the cluster id and the node id that the cluster has assigned to this joining node.
@@ -38,8 +38,8 @@ pub fn find_cluster(plan: &StartupPlan) -> Result<(ClusterId, NodeId)> {
     }
 }
 
-/// Fails if the running cluster has already recorded an incarnation for this founder, which means that the founder has lost its
-/// disk. Members that do not respond are assumed not to have started yet.
+/// Fails if this node is configured as a founding member, but the running cluster has already recorded an incarnation for it.
+/// That means that the node has lost its disk. Members that do not respond are assumed not to have started yet.
 pub fn check_founder(plan: &StartupPlan) -> Result<()> {
     for (_, response) in query_members(plan)? {
         if let Ok((cluster, members)) = response

@@ -9,7 +9,7 @@ use yaml_rust2::{Yaml, YamlLoader};
 use crate::tools::error::Hint;
 use crate::tools::etcd::flags::{FLAGS, Flag, ValueKind, find};
 
-/// The reason to exit without starting the server.
+/// A reason to exit without starting the server.
 #[derive(Debug, thiserror::Error)]
 pub enum EarlyExit {
     #[error("the flags include --help")]
@@ -25,8 +25,8 @@ pub enum EarlyExit {
 #[derive(Default)]
 pub struct RawSettings {
     pub values: Values,
-    /// Unknown variables and keys.
-    pub unknown: Vec<String>,
+    /// The names of the environment variables and file keys that match no flag.
+    pub unknown_names: Vec<String>,
 }
 
 const CONFIG_FILE_FLAG: &str = "config-file";
@@ -42,7 +42,7 @@ pub fn read(
         let settings = read_file(&path).map_err(anyhow::Error::from).and_then(|text| from_yaml(&text));
         return settings.with_context(|| format!("cannot read {path}")).hint("check --config-file");
     }
-    let mut settings = RawSettings { values, unknown: Vec::new() };
+    let mut settings = RawSettings { values, unknown_names: Vec::new() };
     let flag_count = settings.values.len();
     for (key, value) in environment.iter().filter(|(key, _)| key.starts_with("ETCD_")) {
         let env_names = |flag: &Flag| [env_name(flag.name), env_name(&format!("experimental-{}", flag.name))];
@@ -52,7 +52,7 @@ pub fn read(
             }
             Some(_) if value.is_empty() => {}
             Some(flag) => settings.values.push((flag, normalize(flag, value.clone())?)),
-            None => settings.unknown.push(key.clone()),
+            None => settings.unknown_names.push(key.clone()),
         }
     }
     Ok(settings)
@@ -154,7 +154,7 @@ fn from_yaml(text: &str) -> Result<RawSettings> {
 impl RawSettings {
     fn add_yaml_value(&mut self, name: &str, display_name: &str, value: Yaml) -> Result<()> {
         let Some(flag) = find(name) else {
-            self.unknown.push(display_name.to_owned());
+            self.unknown_names.push(display_name.to_owned());
             return Ok(());
         };
         let Some(text) = yaml_to_string(value) else { bail!("{display_name} has no plain value") };
@@ -182,7 +182,7 @@ fn yaml_to_string(value: Yaml) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// The flags with their values, or the error message. Unknown settings have the name `?`.
+    /// The flags with their values, or the error message. An unknown setting appears as `("?", NAME)`.
     type ParseResult = Result<Vec<(&'static str, String)>, String>;
 
     fn parse_args(args: &[&str], environment: &[(&str, &str)], file: &str) -> ParseResult {
@@ -193,8 +193,8 @@ mod tests {
             Ok(exit) => exit.to_string(),
             Err(error) => error.to_string(),
         })?;
-        let unknown = settings.unknown.into_iter().map(|name| ("?", name));
-        Ok(settings.values.into_iter().map(|(flag, value)| (flag.name, value)).chain(unknown).collect())
+        let unknown_names = settings.unknown_names.into_iter().map(|name| ("?", name));
+        Ok(settings.values.into_iter().map(|(flag, value)| (flag.name, value)).chain(unknown_names).collect())
     }
 
     fn ok_pairs(pairs: &[(&'static str, &str)]) -> ParseResult {
@@ -211,7 +211,7 @@ mod tests {
         assert_eq!(result, ok_pairs(&[("initial-corrupt-check", "true")]));
     }
 
-    /// The error messages are etcd's.
+    /// A command line that etcd rejects is rejected with etcd's error message.
     #[test]
     fn flags_that_etcd_rejects_are_rejected() {
         let usage_error = |text: &str| Err(format!("usage: {text}"));

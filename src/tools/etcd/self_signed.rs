@@ -12,7 +12,7 @@ use crate::tools::private_file;
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// Writes a certificate for these hosts, and its key, unless both files exist.
+/// Writes a certificate for `hosts` to the file `cert`, and its private key to the file `key`. Does nothing if both files exist.
 pub fn generate(cert: &Path, key: &Path, hosts: Vec<String>, years: u32) -> Result<()> {
     if cert.exists() && key.exists() {
         return Ok(());

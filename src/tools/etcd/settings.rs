@@ -1,4 +1,4 @@
-//! Converts etcd's flags into a `quorate serve` configuration and the list of members that a joining node queries.
+//! Converts etcd's flags into a `quorate serve` configuration, and into the list of members that a joining node queries.
 
 use std::path::PathBuf;
 
@@ -48,14 +48,15 @@ pub struct Settings {
     pub tls13_only: bool,
     /// The validity period of self-signed certificates.
     pub cert_validity_years: u32,
-    /// The CORS origins allowed to use the gateway. An empty list allows all origins.
+    /// The CORS origins that may use the HTTP/JSON gateway. An empty list allows all origins.
     pub cors_origins: Vec<String>,
     /// The host names that requests without TLS may use. An empty list allows all hosts.
     pub allowed_hosts: Vec<String>,
     pub progress_interval: Option<Nanos>,
     /// The storage quota for keys in bytes, or 0 for no limit.
     pub quota: u64,
-    /// The auto-compaction retention, as a number of revisions, a number of hours or a duration. `0` keeps all history.
+    /// How much history automatic compaction keeps: a number of revisions, a number of hours or a duration. `0` keeps all
+    /// history.
     pub retention: String,
     pub keeps_revisions: bool,
     pub has_v2: bool,
@@ -105,11 +106,12 @@ pub struct StartupPlan {
     pub is_joining: bool,
     /// The peer URLs of the other members.
     pub peer_urls: Vec<Url>,
-    /// Whether `--force-new-cluster` was given. The module of that name describes its effect.
+    /// Whether `--force-new-cluster` was given. The module `force_new_cluster` describes its effect.
     pub force_new_cluster: bool,
-    /// The URL at which members dial this node. The URL identifies the node in the list of members.
+    /// The URL at which other members connect to this node. It also identifies the node in the list of members.
     pub own_url: Url,
-    /// The self-signed certificates to generate if they are missing, as (files, hosts, validity in years).
+    /// The self-signed certificates to generate if they are missing. Each entry holds the file paths, the host names and the
+    /// validity in years.
     pub certs_to_generate: Vec<(tls::TlsOptions, Vec<String>, u32)>,
     pub warnings: Vec<String>,
 }
@@ -124,7 +126,7 @@ impl TlsSettings {
         self.requires_cert || self.crl.is_some() || !self.allowed_names.is_empty() || !self.allowed_hosts.is_empty()
     }
 
-    /// Returns the TLS options for `url`. `prefix` is the flag prefix, either empty or `peer-`.
+    /// Returns the TLS options for `url`. `prefix` is the prefix of the flags' names in error messages: empty or `peer-`.
     fn tls_options(&self, url: &Url, prefix: &str, tls13_only: bool) -> Result<tls::TlsOptions> {
         let missing_flag_error = |flag: &str| format!("--{prefix}{flag} is missing: {url} uses TLS");
         let cert = self.cert.clone().with_context(|| missing_flag_error("cert-file"))?;
@@ -276,7 +278,7 @@ impl Settings {
     }
 }
 
-/// Hashes the cluster token and the member list, so that all founders derive the same id independently.
+/// Hashes the cluster token and the member list, so that all founding members independently derive the same cluster id.
 fn cluster_id(token: &str, founders: &[(String, Vec<Url>)]) -> ClusterId {
     let mut text = format!("{token}\n");
     for (name, urls) in founders {

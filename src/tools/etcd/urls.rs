@@ -10,7 +10,7 @@ use quorate_base::host_of;
 pub struct Url {
     pub is_tls: bool,
     pub is_unix: bool,
-    /// HOST:PORT, with an IPv6 address in brackets; or the path of a Unix socket.
+    /// Either `HOST:PORT`, with an IPv6 host in brackets, or the path of a Unix socket.
     pub address: String,
 }
 
@@ -50,7 +50,7 @@ impl Url {
         host_of(&self.address)
     }
 
-    /// The address to listen at. As in etcd, the host must be an IP address or localhost.
+    /// Returns the address to listen on. As in etcd, the host must be an IP address or `localhost`.
     pub fn bind_address(&self) -> Result<SocketAddr> {
         let port =
             self.address.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).expect("the parser requires a port");

@@ -1,5 +1,5 @@
-//! `quorate export zookeeper SNAPSHOT DATADIR`: converts the tree in a file of `quorate snapshot save` into a snapshot from which
-//! a ZooKeeper server starts.
+//! `quorate export zookeeper SNAPSHOT DATADIR` reads the znodes from a file that `quorate snapshot save` has written, and
+//! converts them into a snapshot from which a ZooKeeper server can start.
 
 use std::fs;
 use std::path::PathBuf;

@@ -1,5 +1,6 @@
-//! `quorate import consul SNAPSHOT` imports a file from `consul snapshot save` as the initial catalog of a new cluster. It covers
-//! nodes, services, checks, keys, prepared queries and coordinates. New indexes continue above the imported ones.
+//! `quorate import consul SNAPSHOT` imports a file from `consul snapshot save` as the initial catalog of a new cluster. The
+//! import covers nodes, services, checks, keys, prepared queries and coordinates. The indexes of later changes continue above the
+//! highest imported index.
 //!
 //! Give every founding member the same file, so that all members start from the same state.
 

@@ -87,8 +87,8 @@ pub fn run(mut args: Args) -> Result<()> {
              `quorate member add`, or start an empty cluster and run `quorate move start`"
         ),
         None => {
-            // A configuration built from etcd's flags lacks `--from` and the `--move-*` flags, so in that case take them from the
-            // command line.
+            // A configuration that is built from etcd's flags lacks `--from` and the `--move-*` flags. In that case, take them
+            // directly from the command line.
             let move_config =
                 if args.etcd_flags.is_empty() { config.move_config.take() } else { args.node.flags.move_config()? };
             let mut database = fetch(&move_config.context("--from names no server")?, &config.data_dir)?;
@@ -122,7 +122,8 @@ fn fetch(move_config: &config::MoveConfig, data_dir: &Path) -> Result<Database<T
     bail!(failures.join("\n"))
 }
 
-/// Verifies and imports the file at `path`. `cluster` is the id of the new cluster.
+/// Verifies and imports the file at `path`. `revision_bump` is the value of `--bump-revision`, and `cluster` is the new cluster's
+/// id.
 fn read(path: &Path, revision_bump: u64, cluster: ClusterId) -> Result<(Kv, ImportStats)> {
     let file = File::open(path)?;
     let length = file.metadata()?.len();
@@ -132,7 +133,7 @@ fn read(path: &Path, revision_bump: u64, cluster: ClusterId) -> Result<(Kv, Impo
 }
 
 /// Derives the secret that signs the new cluster's auth tokens, as an HMAC of the imported data. All founding members derive the
-/// same secret from the same file. Learning the secret requires that data or a snapshot of the cluster.
+/// same secret from the same file. An attacker would need that data or a snapshot of the cluster to learn the secret.
 struct SecretDeriver(hmac::Context);
 
 impl SecretDeriver {

@@ -1,5 +1,5 @@
-//! `quorate import zookeeper DATADIR [DATALOGDIR]`: finds the files, reads them in the same order as ZooKeeper, and writes the
-//! resulting state as the first snapshot of a new cluster.
+//! `quorate import zookeeper DATADIR [DATALOGDIR]` finds ZooKeeper's snapshots and logs, reads them in the same order as
+//! ZooKeeper, and writes the resulting state as the first snapshot of a new cluster.
 //!
 //! Give every founding member the same files, so that all members start from the same state. Members that join later get that
 //! state from the cluster.
@@ -82,7 +82,7 @@ pub fn read(
     };
     let snapshot_zxid = state.zxid;
     let files = files_by_zxid(&log_dir, "log.")?;
-    // Start with the last log file that begins no later than the first transaction after the snapshot.
+    // Start with the newest log file whose first zxid is at most that of the first transaction after the snapshot.
     let first_index = files.iter().rposition(|(zxid, _)| *zxid <= snapshot_zxid.saturating_add(1)).unwrap_or(0);
     for (index, (_, path)) in files.iter().enumerate().skip(first_index) {
         replay(&mut state, path, index + 1 == files.len(), overrides, &mut warn)?;
@@ -112,8 +112,8 @@ fn replay(
         let location = || format!("{}: offset {offset}", path.display());
         match log.next_item().with_context(error_context)? {
             LogItem::Entry(entry) => {
-                // Within a ZooKeeper epoch (the high 32 bits), zxids are consecutive and count from 1. A higher zxid than
-                // expected therefore means that transactions are missing.
+                // Within a ZooKeeper epoch (the high 32 bits of a zxid), zxids are consecutive and count from 1. A higher zxid
+                // than expected therefore means that transactions are missing.
                 let expected_zxid = state.zxid.max(entry.zxid >> 32 << 32).saturating_add(1);
                 if entry.zxid > expected_zxid {
                     let gap_message = format!("{}: zxid 0x{:x} follows 0x{:x}", location(), entry.zxid, state.zxid);
@@ -166,7 +166,7 @@ fn version_dir(dir: &Path) -> PathBuf {
     if subdir.is_dir() { subdir } else { dir.to_path_buf() }
 }
 
-/// Files whose name is the prefix and a zxid in hexadecimal, ordered by zxid.
+/// Returns the files in `dir` whose names consist of `prefix` and a hexadecimal zxid, sorted by that zxid.
 fn files_by_zxid(dir: &Path, prefix: &str) -> Result<Vec<(i64, PathBuf)>> {
     let entries = std::fs::read_dir(dir).with_context(|| dir.display().to_string())?;
     let mut files = Vec::new();

@@ -1,4 +1,4 @@
-//! `lease grant | renew | show | revoke | list`.
+//! The `lease` command, with its subcommands `grant`, `renew`, `show`, `revoke` and `list`.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! `lock NAME -- COMMAND`. As with etcd's clients, the creator of the oldest key under `NAME/` holds the lock.
+//! The `lock NAME -- COMMAND` command. As with etcd's clients, the creator of the oldest key under `NAME/` holds the lock.
 
 use std::process::{Command, ExitCode};
 use std::sync::Arc;
@@ -44,7 +44,7 @@ struct LockSession<'a> {
     client: &'a mut Client,
     lease: u64,
     ttl: Duration,
-    /// A lower bound for the time of the lease's last renewal.
+    /// The time just before the last successful renewal was sent. The server has restarted the lease's TTL no earlier than this.
     renewed_at: Instant,
     stop_requested: Arc<AtomicBool>,
 }
@@ -89,7 +89,7 @@ impl LockSession<'_> {
         let older_keys =
             Range { key: prefix, end, max_create: create_revision - 1, flags: flag::KEYS_ONLY, ..Range::default() };
         loop {
-            // Watch only the immediate predecessor in the queue.
+            // Watch only the key that is directly ahead of this one in the queue, so that a release wakes only one waiter.
             let waiters = self.client.range(older_keys.clone())?;
             let Some(predecessor) = waiters.kvs.into_iter().max_by_key(|kv| kv.created) else {
                 return Ok(Some(create_revision));

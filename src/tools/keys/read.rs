@@ -47,7 +47,7 @@ pub struct Ls {
 }
 
 impl Ls {
-    /// Prints the keys as they arrive. All requests read the same revision.
+    /// Prints the keys page by page, as they arrive. All pages are read at the same revision.
     pub fn run(&self, client: &mut Client, format: OutputFormat) -> Result<ExitCode> {
         let (key, end) = key_range(&self.prefix, true);
         let flags = if self.values { 0 } else { flag::KEYS_ONLY };

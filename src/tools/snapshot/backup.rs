@@ -35,10 +35,10 @@ pub struct BackupArgs {
     keep: Option<u32>,
 }
 
-/// The file name of a backup until it has been verified. The next backup overwrites a leftover file.
+/// The name of a backup's file until the backup has been verified. If such a file is left over, the next backup replaces it.
 const TEMP_FILE: &str = "quorate.part";
 
-/// The minimum and maximum delay before a retry.
+/// The minimum and maximum delay before a failed backup is retried.
 const RETRY_DELAY_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
 impl BackupArgs {
@@ -123,12 +123,12 @@ fn backup_name(trailer: &Trailer, now_ms: u64) -> String {
     format!("{}{date}Z-{}.snapshot", name_prefix(trailer), trailer.index)
 }
 
-/// Returns all backups whose names start with `prefix`, except the newest `keep`.
-fn expired_backups(dir: &Path, prefix: &str, keep: usize) -> io::Result<Vec<PathBuf>> {
+/// Returns the paths of the backups whose names start with `prefix`, except for the newest `keep_count` of them.
+fn expired_backups(dir: &Path, prefix: &str, keep_count: usize) -> io::Result<Vec<PathBuf>> {
     let names = fs::read_dir(dir)?.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     let mut names: Vec<String> = names.filter(|name| name.starts_with(prefix) && name.ends_with(".snapshot")).collect();
     names.sort_unstable();
-    names.truncate(names.len().saturating_sub(keep));
+    names.truncate(names.len().saturating_sub(keep_count));
     Ok(names.iter().map(|name| dir.join(name)).collect())
 }
 

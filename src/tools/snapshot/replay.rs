@@ -1,8 +1,8 @@
 //! `quorate snapshot replay` rolls a snapshot forward with the log in a member's data directory. Without a snapshot, it starts
 //! from a checkpoint in that directory.
 //!
-//! The command applies the batches up to the target exactly as a node does. The result is the snapshot that a node would have
-//! taken at that index, so `restore` needs no special case.
+//! The command applies the batches up to `--until` exactly as a node does. The result is identical to the snapshot that a node
+//! would have taken at that index, so `quorate snapshot restore` accepts it like any other.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -54,7 +54,7 @@ fn parse_target(text: &str) -> Result<ReplayTarget> {
         .context("neither a batch's number nor a time such as 2026-12-31T14:03:00Z")
 }
 
-/// Writes the state at the end of a data directory's log to a file.
+/// Replays the whole log of the data directory, and writes the resulting state as a snapshot to the file `output`.
 pub fn replay_all(data_dir: &Path, output: &Path) -> Result<()> {
     run(&Args { file: None, log: data_dir.into(), until: None, to: output.into() })
 }
@@ -139,7 +139,7 @@ struct ReplayPosition {
     wall_ms: Option<u64>,
 }
 
-/// Applies the batches after `base`, up to `until` or the end of the log. Fails if a target batch is not in the log.
+/// Applies the batches after `base`, up to `until` or the end of the log. Fails if `until` names a batch that is not in the log.
 fn replay(
     disk: &mut impl BlockingDisk,
     recovery: &RecoveryPlan,

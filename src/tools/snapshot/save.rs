@@ -54,8 +54,9 @@ pub fn publish(temp_path: &Path, path: &Path) -> std::io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Asks the leader to append a snapshot marker to the log. Returns the first node with a snapshot or checkpoint at or after that
-/// marker. The wait is needed because an older release can send only a snapshot that it has already written.
+/// Asks the leader to append a snapshot marker to the log. Waits for a node that has a snapshot or checkpoint at or after that
+/// marker, and returns its endpoint. The wait is needed because an older release can send only a snapshot that it has already
+/// written.
 fn trigger_snapshot(nodes: &AdminTargets) -> Result<AdminEndpoint> {
     // A follower forwards the request to the leader. Followers of older releases do not forward it, so fall back to contacting
     // the leader directly.
@@ -104,6 +105,6 @@ fn fetch(endpoint: &AdminEndpoint, temp_path: &Path) -> Result<()> {
         out.write_all(&buf[..length]).with_context(error_context)?;
     }
     out.sync_all().with_context(error_context)?;
-    // Drop the cached pages, so that the verification reads the file from the disk.
+    // Drop the file from the page cache, so that the verification reads it from the disk.
     fadvise(&out, 0, None, Advice::DontNeed).with_context(error_context)
 }

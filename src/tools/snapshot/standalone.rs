@@ -1,4 +1,4 @@
-//! Access to a snapshot file outside any data directory.
+//! Reads and writes a snapshot file that lies outside any data directory.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -59,7 +59,7 @@ impl StandaloneFile {
         self.file.sync_all()
     }
 
-    /// Verifies all checksums. `on_bytes` gets the bytes of the state.
+    /// Verifies all checksums, and passes the encoded state to `on_bytes` piece by piece.
     fn check(&mut self, trailer: &Trailer, on_bytes: impl FnMut(&[u8])) -> Result<VerifiedSnapshot> {
         read_verified(self, trailer.cluster, trailer.index, on_bytes).map_err(|error| match error {
             SnapshotFileError::Damaged { reason, .. } => {
@@ -92,7 +92,7 @@ fn open(path: &Path) -> Result<(StandaloneFile, Trailer)> {
 
 const NOT_A_SNAPSHOT: &str = "it belongs to a checkpoint, and is not a snapshot; `snapshot replay --log DIR --to FILE` makes one from the whole data directory";
 
-/// Verifies the checksums of a snapshot file without loading it. Rejects a checkpoint root.
+/// Verifies the checksums of a snapshot file without loading it. Rejects the root file of a checkpoint, which lacks the data.
 pub fn verify(path: &Path) -> Result<Trailer> {
     let (mut standalone, trailer) = open(path)?;
     let mut is_root = None;
@@ -106,8 +106,8 @@ pub fn load(path: &Path) -> Result<(StandaloneFile, VerifiedSnapshot, Machine)> 
     read(path, u64::MAX).map(|(standalone, verified_snapshot, machine, _)| (standalone, verified_snapshot, machine))
 }
 
-/// Like `load`, and also returns the number of records and their bytes. If the snapshot is larger than `max_bytes`, its tables are
-/// only compared with their digests, and the returned `Machine` holds only the core realm.
+/// Like `load`, but also returns the number of records and their total size in bytes. If the snapshot is larger than `max_bytes`,
+/// its tables are verified against their digests but not kept, and the returned `Machine` holds only the `core` realm.
 pub fn read(path: &Path, max_bytes: u64) -> Result<(StandaloneFile, VerifiedSnapshot, Machine, (u64, u64))> {
     let (mut standalone, trailer) = open(path)?;
     let is_large = trailer.length > max_bytes;

@@ -1,7 +1,7 @@
 //! Converts the servers in a `zoo.cfg` into the founding members of a cluster.
 //!
-//! The server list may be the only thing that the files of an ensemble share, so the cluster id is derived from that list. As in
-//! ZooKeeper, members do not authenticate each other by default.
+//! The server list may be the only thing that the `zoo.cfg` files of an ensemble have in common, so the cluster id is derived
+//! from that list. As in ZooKeeper, members do not authenticate each other by default.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -69,9 +69,9 @@ impl Ensemble {
         })
     }
 
-    /// Adds the members to `config`, unless the flags or the quorate file already list members. With `is_bootstrap`, also sets
-    /// the cluster id. `zoo_args` holds the settings from `zoo.cfg`. Returns a warning if the peer port is exposed without
-    /// authentication.
+    /// Adds the members to `config`, unless the flags or the quorate configuration file already list members. If `is_bootstrap`
+    /// is set, also sets the cluster id. `zoo_args` holds the settings from `zoo.cfg`. Returns a warning if other hosts can reach
+    /// the peer port without authentication.
     pub fn apply_to(self, config: &mut Config, zoo_args: &config::Args, is_bootstrap: bool) -> Result<Option<String>> {
         if config.members.is_empty() {
             config.members = self.members;
@@ -84,8 +84,8 @@ impl Ensemble {
             return Ok(None);
         }
         config.listen.push((Listener::PEERS, self.listen));
-        // A certificate from `zoo.cfg` is used only for clients. A certificate from the flags or the quorate file also identifies
-        // this node to its peers.
+        // A certificate from `zoo.cfg` is used only for clients. A certificate from the flags or the quorate configuration file
+        // also identifies this node to its peers.
         let is_from_zoo_cfg = |tls: &mut (tls::TlsOptions, ClientAuth)| Some(&tls.0.cert) == zoo_args.tls_cert.as_ref();
         let clients = config.tls.take_if(is_from_zoo_cfg);
         if config.tls.is_none() {

@@ -6,7 +6,7 @@ import { percentEncode, field, text } from "/dashboard/value.js";
 
 const KINDS = [["connections", "Connections"], ["sessions", "ZooKeeper sessions"], ["leases", "Leases"], ["locks", "Locks"]];
 const SORT_KEYS = [["requests", "requests"], ["watches", "watches"], ["unread", "unread bytes"]];
-/// Milliseconds between two requests. Each makes the servers go through all connections.
+/// The interval between two requests, in milliseconds. Each request makes the servers scan all their connections.
 const REFRESH_MS = 5_000;
 
 let requestedAt = 0;
@@ -24,7 +24,7 @@ export async function clients(cluster, path, query, hasNavigated) {
   if (location.hash === address) show(el("h1", {}, "Clients"), tabs, page);
 }
 
-/// A note on how many of `all` rows are shown.
+/// Returns a note that says how many of the `all` rows are shown. `one` is the singular noun for a row.
 const countNote = (rows, all, one) =>
   el("p", { class: "note" }, all > rows.length ? `The first ${number(rows.length)} of ${count(all, one)}.` : `${count(all, one)} in all.`);
 
@@ -116,7 +116,7 @@ const PAGES = {
           ["protocol", (one) => protocolNames[one.kind]],
           ["waiting", (one) => (one.kind === "entries" ? "–" : number(one.waiting)), "number"],
           ["held by", (one) => el("span", { class: "code" }, one.holder), "gap long"],
-          ...(permissions.operate ? [["change", (one) => button(permissions, `the holder of ${text(one.name)}`, () => holder(one))]] : []),
+          ...(permissions.operate ? [["change", (one) => button(permissions, `the holder of ${text(one.name)}`, () => endHolder(one))]] : []),
         ], rows)
         : el("p", { class: "quiet" }, "Nothing is locked."),
       el("p", { class: "note" }, "Locks and elections, as the usual recipes of each protocol make them."),
@@ -133,7 +133,7 @@ const PAGES = {
           [of === "keys" ? "lease" : "session", (one) => el("span", { class: "code" }, one.id)],
           ["place", (one) => (one === rows[0] ? "holds it" : number(rows.indexOf(one))), "number"],
           [of === "keys" ? "since revision" : "sequence number", (one) => number(one.sequence), "number"],
-          ...(permissions.operate ? [["change", (one) => button(permissions, one.id, () => holder({ kind: of, name: at, holder: one.id })), "gap"]] : []),
+          ...(permissions.operate ? [["change", (one) => button(permissions, one.id, () => endHolder({ kind: of, name: at, holder: one.id })), "gap"]] : []),
         ], rows)
         : el("p", { class: "quiet" }, "The lock is no longer held."),
       countNote(rows, all, "client"),
@@ -141,8 +141,8 @@ const PAGES = {
   },
 };
 
-/// Ends the holder of a place in a lock's queue: a session or a lease.
-function holder({ kind, name, holder: id }) {
+/// Asks for confirmation, and then ends the session or lease that holds a place in a lock's queue.
+function endHolder({ kind, name, holder: id }) {
   if (kind === "keys") return endLease(id, `Its place in the queue for ${text(name)} is given up, and all its other keys are deleted.`);
   endSession(id, `Its place in the queue for ${text(name)} is released, along with everything else that it holds.`);
 }

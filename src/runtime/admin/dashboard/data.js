@@ -184,7 +184,7 @@ function history(at, { rows, compacted }, revision, than) {
   ];
 }
 
-/// Entries made at the founding of the cluster have no date.
+/// Formats a timestamp. Records that were created when the cluster was founded have no timestamp, and show a dash.
 const date = (content) => (content.startsWith("1970-01-01T00:00:00.000") ? "–" : `${content.slice(0, 19).replace("T", " ")} UTC`);
 
 const facts = (pairs) => el("dl", { class: "facts" }, pairs.map(([name, content]) =>

@@ -2,10 +2,10 @@
 
 import { request, el } from "/dashboard/page.js";
 
-/// The longest wait for a change, in milliseconds; the cluster may take longer for it.
+/// How long to wait for a change, in milliseconds. The change may still complete afterwards.
 const TIMEOUT_MS = 10_000;
 
-/// Sends a command. Links and forms cannot send this header. Returns `null` if the change is still in progress.
+/// Sends a command, with a header that links and forms cannot forge. Returns `null` if the change is still in progress.
 export async function sendCommand(method, path) {
   try {
     const response = await request(path, { method, headers: { "X-Quorate": "dashboard" }, signal: AbortSignal.timeout(TIMEOUT_MS) });
@@ -16,8 +16,8 @@ export async function sendCommand(method, path) {
   }
 }
 
-/// `paragraphs` explain the change and its consequences. `action` makes it, and returns the result as text. The user must
-/// first tick all checkboxes among the paragraphs. Without `action`, the dialog only shows them.
+/// Shows a confirmation dialog. `paragraphs` explain the change and its consequences, and the user must tick all checkboxes in
+/// them. `action` makes the change and returns the result as text. Without `action`, the dialog only shows the paragraphs.
 export function confirmChange(title, paragraphs, label, action) {
   const status = el("p", { role: "status" });
   const confirmButton = el("button", { class: "go" }, label);

@@ -3,13 +3,12 @@
 import { count, el } from "/dashboard/page.js";
 import { formats } from "/dashboard/value.js";
 
-/// The most pairs of lines to compare: larger values are shown as replaced altogether.
+/// The maximum number of line pairs to compare. Larger values are shown as completely replaced.
 const PAIRS_MAX = 4_000_000;
 /// Unchanged lines shown around each difference.
 const CONTEXT_LINES = 3;
 
-/// Returns pairs `[sign, line]`: "-" is only in the old value, "+" only in the new one, " " in both. As few lines as possible
-/// differ.
+/// Returns a minimal diff as `[sign, line]` pairs. The sign is "-" for a removed line, "+" for an added line and " " otherwise.
 export function diff(before, after) {
   let [start, end] = [0, 0];
   while (start < before.length && start < after.length && before[start] === after[start]) start++;
@@ -22,7 +21,7 @@ export function diff(before, after) {
 function middle(old, updated) {
   if (old.length * updated.length > PAIRS_MAX) return [...old.map((line) => ["-", line]), ...updated.map((line) => ["+", line])];
   const width = updated.length + 1;
-  // The number of common lines from here on.
+  // For each pair of line indexes, the length of the longest common subsequence of the remaining lines.
   const common = new Uint16Array((old.length + 1) * width);
   for (let at = old.length - 1; at >= 0; at--) {
     for (let to = updated.length - 1; to >= 0; to--) {

@@ -8,7 +8,7 @@ import { move } from "/dashboard/move.js";
 import { operate } from "/dashboard/operate.js";
 import { overview } from "/dashboard/overview.js";
 
-/// Name in the address, title, function that shows the page, and whether every update redraws it.
+/// Each page's name in the URL, its title, the function that shows it, and whether every update redraws it.
 const PAGES = [
   ["", "Overview", overview, true], ["latency", "Latency", latency, true], ["data", "Data", data, false],
   ["clients", "Clients", clients, true], ["operate", "Operate", operate, true], ["move", "Move", move, true],
@@ -19,7 +19,7 @@ const FAILURES_MAX = 2;
 
 let cluster = null;
 let failures = 0;
-/// The members' admin ports at the time when this page was loaded: the browser allows requests only to them.
+/// The members' admin URLs at the time when this page was loaded. The content security policy allows requests only to these URLs.
 let adminUrls = null;
 
 const route = () => {
@@ -67,7 +67,7 @@ async function refresh() {
   }
 }
 
-/// The user has typed something, or has a dialog open.
+/// Whether the user has typed something or has a dialog open.
 const isInUse = () =>
   document.querySelector("dialog") !== null || [...document.querySelectorAll("input")].some((input) => input.value !== input.defaultValue);
 
@@ -83,7 +83,7 @@ async function failOver() {
   const next = await Promise.any(alive).catch(() => null);
   const { path, query } = route();
   const rest = query.replace(/&?from=\d+/, "");
-  // A token that ends with an address is valid only there.
+  // A token that ends with `@ADDRESS` is valid only at that address, so it is not passed on.
   const shared = token()?.includes("@") === false ? `&token=${token()}` : "";
   if (next) location.replace(`${next}/#/${path}?${rest && `${rest}&`}from=${cluster.queried_node}${shared}`);
   else setStatus(`node ${cluster?.queried_node ?? ""} does not respond, and no other member can be reached from here; trying again`, true);

@@ -11,7 +11,7 @@ const HEADLINES = {
   leading: "quorate leads, and etcd follows.",
   returning: "etcd is taking over. Writes wait.",
 };
-/// Each colour has a sign and a word, for readers who cannot see it.
+/// The sign and the word for each health colour, for readers who cannot distinguish the colours.
 const HEALTH = { green: ["✓", "In sync"], yellow: ["!", "Not in sync"], red: ["✕", "Failed"] };
 const LOAD_STEPS = {
   clearing: "Removing the old copy", downloading: "Downloading a snapshot", replicating: "Replicating the snapshot",
@@ -151,7 +151,7 @@ function lastCommand({ steps, notes, done, error, pause_ms: pause }) {
   ];
 }
 
-/// One sample a second. The line has a gap where the lag is unknown.
+/// Draws the replication lag, with one sample per second. The line has a gap where the lag is unknown.
 function lag({ lag: { ms, revisions, history } }) {
   const maximum = Math.max(0, ...history);
   const [top, width] = [Math.max(maximum, 10), Math.max(history.length - 1, 1)];

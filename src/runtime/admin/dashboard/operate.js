@@ -24,10 +24,10 @@ export function operate(cluster) {
   );
 }
 
-/// A member this many batches behind is not just busy with the newest ones.
+/// A member that is more than this many batches behind is lagging, rather than just applying the newest batches.
 const LAG_THRESHOLD = 100;
 
-/// How many failures the voters tolerate, given how many are reachable.
+/// Describes the quorum, and how many more of the reachable voters may fail.
 function describeQuorum({ voters, reachable }, when) {
   const needed = Math.floor(voters / 2) + 1;
   const spare = reachable - needed;

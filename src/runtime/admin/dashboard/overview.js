@@ -67,7 +67,7 @@ function memberTable({ members }) {
   ], members, (item) => ({ class: item.role === "leader" ? "leader" : null }));
 }
 
-/// Unreachable members and older releases report nothing about checkpoints.
+/// Shows each member's checkpoint progress. Unreachable members and older releases report none.
 function checkpoints({ members }) {
   const ifAvailable = (render) => (item) => (item.checkpoint ? render(item.checkpoint) : el("span", { class: "quiet" }, "–"));
   const running = ({ running_bytes: total, running_done_bytes: done }) =>

@@ -56,7 +56,8 @@ export function bytes(value) {
 
 export const count = (value, one, more = `${one}s`) => `${number(value)} ${value === 1 ? one : more}`;
 
-/// `columns`: [title, cell of a row, class]. A cell is text or elements; all but the first may also be [content, class].
+/// Builds a table. Each of `columns` is `[title, function from a row to its cell, class]`. A cell is text or elements. In every
+/// column but the first, a cell may also be `[content, class]`.
 export function table(caption, columns, rows, attributes = () => ({})) {
   const head = columns.map(([title, , kind]) => el("th", { scope: "col", class: kind }, title));
   const row = (one) => {
@@ -83,7 +84,7 @@ export function takeToken() {
   history.replaceState(null, "", location.hash.slice(0, found.index) || "#/");
 }
 
-/// Returns this node's response, or throws its error.
+/// Sends a request to this node. Returns the JSON response, or throws the node's error.
 export async function request(path, options = {}) {
   const headers = { ...options.headers, ...(token() && { Authorization: `Bearer ${token()}` }) };
   const response = await fetch(path, { signal: AbortSignal.timeout(5000), ...options, headers });

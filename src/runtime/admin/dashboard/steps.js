@@ -17,7 +17,7 @@ const isFatal = (blocker) => !OVERRIDES.some((override) => overrides(blocker, ov
 /// Why a step without a dialog was rejected.
 let rejection = null;
 
-/// `isCurrent` is false if the report is an old one.
+/// Shows the next step of the move with its buttons. `isCurrent` is false if `report` is out of date.
 export function nextStep(report, permissions, isCurrent) {
   const { next, phase, verification, rollback } = report;
   const isIdle = isCurrent && report.command?.done !== false;
@@ -74,7 +74,8 @@ async function runStep(target) {
   }
 }
 
-/// Explains how to remove the seal. Empty if there is none, or if this user may not read its password.
+/// Explains how to remove the seal, the password that locks other clients out of etcd. Returns an empty list if there is no seal,
+/// or if this user may not read the password.
 async function sealHelp(permissions) {
   const user = permissions.read && (await request("/move/data").catch(() => null))?.seal;
   return user ? ["etcd is sealed by a password. Keep this command, which removes the seal by hand: ",

@@ -2,13 +2,13 @@
 
 import { bytes, el } from "/dashboard/page.js";
 
-const raw = (toByteString) => Uint8Array.from(toByteString, (character) => character.charCodeAt(0));
-export const text = (toByteString) => new TextDecoder().decode(raw(toByteString));
+const raw = (byteString) => Uint8Array.from(byteString, (character) => character.charCodeAt(0));
+export const text = (byteString) => new TextDecoder().decode(raw(byteString));
 export const toByteString = (typed) => String.fromCharCode(...new TextEncoder().encode(typed));
 export const percentEncode = (all) => all.replace(/[^\w.~\/-]/g, (one) => "%" + one.charCodeAt(0).toString(16).padStart(2, "0"));
 const percentDecode = (path) => path.replace(/%([0-9a-f]{2})/gi, (_, digits) => String.fromCharCode(parseInt(digits, 16)));
 
-/// A field of a query in an address.
+/// Returns the decoded value of the parameter `name` in a URL's query string.
 export const field = (query, name) => percentDecode(new RegExp(`(?:^|&)${name}=([^&]*)`).exec(query)?.[1] ?? "");
 
 /// The readable forms of a value: text, JSON and hexadecimal digits, as far as they apply.

@@ -51,7 +51,8 @@ pub fn respond(agent: &Agent, request: &ClientRequest<'_>) -> Result<Option<Buff
             ("agent", secret) => agent.agent_token.set(&secret),
             _ => {}
         },
-        // Servers trust an agent's status updates for probed checks, so the agent must not forward such updates from clients.
+        // The agent itself runs a probed check, and servers trust the results that it reports. It must therefore not forward a
+        // client's status update for such a check.
         "check" => match argument.split_once('/').filter(|(_, id)| lock(&agent.registry).is_probed(id)) {
             Some((_, id)) => return Err(ApiError::new(500, format!("CheckID {id:?} does not have associated TTL"))),
             None => return Ok(None),
@@ -102,7 +103,8 @@ fn register(agent: &Agent, request: &ClientRequest<'_>, change: Change) -> Resul
     let has_target = lock(&agent.registry).has_target(&change);
     let forward = || request.forward(agent).map_or_else(|failure| failure_response(&failure), |(response, _)| response);
     let mut response = forward();
-    // The catalog has lost the service or check. The server needs that entry to authorize the change, so restore it and retry.
+    // A 404 for a registered service or check means that the catalog has lost it. The server needs that entry to authorize the
+    // change, so restore the entry and retry.
     if response.status == 404 && has_target && sync::reconcile(agent, &change_lock).is_some() {
         response = forward();
     }

@@ -13,7 +13,8 @@ use serde_json::{Map, Value};
 use super::super::register::Definition;
 use super::super::settings::Settings;
 
-/// Consul's gossip port. Existing files may use it in `retry_join`, where it is replaced by the default HTTP or HTTPS port.
+/// Consul's gossip port. Existing configuration files may name it in `retry_join`. The agent then connects to the default HTTP or
+/// HTTPS port instead.
 const GOSSIP_PORT: u16 = 8301;
 
 pub struct AgentConfig {
@@ -27,7 +28,7 @@ pub struct AgentConfig {
     pub http: Option<SocketAddr>,
     pub dns: Option<SocketAddr>,
     pub recursors: Vec<SocketAddr>,
-    /// The HTTP addresses of servers.
+    /// The host and the HTTP port of each configured server.
     pub servers: Vec<(String, u16)>,
     pub tls: Option<Arc<ClientConfig>>,
     pub has_acl: bool,
@@ -43,7 +44,7 @@ pub struct AgentConfig {
     pub warnings: Vec<String>,
 }
 
-/// Parses a server's address in `retry_join` or `consul join`.
+/// Parses a server's address, as given in `retry_join` or to `consul join`, into a host and a port.
 pub fn parse_server(text: &str, has_tls: bool) -> Result<(String, u16)> {
     let default_port = if has_tls { 8501 } else { 8500 };
     let (host, port) =
@@ -78,7 +79,8 @@ impl AgentConfig {
             Ok(quorate_tls::client_config(Path::new(&files.ca), client_cert)?)
         });
         let tls = tls.transpose()?;
-        let servers = settings.join.iter().map(|text| parse_server(text, tls.is_some()).context("retry_join"));
+        let servers =
+            settings.join_addresses.iter().map(|text| parse_server(text, tls.is_some()).context("retry_join"));
         let parse_recursor = |text: &String| {
             let addr =
                 host_and_port(text, 53).ok().and_then(|(host, port)| Some(SocketAddr::new(host.parse().ok()?, port)));

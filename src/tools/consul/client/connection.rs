@@ -13,13 +13,13 @@ use rustix::net::RecvFlags;
 use rustls::ClientConfig;
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often a blocked read calls its `AbortCheck`.
+/// How often a blocked read calls its `AbortCheck` to find out whether it should give up.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// A chunked response is buffered up to this size. The rest is streamed.
+/// The body of a chunked response is buffered up to this size. The rest is streamed to the client.
 const BUFFERED_BYTES_MAX: usize = 4 << 20;
 const CHUNK_BYTES_MAX: usize = 256 << 20;
 
-/// Returns true if the wait for the server should be aborted.
+/// A callback that returns true if waiting for the server should be aborted.
 pub type AbortCheck<'a> = &'a dyn Fn() -> bool;
 
 #[derive(Clone)]
@@ -46,7 +46,7 @@ impl BufferedResponse {
     }
 }
 
-/// Whether the remote end has closed the connection. With `expect_idle`, unread data also counts as closed.
+/// Whether the remote end has closed the connection. If `expect_idle` is set, a connection with unread data counts as closed too.
 pub fn is_closed(stream: &TcpStream, expect_idle: bool) -> bool {
     match rustix::net::recv(stream, &mut [0; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT) {
         Ok((length, _)) => length == 0 || expect_idle,
@@ -81,8 +81,8 @@ impl Connection {
         is_streaming: bool,
         should_abort: AbortCheck<'_>,
     ) -> io::Result<(BufferedResponse, bool)> {
-        // TLS buffers only a limited amount before its handshake is done. If the session accepts no bytes, read from the socket
-        // to advance the handshake.
+        // A TLS session buffers only a limited amount of data before its handshake is done. If the session accepts no bytes, read
+        // from the socket to advance the handshake.
         let mut rest = request;
         while !rest.is_empty() {
             match self.socket.write(rest)? {
@@ -136,7 +136,7 @@ impl Connection {
         }
     }
 
-    /// Reads more bytes into `input`. With `poll_once`, also returns if nothing arrives within `POLL_INTERVAL`.
+    /// Reads more bytes into `input`. If `poll_once` is set, returns after `POLL_INTERVAL` even if nothing has arrived.
     fn fill(&mut self, should_abort: AbortCheck<'_>, poll_once: bool) -> io::Result<()> {
         let mut buffer = [0; 16 << 10];
         loop {

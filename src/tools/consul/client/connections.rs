@@ -1,5 +1,6 @@
-//! Limits the number and the memory of a port's connections. At a limit, the agent evicts a connection instead of rejecting the
-//! new connection. As a result, idle connections and unfinished requests cannot keep other clients out.
+//! Limits the number of a port's connections, and the memory of their buffers. At a limit, the agent evicts an existing
+//! connection instead of rejecting the new one. As a result, idle connections and unfinished requests cannot keep other clients
+//! out.
 
 use std::collections::HashMap;
 use std::io;
@@ -12,20 +13,20 @@ use super::lock;
 
 pub struct Connections {
     count_max: usize,
-    bytes_max: usize,
+    buffered_bytes_max: usize,
     table: Mutex<Table>,
 }
 
 #[derive(Default)]
 struct Table {
     entries: HashMap<RawFd, Entry>,
-    bytes: usize,
+    buffered_bytes: usize,
 }
 
 struct Entry {
     stream: Arc<TcpStream>,
     last_request_at: Instant,
-    bytes: usize,
+    buffered_bytes: usize,
 }
 
 /// An open connection. Dropping this value removes the connection from the table.
@@ -36,7 +37,7 @@ pub struct Connection {
 
 impl Table {
     fn remove(&mut self, fd: RawFd) -> Option<Entry> {
-        self.entries.remove(&fd).inspect(|entry| self.bytes -= entry.bytes)
+        self.entries.remove(&fd).inspect(|entry| self.buffered_bytes -= entry.buffered_bytes)
     }
 
     /// Shuts down the connection for which `key` returns the largest value. The shutdown ends the connection's thread.
@@ -49,8 +50,8 @@ impl Table {
 }
 
 impl Connections {
-    pub fn new(count_max: usize, bytes_max: usize) -> Arc<Connections> {
-        Arc::new(Connections { count_max, bytes_max, table: Mutex::default() })
+    pub fn new(count_max: usize, buffered_bytes_max: usize) -> Arc<Connections> {
+        Arc::new(Connections { count_max, buffered_bytes_max, table: Mutex::default() })
     }
 
     /// Adds a connection. If the table is full, evicts the connection whose last request is oldest.
@@ -60,7 +61,7 @@ impl Connections {
             table.evict(|entry| std::cmp::Reverse(entry.last_request_at));
         }
         let stream = Arc::new(stream);
-        let entry = Entry { stream: stream.clone(), last_request_at: Instant::now(), bytes: 0 };
+        let entry = Entry { stream: stream.clone(), last_request_at: Instant::now(), buffered_bytes: 0 };
         table.entries.insert(stream.as_raw_fd(), entry);
         Connection { stream, connections: self.clone() }
     }
@@ -77,15 +78,15 @@ impl Connection {
         }
     }
 
-    /// Records the size of this connection's buffer, and evicts the largest connections while the total is too high. Fails if
-    /// this connection was evicted earlier.
-    pub fn set_buffered(&self, bytes: usize) -> io::Result<()> {
+    /// Records the size of this connection's buffer. While all buffers together exceed the limit, evicts the connection with the
+    /// largest buffer. Fails if this connection was evicted earlier.
+    pub fn set_buffered_bytes(&self, buffered_bytes: usize) -> io::Result<()> {
         let mut table = lock(&self.connections.table);
         let entry = table.entries.get_mut(&self.stream.as_raw_fd()).ok_or(io::ErrorKind::ConnectionAborted)?;
-        let previous_bytes = std::mem::replace(&mut entry.bytes, bytes);
-        table.bytes = table.bytes - previous_bytes + bytes;
-        while table.bytes > self.connections.bytes_max {
-            table.evict(|entry| entry.bytes);
+        let previous_bytes = std::mem::replace(&mut entry.buffered_bytes, buffered_bytes);
+        table.buffered_bytes = table.buffered_bytes - previous_bytes + buffered_bytes;
+        while table.buffered_bytes > self.connections.buffered_bytes_max {
+            table.evict(|entry| entry.buffered_bytes);
         }
         Ok(())
     }
@@ -111,13 +112,13 @@ mod tests {
         let (active_conn, idle_conn) = (connect(), connect());
         active_conn.on_request();
         let large_conn = connect();
-        assert!(idle_conn.set_buffered(0).is_err());
+        assert!(idle_conn.set_buffered_bytes(0).is_err());
         assert_eq!(idle_conn.stream().peek(&mut [0]).unwrap(), 0);
 
-        large_conn.set_buffered(90).unwrap();
-        active_conn.set_buffered(20).unwrap();
-        assert!(large_conn.set_buffered(90).is_err());
+        large_conn.set_buffered_bytes(90).unwrap();
+        active_conn.set_buffered_bytes(20).unwrap();
+        assert!(large_conn.set_buffered_bytes(90).is_err());
         drop((active_conn, idle_conn, large_conn));
-        assert_eq!(lock(&connections.table).bytes, 0);
+        assert_eq!(lock(&connections.table).buffered_bytes, 0);
     }
 }

@@ -13,7 +13,7 @@ use quorate_doors::consul::dns::{Config, InvalidQuery, Lookup, LookupResult, Que
 use super::connections::Connection;
 use super::{Agent, spawn_limited};
 
-/// The timeout per server. Resolvers usually wait five seconds in total.
+/// How long to wait for each server. The resolvers of clients usually wait five seconds in total.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(1500);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The DNS response codes of the responses that may be cached.
@@ -100,8 +100,8 @@ fn resolve(agent: &Agent, query: &[u8], is_datagram: bool) -> Option<Vec<u8>> {
     let recursors = agent.config.recursors.iter().copied().filter(|_| is_external);
     let mut responses = recursors.chain(servers).filter_map(|address| query_server(address, query, is_datagram).ok());
     if let Some(response) = responses.find(|response| response.len() >= name_end && response[..2] == query[..2]) {
-        // Cache only successes and "no such name" responses. Any client can provoke another error, which must not replace the
-        // last answer.
+        // Cache only successes and "no such name" responses. Any client can provoke other errors, and those must not replace the
+        // cached answer.
         if !is_external && matches!(response[3] & 0xf, NO_ERROR | NAME_ERROR) {
             agent.dns_cache.put(key, response.clone(), response.len());
         }

@@ -1,4 +1,4 @@
-//! The replacement for gossip. Every second, the agent probes its server and sends it a heartbeat.
+//! The agent's heartbeat, which replaces Consul's gossip. Every second, the agent probes its server and sends it a heartbeat.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -24,7 +24,8 @@ pub struct Heartbeat {
 }
 
 impl Agent {
-    /// Returns whether the server has a leader. Also records the server's DNS port, and adds the other servers to the pool.
+    /// Queries `server` and returns whether it has a leader. Also records its DNS port, and adds the servers that it knows to the
+    /// pool.
     pub(super) fn probe(&self, server: &Server) -> Result<bool> {
         let request = self.servers.build_request("GET /v1/internal/agent/server", &[], "", b"");
         let response = self.servers.send_with_timeout(server, &request, REQUEST_TIMEOUT)?;
@@ -103,7 +104,8 @@ impl Heartbeat {
                     self.was_leaderless = false;
                     return Ok(server);
                 }
-                // Tolerate one round without a leader. An election is probably in progress, and should not abort requests.
+                // Tolerate one probe without a leader. An election is probably in progress, and switching servers would abort
+                // requests.
                 Ok(false) if !std::mem::replace(&mut self.was_leaderless, true) => return Ok(server),
                 Ok(false) => leaderless_servers.push(server),
                 Err(error) => {

@@ -21,7 +21,7 @@ use super::{Agent, agent_api};
 const IO_TIMEOUT: Duration = Duration::from_secs(30);
 /// Consul's exact error text, which clients recognise.
 pub const NO_SERVERS: &str = "No known Consul servers";
-/// Headers that the agent sets itself.
+/// The headers that the agent sets itself. They are not copied from the client's request.
 const AGENT_HEADERS: [&str; 5] = ["host", "x-consul-token", "authorization", AGENT_HEADER, FORWARDED_HEADER];
 /// Path prefixes of writes that are safe to retry if their response is lost.
 const IDEMPOTENT_PATHS: [&str; 3] = ["/v1/session/renew/", "/v1/agent/check/", "/v1/agent/service/"];
@@ -47,8 +47,8 @@ impl ClientRequest<'_> {
         agent.servers.send(&self.upstream, &|| is_closed(self.client, false))
     }
 
-    /// Returns the cache key if a stale response is acceptable. A stale response is always acceptable under `/v1/agent/`, because
-    /// Consul's agents serve those paths from local state.
+    /// Returns the key for `Agent::http_cache`, or `None` if this request must not get a stale response. A stale response is
+    /// always acceptable for a `GET` under `/v1/agent/`, because Consul's agents serve those paths from local state.
     fn cache_key(&self) -> Option<String> {
         let allows_stale =
             ["stale", "cached"].iter().any(|name| self.param(name).is_some()) && self.param("max_stale").is_none();
@@ -72,7 +72,7 @@ pub fn serve(agent: &Agent, connection: &Connection) -> io::Result<()> {
     client.set_write_timeout(Some(IO_TIMEOUT))?;
     let (mut reader, mut input, mut buffer) = (RequestReader::default(), Vec::new(), vec![0; 4 << 10]);
     loop {
-        connection.set_buffered(input.capacity())?;
+        connection.set_buffered_bytes(input.capacity())?;
         let (mut rest, mut headers, mut out) = (&input[..], EMPTY_HEADERS, Vec::new());
         match reader.take(&mut rest, &mut headers, BODY_MAX, &mut out) {
             ParseResult::Incomplete(_) => {
@@ -140,7 +140,8 @@ fn respond(agent: &Agent, client: &TcpStream, http_request: &http1::Request<'_, 
     let query_token = decode(param(query, "token").unwrap_or_default(), true);
     let header_token = local::token_from_headers(http_request.headers).into();
     let client_token = [query_token, header_token].into_iter().find(|token| !token.is_empty());
-    // Prevent cross-site request forgery. A web page cannot know a token, but its request would use the default token.
+    // Prevent cross-site request forgery. A foreign web page cannot know a token, but its request would get the agent's default
+    // token.
     if (client_token.is_none() || !agent.config.has_acl) && local::is_cross_site(http_request.headers) {
         return (BufferedResponse::text(403, CROSS_SITE_ERROR), None);
     }
@@ -174,7 +175,8 @@ fn forward(agent: &Agent, request: &ClientRequest<'_>) -> Response {
     }
     let failure = match request.forward(agent) {
         Ok((response, None)) => {
-            // A denial also replaces the entry, so that a revoked token cannot get the old response later.
+            // Cache a "permission denied" response too. It replaces the old entry, so that a revoked token cannot get that entry
+            // later.
             if let Some(key) = request.cache_key().filter(|_| response.status != 500) {
                 agent.http_cache.put(key, response.clone(), response.headers.len() + response.body.len());
             }

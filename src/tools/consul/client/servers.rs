@@ -25,12 +25,13 @@ pub struct Server {
     pub port: u16,
     /// The server's DNS port, or 0 if unknown.
     pub dns_port: AtomicU16,
-    /// Whether the last probe failed to report this agent's datacenter. Requests skip such a server.
+    /// Whether the server's last probe response did not name this agent's datacenter. Requests skip such a server.
     pub is_other_datacenter: AtomicBool,
     /// How often the server has been marked as failed. Requests in flight abort when this count changes.
     failure_count: AtomicU64,
     idle_conns: Mutex<Vec<Connection>>,
-    /// A dedicated connection for probes and heartbeats, so that they work even if clients exhaust the server's connection limit.
+    /// Holds the dedicated connection for probes and heartbeats, which therefore work even if clients exhaust the server's
+    /// connection limit.
     control_conn: Mutex<Vec<Connection>>,
 }
 
@@ -63,7 +64,7 @@ pub struct ServerPool {
 
 impl ServerPool {
     pub fn new(agent_config: &AgentConfig) -> ServerPool {
-        // Verify servers against the name that Consul's server certificates have.
+        // Verify each server's certificate against `server.DATACENTER.consul`, the name that Consul uses for its servers.
         let tls = agent_config.tls.clone().map(|config| (config, format!("server.{}.consul", agent_config.datacenter)));
         let node_name = agent_config.name.clone();
         let pool = ServerPool { servers: Mutex::default(), all_unreachable: false.into(), node_name, tls };
@@ -98,9 +99,9 @@ impl ServerPool {
         server.failure_count.fetch_add(1, Relaxed);
     }
 
-    /// Encodes a request. `line` holds the method and the target, and `headers` holds complete header lines.
-    pub fn build_request(&self, line: &str, headers: &[u8], token: &str, body: &[u8]) -> Request {
-        let mut bytes = format!("{line} HTTP/1.1\r\nHost: consul\r\n").into_bytes();
+    /// Encodes a request. `request_line` holds the method and the target, and `headers` holds complete header lines.
+    pub fn build_request(&self, request_line: &str, headers: &[u8], token: &str, body: &[u8]) -> Request {
+        let mut bytes = format!("{request_line} HTTP/1.1\r\nHost: consul\r\n").into_bytes();
         put_header(&mut bytes, AGENT_HEADER, self.node_name.as_bytes());
         if !token.is_empty() {
             // Replace control characters to prevent header injection. A token from a decoded parameter could contain a line
@@ -112,7 +113,8 @@ impl ServerPool {
         Request { bytes, is_idempotent: true, is_streaming: false }
     }
 
-    /// Sends a request to one server. On failure, also returns whether the server may have received the request.
+    /// Sends a request to one server, over an idle connection from `pool` or a new one. An error comes with a flag that tells
+    /// whether the server may have received the request.
     fn send_to(
         &self,
         server: &Server,
@@ -137,7 +139,7 @@ impl ServerPool {
         Ok((response, None))
     }
 
-    /// Sends an internal request over the server's control connection.
+    /// Sends one of the agent's own requests over `Server::control_conn`.
     pub fn send_with_timeout(
         &self,
         server: &Server,
@@ -176,10 +178,10 @@ impl ServerPool {
         Err(Failure::Unreachable)
     }
 
-    /// Like `send`, for an internal request, with a timeout of 10 s.
-    pub fn call(&self, line: &str, token: &str, body: &[u8]) -> Option<BufferedResponse> {
+    /// Sends one of the agent's own requests through `send`, with a timeout of 10 s. Returns `None` if no server responds.
+    pub fn call(&self, request_line: &str, token: &str, body: &[u8]) -> Option<BufferedResponse> {
         let deadline = Instant::now() + Duration::from_secs(10);
-        let result = self.send(&self.build_request(line, &[], token, body), &|| Instant::now() > deadline);
+        let result = self.send(&self.build_request(request_line, &[], token, body), &|| Instant::now() > deadline);
         result.ok().map(|(response, _)| response)
     }
 }

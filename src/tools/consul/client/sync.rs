@@ -10,8 +10,8 @@ use serde_json::Value;
 
 use super::{Agent, lock};
 
-/// The interval between reconciliations with the catalog. The interval is shorter than the minimum
-/// `DeregisterCriticalServiceAfter`, so the agent sees that a service is critical before the servers remove it.
+/// The interval between reconciliations with the catalog. It is shorter than the smallest allowed
+/// `DeregisterCriticalServiceAfter`, so the agent sees that a service is critical before the servers remove that service.
 const SYNC_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 const PROBE_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -20,9 +20,9 @@ const PROBE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 enum SyncTask {
     #[default]
     None,
-    /// Send the results of probes.
+    /// Send the results of the host's checks to a server.
     Report,
-    /// Reconcile the registry with the catalog, then send the results of probes.
+    /// Reconcile the registry with the catalog, and then send the results of the host's checks.
     Reconcile,
 }
 

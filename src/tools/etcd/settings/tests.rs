@@ -1,4 +1,4 @@
-//! Combinations of flags as they are used in practice.
+//! Tests the conversion of combinations of etcd's flags that are used in practice.
 
 use std::net::SocketAddr;
 

@@ -1,4 +1,4 @@
-//! Imports the files of a killed ZooKeeper 3.9.5 server, and compares the result with what a client saw just before.
+//! Imports the files of a killed ZooKeeper 3.9.5 server, and compares the result with what a client saw just before the kill.
 //! `tests/interop/import_data.py` wrote the data. The trailing zeros of the log files have been removed.
 
 use std::path::{Path, PathBuf};
@@ -23,7 +23,7 @@ fn import_dir(dir: &Path) -> Result<(ImportState, Vec<String>), String> {
     Ok((state, warnings))
 }
 
-/// A copy of the captured files, for tests that damage them.
+/// Returns a copy of the captured ZooKeeper files, for tests that damage them.
 fn copy_fixtures() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     std::fs::create_dir(dir.path().join("version-2")).unwrap();
@@ -153,7 +153,7 @@ fn damaged_input_is_rejected_with_file_and_offset() {
     };
     assert_rejected("snapshot.f", &|bytes| bytes[0] = b'X', &["offset 0", "not a ZooKeeper snapshot"]);
     assert_rejected("snapshot.f", &|bytes| bytes[7] = 9, &["offset 4", "format 9"]);
-    // Any damaged byte is detected, by the checksum, a length or the format.
+    // Damage to any byte is detected, because it breaks the checksum, a length or the format.
     let original_bytes = std::fs::read(fixture_dir().join("version-2/snapshot.f")).unwrap();
     for offset in (16..original_bytes.len() - 5).step_by(7) {
         assert_rejected("snapshot.f", &|bytes| bytes[offset] ^= 0x10, &["offset"]);
@@ -168,7 +168,7 @@ fn damaged_input_is_rejected_with_file_and_offset() {
     let (zxid, warnings) = import_corrupted("log.11", &|bytes| bytes.truncate(bytes.len() - 40)).unwrap();
     assert!(zxid == 0x20 && warnings[0].contains("not finished"), "{warnings:?}");
 
-    // An unfinished entry is an error if later files follow.
+    // An unfinished log entry is an error if later log files follow.
     let dir = copy_fixtures();
     let version_dir = dir.path().join("version-2");
     std::fs::remove_file(version_dir.join("snapshot.f")).unwrap();
@@ -177,7 +177,7 @@ fn damaged_input_is_rejected_with_file_and_offset() {
     std::fs::write(version_dir.join("log.1"), bytes).unwrap();
     let error = import_dir(dir.path()).map(drop).unwrap_err();
     assert!(error.contains("log.1: offset") && error.contains("later files follow"), "{error}");
-    // A missing file is an error, too.
+    // A missing log file is an error too.
     std::fs::remove_file(version_dir.join("log.1")).unwrap();
     assert!(import_dir(dir.path()).map(drop).unwrap_err().contains("--allow-gaps"));
     assert!(read(&version_dir, &version_dir, Overrides { allow_gaps: true, ..Overrides::default() }, drop).is_ok());
