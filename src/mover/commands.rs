@@ -25,7 +25,7 @@ pub async fn run(shared: &Shared) {
     }
 }
 
-/// Executes a command. Returns the duration of the write pause, if there was one.
+/// Executes a command. If the command has paused client writes, returns the duration of that pause.
 async fn execute(shared: &Shared, command: MoveCommand) -> Result<Option<Nanos>> {
     if shared.move_state().phase != Phase::None {
         let wait_for_claim = async {
@@ -58,8 +58,9 @@ async fn execute(shared: &Shared, command: MoveCommand) -> Result<Option<Nanos>>
     Ok(None)
 }
 
-/// Runs read-only preflight checks on etcd and this cluster. Returns etcd's cluster id. With `compare_hashes`, each member hashes
-/// its data, which is slow. `start` skips the hashes, because the first verification compares them.
+/// Checks that etcd and this cluster are ready for a move, and returns etcd's cluster id. If `compare_hashes` is true, it also
+/// compares the hashes of the etcd members' data, which is slow. `start` skips this, because the first verification compares the
+/// hashes anyway.
 async fn check(shared: &Shared, compare_hashes: bool) -> Result<u64> {
     let servers = &shared.config.servers;
     join_all((0..servers.len()).map(|member| shared.refresh_status(member))).await;

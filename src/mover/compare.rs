@@ -14,7 +14,8 @@ use serde_json::{Value, json};
 use crate::ms;
 use crate::shared::Shared;
 
-/// The limits of the sample queue. Excess samples are skipped, because the comparison sends etcd only one read at a time.
+/// The maximum number and total size of the queued samples. The queue can fill up because the mover repeats only one read at a
+/// time on etcd. Further samples are then skipped.
 const SAMPLES_MAX: usize = 256;
 const SAMPLE_BYTES_MAX: usize = 16 << 20;
 /// How long a sample waits for etcd to reach its revision.
@@ -26,18 +27,18 @@ const PREVIEW_BYTES_MAX: usize = 256;
 pub struct Samples {
     /// The enqueue time, the request and the local response of each sample.
     queue: VecDeque<(Nanos, Vec<u8>, Vec<u8>)>,
-    bytes: usize,
+    queued_bytes: usize,
     /// The results that are not in the log yet.
     results: Comparison,
 }
 
 impl Samples {
     pub fn add(&mut self, now: Nanos, request: Vec<u8>, response: Vec<u8>) {
-        if self.queue.len() >= SAMPLES_MAX || self.bytes >= SAMPLE_BYTES_MAX {
+        if self.queue.len() >= SAMPLES_MAX || self.queued_bytes >= SAMPLE_BYTES_MAX {
             self.results.skipped += 1;
             return;
         }
-        self.bytes += request.len() + response.len();
+        self.queued_bytes += request.len() + response.len();
         self.queue.push_back((now, request, response));
     }
 }
@@ -49,7 +50,7 @@ pub async fn run(shared: &Shared) {
                 shared.wait_for(|| shared.samples.borrow_mut().queue.pop_front()).await;
             let outcome = compare_sample(shared, queued_at, &request, &local_response).await;
             let samples = &mut *shared.samples.borrow_mut();
-            samples.bytes -= request.len() + local_response.len();
+            samples.queued_bytes -= request.len() + local_response.len();
             let Some(mismatch) = outcome else {
                 samples.results.skipped += 1;
                 continue;
@@ -74,8 +75,8 @@ pub async fn run(shared: &Shared) {
     or(compare_samples, record_results).await;
 }
 
-/// Repeats a read on etcd, and compares the responses. Returns `None` if the sample must be skipped. The inner value describes
-/// the mismatch, if any.
+/// Repeats a read on etcd, and compares the responses. Returns `None` if the sample must be skipped, `Some(None)` if the
+/// responses match, and otherwise a description of the mismatch.
 async fn compare_sample(
     shared: &Shared,
     queued_at: Nanos,

@@ -16,7 +16,7 @@ pub struct Config {
 }
 
 impl Endpoint {
-    /// Parses a client URL. `is_tls` is the default for a URL without a scheme.
+    /// Parses a client URL. `is_tls` tells whether a URL without a scheme uses TLS.
     fn parse(url: &str, is_tls: bool) -> Result<Endpoint, ConfigError> {
         let (is_tls, address) = match url.trim().trim_end_matches('/').split_once("://") {
             Some(("http", address)) => (false, address),

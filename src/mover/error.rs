@@ -84,7 +84,7 @@ pub enum Error {
     CompactionsDiffer,
     #[error("etcd had revision {0} already")]
     AlreadyReplayed(u64),
-    /// etcd has changes that did not come from this cluster, or can never accept the next revision. This ends reverse
+    /// etcd has changes that did not come from this cluster, or it can never accept the next revision. This error ends reverse
     /// replication.
     #[error("{0}")]
     Diverged(String),

@@ -1,8 +1,8 @@
 //! The two mechanisms that block writes to etcd.
 //!
-//! The *fence* is a CORRUPT alarm. The alarm blocks all changes, including the mover's, from one position in etcd's log onwards.
-//! Each switch raises its own alarm, which is disarmed only after this cluster's log records the end of that switch. A deposed
-//! leader can therefore never lift its successor's fence.
+//! The *fence* is a CORRUPT alarm, which makes etcd reject all changes, including the mover's, from one position in its log
+//! onwards. Each switch raises its own alarm, which is disarmed only after this cluster's log records the end of that switch. A
+//! deposed leader can therefore never lift its successor's fence.
 //!
 //! The *seal* is authentication with a password that only this cluster knows. The seal replaces the fence during reverse
 //! replication. If etcd already uses authentication, the operator closes its client port instead.
@@ -31,20 +31,20 @@ async fn call_alarm(shared: &Shared, member: usize, action: AlarmAction, member_
     Ok(shared.call(member, rpc::ALARM, &AlarmRequest { action: action.into(), member_id, alarm: alarm.into() }).await?)
 }
 
-/// Raises fence `number`. Returns etcd's final revision.
-pub async fn raise(shared: &Shared, member: usize, number: u64) -> Result<u64> {
-    let response = call_alarm(shared, member, AlarmAction::Activate, FENCE_ID_BASE + number).await?;
-    let is_raised = response.alarms.iter().any(|alarm| alarm.member_id == FENCE_ID_BASE + number);
+/// Raises the fence with the given number on etcd. Returns etcd's revision, which cannot change while the fence is up.
+pub async fn raise(shared: &Shared, member: usize, fence_number: u64) -> Result<u64> {
+    let response = call_alarm(shared, member, AlarmAction::Activate, FENCE_ID_BASE + fence_number).await?;
+    let is_raised = response.alarms.iter().any(|alarm| alarm.member_id == FENCE_ID_BASE + fence_number);
     if is_raised { Ok(response.header.unwrap_or_default().revision) } else { Err(Error::FenceUnconfirmed) }
 }
 
 /// Raises a fence that belongs to no switch, and that the mover therefore never lifts.
 pub async fn raise_final(shared: &Shared) -> Result<()> {
-    let number = shared.move_state().fences + 1;
-    raise(shared, shared.best_member()?, number).await.map(drop)
+    let fence_number = shared.move_state().fences + 1;
+    raise(shared, shared.best_member()?, fence_number).await.map(drop)
 }
 
-/// Sends a request that passes through etcd's log like `raise`, but has no effect. Returns etcd's revision.
+/// Sends a request that passes through etcd's log, as the request of `raise` does, but has no effect. Returns etcd's revision.
 pub async fn dry_run(shared: &Shared, member: usize) -> Result<u64> {
     Ok(call_alarm(shared, member, AlarmAction::Get, 0).await?.header.unwrap_or_default().revision)
 }
@@ -104,7 +104,7 @@ pub async fn seal(shared: &Shared, member: usize) -> Result<()> {
     Ok(())
 }
 
-/// Lets all clients write to etcd again.
+/// Disables the authentication that `seal` has enabled, so that all clients can write to etcd again.
 pub async fn disable_auth(shared: &Shared, member: usize) -> Result<()> {
     if !shared.move_state().password.is_empty() {
         shared.call_within(member, rpc::AUTH_DISABLE, &EmptyRequest {}, AUTH_TIMEOUT).await?;
@@ -112,8 +112,8 @@ pub async fn disable_auth(shared: &Shared, member: usize) -> Result<()> {
     Ok(())
 }
 
-/// Removes the seal after a rollback or an aborted switch. Also renews every lease, because its client may expect the full TTL.
-/// The caller must hold `Shared::copy_lock`.
+/// Removes the seal after a rollback or an aborted switch. Also renews every lease on etcd, because the lease's client may have
+/// renewed it on this cluster and expect the full TTL. The caller must hold `Shared::copy_lock`.
 pub async fn unseal(shared: &Shared) -> Result<()> {
     if !shared.move_state().is_sealed {
         return Ok(());
@@ -122,8 +122,8 @@ pub async fn unseal(shared: &Shared) -> Result<()> {
     disable_auth(shared, member).await?;
     leases::renew(shared, member, &Vec::from_iter(leases::list(shared, member).await?)).await.1?;
     if !shared.move_state().password.is_empty() {
-        // Delete root if the mover created it. etcd cannot enable authentication without that user, so a late request from a
-        // deposed leader then fails.
+        // Delete the user `root` if the mover has created it. etcd cannot enable authentication without that user, so a delayed
+        // attempt of a deposed leader to seal etcd will fail.
         if shared.move_state().created_root {
             delete_user(shared, member, "root").await?;
         }

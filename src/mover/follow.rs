@@ -1,5 +1,5 @@
-//! Keeps the local copy current while etcd is the primary. One watch on all keys delivers the changes. Leases, compactions and
-//! users are polled.
+//! Keeps the local copy current while etcd is the primary. One watch on all keys delivers the changes. The mover polls etcd for
+//! its leases, compactions and users.
 
 use futures_lite::future::or;
 use quorate_base::Nanos;
@@ -69,18 +69,19 @@ struct Position {
     index: u32,
 }
 
-/// Applies etcd's events until the watch fails.
+/// Watches all keys on an etcd member and applies the events to the local copy, until the watch fails.
 async fn watch(shared: &Shared, member: usize) -> Result<()> {
     // Invalidate the last verification, because etcd may have been restored from a backup since the last watch.
     shared.leader.borrow_mut().restart_count += 1;
     let revision = shared.commit(&MoveOp::ClearVerification).await?.revision;
-    shared.source_revision(member).await?; // The linearizable read makes the member catch up, and logs in if necessary.
+    shared.source_revision(member).await?; // This linearizable read makes the member catch up, and gets a token if needed.
     let applied_changes = shared.move_state().partial_changes;
     shared.leader.borrow_mut().resume_revision = revision + u64::from(applied_changes > 0);
     let call = shared.watch(member, (&[0], &[0]), revision + 1);
     let mut next_position = Position { revision: revision + 1, index: 0 };
     let (mut batcher, mut complete_revision) = (ChangeBatcher::default(), revision);
-    // The end of the last proposed command: a complete revision, and the number of changes beyond it.
+    // Where the last proposed command ends: the last complete revision, and the number of changes that it has of the next
+    // revision.
     let mut proposed_end = (revision, applied_changes);
     let mut make_command = |complete_revision: u64, partial_changes: u32| {
         let after = std::mem::replace(&mut proposed_end, (complete_revision, partial_changes));
@@ -126,7 +127,7 @@ async fn watch(shared: &Shared, member: usize) -> Result<()> {
             }
             next_position.index += 1;
         }
-        // Only a fragment can end within a revision.
+        // A response contains only complete revisions, unless it is a fragment.
         if !response.fragment && next_position.index > 0 {
             complete_revision = next_position.revision;
             next_position = Position { revision: next_position.revision + 1, index: 0 };
@@ -138,7 +139,7 @@ async fn watch(shared: &Shared, member: usize) -> Result<()> {
     }
 }
 
-/// Fails when the copy lags and makes no progress, or when the member stops responding.
+/// Returns an error once the copy lags and makes no progress, or once the etcd member stops responding.
 async fn detect_stall(shared: &Shared, member: usize) -> Result<()> {
     let copy_position = || (shared.applied().revision, shared.applied().move_state.partial_changes);
     let stall = async {
@@ -173,7 +174,7 @@ async fn measure_lag(shared: &Shared) -> Result<()> {
 }
 
 impl Shared {
-    /// Measures and records the time until the secondary, which may be either cluster, has caught up.
+    /// Measures and records how long the secondary cluster takes to catch up with the primary. `has_caught_up` tells when it has.
     pub async fn record_lag(&self, has_caught_up: impl FnMut() -> bool) {
         let start = self.now();
         self.leader.borrow_mut().lagging_since = Some(start);
@@ -184,8 +185,8 @@ impl Shared {
     }
 }
 
-/// Compacts the copy to etcd's compaction revision. Compactions produce no events, but etcd reports the revision to a watch that
-/// starts below it.
+/// Compacts the copy to etcd's compaction revision. A compaction produces no watch event, so this function learns the revision by
+/// starting a watch at a compacted revision, which etcd rejects with its compaction revision.
 pub async fn copy_compaction(shared: &Shared, member: usize) -> Result<()> {
     let compact_revision = shared.applied().compacted.max(1);
     match shared.call(member, rpc::RANGE, &probe_request(compact_revision)).await {
@@ -207,8 +208,8 @@ pub async fn copy_compaction(shared: &Shared, member: usize) -> Result<()> {
     Err(Error::NoCompactRevision(call.url.clone()))
 }
 
-/// Whether the copy has etcd's users and roles. Ignores the auth revision while authentication is off on both sides, because that
-/// revision changes when the mover creates its own user on etcd.
+/// Whether the copy has the same users and roles as etcd. While authentication is off on both sides, the auth revisions are not
+/// compared, because etcd's changes when the mover creates its own user there.
 pub async fn has_same_users(shared: &Shared, member: usize) -> Result<bool> {
     let status = shared.auth_status(member).await?;
     let applied_state = shared.applied();

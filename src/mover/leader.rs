@@ -17,7 +17,7 @@ use crate::{commands, fence, follow, leases, load, reverse_replication, verifica
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mode {
     Idle,
-    /// The field is the sequence number of the load, so that a new load restarts the task.
+    /// The mover loads a snapshot of etcd. The field counts the loads, so that each new load is a new mode and restarts the task.
     Loading(u64),
     Following,
     ReverseReplicating,
@@ -54,7 +54,7 @@ pub async fn run(shared: &Shared) {
 
 /// Claims the move and runs its tasks. Returns when the claim is lost.
 async fn run_as_leader(shared: &Shared) -> Result<()> {
-    let phase_tasks = async {
+    let claim_and_run_modes = async {
         shared.wait_until(|| shared.move_state().phase != Phase::None || shared.leader.borrow().owner != 0).await;
         if shared.leader.borrow().owner == 0 {
             commands::claim(shared).await?;
@@ -64,14 +64,14 @@ async fn run_as_leader(shared: &Shared) -> Result<()> {
             Err(Error::ClaimLost)
         };
         let renewal_task = shared.run_periodically("renewing etcd's leases", ms(20), async || {
-            // The scan for due leases takes linear time, so scan less often if there are many leases.
+            // Finding the leases that are due visits every lease, so do it less often if there are many leases.
             let lease_count = shared.leader.borrow().lease_renewals.as_ref().map_or(0, BTreeMap::len) as u64;
             shared.sleep(Nanos(lease_count * 500)).await;
             leases::renew_due(shared).await
         });
         or(claim_loss, infallible(or(renewal_task, run_modes(shared)))).await
     };
-    or(phase_tasks, infallible(commands::run(shared))).await
+    or(claim_and_run_modes, infallible(commands::run(shared))).await
 }
 
 /// Gives a task a `Result` type, so that it can be raced against a fallible task.
@@ -113,8 +113,8 @@ async fn run_mode(shared: &Shared, mode: Mode) {
     });
     match mode {
         Mode::Idle => std::future::pending().await,
-        // etcd needs no fence, because the mover's password (the seal) already locks other clients out. If the seal has been
-        // removed, the operator reopened etcd on purpose.
+        // etcd needs no fence, because the seal (see the module `fence`) already locks other clients out. If the seal is gone,
+        // the operator has reopened etcd on purpose.
         Mode::RollbackClosed if !shared.move_state().password.is_empty() => std::future::pending().await,
         Mode::Loading(_) => {
             let load = async || {

@@ -1,5 +1,6 @@
-//! Copies and renews leases during a move. Leases produce no watch events, so the mover polls their list. While this cluster is
-//! the primary, the mover also keeps the leases alive on etcd, because an expiry there would create a conflicting revision.
+//! Copies and renews leases during a move. Leases produce no watch events, so the mover polls etcd's list of leases. While this
+//! cluster is the primary, the mover also keeps the leases alive on etcd, because an expiry there would create a conflicting
+//! revision.
 
 use std::collections::BTreeSet;
 
@@ -29,7 +30,7 @@ pub async fn list(shared: &Shared, member: usize) -> Result<BTreeSet<u64>> {
     Ok(shared.call(member, rpc::LEASE_LEASES, &EmptyRequest {}).await?.leases.iter().map(|lease| lease.id).collect())
 }
 
-/// Sets the TTLs of leases in the copy. A TTL of 0 removes a lease.
+/// Sets the TTLs of leases in the local copy. Each pair holds a lease id and a TTL in seconds, and a TTL of 0 removes the lease.
 pub async fn commit(shared: &Shared, leases: &[(u64, u64)]) -> Result<()> {
     for chunk in leases.chunks(LEASES_PER_COMMAND) {
         shared.commit(&MoveOp::SetLeases(chunk.to_vec())).await?;
@@ -65,8 +66,8 @@ pub async fn copy(shared: &Shared, member: usize) -> Result<BTreeSet<u64>> {
     Ok(etcd_leases)
 }
 
-/// Creates the leases that keys of the copy refer to but the copy lacks. Otherwise those keys would never expire. This step is
-/// needed when the move ends while etcd still accepts writes.
+/// Creates each lease that a key of the copy refers to but that is missing from the copy. Otherwise those keys would never
+/// expire. This step is needed when the move ends while etcd still accepts writes.
 pub async fn create_missing(shared: &Shared) -> Result<()> {
     if let Ok(member) = shared.best_member() {
         let _ = copy(shared, member).await; // Ignore errors, so that the move can end without etcd.
@@ -92,13 +93,14 @@ pub async fn await_renewals(shared: &Shared) {
     }
 }
 
-/// Returns the leases that the mover keeps alive on etcd and that satisfy `predicate`, given their id and next renewal time.
+/// Among the leases that the mover keeps alive on etcd, returns the ids of those for which `predicate` is true. Its arguments are
+/// a lease's id and next renewal time.
 fn find_leases(shared: &Shared, predicate: impl Fn(u64, Nanos) -> bool) -> Vec<u64> {
     let renewals = &shared.leader.borrow().lease_renewals;
     renewals.iter().flatten().filter_map(|(&lease, &renew_at)| predicate(lease, renew_at).then_some(lease)).collect()
 }
 
-/// Renews the leases that are due, and schedules each next renewal after a quarter of the TTL.
+/// Renews the leases that are due on etcd, and schedules the next renewal of each for a quarter of its TTL later.
 pub async fn renew_due(shared: &Shared) -> Result<()> {
     let now = shared.now();
     let due_leases = find_leases(shared, |_, renew_at| renew_at <= now);
@@ -176,7 +178,8 @@ pub async fn sync_to_source(shared: &Shared, member: usize, view: &ReadView) -> 
         Ok(())
     };
     call_for_each(&find_leases(shared, |lease, _| !view.has_lease(lease)), revoke).await?;
-    // A lease without keys may have expired on etcd during a disconnect. Forget such a lease, so that it is granted again.
+    // A lease without keys may have expired on etcd while the mover was disconnected. Forget such a lease, so that it is granted
+    // again.
     shared.leader.borrow_mut().lease_renewals.get_or_insert_default().retain(|_, renew_at| *renew_at != Nanos::MAX);
     grant(shared, member, view, view.leases().map(|(lease, _)| lease)).await
 }

@@ -2,9 +2,9 @@
 //! until a *switch* makes this cluster the primary. Reverse replication then keeps etcd current, so that a *rollback* can make
 //! etcd the primary again. This crate performs no I/O.
 //!
-//! Every node that is configured for a move has one [`Mover`]. A driver supplies the time and the received bytes, and executes
-//! the mover's [`IoRequest`]s. The mover communicates with its own node through `MoverChannels`, and with operators through a
-//! [`Mailbox`]. `README.md` explains the phases and why a switch is safe.
+//! Every node that is configured for a move has one [`Mover`]. Its driver, which is the runtime or the simulator, supplies the
+//! time and the received bytes, and executes the mover's [`IoRequest`]s. The mover communicates with its own node through
+//! `MoverChannels`, and with operators through a [`Mailbox`]. `README.md` explains the phases and why a switch is safe.
 //!
 //! The procedures are `async` functions, so that their code reads sequentially. There is no async executor. Instead, each turn
 //! polls all tasks.
@@ -59,7 +59,7 @@ pub use shared::Services;
 use shared::Shared;
 pub use snapshot::Spool;
 
-/// The maximum number of relayed client requests in flight. Further requests are queued.
+/// The maximum number of client requests that are being forwarded to etcd at the same time. Further requests are queued.
 const RELAYS_MAX: usize = 1024;
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
@@ -100,7 +100,7 @@ impl Mover {
 
     /// Polls all tasks until none makes progress. Returns the I/O requests for the driver, and the deadline for the next turn.
     pub fn turn(&mut self, now: Nanos, wall_ms: u64) -> (Vec<IoRequest>, Nanos) {
-        // Drain the inbox before reading the applied state, so that the state is never older than an outcome of an earlier turn.
+        // Take the messages before reading the applied state, so that the state reflects every command whose outcome has arrived.
         let inbox = self.shared.channels.take_for_mover();
         self.shared.begin_turn(now, wall_ms);
         for message in inbox {

@@ -1,5 +1,5 @@
 //! The connections (links) to the source cluster. Short calls to a member share one connection. Each stream or HTTP request has
-//! its own connection, which can be paused for backpressure.
+//! its own connection, so that its input can be paused without delaying other calls.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -14,7 +14,7 @@ use crate::ms;
 
 pub type LinkId = u64;
 
-/// The driver stops reading from a dedicated connection that has this much unprocessed input.
+/// The driver stops reading from the connection of a stream or HTTP request while it has this many bytes of unprocessed input.
 const UNREAD_BYTES_MAX: usize = 8 << 20;
 /// The maximum total size of the partly received responses to writes on one connection. Beyond this size, the call with the
 /// largest response fails.
@@ -25,13 +25,13 @@ const IDLE_TIMEOUT: Nanos = ms(2500);
 /// An I/O operation for the driver to perform.
 #[derive(Debug)]
 pub enum IoRequest {
-    /// Connects to the server with this index in the configuration. `is_grpc` selects HTTP/2 in the TLS handshake.
+    /// Connects to the etcd member whose index in `Config::servers` is `server`. `is_grpc` selects HTTP/2 in the TLS handshake.
     Dial {
         link: LinkId,
         server: usize,
         is_grpc: bool,
     },
-    /// Sends the bytes as soon as the connection is made.
+    /// Sends the bytes, after waiting for the connection to be established if necessary.
     Send {
         link: LinkId,
         bytes: Vec<u8>,
@@ -47,7 +47,7 @@ struct CallInput {
     /// `WRITE_RESPONSES_MAX`.
     is_write: bool,
     messages: VecDeque<Vec<u8>>,
-    bytes: usize,
+    unread_bytes: usize,
     result: Option<Result<(), CallError>>,
 }
 
@@ -95,8 +95,8 @@ pub struct Call {
 }
 
 impl Link {
-    /// Cancels the write with the largest partial response if such responses together exceed `WRITE_RESPONSES_MAX`. Returns the
-    /// event that fails that call.
+    /// If the partly received responses to writes together exceed `WRITE_RESPONSES_MAX`, cancels the write that has the largest
+    /// one. Returns the event that fails that call.
     fn cancel_largest_write(&mut self) -> Option<GrpcEvent> {
         const RESOURCE_EXHAUSTED: u8 = 8;
         let grpc = self.grpc.as_mut()?;
@@ -136,7 +136,7 @@ impl Links {
         self.by_id.get(&self.servers[server].shared_link?)
     }
 
-    /// The id of the server's shared connection. No later connection has the same id.
+    /// The id of the connection that the short calls to a server share, if it exists. Ids are never reused.
     pub fn shared_id(&self, server: usize) -> Option<LinkId> {
         self.servers[server].shared_link.filter(|id| self.by_id.contains_key(id))
     }
@@ -152,24 +152,26 @@ impl Links {
     }
 
     pub fn start_call(links: &Rc<RefCell<Links>>, now: Nanos, server: usize, spec: &CallSpec<'_>) -> Call {
-        let table = &mut *links.borrow_mut();
+        let all_links = &mut *links.borrow_mut();
         let is_shared = spec.timeout.is_some();
-        let id =
-            table.shared_id(server).filter(|_| is_shared).unwrap_or_else(|| table.dial(now, server, true, is_shared));
+        let id = all_links
+            .shared_id(server)
+            .filter(|_| is_shared)
+            .unwrap_or_else(|| all_links.dial(now, server, true, is_shared));
         if is_shared {
-            table.servers[server].shared_link = Some(id);
+            all_links.servers[server].shared_link = Some(id);
         }
-        let Some(Link { grpc: Some(grpc), out, .. }) = table.by_id.get_mut(&id) else {
+        let Some(Link { grpc: Some(grpc), out, .. }) = all_links.by_id.get_mut(&id) else {
             unreachable!("the link was found or created above")
         };
-        grpc.authority.clone_from(&table.servers[server].address);
+        grpc.authority.clone_from(&all_links.servers[server].address);
         spec.token.clone_into(&mut grpc.token);
         grpc.timeout = spec.timeout.map(|duration| format!("{}m", duration.as_millis())).unwrap_or_default();
         grpc.needs_leader = true;
         let stream = grpc.start_call(out, spec.path);
         // Do not half-close a watch, because that would end the watch.
         grpc.send(out, stream, spec.messages, !spec.path.ends_with("/Watch"));
-        let call = table.register_call(links, id, stream);
+        let call = all_links.register_call(links, id, stream);
         call.input.borrow_mut().is_write =
             ["/Put", "/Txn", "/DeleteRange"].iter().any(|name| spec.path.ends_with(name));
         call
@@ -178,12 +180,12 @@ impl Links {
     /// Sends an HTTP/1.1 GET request. The call's messages are fragments of the raw response. The call ends with an error when the
     /// server closes the connection.
     pub fn http_get(links: &Rc<RefCell<Links>>, now: Nanos, server: usize, path: &str) -> Call {
-        let table = &mut *links.borrow_mut();
-        let id = table.dial(now, server, false, false);
+        let all_links = &mut *links.borrow_mut();
+        let id = all_links.dial(now, server, false, false);
         let request =
-            format!("GET {path} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", table.servers[server].address);
-        table.requests.push(IoRequest::Send { link: id, bytes: request.into_bytes() });
-        table.register_call(links, id, 0)
+            format!("GET {path} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", all_links.servers[server].address);
+        all_links.requests.push(IoRequest::Send { link: id, bytes: request.into_bytes() });
+        all_links.register_call(links, id, 0)
     }
 
     fn register_call(&mut self, links: &Rc<RefCell<Links>>, id: LinkId, stream: u32) -> Call {
@@ -209,7 +211,7 @@ impl Links {
                 GrpcEvent::Ready => link.is_ready = true,
                 GrpcEvent::Message(stream, message) => {
                     if let Some(mut input) = link.calls.get(&stream).map(|input| input.borrow_mut()) {
-                        input.bytes += message.len();
+                        input.unread_bytes += message.len();
                         input.messages.push_back(message);
                     }
                 }
@@ -245,7 +247,8 @@ impl Links {
     }
 
     pub fn wants_input(&self, id: LinkId) -> bool {
-        let has_capacity = |link: &Link| link.calls.values().all(|input| input.borrow().bytes < UNREAD_BYTES_MAX);
+        let has_capacity =
+            |link: &Link| link.calls.values().all(|input| input.borrow().unread_bytes < UNREAD_BYTES_MAX);
         self.by_id.get(&id).is_some_and(|link| link.is_shared || has_capacity(link))
     }
 
@@ -263,7 +266,7 @@ impl Call {
         let input = &mut *self.input.borrow_mut();
         match input.messages.pop_front() {
             Some(message) => {
-                input.bytes -= message.len();
+                input.unread_bytes -= message.len();
                 Some(Ok(Some(message)))
             }
             None => input.result.clone().map(|end| end.map(|()| None)),
@@ -274,7 +277,7 @@ impl Call {
         !self.input.borrow().messages.is_empty()
     }
 
-    /// Passes the response of a unary call to `read`, once the call has ended.
+    /// Passes the response of a unary call to `read` without consuming it. Returns `None` until the call has ended.
     pub fn peek<T>(&self, read: impl FnOnce(&[u8]) -> T) -> Option<Result<T, CallError>> {
         let input = self.input.borrow();
         input.result.clone().map(|end| end.map(|()| read(input.messages.front().map_or(&[], Vec::as_slice))))

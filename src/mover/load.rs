@@ -16,10 +16,11 @@ use crate::ms;
 use crate::shared::{CommitReply, LoadProgress, Shared};
 use crate::snapshot::{self, ChecksumVerifier, Spool};
 
-/// The size limits of one command, which keep its apply turn short. A single change may exceed `BYTES_MAX`.
+/// The maximum number of changes and of bytes in one command, which keep the time to apply it short. A command with a single
+/// change may exceed `BYTES_MAX`.
 const CHANGES_MAX: usize = 250;
 const BYTES_MAX: usize = 256 << 10;
-/// The largest change, or list of users, that fits into a batch of the log.
+/// The size in bytes of the largest change, or list of users, that fits into a batch of the log.
 const CHANGE_BYTES_MAX: usize = (2 << 20) - (32 << 10);
 /// The maximum number of commands that are proposed but not yet applied.
 const PENDING_MAX: usize = 8;
@@ -28,7 +29,7 @@ const PENDING_MAX: usize = 8;
 #[derive(Default)]
 pub struct ChangeBatcher<'a> {
     changes: Vec<u8>,
-    count: usize,
+    change_count: usize,
     pending_commits: VecDeque<Pin<Box<dyn Future<Output = Result<CommitReply>> + 'a>>>,
 }
 
@@ -37,26 +38,26 @@ impl<'a> ChangeBatcher<'a> {
     /// command.
     pub fn is_full_for(&self, key_change: &KeyChange<'_>) -> Result<bool> {
         let (key_bytes, value_bytes) = (key_change.record.key.len(), key_change.record.value.len());
-        let bytes = key_bytes + value_bytes;
-        if key_bytes > KEY_MAX || bytes > CHANGE_BYTES_MAX {
+        let change_bytes = key_bytes + value_bytes;
+        if key_bytes > KEY_MAX || change_bytes > CHANGE_BYTES_MAX {
             let revision = key_change.revision.0;
             return Err(Error::ChangeTooLarge { revision, key_bytes, value_bytes, limit: CHANGE_BYTES_MAX });
         }
-        Ok(self.count >= CHANGES_MAX || self.count > 0 && self.changes.len() + bytes > BYTES_MAX)
+        Ok(self.change_count >= CHANGES_MAX || self.change_count > 0 && self.changes.len() + change_bytes > BYTES_MAX)
     }
 
     pub fn is_empty(&self) -> bool {
-        self.count == 0
+        self.change_count == 0
     }
 
     pub fn push(&mut self, key_change: &KeyChange<'_>) {
         put_change(key_change, &mut self.changes);
-        self.count += 1;
+        self.change_count += 1;
     }
 
     /// Builds a command from the collected changes and proposes it. Waits if too many commands are in flight.
     pub async fn propose(&mut self, shared: &'a Shared, make_command: impl FnOnce(Vec<u8>) -> MoveOp) -> Result<()> {
-        self.count = 0;
+        self.change_count = 0;
         self.pending_commits.push_back(Box::pin(shared.commit(&make_command(std::mem::take(&mut self.changes)))));
         self.wait_for_pending(PENDING_MAX - 1).await
     }
@@ -108,7 +109,7 @@ pub async fn run(shared: &Shared) -> Result<()> {
     Ok(())
 }
 
-/// Copies the users and roles. The function downloads a whole snapshot, because etcd reveals password hashes nowhere else.
+/// Copies etcd's users and roles. This requires downloading a whole snapshot, because etcd reveals password hashes nowhere else.
 pub async fn copy_users(shared: &Shared, member: usize) -> Result<()> {
     commit_users(shared, &mut download(shared, member).await?.0).await
 }
@@ -123,7 +124,7 @@ async fn commit_users(shared: &Shared, database: &mut Database<Box<dyn Spool>>) 
 
 /// Downloads a snapshot that contains all writes acknowledged so far. Returns the snapshot and its size.
 async fn download(shared: &Shared, member: usize) -> Result<(Database<Box<dyn Spool>>, u64)> {
-    // A snapshot reflects only the member's local state, so a linearizable read first makes the member catch up.
+    // A snapshot reflects only the member's local state, so first make the member catch up by sending it a linearizable read.
     shared.source_revision(member).await?;
     let mut spool = (shared.services.create_spool)().map_err(Error::Spool)?;
     let mut checksum = ChecksumVerifier::default();

@@ -36,11 +36,11 @@ pub enum MoveCommand {
         is_port_closed: bool,
         pause_max: Nanos,
     },
-    /// Rolls back to etcd. Like a switch, it is aborted after it has paused writes for `pause_max`.
+    /// Makes etcd the primary again. Like a switch, this rollback is aborted if it pauses writes for longer than `pause_max`.
     Back {
         pause_max: Nanos,
     },
-    /// Ends the move. `detach` ends it while etcd is still the primary.
+    /// Ends the move. `detach` must be true to end it while etcd is still the primary.
     Finish {
         detach: bool,
     },
@@ -51,13 +51,14 @@ pub enum MoveCommand {
 }
 
 impl MoveCommand {
-    /// The default limit on the write pause. It leaves time to abort a rollback within one second.
+    /// The default limit on how long a switch or rollback pauses writes. It leaves time to abort and resume writes within one
+    /// second.
     pub const PAUSE_MAX: Nanos = crate::ms(900);
     pub const SWITCH: MoveCommand =
         MoveCommand::Switch { ignore_clients: false, is_port_closed: false, pause_max: MoveCommand::PAUSE_MAX };
     pub const BACK: MoveCommand = MoveCommand::Back { pause_max: MoveCommand::PAUSE_MAX };
 
-    /// Parses the name and the query of an admin request.
+    /// Parses a command from an admin request. `name` is the step, such as `switch`, and `query` is the URL's query string.
     pub fn parse(name: &str, query: &str) -> Result<MoveCommand, CommandError> {
         let has_flag = |word| query.split('&').any(|param| param == word);
         let pause_max = match query.split('&').find_map(|param| param.strip_prefix("max-pause-ms=")).map(str::parse) {

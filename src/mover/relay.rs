@@ -1,7 +1,8 @@
 //! Relays client requests while etcd is the primary. The realm has already checked their permissions.
 //!
 //! A write goes to etcd and is acknowledged once this node has applied its revision. A linearizable read waits until this node
-//! has reached etcd's current revision. A request that the fence rejects waits until this cluster is the primary.
+//! has reached etcd's current revision. A request that etcd rejects during a switch (see the module `fence`) waits until this
+//! cluster is the primary.
 
 use futures_lite::future::or;
 use quorate_base::Nanos;
@@ -39,7 +40,7 @@ pub struct ReadBarrier {
     revision: u64,
 }
 
-/// The responses to a call, and the switch count at the time that the call was sent.
+/// etcd's responses to a call, and the value of `MoveState::switches` when the call was sent.
 struct SourceResponse {
     responses: Vec<Vec<u8>>,
     switches: u64,
@@ -68,16 +69,16 @@ struct Relay<'a> {
 }
 
 impl Relay<'_> {
-    /// Returns the result for a request that can no longer be sent to etcd, or `None` if the request can still be sent. The
-    /// request has not been executed.
+    /// Returns the result for a request that can no longer be sent to etcd, or `None` if it can still be sent. It must be called
+    /// only for a request that has not taken effect.
     fn abort_result(&self) -> Option<RelayResult> {
         let (shared, phase) = (self.shared, self.shared.applied().move_state.phase);
         let has_elapsed = |duration| shared.is_past(self.received_at.plus(duration));
         match phase {
             Phase::None | Phase::Leading => Some(RelayResult::Retry),
             Phase::Returning if self.request.kind == QUERY => Some(RelayResult::Retry),
-            // Do not wait for the phase to change. The rollback may have been aborted and restarted between two polls, so that
-            // this node sees no change.
+            // Retry after a timeout instead of waiting for the phase to change. A rollback may be aborted and restarted between
+            // two polls, in which case this node would see no change.
             Phase::Returning if has_elapsed(ROLLBACK_WAIT_MAX) => Some(RelayResult::Retry),
             Phase::Loading => Some(rejection(Status::Loading)),
             _ if has_elapsed(WAIT_MAX) => Some(rejection(Status::Moved)),
@@ -88,7 +89,8 @@ impl Relay<'_> {
         }
     }
 
-    /// Sends the call once etcd is the primary. Retries as long as etcd rejects it without executing it.
+    /// Sends a call to etcd, after waiting until etcd is the primary. Retries as long as etcd rejects the call without executing
+    /// it.
     async fn send(&self, path: &str, messages: &[&[u8]]) -> Result<SourceResponse, RelayResult> {
         let (shared, is_auth_enabled) = (self.shared, self.request.is_auth_enabled);
         loop {
@@ -96,8 +98,9 @@ impl Relay<'_> {
             let ready_member = || shared.best_member().ok().filter(|_| is_following());
             let member = shared.wait_for(|| self.abort_result().map(Err).or(ready_member().map(Ok))).await?;
             let switches = shared.applied().move_state.switches;
-            // Send the mover's token only if the request was authorized with authentication on. Otherwise a late request could
-            // reach etcd after a switch has locked clients out, or an unauthenticated request could act as root.
+            // Send the mover's token only if authentication was enabled when the realm permitted the request. Otherwise a delayed
+            // request could take effect after a switch has locked clients out of etcd, or an unauthenticated request could act as
+            // root.
             let token = if is_auth_enabled { shared.token.borrow().clone() } else { Vec::new() };
             let failure = match shared.call_once(member, path, messages, &token, WAIT_MAX).await {
                 Ok(responses) => return Ok(SourceResponse { responses, switches }),
@@ -111,7 +114,7 @@ impl Relay<'_> {
                 return Err(RelayResult::Unknown);
             }
             if is_auth_enabled && failure.needs_login() {
-                let _ = shared.log_in(member, &token, failure).await; // The status report shows login failures.
+                let _ = shared.log_in(member, &token, failure).await; // The status report shows a failed login.
             }
             shared.sleep(RETRY_INTERVAL).await;
         }
@@ -147,7 +150,7 @@ impl Relay<'_> {
 
     async fn renew(&self) -> Result<RelayResult, RelayResult> {
         let words: Vec<u64> = self.request.payload.as_chunks().0.iter().map(|word| u64::from_le_bytes(*word)).collect();
-        // Each renewal is a lease id and the result of its permission check.
+        // Each renewal consists of two words: a lease id, and the result of the realm's permission check.
         let renewals = words.as_chunks::<2>().0;
         let leases = renewals.iter().filter(|[_, permission]| *permission != ops::DENIED).map(|[lease, _]| *lease);
         let requests: Vec<Vec<u8>> = leases.map(|id| LeaseId { id }.encode_to_vec()).collect();
@@ -173,8 +176,8 @@ impl Relay<'_> {
                 let response = self.send(rpc::LEASE_TIME_TO_LIVE.path, &[&request]).await?.responses.concat();
                 Ok(RelayResult::Reply(translate::lease_reply(&response)))
             }
-            // With authentication on, the copy serves the list instead, because the realm checks a user's permissions page by
-            // page.
+            // With authentication enabled, the local copy lists the leases instead of etcd, because the realm must check the
+            // user's permissions for each page of the list.
             Some(ArchivedQuery::Leases { .. }) if !self.request.is_auth_enabled => {
                 let response = self.send(rpc::LEASE_LEASES.path, &[&[]]).await?.responses.concat();
                 Ok(RelayResult::Reply(translate::leases_reply(&response)))
@@ -207,7 +210,7 @@ fn was_not_executed(failure: &CallError) -> bool {
     failure.needs_login() || error_texts.iter().any(|text| failure.contains(text))
 }
 
-/// Reads etcd's revision whenever a client's read waits for it.
+/// Runs the rounds of `ReadBarrier`: reads etcd's revision whenever a client's linearizable read is waiting for it.
 pub async fn run_read_barrier(shared: &Shared) {
     loop {
         let take_request = || std::mem::take(&mut shared.barrier.borrow_mut().is_requested);

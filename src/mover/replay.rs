@@ -3,8 +3,8 @@
 //! Many requests are in flight at once, and etcd may reorder them. Each request is therefore a transaction whose compares hold
 //! only after the previous revision. A further compare on the request's first key rejects duplicates.
 //!
-//! A read at the previous revision would be a simpler guard, but such a read makes the members of an etcd 3.5 cluster diverge.
-//! Only the member that received the request executes the read, so only that member rejects the transaction.
+//! A read at the previous revision would be a simpler guard, but it would make the members of an etcd 3.5 cluster diverge. Only
+//! the member that received the request executes the read, so only that member would reject the transaction.
 
 use std::ops::RangeInclusive;
 
@@ -15,12 +15,13 @@ use quorate_wire::protobuf::{put_field, put_message};
 
 use crate::translate::encode_request;
 
-/// The maximum number of steps per nesting level. etcd's default limit of 128 operations applies to the sum along a nesting path.
+/// The maximum number of steps at each nesting level of a transaction. etcd's default limit of 128 operations applies to the sum
+/// over all levels.
 const STEPS_PER_LEVEL: usize = 30;
-/// etcd's default request size limit, less a safety margin.
+/// etcd's default limit on the size of a request, minus a safety margin.
 const BYTES_MAX: usize = (3 << 19) - (1 << 10);
-/// The limits on revisions that are joined into one request. etcd stores and checks all joined revisions each time the request is
-/// sent.
+/// The limits for joining revisions into one request: the number of revisions, the steps per revision, and the total size. They
+/// are low because etcd logs and checks the whole request once for each of its revisions.
 const JOINED_REVISIONS_MAX: usize = 8;
 const JOINED_STEPS_MAX: usize = 8;
 const JOINED_BYTES_MAX: usize = 16 << 10;
@@ -31,13 +32,14 @@ struct KeyRevision {
     revision: u64,
 }
 
-/// The key states that show that etcd has reached the last converted revision. The next request compares against them.
+/// States of keys that prove that etcd has reached the last converted revision. The next request has a compare for each of them.
 #[derive(Default)]
 pub struct OrderGuards {
-    /// The key and revision of the last put, unless the key has been deleted since. No earlier state matches this guard.
+    /// The key and revision of the last put, unless the key has been deleted since. A compare against it fails at every earlier
+    /// revision.
     last_put: Option<KeyRevision>,
-    /// The deleted key and its create revision, if the last change was a deletion. This guard also matches states before the
-    /// key's creation.
+    /// The deleted key and its create revision, if the last change was a deletion. A compare for the key's absence also succeeds
+    /// before the key was created.
     last_deletion: Option<KeyRevision>,
 }
 
@@ -46,7 +48,7 @@ pub struct OrderGuards {
 pub struct RevisionChanges {
     pub number: u64,
     steps: Vec<Step>,
-    /// The first key, and its mod revision before this revision.
+    /// The first key that this revision changes, and that key's previous mod revision.
     first_key: KeyRevision,
     /// The create revision of the key that was deleted last.
     deleted_create_revision: u64,
@@ -62,8 +64,8 @@ pub struct ReplayRequest {
     pub revisions: RangeInclusive<u64>,
     pub path: &'static str,
     pub request: Vec<u8>,
-    /// The revision that etcd must confirm before the request is sent, or 0. The field is set if the compares alone would let the
-    /// request execute too early.
+    /// The revision that etcd must have confirmed before the request is sent, or 0. It is set only if the compares alone would
+    /// let the request take effect too early.
     pub required_revision: u64,
     /// Whether the request has few steps and no nested transactions, so that it may be joined with others.
     is_small: bool,
@@ -71,7 +73,7 @@ pub struct ReplayRequest {
 
 impl ReplayRequest {
     /// Merges `next` into this request, and returns false if that is not possible. The merged transaction tries the newest
-    /// revision first and nests the earlier revisions in its else branch, so copies of the request may arrive in any order.
+    /// revision first and nests the earlier revisions in its else branch, so each copy of it creates whichever revision is next.
     /// `replicated_revision` is the last revision that etcd has confirmed.
     pub fn try_join(&mut self, next: &ReplayRequest, replicated_revision: u64) -> bool {
         let is_within_limits = self.revisions.clone().count() < JOINED_REVISIONS_MAX
@@ -120,8 +122,8 @@ impl RevisionChanges {
         let RevisionChanges { number, mut steps, first_key, revoked_lease, has_duplicate_key, .. } = self;
         let put_revision = order_guards.last_put.as_ref().map_or(0, |put| put.revision);
         let deletion = order_guards.last_deletion.take().filter(|_| put_revision + 1 < number);
-        // The guard for a deletion also holds before the key was created. Unless the last put rules that out, wait for the
-        // creation.
+        // The compare for a deleted key also succeeds before that key was created. So wait until etcd has confirmed the creation,
+        // unless the compare for the last put already implies it.
         let create_revision = deletion.as_ref().map_or(0, |deletion| deletion.revision);
         let required_revision = if create_revision > put_revision { create_revision } else { 0 };
         let deletion_guard = deletion.map(|deletion| KeyRevision { revision: 0, ..deletion });
@@ -153,8 +155,8 @@ impl RevisionChanges {
         let is_small = nodes.len() == 1 && steps.len() <= JOINED_STEPS_MAX;
         nodes[0].then = steps;
         let ((path, request), required_revision) = match encode_request(&Op::Txn(Txn { nodes })) {
-            // The deletions exceed the request limit, so revoke their lease instead. A revocation has no compares, so it must
-            // wait for the previous revision.
+            // The deletions exceed etcd's limit on the size of a request, so revoke the keys' lease instead. A revocation has no
+            // compares, so it must wait until etcd has confirmed the previous revision.
             (_, bytes) if bytes.len() > BYTES_MAX && revoked_lease != 0 => {
                 (encode_request(&Op::Revoke { lease: revoked_lease }), number - 1)
             }
@@ -164,7 +166,7 @@ impl RevisionChanges {
     }
 }
 
-/// Wraps each group of `width` steps in a nested transaction.
+/// Wraps each group of `width` steps in a nested transaction, which it appends to `nodes`. Returns one step for each group.
 fn nest_steps(steps: Vec<Step>, width: usize, nodes: &mut Vec<Node>) -> Vec<Step> {
     let (mut rest, mut groups) = (steps.into_iter().peekable(), Vec::new());
     while rest.peek().is_some() {
@@ -174,7 +176,8 @@ fn nest_steps(steps: Vec<Step>, width: usize, nodes: &mut Vec<Node>) -> Vec<Step
     groups
 }
 
-/// Replaces runs of ascending deletions with range deletions, where the range held no other key at `previous_revision`.
+/// Replaces each long run of deletions in ascending key order with one range deletion, if that range contained no other key at
+/// `previous_revision`.
 fn merge_deletions(steps: Vec<Step>, view: &ReadView, previous_revision: u64) -> Vec<Step> {
     let mut put_keys: Vec<&[u8]> =
         steps.iter().filter_map(|step| if let Step::Put(put) = step { Some(&put.key[..]) } else { None }).collect();

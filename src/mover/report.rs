@@ -10,11 +10,11 @@ use crate::shared::{LoadProgress, Shared};
 use crate::source::{ClientCounts, SEAL_USER};
 use crate::verification::{self, AGE_MAX_MS};
 
-/// The maximum lag for a green status.
+/// The replication lag from which the report no longer shows the health as green.
 const LAG_MAX: Nanos = ms(1000);
 /// The maximum lag at which a switch or rollback may begin.
 const SWITCH_LAG_MAX: Nanos = ms(250);
-/// The length of the lag history, in seconds.
+/// The number of entries in `LeaderState::lag_history`, which gets one entry per second.
 const LAG_HISTORY_MAX: usize = 300;
 
 pub struct Blocker {
@@ -27,8 +27,9 @@ pub fn phase_name(phase: Phase) -> &'static str {
     ["none", "loading", "following", "fencing", "leading", "returning"][phase as usize]
 }
 
-/// Returns the lag of the secondary, if known. A measurement in progress counts once it exceeds the last result. Without an
-/// earlier result, it counts once it exceeds `SWITCH_LAG_MAX`.
+/// Returns how far the secondary cluster lags behind the primary, if known. This is the last measured lag, or the duration of the
+/// measurement in progress if that is longer. The first measurement counts only once it has finished or exceeded
+/// `SWITCH_LAG_MAX`.
 fn lag(shared: &Shared) -> Option<Nanos> {
     let leader = shared.leader.borrow();
     let pending_lag = leader.lagging_since.map(|since| shared.now().since(since));

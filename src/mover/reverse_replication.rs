@@ -16,10 +16,10 @@ use crate::send::{QueuedRequest, Sender};
 use crate::shared::{LeaseSync, Shared};
 use crate::{fence, follow, leases, verification};
 
-/// The limits on queued requests that etcd has not confirmed yet.
+/// The maximum number and total size of the queued requests that etcd has not confirmed yet.
 const QUEUE_MAX: usize = 1024;
 const QUEUE_BYTES_MAX: usize = 16 << 20;
-/// The minimum interval between two read views. Each view forces later writes to copy the pages that they change.
+/// The minimum interval between two read views. Views are costly, because later writes must copy each page that they change.
 const VIEW_INTERVAL_MIN: Nanos = ms(2);
 /// The minimum interval between two periodic lease synchronizations.
 const LEASE_SYNC_INTERVAL: Nanos = ms(1000);
@@ -28,8 +28,8 @@ pub async fn run(shared: &Shared) {
     let fence_task = shared.run_periodically("sealing etcd", ms(1000), async || {
         let (member, fence_count) = (shared.best_member()?, shared.move_state().fences);
         if !shared.move_state().is_sealed {
-            // etcd has its own users, so relayed writes carry a valid token, and only the fence (a CORRUPT alarm) stops them.
-            // Keep the fence raised long enough to reject the writes in flight.
+            // Authentication was enabled on etcd before the move, so forwarded writes carry a valid token, and only the fence (a
+            // CORRUPT alarm) stops them. Keep the fence raised long enough to reject the writes that are still in flight.
             shared.sleep(ms(2000)).await;
             shared.commit(&MoveOp::Sealed).await?;
         }
@@ -59,7 +59,8 @@ pub async fn run(shared: &Shared) {
             _ => Ok(()),
         }
     });
-    // Copy any compaction that etcd runs by itself. Verification compares hashes, which agree only at equal compaction revisions.
+    // Copy any compaction that etcd runs on its own, because verification compares hashes, which agree only if both clusters have
+    // the same compaction revision.
     let compaction_task = shared.run_periodically("copying compactions", ms(1000), async || {
         follow::copy_compaction(shared, shared.best_member()?).await
     });
@@ -148,7 +149,7 @@ impl ReverseReplicator<'_> {
         let (shared, mut cursor, mut next_revision) =
             (self.shared, view.walk_after(last_queued_revision), last_queued_revision + 1);
         let (mut revisions, mut is_done) = (Vec::<RevisionChanges>::new(), false);
-        // The request that later revisions may still join.
+        // The newest request. It is not queued yet, because later revisions may still be joined to it.
         let mut open_request = None::<ReplayRequest>;
         let has_capacity = || self.queue.borrow().len() < QUEUE_MAX && self.queued_bytes.get() < QUEUE_BYTES_MAX;
         while !is_done {

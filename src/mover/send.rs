@@ -1,9 +1,9 @@
 //! Pipelines requests to etcd so that they take effect in order.
 //!
-//! etcd starts a goroutine for each request, and may reorder requests that it reads together. A fixed delay does not prevent that
-//! on a busy host. Each request is therefore sent with a trivial call, the *echo*. The echo's response shows that etcd has read
-//! the request, long before the request commits. If a request still executes too early, it and all later requests fail, and are
-//! resent in a new *round*.
+//! etcd starts a goroutine for each request, and may reorder requests that it reads together. A fixed delay between requests does
+//! not prevent that on a busy host. Each request is therefore sent together with a trivial call, the *echo*, and the next request
+//! waits for the echo's response. That response shows that etcd has read the request, and arrives long before the request
+//! commits. If a request still executes too early, it and all later requests fail, and are resent in a new *round*.
 
 use std::collections::VecDeque;
 
@@ -25,7 +25,7 @@ const ECHO: CallSpec<'_> =
 
 pub struct QueuedRequest {
     replay: ReplayRequest,
-    /// The number of the request's revisions that etcd has not confirmed. `calls` is never longer than this.
+    /// The number of the request's revisions that etcd has not confirmed yet. Each of them has at most one entry in `calls`.
     unconfirmed_count: usize,
     calls: Vec<Call>,
     sent_at: Nanos,
@@ -38,7 +38,7 @@ impl QueuedRequest {
         QueuedRequest { replay, unconfirmed_count, calls: Vec::new(), sent_at: Nanos(0), round: 0 }
     }
 
-    /// Returns the revision that `call` created, 0 if it executed too early, or `None` while it is pending.
+    /// Returns the revision that `call` has created on etcd, 0 if the call executed too early, or `None` while it is pending.
     fn outcome(&self, call: &Call) -> Option<Result<u64>> {
         let ReplayRequest { revisions, path, .. } = &self.replay;
         let first_revision = *revisions.start();
@@ -48,8 +48,8 @@ impl QueuedRequest {
         Some(match result {
             Ok((true, revision)) if revisions.contains(&revision) => Ok(revision),
             Ok((false, revision)) if revision + 1 < first_revision => Ok(0),
-            // etcd already has this revision, perhaps because a request from a lost connection arrived late. Retry, since the
-            // next verification detects any divergence.
+            // etcd already has this revision, perhaps because a request from a lost connection arrived late. The error only
+            // restarts replication, because the next verification detects any divergence.
             Ok((false, revision)) if revision >= first_revision => Err(Error::AlreadyReplayed(revision)),
             Ok(_) => Err(Error::Diverged(format!(
                 "another client has written to etcd, or a lease has expired there, near revision {first_revision}"
@@ -94,7 +94,7 @@ impl<'a> Sender<'a> {
             freed_bytes += entry.replay.request.len();
             queue.pop_front();
         }
-        // An entry from an earlier round blocks all later entries until its calls have completed.
+        // A request that was sent in an earlier round blocks all later requests until its calls have completed.
         let next_entry = queue
             .iter_mut()
             .find(|entry| entry.unconfirmed_count > 0 && (entry.calls.is_empty() || entry.round != self.round));

@@ -26,7 +26,7 @@ use crate::snapshot::Spool;
 use crate::source::SourceMember;
 use crate::verification::Connection;
 
-/// The services that the driver provides in addition to connections.
+/// What the driver of the mover (the runtime or the simulator) provides in addition to connections.
 pub struct Services {
     /// The name and password of a user with the root role, if the source cluster has authentication enabled.
     pub user: Option<(String, String)>,
@@ -38,7 +38,7 @@ pub struct Services {
 /// The leader's in-memory state of the move. It is not replicated, so a new leader starts with the defaults.
 #[derive(Default)]
 pub struct LeaderState {
-    /// The number of this mover's claim, or 0 if the claim has been lost.
+    /// The number under which this mover has claimed the move (see `commands::claim`), or 0 if it holds no claim.
     pub owner: u64,
     /// The latest error of each task that is failing.
     pub task_errors: BTreeMap<&'static str, String>,
@@ -51,7 +51,7 @@ pub struct LeaderState {
     pub lagging_since: Option<Nanos>,
     /// The lag in milliseconds, sampled once per second.
     pub lag_history: VecDeque<Option<u64>>,
-    /// The member that serves the watch.
+    /// The index of the etcd member on which the mover watches all keys.
     pub watch_member: Option<usize>,
     /// The ids of the leases in the local copy, cached while etcd is the primary.
     pub copied_leases: Option<BTreeSet<u64>>,
@@ -59,7 +59,7 @@ pub struct LeaderState {
     pub lease_renewals: Option<BTreeMap<u64, Nanos>>,
     /// The highest revision that etcd has confirmed during reverse replication.
     pub replicated_revision: Option<u64>,
-    /// The number of requests to synchronize etcd's leases.
+    /// The number of requests so far to make etcd's leases match those of this cluster.
     pub lease_sync_requests: u64,
     pub last_lease_sync: LeaseSync,
     /// The number of restarts of replication in either direction. Each restart invalidates the last verification.
@@ -104,17 +104,17 @@ pub struct Shared {
     pub mailbox: Arc<Mailbox>,
     pub links: Rc<RefCell<Links>>,
     pub members: RefCell<Vec<SourceMember>>,
-    /// The auth token for etcd, or empty.
+    /// The mover's auth token for etcd. It is empty if the mover has not logged in.
     pub token: RefCell<Vec<u8>>,
     pub login_lock: Lock,
-    /// The lock that is held while leases, the compaction revision or users are copied, so that stale data cannot be committed
-    /// during a switch.
+    /// The lock that is held while leases, the compaction revision or users are copied from etcd. A switch holds it too, so that
+    /// no stale copy can be committed during the switch.
     pub copy_lock: Lock,
     pub leader: RefCell<LeaderState>,
     pub barrier: RefCell<ReadBarrier>,
     pub samples: RefCell<Samples>,
     applied: RefCell<AppliedState>,
-    /// The newest move state seen in the applied state or in a reply.
+    /// The newest `MoveState` that the mover has seen, either in the applied state or in the reply to a command.
     move_state: RefCell<MoveState>,
     reply_slots: RefCell<BTreeMap<u32, ReplySlot>>,
     last_request_id: Cell<u32>,
@@ -122,7 +122,8 @@ pub struct Shared {
     pub wall_ms: Cell<u64>,
     turn_count: Cell<u64>,
     wake_at: Cell<Nanos>,
-    /// Whether a task resumed in the current polling pass. That task may have unblocked another task, so another pass is needed.
+    /// Whether a task has resumed during the current pass over all tasks. It may have unblocked another task, so another pass is
+    /// needed.
     has_progress: Cell<bool>,
 }
 
@@ -239,7 +240,7 @@ impl Shared {
         .await;
     }
 
-    /// Runs `task` for at most `duration`.
+    /// Runs `task`, and returns `None` if it has not finished within `duration`.
     pub async fn timeout<T>(&self, duration: Nanos, task: impl Future<Output = T>) -> Option<T> {
         let timer = async {
             self.sleep(duration).await;
@@ -248,8 +249,8 @@ impl Shared {
         or(async { Some(task.await) }, timer).await
     }
 
-    /// Runs `task` forever, with `interval` between successful runs. The status shows the task's last error until the task
-    /// succeeds or calls `clear_error`.
+    /// Runs `task` again and again, with a pause of `interval` after each successful run. The status report shows the task's last
+    /// error under `name`, until the task succeeds or calls `clear_error`.
     pub async fn run_periodically(
         &self,
         name: &'static str,
@@ -289,12 +290,12 @@ impl Shared {
         }
     }
 
-    /// Proposes a command that needs no claim, and ignores its outcome.
+    /// Proposes a command that any node may propose without having claimed the move, and ignores its outcome.
     pub fn propose_detached(&self, command: &MoveOp) {
         self.channels.send_to_edge(0, ToEdge::Write { id: 0, payload: command.encode(0) });
     }
 
-    /// Proposes a command immediately, and returns a future for its reply. Commands take effect in call order.
+    /// Proposes a command immediately, and returns a future for its reply. Commands take effect in the order of the calls.
     pub fn commit<'a>(&'a self, command: &MoveOp) -> impl Future<Output = Result<CommitReply>> + use<'a> {
         let (owner, is_claim) = (self.leader.borrow().owner, *command == MoveOp::Claim);
         let payload = command.encode(owner);
@@ -339,7 +340,7 @@ pub async fn join_all<T>(tasks: impl IntoIterator<Item = impl Future<Output = T>
     tasks.into_iter().filter_map(|(_, result)| result).collect()
 }
 
-/// Mutual exclusion between tasks.
+/// A mutex for the mover's tasks, which all run on one thread.
 #[derive(Default)]
 pub struct Lock(Cell<bool>);
 

@@ -13,7 +13,7 @@ use ring::digest::{Context, SHA256};
 /// The length of the checksum at the end of a snapshot.
 const CHECKSUM_BYTES: usize = 32;
 
-/// A temporary file.
+/// A temporary file that holds a downloaded snapshot.
 pub trait Spool: Source {
     fn append(&mut self, bytes: &[u8]) -> io::Result<()>;
 }

@@ -20,9 +20,9 @@ pub const CALL_TIMEOUT: Nanos = ms(2000);
 /// The etcd user that the mover creates for itself before it enables authentication to lock out other clients (see
 /// `fence::seal`).
 pub const SEAL_USER: &str = "quorate-move";
-/// A key for reads that only need the revision.
+/// The key that the mover reads when it needs only the revision in the response.
 pub const PROBE_KEY: &[u8] = b"quorate-move-probe";
-/// The grace period for a pending request after etcd has elected a new leader.
+/// How long a pending call may still take after etcd has elected a new leader.
 const ELECTION_GRACE: Nanos = ms(150);
 const METRICS_BYTES_MAX: usize = 8 << 20;
 
@@ -49,7 +49,7 @@ pub struct SourceMember {
     /// The latest status, or the reason why it is unknown.
     pub status: Result<MemberStatus, String>,
     pub client_counts: Option<ClientCounts>,
-    /// Whether the last request for the member's metrics completed in time.
+    /// Whether the last request for the member's metrics, from which `client_counts` comes, completed in time.
     pub is_counted: bool,
 }
 
@@ -168,7 +168,8 @@ impl Shared {
         })
     }
 
-    /// Makes a call with the mover's credentials. Logs in and retries if etcd requires authentication.
+    /// Makes a call with any number of request messages, using the mover's credentials. Logs in and retries if etcd requires
+    /// authentication.
     pub async fn call_many(
         &self,
         member: usize,
@@ -293,7 +294,7 @@ impl Shared {
         join_all((0..self.config.servers.len()).map(poll_member)).await;
     }
 
-    /// Counts the other clients of each member from the member's metrics.
+    /// Counts the watches and keep-alive streams that other clients have on each etcd member, using the member's metrics.
     pub async fn count_clients(&self) {
         let count_member_clients = async |member: usize| {
             let page = self.timeout(CALL_TIMEOUT, self.fetch_metrics(member)).await;
@@ -321,7 +322,7 @@ impl Shared {
     }
 }
 
-/// Reads the counts from a metrics page. The counts include the mover's own watch.
+/// Reads the numbers of watches and keep-alive streams from etcd's metrics page. They include the mover's own watch.
 fn parse_client_counts(page: &str) -> Option<ClientCounts> {
     let sum_metric = |name: &str, label: &str| {
         let lines = page.lines().filter(|line| line.starts_with(name) && line.contains(label));

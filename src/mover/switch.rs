@@ -1,5 +1,5 @@
-//! The two changes of the primary: `switch` from etcd to this cluster, and the rollback `switch_back`. Each step is reported with
-//! its duration.
+//! The two procedures that change the primary: `switch` from etcd to this cluster, and the rollback `switch_back`. Each of their
+//! steps is reported with its duration.
 
 use quorate_base::Nanos;
 use quorate_realms::kv::move_state::MoveOp;
@@ -10,13 +10,13 @@ use crate::ms;
 use crate::shared::Shared;
 use crate::{fence, follow, leases, report, verification};
 
-/// The maximum time that a command waits for transient blockers to clear.
+/// The maximum time that a command waits for the temporary conditions that block it to clear (see `report::find_blockers`).
 const PREPARATION_TIMEOUT: Nanos = ms(30_000);
 /// If etcd has not caught up after this long, a rollback throttles writes by pausing them repeatedly for `THROTTLE_PAUSE`.
 const THROTTLE_AFTER: Nanos = ms(1000);
 const THROTTLE_PAUSE: Nanos = ms(500);
-/// Above this backlog of revisions, throttling fails early if etcd is too slow to catch up. For a smaller backlog, one pause
-/// gives no reliable estimate.
+/// If etcd lags by more than this many revisions, a rollback fails early when etcd is too slow to catch up in time. With a
+/// smaller backlog, one pause is too little to estimate etcd's speed.
 const SMALL_BACKLOG: u64 = 20_000;
 
 /// Runs one step and reports its duration.
@@ -27,7 +27,7 @@ async fn timed_step<T>(shared: &Shared, name: &str, task: impl Future<Output = R
     Ok(result)
 }
 
-/// Waits until `command` has no blockers. Fails on a permanent blocker or after `PREPARATION_TIMEOUT`.
+/// Waits until nothing blocks `command`. Fails after `PREPARATION_TIMEOUT`, or at once if a blocker is permanent.
 async fn wait_until_unblocked(shared: &Shared, command: MoveCommand) -> Result<()> {
     let (deadline, throttle_at) = (shared.now().plus(PREPARATION_TIMEOUT), shared.now().plus(THROTTLE_AFTER));
     let mut has_throttled = false;
@@ -94,7 +94,7 @@ async fn with_writes_paused(shared: &Shared, pause_max: Nanos, steps: impl Futur
 
 /// Makes this cluster the primary, or rehearses the switch. Returns the duration of the write pause.
 pub async fn switch(shared: &Shared, command: MoveCommand) -> Result<Nanos> {
-    let is_real = command != MoveCommand::Rehearse;
+    let is_real_switch = command != MoveCommand::Rehearse;
     let pause_max = if let MoveCommand::Switch { pause_max, .. } = command { pause_max } else { PREPARATION_TIMEOUT };
     timed_step(shared, "checking etcd", async {
         let guard = shared.copy_lock.lock(shared).await;
@@ -104,17 +104,17 @@ pub async fn switch(shared: &Shared, command: MoveCommand) -> Result<Nanos> {
     })
     .await?;
     let _guard = shared.copy_lock.lock(shared).await;
-    let result = take_over(shared, shared.best_member()?, is_real, pause_max).await;
+    let result = take_over(shared, shared.best_member()?, is_real_switch, pause_max).await;
     if shared.move_state().is_following() {
         shared.leader.borrow_mut().lease_renewals = None;
         if let (Ok(member), Err(_)) = (shared.best_member(), &result) {
             let fence_count = shared.move_state().fences;
-            // Ignore errors, because the background tasks of the phase retry both steps.
+            // Ignore errors, because the periodic tasks in `follow` retry both steps.
             let _ = fence::lift(shared, member, fence_count).await;
             let _ = fence::unseal(shared).await;
         }
     }
-    if !is_real {
+    if !is_real_switch {
         for blocker in report::find_blockers(shared, MoveCommand::SWITCH) {
             shared.mailbox.add_note(blocker.text);
         }
@@ -125,17 +125,18 @@ pub async fn switch(shared: &Shared, command: MoveCommand) -> Result<Nanos> {
     result
 }
 
-async fn take_over(shared: &Shared, member: usize, is_real: bool, pause_max: Nanos) -> Result<Nanos> {
+async fn take_over(shared: &Shared, member: usize, is_real_switch: bool, pause_max: Nanos) -> Result<Nanos> {
     let connection = verification::verified_connection(shared, member).ok_or(Error::NotVerified)?;
-    let needs_seal = is_real && !shared.applied().is_auth_enabled;
+    let needs_seal = is_real_switch && !shared.applied().is_auth_enabled;
     if needs_seal {
         timed_step(shared, "preparing the seal", fence::prepare_seal(shared, member)).await?;
     }
-    // Renew the leases before the fence. Otherwise etcd would revoke any expired lease as soon as the fence is lifted.
-    timed_step(shared, if is_real { "renewing all leases" } else { "copying all leases" }, async {
+    // Renew the leases before raising the fence. Otherwise some might expire behind the fence, and etcd would revoke them as soon
+    // as the fence is lifted.
+    timed_step(shared, if is_real_switch { "renewing all leases" } else { "copying all leases" }, async {
         follow::copy_compaction(shared, member).await?;
         let etcd_leases = leases::copy(shared, member).await?;
-        if is_real {
+        if is_real_switch {
             leases::keep_alive(shared, &etcd_leases);
             shared.timeout(PREPARATION_TIMEOUT, leases::await_renewals(shared)).await.ok_or(Error::SourceTimeout)?;
         }
@@ -144,10 +145,10 @@ async fn take_over(shared: &Shared, member: usize, is_real: bool, pause_max: Nan
     .await?;
     let start = shared.now();
     with_writes_paused(shared, pause_max, async {
-        let first_op = if is_real { MoveOp::Fence } else { MoveOp::GetState };
+        let first_op = if is_real_switch { MoveOp::Fence } else { MoveOp::GetState };
         timed_step(shared, "holding writes", shared.commit(&first_op)).await?;
         let fence_number = shared.move_state().fences;
-        let revision = if is_real {
+        let revision = if is_real_switch {
             timed_step(shared, "fencing etcd", fence::raise(shared, member, fence_number)).await?
         } else {
             timed_step(shared, "reading from etcd in place of the fence", fence::dry_run(shared, member)).await?
@@ -159,7 +160,7 @@ async fn take_over(shared: &Shared, member: usize, is_real: bool, pause_max: Nan
         .await?;
         timed_step(shared, "copying the last leases", async {
             let etcd_leases = leases::copy(shared, member).await?;
-            if is_real {
+            if is_real_switch {
                 leases::keep_alive(shared, &etcd_leases);
             }
             follow::copy_compaction(shared, member).await?;
@@ -171,13 +172,13 @@ async fn take_over(shared: &Shared, member: usize, is_real: bool, pause_max: Nan
         }
         if needs_seal {
             timed_step(shared, "sealing etcd", fence::seal(shared, member)).await?;
-            // Check only that the connection is unchanged, and not the verification. Enabling authentication may end the watch
-            // and so invalidate the verification, but the watch is no longer needed.
+            // Check only that the connection is unchanged. Enabling authentication may end the mover's watch, which invalidates
+            // the verification, but the watch is no longer needed at this point.
             if shared.links.borrow().shared_id(member) != Some(connection.link) {
                 return Err(Error::NotVerified);
             }
         }
-        let final_op = if is_real { MoveOp::TakeOver { revision } } else { MoveOp::GetState };
+        let final_op = if is_real_switch { MoveOp::TakeOver { revision } } else { MoveOp::GetState };
         timed_step(shared, "taking over", shared.commit(&final_op)).await.map(drop)
     })
     .await?;

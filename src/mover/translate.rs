@@ -1,7 +1,7 @@
 //! Translates the realm's operations into etcd's requests, and etcd's responses into the realm's replies.
 //!
-//! Responses are read field by field, because a client controls their size and nesting depth. Decoded into prost structs,
-//! responses would take many times the memory that the module `links` allows for them.
+//! Responses are read field by field, because a client controls their size and nesting depth. If they were decoded into prost
+//! structs, they could take many times the memory that the module `links` allows for them.
 
 use quorate_etcd::Rejection;
 use quorate_realms::kv::ops::{
@@ -125,7 +125,7 @@ pub fn put_u64s(out: &mut Vec<u8>, values: impl IntoIterator<Item = u64>) {
     out.extend(values.into_iter().flat_map(u64::to_le_bytes));
 }
 
-/// Builds a reply without flags.
+/// Builds a reply in the realm's format, without flags. `body` appends the reply's body.
 pub fn build_reply(status: Status, revision: u64, body: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut out = Vec::new();
     reply::begin(&mut out);
@@ -208,7 +208,8 @@ pub fn event_record(event: &Event) -> Record<'_> {
     }
 }
 
-/// Maps an etcd error text to the realm's status. Covers only errors that mean that the request had no effect.
+/// Maps the text of an etcd error to the realm's status. It recognises only errors after which the request is known to have had
+/// no effect.
 pub fn status_for_error(text: &str) -> Option<Status> {
     (Status::KeyLength as u16..=Status::RangeTooLarge as u16)
         .filter_map(Status::from_code)

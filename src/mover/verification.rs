@@ -1,7 +1,7 @@
 //! Verifies that both clusters hold the same history by comparing their HashKV hashes.
 //!
-//! An etcd cluster restored from a backup can have the same cluster id and revisions but different contents. A restore closes all
-//! connections, so a verification is valid only while the connections that existed at its start stay open.
+//! An etcd cluster that was restored from a backup can have the same cluster id and revisions as before, but different contents.
+//! A restore closes all connections, so a verification is valid only while the connections that existed at its start stay open.
 
 use quorate_base::Nanos;
 use quorate_bolt::HashKv;
@@ -47,7 +47,7 @@ fn current_connection(shared: &Shared, member: usize) -> Option<Connection> {
         .then_some(Connection { restart_count: leader.restart_count, link })
 }
 
-/// Returns the current connection to `member`, if a verification succeeded during that connection.
+/// Returns the current connection to `member`, if a verification has succeeded since that connection was opened.
 pub fn verified_connection(shared: &Shared, member: usize) -> Option<Connection> {
     let has_passed =
         shared.move_state().verification.as_ref().is_some_and(|verification| verification.failure.is_none());
@@ -55,7 +55,7 @@ pub fn verified_connection(shared: &Shared, member: usize) -> Option<Connection>
         .filter(|connection| has_passed && shared.leader.borrow().verified_connections.contains(connection))
 }
 
-/// Whether the member that a switch or rollback would use lacks a valid verification.
+/// Whether the etcd member that a switch or rollback would use lacks a valid verification.
 pub fn is_missing(shared: &Shared) -> bool {
     shared.best_member().is_ok_and(|member| verified_connection(shared, member).is_none())
 }
@@ -91,7 +91,7 @@ async fn verify_if_due(shared: &Shared) -> Result<()> {
     result
 }
 
-/// Whether `revision` is the member's compaction revision. Two reads answer that question much faster than a hash.
+/// Whether `revision` is the member's compaction revision. Two reads show this much faster than a hash would.
 async fn has_compacted_to(shared: &Shared, member: usize, revision: u64) -> Result<bool> {
     let is_compacted = async |revision| match shared.call(member, rpc::RANGE, &probe_request(revision)).await {
         Err(error) if !error.is_compacted() => Err(error),
@@ -112,7 +112,7 @@ async fn verify(shared: &Shared) -> Result<()> {
         return Ok(()); // The hash would omit changes that an earlier watch has delivered.
     }
     if revision < compact_revision || !has_compacted_to(shared, member, compact_revision).await? {
-        return Ok(()); // The secondary has not replayed a compaction yet.
+        return Ok(()); // One cluster has a compaction that the other has not copied yet.
     }
     // If `revision` is the compaction revision, ask for the current revision (0) instead. Otherwise etcd would return the hash
     // that it stored during that compaction.

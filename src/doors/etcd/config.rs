@@ -14,11 +14,13 @@ use crate::state::users::IdleTokens;
 /// This door's id, which must be unique among all doors.
 pub const DOOR_ID: u32 = 2;
 
-/// The listeners for client calls. The second listener never uses TLS.
+/// The listener for client calls, which uses TLS if TLS is configured.
 pub const CLIENT_LISTENER: Listener = Listener { door: DOOR_ID, index: 0 };
+/// The listener for client calls that never uses TLS.
 pub const CLIENT_PLAIN_LISTENER: Listener = Listener { door: DOOR_ID, index: 1 };
-/// The listeners that serve only probes and metrics. The second listener never uses TLS.
+/// The listener that serves only health checks and metrics. It uses TLS if TLS is configured.
 pub const METRICS_LISTENER: Listener = Listener { door: DOOR_ID, index: 2 };
+/// The listener for health checks and metrics that never uses TLS.
 pub const METRICS_PLAIN_LISTENER: Listener = Listener { door: DOOR_ID, index: 3 };
 
 /// The etcd release that this door imitates.
@@ -34,13 +36,14 @@ pub fn cluster_version() -> String {
 pub struct Config {
     /// The client URLs of this node, separated by commas.
     pub client_urls: Option<String>,
-    /// The member name of this node. `None` stands for `node-ID`.
+    /// The member name of this node. If it is `None`, the name is `node-` followed by the node's id.
     pub name: Option<String>,
     /// Whether peer URLs use `https`.
     pub has_peer_tls: bool,
-    /// The key that signs tokens if this node enables authentication. Each process generates a new key.
+    /// A random key, new in each process. It becomes the cluster's key for signing tokens if authentication is enabled through
+    /// this node.
     pub secret: [u8; 32],
-    /// The JWT settings. With `None`, the cluster issues simple tokens.
+    /// The JWT settings. Without them, the cluster issues what etcd calls simple tokens, which are opaque to clients.
     pub jwt_options: Option<JwtOptions>,
     /// The signer and verifier built from `jwt_options`.
     pub jwt: Option<Arc<Jwt>>,
@@ -48,7 +51,7 @@ pub struct Config {
     pub idle_tokens: Option<Arc<IdleTokens>>,
     /// The maximum number of concurrent calls per connection.
     pub streams_max: usize,
-    /// The bcrypt cost. Each increment doubles the time of a hash.
+    /// The bcrypt cost. Each increment doubles the time that hashing a password takes.
     pub password_cost: u32,
     /// The maximum number of connections from one address, or 0 for no limit.
     pub per_address_max: u32,
@@ -56,17 +59,18 @@ pub struct Config {
     pub has_v2: bool,
     /// The interval between progress notifications of an idle watch.
     pub progress_interval: Nanos,
-    /// The quota and history retention that this node proposes at startup. The latest proposal holds for the whole cluster.
+    /// The storage quota and history retention that this node proposes at startup. The proposal that is applied last holds for
+    /// the whole cluster.
     pub storage_policy: Option<StoragePolicy>,
     /// The origins allowed by CORS. An empty list allows all origins.
     pub cors_origins: Vec<String>,
     /// The `Host` names accepted over HTTP without TLS, as a defence against DNS rebinding (CVE-2018-5702). An empty list accepts
     /// all names.
     pub allowed_hosts: Vec<String>,
-    /// Whether to reject a membership change after which no majority of members would have stable connections
-    /// (`--strict-reconfig-check`).
+    /// Whether to reject a membership change that would leave no majority of members with stable connections (etcd's
+    /// `--strict-reconfig-check`).
     pub is_reconfig_strict: bool,
-    /// The node's counters, set once the pipeline has started. The counters show which peer links are up.
+    /// The node's metrics, which show which links to peers are up. They are set once the pipeline has started.
     pub node_metrics: Arc<OnceLock<Arc<NodeMetrics>>>,
     /// The channels to the node's mover, if a move is configured.
     pub mover: Option<Arc<MoverChannels>>,

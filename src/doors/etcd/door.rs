@@ -172,7 +172,7 @@ impl Door for Etcd {
         self.watches.resync_all(sessions);
     }
 
-    // The door ignores an expiry, because the client learns of it when it renews the lease.
+    // The door ignores the expiry of a lease, because the client finds out when it next tries to renew the lease.
     fn on_expired(&mut self, _realm: RealmId, _id: u64, _sessions: &mut impl SessionAccess<Session>) {}
 
     fn serves(&self, realm: RealmId) -> bool {
@@ -181,14 +181,15 @@ impl Door for Etcd {
 }
 
 impl Etcd {
-    /// Forwards a client's call to the mover if necessary, and returns true if the call was forwarded. Requests of the v2 API are
-    /// never forwarded.
+    /// Forwards a client's call to the mover if the realm's `reply` has the status `Moved`. Returns true if the call was
+    /// forwarded. Requests of the v2 API are never forwarded.
     #[inline]
     fn try_forward_call(&mut self, conn: ConnId, token: u64, reply: &[u8]) -> bool {
         token & TOKEN_V2_API == 0 && self.try_forward(Caller { conn: Some(conn), token }, reply)
     }
 
-    /// Handles the result of the door's own write, from the realm or from the mover.
+    /// Handles the outcome of a write that the door has issued outside any session. The outcome comes from the realm or from the
+    /// mover.
     pub(crate) fn on_internal_result(
         &mut self,
         token: u64,
@@ -202,7 +203,8 @@ impl Etcd {
         }
     }
 
-    /// Handles the outcome of the write of a lock or election key.
+    /// Handles the outcome of the write that creates the key of a lock or an election. `id` identifies the write in
+    /// `pending_keys`.
     fn on_key_created(&mut self, id: u32, outcome: Outcome<'_>, sessions: &mut impl SessionAccess<Session>) {
         let Some(PendingKey { conn, stream, user, key }) = self.pending_keys.remove(&id) else { return };
         let mut is_waiting = false;

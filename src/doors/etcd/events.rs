@@ -43,7 +43,7 @@ impl Session {
             match self.conn().server.next_event::<RequestHeaders>(&mut rest, cx.out()) {
                 Ok(Event::Incomplete(bytes)) => break StopReason::NeedBytes(bytes),
                 Ok(Event::Request { stream, mut headers, end_stream }) => match headers.as_http() {
-                    // This listener serves no gRPC: respond with 404.
+                    // This listener does not serve gRPC. The empty request matches no route, so the client gets a 404.
                     None if !self.serves_calls() => {
                         self.on_http_head(door, cx, stream, HttpRequest::default(), end_stream)
                     }
@@ -124,8 +124,8 @@ impl Session {
         }
     }
 
-    pub fn on_read_result(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, token: u64, response: ReadResult<'_>) {
-        let reply_bytes = if let ReadResult::Reply(bytes) = response { Some(bytes) } else { None };
+    pub fn on_read_result(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, token: u64, read_result: ReadResult<'_>) {
+        let reply_bytes = if let ReadResult::Reply(bytes) = read_result { Some(bytes) } else { None };
         if token & watch::TOKEN_BIT != 0 {
             return door.watches.on_read_result(self, cx, token, reply_bytes);
         }
@@ -142,8 +142,8 @@ impl Session {
         if token & TOKEN_RESOLVE != 0 {
             return self.on_lookup(door, cx, stream, token & TOKEN_PRECHECK != 0, reply_bytes);
         }
-        let result = match response {
-            ReadResult::Reply(response) if token & TOKEN_PRECHECK != 0 => self.on_precheck(door, cx, stream, response),
+        let result = match read_result {
+            ReadResult::Reply(reply) if token & TOKEN_PRECHECK != 0 => self.on_precheck(door, cx, stream, reply),
             ReadResult::Reply(reply) => self.on_query_reply(door, cx, stream, reply),
             ReadResult::KvView(view) => self.on_view(cx, stream, view),
             ReadResult::MemberChange(outcome) => self.on_member_change_result(door, cx, stream, outcome),
@@ -160,7 +160,7 @@ impl Session {
             self.expire_calls(door, cx);
         }
         self.on_progress_tick(door, cx);
-        self.unpark(door, cx); // Resume the waiting calls first, because a scan may use up the turn.
+        self.unpark(door, cx); // Resume the parked calls first, because a range scan may use up the turn.
         self.step_next_scan(cx);
         self.flush(door, cx);
         self.set_alarm(cx);
@@ -190,8 +190,8 @@ impl Session {
                 next_deadline = next_deadline.min(scan.release_if_stalled(now).unwrap_or(Nanos::MAX));
             }
         }
-        // This check visits every call, so run it less often on a connection with many calls. The delay is 39 ms at the stream
-        // limit.
+        // This function visits every call, so a connection with many calls runs it less often. The minimum interval is 1 ms per
+        // 256 calls, which is 39 ms for 10,000 calls.
         conn.next_timeout = next_deadline.max(now.plus(Nanos::from_millis(call_count / 256)));
         cx.spend(call_count as usize * quorate_base::work::RECORD_COST / 8);
         for (stream, rejection) in expired_calls {

@@ -1,5 +1,5 @@
-//! Forwards requests during a move. The door passes forwarded requests to the mover and delivers their results as if they came
-//! from the realm. The services therefore work unchanged while the source etcd cluster is the primary.
+//! Forwards requests to the source etcd cluster while that cluster is the primary of a live move. The door passes the requests to
+//! the mover and delivers their results as if they came from the realm, so the services need no code for a move.
 
 use quorate_base::Index;
 use quorate_door::exchange::{RelayResult, ToEdge, ToMover};
@@ -23,7 +23,7 @@ impl Etcd {
             && Reply::decode(&mut reply).is_some_and(|reply| self.relays.forward(caller, reply.body))
     }
 
-    /// Sends the mover the result of a query that the mover issued.
+    /// Sends the mover the read view that it has requested, or tells it that the read has failed.
     pub(crate) fn respond_to_mover(&self, id: u32, response: ReadResult<'_>) {
         self.relays.send(match response {
             ReadResult::KvView(view) => ToMover::ReadView { id, view: view.clone() },

@@ -25,7 +25,8 @@ use crate::state::edge::Etcd;
 use crate::state::http::{HttpStream, Route, V2Request};
 use crate::state::session::Session;
 
-/// The maximum number of JSON values in a body. The limit bounds the conversion to protobuf, which must finish in one turn.
+/// The maximum number of JSON values in a request body. It bounds the work of converting the body to protobuf, which must finish
+/// in one turn.
 const JSON_VALUES_MAX: usize = 10_000;
 
 fn not_found() -> Route {
@@ -163,7 +164,7 @@ impl Session {
             (None, route) => route,
         };
         let origin = door.config.cors_origin(origin);
-        // Probes need no authentication, so their tokens are ignored.
+        // Only gateway calls are authenticated, so the token of any other request is ignored.
         let (method, token) = match &route {
             Route::Call { call, .. } => (call.method, token),
             Route::V2(v2) if v2.is_long_poll() => (Method::Watch, None),
@@ -196,7 +197,7 @@ impl Session {
     pub(crate) fn on_body(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, bytes: &[u8], is_last: bool) {
         let conn = self.conn();
         let is_websocket = conn.http1.as_ref().is_some_and(|http1| http1.websocket.is_some());
-        // As a side effect, `call_mut` makes the server measure the call's memory again.
+        // `call_mut` also makes the HTTP/2 server recompute the call's memory usage, which the body is about to increase.
         if conn.server.call_mut(stream).is_none() {
             return;
         }
@@ -216,7 +217,8 @@ impl Session {
         let body = std::mem::take(body);
         conn.needs_permit |= call.is_none() && !cx.can_admit();
         let Some(GatewayRoute { method, request, .. }) = call else { return self.execute_v2(door, cx, stream, &body) };
-        // Estimate the number of values from the punctuation. Keys and values are in base64, which has none of these characters.
+        // Estimate the number of JSON values by counting punctuation. etcd's keys and values cannot distort the count, because
+        // they are in base64.
         let value_count = body.iter().filter(|byte| matches!(byte, b',' | b'[' | b'{')).count();
         if value_count > JSON_VALUES_MAX {
             let text = format!("etcdserver: request is too large: more than {JSON_VALUES_MAX} JSON values");
@@ -229,7 +231,7 @@ impl Session {
         }
     }
 
-    /// Handles the read result for a probe or scrape. `response` is `None` if no quorum confirmed the read.
+    /// Handles the result of the read for a health check or a metrics scrape. `response` is `None` if the read has failed.
     pub(crate) fn on_probe_read(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, response: Option<&[u8]>) {
         let Some(http_stream) = self.conn().http_streams.get(&stream) else { return };
         if let Route::Metrics = http_stream.route {

@@ -122,7 +122,8 @@ impl JwtOptions {
         if options.method.is_empty() {
             return Err(JwtError::MissingMethod);
         }
-        // A public key suffices to verify tokens, except with the HMAC methods.
+        // A public key is enough for a node that only verifies tokens. The HMAC methods have no public key and always need the
+        // secret.
         if options.private_key_path.is_none() && (options.public_key_path.is_none() || options.method.starts_with('H'))
         {
             return Err(JwtError::MissingPrivateKey);
@@ -264,7 +265,7 @@ mod tests {
                 bad_token[index] = if bad_token[index] == b'A' { b'B' } else { b'A' };
                 assert!(verifier.verify(&bad_token).is_none() || index + 1 == token.len(), "{method} {index}");
             }
-            // Algorithm confusion: an attacker uses the public key as an HMAC secret.
+            // An attacker who uses the public key as an HMAC secret (algorithm confusion) must not be able to forge a token.
             let forger = new_jwt("jwt,sign-method=HS256,priv-key=f", None, public_pem, || 1000 * NOW_S);
             assert_eq!(verifier.verify(&forger.sign("root", 7).unwrap()), None);
         }

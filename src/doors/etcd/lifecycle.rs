@@ -19,7 +19,7 @@ use crate::state::edge::Etcd;
 use crate::state::session::Session;
 use crate::state::users::USER_CACHE_TTL;
 
-/// The maximum size of a received message. As in etcd, the size is the request limit plus 512 KiB.
+/// The maximum size of a received message in bytes. As in etcd, it is the 1.5 MiB limit for a request plus 512 KiB.
 const MESSAGE_MAX: usize = 2 << 20;
 /// The maximum decompressed size of a request that is decompressed on arrival. A larger request must pass authentication, and
 /// stays compressed until the edge has time and memory for it.
@@ -27,7 +27,7 @@ const INLINE_DECOMPRESS_MAX: usize = 16 << 10;
 /// The maximum compression ratio of a request that is decompressed on arrival. A unary call that exceeds this ratio or
 /// `INLINE_DECOMPRESS_MAX` is deferred. A bidirectional stream cannot wait, so it fails.
 const DECOMPRESS_RATIO_MAX: usize = 32;
-/// The cost of setting up a decompressor, which is charged to the turn's work budget.
+/// The work of setting up a decompressor, in the units of `Cx::spend`.
 const DECOMPRESSOR_COST: usize = 16 << 10;
 /// The server's timeout for a unary call.
 const REQUEST_TIMEOUT: Nanos = Nanos(7_000_000_000);
@@ -161,18 +161,18 @@ impl Session {
                 call.is_half_closed = true;
                 self.finish_keep_alive_if_done(cx, stream);
             }
-            _ => {} // A half-closed stream still receives responses.
+            _ => {} // The client has finished sending, but still receives responses.
         }
     }
 
-    /// Handles a complete message. Parks a unary call if admission control has no permit for it or the client has too much unread
-    /// output.
+    /// Handles a complete request message. A unary call is parked, to be resumed by `unpark`, if the edge cannot admit more
+    /// requests or the client has too much unread output.
     pub(crate) fn on_message(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, method: Method, message: &[u8]) {
         let conn = self.conn();
         // Limit concurrent range scans, because each one pins a read view.
-        let is_at_list_limit = conn.ready_scans.len() >= PENDING_LISTS_MAX && method == Method::Range;
+        let is_at_scan_limit = conn.ready_scans.len() >= PENDING_LISTS_MAX && method == Method::Range;
         let is_congested =
-            conn.is_congested(cx) || is_at_list_limit && !bytes_field(message, RangeRequest::RANGE_END).is_empty();
+            conn.is_congested(cx) || is_at_scan_limit && !bytes_field(message, RangeRequest::RANGE_END).is_empty();
         let is_write = matches!(method, Method::Put | Method::Txn | Method::KeepAlive);
         let is_admitted = if is_write { cx.can_admit_write() } else { cx.can_admit() };
         if !method.is_bidi_stream() && (is_congested || !is_admitted) {
@@ -253,7 +253,7 @@ impl Session {
                 if door.config.jwt.is_some() && jwt::unverified_claims(&token).is_some_and(is_stale) {
                     return self.reject(cx, stream, &AUTH_OLD_REVISION);
                 }
-                // For a simple (non-JWT) token, the reply holds the token's age in place of `revision`.
+                // For a simple (non-JWT) token, `revision` holds the token's age in nanoseconds instead of a revision.
                 let idle_tokens = door.config.idle_tokens.as_ref().filter(|_| door.config.jwt.is_none() && user != 0);
                 if idle_tokens.is_some_and(|idle_tokens| !idle_tokens.renew(&token, Nanos(revision), cx.now)) {
                     return self.reject(cx, stream, &Status::BadToken.into());
@@ -288,7 +288,7 @@ impl Session {
             if matches!(call.phase, Phase::RangeScan(_) | Phase::HistoryScan(_)) {
                 match self.can_continue_scan(cx, stream) {
                     true => self.resume_scan(cx, stream),
-                    false => self.park(cx, stream), // Waking the call now would make it spin.
+                    false => self.park(cx, stream), // Resuming the scan now would cause a busy loop.
                 }
                 continue;
             }

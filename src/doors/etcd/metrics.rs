@@ -1,4 +1,4 @@
-//! The door's metrics. They have etcd's names, so that etcd's dashboards and alerts work.
+//! The door's metrics. They have the same names as in etcd, so that existing dashboards and alerts keep working.
 //!
 //! | module | metrics |
 //! |---|---|
@@ -75,7 +75,7 @@ const LATENCY_BUCKETS: &[Nanos] = &[
 #[derive(Debug, Default)]
 pub struct EdgeMetrics {
     calls: CallMetrics,
-    /// Message bytes, excluding HTTP/2 framing.
+    /// The total size of the messages from clients, excluding HTTP/2 framing.
     pub received_bytes: Counter,
     pub sent_bytes: Counter,
     pub limits: Limits,
@@ -89,7 +89,7 @@ pub struct EdgeMetrics {
 
 #[derive(Debug, Default)]
 struct CheckResults {
-    has_passed_last: bool,
+    has_last_check_passed: bool,
     pass_count: u64,
     fail_count: u64,
 }
@@ -128,8 +128,8 @@ impl EdgeMetrics {
         self.limits.streams.set(self.limits.streams.read() + 1);
     }
 
-    pub fn on_request(&self, method: Method, bytes: usize) {
-        self.received_bytes.add(bytes as u64);
+    pub fn on_request(&self, method: Method, size_bytes: usize) {
+        self.received_bytes.add(size_bytes as u64);
         self.calls.0[method as usize].messages_received.add(1);
     }
 
@@ -140,7 +140,7 @@ impl EdgeMetrics {
     pub fn on_probe(&self, endpoint: &'static str, check: &'static str, has_passed: bool) {
         let mut probes = self.probes.lock().expect("the lock is not poisoned");
         let results = probes.entry((endpoint, check)).or_default();
-        results.has_passed_last = has_passed;
+        results.has_last_check_passed = has_passed;
         results.pass_count += u64::from(has_passed);
         results.fail_count += u64::from(!has_passed);
     }

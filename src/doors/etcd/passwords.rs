@@ -1,5 +1,5 @@
-//! The task queue of the password thread. Hashing is slow by design, so it must not run on an edge. The same thread renders the
-//! metrics page.
+//! The task queue of the password thread. Hashing a password is slow by design, so it must not run on an edge. The same thread
+//! renders the metrics page.
 //!
 //! Scheduling is round-robin across client addresses, and across the connections of one address. The queue holds only weak
 //! references to jobs, so ending a call cancels its queued job.
@@ -25,7 +25,7 @@ pub struct Caller {
 
 struct Task {
     caller: Caller,
-    /// The number of jobs that the connection already had in the queue.
+    /// The number of jobs that the same connection had in the queue when this task was added. Tasks with a lower rank run first.
     rank: usize,
     job: Weak<Job>,
 }
@@ -40,6 +40,7 @@ impl Task {
 struct TaskQueues {
     /// The queued tasks of each client address, sorted by rank.
     queues: BTreeMap<IpAddr, VecDeque<Task>>,
+    /// The address whose task ran last. The next task comes from the following address.
     last_address: Option<IpAddr>,
 }
 
@@ -73,15 +74,17 @@ pub enum Job {
 /// Writes the node-wide metrics, which a single edge cannot access.
 pub type MetricsCallback = Box<dyn Fn(&mut MetricsWriter, &Scrape) + Send + Sync>;
 
-/// A job's result: the new hash, the verified hash or the page. `None` if the job failed or the password was wrong.
+/// A job's result: the new hash, the hash that the password matches, or the metrics page. It is `None` if the job failed or the
+/// password was wrong.
 pub type JobResult = Option<Vec<u8>>;
 
 /// The queues between a node's edges and its password thread.
 pub struct PasswordWorker {
-    /// The bcrypt cost. Each increment doubles the time of a hash.
+    /// The bcrypt cost. Each increment doubles the time that hashing a password takes.
     cost: u32,
     tasks: Mutex<TaskQueues>,
     task_ready: Condvar,
+    /// The results of finished jobs, indexed by edge.
     completions: Vec<Completions>,
     write_metrics: OnceLock<MetricsCallback>,
 }
@@ -92,7 +95,7 @@ struct Completions {
     has_results: AtomicBool,
 }
 
-/// Limits on queued jobs. Logins beyond these limits are rejected.
+/// The maximum number of queued jobs per client address and per connection. A call that would exceed either limit is rejected.
 const JOBS_PER_ADDRESS_MAX: usize = 1000;
 const JOBS_PER_CONNECTION_MAX: usize = 64;
 
@@ -107,12 +110,12 @@ impl PasswordWorker {
         }
     }
 
-    /// Registers the writer of the node-wide metrics.
+    /// Registers the callback that writes the node-wide metrics.
     pub fn set_metrics_callback(&self, write_metrics: MetricsCallback) {
         let _ = self.write_metrics.set(write_metrics);
     }
 
-    /// Queues a job. Returns false if the client has used up its share of the queue.
+    /// Queues a job. Returns false if the client's address or connection already has the maximum number of queued jobs.
     pub fn submit(&self, address: IpAddr, caller: Caller, job: &Arc<Job>) -> bool {
         let mut tasks = self.tasks.lock().expect("the lock is not poisoned");
         let queue = tasks.queues.entry(address).or_default();

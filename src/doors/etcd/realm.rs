@@ -1,7 +1,7 @@
 //! Helpers that send writes and queries to the realms and decode their replies.
 //!
-//! Each write or query carries a token that comes back with its reply. The low 32 bits hold the stream id, and the bits above
-//! select the handler. This token is unrelated to auth tokens.
+//! Each write or query carries a 64-bit token, which comes back with the reply. The low 32 bits hold the stream id, and the
+//! higher bits select the function that handles the reply. These tokens are unrelated to auth tokens.
 
 use quorate_door::{Consistency, Cx, Outcome, WriteHeader};
 use quorate_realms::core::{self, Announcement};
@@ -13,22 +13,22 @@ use crate::codec::grpc::{Rejection, RpcResult, code, rpc_error};
 use crate::codec::write;
 use crate::config::Config;
 
-/// Token bit: the outcome of the write is ignored.
+/// Marks the token of a write whose outcome is ignored.
 pub(crate) const TOKEN_IGNORED: u64 = 1 << 32;
-/// Token bit: the read belongs to a probe or a metrics scrape.
+/// Marks the token of a read for a health check or a metrics scrape.
 pub(crate) const TOKEN_PROBE: u64 = 1 << 33;
-/// Token bit: the read or write looks up the user of an auth token or a certificate.
+/// Marks the token of a read or write that looks up the user of an auth token or of a certificate.
 pub(crate) const TOKEN_RESOLVE: u64 = 1 << 34;
-/// Token bit: the write logs a user in.
+/// Marks the token of a write that logs a user in.
 pub(crate) const TOKEN_LOGIN: u64 = 1 << 35;
-/// Token bit: the write or read belongs to the v2 API.
+/// Marks the token of a read or write of the v2 API.
 pub(crate) const TOKEN_V2_API: u64 = 1 << 36;
-/// Token bit: the write or read was issued for the mover. The low bits hold the mover's request id.
+/// Marks the token of a read or write that the mover has requested. The low 32 bits hold the mover's request id.
 pub(crate) const TOKEN_MOVER: u64 = 1 << 37;
-/// Token bit: the read is a precheck, which tests a write before it enters the log. With `TOKEN_RESOLVE`, that write is the
-/// lookup of a simple (non-JWT) auth token.
+/// Marks the token of a precheck: a read that checks the permission for a write before the write enters the log. If
+/// `TOKEN_RESOLVE` is also set, that write is the lookup of a simple (non-JWT) auth token.
 pub(crate) const TOKEN_PRECHECK: u64 = 1 << 38;
-/// Token bit: an internal write creates the key of a lock or election. The low bits identify the pending request.
+/// Marks the token of the door's own write that creates the key of a lock or election. The low 32 bits identify its `PendingKey`.
 pub(crate) const TOKEN_RECIPE_KEY: u64 = 1 << 39;
 
 /// The kinds of alarms and their names.
@@ -80,18 +80,18 @@ pub(crate) fn ok_reply(mut bytes: &[u8]) -> RpcResult<Reply<'_>> {
     }
 }
 
-/// A view of the reply to `Query::Totals`. The module `ops` documents the layout.
+/// The body of the reply to `Query::Totals`, as a sequence of 64-bit words. The module `ops` documents the layout.
 pub struct Totals<'a>(&'a [[u8; 8]]);
 
 impl<'a> Totals<'a> {
-    /// The indexes of the words that this door reads.
+    /// The index of each value in the reply, as an argument for `word`.
     pub const COMPACT_REVISION: usize = 0;
     pub const KEYS: usize = 1;
     pub const LEASES: usize = 4;
     pub const DB_SIZE: usize = 6;
     pub const QUOTA: usize = 7;
     pub const DOWNGRADE_MINOR: usize = 8;
-    const WORDS: usize = 9;
+    const WORDS_BEFORE_ALARMS: usize = 9;
 
     pub fn new(body: &'a [u8]) -> Totals<'a> {
         Totals(body.as_chunks().0)
@@ -103,7 +103,7 @@ impl<'a> Totals<'a> {
     }
 
     pub fn alarms(&self) -> impl Iterator<Item = Alarm> {
-        decode_alarms(self.0.get(Totals::WORDS..).unwrap_or_default())
+        decode_alarms(self.0.get(Totals::WORDS_BEFORE_ALARMS..).unwrap_or_default())
     }
 
     /// The names of the active alarms.
@@ -122,7 +122,7 @@ pub fn auth_command(user: u32) -> WriteHeader {
     WriteHeader { principal: user, ..kv_command(ops::AUTH) }
 }
 
-/// Replicates this node's client URLs and name. The URLs and the name are both optional.
+/// Writes this node's client URLs and name to the log, so that every member can list them. Both are optional.
 pub fn announce(cx: &mut Cx<'_>, config: &Config) {
     let header = WriteHeader { realm: RealmId::Core, ..kv_command(core::ANNOUNCE) };
     let node = cx.cluster_view().node_id;

@@ -20,7 +20,7 @@ pub const TEXT: &str = "text/plain; charset=utf-8";
 pub const JSON: &str = "application/json";
 /// The head of a JSON response whose length is not known in advance.
 pub const STREAMED_JSON: ResponseHead<'static> = ResponseHead { status: 200, content_type: JSON, length: None };
-/// The cost of writing one byte of JSON, which is charged to the turn's work budget.
+/// The work of writing one byte of JSON, in the units of `Cx::spend`.
 pub const JSON_BYTE_COST: usize = 8;
 
 impl Session {
@@ -36,7 +36,7 @@ impl Session {
         self.send_data(cx, stream, |out| grpc::put_frame(out, write));
     }
 
-    /// Sends framed messages or a part of a message, preceded by the response headers if necessary.
+    /// Sends framed gRPC messages, or a part of one. Sends the response headers first, unless they have been sent already.
     pub(crate) fn send_data(&mut self, cx: &mut Cx<'_>, stream: u32, write: impl FnOnce(&mut Vec<u8>)) {
         let conn = self.conn();
         let Some(call) = conn.server.call_mut(stream) else { return };
@@ -46,7 +46,7 @@ impl Session {
         self.send(cx, stream, write);
     }
 
-    /// Sends body bytes. The response headers must have been sent.
+    /// Sends the bytes that `write` appends, as part of the response body. The response headers must have been sent already.
     pub(crate) fn send(&mut self, cx: &mut Cx<'_>, stream: u32, write: impl FnOnce(&mut Vec<u8>)) {
         let (capacity, conn, mut sent_bytes) = (output_capacity(cx), self.conn(), 0);
         conn.server.send(stream, capacity, cx.out(), |out| {
@@ -82,7 +82,7 @@ impl Session {
 
     pub(crate) fn reject(&mut self, cx: &mut Cx<'_>, stream: u32, rejection: &Rejection) {
         if let Some(cert_user) = self.cert_user.as_mut().filter(|_| *rejection == USER_EMPTY) {
-            cert_user.expires_at = Nanos(0); // Authentication was enabled after the lookup, so look the user up again.
+            cert_user.expires_at = Nanos(0); // The cached user dates from before authentication was enabled.
         }
         let conn = self.conn();
         if rejection.code == code::PERMISSION_DENIED {
@@ -93,8 +93,8 @@ impl Session {
             return self.reject_json(cx, stream, rejection);
         }
         let Some(call) = conn.server.call_mut(stream) else { return };
-        // Reset the stream. If trailers followed a partial message, the client would report an unexpected EOF instead of a
-        // timeout.
+        // A long range may time out in the middle of its message, so reset the stream. If trailers followed the partial message,
+        // the client would report an unexpected EOF instead of a timeout.
         if call.headers_sent && call.method == Method::Range && rejection.code == code::DEADLINE_EXCEEDED {
             return conn.server.cancel(stream, cx.out());
         }
@@ -129,8 +129,8 @@ impl Session {
         is_scrape
     }
 
-    /// Converts a response message to JSON. The message of a stream is sent at once. The message of a unary call is sent when the
-    /// call ends.
+    /// Converts a response message to JSON. A streaming call sends the JSON at once, whereas a unary call keeps it until the call
+    /// ends.
     pub(crate) fn send_json(&mut self, cx: &mut Cx<'_>, stream: u32, message: &[u8]) {
         let Some(HttpStream { route: Route::Call { call, headers_sent, response }, .. }) =
             self.conn().http_streams.get_mut(&stream)

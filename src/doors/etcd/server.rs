@@ -78,8 +78,8 @@ keys! {
 }
 
 impl Args {
-    /// Returns the quota and retention that the flags set. Returns `None` if neither flag is given, which keeps the cluster's
-    /// current settings. A quota disables automatic compaction by default.
+    /// Returns the quota and retention that the flags set, or `None` if neither flag is given, so that the cluster keeps its
+    /// current settings. With a quota, the default retention keeps the whole history.
     fn storage_policy(&self) -> Option<StoragePolicy> {
         let quota = self.etcd_quota.map_or(0, |Size(bytes)| bytes);
         let default_retention = if quota > 0 { Retention::All } else { Retention::Budget };
@@ -108,7 +108,7 @@ pub struct Server {
     passwords: Arc<PasswordWorker>,
     /// The counters of each edge.
     metrics: Mutex<Vec<Arc<EdgeMetrics>>>,
-    /// The `kv` realm's operation counts and its auth revision.
+    /// A recent copy of the `kv` realm's operation counts and auth revision, for the metrics page.
     activity: Arc<Mutex<(Activity, u64)>>,
 }
 
@@ -179,7 +179,7 @@ impl quorate_door::Server for Server {
         }));
     }
 
-    /// The thread that hashes passwords.
+    /// Returns the work of the thread that hashes and verifies passwords.
     fn worker(&self) -> Option<Worker> {
         let passwords = self.passwords.clone();
         Some(Worker { name: "passwords", work: Box::new(move || passwords.run_next_job()) })

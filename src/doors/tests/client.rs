@@ -25,8 +25,8 @@ struct Server {
 #[derive(Default)]
 struct Controls {
     should_stop: AtomicBool,
-    /// The probability, in thousandths, that the server drops a connection in a round with input.
-    break_rate: AtomicU32,
+    /// The probability, in thousandths, that the server drops a connection after it has processed input from it.
+    disconnects_per_mille: AtomicU32,
     /// Whether the server holds commands instead of applying them.
     is_paused: AtomicBool,
 }
@@ -87,7 +87,8 @@ fn serve(listener: TcpListener, seed: u64, controls: &Controls) -> World {
             }
             world.turn();
             // Disconnect before sending the replies, so that the client cannot know which writes were applied.
-            let should_break = has_input && rng.below(1000) < u64::from(controls.break_rate.load(Ordering::Relaxed));
+            let should_break =
+                has_input && rng.below(1000) < u64::from(controls.disconnects_per_mille.load(Ordering::Relaxed));
             let out = world.take_bytes(conn);
             socket.set_nonblocking(false).unwrap();
             if is_open && !should_break && socket.write_all(&out).is_ok() && !world.net.closed.contains(&conn) {
@@ -117,14 +118,14 @@ fn a_session_writes_once_however_often_connections_break() {
             Pipe::connect(server.config().exactly_once(Session { window: 4, ..Session::default() })).unwrap();
         let watch_query = HistoryQuery { key: b"k".to_vec(), revision: 2, ..HistoryQuery::default() };
         let watch = pipe.watch(watch_query).unwrap();
-        server.controls.break_rate.store(150, Ordering::Relaxed);
+        server.controls.disconnects_per_mille.store(150, Ordering::Relaxed);
         let request_ids: Vec<RequestId> = (0..300).map(|n| pipe.start_write(&[put(b"k", n)]).unwrap()).collect();
         for request_id in request_ids {
             let reply = pipe.finish(request_id).unwrap();
             assert!(matches!(responses::parse_outcomes(&[put(b"k", 0)], &reply).unwrap()[..], [Outcome::Put { .. }]));
         }
         assert!(pipe.reconnects() > 3, "seed {seed}: {} reconnections", pipe.reconnects());
-        server.controls.break_rate.store(0, Ordering::Relaxed);
+        server.controls.disconnects_per_mille.store(0, Ordering::Relaxed);
         let mut revisions = Vec::new();
         while revisions.len() < 300 {
             let changes = pipe.next_changes(watch, Duration::from_secs(60)).unwrap().expect("more changes");
@@ -142,7 +143,7 @@ fn a_session_writes_once_however_often_connections_break() {
 fn without_a_session_an_interrupted_write_has_an_unknown_outcome() {
     let server = Server::start(7);
     let mut pipe = Pipe::connect(server.config()).unwrap();
-    server.controls.break_rate.store(500, Ordering::Relaxed);
+    server.controls.disconnects_per_mille.store(500, Ordering::Relaxed);
     let (mut success_count, mut unknown_count) = (0, 0);
     for n in 0..100 {
         let request_id = pipe.start_write(&[put(b"k", n)]).unwrap();
@@ -159,7 +160,7 @@ fn without_a_session_an_interrupted_write_has_an_unknown_outcome() {
     assert!((success_count..=success_count + unknown_count).contains(&(revision - 1)));
 }
 
-/// Regression: a client that reconnected to a lagging server read an older state than it had already seen.
+/// Checks that a client that reconnects to a lagging server never reads an older state than it has already seen.
 #[test]
 fn reads_of_a_client_are_monotonic() {
     let (first_server, second_server) = (Server::start(1), Server::start(2));
@@ -271,7 +272,7 @@ fn async_tasks_share_a_connection_that_breaks() {
     let client = block_on(AsyncClient::connect(config)).unwrap();
     let mut watch = block_on(client.watch(HistoryQuery { key: b"k".to_vec(), ..HistoryQuery::default() })).unwrap();
     assert!(block_on(poll_once(watch.changes())).is_none(), "this dropped call must not take the first change");
-    server.controls.break_rate.store(100, Ordering::Relaxed);
+    server.controls.disconnects_per_mille.store(100, Ordering::Relaxed);
     std::thread::scope(|threads| {
         for _ in 0..8 {
             let task = async {

@@ -46,7 +46,7 @@ pub fn config() -> Config {
     Config { secrets, loopback_checks: true, hooks: Some(hooks), ..Config::default() }
 }
 
-/// Enables ACLs that deny by default. The management token is `root`.
+/// Returns a configuration with ACLs that deny by default. The management token is `root`.
 fn acl_config() -> Config {
     let secrets = Secrets { management: "root".into(), ..Secrets::default() };
     Config { acl_mode: AclMode::Deny, secrets, ..config() }
@@ -109,7 +109,7 @@ fn parse_json(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|_| panic!("the body is not JSON: {text}"))
 }
 
-/// Sends a request and returns the response's status, body and index.
+/// Sends a request and returns the response's status, body and `X-Consul-Index`.
 pub fn call(world: &mut World, conn: ConnId, request: &str, body: &str) -> (u16, String, u64) {
     send(world, conn, request, body);
     parse(&receive(world, conn))
@@ -149,7 +149,8 @@ fn pipelined_requests_are_answered_in_order() {
     assert!(world.net.closed.contains(&conn));
 }
 
-/// Responses never announce keep-alive, so an HTTP/1.0 client waits for the connection to close.
+/// Checks that the server closes an HTTP/1.0 connection after the response. The response never announces keep-alive, so the
+/// client waits for the close.
 #[test]
 fn a_connection_in_http_1_0_ends_with_the_response() {
     for header in ["", "Connection: keep-alive\r\n"] {

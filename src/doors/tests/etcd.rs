@@ -45,7 +45,7 @@ fn setup() -> (World, Client) {
     (world, client)
 }
 
-/// Encodes a protobuf field that holds bytes. Like `number`, it omits a default value.
+/// Encodes a protobuf field that holds bytes. An empty value is omitted.
 fn bytes(field: u64, value: &[u8]) -> Vec<u8> {
     let mut message = Vec::new();
     put_bytes(&mut message, field, value);
@@ -116,7 +116,7 @@ impl Client {
         out
     }
 
-    /// Opens a stream and sends `messages`. With `is_last`, half-closes the stream afterwards.
+    /// Opens a stream and sends `messages`. If `is_last` is true, half-closes the stream afterwards.
     fn stream(&mut self, world: &mut World, path: &str, messages: &[Vec<u8>], is_last: bool) -> Vec<GrpcEvent> {
         let mut out = Vec::new();
         let stream = self.grpc.start_call(&mut out, path);

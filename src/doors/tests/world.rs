@@ -1,5 +1,5 @@
-//! The harness of all door tests: the real edge and apply stages of one node. The harness replaces the network and the order
-//! stage. It holds the edge's writes and reads until the test calls `World::apply`, so a test controls their timing.
+//! The harness of all door tests: the real edge and apply stages of one node. The harness stands in for the network and for the
+//! `order` stage. It holds the edge's writes and reads until the test calls `World::apply`, so a test controls their timing.
 
 mod cost;
 mod net;
@@ -48,7 +48,7 @@ pub struct World {
     pub index: Index,
     /// The edge's writes that are not committed yet.
     pub log: VecDeque<Proposals>,
-    /// A one-line description of each command of the edge.
+    /// A one-line description of each command that the edge has proposed.
     pub logged_commands: Vec<String>,
     /// The local reads that the apply stage has not received yet.
     pub local_reads: Vec<Reads>,
@@ -169,7 +169,7 @@ impl World {
         self.apply_stage.machine()
     }
 
-    /// A slot that no connection has used, unless the test chooses slots itself.
+    /// Returns a `ConnId::slot` that no connection has used, provided that the test does not also choose slots itself.
     pub fn unused_slot(&self) -> u32 {
         self.generation
     }
@@ -303,7 +303,7 @@ impl World {
         self.run_apply_stage();
     }
 
-    /// Simulates the installation of a snapshot that also contains this write.
+    /// Applies a write, but hides its changes from the edge, as if the write had arrived as part of a snapshot.
     pub fn install_snapshot(&mut self, write: &[u8]) {
         self.commit_command(Envelope { realm: RealmId::Kv as u8, kind: ops::WRITE, ..Envelope::default() }, write);
         while self.apply_turn() {}
@@ -377,7 +377,7 @@ impl World {
         has_more_work
     }
 
-    /// Sends a message of the order stage to the edge. The apply stage receives cluster views too.
+    /// Sends a message to the edge in the name of the `order` stage. A cluster view is also sent to the apply stage.
     pub fn send_to_edge(&mut self, message: EdgeOut) {
         if let EdgeOut::ClusterView(cluster_view) = &message {
             self.channels.order_to_apply.send(ApplyIn::ClusterView(cluster_view.clone()));

@@ -17,10 +17,10 @@ use crate::world::{Cost, World, native_frame};
 /// The maximum number of bytes that the kernel delivers at a time.
 const RECEIVE_BYTES: usize = 8 << 10;
 
-/// A leader whose clients wait for each response.
+/// A leader node, with helpers that send a request and wait for its response.
 struct Harness {
     world: World,
-    /// The factor by which the cases are scaled down.
+    /// The divisor for the number of records and requests in each case.
     scale: usize,
     /// The cost at the time of `stop_measuring`, if the case has called it.
     final_cost: Option<Cost>,
@@ -44,7 +44,8 @@ impl Harness {
         self.send(client, &native_frame(kind, request_id, body))
     }
 
-    /// Sends bytes, and returns what the client receives in response. Discards its earlier input, such as watch events.
+    /// Sends bytes, and returns what the client receives in response. Discards what the client had received before, such as watch
+    /// events.
     fn send(&mut self, client: ConnId, bytes: &[u8]) -> Vec<u8> {
         self.world.take_bytes(client);
         bytes.chunks(RECEIVE_BYTES).for_each(|bytes| self.world.send_bytes(client, bytes));

@@ -26,7 +26,8 @@ impl Zk {
         });
     }
 
-    /// Logs the denial in a reply, if any. Returns the reply without the denied-path trailer that the realm appended.
+    /// Logs the denial that a reply reports, if any. The realm appends the denied path to such a reply, and this function returns
+    /// the reply without that path.
     pub(super) fn audit_reply<'a>(&mut self, session: &Session, now: Nanos, opcode: i32, reply: &'a [u8]) -> &'a [u8] {
         match (wire::error_code(reply), opcode) {
             (code::NO_AUTH, _) | (code::OK, op::MULTI | op::MULTI_READ) => {}
@@ -50,7 +51,7 @@ pub(super) fn log_success(session: &Session, kind: &str, target: &[u8], text: &s
     with_audit_event(session, kind, target, |event| event.log("done", text));
 }
 
-/// Calls `visit` with the audit record of an action. The record has user names, but no passwords or hashes.
+/// Calls `visit` with the audit record of an action. The record contains user names, but no passwords or hashes.
 fn with_audit_event<R>(session: &Session, kind: &str, target: &[u8], visit: impl FnOnce(&AuditEvent<'_>) -> R) -> R {
     let target = String::from_utf8_lossy(target);
     let action = format!("{kind} {target}");

@@ -1,4 +1,4 @@
-//! Converts the credentials in auth packets to ids.
+//! Converts the credentials in an auth packet to the ids against which ACLs are checked.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use quorate_realms::tree::acl::{AuthIdSet, Scheme};
@@ -9,14 +9,15 @@ pub enum AuthResult {
     Accepted,
     /// The client is now the superuser.
     Superuser,
-    /// The superuser's name with a wrong password. The credentials are accepted like any digest, but grant no special
-    /// permissions.
+    /// The client sent the superuser's name with a wrong password. The credentials are accepted like those of any other user, and
+    /// grant no special permissions.
     WrongSuperPassword,
     /// Authentication failed, and the connection must be closed.
     Rejected,
 }
 
-/// Checks an auth packet's scheme and credentials, and adds the resulting ids to `ids`.
+/// Checks an auth packet's scheme and credentials, and adds the resulting ids to `ids`. `address` is the client's IP address, and
+/// `super_digest` is the superuser's `user:hash`.
 pub fn authenticate(
     scheme: &[u8],
     credentials: &[u8],

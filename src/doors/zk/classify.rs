@@ -5,15 +5,15 @@ use quorate_realms::tree::jute::{DecodeError, Reader};
 use quorate_realms::tree::keeper::{ListRequest, scans_subtree};
 use quorate_realms::tree::ops::{Change, MultiOp, MultiOps, WatchedPath, op};
 
-/// A request's class determines which other requests can be issued along with it.
+/// The class of a request, which determines the other requests that can be in flight at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestClass {
     Write,
     /// A read served from this node's state.
     Read,
-    /// A read served after a quorum check. This covers `sync` and the reads that follow it.
+    /// A linearizable read, which needs a quorum. `sync` and the reads that directly follow it have this class.
     Quorum,
-    /// A membership change, which runs alone.
+    /// A membership change. No other request of the session runs at the same time.
     Reconfig,
 }
 
@@ -49,7 +49,7 @@ pub enum RequestKind {
     Unknown,
     /// The request has an ACL that is too long to check on every access.
     AclTooLong,
-    /// A `multiRead` that requests more watches than one turn can set.
+    /// A `multiRead` that requests more watches than can be set in one turn.
     TooManyWatches,
 }
 
@@ -81,7 +81,8 @@ pub fn class_of(opcode: i32) -> RequestClass {
     }
 }
 
-/// Whether a change has an ACL that is too long for a client with these ids.
+/// Whether a change sets an ACL that exceeds the size limit. The size depends on the client's `ids`, to which an `auth` entry
+/// expands.
 fn has_oversized_acl(change: &Change<'_>, ids: AuthIds<'_>) -> bool {
     let acl = match change {
         Change::Create(create) => create.acl,

@@ -1,4 +1,4 @@
-//! Per-connection statistics for `cons` and `stat`.
+//! Per-connection statistics for the four-letter words `cons` and `stat`.
 
 use std::fmt::Write;
 use std::net::SocketAddr;
@@ -133,7 +133,8 @@ impl ConnStats {
         self.last_request.latency_us.set(0);
     }
 
-    /// The number of requests that await a response. Four-letter words do not count.
+    /// The number of requests that await a response. It is 0 for a connection without a session, such as one that sends a
+    /// four-letter word.
     fn outstanding_count(&self) -> u64 {
         if self.session.get() == 0 { 0 } else { self.packets_received.get().saturating_sub(self.packets_sent.get()) }
     }
@@ -146,8 +147,8 @@ impl ConnStats {
         (min / 1000, mean / 1000, self.latencies.max_us.get() / 1000)
     }
 
-    /// Writes the connection's line for `stat` or, with `is_detailed`, for `cons`. `wall_offset_ms` converts monotonic time to
-    /// wall time.
+    /// Appends the connection's line for the four-letter word `stat`, or for `cons` if `is_detailed` is true. Adding
+    /// `wall_offset_ms` converts a monotonic time to wall-clock time.
     pub fn write_line(&self, is_detailed: bool, wall_offset_ms: u64, text: &mut String) {
         let has_session = self.session.get() != 0;
         let _ = write!(text, " /{}[{}](queued={}", self.remote_addr, u8::from(has_session), self.outstanding_count());
@@ -197,7 +198,7 @@ impl ConnStats {
     }
 }
 
-/// The last opcode of a connection that has not completed a request yet.
+/// The value of `LastRequest::opcode` for a connection that has not completed a request yet.
 const NO_REQUEST: i64 = i64::MIN;
 
 /// ZooKeeper's abbreviation of an operation.

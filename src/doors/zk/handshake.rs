@@ -92,8 +92,8 @@ impl Session {
             }
             return;
         }
-        // Anyone can compute a ZooKeeper-style password, so such a password must not displace a connection whose password is
-        // derived from the secret.
+        // Anyone can compute a password that is derived from the session id alone, as in ZooKeeper. Such a password must not
+        // displace a connection whose password is derived from the cluster's secret.
         let needs_secret = door.conns.get(&id).is_some_and(|(_, has_secret)| *has_secret);
         match door.passwords.verify(id, password) {
             Some(has_secret) if has_secret || !needs_secret => self.has_secret = has_secret,

@@ -10,11 +10,13 @@ use super::watches::{WatchKind, mode};
 /// ClickHouse reads this znode after its handshake. The znode is not stored in the tree.
 const FLAGS_PATH: &[u8] = b"/keeper/feature_flags";
 
-/// One bit for each feature, from the highest bit of the first byte on: filtered lists, multi reads, `checkNotExists`,
-/// `createIfNotExists`, `removeRecursive`, watches in a multi, `checkStat`, persistent watches (off), `create2`, `tryRemove`, lists
-/// with data, and recursive lists. The zeros are for flags of newer clients, which may read one byte beyond the end.
+/// The feature flags that ClickHouse reads, one bit each, starting at the highest bit of the first byte: filtered lists, multi
+/// reads, `checkNotExists`, `createIfNotExists`, `removeRecursive`, watches in a multi, `checkStat`, persistent watches (off),
+/// `create2`, `tryRemove`, lists with data, and recursive lists. The zero bytes are padding for newer clients, which know more
+/// flags and may read one byte too far.
 const FEATURE_FLAGS: [u8; 8] = [0b1111_1110, 0b1111_0000, 0, 0, 0, 0, 0, 0];
 
+/// The maximum number of watches that one `multiRead` may set.
 const WATCHES_MAX: usize = 1000;
 
 /// Returns the body of the response if the request reads the feature flags.
@@ -50,7 +52,7 @@ pub fn has_too_many_watches(record: &[u8]) -> bool {
     watches_in(record).nth(WATCHES_MAX).is_some()
 }
 
-/// Skips the result of one part, in Keeper's format, and returns its error code.
+/// Skips the result of one operation of a `multiRead`, in Keeper's format, and returns its error code.
 fn take_result(part: &MultiOp<'_>, results: &mut Reader<'_>) -> jute::Result<i32> {
     let (_, _, err) = (results.i32()?, results.bool()?, results.i32()?);
     match part {
@@ -66,7 +68,7 @@ fn take_result(part: &MultiOp<'_>, results: &mut Reader<'_>) -> jute::Result<i32
 
 impl Zk {
     /// Sets the watches that a read requests. `target` is the path, or the whole record of a `multiRead`. The error codes in
-    /// `reply` decide which watches are set. `reply` is `None` for a read that takes several turns and has no result yet, so all
+    /// `reply` decide which watches are set. If `reply` is `None`, the read takes several turns and has no result yet, and all
     /// its watches are set.
     pub(super) fn set_read_watches(&mut self, conn: ConnId, opcode: i32, target: &[u8], reply: Option<&[u8]>) {
         let sets_watch = |opcode, err| err == code::OK || opcode == op::EXISTS && err == code::NO_NODE;

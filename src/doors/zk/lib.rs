@@ -64,7 +64,7 @@ pub use stats::{EdgeStats, Mode, ServerStats};
 use watches::{WatchKind, Watches};
 pub use wire::{DEFAULT_FRAME_MAX, FRAME_LIMIT};
 
-/// The listeners of this door.
+/// The listeners for ZooKeeper clients, without and with TLS.
 pub const PLAIN_LISTENER: Listener = Listener { door: Session::DOOR_ID, index: 0 };
 pub const TLS_LISTENER: Listener = Listener { door: Session::DOOR_ID, index: 1 };
 
@@ -72,7 +72,7 @@ impl HasDoorId for Session {
     const DOOR_ID: u32 = 1;
 }
 
-/// The maximum number of watched paths of closed connections that one turn removes.
+/// The maximum number of watched paths that one turn removes after their connections have closed.
 const CLEANUPS_PER_TURN: usize = 500;
 
 /// The door's configuration, shared by all edges of a node.
@@ -92,11 +92,11 @@ pub struct Config {
     pub jaas_file: Option<PathBuf>,
     /// The SASL user who is a superuser.
     pub sasl_super: Option<String>,
-    /// Clients must authenticate with one of these schemes before they are served. If empty, authentication is optional.
+    /// The schemes with which a client may authenticate before it is served. If the list is empty, authentication is optional.
     pub required_schemes: Vec<Scheme>,
     /// Whether clients may change the cluster's membership with `reconfig`.
     pub reconfig: bool,
-    /// Whether to advertise Keeper's operations to ClickHouse.
+    /// Whether to tell ClickHouse that this server supports the additional operations of ClickHouse Keeper.
     pub keeper: bool,
     pub local_sessions: LocalSessionMode,
     /// The key-value pairs that the four-letter word `conf` prints, in order.
@@ -137,8 +137,8 @@ pub struct Zk {
     /// The users who may log in with SASL, or `None` if SASL is not configured.
     users: Option<Arc<sasl::Users>>,
     watches: Watches,
-    /// Maps each session id to its current connection on this edge. The flag is true if the session's password is derived from
-    /// the cluster's secret. See `passwords`.
+    /// The current connection of each session on this edge, by session id. The flag is true if the session's password is derived
+    /// from the cluster's secret (see the module `passwords`).
     conns: ById<(ConnId, bool)>,
     passwords: passwords::Passwords,
     /// Each connection's session id, or 0 until its handshake is complete.
@@ -147,16 +147,19 @@ pub struct Zk {
     leaderless_since: Option<Nanos>,
     /// The highest zxid that this edge has seen applied.
     zxid: u64,
-    /// The encoded event that is being delivered. `recipients` lists the connections that have not received it yet.
+    /// The encoded watch event that is being delivered.
     event: Vec<u8>,
+    /// The connections that have not received `event` yet.
     recipients: Vec<ConnId>,
+    /// Whether the delivery of `event` has begun and is not finished.
     is_notifying: bool,
-    /// Connections with pending long reads. Long reads run one at a time, because a response can take megabytes.
+    /// The connections that have a read that takes several turns. Such reads run one at a time, because each response can be
+    /// megabytes long.
     long_reads: VecDeque<ConnId>,
     scans: scans::ScanScheduler,
     /// Connections that wait for `/zookeeper/config` to show a membership change, with their deadlines.
     pending_reconfigs: Vec<(ConnId, Nanos)>,
-    /// The position at which an interrupted `on_changes` resumes.
+    /// The offset in the encoded changes at which `on_changes` resumes after it has used up a turn.
     changes_offset: usize,
     /// Whether only the watchers of the parent remain to be notified of the change at `changes_offset`.
     is_notifying_parent: bool,
@@ -217,7 +220,7 @@ impl Zk {
         self.session_ids.get(&conn).copied().unwrap_or(0)
     }
 
-    /// Publishes the watch counts. Call this function after the watch tables change.
+    /// Copies the watch counts to the edge's statistics. Call this function after watches have been added or removed.
     fn update_watch_stats(&self) {
         let edge_stats = self.edge_stats();
         edge_stats.watches.set(self.watches.len() as u64);
@@ -227,7 +230,7 @@ impl Zk {
         edge_stats.watched_paths.set(path_count as u64);
     }
 
-    /// Records and returns the zxid at the start of a reply or change from the realm.
+    /// Returns the zxid at the start of a reply or a list of changes from the realm, and raises `self.zxid` to it.
     fn observe_reply(&mut self, reply: &[u8]) -> u64 {
         self.observe_zxid(reply.first_chunk::<8>().map_or(0, |header| u64::from_be_bytes(*header)))
     }
@@ -237,8 +240,8 @@ impl Zk {
         zxid
     }
 
-    /// Sends an event to the watchers of the changed znode or, with `for_parent`, of its parent. Skips the watchers that may not
-    /// read that znode. Returns false if the turn's budget ran out.
+    /// Sends an event to the watchers of the changed znode, or to those of its parent if `for_parent` is true. Skips watchers
+    /// that may not read the watched znode. Returns false if the turn's work budget ran out before all watchers were served.
     fn notify_watchers(
         &mut self,
         sessions: &mut impl SessionAccess<Session>,
@@ -271,7 +274,8 @@ impl Zk {
                 wire::write_event(&mut self.event, zxid as i64, event_type, path);
             }
         }
-        // Charge the turn's budget for each recipient's ACL check. Checking a byte of an ACL counts as copying 8 bytes.
+        // Each recipient needs an ACL check, which counts towards the turn's work budget. Checking one byte of an ACL costs as
+        // much as copying 8 bytes.
         let acl_cost = if acl == acl::OPEN { 0 } else { 8 * acl.len() };
         while let Some(&conn) = self.recipients.last() {
             if !sessions.has_budget(acl_cost) {
@@ -303,8 +307,8 @@ impl Door for Zk {
         ListenerSpec { name: "zk-tls", tls: TlsMode::EncryptOnly, http2: false, dev_port: None, datagrams: false },
     ];
 
-    /// Creates the session and enforces the connection limit per address. The subject of a client certificate becomes an `x509`
-    /// id without a login.
+    /// Creates the session and enforces the connection limit per address. A client with a certificate gets the certificate's
+    /// subject as an `x509` id, without having to log in.
     fn open(&mut self, cx: &mut Cx<'_>, _: Listener, remote_addr: SocketAddr, identity: Option<&Identity>) -> Session {
         let connections_max = self.config.per_address_max;
         if self.stats.addresses.increment(remote_addr.ip()) > connections_max && connections_max > 0 {
@@ -490,7 +494,7 @@ fn write_header(kind: u8, session: u64) -> WriteHeader {
     WriteHeader { realm: RealmId::Tree, kind, feature: 0, principal: 0, session, request: 0 }
 }
 
-/// How long a connection may be silent before it counts as dead: the session's timeout.
+/// How long a connection may be silent before it counts as dead. This equals the session's timeout.
 fn idle_timeout(timeout_ms: i32) -> Nanos {
     Nanos::from_millis(timeout_ms.max(1) as u64)
 }

@@ -1,5 +1,5 @@
-//! The long lists of the admin pages. Keeping them up to date would cost too much, so the thread that owns the data builds them
-//! on request.
+//! The lists of sessions, ephemeral znodes and watches that the admin pages show. Keeping them up to date would cost too much, so
+//! the thread that owns the data builds them on request.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,32 +7,33 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Each session's id with a list of znode paths.
 pub type SessionPaths = Vec<(u64, Vec<String>)>;
 
-/// The sessions with their expiry times, in milliseconds of cluster time, and their ephemeral znodes.
+/// The data of the `dump` page: the sessions' expiry times and ephemeral znodes.
 #[derive(Debug, Default)]
 pub struct Dump {
+    /// The id of each session, and its expiry time in milliseconds of cluster time.
     pub expiries: Vec<(u64, u64)>,
     pub ephemerals: SessionPaths,
 }
 
-/// Passes one list from the thread that builds it to the admin page, with the id of the request that the list fulfils.
+/// Passes one list from the thread that builds it to the admin page, and records which request the list answers.
 #[derive(Debug, Default)]
 pub struct Slot<T> {
-    completed_request: AtomicU64,
+    completed_request_id: AtomicU64,
     list: Mutex<Option<T>>,
 }
 
 impl<T> Slot<T> {
-    /// Builds and stores the list, unless this slot has already served `request_id`. In that case the check costs the caller only
-    /// two atomic loads.
+    /// Builds and stores the list, unless this slot has already served `request_id`. The check is cheap enough to run in every
+    /// turn.
     pub fn fill(&self, request_id: u64, build: impl FnOnce() -> T) {
-        if self.completed_request.load(Ordering::Relaxed) != request_id {
+        if self.completed_request_id.load(Ordering::Relaxed) != request_id {
             *self.list.lock().expect("the lock is not poisoned") = Some(build());
-            self.completed_request.store(request_id, Ordering::Release);
+            self.completed_request_id.store(request_id, Ordering::Release);
         }
     }
 
     fn is_ready(&self, request_id: u64) -> bool {
-        self.completed_request.load(Ordering::Acquire) >= request_id
+        self.completed_request_id.load(Ordering::Acquire) >= request_id
     }
 
     /// Takes the list. Each list can be taken only once.
@@ -41,7 +42,7 @@ impl<T> Slot<T> {
     }
 }
 
-/// All on-demand lists of a node.
+/// The lists that a node builds on request for its admin pages.
 #[derive(Debug, Default)]
 pub struct Listings {
     last_request: AtomicU64,

@@ -1,4 +1,5 @@
-//! Local sessions exist on one server only. They are not written to the log unless they create an ephemeral znode.
+//! Local sessions, which exist on one server only. Such a session is not written to the log, unless it is upgraded to a
+//! replicated session in order to create an ephemeral znode.
 //!
 //! The client of a local session can reconnect to the same server, but not to another server.
 
@@ -60,7 +61,7 @@ struct SessionTable {
 
 #[derive(Debug)]
 struct LocalSession {
-    /// The number of attached connections. The number is 2 if the client reconnects before the server notices the disconnect.
+    /// The number of attached connections. It exceeds 1 if the client reconnects before the server notices the disconnect.
     connection_count: u32,
     /// The time at which the session expires if it has no connection.
     expires_at: Nanos,
@@ -68,7 +69,7 @@ struct LocalSession {
 }
 
 impl LocalSessions {
-    /// Sets the first id, which should differ in each boot.
+    /// Sets the start of the counter from which session ids are taken. It should differ in each boot.
     pub fn seed_ids(&self, random: u64) {
         self.next_id.store(random, Ordering::Relaxed);
     }
@@ -92,8 +93,8 @@ impl LocalSessions {
         id
     }
 
-    /// Attaches a new connection. Returns false if the session is unknown or expired, or was opened with a different
-    /// `has_secret`. That flag tells whether the password is derived from the cluster's secret.
+    /// Attaches a new connection to a session. `has_secret` tells whether the client's password is derived from the cluster's
+    /// secret. Returns false if the session is unknown or has expired, or was opened with the other kind of password.
     pub fn attach(&self, id: u64, now: Nanos, has_secret: bool) -> bool {
         let mut table = self.table();
         let session =
@@ -136,8 +137,8 @@ fn creates_ephemeral(opcode: i32, record: &[u8]) -> bool {
 }
 
 impl Session {
-    /// Opens or resumes a local session, and reads this node's zxid to complete the handshake. Returns false if `requested_id` is not a
-    /// local session of this node.
+    /// Opens a local session if `requested_id` is 0, and resumes that session otherwise. The handshake is completed after a read
+    /// of this node's zxid. Returns false if there is no such local session on this node.
     pub(super) fn open_local(&mut self, door: &mut Zk, cx: &mut Cx<'_>, requested_id: u64) -> bool {
         let registry = &door.stats.local_sessions;
         self.id = match requested_id {

@@ -13,7 +13,7 @@ use super::sasl::{SaslSuccess, challenge};
 use super::session::Session;
 
 impl Session {
-    /// Whether the client has an id of one of the required schemes, or none is required.
+    /// Whether the client has authenticated with one of the required schemes, or no scheme is required.
     pub(super) fn has_required_auth(&self, door: &Zk) -> bool {
         let schemes = &door.config.required_schemes;
         schemes.is_empty() || self.ids().iter().any(|(scheme, _)| schemes.contains(&scheme))
@@ -39,8 +39,8 @@ impl Session {
         result != AuthResult::Rejected
     }
 
-    /// Runs one step of a SASL login and returns the error code and body. Without SASL users, responds with a null token, as
-    /// ZooKeeper does.
+    /// Runs one step of a SASL login, and returns the error code and the body of the response. If no SASL users are configured,
+    /// the body is a null token, as in ZooKeeper.
     pub(super) fn on_sasl(&mut self, door: &mut Zk, cx: &mut Cx<'_>, record: &[u8]) -> (i32, Vec<u8>) {
         let (now, mut body) = (cx.now, Vec::new());
         let Some(users) = door.users.clone() else {

@@ -1,7 +1,7 @@
 //! Reads that take more than one turn. They run on a read view of the tree while writes continue.
 //!
-//! To the client, such a read must appear to happen when the view was created. Its watch is therefore set at that moment, and all
-//! later events and responses of the connection are queued behind its response.
+//! To the client, such a read must appear to happen at the moment when the view was created. Its watch is therefore set at that
+//! moment, and all later events and responses of the connection are queued behind its response.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -33,7 +33,8 @@ pub(super) struct LongRead {
 }
 
 impl Session {
-    /// The buffer for output to the client. During a long read, the buffer is the queue behind the read's response.
+    /// Returns the buffer for output to the client. While a long read is pending, this is the buffer that is sent after that
+    /// read's response.
     pub(super) fn out<'a>(&'a mut self, cx: &'a mut Cx<'_>) -> &'a mut Vec<u8> {
         match self.last_long_read() {
             Some(read) => &mut read.queued_output,
@@ -45,7 +46,7 @@ impl Session {
         self.long_reads.iter().flat_map(|reads| reads.iter())
     }
 
-    /// The size of the unfinished long responses and the output queued behind them.
+    /// The size in bytes of the unfinished responses to long reads, plus the output that is queued behind them.
     pub(super) fn queued_output_len(&self) -> usize {
         self.long_reads().map(|read| read.reply.len() + read.queued_output.len()).sum()
     }
@@ -70,7 +71,7 @@ impl Session {
         self.long_reads.as_mut()?.back_mut()
     }
 
-    /// Closes the connection after all queued output.
+    /// Closes the connection once all queued output has been written.
     pub(super) fn close_after_output(&mut self, cx: &mut Cx<'_>, reason: &'static str) {
         match self.last_long_read() {
             Some(read) => read.close_reason = Some(reason),

@@ -1,7 +1,7 @@
 //! The JSON pages that ZooKeeper's AdminServer serves at `/commands/NAME`, with the same keys.
 //!
-//! The data comes from `ServerStats`. Long lists must be requested first (see `listings`), or are available only as four-letter
-//! words.
+//! The data comes from `ServerStats`. The lists of sessions and watches must be requested before their page is rendered (see
+//! `listings`).
 
 use std::collections::BTreeMap;
 
@@ -13,8 +13,8 @@ use super::listings::{Dump, SessionPaths};
 use super::stats::{Mode, ServerStats};
 use super::words::{VERSION, monitor_values, round_mean};
 
-/// Every command with its aliases and its required permission. Pages with znode paths or session ids need `ReadAll`. Paths are
-/// client data, and an id is enough to take over a session whose password is derived as in ZooKeeper.
+/// Every command with its aliases and the permission that it requires. Pages that show znode paths or session ids require
+/// `ReadAll`: paths are client data, and a session id is enough to take over a session whose password is derived as in ZooKeeper.
 pub const COMMANDS: [(&str, &[&str], Permission); 25] = [
     ("configuration", &["conf", "config"], Permission::View),
     ("connection_stat_reset", &["crst"], Permission::Operate),
@@ -80,7 +80,7 @@ pub fn render(name: &str, stats: &ServerStats, config: &Config, now_ms: u64) -> 
 }
 
 fn page_body(command: &str, stats: &ServerStats, config: &Config, now_ms: u64) -> Result<Value, &'static str> {
-    let bytes = stats.tree.bytes.get();
+    let tree_size_bytes = stats.tree.bytes.get();
     Ok(match command {
         "configuration" => configuration(config),
         "connection_stat_reset" => {
@@ -88,7 +88,7 @@ fn page_body(command: &str, stats: &ServerStats, config: &Config, now_ms: u64) -
             json!({})
         }
         "connections" => json!({ "connections": connections(stats, true), "secure_connections": [] }),
-        "dirs" => json!({ "datadir_size": bytes, "logdir_size": bytes }),
+        "dirs" => json!({ "datadir_size": tree_size_bytes, "logdir_size": tree_size_bytes }),
         "dump" => dump(stats).ok_or(LISTING_TIMED_OUT)?,
         "watches" => {
             let watches = stats.listings.take_watches().ok_or(LISTING_TIMED_OUT)?;
@@ -154,7 +154,7 @@ fn page_body(command: &str, stats: &ServerStats, config: &Config, now_ms: u64) -
 
 const LISTING_TIMED_OUT: &str = "the server did not collect the list in time; try again";
 
-/// Keys the paths by signed decimal session id, as ZooKeeper does.
+/// Converts the paths to a JSON object whose keys are the session ids as signed decimal numbers, as in ZooKeeper.
 fn by_session(paths: SessionPaths) -> Map<String, Value> {
     paths.into_iter().map(|(session, session_paths)| ((session as i64).to_string(), session_paths.into())).collect()
 }
@@ -244,7 +244,8 @@ fn stats_page(stats: &ServerStats, now_ms: u64) -> Value {
 mod tests {
     use super::*;
 
-    /// The expected keys are those of ZooKeeper 3.9.5.
+    /// Checks the pages' JSON keys against those of ZooKeeper 3.9.5, and the contents of the pages that list sessions and
+    /// watches.
     #[test]
     fn pages_have_the_same_keys_as_in_zookeeper() {
         let stats = ServerStats::new(2);

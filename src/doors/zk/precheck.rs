@@ -1,9 +1,9 @@
-//! Keeps writes without permission out of the log.
+//! Keeps writes that the client has no permission for out of the log.
 //!
-//! While ACLs are in use, the door checks each write of a connection with a linearizable read, called a precheck. Once a write is
-//! permitted, the client could fill the log anyway, so the door skips the prechecks until a write is denied. A precheck waits for
-//! all earlier requests, because they may grant the permission. The door reads no later request meanwhile, so the write is the
-//! last item of the queue.
+//! While ACLs are in use, the door checks the permission for each write of a connection with a linearizable read, called a
+//! precheck. Once a write is permitted, the client could fill the log anyway, so the door skips the prechecks until a write is
+//! denied. A precheck waits for all earlier requests, because they may grant the permission. Meanwhile the door reads no later
+//! request, so the write stays the last item of the queue.
 
 use quorate_base::Nanos;
 use quorate_door::{Consistency, Cx};
@@ -20,9 +20,11 @@ use super::{Session, Zk, wire};
 pub(super) enum PrecheckState {
     /// The next write needs a precheck if ACLs are in use.
     Needed,
-    /// A write waits for the earlier requests.
+    /// A write needs a precheck, which is issued once all earlier requests have completed.
     Queued,
+    /// The precheck has been issued and awaits its result.
     Pending,
+    /// A write has been permitted, so later writes skip the precheck.
     Passed,
 }
 
@@ -33,7 +35,7 @@ impl PrecheckState {
 }
 
 impl Session {
-    /// Decides whether a new request must wait for a precheck.
+    /// Returns true if a new request must wait for a precheck, and queues that precheck.
     #[inline]
     pub(super) fn hold_for_precheck(&mut self, door: &Zk, cx: &Cx<'_>, opcode: i32) -> bool {
         let must_hold = self.precheck == PrecheckState::Needed
@@ -68,13 +70,14 @@ impl Session {
         self.precheck = PrecheckState::Needed;
         self.last_reply_zxid = door.observe_reply(reply);
         let request = self.queue.pop_front().expect("the write is in the queue");
-        self.request_bytes -= request.bytes;
+        self.request_bytes -= request.memory_bytes;
         self.record_reply(door, &request, cx.now);
         let reply = door.audit_reply(self, cx.now, request.opcode, reply);
         wire::write_reply(self.out(cx), request.xid, reply);
     }
 
-    /// Audits the reply to a logged write, and returns it without the denied path. After a denial, the next write needs a precheck.
+    /// Writes a denial to the audit log if the reply to an applied write reports one. Returns the reply without the denied path
+    /// that the realm has appended. After a denial, the next write needs a precheck.
     #[inline]
     pub(super) fn record_denial<'a>(&mut self, door: &mut Zk, now: Nanos, opcode: i32, bytes: &'a [u8]) -> &'a [u8] {
         let reply = door.audit_reply(self, now, opcode, bytes);

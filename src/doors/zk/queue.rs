@@ -13,7 +13,7 @@ pub(super) struct QueuedRequest {
     pub opcode: i32,
     pub received_at: Nanos,
     /// An upper bound on the memory that `state` uses.
-    pub bytes: usize,
+    pub memory_bytes: usize,
     pub state: RequestState,
     /// Whether the request is a write that scans a subtree.
     pub is_scan: bool,
@@ -30,8 +30,8 @@ pub(super) enum RequestState {
     SetWatches(VecDeque<Vec<u8>>),
     /// A membership change, which takes several steps.
     Reconfig(Box<Reconfig>),
-    /// A finished response that waits to reach the front of the queue. If `close_after` is set, the connection is closed after
-    /// the response.
+    /// A finished response, which is sent when this entry reaches the front of the queue. If `close_after` is true, the
+    /// connection is then closed.
     Ready { err: i32, body: Vec<u8>, close_after: bool },
     /// Closes the connection without a response when this entry reaches the front of the queue.
     Disconnect,

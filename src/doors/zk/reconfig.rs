@@ -16,8 +16,8 @@ use super::audit::log_success;
 use super::session::Session;
 use super::{Zk, wire};
 
-/// The time limit for a change. The limit is short because pings queue behind the request, and a client leaves a silent server
-/// after two thirds of its session timeout.
+/// The time limit for a membership change. It is short because the client's pings queue behind the request, and a client
+/// disconnects from a server that has been silent for two thirds of the session timeout.
 const TIMEOUT: Nanos = Nanos(5_000_000_000);
 
 /// The delay before a retry when this node's view of the members differs from the leader's.
@@ -29,9 +29,11 @@ const VOTERS_MIN: usize = 2;
 /// A requested membership change and its progress.
 #[derive(Debug)]
 pub struct Reconfig {
+    /// The servers to add or change, as the client has sent them.
     joining: Option<String>,
+    /// The ids of the servers to remove, as the client has sent them.
     leaving: Option<String>,
-    /// The complete new membership. If set, it overrides `joining` and `leaving`.
+    /// The complete new membership, as the client has sent it. If set, it overrides `joining` and `leaving`.
     members: Option<String>,
     /// The expected version of the current configuration, or -1 for any.
     version: i64,
@@ -107,10 +109,12 @@ impl Reconfig {
         }
     }
 
-    /// Computes the new servers, sorted by id, or the error code that ZooKeeper would return.
+    /// Applies the request to the current `servers`. Returns the new servers, sorted by id, or the error code that ZooKeeper
+    /// would return.
     fn target_servers(&self, mut servers: Vec<ServerSpec>) -> Result<Vec<ServerSpec>, i32> {
         let bad_arguments = code::BAD_ARGUMENTS;
-        // Limit the lists, because the checks below take quadratic time. There are only 255 valid ids.
+        // Limit the length of the client's server lists, because the checks below take quadratic time. There are only 255 valid
+        // server ids.
         let is_too_long = |list: &String| list.len() > 32 << 10 || list.split([',', '\n']).count() > 256;
         if [&self.joining, &self.leaving, &self.members].into_iter().flatten().any(is_too_long) {
             return Err(bad_arguments);
@@ -148,7 +152,7 @@ impl Reconfig {
         servers.sort_by_key(|server| server.id);
         let voter_count = servers.iter().filter(|server| server.is_voter).count();
         if is_full_list && voter_count == 0 && !servers.is_empty() {
-            return Err(code::MARSHALLING_ERROR); // ZooKeeper fails with this code.
+            return Err(code::MARSHALLING_ERROR); // ZooKeeper returns this code for a membership without voters.
         }
         if voter_count < VOTERS_MIN || servers.len() > MEMBERS_MAX { Err(bad_arguments) } else { Ok(servers) }
     }
@@ -194,7 +198,7 @@ impl Session {
             (None, ReadResult::Reply(reply)) => {
                 door.observe_reply(reply);
                 log_success(self, "reconfig", b"", "the membership was changed");
-                // Omit the byte that holds the client's permission.
+                // Omit byte 12, in which the realm has told the door whether the client may change the membership.
                 wire::write_reply(self.out(cx), xid, &[&reply[..12], &reply[13..]].concat());
             }
             (error, _) => {

@@ -16,11 +16,11 @@ use ring::hmac;
 
 use super::auth::constant_time_eq;
 
-/// All ZooKeeper servers use this realm and service name.
+/// The SASL realm and service name that all ZooKeeper servers use.
 const REALM: &str = "zk-sasl-md5";
 const SERVICE: &str = "zookeeper/zk-sasl-md5";
 
-/// The maximum size of a response in bytes.
+/// The maximum size in bytes of a client's response to the challenge.
 const RESPONSE_MAX: usize = 4096;
 
 /// The users who may log in.
@@ -91,7 +91,7 @@ impl Users {
     }
 }
 
-/// The server's first message.
+/// Builds the challenge, which is the server's first message in a login.
 pub fn challenge(nonce: &str) -> String {
     format!("realm=\"{REALM}\",nonce=\"{nonce}\",charset=utf-8,algorithm=md5-sess")
 }

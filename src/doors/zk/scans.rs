@@ -1,5 +1,5 @@
-//! Schedules writes that scan a subtree. Such a write is small, but blocks all later writes while it is applied. An edge
-//! therefore submits only one such write at a time, round-robin across its connections.
+//! Schedules scans, which are writes that visit a whole subtree. Such a write is small, but blocks all later writes while it is
+//! applied. An edge therefore submits only one scan at a time, round-robin across its connections.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -9,13 +9,15 @@ use quorate_door::{Outcome, SessionAccess};
 
 use super::{Session, Zk};
 
-/// The token of a write that scans a subtree. Its outcome goes to the door, because the connection may close first.
+/// The token of a write that scans a subtree. The outcome of such a write goes to the door instead of the session, because the
+/// connection may close before it arrives.
 pub const SCAN_TOKEN: u64 = 2;
 
 #[derive(Default)]
 pub struct ScanScheduler {
-    /// The connection that submitted the latest scan. `is_pending` is set until the scan's outcome arrives.
+    /// The connection that submitted the latest scan.
     last_conn: Option<ConnId>,
+    /// Whether the latest scan still awaits its outcome.
     is_pending: bool,
     waiting_conns: BTreeSet<ConnId>,
 }

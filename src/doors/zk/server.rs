@@ -119,7 +119,7 @@ impl Args {
         Err(config_error("zk-required-auth", text))
     }
 
-    /// The settings that `conf` prints, with ZooKeeper's names and order.
+    /// The settings that the four-letter word `conf` prints, with ZooKeeper's names and in its order.
     fn conf_entries(
         &self,
         timeout_ms: (i32, i32),

@@ -1,8 +1,8 @@
 //! One connection's state and its queue of requests.
 //!
 //! Responses are sent in request order. Reads and writes can be in flight together, because each read runs after all earlier
-//! writes and before all later writes. A `sync` waits until all earlier requests have completed. Writes after a `sync` wait for
-//! it, while reads join its quorum check.
+//! writes and before all later writes. A `sync` waits until all earlier requests have completed. Writes that follow a `sync` wait
+//! for it, whereas reads that follow it are issued at once as linearizable reads.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -58,7 +58,7 @@ pub struct Session {
     pub(super) nonce: Option<Box<str>>,
     /// A copy of `Config::reconfig`.
     pub(super) is_reconfig_enabled: bool,
-    /// Whether the client has read Keeper's feature flags, and therefore expects Keeper's form of `multiRead`.
+    /// Whether the client has read ClickHouse Keeper's feature flags, and therefore expects Keeper's format for `multiRead`.
     is_keeper: bool,
     pub(super) last_received_at: Nanos,
     pub(super) precheck: PrecheckState,
@@ -67,19 +67,21 @@ pub struct Session {
     pub(super) long_reads: LongReads,
     /// The index in `queue` of the next request to issue. All earlier requests have been issued or are answered by the door.
     issued_count: usize,
-    /// The class of the first issued request, which decides what can be issued along with it.
+    /// The class of the request that was issued when no other was in flight. It decides which further requests can be issued.
     in_flight_class: RequestClass,
-    /// The number of issued requests that await a result. `in_flight_list_count` counts the list requests among them.
+    /// The number of issued requests that await a result.
     in_flight_count: u32,
+    /// The number of in-flight requests whose response can grow with the number of znodes (see `is_list`).
     in_flight_list_count: u32,
-    /// The sequence number of this connection's last write, or 0.
+    /// The sequence number that the edge gave this connection's last write, or 0 if it has issued no write.
     last_write_sequence: u64,
     /// The zxid of the last response from the realm.
     pub(super) last_reply_zxid: u64,
-    /// The sum of `QueuedRequest::bytes` over the queue.
+    /// The sum of `QueuedRequest::memory_bytes` over the queue.
     pub(super) request_bytes: usize,
     /// The last zxid that the client has seen, from its handshake request.
     pub(super) last_zxid: i64,
+    /// Whether the client's handshake included the optional `readOnly` field. The response includes it only in that case.
     pub(super) has_read_only_flag: bool,
     /// Whether the session's password is derived from the cluster's secret.
     pub(super) has_secret: bool,
@@ -210,7 +212,7 @@ impl Session {
             xid: header.xid,
             opcode: header.opcode,
             received_at: cx.now,
-            bytes: record.len(),
+            memory_bytes: record.len(),
             state: RequestState::Disconnect,
             is_scan: false,
         };
@@ -271,13 +273,13 @@ impl Session {
     }
 
     fn push(&mut self, request: QueuedRequest) {
-        let bytes = match &request.state {
+        let memory_bytes = match &request.state {
             RequestState::Issued(None) => 0,
             RequestState::Ready { body, .. } => body.capacity(),
-            _ => request.bytes,
+            _ => request.memory_bytes,
         };
-        self.request_bytes += bytes;
-        self.queue.push_back(QueuedRequest { bytes, ..request });
+        self.request_bytes += memory_bytes;
+        self.queue.push_back(QueuedRequest { memory_bytes, ..request });
     }
 
     /// The memory used by the queue and the client's ids, in bytes.
@@ -303,7 +305,8 @@ impl Session {
         self.in_flight_count == 0 || self.in_flight_class.can_overlap(self.class_of(opcode))
     }
 
-    /// Classifies a request. If `reconfig` is disabled, it counts as an ordinary write, which the realm rejects.
+    /// Returns the class of a request. While membership changes are disabled, a `reconfig` counts as an ordinary write, which the
+    /// realm rejects.
     pub(super) fn class_of(&self, opcode: i32) -> RequestClass {
         if opcode == op::RECONFIG && self.is_reconfig_enabled { RequestClass::Reconfig } else { class_of(opcode) }
     }
@@ -446,7 +449,7 @@ impl Session {
     /// Removes the first request from the queue when its result has arrived.
     pub(super) fn complete_front(&mut self, door: &Zk, now: Nanos) -> QueuedRequest {
         let request = self.queue.pop_front().expect("a response to a request");
-        self.request_bytes -= request.bytes;
+        self.request_bytes -= request.memory_bytes;
         assert!(request.state.is_issued(), "a completed request never stays at the front");
         self.issued_count -= 1;
         self.in_flight_count -= 1;
@@ -458,15 +461,15 @@ impl Session {
     /// Responds to the finished requests at the front of the queue, and issues as many deferred requests as possible.
     pub(super) fn process_queue(&mut self, door: &mut Zk, cx: &mut Cx<'_>) {
         loop {
-            // A watch operation is deferred only until it reaches the front.
-            let is_local = |request: &QueuedRequest| match request.state {
+            // The door answers a watch operation itself, as soon as the operation reaches the front of the queue.
+            let is_answered_by_door = |request: &QueuedRequest| match request.state {
                 RequestState::Deferred(_) => is_watch_op(request.opcode),
                 _ => !request.state.is_issued(),
             };
-            while self.queue.front().is_some_and(is_local)
+            while self.queue.front().is_some_and(is_answered_by_door)
                 && let Some(request) = self.queue.pop_front()
             {
-                self.request_bytes -= request.bytes;
+                self.request_bytes -= request.memory_bytes;
                 self.issued_count = self.issued_count.saturating_sub(1);
                 self.respond_locally(door, cx, request);
             }
@@ -494,7 +497,7 @@ impl Session {
                 self.issued_count += 1;
                 true
             }
-            // Retry when the next result arrives.
+            // The request must wait. It is tried again when the next result arrives.
             RequestState::Deferred(_) if !can_issue || self.in_flight_count > 0 && !cx.can_admit() => false,
             RequestState::Deferred(_) if next_request.is_scan && !door.scans.try_begin(cx.conn) => false,
             RequestState::Deferred(record) => {
@@ -526,7 +529,8 @@ impl Session {
             _ if err == code::AUTH_REQUIRED => 0,
             // ZooKeeper sends this zxid for a request that it did not process.
             _ if err == code::UNIMPLEMENTED => -1,
-            // Keep zxids in order. The edge's zxid may be higher than those of the responses still in flight.
+            // The zxids of responses must not decrease, and the edge's zxid may be higher than those of the responses that are
+            // still to come.
             _ if self.in_flight_count > 0 => self.last_reply_zxid as i64,
             _ => door.zxid as i64,
         };

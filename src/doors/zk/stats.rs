@@ -45,7 +45,7 @@ pub struct EdgeStats {
     pub watches: Counter,
     pub auth_failures: Counter,
     pub latencies: Latencies,
-    /// The number of data watches, of connections with watches, and of watched paths.
+    /// The number of data watches, of connections that have a watch, and of paths that have a data watch.
     pub data_watches: Counter,
     pub watching_conns: Counter,
     pub watched_paths: Counter,
@@ -63,7 +63,7 @@ impl EdgeStats {
     }
 }
 
-/// The size of the tree after the last command.
+/// The last zxid and the size of the tree, as of the end of the apply stage's latest turn.
 #[derive(Debug, Default)]
 pub struct TreeStats {
     pub zxid: Counter,
@@ -79,11 +79,11 @@ pub struct TreeStats {
 pub struct EnsembleStats {
     /// The number of voters. 0 or 1 on a standalone node.
     pub voters: Counter,
-    /// The leader's id, or 0.
+    /// The leader's id, or 0 if there is no leader.
     pub leader: Counter,
-    /// On the leader: the number of members that are in contact with it.
+    /// The number of members that are in contact with this node if it is the leader, and otherwise 0.
     pub followers: Counter,
-    /// On the leader: the monotonic time at which it became leader.
+    /// The monotonic time at which this node became the leader. It is meaningful only while the node leads.
     pub leading_since_ms: Counter,
 }
 
@@ -96,8 +96,9 @@ pub struct ServerStats {
     pub listings: Listings,
     pub ensemble: EnsembleStats,
     pub local_sessions: LocalSessions,
-    /// The monotonic time at which the node started. Adding `wall_offset_ms` converts monotonic time to wall time.
+    /// The monotonic time at which the node started.
     pub started_ms: Counter,
+    /// The offset that converts a monotonic time to wall-clock time when it is added.
     pub wall_offset_ms: Counter,
 }
 

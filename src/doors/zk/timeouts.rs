@@ -1,8 +1,8 @@
 //! Closes connections whose client is silent, or whose node has no leader.
 //!
-//! Connections survive a short election. ZooKeeper closes them when it loses its leader, which makes BookKeeper pause for ten
-//! seconds and ClickHouse abandon its session. Here, requests wait instead. Pings wait too, because a response would imply that
-//! the session is alive.
+//! ZooKeeper closes all connections when it loses its leader, which makes BookKeeper pause for ten seconds and ClickHouse abandon
+//! its session. This door keeps them open during a short election, and lets their requests wait. Pings wait too, because a
+//! response would imply that the session is alive.
 
 use quorate_base::Nanos;
 use quorate_door::Cx;

@@ -11,7 +11,7 @@ use super::session::Session;
 use super::watches::{WatchKind, mode};
 use super::{Zk, wire};
 
-/// The maximum number of watches that one read restores.
+/// The maximum number of watches that are restored with one read of the realm.
 const WATCHES_PER_CHUNK: usize = 500;
 
 /// The cost of adding one watch, in the unit of `Cx::spend`.
@@ -50,7 +50,7 @@ pub(super) fn split_set_watches(record: &[u8]) -> VecDeque<Vec<u8>> {
 }
 
 impl Session {
-    /// Handles a request that affects only the watch tables.
+    /// Handles `addWatch`, `checkWatches` or `removeWatches`. Returns the error code and the body of the response.
     pub(super) fn on_watch_op(&mut self, door: &mut Zk, cx: &mut Cx<'_>, opcode: i32, record: &[u8]) -> (i32, Vec<u8>) {
         let mut reader = Reader::new(record);
         let (Ok(path), Ok(watch_type)) = (reader.bytes(), reader.i32()) else {
@@ -71,7 +71,7 @@ impl Session {
             door.update_watch_stats();
             return (code::OK, vec![0; 4]);
         }
-        // The tables and modes that each watcher type covers.
+        // The watch tables and modes that each of ZooKeeper's `WatcherType` values covers.
         let targets: &[(WatchKind, u8)] = match watch_type {
             1 => &[(WatchKind::Child, mode::ONCE)],
             2 => &[(WatchKind::Data, mode::ONCE)],
@@ -91,8 +91,8 @@ impl Session {
         (if has_watch { code::OK } else { code::NO_WATCHER }, Vec::new())
     }
 
-    /// Restores a reconnected client's watches. `missed_events` holds the event that each watch has missed, if any. A watch that
-    /// missed an event fires at once, and the other watches are registered.
+    /// Restores a reconnected client's watches. `missed_events` holds one byte per watch: the type of the event that the watch
+    /// has missed, or `event::NONE`. A watch that has missed an event fires at once, and the other watches are registered.
     pub(super) fn restore_watches(
         &mut self,
         door: &mut Zk,

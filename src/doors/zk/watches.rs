@@ -34,11 +34,11 @@ enum PathSet {
     #[default]
     None,
     One(Arc<[u8]>),
-    /// The paths and their total length.
+    /// The paths, and the sum of their lengths in bytes.
     Many(BTreeSet<Arc<[u8]>>, usize),
 }
 
-/// The watchers of one path. Most paths have a single watcher.
+/// The connections that watch one path, each with its `mode` bits. Most paths have a single watcher.
 #[derive(Debug)]
 enum Watchers {
     One(ConnId, u8),
@@ -48,7 +48,7 @@ enum Watchers {
 #[derive(Debug, Default)]
 struct Table {
     paths: BTreeMap<Arc<[u8]>, Watchers>,
-    /// The number of registrations.
+    /// The number of watches in this table. Each pair of a path and a connection counts once.
     count: usize,
 }
 
@@ -56,17 +56,19 @@ struct Table {
 pub struct Watches {
     data_table: Table,
     child_table: Table,
-    /// The number of recursive watches by path length. Only ancestors with these lengths need a lookup.
+    /// The number of recursive watches, by the length of their path. After a change, only the ancestors whose paths have one of
+    /// these lengths need to be looked up.
     recursive_counts: BTreeMap<usize, usize>,
     by_conn: PathsByConn,
     /// The watched paths of closed connections that have not been removed yet.
     closed_conns: Vec<(ConnId, PathSet)>,
 }
 
-/// Each connection's watched paths. The table is indexed by slot, so that an event for thousands of watchers needs no search per
-/// watcher.
+/// Each connection's watched paths. They are indexed by `ConnId::slot`, so that an event for thousands of watchers needs no
+/// search per watcher.
 #[derive(Debug, Default)]
 struct PathsByConn {
+    /// The generation of the connection in each slot, and its paths.
     slots: Vec<(u32, PathSet)>,
     /// The number of slots that have paths.
     count: usize,
@@ -208,8 +210,8 @@ impl Watchers {
         }
     }
 
-    /// Consumes the one-time watches. Calls `visit` with each connection and whether it has no modes left. Returns false if no
-    /// watchers remain.
+    /// Removes the one-time watches. Calls `visit` for each watcher, with its connection and with true if it has no watch left.
+    /// Returns false if no watchers remain.
     fn consume(&mut self, mut visit: impl FnMut(ConnId, bool)) -> bool {
         match self {
             Watchers::One(conn, modes) => {
@@ -278,7 +280,8 @@ impl Watches {
         })
     }
 
-    /// The estimated memory use of a connection's watches. A shared path is charged in full to each of its watchers.
+    /// The estimated memory of a connection's watches, in bytes. A path that several connections watch counts in full for each of
+    /// them.
     pub fn conn_bytes(&self, conn: ConnId) -> usize {
         self.by_conn.get(conn).map_or(0, |paths| match paths {
             PathSet::None => 0,
@@ -287,8 +290,8 @@ impl Watches {
         })
     }
 
-    /// The numbers of data watches, watching connections and watched paths. ZooKeeper reports only the data table, but this count
-    /// of connections includes those that have only child watches.
+    /// Returns the number of data watches, of connections that have a watch, and of paths that have a data watch. Unlike
+    /// ZooKeeper, it also counts connections that have only child watches.
     pub fn summary(&self) -> (usize, usize, usize) {
         (self.data_table.count, self.by_conn.count, self.data_table.paths.len())
     }
@@ -342,7 +345,7 @@ impl Watches {
         self.set(kind, path, conn, self.modes(kind, path, conn) | modes);
     }
 
-    /// Removes modes. Returns true if the connection had any of them.
+    /// Removes modes from a connection's watch on a path. Returns true if the watch had any of them.
     pub fn remove(&mut self, kind: WatchKind, path: &[u8], conn: ConnId, modes: u8) -> bool {
         let old_modes = self.modes(kind, path, conn);
         self.set(kind, path, conn, old_modes & !modes);
@@ -371,7 +374,8 @@ impl Watches {
         WATCH_BYTES + path.len()
     }
 
-    /// Appends each connection that must be notified of a change at `path` to `recipients`, once. Consumes one-time watches.
+    /// Appends the connections that must be notified of a change at `path` to `recipients`, without duplicates. Removes the
+    /// one-time watches on `path`.
     pub fn fire(&mut self, kind: WatchKind, path: &[u8], recipients: &mut Vec<ConnId>) {
         let start = recipients.len();
         let (table, other_table) = match kind {
@@ -466,7 +470,7 @@ mod tests {
         assert!(watches.is_empty() && watches.by_conn.count == 0 && watches.data_table.paths.is_empty());
     }
 
-    /// Compares random operations with a model, which is a plain map of registrations.
+    /// Runs random operations on the watch tables and on a plain map, and checks that both give the same results.
     #[test]
     fn tables_agree_with_a_model() {
         let mut rng = quorate_base::Rng::new(5);

@@ -5,11 +5,11 @@ use quorate_realms::tree::jute::{self, Reader, Write};
 /// The default limit on a frame's body in bytes, the same as ZooKeeper's.
 pub const DEFAULT_FRAME_MAX: u32 = 0xf_ffff;
 
-/// The highest configurable limit on a frame's body. A request of this size still fits into a batch after the server has added
-/// its envelope and the client's ids.
+/// The highest value to which the limit on a frame's body can be set, in bytes. A request of this size still fits into a batch
+/// after the server has added its envelope and the client's auth ids.
 pub const FRAME_LIMIT: u32 = (2 << 20) - (16 << 10);
 
-/// Reserved request ids.
+/// The reserved values of `xid`, ZooKeeper's request id.
 pub mod xid {
     pub const EVENT: i32 = -1;
     pub const PING: i32 = -2;
@@ -24,7 +24,8 @@ pub struct BadLength {
     pub max: u32,
 }
 
-/// Returns the first frame's body and total size, or `Ok(None)` if the frame is incomplete.
+/// Returns the first frame's body and its size including the length field, or `Ok(None)` if the frame is incomplete. `max` is the
+/// limit on the body in bytes.
 pub fn take_frame(input: &[u8], max: u32) -> Result<Option<(&[u8], usize)>, BadLength> {
     let Some((header, rest)) = input.split_first_chunk::<4>() else { return Ok(None) };
     let length = i32::from_be_bytes(*header);
@@ -121,7 +122,7 @@ pub fn error_code(reply: &[u8]) -> i32 {
     reply.get(8..12).map_or(0, |err| i32::from_be_bytes(err.try_into().expect("four bytes")))
 }
 
-/// Writes a response frame that the door builds itself.
+/// Writes a response frame from its parts, for a response that does not come from the realm.
 pub fn write_response(out: &mut Vec<u8>, xid: i32, zxid: i64, err: i32, body: &[u8]) {
     write_frame(out, |out| {
         out.put_i32(xid);

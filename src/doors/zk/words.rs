@@ -1,4 +1,4 @@
-//! The four-letter words, in ZooKeeper's formats. A connection that starts with such a word receives text and is closed.
+//! The four-letter words, in ZooKeeper's formats. A connection that starts with such a word receives a text and is then closed.
 //!
 //! Counters and connection lists cover the whole node. `wchc` and `wchp` list only the watches of the connection's own edge.
 
@@ -9,8 +9,8 @@ use serde_json::Value;
 use super::Zk;
 use super::stats::{Mode, ServerStats};
 
-/// The reported version: the ZooKeeper release that the door imitates, followed by quorate's version. Some tools require the
-/// date.
+/// The version that the door reports: the ZooKeeper release that it imitates, followed by quorate's version. Some tools require
+/// the build date at the end.
 pub const VERSION: &str = concat!("3.9.5-quorate-", env!("CARGO_PKG_VERSION"), ", built on 2026-02-11 20:15 UTC");
 
 /// The response of a node that has no leader.
@@ -110,7 +110,7 @@ pub fn write_response(word: Word, door: &Zk, zxid: u64, body: &[u8], out: &mut V
         body.get(index * 8..index * 8 + 8).map_or(0, |b| u64::from_be_bytes(b.try_into().expect("eight bytes")))
     };
     // Add 1 to the number of znodes, because ZooKeeper counts the root twice.
-    let (node_count, ephemeral_count, bytes, session_count) =
+    let (node_count, ephemeral_count, tree_size_bytes, session_count) =
         (read_stat(0) + 1, read_stat(1), read_stat(2), read_stat(3));
     let mut text = String::new();
     match word {
@@ -123,16 +123,18 @@ pub fn write_response(word: Word, door: &Zk, zxid: u64, body: &[u8], out: &mut V
             write_server_stats(&door.stats, zxid, node_count, &mut text);
         }
         Word::Mntr => {
-            for (key, value) in
-                monitor_values(&door.stats, [node_count, ephemeral_count, bytes, session_count], door.now.as_millis())
-            {
+            for (key, value) in monitor_values(
+                &door.stats,
+                [node_count, ephemeral_count, tree_size_bytes, session_count],
+                door.now.as_millis(),
+            ) {
                 let _ = match value.as_str() {
                     Some(word) => writeln!(text, "zk_{key}\t{word}"),
                     None => writeln!(text, "zk_{key}\t{value}"),
                 };
             }
         }
-        Word::Dirs => _ = writeln!(text, "datadir_size: {bytes}\nlogdir_size: {bytes}"),
+        Word::Dirs => _ = writeln!(text, "datadir_size: {tree_size_bytes}\nlogdir_size: {tree_size_bytes}"),
         Word::Dump => {
             out.extend_from_slice(body);
             let conns = door.stats.conns();
@@ -152,7 +154,7 @@ fn write_connections(stats: &ServerStats, is_detailed: bool, text: &mut String) 
     text.push('\n');
 }
 
-fn write_server_stats(stats: &ServerStats, zxid: u64, nodes: u64, text: &mut String) {
+fn write_server_stats(stats: &ServerStats, zxid: u64, node_count: u64, text: &mut String) {
     let (mean, max) = stats.latency_ms();
     let _ = writeln!(text, "Latency min/avg/max: 0/{}/{max}", round_mean(mean));
     let _ = writeln!(text, "Received: {}", stats.sum(|edge| &edge.packets_received));
@@ -161,7 +163,7 @@ fn write_server_stats(stats: &ServerStats, zxid: u64, nodes: u64, text: &mut Str
     let _ = writeln!(text, "Outstanding: {}", stats.sum(|edge| &edge.outstanding_requests));
     let _ = writeln!(text, "Zxid: 0x{zxid:x}");
     let _ = writeln!(text, "Mode: {}", stats.mode().name());
-    let _ = writeln!(text, "Node count: {nodes}");
+    let _ = writeln!(text, "Node count: {node_count}");
     if stats.mode() == Mode::Leader {
         text.push_str("Proposal sizes last/min/max: -1/-1/-1\n");
     }
@@ -172,10 +174,10 @@ pub fn round_mean(mean: f64) -> Value {
     serde_json::json!((mean * 10_000.0).round() / 10_000.0)
 }
 
-/// The values for `mntr`, with ZooKeeper's names and mostly in its order. `tree_stats` holds the counts of znodes, ephemeral znodes,
-/// bytes and sessions.
+/// The values for the four-letter word `mntr`, with ZooKeeper's names and mostly in its order. `tree_stats` holds the number of
+/// znodes, the number of ephemeral znodes, the size of the tree in bytes and the number of sessions.
 pub fn monitor_values(stats: &ServerStats, tree_stats: [u64; 4], now_ms: u64) -> Vec<(&'static str, Value)> {
-    let [node_count, ephemeral_count, bytes, session_count] = tree_stats;
+    let [node_count, ephemeral_count, tree_size_bytes, session_count] = tree_stats;
     let (mean, max) = stats.latency_ms();
     let mut values: Vec<(&'static str, Value)> =
         vec![("version", VERSION.into()), ("server_state", stats.mode().name().into())];
@@ -192,7 +194,7 @@ pub fn monitor_values(stats: &ServerStats, tree_stats: [u64; 4], now_ms: u64) ->
         ("auth_failed_count", stats.sum(|edge| &edge.auth_failures)),
         ("min_latency", 0),
         ("max_latency", max),
-        ("approximate_data_size", bytes),
+        ("approximate_data_size", tree_size_bytes),
         ("uptime", now_ms.saturating_sub(stats.started_ms.get())),
         ("connection_rejected", stats.sum(|edge| &edge.rejected_connections)),
     ];

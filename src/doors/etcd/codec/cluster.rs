@@ -9,7 +9,7 @@ use quorate_wire::etcd;
 use crate::codec::records::{Header, member_id};
 
 /// Describes all members. `scheme` is the scheme of their peer URLs. `announcements` is the core realm's reply with each member's
-/// name and client URLs. A member that has never started has no name and no URLs.
+/// name and client URLs. A member that has never started has no name and no client URLs.
 pub fn members(cluster_view: &ClusterView, scheme: &str, announcements: &[u8]) -> Vec<etcd::Member> {
     let cluster_id = Header::new(cluster_view).cluster;
     let to_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -31,7 +31,7 @@ pub fn members(cluster_view: &ClusterView, scheme: &str, announcements: &[u8]) -
     cluster_view.members.iter().map(describe).collect()
 }
 
-/// Encodes the `members` bucket of an etcd snapshot file. A restore of the snapshot discards this bucket.
+/// Encodes the `members` bucket of an etcd snapshot file. Restoring the snapshot discards this bucket.
 pub fn members_bucket(cluster_view: &ClusterView) -> Vec<Pair> {
     let cluster_id = Header::new(cluster_view).cluster;
     let to_record = |member: &Member| records::Member {

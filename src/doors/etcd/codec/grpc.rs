@@ -6,7 +6,7 @@ use quorate_realms::reply::Status;
 use quorate_wire::hpack;
 use quorate_wire::schema::{HasSchema, InvalidMessage, decode_untrusted};
 
-/// The headers of every response: `:status 200` and `content-type: application/grpc`.
+/// The HPACK-encoded headers of a gRPC response: `:status 200` and `content-type: application/grpc`.
 pub const RESPONSE_HEADERS: &[u8] = b"\x88\x0f\x10\x10application/grpc";
 /// The HPACK-encoded trailer `grpc-status: 0`.
 pub const OK_TRAILERS: &[u8] = b"\x00\x0bgrpc-status\x010";
@@ -33,7 +33,7 @@ pub mod code {
     pub const UNAUTHENTICATED: u8 = 16;
 }
 
-/// The status of a failed call. Clients compare the text byte by byte.
+/// The gRPC status of a failed call. The text must equal etcd's, because clients recognise an error by its text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rejection {
     pub code: u8,
@@ -120,7 +120,7 @@ pub const COMMON_NAME_IGNORED: Rejection = Rejection {
 impl From<Status> for Rejection {
     fn from(status: Status) -> Rejection {
         match status {
-            Status::KeyLength => EMPTY_KEY, // The key must be empty, because the door rejects overlong keys earlier.
+            Status::KeyLength => EMPTY_KEY, // The door has rejected overlong keys earlier, so this key is empty.
             Status::KeyNotFound => KEY_NOT_FOUND,
             Status::ValueProvided => VALUE_PROVIDED,
             Status::LeaseProvided => LEASE_PROVIDED,
@@ -186,20 +186,20 @@ impl Rejection {
         }
     }
 
-    /// Encodes the trailers of a failed call. `headers_sent` is true if the response headers have been sent.
+    /// Encodes the trailers of a failed call. Unless `headers_sent` is true, the result begins with the response headers.
     pub fn trailers(&self, headers_sent: bool) -> Vec<u8> {
-        self.append_to(if headers_sent { Vec::new() } else { RESPONSE_HEADERS.to_vec() })
+        self.append_status_to(if headers_sent { Vec::new() } else { RESPONSE_HEADERS.to_vec() })
     }
 
-    /// Encodes the response to a request with invalid headers, with the given HTTP status.
+    /// Encodes the header block that rejects a request with invalid headers. `status` is the HTTP status.
     pub fn headers(&self, status: u16) -> Vec<u8> {
         let mut block = Vec::new();
         hpack::put_header(&mut block, (8, b":status"), status.to_string().as_bytes());
         hpack::put_header(&mut block, (31, b"content-type"), b"application/grpc");
-        self.append_to(block)
+        self.append_status_to(block)
     }
 
-    fn append_to(&self, mut block: Vec<u8>) -> Vec<u8> {
+    fn append_status_to(&self, mut block: Vec<u8>) -> Vec<u8> {
         hpack::put_header(&mut block, (0, b"grpc-status"), self.code.to_string().as_bytes());
         let mut text = Vec::new();
         for byte in self.text.bytes() {
@@ -244,7 +244,8 @@ pub fn take_frame<'a>(input: &mut &'a [u8]) -> ParseResult<'a> {
     }
 }
 
-/// Decompresses a message to at most `size_max` bytes. `is_gzip` is true if the request headers declared gzip.
+/// Decompresses a message, and fails if the result exceeds `size_max` bytes. `is_gzip` is true if the request headers declared
+/// gzip.
 pub fn decompress(compression_flag: u8, is_gzip: bool, message: &[u8], size_max: usize) -> RpcResult<Vec<u8>> {
     use std::io::Read;
     if compression_flag != 1 {
@@ -280,7 +281,8 @@ pub fn unmarshal_error(is_stream: bool, error: InvalidMessage) -> Rejection {
     rpc_error(code::INTERNAL, format!("grpc: {context}: {error}"))
 }
 
-/// The error for a stream that ends with a missing or truncated message, of which `received_bytes` bytes have arrived.
+/// The error for a stream that ends with a missing or truncated message. `received_bytes` is the size of the part that has
+/// arrived, and `is_stream` is true for a streaming method.
 pub fn eof_error(is_stream: bool, received_bytes: usize) -> Rejection {
     let text = if received_bytes < PREFIX_BYTES && !is_stream { "EOF" } else { "unexpected EOF" };
     rpc_error(if is_stream { code::INTERNAL } else { code::UNKNOWN }, text)

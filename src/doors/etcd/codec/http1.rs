@@ -4,7 +4,7 @@ use quorate_wire::chunks;
 use quorate_wire::http1::{self, EMPTY_HEADERS, Headers, Request, RequestReader};
 use quorate_wire::websocket::{self, MessageReader, close_code};
 
-/// The maximum body size: enough for the largest message in base64, plus its JSON.
+/// The maximum size of a request body in bytes. It fits the largest gRPC message in base64, plus the JSON around it.
 pub const BODY_MAX: usize = 4 << 20;
 /// The maximum size of a buffered request, including its head and the framing of its chunks.
 const REQUEST_MAX: usize = BODY_MAX + (256 << 10);
@@ -14,7 +14,7 @@ const REQUEST_MAX: usize = BODY_MAX + (256 << 10);
 pub struct Http1 {
     /// Whether to close the connection after the response.
     should_close: bool,
-    /// Whether the client uses HTTP/1.0, which has no chunks and closes connections by default.
+    /// Whether the client uses HTTP/1.0, which has no chunked encoding and closes connections by default.
     is_http10: bool,
     reader: RequestReader,
     /// The message reader after an upgrade to WebSocket. An upgraded connection carries the messages of one call.
@@ -158,8 +158,8 @@ pub fn cors_headers(origin: String) -> Vec<ExtraHeader> {
     ]
 }
 
-/// Accepts a WebSocket handshake, or returns `None` if it is invalid. The inner value is the token from `Sec-WebSocket-Protocol`,
-/// the only header in which a browser can send a token.
+/// Appends the response to a WebSocket handshake to `out`, or returns `None` if the handshake is invalid. The inner option holds
+/// the auth token from `Sec-WebSocket-Protocol`, the only header in which a browser can send a token.
 fn accept_websocket(headers: Headers<'_, '_>, out: &mut Vec<u8>) -> Option<Option<Vec<u8>>> {
     let key = headers.get("sec-websocket-key");
     if key.is_empty()

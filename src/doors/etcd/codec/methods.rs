@@ -78,7 +78,7 @@ impl Method {
             || matches!(self, Method::Health | Method::HealthWatch | Method::HealthList)
     }
 
-    /// Whether the method may hash a new password, which requires root.
+    /// Whether the method sets a user's password. Such a method requires the root role and may have to hash the password.
     pub fn sets_password(self) -> bool {
         matches!(self, Method::UserAdd | Method::UserChangePassword)
     }
@@ -101,7 +101,7 @@ pub struct RequestHeaders {
     pub method: Option<Method>,
     /// The path, kept only if the method is unknown.
     path: Vec<u8>,
-    /// The HTTP method, unless it is POST.
+    /// The HTTP method, or `None` for POST.
     verb: Option<Vec<u8>>,
     pub is_grpc: bool,
     pub timeout: Option<Nanos>,
@@ -122,7 +122,7 @@ pub struct HeaderError {
     pub rejection: Rejection,
 }
 
-fn quote(value: &[u8]) -> String {
+fn quote_for_error(value: &[u8]) -> String {
     format!("{:?}", String::from_utf8_lossy(&value[..value.len().min(128)]))
 }
 
@@ -140,13 +140,13 @@ impl HeaderSink for RequestHeaders {
                 let suffix = value.strip_prefix(b"application/grpc");
                 self.is_grpc = suffix.is_some_and(|suffix| matches!(suffix.first(), None | Some(b'+' | b';')));
                 if !self.is_grpc {
-                    self.reject(415, bad_content_type(value));
+                    self.reject(415, content_type_error(value));
                 }
             }
             b"grpc-timeout" => {
                 self.timeout = parse_timeout(value);
                 if self.timeout.is_none() {
-                    let text = format!("malformed grpc-timeout: {}", quote(value));
+                    let text = format!("malformed grpc-timeout: {}", quote_for_error(value));
                     self.reject(400, rpc_error(code::INTERNAL, text));
                 }
             }
@@ -154,7 +154,8 @@ impl HeaderSink for RequestHeaders {
                 b"gzip" => self.is_gzip = true,
                 b"identity" | b"" => {}
                 _ => {
-                    let text = format!("grpc: Decompressor is not installed for grpc-encoding {}", quote(value));
+                    let text =
+                        format!("grpc: Decompressor is not installed for grpc-encoding {}", quote_for_error(value));
                     self.reject(200, rpc_error(code::UNIMPLEMENTED, text));
                 }
             },
@@ -174,8 +175,8 @@ fn strip_bearer(value: &[u8]) -> &[u8] {
     value.strip_prefix(b"Bearer ").unwrap_or(value)
 }
 
-fn bad_content_type(value: &[u8]) -> Rejection {
-    rpc_error(code::INVALID_ARGUMENT, format!("invalid gRPC request content-type {}", quote(value)))
+fn content_type_error(value: &[u8]) -> Rejection {
+    rpc_error(code::INVALID_ARGUMENT, format!("invalid gRPC request content-type {}", quote_for_error(value)))
 }
 
 impl RequestHeaders {
@@ -204,15 +205,15 @@ impl RequestHeaders {
         self.error.get_or_insert_with(|| Box::new(HeaderError { http_status, rejection }));
     }
 
-    /// Returns the error if the headers alone make the call fail.
+    /// Returns an error if the headers are invalid, name an unknown method or set a timeout of zero.
     pub fn take_error(&mut self) -> Option<HeaderError> {
         if let Some(error) = self.error.take() {
             return Some(*error);
         }
         let (http_status, rejection) = if !self.is_grpc {
-            (415, bad_content_type(b""))
+            (415, content_type_error(b""))
         } else if let Some(verb) = &self.verb {
-            let text = format!("Received a HEADERS frame with :method {} which should be POST", quote(verb));
+            let text = format!("Received a HEADERS frame with :method {} which should be POST", quote_for_error(verb));
             (405, rpc_error(code::INTERNAL, text))
         } else if self.method.is_none() {
             (200, self.unknown_method_error())

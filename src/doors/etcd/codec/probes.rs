@@ -51,13 +51,14 @@ impl Probe {
         Some(Probe { checks, excluded_alarms: Vec::new(), is_verbose, endpoint })
     }
 
-    /// Whether the probe needs a read that a quorum confirms.
+    /// Whether the probe includes a linearizable read, which needs a quorum.
     pub fn is_linearizable(&self) -> bool {
         self.checks.contains(&LINEARIZABLE_READ)
     }
 
-    /// Returns the status, content type and body. `alarms` holds the active alarms, or is `None` if the read failed.
-    /// `record_result` is called with the endpoint, name and result of each check.
+    /// Returns the HTTP status, content type and body of the response. `alarms` holds the names of the active alarms, or is
+    /// `None` if the probe's read of the state failed. `record_result` is called with the endpoint, name and result of each
+    /// check.
     pub fn response(
         &self,
         alarms: Option<&[&str]>,

@@ -1,6 +1,6 @@
 //! Parses `RangeRequest` and encodes `RangeResponse`.
 //!
-//! The realm is always queried in key order. This module applies any other sort order.
+//! The realm returns records only in key order, so this module sorts them if the client asks for another order.
 
 use quorate_door::Consistency;
 use quorate_realms::kv::ops::{self, KEY_MAX, RangeParams, Record, flag};
@@ -33,7 +33,7 @@ pub struct RangeOptions {
     sort_order: SortOrder,
     sort_target: SortTarget,
     serializable: bool,
-    /// Whether the response will be compared with the source cluster's during a move. This is not a request field.
+    /// Whether the response will be compared with that of the source cluster during a live move. Clients do not send this field.
     pub is_sampled: bool,
     keys_only: bool,
     pub count_only: bool,
@@ -101,9 +101,9 @@ impl RangeOptions {
 
     /// Converts the options into the parameters of the first query to the realm.
     pub fn range_params(&self) -> RangeParams {
-        // The realm can apply the limit if the records are sorted by key. The realm can also apply it if the request has no sort
-        // order and no filters, because etcd then applies the limit before it sorts. One extra record shows whether the range has
-        // more records.
+        // The realm can apply the limit if the client wants key order. It can also do so if the request has no sort order and no
+        // filters, because etcd then applies the limit before it sorts. Ask for one record beyond the limit, to learn whether the
+        // range has more records.
         let can_limit = self.is_key_order() || self.sort_order == SortOrder::None && !self.has_filters();
         let limit = self.limit().filter(|_| can_limit).map_or(0, |max| max.saturating_add(1));
         let flags = [
@@ -133,7 +133,7 @@ impl RangeOptions {
         ops::Range { key, end, revision, limit, flags, sort, min_mod, max_mod, min_create, max_create }
     }
 
-    /// Whether the realm returns records in the order of the response.
+    /// Whether the response is sorted by key, in which case the realm returns the records in their final order.
     pub fn is_key_order(&self) -> bool {
         self.sort_target == SortTarget::Key
     }
@@ -147,17 +147,17 @@ impl RangeOptions {
     pub fn put_response(&self, out: &mut Vec<u8>, records: &[u8], count: u64) {
         let records_max = self.limit().map_or(usize::MAX, |max| max as usize);
         let has_more = if self.is_key_order() {
-            let mut entries = Record::decode_all(records);
-            entries.by_ref().take(records_max).for_each(|record| self.put_kv(out, &record));
-            entries.next().is_some()
+            let mut decoded_records = Record::decode_all(records);
+            decoded_records.by_ref().take(records_max).for_each(|record| self.put_kv(out, &record));
+            decoded_records.next().is_some()
         } else {
-            let mut entries: Vec<Record<'_>> = Record::decode_all(records).collect();
-            entries.sort_by(|a, b| {
+            let mut decoded_records: Vec<Record<'_>> = Record::decode_all(records).collect();
+            decoded_records.sort_by(|a, b| {
                 let order = self.sort_key(a).cmp(&self.sort_key(b));
                 if self.is_descending() { order.reverse() } else { order }
             });
-            entries.iter().take(records_max).for_each(|record| self.put_kv(out, record));
-            entries.len() > records_max
+            decoded_records.iter().take(records_max).for_each(|record| self.put_kv(out, record));
+            decoded_records.len() > records_max
         };
         put_number(out, RangeResponse::MORE, u64::from(has_more && !self.count_only));
         put_number(out, RangeResponse::COUNT, count);
@@ -173,7 +173,7 @@ impl RangeOptions {
         self.sort_order == SortOrder::Descend
     }
 
-    /// The field by which a record is sorted: either a number or bytes.
+    /// Returns the value by which `record` is sorted. Numeric fields use the first element, and keys and values use the second.
     pub fn sort_key<'a>(&self, record: &Record<'a>) -> (u64, &'a [u8]) {
         match self.sort_target {
             SortTarget::Version => (record.version, &[]),

@@ -19,7 +19,7 @@ impl Header {
         Header { cluster, member: member_id(cluster, cluster_view.node_id.0), term: cluster_view.epoch.0 }
     }
 
-    /// Builds the `header` field of a prost response, with the given store revision.
+    /// Builds the `header` field of a response that prost encodes. `revision` is the store's revision.
     pub fn to_message(&self, revision: u64) -> Option<ResponseHeader> {
         Some(ResponseHeader { cluster_id: self.cluster, member_id: self.member, revision, raft_term: self.term })
     }
@@ -35,7 +35,7 @@ impl Header {
     }
 }
 
-/// Appends the header of a response inside a transaction, which holds only the revision.
+/// Appends the header of the response to one operation of a transaction. Such a header holds only the revision.
 pub fn put_revision(out: &mut Vec<u8>, revision: u64) {
     put_message(out, EmptyResponse::HEADER, |out| put_number(out, ResponseHeader::REVISION, revision));
 }
@@ -60,7 +60,7 @@ pub fn put_record(out: &mut Vec<u8>, field: u64, record: &Record<'_>) {
     put_number(out, KeyValue::LEASE, lease);
 }
 
-/// Appends the fields of an `mvccpb.Event`. Returns their length without `prev_kv`, which comes last.
+/// Appends the fields of an `mvccpb.Event`. Returns the number of bytes that precede `prev_kv`, which is the last field.
 pub fn put_event(out: &mut Vec<u8>, event: &Record<'_>, prev_kv: Option<&Record<'_>>) -> usize {
     let start = out.len();
     if event.is_deletion() {

@@ -4,8 +4,8 @@ use quorate_realms::v2::ops::{Action, Change, PATH_MAX, Query, QueryKind, flag};
 
 use crate::codec::v2_response::{V2Error, code};
 
-/// The maximum number of path components. The limit bounds the size of a write, because a write creates all missing ancestors,
-/// each with its full path.
+/// The maximum number of components in a key's path. It bounds the size of a write, because a write creates all missing ancestors
+/// of the key and stores each with its full path.
 const DEPTH_MAX: usize = 64;
 
 /// A parsed key request.
@@ -30,7 +30,7 @@ pub enum KeyRequest {
 }
 
 impl KeyRequest {
-    /// The realm's query for this request, or `None` for a write.
+    /// Returns the query for the v2 realm, or `None` for a write. For `live_index`, see `Query::live_index`.
     pub fn query(&self, live_index: u64) -> Option<Query<'_>> {
         Some(match self {
             KeyRequest::Write { .. } => return None,
@@ -86,7 +86,7 @@ fn normalize_path(path: &str) -> Result<Vec<u8>, V2Error> {
     Ok(path)
 }
 
-/// The parameters in order of precedence: those of the body, then those of the URL.
+/// The names and values of a request's parameters. Those of the body come before those of the URL, and so take precedence.
 struct Form(Vec<(Vec<u8>, Vec<u8>)>);
 
 impl Form {
@@ -126,7 +126,7 @@ impl Form {
 }
 
 fn invalid_param(name: &str, code: u16) -> V2Error {
-    // etcd's error text does not quote these two parameters.
+    // etcd's error text does not put the names `prevExist` and `refresh` in quotes.
     let quote = if matches!(name, "prevExist" | "refresh") { "" } else { "\"" };
     V2Error::new(code, format!("invalid value for {quote}{name}{quote}"))
 }

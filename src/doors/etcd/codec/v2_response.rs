@@ -39,7 +39,7 @@ pub struct V2Error {
 }
 
 impl V2Error {
-    /// Creates an error that the door has detected itself. Such an error has the index 0.
+    /// Creates an error that the door has detected without asking the realm. Such an error reports the index 0.
     pub fn new(code: u16, cause: impl Into<String>) -> V2Error {
         V2Error { code, cause: cause.into(), index: 0 }
     }
@@ -81,7 +81,7 @@ impl V2Error {
     }
 }
 
-/// Encodes an event. With `omits_node`, the event of a write omits its nodes.
+/// Encodes an event as JSON. If `omits_node` is true, the event of a set, create, update or swap has no `node` and no `prevNode`.
 pub fn encode_event(event: &Event<'_>, omits_node: bool) -> String {
     let name = ACTIONS[event.action as usize].1;
     let is_write = matches!(event.action, Action::Set | Action::Create | Action::Update | Action::CompareAndSwap);
@@ -102,7 +102,7 @@ pub fn encode_event(event: &Event<'_>, omits_node: bool) -> String {
 
 /// Encodes a node with its descendants. The event lists the nodes in preorder.
 fn write_tree(out: &mut String, event: &Event<'_>) {
-    // The directories whose JSON is still open, and whether each has children.
+    // The path of each node whose JSON object is still open, and whether a child of that node has been written.
     let mut open_dirs: Vec<(&[u8], bool)> = Vec::new();
     let close_dir = |out: &mut String, has_nodes: bool| out.push_str(if has_nodes { "]}" } else { "}" });
     for (path, node) in event.nodes() {
@@ -120,7 +120,7 @@ fn write_tree(out: &mut String, event: &Event<'_>) {
     }
 }
 
-/// Encodes a node without its closing brace.
+/// Appends a node as a JSON object without the closing brace. `now` is the time from which the remaining TTL is computed.
 fn write_node(out: &mut String, path: &[u8], node: &Node<'_>, now: u64) {
     let quote = |bytes: &[u8]| Value::from(String::from_utf8_lossy(bytes)).to_string();
     if path.is_empty() {
@@ -155,8 +155,8 @@ pub fn members(cluster_view: &ClusterView, scheme: &str, announcements: &[u8]) -
 }
 
 /// The body of `/v2/stats/store`.
-pub fn store_stats(counts: &ActionCounts, watchers: usize) -> Value {
-    let mut body = json!({ "watchers": watchers, "expireCount": counts[Action::Expire as usize][0] });
+pub fn store_stats(counts: &ActionCounts, watcher_count: usize) -> Value {
+    let mut body = json!({ "watchers": watcher_count, "expireCount": counts[Action::Expire as usize][0] });
     for ((_, name), [success_count, failure_count]) in ACTIONS.iter().zip(counts).take(7) {
         let name = if matches!(*name, "get" | "set") { format!("{name}s") } else { (*name).to_owned() };
         body[format!("{name}Success")] = json!(success_count);

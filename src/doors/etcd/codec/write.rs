@@ -66,8 +66,8 @@ pub fn parse_txn(message: &[u8], step_count: &mut usize) -> RpcResult<Txn> {
     Ok(Txn { nodes })
 }
 
-/// Recognises a guarded put without copying it. Such a transaction puts a key if the key has a given mod revision, and may read
-/// the key otherwise. Returns `None` for any other message.
+/// Recognises a guarded put: a transaction that puts a key if the key has a given mod revision, and otherwise reads that key or
+/// does nothing. The result borrows from `message`. Returns `None` for any other transaction.
 pub fn parse_guarded(message: &[u8]) -> Option<GuardedPut<'_>> {
     let [mut compare, mut then, mut otherwise] = [None; 3];
     let mut reader = fields(message);
@@ -115,8 +115,9 @@ pub fn parse_guarded(message: &[u8]) -> Option<GuardedPut<'_>> {
     is_valid.then_some(GuardedPut { put, revision, get_on_failure })
 }
 
-/// Appends a transaction to `nodes`, followed by its nested transactions. `budget` limits the operations at this level.
-fn parse_node(message: &[u8], budget: usize, nodes: &mut Vec<Node>, step_count: &mut usize) -> RpcResult<u32> {
+/// Appends a transaction to `nodes`, followed by its nested transactions, and returns its index in `nodes`. `ops_max` limits the
+/// number of its compares and the number of operations in each of its branches.
+fn parse_node(message: &[u8], ops_max: usize, nodes: &mut Vec<Node>, step_count: &mut usize) -> RpcResult<u32> {
     let mut reader = fields(message);
     // The number of compares and of operations in each branch, indexed by field number.
     let mut field_counts = [0; TxnRequest::FAILURE as usize + 1];
@@ -126,7 +127,7 @@ fn parse_node(message: &[u8], budget: usize, nodes: &mut Vec<Node>, step_count: 
         }
     }
     check_parsed(&reader)?;
-    let nested_budget = budget.checked_sub(field_counts.into_iter().max().unwrap_or(0)).ok_or(TOO_MANY_OPS)?;
+    let nested_ops_max = ops_max.checked_sub(field_counts.into_iter().max().unwrap_or(0)).ok_or(TOO_MANY_OPS)?;
     *step_count += field_counts[1..].iter().sum::<usize>();
     if *step_count > ops::TXN_STEPS_MAX {
         return Err(TOO_MANY_OPS);
@@ -138,7 +139,7 @@ fn parse_node(message: &[u8], budget: usize, nodes: &mut Vec<Node>, step_count: 
     }
     for field in [TxnRequest::SUCCESS, TxnRequest::FAILURE] {
         for op in repeated_field(message, field) {
-            let step = parse_step(op, nested_budget, nodes, step_count)?;
+            let step = parse_step(op, nested_ops_max, nodes, step_count)?;
             let node = &mut nodes[index];
             if field == TxnRequest::SUCCESS { &mut node.then } else { &mut node.otherwise }.push(step);
         }
@@ -146,13 +147,13 @@ fn parse_node(message: &[u8], budget: usize, nodes: &mut Vec<Node>, step_count: 
     Ok(index as u32)
 }
 
-/// Returns the oneof field number of an operation and the message in that field.
+/// Returns the field number and the message of the `oneof` variant that is set in a `RequestOp`.
 fn parse_oneof(op: &[u8]) -> Option<(u64, &[u8])> {
     let variants = fields(op).filter(|(number, _)| (RequestOp::RANGE..=RequestOp::TXN).contains(number));
     variants.last().map(|(number, value)| (number, value.bytes()))
 }
 
-fn parse_step(op: &[u8], budget: usize, nodes: &mut Vec<Node>, step_count: &mut usize) -> RpcResult<Step> {
+fn parse_step(op: &[u8], ops_max: usize, nodes: &mut Vec<Node>, step_count: &mut usize) -> RpcResult<Step> {
     Ok(match parse_oneof(op) {
         Some((RequestOp::RANGE, message)) => {
             let (key, end, options) = range::parse(message)?;
@@ -163,7 +164,7 @@ fn parse_step(op: &[u8], budget: usize, nodes: &mut Vec<Node>, step_count: &mut 
             Step::Put(Put { key: key.to_vec(), value: value.to_vec(), lease, flags })
         }
         Some((RequestOp::DELETE_RANGE, message)) => Step::Delete(parse_delete(message)?),
-        Some((_, message)) => Step::Node(parse_node(message, budget, nodes, step_count)?),
+        Some((_, message)) => Step::Node(parse_node(message, ops_max, nodes, step_count)?),
         None => return Err(KEY_NOT_FOUND),
     })
 }
@@ -184,7 +185,7 @@ fn parse_compare(message: &[u8]) -> RpcResult<Compare> {
     }
     check_parsed(&reader)?;
     check_key(key)?;
-    // Each target has its own oneof field. A value in another field counts as zero.
+    // Each comparison target has its own variant in the operand's `oneof`. An operand in another variant counts as zero.
     let value_in = |field| if operand.0 == field { operand.1 } else { Value::Varint(0) };
     let op = CompareResult::try_from(result).map(|result| match result {
         CompareResult::Equal => CompareOp::Equal,
@@ -216,7 +217,7 @@ fn constant_compare(result: bool) -> (CompareOp, Target) {
     (if result { CompareOp::NotEqual } else { CompareOp::Equal }, Target::Version(u64::MAX))
 }
 
-/// Encodes an operation as a command payload, and runs the realm's static checks, such as the check for duplicate keys.
+/// Encodes an operation as a command payload. Also runs the checks that need no state, such as the check for duplicate keys.
 pub fn encode(op: Op) -> RpcResult<Vec<u8>> {
     let payload = op.encode();
     match ops::Write::open(&payload).map(ops::ArchivedWrite::check_for_etcd) {
@@ -391,7 +392,7 @@ mod tests {
             assert_eq!(GuardedPut::from_write(Write::open(&encode(txn).unwrap()).unwrap()), Some(guarded_put));
             guarded_count += 1;
 
-            // Both encoders produce the same response, for either branch.
+            // The encoders for guarded puts and for general transactions must produce the same response, for either branch.
             let (mut body, has_succeeded) = (Vec::new(), rng.chance(0.5));
             let mut record = vec![0; RECORD_HEADER_BYTES];
             record.extend_from_slice(b"k");

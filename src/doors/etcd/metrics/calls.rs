@@ -8,7 +8,7 @@ use quorate_observe::{Buckets, Counter, Kind, MetricsWriter};
 use super::{CODE_NAMES, CheckResults, EdgeMetrics, MethodMetrics};
 use crate::codec::methods::{METHODS, Method};
 
-/// etcd's names for the requests that pass through its log.
+/// The methods that write to the log, each with the name that etcd's metrics use for it.
 const LOGGED_METHODS: [(Method, &str); 8] = [
     (Method::Put, "Put"),
     (Method::DeleteRange, "DeleteRange"),
@@ -162,12 +162,12 @@ fn write_probes(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
     for edge in edges.0 {
         for (key, results) in edge.probes.lock().expect("the lock is not poisoned").iter() {
             let total = totals.entry(*key).or_default();
-            total.has_passed_last = results.has_passed_last;
+            total.has_last_check_passed = results.has_last_check_passed;
             total.pass_count += results.pass_count;
             total.fail_count += results.fail_count;
         }
     }
-    for ((endpoint, check), CheckResults { has_passed_last, pass_count, fail_count }) in totals {
+    for ((endpoint, check), CheckResults { has_last_check_passed, pass_count, fail_count }) in totals {
         if endpoint == "health" {
             let mut write_total = |name, help, count: u64| writer.unprefixed(Kind::Total, name, help, &[], count);
             write_total("etcd_server_health_success", "Requests for /health that passed.", pass_count);
@@ -175,7 +175,7 @@ fn write_probes(writer: &mut MetricsWriter, edges: &AllEdges<'_>) {
             continue;
         }
         let (labels, help) = ([("name", check), ("type", endpoint)], "1 if the check passed last.");
-        writer.unprefixed(Kind::Gauge, "etcd_server_healthcheck", help, &labels, u8::from(has_passed_last));
+        writer.unprefixed(Kind::Gauge, "etcd_server_healthcheck", help, &labels, u8::from(has_last_check_passed));
         for (status, count) in [("success", pass_count), ("error", fail_count)] {
             let labels = [("name", check), ("status", status), ("type", endpoint)];
             writer.unprefixed(Kind::Total, "etcd_server_healthchecks_total", "Results of the check.", &labels, count);

@@ -27,13 +27,13 @@ pub struct Scrape {
     nodes: Vec<NodeId>,
     applied_index: u64,
     revision: u64,
-    /// This field and the following ones come from `Query::Totals`.
+    /// The revision of the last compaction.
     compact_revision: u64,
     key_count: u64,
     lease_count: u64,
-    /// The size of all versions of all keys.
-    bytes: u64,
-    quota: u64,
+    /// The total size of all versions of all keys.
+    db_size_bytes: u64,
+    quota_bytes: u64,
 }
 
 impl Scrape {
@@ -54,8 +54,8 @@ impl Scrape {
             compact_revision: totals.word(Totals::COMPACT_REVISION),
             key_count: totals.word(Totals::KEYS),
             lease_count: totals.word(Totals::LEASES),
-            bytes: totals.word(Totals::DB_SIZE),
-            quota: totals.word(Totals::QUOTA),
+            db_size_bytes: totals.word(Totals::DB_SIZE),
+            quota_bytes: totals.word(Totals::QUOTA),
         }
     }
 
@@ -70,7 +70,7 @@ impl Scrape {
         ] {
             writer.unprefixed(Kind::Gauge, name, help, &[label], 1);
         }
-        let size = self.bytes;
+        let size = self.db_size_bytes;
         for (name, help, value) in [
             ("server_has_leader", "1 if this node has a leader.", u64::from(self.has_leader)),
             ("server_is_leader", "1 if this member is the leader.", u64::from(self.is_leader)),
@@ -79,7 +79,7 @@ impl Scrape {
             ("server_proposals_applied_total", "Batches of the log that this node has applied.", self.applied_index),
             ("mvcc_db_total_size_in_bytes", "Size of the keys and their history.", size),
             ("mvcc_db_total_size_in_use_in_bytes", "Equal to the total size: there is no fragmentation.", size),
-            ("server_quota_backend_bytes", "The size quota, or 0 for no limit.", self.quota),
+            ("server_quota_backend_bytes", "The size quota, or 0 for no limit.", self.quota_bytes),
             ("debugging_mvcc_keys_total", "Number of keys.", self.key_count),
             ("debugging_mvcc_current_revision", "The newest revision.", self.revision),
             ("debugging_mvcc_compact_revision", "The revision of the last compaction.", self.compact_revision),
@@ -90,8 +90,8 @@ impl Scrape {
     }
 }
 
-/// Writes the counts of key and lease operations that this process has applied. `auth_revision` counts changes to users and
-/// roles.
+/// Writes the counts of key and lease operations that this process has applied. `auth_revision` is the number of changes to users
+/// and roles.
 pub fn write_activity(writer: &mut MetricsWriter, activity: &Activity, auth_revision: u64) {
     let grant_count = activity.leases_granted.iter().sum();
     for (name, help, value) in [
@@ -117,8 +117,9 @@ pub fn write_activity(writer: &mut MetricsWriter, activity: &Activity, auth_revi
     );
 }
 
-/// Writes the pipeline's metrics. This server has no separate backend, so the backend commit duration is the time to apply a
-/// batch. The WAL write and fsync durations are equal because every write to the log is a synced write.
+/// Writes the pipeline's metrics under etcd's names. This server has nothing like etcd's backend database, so it reports the
+/// latency of applying a batch as the backend's commit duration. The WAL write and fsync durations are equal, because every write
+/// to the log is synced.
 pub fn write_node(writer: &mut MetricsWriter, node: &NodeMetrics, scrape: &Scrape) {
     for name in ["etcd_disk_wal_fsync_duration_seconds", "etcd_disk_wal_write_duration_seconds"] {
         writer.etcd_histogram(name, "Time that a batch waits for this node's disk.", &node.disk_latency);

@@ -20,20 +20,20 @@ use crate::state::call::Request;
 use crate::state::edge::Etcd;
 use crate::state::session::Session;
 
-/// The turn budget charged for verifying a signature, in equivalent bytes of output.
+/// The work of verifying a JWT's signature, in the units of `Cx::spend`.
 const SIGNATURE_COST: usize = 64 << 10;
 
-/// Tokens are truncated to this length for a lookup. Every valid simple (non-JWT) token is shorter, so the realm still rejects a
-/// truncated token.
+/// The length in bytes to which an auth token is truncated for a lookup. Every valid simple (non-JWT) token is shorter, so
+/// truncation cannot make a token valid.
 const TOKEN_MAX: usize = 128;
-/// The maximum size of a login request.
+/// The maximum size of a login request in bytes.
 const LOGIN_MAX: usize = 4 << 10;
 
 pub(super) fn resolve_token_op(token: &[u8]) -> AuthOp {
     AuthOp::ResolveToken { token: token[..token.len().min(TOKEN_MAX)].to_vec() }
 }
 
-/// Converts a permission for the realm. Returns `None` for an unknown type, which grants nothing.
+/// Converts a permission to the realm's type. Returns `None` if it is not a read, write or read-write permission.
 pub fn to_realm_permission(permission: etcd::Permission) -> Option<Permission> {
     let kind = PermissionType::try_from(permission.perm_type).ok()?;
     Some(Permission { key: permission.key, end: permission.range_end, kind: kind as u8 })
@@ -95,19 +95,20 @@ fn parse_auth_op(door: &Etcd, method: Method, message: &[u8]) -> RpcResult<Optio
     }))
 }
 
-/// Returns the operation that the precheck tests in place of a request.
+/// Returns the operation with which the precheck tests the caller's permission for an Auth request.
 pub(super) fn precheck_op(door: &Etcd, method: Method, message: &[u8]) -> RpcResult<AuthOp> {
     if method == Method::Authenticate && message.len() > LOGIN_MAX {
         return Err(TOO_LARGE);
     }
-    // `None` means that the request sets a password. Only root may do that, for any user, so an empty password change can stand
-    // in for the request.
+    // `parse_auth_op` returns `None` for a request whose password is not hashed yet. Only root may set passwords, whatever the
+    // user, so a password change with an empty name needs the same permission.
     let op = parse_auth_op(door, method, message)?;
     Ok(op.unwrap_or(AuthOp::UserChangePassword { name: Vec::new(), hash: Vec::new() }))
 }
 
 impl Session {
-    /// Returns the user of a call. If the user is not cached, also returns the lookup to run first.
+    /// Returns the user id of a call, which is 0 for an anonymous caller. If the user is not cached, returns 0 and the operation
+    /// that looks the user up.
     pub(crate) fn identify(
         &mut self,
         door: &Etcd,
@@ -116,13 +117,13 @@ impl Session {
         method: Method,
         token: Option<&[u8]>,
     ) -> (u32, Option<AuthOp>) {
-        let is_json = match self.conn().http_streams.get(&stream) {
+        let is_gateway_call = match self.conn().http_streams.get(&stream) {
             Some(http_stream) if !http_stream.is_call() => return (0, None), // Probes are anonymous.
             http_stream => http_stream.is_some(),
         };
         match (&self.cert_user, token) {
-            (Some(cert_user), token) if is_json || token.is_none() => {
-                if !is_json && (method.is_public() || cx.now < cert_user.expires_at) {
+            (Some(cert_user), token) if is_gateway_call || token.is_none() => {
+                if !is_gateway_call && (method.is_public() || cx.now < cert_user.expires_at) {
                     return (cert_user.user, None);
                 }
                 (0, Some(AuthOp::LookupUser { name: cert_user.name.clone(), hash: None }))
@@ -211,8 +212,8 @@ pub(super) fn issue_jwt(cx: &mut Cx<'_>, jwt: &Jwt, request: &[u8], reply: &Repl
     token.ok_or_else(|| rpc_error(code::UNKNOWN, "auth: token signing attempted with verify-only key"))
 }
 
-/// Decodes the user id and auth revision from the reply to a lookup. For a simple token, the second value is the token's age.
-/// Missing values are 0.
+/// Decodes the user id and the auth revision from the reply to a user lookup. For a simple (non-JWT) token, the second value is
+/// the token's age in nanoseconds. A value that the reply lacks is returned as 0.
 pub fn decode_user(body: &[u8]) -> (u32, u64) {
     let revision = body.get(4..).and_then(|rest| rest.first_chunk::<8>());
     let user = body.first_chunk::<4>().map_or(0, |user| u32::from_le_bytes(*user));

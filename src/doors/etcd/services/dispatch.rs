@@ -32,7 +32,7 @@ use crate::state::session::Session;
 
 /// The maximum size of a request that changes keys, in bytes.
 const REQUEST_MAX: usize = 3 << 19;
-/// The maximum number of running snapshots per connection. Each snapshot holds a copy of all leases and users.
+/// The maximum number of concurrent `Snapshot` calls per connection. Each call holds a copy of all leases and users.
 const SNAPSHOTS_MAX: usize = 4;
 
 impl Session {
@@ -111,12 +111,13 @@ impl Session {
             Method::MemberList => {
                 let is_linearizable = decode::<MemberListRequest>(message)?.linearizable;
                 let consistency = if is_linearizable { Consistency::Linearizable } else { Consistency::Local };
-                // Only valid users may list members. The query for lease 0 serves as that check.
+                // Only authenticated users may list members. To check the user, query lease 0, which never exists.
                 read(cx, consistency, token, Query::Lease { lease: 0, keys: false, from: Vec::new() });
             }
             _ if method.is_member_change() => {
                 members::validate(method, message)?;
-                // Only root may change the membership. Requesting a read view of all keys performs that check.
+                // Only root may change the membership. To check the user, request a read view of all keys, which only root may
+                // have.
                 request_full_view(cx, token);
                 self.store_request(stream, message);
             }
@@ -166,7 +167,7 @@ impl Session {
         if method == Method::Proclaim && reply.flags & reply_flag::SUCCEEDED == 0 {
             return Err(rpc_error(code::UNKNOWN, "election: not leader"));
         }
-        // These etcd responses have no field that marks a truncated result, so return an error.
+        // etcd's `DeleteRange` and `Txn` responses cannot mark a result as truncated, so return an error.
         if method == Method::DeleteRange && reply.flags & reply_flag::PARTIAL != 0
             || method == Method::Txn && write::is_txn_partial(&request, &reply)
         {
@@ -221,8 +222,8 @@ impl Session {
             _ => match method {
                 Method::TimeToLive => self.on_lease(cx, stream, bytes),
                 Method::Leases => self.on_leases(cx, stream, bytes),
-                // The query for lease 0 only checks the user. That lease never exists, so "not found" means that the user is
-                // valid.
+                // The query for lease 0 serves only to check the user. That lease never exists, so `LeaseNotFound` means that the
+                // check has passed.
                 Method::MemberList => {
                     let status = Reply::decode(&mut &bytes[..]).ok_or(malformed_reply())?.status;
                     if !matches!(status, Status::Ok | Status::LeaseNotFound) {
@@ -323,7 +324,7 @@ impl Session {
             }
         };
         if let Phase::HistoryScan(_) = scan_phase {
-            // Charge a whole turn, because a snapshot starts by copying all leases and users.
+            // Use up the budget of this turn, because a snapshot starts by copying all leases and users.
             cx.spend(quorate_base::work::TURN_BUDGET);
         }
         self.schedule_scan(stream, scan_phase);
@@ -355,7 +356,7 @@ impl Session {
         let (fixed_fields, rest) = reply.body.split_first_chunk::<32>().ok_or(malformed_reply())?;
         let [_, granted_s, remaining_ms, packed_counts] =
             std::array::from_fn(|index| u64::from_le_bytes(fixed_fields.as_chunks().0[index]));
-        // The reply ends with the first key of the next page. The upper half of `packed_counts` is the length of that key.
+        // The reply ends with the first key of the next page. The upper 32 bits of `packed_counts` hold the length of that key.
         let next_key = &rest[rest.len().saturating_sub((packed_counts >> 32) as usize)..];
         let records = &rest[..rest.len() - next_key.len()];
         // Collect the keys by appending them to the stored request, under an unused field number.
@@ -400,7 +401,8 @@ impl Session {
     }
 }
 
-/// A field number that `LeaseTimeToLiveRequest` does not use.
+/// The field number under which `on_lease` collects a lease's keys in the stored request. `LeaseTimeToLiveRequest` does not use
+/// it.
 const KEYS_FIELD: u64 = 15;
 
 fn lease_query(request: &[u8], start_key: Vec<u8>) -> Query {
@@ -408,7 +410,7 @@ fn lease_query(request: &[u8], start_key: Vec<u8>) -> Query {
     Query::Lease { lease, keys: number_in(request, LeaseTimeToLiveRequest::KEYS) != 0, from: start_key }
 }
 
-/// Validates a message against its schema. The most frequent methods are skipped: their parsers validate them.
+/// Validates a message against its schema. Skips the most frequent methods, whose hand-written parsers do their own validation.
 pub(super) fn validate(method: Method, message: &[u8]) -> RpcResult {
     let is_self_validating =
         matches!(method, Method::Put | Method::Range | Method::Txn | Method::DeleteRange | Method::RangeStream);

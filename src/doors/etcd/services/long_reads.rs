@@ -1,8 +1,8 @@
 //! Ranges that are too large for one reply of the realm. They are scanned from a read view, at the client's pace.
 //!
 //! A gRPC response starts with its length, so the range is scanned twice: once to measure the response and once to write it. Each
-//! turn scans only one part, which keeps other calls running and bounds the buffered output. The gateway needs no length, and
-//! scans once.
+//! turn scans only one part of the range, which keeps other calls running and bounds the buffered output. A JSON response needs
+//! no length, so the gateway scans the range only once.
 
 use quorate_base::Nanos;
 use quorate_door::Cx;
@@ -21,7 +21,7 @@ use crate::state::history_scan::HistoryScan;
 use crate::state::range_scan::{Pass, RangeScan};
 use crate::state::session::Session;
 
-/// A range that takes longer than this fails with a timeout.
+/// A range scan that takes longer than this fails with a timeout.
 const SCAN_TIMEOUT: Nanos = Nanos(300_000_000_000);
 /// The maximum size of a gRPC message.
 const MESSAGE_SIZE_MAX: u64 = u32::MAX as u64;
@@ -84,7 +84,7 @@ impl Session {
     /// Runs one step of the `Measure` pass, which computes the length of the response. Returns true when the call has ended.
     fn measure(&mut self, cx: &mut Cx<'_>, stream: u32, scan: &mut RangeScan) -> bool {
         let (options, mut length, mut scratch) = (scan.options, 0, Vec::new());
-        // Sorting has measured the records already.
+        // If the records have been sorted, the sort has already measured them.
         let is_last = !options.is_key_order()
             || scan.scan_part(quorate_base::work::TURN_BUDGET, |record| {
                 scratch.clear();
@@ -119,6 +119,7 @@ impl Session {
         false
     }
 
+    /// Sends the next part of the response whose length `measure` has computed. Returns true when the call has ended.
     fn write_part(&mut self, cx: &mut Cx<'_>, stream: u32, scan: &mut RangeScan) -> bool {
         let (mut part, is_last) = scan.encode_part();
         if is_last {
@@ -131,7 +132,8 @@ impl Session {
         is_last
     }
 
-    /// Converts one part to a JSON object, and sends it without the brackets that would separate it from its neighbours.
+    /// Sends the next part of a range as JSON. Each part is encoded as a whole response, and its brackets are then trimmed so
+    /// that the parts join into one response. Returns true when the call has ended.
     fn send_json_part(&mut self, cx: &mut Cx<'_>, stream: u32, scan: &mut RangeScan) -> bool {
         let is_first = scan.returned_count == 0;
         let (mut part, is_last) = scan.encode_part();
@@ -183,6 +185,7 @@ impl Session {
         }
     }
 
+    /// Sends the next part of a range as one `RangeStream` message. Returns true when the call has ended.
     fn stream_part(&mut self, cx: &mut Cx<'_>, stream: u32, scan: &mut RangeScan) -> bool {
         let (part, is_last) = scan.encode_part();
         if part.is_empty() && !is_last {

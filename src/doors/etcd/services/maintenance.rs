@@ -15,9 +15,10 @@ use crate::codec::records::Header;
 use crate::state::history_scan::{HistoryPass, HistoryScan, SnapshotExport, compact_revision, plan_buckets};
 use crate::state::session::Session;
 
-/// The maximum number of changes that one turn visits. A large value counts as several.
+/// The maximum number of key changes that a scan of the history visits in one turn. A change with a large value counts as
+/// several.
 const CHANGES_PER_TURN: usize = 1_000;
-/// The size of a snapshot message. The checksum follows in a message of its own.
+/// The number of snapshot bytes in one response message. The final checksum is sent in a message of its own.
 const CHUNK_SIZE: usize = 32 << 10;
 const CHECKSUM_SIZE: usize = 32;
 
@@ -31,7 +32,8 @@ fn to_bolt_change<'a>(key_change: &KeyChange<'a>) -> Change<'a> {
     Change { revision, is_deletion: false, key, create_revision, mod_revision: main, version, value, lease }
 }
 
-/// Adds one slice of the history to a hash at `revision`. Returns true when the hash is complete.
+/// Adds the next slice of the history to `hash`, which covers the changes up to `revision`. Returns true when the hash is
+/// complete.
 pub fn hash_slice(view: &ReadView, cursor: &mut HistoryCursor, hash: &mut HashKv, revision: u64) -> bool {
     let add_change =
         |key_change: &KeyChange<'_>| hash.add(&to_bolt_change(key_change), || key_change.is_current_at(revision));
@@ -39,7 +41,8 @@ pub fn hash_slice(view: &ReadView, cursor: &mut HistoryCursor, hash: &mut HashKv
 }
 
 impl Session {
-    /// Runs one slice of a hash or snapshot. Returns the scan unless the call has ended.
+    /// Processes the next slice of the history for a hash or a snapshot. Returns the scan if it must continue, or `None` if the
+    /// call has ended.
     pub(crate) fn step_history(&mut self, cx: &mut Cx<'_>, stream: u32, scan: HistoryScan) -> Option<HistoryScan> {
         let HistoryScan { view, mut cursor, pass } = scan;
         let pass = match pass {
@@ -109,7 +112,7 @@ impl Session {
         }
     }
 
-    /// Whether the client has read enough output for the next slice to run.
+    /// Whether the client's unread output is small enough for a scan on `stream` to continue.
     pub(crate) fn can_continue_scan(&mut self, cx: &Cx<'_>, stream: u32) -> bool {
         self.conn().server.stream_unsent_bytes(stream) + cx.out_len() <= UNSENT_BYTES_MAX
     }

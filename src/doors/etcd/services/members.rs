@@ -33,7 +33,7 @@ fn parse_peer_address(urls: &[String]) -> RpcResult<String> {
     Ok(first_address)
 }
 
-/// Runs the checks that need no replicated state.
+/// Runs those checks of a membership request that need no replicated state.
 pub fn validate(method: Method, message: &[u8]) -> RpcResult {
     if method == Method::MemberAdd {
         parse_peer_address(&decode::<MemberAddRequest>(message)?.peer_urls)?;
@@ -85,8 +85,8 @@ fn parse_change(
     })
 }
 
-/// Applies a committed change to `members`, which may or may not reflect it already.
-fn apply(members: &mut Vec<Member>, change: &MemberChange) {
+/// Applies a committed change to `members`. Has no effect if `members` already reflects the change.
+fn apply_change(members: &mut Vec<Member>, change: &MemberChange) {
     let Some(node) = change.node() else { return };
     let member = members.iter_mut().find(|member| member.node == node);
     match (change, member) {
@@ -123,7 +123,7 @@ fn keeps_majority(
 }
 
 impl Session {
-    /// Sends the change to the leader. The caller has passed the permission check.
+    /// Sends the requested membership change to the leader. The client has already passed the permission check.
     pub(crate) fn propose_change(
         &mut self,
         door: &Etcd,
@@ -178,7 +178,7 @@ impl Session {
         }
         let PendingChange { change, announcements } = *pending_change;
         let mut cluster_view = cx.cluster_view().clone();
-        apply(&mut cluster_view.members, &change);
+        apply_change(&mut cluster_view.members, &change);
         let members = cluster::members(&cluster_view, door.config.peer_scheme(), &announcements);
         let header = Header::new(&cluster_view).to_message(0);
         match change {
@@ -220,13 +220,13 @@ mod tests {
         let add = MemberChange::Add { node: NodeId(5), address: String::new(), is_voter: false };
         let remove = |node| MemberChange::Remove { node: NodeId(node) };
         let changes = [add, remove(1), remove(2), remove(3), remove(4)];
-        // The link to member 2 is healthy, and the link to the learner is down.
-        for (third_uptime, expected) in [
+        // The link to member 2 is healthy, the link to member 3 varies, and the link to member 4, a learner, is down.
+        for (member_3_uptime, expected) in [
             (Some(HEALTH_INTERVAL), [true; 5]),
             (Some(Nanos(1)), [false, false, false, false, true]),
             (None, [false, false, false, true, true]),
         ] {
-            let link_uptime = |node: NodeId| [Some(HEALTH_INTERVAL), third_uptime, None][usize::from(node.0) - 2];
+            let link_uptime = |node: NodeId| [Some(HEALTH_INTERVAL), member_3_uptime, None][usize::from(node.0) - 2];
             assert_eq!(changes.each_ref().map(|change| keeps_majority(&cluster_view, change, link_uptime)), expected);
         }
     }

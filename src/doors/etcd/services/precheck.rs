@@ -1,8 +1,8 @@
 //! Checks the permission for a call before the call writes to the log.
 //!
 //! This precheck costs a linearizable read, and keeps unauthorized callers from filling the log. A user who may write at least
-//! one key could fill the log anyway. After one precheck, such a user's writes on that connection therefore skip the precheck,
-//! until a call is denied or a user or role changes.
+//! one key could fill the log anyway. Once such a user has passed a precheck, the user's later writes on the same connection skip
+//! it, until a call is denied or a user or role changes.
 
 use quorate_base::Nanos;
 use quorate_door::{Cx, WriteHeader};
@@ -21,7 +21,7 @@ use crate::state::call::{Phase, Request};
 use crate::state::edge::Etcd;
 use crate::state::session::Session;
 
-/// Builds the command that the precheck tests in place of a request. Returns the command's kind and payload.
+/// Builds the command with which the precheck tests the permission for a request. Returns the command's kind and payload.
 fn build_command(door: &Etcd, method: Method, message: &[u8]) -> RpcResult<(u8, Vec<u8>)> {
     validate(method, message)?;
     let payload = match method {
@@ -65,7 +65,7 @@ impl Session {
             Put | Txn | DeleteRange | Grant | Revoke | TimeToLive => !self.can_skip_precheck(cx),
             Lock | Unlock | Campaign | Proclaim | Resign => !self.can_skip_precheck(cx),
             Compact | Alarm | Downgrade => cx.cluster_view().is_auth_enabled(),
-            // The precheck itself returns the status or the password hash.
+            // For these methods, the precheck's reply contains the password hash or the auth status.
             Authenticate | AuthStatus => true,
             _ if method.sets_password() => true,
             _ => method.is_auth_method() && cx.cluster_view().is_auth_enabled(),
@@ -85,7 +85,8 @@ impl Session {
         Ok(())
     }
 
-    /// Adds a renewal to the next batch, after a precheck if necessary. A stream's renewals stay in order.
+    /// Adds a lease renewal to the next batch of renewals, after a precheck if necessary. The renewals of one stream stay in
+    /// order.
     pub(crate) fn renew(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, lease: u64) {
         let can_skip = self.can_skip_precheck(cx);
         let Some(call) = self.call(stream) else { return };
@@ -127,14 +128,15 @@ impl Session {
         Ok(())
     }
 
-    /// Handles the response to a user lookup. A read knows only a lower bound for the age of a simple token. If such a token
-    /// seems valid, the lookup is therefore repeated in the log, which has the current time.
+    /// Handles the reply to a read that has looked up a user. `is_simple_token` is true for the lookup of a simple (non-JWT)
+    /// token. A read yields only a lower bound for the age of such a token. If the token seems valid, the lookup is therefore
+    /// repeated as a write, because only a command in the log carries the current time.
     pub(crate) fn on_lookup(
         &mut self,
         door: &mut Etcd,
         cx: &mut Cx<'_>,
         stream: u32,
-        is_simple: bool,
+        is_simple_token: bool,
         response: Option<&[u8]>,
     ) {
         let Some(PrecheckResult::Reply(reply)) = response.and_then(PrecheckResult::decode) else {
@@ -144,7 +146,7 @@ impl Session {
             return;
         };
         let (user, age) = ok_reply(reply).map_or((0, 0), |reply| auth::decode_user(reply.body));
-        if !is_simple || user == 0 {
+        if !is_simple_token || user == 0 {
             return self.on_user_resolved(door, cx, stream, Some(reply));
         }
         let idle_tokens = door.config.idle_tokens.as_ref().filter(|_| door.config.jwt.is_none());

@@ -1,7 +1,8 @@
 //! The Lock and Election services.
 //!
-//! Each contender creates a key, attached to its lease, under the prefix `NAME/`, and waits until the next older key is deleted.
-//! The owner of the oldest key holds the lock or is the leader. If a waiting client cancels or disconnects, its key is deleted.
+//! Each contender creates a key, attached to its lease, under the prefix `NAME/`, and waits until all older keys with that prefix
+//! are deleted. The owner of the oldest key holds the lock or is the leader. If a waiting client cancels or disconnects, its key
+//! is deleted.
 
 use quorate_door::{Consistency, Cx};
 use quorate_realms::kv::ops::{self, Delete, Grant, Op, Put, RangeResult, Record, Step, reply_flag};
@@ -40,8 +41,8 @@ fn parse(method: Method, message: &[u8]) -> RpcResult<Recipe> {
     }
 }
 
-/// Returns the first write that a lock or election call makes. `Leader` and `Observe` only read, so they do not use this
-/// function.
+/// Returns the first write that a call to the Lock or Election service makes. It must not be called for `Leader` or `Observe`,
+/// which only read.
 pub(super) fn first_write(method: Method, message: &[u8]) -> RpcResult<Op> {
     Ok(match method {
         Method::Unlock => {
@@ -81,7 +82,7 @@ impl Session {
             // The lease determines the key, so the call starts again as if the client had named that lease.
             let Some(method) = self.method(stream) else { return Ok(()) };
             let lease = u64::from_le_bytes(*reply.body.first_chunk().ok_or(malformed_reply())?);
-            // Without a value, this message is also a valid `LockRequest`.
+            // This message also serves a `Lock` call: with an empty value, a `CampaignRequest` is encoded like a `LockRequest`.
             let message = CampaignRequest { name: recipe.name, lease, value: recipe.value }.encode_to_vec();
             return self.check_and_execute(door, cx, Request { stream, method, message: &message });
         }
@@ -103,8 +104,8 @@ impl Session {
         Ok(())
     }
 
-    /// Handles one page of contender keys. After the last page, watches the caller's predecessor, or responds if the caller has
-    /// no predecessor.
+    /// Handles one page of the contenders' keys. After the last page, it watches the key that was created just before the
+    /// caller's. If there is no such key, the caller has won the lock or election and gets its response.
     pub(crate) fn on_contenders(
         &mut self,
         door: &mut Etcd,
@@ -203,7 +204,8 @@ impl Session {
         Ok(())
     }
 
-    /// Parks a call until its watch fires. A call that could not open its watch fails, which removes its key.
+    /// Makes a call wait until its watch reports a change. Returns an error if the watch could not be opened; the failure of the
+    /// call then deletes its key.
     fn wait_for_watch(&mut self, stream: u32, mut recipe: Box<Recipe>) -> RpcResult {
         let has_watch = recipe.watch_number != 0;
         recipe.step = RecipeStep::Waiting;
@@ -250,7 +252,8 @@ impl OrphanedKey {
     pub fn remove(self, cx: &mut Cx<'_>) {
         let delete = Step::Delete(Delete { key: self.key.clone(), ..Delete::default() });
         let payload = txn_if_created_at(&self.key, self.create_revision, vec![delete], Vec::new()).encode();
-        // Route the outcome to the door, because during a move the write must be forwarded even if the connection has closed.
+        // The outcome must go to the door instead of the session. During a move, the door has to forward the write to the source
+        // cluster even if the connection has closed.
         cx.write_for_door::<Session>(&kv_write(self.user), TOKEN_IGNORED, |out| out.extend_from_slice(&payload));
     }
 }

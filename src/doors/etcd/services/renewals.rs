@@ -48,7 +48,7 @@ impl Session {
         let Some(call) = self.call(stream) else { return };
         if call.is_half_closed && call.pending_renewals == 0 {
             if !self.is_http(stream) {
-                self.send_data(cx, stream, |_| {}); // Sends the headers if they are still missing.
+                self.send_data(cx, stream, |_| {}); // Send the response headers, unless they have been sent already.
             }
             self.finish_call(cx, stream);
         }

@@ -117,7 +117,7 @@ impl Session {
         Ok(())
     }
 
-    /// Serves `grpc.health.v1.Health`. The only known service is the empty name, which stands for the whole server.
+    /// Serves `grpc.health.v1.Health`. It knows only the empty service name, which stands for the whole server.
     pub(crate) fn execute_health(&mut self, cx: &mut Cx<'_>, request: Request<'_>) -> RpcResult {
         let Request { stream, method, message } = request;
         let is_known = method == Method::HealthList || decode::<HealthCheckRequest>(message)?.service.is_empty();

@@ -146,7 +146,7 @@ impl Session {
         }
     }
 
-    /// Sends the next event of a watch, or registers the watch as a waiter if there is no event yet.
+    /// Sends the next event of a v2 watch. If there is no event yet, adds the watch to `V2Waiters`.
     fn on_event(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, reply: &Reply<'_>, event: Option<Event<'_>>) {
         let Some(v2) = self.v2_request(stream) else { return };
         let waiter = v2.waiter(cx.conn, stream);

@@ -17,13 +17,15 @@ use crate::state::recipe::{RecipeStep, read_contenders};
 use crate::state::session::{Connection, Session};
 use crate::state::watches::{DeferredResponse, WatchState};
 
-/// The maximum size of a fragment of a watch response.
+/// The size in bytes at which a watch response is split into fragments, if the client allows that.
 const FRAGMENT_SIZE_MAX: usize = 2 << 20;
 
-/// Token bits that identify the purpose of a `Query::Totals`, which fetches the revisions for a watch response. With
-/// `TOKEN_COMPACTED`, the low bits hold a watch number.
+/// Marks the token of a query for the compaction revision, which a watch that was cancelled by a compaction must report. The low
+/// bits hold the watch's number (see `WatchTable`).
 const TOKEN_COMPACTED: u64 = 1 << 62;
+/// Marks the token of a query for the revision that the periodic progress notifications report.
 const TOKEN_TICK: u64 = 1 << 61;
+/// Marks the token of a query for the revision that the next `DeferredResponse` reports.
 const TOKEN_DEFERRED: u64 = 1 << 60;
 pub(crate) const TOKEN_WATCH_MASK: u64 = TOKEN_COMPACTED | TOKEN_TICK | TOKEN_DEFERRED;
 
@@ -53,7 +55,7 @@ impl Session {
     }
 
     pub(crate) fn on_watch_message(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, stream: u32, message: &[u8]) {
-        // The last field of a oneof wins.
+        // If several variants of a `oneof` are present, protobuf uses the last one.
         let variant = fields(message)
             .filter(|(number, _)| (etcd::WatchRequest::CREATE..=etcd::WatchRequest::PROGRESS).contains(number))
             .last();
@@ -63,15 +65,18 @@ impl Session {
             }
             Some((etcd::WatchRequest::CANCEL, cancel)) => {
                 let id = number_in(cancel.bytes(), WatchCancelRequest::WATCH_ID) as i64;
-                if let Some(&number) = self.conn().watches.numbers_by_id.get(&(stream, id)) {
-                    self.drop_watch(number);
-                    door.watches.cancel(self, number);
-                    self.defer(cx, DeferredResponse::Canceled { stream, id, created: false, reason: "".into() });
+                if let Some(&watch_number) = self.conn().watches.numbers_by_id.get(&(stream, id)) {
+                    self.drop_watch(watch_number);
+                    door.watches.cancel(self, watch_number);
+                    self.defer_response(
+                        cx,
+                        DeferredResponse::Canceled { stream, id, created: false, reason: "".into() },
+                    );
                 }
             }
             Some(_) => {
                 let last_number = self.conn().watches.last_number;
-                self.defer(cx, DeferredResponse::Progress { stream, last_number });
+                self.defer_response(cx, DeferredResponse::Progress { stream, last_number });
             }
             None => {}
         }
@@ -93,7 +98,10 @@ impl Session {
             ""
         };
         if !error.is_empty() {
-            return self.defer(cx, DeferredResponse::Canceled { stream, id: -1, created: true, reason: error.into() });
+            return self.defer_response(
+                cx,
+                DeferredResponse::Canceled { stream, id: -1, created: true, reason: error.into() },
+            );
         }
         if watch.id == 0 {
             let Connection { server, watches, .. } = self.conn();
@@ -113,11 +121,12 @@ impl Session {
         let request = WatchRequest { key, end, revision, sub_revision: 0, with_previous: prev_kv, user: cx.user };
         if self.open_watch(door, cx, WatchState { stream, is_idle: true, ..watch }, &request) == 0 {
             let reason = "too many watches: see the server's limits".into();
-            self.defer(cx, DeferredResponse::Canceled { stream, id: -1, created: true, reason });
+            self.defer_response(cx, DeferredResponse::Canceled { stream, id: -1, created: true, reason });
         }
     }
 
-    /// Opens an internal watch for changes after `revision`. Returns its number, or 0 if there are too many watches.
+    /// Opens the watch on which a lock or election call waits for changes after `revision`. Returns the watch's number (see
+    /// `WatchTable`), or 0 if there are too many watches.
     pub(crate) fn open_internal_watch(
         &mut self,
         door: &mut Etcd,
@@ -132,39 +141,40 @@ impl Session {
         self.open_watch(door, cx, WatchState { stream, id, is_internal: true, ..WatchState::default() }, &request)
     }
 
-    /// Returns the number of the new watch, or 0 if there are too many watches.
+    /// Opens a watch. Returns its number (see `WatchTable`), or 0 if there are too many watches.
     fn open_watch(&mut self, door: &mut Etcd, cx: &mut Cx<'_>, watch: WatchState, request: &WatchRequest<'_>) -> u64 {
         let watches = &mut self.conn().watches;
         watches.last_number += 1;
-        let number = watches.last_number;
-        watches.numbers_by_id.insert((watch.stream, watch.id), number);
-        watches.by_number.insert(number, watch);
-        if !door.watches.open(self, cx, number, request, Consistency::Local) {
-            self.drop_watch(number);
+        let watch_number = watches.last_number;
+        watches.numbers_by_id.insert((watch.stream, watch.id), watch_number);
+        watches.by_number.insert(watch_number, watch);
+        if !door.watches.open(self, cx, watch_number, request, Consistency::Local) {
+            self.drop_watch(watch_number);
             door.metrics.limits.watches_rejected.add(1);
             return 0;
         }
-        number
+        watch_number
     }
 
-    fn drop_watch(&mut self, number: u64) -> Option<WatchState> {
+    fn drop_watch(&mut self, watch_number: u64) -> Option<WatchState> {
         let watches = &mut self.conn().watches;
-        let watch = watches.by_number.remove(&number)?;
+        let watch = watches.by_number.remove(&watch_number)?;
         watches.buffered_bytes -= watch.buffered_events.capacity();
         watches.numbers_by_id.remove(&(watch.stream, watch.id));
         Some(watch)
     }
 
-    fn defer(&mut self, cx: &mut Cx<'_>, response: DeferredResponse) {
+    /// Queues a response, which is sent once the current revision has been read.
+    fn defer_response(&mut self, cx: &mut Cx<'_>, response: DeferredResponse) {
         self.conn().watches.deferred_responses.push_back(response);
         read_revision(cx, TOKEN_DEFERRED);
     }
 
     /// Cancels all watches of a stream.
     pub(crate) fn cancel_watches(&mut self, door: &mut Etcd, stream: u32) {
-        for number in Vec::from_iter(self.conn().watches.watch_numbers(stream)) {
-            self.drop_watch(number);
-            door.watches.cancel(self, number);
+        for watch_number in Vec::from_iter(self.conn().watches.watch_numbers(stream)) {
+            self.drop_watch(watch_number);
+            door.watches.cancel(self, watch_number);
         }
     }
 
@@ -204,12 +214,13 @@ impl Session {
                     });
                 }
                 Some(DeferredResponse::Progress { stream, last_number }) => {
-                    // The client applies the revision to all confirmed watches, including those confirmed after its request. All
-                    // of them must therefore have caught up before the response is sent.
+                    // The client takes the revision as the progress of every watch whose creation has been confirmed, even after
+                    // its progress request. So send the response only if all those watches have caught up.
                     let watches = &self.conn().watches;
-                    let is_covered = |number: &u64| *number <= last_number || watches.by_number[number].is_created;
+                    let is_covered =
+                        |watch_number: &u64| *watch_number <= last_number || watches.by_number[watch_number].is_created;
                     let watch_numbers: Vec<u64> = watches.watch_numbers(stream).filter(is_covered).collect();
-                    let is_live = |number: &u64| door.watches.is_live(&self.watch_set, *number, revision);
+                    let is_live = |watch_number: &u64| door.watches.is_live(&self.watch_set, *watch_number, revision);
                     if !watch_numbers.is_empty() && watch_numbers.iter().all(is_live) {
                         self.send_watch_response(cx, stream, revision, -1, |_| {});
                     }
@@ -219,13 +230,13 @@ impl Session {
             return;
         }
         let mut idle_watches = Vec::new();
-        for (number, watch) in &mut self.conn().watches.by_number {
+        for (watch_number, watch) in &mut self.conn().watches.by_number {
             if watch.progress_notify && std::mem::replace(&mut watch.is_idle, true) {
-                idle_watches.push((*number, watch.stream, watch.id));
+                idle_watches.push((*watch_number, watch.stream, watch.id));
             }
         }
-        for (number, stream, id) in idle_watches {
-            if door.watches.is_live(&self.watch_set, number, revision) {
+        for (watch_number, stream, id) in idle_watches {
+            if door.watches.is_live(&self.watch_set, watch_number, revision) {
                 self.send_watch_response(cx, stream, revision, id, |_| {});
             }
         }
@@ -252,11 +263,11 @@ impl Session {
     fn send_events<'a>(
         &mut self,
         cx: &mut Cx<'_>,
-        number: u64,
+        watch_number: u64,
         revision: u64,
         events: impl Iterator<Item = &'a [u8]> + Clone,
     ) {
-        let Some(watch) = self.conn().watches.by_number.get_mut(&number) else { return };
+        let Some(watch) = self.conn().watches.by_number.get_mut(&watch_number) else { return };
         watch.is_idle = false;
         let (stream, id, fragment) = (watch.stream, watch.id, watch.fragment);
         if watch.is_internal {
@@ -314,7 +325,8 @@ fn parse_create(message: &[u8]) -> CreateRequest<'_> {
     create
 }
 
-/// Queries the current revision and the compaction revision. The reply arrives after the events of all revisions that it covers.
+/// Queries the current revision and the compaction revision. The reply arrives only after all watch events up to that current
+/// revision.
 fn read_revision(cx: &mut Cx<'_>, token: u64) {
     cx.user = ops::INTERNAL_USER;
     read(cx, Consistency::Local, token, ops::Query::Totals);
@@ -327,11 +339,11 @@ impl Watcher for Session {
         &mut self.watch_set
     }
 
-    /// Whether the connection, or the stream of watch `number`, has too much unsent output. A slow reader of one stream blocks
-    /// only that stream.
-    fn is_full(&mut self, cx: &mut Cx<'_>, number: u64) -> bool {
+    /// Whether the connection, or the stream of the given watch, has too much unsent output. A client that reads one stream
+    /// slowly blocks only that stream.
+    fn is_full(&mut self, cx: &mut Cx<'_>, watch_number: u64) -> bool {
         let conn = self.conn();
-        let watch_stream = || conn.watches.by_number.get(&number).map_or(0, |watch| watch.stream);
+        let watch_stream = || conn.watches.by_number.get(&watch_number).map_or(0, |watch| watch.stream);
         cx.out_len() > UNSENT_BYTES_MAX
             || conn.server.unsent_bytes() > UNSENT_BYTES_MAX
                 && conn.server.stream_unsent_bytes(watch_stream()) > UNSENT_BYTES_MAX
@@ -341,8 +353,8 @@ impl Watcher for Session {
         put_event(out, event, prev_kv)
     }
 
-    fn send_created(&mut self, cx: &mut Cx<'_>, number: u64, _next: u64, current_revision: Option<u64>) {
-        let Some(watch) = self.conn().watches.by_number.get_mut(&number) else { return };
+    fn send_created(&mut self, cx: &mut Cx<'_>, watch_number: u64, _next: u64, current_revision: Option<u64>) {
+        let Some(watch) = self.conn().watches.by_number.get_mut(&watch_number) else { return };
         watch.is_created = true;
         if watch.is_internal {
             return;
@@ -353,19 +365,19 @@ impl Watcher for Session {
         });
     }
 
-    fn send_events(&mut self, cx: &mut Cx<'_>, number: u64, revision: u64, events: Events<'_>) {
-        let Some(watch) = self.conn().watches.by_number.get(&number) else { return };
+    fn send_events(&mut self, cx: &mut Cx<'_>, watch_number: u64, revision: u64, events: Events<'_>) {
+        let Some(watch) = self.conn().watches.by_number.get(&watch_number) else { return };
         let WatchState { no_puts, no_deletions, .. } = *watch;
         let apply_filters = move |(is_deletion, bytes)| {
             let is_filtered = if is_deletion { no_deletions } else { no_puts };
             (!is_filtered).then_some(bytes)
         };
-        self.send_events(cx, number, revision, events.iter().filter_map(apply_filters));
+        self.send_events(cx, watch_number, revision, events.iter().filter_map(apply_filters));
     }
 
-    fn send_history(&mut self, cx: &mut Cx<'_>, number: u64, page: &HistoryPage<'_>) {
+    fn send_history(&mut self, cx: &mut Cx<'_>, watch_number: u64, page: &HistoryPage<'_>) {
         let watches = &mut self.conn().watches;
-        let Some(watch) = watches.by_number.get_mut(&number) else { return };
+        let Some(watch) = watches.by_number.get_mut(&watch_number) else { return };
         let mut events_buffer = std::mem::take(&mut watch.buffered_events);
         watches.buffered_bytes -= events_buffer.capacity();
         for group in page.iter() {
@@ -383,20 +395,20 @@ impl Watcher for Session {
             watch.buffered_events = events_buffer; // Wait for the remaining events: a revision is never split.
             return;
         }
-        self.send_events(cx, number, page.revision, fields(&events_buffer).map(|(_, event)| event.bytes()));
+        self.send_events(cx, watch_number, page.revision, fields(&events_buffer).map(|(_, event)| event.bytes()));
     }
 
-    fn send_canceled(&mut self, cx: &mut Cx<'_>, number: u64, status: Option<Status>, _next: u64) {
-        let is_internal = self.conn().watches.by_number.get(&number).is_some_and(|watch| watch.is_internal);
+    fn send_canceled(&mut self, cx: &mut Cx<'_>, watch_number: u64, status: Option<Status>, _next: u64) {
+        let is_internal = self.conn().watches.by_number.get(&watch_number).is_some_and(|watch| watch.is_internal);
         if status == Some(Status::Compacted) && !is_internal {
-            return read_revision(cx, TOKEN_COMPACTED | number);
+            return read_revision(cx, TOKEN_COMPACTED | watch_number);
         }
-        let Some(WatchState { stream, id, is_created, .. }) = self.drop_watch(number) else { return };
+        let Some(WatchState { stream, id, is_created, .. }) = self.drop_watch(watch_number) else { return };
         if is_internal {
             return self.on_recipe_watch_ended(cx, stream);
         }
         let reason = status.map_or(grpc::TIMED_OUT, grpc::Rejection::from).to_rpc_error_string().into();
         let id = if is_created { id } else { -1 };
-        self.defer(cx, DeferredResponse::Canceled { stream, id, created: !is_created, reason });
+        self.defer_response(cx, DeferredResponse::Canceled { stream, id, created: !is_created, reason });
     }
 }

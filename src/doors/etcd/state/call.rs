@@ -32,9 +32,9 @@ pub(crate) struct Call {
     pub headers_sent: bool,
     /// Whether the client may compress messages with gzip.
     pub accepts_gzip: bool,
-    /// The authenticated user, or 0.
+    /// The id of the authenticated user, or 0 for an anonymous caller.
     pub user: u32,
-    /// The auth token, while its user is looked up. The call buffers all input meanwhile.
+    /// The auth token, held only while its user is being looked up. During that time the call buffers all its input.
     pub token: Option<Vec<u8>>,
     /// Whether the client has half-closed the stream.
     pub is_half_closed: bool,
@@ -44,8 +44,8 @@ pub(crate) struct Call {
     pub unchecked_renewals: VecDeque<u64>,
     /// The next watch id to assign on a watch stream.
     pub next_watch_id: i64,
-    /// The part of a message that has arrived so far. While the call runs, the field holds the complete request if the response
-    /// depends on it.
+    /// The part of a request message that has arrived so far. While the call runs, this field holds the complete request if it is
+    /// needed for the response.
     pub message: Vec<u8>,
     pub phase: Phase,
     /// The job that the call has queued for the password thread.
@@ -56,9 +56,9 @@ pub(crate) struct Call {
 pub(crate) enum Phase {
     /// The call awaits more input.
     Receiving,
-    /// The request is complete and waits for an admission permit, or for the client to read its output.
+    /// The request is complete. It waits until the edge admits more requests, or until the client has read its pending output.
     Parked,
-    /// The request is parked, and has not been decompressed yet.
+    /// The request waits like a `Parked` one, and has not been decompressed yet.
     Compressed,
     /// The request is complete and waits for a permission check.
     Authorizing {
@@ -66,9 +66,9 @@ pub(crate) enum Phase {
     },
     /// The call awaits one reply from the realm.
     Pending,
-    /// The call awaits a transaction that puts a key if it is unchanged, and reads it otherwise.
+    /// The call awaits the reply to a transaction that puts a key only if the key has a given mod revision.
     GuardedPut,
-    /// The call awaits a single key, or the first part of a range.
+    /// The call awaits the reply to a range query, which holds either the whole result or its first part.
     Range(RangeOptions),
     RangeScan(Box<RangeScan>),
     HistoryScan(Box<HistoryScan>),

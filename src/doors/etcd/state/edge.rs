@@ -32,9 +32,10 @@ pub struct Etcd {
     /// Lock and election keys to delete because their connections have closed.
     pub(crate) orphaned_keys: Vec<OrphanedKey>,
     pub(crate) edge_index: u8,
+    /// Whether this edge has proposed the node's name and client URLs since it started.
     pub(crate) has_announced: bool,
     pub(crate) metrics: Arc<EdgeMetrics>,
-    /// The epoch of the last leader change recorded in `metrics`.
+    /// The epoch of the last leader change that `metrics` has counted.
     pub(crate) epoch: Epoch,
 }
 

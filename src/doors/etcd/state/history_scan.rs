@@ -1,4 +1,4 @@
-//! The state of a hash or snapshot in progress. `services::maintenance` advances it.
+//! The state of a `Hash`, `HashKV` or `Snapshot` call in progress. `services::maintenance` advances it.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::codec::cluster;
 use crate::codec::grpc::RpcResult;
 use crate::config::cluster_version;
 
-/// A hash or snapshot in progress: a walk over the retained history.
+/// A walk over the retained history of all keys, which computes a hash or writes a snapshot file.
 pub struct HistoryScan {
     pub view: Arc<ReadView>,
     pub cursor: HistoryCursor,
@@ -21,7 +21,7 @@ pub struct HistoryScan {
 }
 
 pub enum HistoryPass {
-    /// A hash at the given revision.
+    /// The only walk of a hash. The fields are the hash so far and the revision up to which changes are hashed.
     Hash(HashKv, u64),
     /// The first walk of a snapshot computes the file's layout.
     Plan(Box<SnapshotExport>, Box<LayoutPlanner>),
@@ -29,7 +29,7 @@ pub enum HistoryPass {
     Write(Box<SnapshotExport>, Box<Writer>),
 }
 
-/// The bbolt buckets that a snapshot contains before and after the key bucket.
+/// The state of a snapshot that is being sent, including the bbolt buckets that come before and after its key bucket.
 pub struct SnapshotExport {
     pub leading_buckets: Vec<(&'static str, Vec<Pair>)>,
     pub trailing_buckets: Vec<(&'static str, Vec<Pair>)>,
@@ -77,7 +77,8 @@ impl SnapshotExport {
         });
         let roles = auth.roles().map(|(name, permissions)| encode_role(name, permissions));
         let cluster_view = cx.cluster_view();
-        // An older etcd can open the snapshot only if a downgrade was enabled.
+        // The snapshot has the current storage version unless a downgrade is enabled. Only in that case can an older etcd open
+        // it.
         let storage_version = view.downgrade().map_or_else(cluster_version, |minor| format!("3.{minor}.0"));
         let meta = records::Meta {
             conf_state: Some(cluster::conf_state(cluster_view)),

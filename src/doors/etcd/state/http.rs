@@ -27,7 +27,7 @@ pub enum Route {
     Probe(Probe),
     /// The metrics page. It is rendered after `Query::Totals` has returned the store's statistics.
     Metrics,
-    /// A gateway call. `headers_sent` is set once the headers are sent. `response` holds a unary response until the call ends.
+    /// A call through the JSON gateway. `response` holds the JSON of a unary call's response until the call ends.
     Call { call: GatewayRoute, headers_sent: bool, response: Option<String> },
     /// A request of the v2 API.
     V2(Box<V2Request>),
@@ -49,7 +49,7 @@ pub(crate) struct V2Request {
     pub method: String,
     pub target: String,
     pub request: Option<KeyRequest>,
-    /// For a watch, the first index after it started. Set once the response headers are sent.
+    /// For a watch, the v2 index of the first write after the watch began. It is set when the response headers are sent.
     pub watch_start_index: Option<u64>,
 }
 

@@ -33,23 +33,24 @@ pub struct RangeScan {
     params: RangeParams,
     pub started_at: Nanos,
     pub pass: Pass,
-    /// The start of the next part, or its end in a descending scan.
+    /// The key at which the scan continues: the start of the remaining range, or its end in a descending scan.
     pub resume_key: Option<Vec<u8>>,
+    /// The number of keys in the range that have been counted so far, including those that the response omits.
     pub count: u64,
     /// The number of records included in the response so far.
     pub returned_count: u64,
     has_more: bool,
     /// The encoded size of the records measured so far.
     pub encoded_len: u64,
-    /// The fields that follow the records in `Pass::Write`.
+    /// The encoded `more` and `count` fields, which `Pass::Write` sends after the records.
     pub tail: Vec<u8>,
-    /// The sorted records, if the request asks for an order other than by key. `is_sorting` is true while they are being
-    /// collected; `pass` begins afterwards.
+    /// The sorted records, if the request asks for an order other than by key.
     sorted_records: SortedRecords,
+    /// Whether the scan is still filling `sorted_records`. The work of `pass` begins only afterwards.
     pub is_sorting: bool,
 }
 
-/// The purpose of the current scan.
+/// What a scan does with each part of the range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pass {
     /// Sends each part as a piece of one JSON object.
@@ -113,7 +114,8 @@ impl RangeScan {
         (needs_view && self.view.is_none()).then_some((&self.key, &self.end))
     }
 
-    /// Releases the read view if the client has been stalled for `VIEW_STALL_TIMEOUT`. Returns the time of the next check.
+    /// Releases the read view if the client has been stalled for `VIEW_STALL_TIMEOUT`. Returns the time at which to check again,
+    /// if the scan is stalled and still holds its view.
     pub fn release_if_stalled(&mut self, now: Nanos) -> Option<Nanos> {
         let deadline = self.stalled_since?.plus(VIEW_STALL_TIMEOUT);
         if now >= deadline {
@@ -122,13 +124,15 @@ impl RangeScan {
         self.view.is_some().then_some(deadline)
     }
 
-    /// Scans the next part and calls `emit` for each record of the response. Returns true after the last part.
+    /// Scans the next part of the range, and calls `emit` for each record that belongs in the response. `emit` returns the
+    /// record's encoded size, and the part ends once these sizes add up to `bytes_max`. Returns true after the last part.
     pub fn scan_part(&mut self, bytes_max: usize, mut emit: impl FnMut(&Record<'_>) -> usize) -> bool {
         let Some(view) = self.view.clone() else { return false };
         let limit = if self.is_sorting { u64::MAX } else { self.options.records_max() };
         let (is_count_only, is_write_pass) = (self.options.count_only, self.pass == Pass::Write);
         let mut emitted_bytes = 0;
-        // `overflow_key` is the key at which the output filled up. From `count_start_key` on, records are only counted.
+        // `overflow_key` is the key at which the output reached `bytes_max`. From `count_start_key` on, records are counted but
+        // not emitted.
         let (mut overflow_key, mut count_start_key, mut budget) = (None, None, view.visit_budget(RECORDS_PER_TURN));
         let (is_descending, has_filters) = (self.params.flags & flag::DESCEND != 0, self.params.has_filters());
         let range = remaining_range(&self.key, &self.end, is_descending, self.resume_key.as_deref());

@@ -9,36 +9,37 @@ use quorate_door::{Consistency, Cx};
 use quorate_realms::kv::ops::{self, Compare, CompareOp, Node, Op, Put, RangeParams, Step, Target, Txn, flag};
 use quorate_state::RealmId;
 
-/// The state of a call to the Lock or Election service. "Recipe" is ZooKeeper's term for such primitives built on keys.
+/// The state of a call to the Lock or Election service. The name comes from ZooKeeper, which calls locks and elections recipes.
 #[derive(Debug, Default)]
 pub struct Recipe {
     pub name: Vec<u8>,
     pub lease: u64,
     pub value: Vec<u8>,
-    /// The caller's key, and its create revision once it is known.
+    /// The caller's key.
     pub key: Vec<u8>,
+    /// The create revision of `key`, or 0 while it is unknown.
     pub create_revision: u64,
     /// Whether this call created the key, and so must delete it on failure.
     pub is_creator: bool,
     pub step: RecipeStep,
-    /// The number of the internal watch, or 0 if the call has no watch.
+    /// The number (see `WatchTable`) of the watch on which the call waits, or 0 if the call has no watch.
     pub watch_number: u64,
-    /// The create revision and key of the caller's closest predecessor that the current scan has found.
+    /// The create revision and the key of the newest contender that is older than the caller, among the keys read so far.
     pub predecessor: Option<(u64, Vec<u8>)>,
     pub has_found_own_key: bool,
-    /// The leader's key and mod revision that were last sent to an observer.
+    /// The leader's key and mod revision in the last response of an `Observe` call.
     pub last_sent_leader: (Vec<u8>, u64),
     pub leader_scan: Option<LeaderScan>,
 }
 
-/// A search for the leader among candidates that fill more than one page.
+/// A search for the leader of an election whose candidates do not fit into one reply of the realm.
 #[derive(Debug, Default)]
 pub struct LeaderScan {
-    /// The revision of the first page.
+    /// The store's revision when the first page of candidates was read.
     pub revision: u64,
     /// The encoded record of the oldest candidate so far.
     pub oldest: Vec<u8>,
-    /// Whether a candidate has changed since the first page. An observer then needs another scan.
+    /// Whether a candidate's key has changed since the first page was read. An `Observe` call must then scan again.
     pub is_stale: bool,
 }
 
@@ -51,7 +52,8 @@ pub enum RecipeStep {
     Waiting,
 }
 
-/// A transaction that tests whether the key has the create revision `create_revision`. 0 tests that the key is absent.
+/// Builds a transaction that runs `then` if the key has the given create revision, and `otherwise` if not. A create revision of 0
+/// means that the key is absent.
 pub(crate) fn txn_if_created_at(key: &[u8], create_revision: u64, then: Vec<Step>, otherwise: Vec<Step>) -> Op {
     let (op, target) = (CompareOp::Equal, Target::Create(create_revision));
     let compares = vec![Compare { key: key.to_vec(), end: Vec::new(), op, target }];
@@ -74,8 +76,8 @@ impl Recipe {
     }
 }
 
-/// Reads the contender keys that are no newer than the caller's. After a watch event a local read suffices, because the local
-/// state produced the event.
+/// Reads the contenders' keys that are no newer than the caller's key, or all of them if the caller has no key. `start_key`
+/// continues a partial read. After a watch event a local read suffices, because the local state has produced the event.
 pub fn read_contenders(
     cx: &mut Cx<'_>,
     stream: u32,
@@ -104,7 +106,7 @@ pub struct PendingKey {
 #[derive(Debug)]
 pub struct OrphanedKey {
     pub key: Vec<u8>,
-    /// Guards the deletion, because another call may have recreated the key.
+    /// The key is deleted only if it still has this create revision, because another call may have recreated it.
     pub create_revision: u64,
     pub user: u32,
 }

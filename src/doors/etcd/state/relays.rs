@@ -8,11 +8,12 @@ use quorate_door::exchange::{MoverChannels, ToEdge, ToMover};
 use quorate_door::{Budget, Charge, Cx, WriteHeader};
 use quorate_realms::kv::move_state::ForwardedRequest;
 
-/// Limits on pending requests. Requests beyond these limits fail without being executed.
+/// The maximum number and total size of the forwarded requests that await a result. Further requests fail without being executed.
 const PENDING_MAX: usize = 16 << 10;
 const PENDING_BYTES_MAX: usize = 64 << 20;
-/// The memory estimate for a forwarded request: one copy on the edge, four in the mover, and a fixed size for the mover's task.
+/// The number of copies of a forwarded request that count towards its memory: one on the edge and four in the mover.
 const REQUEST_COPIES: usize = 5;
+/// The estimated memory of the mover's task for one forwarded request.
 const TASK_BYTES: usize = 2 << 10;
 
 /// The receiver of a request's result.
@@ -28,7 +29,7 @@ pub struct Relays {
     /// The channels to the mover, or `None` if this node is not configured for a move.
     pub mover: Option<Arc<MoverChannels>>,
     edge_index: u8,
-    /// Encoded `ForwardedRequest`s and their callers, by request id.
+    /// The caller, the encoded `ForwardedRequest` and the reserved memory of each pending request, by request id.
     pending_requests: BTreeMap<u64, (Caller, Vec<u8>, Charge)>,
     budget: Budget,
     pending_bytes: usize,
@@ -74,7 +75,8 @@ impl Relays {
         true
     }
 
-    /// Proposes a write, or forwards it directly to the mover if the realm would only return it for forwarding.
+    /// Proposes a write. If the realm is known to reply that the write must go to the source cluster, skips the log and forwards
+    /// the write to the mover at once.
     #[inline]
     pub fn write(&mut self, cx: &mut Cx<'_>, header: &WriteHeader, token: u64, payload: impl FnOnce(&mut Vec<u8>)) {
         if self.mover.as_ref().is_some_and(|mover| mover.is_direct()) && self.has_capacity() {

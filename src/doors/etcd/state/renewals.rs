@@ -14,7 +14,7 @@ use crate::realm::kv_command;
 
 /// The minimum interval between two proposals.
 const BATCH_INTERVAL: Nanos = Nanos(40_000_000);
-/// The maximum number of renewals in one command. All their responses are written in one turn.
+/// The maximum number of renewals in one command. It is limited because one turn writes the responses to all of them.
 const BATCH_MAX: usize = 1024;
 
 #[derive(Clone, Copy, Debug)]
@@ -41,7 +41,7 @@ impl RenewalBatcher {
         self.next_batch.push(Renewal { lease, user, conn, stream });
     }
 
-    /// Adds the renewals of a command that was not executed to the next batch.
+    /// Moves the renewals of the command with `token` into the next batch, because that command was not executed.
     pub fn requeue(&mut self, token: u64) {
         self.next_batch.extend(self.pending_batches.remove(&token).unwrap_or_default());
     }

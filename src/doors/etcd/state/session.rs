@@ -31,21 +31,21 @@ pub struct Session {
 
 /// The state of a connection whose protocol is known.
 pub(crate) struct Connection {
-    /// The HTTP/1.1 state, or `None` for HTTP/2. Each HTTP/1.1 request also gets a stream in `server`, but that stream never
-    /// appears on the wire.
+    /// The HTTP/1.1 state, or `None` for HTTP/2. Each HTTP/1.1 request is also given a stream in the HTTP/2 `server`, so that
+    /// both protocols share the code for calls. Such a stream never appears on the wire.
     pub http1: Option<Http1>,
     pub server: Server<Call>,
     /// The streams that carry plain HTTP instead of gRPC.
     pub http_streams: BTreeMap<u32, HttpStream>,
     /// The stream id of the latest HTTP/1.1 request.
     pub last_http1_stream: u32,
-    /// Streams that wait for an admission permit, or for their client to read its output.
+    /// The streams whose calls wait until the edge admits more requests, or until the client has read its pending output.
     pub parked_streams: VecDeque<u32>,
-    /// Whether a request that cannot be parked has run without an admission permit. Input then pauses until a permit is
-    /// available.
+    /// Whether a request that cannot wait has run although the edge was not admitting requests. The connection's input then
+    /// pauses until the edge admits requests again.
     pub needs_permit: bool,
-    /// The user whose writes skip the permission check before the log, and the auth revision at which that user last passed the
-    /// check.
+    /// The user whose writes may skip the permission check in `services::precheck`, and the auth revision at which that user last
+    /// passed the check.
     pub verified_writer: Option<(u32, u64)>,
     pub watches: WatchTable,
     /// Streams whose long range, hash or snapshot is ready to continue.
@@ -92,11 +92,11 @@ impl Session {
 
     pub(crate) fn set_alarm(&mut self, cx: &mut Cx<'_>) {
         let conn = self.conn();
-        // Scans continue in the next turn, so that other connections can run.
+        // A ready scan continues in the next turn instead of this one, so that other connections are served in between.
         cx.set_alarm(if conn.ready_scans.is_empty() { conn.next_timeout.min(conn.watches.deadline()) } else { cx.now });
     }
 
-    /// Stores the request in its call, because the response is built from the request.
+    /// Stores a copy of the request in its call, for a later step of the call that needs it.
     pub(crate) fn store_request(&mut self, stream: u32, message: &[u8]) {
         if let Some(call) = self.call(stream) {
             call.message = message.to_vec();
@@ -157,7 +157,7 @@ impl Connection {
         self.server.unsent_bytes() + cx.out_len() > 4 * UNSENT_BYTES_MAX
     }
 
-    /// Whether input must pause, either for an admission permit or because the turn's budget is spent.
+    /// Whether input must pause, either until the edge admits requests again or because the turn has used up its work budget.
     pub fn awaits_permit(&mut self, cx: &Cx<'_>) -> bool {
         self.needs_permit = self.needs_permit && !cx.can_admit();
         self.needs_permit || cx.has_spent_turn()

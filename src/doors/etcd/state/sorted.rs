@@ -6,26 +6,27 @@ use quorate_realms::kv::ops::Record;
 
 use crate::codec::range::RangeOptions;
 
-/// The memory of an entry in the map, apart from its bytes.
+/// The estimated memory of an entry in `SortedRecords`, in addition to its sort key and its record.
 const ENTRY_BYTES: usize = 128;
 
-/// The sort key, and a number that keeps equal records in key order.
+/// The two values of `RangeOptions::sort_key`, and a sequence number that keeps records with equal values in key order.
 type SortKey = (u64, Box<[u8]>, u64);
 
 #[derive(Debug, Default)]
 pub struct SortedRecords {
     /// The encoded records.
     records: BTreeMap<SortKey, Box<[u8]>>,
-    /// The number of records that were added, including those beyond the limit.
+    /// The number of records that were added, including those that were dropped because of the request's limit.
     pub added_count: u64,
-    /// The total size of the encoded records. `key_bytes` is the total size of their sort keys.
+    /// The total size of the encoded records, in bytes.
     pub encoded_len: usize,
-    key_bytes: usize,
+    /// The total size of the sort keys.
+    sort_key_bytes: usize,
 }
 
 impl SortedRecords {
     pub fn memory_bytes(&self) -> usize {
-        self.encoded_len + self.key_bytes + self.records.len() * ENTRY_BYTES
+        self.encoded_len + self.sort_key_bytes + self.records.len() * ENTRY_BYTES
     }
 
     pub fn is_empty(&self) -> bool {
@@ -40,18 +41,18 @@ impl SortedRecords {
         self.records.insert((number, bytes.into(), sequence), kv_bytes.into());
         self.added_count += 1;
         self.encoded_len += kv_bytes.len();
-        self.key_bytes += bytes.len();
+        self.sort_key_bytes += bytes.len();
         if self.added_count > options.records_max() {
             self.pop(!options.is_descending());
         }
         ENTRY_BYTES + bytes.len() + kv_bytes.len()
     }
 
-    /// Removes the greatest or the least record.
+    /// Removes and returns the record with the greatest sort key if `from_back` is true, and otherwise the one with the least.
     pub fn pop(&mut self, from_back: bool) -> Option<Box<[u8]>> {
         let (sort_key, kv_bytes) = if from_back { self.records.pop_last() } else { self.records.pop_first() }?;
         self.encoded_len -= kv_bytes.len();
-        self.key_bytes -= sort_key.1.len();
+        self.sort_key_bytes -= sort_key.1.len();
         Some(kv_bytes)
     }
 }

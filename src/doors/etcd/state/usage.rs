@@ -11,7 +11,7 @@ use crate::state::renewals::Renewal;
 use crate::state::session::{Connection, Session};
 use crate::state::watches::{DeferredResponse, WatchState};
 
-/// The estimated size of the buffers of a hash or a snapshot.
+/// The estimated size of the buffers of a `Hash`, `HashKV` or `Snapshot` call.
 const SCAN_BYTES: usize = 64 << 10;
 
 impl Session {
@@ -39,7 +39,7 @@ impl Session {
             responses: call_usage.output
                 + watches.buffered_bytes
                 + watches.deferred_responses.capacity() * size_of::<DeferredResponse>(),
-            // Each watch has entries in two B-trees, whose nodes may be half empty.
+            // Each watch has entries in two B-trees whose nodes may be half empty, so estimate three times the size of its state.
             watches: self.watch_set.bytes() + watches.by_number.len() * 3 * size_of::<WatchState>(),
             blocking_queries: 0,
         }

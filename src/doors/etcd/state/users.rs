@@ -7,7 +7,7 @@ use quorate_base::{Identity, Nanos};
 
 /// How long the user of a token or certificate stays cached.
 pub const USER_CACHE_TTL: Nanos = Nanos(30_000_000_000);
-/// How long a token without a user stays cached. The time is short because authentication may be enabled at any time.
+/// How long a token that identifies no user stays cached. The time is short because authentication may be enabled at any moment.
 const ANONYMOUS_CACHE_TTL: Nanos = Nanos(1_000_000_000);
 const CACHED_TOKENS_MAX: usize = 10_000;
 const CACHED_BYTES_MAX: usize = 4 << 20;
@@ -15,8 +15,9 @@ const CACHED_BYTES_MAX: usize = 4 << 20;
 /// A cache from tokens to their users.
 #[derive(Debug, Default)]
 pub struct TokenCache {
+    /// The user id of each token, and the time at which the entry expires.
     users: BTreeMap<Vec<u8>, (u32, Nanos)>,
-    bytes: usize,
+    token_bytes: usize,
 }
 
 impl TokenCache {
@@ -25,20 +26,20 @@ impl TokenCache {
     }
 
     pub fn insert(&mut self, token: Vec<u8>, user: u32, now: Nanos, ttl: Nanos) {
-        if self.users.len() >= CACHED_TOKENS_MAX || self.bytes >= CACHED_BYTES_MAX {
+        if self.users.len() >= CACHED_TOKENS_MAX || self.token_bytes >= CACHED_BYTES_MAX {
             *self = TokenCache::default();
         }
-        self.bytes += token.len();
+        self.token_bytes += token.len();
         self.users.insert(token, (user, now.plus(if user == 0 { ANONYMOUS_CACHE_TTL } else { ttl })));
     }
 }
 
-/// Expires simple tokens that have not been used on this node within the TTL. As in etcd, each member tracks expiry
+/// Expires simple (non-JWT) tokens that have not been used on this node within the TTL. As in etcd, each member tracks expiry
 /// independently.
 #[derive(Debug)]
 pub struct IdleTokens {
     ttl: Nanos,
-    /// The expiry time of each token. Edges consult this map only on a cache miss.
+    /// The expiry time of each token. An edge consults this map only for a token that is not in its `TokenCache`.
     expiries: Mutex<BTreeMap<Vec<u8>, Nanos>>,
 }
 
@@ -64,7 +65,7 @@ impl IdleTokens {
         if is_valid {
             let mut expiries = self.expiries.lock().expect("the lock is not poisoned");
             if expiries.len() >= CACHED_TOKENS_MAX {
-                // Evict the older half. Clients whose tokens are evicted must log in again.
+                // Evict the half of the tokens that expire first. Their clients may have to log in again.
                 let mut expiry_times: Vec<Nanos> = expiries.values().copied().collect();
                 let median = *expiry_times.select_nth_unstable(CACHED_TOKENS_MAX / 2).1;
                 expiries.retain(|_, expiry| *expiry > median);

@@ -1,7 +1,8 @@
 //! The waiting v2 watches of one edge, by path.
 //!
-//! This module delivers no events. A woken watch queries the realm for its next event, and waits again if the realm has no such
-//! event. Replies and changes arrive in apply order, so no event is lost in between.
+//! This module delivers no events. A woken watch queries the realm for its next event, and waits again if there is none. Query
+//! replies and changes arrive in the order in which the apply stage produced them, so a watch misses no event while it is not
+//! waiting.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Included};
@@ -9,7 +10,7 @@ use std::ops::Bound::{Excluded, Included};
 use quorate_base::ConnId;
 use quorate_realms::v2::ops::{is_hidden, strip_ancestor};
 
-/// A path, whether the watch is recursive, and the connection and stream that wait.
+/// A waiting watch: its path, whether it is recursive, and its connection and stream.
 pub type Waiter = (Vec<u8>, bool, ConnId, u32);
 
 #[derive(Default)]
@@ -42,7 +43,8 @@ impl V2Waiters {
         }
     }
 
-    /// Wakes the affected watches. `changes` holds one byte that is 1 if a directory was deleted, then the changed path.
+    /// Wakes the watches that a change affects. The first byte of `changes` is 1 if a directory was deleted, and the rest is the
+    /// changed path.
     pub fn on_changes(&mut self, changes: &[u8]) {
         let Some((is_dir_deleted, path)) = changes.split_first() else { return };
         self.wake((path.to_vec(), false), (path.to_vec(), true));
@@ -76,7 +78,7 @@ impl V2Waiters {
             };
             self.waiters.remove(&waiter);
             let conn_and_stream = (waiter.2, waiter.3);
-            *from = waiter; // The same change must not wake a watch that registers again.
+            *from = waiter; // Move past this waiter, so that the same change cannot wake it twice.
             return Some(conn_and_stream);
         }
     }

@@ -6,15 +6,17 @@ use std::collections::{BTreeMap, VecDeque};
 use quorate_base::Nanos;
 use quorate_wire::etcd::FilterType;
 
-/// The watches of one connection.
+/// The watches of one connection. Each watch has an id, which the client sees and which is unique on its stream, and a watch
+/// number, which only the server uses and which is unique on the connection.
 #[derive(Debug, Default)]
 pub(crate) struct WatchTable {
-    /// The watches, by watch number. The door assigns these numbers, which are unique within the connection.
+    /// The watches, by watch number.
     pub by_number: BTreeMap<u64, WatchState>,
     /// Watch numbers, by stream and watch id.
     pub numbers_by_id: BTreeMap<(u32, i64), u64>,
+    /// The watch number of the newest watch.
     pub last_number: u64,
-    /// The memory of `WatchState::buffered_events` in all watches.
+    /// The total capacity of `WatchState::buffered_events` over all watches.
     pub buffered_bytes: usize,
     /// The time of the next progress notification, or 0 if no watch has asked for notifications.
     pub next_progress_at: Nanos,
@@ -26,8 +28,9 @@ pub(crate) struct WatchTable {
 pub enum DeferredResponse {
     /// A watch was cancelled or rejected.
     Canceled { stream: u32, id: i64, created: bool, reason: Cow<'static, str> },
-    /// A progress response. It is sent only if the stream's watches are up to date: the watches numbered up to `last_number`, and
-    /// the watches confirmed since.
+    /// The response to a progress request. `last_number` is the number of the newest watch at the time of the request. The
+    /// response is sent only if the stream's watches have caught up. A newer watch counts only once its creation has been
+    /// confirmed.
     Progress { stream: u32, last_number: u64 },
 }
 
@@ -37,15 +40,16 @@ pub struct WatchState {
     pub id: i64,
     pub no_puts: bool,
     pub no_deletions: bool,
+    /// Whether the client allows a large response to be split into fragments.
     pub fragment: bool,
     pub progress_notify: bool,
     /// Whether the `created` response has been sent.
     pub is_created: bool,
     /// Whether the watch is internal: its events wake a lock or election call instead of going to the client.
     pub is_internal: bool,
-    /// Whether no event has been sent since the last progress tick.
+    /// Whether no event has been sent since the last round of periodic progress notifications.
     pub is_idle: bool,
-    /// The buffered events of an incomplete revision.
+    /// The encoded events that are held back because only a part of their revision has been read from the history.
     pub buffered_events: Vec<u8>,
 }
 

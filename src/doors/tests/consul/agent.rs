@@ -32,8 +32,8 @@ fn an_unchanged_refresh_is_not_logged() {
     keep_alives.retain(|(_, timer)| *timer != server_timer);
     let [(realm, timer)] = keep_alives[..] else { panic!("expected one keep-alive: {keep_alives:?}") };
     assert!(world.apply_stage.machine_mut().keep_alive(realm, timer, world.now));
-    // Now the leader reports that the timer had already expired. The update was acknowledged, so the door must write it to the
-    // log.
+    // The leader now reports that the check's TTL had already expired. The door has acknowledged the update, so it must write the
+    // update to the log after all.
     put(&mut world, conn, "check/pass/service:web?note=fine", "");
     world.send_to_edge(EdgeOut::Expired(vec![(RealmId::Catalog as u8, timer)]));
     world.run_until_idle();
@@ -188,7 +188,7 @@ fn an_unresponsive_node_can_be_removed() {
     assert_eq!(get(&mut world, conn, "metrics").1["Samples"], serde_json::json!([]));
 }
 
-/// Regression: clients with read access to a service could read its sidecar's token.
+/// Checks that no endpoint reveals the tokens in the registration of a service or of its sidecar.
 #[test]
 fn the_tokens_of_a_service_and_its_sidecar_are_not_kept() {
     let (mut world, conn) = setup();

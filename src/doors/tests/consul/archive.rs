@@ -99,7 +99,7 @@ fn a_broken_archive_changes_nothing() {
     assert_eq!(call(&mut world, conn, "GET /v1/kv/a?raw", "").1, "x");
 }
 
-/// Regression: a string in place of a registration crashed the node.
+/// Checks that the import skips records of the wrong type, such as a string in place of a registration, instead of panicking.
 #[test]
 fn malformed_snapshot_records_are_skipped() {
     let mut importer = Importer::new("dc1", vec!["node-1".into()], false, true);
@@ -110,7 +110,7 @@ fn malformed_snapshot_records_are_skipped() {
     assert_eq!(importer.skipped["registrations"], 7);
 }
 
-/// Regression: a long record was parsed from its start whenever a part arrived.
+/// Checks that a long record is not parsed again from its start whenever another part of it arrives.
 #[test]
 fn a_long_record_is_parsed_in_linear_time() {
     let state = [&[0x80, 2, 0xdd, 0, 8, 0, 0][..], &vec![0; 0x8_0000 - 1]].concat();
@@ -126,7 +126,7 @@ fn a_long_record_is_parsed_in_linear_time() {
     assert!(reader.verify().is_err() && start.elapsed().as_secs() < 5, "it took {:?}", start.elapsed());
 }
 
-/// A stalled upload must be aborted, because its staged records occupy every server's catalog until it ends.
+/// Checks that a stalled upload is aborted, because the records uploaded so far occupy every server's catalog until it ends.
 #[test]
 fn a_stalled_snapshot_upload_is_aborted_and_discarded() {
     let (mut world, conn) = setup();

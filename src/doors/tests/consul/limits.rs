@@ -23,7 +23,8 @@ fn a_query_name_that_no_table_can_hold_is_rejected() {
     assert_eq!(call(&mut world, conn, "GET /v1/query", "").1, "[]");
 }
 
-/// Sessions must be small, because every member copies a session's record for each renewal.
+/// Checks that a huge session is rejected. Sessions must be small, because every member copies a session's record for each
+/// renewal.
 #[test]
 fn a_huge_session_is_rejected() {
     let (mut world, conn) = setup();
@@ -146,7 +147,8 @@ fn a_service_with_oversized_parts_is_rejected() {
     }
 }
 
-/// A health row can grow very large, because each check repeats the tags of its service.
+/// Checks that the health entry of a service has a size limit and still includes the worst check. Without the limit it could grow
+/// very large, because each check repeats the service's tags.
 #[test]
 fn a_health_row_is_bounded_and_keeps_its_worst_check() {
     let (mut world, conn) = setup();

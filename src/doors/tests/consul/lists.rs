@@ -1,4 +1,4 @@
-//! Tests of long, compressed and shared list responses.
+//! Tests of responses that list many records: their streaming, their compression, and their delivery to several waiting clients.
 
 use std::io::Read;
 
@@ -18,7 +18,7 @@ pub(super) fn put_keys(world: &mut World, key_count: usize) {
     }
 }
 
-/// Runs enough turns to finish a long list, which may produce no output for several turns.
+/// Runs enough turns to finish a long list response, which may produce no output for several turns.
 pub(super) fn run_turns(world: &mut World) {
     world.run_rounds(100);
 }

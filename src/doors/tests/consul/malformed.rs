@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// Returns the response to `bytes` and whether the connection stays open. A close must be announced, or the client would reuse
-/// the connection.
+/// Sends `bytes` on a new connection. Returns the response and whether the connection stays open. Also checks that the server
+/// announces a close in the response, because the client would otherwise reuse the connection.
 fn exchange(world: &mut World, bytes: &[u8]) -> (String, bool) {
     let conn = connect(world, 7);
     world.send_bytes(conn, bytes);
@@ -39,7 +39,8 @@ fn ambiguous_framing_closes_the_connection() {
     assert_eq!(statuses(&response), ["404"], "no request was executed");
 }
 
-/// Regression: the head was parsed again for every byte, which stalled the edge for a second or more.
+/// Checks that a request head that arrives in parts is not parsed again for every byte, which would stall the edge for a second
+/// or more.
 #[test]
 fn a_split_head_is_parsed_only_a_few_times() {
     let (mut world, start) = (world(), std::time::Instant::now());
@@ -133,7 +134,7 @@ fn a_malformed_body_fails_only_its_request() {
     assert_eq!(call(&mut world, conn, "GET /v1/catalog/services", "").1, r#"{"b":[],"consul":[]}"#);
 }
 
-/// A web page opened on the server's host must not be able to change the catalog.
+/// Checks that a web page that is opened in a browser on the server's host cannot change the catalog.
 #[test]
 fn cross_site_requests_are_rejected() {
     const BROWSER: &str = "User-Agent: Mozilla/5.0";
@@ -163,7 +164,8 @@ fn connections_per_address_are_limited() {
     assert_eq!(call(&mut world, fourth_conn, "GET /v1/kv/?keys", "").0, 200);
 }
 
-/// If the connection stayed open, the unread archive would be parsed as requests.
+/// Checks that the server closes the connection when it rejects a snapshot upload. Otherwise the unread archive would be parsed
+/// as requests.
 #[test]
 fn rejected_snapshot_closes_connection() {
     let hidden_request = "PUT /v1/kv/a HTTP/1.1\r\nContent-Length: 1\r\n\r\nx";

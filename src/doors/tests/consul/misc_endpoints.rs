@@ -144,7 +144,8 @@ fn operators_see_the_servers_and_change_them() {
     assert_eq!(call("GET /v1/kv/a?ns=x", "").0, 400);
 }
 
-/// Regression: all waiting hosts received the first host's response, which lacked events meant for the others.
+/// Checks that the blocking queries of two hosts each get the events that are meant for their own host, instead of one shared
+/// response.
 #[test]
 fn each_waiting_host_receives_its_own_events() {
     let (mut world, local_conn) = setup();
@@ -178,7 +179,8 @@ fn each_waiting_host_receives_its_own_service() {
     assert_eq!(receive(&mut world, local_conn), "");
 }
 
-/// Regression: every request compiled all patterns again, without a size limit, and stalled the node for seconds.
+/// Checks that regular expressions have a size limit and are not compiled again for each request, which would stall the node for
+/// seconds.
 #[test]
 fn patterns_are_size_limited_and_compiled_once() {
     let (mut world, conn) = setup();
@@ -208,8 +210,8 @@ fn patterns_are_size_limited_and_compiled_once() {
     assert!(status == 500 && error.starts_with(expected), "{error}");
 }
 
-/// An edge that did not fire the events must compile their patterns when it lists them. The test simulates such an edge by
-/// evicting the patterns from the cache.
+/// Checks that an edge that lists events compiles their regular expressions over several turns. An edge must compile them if it
+/// did not fire the events itself, which the test simulates by evicting them from the cache.
 #[test]
 fn an_event_list_compiles_its_patterns_over_several_turns() {
     let (mut world, conn) = setup();

@@ -1,4 +1,4 @@
-//! Tests every route against every permission, with tokens that lack exactly one resource type.
+//! Tests every route against every permission, with tokens that have permissions on all resource types but one.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,8 @@ const AUTH_METHOD: &str = r#"{"Name":"jwt","Type":"jwt","Config":{"JWTValidation
     ["-----BEGIN PUBLIC KEY-----\nMCowBQYDK2VwAyEAGb9ECWmEzf6FQbrBZ9w7lshQhqowtrbLDFw4rXAxZuE=\n-----END PUBLIC KEY-----"]}}"#;
 const BINDING_RULE: &str = r#"{"AuthMethod":"jwt","BindType":"service","BindName":"web"}"#;
 
-/// An example argument and body for each route. Names in braces are replaced by the ids of records that `Fixture` creates.
+/// The method, path, example argument and example body of routes. A name in braces is replaced by the id of a record that
+/// `Fixture` creates.
 const EXAMPLES: &[(&str, &str, &str, &str)] = &[
     ("GET", "/v1/kv/", "app/a", ""),
     ("PUT", "/v1/kv/", "app/a", "new"),
@@ -162,7 +163,7 @@ impl Fixture {
         conn
     }
 
-    /// Sends the route's example with a token that has `rules`.
+    /// Sends the example request for `route` with a token that has `rules`, and returns the status and body of the response.
     fn call_route(rules: &str, route: &Route) -> (u16, String) {
         let (status, response) = Fixture::call_route_raw(rules, route);
         // Ignore fields that depend on the token: only callers who may write ACLs see secrets, and the hash covers the rules
@@ -246,7 +247,7 @@ fn every_route_needs_exactly_its_listed_permissions() {
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
-/// Regression: agent write permission for any client host was enough to stop or reload a server.
+/// Checks that write permission for the agent of another host does not allow a caller to stop, reload or inspect the server.
 #[test]
 fn permission_on_another_agent_does_not_apply_to_the_server() {
     let mut fixture = Fixture::new(r#"agent "app" { policy = "write" }"#);
@@ -306,7 +307,7 @@ fn parse_tokens(body: &str) -> Vec<String> {
     queries.iter().map(|query| query["Token"].as_str().unwrap().into()).collect()
 }
 
-/// Regression: a prepared query's token, often a management token, was shown to all callers who could read the query.
+/// Checks that a prepared query's token, which is often a management token, is hidden from callers who may only read the query.
 #[test]
 fn the_token_of_a_prepared_query_is_shown_to_callers_who_may_write_acls() {
     let mut fixture = Fixture::new("query_prefix \"\" { policy = \"read\" }");

@@ -16,7 +16,7 @@ fn check_status(world: &mut World, conn: ConnId, id: &str) -> (String, String) {
     [&check["Status"], &check["Output"]].map(|text| text.as_str().unwrap().to_owned()).into()
 }
 
-/// Advances time by `seconds`, in small steps. Returns the probes that started, except those that test a host at port 8500.
+/// Advances time by `seconds`, in small steps. Returns the probes that have started, except those that connect to port 8500.
 pub fn wait_for_probes(world: &mut World, conn: ConnId, seconds: u64) -> Vec<Probe> {
     for _ in 0..10 * seconds {
         world.now.0 += SECOND / 10;
@@ -56,8 +56,7 @@ fn a_check_is_probed_every_interval_and_its_result_is_written() {
     assert_eq!(check_status(&mut world, conn, "c").0, "passing");
 }
 
-/// Regression: a status set by a client stayed for a minute, because the server did not write a probe result that it had written
-/// before.
+/// Checks that a probe's result replaces a status that a client has set, even if the server has written the same result before.
 #[test]
 fn a_status_set_by_a_client_lasts_until_the_next_probe() {
     let (mut world, conn) = setup();

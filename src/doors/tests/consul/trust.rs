@@ -31,7 +31,8 @@ fn call(world: &mut World, conn: ConnId, token: &str, request: &str, body: &str)
     (status, body)
 }
 
-/// Returns a server with ACLs enabled and a connection from loopback. `TENANT` may write all nodes and services.
+/// Returns a server with ACLs enabled, and a connection to it from the loopback address. The token `TENANT` may write all nodes
+/// and services.
 fn world_with_tenant(config: Config) -> (World, ConnId) {
     let secrets = Secrets { management: "root".into(), ..config.secrets.clone() };
     let (mut world, conn) = setup_with(Config { acl_mode: AclMode::Deny, secrets, enable_scripts: true, ..config });
@@ -57,7 +58,8 @@ fn scripts_and_probes_of_loopback_need_permission_on_the_server() {
     }
 }
 
-/// Regression: a proxy on the server's host gave its remote clients access to all loopback ports.
+/// Checks that a connection from the server's own host is not enough to register checks of loopback addresses. Otherwise a proxy
+/// on that host would give its remote clients access to all loopback ports.
 #[test]
 fn without_acls_probes_of_loopback_need_the_admin_token_or_a_setting() {
     for (loopback_checks, token, is_allowed) in [(false, "", false), (false, "admin", true), (true, "", true)] {
@@ -67,7 +69,8 @@ fn without_acls_probes_of_loopback_need_the_admin_token_or_a_setting() {
     }
 }
 
-/// Regression: a remote client's check called the server's own address, and registered a second check as a local client.
+/// Checks that a remote client cannot gain the privileges of a local one by registering a health check that calls the server's
+/// own address.
 #[test]
 fn a_request_from_a_health_check_is_not_local() {
     let hidden_request =
@@ -184,8 +187,8 @@ fn a_prepared_query_runs_with_its_own_token() {
     }
 }
 
-/// Regression: the agent's state file nests a registration three levels deeper, which exceeded the depth limit of the JSON
-/// parser.
+/// Checks that an agent can load a deeply nested service from its state file. The file nests the registration three levels
+/// deeper, which could exceed the JSON parser's depth limit.
 #[test]
 fn a_deeply_nested_service_does_not_keep_an_agent_from_starting() {
     let service = format!(r#"{{"Name":"web","Tags":["\"[["],"x":{}{}}}"#, "[".repeat(126), "]".repeat(126));

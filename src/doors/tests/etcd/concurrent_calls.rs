@@ -1,10 +1,11 @@
-//! Hundreds of calls on one connection, as a Kubernetes API server sends them.
+//! Tests with hundreds of concurrent calls on one connection, as a Kubernetes API server sends them.
 
 use quorate_base::Nanos;
 
 use super::*;
 
-/// Returns a client with three megabytes of unread output, and with `put_count` further calls parked by backpressure.
+/// Returns a client that has three megabytes of unread output, and `put_count` further calls that wait until it reads that
+/// output.
 fn backlogged_client(world: &mut World, put_count: usize) -> Client {
     let mut client = Client::new(world, 0);
     assert_eq!(client.call(world, PUT, &pair(b"large", &vec![7; 1 << 20])).1, 0);
@@ -23,7 +24,8 @@ fn count_ended(events: &[GrpcEvent], expected_code: u8) -> usize {
     status_codes(events).into_iter().filter(|code| *code == expected_code).count()
 }
 
-/// Regression: a new request's deadline overwrote the connection's timer, which delayed parked calls until that deadline.
+/// Checks that waiting calls resume as soon as the client has read its output, even while new requests set the connection's timer
+/// for their deadlines.
 #[test]
 fn parked_calls_resume_when_the_output_drains() {
     let mut world = world();

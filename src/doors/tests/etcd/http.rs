@@ -1,4 +1,4 @@
-//! Plain HTTP/1.1 and HTTP/2 on the gRPC port.
+//! Tests of plain HTTP/1.1 and HTTP/2 requests on the gRPC port.
 
 use quorate_wire::hpack;
 use quorate_wire::http2::{frame, parse_frame, put_frame_header};
@@ -38,7 +38,7 @@ fn the_json_gateway_serves_the_same_keys() {
     }
 }
 
-/// The expected status codes and bodies come from etcd.
+/// Checks that unknown paths and methods get the same status codes and bodies as from etcd.
 #[test]
 fn unknown_paths_and_methods_get_the_responses_of_etcd() {
     let (mut world, conn) = setup_http();
@@ -75,7 +75,8 @@ fn an_ambiguous_body_length_closes_the_connection() {
     }
 }
 
-/// A request stays in the input buffer until it is complete, so the framing of its chunks must count towards the limit.
+/// Checks that the framing of a request's chunks counts towards its size limit, because the request stays in the input buffer
+/// until it is complete.
 #[test]
 fn a_chunked_request_is_bounded_with_its_framing() {
     let (mut world, conn) = setup_http();
@@ -85,7 +86,7 @@ fn a_chunked_request_is_bounded_with_its_framing() {
     assert!(response.starts_with("HTTP/1.1 413") && world.net.closed.contains(&conn), "{response}");
 }
 
-/// An HTTP/1.0 client reads until the connection closes, unless both sides agree on keep-alive.
+/// Checks that an HTTP/1.0 connection closes after the response, unless both sides have agreed on keep-alive.
 #[test]
 fn a_connection_in_http_1_0_ends_with_the_response() {
     for (header, is_keep_alive) in [("", false), ("Connection: keep-alive\r\n", true)] {
@@ -125,7 +126,7 @@ fn a_browser_watches_by_websocket() {
     assert!(watch_count(&mut world) == 0 && world.net.closed.contains(&conn));
 }
 
-/// The plain HTTP endpoints must also work over HTTP/2, because curl and Prometheus choose it wherever TLS offers it.
+/// Checks that the plain HTTP endpoints also work over HTTP/2, which curl and Prometheus choose whenever TLS offers it.
 #[test]
 fn probes_and_the_gateway_work_over_http_2() {
     let (mut world, mut client) = setup();
@@ -159,7 +160,8 @@ fn probes_and_the_gateway_work_over_http_2() {
     assert!(exchange(b"POST", "/v3/lease/keepalive", br#"{"ID":"7"}"#, 7).ends_with("}}\n"));
 }
 
-/// Dashboards compute active streams as started minus handled, so every call must be counted as handled exactly once.
+/// Checks that every call is counted as handled exactly once, because dashboards compute the active streams as the started calls
+/// minus the handled calls.
 #[test]
 fn calls_are_counted_under_etcds_names() {
     let (mut world, mut client) = setup();

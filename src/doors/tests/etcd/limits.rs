@@ -26,7 +26,8 @@ fn a_name_that_no_table_can_hold_is_rejected() {
     }
 }
 
-/// Each empty URL takes two bytes in the request, and would take 24 after decoding.
+/// Checks that a request with 100,000 fields is rejected. Each empty URL takes two bytes in the request, but would take 24 bytes
+/// after decoding.
 #[test]
 fn a_request_with_very_many_fields_is_rejected() {
     let (mut world, mut client) = setup();
@@ -35,7 +36,7 @@ fn a_request_with_very_many_fields_is_rejected() {
     assert_eq!((code, &text[..]), TOO_LARGE);
 }
 
-/// A transaction returns its complete result or an error, never a partial result.
+/// Checks that a transaction whose result is too large returns an error instead of a partial result.
 #[test]
 fn the_result_of_a_transaction_is_limited() {
     let (mut world, mut client) = setup();

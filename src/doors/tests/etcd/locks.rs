@@ -1,4 +1,4 @@
-//! Locks and elections whose clients disconnect.
+//! Tests of locks and elections, mostly with clients that disconnect or lack permissions.
 
 use quorate_wire::protobuf::{bytes_field, number_in};
 
@@ -21,15 +21,14 @@ fn count_keys(world: &mut World, client: &mut Client, name: &str) -> u64 {
     number_in(&response, 4)
 }
 
-/// Sends a request through the gateway. `name` is in base64.
+/// Sends a lock or campaign request through the JSON gateway. `name` is the name of the lock or election, in base64.
 fn send_via_gateway(world: &mut World, slot: u32, path: &str, name: &str) -> ConnId {
     let conn = world.connect_to(slot, CLIENT_LISTENER);
     world.send_bytes(conn, &post(path, &format!(r#"{{"name":"{name}","lease":"{LEASE}"}}"#)));
     conn
 }
 
-/// Regression: after a caller disconnected, the door deleted the lock key with the server's permissions, without knowing whether
-/// the caller had created that key.
+/// Checks that the cleanup after a denied caller does not delete an existing key that has the name of the caller's lock key.
 #[test]
 fn a_denied_lock_deletes_nothing() {
     for path in ["/v3/lock/lock", "/v3/election/campaign"] {
@@ -50,7 +49,8 @@ fn a_denied_lock_deletes_nothing() {
     }
 }
 
-/// Regression: a user who could write the key but not read the range got an error, yet the key stayed and blocked the lock.
+/// Checks that a user who may write the lock key, but may not read the other contenders' keys, leaves no key behind that would
+/// block the lock.
 #[test]
 fn a_partially_denied_lock_leaves_no_key() {
     let mut world = world();
@@ -86,7 +86,7 @@ fn the_key_of_a_disconnected_caller_is_removed() {
     }
 }
 
-/// Two calls with the same lease share a key. The key belongs to the call that created it.
+/// Checks that a disconnect deletes a lock key only if the same call has created it. Two calls with the same lease share one key.
 #[test]
 fn a_disconnected_caller_does_not_release_the_lock_of_another_call() {
     let (mut world, mut holder) = setup();

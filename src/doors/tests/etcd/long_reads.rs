@@ -1,4 +1,4 @@
-//! Ranges that take several turns.
+//! Tests of range requests whose response takes several turns.
 
 use quorate_doors::RevokedViews;
 use quorate_realms::kv::ops::{Op, Put};
@@ -11,8 +11,8 @@ use super::*;
 
 const END_REVISION: u64 = 3_002;
 
-/// Returns a server with 3,000 keys. Each key is the revision that created it, in big-endian. The values alternate between 400
-/// zeros and 400 ones.
+/// Returns a server with 3,000 keys. Each key is the big-endian number of the revision that created it. Each value has 400 bytes,
+/// which are all 0 or all 1 in alternating keys.
 fn populated_world() -> World {
     let mut world = world();
     for n in 2..END_REVISION {
@@ -24,7 +24,7 @@ fn populated_world() -> World {
 }
 
 /// Runs 100 turns and returns the output of `conn`. Checks after each turn that the unsent output stays bounded.
-fn run(world: &mut World, conn: ConnId) -> Vec<u8> {
+fn run_and_collect_output(world: &mut World, conn: ConnId) -> Vec<u8> {
     let (mut output, counters) = (Vec::new(), world.edge.counters());
     for _ in 0..100 {
         world.now.0 += 1000;
@@ -58,7 +58,7 @@ fn the_gateway_sends_a_long_range_in_parts() {
         (r#","sort_target":"VALUE","sort_order":"DESCEND""#, by_value_descending().collect()),
     ] {
         world.send_bytes(conn, &post("/v3/kv/range", &range_request(options)));
-        let input = &mut &run(&mut world, conn)[..];
+        let input = &mut &run_and_collect_output(&mut world, conn)[..];
         let mut response = take_head::<HEADERS_MAX>(input).unwrap().unwrap();
         assert!(response.take_body(input, 1 << 30).unwrap() == BodyStatus::Complete);
         let json: Value = serde_json::from_slice(&response.body).unwrap();
@@ -89,7 +89,7 @@ fn stalled_reader(world: &mut World, slot: u32) -> ConnId {
     let conn = world.connect_to(slot, CLIENT_LISTENER);
     world.net.stalled.push(conn);
     world.send_bytes(conn, &post("/v3/kv/range", &range_request("")));
-    run(world, conn);
+    run_and_collect_output(world, conn);
     conn
 }
 
@@ -113,7 +113,7 @@ fn a_slow_reader_of_json_gets_the_end_only_if_the_range_is_complete() {
         world.now.0 += seconds * 1_000_000_000;
         world.turn();
         world.net.stalled.clear();
-        assert_eq!(run(&mut world, conn).ends_with(b"\r\n0\r\n\r\n"), is_complete);
+        assert_eq!(run_and_collect_output(&mut world, conn).ends_with(b"\r\n0\r\n\r\n"), is_complete);
         assert_eq!(world.net.closed.is_empty(), is_complete);
     }
 }

@@ -1,4 +1,4 @@
-//! Malformed input. The sender may lose its call or connection, but other clients must be unaffected.
+//! Tests with malformed input. The sender may lose its call or connection, but other clients must be unaffected.
 
 use quorate_base::Rng;
 use quorate_doors::etcd::Config;
@@ -72,7 +72,8 @@ fn random_bytes_do_not_crash_the_door() {
     }
 }
 
-/// Regression: each frame copied the whole partial message, so one megabyte in four-byte frames blocked the edge for 30 s.
+/// Checks that the door does not copy the whole partial message for each frame. A megabyte in four-byte frames would then block
+/// the edge for about 30 seconds.
 #[test]
 fn a_message_in_many_frames_takes_linear_time() {
     let (mut world, mut client) = setup();
@@ -88,7 +89,7 @@ fn a_message_in_many_frames_takes_linear_time() {
     assert!(start.elapsed().as_secs() < 5, "it took {:?}", start.elapsed());
 }
 
-/// A malformed or truncated message ends its call with grpc-go's error, and cancels the call's watches.
+/// Checks that a malformed or truncated message ends its call with the same error as in grpc-go, and cancels the call's watches.
 #[test]
 fn a_malformed_message_ends_its_call() {
     let (mut world, mut client) = setup();
@@ -119,7 +120,7 @@ fn a_malformed_message_ends_its_call() {
     assert_eq!(watch_count(&mut world), 0);
 }
 
-/// Exceeding a limit affects only the offending client, and is counted.
+/// Checks that exceeding a limit affects only the offending client, and is counted in the metrics.
 #[test]
 fn calls_and_connections_per_client_are_limited() {
     let mut world = world_with_config(Config { per_address_max: 2, ..Config::default() });

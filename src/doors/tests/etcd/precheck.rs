@@ -1,4 +1,4 @@
-//! While authentication is on, denied requests of etcd and native clients do not grow the log.
+//! Tests that denied requests of etcd and native clients do not enter the log while authentication is enabled.
 
 use quorate_doors::native::wire::{ErrorCode, Hello, RequestKind, ResponseKind};
 use quorate_realms::Status;
@@ -92,7 +92,8 @@ fn renewals_stay_in_order_behind_a_precheck() {
     }
 }
 
-/// Regression: an empty `hashedPassword` in the request created a user without a password.
+/// Checks that a request with a password and an empty `hashedPassword` field gets its password hashed, instead of creating a user
+/// without a password.
 #[test]
 fn an_empty_hash_does_not_replace_the_password() {
     let (mut world, mut root, _) = world_with_users();
@@ -103,7 +104,7 @@ fn an_empty_hash_does_not_replace_the_password() {
     assert!(world.password_worker.has_tasks());
 }
 
-/// Regression: a permission of an unknown type granted reads and writes.
+/// Checks that a permission whose type is not read, write or read-write cannot be granted.
 #[test]
 fn a_permission_of_an_unknown_type_is_rejected() {
     let (mut world, mut root, _) = world_with_users();
@@ -138,7 +139,7 @@ fn only_the_right_password_and_its_token_reach_the_log() {
     assert_eq!(world.logged_commands.len(), 3, "the login, the lookup and the put");
 }
 
-/// Regression: the node mistook a range on a key that begins with the byte `READ_VIEW` for a request to open a read view.
+/// Checks that a range on a key that begins with the byte `READ_VIEW` is not mistaken for a request to open a read view.
 #[test]
 fn a_key_may_begin_with_any_byte() {
     let (mut world, mut client) = setup();
@@ -172,7 +173,7 @@ fn denied_native_requests_are_not_logged() {
     let write_frame = |request| (RequestKind::Write, request, &put[..]);
     let open_frame = (RequestKind::OpenSession, 9, &OpenSession { window: 8, ttl_ms: 9000 }.encode()[..]);
     publish_auth_enabled(&mut world);
-    // The node lags, and authentication is really off.
+    // The door believes that authentication is enabled, but the realm has it disabled, so the writes must succeed.
     assert_eq!(native_statuses(&mut world, plain_conn, &[write_frame(1), write_frame(2)]), [0, 0]);
     assert_eq!([open_frame, write_frame(1)].map(|frame| native_statuses(&mut world, first_conn, &[frame])), [[0], [0]]);
     enable_auth(&mut world);

@@ -1,11 +1,12 @@
-//! Requests and responses of the KV, Watch and Lease services.
+//! Tests of the requests and responses of the KV, Watch and Lease services.
 
 use quorate_base::Nanos;
 use quorate_wire::protobuf::{bytes_field, fields, number_in};
 
 use super::*;
 
-/// Requests the range from `k` to `l` `count` times, and lets the server run for `steps` of `step_nanos` without reading.
+/// Sends `count` requests for the range from `k` to `l`, and stops reading. Then lets the server run while the clock advances
+/// `steps` times by `step_nanos`.
 fn request_and_stall(world: &mut World, client: &mut Client, count: usize, steps: usize, step_nanos: u64) {
     world.net.stalled.push(client.conn);
     world.send_bytes(client.conn, &client.encode_calls(RANGE, &pair(b"k", b"l"), count));
@@ -15,7 +16,7 @@ fn request_and_stall(world: &mut World, client: &mut Client, count: usize, steps
     }
 }
 
-/// Resumes reading after `request_and_stall`.
+/// Resumes reading after `request_and_stall`. Returns the events from `exchanges` calls of `Client::exchange`.
 fn resume(world: &mut World, client: &mut Client, exchanges: usize) -> Vec<GrpcEvent> {
     world.net.stalled.clear();
     (0..exchanges).flat_map(|_| client.exchange(world, &[])).collect()
@@ -50,7 +51,8 @@ fn a_put_is_visible_to_ranges_and_watches() {
     assert_eq!((revision(notification), bytes_field(bytes_field(event, 2), 1)), (2, &b"k"[..]));
 }
 
-/// The deletion matches too many watches to collect the events in one turn, so the watches read the revision from the history.
+/// Checks that each watch gets all events of a deletion that matches too many watches for one turn. The watches then read that
+/// revision from the history.
 #[test]
 fn a_deletion_of_many_keys_reaches_many_watches() {
     let mut world = world();
@@ -66,7 +68,8 @@ fn a_deletion_of_many_keys_reaches_many_watches() {
     assert_eq!(event_counts.collect::<Vec<_>>(), [450; 450]);
 }
 
-/// A range that does not fit in one realm reply is read from a read view, and still arrives as one response.
+/// Checks that a range that does not fit into one reply of the realm still arrives as one response, with the keys of one
+/// revision.
 #[test]
 fn a_long_range_is_one_response_of_one_revision() {
     let (mut world, mut client) = setup();
@@ -80,7 +83,7 @@ fn a_long_range_is_one_response_of_one_revision() {
     );
 }
 
-/// Regression: unread ranges were polled in a loop, which kept a core busy.
+/// Checks that the edge sleeps while a client does not read its ranges, instead of polling them in a busy loop.
 #[test]
 fn unread_ranges_are_not_polled() {
     let (mut world, mut client) = setup();
@@ -91,7 +94,8 @@ fn unread_ranges_are_not_polled() {
     assert_eq!(status_codes(&resume(&mut world, &mut client, 50)), [0; 20]);
 }
 
-/// Regression: a range with a stalled reader pinned every page that was overwritten meanwhile.
+/// Checks that a range whose client has stopped reading releases its read view, which would otherwise keep every overwritten page
+/// in memory.
 #[test]
 fn a_range_with_a_stalled_reader_releases_its_read_view() {
     for should_compact in [false, true] {
@@ -109,15 +113,15 @@ fn a_range_with_a_stalled_reader_releases_its_read_view() {
                 let values: Vec<u8> = values.map(|(_, kv)| bytes_field(kv.bytes(), 5)[0]).collect();
                 assert_eq!((values, revision(response)), (vec![7; 100], 101), "the range shows the old values");
             }
-            // This error proves that the range released its read view. With the view, the compaction would not have affected it.
+            // This error proves that the range has released its read view, because a compaction does not affect an open view.
             [GrpcEvent::Ended(_, 11, reason)] if should_compact => assert!(reason.contains("compacted"), "{reason}"),
             events => panic!("{should_compact}: {} events, the last is {:?}", events.len(), events.last()),
         }
     }
 }
 
-/// Regression: the trailers followed a partial message, so the Go client reported "unexpected EOF" instead of an exceeded
-/// deadline.
+/// Checks that the stream is reset if the deadline passes in the middle of a response. If trailers followed the partial message,
+/// the Go client would report "unexpected EOF" instead of an exceeded deadline.
 #[test]
 fn a_deadline_within_a_response_resets_the_stream() {
     let (mut world, mut client) = setup();
@@ -145,7 +149,8 @@ fn a_lease_is_granted_renewed_and_revoked() {
     assert_eq!((code, text.as_str()), (5, "etcdserver: requested lease not found"));
 }
 
-/// python-etcd3 half-closes its keep-alive stream. etcd responds to all pending requests before it ends the call.
+/// Checks that pending requests still get their responses after the client has half-closed the stream, as python-etcd3 does with
+/// its keep-alive stream.
 #[test]
 fn a_half_closed_stream_still_receives_responses() {
     let (mut world, mut client) = setup();
@@ -159,7 +164,7 @@ fn a_half_closed_stream_still_receives_responses() {
     assert!(matches!(client.exchange(&mut world, &[])[..], [GrpcEvent::Message(..)]), "the watch continues");
 }
 
-/// Clients match on these error strings, so they must be identical to etcd's.
+/// Checks that the error texts are identical to etcd's, because clients recognise errors by their text.
 #[test]
 fn error_texts_match_etcd() {
     let (mut world, mut client) = setup();

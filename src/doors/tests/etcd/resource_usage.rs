@@ -1,5 +1,5 @@
-//! Tests that permissions are checked before a request is hashed, decompressed or proposed, and that the memory account limits
-//! the memory of calls.
+//! Tests that permissions are checked before a request is hashed, decompressed or proposed, and that the memory of calls is
+//! charged to the node's `MemoryAccount`.
 
 use std::sync::Arc;
 

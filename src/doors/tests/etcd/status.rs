@@ -50,7 +50,7 @@ fn an_alarm_is_raised_seen_and_disarmed() {
     assert_eq!((code, text.as_str()), (2, "etcdserver: unknown method"), "etcd itself exits on this request");
 }
 
-/// The error texts are those of etcd 3.7.3.
+/// Checks that enabling a downgrade only changes what `Status` reports. The expected error texts are those of etcd 3.7.3.
 #[test]
 fn a_downgrade_is_only_reported_in_the_status() {
     let (mut world, mut client) = setup();

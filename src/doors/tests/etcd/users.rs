@@ -1,4 +1,4 @@
-//! Authentication by client certificate and by JWT.
+//! Tests of authentication by client certificate and by JWT.
 
 use std::sync::Arc;
 
@@ -56,7 +56,7 @@ fn a_certificate_names_its_user() {
     assert!(response.starts_with("HTTP/1.1 400") && response.contains("CommonName of client"), "{response}");
 }
 
-/// As in etcd, listing leases requires permission to read the keys of all leases.
+/// Checks that, as in etcd, a user may list leases only with permission to read the keys of all leases.
 #[test]
 fn listing_leases_requires_read_permission_on_their_keys() {
     const LEASES: &str = "/etcdserverpb.Lease/LeaseLeases";
@@ -112,8 +112,8 @@ fn a_signed_token_is_valid_until_it_expires_or_permissions_change() {
     let forged_result = put_with_token(&mut world, &mut client, &sign_token(b"guess", revision));
     assert_eq!(forged_result, (16, "etcdserver: invalid auth token".into()));
 
-    // With a flow-control window of 0, a rejected gateway call stays open. The door must not execute a later message on that
-    // stream.
+    // With a flow-control window of 0, the rejection of a gateway call cannot be sent, so its stream stays open. The door must
+    // not execute a later message on that stream.
     let (mut client, mut out, mut block) = (Client::new(&mut world, 1), Vec::new(), Vec::new());
     quorate_wire::http2::put_settings(&mut out, &[(4, 0)]);
     hpack::put_header(&mut block, (0, b":method"), b"POST");
@@ -127,7 +127,7 @@ fn a_signed_token_is_valid_until_it_expires_or_permissions_change() {
     assert_eq!(world.machine().kv().revision(), revision_before);
 }
 
-/// Without a quorum the token lookup never completes, and a stream has no timeout, so only the buffer limit ends the call.
+/// Checks that the limit on buffered input ends a streaming call whose token lookup never completes. Such a call has no timeout.
 #[test]
 fn a_call_buffers_limited_input_while_its_token_is_looked_up() {
     let (mut world, mut client) = setup();

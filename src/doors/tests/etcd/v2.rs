@@ -108,8 +108,8 @@ fn the_v2_api_is_off_by_default() {
     assert_eq!(response, (404, "".into(), "404 page not found".into()));
 }
 
-/// The depth of a path is limited because each ancestor becomes a record with its whole path. A path of 8,000 levels would store
-/// 64 MB.
+/// Checks the limit on the depth of a path. Each ancestor becomes a record with its whole path, so a path of 8,000 levels would
+/// store 64 MB.
 #[test]
 fn a_very_deep_path_is_rejected() {
     let (mut world, conn) = setup();

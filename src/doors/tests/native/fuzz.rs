@@ -76,8 +76,9 @@ struct Client {
     pending_requests: BTreeMap<u64, Option<Vec<u8>>>,
     /// The number of puts to the key that only this client writes.
     put_count: u64,
-    /// The request id of the client's watch. `seen_revisions` holds the revisions of its events.
+    /// The request id of the client's watch.
     watch_id: Option<u64>,
+    /// The revisions of the watch events that the client has received.
     seen_revisions: Vec<u64>,
     start_revision: u64,
 }
@@ -150,8 +151,8 @@ impl Client {
     }
 }
 
-/// Each client counts the puts to its own key while connections break at random. The key's final version must equal that count.
-/// Each watch must see every revision once, in order.
+/// Checks that each put takes effect exactly once while connections break at random: the final version of a client's own key must
+/// equal the number of its puts. Also checks that each watch sees every revision once, in order.
 #[test]
 fn writes_and_events_happen_exactly_once() {
     for seed in 0..150 {

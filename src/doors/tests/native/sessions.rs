@@ -7,7 +7,7 @@ use quorate_realms::core::{OpenSession, TTL_MS_MAX};
 
 use crate::world::{SESSIONS_MAX, World};
 
-/// Opens `count` sessions with a TTL of one day. Each new session replaces the previous session as the connection's session.
+/// Opens `count` sessions with a TTL of one day. The connection is attached only to the newest one.
 fn open_sessions(world: &mut World, conn: ConnId, count: u32) {
     let request = OpenSession { window: 1, ttl_ms: TTL_MS_MAX }.encode();
     let mut out = Vec::new();
@@ -20,7 +20,8 @@ fn closed_session_count(world: &World) -> usize {
     world.logged_commands.iter().filter(|line| line.contains("realm 0 kind 5")).count()
 }
 
-/// Regression: one client could occupy all of a cluster's sessions for a day.
+/// Checks that one client cannot occupy all of a cluster's sessions: at its limit, a new session evicts its least recently used
+/// one.
 #[test]
 fn a_new_session_evicts_the_least_recently_used_one() {
     let mut world = World::new(RequestLimits::default());
@@ -54,8 +55,8 @@ fn pending_sessions_count_towards_the_limit() {
     assert_eq!(rejected_count, 5);
 }
 
-/// A client that disconnects never learns the id of the session that it was opening. If the server did not close that session,
-/// the session would stay unused until it expires.
+/// Checks that the server closes a session whose client disconnects before it has learnt the session's id. The session would
+/// otherwise stay unused until it expires.
 #[test]
 fn a_session_is_closed_if_its_client_disconnects_while_it_opens() {
     let mut world = World::new(RequestLimits::default());

@@ -13,7 +13,7 @@ fn send(world: &mut World, conn: ConnId, kind: RequestKind, request: u64, body: 
     while world.turn() | world.apply() {}
 }
 
-/// Regression: the server buffered four megabytes for a stalled watcher and then disconnected it.
+/// Checks that a watcher that stops reading is not disconnected, and receives the remaining events when it reads again.
 #[test]
 fn a_stalled_watcher_receives_the_remaining_events_when_it_reads_again() {
     const PUT_COUNT: u64 = 2_000;
@@ -39,7 +39,8 @@ fn a_stalled_watcher_receives_the_remaining_events_when_it_reads_again() {
     assert_eq!(revisions, (2..2 + PUT_COUNT).collect::<Vec<_>>());
 }
 
-/// Regression: a client that requested thousands of lists without reading them blocked other clients for seconds.
+/// Checks that only a few range reads of one client run at a time, so that thousands of unread responses cannot block other
+/// clients.
 #[test]
 fn concurrent_lists_per_client_are_limited() {
     let mut world = World::new(RequestLimits::default());

@@ -1,5 +1,5 @@
-//! Data-driven tests. Each file lists client requests with the expected log commands and responses. `TALKS=write` rewrites the
-//! expectations. Review the resulting diff like code.
+//! Data-driven tests. Each file in `transcripts` lists client requests with the expected log commands and responses. Running the
+//! tests with `TALKS=write` rewrites the expectations. Review the resulting diff like code.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -1,4 +1,4 @@
-//! A network that records the edge's calls.
+//! A fake network that records what the edge sends and closes.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -9,22 +9,22 @@ use quorate_realms::kv::ops::{
 use super::{Case, Harness};
 
 pub const CASES: &[Case] = &[
-    Case { name: "kv: a megabyte of small puts", min_turns: 5, run: puts },
-    Case { name: "kv: transactions with as many steps as fit", min_turns: 5, run: transactions },
+    Case { name: "kv: a megabyte of small puts", min_turns: 5, run: many_small_puts },
+    Case { name: "kv: transactions with as many steps as fit", min_turns: 5, run: longest_transactions },
     Case { name: "kv: a transaction with ranges, compares and deletions", min_turns: 2, run: wide_transaction },
-    Case { name: "kv: large values touched again and again", min_turns: 5, run: touches },
+    Case { name: "kv: large values touched again and again", min_turns: 5, run: touch_large_values },
     Case { name: "kv: a range sorted by value", min_turns: 0, run: sorted_range },
-    Case { name: "kv: a transaction that sorts a folder by value", min_turns: 2, run: sorted_in_transaction },
-    Case { name: "kv: a range of the longest keys", min_turns: 0, run: long_keys },
+    Case { name: "kv: a transaction that sorts a folder by value", min_turns: 2, run: sorted_range_in_transaction },
+    Case { name: "kv: a range of the longest keys", min_turns: 0, run: range_of_long_keys },
     Case { name: "kv: a folder deleted, with what was there", min_turns: 20, run: delete_prefix },
-    Case { name: "kv: a folder of large values deleted", min_turns: 5, run: delete_large },
+    Case { name: "kv: a folder of large values deleted", min_turns: 5, run: delete_large_values },
     Case { name: "kv: a compaction of much history", min_turns: 2, run: compaction },
-    Case { name: "kv: a lease revoked with all its keys", min_turns: 20, run: revocation },
-    Case { name: "kv: leases and the keys of one are listed", min_turns: 0, run: lease_lists },
-    Case { name: "kv: history that a watch asks for", min_turns: 0, run: history },
+    Case { name: "kv: a lease revoked with all its keys", min_turns: 20, run: revoke_large_lease },
+    Case { name: "kv: leases and the keys of one are listed", min_turns: 0, run: list_leases_and_keys },
+    Case { name: "kv: history that a watch asks for", min_turns: 0, run: watch_from_history },
     // `min_turns` is 0 because the door executes only a few ranges at a time, so no turn ends with work remaining.
-    Case { name: "kv: ranges asked for all at once", min_turns: 0, run: ranges },
-    Case { name: "kv: one change for as many watches as there may be", min_turns: 2, run: watches },
+    Case { name: "kv: ranges asked for all at once", min_turns: 0, run: pipelined_ranges },
+    Case { name: "kv: one change for as many watches as there may be", min_turns: 2, run: notify_all_watches },
     Case { name: "kv: a client leaves with all its watches", min_turns: 0, run: disconnect_watchers },
 ];
 
@@ -32,8 +32,8 @@ fn key(prefix: &str, n: usize) -> Vec<u8> {
     format!("{prefix}/{n:07}").into_bytes()
 }
 
-fn put(key: Vec<u8>, bytes: usize) -> Put {
-    Put { key, value: vec![b'v'; bytes], ..Put::default() }
+fn put(key: Vec<u8>, value_size: usize) -> Put {
+    Put { key, value: vec![b'v'; value_size], ..Put::default() }
 }
 
 fn write(harness: &mut Harness, client: ConnId, ops: Vec<Op>) {
@@ -43,11 +43,12 @@ fn write(harness: &mut Harness, client: ConnId, ops: Vec<Op>) {
     assert!(reply[wire::KIND_OFFSET] == 65, "refused: {}", String::from_utf8_lossy(&reply[wire::HEADER_BYTES..]));
 }
 
-/// Writes `count` keys under a prefix, each with a value of `bytes` bytes.
-fn fill(harness: &mut Harness, client: ConnId, prefix: &str, count: usize, bytes: usize, lease: u64) {
-    let batch_size = (800_000 / (bytes + 100)).max(1);
+/// Writes `count` keys under `prefix`, each with a value of `value_size` bytes and attached to `lease`.
+fn fill(harness: &mut Harness, client: ConnId, prefix: &str, count: usize, value_size: usize, lease: u64) {
+    let batch_size = (800_000 / (value_size + 100)).max(1);
     for from in (0..count).step_by(batch_size) {
-        let ops = (from..count.min(from + batch_size)).map(|n| Op::Put(Put { lease, ..put(key(prefix, n), bytes) }));
+        let ops =
+            (from..count.min(from + batch_size)).map(|n| Op::Put(Put { lease, ..put(key(prefix, n), value_size) }));
         write(harness, client, ops.collect());
     }
 }
@@ -60,14 +61,14 @@ fn read(harness: &mut Harness, client: ConnId, query: &Query) -> Vec<u8> {
     harness.request(client, RequestKind::ReadLocal, 2, &query.encode())
 }
 
-fn puts(harness: &mut Harness) {
+fn many_small_puts(harness: &mut Harness) {
     let client = harness.connect_native();
     let ops = (0..18_000 / harness.scale).map(|n| Op::Put(put(key("p", n), 1))).collect();
     harness.start_measuring();
     write(harness, client, ops);
 }
 
-fn transactions(harness: &mut Harness) {
+fn longest_transactions(harness: &mut Harness) {
     let client = harness.connect_native();
     let build_txn = |index: usize| {
         let mut nodes = vec![Node::default()];
@@ -97,7 +98,7 @@ fn wide_transaction(harness: &mut Harness) {
     write(harness, client, vec![Op::Txn(Txn { nodes: vec![node] })]);
 }
 
-fn touches(harness: &mut Harness) {
+fn touch_large_values(harness: &mut Harness) {
     let client = harness.connect_native();
     write(harness, client, vec![Op::Put(put(b"large".to_vec(), 900_000))]);
     let touch = Put { key: b"large".to_vec(), flags: flag::KEEP_VALUE, ..Put::default() };
@@ -113,7 +114,7 @@ fn sorted_range(harness: &mut Harness) {
     read(harness, client, &Query::Range(Range { key, end, sort: Sort::Value, ..Range::default() }));
 }
 
-fn sorted_in_transaction(harness: &mut Harness) {
+fn sorted_range_in_transaction(harness: &mut Harness) {
     let client = harness.connect_native();
     fill(harness, client, "s", 20_000 / harness.scale, 1, 0);
     let (key, end) = prefix_range("s");
@@ -123,7 +124,7 @@ fn sorted_in_transaction(harness: &mut Harness) {
     write(harness, client, vec![Op::Txn(Txn { nodes: vec![node] })]);
 }
 
-fn long_keys(harness: &mut Harness) {
+fn range_of_long_keys(harness: &mut Harness) {
     let client = harness.connect_native();
     for n in 0..1_000 / harness.scale {
         let mut key = key("l", n);
@@ -144,7 +145,7 @@ fn delete_prefix(harness: &mut Harness) {
     write(harness, client, vec![Op::Delete(Delete { key, end, flags: flag::PREV_KV })]);
 }
 
-fn delete_large(harness: &mut Harness) {
+fn delete_large_values(harness: &mut Harness) {
     let client = harness.connect_native();
     fill(harness, client, "d", 200 / harness.scale, 900_000, 0);
     let (key, end) = prefix_range("d");
@@ -157,7 +158,7 @@ fn compaction(harness: &mut Harness) {
     fill(harness, client, "c", 100_000 / harness.scale, 100, 0);
     let (key, end) = prefix_range("c");
     write(harness, client, vec![Op::Delete(Delete { key, end, flags: 0 })]);
-    // A later write lets the compaction free the deletions too, which cost the most.
+    // After one more write, the compaction can also free the deletion records, which is the most expensive part.
     fill(harness, client, "d", 1, 1, 0);
     harness.start_measuring();
     let revision = harness.world.machine().kv().revision();
@@ -165,7 +166,7 @@ fn compaction(harness: &mut Harness) {
     harness.world.run_timers(Nanos(1));
 }
 
-fn revocation(harness: &mut Harness) {
+fn revoke_large_lease(harness: &mut Harness) {
     let client = harness.connect_native();
     write(harness, client, vec![Op::Grant(Grant { lease: 7, ttl_s: 1000 })]);
     fill(harness, client, "r", 100_000 / harness.scale, 10, 7);
@@ -173,7 +174,7 @@ fn revocation(harness: &mut Harness) {
     write(harness, client, vec![Op::Revoke { lease: 7 }]);
 }
 
-fn lease_lists(harness: &mut Harness) {
+fn list_leases_and_keys(harness: &mut Harness) {
     let client = harness.connect_native();
     for from in (0..20_000 / harness.scale as u64).step_by(2_000) {
         let grants = (from..from + 2_000).map(|n| Op::Grant(Grant { lease: n + 1, ttl_s: 1000 }));
@@ -185,7 +186,7 @@ fn lease_lists(harness: &mut Harness) {
     read(harness, client, &Query::Lease { lease: 7, keys: true, from: Vec::new() });
 }
 
-fn history(harness: &mut Harness) {
+fn watch_from_history(harness: &mut Harness) {
     let client = harness.connect_native();
     fill(harness, client, "h", 50_000 / harness.scale, 1_000, 0);
     let history_query =
@@ -196,7 +197,7 @@ fn history(harness: &mut Harness) {
     harness.request(client, RequestKind::Watch, 10, &history_query("nothing").encode());
 }
 
-fn ranges(harness: &mut Harness) {
+fn pipelined_ranges(harness: &mut Harness) {
     let client = harness.connect_native();
     fill(harness, client, "a", 1_000, 900, 0);
     let (key, end) = prefix_range("a");
@@ -211,8 +212,8 @@ fn ranges(harness: &mut Harness) {
     harness.send(client, &frames);
 }
 
-/// Connects clients with as many watches as the door accepts, all on the same range.
-fn watchers(harness: &mut Harness, clients: usize) -> Vec<ConnId> {
+/// Connects `client_count` clients, each with as many watches as the door accepts, all on the same range.
+fn connect_watchers(harness: &mut Harness, client_count: usize) -> Vec<ConnId> {
     let watch_body = HistoryQuery { key: b"w".to_vec(), end: vec![0], ..HistoryQuery::default() }.encode();
     let connect_watcher = |harness: &mut Harness| {
         let client = harness.connect_native();
@@ -223,18 +224,18 @@ fn watchers(harness: &mut Harness, clients: usize) -> Vec<ConnId> {
         harness.send(client, &frames);
         client
     };
-    (0..clients).map(|_| connect_watcher(harness)).collect()
+    (0..client_count).map(|_| connect_watcher(harness)).collect()
 }
 
-fn watches(harness: &mut Harness) {
-    watchers(harness, 10);
+fn notify_all_watches(harness: &mut Harness) {
+    connect_watchers(harness, 10);
     let client = harness.connect_native();
     harness.start_measuring();
     write(harness, client, vec![Op::Put(put(b"w".to_vec(), 100))]);
 }
 
 fn disconnect_watchers(harness: &mut Harness) {
-    let clients = watchers(harness, 2);
+    let clients = connect_watchers(harness, 2);
     harness.start_measuring();
     clients.into_iter().for_each(|client| harness.disconnect(client));
 }

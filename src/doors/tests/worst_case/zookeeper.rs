@@ -10,18 +10,18 @@ use super::{Case, Harness};
 use crate::zk::records::*;
 
 pub const CASES: &[Case] = &[
-    Case { name: "zk: a multi of creates", min_turns: 5, run: creates },
-    Case { name: "zk: a multi of checks that fails at its end", min_turns: 5, run: checks },
+    Case { name: "zk: a multi of creates", min_turns: 5, run: multi_of_creates },
+    Case { name: "zk: a multi of checks that fails at its end", min_turns: 5, run: multi_of_checks },
     Case { name: "zk: a multi that fails behind its creates", min_turns: 5, run: rolled_back_multi },
-    Case { name: "zk: a multi under a parent with much data", min_turns: 5, run: heavy_parent },
-    Case { name: "zk: an access list as long as a frame", min_turns: 0, run: long_acl },
-    Case { name: "zk: a multi on nodes with long access lists", min_turns: 5, run: long_acls },
-    Case { name: "zk: children of a large node", min_turns: 2, run: children },
-    Case { name: "zk: all below a large node is counted", min_turns: 2, run: all_children },
-    Case { name: "zk: a quota on a large node", min_turns: 2, run: quota },
-    Case { name: "zk: ephemerals of a session", min_turns: 2, run: ephemerals },
-    Case { name: "zk: a session ends with all its ephemerals", min_turns: 20, run: close },
-    Case { name: "zk: a multi that reads much", min_turns: 5, run: reads },
+    Case { name: "zk: a multi under a parent with much data", min_turns: 5, run: multi_under_large_parent },
+    Case { name: "zk: an access list as long as a frame", min_turns: 0, run: create_with_oversized_acl },
+    Case { name: "zk: a multi on nodes with long access lists", min_turns: 5, run: multi_on_node_with_long_acl },
+    Case { name: "zk: children of a large node", min_turns: 2, run: list_many_children },
+    Case { name: "zk: all below a large node is counted", min_turns: 2, run: count_descendants },
+    Case { name: "zk: a quota on a large node", min_turns: 2, run: quota_on_large_subtree },
+    Case { name: "zk: ephemerals of a session", min_turns: 2, run: list_ephemerals },
+    Case { name: "zk: a session ends with all its ephemerals", min_turns: 20, run: close_session_with_ephemerals },
+    Case { name: "zk: a multi that reads much", min_turns: 5, run: large_multi_read },
     Case { name: "zk: watches set anew, and their client leaves", min_turns: 1, run: set_watches },
     Case { name: "zk: one event for many watchers", min_turns: 1, run: many_watchers },
     Case { name: "zk: a change far below the root", min_turns: 0, run: deep_path },
@@ -59,7 +59,7 @@ fn multi(parts: impl IntoIterator<Item = (i32, Vec<u8>)>) -> Vec<u8> {
     record
 }
 
-/// The parts of a multi that create `count` children of `parent`.
+/// Returns the operations of a `multi` that creates `count` children of `parent`.
 fn create_parts(parent: &str, count: usize) -> impl Iterator<Item = (i32, Vec<u8>)> {
     (0..count).map(move |n| (op::CREATE, create(&format!("{parent}/{n:05}"))))
 }
@@ -77,14 +77,14 @@ fn fill(harness: &mut Harness, client: ConnId, parent: &str, count: usize, flags
     }
 }
 
-fn creates(harness: &mut Harness) {
+fn multi_of_creates(harness: &mut Harness) {
     let client = open(harness);
     let record = multi(create_parts("", 15_000 / harness.scale));
     harness.start_measuring();
     call_ok(harness, client, op::MULTI, &record);
 }
 
-fn checks(harness: &mut Harness) {
+fn multi_of_checks(harness: &mut Harness) {
     let client = open(harness);
     let record = multi((0..45_000 / harness.scale).map(|_| (op::CHECK, path_and_int("/", -1))).chain(failing_check()));
     harness.start_measuring();
@@ -100,7 +100,7 @@ fn rolled_back_multi(harness: &mut Harness) {
     assert_eq!(call(harness, client, op::EXISTS, &read_record("/00000", false)).0, -101, "the multi was rolled back");
 }
 
-fn heavy_parent(harness: &mut Harness) {
+fn multi_under_large_parent(harness: &mut Harness) {
     let client = open(harness);
     call_ok(harness, client, op::CREATE, &create_with("/p", &vec![1; 1_000_000], acl::OPEN, 0));
     let record = multi(create_parts("/p", 2_000 / harness.scale));
@@ -113,14 +113,14 @@ fn ip_entries(count: usize) -> Vec<(&'static str, String)> {
     (0..count as u32).map(|n| ("ip", std::net::Ipv4Addr::from_bits(n << 8 | 1).to_string())).collect()
 }
 
-fn long_acl(harness: &mut Harness) {
+fn create_with_oversized_acl(harness: &mut Harness) {
     let client = open(harness);
     let record = create_with("/a", b"", &encode_acl(&ip_entries(40_000 / harness.scale)), 0);
     harness.start_measuring();
     call(harness, client, op::CREATE, &record);
 }
 
-fn long_acls(harness: &mut Harness) {
+fn multi_on_node_with_long_acl(harness: &mut Harness) {
     let client = open(harness);
     // The longest ACL that the server accepts, with the client's own address last.
     let acl = encode_acl(&[ip_entries(500), vec![("ip", "127.0.0.1".into())]].concat());
@@ -132,7 +132,7 @@ fn long_acls(harness: &mut Harness) {
     call_ok(harness, client, op::MULTI, &record);
 }
 
-fn children(harness: &mut Harness) {
+fn list_many_children(harness: &mut Harness) {
     let client = open(harness);
     fill(harness, client, "/c", 100_000 / harness.scale, 0);
     harness.start_measuring();
@@ -140,7 +140,7 @@ fn children(harness: &mut Harness) {
     assert_eq!((err, names.len()), (0, 4 + 100_000 / harness.scale * 10 + 68));
 }
 
-fn all_children(harness: &mut Harness) {
+fn count_descendants(harness: &mut Harness) {
     let client = open(harness);
     fill(harness, client, "/c", 100_000 / harness.scale, 0);
     harness.start_measuring();
@@ -148,7 +148,7 @@ fn all_children(harness: &mut Harness) {
     assert_eq!((err, count), (0, (100_000 / harness.scale as i32).to_be_bytes().to_vec()));
 }
 
-fn quota(harness: &mut Harness) {
+fn quota_on_large_subtree(harness: &mut Harness) {
     let client = open(harness);
     fill(harness, client, "/c", 100_000 / harness.scale, 0);
     call_ok(harness, client, op::CREATE, &create("/zookeeper/quota/c"));
@@ -163,7 +163,7 @@ fn quota(harness: &mut Harness) {
     assert!(data[4..].starts_with(expected.as_bytes()), "{}", String::from_utf8_lossy(&data));
 }
 
-fn ephemerals(harness: &mut Harness) {
+fn list_ephemerals(harness: &mut Harness) {
     let client = open(harness);
     fill(harness, client, "/e", 100_000 / harness.scale, EPHEMERAL);
     harness.start_measuring();
@@ -171,7 +171,7 @@ fn ephemerals(harness: &mut Harness) {
     assert_eq!((err, paths.len()), (0, 4 + 100_000 / harness.scale * 13));
 }
 
-fn close(harness: &mut Harness) {
+fn close_session_with_ephemerals(harness: &mut Harness) {
     let (client, other_client) = (open(harness), open(harness));
     fill(harness, client, "/e", 100_000 / harness.scale, EPHEMERAL);
     call_ok(harness, other_client, op::GET_CHILDREN, &read_record("/e", true));
@@ -182,7 +182,7 @@ fn close(harness: &mut Harness) {
     assert_eq!((err, names), (0, vec![0; 4]));
 }
 
-fn reads(harness: &mut Harness) {
+fn large_multi_read(harness: &mut Harness) {
     let client = open(harness);
     fill(harness, client, "/c", 20_000 / harness.scale, 0);
     call_ok(harness, client, op::CREATE, &create_with("/d", &vec![1; 10_000], acl::OPEN, 0));

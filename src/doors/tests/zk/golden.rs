@@ -1,5 +1,6 @@
-//! Replays a conversation with a real ZooKeeper and compares the responses byte for byte. The requests do not come from our
-//! encoder. `tests/interop/capture.py` recorded the file, in which `..` marks a byte that differs between servers.
+//! Replays a recorded conversation with a real ZooKeeper, and compares the responses byte for byte. The requests therefore do not
+//! depend on this project's encoder. `tests/interop/capture.py` recorded the file, in which `..` marks a byte that differs
+//! between servers.
 
 use quorate_doors::zk::Config;
 

@@ -1,4 +1,4 @@
-//! Reads that take more than one turn.
+//! Tests of reads that take more than one turn.
 
 use std::sync::Arc;
 
@@ -67,7 +67,8 @@ fn a_disconnect_cancels_long_reads() {
     assert!(!world.turn());
 }
 
-/// Regression: a client that requested thousands of lists without reading them blocked other clients for seconds.
+/// Checks that only a few `getChildren` requests of one client run at a time, so that thousands of unread responses cannot block
+/// other clients.
 #[test]
 fn concurrent_lists_are_limited() {
     let (mut world, mut client) = world_with_client();

@@ -1,4 +1,4 @@
-//! The passwords with which clients resume their sessions.
+//! Tests of the passwords with which clients resume their sessions.
 
 use std::sync::Arc;
 

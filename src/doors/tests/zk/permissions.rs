@@ -33,8 +33,8 @@ impl io::Write for LogCapture {
 impl LogCapture {
     /// Runs `action` and returns its log output.
     fn capture(action: impl FnOnce()) -> String {
-        // `tracing` caches for all threads whether a log line is enabled. Without a global subscriber, a parallel test that reaches
-        // the line first would disable it for this thread too.
+        // `tracing` caches whether a log statement is enabled, and all threads share that cache. Without a global subscriber, a
+        // parallel test that reaches the statement first would disable it for this thread too.
         _ = tracing::subscriber::set_global_default(tracing_subscriber::fmt().with_writer(std::io::sink).finish());
         let log = LogCapture::default();
         let writer = log.clone();
@@ -64,7 +64,7 @@ pub(super) fn create(path: &str, ttl: Option<i64>) -> Vec<u8> {
     record
 }
 
-/// A record that restores every kind of watch on `/hers`, with a last seen zxid of 0.
+/// Encodes a `setWatches` record that restores the first `list_count` kinds of watch on `/hers`, with a last seen zxid of 0.
 fn restore_record(list_count: usize) -> Vec<u8> {
     set_watches_record(0, &vec![&["/hers"][..]; list_count])
 }
@@ -129,7 +129,8 @@ impl Caller {
         client
     }
 
-    /// Sends one request, lets Ann change the znode, and returns all frames that this client has received.
+    /// Sends one request as this caller, then lets the user `ann` change the znode. Returns all frames that the caller has
+    /// received.
     fn try_request(&self, code: i32, record: &[u8]) -> Vec<Frame> {
         let digest = Some("super:D/InIHSb7yEEbrWz8b9l71RjZJU=".into());
         let mut world = world_with(Config { super_digest: digest, ..Config::default() });
@@ -197,7 +198,7 @@ fn protected_nodes_stay_hidden_and_each_denial_is_audited() {
     }
 }
 
-/// Restored watches report missed changes only for znodes that the client may read.
+/// Checks that restored watches report missed changes only for znodes that the client may read.
 #[test]
 fn restored_watches_do_not_reveal_hidden_nodes() {
     let count_frames = |caller: &Caller| caller.try_request(op::SET_WATCHES, &restore_record(3)).len();

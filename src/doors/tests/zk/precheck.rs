@@ -1,4 +1,4 @@
-//! Writes without permission do not grow the log.
+//! Tests that writes for which the client has no permission do not enter the log.
 
 use quorate_realms::tree::ops::{code, op};
 

@@ -138,7 +138,8 @@ fn replies_are_always_sent_in_request_order() {
     assert!(frames.windows(2).all(|pair| pair[0].zxid <= pair[1].zxid));
 }
 
-/// Regression: a read waited for the outcome of the preceding write, so alternating requests cost one commit each.
+/// Checks that a read does not wait for the outcome of the preceding write, so that alternating reads and writes need only one
+/// commit.
 #[test]
 fn reads_between_writes_are_submitted_with_the_writes() {
     let (mut world, mut client) = world_with_client();
@@ -325,8 +326,8 @@ fn a_close_request_gets_a_reply_and_an_expiry_does_not() {
     assert_eq!(world.take_output(second_client.conn), (vec![], true));
 }
 
-/// Regression: if a session expired while a read and its close request were pending, the read reported the session's ephemeral
-/// znode as missing.
+/// Checks that a read that is queued before a close request never reports the session's own ephemeral znode as missing, even if
+/// the session expires meanwhile.
 #[test]
 fn a_read_before_a_close_request_is_answered_first_or_never() {
     for should_expire in [false, true] {
@@ -345,7 +346,7 @@ fn a_read_before_a_close_request_is_answered_first_or_never() {
     }
 }
 
-/// Regression: the pending requests of a closed connection were counted as outstanding forever.
+/// Checks that the pending requests of a closed connection are subtracted from the count of outstanding requests.
 #[test]
 fn requests_of_a_closed_connection_are_no_longer_outstanding() {
     let stats = Arc::new(ServerStats::new(1));

@@ -22,7 +22,7 @@ pub fn door(config: Config, stats: &Arc<ServerStats>, edge_id: u8) -> Zk {
     Zk::new(World::origin(edge_id), Arc::new(config), stats.clone())
 }
 
-/// Creates a node that serves clients, at time 0.
+/// Creates a node that serves clients, with the feature level `level` and its clock at 0.
 pub fn world_with_door(door: Zk, edge_id: u8, level: u16) -> World {
     let mut world = World::with_zk(World::origin(edge_id), door);
     world.now = Nanos(0);

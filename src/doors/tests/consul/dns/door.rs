@@ -47,7 +47,7 @@ fn answers(bytes: &[u8]) -> Vec<String> {
     rows.map(|row| row.unwrap().unwrap()).map(|row| format!("{} {}", row.ttl().as_secs(), row.data())).collect()
 }
 
-/// Returns a server with three instances of the service `web`. The third is critical.
+/// Returns a server with three instances of the service `web`. The health check of the third instance is critical.
 fn world_with_instances() -> World {
     let (mut world, conn) = setup();
     for (node, address, service) in [
@@ -226,7 +226,7 @@ fn recursive_lookups_are_limited_in_number_and_time() {
     response[..2].copy_from_slice(&external_query[..2]);
     assert_eq!(responses, [(client(1), response)]);
 
-    // Queries go to the recursor that has answered. Queries beyond the limit fail at once.
+    // Later queries go to the recursor that has answered. Those beyond the limit of 1,024 pending queries fail at once.
     let queries: Vec<_> = (0..1100).map(|n| (client((n / 100) as u8), external_query.clone())).collect();
     let mut datagrams = send(&mut world, LISTENER, &queries);
     assert!(datagrams.extract_if(.., |(to, _)| to.port() == 53).all(|(to, _)| to.to_string() == "192.0.2.2:53"));
@@ -274,8 +274,8 @@ fn a_network_over_its_rate_limit_is_redirected_to_tcp() {
     );
 }
 
-/// The order of answers reveals the state of the generator that shuffles them. Query ids from the same generator would be
-/// predictable.
+/// Checks that the ids of forwarded queries do not come from the random generator that shuffles answers. The order of the answers
+/// reveals that generator's state, so such ids would be predictable.
 #[test]
 fn the_ids_of_forwarded_queries_do_not_come_from_the_shuffling_generator() {
     let mut rng = quorate_base::Rng::new(7);

@@ -8,7 +8,7 @@ fn parse(bytes: &[u8]) -> Result<Question, InvalidQuery> {
     Question::parse(bytes, true, &Config::default())
 }
 
-/// A header with these record counts for the four sections.
+/// Encodes a DNS header. `counts` holds the number of records in each of the four sections.
 fn encode_header(flags: [u8; 2], counts: [u8; 4]) -> Vec<u8> {
     let [questions, answers, authority, additional] = counts;
     vec![7, 9, flags[0], flags[1], 0, questions, 0, answers, 0, authority, 0, additional]
@@ -74,7 +74,7 @@ fn a_query_has_at_most_one_valid_edns_record() {
     assert_rejected(&message([1, 9, 0, 0], &[NAME, A_IN]), Rcode::FORMERR);
 }
 
-/// The echoed EDNS record stays short, however many options the query has.
+/// Checks that the EDNS record in a response stays short, however many options the query has.
 #[test]
 fn the_client_subnet_option_is_echoed_once() {
     let subnet = [0, 8, 0, 7, 0, 1, 24, 9, 10, 0, 1];
