@@ -14,11 +14,12 @@ pub struct Entry<'a> {
     pub is_bucket: bool,
 }
 
-/// A cursor over one bucket. It holds one page for each level of the bucket's tree, and one bit for each page of the file.
+/// A cursor over one bucket. It keeps in memory one page for each level of the bucket's tree, and one bit for each page of the
+/// file.
 pub struct Cursor<'a, S> {
     database: &'a mut Database<S>,
-    /// The bucket's name, for errors.
-    bucket: String,
+    /// The bucket's name, for error messages.
+    bucket_name: String,
     visited_pages: PageSet,
     is_inline: bool,
     /// The pages from the bucket's root to the current leaf.
@@ -31,8 +32,8 @@ pub struct Cursor<'a, S> {
 }
 
 impl<'a, S: Source> Cursor<'a, S> {
-    /// Opens the bucket that `value` describes. The value holds the id of the root page or, if that id is 0, an inline page.
-    /// `page` is the id of the page that contains the value.
+    /// Opens the bucket named `bucket`. `value` is the value of the bucket's entry in its parent bucket. It holds the id of the
+    /// root page or, if that id is 0, an inline page. `page` is the id of the page that contains the entry.
     pub(super) fn new(
         database: &'a mut Database<S>,
         bucket: &[u8],
@@ -42,7 +43,7 @@ impl<'a, S: Source> Cursor<'a, S> {
     ) -> Result<Cursor<'a, S>, Error> {
         let mut cursor = Cursor {
             database,
-            bucket: bucket.escape_ascii().to_string(),
+            bucket_name: bucket.escape_ascii().to_string(),
             visited_pages,
             is_inline: false,
             path: Vec::new(),
@@ -76,7 +77,7 @@ impl<'a, S: Source> Cursor<'a, S> {
         Ok(Some(Entry { key: &page[key], value: &page[value], is_bucket }))
     }
 
-    /// Returns the next key and its value, decoded as a record.
+    /// Returns the next entry as the record that `decode` makes of its key and value, or `None` at the end of the bucket.
     pub fn next_record<'b, T>(
         &'b mut self,
         decode: impl FnOnce(&'b [u8], &'b [u8]) -> Result<T, InvalidRecord>,
@@ -107,7 +108,7 @@ impl<'a, S: Source> Cursor<'a, S> {
         self.visited_pages
     }
 
-    /// The page of the entry that was returned last.
+    /// The id of the page that holds the entry returned last.
     pub(super) fn page_id(&self) -> u64 {
         self.path.last().map_or(0, |page| page.id)
     }
@@ -126,7 +127,8 @@ impl<'a, S: Source> Cursor<'a, S> {
             if self.is_inline && (element.is_bucket || !page.is_leaf) {
                 return Err(self.corruption(id, Corruption::NestedInInlineBucket));
             }
-            // All keys of a child page must lie between its key in the branch and the branch's next key.
+            // Check that the keys ascend. Branch keys take part, which ensures that all keys of a child page lie between its key
+            // in the branch and the branch's next key.
             let key = &page.bytes[element.key.clone()];
             if key < &self.last_key[..] || self.is_last_key_in_leaf && key == self.last_key {
                 let reason = Corruption::KeyOutOfOrder(key.to_vec());
@@ -175,6 +177,6 @@ impl<'a, S: Source> Cursor<'a, S> {
     }
 
     fn corruption(&self, page: u64, reason: Corruption) -> Error {
-        Error::Corrupt { bucket: self.bucket.clone(), page, reason }
+        Error::Corrupt { bucket: self.bucket_name.clone(), page, reason }
     }
 }

@@ -37,7 +37,7 @@ pub enum InvalidMeta {
     PageSize,
 }
 
-/// The damage in a page of a bucket.
+/// The ways in which a page of a bucket can be damaged.
 #[derive(Debug, thiserror::Error)]
 pub enum Corruption {
     #[error("it is shorter than its header")]

@@ -9,7 +9,8 @@
 //! bucket   root page id u64 | sequence u64; if the root is 0, an inline page follows
 //! ```
 //!
-//! A page continues in `overflow` further pages. A position is an offset from the start of its element.
+//! A large page extends over `overflow` further pages. An element's `position` is the offset from the start of the element to its
+//! key.
 
 use crate::InvalidMeta;
 
@@ -19,7 +20,7 @@ pub const HEADER_BYTES: usize = 16;
 pub const ELEMENT_BYTES: usize = 16;
 /// The size of a meta page's contents, after the page header.
 pub const META_BYTES: usize = 64;
-/// The size of a bucket's value, excluding any inline page.
+/// The size of the value that describes a bucket in its parent bucket, excluding any inline page.
 pub const BUCKET_BYTES: usize = 16;
 /// The size of the SHA-256 at the end of a snapshot.
 pub const CHECKSUM_BYTES: usize = 32;
@@ -85,12 +86,12 @@ impl Header {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Meta {
     pub page_size: u32,
-    /// The root page of the root bucket, which lists all top-level buckets.
+    /// The id of the root bucket's root page. The root bucket lists all top-level buckets.
     pub root: u64,
     pub freelist: u64,
     /// The high-water mark of allocated pages. Any pages of the file beyond it are unused.
     pub page_count: u64,
-    /// The transaction that wrote this page.
+    /// The id of the bbolt transaction that wrote this meta page.
     pub txid: u64,
 }
 
@@ -117,7 +118,7 @@ impl Meta {
             Some(Meta { page_size, root, freelist, page_count, txid: take_u64(&mut rest)? })
         };
         let meta = decode_fields().ok_or(InvalidMeta::Missing)?;
-        // Accept the page sizes that bbolt probes for: 1 KiB to 16 MiB.
+        // Accept the same page sizes as bbolt: the powers of two from 1 KiB to 16 MiB.
         let is_valid_size = meta.page_size.is_power_of_two() && (10..=24).contains(&meta.page_size.ilog2());
         if is_valid_size { Ok(meta) } else { Err(InvalidMeta::PageSize) }
     }
@@ -135,7 +136,7 @@ impl Meta {
     }
 }
 
-/// FNV-1a, 64 bits.
+/// Computes the 64-bit FNV-1a hash, which is the checksum of a meta page.
 fn fnv1a(bytes: &[u8]) -> u64 {
     let mix_byte = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, mix_byte)

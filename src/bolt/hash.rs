@@ -28,8 +28,8 @@ impl HashKv {
         HashKv { compact_revision, revision, crc, unfiltered_crc: crc, has_live_key: false, buf: Vec::new() }
     }
 
-    /// Adds a change to the hash. `is_newest` returns whether the key exists at the hashed revision with this change as its newest
-    /// version. `is_newest` is called only if the hash depends on the answer.
+    /// Adds a change to the hash. `is_newest` must return whether this change wrote the version that its key has at the hashed
+    /// revision. It is called only if the hash depends on the answer.
     pub fn add(&mut self, change: &Change<'_>, is_newest: impl FnOnce() -> bool) {
         let Revision { main, .. } = change.revision;
         if main > self.revision {
@@ -51,7 +51,8 @@ impl HashKv {
         }
     }
 
-    /// Returns etcd's hash. If no key existed at the revision, etcd hashes everything that it has stored.
+    /// Returns the hash. If no key exists at the hashed revision, etcd also hashes the superseded versions that it still stores,
+    /// and so does this function.
     pub fn finish(&self) -> u32 {
         if self.has_live_key { self.crc } else { self.unfiltered_crc }
     }

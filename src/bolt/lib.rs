@@ -9,7 +9,7 @@
 //!
 //! Start with [`Database`]. To read, call [`Database::open`], then `bucket(records::KEY)`, then
 //! `Cursor::next_record(Change::decode)` until it returns `None`. To write, pass the same buckets and keys twice: first to a
-//! [`LayoutPlanner`], then to a [`Writer`] for the resulting layout.
+//! [`LayoutPlanner`], then to a [`Writer`] that is created from the planner's layout.
 
 mod cursor;
 mod error;

@@ -9,7 +9,7 @@ pub struct Page {
     pub id: u64,
     pub is_leaf: bool,
     pub bytes: Vec<u8>,
-    count: usize,
+    element_count: usize,
     /// The index of the next element.
     next_index: usize,
     /// The offset of the next element's key.
@@ -23,7 +23,7 @@ pub struct Element {
     /// The byte range of the value. Branch pages have no values, so the range is empty there.
     pub value: Range<usize>,
     pub is_bucket: bool,
-    /// The id of the child page, whose keys start at `key`. Only set on a branch page.
+    /// The id of the child page, whose keys start at `key`. It is 0 for an element of a leaf page.
     pub child: u64,
 }
 
@@ -39,17 +39,17 @@ impl Page {
         if key_offset > bytes.len() {
             return Err(Corruption::TooManyElements { count, page_bytes: bytes.len() });
         }
-        Ok(Page { id, is_leaf: header.kind == LEAF_PAGE, bytes, count, next_index: 0, key_offset })
+        Ok(Page { id, is_leaf: header.kind == LEAF_PAGE, bytes, element_count: count, next_index: 0, key_offset })
     }
 
     pub fn is_empty(&self) -> bool {
-        self.count == 0
+        self.element_count == 0
     }
 
-    /// Returns the next element. Keys and values must follow the elements without gaps, as bbolt writes them. This rule detects a
-    /// corrupt length or count, and ensures that no byte is read twice.
+    /// Returns the next element. The page's keys and values must follow its element headers without gaps, as bbolt writes them.
+    /// This rule detects a corrupt length or count, and ensures that no byte is read twice.
     pub fn next_element(&mut self) -> Result<Option<Element>, Corruption> {
-        if self.next_index == self.count {
+        if self.next_index == self.element_count {
             return Ok(None);
         }
         let start = HEADER_BYTES + ELEMENT_BYTES * self.next_index;

@@ -8,7 +8,7 @@ use super::format::{BUCKET_BYTES, CHECKSUM_BYTES, HEADER_BYTES, META_BYTES, Meta
 use super::page_set::PageSet;
 use super::{Cursor, Error, InvalidMeta, Source};
 
-/// The read size for checksum verification.
+/// The number of bytes that are read at a time while the checksum is verified.
 const CHUNK_BYTES: usize = 1 << 16;
 
 /// An open database file. Its buckets may be scanned in any order, and more than once.
@@ -21,8 +21,8 @@ pub struct Database<S> {
 impl<S: Source> Database<S> {
     /// Opens a database. Reads only the meta pages.
     pub fn open(mut source: S) -> Result<Database<S>, Error> {
-        // Detect a trailing checksum as etcd does. Pages are a multiple of 512 bytes, so a remainder of 32 bytes must be the
-        // checksum.
+        // Detect a trailing checksum as etcd does. The page size is a multiple of 512 bytes, so a remainder of 32 bytes must be
+        // the checksum.
         let has_checksum = source.length() % 512 == CHECKSUM_BYTES as u64;
         let length = source.length() - if has_checksum { CHECKSUM_BYTES as u64 } else { 0 };
         let meta = newest_meta(&mut source, length)?;
@@ -120,7 +120,7 @@ fn newest_meta(source: &mut impl Source, length: u64) -> Result<Meta, Error> {
             Err(error) => Err(Error::Read { offset, length: META_BYTES, error }),
         }
     };
-    // The offset of the second meta page is the page size.
+    // The second meta page follows the first, so its offset equals the page size.
     let error = match read(0)? {
         Ok(first_meta) => {
             return Ok(read(first_meta.page_size.into())?

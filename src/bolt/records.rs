@@ -1,5 +1,5 @@
 //! The records in etcd's buckets. Each record is decoded from a key and a value, and encodes to the same bytes as in etcd. The
-//! table lists each bucket, its `key: value` format and its type.
+//! table lists each bucket, the format of its entries as `key: value`, and the type that represents them.
 //!
 //! ```text
 //! key              revision: KeyValue, a change of one key                          `Change`
@@ -45,9 +45,9 @@ pub const ALL_BUCKETS: [&str; 10] =
 /// A key and its value in a bucket.
 pub type Pair = (Vec<u8>, Vec<u8>);
 
-/// A protobuf message that is stored as the value of an entry.
+/// A protobuf message that etcd stores as the value of a bucket's entry.
 pub trait Stored: Message + Default {
-    /// The key of the entry.
+    /// The key under which the message is stored.
     fn key(&self) -> Vec<u8>;
 
     fn from_entry(_key: &[u8], value: &[u8]) -> Result<Self, InvalidRecord> {

@@ -78,7 +78,8 @@ fn write_database(buckets: &[(String, Vec<Pair>)]) -> Vec<u8> {
     file
 }
 
-/// The revision of the newest version of each live key, which a first pass collects for `HashKv`. Uses about 50 bytes per key.
+/// The revision of the newest version of each live key, by the hash of the key. A first pass over the changes collects it for
+/// `HashKv`.
 #[derive(Debug, Default)]
 struct LatestRevisions(BTreeMap<u128, Revision>);
 

@@ -1,5 +1,5 @@
-//! Builds a bucket's tree from sorted keys, with one open page for each level. A page is written when it is full, and a
-//! branch after its children, so no page is written twice, and only the open pages are in memory.
+//! Builds a bucket's B+ tree from sorted keys, with one unfinished page for each level. A page is written when it is full, and a
+//! branch is written after its children. No page is written twice, and only the unfinished pages are kept in memory.
 
 use ring::digest;
 
@@ -9,8 +9,8 @@ use super::format::{BRANCH_PAGE, ELEMENT_BYTES, HEADER_BYTES, Header, LEAF_PAGE}
 /// machines accept it too.
 pub const PAGE_BYTES: usize = 4096;
 
-/// Assigns consecutive page ids and writes the pages. The planning pass uses `PageWriter::default()`, which assigns ids but writes
-/// nothing.
+/// Assigns consecutive page ids and writes the pages. The planning pass (see `LayoutPlanner`) uses `PageWriter::default()`, which
+/// assigns ids but writes nothing.
 #[derive(Default)]
 pub struct PageWriter {
     /// The id of the next page.
@@ -26,16 +26,16 @@ impl PageWriter {
         PageWriter { hasher: Some(digest::Context::new(&digest::SHA256)), ..PageWriter::default() }
     }
 
-    /// Adds a page of `length` bytes with `count` elements, and overflow pages if needed. `fill` appends the bytes after the
-    /// header. Returns the page's id.
-    pub fn add_page(&mut self, kind: u16, count: usize, length: usize, fill: impl FnOnce(&mut Vec<u8>)) -> u64 {
-        let (id, page_count) = (self.next_id, length.div_ceil(PAGE_BYTES));
+    /// Adds a page of `size_bytes` bytes, including its header, with `count` elements. Adds overflow pages if needed. `fill`
+    /// appends the bytes after the header. Returns the page's id.
+    pub fn add_page(&mut self, kind: u16, count: usize, size_bytes: usize, fill: impl FnOnce(&mut Vec<u8>)) -> u64 {
+        let (id, page_count) = (self.next_id, size_bytes.div_ceil(PAGE_BYTES));
         self.next_id += page_count as u64;
         if let Some(hasher) = &mut self.hasher {
             let start = self.out.len();
             Header { id, kind, count: count as u16, overflow: page_count as u32 - 1 }.write(&mut self.out);
             fill(&mut self.out);
-            assert_eq!(self.out.len(), start + length, "page {id} differs from its planned length");
+            assert_eq!(self.out.len(), start + size_bytes, "page {id} differs from its planned length");
             self.out.resize(start + page_count * PAGE_BYTES, 0);
             hasher.update(&self.out[start..]);
         }
@@ -62,38 +62,38 @@ struct Element {
 #[derive(Default)]
 struct PageBuilder {
     elements: Vec<Element>,
-    /// The keys and values. The planning pass stores only the keys.
-    bytes: Vec<u8>,
-    /// The current encoded size of the page.
-    length: usize,
-    /// The number of elements that fit into a page; 0 until the page is full.
+    /// The concatenated keys and values of the elements. The planning pass stores only the keys.
+    contents: Vec<u8>,
+    /// The size in bytes that the page would have if it were written now.
+    size_bytes: usize,
+    /// The number of leading elements that fit into one page. It is 0 until the elements have exceeded the page size.
     fitting_count: usize,
 }
 
 impl PageBuilder {
     fn add(&mut self, element: Element, key: &[u8], value: &[u8]) {
-        let length = self.length.max(HEADER_BYTES) + ELEMENT_BYTES + key.len() + element.value_len;
+        let size_bytes = self.size_bytes.max(HEADER_BYTES) + ELEMENT_BYTES + key.len() + element.value_len;
         // When the page first overflows, record how many elements fit. Keep at least two, because bbolt requires two children in
         // a branch.
-        if length > PAGE_BYTES && self.fitting_count == 0 && self.elements.len() >= 2 {
+        if size_bytes > PAGE_BYTES && self.fitting_count == 0 && self.elements.len() >= 2 {
             self.fitting_count = self.elements.len();
         }
-        self.length = length;
+        self.size_bytes = size_bytes;
         self.elements.push(element);
-        self.bytes.extend_from_slice(key);
-        self.bytes.extend_from_slice(value);
+        self.contents.extend_from_slice(key);
+        self.contents.extend_from_slice(value);
     }
 
     fn first_key(&self) -> &[u8] {
-        &self.bytes[..self.elements[0].key_len]
+        &self.contents[..self.elements[0].key_len]
     }
 
-    /// Writes the first `count` elements as a page.
+    /// Writes the first `count` elements as a page and removes them from the builder. Returns the page's id.
     fn write(&mut self, kind: u16, count: usize, pages: &mut PageWriter) -> u64 {
         let elements = &self.elements[..count];
         let content_len: usize = elements.iter().map(|element| element.key_len + element.value_len).sum();
-        let length = HEADER_BYTES + ELEMENT_BYTES * count + content_len;
-        let id = pages.add_page(kind, count, length, |out| {
+        let size_bytes = HEADER_BYTES + ELEMENT_BYTES * count + content_len;
+        let id = pages.add_page(kind, count, size_bytes, |out| {
             let mut position = ELEMENT_BYTES * count;
             for element in elements {
                 let (position_u32, key_len) = (position as u32, element.key_len as u32);
@@ -104,22 +104,22 @@ impl PageBuilder {
                 out.extend_from_slice(words.map(u32::to_le_bytes).as_flattened());
                 position = position + element.key_len + element.value_len - ELEMENT_BYTES;
             }
-            out.extend_from_slice(&self.bytes[..content_len]);
+            out.extend_from_slice(&self.contents[..content_len]);
         });
-        self.length -= length - HEADER_BYTES;
+        self.size_bytes -= size_bytes - HEADER_BYTES;
         self.fitting_count = 0;
         self.elements.drain(..count);
-        // In the planning pass, `content_len` includes a leaf's values but `bytes` does not. A leaf is always written whole, so
-        // drain all its bytes.
-        let consumed_bytes = if self.elements.is_empty() { self.bytes.len() } else { content_len };
-        self.bytes.drain(..consumed_bytes);
+        // In the planning pass, `content_len` includes a leaf's values but `contents` does not. A leaf is always written whole,
+        // so drain all its bytes.
+        let consumed_bytes = if self.elements.is_empty() { self.contents.len() } else { content_len };
+        self.contents.drain(..consumed_bytes);
         id
     }
 }
 
 #[derive(Default)]
 pub struct TreeBuilder {
-    /// The open page of each level, starting with the leaf.
+    /// The unfinished page of each level of the tree, starting with the leaf.
     levels: Vec<PageBuilder>,
     last_key: Vec<u8>,
 }
@@ -134,17 +134,17 @@ impl TreeBuilder {
         let added_bytes = ELEMENT_BYTES + key.len() + value_len;
         match self.levels.first() {
             None => self.levels.push(PageBuilder::default()),
-            Some(leaf) if leaf.length + added_bytes > PAGE_BYTES => self.flush_page(0, leaf.elements.len(), pages),
+            Some(leaf) if leaf.size_bytes + added_bytes > PAGE_BYTES => self.flush_page(0, leaf.elements.len(), pages),
             Some(_) => {}
         }
         self.levels[0].add(Element { flags, key_len: key.len(), value_len, child: 0 }, key, value);
     }
 
-    /// Writes the pages that are still open. Returns the id of the root page, or `None` if the tree is empty.
+    /// Writes the unfinished pages. Returns the id of the root page, or `None` if the tree is empty.
     pub fn finish(mut self, pages: &mut PageWriter) -> Option<u64> {
         for level in 0.. {
             let builder = self.levels.get(level)?;
-            // The branch is overfull, so split off its last two elements into a separate page.
+            // If this is a branch whose elements exceed one page, write all but the last two as a page of their own first.
             if builder.fitting_count > 0 && level > 0 && builder.elements.len() >= 4 {
                 self.flush_page(level, builder.elements.len() - 2, pages);
             }
@@ -157,7 +157,7 @@ impl TreeBuilder {
         None
     }
 
-    /// Writes the first `count` elements of a level, and adds the page to the level above.
+    /// Writes the first `count` elements of a level as a page, and adds an element for that page to the level above.
     fn flush_page(&mut self, level: usize, count: usize, pages: &mut PageWriter) {
         let key = self.levels[level].first_key().to_vec();
         let child = self.levels[level].write(page_kind(level), count, pages);

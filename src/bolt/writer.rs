@@ -100,7 +100,7 @@ impl Writer {
     }
 }
 
-/// The state that both passes share: the finished buckets and the current bucket.
+/// Writes buckets one after another. `LayoutPlanner` and `Writer` both use it, so that they produce the same layout.
 struct BucketWriter {
     pages: PageWriter,
     /// The entries of the root bucket: the name and value of each finished bucket.

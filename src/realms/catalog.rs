@@ -71,7 +71,7 @@ pub const SERF_CHECK_ID: &str = "serfHealth";
 /// The service under which the servers register.
 pub const SERVER_SERVICE: &str = "consul";
 
-/// The queries for the current state. `QUERY_AND_WATCH` also enables change notifications from then on.
+/// The one-byte query for a view of the current state. `QUERY_AND_WATCH` also enables change notifications from then on.
 pub const QUERY_STATE: u8 = 1;
 pub const QUERY_AND_WATCH: u8 = 2;
 
@@ -92,7 +92,8 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// Returns the state for a reader. The changes of an unfinished command are never visible in the returned state.
+    /// Returns a view of the state for a reader. `query` is `QUERY_STATE` or `QUERY_AND_WATCH`. The changes of an unfinished
+    /// command are never visible in the view.
     pub fn view(&self, query: &[u8]) -> Arc<State> {
         if query == [QUERY_AND_WATCH] {
             self.is_watched.set(true);
@@ -103,7 +104,7 @@ impl Catalog {
         self.view.borrow_mut().get_or_insert_with(|| Arc::new(self.state.view())).clone()
     }
 
-    /// Runs one turn of the command's queued steps. Once the queue is empty, ends the command and writes an `Ok` reply without a
+    /// Runs the command's queued steps for one turn. Once the queue is empty, ends the command and writes an `Ok` reply without a
     /// body.
     fn finish(&mut self, effects: &mut Effects) -> Progress {
         let mut remaining_steps = execution::STEPS_PER_TURN;
@@ -185,7 +186,7 @@ impl Realm for Catalog {
         Ok(())
     }
 
-    /// Resets a heartbeat timer. Sessions are renewed by commands instead.
+    /// Restarts the heartbeat timer `id` of a TTL check or a server. Sessions are renewed by commands instead.
     fn keep_alive(&mut self, id: u64, now: Nanos) -> bool {
         self.heartbeats.renew(id, now)
     }

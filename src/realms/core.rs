@@ -1,11 +1,11 @@
 //! The core realm, which prevents the commands of all other realms from being executed twice.
 //!
-//! - *Origins*: every edge numbers its commands consecutively. A counter per edge drops duplicates, which occur when commands are
-//!   forwarded again after a leader change. It also drops commands that follow a gap, and their node resends them. A node's new
-//!   boot fences off the previous one. The order in the log decides which boot is newer, because boot counts start from the wall
-//!   clock and may be lower on a new disk.
-//! - *Sessions* of native clients store the results of the last W requests, where W is the most that the client may have pending.
-//!   A retried request receives its stored result.
+//! - *Origins*: every edge numbers its commands consecutively. With one counter per edge, the realm drops duplicates, which occur
+//!   when commands are forwarded again after a leader change. It also drops commands that follow a gap; their node resends them.
+//!   A node's new boot fences off the previous one. The order in the log decides which boot is newer, because boot counts start
+//!   from the wall clock and may be lower on a new disk.
+//! - *Sessions* of native clients store the results of their last W requests. W is the session's window: the number of requests
+//!   that the client may have pending. A retried request receives its stored result.
 //!
 //! A batch updates the same few counters and results many times. They are therefore kept in memory, and copied into the table
 //! before a digest or snapshot.
@@ -20,12 +20,13 @@ use quorate_state::{Command, Table, Timers};
 use super::reply::{self, Status};
 use super::{ApplyContext, Effects, InconsistentState, Progress, QueryBudget, Realm};
 
-/// Command kinds. Clients can submit only `OPEN_SESSION` and `CLOSE_SESSION`.
+/// Stores a configuration of the cluster. Of the following command kinds, clients can submit only `OPEN_SESSION` and
+/// `CLOSE_SESSION`.
 pub const CONFIG: u8 = 1;
 pub const SNAPSHOT: u8 = 2;
-/// Payload: `OpenSession`. Reply body: session u64, window u16, zero u16, ttl_ms u32 as granted.
+/// Opens a session. Payload: `OpenSession`. Reply body: the session id (u64), then an `OpenSession` with the granted values.
 pub const OPEN_SESSION: u8 = 4;
-/// Payload: session u64.
+/// Closes a session. Payload: the session id (u64).
 pub const CLOSE_SESSION: u8 = 5;
 /// Like `CLOSE_SESSION`, but proposed by the leader when the session times out.
 pub const EXPIRE: u8 = 6;
@@ -40,10 +41,10 @@ pub const ANNOUNCEMENTS: u8 = b'a';
 
 /// The maximum number of outstanding requests per session.
 pub const WINDOW_MAX: u16 = 1024;
-/// The maximum size of one stored result. A larger result is not stored.
+/// The maximum size in bytes of one stored result. A larger result is not stored.
 pub const RESULT_MAX: usize = 16 * 1024;
-/// The limit on the total size of stored results. Further results are not stored.
-pub const RESULTS_MAX: usize = 64 << 20;
+/// The maximum total size in bytes of the stored results of all sessions. A result that would exceed it is not stored.
+pub const TOTAL_RESULT_BYTES_MAX: usize = 64 << 20;
 pub const SESSIONS_MAX: usize = 100_000;
 /// The minimum TTL of a session. A shorter TTL would let sessions expire during a leader change.
 pub const TTL_MS_MIN: u32 = 2_000;
@@ -52,7 +53,7 @@ pub const TTL_MS_MAX: u32 = 24 * 3_600_000;
 const DIRTY_SESSIONS_MAX: usize = 256;
 /// The number of boots remembered per node, so that commands from a node's earlier boots can be rejected.
 const BOOTS_MAX: usize = 64;
-/// The encoded length of a result that was not stored.
+/// In an encoded session, this value of a length field marks a result that was not stored.
 const LOST_RESULT_LEN: u32 = u32::MAX;
 
 mod tag {
@@ -65,7 +66,7 @@ mod tag {
     pub const SESSION: u8 = b's';
 }
 
-/// Whether a command may be applied.
+/// Whether a command may be applied, judged by its origin and sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Admission {
     Accepted,
@@ -85,7 +86,7 @@ pub enum RequestState<'a> {
     Rejected(Status),
 }
 
-/// Metrics of dropped commands. They are not replicated.
+/// Counts the commands that were not executed, by reason. The counts are metrics and are not replicated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DropStats {
     pub duplicates: u64,
@@ -106,7 +107,7 @@ pub struct Core {
     /// - `l`: the feature level, u16. Absent at level 1.
     /// - `a` node u8: its announcement.
     tables: [Table; 1],
-    /// The feature level in force.
+    /// The cluster's current feature level.
     level: u16,
     origins: Vec<(Origin, u64)>,
     /// The position in `origins` of the last command's origin. The next command usually has the same origin.
@@ -202,8 +203,8 @@ impl Session {
         }
     }
 
-    /// The layout is `window u16 | zero u16 | ttl_ms u32 | highest_request u64`, followed by `request u64 | length u32 | result`
-    /// for each stored request, in slot order.
+    /// Encodes the session as `window u16 | zero u16 | ttl_ms u32 | highest_request u64`, followed by `request u64 | length u32 |
+    /// result` for each stored request, in slot order.
     fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         out.extend_from_slice(&u32::from(self.window).to_le_bytes());
@@ -332,7 +333,7 @@ impl Core {
         self.last_origin_index = 0;
     }
 
-    /// The feature level in force. Each command must behave as it did in the release that introduced this level.
+    /// The cluster's current feature level. Each command must behave as it did in the release that introduced this level.
     pub fn level(&self) -> u16 {
         self.level
     }
@@ -344,7 +345,8 @@ impl Core {
         }
     }
 
-    /// The highest boot count of any node that has written. A cluster restored from this state must start above it.
+    /// The highest boot count in any command applied so far. The nodes of a cluster restored from this state must use higher
+    /// counts.
     pub fn max_boot_count(&self) -> BootCount {
         (0..=u8::MAX).flat_map(|node| self.boots(NodeId(node))).max().unwrap_or_default()
     }
@@ -356,10 +358,10 @@ impl Core {
 
     /// Determines whether a session's request is new, has a stored result, or must be rejected.
     pub fn lookup_request(&mut self, session: u64, request: u64, now: Nanos) -> RequestState<'_> {
-        if let Some(state) = self.sessions.get(&session) {
+        if let Some(entry) = self.sessions.get(&session) {
             self.timers.renew(session, now);
-            self.drops.cached_replies += u64::from(state.slot(request).is_some_and(|slot| slot.request == request));
-            return state.find(request);
+            self.drops.cached_replies += u64::from(entry.slot(request).is_some_and(|slot| slot.request == request));
+            return entry.find(request);
         }
         RequestState::Rejected(Status::SessionExpired)
     }
@@ -371,23 +373,23 @@ impl Core {
 
     /// Stores the result of a request that was just executed.
     pub fn store_result(&mut self, session: u64, request: u64, result: &[u8]) {
-        let Some(state) = self.sessions.get_mut(&session) else { return };
-        state.highest_request = state.highest_request.max(request);
-        let slot = state.slot_mut(request);
+        let Some(entry) = self.sessions.get_mut(&session) else { return };
+        entry.highest_request = entry.highest_request.max(request);
+        let slot = entry.slot_mut(request);
         self.result_bytes -= slot.result.len();
         slot.request = request;
         slot.result.clear();
-        slot.is_lost = result.len() > RESULT_MAX || self.result_bytes + result.len() > RESULTS_MAX;
+        slot.is_lost = result.len() > RESULT_MAX || self.result_bytes + result.len() > TOTAL_RESULT_BYTES_MAX;
         if !slot.is_lost {
             slot.result.extend_from_slice(result);
             self.result_bytes += result.len();
         }
-        if !std::mem::replace(&mut state.is_dirty, true) {
+        if !std::mem::replace(&mut entry.is_dirty, true) {
             self.dirty_sessions.push(session);
         }
     }
 
-    /// Limits the work that is left for `flush`. Call this after each batch.
+    /// Copies the changed sessions into the table if there are many, so that `flush` stays short. Call this after each batch.
     pub fn end_batch(&mut self) {
         if self.dirty_sessions.len() > DIRTY_SESSIONS_MAX {
             self.flush_sessions();

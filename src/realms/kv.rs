@@ -64,23 +64,24 @@ use super::{ApplyContext, Effects, InconsistentState, Progress, QueryBudget, Rea
 
 /// The maximum number of records that one turn may visit.
 pub const VISITS_PER_TURN: usize = 1_000;
-/// The number of record visits per command that are not charged as extra work.
+/// The number of record visits that even a small command makes. Only visits beyond this number count towards `Effects::work`.
 const COMMAND_BASE_VISITS: usize = 16;
-/// The fixed cost of a query, in visits.
+/// The fixed cost of a query, in record visits.
 const QUERY_BASE_VISITS: usize = 2;
 /// The maximum number of keys that one turn may delete. Each deletion costs a lookup and two writes.
 const DELETES_PER_TURN: usize = 250;
-/// The number of deletions that one `COMPACT_STEP` command frees. See `Store::free_history` for other changes.
+/// The number of deletions that one `COMPACT_STEP` command frees from the history. Other changes are cheaper to free and count
+/// for less; see `Store::free_history`.
 const FREES_PER_STEP: usize = 250;
-/// The maximum number of proposed but unapplied `COMPACT_STEP` commands. With this many, freeing continues while the next command
-/// is being replicated.
+/// The maximum number of `COMPACT_STEP` commands that are proposed but not yet applied. Several are allowed, so that one can be
+/// applied while the next is being replicated.
 const COMPACT_STEPS_MAX: u32 = 4;
-/// Lack of disk space never lowers the history's budget below this size.
+/// Even when disk space is short, the history may grow to this size.
 const HISTORY_BYTES_MIN: u64 = 2 << 20;
-/// The history's budget in bytes, until a `SET_BUDGET` command changes it.
+/// The maximum size of the history in bytes, until a `SET_BUDGET` command changes it.
 pub const BUDGET_DEFAULT: u64 = 512 << 20;
 
-/// Converts the visits of a command's last turn into `Effects::work`.
+/// Converts the number of record visits in a command's last turn to the unit of `Effects::work`.
 fn visits_to_work(visit_count: usize) -> usize {
     visit_count.saturating_sub(COMMAND_BASE_VISITS) * work::RECORD_COST
 }
@@ -89,9 +90,9 @@ pub struct Kv {
     store: Store,
     timers: Timers,
     /// The maximum size of the history, in bytes.
-    budget: u64,
+    history_bytes_max: u64,
     /// Whether compacted history remains to be freed.
-    is_freeing: bool,
+    is_freeing_history: bool,
     /// The number of lease ids generated so far.
     lease_id_counter: u64,
     execution: Option<execution::Execution>,
@@ -100,10 +101,10 @@ pub struct Kv {
     plan_state: plan::PlanState,
     /// The latest known cluster time, from which the remaining time of leases is computed.
     latest_time: Nanos,
-    /// The time of the last command. Unlike `latest_time`, it is never ahead of the time of the next command.
+    /// The cluster time of the last command. Unlike `latest_time`, it is never ahead of the time of the next command.
     applied_at: Nanos,
-    /// The maximum detail that any watcher on this node has requested. Every watch starts with a history query, which raises this
-    /// value before it replies. Until the first such query, commands produce no events.
+    /// How much detail the events for watchers must contain. Every watch on this node starts with a history query, which raises
+    /// this value to what the watch needs. Until the first such query, commands produce no events.
     watch_detail: Cell<WatchDetail>,
     /// The current feature level.
     pub(super) level: u16,
@@ -124,23 +125,24 @@ enum WatchDetail {
 
 /// State that only the leader uses.
 struct LeaderState {
-    /// A local cap on the budget that triggers automatic compaction. `None` disables automatic compaction by size.
+    /// A history size in bytes. If it is below `Kv::history_bytes_max`, automatic compaction keeps the history under this size
+    /// instead. `None` disables automatic compaction by size.
     auto_compact_limit: Option<u64>,
-    /// The disk space that remains for the history.
-    history_space: u64,
+    /// The disk space in bytes that the rest of the state leaves for the history.
+    history_space_bytes: u64,
     /// The revision of the last proposed compaction.
     proposed_compaction: u64,
     /// The number of `COMPACT_STEP` commands that are proposed but not yet applied.
-    pending_steps: u32,
+    pending_compact_steps: u32,
 }
 
 impl Default for LeaderState {
     fn default() -> LeaderState {
         LeaderState {
             auto_compact_limit: Some(u64::MAX),
-            history_space: u64::MAX,
+            history_space_bytes: u64::MAX,
             proposed_compaction: 0,
-            pending_steps: 0,
+            pending_compact_steps: 0,
         }
     }
 }
@@ -156,8 +158,8 @@ impl Kv {
         Kv {
             store: Store::new(),
             timers: Timers::default(),
-            budget: BUDGET_DEFAULT,
-            is_freeing: false,
+            history_bytes_max: BUDGET_DEFAULT,
+            is_freeing_history: false,
             lease_id_counter: 0,
             execution: None,
             spare_execution: execution::Execution::default(),
@@ -174,8 +176,8 @@ impl Kv {
         }
     }
 
-    /// Makes this node, as leader, compact when the history nears its budget or `limit` bytes. `None` disables automatic
-    /// compaction. The setting is not replicated.
+    /// Makes this node, while it is the leader, compact the history before it reaches its replicated maximum size or `limit`
+    /// bytes, whichever is smaller. `None` disables automatic compaction by size. The setting is not replicated.
     pub fn set_auto_compact_limit(&mut self, limit: Option<u64>) {
         self.leader.auto_compact_limit = limit;
     }
@@ -192,12 +194,12 @@ impl Kv {
         self.auth.is_enabled()
     }
 
-    /// The number of changes of users and roles.
+    /// The revision of the users and roles. Each change to them raises it.
     pub fn auth_revision(&self) -> u64 {
         self.auth.revision()
     }
 
-    /// The numbers of keys and of leases.
+    /// The number of keys and the number of leases.
     pub fn counts(&self) -> (u64, u64) {
         (self.store.live_keys, self.store.tables[LEASES].len())
     }
@@ -206,9 +208,9 @@ impl Kv {
         self.store.compact_revision
     }
 
-    /// The number of bytes that compaction could free, and the history's budget.
+    /// The number of bytes that compaction could free, and the maximum size of the history in bytes.
     pub fn history_bytes(&self) -> (u64, u64) {
-        (self.store.history_bytes(), self.budget)
+        (self.store.history_bytes(), self.history_bytes_max)
     }
 
     fn prefetch_keys<'a>(&mut self, payloads: &[&'a [u8]], extract_key: impl Fn(&'a [u8]) -> Option<&'a [u8]>) {
@@ -227,23 +229,24 @@ impl Kv {
             return Err(Status::FutureRevision);
         }
         self.store.compact_revision = revision;
-        self.is_freeing = true;
+        self.is_freeing_history = true;
         Ok(())
     }
 
     /// Frees some compacted history (see `Store::free_history`). Returns the number of freed changes.
     fn free_history(&mut self, deletions: usize, weight: u64) -> usize {
-        if !self.is_freeing {
+        if !self.is_freeing_history {
             return 0;
         }
-        let (limit, freed_before) = (self.freeable_revision(), self.store.freed_changes);
-        self.is_freeing = !self.store.free_history(deletions, weight, limit);
-        let freed_count = self.store.freed_changes - freed_before;
+        let (below_revision, freed_before) = (self.freeable_revision(), self.store.first_unfreed_change);
+        self.is_freeing_history = !self.store.free_history(deletions, weight, below_revision);
+        let freed_count = self.store.first_unfreed_change - freed_before;
         self.store.activity.freed_versions += freed_count;
         freed_count as usize
     }
 
-    /// Announces a change without its events. Every watch then queries the history, and that query checks the watcher's permissions.
+    /// Tells the watches that events were omitted, so that each of them queries the history. That query checks the watcher's
+    /// permissions again.
     fn force_watch_resync(&self, effects: &mut Effects) {
         if self.watch_detail.get() != WatchDetail::Off {
             let start = effects.changes.len();
@@ -252,9 +255,9 @@ impl Kv {
         }
     }
 
-    /// Leader only: sets the disk space available for history. History is dropped first when space is short.
+    /// Leader only: sets the disk space that is available for the history. When space is short, the leader compacts earlier.
     pub fn set_history_space(&mut self, bytes: u64) {
-        self.leader.history_space = bytes;
+        self.leader.history_space_bytes = bytes;
     }
 
     /// The revision to which the leader should compact now, if any.
@@ -268,13 +271,14 @@ impl Kv {
         (revision > self.store.compact_revision && can_compact && self.move_state.is_primary()).then_some(revision)
     }
 
-    /// When the history exceeds three quarters of its budget, returns the revision that drops the older half.
+    /// Once the history has reached three quarters of its allowed size, returns the revision in the middle of the retained
+    /// revisions. Compacting to it drops the older half.
     fn budget_compaction_target(&self) -> Option<u64> {
-        let budget = self
-            .budget
-            .min((self.leader.history_space / 4 * 3).max(HISTORY_BYTES_MIN))
+        let allowed_bytes = self
+            .history_bytes_max
+            .min((self.leader.history_space_bytes / 4 * 3).max(HISTORY_BYTES_MIN))
             .min(self.leader.auto_compact_limit?);
-        if self.is_freeing || self.store.history_bytes() < budget / 4 * 3 {
+        if self.is_freeing_history || self.store.history_bytes() < allowed_bytes / 4 * 3 {
             return None;
         }
         let retained_revisions = self.store.revision - self.store.compact_revision;
@@ -317,17 +321,18 @@ impl Realm for Kv {
                 return self.renew(command.payload, ctx.ticks, &mut effects.reply);
             }
             (ops::COMPACT_STEP, _) => {
-                // Level 2 frees more in each step. At level 1, freeing millions of small writes is so slow that the history
-                // exceeds its budget and writes are rejected.
+                // From feature level 2 on, each step frees more changes. At level 1, freeing millions of small writes is so slow
+                // that the history exceeds its maximum size and writes are rejected.
                 let freed_count = self.free_history(FREES_PER_STEP, if self.level > 1 { 32 } else { 1 });
-                // A member that replays its log may apply many steps in a row. Count the freed changes, so that its turn
-                // ends in time. The count is capped, because a large step frees mostly changes that need no key lookup.
+                // A member that replays its log may apply many steps in a row. Report the freed changes as work, so that the
+                // apply stage ends its turn in time. The count is capped, because a large step mostly frees changes that need no
+                // key lookup.
                 effects.work = visits_to_work(freed_count.min(VISITS_PER_TURN));
-                self.leader.pending_steps = self.leader.pending_steps.saturating_sub(1);
+                self.leader.pending_compact_steps = self.leader.pending_compact_steps.saturating_sub(1);
                 Status::Ok
             }
             (ops::SET_BUDGET, Ok(bytes)) => {
-                self.budget = bytes;
+                self.history_bytes_max = bytes;
                 Status::Ok
             }
             _ => Status::Malformed,
@@ -337,7 +342,7 @@ impl Realm for Kv {
     }
 
     fn reject(&mut self, command: &Command<'_>, effects: &mut Effects) {
-        // No write has more operations than this. A larger count can come only from a faulty member.
+        // No write has more operations than `REPLIES_MAX`. A larger count can come only from a faulty member.
         const REPLIES_MAX: u32 = (quorate_state::PAYLOAD_MAX / size_of::<ops::ArchivedOp>()) as u32;
         for _ in 0..command.envelope.rejected_replies.min(REPLIES_MAX) {
             reply::write_status(&mut effects.reply, crate::reject::status(command), self.store.revision);
@@ -365,15 +370,15 @@ impl Realm for Kv {
     }
 
     fn summary_fn(&self, table: usize) -> Option<SummaryFn> {
-        // Checkpoint summaries list the keys whose record is a deletion.
+        // `rebuild` needs only the keys of deletion records, so it asks for 0 bytes of their values and for no other records.
         (table == KEYS).then_some(|_, record| (!store::split_record(record).1.is_live()).then_some(0))
     }
 
     /// Executes a query in a single turn. If the reply is partial, the client continues with another query.
-    fn read_step(&self, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
+    fn read_step(&self, query: &[u8], allowed_bytes: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
         let (start_len, mut visits) = (out.len(), VISITS_PER_TURN);
         self.execute_query(query, &mut visits, out);
-        budget.spend(QUERY_BASE_VISITS + VISITS_PER_TURN - visits, out.len() - start_len);
+        allowed_bytes.spend(QUERY_BASE_VISITS + VISITS_PER_TURN - visits, out.len() - start_len);
         Progress::Done
     }
 
@@ -393,22 +398,22 @@ impl Realm for Kv {
         Some(&mut self.store.history)
     }
 
-    /// Stores the counters in the `META` table under the key `m`. The order of `words` is part of the snapshot format.
+    /// Stores the counters in the `META` table under the key `m`. Their order is part of the snapshot format.
     fn flush(&mut self) {
         assert!(self.execution.is_none(), "a command is in progress: its batch is not finished");
         let store = &mut self.store;
-        let words = [
+        let counters = [
             store.revision,
             store.compact_revision,
             store.live_keys,
             store.live_bytes,
-            self.budget,
+            self.history_bytes_max,
             self.lease_id_counter,
-            u64::from(self.is_freeing),
-            store.freed_changes,
+            u64::from(self.is_freeing_history),
+            store.first_unfreed_change,
             store.history.end(),
         ];
-        store.tables[META].put(b"m", words.map(u64::to_le_bytes).as_flattened());
+        store.tables[META].put(b"m", counters.map(u64::to_le_bytes).as_flattened());
     }
 
     fn rebuild(&mut self) -> Result<(), InconsistentState> {
@@ -419,14 +424,14 @@ impl Realm for Kv {
         self.store.history = old_kv.store.history;
         self.level = old_kv.level;
         self.watch_detail = old_kv.watch_detail;
-        self.leader = LeaderState { proposed_compaction: 0, pending_steps: 0, ..old_kv.leader };
+        self.leader = LeaderState { proposed_compaction: 0, pending_compact_steps: 0, ..old_kv.leader };
         let Some(meta) = self.store.tables[META].get(b"m") else {
             let is_empty = self.store.tables.iter().all(Table::is_empty) && self.store.history.is_empty();
             return if is_empty { Ok(()) } else { Err(inconsistency_error("its counters are missing")) };
         };
-        let (words, []) = meta.as_chunks::<8>() else { return Err(inconsistency_error("its counters' size")) };
-        let mut words = words.iter().map(|word| u64::from_le_bytes(*word));
-        let mut next_word = || words.next().ok_or_else(|| inconsistency_error("its counters' size"));
+        let (counters, []) = meta.as_chunks::<8>() else { return Err(inconsistency_error("its counters' size")) };
+        let mut counters = counters.iter().map(|word| u64::from_le_bytes(*word));
+        let mut next_counter = || counters.next().ok_or_else(|| inconsistency_error("its counters' size"));
         self.auth =
             auth::Auth::rebuild(&self.store.tables[META]).ok_or_else(|| inconsistency_error("users and roles"))?;
         let maintenance = Maintenance::rebuild(&self.store.tables[META]);
@@ -434,24 +439,24 @@ impl Realm for Kv {
         self.move_state =
             MoveState::rebuild(&self.store.tables[META]).ok_or_else(|| inconsistency_error("the record of a move"))?;
         self.auto_compactor = AutoCompactor::new(self.maintenance.policy.retention);
-        // The order of these words is part of the snapshot format.
-        self.store.revision = next_word()?;
-        self.store.compact_revision = next_word()?;
-        self.store.live_keys = next_word()?;
-        self.store.live_bytes = next_word()?;
-        self.budget = next_word()?;
-        self.lease_id_counter = next_word()?;
-        self.is_freeing = next_word()? == 1;
-        self.store.freed_changes = next_word()?;
-        let history_end = next_word()?;
+        // The order of the counters is part of the snapshot format.
+        self.store.revision = next_counter()?;
+        self.store.compact_revision = next_counter()?;
+        self.store.live_keys = next_counter()?;
+        self.store.live_bytes = next_counter()?;
+        self.history_bytes_max = next_counter()?;
+        self.lease_id_counter = next_counter()?;
+        self.is_freeing_history = next_counter()? == 1;
+        self.store.first_unfreed_change = next_counter()?;
+        let history_end = next_counter()?;
         if self.store.history.is_empty() {
             self.store.history.start_at(history_end);
         }
         let history = &self.store.history;
-        if history.end() != history_end || !(history.first()..=history_end).contains(&self.store.freed_changes) {
+        if history.end() != history_end || !(history.first()..=history_end).contains(&self.store.first_unfreed_change) {
             return Err(inconsistency_error("the numbers of its changes"));
         }
-        self.store.change_bytes = history.bytes_from(self.store.freed_changes);
+        self.store.change_bytes = history.bytes_from(self.store.first_unfreed_change);
         self.store.rebuild_deleted_keys();
         if self.store.deleted_keys.len() + self.store.live_keys != self.store.tables[KEYS].len() {
             return Err(inconsistency_error("the number of its deleted keys"));
@@ -480,7 +485,7 @@ impl Realm for Kv {
         self.latest_time = now;
         self.timers.restart_all(now);
         self.leader.proposed_compaction = 0;
-        self.leader.pending_steps = 0;
+        self.leader.pending_compact_steps = 0;
     }
 
     fn poll_due_commands(&mut self, now: Nanos, limit: usize, out: &mut Vec<(u8, Vec<u8>)>) {
@@ -493,8 +498,8 @@ impl Realm for Kv {
         }
         let renewed_at = |lease| self.lease_record(lease).map(|record| record.renewed_at.0);
         out.extend(expired_leases.into_iter().map(|lease| {
-            let words = [Some(lease), renewed_at(lease)];
-            (ops::EXPIRE, words.into_iter().flatten().flat_map(u64::to_le_bytes).collect())
+            let payload_fields = [Some(lease), renewed_at(lease)];
+            (ops::EXPIRE, payload_fields.into_iter().flatten().flat_map(u64::to_le_bytes).collect())
         }));
         if let Some(revision) = self.compaction_target()
             && out.len() < limit
@@ -503,14 +508,14 @@ impl Realm for Kv {
             self.auto_compactor.start_next_interval();
             out.push((ops::WRITE, ops::Op::Compact { revision }.encode()));
         }
-        while self.is_freeing && self.leader.pending_steps < COMPACT_STEPS_MAX && out.len() < limit {
-            self.leader.pending_steps += 1;
+        while self.is_freeing_history && self.leader.pending_compact_steps < COMPACT_STEPS_MAX && out.len() < limit {
+            self.leader.pending_compact_steps += 1;
             out.push((ops::COMPACT_STEP, Vec::new()));
         }
     }
 
     fn next_deadline(&self) -> Nanos {
-        let needs_free_step = self.is_freeing && self.leader.pending_steps < COMPACT_STEPS_MAX;
+        let needs_free_step = self.is_freeing_history && self.leader.pending_compact_steps < COMPACT_STEPS_MAX;
         let is_due = needs_free_step || self.compaction_target().is_some();
         let next_expiry = if self.can_expire_leases() { self.timers.next_deadline() } else { Nanos::MAX };
         if is_due { Nanos(0) } else { next_expiry.min(self.auto_compactor.next_sample_at()) }

@@ -3,8 +3,8 @@
 /// The newest feature level that this build supports. Raise it whenever a command or its effect on the state changes.
 pub const FEATURE_LEVEL: u16 = 4;
 
-/// The oldest supported feature level, that of release 0.3.0. The first command of a new cluster raises the level to this value, so
-/// the doors and the pipeline never see a lower level.
+/// The oldest supported feature level, that of release 0.3.0. The first command of a new cluster raises the level to this value,
+/// so the doors and the pipeline never see a lower level.
 ///
 /// A cluster that was founded with 0.3.0 or 0.3.1 began at level 1, and may have served clients before it reached this level.
 /// The realms keep the few rules of levels 1 and 2 that affect the state, because a node must be able to replay such a log.
@@ -13,7 +13,7 @@ pub const OLDEST_LEVEL: u16 = 3;
 /// The level of release 0.3.1. From this level on, the realms apply stricter limits to commands.
 pub const LIMITS_LEVEL: u16 = 4;
 
-/// The newest level that this build advertises.
+/// The newest feature level that this build reports to the other members as supported.
 pub const ADVERTISED_LEVEL: u16 = if cfg!(feature = "next") { TEST_FEATURE_LEVEL } else { FEATURE_LEVEL };
 
 /// An unreleased feature level, used to test upgrades.

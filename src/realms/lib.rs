@@ -34,8 +34,8 @@ pub struct ApplyContext {
     pub wall_ms: u64,
     /// The cluster time, which all deadlines use.
     pub ticks: Nanos,
-    /// The feature level in force. A command must behave as it did in the release that introduced this level, or replicas that
-    /// run different releases would diverge.
+    /// The cluster's current feature level. A command must behave as it did in the release that introduced this level, or
+    /// replicas that run different releases would diverge.
     pub level: u16,
 }
 
@@ -46,7 +46,7 @@ pub struct Effects {
     pub reply: Vec<u8>,
     /// The realm appends the changes for watchers here, in its own encoding. The changes are optional if there are no watchers.
     pub changes: Vec<u8>,
-    /// The work of the command's last turn beyond that of a small command, in the unit of `quorate_base::work`.
+    /// The extra work that the command's last turn did, compared with a small command. `quorate_base::work` defines the unit.
     pub work: usize,
     needs_reply: bool,
 }
@@ -78,7 +78,8 @@ impl Effects {
 pub enum Progress {
     Done,
     /// The command touches more records than one turn allows. Call `apply` again in a later turn, with the same command and
-    /// effects, before any other command. Readers never see its partial result.
+    /// effects, before any other command. Readers never see its partial result. An unfinished query continues likewise with
+    /// `read_step`.
     Pending,
 }
 
@@ -94,21 +95,21 @@ pub struct QueryBudget {
 /// The progress of an interrupted query. Each realm interprets the fields itself.
 #[derive(Debug, Default)]
 pub struct QueryCursor {
-    /// The offset at which the response starts in the output.
-    pub start: usize,
+    /// The offset in the output buffer at which this query's response starts.
+    pub response_offset: usize,
     /// The last key visited.
     pub key: Vec<u8>,
-    /// The number and size of the records found so far.
+    /// The number of records found so far. `bytes` is their total size.
     pub count: u64,
     pub bytes: u64,
-    /// For a query with several parts, the offset of the first unfinished part.
-    pub part: usize,
-    /// The offset of that part's result in the response.
-    pub part_start: usize,
-    /// The offset of the first part that was denied.
-    pub first_denied: Option<usize>,
+    /// For a query with several parts, the first unfinished part: its offset in the request, or the index of its key range.
+    pub next_part: usize,
+    /// The offset at which the result of the first unfinished part starts in the response.
+    pub part_result_offset: usize,
+    /// The offset in the request of the first part for which permission was denied.
+    pub denied_part_offset: Option<usize>,
     /// For a part that scans its records several times: the number of finished scans.
-    pub pass: usize,
+    pub finished_scans: usize,
     /// The number of records that all parts have scanned. An expensive record counts as several.
     pub scanned_records: u64,
 }
@@ -123,7 +124,7 @@ impl QueryBudget {
 /// Copying this many bytes takes about as long as finding one record.
 pub const BYTES_PER_VISIT: usize = 2 << 10;
 
-/// The tables loaded from a snapshot are inconsistent.
+/// The error for a snapshot whose tables are inconsistent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the snapshot's {realm} state is not consistent: {reason}; fetch another snapshot from a peer")]
 pub struct InconsistentState {
@@ -146,10 +147,10 @@ pub trait Realm {
         reply::write_status(&mut effects.reply, reject::status(command), 0);
     }
 
-    /// Prefetches the records that the next commands, all of this kind, will touch. Changes no state.
+    /// Warms the CPU cache with the records that the next commands will touch. All of them have the given kind. Changes no state.
     fn prefetch(&mut self, _kind: u8, _payloads: &[&[u8]]) {}
 
-    /// Prefetches the records for the next queries.
+    /// Warms the CPU cache with the records that the next queries will read.
     fn prefetch_reads(&mut self, _queries: &[&[u8]]) {}
 
     /// Adds the evicted leaves that this command's next turn needs to the prefetch set. Returns false if the set may be
@@ -158,14 +159,14 @@ pub trait Realm {
         true
     }
 
-    /// Like `request_leaves`, for a query. Returns true if the result depends on only one leaf, so that later requests may
-    /// overtake it.
+    /// Like `request_leaves`, but for a query. Returns true if the query's result depends on only one leaf. Later requests may
+    /// then overtake the query.
     fn request_query_leaves(&self, _query: &[u8], _prefetch: &mut PrefetchSet) -> bool {
         false
     }
 
-    /// For a table whose leaves may stay on disk after startup, returns the function that selects the records that `rebuild`
-    /// needs.
+    /// If the table's leaves may stay on disk after startup, returns a function that picks the data that `rebuild` needs from its
+    /// records. Checkpoints store that data separately, so it is available without reading the leaves.
     fn summary_fn(&self, _table: usize) -> Option<SummaryFn> {
         None
     }
@@ -187,7 +188,7 @@ pub trait Realm {
         false
     }
 
-    /// All replicated state, always in the same order. Current only after `flush`.
+    /// The tables that hold the replicated state, always in the same order. They are up to date only after `flush`.
     fn tables(&self) -> &[Table];
 
     fn tables_mut(&mut self) -> &mut [Table];
@@ -207,8 +208,8 @@ pub trait Realm {
     /// Rebuilds all derived state after the tables have been replaced.
     fn rebuild(&mut self) -> Result<(), InconsistentState>;
 
-    /// Leader only: restarts the timer of a session or lease, without a log entry. Returns false if the session or lease is unknown
-    /// or expiring.
+    /// Leader only: restarts the timer of a session or lease, without a log entry. Returns false if the session or lease is
+    /// unknown or expiring.
     fn keep_alive(&mut self, _id: u64, _now: Nanos) -> bool {
         false
     }
@@ -216,8 +217,8 @@ pub trait Realm {
     /// Called when this node becomes the leader. Restarts every timer with its full duration.
     fn on_become_leader(&mut self, now: Nanos);
 
-    /// Leader only: appends up to `limit` due commands, such as expiries, as (kind, payload). Each command is returned once. A later
-    /// keep-alive does not cancel it.
+    /// Leader only: appends up to `limit` due commands, such as expiries, as (kind, payload). Each command is returned once. A
+    /// later keep-alive does not cancel it.
     fn poll_due_commands(&mut self, now: Nanos, limit: usize, out: &mut Vec<(u8, Vec<u8>)>);
 
     /// The earliest time at which `poll_due_commands` may return a command.

@@ -29,10 +29,10 @@ pub struct Machine {
     catalog: Catalog,
     v2: V2,
     registers: Registers,
-    /// Whether a command is partly applied and continues with the next call.
+    /// Whether a command is partly applied, so that the next call of `apply` continues it.
     is_mid_command: bool,
     /// The size in bytes to which the state may grow. Not replicated.
-    size_limit: u64,
+    size_limit_bytes: u64,
 }
 
 /// The result of `Machine::apply`.
@@ -43,8 +43,8 @@ pub enum ApplyResult {
     Done,
     /// The command needs another turn. Call `apply` again with the same command.
     Pending,
-    /// The command was a duplicate, was out of order, or came from an earlier boot of its node. A dropped command has no effect and
-    /// no reply.
+    /// The command was a duplicate, was out of order, or came from an earlier boot of its node. A dropped command has no effect
+    /// and no reply.
     Dropped(Admission),
 }
 
@@ -74,7 +74,7 @@ impl Machine {
         Machine::with_tree(Tree::default())
     }
 
-    /// The state of a new cluster with the given tree.
+    /// Creates the state of a new cluster that starts with the given tree.
     pub fn with_tree(tree: Tree) -> Machine {
         Machine {
             max_level: FEATURE_LEVEL,
@@ -85,7 +85,7 @@ impl Machine {
             v2: V2::default(),
             registers: Registers::default(),
             is_mid_command: false,
-            size_limit: u64::MAX,
+            size_limit_bytes: u64::MAX,
         }
     }
 
@@ -95,15 +95,15 @@ impl Machine {
         self.kv.set_auto_compact_limit(other.kv.auto_compact_limit());
         self.tree.reap_interval = other.tree.reap_interval;
         self.tree.set_members(other.tree.members().to_vec());
-        self.set_size_limit(other.size_limit);
+        self.set_size_limit(other.size_limit_bytes);
     }
 
-    /// The state of a new cluster with the given keys.
+    /// Creates the state of a new cluster that starts with the given `kv` realm.
     pub fn with_kv(kv: Kv) -> Machine {
         Machine { kv, ..Machine::new() }
     }
 
-    /// The state of a new cluster with the given catalog.
+    /// Creates the state of a new cluster that starts with the given catalog.
     pub fn with_catalog(catalog: Catalog) -> Machine {
         let mut machine = Machine { catalog, ..Machine::new() };
         machine.core.raise_level(OLDEST_LEVEL);
@@ -242,7 +242,8 @@ impl Machine {
         Ok(ApplyResult::Done)
     }
 
-    /// Prefetches records for the first commands in `body`. Returns the total length of those commands in bytes.
+    /// Warms the CPU cache for the first commands in `body`, a sequence of encoded commands. Returns how many bytes of `body` it
+    /// covered.
     pub fn prefetch(&mut self, body: &[u8]) -> usize {
         let (mut payloads, mut count) = ([&[][..]; PREFETCH_KEYS_MAX], 0);
         let mut rest = body;
@@ -272,7 +273,7 @@ impl Machine {
         self.core.end_batch();
     }
 
-    /// Prefetches records for these queries.
+    /// Warms the CPU cache with the records that these queries will read.
     pub fn prefetch_reads(&mut self, realm: u8, queries: &[&[u8]]) {
         if let Some(target) = self.realm_mut(realm) {
             target.prefetch_reads(queries);
@@ -302,15 +303,16 @@ impl Machine {
         realm == RealmId::Kv as u8 && self.kv.try_forward_query(user, is_linearizable, query, out)
     }
 
-    /// Returns a read view of the keys, if the query asks for a view.
+    /// Returns a read view of the `kv` realm if the query starts with the prefix that requests a view.
     pub fn kv_view(&self, realm: u8, query: &[u8]) -> Option<Arc<ReadView>> {
         let is_requested = realm == RealmId::Kv as u8 && kv::ops::strip_view_prefix(query).is_some();
         is_requested.then(|| self.kv.read_view())
     }
 
-    /// Returns a read view of the tree for a long query, which can then run concurrently with commands.
-    pub fn tree_view(&self, realm: u8, query: &[u8], visits: usize) -> Option<Arc<tree::ReadView>> {
-        if realm == RealmId::Tree as u8 { self.tree.view_for_query(query, visits) } else { None }
+    /// Returns a read view of the tree if the query can run on a view, concurrently with commands. One turn of the query may then
+    /// visit `visits_per_turn` records.
+    pub fn tree_view(&self, realm: u8, query: &[u8], visits_per_turn: usize) -> Option<Arc<tree::ReadView>> {
+        if realm == RealmId::Tree as u8 { self.tree.view_for_query(query, visits_per_turn) } else { None }
     }
 
     /// Returns a read view of the catalog, which the door reads directly.
@@ -380,18 +382,19 @@ impl Machine {
         histories.fold((records, bytes), |total, history| (total.0 + history.len(), total.1 + history.bytes()))
     }
 
-    /// Estimates the size of a snapshot. Also limits the `kv` history to the space that the rest of the state leaves.
+    /// Estimates the size of a snapshot in bytes. Also tells the `kv` realm how much of `size_limit_bytes` is left for its
+    /// history.
     pub fn update_size_estimate(&mut self) -> u64 {
         let (records, bytes) = self.size();
         let total_bytes = bytes + 8 * records + bytes / 64;
         let non_history_bytes = total_bytes - self.kv.history_bytes().0.min(total_bytes);
-        self.kv.set_history_space(self.size_limit.saturating_sub(non_history_bytes));
+        self.kv.set_history_space(self.size_limit_bytes.saturating_sub(non_history_bytes));
         total_bytes
     }
 
-    /// Leader only: sets the state size for which a majority has disk space.
+    /// Leader only: sets the size to which the state may grow. A majority of the nodes must have disk space for that size.
     pub fn set_size_limit(&mut self, bytes: u64) {
-        self.size_limit = bytes;
+        self.size_limit_bytes = bytes;
         self.update_size_estimate();
     }
 

@@ -1,15 +1,15 @@
-//! Checks the permission for a command of the `kv` or `core` realm before it is logged. `tree::precheck` checks the commands of the
-//! tree realm.
+//! Checks the permission for a command of the `kv` or `core` realm before it is logged. `tree::precheck` checks the commands of
+//! the tree realm.
 //!
-//! The result of a precheck may hold a password hash, so clients must not be able to request a precheck. A precheck is therefore a
-//! query of the `core` realm, because clients cannot choose the bytes of such queries.
+//! The result of a precheck may hold a password hash, so clients must not be able to request a precheck. A precheck is therefore
+//! a query of the `core` realm, because clients cannot choose the bytes of such queries.
 
 use quorate_state::{Command, Envelope, RealmId};
 
 use crate::core::{self, RequestState};
 use crate::{Machine, QueryBudget, Status, reply};
 
-/// The first byte of the query. The fields of `write_query` follow.
+/// The first byte of a precheck query. `write_query` shows the fields that follow it.
 const PRECHECK: u8 = b'p';
 
 /// The result of a precheck.
@@ -19,7 +19,7 @@ pub enum PrecheckResult<'a> {
     Reply(&'a [u8]),
     /// The command may be logged.
     Permitted,
-    /// Like `Permitted`. At this revision of users and roles, the user also has write permission for some key.
+    /// The command may be logged, and its user may write at least one key as long as users and roles stay at `auth_revision`.
     Writer { auth_revision: u64 },
 }
 
@@ -36,7 +36,9 @@ impl PrecheckResult<'_> {
         match response.split_first()? {
             (0, reply) => Some(PrecheckResult::Reply(reply)),
             (1, _) => Some(PrecheckResult::Permitted),
-            (_, word) => Some(PrecheckResult::Writer { auth_revision: u64::from_le_bytes(word.try_into().ok()?) }),
+            (_, revision_bytes) => {
+                Some(PrecheckResult::Writer { auth_revision: u64::from_le_bytes(revision_bytes.try_into().ok()?) })
+            }
         }
     }
 }

@@ -42,7 +42,7 @@ pub enum Reply {
     Stale,
     /// The payload does not have the format of its kind.
     Malformed,
-    /// The write was rejected because no majority has disk space for it.
+    /// The write was rejected because too few nodes have disk space for it.
     DiskFull,
 }
 
@@ -119,7 +119,8 @@ impl Registers {
         key
     }
 
-    /// Calls `run` for a new request. A retry of the session's latest request gets the stored reply.
+    /// Calls `run` only if the request is new. A retry of the session's latest request gets the stored reply, and an older
+    /// request gets `Stale`.
     fn apply_once(
         &mut self,
         envelope: &Envelope,

@@ -34,7 +34,7 @@ pub fn decode_reply(mut bytes: &[u8]) -> Reply<'_> {
     Reply::decode(&mut bytes).unwrap()
 }
 
-/// Returns up to 1,024 commands that are due at `now_ms`.
+/// Returns up to 1,024 commands that are due at `now_ms`, as (kind, payload).
 pub fn due_commands(realm: &mut impl Realm, now_ms: u64) -> Vec<(u8, Vec<u8>)> {
     let mut commands = Vec::new();
     realm.poll_due_commands(Nanos::from_millis(now_ms), 1024, &mut commands);
@@ -69,7 +69,7 @@ impl StateParts for SingleTable<'_> {
     }
 }
 
-/// A disk in memory that holds the evicted leaves of one table.
+/// An in-memory stand-in for the disk. It holds the evicted leaves of one table.
 pub struct MemoryDisk {
     bytes: Vec<u8>,
     bytes_read: AtomicUsize,

@@ -1,11 +1,12 @@
 //! The tree realm: znodes and sessions with ZooKeeper's semantics. Start with [`Tree`].
 //!
 //! The realm uses ZooKeeper's jute encoding directly. A command's payload is the connection's authenticated ids followed by the
-//! client's unchanged record. A reply is the part of the response after the xid (`zxid i64, err i32, body`). `read::Query`
-//! encodes queries. The realm does not store watches: it reports `changes`, and the edges fire the watches.
+//! client's unchanged request record. A reply is the part of the response after the xid (`zxid i64, err i32, body`).
+//! `read::Query` encodes queries. The realm does not store watches. It reports what changed (see `changes`), and the edges fire
+//! the watches.
 //!
-//! Every write takes one zxid, even if it fails. No zxid is taken to move a session, announce an address, or set the secret or the
-//! settings.
+//! Every write takes one zxid, even if it fails. The exceptions are the commands that move a session to another edge, announce a
+//! node's address, set the secret for session passwords, or change the `Settings`.
 
 pub mod acl;
 mod apply;
@@ -56,9 +57,8 @@ const SASL_LEVEL: u16 = 2;
 /// The size of the record that holds the realm's counters.
 const META_RECORD_BYTES: usize = 17;
 
-/// The maximum number of ephemeral znodes that pending session expiries may delete. Deleting this many takes a few milliseconds,
-/// and expiring 10,000 sessions with 10 znodes each takes about 12 such rounds. A limit twice as high delayed other clients by 70
-/// ms.
+/// The approximate number of ephemeral znodes that the proposed but unapplied session expiries may delete in total. Deleting this
+/// many takes a few milliseconds. A limit twice as high delayed other clients by 70 ms.
 const EXPIRING_NODES_MAX: usize = 8192;
 
 /// Settings that must be equal on all replicas, and are therefore set through the log.
@@ -86,7 +86,7 @@ impl Settings {
     }
 }
 
-/// A violated invariant: ephemeral znodes have outlived their session.
+/// The error for ephemeral znodes that have outlived their session, which violates an invariant.
 #[derive(Debug, thiserror::Error)]
 #[error("session {session:x} is over and has {count} ephemerals")]
 pub struct OrphanedEphemerals {
@@ -97,14 +97,14 @@ pub struct OrphanedEphemerals {
 /// The maximum number of container and TTL znodes that one turn scans.
 const REAP_SCANS_PER_TURN: usize = 500;
 
-/// The kinds of commands that the server generates.
+/// The kinds of commands that the server generates itself. All other kinds carry a client's request.
 const INTERNAL_KINDS: std::ops::RangeInclusive<u8> = kind::OPEN_SESSION..=kind::SECRET;
 
 pub struct Tree {
     store: Store,
     sessions: Sessions,
     settings: Settings,
-    /// The zxid of the last command.
+    /// The most recently assigned zxid.
     zxid: u64,
     is_leader: bool,
     /// Leader only: the number of session expiries that are proposed but not applied.
@@ -120,9 +120,9 @@ pub struct Tree {
     scratch: apply::Scratch,
     /// The current command, if it takes more than one turn.
     execution: Option<execution::Execution>,
-    /// The deferred work of the command that is starting. `start` moves it into the `Execution`.
+    /// The work that the current command leaves for later steps. `Tree::start` moves it into the command's `Execution`.
     task: execution::Task,
-    /// Leader only: the path after which the scan of container and TTL znodes resumes.
+    /// Leader only: the last path that the scan for expired container and TTL znodes has visited. The scan resumes after it.
     reap_cursor: Vec<u8>,
 }
 
@@ -133,7 +133,7 @@ impl Default for Tree {
 }
 
 impl Tree {
-    /// The tree of a new cluster.
+    /// Creates the tree of a new cluster, which holds only the built-in znodes.
     pub fn new() -> Tree {
         let mut tree = Tree::from_store(Store::with_builtin_nodes(), 0);
         tree.flush();
@@ -163,14 +163,15 @@ impl Tree {
         self.zxid
     }
 
-    /// The number of further session expiries that may be proposed now. The number is limited because client commands queue behind
-    /// expiries.
+    /// The number of further session expiries that may be proposed now. The number is limited because client commands queue
+    /// behind expiries.
     fn expiry_budget(&self) -> usize {
         let mean_ephemerals = self.store.ephemeral_count as usize / self.sessions.len().max(1);
         (EXPIRING_NODES_MAX / (mean_ephemerals + 1)).max(1).saturating_sub(self.pending_expiries)
     }
 
-    /// For monitoring: the counts of znodes, ephemeral znodes, bytes and sessions.
+    /// For monitoring: the number of znodes, the number of ephemeral znodes, the size of all znodes in bytes, and the number of
+    /// sessions.
     pub fn stats(&self) -> [u64; 4] {
         let nodes = &self.store.tables[table::NODES];
         [nodes.len(), self.store.ephemeral_count, nodes.bytes(), self.sessions.len() as u64]
@@ -197,7 +198,7 @@ impl Tree {
         self.sessions.get(id).is_some()
     }
 
-    /// For the simulator's oracles: cluster time of a session's last handshake.
+    /// For the simulator's oracles: the cluster time of a session's last handshake.
     pub fn last_handshake(&self, id: u64) -> Option<Nanos> {
         self.sessions.get(id).map(|session| session.handshake_at)
     }

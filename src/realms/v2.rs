@@ -26,14 +26,14 @@ const NODES: usize = 0;
 const EXPIRIES: usize = 1;
 const EVENTS: usize = 2;
 
-/// The limits of the event history. etcd keeps the same number of events. The realm drops the oldest events first and always
-/// keeps the newest.
+/// The maximum number of events in the history, the same as in etcd. If this or `EVENT_BYTES_MAX` is exceeded, the realm drops
+/// the oldest events, but it always keeps the newest event.
 const EVENTS_MAX: u64 = 1000;
 const EVENT_BYTES_MAX: u64 = 32 << 20;
 /// The maximum number of nodes removed in one turn.
 const REMOVALS_PER_TURN: usize = 400;
 
-/// The successes and failures on this node since it started, indexed by `Action`.
+/// The number of successful and of failed requests since this process started, indexed by `Action`.
 pub type ActionCounts = [[u64; 2]; ops::ACTIONS.len()];
 
 #[derive(Default)]
@@ -43,9 +43,10 @@ pub struct V2 {
     index: u64,
     /// The key prefix of the directory that is being removed, which can take several turns. `None` if no removal is in progress.
     removal_prefix: Option<Vec<u8>>,
-    /// The time of the last command. The time is not replicated state, because the last command may have changed nothing.
+    /// The cluster time of the last command. It is not part of the replicated state, because that command may have changed
+    /// nothing.
     latest_time: Nanos,
-    /// A position in `EXPIRIES`. The leader has already proposed an `EXPIRE` command for each key before it.
+    /// A key of the `EXPIRIES` table. The leader has already proposed an `EXPIRE` command for each key below it.
     expiry_cursor: Vec<u8>,
     action_counts: Cell<ActionCounts>,
 }
@@ -53,7 +54,7 @@ pub struct V2 {
 /// An etcd error code and its cause: a path or a failed comparison.
 type OpError = (u16, Vec<u8>);
 
-/// The table's key for a path.
+/// Converts a path to its key in the `NODES` table.
 fn path_to_key(path: &[u8]) -> Vec<u8> {
     path.iter().map(|byte| if *byte == b'/' { 0 } else { *byte }).chain([0]).collect()
 }
@@ -111,7 +112,7 @@ impl V2 {
         self.action_counts.set(action_counts);
     }
 
-    /// Continues removing a directory.
+    /// Removes the next nodes under `removal_prefix`, if a removal is in progress. Returns `Pending` if more may remain.
     fn continue_removal(&mut self, effects: &mut Effects) -> Progress {
         let Some(prefix) = &self.removal_prefix else { return Progress::Done };
         let keys = self.tables[NODES].scan_prefix(prefix).take(REMOVALS_PER_TURN).map(|(key, _)| key.to_vec());
@@ -120,7 +121,7 @@ impl V2 {
         if keys.len() == REMOVALS_PER_TURN {
             return Progress::Pending;
         }
-        // The fixed cost of a command covers the first node.
+        // The first node is not counted as work, because it is part of the fixed cost of every command.
         effects.work = keys.len().saturating_sub(1) * (work::TURN_BUDGET / REMOVALS_PER_TURN);
         self.removal_prefix = None;
         Progress::Done

@@ -5,7 +5,7 @@ use quorate_wire::protobuf::{bytes_len, fields, number_len, put_bytes, put_numbe
 
 use crate::InvalidRecord;
 
-/// Identifies a change. All changes of a transaction share `main`, and `sub` numbers them from 0.
+/// Identifies a change. `main` is the revision that all changes of one transaction share, and `sub` numbers these changes from 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Revision {
     pub main: u64,
@@ -36,7 +36,8 @@ impl Revision {
     }
 }
 
-/// A put or deletion of one key. A change with an empty key, as `etcdutl snapshot restore` writes it, only raises the revision.
+/// A put or deletion of one key. `etcdutl snapshot restore` can also write a change with an empty key, which only raises the
+/// revision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Change<'a> {
     pub revision: Revision,

@@ -56,13 +56,13 @@ const TERM: &[u8] = b"term";
 pub struct Meta {
     /// Raft's voters and learners, as JSON.
     pub conf_state: Option<Vec<u8>>,
-    /// The index and term of the last applied log entry.
+    /// The Raft index of the last applied log entry. `term` is that entry's term.
     pub consistent_index: u64,
     pub term: u64,
-    /// The revisions of the last finished and the last scheduled compaction. The higher revision is the effective one.
+    /// The revision of the last finished compaction. If `scheduled_compact` is higher, that revision is the effective one.
     pub finished_compact: Option<u64>,
     pub scheduled_compact: Option<u64>,
-    /// A version such as "3.6.0". Empty for etcd 3.5 and older.
+    /// The version of the file's schema, such as "3.6.0". Empty for etcd 3.5 and older.
     pub storage_version: String,
 }
 
@@ -81,7 +81,7 @@ impl Meta {
         Ok(())
     }
 
-    /// The lowest readable revision, or `None` if the store was never compacted. Clients see `None` as -1.
+    /// The revision to which the store was compacted, or `None` if it never was. etcd reports the latter case to clients as -1.
     pub fn compact_revision(&self) -> Option<u64> {
         self.finished_compact.max(self.scheduled_compact)
     }
@@ -140,7 +140,7 @@ pub struct Member {
     pub peer_urls: Vec<String>,
     #[serde(rename = "isLearner", default, skip_serializing_if = "std::ops::Not::not")]
     pub is_learner: bool,
-    /// Empty until the member has started.
+    /// The member's name. It is empty until the member has started.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
     #[serde(rename = "clientURLs", default, skip_serializing_if = "Vec::is_empty")]

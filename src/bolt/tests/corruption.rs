@@ -97,7 +97,7 @@ fn one_meta_page_is_enough() {
     }
 }
 
-/// Overwrites a part of a page in a small file, and returns the error.
+/// Builds a small valid file, overwrites it with `bytes` at `offset` in the page `page`, and returns the error from reading it.
 fn corruption_error(page: usize, offset: usize, bytes: &[u8]) -> String {
     // Pages 3 to 5 are the leaves of bucket "a" and page 6 is their branch. Page 7 is bucket "b" and page 8 is the root bucket.
     let make_pairs = |count: u8| (1..=count).map(|n| (vec![n], vec![0; 2000])).collect::<Vec<_>>();

@@ -175,7 +175,8 @@ fn nested_buckets_are_read() {
     let file = load_fixture(NESTED_DB);
     let mut database = Database::open(&file[..]).unwrap();
     assert!(!database.verify_checksum().unwrap(), "the file has no checksum");
-    // The sum adds up the keys of each bucket. The first bucket has 431: 500 keys, minus 70, plus one with a long value.
+    // There is one term for each bucket that has keys. The first bucket has 431: of its 500 keys 70 were deleted, and one with a
+    // long value was added.
     assert_eq!(database.validate().unwrap(), 431 + 1 + 60 + 1);
     assert!(database.bucket("empty").unwrap().unwrap().next().unwrap().is_none());
     assert!(database.bucket("nowhere").unwrap().is_none());

@@ -58,7 +58,8 @@ fn values_of_any_length_fit() {
     assert_round_trip(vec![bucket("long keys", pairs)]);
 }
 
-/// bbolt fails when it removes a key from a branch that has one child. A branch must not need overflow pages either.
+/// Every branch page must have at least two children, because bbolt fails when it removes a key from a branch with only one. No
+/// branch page may need overflow pages.
 #[test]
 fn branches_have_two_children_or_more() {
     for count in (1..40u32).chain(1_100..1_130) {

@@ -1,4 +1,4 @@
-//! Policies, roles, tokens, auth methods and binding rules. "Grant" is the common term for all of them.
+//! ACL policies, roles, tokens, auth methods and binding rules. This realm calls any such object a *grant*.
 
 use std::ops::Bound;
 
@@ -33,7 +33,7 @@ impl AclKind {
     }
 }
 
-/// The permitted lifetime of an expiring token, in milliseconds.
+/// The shortest and longest permitted lifetime of an expiring token, in milliseconds.
 const TOKEN_TTL_RANGE_MS: std::ops::RangeInclusive<u64> = 60_000..=86_400_000;
 
 fn acl_key(kind: AclKind, name: &[u8]) -> Vec<u8> {
@@ -75,8 +75,8 @@ impl State {
         Some((id, Grant::open(record)?))
     }
 
-    /// Whether the id of any session or token has the same first half as `id`. Timers are keyed by the first half of an id, so the
-    /// first half must be unique.
+    /// Whether the id of any session or token starts with the same eight bytes as `id`. These bytes must be unique, because they
+    /// identify the timer of the session or token.
     pub(super) fn has_id_prefix(&self, id: &Id) -> bool {
         let id_prefix = id.first_chunk().expect("an id has 16 bytes");
         let session = self.table(TableId::Sessions).first_from(id_prefix);
@@ -96,7 +96,8 @@ impl Catalog {
                 self.delete_grant(kind, &id);
                 return Ok(true);
             }
-            // Check that the grant has not changed since the request was prepared. A zero id checks all grants.
+            // Check that the grant has not changed since the door prepared the request. With an id of all zeros, check that no
+            // grant has changed.
             (Verb::CheckIndex, _) => {
                 let current_index = if id == [0; 16] {
                     Some(self.state.topic_index(Topic::Grants))
@@ -152,7 +153,7 @@ impl Catalog {
         Ok(true)
     }
 
-    /// Deletes a grant. Links to it remain, but confer no permissions.
+    /// Deletes a grant. Other grants may still link to it, but such links confer no permissions.
     pub(super) fn delete_grant(&mut self, kind: AclKind, id: &Id) {
         let Some(old_grant) = self.state.grant(kind, id) else { return };
         let name_key = acl_key(kind, old_grant.name.as_bytes());

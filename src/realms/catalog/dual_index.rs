@@ -1,5 +1,6 @@
-//! A table of keys with a number each, indexed both ways: `k KEY` maps to the number, and `n NUMBER KEY` has an empty value. The
-//! order by number lets writes remove the oldest entries a few at a time, without a timer.
+//! A table that assigns a number, such as a deadline, to each key, and can be searched by key or by number. Each entry has two
+//! records: `k KEY` holds the number, and `n NUMBER KEY` has an empty value. The order by number lets writes remove the oldest
+//! entries a few at a time, without a timer.
 
 use std::ops::Bound;
 
@@ -55,12 +56,12 @@ pub fn entries(table: &Table) -> impl Iterator<Item = (u64, Vec<u8>)> {
     records.map(|(key, value)| (decode_number(value), key.to_vec()[1..].to_vec()))
 }
 
-/// The key with the smallest number.
+/// The entry with the smallest number, as (number, key).
 pub fn first(table: &Table) -> Option<(u64, Vec<u8>)> {
     decode_reverse_key(&table.first_from(b"n")?.0.to_vec())
 }
 
-/// The keys whose number is greater than `threshold`, ordered by number.
+/// The entries whose number is greater than `threshold`, as (number, key), ordered by number.
 pub fn entries_after(table: &Table, threshold: u64) -> impl Iterator<Item = (u64, Vec<u8>)> {
     let start = reverse_key(threshold.saturating_add(1), b"");
     table.ascend(Bound::Included(&start)).map_while(|(table_key, _)| decode_reverse_key(&table_key.to_vec()))

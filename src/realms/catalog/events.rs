@@ -6,7 +6,7 @@ use super::records::{AutopilotConfig, Coordinate, Event};
 use super::tables::{TableId, key};
 use super::topics::Topic;
 
-/// The number of events retained.
+/// The number of most recent user events that are kept.
 const EVENTS_MAX: u64 = 256;
 
 impl Catalog {

@@ -24,18 +24,19 @@ use crate::{ApplyContext, Effects, Progress};
 /// The number of steps in one turn. Each step changes a few records.
 pub(super) const STEPS_PER_TURN: usize = 200;
 
-/// Converts a number of steps into work units. The fixed cost of a command covers the first step.
+/// Converts a number of steps to the unit of `Effects::work`. The first step is not counted, because it is part of the fixed cost
+/// of every command.
 pub(super) fn steps_to_work(steps: usize) -> usize {
     steps.saturating_sub(1) * (quorate_base::work::TURN_BUDGET / STEPS_PER_TURN)
 }
 
-/// An operation's error, in Consul's wording.
+/// The error text of a failed operation, in Consul's wording.
 pub(super) type OpError = String;
 
 /// An operation's result: whether its condition held.
 pub(super) type OpOutcome = Result<bool, OpError>;
 
-/// The cascading work of an operation. A step repeats until it has processed all its records.
+/// Work that an operation causes for other records. A step handles one record at a time, and repeats until none is left.
 pub(super) enum Step {
     /// Deletes the keys with this prefix.
     DeleteTree(Vec<u8>),
@@ -51,11 +52,11 @@ pub(super) enum Step {
     DeleteQueries(Id),
     /// Applies the encoded operations of a restore, starting at `offset`.
     Replay { ops: Vec<u8>, offset: usize },
-    /// Queues a `Replay` for each staged slice of a restore.
+    /// Queues a `Replay` for each slice of operations that `STAGE_RESTORE` commands have stored in this table.
     ReplayStaged(Box<Table>),
     /// Deletes expired keys.
     ExpireKeys,
-    /// Wakes queries on each service of a node, starting at the key `next_key`.
+    /// Wakes the blocking queries on each service of a node, starting at the key `next_key`.
     NotifyServices { node: String, next_key: Vec<u8> },
 }
 
@@ -64,9 +65,9 @@ pub(super) struct Execution {
     /// The modify index of the records that this command writes.
     pub index: u64,
     pub now: Nanos,
-    /// The original create index of the record being restored, or 0.
+    /// During a restore, the original create index of the record being restored. Otherwise 0.
     pub create_index: u64,
-    /// The catalog's index after a restore.
+    /// During a restore, the index that the catalog will have afterwards. Otherwise 0.
     pub restored_index: u64,
     pub wall_ms: u64,
     /// The client whose permissions apply to this command, or `None` if no permissions are checked.
@@ -77,21 +78,22 @@ pub(super) struct Execution {
     changed_topics: u32,
     /// The encoded notifications for keys, nodes and services.
     notifications: Vec<u8>,
-    /// Whether notifications were skipped for lack of a subscriber. If a reader subscribes before the command ends, it gets
-    /// `Notification::All` instead.
+    /// Whether notifications were skipped because no reader had subscribed. If a reader subscribes before the command ends, it
+    /// gets `Notification::All` instead.
     has_skipped_notifications: bool,
     /// The session and token timers to start, as (id, TTL). A TTL of 0 stops the timer.
     pub timers: Vec<(Id, Nanos)>,
     /// The heartbeat timers to start, as (timer id, timeout). A timeout of 0 stops the timer.
     pub heartbeats: Vec<(u64, Nanos)>,
     /// The offset of the next operation in the payload.
-    offset: usize,
+    next_op_offset: usize,
     op_index: u32,
-    flags: u16,
+    reply_flags: u16,
     /// The encoded errors. If there are any, they replace `results` as the reply's body.
     errors: Vec<u8>,
     pub results: Vec<u8>,
-    /// The state before the running command. A single operation on one key does not save it.
+    /// The state from before the running command, for readers and for a rollback. A command with a single operation on one key
+    /// does not save it.
     pub saved_state: Option<Arc<State>>,
     pub is_running: bool,
     usage: Usage,
@@ -105,8 +107,8 @@ impl Execution {
         old_index.unwrap_or(if self.create_index > 0 { self.create_index } else { self.index })
     }
 
-    /// Queues a step that wakes the queries on each service of a node. A repeated call for the same node is skipped, except in a
-    /// restore, where the modify index can change between calls.
+    /// Queues a step that wakes the blocking queries on each service of a node. A consecutive call for the same node is skipped,
+    /// except in a restore, where the modify index can change between calls.
     pub fn notify_services(&mut self, node: &str) {
         if self.last_notified_node != node || self.restored_index > 0 {
             self.last_notified_node = node.into();
@@ -135,7 +137,8 @@ impl Catalog {
         }
     }
 
-    /// Advances the index of the named node or service and wakes its queries.
+    /// Advances the index of the named node or service, and wakes the blocking queries on it. `tag` is `b'n'` for a node and
+    /// `b's'` for a service.
     pub(super) fn mark_named_changed(&mut self, tag: u8, name: &str) {
         let topic = topic_key(tag, name);
         self.state.put(TableId::Topics, &topic, &self.execution.index.to_le_bytes());
@@ -180,12 +183,12 @@ impl Catalog {
         let (flags, caller) = ops::take_header(&mut header).unwrap_or_default();
         let is_txn = flags & FLAG_TXN != 0;
         self.execution.caller = caller;
-        self.execution.offset = self.execution.offset.max(payload.len() - header.0.len());
+        self.execution.next_op_offset = self.execution.next_op_offset.max(payload.len() - header.0.len());
         // Each iteration finishes the cascading steps of the previous operation, and then applies the next operation. The
         // function may return `Pending` between the two, because `self.execution` holds all progress.
         let mut remaining_steps = STEPS_PER_TURN;
         loop {
-            let mut fields = FieldReader(payload.get(self.execution.offset..).unwrap_or_default());
+            let mut fields = FieldReader(payload.get(self.execution.next_op_offset..).unwrap_or_default());
             if !self.execution.errors.is_empty() {
                 self.execution.steps.clear(); // The rollback would undo these steps anyway.
             }
@@ -213,13 +216,13 @@ impl Catalog {
                 reply::write_status(&mut effects.reply, Status::Malformed, self.state.index);
                 return Progress::Done;
             };
-            // Saving the state makes later writes copy their pages, so avoid it if the last operation affects only one key. If
+            // Saving the state makes later writes copy their pages, so skip it for a last operation that affects only one key. If
             // that operation is also the first, there is nothing to roll back. Otherwise the state is already saved.
             let is_single_key = matches!(op, Op::Key(verb, ..) if verb != Verb::DeleteTree);
             if !(is_single_key && fields.0.is_empty()) {
                 self.save_state();
             }
-            self.execution.offset = payload.len() - fields.0.len();
+            self.execution.next_op_offset = payload.len() - fields.0.len();
             let prior_steps = self.execution.usage.steps(&self.execution.results);
             let outcome = self.apply_op(&op, is_txn);
             remaining_steps =
@@ -237,7 +240,7 @@ impl Catalog {
                 Ok(false) if is_txn => {
                     ops::put_error(&mut self.execution.errors, self.execution.op_index, &condition_failed(&op))
                 }
-                Ok(false) => self.execution.flags |= CONDITION_FAILED,
+                Ok(false) => self.execution.reply_flags |= CONDITION_FAILED,
                 Err(error) => ops::put_error(&mut self.execution.errors, self.execution.op_index, &error),
             }
             self.execution.op_index += 1;
@@ -245,16 +248,16 @@ impl Catalog {
         effects.work = steps_to_work(STEPS_PER_TURN - remaining_steps);
         if !self.execution.errors.is_empty() {
             self.roll_back();
-            self.execution.flags = REJECTED;
+            self.execution.reply_flags = REJECTED;
         } else if self.execution.usage.has_dropped_results() {
             self.execution.results.clear();
-            self.execution.flags |= RESULTS_DROPPED;
+            self.execution.reply_flags |= RESULTS_DROPPED;
         }
         self.end_command(effects);
         let start = reply::begin(&mut effects.reply);
         let body = if self.execution.errors.is_empty() { &self.execution.results } else { &self.execution.errors };
         effects.reply.extend_from_slice(body);
-        reply::finish(&mut effects.reply, start, Status::Ok, self.execution.flags, self.state.index);
+        reply::finish(&mut effects.reply, start, Status::Ok, self.execution.reply_flags, self.state.index);
         Progress::Done
     }
 
@@ -319,8 +322,8 @@ impl Catalog {
         if op.is_read_only() {
             let Execution { usage, results, errors, .. } = &mut self.execution;
             match *op {
-                // An earlier operation has failed, so the reply will hold only errors. Run the read for its error, and discard
-                // its results.
+                // An earlier operation has failed, so the reply will hold only errors. Run the read only to see whether it fails
+                // too, and discard its results.
                 _ if !errors.is_empty() => execute_read(&self.state, &authorizer, op, |_| {})?,
                 Op::Key(Verb::GetTree, prefix, _) => usage.read_tree(&self.state, &authorizer, prefix, results)?,
                 _ => execute_read(&self.state, &authorizer, op, |result| result.write(results))?,
@@ -348,7 +351,7 @@ impl Catalog {
                 self.execution.create_index = create_index;
                 self.execution.index = modify_index;
             }
-            Op::SetKeyTtl(..) if self.execution.flags & CONDITION_FAILED != 0 => {}
+            Op::SetKeyTtl(..) if self.execution.reply_flags & CONDITION_FAILED != 0 => {}
             Op::SetKeyTtl(key, ttl) => self.set_key_ttl(key, ttl),
             Op::RegisterHost(node, check) => {
                 if self.state.node_by_address(node.address).is_none() && self.state.node(node.name).is_none() {
@@ -368,10 +371,10 @@ impl Catalog {
                 return false;
             }
             *remaining_steps -= 1;
-            // Steps that this step adds run before its next repetition.
-            let position = self.execution.steps.len();
+            // Reinsert an unfinished step below the steps that it has just added, so that those run first.
+            let queue_index = self.execution.steps.len();
             if self.run_step(&mut step).is_some() {
-                self.execution.steps.insert(position, step);
+                self.execution.steps.insert(queue_index, step);
             }
         }
         true
@@ -423,7 +426,8 @@ impl Catalog {
     }
 }
 
-/// A session's timer id, which is the first half of its UUID. `create_session` ensures that it is unique.
+/// The id of the timer of a session or token: the first eight bytes of its UUID. `State::has_id_prefix` is used to keep these
+/// bytes unique.
 pub(super) fn session_timer_id(id: &Id) -> u64 {
     u64::from_be_bytes(*id.first_chunk().expect("an id has 16 bytes"))
 }

@@ -1,7 +1,7 @@
 //! The encoding of records, commands and replies: a sequence of untagged fields. Numbers take eight bytes, and strings have a
 //! length prefix. Later releases may append fields.
 
-/// A decoder over the remaining bytes.
+/// Decodes fields in order. Holds the bytes that have not been read yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FieldReader<'a>(pub &'a [u8]);
 
@@ -32,7 +32,7 @@ impl<'a> FieldReader<'a> {
     }
 }
 
-/// Appends fields.
+/// Appends fields in the encoding that `FieldReader` decodes.
 pub trait FieldWriter {
     fn put_number(&mut self, number: u64);
     fn put_bytes(&mut self, bytes: &[u8]);

@@ -1,7 +1,7 @@
 //! Timers for TTL checks, for server heartbeats, and for deregistering services that stay critical.
 //!
 //! A heartbeat only resets the leader's timer (`Realm::keep_alive`) and is not logged. A timer gets a new id whenever a command
-//! restarts it. An expiry carries that id, so it has no effect if a restart was applied first.
+//! restarts it. The command that reports a timeout names the timer's id, so it has no effect if a restart was applied first.
 
 use quorate_base::Nanos;
 
@@ -19,7 +19,7 @@ const SERVER_TIMEOUT: Nanos = Nanos(800_000_000);
 /// The kinds of timers. A timer's key begins with its kind.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum TimerKind {
-    /// Makes a check critical.
+    /// Makes a TTL check critical when no heartbeat has arrived in time.
     CheckTtl,
     /// Deregisters the service of a check that has stayed critical.
     Deregister,
@@ -32,12 +32,12 @@ fn timer_key(kind: TimerKind, node: &str, check: &str) -> Vec<u8> {
 }
 
 impl State {
-    /// The timer of a TTL check that has not expired.
+    /// The id of a TTL check's timer, unless the TTL has expired.
     pub fn check_ttl_timer(&self, node: &str, check: &str) -> Option<u64> {
         dual_index::get(self.table(TableId::Heartbeats), &timer_key(TimerKind::CheckTtl, node, check))
     }
 
-    /// The timer of a live server.
+    /// The id of a server's heartbeat timer, unless the server counts as dead.
     pub fn server_timer(&self, node: &str) -> Option<u64> {
         dual_index::get(self.table(TableId::Heartbeats), &timer_key(TimerKind::Server, node, ""))
     }
@@ -62,7 +62,7 @@ impl Catalog {
         }
     }
 
-    /// Restarts a check's TTL.
+    /// Restarts the timer of a check's TTL, or stops it if the check has no TTL.
     pub(super) fn restart_check_ttl(&mut self, node: &str, check: &Check<'_>) {
         let table_key = timer_key(TimerKind::CheckTtl, node, check.id);
         match check.ttl {
@@ -136,7 +136,7 @@ impl Catalog {
         let _ = self.put_check(node, Check { status: CRITICAL, output: &output, ..old_check });
     }
 
-    /// Recreates the timers from the table, since snapshots do not hold them. See `Realm::rebuild`.
+    /// Recreates the in-memory heartbeat timers from the `Heartbeats` table, after a snapshot has been loaded.
     pub(super) fn rebuild_heartbeats(&mut self) {
         for (timer_id, table_key) in dual_index::entries(self.state.table(TableId::Heartbeats)) {
             let Some((kind, names)) = table_key.split_first() else { continue };

@@ -7,8 +7,8 @@ use super::tables::TableId;
 use super::{Catalog, dual_index};
 
 impl Catalog {
-    pub(super) fn set_key_ttl(&mut self, key: &[u8], ttl: u64) {
-        let expires_at = self.execution.now.0.saturating_add(ttl);
+    pub(super) fn set_key_ttl(&mut self, key: &[u8], ttl_ns: u64) {
+        let expires_at = self.execution.now.0.saturating_add(ttl_ns);
         dual_index::set(&mut self.state, TableId::KeyTtls, key, expires_at);
     }
 
@@ -22,7 +22,7 @@ impl Catalog {
         Some(())
     }
 
-    /// The time at which the leader must propose the next `EXPIRE_KEYS`.
+    /// The time at which the leader must propose the next `EXPIRE_KEYS` command, or `Nanos::MAX` if none is needed.
     pub(super) fn next_key_expiry(&self) -> Nanos {
         let expiries = self.state.table(TableId::KeyTtls);
         match self.is_key_expiry_pending || expiries.is_empty() {

@@ -10,8 +10,8 @@ use super::tables::{KEY_MAX, TableId};
 use super::topics::{Notification, Topic};
 use super::{Catalog, dual_index, errors};
 
-/// The maximum number of records in the tombstone table. Each tombstone takes two records. Tombstones make the index of a prefix
-/// grow when a key under the prefix is deleted.
+/// The maximum number of records in the tombstone table, in which each tombstone takes two records. A tombstone records the index
+/// at which a key was deleted, so that the index reported for a prefix also grows when a key under it is deleted.
 const TOMBSTONE_RECORDS_MAX: u64 = 2 * 4096;
 
 /// Returns the key under which the tombstone table records the deletion of `key`. With `is_tree`, `key` is a deleted prefix.
@@ -80,7 +80,8 @@ impl Catalog {
         Ok(true)
     }
 
-    /// Writes a key, unless that would change nothing.
+    /// Writes a key with the value and flags of `entry`, and with `session` as its lock holder. Does nothing if the key would not
+    /// change.
     fn put_key(&mut self, key: &[u8], entry: Entry<'_>, session: Option<Id>) {
         let index = self.execution.index;
         let old_entry = self.state.entry(key);
@@ -115,7 +116,7 @@ impl Catalog {
         }
     }
 
-    /// Deletes a key. With `with_tombstone`, also records a tombstone and wakes queries on the key.
+    /// Deletes a key. With `with_tombstone`, also records a tombstone and wakes the blocking queries on the key.
     pub(super) fn remove_key(&mut self, key: &[u8], with_tombstone: bool) {
         let Some(old_entry) = self.state.entry(key) else { return };
         let holder = old_entry.session;
@@ -141,8 +142,8 @@ impl Catalog {
         }
     }
 
-    /// Releases or deletes a key whose session has ended, and starts its lock delay.
-    pub(super) fn release_lock(&mut self, id: &Id, key: &[u8], lock_delay: u64, delete_keys: bool) {
+    /// Releases or deletes a key whose session `id` has ended. The key cannot be locked again for `lock_delay_ns` nanoseconds.
+    pub(super) fn release_lock(&mut self, id: &Id, key: &[u8], lock_delay_ns: u64, delete_keys: bool) {
         if delete_keys {
             self.remove_key(key, true);
         } else if let Some(record) = self.state.copy_record(TableId::Keys, key)
@@ -151,9 +152,9 @@ impl Catalog {
             self.put_key(key, old_entry, None);
         }
         self.state.table_mut(TableId::SessionLocks).remove(&[&id[..], key].concat());
-        if lock_delay > 0 {
+        if lock_delay_ns > 0 {
             let now = self.execution.now.0;
-            dual_index::set(&mut self.state, TableId::LockDelays, key, now.saturating_add(lock_delay));
+            dual_index::set(&mut self.state, TableId::LockDelays, key, now.saturating_add(lock_delay_ns));
             let delays = self.state.table_mut(TableId::LockDelays);
             // Remove up to two expired delays whenever a delay is added, so that expired delays do not accumulate.
             for _ in 0..2 {
@@ -165,7 +166,7 @@ impl Catalog {
         }
     }
 
-    /// After a write, clears the key's TTL and adds the entry to a transaction's results.
+    /// Completes a successful write of a key: clears the key's TTL and, in a transaction, adds the entry to the results.
     fn on_key_written(&mut self, key: &[u8], is_txn: bool) {
         if !self.state.table(TableId::KeyTtls).is_empty() {
             dual_index::remove(self.state.table_mut(TableId::KeyTtls), key);

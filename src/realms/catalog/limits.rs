@@ -9,20 +9,23 @@ use super::rules::Resource;
 
 /// The maximum number of keys that one `get-tree` may return.
 const TREE_KEYS_MAX: usize = 1_000;
-/// The maximum number of keys that all `get-tree` operations may visit, including keys that the caller may not read.
-const VISITS_MAX: usize = 10_000;
+/// The maximum number of keys that the `get-tree` operations of one transaction may visit in total, including keys that the
+/// caller may not read.
+const VISITED_KEYS_MAX: usize = 10_000;
 const RESULT_BYTES_MAX: usize = 4 << 20;
-/// The maximum number of cascading changes before a transaction's last operation. A later failure would have to undo them.
-const CASCADE_MAX: usize = 10_000;
+/// The maximum number of cascading steps (see `execution::Step`) that may precede a transaction's last operation. A later failure
+/// would have to undo them all.
+const CASCADE_STEPS_MAX: usize = 10_000;
 
-/// Visiting this many keys, or copying this many bytes, takes about as long as one step of a command.
+/// Visiting this many keys takes about as long as one step of a command. So does copying `BYTES_PER_STEP` bytes.
 const VISITS_PER_STEP: usize = 16;
 const BYTES_PER_STEP: usize = 4 << 10;
 
 /// The resources that a command has used so far.
 #[derive(Default)]
 pub(super) struct Usage {
-    /// Whether the feature level enforces these limits. If not, only `TREE_KEYS_MAX` may fail a transaction.
+    /// Whether the cluster's feature level enforces the limits of this module. If not, only `TREE_KEYS_MAX` can fail a
+    /// transaction.
     pub is_enforced: bool,
     visits: usize,
     cascade_steps: usize,
@@ -34,7 +37,8 @@ impl Usage {
         Usage { is_enforced: level >= crate::level::LIMITS_LEVEL, ..Usage::default() }
     }
 
-    /// The cost of the reads so far, in steps.
+    /// The cost of the command's reads so far, converted to a number of steps. `results` holds the results that have not been
+    /// dropped.
     pub fn steps(&self, results: &[u8]) -> usize {
         self.visits / VISITS_PER_STEP + (self.dropped_bytes + results.len()) / BYTES_PER_STEP
     }
@@ -57,19 +61,20 @@ impl Usage {
         ))
     }
 
-    /// Counts the cascading changes of an operation that is not the transaction's last.
+    /// Counts the cascading steps of an operation that is not the transaction's last. Fails if their total exceeds
+    /// `CASCADE_STEPS_MAX`.
     pub fn add_cascade(&mut self, steps: usize) -> Result<(), OpError> {
         self.cascade_steps += steps;
-        if !self.is_enforced || self.cascade_steps <= CASCADE_MAX {
+        if !self.is_enforced || self.cascade_steps <= CASCADE_STEPS_MAX {
             return Ok(());
         }
         Err(format!(
-            "only the last operation of a transaction may affect more than {CASCADE_MAX} records; move this one to the end, or \
+            "only the last operation of a transaction may affect more than {CASCADE_STEPS_MAX} records; move this one to the end, or \
              send it alone"
         ))
     }
 
-    /// Appends the keys below `prefix` that the caller may read.
+    /// Appends the entries whose keys start with `prefix` to `results`, except those that the caller may not read.
     pub fn read_tree(
         &mut self,
         state: &State,
@@ -80,9 +85,9 @@ impl Usage {
         let mut visible_key_count = 0;
         for (key, entry) in state.entries(prefix, b"") {
             self.visits += 1;
-            if self.is_enforced && self.visits > VISITS_MAX {
+            if self.is_enforced && self.visits > VISITED_KEYS_MAX {
                 return Err(format!(
-                    "a transaction that writes may visit at most {VISITS_MAX} keys; use a read-only one"
+                    "a transaction that writes may visit at most {VISITED_KEYS_MAX} keys; use a read-only one"
                 ));
             }
             if !authorizer.can_read(Resource::Key, &key) {

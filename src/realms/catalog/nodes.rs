@@ -72,7 +72,8 @@ impl Catalog {
         Ok(())
     }
 
-    /// Fails if another node with a healthy host holds the name. With `can_adopt`, a node without an id can be taken over.
+    /// Fails if the requested name belongs to a node with another id, and that node's `serfHealth` check is not critical. With
+    /// `can_adopt`, a node without an id gives up its name.
     fn check_name(&self, requested_node: &Node<'_>, can_adopt: bool) -> Result<(), OpError> {
         let Some(holder) =
             self.state.node(requested_node.name).filter(|holder| !holder.id.eq_ignore_ascii_case(requested_node.id))

@@ -1,23 +1,24 @@
 //! The catalog's operations, and their encoding in commands and replies.
 //!
-//! A `WRITE` holds a sequence of operations. If any operation fails, the whole command is rolled back. The reply then has the flag
-//! `REJECTED`, and its body holds the number and error text of each failed operation. An unmet condition only sets
-//! `CONDITION_FAILED`. With the flag `FLAG_TXN`, unmet conditions are failures too, and a successful reply holds the results: see
-//! `OpResult`.
+//! A `WRITE` holds a sequence of operations. If any operation fails, the whole command is rolled back. The reply then has the
+//! flag `REJECTED`, and its body holds the position and error text of each failed operation. An unmet condition only sets
+//! `CONDITION_FAILED`. With the flag `FLAG_TXN`, unmet conditions are failures too, and a successful reply holds the results (see
+//! `OpResult`).
 //!
-//! Commands carry a token's id. Only the command that creates a token contains its secret.
+//! A command identifies its caller by the token's id. Only the command that creates a token contains the token's secret.
 
 use super::acl::AclKind;
 use super::fields::{FieldReader, FieldWriter};
 use super::permissions::Caller;
 use super::records::{AutopilotConfig, Check, Coordinate, Entry, Event, Grant, Id, Node, Query, Service, Session};
 
-/// Payload: `flags u8`, the caller (see `Caller`), then operations.
+/// Applies a sequence of operations. Payload: `flags u8`, the caller (see `Caller::write`), then the operations.
 pub const WRITE: u8 = 1;
 /// Renews sessions. The payload holds a caller and an id per session. The reply holds one tag per session: 0 if the session does
 /// not exist, 1 followed by its record, or 2 followed by a permission error.
 pub const RENEW: u8 = 2;
-/// Expires a session or token. Payload: its id and the time of its last renewal. A later renewal voids the command.
+/// Expires a session or token. Payload: its id, and the time of its last renewal or of its issue. The command has no effect if
+/// the session has been renewed since.
 pub const EXPIRE: u8 = 3;
 
 /// Stores one slice (a numbered group of operations) for a later `RESTORE`. Payload: the restore's id, the slice's number,
@@ -25,7 +26,8 @@ pub const EXPIRE: u8 = 3;
 pub const STAGE_RESTORE: u8 = 12;
 /// The slice number that aborts a restore and discards its slices.
 pub const ABORT_RESTORE: u64 = u64::MAX;
-/// Replaces the catalog with the staged operations. Payload: the restore's id and the snapshot's highest index.
+/// Replaces the catalog with the result of the operations that `STAGE_RESTORE` has stored. Payload: the restore's id and the
+/// snapshot's highest index.
 pub const RESTORE: u8 = 13;
 /// Deletes the keys whose TTL has expired. Only the leader proposes this command.
 pub const EXPIRE_KEYS: u8 = 14;
@@ -35,14 +37,15 @@ pub const HEARTBEAT_MISSED: u8 = 8;
 /// The flag that makes a `WRITE` a transaction.
 pub const FLAG_TXN: u8 = 1;
 
-/// Flags of a reply.
+/// A reply flag: the condition of an operation, such as the index of a `Cas`, did not hold.
 pub const CONDITION_FAILED: u16 = 1;
 pub const REJECTED: u16 = 2;
-/// The transaction took effect, but its results were too large. From `LIMITS_LEVEL` on, such a transaction fails instead.
+/// A reply flag: the transaction took effect, but its results were too large to return. From the feature level `LIMITS_LEVEL` on,
+/// such a transaction fails instead.
 pub const RESULTS_DROPPED: u16 = 4;
 
-/// The action on a record. `Cas` and `DeleteCas` take the expected index from the record's `modify`. For `Cas`, 0 means that the
-/// record must not exist.
+/// What an operation does with its record. `Cas` and `DeleteCas` take the expected index from the record's `modify` field. For
+/// `Cas`, 0 means that the record must not exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Verb {
@@ -96,7 +99,8 @@ pub enum Op<'a> {
     CheckStatus(&'a str, Check<'a>),
     /// Starts the heartbeat timer of the server on the given node. See the module `heartbeats`.
     ServerAlive(&'a str),
-    /// A probe result, as (server, node, check). The realm ignores the result unless the server owns the check (see `owners`).
+    /// The result of probing a check, as (probing server, node, check). The realm ignores the result unless that server owns the
+    /// check (see `owners`).
     ProbeResult(&'a str, &'a str, Check<'a>),
     CreateSession(Id, Session<'a>),
     DestroySession(Id),
@@ -108,7 +112,8 @@ pub enum Op<'a> {
     Autopilot(Verb, AutopilotConfig<'a>),
     /// Sets the create and modify indexes for the following operations of a restore.
     SetIndexes(u64, u64),
-    /// Gives a key a TTL in nanoseconds, if all earlier conditions held. The next write of the key clears it.
+    /// Gives a key a TTL in nanoseconds, if the conditions of all earlier operations in the command held. The next write of the
+    /// key clears the TTL.
     SetKeyTtl(&'a [u8], u64),
     /// Registers a client's host with its `serfHealth` check, unless the host already has a node. The operation needs no separate
     /// permission.
@@ -116,7 +121,8 @@ pub enum Op<'a> {
     /// Acts on an ACL record, such as a policy, role or token. `Cas` creates it, `Set` updates it, `Delete` removes it, and
     /// `CheckIndex` verifies that it is unchanged. An updated token keeps its secret.
     Grant(Verb, AclKind, Id, Grant<'a>),
-    /// Creates a management token, if the first field (the reset index) equals the index of the last bootstrap.
+    /// Creates a management token. The first field must equal the index of the previous ACL bootstrap, or 0 if there has been
+    /// none.
     Bootstrap(u64, Id, Grant<'a>),
 }
 
@@ -292,7 +298,7 @@ pub fn put_error(out: &mut Vec<u8>, op_index: u32, error: &str) {
     out.put_text(error);
 }
 
-/// The number of replies needed to reject this command for lack of space, or 0 if it cannot grow the state.
+/// Returns 1 if this command can grow the state and therefore gets an error reply when the disks are full. Returns 0 otherwise.
 pub fn no_space_reply_count(kind: u8, payload: &[u8]) -> u32 {
     let mut fields = FieldReader(payload);
     if kind == STAGE_RESTORE {
@@ -311,13 +317,13 @@ fn put_entry(entry: &Entry<'_>, out: &mut Vec<u8>) {
     out[start..start + 4].copy_from_slice(&length.to_le_bytes());
 }
 
-/// A record in a reply, which an operation has read or written.
+/// A record that an operation has read or written, as it appears in a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpResult<'a> {
     Key(&'a [u8], Entry<'a>),
     Node(Node<'a>),
     Service(Service<'a>),
-    /// A check with its node's name and its service.
+    /// The name of a check's node, the check, and its service. The service is empty for a node check.
     Check(&'a str, Check<'a>, Service<'a>),
     /// An ACL record. The last field holds the names of its linked policies and roles, with an empty name for each deleted one.
     Grant(AclKind, Id, Grant<'a>, &'a [u8]),

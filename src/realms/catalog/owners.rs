@@ -12,15 +12,15 @@ use super::{Catalog, SERF_CHECK_ID, SERVER_SERVICE, State};
 type Server<'a> = &'a str;
 
 impl State {
-    /// The live servers.
+    /// The node names of the servers whose heartbeat timers have not expired.
     pub fn servers(&self) -> Vec<Server<'_>> {
         let names = self.instances(SERVER_SERVICE).map(|(node, _)| node.name);
         names.filter(|node| self.server_timer(node).is_some()).collect()
     }
 }
 
-/// Returns the servers that probe a check. A server on the check's node is its only owner. Otherwise rendezvous hashing chooses
-/// one owner, or two for `serfHealth`. Unused entries are `None`.
+/// Returns the servers that probe a check. If a server runs on the check's node, it is the only owner. Otherwise rendezvous
+/// hashing chooses one owner, or two for `serfHealth`. Unused entries are `None`.
 pub fn owners<'a>(servers: &[Server<'a>], node: &str, check: &str) -> [Option<Server<'a>>; 2] {
     if let Some(local_server) = servers.iter().find(|server| server.eq_ignore_ascii_case(node)) {
         return [Some(local_server), None];

@@ -13,7 +13,7 @@ use super::rules::{Access, AccessLevel, Resource, Rule, level_for_name, level_fo
 /// The id of the token that applies to requests without a token.
 pub const ANONYMOUS: Id = reserved_id(2);
 
-/// The id of a built-in record. Clients cannot choose such ids.
+/// Returns the id of the built-in ACL record with this number. Clients cannot choose such ids.
 pub const fn reserved_id(number: u8) -> Id {
     let mut id = [0; 16];
     id[15] = number;
@@ -48,7 +48,7 @@ impl Caller {
 /// A caller's resolved permissions.
 #[derive(Clone, Debug, Default)]
 pub struct Authorizer<'a> {
-    /// `None` permits everything.
+    /// The caller whose permissions these are. If it is `None`, everything is permitted.
     caller: Option<Caller>,
     /// The encoded rules of the token, its roles and their policies.
     rules: Vec<&'a [u8]>,
@@ -61,7 +61,8 @@ impl Authorizer<'_> {
         self.rules.iter().flat_map(|rules| Rule::decode_all(rules))
     }
 
-    /// Applies the matching rule, or the default policy if no rule matches. Every permission check calls this function.
+    /// Decides by the access level that `find_level` returns, or by the default policy if no rule matches. Every permission check
+    /// calls this function.
     fn decide(&self, resource: Resource, access: Access, find_level: impl FnOnce() -> Option<AccessLevel>) -> bool {
         let Some(caller) = self.caller.filter(|_| resource != Resource::Public) else { return true };
         // Access to ACLs always needs an explicit rule.
@@ -79,7 +80,7 @@ impl Authorizer<'_> {
         can_read
     }
 
-    /// Returns false only if the caller can read no key with this prefix.
+    /// Whether the caller might be able to read some key with this prefix. False means that it certainly cannot.
     pub fn can_read_any_under(&self, prefix: &[u8]) -> bool {
         let is_under_prefix = |rule: &Rule<'_>| rule.resource == Resource::Key && rule.name.starts_with(prefix);
         self.decide(Resource::Key, Access::ToRead, || {
@@ -87,7 +88,7 @@ impl Authorizer<'_> {
         }) || self.rules().filter(is_under_prefix).any(|rule| rule.level.allows(Access::ToRead))
     }
 
-    /// Returns false only if the caller has this access to no resource at all.
+    /// Whether the caller might have this access to some resource. False means that it certainly does not.
     pub fn allows_any(&self, access: Access) -> bool {
         self.caller.is_none_or(|caller| caller.default_allow) || self.rules().any(|rule| rule.level.allows(access))
     }
@@ -128,8 +129,8 @@ impl State {
         Ok(authorizer)
     }
 
-    /// Authorizes a `WRITE` before it is logged. Returns the errors of the operations that the realm would deny, encoded as in the
-    /// realm's reply. Skips an operation if an earlier operation may change the required permission. The realm checks skipped
+    /// Authorizes a `WRITE` before it is logged. Returns the errors of the operations that the realm would deny, encoded as in
+    /// the realm's reply. Skips an operation if an earlier operation may change the required permission. The realm checks skipped
     /// operations when it applies the command.
     pub fn denials(&self, payload: &[u8]) -> Vec<u8> {
         let (mut fields, mut errors) = (FieldReader(payload), Vec::new());
@@ -166,13 +167,13 @@ impl State {
             })
     }
 
-    /// The name of a node as it was registered. Lookups ignore case, but rules do not.
+    /// The name of a node as it was spelled at registration. Node lookups ignore case, but ACL rules do not.
     pub fn stored_name<'a>(&'a self, node: &'a str) -> &'a str {
         self.node(node).map_or(node, |node| node.name)
     }
 
-    /// Authorizes an operation again under its node's registered name, if the request spells that name differently. Lookups
-    /// ignore case but rules do not, so another spelling could otherwise bypass a rule.
+    /// Authorizes an operation again under its node's registered name, if the request spells that name differently. Node lookups
+    /// ignore case but ACL rules do not, so another spelling could otherwise bypass a rule.
     pub(super) fn authorize_stored_name(&self, authorizer: &Authorizer<'_>, op: &Op<'_>) -> Result<(), String> {
         if authorizer.caller.is_none() || op.is_read_only() {
             return Ok(());
@@ -215,14 +216,15 @@ impl State {
             Op::Key(Verb::DeleteTree, prefix, _) => authorizer.require_prefix_write(prefix),
             Op::Key(_, key, _) => authorizer.require(Resource::Key, Access::ToWrite, key),
             _ if op.is_read_only() => Ok(()),
-            // A service's registration also contains its node. An unchanged node needs no permission.
+            // Registering a service also writes its node. That write needs no permission if it leaves the node unchanged.
             Op::Node(Verb::Set, node) if self.has_identical_node(&node) => Ok(()),
             Op::Node(_, node) => {
                 let existing_node = Some(node.id).filter(|id| !id.is_empty()).and_then(|id| self.node_by_id(id));
                 require_write(Resource::Node, existing_node.map_or(node.name, |old| old.name))?;
                 require_write(Resource::Node, node.name)
             }
-            // Servers submit these operations without a token, and so skip authorization. Any other caller needs `operator:write`.
+            // Servers submit these operations without a token, and so skip authorization. Any other caller needs
+            // `operator:write`.
             Op::ServerAlive(_) | Op::ProbeResult(..) => require_write(Resource::Operator, ""),
             Op::RegisterHost(..) => Ok(()),
             // Write permission on a node allows deleting its services and checks.
@@ -232,23 +234,23 @@ impl State {
                 Ok(())
             }
             Op::Service(verb, node, service) => {
-                let old = self.service(node, service.id).map(|old| old.name);
-                match old {
-                    Some(old) => require_write(Resource::Service, old)?,
+                let old_name = self.service(node, service.id).map(|old| old.name);
+                match old_name {
+                    Some(old_name) => require_write(Resource::Service, old_name)?,
                     None if is_delete(verb) => require_write(Resource::Node, node)?,
                     None => {}
                 }
                 if is_delete(verb) { Ok(()) } else { require_write(Resource::Service, service.name) }
             }
             Op::Check(_, node, check) | Op::CheckStatus(node, check) => {
-                let old = self.check(node, check.id).map(|old| old.service);
+                let old_service_id = self.check(node, check.id).map(|old| old.service);
                 let require_owner_write = |service| match self.service(node, service) {
                     Some(service) => require_write(Resource::Service, service.name),
                     None => require_write(Resource::Node, node),
                 };
                 let is_new = matches!(op, Op::Check(verb, ..) if !is_delete(*verb));
-                old.map_or(Ok(()), require_owner_write)?;
-                if is_new || old.is_none() { require_owner_write(check.service) } else { Ok(()) }
+                old_service_id.map_or(Ok(()), require_owner_write)?;
+                if is_new || old_service_id.is_none() { require_owner_write(check.service) } else { Ok(()) }
             }
             Op::CreateSession(_, session) => require_write(Resource::Session, session.node),
             Op::DestroySession(id) => {
@@ -259,8 +261,8 @@ impl State {
             Op::SetCoordinate(coordinate) => require_write(Resource::Node, coordinate.node),
             // An unnamed query is protected only by its unguessable id. The door authorizes unnamed templates.
             Op::Query(_, id, query) => {
-                let old = self.query(&id).map_or("", |old| old.name);
-                let mut names = [old, query.name].into_iter().filter(|name| !name.is_empty());
+                let old_name = self.query(&id).map_or("", |old| old.name);
+                let mut names = [old_name, query.name].into_iter().filter(|name| !name.is_empty());
                 names.try_for_each(|name| require_write(Resource::Query, name))
             }
             // The door has already authorized the requests that produce these operations.

@@ -8,7 +8,7 @@ use super::records::{Id, Query};
 use super::tables::TableId;
 use super::topics::Topic;
 
-/// The query's keys in the index `QueryIndex`.
+/// The keys under which the `QueryIndex` table lists this prepared query: by name, as a template, and by session.
 fn index_keys(id: &Id, query: &Query<'_>) -> Vec<Vec<u8>> {
     let name = query.name.to_ascii_lowercase();
     let tagged_key = |tag: &[u8], rest: &[u8]| [tag, rest].concat();

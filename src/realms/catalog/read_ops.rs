@@ -7,7 +7,7 @@ use super::rules::Resource;
 use super::{State, errors};
 
 /// Executes a read-only operation, and passes its result to `emit` if the caller may read it. An error fails the transaction.
-/// `GetTree` emits nothing here, because the realm and the door each bound its work in their own way.
+/// `GetTree` emits nothing here. The realm and the door each read the keys themselves, with their own limits.
 pub fn execute_read(
     state: &State,
     authorizer: &Authorizer<'_>,

@@ -1,9 +1,9 @@
-//! The records in the tables. Only the fields that the realm indexes or compares are typed. The rest is an opaque `body` of JSON
-//! fields written by the door, so the door can add fields without changing the realm.
+//! The records in the catalog's tables. Only the fields that the realm indexes or compares are typed. The others are in `body`,
+//! as JSON that the door writes and the realm does not parse. The door can therefore add fields without a change to the realm.
 
 use super::fields::{FieldReader, FieldWriter};
 
-/// The UUID of a session, query or grant.
+/// The UUID of a session, a prepared query or an ACL record.
 pub type Id = [u8; 16];
 
 /// An entry of the key-value store.
@@ -19,7 +19,7 @@ pub struct Entry<'a> {
     pub value: &'a [u8],
 }
 
-/// This bit of the encoded `lock_index` means that a session's id follows.
+/// If this bit of the encoded `lock_index` is set, a session's id precedes the value.
 const HAS_SESSION_BIT: u64 = 1 << 63;
 
 impl<'a> Entry<'a> {
@@ -103,11 +103,11 @@ record! {
 }
 
 record! {
-    /// An instance of a service, on its node.
+    /// An instance of a service on one node.
     Service {
         id: text,
         name: text,
-        /// A JSON array.
+        /// The service's tags, as a JSON array.
         tags: text,
     }
 }
@@ -117,7 +117,7 @@ record! {
         id: text,
         /// `passing`, `warning` or `critical`.
         status: text,
-        /// The service's id. Empty for a node check.
+        /// The id of the service that is checked. Empty for a node check.
         service: text,
         output: text,
         /// The check turns critical after this many nanoseconds without an update. 0 means that the check has no TTL.
@@ -160,7 +160,7 @@ record! {
         name: text,
         /// The id of the session that the query is bound to, or empty.
         session: bytes,
-        /// 1 if the query is a template, which matches every name that starts with the query's name.
+        /// 1 if the query is a template, and otherwise 0. A template matches every name that starts with the template's name.
         is_template: number,
     }
 }
@@ -193,14 +193,15 @@ record! {
     /// An ACL record: a policy, role, token, auth method or binding rule. A policy has rules, a role also links to policies, and
     /// a token also links to roles.
     Grant {
-        /// Unique within the kind. The name of a token is its secret.
+        /// The name is unique among the grants of the same kind. The name of a token is its secret.
         name: text,
-        /// The grant's own encoded rules: see `rules`.
+        /// The grant's own rules, encoded by `Rule::write`.
         rules: bytes,
         /// The ids of the linked policies, concatenated.
         policies: bytes,
         roles: bytes,
-        /// The times of creation and expiry in milliseconds, by the leader's wall clock. `expires_ms` is 0 without expiry.
+        /// The time of creation in milliseconds, by the leader's wall clock. `expires_ms` is the time of expiry, or 0 if there is
+        /// none.
         created_ms: number,
         expires_ms: number,
         /// The lifetime in nanoseconds, counted from the cluster time `issued_at`. 0 means unlimited.
@@ -219,6 +220,6 @@ impl<'a> Grant<'a> {
     }
 }
 
-/// A check with this status ends its sessions and marks its service as unhealthy.
+/// A check with this status ends the sessions that depend on it, and marks its service as unhealthy.
 pub const CRITICAL: &str = "critical";
 pub const PASSING: &str = "passing";

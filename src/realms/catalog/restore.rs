@@ -15,10 +15,10 @@ use super::{Catalog, SERF_CHECK_ID, SERVER_SERVICE, State};
 use crate::reply::{self, Status};
 use crate::{ApplyContext, Effects, Progress};
 
-/// The key that holds the id of the current restore.
+/// The key in the `RestoreStaging` table that holds the id of the current restore.
 const RESTORE_ID_KEY: &[u8; 1] = b"w";
 
-/// Operations that register this cluster's servers again.
+/// Encodes the operations that register this cluster's servers again after a restore has emptied the catalog.
 fn server_ops(state: &State) -> Vec<u8> {
     let mut ops = Vec::new();
     for (node, service) in state.instances(SERVER_SERVICE).filter(|(_, service)| service.id == SERVER_SERVICE) {
@@ -36,7 +36,8 @@ fn server_ops(state: &State) -> Vec<u8> {
     ops
 }
 
-/// Operations that recreate the built-in policies and the anonymous token, unless the snapshot has them.
+/// Encodes the operations that recreate the built-in policies and the anonymous token. They have no effect on records that the
+/// snapshot contains.
 fn builtin_acl_ops(state: &State, index: u64) -> Vec<u8> {
     let mut ops = Vec::new();
     Op::SetIndexes(0, index).write(&mut ops);
@@ -111,7 +112,8 @@ impl Catalog {
         Progress::Done
     }
 
-    /// Schedules the next staged slice. Returns `None` if no slice remains.
+    /// Removes the next slice of operations from `staging_table` and queues a step that applies it. Returns `None` if no slice
+    /// remains.
     pub(super) fn schedule_staged_slice(&mut self, staging_table: &mut Table) -> Option<()> {
         let (key, ops) = staging_table.first_from(b"o")?;
         let (key, ops) = (key.to_vec(), ops.to_vec());
@@ -142,7 +144,7 @@ pub struct CatalogImporter {
 }
 
 impl CatalogImporter {
-    /// Adds a slice of operations.
+    /// Adds a group of encoded operations. `finish` applies the groups in order.
     pub fn add_slice(&mut self, ops: &[u8]) {
         let mut payload = Vec::new();
         encode_stage_restore(&mut payload, 0, self.slice_number, ops);

@@ -2,7 +2,7 @@
 
 use super::fields::{FieldReader, FieldWriter};
 
-/// A resource type.
+/// The kinds of things that ACL rules protect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Resource {
@@ -12,7 +12,7 @@ pub enum Resource {
     Acl,
     Keyring,
     Operator,
-    // Named resources. Agents and sessions use their node's name.
+    // Resources with names. An agent or a session is identified by the name of its node.
     Agent,
     Event,
     Key,
@@ -115,7 +115,8 @@ impl<'a> Rule<'a> {
     }
 }
 
-/// The access level for a name. An exact rule wins, then the longest prefix. Ties are broken by the precedence of `AccessLevel`.
+/// The access level that the rules give to a name, or `None` if no rule matches. An exact rule wins, then the longest prefix.
+/// Ties are broken by the precedence of `AccessLevel`.
 pub fn level_for_name<'a>(
     rules: impl Iterator<Item = Rule<'a>>,
     resource: Resource,
@@ -125,7 +126,8 @@ pub fn level_for_name<'a>(
     matching_rules.map(|rule| (rule.is_exact, rule.name.len(), rule.level)).max().map(|(_, _, level)| level)
 }
 
-/// The access level for writing a whole prefix. Returns `Deny` if any effective rule under the prefix does not allow writing.
+/// The access level for writing all names with this prefix. Returns `Deny` if the rules for some name or longer prefix under it
+/// do not allow writing.
 pub fn level_for_prefix<'a>(
     rules: impl Iterator<Item = Rule<'a>> + Clone,
     resource: Resource,

@@ -60,7 +60,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Records that a service on `node` has changed, and wakes both the node queries and the service queries.
+    /// Records that a service on `node` has changed, and wakes the blocking queries on nodes and on services.
     fn mark_services_changed(&mut self, node: &str) {
         self.mark_changed(Topic::Services);
         self.mark_changed(Topic::Nodes);
@@ -126,14 +126,15 @@ impl Catalog {
         Ok(true)
     }
 
-    /// Writes a check for a client and restarts its TTL.
+    /// Writes a check at a client's request, and restarts the timer of its TTL.
     fn set_check(&mut self, node: &str, requested_check: Check<'_>) -> Result<(), OpError> {
         let status_differs = |old: Check<'_>| old.status != requested_check.status;
         let has_status_changed =
             !requested_check.probe.is_empty() && self.state.check(node, requested_check.id).is_some_and(status_differs);
         self.put_check(node, requested_check)?;
         if has_status_changed {
-            self.mark_changed(Topic::Probes); // The probing server writes only changes, so it needs the new status.
+            // The probing server reports only changes of the status, so it must learn the new status.
+            self.mark_changed(Topic::Probes);
         }
         self.restart_check_ttl(node, &requested_check);
         Ok(())
@@ -179,7 +180,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Wakes the queries on a check's service or, for a node check, on all services of the node.
+    /// Wakes the blocking queries on a check's service or, for a node check, on all services of the node.
     fn mark_check_changed(&mut self, node: &str, service: &str) {
         if service.is_empty() {
             return self.execution.notify_services(node);

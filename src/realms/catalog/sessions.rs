@@ -53,7 +53,7 @@ impl Catalog {
         Ok(true)
     }
 
-    /// Deletes a session. Later steps release its locks and delete its queries.
+    /// Deletes a session. Later steps release its locks and delete its prepared queries.
     pub(super) fn destroy_session(&mut self, id: &Id) {
         let Some(record) = self.state.copy_record(TableId::Sessions, id) else { return };
         let Some(session) = Session::open(&record) else { return };
@@ -104,7 +104,7 @@ impl Catalog {
 
     fn restart_session_timer(&mut self, id: &Id, session: &Session<'_>) {
         if session.ttl > 0 && !self.timers.renew(session_timer_id(id), Nanos(session.renewed_at)) {
-            // The expiry was already proposed, but this renewal voids it.
+            // The leader has already proposed an expiry, which this renewal overrides. Start a new timer.
             self.timers.set(session_timer_id(id), Nanos(session.ttl), Nanos(session.renewed_at));
         }
     }
@@ -128,7 +128,7 @@ impl Catalog {
         self.finish(effects)
     }
 
-    /// The payload of the `EXPIRE` command for an expired timer.
+    /// Returns the payload of the `EXPIRE` command for the session or token with this timer id, or `None` if it no longer exists.
     pub(super) fn expire_payload(&self, timer: u64) -> Option<Vec<u8>> {
         let id_prefix = timer.to_be_bytes();
         let entry = self.state.table(TableId::Sessions).first_from(&id_prefix);

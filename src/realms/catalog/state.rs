@@ -18,9 +18,10 @@ pub struct State {
     pub(super) index: u64,
     /// The index of the last change to each `Topic`.
     pub(super) topic_indexes: [u64; TOPIC_COUNT],
-    /// The index up to which tombstones have been discarded. No key listing reports a lower index.
+    /// The index of the newest tombstone that has been discarded. No key listing reports a lower index.
     pub(super) reaped_index: u64,
-    /// The error of a record that the running operation could not write. The operation then fails, and its command rolls back.
+    /// Set if the running operation could not write a record because its key was too long. The operation then fails, and its
+    /// command rolls back.
     pub(super) write_error: Option<KeyTooLong>,
 }
 
@@ -91,7 +92,8 @@ impl State {
         self.named_topic_index(b's', name).unwrap_or_else(|| self.missing_service_index(&topics))
     }
 
-    /// The index for a service without instances: the last removal of any service, or the last change to `topics` before any removal.
+    /// The index to report for a service without instances. It is the last index at which any service lost its last instance. If
+    /// that has never happened, it is the index of the last change to one of `topics`.
     fn missing_service_index(&self, topics: &[Topic]) -> u64 {
         let max_index = || topics.iter().map(|&topic| self.topic_index(topic)).max().unwrap_or(0);
         Some(self.topic_index(Topic::ServiceDeleted)).filter(|&index| index > 0).unwrap_or_else(max_index)
@@ -106,7 +108,7 @@ impl State {
         value.try_into().map(u64::from_le_bytes).ok()
     }
 
-    /// The index of the last deletion under a prefix. The result is never below `reaped_index`.
+    /// The index of the last deletion of a key with this prefix. The result is never below `reaped_index`.
     pub fn tombstone_index(&self, prefix: &[u8]) -> u64 {
         let deletion_indexes = [true, false]
             .map(|is_tree| dual_index::max_number(self.table(TableId::Tombstones), &tombstone_key(prefix, is_tree)));
@@ -118,7 +120,7 @@ impl State {
         self.reaped_index
     }
 
-    /// The deletions after `since`, oldest first: the index, whether it was recursive, and the key or prefix.
+    /// The deletions after the index `since`, oldest first, as (index, whether a whole prefix was deleted, key or prefix).
     pub fn deletions(&self, since: u64) -> impl Iterator<Item = (u64, bool, Vec<u8>)> {
         dual_index::entries_after(self.table(TableId::Tombstones), since).filter_map(|(index, table_key)| {
             let (tag, key) = table_key.split_first()?;
@@ -144,7 +146,7 @@ impl State {
         low
     }
 
-    /// The entries under `prefix`, starting at `from`.
+    /// The entries whose keys start with `prefix` and are not below `from`, in key order.
     pub fn entries<'a>(&'a self, prefix: &'a [u8], from: &[u8]) -> impl Iterator<Item = (Vec<u8>, Entry<'a>)> {
         let records = self.table(TableId::Keys).ascend(Bound::Included(from.max(prefix)));
         records
@@ -152,7 +154,7 @@ impl State {
             .filter_map(|(key, record)| Some((key.to_vec(), Entry::open(record)?)))
     }
 
-    /// Returns the records whose keys begin with these names.
+    /// Returns the records whose composite keys (see `tables::key`) begin with these names.
     fn scan_prefix<'a>(
         &'a self,
         table_id: TableId,
@@ -193,7 +195,7 @@ impl State {
         self.scan_prefix(TableId::Services, &[node]).filter_map(|(_, record)| Service::open(record))
     }
 
-    /// Every service with its node, in the order of nodes.
+    /// Every service instance with its node, ordered by node name.
     pub fn services(&self) -> impl Iterator<Item = (Node<'_>, Service<'_>)> {
         self.nodes().flat_map(|node| self.node_services(node.name).map(move |service| (node, service)))
     }
@@ -203,7 +205,7 @@ impl State {
         self.scan_prefix(TableId::Instances, &[name]).filter_map(|(table_key, _)| self.instance(&table_key))
     }
 
-    /// Resolves a key of the `Instances` table.
+    /// Returns the node and the service that a key of the `Instances` table names.
     pub fn instance(&self, table_key: &[u8]) -> Option<(Node<'_>, Service<'_>)> {
         let names = std::str::from_utf8(table_key).ok()?;
         let (_, rest) = names.split_once('\0')?;
@@ -247,7 +249,7 @@ impl State {
         self.table(TableId::Queries).get(id).and_then(Query::open)
     }
 
-    /// Finds the query with this name. If no query has the name, finds the template with the longest matching prefix.
+    /// Finds the prepared query with this name. If there is none, finds the template whose name is the longest prefix of `name`.
     pub fn query_by_name(&self, name: &str) -> Option<(Id, Query<'_>)> {
         let (table, template_key) = (self.table(TableId::QueryIndex), topic_key(b't', name));
         let mut prefixes = (1..=template_key.len()).rev().map(|end| &template_key[..end]);
@@ -260,7 +262,7 @@ impl State {
         self.table(TableId::Meta).get(b"s").and_then(AutopilotConfig::open)
     }
 
-    /// The retained events, oldest first.
+    /// The most recent user events, oldest first.
     pub fn events(&self) -> impl DoubleEndedIterator<Item = Event<'_>> {
         let records: Vec<_> = self.table(TableId::Events).ascend(Bound::Unbounded).map(|(_, event)| event).collect();
         records.into_iter().filter_map(Event::open)
@@ -289,8 +291,8 @@ impl State {
     }
 }
 
-/// Returns the key for a name, prefixed with a tag. Topics use `n` for a node and `s` for a service. The query index uses `n` for
-/// a name and `t` for a template.
+/// Returns the table key for a name, prefixed with a tag. The `Topics` table uses the tag `n` for a node and `s` for a service.
+/// The `QueryIndex` table uses `n` for a query's name and `t` for a template's.
 pub(super) fn topic_key(tag: u8, name: &str) -> Vec<u8> {
     let mut tagged_key = key(&[name]);
     tagged_key.insert(0, tag);
@@ -301,9 +303,10 @@ pub(super) fn node_id_key(id: &str) -> Vec<u8> {
     key(&["i", id])
 }
 
-/// Returns a key in `NodeIndex`. Without `create`, returns the prefix of all keys for this address.
-pub(super) fn node_address_key(address: &str, create: Option<u64>) -> Vec<u8> {
+/// Returns the key in the `NodeIndex` table for the node with this address and the create index `create_index`. If that is
+/// `None`, returns the prefix of all keys for this address.
+pub(super) fn node_address_key(address: &str, create_index: Option<u64>) -> Vec<u8> {
     let mut key = key(&["a", address, ""]);
-    key.extend(create.into_iter().flat_map(u64::to_be_bytes));
+    key.extend(create_index.into_iter().flat_map(u64::to_be_bytes));
     key
 }

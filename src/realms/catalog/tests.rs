@@ -32,7 +32,7 @@ impl Harness {
         harness
     }
 
-    /// A realm that no reader has subscribed to.
+    /// Creates a harness in which no reader has subscribed to changes.
     fn unwatched() -> Harness {
         let mut harness = Harness { machine: Machine::new(), now: SECOND, changes: Vec::new(), turns: 0 };
         harness.raise_level(crate::machine::OLDEST_LEVEL);
@@ -92,7 +92,7 @@ impl Harness {
         Command::decode_all(&out).map(|command| command.payload.to_vec()).collect()
     }
 
-    /// Advances the time, and applies the first heartbeat timer that has expired by then.
+    /// Advances the time, and applies the `HEARTBEAT_MISSED` command of the first timer that has expired by then.
     fn miss_heartbeat_after(&mut self, seconds: u64) {
         self.now += seconds * SECOND;
         let expiries = self.due_commands();
@@ -244,7 +244,8 @@ fn dependent_records_are_removed_in_cascade() {
     }
 }
 
-/// Regression: the first turns recorded no notifications, so a reader that subscribed in between waited forever.
+/// A reader subscribes between two turns of a command, after the first turn has recorded no notifications. The reader must still
+/// be woken when the command ends.
 #[test]
 fn a_query_that_arrives_between_two_turns_is_reevaluated_after_the_command() {
     let mut harness = Harness::unwatched();

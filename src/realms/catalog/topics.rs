@@ -1,5 +1,5 @@
-//! The topics that blocking queries wait on. Each topic has the index of its last change. The table shows which changes wake a
-//! topic.
+//! The topics that blocking queries wait on. Each topic has the index of its last change. The table shows which kinds of change
+//! (columns) wake the queries on each topic (rows).
 //!
 //! | topic | key | session | node | service | check |
 //! |---|---|---|---|---|---|
@@ -11,12 +11,12 @@
 //! | a service, by name | | | all on the node | x | the check's service, or all on its node |
 //! | `NodeDeleted`, `ServiceDeleted` | | | on deletion | on deletion of the last instance | |
 //!
-//! `Coordinates`, `Queries` and `Events` change with their records.
+//! The topics `Coordinates`, `Queries` and `Events` change whenever a record of that kind does.
 
 use super::fields::{FieldReader, FieldWriter};
 
-/// A fixed topic, which covers a whole kind of change instead of one named node or service. Most topics correspond to a table in
-/// Consul. Add new topics at the end.
+/// A topic that covers a whole kind of change, unlike the topics of single nodes and services. Most of these topics correspond to
+/// a table in Consul. Add new topics at the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Topic {
@@ -36,7 +36,7 @@ pub enum Topic {
     Grants,
     /// The last ACL bootstrap.
     Bootstrap,
-    /// The assignment of checks to servers, and their probe settings. Only servers follow this topic.
+    /// The assignment of checks to servers, and the probe settings of the checks. Only servers wait on this topic.
     Probes,
 }
 
@@ -51,12 +51,12 @@ pub enum Notification<'a> {
     Key(&'a [u8]),
     /// All keys with this prefix were deleted.
     Tree(&'a [u8]),
-    /// Anything may have changed, as after a restore. All queries must be evaluated again.
+    /// Anything may have changed, for example because of a restore. All blocking queries must be evaluated again.
     All,
 }
 
 impl<'a> Notification<'a> {
-    /// The notification for a named topic. See `state::topic_key`.
+    /// The notification for the service (`tag` is `b's'`) or node (`b'n'`) with this name.
     pub(super) fn for_named_topic(tag: u8, name: &'a [u8]) -> Notification<'a> {
         if tag == b's' { Notification::Service(name) } else { Notification::Node(name) }
     }

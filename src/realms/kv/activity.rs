@@ -1,8 +1,9 @@
-//! Counts what this process has applied to the keys, for metrics. The counts are not part of the state.
+//! Counts the operations that this process has applied to the `kv` realm, for metrics. The counts are not replicated.
 
 use super::Kv;
 
-/// The number of TTL buckets. Bucket `n` holds TTLs of up to 2ⁿ seconds, and the last bucket holds all longer TTLs.
+/// The number of buckets in the histogram of lease TTLs. Bucket `n` counts TTLs of up to 2ⁿ seconds that fit no earlier bucket,
+/// and the last bucket also counts all longer TTLs.
 pub const TTL_BUCKETS: usize = 25;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

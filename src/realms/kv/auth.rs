@@ -30,7 +30,7 @@ pub enum AuthOp {
     Enable { secret: [u8; 32] },
     /// Disables authentication.
     Disable,
-    /// Reply body: `is_enabled u8 | revision u64`.
+    /// Reports whether authentication is enabled. Reply body: `is_enabled u8 | revision u64`.
     Status,
     /// Adds a user without roles. `hash` is the password hash, or empty for a user without a password.
     UserAdd { name: Vec<u8>, hash: Vec<u8> },
@@ -62,15 +62,15 @@ pub enum AuthOp {
     GetPasswordHash { name: Vec<u8> },
     /// Issues a token after a door has verified the password against `hash`.
     Login { name: Vec<u8>, hash: Vec<u8> },
-    /// Looks up the user of a token. Reply body: `user u32 | token age in nanoseconds u64`, or only user 0 if authentication is
-    /// disabled.
+    /// Looks up the user of a token. Reply body: `user u32 | token age in nanoseconds u64`. If authentication is disabled, the
+    /// body holds only the user id 0.
     ResolveToken { token: Vec<u8> },
     /// Looks up a user that a door has authenticated. Reply body: `user u32 | revision u64`. If the door verified a password,
     /// `hash` is the hash that it used.
     LookupUser { name: Vec<u8>, hash: Option<Vec<u8>> },
 }
 
-/// A permission on a range of keys, given as in `ops::Delete`.
+/// A permission on a range of keys. `key` and `end` define the range as they do in `ops::Delete`.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
 pub struct Permission {
     pub key: Vec<u8>,
@@ -92,7 +92,7 @@ struct Role {
     permissions: Vec<Permission>,
 }
 
-/// The global auth settings, stored in `META`.
+/// The global auth settings, stored in the `META` table.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq, Eq)]
 struct Settings {
     is_enabled: bool,
@@ -107,13 +107,13 @@ impl Default for Settings {
     }
 }
 
-/// A user for export: name, password hash and roles.
+/// A user's name, password hash and roles, borrowed for an export.
 pub type UserRef<'a> = (&'a [u8], &'a [u8], &'a [Vec<u8>]);
 
 /// A user's name, password hash and roles.
 type Account = (Vec<u8>, Vec<u8>, Vec<Vec<u8>>);
 
-/// The users and roles of another system.
+/// All users and roles of an etcd cluster, as an import or a move copies them.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 pub struct AuthSnapshot {
     pub enabled: bool,
@@ -122,7 +122,7 @@ pub struct AuthSnapshot {
     pub roles: Vec<(Vec<u8>, Vec<Permission>)>,
 }
 
-/// A decoded copy of the auth records in `META`.
+/// A decoded copy of the auth records in the `META` table.
 #[derive(Default)]
 pub struct Auth {
     settings: Settings,
@@ -139,14 +139,14 @@ const ROOT: &[u8] = b"root";
 /// The lifetime of a token.
 const TOKEN_TTL: Nanos = Nanos(24 * 3_600_000_000_000);
 
-/// The key prefixes of auth records in `META`.
+/// The key prefixes of the auth records in the `META` table.
 mod tag {
     pub const SETTINGS: u8 = b'A';
     pub const USER: u8 = b'U';
     pub const ROLE: u8 = b'R';
 }
 
-fn key(tag: u8, name: &[u8]) -> Vec<u8> {
+fn record_key(tag: u8, name: &[u8]) -> Vec<u8> {
     [&[tag], name].concat()
 }
 
@@ -156,8 +156,8 @@ macro_rules! archive {
     };
 }
 
-/// The records that an operation may change. `old_id` is 0 for a new user.
-enum Scope {
+/// The records that an operation may change. `old_id` is the user's id before the operation, or 0 if the user did not exist.
+enum ChangeScope {
     User { name: Vec<u8>, old_id: u32 },
     Role(Vec<u8>),
     All,
@@ -172,19 +172,19 @@ impl User {
 }
 
 impl AuthOp {
-    fn scope(&self, auth: &Auth) -> Scope {
+    fn scope(&self, auth: &Auth) -> ChangeScope {
         match self {
             AuthOp::UserAdd { name, .. }
             | AuthOp::UserDelete { name }
             | AuthOp::UserChangePassword { name, .. }
             | AuthOp::UserGrant { name, .. }
             | AuthOp::UserRevoke { name, .. } => {
-                Scope::User { name: name.clone(), old_id: auth.users.get(name).map_or(0, |user| user.id) }
+                ChangeScope::User { name: name.clone(), old_id: auth.users.get(name).map_or(0, |user| user.id) }
             }
             AuthOp::RoleAdd { name } | AuthOp::RoleGrant { name, .. } | AuthOp::RoleRevoke { name, .. } => {
-                Scope::Role(name.clone())
+                ChangeScope::Role(name.clone())
             }
-            _ => Scope::All,
+            _ => ChangeScope::All,
         }
     }
 
@@ -201,7 +201,7 @@ impl AuthOp {
             && !matches!(self, AuthOp::UserGet { .. } | AuthOp::UserList | AuthOp::RoleGet { .. } | AuthOp::RoleList)
     }
 
-    /// Whether the operation is allowed without authentication: the status, and the steps of authentication itself.
+    /// Whether the operation is allowed without authentication. This holds for `Status` and for the steps of logging in.
     pub(super) fn is_public(&self) -> bool {
         matches!(
             self,
@@ -332,7 +332,8 @@ impl Kv {
         }
         reply::finish(out, start, status, 0, self.store.revision);
         let has_changed = self.auth.settings.revision != old_revision || self.auth.is_enabled() != was_enabled;
-        // A change recomputes the merged permissions. A listing costs about one record visit per 16 bytes of reply.
+        // A change recomputes the merged permissions, so it is charged a whole turn. A listing costs about one record visit per
+        // 16 bytes of reply.
         let visit_count = (self.auth.users.len() + out.len()) / 16;
         effects.work = if has_changed { work::TURN_BUDGET } else { visit_count * work::RECORD_COST };
         has_changed
@@ -363,7 +364,7 @@ impl Kv {
         if !op.changes_users() {
             return self.auth.list(&op, out);
         }
-        // As in etcd, enabling authentication does not raise the revision.
+        // As in etcd, enabling authentication does not raise the auth revision.
         let (scope, raises_revision) = (op.scope(&self.auth), !matches!(op, AuthOp::Enable { .. }));
         if self.auth.apply_change(op)? {
             self.auth.settings.revision += u64::from(raises_revision);
@@ -372,26 +373,26 @@ impl Kv {
         Ok(())
     }
 
-    /// Updates the table and the merged permissions after a change.
-    fn store_auth_change(&mut self, scope: Scope) {
+    /// Writes the changed auth records to the `META` table, and recomputes the merged permissions of the affected users.
+    fn store_auth_change(&mut self, scope: ChangeScope) {
         let (Auth { settings, users, roles, permissions }, table) = (&mut self.auth, &mut self.store.tables[META]);
         match scope {
-            Scope::User { name, old_id } => {
+            ChangeScope::User { name, old_id } => {
                 permissions.remove(&old_id);
                 if let Some(user) = users.get(&name) {
                     permissions.insert(user.id, user.permissions(roles));
-                    table.put(table_key(&key(tag::USER, &name)), &archive!(user));
+                    table.put(table_key(&record_key(tag::USER, &name)), &archive!(user));
                 } else {
-                    table.remove(&key(tag::USER, &name));
+                    table.remove(&record_key(tag::USER, &name));
                 }
             }
-            Scope::Role(name) => {
+            ChangeScope::Role(name) => {
                 for user in users.values().filter(|user| user.roles.contains(&name)) {
                     permissions.insert(user.id, user.permissions(roles));
                 }
-                table.put(table_key(&key(tag::ROLE, &name)), &archive!(&roles[&name]));
+                table.put(table_key(&record_key(tag::ROLE, &name)), &archive!(&roles[&name]));
             }
-            Scope::All => {
+            ChangeScope::All => {
                 self.auth.rebuild_permissions();
                 return self.store_auth();
             }
@@ -408,10 +409,10 @@ impl Kv {
             table.remove(old_key);
         }
         for (name, user) in &auth.users {
-            table.put(table_key(&key(tag::USER, name)), &archive!(user));
+            table.put(table_key(&record_key(tag::USER, name)), &archive!(user));
         }
         for (name, role) in &auth.roles {
-            table.put(table_key(&key(tag::ROLE, name)), &archive!(role));
+            table.put(table_key(&record_key(tag::ROLE, name)), &archive!(role));
         }
         table.put(&[tag::SETTINGS], &archive!(&auth.settings));
     }

@@ -1,4 +1,5 @@
-//! Schedules automatic compaction by age or by number of revisions. The schedule follows etcd's rules and uses the cluster's time.
+//! Schedules automatic compaction by age or by number of revisions. The schedule follows etcd's rules and uses the cluster's
+//! time.
 //!
 //! Every node samples the revision as it applies commands, so a new leader knows how old the history is. The samples are not
 //! replicated. The leader proposes an ordinary compaction.
@@ -40,7 +41,7 @@ impl AutoCompactor {
         self.next_sample_at
     }
 
-    /// Advances to `now`. The revision has been `revision` since the previous call.
+    /// Takes the samples that are due by `now`. `revision` must have been the store's revision since the previous call.
     #[inline]
     pub fn advance(&mut self, now: Nanos, revision: u64) {
         if now >= self.next_sample_at {
@@ -49,20 +50,19 @@ impl AutoCompactor {
     }
 
     fn sample(&mut self, now: Nanos, revision: u64) {
-        // The delay before the first compaction, the interval between samples, and the number of samples to keep.
-        let (period, interval, max_samples) = match self.retention {
+        let (first_compaction_delay, sample_interval, max_samples) = match self.retention {
             Retention::Period(period) => {
-                let interval = (period.min(INTERVAL_MAX_NS) / SAMPLES_PER_INTERVAL).max(1);
-                (period, interval, period / interval + 1)
+                let sample_interval = (period.min(INTERVAL_MAX_NS) / SAMPLES_PER_INTERVAL).max(1);
+                (period, sample_interval, period / sample_interval + 1)
             }
             _ => (REVISION_MODE_INTERVAL_NS, REVISION_MODE_INTERVAL_NS, 1),
         };
         if self.next_sample_at == Nanos(0) {
             self.next_sample_at = now;
-            self.next_compaction_at = now.plus(Nanos(period));
+            self.next_compaction_at = now.plus(Nanos(first_compaction_delay));
         }
         // Skip samples that would be discarded anyway.
-        let earliest_sample_at = Nanos(now.0.saturating_sub(interval.saturating_mul(max_samples)));
+        let earliest_sample_at = Nanos(now.0.saturating_sub(sample_interval.saturating_mul(max_samples)));
         self.next_sample_at = self.next_sample_at.max(earliest_sample_at);
         while self.next_sample_at <= now {
             self.target_revision = match self.retention {
@@ -74,7 +74,7 @@ impl AutoCompactor {
                 self.samples.pop_front();
             }
             self.sampled_at = self.next_sample_at;
-            self.next_sample_at = self.sampled_at.plus(Nanos(interval));
+            self.next_sample_at = self.sampled_at.plus(Nanos(sample_interval));
         }
     }
 
@@ -113,7 +113,7 @@ mod tests {
         results
     }
 
-    /// As in etcd 3.7, a compaction keeps at least the configured time, and at most six minutes more.
+    /// As in etcd 3.7, a compaction by age keeps the history of at least the configured period, and of at most six minutes more.
     #[test]
     fn history_is_kept_for_the_configured_retention() {
         let ten_minute_schedule = compactions(Retention::Period(10 * MINUTE), 41);
@@ -124,7 +124,8 @@ mod tests {
         assert_eq!(compactions(Retention::All, 1_000), []);
     }
 
-    /// An idle follower applies no commands for a long time, and a restarted node has no samples.
+    /// A compaction becomes due even if a node has applied no commands for a long time. A restarted node has no samples, so it
+    /// must wait.
     #[test]
     fn history_ages_during_idle_periods() {
         let mut compactor = AutoCompactor::new(Retention::Period(10 * MINUTE));

@@ -9,7 +9,7 @@ use super::ops::Record;
 use super::read_view::ReadView;
 use super::store::{Change, KEYS, LATEST, Revision, Store, Version, split_record};
 
-/// A change costs one visit, plus one more for each block of this many bytes in its value.
+/// Yielding a change counts as one record visit, plus one more for each block of this many bytes in its value.
 const BYTES_PER_VISIT: usize = 1 << 10;
 
 /// A change of one key.
@@ -21,7 +21,7 @@ pub struct KeyChange<'a> {
     pub record: Record<'a>,
     /// The version that this change replaced, unless it has been compacted.
     pub previous: Option<Record<'a>>,
-    /// The revision that replaced this version. Only `ReadView::walk` sets this field.
+    /// The revision of the key's next change, if there is one. Only `ReadView::walk` sets this field.
     replaced_at: Option<u64>,
 }
 
@@ -43,25 +43,26 @@ impl<'a> KeyChange<'a> {
 /// view would take one step for each later change of the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Location {
-    /// The key has not changed since the compaction. Its bytes are at this position in `HistoryCursor::keys`.
-    Table { offset: usize, length: u16 },
+    /// The key has not changed since the compaction, so the version is in the table. The key is at this offset in
+    /// `HistoryCursor::keys`.
+    Table { offset: usize, key_len: u16 },
     /// The change with this number replaced the version, so its history entry holds the version.
     History(u64),
 }
 
-/// The position of a walk. The first pass builds an index, which later passes reuse.
+/// The position of a walk over the history. The first pass builds an index of the versions, which passes after `rewind` reuse.
 #[derive(Debug, Default)]
 pub struct HistoryCursor {
-    /// The versions at the compaction revision, in revision order.
+    /// The base versions, sorted by revision. A key's base version is the version that it had at the compaction revision.
     base_versions: Vec<(Revision, Location)>,
-    /// The base versions that the first pass has not yielded yet. A heap spreads the cost of sorting over many calls. The number
-    /// of the change that wrote a version breaks ties.
+    /// The base versions that the first pass has not yielded yet. A heap spreads the cost of sorting over many calls. The `u64`
+    /// is the number of the change that wrote the version, and breaks ties.
     unsorted_versions: BinaryHeap<Reverse<(Revision, u64, Location)>>,
     keys: Vec<u8>,
     /// Whether the walk skips the base versions and yields only later changes.
     skips_base: bool,
-    /// For each change after the compaction, the distance to the next change of its key, or 0 if the key has no later change.
-    next_distances: Vec<u32>,
+    /// For each change after the compaction, how many changes later its key changes again, or 0 if the key has no later change.
+    next_change_distances: Vec<u32>,
     /// The number of the first change after the compaction.
     first_change: u64,
     phase: Phase,
@@ -73,11 +74,12 @@ enum Phase {
     Begin,
     /// Finds the keys that have not changed since the compaction, starting at this key.
     ScanKeys(Vec<u8>),
-    /// Fills `next_distances` and finds the base versions of the keys that have changed, starting at this change.
+    /// Fills `next_change_distances` and finds the base versions of the keys that have changed, starting at this change.
     LinkChanges(u64),
     /// Yields the base versions, starting at this index in `base_versions`.
     EmitBase(usize),
-    /// Yields the later changes. Holds the numbers of the next change and of the first change of its revision.
+    /// Yields the changes after the compaction. Holds the number of the next change, and that of the first change in the current
+    /// revision.
     EmitChanges(u64, u64),
 }
 
@@ -87,7 +89,7 @@ impl HistoryCursor {
         size_of_val(&self.base_versions[..])
             + size_of_val(self.unsorted_versions.as_slice())
             + self.keys.len()
-            + size_of_val(&self.next_distances[..])
+            + size_of_val(&self.next_change_distances[..])
     }
 
     /// Restarts at the first change and keeps the index.
@@ -110,15 +112,16 @@ impl HistoryCursor {
 }
 
 impl ReadView {
-    /// Starts a walk over the changes after `revision`. The walk may begin below the compaction revision if a move has retained
-    /// that history.
+    /// Starts a walk over the changes after `revision`. The walk may begin below the compaction revision if a live move has kept
+    /// that part of the history from being freed.
     pub fn walk_after(&self, revision: u64) -> HistoryCursor {
         let first_change = self.store.first_change_at(revision + 1);
         let phase = Phase::LinkChanges(first_change);
         HistoryCursor { first_change, skips_base: true, phase, ..HistoryCursor::default() }
     }
 
-    /// Continues a walk until `visits` runs out. Returns true when the walk is complete.
+    /// Passes the next changes to `visitor` until the allowance of record visits in `visits` runs out. Returns true when the walk
+    /// is complete.
     pub fn walk(&self, cursor: &mut HistoryCursor, visits: &mut usize, visitor: impl FnMut(&KeyChange<'_>)) -> bool {
         *visits = self.visit_budget(*visits);
         self.with_store(|store| store.walk(cursor, visits, visitor))
@@ -150,7 +153,7 @@ impl Store {
                         *visits -= 1;
                         let (change, version) = split_record(record);
                         if version.is_live() && version.mod_revision() <= self.compact_revision {
-                            let location = Location::Table { offset: cursor.keys.len(), length: key.len() as u16 };
+                            let location = Location::Table { offset: cursor.keys.len(), key_len: key.len() as u16 };
                             cursor.add_base_version(version, change, location);
                             cursor.keys.extend_from_slice(&key);
                         }
@@ -158,13 +161,13 @@ impl Store {
                 }
                 Phase::LinkChanges(mut position) => {
                     for entry in self.history.iter_from(position).take(*visits) {
-                        cursor.next_distances.push(0);
+                        cursor.next_change_distances.push(0);
                         // If the key's previous change is after the compaction, link the previous change to the current change.
                         // Otherwise the current entry holds the key's base version.
                         if let Some(predecessor) =
                             entry.previous.and_then(|predecessor| predecessor.checked_sub(cursor.first_change))
                         {
-                            cursor.next_distances[predecessor as usize] =
+                            cursor.next_change_distances[predecessor as usize] =
                                 (entry.number - cursor.first_change - predecessor) as u32;
                         } else if let Some((version, change)) = Change::parse(entry).previous().zip(entry.previous)
                             && !cursor.skips_base
@@ -187,8 +190,8 @@ impl Store {
                     cursor.phase = Phase::EmitBase(position + 1);
                     *visits -= 1;
                     let base_record = match location {
-                        Location::Table { offset, length } => {
-                            let key = &cursor.keys[offset..offset + usize::from(length)];
+                        Location::Table { offset, key_len } => {
+                            let key = &cursor.keys[offset..offset + usize::from(key_len)];
                             self.get_at(key, LATEST).map(|version| (version.record(key), None))
                         }
                         Location::History(number) => {
@@ -225,7 +228,7 @@ impl Store {
                         continue;
                     }
                     let (new_version, replaced_at) =
-                        match cursor.next_distances[(position - cursor.first_change) as usize] {
+                        match cursor.next_change_distances[(position - cursor.first_change) as usize] {
                             0 => (self.tables[KEYS].get(key).map(|record| split_record(record).1), None),
                             distance => {
                                 let next_change = self.change(position + u64::from(distance));

@@ -10,20 +10,20 @@ pub(super) struct Execution {
     /// The index of the current operation.
     pub op_index: usize,
     /// The leases whose permission check is pending.
-    pub leases: LeaseChecks,
+    pub lease_checks: LeaseChecks,
     pub plan: Vec<PlanItem>,
     /// The index of the current item in `plan`.
     pub plan_index: usize,
-    /// The unfinished replies of transactions: their offsets, and whether their compares held.
+    /// For each transaction node whose reply is unfinished: the offset of the reply, and whether the node's compares held.
     pub open_replies: Vec<(usize, bool)>,
     pub scan: Option<ScanState>,
     /// The number of keys changed so far in this revision.
     pub sub_revision: u32,
-    /// The offset of this revision's event group, once the group has been started.
+    /// The offset in `Effects::changes` of this revision's group of events, once the group has been started.
     pub group_offset: Option<usize>,
     pub has_omitted_events: bool,
-    /// The level of detail that watchers required when this revision changed its first key.
-    pub detail: Option<WatchDetail>,
+    /// How much detail this revision's events contain. It is fixed when the revision changes its first key.
+    pub watch_detail: Option<WatchDetail>,
     /// The revision before the command.
     pub start_revision: u64,
     /// The number of records that the command's reads have scanned so far.
@@ -38,14 +38,14 @@ impl Execution {
         (&self.plan[self.plan_index..], self.scan.as_ref().and_then(|scan| scan.next_key.as_deref()))
     }
 
-    /// Resets the state for the next operation and keeps the buffers.
+    /// Returns a fresh execution for the operation at `op_index`. It reuses the buffers of this one.
     pub fn reset(self, op_index: usize, start_revision: u64) -> Execution {
-        let Execution { mut leases, mut plan, mut open_replies, .. } = self;
-        leases.clear();
+        let Execution { mut lease_checks, mut plan, mut open_replies, .. } = self;
+        lease_checks.clear();
         plan.clear();
         open_replies.clear();
         let mut next_execution =
-            Execution { op_index, leases, plan, open_replies, start_revision, ..Execution::default() };
+            Execution { op_index, lease_checks, plan, open_replies, start_revision, ..Execution::default() };
         // The limits on reads apply to the whole command.
         if op_index > 0 {
             next_execution.scanned_records = self.scanned_records;
@@ -56,7 +56,7 @@ impl Execution {
 }
 
 pub(super) enum PlanItem {
-    /// The step at `index` in one branch of a transaction node.
+    /// The step at `index` in the `then` or `otherwise` branch of a transaction node.
     Step { node: usize, is_then: bool, index: usize },
     /// Begins the reply of a transaction node. `succeeded` is true if its compares held.
     BeginTxn { succeeded: bool },
@@ -76,6 +76,6 @@ pub(super) struct ScanState {
     pub deleted_count: u64,
     pub is_truncated: bool,
     pub builder: Option<RangeBuilder>,
-    /// The continuation key.
+    /// The key at which the scan resumes in the next turn.
     pub next_key: Option<Vec<u8>>,
 }

@@ -35,7 +35,8 @@ pub(super) fn parse_changes(mut bytes: &[u8]) -> Result<Vec<KeyChange<'_>>, Stat
 }
 
 impl Kv {
-    /// Removes a bounded number of keys and leases. The last call also clears the history. Returns `MORE` while data remains.
+    /// Removes a bounded number of keys and leases. Returns the reply flag `MORE` if it must be called again. The last call
+    /// clears the history and returns 0.
     pub(super) fn clear(&mut self, effects: &mut Effects) -> u16 {
         effects.work = work::TURN_BUDGET;
         let store = &mut self.store;
@@ -53,13 +54,13 @@ impl Kv {
         for lease in leases.iter().filter_map(|lease| lease[..].try_into().ok()) {
             self.remove_lease(u64::from_be_bytes(lease));
         }
-        self.is_freeing = false;
+        self.is_freeing_history = false;
         if had_keys || !(attachments.is_empty() && leases.is_empty()) {
             return reply_flag::MORE;
         }
         let store = &mut self.store;
-        store.freed_changes = std::mem::take::<History>(&mut store.history).end();
-        store.history.start_at(store.freed_changes);
+        store.first_unfreed_change = std::mem::take::<History>(&mut store.history).end();
+        store.history.start_at(store.first_unfreed_change);
         store.revision = 1;
         store.compact_revision = 0;
         store.change_bytes = 0;
@@ -87,8 +88,9 @@ impl Kv {
         Ok(())
     }
 
-    /// Applies the source's changes with their original revisions. A revision may span several commands, and becomes visible with
-    /// the last of them.
+    /// Applies the source's changes with their original revisions. A revision may span several commands, and becomes visible when
+    /// `complete_revision` reaches it. Fails with `Stale` unless the copy is at `expected_position` and the changes continue it
+    /// without a gap.
     pub(super) fn apply_source_changes(
         &mut self,
         ctx: &ApplyContext,
@@ -98,8 +100,8 @@ impl Kv {
         effects: &mut Effects,
     ) -> Result<(), Status> {
         let changes = parse_changes(bytes)?;
-        // `position` is (last complete revision, changes applied of the next revision). Each change must either continue that
-        // next revision or begin the one after it.
+        // `position` holds the last complete revision, and how many changes of the next revision have been applied. Each change
+        // must either continue that next revision or begin the revision after it.
         let mut position = (self.store.revision, self.move_state.partial_changes);
         let mut is_gapless = position == expected_position;
         for change in &changes {
@@ -152,8 +154,8 @@ impl Kv {
         Ok(())
     }
 
-    /// Copies the source's leases, given as (id, TTL). A TTL of 0 removes the lease but not its keys, whose deletions arrive as
-    /// changes.
+    /// Copies the source's leases, given as (id, TTL in seconds). A TTL of 0 removes the lease but keeps its keys, because the
+    /// source reports their deletions separately.
     pub(super) fn copy_leases(&mut self, leases: &[(u64, u64)], now: Nanos, effects: &mut Effects) {
         effects.work = 2 * leases.len() * work::RECORD_COST;
         for &(lease, ttl_s) in leases {

@@ -1,6 +1,6 @@
 //! Forwards requests while the source system of a move is the primary. The realm checks the permissions of a client's write or
-//! linearizable read, but does not execute it.
-//! The reply has the status `Moved` and repeats the request, so that the door can send it to the source.
+//! linearizable read, but does not execute it. The reply has the status `Moved` and repeats the request, so that the door can
+//! send it to the source.
 
 use quorate_state::Command;
 
@@ -54,8 +54,8 @@ impl Kv {
         }
     }
 
-    /// Writes a forward reply and returns true if the source system must serve the query. The source serves linearizable queries
-    /// and queries for a lease's remaining time.
+    /// If the source system must serve the query, writes a reply with the status `Moved` and returns true. The source serves
+    /// linearizable queries and queries for a lease's remaining time.
     #[inline]
     pub fn try_forward_query(&self, user: u32, is_linearizable: bool, query: &[u8], out: &mut Vec<u8>) -> bool {
         if !self.move_state.is_following() || user == INTERNAL_USER {

@@ -1,7 +1,7 @@
 //! The guarded put: write a key if it has a given mod revision, and otherwise optionally read it.
 //!
-//! Kubernetes creates and updates all objects this way. As a general transaction, the request would hold its key three times.
-//! The doors recognise such transactions and propose `ops::UPDATE` instead, which is half as long and needs no plan. The reply
+//! Kubernetes creates and updates all objects this way. As a general transaction, the request would hold its key three times. The
+//! doors recognise such transactions and propose `ops::UPDATE` instead, which is half as long and faster to execute. The reply
 //! equals that of the transaction.
 
 use quorate_state::Command;
@@ -26,14 +26,14 @@ pub struct GuardedPut<'a> {
     pub put: PutRef<'a>,
     /// The expected mod revision, or 0 if the key must not exist.
     pub revision: u64,
-    /// Whether to read the key if the guard fails.
+    /// Whether to read the key if its mod revision differs from `revision`.
     pub get_on_failure: bool,
 }
 
 const HEADER_BYTES: usize = 24;
 
 impl<'a> GuardedPut<'a> {
-    /// Recognises a write that consists of one guarded put.
+    /// Returns the equivalent guarded put if `write` is a single transaction of that form.
     pub fn from_write(write: &'a ArchivedWrite) -> Option<GuardedPut<'a>> {
         let [ArchivedOp::Txn(txn)] = &write.ops[..] else { return None };
         let [node] = &txn.nodes[..] else { return None };
@@ -115,7 +115,9 @@ impl Kv {
         effects: &mut Effects,
     ) -> Result<Progress, Status> {
         let mut visits = VISITS_PER_TURN;
-        if self.authorize_guarded_put(user, &request.put, &mut execution.leases, &mut visits)? == Progress::Pending {
+        if self.authorize_guarded_put(user, &request.put, &mut execution.lease_checks, &mut visits)?
+            == Progress::Pending
+        {
             return Ok(Progress::Pending);
         }
         request.put.check()?;

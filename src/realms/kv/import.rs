@@ -8,7 +8,7 @@ use super::changes::KeyChange;
 use super::ops::KEY_MAX;
 use crate::Status;
 
-/// The number of changes that `finish` frees in one step.
+/// The number of deletions that `finish` frees from the history with each call of `Store::free_history`.
 const FREES_PER_STEP: usize = 10_000;
 
 #[derive(Default)]
@@ -32,8 +32,8 @@ impl KvImporter {
     }
 
     /// Replaces all users and roles. `secret` is the key that signs tokens.
-    pub fn set_auth(&mut self, users: AuthSnapshot, secret: [u8; 32]) -> Result<(), Status> {
-        self.kv.auth.replace(users, secret)
+    pub fn set_auth(&mut self, snapshot: AuthSnapshot, secret: [u8; 32]) -> Result<(), Status> {
+        self.kv.auth.replace(snapshot, secret)
     }
 
     /// Completes the import. The store's revision becomes at least `revision`, and history below `compact_revision` is dropped.

@@ -13,7 +13,7 @@ use super::{Kv, VISITS_PER_TURN};
 use crate::reply::{self, Status};
 use crate::{Effects, Progress};
 
-/// The key in `LEASE_KEYS` that links `key` to `lease`.
+/// Returns the key of the record in the `LEASE_KEYS` table that attaches `key` to `lease`.
 pub(super) fn attachment_key(lease: u64, key: &[u8]) -> Vec<u8> {
     [&lease.to_be_bytes()[..], key].concat()
 }
@@ -22,11 +22,11 @@ pub(super) fn ttl_nanos(ttl_s: u64) -> Nanos {
     Nanos(ttl_s.saturating_mul(1_000_000_000))
 }
 
-/// A lease's record in `LEASES`.
+/// A lease's record in the `LEASES` table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct LeaseRecord {
     pub ttl_s: u64,
-    /// The cluster time of the last `RENEW` command, or 0 if no `RENEW` has renewed the lease.
+    /// The cluster time of the last `RENEW` command for this lease, or 0 if there has been none.
     pub renewed_at: Nanos,
 }
 
@@ -55,7 +55,7 @@ impl Kv {
         self.lease_record(lease).map(|record| record.ttl_s)
     }
 
-    /// Whether leases expire by this cluster's timers.
+    /// Whether this cluster may expire leases. During a live move, only the primary cluster does.
     pub(super) fn can_expire_leases(&self) -> bool {
         self.move_state.is_primary()
     }
@@ -81,20 +81,20 @@ impl Kv {
         for renewal in payload.as_chunks::<16>().0.iter().skip(execution.op_index) {
             let [lease, user] =
                 [0, 8].map(|offset| u64::from_le_bytes(renewal[offset..offset + 8].try_into().expect("eight bytes")));
-            let authorization = self.authorize_renew(user as u32, lease, &mut execution.leases, &mut visits);
+            let authorization = self.authorize_renew(user as u32, lease, &mut execution.lease_checks, &mut visits);
             if authorization == Ok(Progress::Pending) {
                 self.execution = Some(execution);
                 return Progress::Pending;
             }
             execution.op_index += 1;
-            execution.leases.clear();
-            let code = if authorization.is_ok() { 0 } else { ops::DENIED };
+            execution.lease_checks.clear();
+            let denial_code = if authorization.is_ok() { 0 } else { ops::DENIED };
             if status == Status::Moved {
-                reply.extend([lease, code].map(u64::to_le_bytes).as_flattened());
+                reply.extend([lease, denial_code].map(u64::to_le_bytes).as_flattened());
                 continue;
             }
             if authorization.is_err() {
-                reply.extend_from_slice(&code.to_le_bytes());
+                reply.extend_from_slice(&denial_code.to_le_bytes());
                 continue;
             }
             let ttl_s = self.lease_ttl(lease).unwrap_or(0);
@@ -114,26 +114,29 @@ impl Kv {
 
     fn start_timer(&mut self, lease: u64, ttl_s: u64, now: Nanos) {
         if !self.timers.renew(lease, now) {
-            self.timers.set(lease, ttl_nanos(ttl_s), now); // An expiry was proposed, but this renewal voids it.
+            self.timers.set(lease, ttl_nanos(ttl_s), now); // The leader has proposed an expiry, which this renewal overrides.
         }
     }
 
     /// Executes an `ops::EXPIRE` command.
     pub(super) fn on_expire(&mut self, payload: &[u8], effects: &mut Effects) -> Progress {
-        let (words, _) = payload.as_chunks::<8>();
-        let mut words = words.iter().map(|word| u64::from_le_bytes(*word));
-        let lease = words.next();
+        let (payload_fields, _) = payload.as_chunks::<8>();
+        let mut payload_fields = payload_fields.iter().map(|word| u64::from_le_bytes(*word));
+        let lease = payload_fields.next();
         let status = match (lease, lease.and_then(|lease| self.lease_record(lease))) {
             (None, _) => Status::Malformed,
-            // Only the primary of a move expires leases. The timer restarts when this cluster becomes the primary.
+            // During a move, only the primary cluster expires leases. The lease's timer restarts when this cluster becomes the
+            // primary.
             _ if !self.can_expire_leases() => Status::Moved,
-            // The alarm forbids deleting keys, so retry later.
+            // The `CORRUPT` alarm forbids deleting keys. Restart the timer, so that the expiry is proposed again later.
             (Some(lease), Some(record)) if self.maintenance.has_alarm(alarm::CORRUPT) => {
                 self.start_timer(lease, record.ttl_s, self.latest_time);
                 Status::Corrupt
             }
             // Ignore the expiry if the lease was renewed after the leader proposed it.
-            (Some(lease), Some(record)) if words.next().is_some_and(|renewed_at| renewed_at != record.renewed_at.0) => {
+            (Some(lease), Some(record))
+                if payload_fields.next().is_some_and(|renewed_at| renewed_at != record.renewed_at.0) =>
+            {
                 self.start_timer(lease, record.ttl_s, record.renewed_at);
                 Status::Ok
             }

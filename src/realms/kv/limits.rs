@@ -12,9 +12,9 @@ use super::store::{KEYS, Store};
 pub(super) const REPLY_BYTES_MAX: usize = 4 << 20;
 
 /// A command starts no more range reads once it has scanned this many records.
-pub(super) const SCANNED_MAX: u64 = 100_000;
+pub(super) const SCANNED_RECORDS_MAX: u64 = 100_000;
 
-/// Counts the records in `key..end`. `end` must not be empty.
+/// Counts the records in `key..end`. An `end` of `[0]` means that the range has no upper bound. `end` must not be empty.
 pub(super) fn count_records(table: &Table, (key, end): (&[u8], &[u8])) -> u64 {
     let end_rank = if end == [0] { table.len() } else { table.rank(end) };
     end_rank.saturating_sub(table.rank(key))
@@ -27,8 +27,9 @@ impl Store {
         self.tables[KEYS].should_pause()
     }
 
-    /// Whether a scan must stop for this turn: `remaining_visits` is 0, or `should_pause` is true. A scan pauses only after
-    /// it has used some of its `initial_budget`, so that it always makes progress.
+    /// Whether a scan must stop for this turn, because it has no visits left or has read too much from the disk (`should_pause`).
+    /// `initial_budget` is the number of visits that the scan began with. A scan pauses only after its first visit, so that it
+    /// always makes progress.
     #[inline]
     pub fn should_yield(&self, remaining_visits: usize, initial_budget: usize) -> bool {
         remaining_visits == 0 || remaining_visits < initial_budget && self.should_pause()
@@ -36,8 +37,8 @@ impl Store {
 }
 
 impl Kv {
-    /// The number of records that a range read may visit. This cost can truncate a reply, and exactly-once replies must be equal
-    /// on all members, so it depends only on the replicated state.
+    /// An upper estimate of the number of records that a range read visits. The estimate depends only on replicated state,
+    /// because it can truncate a reply, and the stored replies of exactly-once sessions must be equal on all members.
     pub(super) fn scan_cost(&self, range: &ArchivedRange) -> u64 {
         let bounds = (&range.key[..], &range.end[..]);
         let record_count = count_records(&self.store.tables[KEYS], bounds);

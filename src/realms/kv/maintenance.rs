@@ -26,14 +26,15 @@ pub enum MaintenanceOp {
     ClearAlarm(Alarm),
     /// Replaces the quota and the history retention.
     SetPolicy(StoragePolicy),
-    /// Announces a downgrade to this minor version of etcd, or cancels it with 0. With `validate_only`, only validates the request.
+    /// Announces a downgrade to etcd version 3.`minor`. A `minor` of 0 cancels the downgrade. With `validate_only`, nothing
+    /// changes.
     Downgrade { minor: u64, validate_only: bool },
 }
 
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Alarm {
     pub kind: u64,
-    /// An etcd member id. Clients may pass any value.
+    /// The etcd id of the member that the alarm is for. Clients may pass any value.
     pub member: u64,
 }
 
@@ -48,7 +49,8 @@ pub mod alarm {
 /// The quota and the history retention.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoragePolicy {
-    /// The maximum size of all versions of all keys, or 0 for no limit. A write that would exceed it raises `NO_SPACE`.
+    /// The maximum size in bytes of all versions of all keys, or 0 for no limit. A write that would reach it raises the
+    /// `NO_SPACE` alarm.
     pub quota: u64,
     pub retention: Retention,
     /// The member that proposed these settings. A `NO_SPACE` alarm is raised with this member id.
@@ -58,7 +60,8 @@ pub struct StoragePolicy {
 /// How much history the leader keeps when it compacts.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Retention {
-    /// Keeps as much history as fits in the budget. While the budget is exceeded, writes are rejected without an alarm.
+    /// Keeps the history below the size that `SET_BUDGET` sets. While the history is larger, writes that add data are rejected,
+    /// but no alarm is raised.
     #[default]
     Budget,
     /// Keeps all history until a client compacts.
@@ -69,26 +72,27 @@ pub enum Retention {
     Revisions(u64),
 }
 
-/// The maintenance record in `META`.
+/// The alarms and maintenance settings, stored as one record in the `META` table.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 pub struct Maintenance {
     /// The active alarms, sorted.
     pub alarms: Vec<Alarm>,
     pub policy: StoragePolicy,
-    /// See `MaintenanceOp::Downgrade`.
+    /// The minor version of etcd that an announced downgrade targets, or 0 if there is no downgrade.
     pub downgrade: u64,
 }
 
-/// The record's key in `META`.
+/// The key of the `Maintenance` record in the `META` table.
 const META_KEY: &[u8; 1] = b"L";
 /// The maximum number of alarms. Further alarms are ignored.
 const ALARMS_MAX: usize = 1_000;
 /// The maximum number of bytes that one operation may add. Only puts with `KEEP_VALUE` can exceed it.
 const ADDED_BYTES_MAX: u64 = 4 << 20;
 
-/// etcd's estimates of the overhead of a put and of a lease, in bytes.
-const KEY_COST: u64 = 256;
-const LEASE_COST: u64 = 64;
+/// The bytes that a put counts against the quota in addition to its key and value. This value and `LEASE_OVERHEAD_BYTES` are
+/// etcd's estimates.
+const PUT_OVERHEAD_BYTES: u64 = 256;
+const LEASE_OVERHEAD_BYTES: u64 = 64;
 
 impl MaintenanceOp {
     pub fn encode(&self) -> Vec<u8> {
@@ -142,7 +146,7 @@ impl Kv {
 
     /// The size of all versions of all keys, and the quota (0 for no limit).
     pub fn quota_usage(&self) -> (u64, u64) {
-        (self.store.bytes(), self.maintenance.policy.quota)
+        (self.store.size_bytes(), self.maintenance.policy.quota)
     }
 
     /// Executes a `MAINTAIN` command.
@@ -156,7 +160,8 @@ impl Kv {
         reply::finish(out, start, result.err().unwrap_or(Status::Ok), 0, self.store.revision);
     }
 
-    /// Any valid user may list alarms. All other operations require root.
+    /// Checks the permission for a maintenance operation. Any valid user may list alarms, and all other operations require the
+    /// role `root`.
     pub(super) fn authorize_maintenance(&self, user: u32, op: &MaintenanceOp) -> Result<(), Status> {
         if !self.auth.is_enabled() || user == INTERNAL_USER {
             return Ok(());
@@ -202,40 +207,41 @@ impl Kv {
         self.leader.proposed_compaction = 0; // Retry a compaction that an alarm has blocked.
     }
 
-    /// Checks an operation against the move phase, the alarms, the quota and the history budget.
+    /// Checks that the phase of a move, the alarms, the quota and the size of the history all allow an operation.
     pub(super) fn admit(&mut self, op: &ArchivedOp) -> Result<(), Status> {
-        let cost = cost(op, |put| self.put_cost(put));
-        self.move_state.admit(cost)?;
-        if cost > ADDED_BYTES_MAX && self.level >= LIMITS_LEVEL {
+        let added_bytes = estimate_added_bytes(op, |put| self.put_size_bytes(put));
+        self.move_state.admit(added_bytes)?;
+        if added_bytes > ADDED_BYTES_MAX && self.level >= LIMITS_LEVEL {
             return Err(Status::TooLarge);
         }
         if self.maintenance.has_alarm(alarm::CORRUPT) && !is_read_only(op) {
             return Err(Status::Corrupt);
         }
-        self.check_quota(cost)
+        self.check_quota(added_bytes)
     }
 
     /// Like `admit`, for a single put.
     pub(super) fn admit_put(&mut self, put: &PutRef<'_>) -> Result<(), Status> {
-        let cost = self.put_cost(put);
-        self.move_state.admit(cost)?;
+        let added_bytes = self.put_size_bytes(put);
+        self.move_state.admit(added_bytes)?;
         let is_corrupt = self.maintenance.has_alarm(alarm::CORRUPT);
-        if is_corrupt { Err(Status::Corrupt) } else { self.check_quota(cost) }
+        if is_corrupt { Err(Status::Corrupt) } else { self.check_quota(added_bytes) }
     }
 
-    fn check_quota(&mut self, cost: u64) -> Result<(), Status> {
-        if cost == 0 {
+    fn check_quota(&mut self, added_bytes: u64) -> Result<(), Status> {
+        if added_bytes == 0 {
             return Ok(());
         }
         let StoragePolicy { quota, retention, member } = self.maintenance.policy;
-        let is_full = quota > 0 && self.store.bytes() + cost >= quota;
+        let is_full = quota > 0 && self.store.size_bytes() + added_bytes >= quota;
         if is_full && self.maintenance.raise_alarm(Alarm { kind: alarm::NO_SPACE, member }) {
             self.store_maintenance();
         }
-        // A compaction keeps the changes of its own revision. If these changes alone exceed the budget, only a later revision can
-        // free them, so a fully compacted store must accept the write.
+        // A compaction keeps the changes of its own revision. If these changes alone exceed the history's maximum size, only a
+        // later revision can free them, so a fully compacted store must accept the write.
         let can_shrink = self.store.compact_revision < self.store.revision || self.level < OLDEST_LEVEL;
-        let is_over_budget = retention == Retention::Budget && self.store.history_bytes() >= self.budget && can_shrink;
+        let is_over_budget =
+            retention == Retention::Budget && self.store.history_bytes() >= self.history_bytes_max && can_shrink;
         if is_full || is_over_budget || self.maintenance.has_alarm(alarm::NO_SPACE) {
             return Err(Status::NoSpace);
         }
@@ -243,28 +249,28 @@ impl Kv {
     }
 
     /// Estimates the bytes that a put adds. With `KEEP_VALUE` the existing value counts, because it is written again.
-    fn put_cost(&self, put: &PutRef<'_>) -> u64 {
+    fn put_size_bytes(&self, put: &PutRef<'_>) -> u64 {
         let keeps_value = put.flags & super::ops::flag::KEEP_VALUE != 0 && self.level >= LIMITS_LEVEL;
         let kept_value_len = keeps_value.then(|| self.current_value_len(put.key)).flatten();
-        KEY_COST + (put.key.len() + kept_value_len.unwrap_or(put.value.len())) as u64
+        PUT_OVERHEAD_BYTES + (put.key.len() + kept_value_len.unwrap_or(put.value.len())) as u64
     }
 }
 
 /// Estimates the bytes that an operation adds. For a transaction, the larger branch counts.
-fn cost(op: &ArchivedOp, put_cost: impl Fn(&PutRef<'_>) -> u64) -> u64 {
-    let step_cost =
-        |step: &ArchivedStep| if let ArchivedStep::Put(put) = step { put_cost(&put.as_put_ref()) } else { 0 };
-    let branch_cost = |steps: &[ArchivedStep]| steps.iter().map(step_cost).sum::<u64>();
-    let node_cost = |node: &ArchivedNode| branch_cost(&node.then).max(branch_cost(&node.otherwise));
+fn estimate_added_bytes(op: &ArchivedOp, put_size_bytes: impl Fn(&PutRef<'_>) -> u64) -> u64 {
+    let step_bytes =
+        |step: &ArchivedStep| if let ArchivedStep::Put(put) = step { put_size_bytes(&put.as_put_ref()) } else { 0 };
+    let branch_bytes = |steps: &[ArchivedStep]| steps.iter().map(step_bytes).sum::<u64>();
+    let node_bytes = |node: &ArchivedNode| branch_bytes(&node.then).max(branch_bytes(&node.otherwise));
     match op {
-        ArchivedOp::Put(put) => put_cost(&put.as_put_ref()),
-        ArchivedOp::Txn(txn) => txn.nodes.iter().map(node_cost).sum(),
-        ArchivedOp::Grant(_) => LEASE_COST,
+        ArchivedOp::Put(put) => put_size_bytes(&put.as_put_ref()),
+        ArchivedOp::Txn(txn) => txn.nodes.iter().map(node_bytes).sum(),
+        ArchivedOp::Grant(_) => LEASE_OVERHEAD_BYTES,
         ArchivedOp::Delete(_) | ArchivedOp::Revoke { .. } | ArchivedOp::Compact { .. } => 0,
     }
 }
 
-/// Whether this is a transaction that has only ranges. As in etcd, a nested transaction counts as a write.
+/// Whether `op` is a transaction whose steps are all range reads. As in etcd, a nested transaction counts as a write.
 fn is_read_only(op: &ArchivedOp) -> bool {
     let has_only_ranges = |txn: &ArchivedTxn| {
         let mut steps = txn.nodes.iter().flat_map(|node| node.then.iter().chain(node.otherwise.iter()));

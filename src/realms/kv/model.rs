@@ -1,5 +1,5 @@
-//! A simple reference model of the realm, which keeps every version of every key in a list. Tests and the simulator compare the
-//! real implementation with it.
+//! A simple reference model of the `kv` realm. It keeps every version of every key in a list. Tests and the simulator compare the
+//! real implementation with this model.
 
 pub mod decode;
 pub mod generator;
@@ -44,7 +44,7 @@ pub struct Model {
     /// All versions of each key, oldest first. A deletion is a record with version 0.
     pub keys: BTreeMap<Vec<u8>, Vec<Rc<ModelRecord>>>,
     pub leases: BTreeMap<u64, u64>,
-    /// All versions in the order in which they were made.
+    /// The versions of all keys, in the order in which they were written.
     pub changes: Vec<Rc<ModelRecord>>,
     /// If set, compaction keeps all versions, and the caller decides which revisions are readable.
     pub keeps_history: bool,
@@ -259,7 +259,8 @@ impl Model {
         }
     }
 
-    /// Chooses and validates the branch of each node, against the state before the transaction.
+    /// Chooses the branch of the node at `index` and of its nested nodes, and validates their steps. Uses the state before the
+    /// transaction.
     fn choose_branches(&self, txn: &Txn, index: usize, branches: &mut Vec<(usize, bool)>) -> Result<(), Status> {
         let node = &txn.nodes[index];
         let succeeded = node.compares.iter().all(|compare| self.evaluate_compare(compare));

@@ -15,16 +15,16 @@ use super::store::META;
 use crate::reply::{self, Status};
 use crate::{ApplyContext, Effects};
 
-/// The command kind that the mover uses. See `MoveOp::encode` for the payload. The reply body is the new `MoveState`.
+/// The kind of the commands that the mover proposes. See `MoveOp::encode` for the payload. The reply body is the new `MoveState`.
 pub const MOVE: u8 = 9;
 
-/// The keys of `MoveState` and `Comparison` in `META`.
+/// The keys of the `MoveState` and `Comparison` records in the `META` table.
 const MOVE_STATE_KEY: &[u8; 1] = b"S";
 const COMPARISON_KEY: &[u8; 1] = b"V";
 /// The maximum number of entries in `Comparison::differences`.
 const DIFFERENCES_MAX: usize = 20;
-/// The largest write that is accepted during reverse replication: etcd's default request limit, minus space for the compares that
-/// the mover adds.
+/// The largest write that is accepted while changes are replicated back to the source. It is etcd's default request limit, minus
+/// space for the compares that the mover adds.
 const REVERSE_WRITE_BYTES_MAX: u64 = (3 << 19) - (4 << 10);
 
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub enum Phase {
     Loading,
     /// The source is the primary. The local copy is complete and receives the source's changes.
     Following,
-    /// Writes to the source are being stopped.
+    /// A switch is in progress. The source is still the primary, but the mover is stopping all writes to it.
     Fencing,
     /// This cluster is the primary and replicates its changes to the source.
     Leading,
@@ -53,17 +53,17 @@ pub struct MoveState {
     pub owner: u64,
     /// The id of the source cluster.
     pub cluster_id: u64,
-    /// The numbers of loads, fences and completed switches so far.
+    /// The number of times that loading has started. `fences` and `switches` count the started and the completed switches.
     pub loads: u64,
     pub fences: u64,
     pub switches: u64,
-    /// The source's last revision before the latest switch.
+    /// The source's last revision before this cluster most recently became the primary.
     pub switch_revision: u64,
     /// The number of changes of the next revision that have been applied but are not yet visible to readers.
     pub partial_changes: u32,
     /// Whether the source is sealed, which means that only the mover can write to it. While this cluster is the primary, true
-    /// means that the seal is complete and works without the fence. While this cluster follows, true means that the seal may be
-    /// partly installed and must be removed.
+    /// means that the seal is complete, so the fence that stopped the writes for the switch is no longer needed. While this
+    /// cluster follows, true means that the seal may be partly installed and must be removed.
     pub is_sealed: bool,
     /// The password with which the mover accesses the sealed source. Empty if the source already uses authentication.
     pub password: String,
@@ -78,7 +78,7 @@ pub struct MoveState {
     pub sample_interval: u32,
 }
 
-/// The result of comparing both systems at one revision.
+/// The result of comparing this cluster with the source at one revision.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
 pub struct Verification {
     pub revision: u64,
@@ -87,7 +87,7 @@ pub struct Verification {
     pub failure: Option<String>,
 }
 
-/// The results of sampled reads.
+/// The results of comparing a sample of this cluster's read responses with those of the source.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 pub struct Comparison {
     pub reads: u64,
@@ -104,18 +104,18 @@ pub enum MoveOp {
     Claim,
     /// Changes nothing. The reply shows the effect of all earlier commands.
     GetState,
-    /// Begins a load. The realm must be unused, unless it is a copy already.
+    /// Begins to load a copy of the source. The realm must be unused, or already hold such a copy.
     Start { cluster_id: u64 },
-    /// Removes a slice of the data. The reply has the flag `MORE` while data remains.
+    /// Removes a bounded number of keys and leases. The reply has the flag `MORE` while data remains.
     Clear,
     /// Adds key versions from a snapshot of the source.
     Load { changes: Vec<u8> },
     /// Completes the load with the snapshot's revision and compacted revision, and begins to follow the source.
     Loaded { revision: u64, compacted: u64 },
-    /// Applies the source's changes that follow `after`, which is a revision and a count of `partial_changes`. Afterwards the
-    /// revision is `complete_revision`.
+    /// Applies changes from the source. `after` is the position that they follow: the last complete revision, and the number of
+    /// changes already applied from the next revision. Afterwards the store is at `complete_revision`.
     Follow { after: (u64, u32), changes: Vec<u8>, complete_revision: u64 },
-    /// Sets the TTL of each lease. A TTL of 0 removes the lease.
+    /// Creates or updates leases, given as (id, TTL in seconds). A TTL of 0 removes the lease.
     SetLeases(Vec<(u64, u64)>),
     /// Replaces all users and roles with those of the source. `secret` is the key that signs tokens.
     SetAuth { users: AuthSnapshot, secret: [u8; 32] },
@@ -141,7 +141,7 @@ pub enum MoveOp {
     HandBack { revision: u64 },
     /// Records that the seal has been removed from the source.
     Unsealed,
-    /// Records the result of comparing both systems at `revision`.
+    /// Records the result of comparing this cluster with the source at `revision`.
     Verified { revision: u64, failure: Option<String> },
     /// Clears the last verification if it succeeded.
     ClearVerification,
@@ -149,7 +149,8 @@ pub enum MoveOp {
     Finish,
     /// Sets `MoveState::sample_interval`.
     SetSampling { sample_interval: u32 },
-    /// Adds to the `Comparison`. Every node may send this command.
+    /// Adds the results of sampled reads to the stored `Comparison`. Any node may send this command, not only the owner of the
+    /// move.
     Compared(Comparison),
 }
 
@@ -166,7 +167,7 @@ impl MoveOp {
         Some((u64::from_le_bytes(*owner), rkyv::from_bytes::<MoveOp, Failure>(rest.get(1..)?).ok()?))
     }
 
-    /// Whether the command must be rejected when the disks are full.
+    /// Whether the command with this payload adds data, and must therefore be rejected when the disks are full.
     pub(crate) fn adds_data(payload: &[u8]) -> bool {
         payload.get(8) == Some(&1)
     }
@@ -221,23 +222,23 @@ impl Kv {
         record.and_then(|record| rkyv::from_bytes::<_, Failure>(record).ok()).unwrap_or_default()
     }
 
-    /// Whether the history budget is nearly used up or the quota is reached, so that this cluster would soon reject writes as the
-    /// primary.
+    /// Whether the history has nearly reached its maximum size, or the quota is used up. As the primary, this cluster would then
+    /// soon reject writes.
     pub fn is_nearly_full(&self) -> bool {
         let policy = &self.maintenance.policy;
-        policy.retention == Retention::Budget && self.store.history_bytes() >= self.budget / 4 * 3
-            || policy.quota > 0 && self.store.bytes() >= policy.quota
+        policy.retention == Retention::Budget && self.store.history_bytes() >= self.history_bytes_max / 4 * 3
+            || policy.quota > 0 && self.store.size_bytes() >= policy.quota
     }
 
-    /// Returns the revision below which history may be freed. Disables rollback if the history retained for the source nearly
-    /// fills the budget.
+    /// Returns the revision below which history may be freed. If the history kept for the source has nearly reached the history's
+    /// maximum size, gives up that history, which makes a rollback impossible.
     pub(super) fn freeable_revision(&mut self) -> u64 {
         let (compacted, next) = (self.store.compact_revision, self.move_state.replicated_revision + 1);
         if !self.move_state.is_reverse_replicating() || next >= compacted {
             return compacted;
         }
-        if self.store.history_bytes() < self.budget / 8 * 7
-            || self.store.freed_changes < self.store.first_change_at(next)
+        if self.store.history_bytes() < self.history_bytes_max / 8 * 7
+            || self.store.first_unfreed_change < self.store.first_change_at(next)
         {
             return next;
         }
@@ -257,8 +258,8 @@ impl Kv {
         let old_state = self.move_state.clone();
         let result = match MoveOp::decode(payload) {
             None => Err(Status::Malformed),
-            Some((_, command @ (MoveOp::Claim | MoveOp::Compared(_)))) => self.execute_move(ctx, command, effects),
-            Some((owner, command)) if owner == self.move_state.owner => self.execute_move(ctx, command, effects),
+            Some((_, op @ (MoveOp::Claim | MoveOp::Compared(_)))) => self.execute_move(ctx, op, effects),
+            Some((owner, op)) if owner == self.move_state.owner => self.execute_move(ctx, op, effects),
             Some(_) => Err(Status::Stale),
         };
         if self.move_state != old_state {
@@ -273,15 +274,15 @@ impl Kv {
 
     /// Executes a `MoveOp` and returns the flags of the reply. Fails with `Stale` if the command is invalid in the current phase
     /// or at the current revision.
-    fn execute_move(&mut self, ctx: &ApplyContext, command: MoveOp, effects: &mut Effects) -> Result<u16, Status> {
+    fn execute_move(&mut self, ctx: &ApplyContext, op: MoveOp, effects: &mut Effects) -> Result<u16, Status> {
         use Phase::{Fencing, Following, Leading, Loading, Returning};
         let is_unused = self.store.revision == 1 && !self.auth.is_enabled();
-        // The primary may change only at a revision that both systems have completely. Otherwise a write would be lost.
+        // The primary may change only at a revision that both clusters have applied completely. Otherwise a write would be lost.
         let is_current = |revision| revision == self.store.revision && self.move_state.partial_changes == 0;
-        match (self.move_state.phase, command) {
+        match (self.move_state.phase, op) {
             (_, MoveOp::Claim) => self.move_state.owner += 1,
             (_, MoveOp::GetState) => {}
-            // Loading. A load discards all data, so it must not start on a cluster that has data of its own.
+            // A load discards all data, so it must not start on a cluster that has data of its own.
             (Phase::None, MoveOp::Start { .. }) if !is_unused => return Err(Status::Stale),
             (Phase::None | Loading | Following, MoveOp::Start { cluster_id }) if !self.move_state.is_sealed => {
                 self.move_state.phase = Loading;
@@ -295,10 +296,10 @@ impl Kv {
             (Loading, MoveOp::Loaded { revision, compacted }) => {
                 self.store.revision = self.store.revision.max(revision).max(compacted);
                 self.store.compact_revision = compacted;
-                self.is_freeing = true;
+                self.is_freeing_history = true;
                 self.move_state.phase = Following;
             }
-            // Following. Changes still arrive while fencing, up to the source's last revision.
+            // The source's changes still arrive in the phase `Fencing`, up to its last revision.
             (Following | Fencing, MoveOp::Follow { after, changes, complete_revision }) => {
                 self.apply_source_changes(ctx, after, &changes, complete_revision, effects)?;
             }
@@ -334,12 +335,12 @@ impl Kv {
             (Leading, MoveOp::Sealed) => self.move_state.is_sealed = true,
             // Compacted history is kept until the source has received it, so more history may now be freed.
             (Leading | Returning, MoveOp::Replicated { revision }) => {
-                self.is_freeing |= self.move_state.replicated_revision < self.store.compact_revision;
+                self.is_freeing_history |= self.move_state.replicated_revision < self.store.compact_revision;
                 self.move_state.replicated_revision = self.move_state.replicated_revision.max(revision);
             }
             (Leading | Returning, MoveOp::CloseRollback { reason }) => {
                 self.move_state.close_reason.get_or_insert(reason);
-                self.is_freeing = true;
+                self.is_freeing_history = true;
             }
             // The rollback: Leading -> Returning -> Following.
             (Leading, MoveOp::Return) if self.move_state.is_sealed && self.move_state.is_reverse_replicating() => {
@@ -350,7 +351,7 @@ impl Kv {
             {
                 self.move_state.phase = Following;
                 self.move_state.verification = None;
-                self.is_freeing = true;
+                self.is_freeing_history = true;
             }
             (Following, MoveOp::Unsealed) => {
                 self.move_state.is_sealed = false;
@@ -367,7 +368,7 @@ impl Kv {
                 let MoveState { version, owner, loads, fences, switches, .. } = self.move_state;
                 self.move_state = MoveState { version, owner, loads, fences, switches, ..MoveState::default() };
                 self.store.tables[META].remove(COMPARISON_KEY);
-                self.is_freeing = true;
+                self.is_freeing_history = true;
                 self.take_over(Phase::None, ctx.ticks);
             }
             (Phase::None, _) => return Err(Status::Stale),

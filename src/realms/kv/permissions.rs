@@ -49,11 +49,12 @@ fn merge_range(ranges: &mut Vec<KeyRange>, permission: &Permission) {
         [0] => None,
         end => Some(end.to_vec()),
     };
-    ranges.retain(|(start, stop)| {
-        let is_disjoint = stop.as_ref().is_some_and(|stop| *stop < from) || end.as_ref().is_some_and(|end| start > end);
+    ranges.retain(|(start, range_end)| {
+        let is_disjoint = range_end.as_ref().is_some_and(|range_end| *range_end < from)
+            || end.as_ref().is_some_and(|end| start > end);
         if !is_disjoint {
             from = from.clone().min(start.clone());
-            end = end.take().and_then(|end| stop.clone().map(|stop| end.max(stop)));
+            end = end.take().and_then(|end| range_end.clone().map(|range_end| end.max(range_end)));
         }
         is_disjoint
     });
@@ -61,7 +62,7 @@ fn merge_range(ranges: &mut Vec<KeyRange>, permission: &Permission) {
     ranges.insert(index, (from, end));
 }
 
-/// The end of the last range that starts at or before `key`.
+/// Returns the end of the last range that starts at or before `key`, or `None` if there is no such range.
 fn range_end_for<'a>(ranges: &'a [KeyRange], key: &[u8]) -> Option<&'a Option<Vec<u8>>> {
     let next_index = ranges.partition_point(|(start, _)| **start <= *key);
     Some(&ranges[next_index.checked_sub(1)?].1)
@@ -69,12 +70,12 @@ fn range_end_for<'a>(ranges: &'a [KeyRange], key: &[u8]) -> Option<&'a Option<Ve
 
 /// Whether one of the ranges contains all of `key..end`.
 fn covers(ranges: &[KeyRange], key: &[u8], end: &[u8]) -> bool {
-    let Some(stop) = range_end_for(ranges, key) else { return false };
-    match (end, stop) {
+    let Some(range_end) = range_end_for(ranges, key) else { return false };
+    match (end, range_end) {
         (_, None) => true,
-        ([], Some(stop)) => key < &stop[..],
+        ([], Some(range_end)) => key < &range_end[..],
         ([0], Some(_)) => false,
-        (end, Some(stop)) => end <= &stop[..],
+        (end, Some(range_end)) => end <= &range_end[..],
     }
 }
 
@@ -95,7 +96,7 @@ fn authorize_put(permissions: &UserPermissions, put: &PutRef<'_>, leases: &mut L
     Ok(())
 }
 
-/// Checks both branches, regardless of the outcome of the compares.
+/// Checks the permissions for all compares, and for the steps of both branches, whichever branch will be executed.
 fn authorize_txn(permissions: &UserPermissions, txn: &ArchivedTxn, leases: &mut LeaseChecks) -> Result<(), Status> {
     for node in txn.nodes.iter() {
         for compare in node.compares.iter() {
@@ -170,7 +171,7 @@ impl Kv {
         self.authorize_leases(permissions, leases, visits)
     }
 
-    /// Like `authorize`, for a guarded put. The comparison requires read permission.
+    /// Like `authorize`, but for a guarded put. Its check of the mod revision also requires read permission.
     pub(super) fn authorize_guarded_put(
         &self,
         user: u32,
@@ -228,8 +229,9 @@ impl Kv {
         Ok(Progress::Done)
     }
 
-    /// Checks that all keys of a lease, starting at `from`, lie in these ranges. After one key in a range the check skips to the
-    /// range's end, so it costs one visit for each range that holds keys of the lease.
+    /// Checks that all keys of a lease lie in `ranges`. The check starts at the key `from`, and advances `from` as it goes. After
+    /// it finds a key in a range, it skips to that range's end, so it costs one visit for each range that holds keys of the
+    /// lease.
     fn check_lease_keys(
         &self,
         ranges: &[KeyRange],
@@ -254,8 +256,8 @@ impl Kv {
         Ok(Progress::Pending)
     }
 
-    /// Whether the user may list the page of leases that follows `after`. The user needs read permission for all keys of the listed
-    /// leases.
+    /// Whether the user may list the next page of leases, whose ids are above `after`. The user needs read permission for all
+    /// keys of the listed leases.
     fn can_list_leases(&self, permissions: &UserPermissions, after: u64, visit_count: &mut usize) -> bool {
         let leases = self.store.tables[LEASES].ascend(Bound::Excluded(&after.to_be_bytes())).take(VISITS_PER_TURN);
         let mut ids = leases.filter_map(|(key, _)| key.to_vec().try_into().ok().map(u64::from_be_bytes));

@@ -1,7 +1,7 @@
 //! Evaluates the compares of a transaction and plans its steps.
 //!
-//! Planning takes one turn, unless it reads much from the disk. In that case it pauses, and the next turn plans again and reuses
-//! the saved results. No command runs in between, so the plan does not depend on the pauses.
+//! Planning takes one turn, unless it has to read many leaves from the disk. In that case it pauses, and the next turn plans
+//! again and reuses the saved results. No command runs in between, so the plan does not depend on the pauses.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -20,24 +20,24 @@ const COMPARED_RECORDS_MAX: usize = VISITS_PER_TURN + TXN_STEPS_MAX;
 
 #[derive(Default)]
 pub(super) struct PlanState {
-    /// The results of `Kv::current_value_len`.
+    /// The cached value lengths of the keys whose value or lease a put keeps. `None` means that the key does not exist.
     value_lengths: BTreeMap<Vec<u8>, Option<usize>>,
     /// The results of the finished compares, in the order of their evaluation.
-    results: Vec<bool>,
-    visited_count: usize,
+    compare_results: Vec<bool>,
+    visited_record_count: usize,
     /// The key at which a paused compare resumes, and whether that compare has found any key so far.
     resume_point: Option<(Vec<u8>, bool)>,
 }
 
 impl Kv {
     /// Checks a transaction with `admit` and fills `plan` with the steps to execute. The plan stays empty unless the result is
-    /// `Done`.
+    /// `Done`. Subtracts the records that the compares visited from `visits`.
     pub(super) fn plan_txn(
         &mut self,
         op: &ArchivedOp,
         txn: &ArchivedTxn,
         plan: &mut Vec<PlanItem>,
-        budget: &mut usize,
+        visits: &mut usize,
     ) -> Result<Progress, Status> {
         if self.store.tables[KEYS].evicted_count() > 0 && self.load_value_lengths(txn) == Progress::Pending {
             return Ok(Progress::Pending);
@@ -47,14 +47,14 @@ impl Kv {
             plan.clear();
         }
         if result != Ok(Progress::Pending) {
-            *budget = budget.saturating_sub(std::mem::take(&mut self.plan_state.visited_count));
+            *visits = visits.saturating_sub(std::mem::take(&mut self.plan_state.visited_record_count));
             self.plan_state.value_lengths.clear();
-            self.plan_state.results.clear();
+            self.plan_state.compare_results.clear();
         }
         result
     }
 
-    /// The length of a key's value, for a put that keeps the value or the lease.
+    /// The length of a key's current value, or `None` if the key does not exist. Puts that keep the value or the lease need it.
     pub(super) fn current_value_len(&self, key: &[u8]) -> Option<usize> {
         let cached_len = self.plan_state.value_lengths.get(key).copied();
         cached_len.unwrap_or_else(|| self.store.get_at(key, LATEST).map(|version| version.value().len()))
@@ -75,8 +75,8 @@ impl Kv {
         Progress::Done
     }
 
-    /// Evaluates a node's compares against the state before the transaction, and appends its steps to the plan. `compare_index` counts
-    /// the compares.
+    /// Evaluates a node's compares against the state before the transaction, and appends the steps of the chosen branch to the
+    /// plan. `compare_index` is the position of the next compare in `PlanState::compare_results`.
     fn plan_node(
         &mut self,
         txn: &ArchivedTxn,
@@ -87,14 +87,14 @@ impl Kv {
         let branches = &txn.nodes[node];
         let mut succeeded = true;
         for compare in branches.compares.iter() {
-            if *compare_index == self.plan_state.results.len() {
+            if *compare_index == self.plan_state.compare_results.len() {
                 let Some(is_satisfied) = self.evaluate_compare(compare)? else {
                     return Ok(Progress::Pending);
                 };
-                self.plan_state.results.push(is_satisfied);
+                self.plan_state.compare_results.push(is_satisfied);
             }
             *compare_index += 1;
-            if !self.plan_state.results[*compare_index - 1] {
+            if !self.plan_state.compare_results[*compare_index - 1] {
                 succeeded = false;
                 break;
             }
@@ -152,13 +152,13 @@ impl Kv {
         let resume_point = self.plan_state.resume_point.take();
         let (from, mut found_any) =
             resume_point.as_ref().map_or((&compare.key[..], false), |(key, found_any)| (key, *found_any));
-        let (mut all_match, mut remaining_visits) = (true, COMPARED_RECORDS_MAX - self.plan_state.visited_count);
+        let (mut all_match, mut remaining_visits) = (true, COMPARED_RECORDS_MAX - self.plan_state.visited_record_count);
         let next_key = self.store.scan((from, &compare.end), LATEST, &mut remaining_visits, |_, version| {
             found_any = true;
             all_match &= matches_version(Some(version));
             all_match
         });
-        self.plan_state.visited_count = COMPARED_RECORDS_MAX - remaining_visits;
+        self.plan_state.visited_record_count = COMPARED_RECORDS_MAX - remaining_visits;
         match next_key {
             None => Ok(Some(if found_any { all_match } else { matches_version(None) })),
             Some(_) if remaining_visits == 0 => Err(Status::RangeTooLarge),

@@ -1,4 +1,4 @@
-//! Determines which evicted leaves of `KEYS` a command or query needs, so that they can be loaded before it runs.
+//! Determines which evicted leaves of the `KEYS` table a command or query needs, so that they can be loaded before it runs.
 
 use std::ops::Bound;
 
@@ -18,32 +18,39 @@ use super::store::{KEYS, LEASE_KEYS};
 use super::{DELETES_PER_TURN, Kv, VISITS_PER_TURN, follow, remaining_range};
 
 /// The maximum number of records prefetched for the ranges of one turn. The limit covers a transaction's compares and its steps.
-const RECORDS_MAX: usize = 2 * VISITS_PER_TURN + TXN_STEPS_MAX;
+const PREFETCH_RECORDS_MAX: usize = 2 * VISITS_PER_TURN + TXN_STEPS_MAX;
 
 struct Prefetcher<'a> {
     kv: &'a Kv,
     leaves: LeafPrefetcher<'a>,
     /// The number of records that may still be prefetched for ranges.
-    budget: usize,
-    /// Whether only single keys have been requested so far.
+    remaining_records: usize,
+    /// Whether the requested leaves are certain to be all that is needed. This holds as long as only single keys have been
+    /// requested.
     is_exact: bool,
 }
 
 impl<'a> Prefetcher<'a> {
     fn new(kv: &'a Kv, prefetch: &'a mut PrefetchSet) -> Prefetcher<'a> {
-        // With authentication the prefetch is never exact, because a permission check may read the keys of a lease.
+        // With authentication enabled, the requested leaves may be incomplete, because a permission check may read the keys of a
+        // lease.
         let is_exact = !kv.auth.is_enabled();
-        Prefetcher { kv, leaves: kv.store.tables[KEYS].prefetcher(prefetch), budget: RECORDS_MAX, is_exact }
+        Prefetcher {
+            kv,
+            leaves: kv.store.tables[KEYS].prefetcher(prefetch),
+            remaining_records: PREFETCH_RECORDS_MAX,
+            is_exact,
+        }
     }
 
     fn add_key(&mut self, key: &[u8]) {
         self.leaves.add_key(key);
     }
 
-    /// Takes up to `record_count` from the budget.
-    fn take_budget(&mut self, record_count: usize) -> usize {
-        let granted_records = record_count.min(self.budget);
-        self.budget -= granted_records;
+    /// Reserves up to `record_count` of the records that may still be prefetched. Returns the number reserved.
+    fn reserve_records(&mut self, record_count: usize) -> usize {
+        let granted_records = record_count.min(self.remaining_records);
+        self.remaining_records -= granted_records;
         self.is_exact = false;
         granted_records
     }
@@ -53,22 +60,22 @@ impl<'a> Prefetcher<'a> {
             return self.add_key(from);
         }
         let range = ScanRange { from, end: Some(end).filter(|end| *end != [0]), reverse };
-        let granted_records = self.take_budget(record_count);
-        self.budget += granted_records.saturating_sub(self.leaves.add_range(range, granted_records));
+        let granted_records = self.reserve_records(record_count);
+        self.remaining_records += granted_records.saturating_sub(self.leaves.add_range(range, granted_records));
         range.end.into_iter().chain([from]).for_each(|key| self.add_key(key)); // Counting reads the leaves at both ends.
     }
 
-    /// Prefetches for a range read. `next_key` is the key at which a read in a transaction resumes.
+    /// Requests the leaves for a range read. `next_key` is the key at which the read resumes, if an earlier turn began it.
     fn add_read(&mut self, range: &ArchivedRange, next_key: Option<&[u8]>) {
         if range.end.is_empty() {
             return self.add_key(&range.key);
         }
-        let (limit, by_key) = (range.limit.to_native() as usize, range.sort == ArchivedSort::Key);
-        let reverse = by_key && range.flags.to_native() & flag::DESCEND != 0;
+        let (limit, is_sorted_by_key) = (range.limit.to_native() as usize, range.sort == ArchivedSort::Key);
+        let reverse = is_sorted_by_key && range.flags.to_native() & flag::DESCEND != 0;
         // The scan may visit more than `limit` records, because it skips keys that are deleted, filtered out or newer than its
         // revision.
         let deleted_count = count_records(&self.kv.store.deleted_keys, (&range.key, &range.end)) as usize;
-        let is_limited = limit > 0 && by_key && !range.has_filters() && range.revision == 0;
+        let is_limited = limit > 0 && is_sorted_by_key && !range.has_filters() && range.revision == 0;
         let record_count = if is_limited { VISITS_PER_TURN.min(limit + 1 + deleted_count) } else { VISITS_PER_TURN };
         self.add_range(remaining_range(&range.key, &range.end, reverse, next_key), reverse, record_count);
     }
@@ -84,20 +91,22 @@ impl<'a> Prefetcher<'a> {
         }
     }
 
-    /// Prefetches up to `max_keys` keys of a lease, starting at `from`.
+    /// Requests the leaves for up to `max_keys` keys of a lease, starting at the key `from`.
     fn add_lease_keys(&mut self, lease: u64, from: &[u8], max_keys: usize) {
         let (lease_prefix, start_key, kv) = (lease.to_be_bytes(), attachment_key(lease, from), self.kv);
         let entries = kv.store.tables[LEASE_KEYS].ascend(Bound::Included(&start_key));
-        for (key, _) in entries.take_while(|(key, _)| key.starts_with(&lease_prefix)).take(self.take_budget(max_keys)) {
+        for (key, _) in
+            entries.take_while(|(key, _)| key.starts_with(&lease_prefix)).take(self.reserve_records(max_keys))
+        {
             self.add_key(&key.to_vec()[lease_prefix.len()..]);
         }
     }
 
-    /// Prefetches the deleted keys among the next changes that compaction will free.
+    /// Looks at the next `change_count` changes that compaction will free, and requests the leaves of the keys that they deleted.
     fn add_compacted_keys(&mut self, change_count: usize) {
         let kv = self.kv;
-        if kv.is_freeing {
-            let next_changes = kv.store.changes(kv.store.freed_changes).take(self.take_budget(change_count));
+        if kv.is_freeing_history {
+            let next_changes = kv.store.changes(kv.store.first_unfreed_change).take(self.reserve_records(change_count));
             next_changes.filter(|(_, change)| change.is_deletion).for_each(|(_, change)| self.add_key(change.key));
         }
     }
@@ -126,8 +135,8 @@ impl<'a> Prefetcher<'a> {
         }
     }
 
-    /// Prefetches for the next turn of a write. While an earlier write is suspended, the prefetch may request too few leaves for a
-    /// later write. Missing leaves are harmless, because each write is prefetched again just before it runs.
+    /// Requests the leaves for the next turn of a write. While an earlier write is unfinished, this may request too few leaves
+    /// for a later write. That is harmless, because the leaves of each write are requested again just before it runs.
     fn add_write(&mut self, user: u32, ops: &[ArchivedOp]) {
         let execution = self.kv.execution.as_ref();
         let mut rest = ops.iter().skip(execution.map_or(0, |execution| execution.op_index));
@@ -151,8 +160,8 @@ impl<'a> Prefetcher<'a> {
 }
 
 impl Kv {
-    /// The number of records that a range query may visit. The budget is lower for large records, because all visited records must
-    /// fit in memory at once.
+    /// The number of records that a range query may visit. The number is lower if the records are large, because all visited
+    /// records must fit in memory at once.
     pub(super) fn visit_budget(&self, range: &ArchivedRange) -> usize {
         if range.end.is_empty() || range.sort != ArchivedSort::Key {
             return VISITS_PER_TURN;
@@ -179,7 +188,7 @@ impl Kv {
             }
             ops::COMPACT_STEP => prefetcher.add_compacted_keys(2 * VISITS_PER_TURN),
             MOVE => {
-                match MoveOp::decode(payload).map(|(_, command)| command) {
+                match MoveOp::decode(payload).map(|(_, op)| op) {
                     Some(MoveOp::Load { changes } | MoveOp::Follow { changes, .. }) => {
                         let changes = follow::parse_changes(&changes).unwrap_or_default();
                         changes.iter().for_each(|change| prefetcher.add_key(change.record.key));
@@ -200,7 +209,7 @@ impl Kv {
         let mut prefetcher = Prefetcher::new(self, prefetch);
         match Query::open(ops::strip_view_prefix(query).unwrap_or(query)) {
             Some(ArchivedQuery::Range(range)) => {
-                prefetcher.budget = self.visit_budget(range);
+                prefetcher.remaining_records = self.visit_budget(range);
                 prefetcher.add_read(range, None);
                 return range.end.is_empty() && ops::strip_view_prefix(query).is_none();
             }

@@ -13,12 +13,13 @@ use crate::reply::{self, Status};
 
 /// A reply is truncated after the record that brings it to this size.
 pub const RESPONSE_BYTES_MAX: usize = 1 << 20;
-/// The number of records sampled to estimate the size of a reply.
+/// After this many records, a range read estimates the final size of its reply and reserves memory for it.
 const SAMPLE_RECORDS: u32 = 16;
-/// The expected number of records if there is no limit.
+/// The number of records that a range read without a limit is assumed to return, when memory is reserved for its reply.
 const DEFAULT_PAGE_RECORDS: u32 = 1000;
 
-/// The rest of a range after the continuation key `next`. With `reverse`, `next` replaces the end instead of the start.
+/// Returns the part of the range `key..end` that remains after a scan has stopped at the continuation key `next`. `next` replaces
+/// the start of the range, or its end if `reverse` is set.
 pub fn remaining_range<'a>(
     key: &'a [u8],
     end: &'a [u8],
@@ -32,12 +33,12 @@ pub fn remaining_range<'a>(
     }
 }
 
-/// The continuation key with which a scan resumes at `key`.
+/// Returns the continuation key with which a scan resumes at `key`. In a reverse scan this is the exclusive end just above `key`.
 pub fn continuation_key(key: &[u8], reverse: bool) -> Vec<u8> {
     if reverse { [key, &[0]].concat() } else { key.to_vec() }
 }
 
-/// Builds a range reply: in one slice for a query, or in several within a transaction.
+/// Builds the reply to a range read. A query does this in one turn, and a step of a transaction may take several turns.
 #[derive(Default)]
 pub(super) struct RangeBuilder {
     /// The offset of the reply in the output.
@@ -47,7 +48,7 @@ pub(super) struct RangeBuilder {
     count: u64,
     record_count: u32,
     has_more: bool,
-    /// The part of the visit budget that is reserved for counting keys after the scan.
+    /// The number of record visits that the scan may not use. They remain available for counting keys after the scan.
     reserved_visits: usize,
 }
 
@@ -58,7 +59,8 @@ impl RangeBuilder {
         RangeBuilder { start, len_limit: start + RESPONSE_BYTES_MAX, ..RangeBuilder::default() }
     }
 
-    /// Adds one slice of the range, continuing at `from`. Returns the next continuation key, and whether the reply is full.
+    /// Adds the records that one turn can visit, starting at the continuation key `from`. Returns the next continuation key, and
+    /// whether the reply is full.
     pub fn scan_step(
         &mut self,
         store: &Store,
@@ -69,18 +71,18 @@ impl RangeBuilder {
         out: &mut Vec<u8>,
     ) -> (ResumeKey, bool) {
         let flags = request.flags.to_native();
-        let (limit, by_key) = (request.limit.to_native(), request.sort == ArchivedSort::Key);
-        let reverse = by_key && flags & flag::DESCEND != 0;
+        let (limit, is_sorted_by_key) = (request.limit.to_native(), request.sort == ArchivedSort::Key);
+        let reverse = is_sorted_by_key && flags & flag::DESCEND != 0;
         let expected_records = if limit > 0 { limit } else { DEFAULT_PAGE_RECORDS };
         let needs_count = flags & (flag::COUNT | flag::COUNT_ONLY) != 0;
-        // `full_at_key` is the key at which the reply filled up. Starting at `count_from`, keys are only counted.
+        // `full_at_key` is the key at which the reply became full. `count_from` is the key from which on keys are only counted.
         let (mut full_at_key, mut count_from, reserved_visits) = (None, None, self.reserved_visits);
         let visit = |key: &[u8], version: Version<'_>| {
             if !matches_filters(request, &version) {
                 self.count += 1;
                 return true;
             }
-            let is_over_limit = by_key && limit > 0 && self.record_count == limit;
+            let is_over_limit = is_sorted_by_key && limit > 0 && self.record_count == limit;
             if is_over_limit && !needs_count {
                 self.has_more = true;
                 return false;
@@ -124,17 +126,17 @@ impl RangeBuilder {
     }
 
     /// Sorts the records if requested, appends the continuation key and fills in the header.
-    pub fn finish(mut self, request: &ArchivedRange, next: ResumeKey, revision: u64, out: &mut Vec<u8>) {
+    pub fn finish(mut self, request: &ArchivedRange, next_key: ResumeKey, revision: u64, out: &mut Vec<u8>) {
         if request.sort != ArchivedSort::Key {
             self.sort(request, out);
         }
-        let flags = u16::from(self.has_more) * reply_flag::MORE + u16::from(next.is_some()) * reply_flag::PARTIAL;
-        let next = next.unwrap_or_default();
-        out.extend_from_slice(&next);
+        let flags = u16::from(self.has_more) * reply_flag::MORE + u16::from(next_key.is_some()) * reply_flag::PARTIAL;
+        let next_key = next_key.unwrap_or_default();
+        out.extend_from_slice(&next_key);
         let body_offset = self.start + reply::HEADER_BYTES;
         out[body_offset..body_offset + 8].copy_from_slice(&self.count.to_le_bytes());
         out[body_offset + 8..body_offset + 12].copy_from_slice(&self.record_count.to_le_bytes());
-        out[body_offset + 12..body_offset + 16].copy_from_slice(&(next.len() as u32).to_le_bytes());
+        out[body_offset + 12..body_offset + 16].copy_from_slice(&(next_key.len() as u32).to_le_bytes());
         reply::finish(out, self.start, Status::Ok, flags, revision);
     }
 
@@ -171,10 +173,11 @@ fn matches_filters(request: &ArchivedRange, version: &Version<'_>) -> bool {
 }
 
 impl Kv {
-    /// The revision that a query reads at.
+    /// Checks that the requested revision is readable, and returns the revision to read at. 0 stands for the current revision.
     pub(super) fn resolve_revision(&self, revision: u64) -> Result<u64, Status> {
         match revision {
-            // etcd clients can send negative revisions. Feature level 1 treats them as future revisions.
+            // etcd clients can send negative revisions. From feature level 2 on, they count as compacted, except that -1 reads
+            // the current revision until the first compaction. Level 1 treats them as future revisions.
             u64::MAX if self.level > 1 && self.store.compact_revision == 0 => Ok(self.store.revision),
             _ if self.level > 1 && (revision as i64) < 0 => Err(Status::Compacted),
             _ => self.store.resolve_revision(revision),
@@ -205,8 +208,8 @@ impl Kv {
         let revision = self.resolve_revision(request.revision.to_native())?;
         let mut builder = RangeBuilder::begin(out);
         builder.reserved_visits = visits.saturating_sub(self.visit_budget(request));
-        let (next, _) = builder.scan_step(&self.store, request, None, revision, visits, out);
-        builder.finish(request, next, self.store.revision, out);
+        let (next_key, _) = builder.scan_step(&self.store, request, None, revision, visits, out);
+        builder.finish(request, next_key, self.store.revision, out);
         Ok(())
     }
 
@@ -245,7 +248,7 @@ impl Kv {
                 close_group(group.take(), out);
             }
             if *visits == 0 || out.len() - start >= RESPONSE_BYTES_MAX {
-                // Stop between two revisions, unless the first revision alone exceeds a turn.
+                // Stop between two revisions, unless the first revision alone is too large for one reply.
                 next_position = match group.take() {
                     Some((current, offset, _)) if current != start_revision => {
                         out.truncate(offset);
@@ -253,7 +256,8 @@ impl Kv {
                     }
                     open_group => {
                         close_group(open_group, out);
-                        // Only `start_revision` can be sent in parts. Any other revision restarts at its first event.
+                        // Only the events of `start_revision` can be split over several replies. For any other revision, the next
+                        // query starts at its first event.
                         (revision, if revision == start_revision { (number - first_change) as u32 } else { 0 })
                     }
                 };
@@ -356,12 +360,20 @@ impl Kv {
         let start = reply::begin(out);
         let lease_count = self.store.tables[LEASES].len();
         let Store { compact_revision: compacted, live_keys, live_bytes, .. } = self.store;
-        let (history_bytes, total_bytes) = (self.store.history_bytes(), self.store.bytes());
+        let (history_bytes, total_bytes) = (self.store.history_bytes(), self.store.size_bytes());
         let Maintenance { alarms, policy, downgrade } = &self.maintenance;
         let (quota, downgrade) = (policy.quota, *downgrade);
-        for word in
-            [compacted, live_keys, history_bytes, self.budget, lease_count, live_bytes, total_bytes, quota, downgrade]
-        {
+        for word in [
+            compacted,
+            live_keys,
+            history_bytes,
+            self.history_bytes_max,
+            lease_count,
+            live_bytes,
+            total_bytes,
+            quota,
+            downgrade,
+        ] {
             out.extend_from_slice(&word.to_le_bytes());
         }
         write_alarms(out, alarms.iter());
@@ -371,7 +383,8 @@ impl Kv {
     }
 }
 
-/// Fills in the header of a revision's event group, or removes the group if it has no events.
+/// Fills in the header of a revision's event group, or removes the group if it has no events. `group` holds the revision, the
+/// group's offset in `out` and the number of events.
 fn close_group(group: Option<(u64, usize, u32)>, out: &mut Vec<u8>) {
     match group {
         Some((_, offset, 0)) => out.truncate(offset),

@@ -39,12 +39,13 @@ impl ReadView {
         self.store.compact_revision
     }
 
-    /// How many keys one slice of a scan should visit, up to `max`. The limit accounts for keys that must be read from disk.
+    /// The number of keys that one step of a scan should visit, at most `max`. The number is lower if keys must be read from the
+    /// disk.
     pub fn visit_budget(&self, max: usize) -> usize {
         self.store.tables[KEYS].visit_limit(max)
     }
 
-    /// Runs one slice of a long read. The leaves that it reads from the disk are freed when it ends.
+    /// Runs one step of a long read. The leaves that the step reads from the disk are freed when it ends.
     pub(super) fn with_store<R>(&self, read: impl FnOnce(&Store) -> R) -> R {
         if self.store.tables[KEYS].evicted_count() > 0 { read(&self.store.view()) } else { read(&self.store) }
     }
@@ -70,7 +71,7 @@ impl ReadView {
         Some(LeaseRecord::decode(self.store.tables[LEASES].get(&lease.to_be_bytes())?)?.ttl_s)
     }
 
-    /// The lowest lease above `after` to which a key is attached. During a move, that lease may be missing.
+    /// The lowest lease id above `after` to which a key is attached. During a move, the lease itself may not exist in this copy.
     pub fn next_attached_lease(&self, after: u64) -> Option<u64> {
         let from = after.checked_add(1)?.to_be_bytes();
         let (key, _) = self.store.tables[LEASE_KEYS].ascend(Bound::Included(&from[..])).next()?;
@@ -89,9 +90,9 @@ impl ReadView {
         self.store.get_at(key, self.store.revision).map(|version| version.record(key))
     }
 
-    /// Calls `visitor` for the readable versions of a key, newest first, until it returns false. The arguments are the change
-    /// number, the revision and the record (`None` for a deletion). With `before_change`, starts at the version that this change
-    /// superseded.
+    /// Calls `visitor` for the readable versions of a key, newest first, until it returns false. `visitor` receives the change
+    /// number, the revision and the record (`None` for a deletion). If `before_change` is given, the first version is the one
+    /// that the change with that number replaced.
     pub fn for_each_version(
         &self,
         key: &[u8],
@@ -109,7 +110,7 @@ impl ReadView {
         });
     }
 
-    /// Users and roles.
+    /// Decodes the users and roles. Returns `None` if their records are malformed.
     pub fn auth(&self) -> Option<Auth> {
         Auth::rebuild(&self.store.tables[META])
     }
@@ -119,7 +120,8 @@ impl ReadView {
         self.store.resolve_revision(revision)
     }
 
-    /// Counts the keys of a range at a revision, usually without a scan. Also returns a continuation key like `scan`.
+    /// Counts the keys of a range at the revision in `params`, usually without a scan. If `visits` runs out, also returns the key
+    /// at which to continue, as `scan` does.
     pub fn count(&self, range: (&[u8], &[u8]), params: &RangeParams, visits: &mut usize) -> (u64, Option<Vec<u8>>) {
         let (reverse, mut total_count, mut from) = (params.flags & flag::DESCEND != 0, 0, None::<Vec<u8>>);
         loop {
@@ -133,8 +135,9 @@ impl ReadView {
         }
     }
 
-    /// Scans a range at the revision and in the direction of `params`, until `visitor` returns false. `visitor` gets every key, and
-    /// whether it passes the filters. If `visits` runs out, returns the next start key, or the next end key in a descending scan.
+    /// Scans a range at the revision and in the direction that `params` gives, until `visitor` returns false. `visitor` receives
+    /// each record, and whether the record passes the filters in `params`. If `visits` runs out, returns the start of the
+    /// remaining range, or its end in a descending scan.
     pub fn scan(
         &self,
         (key, end): (&[u8], &[u8]),

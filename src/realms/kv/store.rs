@@ -14,7 +14,7 @@ use super::limits::count_records;
 use super::ops::{KEY_MAX, RECORD_HEADER_BYTES, Record, in_range};
 use crate::reply::Status;
 
-/// The indexes of the realm's tables.
+/// The index of the table of keys in `Store::tables`. The indexes of the other tables follow.
 pub const KEYS: usize = 0;
 pub const LEASES: usize = 1;
 pub const LEASE_KEYS: usize = 2;
@@ -23,9 +23,10 @@ pub const TABLE_COUNT: usize = 4;
 
 /// The size of the change number that precedes the version in a record of `KEYS`.
 const CHANGE_NUMBER_BYTES: usize = 8;
-/// The size of a version's header: mod u64 | create u64 | version u64 | lease u64, as in a reply's record.
+/// The size of a version's header: `mod_revision u64 | create_revision u64 | version u64 | lease u64`. A record in a reply starts
+/// with the same fields.
 const VERSION_HEADER_BYTES: usize = 32;
-/// A flag in the version field: a u32 sub-revision follows the header. A sub-revision of 0 is not stored.
+/// This flag in a header's `version` field means that a u32 sub-revision follows the header. A sub-revision of 0 is not stored.
 const HAS_SUB_REVISION: u64 = 1 << 63;
 const SUB_REVISION_BYTES: usize = 4;
 /// The size of a history entry's header: revision u64 | key length u16. The length may include `DELETION_FLAG`.
@@ -42,16 +43,16 @@ pub(super) fn table_key(key: &[u8]) -> TableKey<'_> {
 
 /// If more keys than this were created or deleted since a revision, a count at that revision falls back to a scan.
 const COUNT_CHANGES_MAX: usize = 4_096;
-/// The number of creations and deletions that a count may examine for the cost of one visit.
+/// When keys are counted, examining this many creations and deletions in the history costs as much as one record visit.
 const COUNT_CHANGES_PER_VISIT: usize = 8;
 
-/// A revision that reads the newest version, including one that an unfinished command has written.
+/// A read at this revision sees the newest version, even one that an unfinished command has written.
 pub const LATEST: u64 = u64::MAX;
 
 #[derive(Default)]
 pub struct Store {
-    /// - `KEYS` maps a key to its change number (u64) and version (see `VERSION_HEADER_BYTES`). Version 0 is a deletion that is not compacted
-    ///   yet.
+    /// - `KEYS` maps a key to its change number (u64) and its `Version`. Version number 0 marks a deletion that is not yet
+    ///   compacted.
     /// - `LEASES` maps a lease (u64 BE) to its `LeaseRecord`.
     /// - `LEASE_KEYS` has keys that consist of a lease (u64 BE) and a key, with empty values.
     /// - `META` holds the realm's counters, settings, users and roles.
@@ -64,15 +65,15 @@ pub struct Store {
     pub revision: u64,
     /// The oldest readable revision.
     pub compact_revision: u64,
-    /// Changes below this number have been freed. `history` may release their memory later.
-    pub freed_changes: u64,
+    /// The changes with numbers below this one have been freed. `history` may release their memory later.
+    pub first_unfreed_change: u64,
     /// The number of keys that exist. `live_bytes` is the size of their records.
     pub live_keys: u64,
     pub live_bytes: u64,
     /// The total size of the history entries that have not been freed.
     pub change_bytes: u64,
     record_buf: Vec<u8>,
-    /// The bytes that writes have copied. They count against the turn's budget.
+    /// The number of bytes that recent writes have copied. `Kv::take_copy_cost` converts it to record visits and resets it.
     pub copied_bytes: usize,
     pub activity: super::activity::Activity,
 }
@@ -102,9 +103,9 @@ pub struct Change<'a> {
 impl<'a> Change<'a> {
     pub fn parse(entry: Entry<'a>) -> Change<'a> {
         let (header, rest) = entry.body.split_at(ENTRY_HEADER_BYTES);
-        let length = u16::from_le_bytes([header[8], header[9]]);
-        let (key, previous) = rest.split_at(usize::from(length & !DELETION_FLAG));
-        Change { revision: entry_revision(entry.body), key, is_deletion: length & DELETION_FLAG != 0, previous }
+        let key_len_field = u16::from_le_bytes([header[8], header[9]]);
+        let (key, previous) = rest.split_at(usize::from(key_len_field & !DELETION_FLAG));
+        Change { revision: entry_revision(entry.body), key, is_deletion: key_len_field & DELETION_FLAG != 0, previous }
     }
 
     /// The previous version, if the key existed.
@@ -192,7 +193,7 @@ pub type ResumeKey = Option<Vec<u8>>;
 struct ReadPoint {
     revision: u64,
     /// The first change after that revision, computed on first use.
-    change_limit: Option<u64>,
+    first_later_change: Option<u64>,
 }
 
 fn version_header(mod_revision: u64, create_revision: u64, version: u64, lease: u64) -> [u8; VERSION_HEADER_BYTES] {
@@ -217,8 +218,8 @@ pub(super) fn split_record(record: &[u8]) -> (u64, Version<'_>) {
 fn append_change(history: &mut History, revision: u64, key: &[u8], is_deletion: bool, previous: Option<&[u8]>) -> u64 {
     let mut header = [0; ENTRY_HEADER_BYTES];
     header[..8].copy_from_slice(&revision.to_le_bytes());
-    let length = key.len() as u16 | if is_deletion { DELETION_FLAG } else { 0 };
-    header[8..].copy_from_slice(&length.to_le_bytes());
+    let key_len_field = key.len() as u16 | if is_deletion { DELETION_FLAG } else { 0 };
+    header[8..].copy_from_slice(&key_len_field.to_le_bytes());
     let previous = previous.map(split_record);
     let (predecessor, bytes) = previous.map_or((None, &[][..]), |(change, version)| (Some(change), version.0));
     let kind = match previous {
@@ -253,7 +254,7 @@ impl Store {
     }
 
     /// The size of all versions of all keys, and of the leases.
-    pub fn bytes(&self) -> u64 {
+    pub fn size_bytes(&self) -> u64 {
         let tables = [KEYS, LEASES, LEASE_KEYS].map(|table| self.tables[table].bytes());
         tables.iter().sum::<u64>() + self.change_bytes
     }
@@ -271,10 +272,10 @@ impl Store {
     /// The version of `key` at a revision, if the key existed then.
     pub fn get_at(&self, key: &[u8], revision: u64) -> Option<Version<'_>> {
         let record = self.tables[KEYS].get(key)?;
-        self.version_at(record, &mut ReadPoint { revision, change_limit: None }, &mut 0)
+        self.version_at(record, &mut ReadPoint { revision, first_later_change: None }, &mut 0)
     }
 
-    /// Like `get_at`, for a record of `KEYS`. Adds the number of skipped versions to `steps`.
+    /// Like `get_at`, but starts from a record of the `KEYS` table. Adds the number of skipped versions to `steps`.
     #[inline]
     fn version_at<'a>(&'a self, record: &'a [u8], point: &mut ReadPoint, steps: &mut usize) -> Option<Version<'a>> {
         let (change, version) = split_record(record);
@@ -283,14 +284,14 @@ impl Store {
         }
         // The key's first change after the read revision holds the version that was current at that revision.
         let limit = *point
-            .change_limit
+            .first_later_change
             .get_or_insert_with(|| self.history.partition_point(|body| entry_revision(body) <= point.revision));
         let superseding_change = self.history.walk_back(change, limit, steps);
         self.change(superseding_change)?.previous()
     }
 
-    /// Writes a new version of a key and returns the previous version. The caller must update `LEASE_KEYS`. For imports,
-    /// `metadata` overrides the create revision and the version number.
+    /// Writes a new version of a key, and returns a reference to the previous version if the key existed. The caller must update
+    /// the `LEASE_KEYS` table. Imports pass `metadata` to set the create revision and the version number.
     pub fn put(
         &mut self,
         (revision, sub_revision): Revision,
@@ -301,7 +302,7 @@ impl Store {
     ) -> Option<PreviousRef> {
         let change = self.history.end();
         let history = &mut self.history;
-        let (mut previous, mut old_size, mut entry_bytes, mut was_deleted) = (None, 0, 0, false);
+        let (mut previous, mut old_size_bytes, mut entry_bytes, mut was_deleted) = (None, 0, 0, false);
         self.tables[KEYS].put_with(table_key(key), &mut self.record_buf, |old, record| {
             let old_version = old.map(|old| split_record(old).1).filter(Version::is_live);
             let next_metadata = old_version
@@ -310,7 +311,7 @@ impl Store {
             let sub_revision_flag = if sub_revision > 0 { HAS_SUB_REVISION } else { 0 };
             was_deleted = old.is_some() && old_version.is_none();
             previous = old_version.map(|old_version| PreviousRef { lease: old_version.lease(), change });
-            old_size = old_version.map_or(0, |old_version| key.len() + CHANGE_NUMBER_BYTES + old_version.0.len());
+            old_size_bytes = old_version.map_or(0, |old_version| key.len() + CHANGE_NUMBER_BYTES + old_version.0.len());
             record.clear();
             record.extend_from_slice(&change.to_le_bytes());
             record.extend_from_slice(&version_header(revision, create_revision, version | sub_revision_flag, lease));
@@ -330,7 +331,7 @@ impl Store {
         self.live_keys += u64::from(previous.is_none());
         self.activity.puts += 1;
         self.activity.put_bytes += (key.len() + value.len()) as u64;
-        self.live_bytes = self.live_bytes + (key.len() + self.record_buf.len()) as u64 - old_size as u64;
+        self.live_bytes = self.live_bytes + (key.len() + self.record_buf.len()) as u64 - old_size_bytes as u64;
         previous
     }
 
@@ -364,7 +365,7 @@ impl Store {
     }
 
     /// Calls `visitor` with the change numbers and versions of a key, including deletions, newest first, until it returns false.
-    /// With `before_change`, starts at the version that this change superseded.
+    /// If `before_change` is given, the first version is the one that the change with that number replaced.
     pub fn for_each_version(
         &self,
         key: &[u8],
@@ -397,7 +398,7 @@ impl Store {
         self.history.entry(number).map(Change::parse)
     }
 
-    /// The changes from number `from` on, in order.
+    /// The changes whose numbers are `from` or higher, in order, each with its number.
     pub fn changes(&self, from: u64) -> impl Iterator<Item = (u64, Change<'_>)> {
         self.history.iter_from(from).map(|entry| (entry.number, Change::parse(entry)))
     }
@@ -464,7 +465,7 @@ impl Store {
         mut visitor: impl FnMut(&[u8], Version<'_>) -> bool,
     ) -> ResumeKey {
         let (mut key, initial_budget) = (Vec::new(), *visits);
-        let mut point = ReadPoint { revision, change_limit: None };
+        let mut point = ReadPoint { revision, first_later_change: None };
         for (stored_key, record) in records {
             stored_key.copy_to(&mut key);
             if self.should_yield(*visits, initial_budget) {
@@ -480,7 +481,7 @@ impl Store {
         None
     }
 
-    /// Counts the keys of a range at a revision. Also returns a continuation key like `scan_directed`.
+    /// Counts the keys of a range at a revision. If the count is incomplete, also returns the key at which to continue.
     pub fn count(&self, range: (&[u8], &[u8]), reverse: bool, revision: u64, visits: &mut usize) -> (u64, ResumeKey) {
         if let Some(count) = self.count_by_rank(range, revision, visits) {
             return (count, None);
@@ -526,7 +527,7 @@ impl Store {
         }
         let expected_count = self.tables[KEYS].len() - self.live_keys;
         let mut deleted_keys = Table::new();
-        for (number, change) in self.changes(self.freed_changes) {
+        for (number, change) in self.changes(self.first_unfreed_change) {
             if deleted_keys.len() == expected_count {
                 break;
             }
@@ -538,22 +539,24 @@ impl Store {
         self.deleted_keys = deleted_keys;
     }
 
-    /// Frees the oldest changes below `below_revision`, and returns true once all are freed. One call frees at most `deletions`
-    /// deletions. Other changes need no key lookup, so `weight` such changes count as one deletion. Skipped history blocks must
-    /// count too, or replicas would diverge: a replica that has loaded the history from a snapshot reads blocks that other replicas
-    /// skip.
+    /// Frees the oldest changes below `below_revision`, and returns true once all of them are freed. One call frees at most
+    /// `deletions` deletions. Other changes need no key lookup, so `weight` of them count as one deletion.
+    ///
+    /// A block of the history that is known to hold no deletions is freed without being read. Its changes must still count, or
+    /// replicas would diverge, because a replica that has loaded the history from a snapshot has to read that block.
     pub fn free_history(&mut self, deletions: usize, weight: u64, below_revision: u64) -> bool {
         let (mut remaining, mut is_done) = (deletions as u64 * weight, false);
         while remaining > 0 && !is_done {
-            if let Some((count, bytes)) =
-                self.history.skip_entries(self.freed_changes, remaining, |body| entry_revision(body) < below_revision)
+            if let Some((count, bytes)) = self
+                .history
+                .skip_entries(self.first_unfreed_change, remaining, |body| entry_revision(body) < below_revision)
             {
                 remaining -= count;
-                self.freed_changes += count;
+                self.first_unfreed_change += count;
                 self.change_bytes -= bytes;
                 continue;
             }
-            let Some(entry) = self.history.entry(self.freed_changes) else { break };
+            let Some(entry) = self.history.entry(self.first_unfreed_change) else { break };
             let change = Change::parse(entry);
             is_done = change.revision >= below_revision;
             if !is_done {
@@ -563,11 +566,11 @@ impl Store {
                     self.deleted_keys.remove(change.key);
                 }
                 remaining = remaining.saturating_sub(if change.is_deletion { weight } else { 1 });
-                self.freed_changes += 1;
+                self.first_unfreed_change += 1;
                 self.change_bytes -= entry.bytes as u64;
             }
         }
-        self.history.truncate_front(self.freed_changes);
-        is_done || self.freed_changes == self.history.end()
+        self.history.truncate_front(self.first_unfreed_change);
+        is_done || self.first_unfreed_change == self.history.end()
     }
 }

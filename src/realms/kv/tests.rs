@@ -23,7 +23,7 @@ fn at_level(level: u16) -> ApplyContext {
     ApplyContext { level, ..ApplyContext::default() }
 }
 
-/// Applies a command completely, in the default context.
+/// Runs all turns of a command with the default `ApplyContext`.
 fn apply_kind(kv: &mut Kv, kind: u8, payload: &[u8]) -> Effects {
     apply_all_turns(kv, ApplyContext::default(), command(kind, payload)).0
 }
@@ -55,7 +55,7 @@ fn delete_all() -> Delete {
     Delete { key: vec![0], end: vec![0], flags: 0 }
 }
 
-/// The revision and the number of events of each event group.
+/// Returns the revision and the number of events of each event group in `changes`.
 fn event_groups(changes: &[u8]) -> Vec<(u64, u32)> {
     EventGroup::decode_all(changes).map(|group| (group.revision, group.event_count)).collect()
 }
@@ -108,7 +108,7 @@ fn clone_records(events: &[Rc<ModelRecord>]) -> Vec<ModelRecord> {
     events.iter().map(|record| ModelRecord::clone(record)).collect()
 }
 
-/// Decodes changes into events and their previous versions.
+/// Decodes event groups. Returns the events, and the previous version of the key for each event.
 fn decode_events(bytes: &[u8]) -> (Vec<ModelRecord>, Vec<Option<ModelRecord>>) {
     let (mut events, mut previous_versions) = (Vec::new(), Vec::new());
     for group in EventGroup::decode_all(bytes) {
@@ -190,8 +190,8 @@ fn realm_matches_model() {
         }
         assert_eq!(digests(&mut kv), digests(&mut replica), "seed {seed}");
         check_history(&kv, &model);
-        // Freeing eventually removes all compacted history and nothing else.
-        while kv.is_freeing {
+        // Freeing must eventually remove all compacted history and nothing else.
+        while kv.is_freeing_history {
             apply_kind(&mut kv, COMPACT_STEP, &[]);
         }
         let is_retained = |versions: &&Vec<Rc<ModelRecord>>| {
@@ -200,7 +200,7 @@ fn realm_matches_model() {
         let keys = model.keys.values().filter(is_retained).count();
         assert_eq!(kv.store.tables[store::KEYS].len(), keys as u64, "seed {seed}");
         let changes = model.keys.values().flatten().filter(|record| record.mod_revision >= model.compacted).count();
-        assert_eq!(kv.store.history.end() - kv.store.freed_changes, changes as u64, "seed {seed}");
+        assert_eq!(kv.store.history.end() - kv.store.first_unfreed_change, changes as u64, "seed {seed}");
         let live_records = model.records_in(b"\0", b"\0", u64::MAX);
         assert_eq!(kv.store.live_keys, live_records.len() as u64, "seed {seed}");
         let leased_count = live_records.iter().filter(|record| record.lease > 0).count();
@@ -309,7 +309,8 @@ fn lease_expiry_deletes_attached_keys() {
     assert_eq!(decode_reply(&bytes).body[..16], [2u64.to_le_bytes(), 8u64.to_le_bytes()].concat());
 }
 
-/// The expiry was proposed while a renewal was pending, and follows the renewal in the log.
+/// The leader proposes an expiry while a renewal is still in flight. The expiry follows the renewal in the log and must have no
+/// effect.
 #[test]
 fn renewal_cancels_a_proposed_expiry() {
     let mut kv = Kv::new();
@@ -364,7 +365,8 @@ fn over_budget_realm_compacts_or_rejects_writes() {
     assert!(command_count > 10, "{command_count}");
 }
 
-/// Regression: after four million small writes, a node rejected writes for six seconds as if its disk were full.
+/// From feature level 2 on, a few `COMPACT_STEP` commands free a long history of small writes. Slower freeing would let the
+/// history fill up, and writes would be rejected.
 #[test]
 fn history_is_freed_faster_than_it_grows_and_identically_on_all_replicas() {
     let apply_compact_step =
@@ -378,10 +380,10 @@ fn history_is_freed_faster_than_it_grows_and_identically_on_all_replicas() {
         // A reloaded replica does not know which history blocks it could skip. It must still free the same changes in each step.
         let mut replica = reload(&mut kv);
         let mut steps = 0;
-        while kv.is_freeing {
+        while kv.is_freeing_history {
             let work = apply_compact_step(level, &mut kv);
             assert_eq!(apply_compact_step(level, &mut replica), work);
-            assert!(work > 0 || !kv.is_freeing, "a full step counts towards the turn's budget");
+            assert!(work > 0 || !kv.is_freeing_history, "a full step counts towards the turn's budget");
             assert_eq!(digests(&mut kv), digests(&mut replica));
             steps += 1;
         }
@@ -390,7 +392,7 @@ fn history_is_freed_faster_than_it_grows_and_identically_on_all_replicas() {
     assert!(steps[0] >= 80 && steps[1] < 10, "{steps:?}");
 }
 
-/// Leases and permissions change without a new revision, and snapshots for etcd must include them.
+/// A view must not show a lease that was granted later, even though a grant does not change the revision.
 #[test]
 fn read_view_shows_the_state_at_its_creation() {
     let mut kv = Kv::new();

@@ -1,4 +1,4 @@
-//! Executes write operations. Each operation has one revision and may take several turns.
+//! Executes write operations. An operation advances the revision by at most one, and may take several turns.
 //!
 //! A put runs at once. A deletion, revocation or transaction becomes a plan of steps, which pauses when the turn has visited its
 //! maximum number of records. Readers do not see partial results, because the store's revision advances only at the end.
@@ -7,7 +7,7 @@ use quorate_state::Command;
 
 use super::Kv;
 use super::execution::{Execution, PlanItem, ScanState};
-use super::limits::{REPLY_BYTES_MAX, SCANNED_MAX};
+use super::limits::{REPLY_BYTES_MAX, SCANNED_RECORDS_MAX};
 use super::ops::{
     ArchivedDelete, ArchivedOp, ArchivedSort, ArchivedStep, EVENTS_OMITTED, GROUP_BYTES, PREV_KV, PutRef, Write, flag,
     reply_flag,
@@ -36,7 +36,8 @@ impl Kv {
             }
             let result = match has_started {
                 true => Ok(Progress::Done),
-                false => match self.authorize(command.envelope.principal, op, &mut execution.leases, &mut visits) {
+                false => match self.authorize(command.envelope.principal, op, &mut execution.lease_checks, &mut visits)
+                {
                     Ok(Progress::Done) => self.start_op(ctx, op, &mut execution, &mut visits, effects),
                     other => other,
                 },
@@ -65,7 +66,7 @@ impl Kv {
         Progress::Done
     }
 
-    /// Starts an execution with the spare buffers. The caller must put them back when the execution ends.
+    /// Starts an execution that uses the buffers of `spare_execution`. The caller must store it back there when it ends.
     pub(super) fn begin_execution(&mut self) -> Execution {
         std::mem::take(&mut self.spare_execution).reset(0, self.store.revision)
     }
@@ -195,12 +196,12 @@ impl Kv {
         Progress::Done
     }
 
-    /// Returns the cost of the bytes copied since the last call, expressed as a number of visited records.
+    /// Converts the bytes that writes have copied since the last call to a number of record visits.
     pub(super) fn take_copy_cost(&mut self) -> usize {
         std::mem::take(&mut self.store.copied_bytes) / BYTES_PER_VISIT
     }
 
-    /// The revision as the current command sees it: the next revision once the command has changed a key.
+    /// The revision as the current operation sees it. Once the operation has changed a key, this is the store's next revision.
     fn pending_revision(&self, execution: &Execution) -> u64 {
         self.store.revision + u64::from(execution.sub_revision > 0)
     }
@@ -213,17 +214,17 @@ impl Kv {
         self.store.revision += 1;
         // A watch that started during this operation needs more detail than was recorded, so make watchers read the history
         // instead.
-        if execution.detail.take().is_some_and(|detail| detail != self.watch_detail.get()) {
+        if execution.watch_detail.take().is_some_and(|detail| detail != self.watch_detail.get()) {
             begin_group(execution, effects);
             execution.has_omitted_events = true;
         }
         if let Some(start) = execution.group_offset.take() {
-            let mut events = execution.sub_revision;
+            let mut event_count = execution.sub_revision;
             if execution.has_omitted_events {
                 effects.changes.truncate(start + 16);
-                events = EVENTS_OMITTED;
+                event_count = EVENTS_OMITTED;
             }
-            close_group(self.store.revision, start, events, &mut effects.changes);
+            close_group(self.store.revision, start, event_count, &mut effects.changes);
         }
     }
 
@@ -262,8 +263,8 @@ impl Kv {
         }
     }
 
-    /// Appends the previous version of a key, if any. Watchers get the version before this revision, even if the key changed
-    /// twice in it.
+    /// Appends the previous version of a key, if any. In an event for watchers (`flags` is `PREV_KV`), this is the version from
+    /// before the current revision, even if the key changed twice in that revision.
     fn write_previous(&self, key: &[u8], previous: Option<PreviousRef>, flags: u16, out: &mut Vec<u8>) {
         let revision = self.store.revision;
         let replaced_version = previous.and_then(|previous| self.store.previous_version(previous));
@@ -281,7 +282,7 @@ impl Kv {
     /// Whether the caller should append an event to `effects.changes`. Starts the event group if necessary.
     fn should_emit_event(&self, execution: &mut Execution, effects: &mut Effects) -> bool {
         let detail = self.watch_detail.get();
-        let is_same_detail = *execution.detail.get_or_insert(detail) == detail;
+        let is_same_detail = *execution.watch_detail.get_or_insert(detail) == detail;
         if detail == WatchDetail::Off || execution.has_omitted_events || !is_same_detail {
             return false;
         }
@@ -290,7 +291,7 @@ impl Kv {
         !execution.has_omitted_events
     }
 
-    /// Deletes a key if it exists.
+    /// Deletes a key if it exists. With `with_previous`, appends the deleted version to the reply.
     pub(super) fn delete_key(
         &mut self,
         key: &[u8],
@@ -346,7 +347,7 @@ impl Kv {
         let with_previous = delete.flags.to_native() & flag::PREV_KV != 0;
         let from = execution.scan.as_mut().and_then(|scan| scan.next_key.take());
         let mut keys: Vec<Vec<u8>> = Vec::new();
-        let (mut stop_key, mut bytes) = (None, 0);
+        let (mut stop_key, mut value_bytes) = (None, 0);
         let range = (from.as_deref().unwrap_or(&delete.key), delete.end.as_slice());
         if from.is_none() && !delete.end.is_empty() && self.is_all_deleted(range) {
             *visits = visits.saturating_sub(4);
@@ -355,12 +356,12 @@ impl Kv {
         }
         // Collect the keys first, because the table cannot change during a scan.
         let next = self.store.scan(range, LATEST, visits, |key, version| {
-            if keys.len() == DELETES_PER_TURN || bytes >= VISITS_PER_TURN * BYTES_PER_VISIT {
+            if keys.len() == DELETES_PER_TURN || value_bytes >= VISITS_PER_TURN * BYTES_PER_VISIT {
                 stop_key = Some(key.to_vec());
                 return false;
             }
             keys.push(key.to_vec());
-            bytes += version.value().len();
+            value_bytes += version.value().len();
             true
         });
         let (mut copy_cost, mut rest) = (0, keys.iter());
@@ -370,7 +371,8 @@ impl Kv {
             self.delete_key(key, with_previous, execution, effects);
             copy_cost += self.take_copy_cost();
         }
-        // Continue at the first key that was not deleted. The deletions, the collection or the scan may have stopped first.
+        // Continue at the first key that was not deleted. It is a collected key that the loop did not reach, or else the key at
+        // which collecting or scanning stopped.
         let next = rest.next().cloned().or(stop_key).or(next);
         if next.is_some() {
             if let Some(scan) = &mut execution.scan {
@@ -419,7 +421,7 @@ impl Kv {
             return Progress::Done;
         }
         if execution.scan.is_none() && !range.end.is_empty() && self.level >= crate::level::LIMITS_LEVEL {
-            if execution.scanned_records >= SCANNED_MAX {
+            if execution.scanned_records >= SCANNED_RECORDS_MAX {
                 let reverse = range.sort == ArchivedSort::Key && range.flags.to_native() & flag::DESCEND != 0;
                 let next_key = if reverse { range.end.to_vec() } else { range.key.to_vec() };
                 let builder = RangeBuilder::begin(&mut effects.reply);
@@ -436,8 +438,8 @@ impl Kv {
         let mut scan = execution.scan.take().unwrap_or_default();
         let from = scan.next_key.take();
         let builder = scan.builder.get_or_insert_with(|| RangeBuilder::begin(&mut effects.reply));
-        // Older feature levels must keep their original limit, or replicas could diverge. Sorting can shrink a truncated reply
-        // enough that it is stored as an exactly-once result, which is replicated state.
+        // Older feature levels must keep their original size limit, or replicas could diverge. Sorting can shrink a truncated
+        // reply so much that an exactly-once session stores it, and stored replies are replicated state.
         builder.len_limit = match self.level >= crate::level::LIMITS_LEVEL {
             true => REPLY_BYTES_MAX.saturating_sub(execution.dropped_bytes),
             false => builder.len_limit.min(REPLY_BYTES_MAX),
@@ -469,10 +471,10 @@ pub(super) fn begin_group(execution: &mut Execution, effects: &mut Effects) -> u
 }
 
 /// Fills in the header of the event group that extends from `start` to the end of `out`.
-pub(super) fn close_group(revision: u64, start: usize, events: u32, out: &mut [u8]) {
+pub(super) fn close_group(revision: u64, start: usize, event_count: u32, out: &mut [u8]) {
     let length = (out.len() - start - 16) as u32;
     let header = &mut out[start..start + 16];
     header[..8].copy_from_slice(&revision.to_le_bytes());
-    header[8..12].copy_from_slice(&events.to_le_bytes());
+    header[8..12].copy_from_slice(&event_count.to_le_bytes());
     header[12..].copy_from_slice(&length.to_le_bytes());
 }

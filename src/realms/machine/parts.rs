@@ -15,7 +15,7 @@ impl Machine {
         self.realms_mut().into_iter().for_each(|(_, realm)| realm.flush());
     }
 
-    /// The leaves that the next checkpoint has to write.
+    /// The number and size of the changed leaves, which the next checkpoint has to write.
     pub fn dirty_stats(&self) -> DirtyStats {
         let tables = self.realms().into_iter().flat_map(|(_, realm)| realm.tables()).map(Table::dirty_stats);
         tables.fold(DirtyStats::default(), |total, stats| DirtyStats {

@@ -61,9 +61,9 @@ fn reload(machine: &mut Machine) -> Machine {
 #[test]
 fn an_unknown_command_halts_the_machine() {
     let mut machine = Machine::new();
-    let feature = Envelope { feature: FEATURE_LEVEL + 1, ..envelope(RealmId::Register, register::WRITE) };
+    let future_envelope = Envelope { feature: FEATURE_LEVEL + 1, ..envelope(RealmId::Register, register::WRITE) };
     let error = HaltError::UnsupportedLevel { needed: FEATURE_LEVEL + 1, max_level: FEATURE_LEVEL };
-    assert_eq!(apply(&mut machine, feature, &[]), Err(error));
+    assert_eq!(apply(&mut machine, future_envelope, &[]), Err(error));
     for (realm, kind) in [(RealmId::Register as u8, 99), (9, 1), (RealmId::Catalog as u8, 99)] {
         let unknown_envelope = Envelope { realm, kind, ..Envelope::default() };
         assert_eq!(apply(&mut machine, unknown_envelope, &[]), Err(HaltError::UnknownCommand { realm, kind }));
@@ -95,8 +95,8 @@ fn commands_of_an_origin_apply_in_sequence() {
     assert_result(&mut machine, 2, 2, ApplyResult::Done);
 }
 
-/// Regression: boot counts start from the wall clock. If a new disk was formatted while the clock was behind, all of that node's
-/// commands were dropped.
+/// Boot counts start from the wall clock, so a disk that was formatted while the clock was behind has a lower count than the old
+/// disk. The node's commands must still be applied.
 #[test]
 fn a_new_disk_may_have_a_lower_boot_count() {
     let mut machine = Machine::new();
@@ -179,8 +179,8 @@ fn results_are_stored_on_replicas_without_a_waiting_client() {
             }
         }
     }
-    let [first, second] = &mut replicas;
-    assert_eq!(first.digest(), second.digest());
+    let [first_replica, second_replica] = &mut replicas;
+    assert_eq!(first_replica.digest(), second_replica.digest());
 }
 
 #[test]
@@ -199,7 +199,7 @@ fn expiry_is_proposed_for_a_silent_session() {
     assert_eq!(machine.next_deadline(), Nanos::MAX);
 }
 
-/// Regression: the leader proposed compactions as an anonymous user, so they were denied when authentication was enabled.
+/// The leader must propose compactions as the internal user. An anonymous user would be denied while authentication is enabled.
 #[test]
 fn the_leader_compacts_although_authentication_is_on() {
     let mut machine = Machine::new();

@@ -47,13 +47,15 @@ impl Scheme {
         }
     }
 
-    /// Whether an `auth` entry in an ACL expands to ids of this scheme.
+    /// Whether ids of this scheme count as authenticated. An `auth` entry in an ACL expands to the connection's ids of such
+    /// schemes.
     fn is_authenticated(self) -> bool {
         matches!(self, Scheme::Digest | Scheme::X509 | Scheme::Sasl)
     }
 }
 
-/// A connection's encoded ids: a two-byte total length, then for each id a scheme byte, a two-byte length and the text.
+/// A connection's encoded ids. Each id is a scheme byte, a two-byte length and the text. In a payload, a two-byte total length
+/// precedes the ids.
 #[derive(Clone, Copy, Debug)]
 pub struct AuthIds<'a>(&'a [u8]);
 
@@ -76,7 +78,7 @@ impl<'a> AuthIds<'a> {
     }
 }
 
-/// The maximum total size of a connection's ids, which are copied into each request.
+/// The maximum total size in bytes of a connection's ids. They are copied into each request.
 pub const IDS_MAX: usize = 3072;
 
 /// The ids that a connection has acquired. Ids are never removed.
@@ -110,7 +112,7 @@ impl AuthIdSet {
         AuthIds(&self.0[2..])
     }
 
-    /// The encoding that `AuthIds::take` reads.
+    /// The encoded ids with their total length, as `AuthIds::take` expects them.
     pub fn bytes(&self) -> &[u8] {
         &self.0
     }
@@ -119,14 +121,14 @@ impl AuthIdSet {
 /// The ACL `world:anyone` with all permissions, in wire format.
 pub const OPEN: &[u8] = b"\0\0\0\x01\0\0\0\x1f\0\0\0\x05world\0\0\0\x06anyone";
 
-/// The ACL `world:anyone` with READ.
+/// The ACL `world:anyone` with only the `READ` permission, in wire format.
 pub const READ_ONLY: &[u8] = b"\0\0\0\x01\0\0\0\x01\0\0\0\x05world\0\0\0\x06anyone";
 
 /// The maximum size of an ACL after its `auth` entries are expanded. Every access to a znode scans its ACL. The door enforces
 /// this limit, and commands in the log are not checked again.
 const ACL_BYTES_MAX: usize = 16 << 10;
 
-/// Whether this ACL stays within `ACL_BYTES_MAX` for a client with these ids.
+/// Whether this ACL stays within `ACL_BYTES_MAX` after its `auth` entries are expanded to `ids`.
 pub fn is_within_limit(acl: &[u8], ids: AuthIds<'_>) -> bool {
     if acl == OPEN {
         return true;
@@ -220,7 +222,8 @@ pub fn normalize(acl: Option<&[u8]>, ids: AuthIds<'_>, level: u16, out: &mut Vec
     Ok(())
 }
 
-/// Appends an ACL for a client without ADMIN permission, with the hashes of digests masked.
+/// Appends an ACL with the password hashes in its `digest` ids replaced by `x`. Clients without the `ADMIN` permission see this
+/// form.
 pub fn write_masked(acl: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(&acl[..4]);
     for entry in entries(acl) {
@@ -235,19 +238,19 @@ pub fn write_masked(acl: &[u8], out: &mut Vec<u8>) {
 }
 
 /// The maximum number of bytes of a path that `append_denied_path` records.
-const DENIED_PATH_MAX: usize = 256;
+const DENIED_PATH_BYTES_MAX: usize = 256;
 
 /// Appends a trailer to a reply: the path to which access was denied, its two-byte length, and a zero byte. The door logs the
 /// path and removes the trailer before it responds.
 pub fn append_denied_path(path: &[u8], reply: &mut Vec<u8>) {
-    let path = &path[..path.len().min(DENIED_PATH_MAX)];
+    let path = &path[..path.len().min(DENIED_PATH_BYTES_MAX)];
     reply.extend_from_slice(path);
     reply.extend_from_slice(&(path.len() as u16).to_be_bytes());
     reply.push(0);
 }
 
-/// Splits off the trailer written by `append_denied_path`, if any. Use this only on replies that end with an error code or a
-/// multi's end marker, which cannot otherwise end in a zero byte.
+/// Splits off the trailer written by `append_denied_path`, if any. Use this only on replies that end with a nonzero error code or
+/// with a multi's end marker. Without a trailer, such a reply never ends in a zero byte.
 pub fn split_denied_path(reply: &[u8]) -> (&[u8], Option<&[u8]>) {
     let parts = reply.split_last_chunk::<3>().and_then(|(rest, end)| match end {
         [high, low, 0] => rest.split_at_checked(rest.len().checked_sub(usize::from(*high) << 8 | usize::from(*low))?),
@@ -294,9 +297,9 @@ fn split_cidr(expression: &[u8]) -> (&[u8], Option<&[u8]>) {
     }
 }
 
-fn parse_prefix_len(bits: &[u8], bytes: usize) -> Option<usize> {
+fn parse_prefix_len(bits: &[u8], address_bytes: usize) -> Option<usize> {
     let bits = std::str::from_utf8(bits).ok()?.parse::<usize>().ok()?;
-    (bits <= bytes * 8).then_some(bits)
+    (bits <= address_bytes * 8).then_some(bits)
 }
 
 fn parse_ip(text: &[u8]) -> Option<Vec<u8>> {

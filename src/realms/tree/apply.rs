@@ -15,8 +15,7 @@ use super::store::{OPEN_ACL, table};
 use super::{Settings, Tree, paths, quota, work};
 use crate::{ApplyContext, Effects, Progress};
 
-/// Scanning this many bytes of an ACL costs as much of the turn's budget as visiting one record. An `ip` entry has about 20
-/// bytes.
+/// Scanning this many bytes of an ACL costs as much as visiting one record. For comparison, an `ip` entry has about 20 bytes.
 pub(super) const ACL_BYTES_PER_VISIT: usize = 64;
 
 /// The key of the secret for session passwords in `table::META`.
@@ -29,11 +28,11 @@ pub struct Scratch {
     pub prefetch_keys: Vec<Vec<u8>>,
     pub path: Vec<u8>,
     pub acl: Vec<u8>,
-    /// The long ACLs already written to the command's changes.
+    /// The offsets of the long ACLs that the command has already written to its changes.
     pub acl_offsets: AclOffsets,
 }
 
-/// The caller and the time of a command.
+/// Who sent a command, and the zxid, time and feature level at which it is applied.
 #[derive(Clone, Copy)]
 pub struct RequestContext<'a> {
     pub ids: AuthIds<'a>,
@@ -47,7 +46,7 @@ pub struct RequestContext<'a> {
 
 /// The result of a successful operation.
 pub enum OpResult {
-    /// The Stat of a new znode, whose path is in `Scratch::path`.
+    /// The `Stat` of a new znode. Its path is in `Scratch::path`.
     Created(Stat),
     Stat(Stat),
     Empty,
@@ -94,7 +93,8 @@ impl Tree {
         self.scratch.acl_offsets.begin(changes_offset);
         effects.changes.extend_from_slice(&[0; 8]);
         let envelope = &command.envelope;
-        // Sessions move and settings change without a zxid. A client's command takes its zxid after it has been parsed.
+        // Remember the zxid to see whether the command takes a new one. Some commands, such as a change of the settings, take
+        // none.
         let old_zxid = self.zxid;
         match envelope.kind {
             kind::ATTACH_SESSION => {
@@ -148,7 +148,8 @@ impl Tree {
                 _ => Some((request, record, Some(Change::read(opcode, &mut Reader::new(record)).ok()??))),
             });
         let Some((request, record, change)) = parsed_command else {
-            // The door rejects malformed records. A malformed record that still reaches the log changes nothing and takes no zxid.
+            // The door rejects malformed records. A malformed record that still reaches the log changes nothing and takes no
+            // zxid.
             return self.write_reply_header(code::MARSHALLING_ERROR, effects);
         };
         self.zxid += 1;
@@ -168,7 +169,8 @@ impl Tree {
         }
     }
 
-    /// Applies a change that is not part of a multi, and writes its reply. Returns false if the change needs another turn.
+    /// Applies a change that is not part of a multi (a ZooKeeper transaction), and writes its reply. Returns false if the change
+    /// needs another turn.
     #[inline]
     pub(super) fn apply_single(
         &mut self,
@@ -180,7 +182,7 @@ impl Tree {
     ) -> bool {
         match self.apply_write(request, change, deletion, &mut effects.changes) {
             None => return false,
-            // Only the client's own node needs the reply.
+            // Only the node that the client is connected to needs the reply.
             Some(Ok(_)) if !effects.needs_reply() => {}
             Some(Ok(result)) => {
                 self.write_reply_header(code::OK, effects);
@@ -204,7 +206,8 @@ impl Tree {
         }
     }
 
-    /// Checks that the session exists and belongs to the edge that sent the command. Local sessions have id 0 and always pass.
+    /// Checks that the session exists and belongs to the edge that sent the command. A local session, which only its own node
+    /// knows, is sent as id 0 and always passes.
     fn check_session(&self, envelope: &Envelope) -> Result<(), i32> {
         match self.sessions.get(envelope.session) {
             _ if envelope.session == 0 => Ok(()),
@@ -364,7 +367,7 @@ impl Tree {
         Ok(OpResult::Empty)
     }
 
-    /// The secret for session passwords. Empty until a door has proposed a secret.
+    /// The secret from which session passwords are derived. Empty until a door has proposed a secret.
     pub(super) fn secret(&self) -> &[u8] {
         self.store.tables[table::META].get(SECRET_KEY).unwrap_or_default()
     }
@@ -401,7 +404,7 @@ impl Tree {
         self.write_reply_header(code::OK, effects);
     }
 
-    /// Moves a session to the command's edge. The move changes no znode and takes no zxid.
+    /// Moves a session to the edge that sent the command. This changes no znode and takes no zxid.
     fn attach_session(&mut self, ctx: &ApplyContext, command: &Command<'_>, effects: &mut Effects) -> Result<(), i32> {
         let (mut reader, owner) = (Reader::new(command.payload), command.envelope.origin);
         let id = reader.i64()? as u64;

@@ -20,10 +20,10 @@ use quorate_base::checksum::hash64;
 use super::acl;
 use super::jute::{Reader, Write};
 
-/// An ACL of at least this size is written only once per command.
+/// An ACL of at least this size counts as long, and is written only once per command. Later changes refer to that copy.
 const LONG_ACL_BYTES: usize = 128;
 
-/// The offsets of the long ACLs in a command's changes, by hash.
+/// The offsets of the long ACLs in a command's changes, keyed by the hash of the ACL.
 #[derive(Default)]
 pub struct AclOffsets {
     /// The offset at which the command's changes begin.
@@ -138,7 +138,7 @@ fn take_bytes<'a>(reader: &mut Reader<'a>) -> Option<&'a [u8]> {
     reader.bytes().expect("the change is complete")
 }
 
-/// Reads an ACL. A reference to an earlier ACL in `changes` begins with jute's encoding of null.
+/// Reads an ACL, or a reference to an earlier ACL in `changes`. A reference is jute's encoding of null, followed by an offset.
 fn take_acl<'a>(changes: &'a [u8], reader: &mut Reader<'a>) -> &'a [u8] {
     match take_bytes(reader) {
         None => acl_at(changes, reader.i32().expect("the change is complete") as u32 as usize),

@@ -13,7 +13,7 @@ use crate::{ApplyContext, Effects, Member};
 pub const PATH: &[u8] = b"/zookeeper/config";
 
 /// The maximum length of an announced address.
-const ADDRESS_MAX: usize = 255;
+const ADDRESS_BYTES_MAX: usize = 255;
 
 fn address_key(node: NodeId) -> [u8; 7] {
     [b'c', b'l', b'i', b'e', b'n', b't', node.0]
@@ -33,13 +33,13 @@ impl Tree {
         let meta = &mut self.store.tables[table::META];
         if address.is_empty() {
             meta.remove(&address_key(node));
-        } else if address.len() <= ADDRESS_MAX && address.is_ascii() {
+        } else if address.len() <= ADDRESS_BYTES_MAX && address.is_ascii() {
             meta.put(&address_key(node), address);
         }
         self.is_config_stale = true;
     }
 
-    /// Leader only: the text to propose, if the znode is outdated.
+    /// Leader only: the new text of `/zookeeper/config`, if the znode is outdated.
     pub(super) fn pending_config(&self) -> Option<Vec<u8>> {
         if !self.is_leader || self.members.len() < 2 {
             return None;
@@ -53,8 +53,8 @@ impl Tree {
         current_text.strip_prefix(text).is_some_and(|rest| rest.starts_with(b"version="))
     }
 
-    /// Writes `server.ID=HOST:PEER:PEER+1000:ROLE[;CLIENTS]` for every member. quorate has only one peer port, but the Java
-    /// client rejects a line whose quorum and election ports are equal.
+    /// Returns a line `server.ID=HOST:PORT:PORT+1000:ROLE[;CLIENT_ADDRESS]` for every member. A member has only one peer port.
+    /// The second port is made up, because the Java client rejects a line whose quorum and election ports are equal.
     fn render_config(&self) -> Vec<u8> {
         let mut text = Vec::new();
         for Member { node, is_voter, address } in &self.members {

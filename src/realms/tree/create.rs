@@ -1,4 +1,4 @@
-//! All forms of the create operation.
+//! Creates znodes of every kind: persistent, ephemeral, sequential, container and TTL.
 
 use super::acl::{self, perm};
 use super::apply::{OpResult, Outcome, RequestContext};
@@ -12,7 +12,7 @@ use super::{Tree, paths, quota};
 /// The maximum TTL of a znode in milliseconds.
 const TTL_MAX_MS: i64 = (1 << 40) - 1;
 
-/// The decoded flags of a create.
+/// The decoded flags of a create request.
 #[derive(Clone, Copy, Default)]
 pub(super) struct CreateMode {
     is_ephemeral: bool,
@@ -35,7 +35,7 @@ impl CreateMode {
 }
 
 impl Tree {
-    /// Checks the arguments of a create. Returns its mode, its path and the parent's path.
+    /// Checks the arguments of a create request. Returns its mode, the requested path and the parent's path.
     #[inline]
     pub(super) fn validate_create<'a>(
         &self,
@@ -57,11 +57,11 @@ impl Tree {
             return Err(code::EPHEMERAL_ON_LOCAL_SESSION);
         }
         let requested_path = create.path.ok_or(code::MARSHALLING_ERROR)?;
-        let slash = requested_path.iter().rposition(|&b| b == b'/').ok_or(code::BAD_ARGUMENTS)?;
+        let last_slash_index = requested_path.iter().rposition(|&b| b == b'/').ok_or(code::BAD_ARGUMENTS)?;
         if requested_path.contains(&0) || create.op == op::CREATE_IF_NOT_EXISTS && mode.is_sequential {
             return Err(code::BAD_ARGUMENTS);
         }
-        Ok((mode, requested_path, &requested_path[..slash]))
+        Ok((mode, requested_path, &requested_path[..last_slash_index]))
     }
 
     pub fn create(&mut self, request: &RequestContext<'_>, create: &Create<'_>, events: &mut Vec<u8>) -> Outcome {

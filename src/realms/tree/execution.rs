@@ -16,7 +16,8 @@ use crate::{ApplyContext, Effects};
 /// A command in progress.
 #[derive(Default)]
 pub struct Execution {
-    /// The offsets at which the command's reply and changes begin.
+    /// The offset in `Effects::reply` at which the command's reply begins. `changes_offset` is its counterpart for
+    /// `Effects::changes`.
     pub reply_offset: usize,
     pub changes_offset: usize,
     /// Whether the command has taken a zxid.
@@ -81,7 +82,7 @@ impl Tree {
             if self.store.is_budget_exhausted() {
                 return false;
             }
-            // Update the parent once for each run of siblings.
+            // Write the parent's record only once for each group of consecutive siblings.
             let parent_path = paths::split(first_path).0.to_vec();
             let mut parent = self.node_meta(&parent_path).expect("a node has a parent");
             parent.pzxid = parent.pzxid.max(self.zxid);

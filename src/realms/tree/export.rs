@@ -12,7 +12,7 @@ use super::session::ids;
 use super::store::table;
 use super::{Tree, paths};
 
-/// The buffer is flushed at about this size.
+/// The export buffer is written out once it holds at least this many bytes.
 const FLUSH_BYTES: usize = 1 << 20;
 
 /// A buffered writer with a running checksum.
@@ -48,8 +48,9 @@ impl<W: io::Write> ChecksumWriter<'_, W> {
 }
 
 impl Tree {
-    /// Writes the snapshot. It includes sessions and their ephemeral znodes, so that clients can resume them on ZooKeeper.
-    /// ZooKeeper rejects the passwords of sessions with `has_secret`, so these sessions expire after the move to ZooKeeper.
+    /// Writes the tree in the format of a ZooKeeper snapshot. The snapshot includes sessions and their ephemeral znodes, so that
+    /// clients can resume them on ZooKeeper. Sessions with `Session::has_secret` cannot be resumed, because ZooKeeper rejects
+    /// their passwords.
     pub fn export(&self, out: &mut impl io::Write) -> io::Result<()> {
         let nodes = || self.store.tables[table::NODES].ascend(Bound::Unbounded);
         let mut file = ChecksumWriter { out, checksum: Adler32::default(), buf: Vec::new() };

@@ -17,7 +17,7 @@ use super::jute::DecodeError;
 use super::node::{NodeKind, NodeMeta};
 use super::{Tree, acl, paths, store::PATH_MAX};
 
-/// A ZooKeeper file is malformed.
+/// The error for a malformed ZooKeeper snapshot or log file.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("offset {offset}: {reason}")]
 pub struct ImportError {
@@ -44,8 +44,8 @@ impl ImportError {
     }
 }
 
-/// A znode as ZooKeeper stores it. `cversion` counts the children ever created. `owner` is a session id, or marks a container or
-/// TTL znode.
+/// A znode as ZooKeeper stores it. `cversion` counts the children ever created. `owner` is the session id of an ephemeral znode,
+/// a special value for a container or TTL znode, and otherwise 0.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Node {
     pub data: Option<Vec<u8>>,
@@ -63,11 +63,11 @@ pub struct Node {
 }
 
 const CONTAINER_OWNER: i64 = i64::MIN;
-/// The top byte of a TTL znode's `owner`. The low five bytes hold the TTL in milliseconds.
+/// These bits are set in the `owner` of a TTL znode. The low five bytes of such an `owner` hold the TTL in milliseconds.
 const TTL_OWNER_MASK: u64 = 0xff << 56;
 const TTL_MAX_MS: u64 = (1 << 40) - 1;
 
-/// An ACL that allows nothing. Used when a fuzzy snapshot refers to an ACL number that it does not define.
+/// An ACL that allows nothing. It replaces any ACL that a snapshot refers to by id but does not define.
 const DENY_ALL_ACL: &[u8] = b"\0\0\0\x01\0\0\0\0\0\0\0\x05world\0\0\0\x06anyone";
 
 /// A ZooKeeper server's state during the import.
@@ -83,7 +83,8 @@ pub struct ImportState {
     pub applied_txns: u64,
     /// The last digest that ZooKeeper logged, as (zxid, digest).
     pub digest: Option<(i64, u64)>,
-    /// The paths that each session has created. Some may have been deleted since, or belong to another session now.
+    /// The paths of the ephemeral znodes that each session has created. Some may have been deleted since, or belong to another
+    /// session now.
     ephemerals: BTreeMap<i64, BTreeSet<Vec<u8>>>,
 }
 
@@ -175,7 +176,8 @@ impl ImportState {
             }
             Txn::CloseSession { paths } => {
                 self.sessions.remove(&entry.session);
-                // With a fuzzy snapshot, the logged paths and the session's znodes may differ. Delete both sets.
+                // After a fuzzy snapshot, the paths in the log entry may differ from the znodes that the session owns. Delete
+                // both sets.
                 let mut ephemerals = self.ephemerals.remove(&entry.session).unwrap_or_default();
                 ephemerals.retain(|path| self.nodes.get(path).is_some_and(|node| node.owner == entry.session));
                 ephemerals.extend(paths.iter().map(|path| path.to_vec()));
@@ -192,7 +194,8 @@ impl ImportState {
         let exists = self.nodes.contains_key(path);
         let Some(parent) = self.nodes.get_mut(parent_of(path)) else { return };
         let cversion = if parent_cversion == -1 { parent.cversion.wrapping_add(1) } else { parent_cversion };
-        // If the snapshot already has the znode, its copy is at least as new. The parent may still need the update.
+        // If the snapshot already contains the znode, that copy is at least as new as this one. The parent may still need to be
+        // updated.
         if (parent_cversion != -1 || !exists) && cversion > parent.cversion {
             parent.cversion = cversion;
             parent.pzxid = parent.pzxid.max(node.czxid);
@@ -240,7 +243,7 @@ impl ImportState {
         (zxid == self.zxid).then(|| self.hash() == digest)
     }
 
-    /// ZooKeeper's digest, version 2: the sum of the znodes' hashes, in any order.
+    /// Computes ZooKeeper's digest of the tree (digest version 2), which is the sum of the hashes of the znodes.
     pub fn hash(&self) -> u64 {
         let hashed_nodes = self.nodes.iter().filter(|(path, _)| !path.starts_with(b"/zookeeper/"));
         hashed_nodes.fold(0, |total, (path, node)| total.wrapping_add(u64::from(node_hash(path, node))))
@@ -326,7 +329,7 @@ impl Default for Adler32 {
 
 impl Adler32 {
     pub fn update(&mut self, bytes: &[u8]) {
-        // The sums cannot overflow within 5552 bytes, so one modulo per chunk is enough.
+        // The 32-bit sums cannot overflow within 5552 bytes, so it is enough to reduce them once per chunk.
         for part in bytes.chunks(5552) {
             for &byte in part {
                 self.low += u32::from(byte);
@@ -348,7 +351,7 @@ pub fn adler32(bytes: &[u8]) -> i64 {
     checksum.value()
 }
 
-/// Converts an ACL vector for storage. Null means the open ACL.
+/// Copies an encoded ACL. A null vector becomes the open ACL, which allows everything.
 fn acl_or_open(vector: Option<&[u8]>) -> Vec<u8> {
     vector.unwrap_or(acl::OPEN).to_vec()
 }

@@ -63,7 +63,7 @@ impl<'a> Reader<'a> {
         Ok(i64::from_be_bytes(self.chunk()?))
     }
 
-    /// Reads a buffer or string. `None` is null, which differs from empty.
+    /// Reads a buffer or string. Returns `None` for jute's null, which differs from an empty buffer.
     pub fn bytes(&mut self) -> Result<Option<&'a [u8]>> {
         let Some(length) = self.nullable_count(1)? else { return Ok(None) };
         let (bytes, rest) = self.rest.split_at(length);
@@ -120,7 +120,7 @@ pub fn strings(vector: &[u8]) -> impl Iterator<Item = &[u8]> {
     (0..count).map_while(move |_| reader.bytes().ok()).map(Option::unwrap_or_default)
 }
 
-/// One ACL entry in wire format. The realm validates null fields later.
+/// One decoded ACL entry. `scheme` and `id` are `None` if the client sent null, which `acl::normalize` rejects later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AclEntry<'a> {
     pub perms: i32,

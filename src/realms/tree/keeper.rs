@@ -1,4 +1,5 @@
-//! The operations that ClickHouse Keeper adds to ZooKeeper's protocol. This file has the writes, and `lists` has the reads.
+//! The operations that ClickHouse Keeper adds to ZooKeeper's protocol. This file implements the writes, and the module `lists`
+//! the reads.
 
 mod lists;
 
@@ -31,7 +32,7 @@ pub fn scans_subtree(change: &Change<'_>) -> bool {
     }
 }
 
-/// Turns the outcome of a check into that of `checkNotExists`.
+/// Converts the result of a `check` operation to the result of Keeper's `checkNotExists`.
 pub(super) fn check_not_exists_result<T>(check: Result<T, i32>) -> Result<(), i32> {
     match check {
         Ok(_) => Err(code::NODE_EXISTS),
@@ -40,7 +41,7 @@ pub(super) fn check_not_exists_result<T>(check: Result<T, i32>) -> Result<(), i3
     }
 }
 
-/// Turns the outcome of a delete into that of `tryRemove`.
+/// Converts the result of a `delete` operation to the result of Keeper's `tryRemove`.
 pub(super) fn try_remove_result<T>(delete: Result<T, i32>) -> Result<(), i32> {
     match delete {
         Ok(_) | Err(code::NO_NODE | code::BAD_VERSION | code::NOT_EMPTY) => Ok(()),
@@ -64,11 +65,12 @@ pub(super) fn expect_stat(actual: &Stat, expected: &Stat) -> Result<(), i32> {
 #[derive(Default)]
 pub struct SubtreeDeletion {
     /// Whether the deletion's cost is limited to `work::MULTI_MAX`, because a later part of a multi may roll it back.
-    pub(super) is_limited: bool,
+    pub(super) is_cost_limited: bool,
     /// Whether the deletion is the last part of a multi.
-    pub(super) is_last: bool,
+    pub(super) is_last_part: bool,
     pub(super) has_started: bool,
-    /// The position of the validation scan. Its `bytes` field accumulates the cost of deleting the scanned znodes.
+    /// The position of the scan that validates the subtree. Its `bytes` field accumulates the cost of deleting the scanned
+    /// znodes.
     scan: QueryCursor,
     /// The ids of the ACLs that have already been checked.
     checked_acls: BTreeSet<u32>,
@@ -88,12 +90,13 @@ impl Tree {
         expect_stat(&node.stat(), expected).map(|()| OpResult::Empty)
     }
 
-    /// Deletes a subtree of at most `limit` znodes, children first. Returns `None` if the deletion needs another turn.
+    /// Deletes a subtree, children first. Fails if the subtree has more than `node_limit` znodes. Returns `Ok(None)` if the
+    /// deletion needs another turn.
     pub(super) fn delete_subtree(
         &mut self,
         request: &RequestContext<'_>,
         path: &[u8],
-        limit: u32,
+        node_limit: u32,
         deletion: &mut SubtreeDeletion,
         events: &mut Vec<u8>,
     ) -> Result<Option<OpResult>, i32> {
@@ -109,12 +112,12 @@ impl Tree {
             deletion.scan.bytes = self.removal_cost(path.len(), root);
         }
         if !deletion.is_validated {
-            if !self.validate_subtree(request, path, limit, deletion)? {
+            if !self.validate_subtree(request, path, node_limit, deletion)? {
                 self.store.spend(usize::MAX);
                 return Ok(None);
             }
             deletion.is_validated = true;
-            if deletion.is_last {
+            if deletion.is_last_part {
                 self.store.drop_undo();
             }
             self.store.work.add(deletion.scan.count * work::REMOVAL_COST);
@@ -131,23 +134,24 @@ impl Tree {
         Ok(None)
     }
 
-    /// Checks the number and the ACLs of a znode's descendants. Returns false if the check needs another turn. The first failure in
-    /// key order determines the error, so the result does not depend on the length of a turn.
+    /// Checks the number and the ACLs of a znode's descendants. Returns false if the check needs another turn. The first failure
+    /// in key order determines the error, so the result does not depend on the length of a turn.
     fn validate_subtree(
         &self,
         request: &RequestContext<'_>,
         path: &[u8],
-        limit: u32,
+        node_limit: u32,
         deletion: &mut SubtreeDeletion,
     ) -> Result<bool, i32> {
-        let SubtreeDeletion { scan, checked_acls, is_limited, .. } = deletion;
+        let SubtreeDeletion { scan, checked_acls, is_cost_limited, .. } = deletion;
         let mut visits = self.store.tables[NODES].visit_limit(SCANS_PER_TURN);
-        let mut result = if limit == 0 { Err(code::NOT_EMPTY) } else { Ok(()) };
-        for prefix in paths::descendant_prefixes(path).iter().skip(scan.pass) {
+        let mut result = if node_limit == 0 { Err(code::NOT_EMPTY) } else { Ok(()) };
+        for prefix in paths::descendant_prefixes(path).iter().skip(scan.finished_scans) {
             let is_done = self.store.scan_prefix(prefix, scan, &mut visits, |scan, key, node| {
                 scan.count += 1;
                 scan.bytes += self.removal_cost(key.len(), node);
-                let is_within_limit = scan.count < u64::from(limit) && (!*is_limited || scan.bytes <= work::MULTI_MAX);
+                let is_within_limit =
+                    scan.count < u64::from(node_limit) && (!*is_cost_limited || scan.bytes <= work::MULTI_MAX);
                 result = result.and_then(|()| match is_within_limit {
                     true if !checked_acls.insert(node.acl()) => Ok(()),
                     true => self.check_acl(node.acl(), perm::DELETE, request.ids),
@@ -160,19 +164,19 @@ impl Tree {
             if !is_done {
                 return Ok(false);
             }
-            scan.pass += 1;
+            scan.finished_scans += 1;
         }
         Ok(true)
     }
 
-    /// Estimates the work of deleting a znode. Its data counts again for each child, because deleting a child rewrites the
-    /// parent.
+    /// Estimates the work of deleting a znode. The size of its data counts once for itself and once for each child, because
+    /// deleting a child rewrites the parent's record.
     fn removal_cost(&self, path_bytes: usize, node: Node<'_>) -> u64 {
         let data_cost = node.data().map_or(0, <[u8]>::len) as u64 * (1 + u64::from(node.children()));
         work::REMOVAL_COST + data_cost + (path_bytes + self.store.acl(node.acl()).len()) as u64
     }
 
-    /// Returns the descendant with the highest key, which is always a leaf.
+    /// Returns the path of the descendant with the highest key. That descendant never has children.
     fn last_descendant(&self, path: &[u8]) -> Option<Vec<u8>> {
         paths::descendant_prefixes(path).into_iter().rev().find_map(|prefix| {
             let mut end = prefix.clone();

@@ -1,8 +1,8 @@
 //! A simple reference model against which the simulator checks the tree realm. It keeps every version of every znode, computes
 //! counts on demand, and uses neither tables nor ACL ids.
 
-mod keeper;
 mod quotas;
+mod remove_recursive;
 mod unlogged;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,7 +34,7 @@ pub struct Node {
     children_created: u64,
 }
 
-/// The target of a watch.
+/// What a watch observes at its path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WatchKind {
     Data,
@@ -74,7 +74,7 @@ pub struct Model {
     /// Allocates session ids.
     id_allocator: Sessions,
     settings: Settings,
-    /// All events, by watch target and path.
+    /// All events so far, by the kind and path of the watches that they fire.
     events: BTreeMap<(WatchKind, Vec<u8>), Vec<Rc<Event>>>,
     /// The current command's events.
     pending_events: Vec<(WatchKind, Rc<Event>)>,
@@ -87,7 +87,7 @@ pub struct Model {
     pub failed_multis: u64,
 }
 
-/// The caller and the time of a command.
+/// Who sent a command, and the context in which it is applied.
 struct Caller<'a> {
     ids: AuthIds<'a>,
     session: u64,
@@ -100,7 +100,7 @@ fn key(path: &[u8]) -> &[u8] {
     if path == b"/" { b"" } else { path }
 }
 
-/// The range that contains all descendants of a path.
+/// The range of keys in `Model::nodes` that contains all descendants of a path.
 fn descendant_range(path: &[u8]) -> std::ops::Range<Vec<u8>> {
     [key(path), b"/"].concat()..[key(path), b"0"].concat()
 }
@@ -242,7 +242,7 @@ impl Model {
             }
         }
         let written_paths = std::mem::take(&mut self.written_paths);
-        // The written znode may itself be a new quota's stats znode.
+        // A written znode may itself be the `zookeeper_stats` znode of a new quota, whose usage must then be counted.
         let find_quota_root = |path| quota::target_path(path, quota::STATS_NODE).or_else(|| self.quota_root(path));
         let quota_roots = written_paths.iter().filter_map(|path| find_quota_root(path));
         let quota_roots: BTreeSet<&[u8]> = quota_roots.collect();
@@ -256,8 +256,6 @@ impl Model {
         }
         self.written_paths.clear();
     }
-
-    // Commands.
 
     pub fn apply(&mut self, ctx: &ApplyContext, command: &Command<'_>) {
         let Envelope { kind, origin, session, .. } = command.envelope;
@@ -311,7 +309,7 @@ impl Model {
             }
             None => Err(code::SESSION_EXPIRED),
             Some(session) if session.owner != origin => Err(code::SESSION_MOVED),
-            // The disks were full.
+            // The leader rejected the command because the disks were full.
             Some(_) if rejected_replies > 0 => Err(code::SYSTEM_ERROR),
             Some(_) if i32::from(kind) == op::MULTI => Ok(self.multi(&caller, record)),
             Some(_) => match Change::read(opcode_of(kind), &mut Reader::new(record)) {
@@ -504,8 +502,6 @@ impl Model {
         let _ = self.replace(path, node, true);
     }
 
-    // Reads.
-
     /// Executes a query against the state at `zxid`. Returns the error code and the body.
     pub fn read(&self, query: &[u8], zxid: u64) -> Vec<u8> {
         let mut out = code::OK.to_be_bytes().to_vec();
@@ -557,12 +553,13 @@ impl Model {
         Ok(())
     }
 
-    /// The event that a watch set at `since_zxid` receives when it is restored at `zxid`. `exists` is true for a watch on a missing
-    /// znode. For a znode that `ids` may not read, only a deletion is reported.
+    /// The event that a watch receives when a reconnecting client restores it at `zxid`. `since_zxid` is the last zxid that the
+    /// client had seen. `is_exists_watch` is true if the watch waits for a missing znode to be created. If `ids` may not read the
+    /// znode, only its deletion is reported.
     pub fn missed_event(
         &self,
         watch_kind: WatchKind,
-        exists: bool,
+        is_exists_watch: bool,
         path: &[u8],
         since_zxid: u64,
         zxid: u64,
@@ -571,8 +568,8 @@ impl Model {
         match (watch_kind, self.node_at(path, zxid)) {
             (_, Some(node)) if !acl::allows(&node.acl, perm::READ, ids) => event::NONE,
             (WatchKind::Recursive, _) => event::NONE,
-            (_, Some(_)) if exists => event::CREATED,
-            (_, None) if exists => event::NONE,
+            (_, Some(_)) if is_exists_watch => event::CREATED,
+            (_, None) if is_exists_watch => event::NONE,
             (_, None) => event::DELETED,
             (WatchKind::Data, Some(node)) if node.stat.mzxid > since_zxid as i64 => event::DATA_CHANGED,
             (WatchKind::Children, Some(node)) if node.stat.pzxid > since_zxid as i64 => event::CHILDREN_CHANGED,
@@ -580,7 +577,7 @@ impl Model {
         }
     }
 
-    /// All events so far for this watch target and path.
+    /// All events so far for watches of this kind on this path.
     pub fn events(&self, watch_kind: WatchKind, path: &[u8]) -> &[Rc<Event>] {
         self.events.get(&(watch_kind, path.into())).map_or(&[], |events| events)
     }

@@ -16,10 +16,10 @@ use crate::level::LIMITS_LEVEL;
 /// The progress of a multi.
 #[derive(Default)]
 pub struct MultiState {
-    /// The number of bytes of the request record that have been executed.
-    pub(super) offset: usize,
+    /// The offset in the request record of the next part to execute.
+    pub(super) next_part_offset: usize,
     /// The number of parts that have been executed.
-    count: i32,
+    executed_parts: i32,
     /// The index, error code and path of the part that failed.
     failure: Option<(i32, i32, Vec<u8>)>,
     /// The offset of the multi's results in the reply. `events_offset` is the offset of its events in the changes.
@@ -27,8 +27,8 @@ pub struct MultiState {
     events_offset: usize,
     /// The progress of the current part, if it deletes a subtree.
     deletion: SubtreeDeletion,
-    /// The work done in earlier turns.
-    work: u64,
+    /// The work that the multi has done in earlier turns, in the unit of `work::MULTI_MAX`.
+    earlier_work: u64,
 }
 
 impl Tree {
@@ -52,22 +52,22 @@ impl Tree {
         multi: &mut MultiState,
         effects: &mut Effects,
     ) -> bool {
-        let mut parts = MultiOps::new(&record[multi.offset..]);
+        let mut parts = MultiOps::new(&record[multi.next_part_offset..]);
         // Queries between turns also advance the work meter. Exclude their work, because it differs between replicas.
-        let work_start = self.store.work.read().wrapping_sub(multi.work);
+        let work_start = self.store.work.read().wrapping_sub(multi.earlier_work);
         let is_limited = request.level >= LIMITS_LEVEL;
         while multi.failure.is_none() {
             // Finish counting quota usage first, so that each part sees the effect of the previous part.
             if self.store.is_budget_exhausted() || !quota::count_step(&mut self.store) {
-                multi.work = self.store.work.since(work_start);
+                multi.earlier_work = self.store.work.since(work_start);
                 return false;
             }
             let Some(part) = parts.next() else { break };
             let Ok(MultiOp::Change(change)) = part else { unreachable!("`start_multi` has validated all parts") };
             if matches!(change, Change::DeleteTree(..)) {
-                // No later part can fail and roll back the last part, so a deletion there needs no cost limit.
-                multi.deletion.is_last = MultiOps::new(parts.rest()).next().is_none();
-                multi.deletion.is_limited = is_limited && !multi.deletion.is_last;
+                // A deletion in the last part needs no cost limit, because no later part can fail and force a rollback.
+                multi.deletion.is_last_part = MultiOps::new(parts.rest()).next().is_none();
+                multi.deletion.is_cost_limited = is_limited && !multi.deletion.is_last_part;
             }
             let is_over_limit =
                 is_limited && !multi.deletion.has_started && self.store.work.since(work_start) > work::MULTI_MAX;
@@ -76,7 +76,7 @@ impl Tree {
                 false => self.apply_write(request, &change, &mut multi.deletion, &mut effects.changes),
             };
             let Some(outcome) = outcome else {
-                multi.work = self.store.work.since(work_start);
+                multi.earlier_work = self.store.work.since(work_start);
                 return false;
             };
             match outcome {
@@ -86,10 +86,12 @@ impl Tree {
                     write_header(opcode, code::OK, &mut effects.reply);
                     self.write_result(opcode, &result, &mut effects.reply);
                 }
-                Err(err) => multi.failure = Some((multi.count, err, change.path().unwrap_or_default().to_vec())),
+                Err(err) => {
+                    multi.failure = Some((multi.executed_parts, err, change.path().unwrap_or_default().to_vec()))
+                }
             }
-            multi.count += 1;
-            multi.offset = record.len() - parts.rest().len();
+            multi.executed_parts += 1;
+            multi.next_part_offset = record.len() - parts.rest().len();
         }
         if !self.store.end_txn(multi.failure.is_some()) {
             return false;
@@ -100,19 +102,20 @@ impl Tree {
         };
         effects.changes.truncate(multi.events_offset);
         effects.reply.truncate(multi.results_offset - 4);
-        write_failed(multi.count + parts.count() as i32, *failed_index, *err, path, &mut effects.reply);
+        write_failed(multi.executed_parts + parts.count() as i32, *failed_index, *err, path, &mut effects.reply);
         true
     }
 }
 
-/// Writes the error code and the results of a multi with `count` parts, of which the one at index `failed_index` has failed.
-pub(super) fn write_failed(count: i32, failed_index: i32, err: i32, path: &[u8], out: &mut Vec<u8>) {
+/// Writes the error code and the results of a failed multi with `part_count` parts. The part at `failed_index` failed with `err`
+/// on `path`.
+pub(super) fn write_failed(part_count: i32, failed_index: i32, err: i32, path: &[u8], out: &mut Vec<u8>) {
     if err == code::MARSHALLING_ERROR {
         // ZooKeeper fails the whole request in this case, without results for the parts.
         return out.put_i32(err);
     }
     out.put_i32(code::OK);
-    for index in 0..count {
+    for index in 0..part_count {
         let err = match index.cmp(&failed_index) {
             Ordering::Less => code::OK,
             Ordering::Equal => err,
@@ -126,8 +129,8 @@ pub(super) fn write_failed(count: i32, failed_index: i32, err: i32, path: &[u8],
     }
 }
 
-/// The opcode with which a multi's reply reports a successful change. Creates report `CREATE2`, which includes a Stat, except for
-/// a plain `create` and `createIfNotExists`.
+/// The opcode with which a multi's reply reports a successful change. A plain `create` and `createIfNotExists` report their own
+/// opcodes. All other creates report `CREATE2`, whose result includes a `Stat`.
 pub fn result_opcode(change: &Change<'_>) -> i32 {
     match change {
         // A plain `create` with container or TTL flags responds like `createContainer` or `createTTL`.

@@ -1,14 +1,18 @@
 //! The stored record of a znode.
 //!
 //! ```text
-//!  0 kind u8 | 1 null u8 | 2 zero u16 | 4 acl u32 | 8 czxid | 16 mzxid | 24 pzxid | 32 ctime | 40 mtime
+//!  0 kind u8 | 1 data_is_null u8 | 2 padding u16 | 4 acl u32 | 8 czxid | 16 mzxid | 24 pzxid | 32 ctime | 40 mtime
 //! 48 children_created u64 | 56 version i32 | 60 aversion i32 | 64 children u32
-//! 68 ephemeral: session u64; TTL: milliseconds u64, cluster time of the last write u64
-//!    data
+//! 68 only in an ephemeral znode: session u64
+//! 68 only in a TTL znode: ttl_ms u64 | 76 written_at u64
+//! the data follows
 //! ```
-//! Numbers are little-endian. `children_created` counts the children ever created, and supplies the suffix of sequential names.
-//! The cversion that clients see is derived from `children_created` and `children`. `children_created` has 64 bits, so suffixes
-//! grow longer where ZooKeeper's 32-bit counter would overflow.
+//! Numbers are little-endian, and fields without a type are u64. `data_is_null` is 1 if the znode's data is jute's null, which
+//! differs from empty data.
+//!
+//! `children_created` counts the children ever created, and supplies the suffix of sequential names. It has 64 bits, so suffixes
+//! grow longer where ZooKeeper's 32-bit counter would overflow. The cversion that clients see is derived from `children_created`
+//! and `children`.
 
 use quorate_base::Nanos;
 
@@ -16,7 +20,7 @@ use super::jute::Stat;
 
 const FIXED_BYTES: usize = 68;
 
-/// The lifetime of a znode.
+/// The kind of a znode, which determines how long it exists.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum NodeKind {
     /// Exists until a client deletes it.
@@ -44,7 +48,7 @@ impl NodeKind {
 #[derive(Clone, Copy)]
 pub struct Node<'a>(&'a [u8]);
 
-/// A mutable copy of a record's fields, without the data.
+/// A decoded copy of all fields of a znode's record except the data.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeMeta {
     pub kind: NodeKind,
@@ -68,7 +72,7 @@ impl<'a> Node<'a> {
         Node(record)
     }
 
-    /// Like `new`, but validates the record. Used for records from a snapshot.
+    /// Like `new`, but returns `None` if the record is too short or has an unknown kind. Used for records from a snapshot.
     pub fn try_new(record: &'a [u8]) -> Option<Node<'a>> {
         let extra_bytes = match record.first()? {
             0 | 2 => 0,
@@ -138,7 +142,8 @@ impl NodeMeta {
             ctime: self.ctime as i64,
             mtime: self.mtime as i64,
             version: self.version,
-            // Creations plus deletions, where deletions = creations - current children.
+            // ZooKeeper's cversion counts the creations and the deletions of children. The deletions are the creations minus the
+            // current children.
             cversion: (self.children_created as i32).wrapping_mul(2).wrapping_sub(self.children as i32),
             aversion: self.aversion,
             ephemeral_owner: match self.kind {

@@ -6,7 +6,8 @@ use super::keeper::ListRequest;
 
 macro_rules! ops {
     ($($(#[$doc:meta])* $name:ident = $code:literal $text:literal,)*) => {
-        /// Operation codes of the protocol. Those that change the tree are also the kinds of its commands.
+        /// The operation codes of ZooKeeper's protocol. The code of an operation that changes the tree also serves as its command
+        /// kind.
         pub mod op {
             $($(#[$doc])* pub const $name: i32 = $code;)*
 
@@ -74,28 +75,28 @@ pub fn opcode_of(kind: u8) -> i32 {
 
 /// The kinds of commands that only the server generates.
 pub mod kind {
-    /// Opens a session. Payload: the timeout in ms (i32), followed by a flag if `Session::has_secret` is set. The reply holds the
-    /// new session's id and timeout.
+    /// Opens a session. Payload: the timeout in milliseconds (i32), followed by the byte 1 if `Session::has_secret` is set. The
+    /// reply holds the new session's id and timeout.
     pub const OPEN_SESSION: u8 = 200;
-    /// Moves a session to the envelope's origin. Payload: the session id, followed by the payload of `OPEN_SESSION`.
+    /// Moves a session to the edge that sent the command. Payload: the session id, followed by the payload of `OPEN_SESSION`.
     pub const ATTACH_SESSION: u8 = 201;
-    /// Closes the envelope's session at its client's request. No payload.
+    /// Closes the session named in the command's envelope, at its client's request. No payload.
     pub const CLOSE_SESSION: u8 = 202;
     /// Expires a session that has timed out on the leader. Payload: session id, i64.
     pub const EXPIRE_SESSION: u8 = 203;
-    /// Removes a container or TTL znode that is due. Payload: path.
+    /// Removes a container znode that has become empty, or a TTL znode that has expired. Payload: its path.
     pub const REAP: u8 = 204;
     /// Updates `/zookeeper/config` after a membership change. Payload: the text without the final version line, which
     /// `apply_config` adds.
     pub const CONFIG: u8 = 205;
     /// Changes the realm's settings. Payload: `Settings` as a byte.
     pub const SETTINGS: u8 = 206;
-    /// Announces the client address of the origin's node for `/zookeeper/config`. Payload: the address as text.
+    /// Announces the address at which the sending node serves clients, for `/zookeeper/config`. Payload: the address as text.
     pub const ANNOUNCE: u8 = 207;
-    /// Upgrades the envelope's local session to a replicated one. Payload: as for `OPEN_SESSION`.
+    /// Turns the local session named in the command's envelope into a replicated session. Payload: as for `OPEN_SESSION`.
     pub const UPGRADE_SESSION: u8 = 208;
     /// Sets the secret for session passwords, unless it is already set. Payload: 32 random bytes. The reply holds the current
-    /// secret. Requires `LIMITS_LEVEL`.
+    /// secret. Requires the feature level `LIMITS_LEVEL`.
     pub const SECRET: u8 = 209;
 }
 
@@ -184,7 +185,7 @@ pub struct WatchedPath<'a> {
     pub watch: bool,
 }
 
-/// An operation that changes the tree.
+/// An operation that changes the tree, or a check that a multi can combine with such operations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change<'a> {
     Create(Create<'a>),
@@ -260,7 +261,7 @@ pub enum MultiOp<'a> {
     Change(Change<'a>),
     GetData(WatchedPath<'a>),
     GetChildren(WatchedPath<'a>),
-    /// Only Keeper clients use `Exists` and `List` in a multi.
+    /// Only clients of ClickHouse Keeper use `Exists` and `List` in a multi.
     Exists(WatchedPath<'a>),
     List(ListRequest<'a>),
 }
@@ -274,7 +275,7 @@ impl<'a> MultiOp<'a> {
         }
     }
 
-    /// The opcode of the result.
+    /// The opcode with which the multi's reply reports this operation's result.
     pub fn opcode(&self) -> i32 {
         match self {
             MultiOp::Change(change) => super::multi::result_opcode(change),
@@ -286,7 +287,7 @@ impl<'a> MultiOp<'a> {
     }
 }
 
-/// An iterator over a multi's operations. It ends at the closing header, or after the first error.
+/// An iterator over a multi's operations. It ends at the multi's end marker, or after the first error.
 pub struct MultiOps<'a> {
     reader: Reader<'a>,
     is_read: Option<bool>,
@@ -303,7 +304,8 @@ impl<'a> MultiOps<'a> {
         self.reader.rest()
     }
 
-    /// Validates a whole multi before any part is executed. Returns true if the multi contains only reads.
+    /// Validates a whole multi before any part is executed. Returns true if its parts are reads, and false if they are changes or
+    /// it has none.
     pub fn check(record: &'a [u8]) -> Result<bool> {
         let mut parts = MultiOps::new(record);
         for part in &mut parts {

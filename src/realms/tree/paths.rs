@@ -4,8 +4,8 @@
 //! bytes, so keys are unique and siblings are adjacent. A znode's descendants form two ranges of keys: its children, and the keys
 //! that start with its path and a slash.
 
-/// Writes the key of a path, which must be empty or start with a slash. The key is the path with its last slash replaced by a
-/// zero byte. The root's key is a single zero byte and sorts first.
+/// Writes the table key of a path into `key`. The key is the path with its last slash replaced by a zero byte. The path must be
+/// empty or start with a slash, and `key` must have the path's length, or length 1 for the empty path.
 pub fn fill_key(path: &[u8], key: &mut [u8]) {
     if let Some(slash) = path.iter().rposition(|&b| b == b'/') {
         key.copy_from_slice(path);
@@ -44,7 +44,7 @@ pub fn children_prefix(path: &[u8]) -> Vec<u8> {
     [if is_root(path) { &[] } else { path }, &[0]].concat()
 }
 
-/// The prefixes of the keys of a znode's descendants. In this order, each znode comes after its parent.
+/// The prefixes of the keys of a znode's descendants. Scanning them in this order visits each znode after its parent.
 pub fn descendant_prefixes(path: &[u8]) -> Vec<Vec<u8>> {
     if is_root(path) { vec![Vec::new()] } else { vec![children_prefix(path), [path, b"/"].concat()] }
 }

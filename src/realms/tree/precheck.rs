@@ -1,6 +1,6 @@
 //! Decides whether a client's write has to be logged. The precheck evaluates the write on the current state, and stops at the
 //! first change that the client has permission to make. Only a write with such a change is logged. Any other write fails or
-//! changes nothing, and the precheck returns the reply that the apply stage would give.
+//! changes nothing, so the precheck returns the reply that applying it would give.
 
 use quorate_base::Nanos;
 
@@ -12,7 +12,8 @@ use super::store::table;
 use super::{Tree, keeper, multi, paths, work};
 use crate::{BYTES_PER_VISIT, QueryCursor};
 
-/// The record of the query `internal_op::PRECHECK`. `level` is the feature level in force.
+/// Encodes the record of the query `internal_op::PRECHECK`. `level` is the current feature level. `opcode` and `record` are the
+/// client's write.
 pub fn encode_record(level: u16, opcode: i32, record: &[u8]) -> Vec<u8> {
     [&i32::from(level).to_be_bytes(), &opcode.to_be_bytes(), record].concat()
 }
@@ -45,20 +46,20 @@ impl Tree {
         ids: AuthIds<'_>,
         record: &[u8],
         cursor: &mut QueryCursor,
-        budget: &mut usize,
+        visits: &mut usize,
         out: &mut Vec<u8>,
     ) -> Result<bool, DecodeError> {
         let (level, opcode, record) = decode_record(record)?;
         let request = RequestContext { ids, session, level, zxid: self.zxid, wall_ms: 0, ticks: Nanos(0) };
         let (result, path) = match opcode {
-            op::MULTI => return self.precheck_multi(&request, record, cursor, budget, out),
+            op::MULTI => return self.precheck_multi(&request, record, cursor, visits, out),
             op::RECONFIG => (Err(code::RECONFIG_DISABLED), None),
             _ => {
                 let change = Change::read(opcode, &mut Reader::new(record))?.ok_or(DecodeError::BadMultiOp(opcode))?;
                 (self.check_change(&request, &change), change.path())
             }
         };
-        *budget = budget.saturating_sub(record.len() / BYTES_PER_VISIT);
+        *visits = visits.saturating_sub(record.len() / BYTES_PER_VISIT);
         if result != Ok(true) {
             out.put_i64(self.zxid as i64);
             out.put_i32(result.err().unwrap_or(code::OK));
@@ -75,10 +76,10 @@ impl Tree {
         request: &RequestContext<'_>,
         record: &[u8],
         cursor: &mut QueryCursor,
-        budget: &mut usize,
+        visits: &mut usize,
         out: &mut Vec<u8>,
     ) -> Result<bool, DecodeError> {
-        let (start, mut parts) = (cursor.start + 12, MultiOps::new(&record[cursor.part..]));
+        let (start, mut parts) = (cursor.response_offset + 12, MultiOps::new(&record[cursor.next_part..]));
         if out.len() == start {
             out.put_i64(self.zxid as i64);
             out.put_i32(code::OK);
@@ -98,7 +99,7 @@ impl Tree {
                 }
                 Err(err) => {
                     let (failed_index, remaining_parts) = (cursor.count as i32, parts.count());
-                    *budget = budget.saturating_sub(remaining_parts / 8);
+                    *visits = visits.saturating_sub(remaining_parts / 8);
                     out.truncate(start + 8);
                     let part_count = failed_index + 1 + remaining_parts as i32;
                     multi::write_failed(part_count, failed_index, err, change.path().unwrap_or_default(), out);
@@ -106,11 +107,11 @@ impl Tree {
                 }
             }
             cursor.count += 1;
-            cursor.part = record.len() - parts.rest().len();
+            cursor.next_part = record.len() - parts.rest().len();
             cursor.bytes += self.store.work.since(work_before);
-            *budget = budget.saturating_sub(1 + self.store.work.visits_since(work_before));
-            if *budget == 0 || self.store.tables[table::NODES].should_pause() {
-                *budget = 0;
+            *visits = visits.saturating_sub(1 + self.store.work.visits_since(work_before));
+            if *visits == 0 || self.store.tables[table::NODES].should_pause() {
+                *visits = 0;
                 return Ok(false);
             }
         }
@@ -118,8 +119,8 @@ impl Tree {
         Ok(true)
     }
 
-    /// Returns true if the client is permitted to change the tree with this operation, and false if the operation succeeds without
-    /// changing anything. Reports the same errors as `Tree::apply_write`, in the same order.
+    /// Returns true if the client is permitted to change the tree with this operation, and false if the operation succeeds
+    /// without changing anything. Reports the same errors as `Tree::apply_write`, in the same order.
     fn check_change(&self, request: &RequestContext<'_>, change: &Change<'_>) -> Result<bool, i32> {
         let check_permission =
             |path, perms| self.check_acl(self.node_meta(path)?.acl, perms, request.ids).map(|()| true);

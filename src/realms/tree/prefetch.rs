@@ -16,7 +16,7 @@ use super::{Tree, paths, precheck};
 const PREFETCH_NODES_MAX: usize = 1000;
 
 impl Tree {
-    /// Prefetches the znode of each payload. `extract_record` returns a payload's request record.
+    /// Warms the CPU cache with the znode that each payload names. `extract_record` returns a payload's request record.
     pub(super) fn prefetch_keys<'a>(
         &mut self,
         payloads: &[&'a [u8]],
@@ -45,10 +45,10 @@ impl Tree {
             kind::EXPIRE_SESSION => payload.first_chunk().map_or(0, |id| u64::from_be_bytes(*id)),
             kind::REAP => return prefetch_with_parent(payload, prefetcher),
             kind if i32::from(kind) == op::MULTI => {
-                // Skip the parts that the multi in progress has executed. If `command` is a later multi in the log, this offset
-                // is wrong, but that only makes the prefetch less effective.
+                // Skip the parts that the unfinished multi has already executed. If `command` is a later multi in the log, this
+                // offset is wrong, but that only makes the prefetch less effective.
                 let offset = match &self.execution {
-                    Some(Execution { task: Task::Multi(multi), .. }) => multi.offset,
+                    Some(Execution { task: Task::Multi(multi), .. }) => multi.next_part_offset,
                     _ => 0,
                 };
                 return prefetch_write(op::MULTI, record.get(offset..).unwrap_or_default(), prefetcher);

@@ -10,10 +10,10 @@ pub const ROOT: &[u8] = b"/zookeeper/quota";
 pub const LIMITS_NODE: &[u8] = b"zookeeper_limits";
 pub const STATS_NODE: &[u8] = b"zookeeper_stats";
 
-/// The number of znodes that a usage scan counts in one turn.
+/// The number of znodes that one turn visits while it counts a new quota's usage.
 const NODES_PER_TURN: usize = 5_000;
 
-/// The parsed contents of a limits or stats znode. -1 means unset.
+/// The parsed data of a quota's `zookeeper_limits` or `zookeeper_stats` znode. A field is -1 if it is not set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QuotaStats {
     count: i64,
@@ -40,8 +40,8 @@ impl QuotaStats {
         usage
     }
 
-    /// Formats the data of a limits or stats znode. Older readers need this exact format: count first, bytes second, and an extra
-    /// "=" before the hard limits.
+    /// Formats the data of a limits or stats znode. Older ZooKeeper releases can parse only this exact format: count first, bytes
+    /// second, and an extra "=" before the hard limits.
     fn encode(&self) -> Vec<u8> {
         let mut text = format!("count={},bytes={}", self.count, self.bytes);
         if self.byte_hard_limit != -1 || self.count_hard_limit != -1 {
@@ -56,7 +56,7 @@ impl QuotaStats {
     }
 }
 
-/// If `node` is a limits znode, returns the path that it limits. The root cannot have a quota.
+/// If `node` is the path of a quota's limits znode, returns the path to which the quota applies. The root cannot have a quota.
 pub fn limited_path(node: &[u8]) -> Option<&[u8]> {
     target_path(node, LIMITS_NODE)
 }
@@ -109,7 +109,7 @@ pub fn check(store: &Store, path: &[u8], bytes: i64, count: i64) -> Result<(), i
     Ok(())
 }
 
-/// The initial count of a quota's usage, which starts when its stats znode is created.
+/// The progress of counting a new quota's usage. The count starts when the quota's stats znode is created.
 pub struct UsageScan {
     stats_path: Vec<u8>,
     /// The size of the stats znode's own data.
@@ -117,8 +117,8 @@ pub struct UsageScan {
     cursor: QueryCursor,
 }
 
-/// Continues the initial count of a new quota's usage, which must finish before any other change. Returns false if the count needs
-/// another turn.
+/// Continues the initial count of a new quota's usage, which must finish before any other change. Returns false if the count
+/// needs another turn.
 pub fn count_step(store: &mut Store) -> bool {
     let Some(mut scan) = store.usage_scan.take() else { return true };
     let target = target_path(&scan.stats_path, STATS_NODE).expect("only a stats znode starts a scan");
@@ -139,8 +139,8 @@ pub fn count_step(store: &mut Store) -> bool {
     true
 }
 
-/// Updates quota usage after a change at `path`, or starts the initial count for a new stats znode. Updates change no version or
-/// zxid of the stats znode, and fire no watches.
+/// Adds `bytes` and `count` znodes to the usage of the quota that covers `path`. If `path` is a new stats znode, starts to count
+/// that quota's usage instead. An update changes no version or zxid of the stats znode, and fires no watches.
 pub fn update_usage(store: &mut Store, path: &[u8], bytes: i64, count: i64) {
     if count > 0 && target_path(path, STATS_NODE).is_some() {
         store.usage_scan = Some(UsageScan { stats_path: path.to_vec(), bytes, cursor: QueryCursor::default() });

@@ -17,7 +17,7 @@ use super::store::table;
 use super::{Tree, config, session};
 use crate::{BYTES_PER_VISIT, Progress, QueryBudget, QueryCursor};
 
-/// Types of events on the wire.
+/// The types of watch events, with ZooKeeper's numbers.
 pub mod event {
     pub const NONE: u8 = 0;
     pub const CREATED: u8 = 1;
@@ -26,15 +26,16 @@ pub mod event {
     pub const CHILDREN_CHANGED: u8 = 4;
 }
 
-/// The door's internal queries. The door never accepts these codes from clients.
+/// The opcodes of the door's own queries. The door never accepts these codes from clients.
 pub mod internal_op {
-    /// Returns the counts of znodes, ephemeral znodes, bytes and sessions, each as a u64.
+    /// Returns the four numbers of `Tree::stats`, each as a u64.
     pub const STATS: i32 = 1001;
     /// Lists sessions and their ephemeral znodes for the four-letter command `dump`.
     pub const DUMP: i32 = 1002;
-    /// Reads `/zookeeper/config` for a `reconfig`: the client's write permission (a bool), the data and the Stat.
+    /// Reads `/zookeeper/config` for a `reconfig`. The response holds whether the client may write that znode, its data and its
+    /// `Stat`.
     pub const CONFIG: i32 = 1003;
-    /// A `multiRead` with Keeper's response format, in which a failed part keeps its opcode and has no body.
+    /// A `multiRead` with ClickHouse Keeper's response format, in which a failed part keeps its opcode and has no body.
     pub const KEEPER_MULTI_READ: i32 = 1004;
     /// Returns the secret for session passwords, which is empty if it has not been set.
     pub const SECRET: i32 = 1005;
@@ -45,17 +46,17 @@ pub mod internal_op {
 /// The fixed cost of a query, expressed as a number of visited records.
 const QUERY_BASE_VISITS: usize = 2;
 
-/// The maximum size of a response. Clients and a connection's output buffer have lower limits.
+/// The maximum size of a query's response. Clients and the output buffer of a connection have lower limits of their own.
 const RESPONSE_BYTES_MAX: usize = 32 << 20;
 
-/// The number of znodes that a `multiRead` may always scan. In a large tree the limit is three scans of all znodes, which is what
-/// one full listing takes.
+/// A `multiRead` fails once it has scanned more znodes than this. In a large tree, the limit rises to three times the number of
+/// znodes, because one listing with names, `Stat`s and data scans its znodes three times.
 const SCANNED_NODES_MAX: u64 = 500_000;
 
 /// A query before it is encoded.
 pub struct Query<'a> {
     pub session: u64,
-    /// The result of `AuthIdSet::bytes`.
+    /// The connection's authenticated ids, as `AuthIdSet::bytes` encodes them.
     pub ids: &'a [u8],
     pub opcode: i32,
     pub record: &'a [u8],
@@ -76,9 +77,9 @@ impl Tree {
         let mut cursor = budget.resume.take().unwrap_or_else(|| {
             out.put_i64(self.zxid as i64);
             out.put_i32(code::OK);
-            QueryCursor { start: start_len, ..QueryCursor::default() }
+            QueryCursor { response_offset: start_len, ..QueryCursor::default() }
         });
-        let start = cursor.start;
+        let start = cursor.response_offset;
         let reserved_visits = budget.visits - self.store.tables[table::NODES].visit_limit(budget.visits);
         budget.visits -= reserved_visits;
         let work_start = self.store.work.read();
@@ -101,7 +102,7 @@ impl Tree {
         out.truncate(start + 8);
         out.put_i32(error_code);
         if error_code == code::NO_AUTH {
-            // Every record that can be denied starts with its path, after the session, the ids and the opcode.
+            // Every request record that can be denied starts with its path.
             let path = Tree::query_record(query).and_then(|record| Reader::new(record).bytes().ok().flatten());
             acl::append_denied_path(path.unwrap_or_default(), out);
         }
@@ -205,7 +206,7 @@ impl Tree {
         }
         let is_done = node.children() == 0
             || self.store.children(path, cursor, visits, |name| out.put_bytes(name))
-            || out.len() - cursor.start > RESPONSE_BYTES_MAX;
+            || out.len() - cursor.response_offset > RESPONSE_BYTES_MAX;
         Ok(is_done.then_some(node))
     }
 
@@ -230,15 +231,15 @@ impl Tree {
         visits: &mut usize,
         out: &mut Vec<u8>,
     ) -> Result<bool, i32> {
-        let is_first_turn = cursor.part == 0 && cursor.key.is_empty();
+        let is_first_turn = cursor.next_part == 0 && cursor.key.is_empty();
         if is_first_turn && !MultiOps::check(record)? && MultiOps::new(record).next().is_some() {
             return Err(code::MARSHALLING_ERROR);
         }
-        let mut parts = MultiOps::new(&record[cursor.part..]);
+        let mut parts = MultiOps::new(&record[cursor.next_part..]);
         loop {
             let (start_len, work_start) = (out.len(), self.store.work.read());
-            if *visits == 0 || start_len - cursor.start > RESPONSE_BYTES_MAX {
-                return Ok(start_len - cursor.start > RESPONSE_BYTES_MAX);
+            if *visits == 0 || start_len - cursor.response_offset > RESPONSE_BYTES_MAX {
+                return Ok(start_len - cursor.response_offset > RESPONSE_BYTES_MAX);
             }
             let Some(part) = parts.next() else { break };
             let part = part?;
@@ -246,7 +247,7 @@ impl Tree {
                 if cursor.scanned_records > SCANNED_NODES_MAX.max(3 * self.store.tables[table::NODES].len()) {
                     return Err(code::SYSTEM_ERROR);
                 }
-                cursor.part_start = start_len - cursor.start;
+                cursor.part_result_offset = start_len - cursor.response_offset;
                 write_header(part.opcode(), code::OK, out);
             }
             let path = part.path().ok_or(code::MARSHALLING_ERROR)?;
@@ -263,18 +264,18 @@ impl Tree {
                 Ok(true) => {}
                 Ok(false) => return Ok(false),
                 Err(err) => {
-                    out.truncate(cursor.start + cursor.part_start);
+                    out.truncate(cursor.response_offset + cursor.part_result_offset);
                     match opcode {
                         op::MULTI_READ => write_error(err, out),
                         _ => write_header(part.opcode(), err, out),
                     }
                     if err == code::NO_AUTH {
-                        cursor.first_denied.get_or_insert(cursor.part);
+                        cursor.denied_part_offset.get_or_insert(cursor.next_part);
                     }
                 }
             }
-            cursor.part = record.len() - parts.rest().len();
-            cursor.pass = 0;
+            cursor.next_part = record.len() - parts.rest().len();
+            cursor.finished_scans = 0;
             cursor.key.clear();
             let copy_cost = out.len().saturating_sub(start_len) / BYTES_PER_VISIT;
             *visits = visits.saturating_sub(1 + copy_cost + self.store.work.visits_since(work_start));
@@ -283,8 +284,8 @@ impl Tree {
             }
         }
         write_end(out);
-        if let Some(part) = cursor.first_denied {
-            let path = MultiOps::new(&record[part..]).next().and_then(|part| part.ok()?.path());
+        if let Some(part_offset) = cursor.denied_part_offset {
+            let path = MultiOps::new(&record[part_offset..]).next().and_then(|part| part.ok()?.path());
             acl::append_denied_path(path.unwrap_or_default(), out);
         }
         Ok(true)
@@ -315,13 +316,13 @@ impl Tree {
                 return false;
             }
         }
-        let count_offset = cursor.start + 12;
+        let count_offset = cursor.response_offset + 12;
         out[count_offset..count_offset + 4].copy_from_slice(&(cursor.count as i32).to_be_bytes());
         true
     }
 
-    /// Finds the events that a reconnected client's watches have missed since its last zxid. Like live events, these are
-    /// suppressed for znodes that the client may not read.
+    /// Appends one byte for each watch of a reconnected client: the event that the watch has missed since the client's last zxid.
+    /// Events other than deletions are suppressed for znodes that the client may not read.
     fn write_missed_events(
         &self,
         opcode: i32,
@@ -336,8 +337,8 @@ impl Tree {
             op::SET_WATCHES2 => [reader.string_vector()?, reader.string_vector()?],
             _ => [&[][..], &[][..]],
         };
-        let is_paged = self.store.tables[table::NODES].evicted_count() > 0;
-        let metadata_by_path = is_paged
+        let has_evicted_leaves = self.store.tables[table::NODES].evicted_count() > 0;
+        let metadata_by_path = has_evicted_leaves
             .then(|| self.store.node_metas([data_watches, exist_watches, child_watches].into_iter().flat_map(strings)));
         let find_meta = |path| {
             metadata_by_path

@@ -44,7 +44,7 @@ impl Tree {
         can_use_view.then(|| Arc::new(ReadView { visits_per_turn, ..self.admin_view() }))
     }
 
-    /// Returns a view for the admin pages, which ignore ACLs.
+    /// Returns a view for the dashboard, which reads znodes without checking ACLs.
     pub fn admin_view(&self) -> ReadView {
         ReadView { tree: Tree::from_store(self.store.view(), self.zxid), visits_per_turn: 0 }
     }
@@ -57,7 +57,7 @@ impl ReadView {
         Some((node, self.tree.store.acl(node.acl())))
     }
 
-    /// Visits a znode's children after the name `after`, in order, until `visitor` returns false.
+    /// Calls `visitor` for the children of a znode whose names sort after `after`, in order, until `visitor` returns false.
     pub fn children(&self, path: &[u8], after: &[u8], visitor: impl FnMut(&[u8], Node<'_>) -> bool) {
         self.tree.store.children_after(path, after, visitor);
     }

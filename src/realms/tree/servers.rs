@@ -13,11 +13,11 @@ pub struct ServerSpec {
     pub port: u16,
     /// False for an observer.
     pub is_voter: bool,
-    /// The host and port for clients.
+    /// The host and port at which the server accepts clients, if the line gives them.
     pub client: Option<(String, u16)>,
 }
 
-/// A server line that cannot be parsed.
+/// The error for a server line that cannot be parsed.
 #[derive(Debug, thiserror::Error)]
 #[error("{line}: {reason}")]
 pub struct InvalidServer {
@@ -70,7 +70,8 @@ impl ServerSpec {
         if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
     }
 
-    /// Whether the host is a wildcard address, which in `zoo.cfg` marks the server that owns the file.
+    /// Whether the host is a wildcard address. In a `zoo.cfg`, such an address marks the line of the server that the file belongs
+    /// to.
     pub fn is_wildcard(&self) -> bool {
         self.host == WILDCARD_HOST || self.host == "::"
     }

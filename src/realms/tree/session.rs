@@ -6,8 +6,8 @@ use quorate_base::{Nanos, NodeId, Origin};
 use quorate_state::timers::ById;
 use quorate_state::{Table, Timers};
 
-/// The replicated part of a session. The key is its id (u64, big-endian). The value is `timeout_ms` u32, `owner` u64 and `handshake_at`
-/// u64, little-endian. A byte with the value 1 follows if `has_secret` is set.
+/// The replicated part of a session. In the table, the key is the session id (u64, big-endian). The value is `timeout_ms u32 |
+/// owner u64 | handshake_at u64`, little-endian. A byte with the value 1 follows if `has_secret` is set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Session {
     pub timeout_ms: u32,
@@ -15,8 +15,8 @@ pub struct Session {
     pub owner: Origin,
     /// The cluster time of the last handshake. The session cannot expire within one timeout of that time.
     pub handshake_at: Nanos,
-    /// Whether the session's password is derived from the cluster's secret. Older and imported sessions use ZooKeeper's password
-    /// scheme.
+    /// Whether the session's password is derived from the cluster's secret. Sessions that were imported, or opened before the
+    /// secret was set, use ZooKeeper's password scheme.
     pub has_secret: bool,
 }
 
@@ -32,7 +32,7 @@ pub struct Sessions {
     pub last_id: u64,
 }
 
-/// No session id has this top byte, because ZooKeeper marks TTL znodes with it.
+/// No session id has this top byte, because ZooKeeper uses it in the owner field of a znode to mark a TTL.
 const TTL_MARKER: u8 = 0xff;
 
 impl Sessions {
@@ -60,8 +60,8 @@ impl Sessions {
         self.by_id.get(&id).copied()
     }
 
-    /// Allocates a session id. The low seven bytes are a counter that starts from the wall clock, so that a recreated cluster
-    /// does not reuse the ids of its old clients.
+    /// Allocates a session id. Its low seven bytes are a counter whose first value comes from the wall clock, so that a recreated
+    /// cluster does not reuse the ids of its old clients.
     pub fn next_id(&mut self, owner: Origin, wall_ms: u64) -> u64 {
         const COUNTER_MASK: u64 = (1 << 56) - 1;
         let counter =

@@ -13,12 +13,12 @@ use super::node::{Node, NodeKind, NodeMeta};
 use super::{acl, paths, quota, work};
 use crate::{BYTES_PER_VISIT, QueryCursor};
 
-/// The ids of the built-in ACLs, which need no table entry. Nearly every znode uses `OPEN_ACL`.
+/// The id of the built-in open ACL, which nearly every znode uses. The built-in ACLs have no entry in the ACL table.
 pub const OPEN_ACL: u32 = 0;
 const READ_ONLY_ACL: u32 = 1;
 const FIRST_CUSTOM_ACL: u32 = 2;
 
-/// The maximum length of a path, which is the tables' limit for keys.
+/// The maximum length of a path in bytes. It equals the maximum length of a table key.
 pub const PATH_MAX: usize = quorate_state::table::KEY_MAX;
 
 /// The indexes of the realm's tables.
@@ -47,7 +47,7 @@ pub struct Store {
     /// The paths that have a quota.
     pub quotas: BTreeSet<Vec<u8>>,
     acl_ids: BTreeMap<Vec<u8>, u32>,
-    /// ACLs whose reference count was 0 at some point during this command.
+    /// The ids of the ACLs whose reference count was 0 at some point during the current command.
     unused_acls: Vec<u32>,
     /// The undo log of the current multi, if any. It holds the previous record of each key that the multi has changed, or `None`
     /// if the key did not exist.
@@ -55,12 +55,14 @@ pub struct Store {
     /// The unfinished usage count of a new quota, if any.
     pub usage_scan: Option<quota::UsageScan>,
     record_buf: Vec<u8>,
-    /// The turn's remaining budget, in records written. The field is atomic only because read views are shared between threads.
-    budget: AtomicUsize,
+    /// The work that this turn may still do, counted in record writes. The field is atomic only because read views are shared
+    /// between threads.
+    remaining_writes: AtomicUsize,
     pub work: work::WorkMeter,
 }
 
-/// The budget of one turn, in records written: about half a millisecond. Other work is charged in proportion.
+/// The work that one turn may do, counted in record writes. This many take about half a millisecond. Other work is converted to
+/// an equivalent number of writes.
 pub const WRITES_PER_TURN: usize = 400;
 
 fn table_key(key: &[u8]) -> quorate_state::TableKey<'_> {
@@ -106,7 +108,8 @@ impl Store {
         with_key(path, |key| self.tables[NODES].get(key)).map(Node::new)
     }
 
-    /// Looks up the metadata of many znodes. The lookups run in key order, so leaves from the disk can be freed early.
+    /// Looks up the metadata of many znodes. The lookups run in key order, so that each leaf read from the disk can be freed soon
+    /// afterwards.
     pub fn node_metas<'a>(&self, paths: impl Iterator<Item = &'a [u8]>) -> BTreeMap<&'a [u8], NodeMeta> {
         let (mut paths, mut view) = (Vec::from_iter(paths), self.view());
         paths.sort_by_cached_key(|path| path.starts_with(b"/").then(|| with_key(path, <[u8]>::to_vec)));
@@ -143,7 +146,7 @@ impl Store {
         acl_id
     }
 
-    /// The id after the highest in use, or the lowest free id if the highest is `u32::MAX`.
+    /// Returns an unused ACL id: the one after the highest id in use, or the lowest free id if the highest is `u32::MAX`.
     fn next_acl_id(&self) -> u32 {
         let highest_id = self.tables[ACLS].descend(Bound::Unbounded).next().map(|(key, _)| decode_acl_id(&key));
         let Some(highest_id) = highest_id else { return FIRST_CUSTOM_ACL };
@@ -191,28 +194,29 @@ impl Store {
     }
 
     pub fn begin_turn(&mut self) {
-        self.budget.store(WRITES_PER_TURN, Ordering::Relaxed);
+        self.remaining_writes.store(WRITES_PER_TURN, Ordering::Relaxed);
         self.tables[NODES].trim_read_cache();
     }
 
     pub fn spend(&self, writes: usize) {
-        let budget = self.budget.load(Ordering::Relaxed);
-        self.budget.store(budget.saturating_sub(writes), Ordering::Relaxed);
+        let remaining_writes = self.remaining_writes.load(Ordering::Relaxed);
+        self.remaining_writes.store(remaining_writes.saturating_sub(writes), Ordering::Relaxed);
     }
 
-    /// The work of this turn, in the unit of `quorate_base::work`. The first writes count as the fixed cost of a command.
+    /// The work that this turn has done, in the unit of `quorate_base::work`. The first few writes are not counted, because they
+    /// are part of the fixed cost of every command.
     pub fn turn_work(&self) -> usize {
         const FREE_WRITES: usize = 8;
-        let writes = WRITES_PER_TURN - self.budget.load(Ordering::Relaxed);
+        let writes = WRITES_PER_TURN - self.remaining_writes.load(Ordering::Relaxed);
         writes.saturating_sub(FREE_WRITES) * (quorate_base::work::TURN_BUDGET / WRITES_PER_TURN)
     }
 
-    /// Whether the turn's budget is used up.
+    /// Whether this turn must end, because it has done its share of work or has read too much from the disk.
     pub fn is_budget_exhausted(&self) -> bool {
-        self.budget.load(Ordering::Relaxed) == 0 || self.tables[NODES].should_pause()
+        self.remaining_writes.load(Ordering::Relaxed) == 0 || self.tables[NODES].should_pause()
     }
 
-    /// Charges a write to the budget and, during a multi, saves the znode's previous record.
+    /// Counts a write towards this turn's work. During a multi, also saves the znode's previous record in the undo log.
     fn record_undo(&mut self, key: &[u8]) {
         // Estimate the cost from the size of the last record written.
         self.spend(1 + self.record_buf.len() / BYTES_PER_VISIT);
@@ -349,8 +353,8 @@ impl Store {
         self.undo_log = None;
     }
 
-    /// Commits the changes made since `begin_txn`, or undoes them if `is_rollback` is set. Returns false if the commit or rollback
-    /// needs another turn.
+    /// Commits the changes made since `begin_txn`, or undoes them if `is_rollback` is set. Returns false if the commit or
+    /// rollback needs another turn.
     pub fn end_txn(&mut self, is_rollback: bool) -> bool {
         let Some(mut undo_log) = self.undo_log.take() else {
             assert!(!is_rollback, "a multi failed after it had dropped its undo log");
@@ -390,14 +394,14 @@ impl Store {
         }
     }
 
-    /// A session's ephemeral paths after `after`, in order.
+    /// A session's ephemeral paths that sort after the path `after`, in order.
     pub fn ephemerals_of(&self, session: u64, after: &[u8]) -> impl Iterator<Item = &[u8]> {
         let range = (Bound::Excluded(after), Bound::Unbounded);
         let paths = self.ephemerals.get(&session);
         paths.into_iter().flat_map(move |paths| paths.range::<[u8], _>(range)).map(Vec::as_slice)
     }
 
-    /// This session's ephemeral paths after `path`, followed by the ephemeral paths of all later sessions.
+    /// The ephemeral paths of `session` that sort after `path`, followed by those of all sessions with higher ids.
     pub fn ephemerals_after(&self, session: u64, path: &[u8]) -> impl Iterator<Item = (u64, &[u8])> {
         let later_paths = self.ephemerals.range((Bound::Excluded(session), Bound::Unbounded));
         let later_paths = later_paths.flat_map(|(session, paths)| paths.iter().map(|path| (*session, path.as_slice())));
@@ -408,8 +412,9 @@ impl Store {
         self.ephemerals.iter().map(|(&session, paths)| (session, paths))
     }
 
-    /// Visits the znodes whose keys extend `prefix`, resuming from `cursor` and charging each to `visits`. Returns true when the
-    /// scan is complete. An incomplete call visits at least one znode. `visitor` returns its own cost in visits.
+    /// Calls `visitor` for the znodes whose keys are longer than `prefix` and start with it, resuming from `cursor`. Each znode
+    /// costs one of `visits`, plus the extra visits that `visitor` returns. Returns true when the scan is complete. A call that
+    /// returns false has visited at least one znode.
     pub fn scan_prefix(
         &self,
         prefix: &[u8],
@@ -437,7 +442,7 @@ impl Store {
         true
     }
 
-    /// Visits the names of a znode's children in byte order. See `scan_prefix`.
+    /// Calls `visitor` with the names of a znode's children, in byte order. Pauses and resumes like `scan_prefix`.
     pub fn children(
         &self,
         path: &[u8],
@@ -453,12 +458,12 @@ impl Store {
         })
     }
 
-    /// Visits a znode's children after the name `after`, until `visitor` returns false.
+    /// Calls `visitor` for the children of a znode whose names sort after `after`, until `visitor` returns false.
     pub fn children_after(&self, path: &[u8], after: &[u8], mut visitor: impl FnMut(&[u8], Node<'_>) -> bool) {
         let prefix = paths::children_prefix(path);
         let from = [&prefix, after].concat();
         let mut name = Vec::new();
-        // Exclude `from`, which is the root itself or the last child on the previous page.
+        // Exclude the key `from` itself. It belongs to the child `after`, or to the root if the root is listed from the start.
         for (key, record) in self.tables[NODES].ascend(Bound::Excluded(&from)) {
             key.copy_to(&mut name);
             if !name.starts_with(&prefix) || !visitor(&name[prefix.len()..], Node::new(record)) {
@@ -467,9 +472,10 @@ impl Store {
         }
     }
 
-    /// Counts a znode's descendants and the bytes of their data. See `scan_prefix`.
+    /// Adds the number of a znode's descendants to `cursor.count`, and the size of their data to `cursor.bytes`. Pauses and
+    /// resumes like `scan_prefix`.
     pub fn count_descendants(&self, path: &[u8], cursor: &mut QueryCursor, visits: &mut usize) -> bool {
-        for prefix in paths::descendant_prefixes(path).iter().skip(cursor.part) {
+        for prefix in paths::descendant_prefixes(path).iter().skip(cursor.next_part) {
             let is_done = self.scan_prefix(prefix, cursor, visits, |cursor, _, node| {
                 cursor.count += 1;
                 cursor.bytes += node.data().map_or(0, <[u8]>::len) as u64;
@@ -478,7 +484,7 @@ impl Store {
             if !is_done {
                 return false;
             }
-            cursor.part += 1;
+            cursor.next_part += 1;
         }
         true
     }
@@ -509,8 +515,8 @@ impl Store {
     }
 }
 
-/// The length of a record's summary in a checkpoint: the metadata without the data. Only znodes that `add_to_indexes` may index
-/// have a summary.
+/// Returns the length of the record's prefix that `Store::rebuild` needs (see `SummaryFn`): the metadata without the data.
+/// Returns `None` for a znode that belongs in no derived index.
 pub fn summary_len(key: Key<'_>, record: &[u8]) -> Option<usize> {
     let node = Node::new(record);
     (node.kind() != NodeKind::Persistent || key.starts_with(quota::ROOT))

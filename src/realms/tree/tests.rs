@@ -124,7 +124,7 @@ fn a_session_ends_with_all_its_ephemerals_in_one_command() {
     assert!(world.events.is_empty(), "a second expiry has no effect");
 }
 
-/// A client reconnects while its session's expiry is pending. The handshake succeeded, so the session must survive.
+/// A client reconnects after the leader has proposed its session's expiry. The handshake succeeds, so the session must survive.
 #[test]
 fn a_reconnected_session_does_not_expire() {
     let mut world = World::new();
@@ -143,7 +143,8 @@ fn a_reconnected_session_does_not_expire() {
     assert!(!world.tree.has_session(second_session));
 }
 
-/// Ending a session updates each parent once for all its children. Covers a plain parent, one with a quota, and the root.
+/// Ending a session updates each parent only once for all its deleted children. The test checks the result for a plain parent,
+/// for a parent with a quota, and for the root.
 #[test]
 fn deleting_many_ephemerals_updates_their_parents_correctly() {
     let mut world = World::new();
@@ -301,7 +302,8 @@ fn quotas_are_tracked_and_enforced() {
     assert!(world.create("/q/over", 0).is_ok());
 }
 
-/// Release 0.2.0 counted a stats znode twice if it was inside its own quota. Clusters with mixed releases need the same result.
+/// A stats znode that lies inside its own quota is counted twice, as in release 0.2.0. Members that run different releases must
+/// get the same result.
 #[test]
 fn self_referential_quota_keeps_legacy_count() {
     let mut world = World::new();
@@ -338,7 +340,8 @@ fn silent_sessions_expire_but_never_early() {
     assert!(world.tree.keep_alive(world.session, ms(20_001)), "a new leader restarts all timers");
 }
 
-/// Regression: a fixed limit of 128 expiries at a time ended ten thousand sessions 600 ms late.
+/// The number of session expiries proposed at once depends on how many ephemeral znodes they delete. A small fixed number would
+/// make a mass expiry late.
 #[test]
 fn sessions_expire_in_groups_with_a_bounded_number_of_nodes() {
     let mut world = World::new();
@@ -350,7 +353,8 @@ fn sessions_expire_in_groups_with_a_bounded_number_of_nodes() {
         world.create(&format!("/e{n}"), 1).unwrap();
     }
     world.tree.on_become_leader(Nanos(0));
-    // The sessions have 19 ephemeral znodes on average, because the first session has none.
+    // The mean number of ephemeral znodes rounds down to 19, because the world's first session has none. Each expiry counts as
+    // one more.
     assert_eq!(due_commands(&mut world.tree, 60_000).len(), EXPIRING_NODES_MAX / 20);
     assert_eq!(due_commands(&mut world.tree, 60_000), [], "further expiries wait for the proposed ones");
 }

@@ -1,19 +1,20 @@
 //! Limits the work of a multi. A multi blocks all other writes, and a client can repeat a failing multi indefinitely.
 //!
-//! The unit of work is one byte copied. Only work that is not bounded by the size of the request counts. The total determines the
-//! outcome, so it must be the same on all members, regardless of how they split the command into turns. Changing these constants
+//! The unit of work is one byte copied. Work counts only if the size of the request does not bound it. The total decides whether
+//! a multi fails, so it must be the same on all members, however they split the command into turns. Changing these constants
 //! requires a new feature level.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// From `LIMITS_LEVEL` on, a multi fails instead of beginning another part after this much work.
+/// Once a multi has done more work than this, it fails instead of beginning another part. Applies from the feature level
+/// `LIMITS_LEVEL` on.
 pub const MULTI_MAX: u64 = 64 << 20;
-/// The fixed cost of deleting and restoring one znode of a subtree.
+/// The work of deleting one znode of a subtree and restoring it in a rollback, not counting its data.
 pub const REMOVAL_COST: u64 = 16 << 10;
 /// The work of counting one znode for a quota.
 pub const COUNT_COST: u64 = 256;
 
-/// The work of parsing an ACL or a quota. The first 512 bytes are free.
+/// The work of parsing an ACL or the data of a quota znode. The first 512 bytes are not counted.
 pub fn parse_cost(text: &[u8]) -> u64 {
     16 * text.len().saturating_sub(512) as u64
 }
@@ -36,7 +37,7 @@ impl WorkMeter {
         self.read().wrapping_sub(start)
     }
 
-    /// Returns the work since the reading `start` in visits, the unit of a query's budget. One visit equals 1,024 units of work.
+    /// Returns the work done since `read` returned `start`, converted to record visits. One visit equals 1,024 units of work.
     pub fn visits_since(&self, start: u64) -> usize {
         (self.read().saturating_sub(start) >> 10) as usize
     }

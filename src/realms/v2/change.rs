@@ -27,7 +27,7 @@ pub(super) fn has_valid_path(change: &Change<'_>) -> bool {
     is_well_formed && path.len() <= ops::PATH_MAX && !path.contains(&0)
 }
 
-// A key has at most 30 bytes besides the path: an expiry time, a generated name and a separator.
+// A table key has at most 30 bytes besides the client's path: an expiry time, a generated name and a separator.
 const _: () = assert!(ops::PATH_MAX + 30 <= quorate_state::table::KEY_MAX);
 
 fn table_key(key: &[u8]) -> quorate_state::TableKey<'_> {
@@ -49,17 +49,17 @@ fn check_conditions(change: &Change<'_>, node: &Node<'_>) -> Result<(), OpError>
     Err((code::TEST_FAILED, cause))
 }
 
-/// A validated change with all its effects.
+/// A validated change that is ready to be committed: the new node, its event, and how to notify watchers.
 struct Mutation {
     path: Vec<u8>,
     event: Vec<u8>,
-    /// The encoded node and its expiry. `None` deletes the node and its descendants.
+    /// The encoded node and the cluster time of its expiry. If this is `None`, the node and its descendants are deleted.
     node: Option<(Vec<u8>, u64)>,
-    /// The expiry of the replaced node.
+    /// The expiry time of the replaced node, or 0 if there was no such node or it had no TTL.
     old_expires_at: u64,
-    /// `None` if watchers are not notified, as for a TTL refresh. `Some(true)` if a directory was deleted, which also affects the
-    /// watchers below it. Otherwise `Some(false)`.
-    notify: Option<bool>,
+    /// `None` if watchers are not notified, as for a TTL refresh. Otherwise, whether a directory was deleted, in which case the
+    /// watchers of paths below it are notified too.
+    notification: Option<bool>,
 }
 
 impl Mutation {
@@ -83,7 +83,7 @@ impl Mutation {
             event,
             node: (!is_deletion).then_some((record, node.expires_at)),
             old_expires_at: old_node.map_or(0, |old_node| old_node.expires_at),
-            notify: (flags == 0).then_some(is_deletion && node.is_dir()),
+            notification: (flags == 0).then_some(is_deletion && node.is_dir()),
         }
     }
 }
@@ -108,7 +108,8 @@ impl V2 {
         Ok(())
     }
 
-    /// Builds a node at the next index, with the given TTL.
+    /// Builds a node whose created and modified indexes are the realm's next index. It expires after `ttl_s` seconds, if that is
+    /// given.
     fn new_node<'a>(&self, ctx: &ApplyContext, ttl_s: Option<u64>, kind: NodeKind, value: &'a [u8]) -> Node<'a> {
         let next_index = self.index + 1;
         let node =
@@ -221,7 +222,7 @@ impl V2 {
             effects.reply.extend_from_slice(&mutation.event);
             reply::finish(&mut effects.reply, start, Status::Ok, 0, self.index);
         }
-        if let Some(is_dir_deleted) = mutation.notify {
+        if let Some(is_dir_deleted) = mutation.notification {
             effects.changes.push(u8::from(is_dir_deleted));
             effects.changes.extend_from_slice(&mutation.path);
         }

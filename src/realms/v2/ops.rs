@@ -1,13 +1,13 @@
 //! The realm's commands, queries and events.
 //!
-//! Every reply has the header from `realms::reply`, with the index in place of the revision. The body is an event or, with
-//! `reply_flag::ERROR`, an etcd error code (u16) and its cause.
+//! Every reply starts with the header that the module `reply` defines, with the realm's index in place of the revision. The body
+//! is an `Event`. If `reply_flag::ERROR` is set, the body is instead an etcd error code (u16) and its cause.
 
 /// Kinds of commands.
 pub mod kind {
-    /// Payload: `Change`.
+    /// Creates, updates or deletes a node. Payload: `Change`.
     pub const CHANGE: u8 = 1;
-    /// Expires a node. Payload: its key in the table of expiries.
+    /// Deletes a node whose TTL has expired. Payload: the node's key in the `EXPIRIES` table.
     pub const EXPIRE: u8 = 2;
     /// Only updates the realm's time, so that a following read can report the remaining TTLs.
     pub const CLOCK: u8 = 3;
@@ -72,7 +72,7 @@ pub mod flag {
     pub const IN_ORDER: u8 = 4;
     /// Changes only the TTL and notifies no watchers. The event carries this flag too.
     pub const REFRESH: u8 = 8;
-    /// Marks a query that follows a `kind::CLOCK`.
+    /// Marks a query that is repeated after a `kind::CLOCK` command, so that the realm's time is current.
     pub const AFTER_CLOCK: u8 = 16;
 }
 
@@ -86,7 +86,7 @@ pub struct Change<'a> {
     pub ttl_s: Option<u64>,
     pub path: &'a [u8],
     pub value: &'a [u8],
-    /// The expected index and value. 0 and an empty value match anything.
+    /// The modified index that the node must have, or 0 for any. Likewise, `prev_value` is the required value, or empty for any.
     pub prev_index: u64,
     pub prev_value: &'a [u8],
 }
@@ -133,9 +133,10 @@ pub struct Query<'a> {
     pub kind: QueryKind,
     pub flags: u8,
     pub path: &'a [u8],
-    /// For events, the first index to return. 0 means the next index.
+    /// For `QueryKind::Event`, the lowest index of an event to return. 0 stands for the index of the next change.
     pub wait_index: u64,
-    /// The index at which the watcher began to wait. Events of hidden nodes are omitted from this index on.
+    /// The index at which the watcher began to wait, or 0. From this index on, a recursive watch skips the events of hidden nodes
+    /// (see `is_hidden`).
     pub live_index: u64,
 }
 
@@ -179,9 +180,9 @@ pub struct Node<'a> {
     pub kind: NodeKind,
     pub created_index: u64,
     pub modified_index: u64,
-    /// The expiry in cluster time, or 0 without a TTL.
+    /// The cluster time at which the node expires, in nanoseconds, or 0 if it has no TTL.
     pub expires_at: u64,
-    /// The expiry by the leader's wall clock, for display.
+    /// The time at which the node expires by the leader's wall clock, in milliseconds. Used only for display.
     pub expires_ms: u64,
     pub value: &'a [u8],
 }
@@ -211,9 +212,9 @@ impl<'a> Node<'a> {
     }
 }
 
-/// The result of a request, encoded as `action u8, flags u8, now u64` and a list of nodes, each as `path length u32, node length
-/// u32, path, node`. A change lists the new node, followed by the previous node if the path had a node. `Get` lists the requested
-/// node and its descendants.
+/// The result of a request, encoded as `action u8, flags u8, now u64` and a list of nodes. Each node is encoded as `path length
+/// u32, node length u32, path, node`. The event of a change lists the new node, and then the previous node if there was one. The
+/// event of a `Get` lists the requested node and its descendants.
 #[derive(Clone, Copy, Debug)]
 pub struct Event<'a> {
     pub action: Action,
@@ -257,7 +258,7 @@ impl<'a> Event<'a> {
         self.nodes().next().map_or(0, |(_, node)| node.modified_index)
     }
 
-    /// Whether the node did not exist before.
+    /// Whether the event created a node at a path that had none.
     pub fn is_creation(&self) -> bool {
         self.action == Action::Create || self.action == Action::Set && self.nodes().nth(1).is_none()
     }

@@ -7,7 +7,7 @@ use super::{EVENTS, NODES, V2, key_to_path, path_to_key, write_error};
 use crate::reply::{self, Status};
 use crate::{Progress, QueryBudget, QueryCursor};
 
-/// The maximum size of a reply, which the door renders in one piece.
+/// The maximum size of a reply. It is limited because the door converts each reply to JSON in one piece.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 impl V2 {
@@ -30,7 +30,7 @@ impl V2 {
         let prefix = path_to_key(query.path);
         let needs_clock = |node: &ops::Node<'_>| node.expires_at > 0 && query.flags & flag::AFTER_CLOCK == 0;
         let (start, mut next_key) = match budget.resume.take() {
-            Some(cursor) => (cursor.start, cursor.key),
+            Some(cursor) => (cursor.response_offset, cursor.key),
             None => {
                 let start = out.len();
                 match self.find(query.path) {
@@ -54,7 +54,7 @@ impl V2 {
             self.tables[NODES].first_from(&next_key).filter(|(key, _)| key.starts_with(&prefix))
         {
             if budget.visits == 0 {
-                budget.resume = Some(QueryCursor { start, key: next_key, ..QueryCursor::default() });
+                budget.resume = Some(QueryCursor { response_offset: start, key: next_key, ..QueryCursor::default() });
                 return Progress::Pending;
             }
             budget.spend(1, record.len());
@@ -87,7 +87,7 @@ impl V2 {
         Progress::Done
     }
 
-    /// Replies that the door must submit a `CLOCK` command and retry.
+    /// Discards the output from `start` on, and replies that the door must submit a `CLOCK` command and retry.
     fn request_clock(&self, start: usize, out: &mut Vec<u8>) -> Progress {
         out.truncate(start);
         reply::begin(out);

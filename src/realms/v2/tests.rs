@@ -85,7 +85,8 @@ fn lists_omit_hidden_nodes_and_recurse_on_request() {
     assert_eq!(run_query(&realm, QueryKind::Node, 0, "/a/q/r", 0), Response::Error(code::NOT_FOUND, "/a/q".into()));
 }
 
-/// Expiries are proposed in order, even if a new node expires before a node whose expiry was already proposed.
+/// Each node's expiry is proposed on time, even if a new node expires before a node whose expiry was already proposed. A proposed
+/// expiry has no effect once the node's TTL has changed.
 #[test]
 fn nodes_expire_on_time_and_once() {
     let mut realm = V2::default();
@@ -148,7 +149,7 @@ fn a_thousand_events_are_kept() {
     assert_eq!(run_query(&realm, QueryKind::Event, 0, "/odd", 6), Response::Empty);
     let next_event = run_query(&realm, QueryKind::Event, 0, "/even/a", 0);
     assert_eq!(next_event, Response::Empty, "the request waits for the next event");
-    // A loaded state continues at the same index.
+    // A realm that is loaded from these tables continues at the same index.
     let mut loaded_realm = V2::default();
     loaded_realm.tables_mut().iter_mut().zip(realm.tables()).for_each(|(to, from)| *to = from.view());
     loaded_realm.rebuild().unwrap();

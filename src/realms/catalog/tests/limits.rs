@@ -22,7 +22,8 @@ fn assert_fails(harness: &mut Harness, caller: Option<Caller>, ops: &[Op<'_>], e
     assert_eq!(harness.machine.digest(), digest_before);
 }
 
-/// Runs at an old feature level, because logs from release 0.3.0 may contain such commands.
+/// A name that is too long for a table key fails its operation. The test runs at the oldest feature level, because logs from
+/// release 0.3.0 may contain such commands.
 #[test]
 fn oversized_name_is_rejected() {
     let mut harness = Harness::new();
@@ -47,7 +48,8 @@ fn the_results_of_a_transaction_are_limited() {
     }
 }
 
-/// A member of release 0.3.0 commits this transaction, so this build must commit it, too.
+/// On a member that runs release 0.3.0, this transaction takes effect. At that feature level, it must take effect on this build
+/// too.
 #[test]
 fn at_an_old_level_large_results_are_dropped_and_the_write_takes_effect() {
     let mut harness = Harness::new();

@@ -5,7 +5,8 @@ use crate::catalog::acl::AclKind;
 use crate::catalog::records::Grant;
 use crate::catalog::rules::{AccessLevel, Resource, Rule};
 
-/// Creates a policy and a token linked to it.
+/// Creates a policy with `rules` and a token linked to it, both with an id that repeats the byte `id`. Returns the token as a
+/// caller.
 fn create_token(harness: &mut Harness, id: u8, rules: &[Rule<'_>]) -> Option<Caller> {
     let mut bytes = Vec::new();
     rules.iter().for_each(|rule| rule.write(&mut bytes));
@@ -121,7 +122,8 @@ fn bootstrap_can_be_repeated_only_with_the_reset_index() {
     assert!(harness.write(&[bootstrap(reset_index, 1)]) && harness.state().topic_index(Topic::Bootstrap) > reset_index);
 }
 
-/// The names of nodes ignore case, but rules do not.
+/// Node names are case-insensitive, but ACL rules are not. A rule for `N1` must not give access to the node that is registered as
+/// `n1`.
 #[test]
 fn another_spelling_of_a_node_does_not_bypass_its_rules() {
     let mut harness = Harness::new();

@@ -127,7 +127,7 @@ impl Auth {
 }
 
 impl AuthOp {
-    /// Whether the operation would leave the cluster without an administrator.
+    /// Whether the operation deletes the user `root` or the role `root`, or revokes that role from that user.
     fn removes_root(&self) -> bool {
         match self {
             AuthOp::UserDelete { name } | AuthOp::RoleDelete { name } => name == ROOT,
@@ -137,7 +137,7 @@ impl AuthOp {
     }
 }
 
-/// Appends bytes after their length.
+/// Appends the length of `bytes` as a u32, followed by the bytes.
 fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
     out.extend_from_slice(bytes);

@@ -1,18 +1,18 @@
-//! The size limits of users and roles. A command is checked against them before it changes anything.
+//! The size limits of users and roles. A command is checked against these limits before it changes anything.
 
 use quorate_state::TableKey;
 
-use super::{Auth, AuthOp, AuthSnapshot, Permission, key, tag};
+use super::{Auth, AuthOp, AuthSnapshot, Permission, record_key, tag};
 use crate::level::LIMITS_LEVEL;
 use crate::reply::Status;
 
 /// The maximum size of a user's role list or a role's permission list. Each list is one record, which every grant rewrites.
 const RECORD_BYTES_MAX: usize = 1 << 20;
-/// The maximum encoding overhead of one role or permission in such a list.
+/// The maximum number of bytes that the encoding adds to each entry of a role list or permission list.
 const ITEM_OVERHEAD_BYTES: usize = 20;
 
 fn check_name(name: &[u8]) -> Result<(), Status> {
-    TableKey::new(&key(tag::USER, name)).map(drop).map_err(|_| Status::TooLarge)
+    TableKey::new(&record_key(tag::USER, name)).map(drop).map_err(|_| Status::TooLarge)
 }
 
 impl AuthSnapshot {

@@ -1,4 +1,4 @@
-//! The operations that need no user. They change nothing, so they can also run as queries.
+//! The auth operations that need no authenticated caller. They change nothing, so they can also run as queries.
 
 use quorate_base::Nanos;
 
@@ -6,7 +6,8 @@ use super::{Auth, AuthOp};
 use crate::Status;
 
 impl Auth {
-    /// Executes an operation that needs no user, and appends the body of its reply. Any other operation fails with `Malformed`.
+    /// Executes an operation for which `AuthOp::is_public` holds, and appends the body of its reply. Any other operation fails
+    /// with `Malformed`.
     pub fn lookup(&self, op: AuthOp, now: Nanos, out: &mut Vec<u8>) -> Result<(), Status> {
         match op {
             AuthOp::Status => {

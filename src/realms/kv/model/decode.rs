@@ -6,7 +6,7 @@ use super::{ModelRecord, OpResult};
 use crate::kv::ops::*;
 use crate::reply::{Reply, Status};
 
-/// A reply that does not have the documented format.
+/// The error for a reply that does not have the documented format.
 #[derive(Debug, thiserror::Error)]
 pub enum MalformedReply {
     #[error("{0} bytes follow the last record or reply")]
@@ -33,7 +33,7 @@ pub fn parse_records(bytes: &[u8]) -> DecodeResult<Vec<Rc<ModelRecord>>> {
     if rest.is_empty() { Ok(records) } else { Err(MalformedReply::TrailingBytes(rest.len())) }
 }
 
-/// Decodes a range and its continuation key.
+/// Decodes the reply to a range read. Returns the result, and the key at which a partial read continues.
 pub fn range<'a>(reply: &Reply<'a>) -> DecodeResult<(OpResult, &'a [u8])> {
     let result = RangeResult::parse(reply.body).ok_or(MalformedReply::Missing("the body of a range"))?;
     let records = parse_records(result.bytes)?;
@@ -71,7 +71,7 @@ fn deletion(reply: &Reply<'_>) -> DecodeResult<OpResult> {
     Ok(OpResult::Deleted { count: u64::from_le_bytes(*count), records: parse_records(records)?, is_complete })
 }
 
-/// Decodes the result of one operation and the revision after it.
+/// Decodes the reply to one operation. Returns the result, and the store's revision after the operation.
 pub fn operation(op: &Op, reply: &Reply<'_>) -> DecodeResult<(OpResult, u64)> {
     let result = match op {
         _ if reply.status != Status::Ok => OpResult::Rejected(reply.status),
@@ -84,7 +84,7 @@ pub fn operation(op: &Op, reply: &Reply<'_>) -> DecodeResult<(OpResult, u64)> {
 }
 
 impl OpResult {
-    /// Whether this result matches the model's. A truncated result must match a prefix.
+    /// Whether this result equals the model's. If this result is truncated, its records must be a prefix of the model's records.
     pub fn matches(&self, model: &OpResult) -> bool {
         match (self, model) {
             (

@@ -1,16 +1,17 @@
-//! Random operations. They use few keys and small numbers, so that they often conflict and compares sometimes hold.
+//! Generates random operations. They use few keys and small numbers, so that they often conflict and their compares sometimes
+//! hold.
 
 use quorate_base::Rng;
 
 use crate::kv::ops::*;
 
-/// Generates random operations.
 pub struct OpGenerator<'a> {
     pub rng: &'a mut Rng,
     /// The last known compacted revision.
     pub compacted: u64,
     pub revision: u64,
-    /// The end of open ranges: `[0]`, or a key that keeps the range small enough for a compare.
+    /// The end that is used for ranges without an upper bound: `[0]`, or a key that keeps such a range small enough for a
+    /// compare.
     pub open_end: &'a [u8],
     pub leases: &'a [u64],
 }
@@ -77,7 +78,8 @@ impl OpGenerator<'_> {
             revision: self.revision(),
             limit: if self.rng.chance(0.5) { 0 } else { self.rng.between(1, 6) as u32 },
             flags: flag::COUNT + self.flags(&[flag::KEYS_ONLY, flag::COUNT_ONLY, flag::DESCEND]),
-            // Other sort targets have ties, whose order is unspecified.
+            // Do not sort by version, creation or value. Those orders can have ties, and the order of tied records is
+            // unspecified.
             sort: *self.rng.pick(&[Sort::Key, Sort::Key, Sort::Mod]),
             min_mod: random_bound(self.rng),
             max_mod: random_bound(self.rng),

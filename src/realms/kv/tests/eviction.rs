@@ -42,8 +42,8 @@ impl EvictedKv {
         EvictedKv { kv, disk }
     }
 
-    /// Loads the leaves that `request_leaves` lists, runs one turn, and checks the number of blocking reads.
-    fn turn<R>(
+    /// Loads the leaves that `request_leaves` lists, calls `run` for one turn, and asserts that the turn made few blocking reads.
+    fn run_turn<R>(
         &mut self,
         label: &str,
         request_leaves: impl Fn(&Kv, &mut PrefetchSet),
@@ -62,7 +62,7 @@ impl EvictedKv {
     fn query(&mut self, query: &Query) {
         let (label, query) = (format!("{query:?}"), query.encode());
         let request_leaves = |kv: &Kv, prefetch: &mut PrefetchSet| _ = kv.request_query_leaves(&query, prefetch);
-        self.turn(&label, request_leaves, |kv| kv.read(&query, &mut Vec::new()));
+        self.run_turn(&label, request_leaves, |kv| kv.read(&query, &mut Vec::new()));
     }
 }
 
@@ -108,7 +108,7 @@ fn every_turn_of_a_long_command_prefetches_its_leaves() {
         let command = command(WRITE, &payload);
         let request_leaves = |kv: &Kv, prefetch: &mut PrefetchSet| _ = kv.request_leaves(&command, prefetch);
         let mut apply_turn = |kv: &mut Kv| kv.apply(&ApplyContext::default(), &command, &mut effects);
-        while node.turn(&label, request_leaves, &mut apply_turn) == Progress::Pending {}
+        while node.run_turn(&label, request_leaves, &mut apply_turn) == Progress::Pending {}
     }
 }
 
@@ -121,7 +121,7 @@ fn query_prefetches_its_leaves() {
     }
 }
 
-/// Scans all keys from `from` on for one step. Returns the number of visited keys and the continuation key.
+/// Runs one step of a scan that starts at the key `from`. Returns the number of visited keys and the continuation key.
 fn scan_step(view: &ReadView, from: &[u8]) -> (u64, Option<Vec<u8>>) {
     let (params, mut key_count) = (RangeParams { revision: u64::MAX, ..Default::default() }, 0);
     let next_key = view.scan((from, &[0]), &params, &mut view.visit_budget(VISITS_PER_TURN), |_, _| {
@@ -167,8 +167,8 @@ fn denied_write_prefetches_no_leaves() {
     assert!(prefetch.is_empty());
 }
 
-/// Applies `op` to evicted and to resident records, and compares the results. With `should_prefetch`, loads the requested leaves
-/// before each turn.
+/// Applies `op` to a realm whose leaves are on disk and to one whose leaves are in memory, and asserts that the results are
+/// equal. Both realms hold `count` keys. With `should_prefetch`, loads the requested leaves before each turn.
 fn compare_with_resident(count: u64, value_bytes: usize, op: &Op, should_prefetch: bool) {
     let EvictedKv { kv, disk } = EvictedKv::with_keys(count, value_bytes);
     let payload = op.clone().encode();

@@ -1,4 +1,4 @@
-//! Operations and queries that exceed one turn.
+//! Tests of operations and queries that need more than one turn.
 
 use super::*;
 
@@ -17,7 +17,7 @@ fn kv_with_keys(count: u32) -> Kv {
 
 /// Reads a range page by page, as a client would. Returns the records, the total count and the number of pages.
 fn read_all_pages(kv: &Kv, mut range: Range) -> (Vec<ModelRecord>, u64, u32) {
-    let (mut records, mut count, mut turns) = (Vec::new(), 0, 0);
+    let (mut records, mut count, mut page_count) = (Vec::new(), 0, 0);
     loop {
         let bytes = read(kv, &Query::Range(range.clone()));
         let reply = decode_reply(&bytes);
@@ -25,9 +25,9 @@ fn read_all_pages(kv: &Kv, mut range: Range) -> (Vec<ModelRecord>, u64, u32) {
         let result = RangeResult::parse(reply.body).unwrap();
         records.extend(clone_records(&decode::parse_records(result.bytes).unwrap()));
         count += result.count;
-        turns += 1;
+        page_count += 1;
         if result.next_key.is_empty() {
-            return (records, count, turns);
+            return (records, count, page_count);
         }
         assert!(result.record_count as usize <= VISITS_PER_TURN);
         let range_bound = if range.flags & flag::DESCEND != 0 { &mut range.end } else { &mut range.key };
@@ -42,8 +42,8 @@ fn full_range(flags: u16) -> Range {
 #[test]
 fn long_ranges_are_paginated_in_both_directions() {
     let kv = kv_with_keys(3_500);
-    let (ascending_records, count, turns) = read_all_pages(&kv, full_range(0));
-    assert_eq!((ascending_records.len(), count, turns), (3_500, 3_500, 4));
+    let (ascending_records, count, page_count) = read_all_pages(&kv, full_range(0));
+    assert_eq!((ascending_records.len(), count, page_count), (3_500, 3_500, 4));
     assert!(ascending_records.iter().enumerate().all(|(n, record)| record.key == key(n as u32)));
     let (mut descending_records, count, _) = read_all_pages(&kv, full_range(flag::DESCEND));
     descending_records.reverse();
@@ -51,7 +51,7 @@ fn long_ranges_are_paginated_in_both_directions() {
     assert_eq!(read_all_pages(&kv, full_range(flag::COUNT_ONLY)).1, 3_500);
 }
 
-/// Regression: each page of a list scanned all remaining keys to count them.
+/// The first page of a range reports the count of the whole range, although the range has more keys than one query may scan.
 #[test]
 fn a_page_reports_the_total_count_without_a_scan() {
     let mut kv = kv_with_keys(20_000);
@@ -81,9 +81,9 @@ fn response_size_is_limited() {
         apply(&mut kv, &put(key(n), vec![n as u8; 400_000]));
     }
     for flags in [0, flag::DESCEND] {
-        let (records, count, turns) = read_all_pages(&kv, full_range(flags));
+        let (records, count, page_count) = read_all_pages(&kv, full_range(flags));
         assert_eq!((records.len(), count), (10, 10));
-        assert!(turns >= 4, "{turns}");
+        assert!(page_count >= 4, "{page_count}");
     }
     let bytes = query_history(&kv, 1);
     let reply = decode_reply(&bytes);
@@ -98,10 +98,10 @@ fn key_with_many_versions_does_not_exhaust_the_scan_budget() {
         apply(&mut kv, &put(key(4), n.to_le_bytes()));
     }
     for revision in [11, 12, 3_000, 0] {
-        let (records, _, turns) = read_all_pages(&kv, Range { revision, ..full_range(0) });
-        assert_eq!((records.len(), turns), (10, 1), "at revision {revision}");
-        let (descending_records, _, turns) = read_all_pages(&kv, Range { revision, ..full_range(flag::DESCEND) });
-        assert_eq!((descending_records.len(), turns), (10, 1), "at revision {revision}");
+        let (records, _, page_count) = read_all_pages(&kv, Range { revision, ..full_range(0) });
+        assert_eq!((records.len(), page_count), (10, 1), "at revision {revision}");
+        let (descending_records, _, page_count) = read_all_pages(&kv, Range { revision, ..full_range(flag::DESCEND) });
+        assert_eq!((descending_records.len(), page_count), (10, 1), "at revision {revision}");
     }
 }
 
@@ -162,7 +162,7 @@ fn a_lease_with_many_keys_ends_in_one_revision() {
     let (mut effects, mut turns) = (Effects::new(true), 1);
     while kv.apply(&ApplyContext::default(), &command(EXPIRE, &5u64.to_le_bytes()), &mut effects) == Progress::Pending {
         turns += 1;
-        // Regression: the query returned the remaining keys as a complete list (seed realms/332).
+        // While the expiry is unfinished, the query must not return the remaining keys as a complete list.
         let bytes = read(&kv, &Query::Lease { lease: 5, keys: true, from: vec![] });
         let reply = decode_reply(&bytes);
         assert_eq!((reply.flags, &reply.body[24..]), (reply_flag::PARTIAL, &[0, 0, 0, 0, 1, 0, 0, 0, 0][..]));
@@ -229,20 +229,21 @@ fn compaction_applies_immediately_and_frees_incrementally() {
     let bytes = read(&kv, &Query::Range(Range { revision: revision - 1, ..full_range(0) }));
     assert_eq!(decode_reply(&bytes).status, Status::Compacted);
     let mut steps = 0;
-    while kv.is_freeing {
-        let freed_before = kv.store.freed_changes;
+    while kv.is_freeing_history {
+        let freed_before = kv.store.first_unfreed_change;
         apply_kind(&mut kv, COMPACT_STEP, &[]);
-        assert!(kv.store.freed_changes - freed_before <= FREES_PER_STEP as u64);
+        assert!(kv.store.first_unfreed_change - freed_before <= FREES_PER_STEP as u64);
         steps += 1;
         kv = reload(&mut kv);
     }
     assert!(steps >= 6_000 / FREES_PER_STEP, "{steps}");
-    let remaining_changes = kv.store.history.end() - kv.store.freed_changes;
+    let remaining_changes = kv.store.history.end() - kv.store.first_unfreed_change;
     assert_eq!((kv.store.tables[store::KEYS].len(), remaining_changes), (3_000, 1));
     assert_eq!(read_all_pages(&kv, full_range(0)).0.len(), 3_000);
 }
 
-/// Regression: if a node's first watch started between two turns of a write, it missed the events of the first turn.
+/// If a node's first watch starts between two turns of a write, the events of the first turn were not recorded. The event group
+/// must then be marked as omitted, so that the watch reads the history.
 #[test]
 fn watch_started_mid_write_resyncs_from_history() {
     let mut kv = kv_with_keys(3_000);

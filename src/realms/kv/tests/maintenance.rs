@@ -1,4 +1,4 @@
-//! Alarms, the quota and periodic compaction.
+//! Tests of alarms, the quota and periodic compaction.
 
 use super::*;
 
@@ -12,7 +12,8 @@ fn single_step_txn(step: Step) -> Op {
     txn(vec![], vec![step])
 }
 
-/// A second replica, reloaded from a snapshot halfway through, must reject the same write.
+/// A write that exceeds the quota raises the alarm. A second replica, which is reloaded from a snapshot on the way, must reject
+/// the same write.
 #[test]
 fn a_write_over_the_quota_raises_the_alarm() {
     let policy = StoragePolicy { quota: 20_000, member: 77, retention: Retention::All };
@@ -47,7 +48,7 @@ fn a_write_over_the_quota_raises_the_alarm() {
     assert_eq!(kv.next_deadline(), Nanos::MAX);
     let revision = kv.revision();
     assert_eq!(status(&mut kv, &Op::Compact { revision }), Status::Ok);
-    while kv.is_freeing {
+    while kv.is_freeing_history {
         apply_kind(&mut kv, COMPACT_STEP, &[]);
     }
 
@@ -82,7 +83,7 @@ fn the_corruption_alarm_blocks_writes() {
     let range = Range { key: b"k".into(), ..Range::default() };
     assert_eq!(status(&mut kv, &single_step_txn(Step::Range(range))), Status::Ok);
 
-    // An expired lease survives, and its expiry is proposed again.
+    // The lease survives its expiry while the alarm is active, and the expiry is proposed again later.
     assert_eq!((apply_due_commands(&mut kv, 10_000), apply_due_commands(&mut kv, 19_999), kv.revision()), (1, 0, 2));
     maintain(&mut kv, &MaintenanceOp::ClearAlarm(corruption_alarm));
     assert_eq!((apply_due_commands(&mut kv, 20_000), kv.revision()), (1, 3));
@@ -119,7 +120,7 @@ fn only_one_downgrade_runs_at_a_time() {
     assert_eq!([downgrade(0, false), downgrade(0, false), downgrade(6, true)], [Status::Ok; 3]);
 }
 
-/// Regression: after a single deletion larger than the history budget, all puts were rejected forever.
+/// A single deletion can make the history exceed its maximum size. After the leader has compacted, puts must succeed again.
 #[test]
 fn writes_resume_after_a_deletion_that_exceeds_the_budget() {
     let mut kv = Kv::new();

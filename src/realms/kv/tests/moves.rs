@@ -1,9 +1,9 @@
-//! The commands of a move. `quorate-search move` tests them together with the mover.
+//! Tests of the `MOVE` commands alone. `quorate-search move` tests them together with the mover.
 
 use super::*;
 use crate::kv::move_state::{ForwardedRequest, MOVE, MoveOp, Phase};
 
-/// Returns the status and the flags of the reply.
+/// Applies a `MOVE` command with the fencing token `owner`. Returns the status and the flags of the reply.
 fn apply_move_as(kv: &mut Kv, owner: u64, op: &MoveOp) -> (Status, u16) {
     let (effects, turns) = apply_all_turns(kv, ApplyContext::default(), command(MOVE, &op.encode(owner)));
     assert_eq!(turns, 1);
@@ -126,7 +126,7 @@ fn permissions_are_checked_before_forwarding_a_write() {
 fn history_is_kept_for_rollback_until_it_would_block_writes() {
     let mut kv = following_kv();
     apply_all_ok(&mut kv, [MoveOp::Fence, MoveOp::TakeOver { revision: 1 }]);
-    kv.budget = 1 << 20;
+    kv.history_bytes_max = 1 << 20;
     let write_and_compact = |kv: &mut Kv| {
         assert_eq!(status(kv, &put("hot", vec![0; 1000])), Status::Ok);
         apply(kv, &Op::Compact { revision: kv.revision() });

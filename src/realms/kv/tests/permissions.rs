@@ -1,4 +1,4 @@
-//! The result and the cost of the check that a user may write all keys of a lease.
+//! Tests the result and the cost of checking that a user may write all keys of a lease.
 
 use super::*;
 use crate::kv::permissions::LeaseChecks;
@@ -6,7 +6,8 @@ use crate::kv::permissions::LeaseChecks;
 const USER: u32 = 2;
 const LEASE: u64 = 7;
 
-/// Returns a realm with authentication enabled, in which `USER` can read and write the given ranges.
+/// Returns a realm with authentication enabled, in which `USER` can read and write the ranges in `permissions`. The keys in
+/// `leased_keys` exist and are attached to `LEASE`.
 fn kv_with_permissions(permissions: impl Iterator<Item = (Vec<u8>, Vec<u8>)>, leased_keys: &[Vec<u8>]) -> Kv {
     let mut kv = Kv::new();
     apply(&mut kv, &Op::Grant(Grant { lease: LEASE, ttl_s: 60 }));
@@ -39,7 +40,7 @@ fn apply_as(kv: &mut Kv, user: u32, kind: u8, payload: &[u8]) -> (Status, u32) {
     (decode_reply(&effects.reply).status, turns)
 }
 
-/// Regression: 128 puts on a lease with 30,000 keys visited 3,840,000 keys in one turn.
+/// Many puts on a lease with many keys must be authorized in a few record visits, not with one visit per put and key.
 #[test]
 fn a_transaction_checks_its_lease_once_instead_of_per_key() {
     let keys = numbered_keys(30_000);
@@ -82,7 +83,7 @@ fn a_lease_check_with_many_permissions_takes_several_turns() {
     assert_eq!(apply_as(&mut kv, USER, WRITE, &put(first_key.clone(), "").encode()), (Status::Ok, 1));
 }
 
-/// The result must match that of a check of every key.
+/// The lease check skips keys. Its result must still equal that of checking every key.
 #[test]
 fn the_lease_check_agrees_with_checking_each_key() {
     let mut rng = Rng::new(9);
@@ -108,7 +109,7 @@ fn apply_auth(kv: &mut Kv, op: &AuthOp) {
     assert_eq!(decode_reply(&apply_kind(kv, AUTH, &op.encode()).reply).status, Status::Ok, "{op:?}");
 }
 
-/// Regression: native keep-alives carry no user, so an unauthorised client could keep a dead holder's lock alive.
+/// A native keep-alive carries no user. If it renewed the lease, an unauthorised client could keep a dead holder's lock alive.
 #[test]
 fn keep_alive_does_not_renew_with_auth_enabled() {
     for is_auth_enabled in [false, true] {

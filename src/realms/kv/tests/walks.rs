@@ -6,7 +6,7 @@ use super::*;
 
 const STEP_VISITS: usize = 1_000;
 
-/// Compares two passes of a walk with the model.
+/// Walks the history twice with the same cursor, and compares the changes of each pass with the model.
 pub fn check_walk(kv: &Kv, model: &Model) {
     let mut expected = clone_records(&model.records_in(b"\0", b"\0", model.compacted));
     expected.extend(clone_records(model.events(model.compacted + 1)));
@@ -31,9 +31,9 @@ pub fn check_walk(kv: &Kv, model: &Model) {
     }
 }
 
-fn write(kv: &mut Kv, keys: impl Iterator<Item = u32>, length: usize) {
+fn write(kv: &mut Kv, keys: impl Iterator<Item = u32>, value_bytes: usize) {
     for key in keys {
-        apply(kv, &put(key.to_be_bytes(), vec![7; length]));
+        apply(kv, &put(key.to_be_bytes(), vec![7; value_bytes]));
     }
 }
 
@@ -42,7 +42,7 @@ fn compact(kv: &mut Kv) {
     apply(kv, &Op::Compact { revision });
 }
 
-/// Regression: a step returned 1,000 values regardless of their size.
+/// One step of a walk yields few values if the values are large.
 #[test]
 fn step_size_is_limited_in_bytes() {
     let mut kv = Kv::new();
@@ -57,8 +57,8 @@ fn step_size_is_limited_in_bytes() {
     }
 }
 
-/// Checks that no step takes a large share of the walk's time. Uses each step's minimum over several walks, because the thread
-/// can be preempted at any moment.
+/// Checks that no step takes a large share of a walk's time. Repeats the walk and uses each step's shortest duration, because the
+/// thread can be preempted at any moment.
 fn assert_even_steps(kv: &Kv) {
     let (view, mut step_durations) = (kv.read_view(), Vec::new());
     for _ in 0..5 {
@@ -81,7 +81,7 @@ fn assert_even_steps(kv: &Kv) {
     );
 }
 
-/// Regression: a single step visited all versions of 1,000 keys.
+/// A step of a walk stays short even if each key has thousands of versions.
 #[test]
 fn many_versions_cause_no_long_step() {
     let mut kv = Kv::new();
@@ -91,7 +91,7 @@ fn many_versions_cause_no_long_step() {
     assert_even_steps(&kv);
 }
 
-/// Regression: a single step sorted all keys by revision.
+/// The sorting of many keys by revision is spread over the steps of a walk.
 #[test]
 fn many_keys_cause_no_long_step() {
     let mut kv = Kv::new();

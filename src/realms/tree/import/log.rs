@@ -14,7 +14,7 @@ const MAGIC: i32 = i32::from_be_bytes(*b"ZKLG");
 const VERSION: i32 = 2;
 const HEADER_BYTES: usize = 16;
 
-/// One transaction.
+/// One entry of ZooKeeper's transaction log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry<'a> {
     pub session: i64,
@@ -63,8 +63,8 @@ pub struct LogReader<'a> {
 }
 
 impl<'a> LogReader<'a> {
-    /// Checks the file's header and returns a reader. Returns `None` for an empty file, which ZooKeeper leaves if it stops before
-    /// the first write.
+    /// Checks the file's header and returns a reader. Returns `None` if the file is empty or all zeros. ZooKeeper leaves such a
+    /// file if it stops before its first write.
     pub fn open(bytes: &'a [u8]) -> Result<Option<LogReader<'a>>, ImportError> {
         if bytes.iter().all(|&byte| byte == 0) {
             return Ok(None);
@@ -131,18 +131,19 @@ fn parse_entry(body: &[u8]) -> jute::Result<Entry<'_>> {
     Ok(Entry { session, zxid, time, txn, digest })
 }
 
-/// Decodes a transaction record. `in_multi` means that no digest follows, so the length identifies old formats.
-fn parse_txn<'a>(kind: i32, reader: &mut Reader<'a>, in_multi: bool) -> jute::Result<Txn<'a>> {
+/// Decodes a transaction record. `is_in_multi` is true for a part of a multi. No digest follows such a record, so its length
+/// shows whether it has an older, shorter format.
+fn parse_txn<'a>(kind: i32, reader: &mut Reader<'a>, is_in_multi: bool) -> jute::Result<Txn<'a>> {
     let path = |reader: &mut Reader<'a>| reader.bytes().map(Option::unwrap_or_default);
     Ok(match kind {
         op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL => {
             let (path, data) = (path(reader)?, reader.bytes()?);
             let acl = acl_or_open(reader.acl_vector()?);
             let is_ephemeral = matches!(kind, op::CREATE | op::CREATE2) && reader.bool()?;
-            // Releases before 3.4 did not write this field.
+            // ZooKeeper releases before 3.4 did not write the parent's cversion.
             let parent_cversion = match reader.rest().len() {
                 0 => -1,
-                _ if in_multi || reader.rest().len() >= 4 => reader.i32()?,
+                _ if is_in_multi || reader.rest().len() >= 4 => reader.i32()?,
                 _ => return Err(DecodeError::Truncated),
             };
             let owner = match kind {
@@ -167,7 +168,7 @@ fn parse_txn<'a>(kind: i32, reader: &mut Reader<'a>, in_multi: bool) -> jute::Re
         }
         op::OPEN_SESSION => Txn::CreateSession { timeout_ms: reader.i32()? },
         op::CLOSE_SESSION => {
-            // Releases before 3.6 wrote no paths. In that case at most a digest remains.
+            // ZooKeeper releases before 3.6 wrote no paths. In that case, the rest of the entry is empty or a digest.
             let mut lookahead = *reader;
             let paths = match lookahead.string_vector() {
                 Ok(vector) if matches!(lookahead.rest().len(), 0 | 12) => {

@@ -26,7 +26,7 @@ pub fn is_complete(bytes: &[u8]) -> bool {
     bytes.len() > END_MARKER.len() && bytes.ends_with(END_MARKER)
 }
 
-/// Decodes a snapshot. `zxid` comes from its file name, and log replay starts after it.
+/// Decodes a snapshot. `zxid` is the zxid in the snapshot's file name. The log is replayed from the next zxid on.
 pub fn read(bytes: &[u8], zxid: i64) -> Result<ImportState, ImportError> {
     let mut cursor = Cursor { bytes, reader: Reader::new(bytes) };
     if cursor.i32()? != MAGIC {
@@ -92,7 +92,7 @@ impl<'a> Cursor<'a> {
         self.bytes.len() - self.reader.rest().len()
     }
 
-    /// Reads one field, and adds its offset to any error.
+    /// Reads one field with `decode`. An error includes the field's offset in the file.
     fn read<T>(&mut self, decode: impl FnOnce(&mut Reader<'a>) -> jute::Result<T>) -> Result<T, ImportError> {
         let offset = self.offset();
         decode(&mut self.reader).map_err(|error| ImportError::malformed(offset, error))
@@ -121,7 +121,8 @@ impl<'a> Cursor<'a> {
         Ok(())
     }
 
-    /// Skips the optional trailers. They have no tags, so only the remaining length identifies them.
+    /// Skips the optional digest and zxid at the end of the file. They have no tags, so only the remaining length shows which are
+    /// present.
     fn skip_trailers(&mut self) -> Result<(), ImportError> {
         const SEAL_BYTES: usize = 8 + 5;
         const DIGEST_TRAILER_BYTES: usize = 8 + 4 + 8 + SEAL_BYTES;

@@ -38,7 +38,7 @@ fn replay_is_idempotent() {
     assert_eq!((ephemeral.owner, ephemeral.ctime, first_state.zxid, first_state.applied_txns), (7, 1003, 9, 9));
     assert!(!first_state.nodes.contains_key(&b"/a/d"[..]), "a part of it failed");
 
-    // A fuzzy snapshot that contains all transactions, but is named after zxid 0.
+    // Replay the log again, on a fuzzy snapshot that claims zxid 0 but already contains all transactions.
     let (nodes, sessions) = (first_state.nodes.clone(), first_state.sessions.clone());
     let mut second_state = ImportState { nodes, sessions, ..ImportState::default() };
     replay(&mut second_state);

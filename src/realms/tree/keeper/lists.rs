@@ -1,5 +1,5 @@
-//! Keeper's list operations: children filtered by whether they are ephemeral, children with their Stats and data, and all
-//! descendants.
+//! ClickHouse Keeper's list operations. They list only the ephemeral or non-ephemeral children of a znode, its children with
+//! their `Stat`s and data, or all its descendants.
 
 use super::super::acl::{AuthIds, perm};
 use super::super::apply::ACL_BYTES_PER_VISIT;
@@ -21,7 +21,7 @@ pub struct ListRequest<'a> {
     limit: u32,
 }
 
-/// The vector of the response that a scan of the znodes fills.
+/// Selects what one scan over the listed znodes writes. Each column is a separate vector in the response.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Column {
     Names,
@@ -64,7 +64,8 @@ impl<'a> ListRequest<'a> {
         Ok(())
     }
 
-    /// The scans that build the response. Each scan has a column and a key prefix, which is `None` if the column was not requested.
+    /// Lists the scans that build the response. Each has a column, and the key prefix to scan. The prefix is `None` if the client
+    /// did not request the column, which then stays empty.
     fn scans(&self, path: &[u8]) -> Vec<(Column, Option<Vec<u8>>)> {
         if self.op == op::LIST_RECURSIVE {
             return paths::descendant_prefixes(path).into_iter().map(|prefix| (Column::Paths, Some(prefix))).collect();
@@ -74,7 +75,8 @@ impl<'a> ListRequest<'a> {
         columns.map(|(column, is_requested)| (column, is_requested.then(|| paths::children_prefix(path)))).collect()
     }
 
-    /// Whether each child's ACL must be checked. The parent's ACL covers only the names of the children.
+    /// Whether each child's ACL must be checked. The parent's ACL is enough only if the response reveals nothing but the
+    /// children's names.
     fn needs_child_acls(&self) -> bool {
         self.ephemeral_filter.is_some() || self.with_stats || self.with_data || self.op == op::LIST_RECURSIVE
     }
@@ -85,8 +87,8 @@ impl Tree {
         self.store.acl(node.acl()).len() / ACL_BYTES_PER_VISIT
     }
 
-    /// Appends the response to a list request. Returns false if the request needs another turn. `cursor.bytes` is the offset of the
-    /// current vector in the response, and `cursor.count` is the vector's length so far.
+    /// Appends the response to a list request. Returns false if the request needs another turn. `cursor.bytes` is the offset of
+    /// the current vector in the response, and `cursor.count` is the vector's length so far.
     pub(in super::super) fn list(
         &self,
         request: &ListRequest<'_>,
@@ -99,10 +101,10 @@ impl Tree {
         let parent = self.authorized_node(path, perm::READ, ids)?;
         let (mut key, mut child_path, mut result) = (Vec::new(), Vec::new(), Ok(()));
         let is_full = |cursor: &QueryCursor| cursor.count == u64::from(request.limit);
-        for (column, prefix) in request.scans(path).into_iter().skip(cursor.pass) {
+        for (column, prefix) in request.scans(path).into_iter().skip(cursor.finished_scans) {
             // Each scan starts a new vector, except that all `Paths` scans share one.
-            if cursor.key.is_empty() && (column != Column::Paths || cursor.pass == 0) {
-                cursor.bytes = (out.len() - cursor.start) as u64;
+            if cursor.key.is_empty() && (column != Column::Paths || cursor.finished_scans == 0) {
+                cursor.bytes = (out.len() - cursor.response_offset) as u64;
                 cursor.count = 0;
                 out.put_i32(0);
             }
@@ -121,21 +123,21 @@ impl Tree {
                 (out.len() - start_len) / BYTES_PER_VISIT
             };
             let is_done = prefix.is_none_or(|prefix| {
-                self.store.scan_prefix(&prefix, cursor, visits, |cursor, position, node| {
+                self.store.scan_prefix(&prefix, cursor, visits, |cursor, stored_key, node| {
                     if result.is_ok() && !is_full(cursor) && request.needs_child_acls() {
                         result = self.check_acl(node.acl(), perm::READ, ids);
                     }
                     if result.is_err() || is_full(cursor) {
                         return 0;
                     }
-                    position.copy_to(&mut key);
+                    stored_key.copy_to(&mut key);
                     paths::key_to_path(&key, &mut child_path);
                     write_entry(cursor, &child_path, node) + self.acl_cost(node)
                 })
             });
             result?;
-            let position = cursor.start + cursor.bytes as usize;
-            out[position..position + 4].copy_from_slice(&(cursor.count as i32).to_be_bytes());
+            let count_offset = cursor.response_offset + cursor.bytes as usize;
+            out[count_offset..count_offset + 4].copy_from_slice(&(cursor.count as i32).to_be_bytes());
             if is_full(cursor) {
                 break;
             }
@@ -145,7 +147,7 @@ impl Tree {
             if column == Column::Names {
                 parent.stat().write(out);
             }
-            cursor.pass += 1;
+            cursor.finished_scans += 1;
         }
         Ok(true)
     }

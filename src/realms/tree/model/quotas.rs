@@ -1,4 +1,4 @@
-//! The model's quotas.
+//! The model's quota checks.
 
 use super::super::ops::code;
 use super::super::paths;

@@ -1,4 +1,4 @@
-//! The expected reply to a write that a precheck has completed without the log.
+//! Computes the reply that a write must get if its precheck (see `tree::precheck`) answers it without logging it.
 
 use quorate_base::{Nanos, Origin};
 use quorate_state::{Command, Envelope};

@@ -1,4 +1,4 @@
-//! Requests for large znodes that are on disk only.
+//! Tests requests for large znodes whose leaves have been evicted to the disk.
 
 use super::world::{World, create_record, digest, versioned_record};
 use crate::Realm;
@@ -11,8 +11,8 @@ fn paths() -> impl Iterator<Item = String> {
     (0..20).map(|n| format!("/t/{n}"))
 }
 
-/// Checks that `request` has the same result whether the znodes are on disk or in memory. `World::disk` also checks how much each
-/// turn reads.
+/// Checks that `request` has the same result whether the znodes are on disk or in memory. The `World` also asserts that no turn
+/// reads too much from its disk.
 fn compare_with_resident<R: PartialEq>(request: impl Fn(&mut World) -> R) {
     let results = [true, false].map(|should_evict| {
         let mut world = World::new();

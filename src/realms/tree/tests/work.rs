@@ -1,4 +1,4 @@
-//! The limit on the work of a multi.
+//! Tests the limit on the work of a multi.
 
 use super::super::ops::{code, op};
 use super::super::read::Query;
@@ -7,17 +7,18 @@ use super::world::{World, create_record, digest, encode_acl, multi_errors, read_
 use crate::level::LIMITS_LEVEL;
 use crate::{Progress, QueryBudget, Realm};
 
-/// Builds a tree in which `/t` has the given data size and number of children.
-fn world_with_tree(bytes: usize, children: usize) -> World {
+/// Builds a tree in which `/t` has `data_bytes` bytes of data and `child_count` children.
+fn world_with_tree(data_bytes: usize, child_count: usize) -> World {
     let mut world = World::new();
     world.ctx.level = LIMITS_LEVEL;
     world.create("/t", 0).unwrap();
-    (0..children).for_each(|index| drop(world.create(&format!("/t/{index}"), 0).unwrap()));
-    world.set("/t", &vec![0; bytes], -1).unwrap();
+    (0..child_count).for_each(|index| drop(world.create(&format!("/t/{index}"), 0).unwrap()));
+    world.set("/t", &vec![0; data_bytes], -1).unwrap();
     world
 }
 
-/// Runs the parts and then a check that fails. Returns the first error, which is `NO_NODE` if all parts were executed.
+/// Runs a multi of `parts` followed by a check that fails. Returns the first error, which is `NO_NODE` if all of `parts`
+/// succeeded.
 fn first_error(world: &mut World, parts: &[(i32, Vec<u8>)]) -> i32 {
     let old_digest = digest(&mut world.tree)[0];
     let (_, body) = world.multi(&[parts, &[(op::CHECK, versioned_record("/none", -1))]].concat());
@@ -44,7 +45,8 @@ fn a_multi_does_not_remove_a_large_subtree_that_it_may_have_to_restore() {
     }
 }
 
-/// A failed multi has no events, so only this report keeps many of them from running in one turn.
+/// A multi must report its work even if it fails. It then has no events to account for, so many such multis could otherwise run
+/// in one turn of the apply stage.
 #[test]
 fn a_multi_that_fits_into_one_turn_reports_its_work() {
     let mut world = world_with_tree(0, 50);
@@ -68,7 +70,8 @@ fn a_multi_does_not_count_the_usage_of_a_quota_without_limit() {
     assert_eq!(first_error(&mut world, &parts), code::BAD_ARGUMENTS);
 }
 
-/// Lists the children of `/t` repeatedly in one `multiRead`, in short turns. Returns the response's error code.
+/// Lists the children of `/t` `times` times in one `multiRead`, in short turns. `filter` is 1 for persistent and 2 for ephemeral
+/// children. Returns the response's error code.
 fn list_repeatedly(world: &World, filter: u8, times: usize) -> i32 {
     let (mut record, mut query, mut out) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..times {

@@ -25,7 +25,7 @@ pub struct World {
     pub disk: Option<std::sync::Arc<crate::tests::MemoryDisk>>,
 }
 
-/// The error code and the body.
+/// A reply's error code and body.
 pub type Reply = (i32, Vec<u8>);
 
 pub fn origin(node: u8) -> Origin {
@@ -33,7 +33,7 @@ pub fn origin(node: u8) -> Origin {
 }
 
 impl World {
-    /// A fresh tree with one session.
+    /// Creates a fresh tree with one open session.
     pub fn new() -> World {
         let ctx =
             ApplyContext { index: Index(1), wall_ms: 1_700_000_000_000, ticks: Nanos(0), ..ApplyContext::default() };
@@ -59,7 +59,7 @@ impl World {
         u64::from_be_bytes(body[..8].try_into().unwrap())
     }
 
-    /// Moves a session to the current origin. Returns the error code.
+    /// Moves a session to the edge `self.origin`. Returns the error code.
     pub fn attach_session(&mut self, id: u64) -> i32 {
         self.apply_command(kind::ATTACH_SESSION, &[&id.to_be_bytes()[..], &10_000i32.to_be_bytes()].concat()).0
     }
@@ -106,7 +106,7 @@ impl World {
 
     pub fn apply_request(&mut self, opcode: i32, record: &[u8]) -> Reply {
         let payload = [self.ids.bytes(), record].concat();
-        // Every write of every test also checks that its precheck agrees with apply.
+        // Every write of every test also checks that the precheck predicts the result of applying the write.
         let (_, precheck_reply) =
             self.query(internal_op::PRECHECK, &precheck::encode_record(self.ctx.level, opcode, record));
         let (err, body) = self.apply_command(opcode as u8, &payload);
@@ -203,7 +203,7 @@ pub fn versioned_record(path: &str, version: i32) -> Vec<u8> {
     [&encode_path(path)[..], &version.to_be_bytes()].concat()
 }
 
-/// The record of a read that sets no watch.
+/// Encodes the request record of a read that sets no watch.
 pub fn read_record(path: &str) -> Vec<u8> {
     [encode_path(path), vec![0]].concat()
 }
@@ -225,7 +225,7 @@ pub fn encode_acl(perms: i32, scheme: &str, id: &str) -> Vec<u8> {
     out
 }
 
-/// The errors that a failed multi's results carry.
+/// Returns the error code of each part in the reply body of a failed multi.
 pub fn multi_errors(body: &[u8]) -> Vec<i32> {
     let mut reader = Reader::new(body);
     let mut errors = Vec::new();

@@ -1,4 +1,4 @@
-//! The model of Keeper's `removeRecursive`.
+//! The model of ClickHouse Keeper's `removeRecursive`.
 
 use super::super::acl::perm;
 use super::super::ops::code;
