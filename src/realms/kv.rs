@@ -375,10 +375,10 @@ impl Realm for Kv {
     }
 
     /// Executes a query in a single turn. If the reply is partial, the client continues with another query.
-    fn read_step(&self, query: &[u8], allowed_bytes: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
+    fn read_step(&self, query: &[u8], budget: &mut QueryBudget, out: &mut Vec<u8>) -> Progress {
         let (start_len, mut visits) = (out.len(), VISITS_PER_TURN);
         self.execute_query(query, &mut visits, out);
-        allowed_bytes.spend(QUERY_BASE_VISITS + VISITS_PER_TURN - visits, out.len() - start_len);
+        budget.spend(QUERY_BASE_VISITS + VISITS_PER_TURN - visits, out.len() - start_len);
         Progress::Done
     }
 
