@@ -48,7 +48,7 @@ pub fn listener(listener: Listener) -> Option<&'static ListenerSpec> {
     listeners().find(|(candidate, _)| *candidate == listener).map(|(_, spec)| spec)
 }
 
-/// Unwraps a session's door, which must exist because it opened the session.
+/// Unwraps the door of a session. The door must exist, because it opened the session.
 fn expect_door<D>(door: &mut Option<D>) -> &mut D {
     door.as_mut().expect("a session has its door")
 }

@@ -3,7 +3,8 @@
 //! The admin thread builds each page from a read view of the state, so clients are not delayed. A page has a limited number of
 //! rows and a cursor for the next page.
 //!
-//! Keys and values are bytes. JSON responses use one character per byte, and requests use percent-encoding.
+//! Keys and values are arbitrary bytes. JSON responses map each byte to the character with the same code, and requests use
+//! percent-encoding.
 
 mod alarms;
 mod catalog;
@@ -37,19 +38,20 @@ const VALUE_MAX: usize = 64 << 10;
 pub struct Browser {
     alarms: alarms::Alarms,
     scanner: EphemeralScanner,
-    /// The id of the latest request. `latest_view` holds the newest view and the id of the request that it satisfies.
+    /// The id of the latest request for a view.
     last_request_id: AtomicU64,
+    /// The id of the request that the newest view satisfies, and that view until a caller takes it.
     latest_view: Mutex<(u64, Option<StateView>)>,
 }
 
-/// A copy-on-write view of the state. The view is cheap to create, but while it exists, writes must copy each page that they
-/// change.
+/// A copy-on-write view of the state. The view is cheap to create, but while it exists, writes must copy each table leaf that
+/// they change.
 #[derive(Clone)]
 pub struct StateView {
     tree: Arc<realms::tree::ReadView>,
     keys: Arc<kv::ReadView>,
     catalog: Arc<realms::catalog::State>,
-    /// Present only for the pages in `EPHEMERAL_PAGES`.
+    /// The result of a scan of the ephemeral znodes. Only the pages in `EPHEMERAL_PAGES` request a scan.
     ephemerals: Option<Arc<EphemeralScan>>,
 }
 
@@ -61,14 +63,14 @@ const EPHEMERAL_PAGES: [&str; 2] = ["sessions", "locks"];
 struct PageQuery {
     /// The item to show, or the prefix of the keys to list.
     target: Vec<u8>,
-    /// The `next` cursor of the previous page.
+    /// The cursor that the previous page returned as `next`. It is empty for the first page.
     after: Vec<u8>,
-    /// 0 means the current revision.
+    /// The revision at which to read a key. 0 means the current revision.
     revision: u64,
 }
 
 impl Browser {
-    /// Captures a view if one was requested. This method runs after every turn, so it must be fast.
+    /// Captures a view if one was requested. This method runs after every turn of the apply stage, so it must be fast.
     pub fn observe(&self, state: &NodeState<'_>) {
         let machine = state.machine;
         self.alarms.observe(machine.kv());
@@ -85,7 +87,7 @@ impl Browser {
         }
     }
 
-    /// The active alarms, each as a description and advice.
+    /// Returns a description and a remedy for each active alarm.
     pub fn problems(&self) -> Vec<(String, String)> {
         self.alarms.problems()
     }
@@ -98,13 +100,14 @@ impl Browser {
         self.last_request_id.fetch_add(1, Ordering::AcqRel) + 1
     }
 
-    /// Takes the requested view, or returns `None` if it is not ready. If another caller has taken the view, requests a new one.
+    /// Takes the requested view, or returns `None` if it is not ready. If another caller has taken the view, requests a new one
+    /// and updates `request_id`.
     pub fn take_view(&self, page: &str, request_id: &mut u64) -> Option<StateView> {
         let mut latest_view = self.latest_view.lock().expect("the lock is not poisoned");
         if latest_view.0 < *request_id {
             return None;
         }
-        // Do not keep a copy, because a live view forces writes to copy pages.
+        // Do not keep a copy of the view, because writes must copy table leaves for as long as it exists.
         let view = latest_view.1.take().filter(|view| view.ephemerals.is_some() || !EPHEMERAL_PAGES.contains(&page));
         if view.is_none() {
             *request_id = self.request_view(page);
@@ -162,12 +165,12 @@ fn to_latin1(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| char::from(*byte)).collect()
 }
 
-/// The first `VALUE_MAX` bytes of a value, and its full length.
+/// Returns a JSON object with the first `VALUE_MAX` bytes of a value and the value's full length.
 fn value_json(bytes: &[u8]) -> Value {
     json!({ "length": bytes.len(), "bytes": to_latin1(&bytes[..bytes.len().min(VALUE_MAX)]) })
 }
 
-/// A page of rows. If `has_more` is set, `last_key` becomes the cursor for the next page.
+/// Builds the JSON of a page of rows. If `has_more` is set, `last_key` becomes the cursor for the next page.
 fn page_json(rows: Vec<Value>, last_key: &[u8], has_more: bool) -> Value {
     json!({ "rows": rows, "next": has_more.then(|| to_latin1(last_key)) })
 }

@@ -2,7 +2,7 @@
 
 macro_rules! dispatch {
     ($($name:ident $Door:ident;)*) => {
-        /// The doors of one edge. A door that is `None` is skipped.
+        /// The doors of one edge. If a field is `None`, the edge does not run that door.
         #[derive(Default)]
         pub struct Doors {
             $(pub $name: Option<super::$name::$Door>,)*
@@ -21,7 +21,7 @@ macro_rules! dispatch {
             }
         })*
 
-        /// The sessions of all doors.
+        /// Gives access to the sessions of all doors.
         pub trait AllSessions: $(SessionAccess<super::$name::Session> +)* {}
 
         impl<T: $(SessionAccess<super::$name::Session> +)*> AllSessions for T {}
@@ -117,8 +117,8 @@ macro_rules! dispatch {
                 }
             }
 
-            /// Delivers a realm's changes to each door that serves the realm. Returns false if the turn's budget ran out. The
-            /// caller must then call again with the same changes.
+            /// Delivers a realm's changes to each door that serves the realm. Returns false if the work budget of this turn ran
+            /// out. The caller must then repeat the call with the same changes.
             pub fn on_changes(&mut self, index: Index, realm: RealmId, changes: &[u8], sessions: &mut impl AllSessions) -> bool {
                 $(
                     if super::$name::Session::DOOR_ID >= self.resume_door
@@ -166,7 +166,7 @@ macro_rules! dispatch {
                 })*
             }
 
-            /// The numbers of `kv` watches and of leases kept alive, summed over all doors.
+            /// Returns the number of `kv` watches and the number of leases kept alive, each summed over all doors.
             pub fn gauges(&self) -> (usize, usize) {
                 let per_door = [$(self.$name.as_ref().map_or((0, 0), Door::gauges)),*];
                 per_door.into_iter().fold((0, 0), |sum, gauges| (sum.0 + gauges.0, sum.1 + gauges.1))

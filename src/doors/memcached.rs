@@ -1,5 +1,5 @@
-//! A minimal door for tests: memcached's `get` and `set` on the `kv` realm, one request at a time. It ignores flags and expiry
-//! times.
+//! A minimal door for tests. It serves memcached's `get` and `set` from the `kv` realm, one request at a time, and ignores flags
+//! and expiry times.
 
 use std::net::SocketAddr;
 
@@ -31,11 +31,11 @@ pub struct Memcached;
 
 #[derive(Default)]
 pub struct Session {
-    is_pending: bool,
+    has_pending_request: bool,
 }
 
-/// Parses the first request and returns it with its length. An unknown or invalid request yields `None`. For an incomplete
-/// request, `Err` holds the minimum number of bytes needed.
+/// Parses the first request and returns it with its length in bytes. The request is `None` if it is unknown or invalid. If it is
+/// incomplete, `Err` holds the minimum number of bytes needed.
 fn parse_request(bytes: &[u8]) -> Result<(Option<Request<'_>>, usize), usize> {
     let line_len = bytes.windows(2).position(|end| end == b"\r\n").ok_or(bytes.len() + 1)?;
     let words: Vec<&[u8]> = bytes[..line_len].split(|byte| *byte == b' ').collect();
@@ -46,9 +46,9 @@ fn parse_request(bytes: &[u8]) -> Result<(Option<Request<'_>>, usize), usize> {
             let Some(length) = parse_number(length).filter(|length| *length <= VALUE_MAX) else {
                 return Ok((None, line_len + 2));
             };
-            let value = line_len + 2..line_len + 2 + length;
-            let end = value.end + 2;
-            let value = bytes.get(..end).map(|_| &bytes[value]).ok_or(end)?;
+            let value_range = line_len + 2..line_len + 2 + length;
+            let end = value_range.end + 2;
+            let value = bytes.get(..end).map(|_| &bytes[value_range]).ok_or(end)?;
             Ok((Some(Request::Set(key, value)), end))
         }
         _ => Ok((None, line_len + 2)),
@@ -73,7 +73,7 @@ impl Door for Memcached {
     fn on_bytes(&mut self, session: &mut Session, cx: &mut Cx<'_>, bytes: &[u8]) -> Consumed {
         let mut offset = 0;
         loop {
-            if session.is_pending {
+            if session.has_pending_request {
                 return Consumed { bytes: offset, stop: StopReason::SessionBusy };
             }
             let (request, length) = match parse_request(&bytes[offset..]) {
@@ -89,7 +89,7 @@ impl Door for Memcached {
                 return Consumed { bytes: offset, stop: StopReason::NoPermits };
             }
             offset += length;
-            session.is_pending = true;
+            session.has_pending_request = true;
             match request {
                 Some(Request::Set(key, value)) if (1..=ops::KEY_MAX).contains(&key.len()) => {
                     let put = Op::Put(Put { key: key.into(), value: value.into(), ..Put::default() }).encode();
@@ -116,8 +116,8 @@ impl Door for Memcached {
         let ReadResult::Reply(mut bytes) = response else {
             return respond(session, cx, b"SERVER_ERROR no quorum\r\n");
         };
-        let result = Reply::decode(&mut bytes).and_then(|reply| RangeResult::parse(reply.body)?.first());
-        if let Some(record) = result {
+        let first_record = Reply::decode(&mut bytes).and_then(|reply| RangeResult::parse(reply.body)?.first());
+        if let Some(record) = first_record {
             let key = String::from_utf8_lossy(record.key);
             cx.out().extend_from_slice(format!("VALUE {key} 0 {}\r\n", record.value.len()).as_bytes());
             cx.out().extend_from_slice(record.value);
@@ -131,10 +131,10 @@ impl Door for Memcached {
     }
 }
 
-/// Finishes a response, which allows the next request.
+/// Writes the last part of a response, and lets the session read its next request.
 fn respond(session: &mut Session, cx: &mut Cx<'_>, text: &[u8]) {
     cx.out().extend_from_slice(text);
-    session.is_pending = false;
+    session.has_pending_request = false;
 }
 
 keys! {
@@ -197,10 +197,10 @@ mod tests {
         doors.on_outcome(session, &mut cx, 0, Outcome::Done { index: context.index, reply: &effects.reply });
         doors.on_bytes(session, &mut cx, b"get a\r\n");
 
-        let mut result = Vec::new();
-        machine.read(RealmId::Kv as u8, &pending.linearizable_reads.bytes, &mut result);
+        let mut reply = Vec::new();
+        machine.read(RealmId::Kv as u8, &pending.linearizable_reads.bytes, &mut reply);
         let mut cx = Cx::new(Nanos(0), conn, true, &mut link, &mut pending);
-        doors.on_read_result(session, &mut cx, 0, ReadResult::Reply(&result));
+        doors.on_read_result(session, &mut cx, 0, ReadResult::Reply(&reply));
         assert_eq!(cx.out(), b"ERROR\r\nSTORED\r\nVALUE a 0 5\r\nhello\r\nEND\r\n");
     }
 }

@@ -2,16 +2,16 @@
 
 macro_rules! servers {
     ($($name:ident $Door:ident;)*) => {
-        /// Every listener that a door can have, in the order of the list.
+        /// Returns every listener that a door can have, in the order of the doors in `all.rs`.
         pub fn listeners() -> impl Iterator<Item = (Listener, &'static ListenerSpec)> {
             let doors = [$((super::$name::Session::DOOR_ID, <super::$name::$Door as Door>::LISTENERS)),*];
-            let per_door = |(door, specs): (u32, &'static [ListenerSpec])| {
+            let listeners_of_door = |(door, specs): (u32, &'static [ListenerSpec])| {
                 (0..).zip(specs).map(move |(index, spec)| (Listener { door, index }, spec))
             };
-            doors.into_iter().flat_map(per_door)
+            doors.into_iter().flat_map(listeners_of_door)
         }
 
-        /// The names of all doors, in the order of the list.
+        /// The names of all doors, in the order of the list in `all.rs`.
         pub const NAMES: &[&str] = &[$(stringify!($name)),*];
 
         /// The position in `NAMES` of the door with this id, or `NAMES.len()` if there is no such door.
@@ -60,7 +60,7 @@ macro_rules! servers {
             $(pub $name: <super::$name::Server as Server>::Config,)*
         }
 
-        /// The node-wide parts of all doors. Only doors that listen provide admin pages and metrics.
+        /// The node-wide parts of all doors. Only doors with an open listener provide admin pages and metrics.
         pub struct Servers {
             $($name: super::$name::Server,)*
             listening_doors: Vec<u32>,
@@ -100,7 +100,7 @@ macro_rules! servers {
                 })*
             }
 
-            /// The path prefix of each listening door's admin pages.
+            /// Returns the id and the path prefix of each door that has an open listener and provides admin pages.
             pub fn pages(&self) -> impl Iterator<Item = (u32, &'static str)> {
                 let prefixes = [$((super::$name::Session::DOOR_ID, <super::$name::Server as Server>::PAGE_PREFIX)),*];
                 let listening_doors = self.listening_doors.clone();

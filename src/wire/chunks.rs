@@ -4,9 +4,9 @@ use httparse::Status;
 
 use super::DecodeError;
 
-/// The maximum length of an incomplete chunk-size line.
+/// The maximum number of bytes to buffer while waiting for the end of a chunk-size line.
 const LINE_MAX: usize = 128;
-/// The maximum size of incomplete trailers.
+/// The maximum number of bytes to buffer while waiting for the end of the trailers.
 const TRAILERS_MAX: usize = 4 << 10;
 
 #[derive(Debug, PartialEq, Eq)]

@@ -1,5 +1,5 @@
-//! A gRPC client without I/O, for the mover, tools, tests and the simulator. These callers consume all input at once, so the
-//! client grants the server the largest flow-control windows.
+//! A gRPC client without I/O, for the mover, tools, tests and the simulator. These callers always consume all received data at
+//! once, so the client grants the server the largest possible flow-control windows.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,8 +14,9 @@ use super::http2::{
 pub enum GrpcEvent {
     /// The server's settings have arrived.
     Ready,
+    /// A response message has arrived on the stream with this id.
     Message(u32, Vec<u8>),
-    /// A call has ended: its stream, status code and status text.
+    /// A call has ended. The fields are its stream id, its gRPC status code and the status message.
     Ended(u32, u8, String),
 }
 
@@ -30,7 +31,7 @@ pub enum GrpcError {
     MissingStatus,
 }
 
-/// The status code reported for a stream that the server has reset: UNAVAILABLE.
+/// gRPC's `UNAVAILABLE` status code, which is reported for a stream that the server has reset.
 const RESET_STATUS: u8 = 14;
 
 #[derive(Default)]
@@ -39,10 +40,11 @@ struct Call {
     input: Vec<u8>,
     /// The bytes received since the last window update for this stream.
     unacked_bytes: u32,
+    /// The stream's send window, in bytes.
     window: i64,
     /// Framed messages that are blocked by flow control.
     output: VecDeque<u8>,
-    /// Whether the last frame of `output` carries END_STREAM.
+    /// Whether the last DATA frame that is sent from `output` must carry END_STREAM.
     end_stream: bool,
 }
 
@@ -50,25 +52,25 @@ struct Call {
 pub struct GrpcClient {
     input: Vec<u8>,
     header_decoder: Decoder,
-    next_stream: u32,
+    next_stream_id: u32,
     calls: BTreeMap<u32, Call>,
-    /// The connection's send window.
+    /// The connection's send window, in bytes.
     window: i64,
-    /// The send window of a new stream.
+    /// The send window of a new stream, in bytes.
     initial_window: i64,
     /// The streams with queued bytes, in the order in which they are sent.
     queued_streams: VecDeque<u32>,
-    /// The server's limit on open calls.
+    /// The maximum number of concurrent calls that the server allows.
     calls_max: usize,
-    /// Whether calls carry etcd's `hasleader` header, which makes a server without a leader fail them.
+    /// Whether calls carry etcd's `hasleader` header. A server that has no leader rejects such calls.
     pub needs_leader: bool,
     /// The bytes received since the last window update for the connection.
     unacked_bytes: u32,
-    /// The auth token to send with each call, unless empty.
+    /// The auth token to send with each call. If it is empty, no token is sent.
     pub token: Vec<u8>,
-    /// The `:authority` to send with each call, unless empty.
+    /// The `:authority` header to send with each call. If it is empty, the header is omitted.
     pub authority: String,
-    /// The `grpc-timeout` to send with each call, unless empty. For example, `500m` is half a second.
+    /// The `grpc-timeout` header to send with each call, such as `500m` for half a second. If it is empty, the header is omitted.
     pub timeout: String,
 }
 
@@ -81,7 +83,7 @@ impl GrpcClient {
         let (token, authority) = (std::mem::take(&mut self.token), std::mem::take(&mut self.authority));
         let window = INITIAL_WINDOW.into();
         *self = GrpcClient {
-            next_stream: 1,
+            next_stream_id: 1,
             window,
             initial_window: window,
             calls_max: usize::MAX,
@@ -95,37 +97,37 @@ impl GrpcClient {
         out
     }
 
-    /// Whether the connection's send window has space for a message of this size.
+    /// Whether the connection's send window has space for a message of this size, with a margin for its framing.
     pub fn has_window(&self, bytes: usize) -> bool {
         self.window > bytes as i64 + 100
     }
 
     /// Whether the server accepts another call on this connection.
     pub fn can_start_call(&self) -> bool {
-        self.calls.len() < self.calls_max && self.next_stream < WINDOW_MAX
+        self.calls.len() < self.calls_max && self.next_stream_id < WINDOW_MAX
     }
 
     /// Starts a call by writing its headers. Returns its stream id.
     pub fn start_call(&mut self, out: &mut Vec<u8>, path: &str) -> u32 {
-        let stream = self.next_stream;
-        self.next_stream += 2;
-        let mut block = vec![0x83, 0x86]; // The HPACK static entries `:method: POST` and `:scheme: http`.
+        let stream = self.next_stream_id;
+        self.next_stream_id += 2;
+        let mut header_block = vec![0x83, 0x86]; // The HPACK static entries `:method: POST` and `:scheme: http`.
         if !self.authority.is_empty() {
-            hpack::put_header(&mut block, (1, b""), self.authority.as_bytes());
+            hpack::put_header(&mut header_block, (1, b""), self.authority.as_bytes());
         }
-        hpack::put_header(&mut block, (4, b""), path.as_bytes());
-        hpack::put_header(&mut block, (31, b""), b"application/grpc");
+        hpack::put_header(&mut header_block, (4, b""), path.as_bytes());
+        hpack::put_header(&mut header_block, (31, b""), b"application/grpc");
         if !self.token.is_empty() {
-            hpack::put_header(&mut block, (0, b"token"), &self.token);
+            hpack::put_header(&mut header_block, (0, b"token"), &self.token);
         }
         if self.needs_leader {
-            hpack::put_header(&mut block, (0, b"hasleader"), b"true");
+            hpack::put_header(&mut header_block, (0, b"hasleader"), b"true");
         }
         if !self.timeout.is_empty() {
-            hpack::put_header(&mut block, (0, b"grpc-timeout"), self.timeout.as_bytes());
+            hpack::put_header(&mut header_block, (0, b"grpc-timeout"), self.timeout.as_bytes());
         }
-        put_frame_header(out, block.len(), frame::HEADERS, frame::END_HEADERS, stream);
-        out.extend_from_slice(&block);
+        put_frame_header(out, header_block.len(), frame::HEADERS, frame::END_HEADERS, stream);
+        out.extend_from_slice(&header_block);
         self.calls.insert(stream, Call { window: self.initial_window, ..Call::default() });
         stream
     }
@@ -177,7 +179,7 @@ impl GrpcClient {
         self.calls.get(&stream).map_or(0, |call| call.input.len())
     }
 
-    /// Cancels a call, unless it has ended.
+    /// Cancels a call, unless it has already ended.
     pub fn cancel(&mut self, out: &mut Vec<u8>, stream: u32) {
         if self.calls.remove(&stream).is_some() {
             put_reset(out, stream, error::CANCEL);
@@ -266,7 +268,7 @@ impl GrpcClient {
     }
 }
 
-/// Accounts for received bytes, and writes a window update if one is due.
+/// Adds `bytes` to the count of received bytes, and writes a window update once that count reaches `WINDOW_UPDATE_BYTES`.
 fn refill_window(out: &mut Vec<u8>, stream: u32, unacked_bytes: &mut u32, bytes: usize) {
     *unacked_bytes += bytes as u32;
     if *unacked_bytes >= WINDOW_UPDATE_BYTES {

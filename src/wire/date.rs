@@ -1,7 +1,7 @@
-//! Converts between milliseconds since 1970 and the timestamps of RFC 3339.
+//! Converts between Unix time in milliseconds and RFC 3339 timestamps.
 //!
-//! This module uses jiff's civil times, because `jiff::Timestamp` ends before 9999-12-31. Certificates without an expiry use that
-//! date.
+//! This module uses jiff's civil times, because the range of `jiff::Timestamp` ends before 9999-12-31. Certificates that never
+//! expire carry that date.
 
 use jiff::SignedDuration;
 use jiff::civil::DateTime;
@@ -14,7 +14,7 @@ pub fn format(unix_ms: u64) -> String {
     format!("{:.3}Z", UNIX_EPOCH.saturating_add(std::time::Duration::from_millis(unix_ms)))
 }
 
-/// Parses a timestamp with a zone offset. Returns `None` if it is invalid or before 1970.
+/// Parses a timestamp with a zone offset into Unix time in milliseconds. Returns `None` if it is invalid or before 1970.
 pub fn parse(text: &str) -> Option<u64> {
     let pieces = Pieces::parse(text).ok()?;
     let local_time = pieces.date().to_datetime(pieces.time()?);

@@ -34,7 +34,8 @@ messages! {
     }
     /// Any request without fields.
     EmptyRequest {}
-    /// Any response with only a header. All other responses have their header in the same field.
+    /// Any response that has only a header. All responses keep their header in field 1, so this type can decode any response's
+    /// header.
     EmptyResponse { header: ResponseHeader = 1 as HEADER }
     KeyValue {
         key: bytes = 1 as KEY,
@@ -93,7 +94,7 @@ messages! {
         delete_range "request_delete_range": DeleteRangeRequest = 3 as DELETE_RANGE,
         txn "request_txn": TxnRequest = 4 as TXN,
     }
-    /// The response to a [`RequestOp`] has the field number of its request.
+    /// The response to a [`RequestOp`]. Each kind of response has the same field number as its request.
     ResponseOp oneof(1, 4) {
         range "response_range": RangeResponse = 1 as RANGE,
         put "response_put": PutResponse = 2 as PUT,
@@ -138,7 +139,7 @@ messages! {
 
 // The Lease service.
 messages! {
-    /// `LeaseRevokeRequest`, `LeaseKeepAliveRequest` or `LeaseStatus`.
+    /// Represents etcd's `LeaseRevokeRequest`, `LeaseKeepAliveRequest` and `LeaseStatus`.
     LeaseId { id "ID": as_u64 = 1 as ID }
     LeaseGrantRequest { ttl "TTL": as_u64 = 1 as TTL, id "ID": as_u64 = 2 as ID }
     LeaseGrantResponse {
@@ -179,7 +180,7 @@ messages! {
         client_urls "clientURLs": [string] = 4,
         is_learner "isLearner": bool = 5,
     }
-    /// `MemberRemoveRequest` or `MemberPromoteRequest`.
+    /// Represents etcd's `MemberRemoveRequest` and `MemberPromoteRequest`.
     MemberId { id "ID": uint64 = 1 }
     MemberAddRequest { peer_urls "peerURLs": [string] = 1, is_learner "isLearner": bool = 2 }
     MemberAddResponse { header: ResponseHeader = 1, member: Member = 2, members: [Member] = 3 }
@@ -224,9 +225,9 @@ messages! {
     AuthStatusResponse { header: ResponseHeader = 1, enabled: bool = 2, auth_revision "authRevision": uint64 = 3 }
     AuthenticateRequest { name: string = 1, password: string = 2 }
     AuthenticateResponse { header: ResponseHeader = 1, token: string = 2 as TOKEN }
-    /// `AuthUserGetRequest`, `AuthUserDeleteRequest` or `AuthRoleAddRequest`.
+    /// Represents etcd's `AuthUserGetRequest`, `AuthUserDeleteRequest` and `AuthRoleAddRequest`.
     AuthNameRequest { name: string = 1 }
-    /// `AuthRoleGetRequest` or `AuthRoleDeleteRequest`.
+    /// Represents etcd's `AuthRoleGetRequest` and `AuthRoleDeleteRequest`.
     AuthRoleRequest { role: string = 1 }
     AuthUserAddRequest {
         name: string = 1, password: string = 2, options: UserAddOptions = 3, hashed_password "hashedPassword": string = 4,
@@ -246,11 +247,11 @@ messages! {
 
 // The records of etcd's data file.
 messages! {
-    /// `password` is a bcrypt hash, and `roles` is sorted.
+    /// A stored user. `password` is a bcrypt hash, and `roles` is sorted.
     User { name: bytes = 1, password: bytes = 2, roles: [bytes] = 3, options: UserAddOptions = 4 }
-    /// The permissions are sorted by key.
+    /// A stored role. Its permissions are sorted by key.
     Role { name: bytes = 1, permissions "keyPermission": [Permission] = 2 }
-    /// `remaining_ttl` is the time that was left at etcd's last lease checkpoint, or 0. Both TTLs are in seconds.
+    /// A stored lease. `remaining_ttl` is the time that was left at etcd's last lease checkpoint, or 0. Both TTLs are in seconds.
     Lease { id "ID": as_u64 = 1, ttl "TTL": as_u64 = 2, remaining_ttl "RemainingTTL": as_u64 = 3 }
 }
 

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::pattern::{self, Pattern, PatternError};
 
-/// The type of a field. A field that a row omits has its type's zero value.
+/// The type of a field that a filter can select. If a row omits a field, the field has its type's zero value.
 #[derive(Debug, PartialEq)]
 pub enum FieldType {
     Text,
@@ -25,9 +25,10 @@ pub type Fields = [(&'static str, FieldType)];
 
 /// The maximum number of regular expressions in a filter.
 const PATTERNS_MAX: usize = 16;
+/// The maximum number of comparisons in a filter.
 const TERMS_MAX: usize = 128;
 
-/// An invalid filter. The error texts match Consul's, except for the errors about limits.
+/// The error for an invalid filter. The texts match Consul's, except for the errors about limits.
 #[derive(Debug, thiserror::Error)]
 #[error("Failed to create boolean expression evaluator: {0}")]
 pub struct FilterError(Reason);
@@ -137,7 +138,7 @@ impl Predicate {
                 .is_some_and(|items| items.iter().any(|item| self.matches_field(fields, path, Some(item)))),
             FieldType::Map(value_type) => match value.and_then(|value| value.get(&path[0])) {
                 Some(value) => self.matches_path(value_type, &path[1..], Some(value)),
-                // As in Consul, every pattern matches an absent key.
+                // As in Consul, `matches` is true for an absent key, even if it is negated.
                 None => match self.condition {
                     Condition::Equal(_) | Condition::Contains(_) => self.is_negated,
                     Condition::Empty => !self.is_negated,

@@ -1,5 +1,5 @@
-//! Streaming gzip. Each part is compressed independently, so a stream keeps only a checksum between parts. Any number of streams
-//! can therefore share one compressor.
+//! Streaming gzip compression. Each part of a stream is compressed independently, so a stream keeps only its checksum between
+//! parts. Any number of streams can therefore share one compressor.
 
 use flate2::{Compress, Compression, Crc, FlushCompress, Status};
 
@@ -14,7 +14,7 @@ pub struct Compressor(Option<Compress>);
 #[derive(Default)]
 pub struct GzipStream {
     crc: Crc,
-    has_header: bool,
+    has_written_header: bool,
 }
 
 impl Compressor {
@@ -37,7 +37,7 @@ impl Compressor {
 impl GzipStream {
     /// Compresses the next part and appends it to `out`.
     pub fn put(&mut self, compressor: &mut Compressor, part: &[u8], is_last: bool, out: &mut Vec<u8>) {
-        if !std::mem::replace(&mut self.has_header, true) {
+        if !std::mem::replace(&mut self.has_written_header, true) {
             out.extend_from_slice(HEADER);
         }
         self.crc.update(part);
@@ -58,16 +58,16 @@ mod tests {
     #[test]
     fn parts_decompress_to_one_text() {
         let text: Vec<u8> = (0..300_000u64).flat_map(|n| format!("{} ", n * n % 1009).into_bytes()).collect();
-        for size in [1_000, 70_000, text.len()] {
+        for part_len in [1_000, 70_000, text.len()] {
             let (mut compressor, mut gzip, mut gzip_bytes) = (Compressor::default(), GzipStream::default(), Vec::new());
-            let part_count = text.chunks(size).count();
-            for (index, part) in text.chunks(size).enumerate() {
+            let part_count = text.chunks(part_len).count();
+            for (index, part) in text.chunks(part_len).enumerate() {
                 gzip.put(&mut compressor, part, index + 1 == part_count, &mut gzip_bytes);
             }
             assert!(gzip_bytes.len() < text.len() * 2 / 3);
             let mut plain_text = Vec::new();
             flate2::read::GzDecoder::new(&gzip_bytes[..]).read_to_end(&mut plain_text).unwrap();
-            assert!(plain_text == text, "in parts of {size}");
+            assert!(plain_text == text, "in parts of {part_len}");
         }
     }
 

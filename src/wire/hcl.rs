@@ -46,7 +46,7 @@ impl Parser<'_> {
     }
 
     /// Parses the items of a block or of the whole file.
-    fn parse_items(&mut self, depth: u32) -> Result<Map<String, Value>, DecodeError> {
+    fn parse_items(&mut self, remaining_depth: u32) -> Result<Map<String, Value>, DecodeError> {
         let mut items = Map::new();
         loop {
             self.skip_whitespace()?;
@@ -54,16 +54,16 @@ impl Parser<'_> {
             let mut labels = Vec::new();
             let value = loop {
                 // Each label wraps the value in another object, so labels count towards the nesting limit.
-                let Some(depth) = depth.checked_sub(labels.len() as u32) else {
+                let Some(remaining_depth) = remaining_depth.checked_sub(labels.len() as u32) else {
                     return self.syntax_error("less nesting");
                 };
                 self.skip_whitespace()?;
                 if self.input.consume("=") {
                     self.skip_whitespace()?;
-                    break self.parse_value(depth)?;
+                    break self.parse_value(remaining_depth)?;
                 }
                 if self.input.rest().starts_with('{') {
-                    break self.parse_value(depth)?;
+                    break self.parse_value(remaining_depth)?;
                 }
                 match self.parse_name()? {
                     Some(label) => labels.push(label),
@@ -88,8 +88,8 @@ impl Parser<'_> {
         Ok(Some(rest[..end].to_string()).filter(|name| !name.is_empty()))
     }
 
-    fn parse_value(&mut self, depth: u32) -> Result<Value, DecodeError> {
-        if depth == 0 {
+    fn parse_value(&mut self, remaining_depth: u32) -> Result<Value, DecodeError> {
+        if remaining_depth == 0 {
             return self.syntax_error("less nesting");
         }
         let rest = self.input.rest();
@@ -100,11 +100,11 @@ impl Parser<'_> {
             return self.parse_heredoc().map(Value::from);
         }
         if self.input.consume("{") {
-            let items = self.parse_items(depth - 1)?;
+            let items = self.parse_items(remaining_depth - 1)?;
             return if self.input.consume("}") { Ok(items.into()) } else { self.syntax_error("a name or \"}\"") };
         }
         if self.input.consume("[") {
-            return self.parse_list(depth - 1);
+            return self.parse_list(remaining_depth - 1);
         }
         let end =
             rest.find(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '+' | '-' | '.')).unwrap_or(rest.len());
@@ -121,14 +121,14 @@ impl Parser<'_> {
         Ok(value)
     }
 
-    fn parse_list(&mut self, depth: u32) -> Result<Value, DecodeError> {
+    fn parse_list(&mut self, remaining_depth: u32) -> Result<Value, DecodeError> {
         let mut elements = Vec::new();
         loop {
             self.skip_whitespace()?;
             if self.input.consume("]") {
                 return Ok(elements.into());
             }
-            elements.push(self.parse_value(depth)?);
+            elements.push(self.parse_value(remaining_depth)?);
             self.skip_whitespace()?;
             if !self.input.consume(",") && !self.input.rest().starts_with(']') {
                 return self.syntax_error("\",\" or \"]\"");
@@ -184,7 +184,8 @@ fn parse_number(word: &str) -> Option<Number> {
     integer.map(Number::from).or_else(|| word.parse().ok().filter(|_| is_number).and_then(Number::from_f64))
 }
 
-/// Inserts an item. If the name repeats, labelled blocks are merged by label and other blocks form a list.
+/// Inserts an item. If the name is already present, labelled blocks are merged by label, unlabelled blocks form a list, and any
+/// other value replaces the old one.
 fn insert_item(items: &mut Map<String, Value>, name: String, value: Value, label_count: usize) {
     match (items.get_mut(&name), value) {
         (Some(Value::Object(old_value)), Value::Object(additions)) if label_count > 0 => {
@@ -223,11 +224,11 @@ mod tests {
                 "operator": "read",
             })
         );
-        let file = "ports { http = 8500, dns = -1 }\nservice { name = \"web\" }\nservice {\n  name = \"db\"\n  \
+        let config_file = "ports { http = 8500, dns = -1 }\nservice { name = \"web\" }\nservice {\n  name = \"db\"\n  \
             tags = [\"a\", \"b\",]\n  weight = 0.5\n  on = true }\nnote = <<-END\n    two\n      lines\n    END\n\
             \"quoted.key\" = \"a \\\"b\\\" \\u00e9\"\nhex = 0x1F // as C has it";
         assert_eq!(
-            Value::from(parse(file).unwrap()),
+            Value::from(parse(config_file).unwrap()),
             json!({
                 "ports": {"http": 8500, "dns": -1},
                 "service": [{"name": "web"}, {"name": "db", "tags": ["a", "b"], "weight": 0.5, "on": true}],

@@ -1,7 +1,7 @@
 //! HPACK, the header compression of HTTP/2 (RFC 7541).
 //!
-//! The decoder supports the dynamic table and Huffman coding. The encoder uses only the static table, because a gRPC response has
-//! just three headers.
+//! The decoder supports the dynamic table and Huffman coding. The encoder uses neither: a gRPC response has just three headers,
+//! so they would save little.
 
 use std::collections::VecDeque;
 
@@ -11,9 +11,9 @@ use super::protobuf::{put_varint, take_varint};
 
 /// The default size of the dynamic table, in bytes.
 pub const DEFAULT_TABLE_BYTES: usize = 4096;
-/// The overhead that each entry adds to the size of the table.
+/// The number of bytes that each entry adds to the size of the table, beyond its name and value.
 const ENTRY_OVERHEAD: usize = 32;
-/// The maximum decoded size of a header block.
+/// The maximum decoded size of a header block, in bytes.
 const BLOCK_MAX: usize = 256 << 10;
 
 /// The decoder of one connection, with its dynamic table.
@@ -22,7 +22,7 @@ pub struct Decoder {
     /// The dynamic table, newest entry first.
     entries: VecDeque<Entry>,
     table_bytes: usize,
-    /// The table size that the peer has chosen. `None` stands for `DEFAULT_TABLE_BYTES`.
+    /// The maximum size in bytes that the peer has chosen for the dynamic table. `None` stands for `DEFAULT_TABLE_BYTES`.
     table_limit: Option<usize>,
     scratch: Vec<u8>,
 }
@@ -34,7 +34,7 @@ struct Entry {
 }
 
 impl Entry {
-    fn size(&self) -> usize {
+    fn size_bytes(&self) -> usize {
         self.text.len() + ENTRY_OVERHEAD
     }
 }
@@ -55,19 +55,19 @@ impl Decoder {
         // A one-byte index can expand to a whole table entry, so limit the decoded size. The limit allows any use of the static
         // table, but only a few repetitions of large dynamic entries.
         let (mut decoded_bytes, decoded_max) = (0, BLOCK_MAX.min(3 * DEFAULT_TABLE_BYTES + 64 * block.len()));
-        while let Some(&first) = block.first() {
-            if first & 0x80 != 0 {
+        while let Some(&first_byte) = block.first() {
+            if first_byte & 0x80 != 0 {
                 let index = take_int(&mut block, 7).ok_or_else(|| decode_error("malformed index"))?;
                 let (name, value) = self.entry(index)?;
                 decoded_bytes += name.len() + value.len() + ENTRY_OVERHEAD;
                 on_header(name, value);
-            } else if first & 0xe0 == 0x20 {
+            } else if first_byte & 0xe0 == 0x20 {
                 let table_limit = take_int(&mut block, 5).filter(|table_limit| *table_limit <= DEFAULT_TABLE_BYTES);
                 self.table_limit = Some(table_limit.ok_or_else(|| decode_error("the dynamic table is too large"))?);
                 self.evict(0);
             } else {
-                let is_indexed = first & 0x40 != 0;
-                let index = take_int(&mut block, if is_indexed { 6 } else { 4 })
+                let adds_to_table = first_byte & 0x40 != 0;
+                let index = take_int(&mut block, if adds_to_table { 6 } else { 4 })
                     .ok_or_else(|| decode_error("malformed index"))?;
                 let mut text = std::mem::take(&mut self.scratch);
                 text.clear();
@@ -79,7 +79,7 @@ impl Decoder {
                 take_string(&mut block, &mut text).ok_or_else(|| decode_error("malformed value"))?;
                 decoded_bytes += text.len() + ENTRY_OVERHEAD;
                 on_header(&text[..name_len], &text[name_len..]);
-                match is_indexed {
+                match adds_to_table {
                     true => self.insert(Entry { text, name_len }),
                     false => self.scratch = text,
                 }
@@ -102,9 +102,9 @@ impl Decoder {
     }
 
     fn insert(&mut self, entry: Entry) {
-        self.evict(entry.size());
-        if self.table_bytes + entry.size() <= self.table_limit.unwrap_or(DEFAULT_TABLE_BYTES) {
-            self.table_bytes += entry.size();
+        self.evict(entry.size_bytes());
+        if self.table_bytes + entry.size_bytes() <= self.table_limit.unwrap_or(DEFAULT_TABLE_BYTES) {
+            self.table_bytes += entry.size_bytes();
             self.entries.push_front(entry);
         }
     }
@@ -114,13 +114,14 @@ impl Decoder {
         while self.table_bytes + needed_bytes > self.table_limit.unwrap_or(DEFAULT_TABLE_BYTES)
             && let Some(oldest) = self.entries.pop_back()
         {
-            self.table_bytes -= oldest.size();
+            self.table_bytes -= oldest.size_bytes();
             self.scratch = oldest.text;
         }
     }
 }
 
-/// Appends a literal header without indexing. `name` is an index into the static table, or 0 and the literal name.
+/// Appends a literal header that is not added to the dynamic table. `name` is either `(index, _)` for a name in the static table,
+/// or `(0, text)` for a literal name.
 pub fn put_header(block: &mut Vec<u8>, name: (u8, &[u8]), value: &[u8]) {
     match name {
         (0, text) => {
@@ -144,12 +145,12 @@ pub fn put_string(block: &mut Vec<u8>, text: &[u8]) {
     block.extend_from_slice(text);
 }
 
-/// Takes an integer that starts in the low `prefix_bits` bits of its first byte.
+/// Takes an HPACK integer, which starts in the low `prefix_bits` bits of its first byte.
 pub fn take_int(input: &mut &[u8], prefix_bits: u32) -> Option<usize> {
-    let (&first, rest) = input.split_first()?;
+    let (&first_byte, rest) = input.split_first()?;
     *input = rest;
     let mask = (1usize << prefix_bits) - 1;
-    let prefix_value = first as usize & mask;
+    let prefix_value = first_byte as usize & mask;
     if prefix_value < mask {
         return Some(prefix_value);
     }
@@ -175,8 +176,8 @@ fn take_string(input: &mut &[u8], out: &mut Vec<u8>) -> Option<()> {
     Some(())
 }
 
-/// The Huffman codes of one length. Left-aligned in 32 bits, they span `first..end`. `first_symbol` is the index of the first
-/// code's symbol in `SYMBOLS`.
+/// All Huffman codes that are `bits` bits long. When left-aligned in 32 bits, these codes lie in `first..end`. `first_symbol` is
+/// the index in `SYMBOLS` of the first code's symbol.
 #[derive(Clone, Copy)]
 struct CodeRange {
     bits: u32,
@@ -194,21 +195,21 @@ const SYMBOLS: [u8; 256] = build_huffman_tables().1;
 
 const fn build_huffman_tables() -> ([CodeRange; CODE_LENGTH_COUNT], [u8; 256]) {
     let mut ranges = [CodeRange { bits: 0, first: 0, end: 0, first_symbol: 0 }; CODE_LENGTH_COUNT];
-    let (mut symbols, mut count, mut code, mut bits) = ([0; 256], 0, 0u64, CODE_BITS_MIN);
+    let (mut symbols, mut symbol_count, mut code, mut bits) = ([0; 256], 0, 0u64, CODE_BITS_MIN);
     while bits <= CODE_BITS_MAX {
         let first = code << (32 - bits);
-        let start = count;
+        let first_symbol = symbol_count;
         let mut byte = 0;
         while byte < 256 {
             if HUFFMAN_CODE_BITS[byte] as u32 == bits {
-                symbols[count] = byte as u8;
-                count += 1;
+                symbols[symbol_count] = byte as u8;
+                symbol_count += 1;
                 code += 1;
             }
             byte += 1;
         }
         ranges[(bits - CODE_BITS_MIN) as usize] =
-            CodeRange { bits, first: first as u32, end: code << (32 - bits), first_symbol: start };
+            CodeRange { bits, first: first as u32, end: code << (32 - bits), first_symbol };
         code <<= 1;
         bits += 1;
     }
@@ -253,16 +254,19 @@ mod tests {
         headers
     }
 
-    /// RFC 7541, C.4: three Huffman-coded requests on one connection.
+    /// Decodes the example in appendix C.4 of RFC 7541: three Huffman-coded requests on one connection.
     #[test]
     fn the_examples_of_the_rfc_are_decoded() {
         let mut decoder = Decoder::default();
-        let first = decode_hex(&mut decoder, "8286 8441 8cf1 e3c2 e5f2 3a6b a0ab 90f4 ff");
-        assert_eq!(first, [":method: GET", ":scheme: http", ":path: /", ":authority: www.example.com"]);
-        let second = decode_hex(&mut decoder, "8286 84be 5886 a8eb 1064 9cbf");
-        assert_eq!(second[3..], [":authority: www.example.com", "cache-control: no-cache"]);
-        let third = decode_hex(&mut decoder, "8287 85bf 4088 25a8 49e9 5ba9 7d7f 8925 a849 e95b b8e8 b4bf");
-        assert_eq!(third[2..], [":path: /index.html", ":authority: www.example.com", "custom-key: custom-value"]);
+        let first_headers = decode_hex(&mut decoder, "8286 8441 8cf1 e3c2 e5f2 3a6b a0ab 90f4 ff");
+        assert_eq!(first_headers, [":method: GET", ":scheme: http", ":path: /", ":authority: www.example.com"]);
+        let second_headers = decode_hex(&mut decoder, "8286 84be 5886 a8eb 1064 9cbf");
+        assert_eq!(second_headers[3..], [":authority: www.example.com", "cache-control: no-cache"]);
+        let third_headers = decode_hex(&mut decoder, "8287 85bf 4088 25a8 49e9 5ba9 7d7f 8925 a849 e95b b8e8 b4bf");
+        assert_eq!(
+            third_headers[2..],
+            [":path: /index.html", ":authority: www.example.com", "custom-key: custom-value"]
+        );
         assert_eq!((decoder.entries.len(), decoder.table_bytes), (3, 164));
     }
 
@@ -271,11 +275,11 @@ mod tests {
         // Rebuild the codes of the RFC's appendix from their lengths.
         let mut codes = [(0u32, 0u32); 256];
         for range in CODE_RANGES {
-            let mut position = range.first_symbol;
+            let mut symbol_index = range.first_symbol;
             let mut code = range.first >> (32 - range.bits);
-            while position < 256 && u32::from(HUFFMAN_CODE_BITS[SYMBOLS[position] as usize]) == range.bits {
-                codes[SYMBOLS[position] as usize] = (code, range.bits);
-                position += 1;
+            while symbol_index < 256 && u32::from(HUFFMAN_CODE_BITS[SYMBOLS[symbol_index] as usize]) == range.bits {
+                codes[SYMBOLS[symbol_index] as usize] = (code, range.bits);
+                symbol_index += 1;
                 code += 1;
             }
         }
@@ -285,8 +289,8 @@ mod tests {
         let all_bytes: Vec<u8> = (0..=255).collect();
         let mut bits: Vec<bool> = Vec::new();
         for byte in &all_bytes {
-            let (code, count) = codes[*byte as usize];
-            bits.extend((0..count).rev().map(|n| code >> n & 1 == 1));
+            let (code, bit_count) = codes[*byte as usize];
+            bits.extend((0..bit_count).rev().map(|n| code >> n & 1 == 1));
         }
         bits.resize(bits.len().next_multiple_of(8), true);
         let huffman_bytes: Vec<u8> =

@@ -1,4 +1,4 @@
-//! The two tables of RFC 7541, appendices A and B.
+//! The static table and the Huffman code of HPACK (RFC 7541, appendices A and B).
 
 /// The static table. Element 0 has the HPACK index 1.
 pub const STATIC_TABLE: [(&str, &str); 61] = [
@@ -65,7 +65,8 @@ pub const STATIC_TABLE: [(&str, &str); 61] = [
     ("www-authenticate", ""),
 ];
 
-/// The length of each byte's Huffman code. The code is canonical: sorted by length, then by byte.
+/// The length in bits of each byte's Huffman code. The lengths determine the codes, because codes are assigned in order of
+/// length, then of byte value.
 pub const HUFFMAN_CODE_BITS: [u8; 256] = [
     13, 23, 28, 28, 28, 28, 28, 28, 28, 24, 30, 28, 28, 30, 28, 28, 28, 28, 28, 28, 28, 28, 30, 28, 28, 28, 28, 28, 28,
     28, 28, 28, 6, 10, 10, 12, 13, 6, 8, 11, 10, 10, 8, 11, 8, 6, 6, 6, 5, 5, 5, 6, 6, 6, 6, 6, 6, 6, 7, 8, 15, 6, 12,

@@ -7,10 +7,10 @@ use hex::FromHex;
 
 use super::chunks::{Chunk, take_chunk};
 
-/// The maximum size of a request line with its headers.
+/// The maximum size in bytes of a request line with its headers.
 pub const HEAD_MAX: usize = 16 << 10;
 pub const HEADERS_MAX: usize = 64;
-/// Space for the headers of one request.
+/// An empty array into which the headers of one request can be parsed.
 pub const EMPTY_HEADERS: [httparse::Header<'static>; HEADERS_MAX] = [httparse::EMPTY_HEADER; HEADERS_MAX];
 
 /// The request reader of one connection.
@@ -28,13 +28,14 @@ struct ChunkedBody {
     /// The number of input bytes parsed so far.
     parsed_bytes: usize,
     body: Vec<u8>,
-    /// The framing overhead in excess of the per-chunk allowance. The overhead must be limited because the framing stays in the
-    /// input buffer.
+    /// The bytes of chunk framing beyond the allowance of each chunk. They must be limited because the framing stays in the input
+    /// buffer.
     excess_overhead: usize,
 }
 
-/// The framing overhead allowed for each chunk, and the excess allowed for a body. The values are those of Go's server.
+/// The bytes of framing allowed for each chunk, in addition to twice its data. This value and the next match Go's HTTP server.
 const CHUNK_OVERHEAD: usize = 16;
+/// The maximum of `ChunkedBody::excess_overhead` for one body.
 const EXCESS_OVERHEAD_MAX: usize = 16 << 10;
 
 #[derive(Debug)]
@@ -99,7 +100,7 @@ impl<'a, 'h> Headers<'a, 'h> {
     }
 
     /// Returns the body's length and whether it is chunked. To prevent request smuggling, returns `None` for ambiguous framing:
-    /// two lengths, a signed length, or both a length and chunks.
+    /// two lengths, a length that is not a plain number, both a length and chunks, or any transfer coding other than `chunked`.
     pub fn body_framing(self) -> Option<(usize, bool)> {
         let mut lengths = self.get_all("content-length");
         let Some(text) = lengths.next() else {
@@ -164,8 +165,8 @@ fn read_head<'a, 'h>(
     Ok(RequestHead { request, head_len, body_len, is_chunked })
 }
 
-/// Takes only the head of a request, so that the caller can stream the body. Also returns the body's length, or `None` if the
-/// body is chunked.
+/// Takes only the request line and the headers, so that the caller can stream the body. Also returns the body's length, or `None`
+/// if the body is chunked. Writes `100 Continue` to `out` if the client expects it.
 pub fn take_head<'a, 'h>(
     input: &mut &'a [u8],
     headers: &'h mut [httparse::Header<'a>; HEADERS_MAX],
@@ -183,7 +184,7 @@ pub fn take_head<'a, 'h>(
 }
 
 impl RequestReader {
-    /// The bytes held for an incomplete chunked body.
+    /// The memory allocated for an incomplete chunked body, in bytes.
     pub fn memory_bytes(&self) -> usize {
         self.chunked_body.as_ref().map_or(0, |chunked_body| chunked_body.body.capacity())
     }
@@ -278,7 +279,7 @@ pub fn percent_decode(text: &[u8], plus_as_space: bool) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// Escapes the bytes that may not appear in a path.
+/// Percent-encodes the bytes that may not appear literally in the path of a URL.
 pub fn percent_encode(path: &[u8]) -> String {
     let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/-_.~$&+,:;=@!'()*".contains(byte);
     let encode = |byte: &u8| if is_plain(byte) { char::from(*byte).to_string() } else { format!("%{byte:02X}") };
@@ -354,8 +355,8 @@ fn reason_phrase(status: u16) -> &'static str {
 mod tests {
     use super::*;
 
-    /// Feeds `stream` to a reader, `step` bytes at a time. Returns the requests and the reader's output.
-    fn take(stream: &[u8], step: usize) -> (Vec<String>, Vec<u8>) {
+    /// Feeds `stream` to a reader, `step` bytes at a time. Returns a summary of each request and the bytes that the reader wrote.
+    fn read_requests(stream: &[u8], step: usize) -> (Vec<String>, Vec<u8>) {
         let (mut reader, mut requests, mut out) = (RequestReader::default(), Vec::new(), Vec::new());
         let (mut start, mut end) = (0, step.min(stream.len()));
         loop {
@@ -393,7 +394,7 @@ mod tests {
         let stream = b"GET /a HTTP/1.1\r\nHost: x\r\n\r\nPUT /b HTTP/1.1\r\nContent-Length: 5\r\n\r\nhello\
             PUT /c HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2\r\nde\r\n0\r\n\r\nGET /d HTTP/1.1\r\n\r\n";
         for step in [1, 2, 3, 7, 50, 1000] {
-            let (requests, out) = take(stream, step);
+            let (requests, out) = read_requests(stream, step);
             assert_eq!(requests, ["GET /a ", "PUT /b hello", "PUT /c abcde", "GET /d "], "in steps of {step} bytes");
             assert!(out.is_empty());
         }
@@ -402,10 +403,10 @@ mod tests {
     #[test]
     fn a_waiting_client_gets_one_100_continue() {
         let stream = b"PUT /b HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 5\r\n\r\nhello";
-        let (requests, out) = take(stream, 3);
+        let (requests, out) = read_requests(stream, 3);
         assert_eq!(requests, ["PUT /b hello"]);
         assert_eq!(out, b"HTTP/1.1 100 Continue\r\n\r\n");
-        assert!(take(stream, 1000).1.is_empty(), "the body has already arrived");
+        assert!(read_requests(stream, 1000).1.is_empty(), "the body has already arrived");
     }
 
     #[test]
@@ -422,14 +423,17 @@ mod tests {
             ("Content-Length: 101", "413"),
         ] {
             let stream = format!("PUT / HTTP/1.1\r\n{head}\r\n\r\nhello!");
-            assert_eq!(take(stream.as_bytes(), 1000).0, [status], "{head}");
+            assert_eq!(read_requests(stream.as_bytes(), 1000).0, [status], "{head}");
         }
         let many_headers = format!("GET / HTTP/1.1\r\n{}\r\n", "a: b\r\n".repeat(101));
         let long_header = format!("GET / HTTP/1.1\r\na: {}", "b".repeat(HEAD_MAX));
-        assert_eq!([many_headers, long_header].map(|stream| take(stream.as_bytes(), 1000).0), [["431"], ["431"]]);
+        assert_eq!(
+            [many_headers, long_header].map(|stream| read_requests(stream.as_bytes(), 1000).0),
+            [["431"], ["431"]]
+        );
     }
 
-    /// Regression: chunk extensions stay in the input, so a body of 1 MB could occupy 100 MB.
+    /// Regression test: chunk extensions stay in the input buffer, so without a limit a body of 1 MB could occupy 100 MB.
     #[test]
     fn chunk_overhead_is_limited() {
         let stream = |extension_len: usize| {

@@ -62,7 +62,7 @@ impl<'a> Frame<'a> {
         bytes.map(u32::from_be_bytes).ok_or_else(|| DecodeError("an HTTP/2 frame is too short".into()))
     }
 
-    /// The body without padding and priority.
+    /// Returns the frame's payload without its padding and its priority fields.
     pub fn content(&self) -> Result<&'a [u8], DecodeError> {
         let padding_error = || DecodeError("an HTTP/2 frame's padding is longer than the frame".into());
         let mut body = self.body;

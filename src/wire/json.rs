@@ -17,12 +17,12 @@ use super::schema::{Field, Kind, Schema};
 /// The maximum nesting depth of messages.
 const DEPTH_MAX: u32 = 140;
 
-/// The base64 settings for client input. Clients may omit the padding. As in Go, trailing bits are ignored.
-const LENIENT: GeneralPurposeConfig = GeneralPurposeConfig::new()
+/// The base64 settings for client input. Clients may omit the padding. As in Go, unused bits in the last character are ignored.
+const LENIENT_CONFIG: GeneralPurposeConfig = GeneralPurposeConfig::new()
     .with_decode_padding_mode(DecodePaddingMode::Indifferent)
     .with_decode_allow_trailing_bits(true);
-const STANDARD: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, LENIENT);
-const URL_SAFE: GeneralPurpose = GeneralPurpose::new(&alphabet::URL_SAFE, LENIENT);
+const STANDARD: GeneralPurpose = GeneralPurpose::new(&alphabet::STANDARD, LENIENT_CONFIG);
+const URL_SAFE: GeneralPurpose = GeneralPurpose::new(&alphabet::URL_SAFE, LENIENT_CONFIG);
 
 /// Parses a sequence of JSON values. Duplicate keys are an error, because parsers disagree on which one wins.
 pub fn parse_values(text: &[u8]) -> impl Iterator<Item = Result<Value, serde_json::Error>> {
@@ -100,9 +100,9 @@ pub fn to_protobuf(schema: &Schema, value: &Value, out: &mut Vec<u8>) -> Result<
     encode_message(schema, value, out, DEPTH_MAX)
 }
 
-fn encode_message(schema: &Schema, value: &Value, out: &mut Vec<u8>, depth: u32) -> Result<(), DecodeError> {
+fn encode_message(schema: &Schema, value: &Value, out: &mut Vec<u8>, remaining_depth: u32) -> Result<(), DecodeError> {
     let Value::Object(object) = value else { return Err(DecodeError("expected a JSON object".into())) };
-    if depth == 0 {
+    if remaining_depth == 0 {
         return Err(DecodeError("the request is nested too deeply".into()));
     }
     let (mut seen_fields, mut has_oneof) = (0u64, false);
@@ -110,7 +110,7 @@ fn encode_message(schema: &Schema, value: &Value, out: &mut Vec<u8>, depth: u32)
         let Some(index) = schema.fields.iter().position(|field| matches_name(field.name, name)) else { continue };
         let field = &schema.fields[index];
         if seen_fields & 1 << index != 0 {
-            return Err(DecodeError(format!("duplicate field {name:?}"))); // The field appears in both snake case and camel case.
+            return Err(DecodeError(format!("duplicate field {name:?}"))); // It appears in snake case and in camel case.
         }
         seen_fields |= 1 << index;
         let is_in_oneof = schema.oneof.contains(&field.number) && !value.is_null();
@@ -120,16 +120,16 @@ fn encode_message(schema: &Schema, value: &Value, out: &mut Vec<u8>, depth: u32)
         match value {
             Value::Null => {}
             Value::Array(items) if field.repeated => {
-                items.iter().try_for_each(|item| encode_field(field, item, out, depth))?;
+                items.iter().try_for_each(|item| encode_field(field, item, out, remaining_depth))?;
             }
             item if field.repeated => return Err(invalid_value(field, item)),
-            item => encode_field(field, item, out, depth)?,
+            item => encode_field(field, item, out, remaining_depth)?,
         }
     }
     Ok(())
 }
 
-/// Matches a field name in snake case (`range_end`) or camel case (`rangeEnd`).
+/// Whether `json_name` is `field_name`, either in snake case (`range_end`) or in camel case (`rangeEnd`).
 fn matches_name(field_name: &str, json_name: &str) -> bool {
     if field_name == json_name {
         return true;
@@ -149,23 +149,23 @@ fn matches_name(field_name: &str, json_name: &str) -> bool {
     json_name.next().is_none()
 }
 
-fn encode_field(field: &Field, value: &Value, out: &mut Vec<u8>, depth: u32) -> Result<(), DecodeError> {
+fn encode_field(field: &Field, value: &Value, out: &mut Vec<u8>, remaining_depth: u32) -> Result<(), DecodeError> {
     let value_error = || invalid_value(field, value);
-    // Encode default values too: they matter in repeated fields and oneofs.
-    let mut number = |number: u64| put_number_always(out, field.number, number);
+    // Encode default values too, because they matter in repeated fields and oneofs.
+    let mut put_number = |number: u64| put_number_always(out, field.number, number);
     match field.kind {
         Kind::Signed => {
             let value = unquote(value).ok_or_else(value_error)?;
-            number(value.as_i64().or_else(|| integral_float(&value)).ok_or_else(value_error)? as u64);
+            put_number(value.as_i64().or_else(|| integral_float(&value)).ok_or_else(value_error)? as u64);
         }
         Kind::Unsigned => {
             let value = unquote(value).ok_or_else(value_error)?;
             let from_float = || integral_float(&value).and_then(|number| number.try_into().ok());
-            number(value.as_u64().or_else(from_float).ok_or_else(value_error)?);
+            put_number(value.as_u64().or_else(from_float).ok_or_else(value_error)?);
         }
-        Kind::Bool => number(u64::from(value.as_bool().ok_or_else(value_error)?)),
-        Kind::Enum(names) => number(match value {
-            // Ignore unknown enum names, like unknown fields.
+        Kind::Bool => put_number(u64::from(value.as_bool().ok_or_else(value_error)?)),
+        Kind::Enum(names) => put_number(match value {
+            // Unknown enum names are ignored, just as unknown fields are.
             Value::String(text) => match names.iter().position(|name| name == text) {
                 Some(index) => index as u64,
                 None => return Ok(()),
@@ -175,22 +175,22 @@ fn encode_field(field: &Field, value: &Value, out: &mut Vec<u8>, depth: u32) -> 
         Kind::Text => put_field(out, field.number, value.as_str().ok_or_else(value_error)?.as_bytes()),
         Kind::Bytes => {
             // Padding must be complete or absent.
-            let is_padded = |text: &&str| text.len().is_multiple_of(4) || !text.contains('=');
-            let text = value.as_str().filter(is_padded).ok_or_else(value_error)?;
+            let has_valid_padding = |text: &&str| text.len().is_multiple_of(4) || !text.contains('=');
+            let text = value.as_str().filter(has_valid_padding).ok_or_else(value_error)?;
             let bytes = STANDARD.decode(text).or_else(|_| URL_SAFE.decode(text)).map_err(|_| value_error())?;
             put_field(out, field.number, &bytes);
         }
         Kind::Message(schema) => {
             let mut nested_message = Vec::new();
-            encode_message(schema(), value, &mut nested_message, depth - 1)?;
+            encode_message(schema(), value, &mut nested_message, remaining_depth - 1)?;
             put_field(out, field.number, &nested_message);
         }
     }
     Ok(())
 }
 
-/// Parses the content of a string as JSON, so that numbers may be quoted. Returns `None` if that content is invalid or has
-/// surrounding whitespace. Returns other values unchanged.
+/// If `value` is a string, parses its content as JSON, so that numbers may be quoted. Returns `None` if that content is invalid
+/// or has surrounding whitespace. Any other value is returned unchanged.
 fn unquote(value: &Value) -> Option<Cow<'_, Value>> {
     match value {
         Value::String(text) if text.trim_ascii() != text => None,
@@ -199,7 +199,7 @@ fn unquote(value: &Value) -> Option<Cow<'_, Value>> {
     }
 }
 
-/// Accepts integers written as 1.0 or 1e3.
+/// Converts a whole number in floating-point notation, such as 1.0 or 1e3, to an integer.
 fn integral_float(value: &Value) -> Option<i64> {
     value.as_f64().filter(|number| number.fract() == 0.0 && number.abs() < 9e15).map(|number| number as i64)
 }

@@ -1,13 +1,13 @@
-//! MessagePack as Go programs write it: strings and bytes are one type, and structs are maps.
+//! MessagePack in the dialect that Consul writes: strings and byte arrays are one type, and structs are maps.
 
 use serde_json::Value as Json;
 
 use super::DecodeError;
 
-/// The maximum nesting depth.
+/// The maximum nesting depth of lists and maps.
 const DEPTH_MAX: usize = 32;
-/// The maximum total number of elements in one parsed value. The limit bounds memory, because one byte of input can take up to 50
-/// bytes of memory.
+/// The maximum total number of elements in one parsed value. The limit bounds memory use, because one byte of input can become an
+/// element that occupies up to 50 bytes.
 const VALUES_MAX: usize = 2 << 20;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -35,30 +35,30 @@ struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    fn bytes(&mut self, length: usize) -> Result<&'a [u8], ParseError> {
+    fn read_bytes(&mut self, length: usize) -> Result<&'a [u8], ParseError> {
         self.rest.split_off(..length).ok_or(ParseError::Incomplete)
     }
 
     /// Reads a big-endian number of `width` bytes.
-    fn uint(&mut self, width: usize) -> Result<u64, ParseError> {
-        Ok(self.bytes(width)?.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)))
+    fn read_uint(&mut self, width: usize) -> Result<u64, ParseError> {
+        Ok(self.read_bytes(width)?.iter().fold(0, |number, byte| number << 8 | u64::from(*byte)))
     }
 
     /// Reads the length of a string, an extension, a list or a map. The length is either part of the tag or follows it. Returns 0
     /// for other tags.
-    fn length(&mut self, tag: u8) -> Result<usize, ParseError> {
+    fn read_length(&mut self, tag: u8) -> Result<usize, ParseError> {
         Ok(match tag {
             0x80..=0x9f => u64::from(tag & 15),
             0xa0..=0xbf => u64::from(tag & 31),
-            0xc4 | 0xc7 | 0xd9 => self.uint(1)?,
-            0xc5 | 0xc8 | 0xda | 0xdc | 0xde => self.uint(2)?,
-            0xc6 | 0xc9 | 0xdb | 0xdd | 0xdf => self.uint(4)?,
+            0xc4 | 0xc7 | 0xd9 => self.read_uint(1)?,
+            0xc5 | 0xc8 | 0xda | 0xdc | 0xde => self.read_uint(2)?,
+            0xc6 | 0xc9 | 0xdb | 0xdd | 0xdf => self.read_uint(4)?,
             0xd4..=0xd8 => 1 << (tag - 0xd4),
             _ => 0,
         } as usize)
     }
 
-    fn value(&mut self, depth: usize) -> Result<Value<'a>, ParseError> {
+    fn read_value(&mut self, depth: usize) -> Result<Value<'a>, ParseError> {
         if depth > DEPTH_MAX {
             return Err(ParseError::Invalid("MessagePack values are nested too deeply"));
         }
@@ -66,38 +66,38 @@ impl<'a> Reader<'a> {
         if self.value_count > VALUES_MAX {
             return Err(ParseError::Invalid("a MessagePack value has too many elements"));
         }
-        let tag = self.bytes(1)?[0];
-        let length = self.length(tag)?;
+        let tag = self.read_bytes(1)?[0];
+        let length = self.read_length(tag)?;
         Ok(match tag {
             0..=0x7f | 0xe0..=0xff => Value::Int((tag as i8).into()),
             0x80..=0x8f | 0xde | 0xdf => {
-                Value::Map((0..length).map(|_| self.field(depth + 1)).collect::<Result<_, _>>()?)
+                Value::Map((0..length).map(|_| self.read_map_entry(depth + 1)).collect::<Result<_, _>>()?)
             }
             0x90..=0x9f | 0xdc | 0xdd => {
-                Value::List((0..length).map(|_| self.value(depth + 1)).collect::<Result<_, _>>()?)
+                Value::List((0..length).map(|_| self.read_value(depth + 1)).collect::<Result<_, _>>()?)
             }
-            0xa0..=0xbf | 0xc4..=0xc6 | 0xd9..=0xdb => Value::Raw(self.bytes(length)?),
+            0xa0..=0xbf | 0xc4..=0xc6 | 0xd9..=0xdb => Value::Raw(self.read_bytes(length)?),
             0xc0 => Value::Nil,
             0xc1 => return Err(ParseError::Invalid("invalid MessagePack tag")),
             0xc2 | 0xc3 => Value::Bool(tag == 0xc3),
             // An extension has a type byte before its data.
-            0xc7..=0xc9 | 0xd4..=0xd8 => Value::Raw(&self.bytes(length + 1)?[1..]),
-            0xca => Value::Float(f32::from_bits(self.uint(4)? as u32).into()),
-            0xcb => Value::Float(f64::from_bits(self.uint(8)?)),
+            0xc7..=0xc9 | 0xd4..=0xd8 => Value::Raw(&self.read_bytes(length + 1)?[1..]),
+            0xca => Value::Float(f32::from_bits(self.read_uint(4)? as u32).into()),
+            0xcb => Value::Float(f64::from_bits(self.read_uint(8)?)),
             0xcc..=0xcf => {
-                let number = self.uint(1 << (tag - 0xcc))?;
+                let number = self.read_uint(1 << (tag - 0xcc))?;
                 i64::try_from(number).map_or(Value::Uint(number), Value::Int)
             }
-            0xd0 => Value::Int((self.uint(1)? as i8).into()),
-            0xd1 => Value::Int((self.uint(2)? as i16).into()),
-            0xd2 => Value::Int((self.uint(4)? as i32).into()),
-            0xd3 => Value::Int(self.uint(8)? as i64),
+            0xd0 => Value::Int((self.read_uint(1)? as i8).into()),
+            0xd1 => Value::Int((self.read_uint(2)? as i16).into()),
+            0xd2 => Value::Int((self.read_uint(4)? as i32).into()),
+            0xd3 => Value::Int(self.read_uint(8)? as i64),
         })
     }
 
-    fn field(&mut self, depth: usize) -> Result<(&'a [u8], Value<'a>), ParseError> {
-        match self.value(depth)? {
-            Value::Raw(name) => Ok((name, self.value(depth)?)),
+    fn read_map_entry(&mut self, depth: usize) -> Result<(&'a [u8], Value<'a>), ParseError> {
+        match self.read_value(depth)? {
+            Value::Raw(name) => Ok((name, self.read_value(depth)?)),
             _ => Err(ParseError::Invalid("a MessagePack map key is not a string")),
         }
     }
@@ -107,7 +107,7 @@ impl<'a> Value<'a> {
     /// Takes one value off the front of `input`. Returns `None` if it is incomplete.
     pub fn take(input: &mut &'a [u8]) -> Result<Option<Value<'a>>, DecodeError> {
         let mut reader = Reader { rest: input, value_count: 0 };
-        match reader.value(0) {
+        match reader.read_value(0) {
             Ok(value) => {
                 *input = reader.rest;
                 Ok(Some(value))
@@ -117,7 +117,7 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// Looks up a field of a map. Returns `Nil` if it is absent.
+    /// Returns the value that a map holds for the key `name`, or `Nil` if there is none.
     pub fn get(&self, name: &str) -> &Value<'a> {
         let fields = if let Value::Map(fields) = self { &fields[..] } else { &[] };
         fields.iter().find(|(key, _)| *key == name.as_bytes()).map_or(&Value::Nil, |(_, value)| value)

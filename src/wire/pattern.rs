@@ -1,7 +1,7 @@
 //! Client-supplied regular expressions, which occur in filters, events and prepared query templates.
 //!
-//! A short pattern can take seconds to compile, so all patterns go through [`compile`]. It rejects expensive patterns and caches
-//! the results.
+//! A short pattern can take seconds to compile, so all patterns go through [`compile`], which rejects expensive patterns and
+//! caches its results.
 
 mod go;
 
@@ -15,14 +15,14 @@ use regex::{Captures, Error, Regex, RegexBuilder};
 /// The maximum length of a pattern, in bytes.
 const PATTERN_LEN_MAX: usize = 4 << 10;
 
-/// The maximum size of a compiled pattern. The limit keeps compilation below about 2 ms.
+/// The maximum size of a compiled pattern, in bytes. The limit keeps compilation below about 2 ms.
 const COMPILED_SIZE_MAX: usize = 64 << 10;
 
-/// The capacity of each of the two maps in a thread's `PatternCache`. The capacity exceeds the number of patterns in all events
-/// that the catalog retains.
+/// The capacity of each of the two maps in a thread's `PatternCache`. It is large enough for the patterns of all Consul user
+/// events that the catalog retains.
 const CACHE_CAPACITY: usize = 800;
 
-/// Only this many bytes of a text are matched. The cost grows with the lengths of both pattern and text.
+/// Only this many bytes at the start of a text are matched, because the cost of a match grows with the length of the text.
 const MATCH_LEN_MAX: usize = 16 << 10;
 
 /// The reason why a pattern is rejected. Clients see these error texts.
@@ -46,8 +46,8 @@ pub struct Pattern(Arc<Regex>);
 /// A compiled pattern or its compile error.
 type CompileResult = Result<Pattern, PatternError>;
 
-/// An approximate LRU cache with two generations. When `current` is full, it replaces `previous`. A hit in `previous` moves the
-/// entry to `current`.
+/// An approximate LRU cache made of two maps. When `current` is full, it replaces `previous`. A hit in `previous` moves the entry
+/// to `current`.
 #[derive(Default)]
 struct PatternCache {
     current: BTreeMap<String, CompileResult>,
@@ -56,7 +56,7 @@ struct PatternCache {
 }
 
 thread_local! {
-    static PATTERNS: RefCell<PatternCache> = RefCell::default();
+    static PATTERN_CACHE: RefCell<PatternCache> = RefCell::default();
 }
 
 /// Compiles a pattern or finds it in the cache.
@@ -64,12 +64,12 @@ pub fn compile(text: &str) -> CompileResult {
     if text.len() > PATTERN_LEN_MAX {
         return Err(PatternError::TooLarge);
     }
-    PATTERNS.with_borrow_mut(|cache| cache.get(text))
+    PATTERN_CACHE.with_borrow_mut(|cache| cache.get(text))
 }
 
 /// How many patterns this thread has compiled.
 pub fn compile_count() -> usize {
-    PATTERNS.with_borrow(|cache| cache.compile_count)
+    PATTERN_CACHE.with_borrow(|cache| cache.compile_count)
 }
 
 impl Pattern {
@@ -133,7 +133,7 @@ mod tests {
         for n in 0..2 * CACHE_CAPACITY {
             compile(&format!("x{n}")).unwrap();
         }
-        PATTERNS.with_borrow(|cache| assert!(cache.current.len() + cache.previous.len() <= 2 * CACHE_CAPACITY));
+        PATTERN_CACHE.with_borrow(|cache| assert!(cache.current.len() + cache.previous.len() <= 2 * CACHE_CAPACITY));
     }
 
     #[test]
@@ -143,7 +143,7 @@ mod tests {
             assert_eq!(compile(text).unwrap_err(), PatternError::TooLarge, "{text:.80}");
         }
         let names = (0..40).map(|n| format!("db-{n}.example")).collect::<Vec<_>>().join("|");
-        // The first two patterns took seconds to compile with Unicode classes.
+        // The first two patterns would take seconds to compile if `\w` matched all Unicode word characters.
         for text in [r"\w{200}", r"[\w-]{120}", "^geo-db-(.*?)-([^-]+?)$", "^[^-]{1,60}$", &names] {
             compile(text).unwrap_or_else(|error| panic!("{text}: {error}"));
         }

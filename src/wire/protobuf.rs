@@ -1,11 +1,11 @@
 //! Protocol buffers, read and written field by field, without allocations or intermediate structs.
 //!
-//! This module serves the hot path, and messages whose size a client controls. The field numbers are constants of the messages in
-//! [`crate::etcd`]. Other code uses those messages as prost structs.
+//! Use this module on the hot path, and for messages whose size a client controls. The field numbers are associated constants of
+//! the messages in [`crate::etcd`]. All other code uses those messages as prost structs.
 
 pub use prost::{DecodeError, Message};
 
-/// Wire types.
+/// The wire types, which the low three bits of a field's tag hold.
 const WIRE_VARINT: u64 = 0;
 const WIRE_FIXED64: u64 = 1;
 const WIRE_LEN: u64 = 2;
@@ -21,12 +21,12 @@ pub enum Value<'a> {
 }
 
 impl<'a> Value<'a> {
-    /// The varint, or 0 for another wire type.
+    /// Returns the number in a varint field, or 0 if the field has another wire type.
     pub fn number(self) -> u64 {
         if let Value::Varint(number) = self { number } else { 0 }
     }
 
-    /// The string, bytes or nested message. Empty for another wire type.
+    /// Returns the content of a length-delimited field, or an empty slice if the field has another wire type.
     pub fn bytes(self) -> &'a [u8] {
         if let Value::Bytes(bytes) = self { bytes } else { &[] }
     }
@@ -50,13 +50,13 @@ impl<'a> Fields<'a> {
     }
 
     fn take_field(&mut self) -> Option<(u64, Value<'a>)> {
-        let key = take_varint(&mut self.rest)?;
+        let tag = take_varint(&mut self.rest)?;
         let mut take_fixed = |width: usize| {
             let (bytes, rest) = self.rest.split_at_checked(width)?;
             self.rest = rest;
             Some(bytes)
         };
-        let value = match key & 7 {
+        let value = match tag & 7 {
             WIRE_VARINT => Value::Varint(take_varint(&mut self.rest)?),
             WIRE_FIXED64 => Value::Fixed(u64::from_le_bytes(take_fixed(8)?.try_into().ok()?)),
             WIRE_LEN => {
@@ -68,7 +68,7 @@ impl<'a> Fields<'a> {
             WIRE_FIXED32 => Value::Fixed(u64::from(u32::from_le_bytes(take_fixed(4)?.try_into().ok()?))),
             _ => return None,
         };
-        (key >> 3 > 0).then_some((key >> 3, value))
+        (tag >> 3 > 0).then_some((tag >> 3, value))
     }
 }
 
@@ -160,7 +160,7 @@ pub fn put_number_always(out: &mut Vec<u8>, field: u64, value: u64) {
     put_varint(out, value);
 }
 
-/// Appends a nested message, whose fields `write` appends.
+/// Appends a field that holds a nested message. `write` must append the fields of that message.
 pub fn put_message(out: &mut Vec<u8>, field: u64, write: impl FnOnce(&mut Vec<u8>)) {
     put_tag(out, field, WIRE_LEN);
     out.push(0);

@@ -53,8 +53,8 @@ impl<'a, const N: usize> Response<'a, N> {
         self.header("transfer-encoding").eq_ignore_ascii_case(b"chunked")
     }
 
-    /// Reads the body that follows the head, and fails if its declared size exceeds `body_max`. Advances `input` only if the body is
-    /// complete. Otherwise `self.body` holds the part that has arrived.
+    /// Reads the body that follows the head, and fails if its declared size exceeds `body_max`. Advances `input` only if the body
+    /// is complete. Otherwise `self.body` holds the part that has arrived.
     pub fn take_body(&mut self, input: &mut &'a [u8], body_max: usize) -> Result<BodyStatus, DecodeError> {
         let mut rest = *input;
         if self.is_chunked() {
@@ -96,7 +96,8 @@ pub fn take_head<'a, const N: usize>(input: &mut &'a [u8]) -> Result<Option<Resp
     Ok(Some(Response { status, reason, headers, body: Cow::Borrowed(&[]) }))
 }
 
-/// Takes one response off `input`, or returns `None` if it is incomplete. A response without a length or chunks has no body.
+/// Takes one response off `input`, or returns `None` if it is incomplete. A response with neither a length nor chunks is taken to
+/// have no body.
 pub fn take_response<'a>(input: &mut &'a [u8], body_max: usize) -> Result<Option<Response<'a>>, DecodeError> {
     let mut rest = *input;
     let mut head = take_head(&mut rest);

@@ -1,7 +1,8 @@
-//! A position in a text, for the parsers of filters and HCL.
+//! A cursor over a text, for the parsers of filters and HCL.
 
 pub struct Scanner<'a> {
     pub text: &'a str,
+    /// The byte offset in `text` of the next character to read.
     pub position: usize,
 }
 
@@ -17,7 +18,7 @@ impl<'a> Scanner<'a> {
         is_match
     }
 
-    /// The line and the column of the position. Both count from 1.
+    /// Returns the line and the column of `position`. Both count from 1.
     pub fn line_and_column(&self) -> (usize, usize) {
         let prefix = &self.text[..self.position];
         (prefix.matches('\n').count() + 1, prefix.chars().rev().take_while(|c| *c != '\n').count() + 1)

@@ -1,13 +1,13 @@
 //! Declares protocol buffer messages, and checks untrusted input against their schemas.
 //!
 //! One declaration in `messages!` yields a prost struct, a [`Schema`] for the JSON mapping, and optional constants with the field
-//! numbers. Hot code uses those constants with [`crate::protobuf`], because prost allocates for each field that it decodes.
+//! numbers. Code on the hot path uses those constants with [`crate::protobuf`], because prost allocates memory when it decodes.
 
 use std::ops::RangeInclusive;
 
 use crate::protobuf::{Message, Value, fields, put_field, put_number_always};
 
-/// The fields of a message.
+/// Describes the fields of a message.
 #[derive(Debug)]
 pub struct Schema {
     pub fields: &'static [Field],
@@ -18,7 +18,7 @@ pub struct Schema {
 #[derive(Debug)]
 pub struct Field {
     pub number: u64,
-    /// The name in the `.proto` file, which JSON uses.
+    /// The field's name in the `.proto` file. The JSON mapping uses this name too.
     pub name: &'static str,
     pub kind: Kind,
     pub repeated: bool,
@@ -31,7 +31,7 @@ pub enum Kind {
     Bool,
     Text,
     Bytes,
-    /// The names of the values, indexed by number.
+    /// An enum, with the names of its values in the order of their numbers.
     Enum(&'static [&'static str]),
     Message(fn() -> &'static Schema),
 }
@@ -40,7 +40,7 @@ pub trait HasSchema: Message + Default {
     fn schema() -> &'static Schema;
 }
 
-/// The reason why a message is rejected. The first two texts are those of Go's protobuf library.
+/// The reason why a message is rejected. The texts of `WireFormat` and `Utf8` are those of Go's protobuf library.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidMessage {
     // Go's library uses a regular or a non-breaking space after the colon, depending on the build.
@@ -75,17 +75,17 @@ impl Schema {
         if reader.is_valid() { Ok(()) } else { Err(InvalidMessage::WireFormat) }
     }
 
-    /// Copies the fields that have a known number and the expected wire type. Each field with a known number takes one unit of
-    /// `budget`.
-    fn known_fields(&self, message: &[u8], budget: &mut usize) -> Result<Vec<u8>, InvalidMessage> {
+    /// Copies the fields that have a known number and the expected wire type. Each field with a known number decrements
+    /// `remaining_fields`, and the copy fails if none remain.
+    fn copy_known_fields(&self, message: &[u8], remaining_fields: &mut usize) -> Result<Vec<u8>, InvalidMessage> {
         let (mut reader, mut out) = (fields(message), Vec::new());
         for (number, value) in &mut reader {
             let Some(kind) = self.kind_of(number) else { continue };
-            *budget = budget.checked_sub(1).ok_or(InvalidMessage::TooManyFields)?;
+            *remaining_fields = remaining_fields.checked_sub(1).ok_or(InvalidMessage::TooManyFields)?;
             match (kind, value) {
                 (Kind::Text | Kind::Bytes, Value::Bytes(bytes)) => put_field(&mut out, number, bytes),
                 (Kind::Message(schema), Value::Bytes(nested_message)) => {
-                    put_field(&mut out, number, &schema().known_fields(nested_message, budget)?);
+                    put_field(&mut out, number, &schema().copy_known_fields(nested_message, remaining_fields)?);
                 }
                 (Kind::Signed | Kind::Unsigned | Kind::Bool | Kind::Enum(_), Value::Varint(value)) => {
                     put_number_always(&mut out, number, value);
@@ -97,14 +97,14 @@ impl Schema {
     }
 }
 
-/// Decodes a client's request. The schema must not be recursive or have repeated numbers.
+/// Decodes a client's request. The schema must not be recursive, and must have no repeated fields of a numeric type.
 ///
 /// An empty element of a repeated field takes two bytes on the wire and at least 24 in memory, so this function limits the number
-/// of fields before prost sees them. Like Go, and unlike prost, it ignores a field with the wrong wire type.
+/// of fields before prost sees them. It ignores a field with the wrong wire type, as Go's library does and prost does not.
 pub fn decode_untrusted<M: HasSchema>(message: &[u8]) -> Result<M, InvalidMessage> {
-    let mut budget = FIELDS_MAX;
-    let known_fields = M::schema().known_fields(message, &mut budget)?;
-    // The copy is well-formed, so only a string can be invalid.
+    let mut remaining_fields = FIELDS_MAX;
+    let known_fields = M::schema().copy_known_fields(message, &mut remaining_fields)?;
+    // The copy is well-formed, so decoding can fail only on a string that is not UTF-8.
     M::decode(&known_fields[..]).map_err(|_| InvalidMessage::Utf8)
 }
 
@@ -166,7 +166,7 @@ macro_rules! messages {
     (@kind int64) => { $crate::schema::Kind::Signed };
     (@kind as_u64) => { $crate::schema::Kind::Signed };
     (@kind uint64) => { $crate::schema::Kind::Unsigned };
-    // JSON shows a uint32 as an unquoted number, exactly like an enum value without a name.
+    // A uint32 is treated as an enum without names, because JSON shows both as an unquoted number.
     (@kind uint32) => { $crate::schema::Kind::Enum(&[]) };
     (@kind bool) => { $crate::schema::Kind::Bool };
     (@kind string) => { $crate::schema::Kind::Text };
@@ -174,8 +174,8 @@ macro_rules! messages {
     (@kind $Message:ident) => { $crate::schema::Kind::Message(<$Message as $crate::schema::HasSchema>::schema) };
 }
 
-/// Builds the struct for `messages!`. A macro cannot expand to a single field, so each step adds one field to those in the
-/// braces.
+/// Builds the struct for `messages!`. A macro cannot expand to a single struct field, so this macro calls itself once per field
+/// and accumulates the finished fields in braces.
 macro_rules! message_struct {
     ([$(#[$attribute:meta])* $Name:ident] { $($done:tt)* }) => {
         $(#[$attribute])*

@@ -19,19 +19,20 @@ use super::http2::{
     put_settings, put_window_update, setting,
 };
 
-/// The receive windows of a stream and of the connection.
+/// The receive window of each stream, in bytes.
 const STREAM_WINDOW: u32 = 4 << 20;
+/// The receive window of the connection, in bytes.
 const CONNECTION_WINDOW: u32 = 16 << 20;
 /// The server sends a window update each time it has consumed this many bytes.
 const WINDOW_UPDATE_BYTES: i64 = 1 << 20;
 /// The maximum number of concurrent streams. Some clients keep hundreds open permanently.
 pub const STREAMS_MAX: usize = 10_000;
-/// The maximum size of a header block that spans several frames.
+/// The maximum size in bytes of a header block that spans several frames.
 const HEADER_BLOCK_MAX: usize = 64 << 10;
-/// The largest frame written, even if the client accepts larger ones.
+/// The maximum payload size in bytes of a frame that the server writes, even if the client accepts larger frames.
 const FRAME_MAX: usize = 64 << 10;
-/// The maximum number of scans of all streams that a client may cause in `Server::set_initial_window`. Ordinary clients cause
-/// no scans.
+/// How many times a client may make `Server::set_initial_window` scan all streams before it is disconnected. Ordinary clients
+/// cause no scans.
 const STREAM_SCANS_MAX: u32 = 100;
 
 /// Collects the headers of a request.
@@ -47,7 +48,7 @@ pub enum Event<'a, H> {
     /// The client opened a stream, which the caller accepts with [`Server::open`]. `end_stream` is true if the request has no
     /// body.
     Request { stream: u32, headers: H, end_stream: bool },
-    /// Data on an open stream.
+    /// Data has arrived on an open stream.
     Data { stream: u32, bytes: &'a [u8], end_stream: bool },
     /// The client reset a stream. The caller must call [`Server::close`].
     Reset { stream: u32 },
@@ -57,7 +58,7 @@ pub enum Event<'a, H> {
     StreamRefused,
 }
 
-/// A connection error. The connection must close.
+/// An error that HTTP/2 treats as fatal for the whole connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConnectionError {
     code: u32,
@@ -84,29 +85,31 @@ pub struct Server<C> {
     decoder: Decoder,
     /// The streams, sorted by id. A closed stream leaves a tombstone, which is removed later.
     streams: Vec<Stream<C>>,
-    closed_count: usize,
+    /// The number of tombstones in `streams`.
+    tombstone_count: usize,
     last_stream_id: u32,
-    has_preface: bool,
+    has_received_preface: bool,
     /// A header block that awaits CONTINUATION frames.
     header_block: Option<HeaderBlock>,
-    /// The connection's send window.
+    /// The connection's send window, in bytes.
     send_window: i64,
-    /// The initial send window of a stream.
-    stream_window: i64,
+    /// The initial send window of each stream, in bytes.
+    initial_stream_window: i64,
     /// An upper bound on the `window_delta` of all streams.
     window_delta_max: i64,
-    stream_scans: u32,
+    stream_scan_count: u32,
     frame_max: usize,
-    /// The connection's receive window.
+    /// The connection's receive window, in bytes.
     receive_window: i64,
-    /// Flow-control credit not yet returned to the client. Withheld credit can make it negative.
+    /// The bytes of flow-control credit that have not yet been returned to the client. `withhold_credit` can make the value
+    /// negative.
     pending_credit: i64,
     /// The number of streams with buffered output.
-    blocked_count: usize,
-    /// The total size of the buffered output.
+    blocked_stream_count: usize,
+    /// The total size in bytes of the output that all streams have buffered.
     unsent_bytes: usize,
-    /// The stream at which `flush` resumes its round-robin scan.
-    next_stream_id: u32,
+    /// The id of the stream at which `flush` resumes its round-robin scan.
+    next_flush_stream_id: u32,
     meter: MemoryMeter,
 }
 
@@ -123,7 +126,7 @@ struct Stream<C> {
     /// The stream's send window minus `Server::stream_window`. Storing the difference lets a new initial window size apply to all
     /// streams in constant time.
     window_delta: i64,
-    /// Buffered output. The first `sent_bytes` bytes have been written.
+    /// Output that could not be sent at once. Its first `sent_bytes` bytes have been sent since then.
     output: Vec<u8>,
     sent_bytes: usize,
     /// The trailers to send after the buffered output.
@@ -160,20 +163,20 @@ impl<C> Default for Server<C> {
             streams_max: STREAMS_MAX,
             decoder: Decoder::default(),
             streams: Vec::new(),
-            closed_count: 0,
+            tombstone_count: 0,
             last_stream_id: 0,
-            has_preface: false,
+            has_received_preface: false,
             header_block: None,
             send_window: i64::from(INITIAL_WINDOW),
-            stream_window: i64::from(INITIAL_WINDOW),
+            initial_stream_window: i64::from(INITIAL_WINDOW),
             window_delta_max: 0,
-            stream_scans: 0,
+            stream_scan_count: 0,
             frame_max: frame::SIZE_MAX,
             receive_window: i64::from(CONNECTION_WINDOW),
             pending_credit: 0,
-            blocked_count: 0,
+            blocked_stream_count: 0,
             unsent_bytes: 0,
-            next_stream_id: 0,
+            next_flush_stream_id: 0,
             meter: MemoryMeter::default(),
         }
     }
@@ -186,7 +189,7 @@ impl<C> Server<C> {
         input: &mut &'a [u8],
         out: &mut Vec<u8>,
     ) -> Result<Event<'a, H>, ConnectionError> {
-        if !self.has_preface {
+        if !self.has_received_preface {
             let prefix_len = input.len().min(PREFACE.len());
             if input[..prefix_len] != PREFACE[..prefix_len] {
                 return Err(connection_error(error::PROTOCOL_ERROR, "invalid HTTP/2 connection preface"));
@@ -195,7 +198,7 @@ impl<C> Server<C> {
                 return Ok(Event::Incomplete(PREFACE.len()));
             }
             *input = &input[prefix_len..];
-            self.has_preface = true;
+            self.has_received_preface = true;
             let streams_setting = (setting::MAX_CONCURRENT_STREAMS, self.streams_max as u32);
             put_settings(out, &[(setting::INITIAL_WINDOW_SIZE, STREAM_WINDOW), streams_setting]);
             put_window_update(out, 0, CONNECTION_WINDOW - INITIAL_WINDOW);
@@ -274,14 +277,14 @@ impl<C> Server<C> {
                     Some(index) => {
                         self.streams[index].window_delta += increment;
                         self.window_delta_max = self.window_delta_max.max(self.streams[index].window_delta);
-                        self.stream_window + self.streams[index].window_delta
+                        self.initial_stream_window + self.streams[index].window_delta
                     }
                     None => return Ok(None),
                 };
                 if send_window > i64::from(WINDOW_MAX) {
                     return Err(WINDOW_OVERFLOW);
                 }
-                return Ok((self.blocked_count > 0).then_some(Event::WindowUpdate));
+                return Ok((self.blocked_stream_count > 0).then_some(Event::WindowUpdate));
             }
             _ => {} // Ignore acknowledgements, PRIORITY, GOAWAY and unknown frame types.
         }
@@ -301,7 +304,7 @@ impl<C> Server<C> {
             .map_err(|DecodeError(reason)| ConnectionError { code: error::COMPRESSION_ERROR, reason: reason.into() })?;
         if stream > self.last_stream_id {
             self.last_stream_id = stream;
-            if self.streams.len() - self.closed_count >= self.streams_max {
+            if self.streams.len() - self.tombstone_count >= self.streams_max {
                 put_reset(out, stream, error::REFUSED_STREAM);
                 return Ok(Some(Event::StreamRefused));
             }
@@ -362,8 +365,8 @@ impl<C> Server<C> {
     fn set_initial_window(&mut self, value: i64) -> Result<(), ConnectionError> {
         let limit = i64::from(WINDOW_MAX);
         if value <= limit && value + self.window_delta_max > limit {
-            self.stream_scans += 1;
-            if self.stream_scans > STREAM_SCANS_MAX {
+            self.stream_scan_count += 1;
+            if self.stream_scan_count > STREAM_SCANS_MAX {
                 return Err(connection_error(error::ENHANCE_YOUR_CALM, "too many changes of the initial window size"));
             }
             self.window_delta_max = self.streams.iter().map(|stream| stream.window_delta).max().unwrap_or(0).max(0);
@@ -371,11 +374,11 @@ impl<C> Server<C> {
         if value + self.window_delta_max > limit {
             return Err(WINDOW_OVERFLOW);
         }
-        self.stream_window = value;
+        self.initial_stream_window = value;
         Ok(())
     }
 
-    /// Returns flow-control credit for processed data.
+    /// Records that `bytes` bytes of data were processed, and sends a window update once enough credit has accumulated.
     fn return_credit(&mut self, bytes: i64, out: &mut Vec<u8>) {
         self.pending_credit += bytes;
         if self.pending_credit > WINDOW_UPDATE_BYTES {
@@ -398,23 +401,24 @@ impl<C> Server<C> {
         position.filter(|index| self.streams[*index].call.is_some())
     }
 
-    /// Replaces a stream with a tombstone. Shifting the later streams would make mass resets take quadratic time.
+    /// Replaces a stream with a tombstone. Removing it from the vector would shift all later streams, so resetting many streams
+    /// would take quadratic time.
     fn remove_stream(&mut self, index: usize) -> Stream<C> {
         self.meter.invalidate(&mut self.streams[index]);
         let tombstone = Stream::new(self.streams[index].id, None, true);
         let stream = std::mem::replace(&mut self.streams[index], tombstone);
-        self.closed_count += 1;
+        self.tombstone_count += 1;
         while self.streams.pop_if(|last| last.call.is_none()).is_some() {
-            self.closed_count -= 1;
+            self.tombstone_count -= 1;
         }
         stream
     }
 
     /// Accepts the stream of an [`Event::Request`] and attaches the caller's state to it.
     pub fn open(&mut self, id: u32, end_stream: bool, call: C) {
-        if self.closed_count > self.streams.len() / 2 {
+        if self.tombstone_count > self.streams.len() / 2 {
             self.streams.retain(|stream| stream.call.is_some());
-            self.closed_count = 0;
+            self.tombstone_count = 0;
         }
         self.streams.push(Stream::new(id, Some(call), end_stream));
         self.meter.dirty_streams.push(id);
@@ -426,7 +430,8 @@ impl<C> Server<C> {
         self.streams[index].call.as_mut()
     }
 
-    /// Iterates over all calls. [`Server::memory_usage`] does not see changes made through this iterator.
+    /// Iterates over the ids of all open streams and the caller's state for each. [`Server::memory_usage`] does not see changes
+    /// made through this iterator.
     pub fn calls_mut(&mut self) -> impl Iterator<Item = (u32, &mut C)> {
         self.streams.iter_mut().filter_map(|stream| Some((stream.id, stream.call.as_mut()?)))
     }
@@ -435,7 +440,7 @@ impl<C> Server<C> {
     pub fn close(&mut self, stream: u32) -> Option<C> {
         let stream = self.remove_stream(self.stream_index(stream)?);
         if stream.unsent_bytes() > 0 {
-            self.blocked_count -= 1;
+            self.blocked_stream_count -= 1;
             self.unsent_bytes -= stream.unsent_bytes();
         }
         stream.call
@@ -485,7 +490,7 @@ impl<C> Server<C> {
         write(out);
         let length = out.len() - start - frame::HEADER_BYTES;
         let available_bytes =
-            (self.send_window.min(self.stream_window + state.window_delta).max(0) as usize).min(capacity);
+            (self.send_window.min(self.initial_stream_window + state.window_delta).max(0) as usize).min(capacity);
         if length <= available_bytes {
             split_data_frame(out, start, self.frame_max, stream);
             self.send_window -= length as i64;
@@ -494,7 +499,7 @@ impl<C> Server<C> {
         }
         state.output.extend_from_slice(&out[start + frame::HEADER_BYTES..]);
         out.truncate(start);
-        self.blocked_count += 1;
+        self.blocked_stream_count += 1;
         self.unsent_bytes += length;
         self.flush_stream(index, capacity, out);
     }
@@ -524,32 +529,32 @@ impl<C> Server<C> {
         }
     }
 
-    /// Sends buffered output in round-robin order, within the send windows and `capacity`. Returns true if `capacity` was the
-    /// limit.
+    /// Sends buffered output in round-robin order, as far as the send windows allow and up to about `capacity` bytes. Returns
+    /// true if it stopped because of `capacity`.
     pub fn flush(&mut self, capacity: usize, out: &mut Vec<u8>) -> bool {
-        let limit = out.len().saturating_add(capacity);
-        let mut index = self.streams.partition_point(|stream| stream.id < self.next_stream_id);
+        let out_len_max = out.len().saturating_add(capacity);
+        let mut index = self.streams.partition_point(|stream| stream.id < self.next_flush_stream_id);
         for _ in 0..self.streams.len() {
-            if self.blocked_count == 0 || self.send_window <= 0 {
+            if self.blocked_stream_count == 0 || self.send_window <= 0 {
                 return false;
             }
             index = if index < self.streams.len() { index } else { 0 };
             if self.streams[index].unsent_bytes() > 0 {
-                if out.len() >= limit {
-                    self.next_stream_id = self.streams[index].id;
+                if out.len() >= out_len_max {
+                    self.next_flush_stream_id = self.streams[index].id;
                     return true;
                 }
-                self.flush_stream(index, limit - out.len(), out);
+                self.flush_stream(index, out_len_max - out.len(), out);
             }
             index += 1;
         }
-        self.blocked_count > 0 && out.len() >= limit
+        self.blocked_stream_count > 0 && out.len() >= out_len_max
     }
 
     fn flush_stream(&mut self, index: usize, mut capacity: usize, out: &mut Vec<u8>) {
         let state = &mut self.streams[index];
         while state.unsent_bytes() > 0 {
-            let send_window = self.send_window.min(self.stream_window + state.window_delta).max(0) as usize;
+            let send_window = self.send_window.min(self.initial_stream_window + state.window_delta).max(0) as usize;
             let length = state.unsent_bytes().min(send_window).min(self.frame_max).min(capacity);
             if length == 0 {
                 break;
@@ -571,7 +576,7 @@ impl<C> Server<C> {
         self.meter.invalidate(state);
         state.output = Vec::new();
         state.sent_bytes = 0;
-        self.blocked_count -= 1;
+        self.blocked_stream_count -= 1;
         if let Some(trailers) = state.trailers.take() {
             self.end_stream(index, &trailers, out);
         }

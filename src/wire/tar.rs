@@ -16,20 +16,20 @@ pub fn padding(size: u64) -> usize {
 /// Appends the header block of a file.
 pub fn put_header(out: &mut Vec<u8>, name: &str, size: u64) {
     let mut header = [0; BLOCK_BYTES];
-    let mut put = |offset: usize, text: &[u8]| header[offset..offset + text.len()].copy_from_slice(text);
-    put(0, name.as_bytes());
-    put(100, b"0000600\0"); // The mode.
-    put(108, b"0000000\0"); // The owner.
-    put(116, b"0000000\0"); // The group.
+    let mut put_at = |offset: usize, text: &[u8]| header[offset..offset + text.len()].copy_from_slice(text);
+    put_at(0, name.as_bytes());
+    put_at(100, b"0000600\0"); // The mode.
+    put_at(108, b"0000000\0"); // The owner.
+    put_at(116, b"0000000\0"); // The group.
     if size < 1 << 33 {
-        put(124, format!("{size:011o}\0").as_bytes());
+        put_at(124, format!("{size:011o}\0").as_bytes());
     } else {
         // The size does not fit into 11 octal digits, so use GNU tar's binary form.
-        put(124, &[0x80]);
-        put(128, &size.to_be_bytes());
+        put_at(124, &[0x80]);
+        put_at(128, &size.to_be_bytes());
     }
-    put(136, b"00000000000\0        0"); // The modification time, a blank checksum and the file type.
-    put(257, b"ustar\x0000");
+    put_at(136, b"00000000000\0        0"); // The modification time, a blank checksum and the file type.
+    put_at(257, b"ustar\x0000");
     let checksum: u32 = header.iter().map(|byte| u32::from(*byte)).sum();
     header[148..156].copy_from_slice(format!("{checksum:06o}\0 ").as_bytes());
     out.extend_from_slice(&header);

@@ -4,7 +4,7 @@ use base64::Engine;
 
 use super::DecodeError;
 
-/// Opcodes.
+/// The opcodes of WebSocket frames.
 mod op {
     pub const CONTINUATION: u8 = 0;
     pub const TEXT: u8 = 1;
@@ -14,10 +14,11 @@ mod op {
     pub const PONG: u8 = 10;
 }
 
-/// Marks the last frame of a message.
+/// The bit in a frame's first byte that marks the last frame of a message.
 const FIN: u8 = 0x80;
+/// The bit in a frame's second byte that marks a masked payload.
 const MASKED: u8 = 0x80;
-/// The maximum payload of a control frame.
+/// The maximum payload size of a control frame, in bytes.
 const CONTROL_MAX: usize = 125;
 
 /// The status codes of a close frame.
@@ -44,13 +45,13 @@ pub struct MessageReader {
 }
 
 impl MessageReader {
-    /// The bytes held for an incomplete message.
+    /// The memory allocated for an incomplete message, in bytes.
     pub fn memory_bytes(&self) -> usize {
         self.message.as_ref().map_or(0, Vec::capacity)
     }
 
-    /// Consumes frames until a message of at most `message_max` bytes is complete. Writes pongs and close frames to `out`, including the
-    /// close frame for a protocol error.
+    /// Consumes frames until a message of at most `message_max` bytes is complete. Writes pongs and close frames to `out`,
+    /// including the close frame for a protocol error.
     pub fn next_message(
         &mut self,
         input: &mut &[u8],
@@ -75,14 +76,14 @@ impl MessageReader {
         message_max: usize,
     ) -> Result<Option<ReadResult>, (u16, &'static str)> {
         let protocol_error = |reason| Err((close_code::PROTOCOL, reason));
-        let Some((&[first, second], rest)) = input.split_first_chunk::<2>() else {
+        let Some((&[first_byte, second_byte], rest)) = input.split_first_chunk::<2>() else {
             return Ok(Some(ReadResult::Incomplete(2)));
         };
-        let (opcode, is_final, length) = (first & 0xf, first & FIN != 0, usize::from(second & !MASKED));
-        if first & 0x70 != 0 {
+        let (opcode, is_final, length) = (first_byte & 0xf, first_byte & FIN != 0, usize::from(second_byte & !MASKED));
+        if first_byte & 0x70 != 0 {
             return protocol_error("reserved bits are set");
         }
-        if second & MASKED == 0 {
+        if second_byte & MASKED == 0 {
             return protocol_error("client frames must be masked");
         }
         if opcode >= op::CLOSE && (!is_final || length > CONTROL_MAX) {
@@ -172,11 +173,11 @@ mod tests {
 
     const MESSAGE_MAX: usize = 70_000;
 
-    /// Encodes a masked client frame. `first` is the byte with the FIN bit and the opcode.
-    fn frame(first: u8, body: &[u8]) -> Vec<u8> {
+    /// Encodes a masked client frame. `first_byte` is the byte with the FIN bit and the opcode.
+    fn frame(first_byte: u8, body: &[u8]) -> Vec<u8> {
         let mut out = Vec::new();
         put_frame(&mut out, 0, body);
-        out[0] = first;
+        out[0] = first_byte;
         out[1] |= MASKED;
         let header_len = out.len() - body.len();
         out.splice(header_len..header_len, *b"mask");
@@ -222,7 +223,7 @@ mod tests {
         }
     }
 
-    /// The example from RFC 6455, section 1.3.
+    /// Checks the example in section 1.3 of RFC 6455.
     #[test]
     fn the_handshake_follows_the_standard() {
         assert_eq!(accept_key(b"dGhlIHNhbXBsZSBub25jZQ=="), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");

@@ -18,6 +18,7 @@ impl Alarms {
         }
     }
 
+    /// Returns a description and a remedy for each active alarm.
     pub fn problems(&self) -> Vec<(String, String)> {
         let (alarms, (bytes, quota)) = &*self.0.lock().expect("the lock is not poisoned");
         let describe = |Alarm { kind, member }: &Alarm| match *kind {

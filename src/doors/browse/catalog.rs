@@ -11,7 +11,8 @@ use super::{PageQuery, ROWS_MAX, page_json, to_latin1, value_json};
 
 /// The maximum number of instances that are counted for one service.
 const INSTANCES_COUNTED_MAX: usize = 1_000;
-/// The maximum number of checks shown per instance. It is small because each instance repeats its node's checks.
+/// The maximum number of checks shown per service instance. It is small because the checks of a node appear in each of its
+/// instances.
 const CHECKS_MAX: usize = 32;
 
 fn truncate(text: &str) -> &str {
@@ -22,7 +23,8 @@ pub fn services(catalog: &State, PageQuery { target, after, .. }: &PageQuery) ->
     let target = target.to_ascii_lowercase();
     let (mut rows, mut last_key, mut has_more) = (Vec::new(), after.clone(), false);
     loop {
-        // An instance's key starts with its service's name and a zero byte, so `\x01` skips to the next service.
+        // An instance's key starts with its service's name and a zero byte, so appending `\x01` to the name skips to the next
+        // service.
         let start_key = if last_key.is_empty() { target.clone() } else { [&last_key[..], b"\x01"].concat() };
         let mut records = catalog.table(TableId::Instances).ascend(Bound::Included(&start_key));
         let Some((row_key, _)) = records.next() else { break };

@@ -12,15 +12,16 @@ use serde_json::{Value, json};
 use super::ephemerals::{EphemeralScan, LockQueues, add_contender, parse_lock_path};
 use super::{PageQuery, ROWS_MAX, StateView, TopN, to_latin1};
 
-/// The maximum number of leases and keys, in total, that one page may scan.
+/// The maximum total number of leases, keys or znodes that may be scanned for one page.
 const VISITS_MAX: usize = 100_000;
 
-/// ZooKeeper sessions, sorted by their number of ephemeral znodes. Sessions that have none fill the rest of the page.
+/// Lists ZooKeeper sessions, sorted by their number of ephemeral znodes. Sessions without ephemeral znodes fill the rest of the
+/// page.
 pub fn sessions(StateView { tree, .. }: &StateView, scan: &EphemeralScan) -> Value {
     let (session_count, ids) = tree.sessions();
-    let mut top = scan.sessions.clone();
+    let mut top_sessions = scan.sessions.clone();
     let owners: Vec<u64> = scan.sessions.clone().into_rows().map(|(_, id)| id).collect();
-    ids.take(ROWS_MAX).filter(|id| !owners.contains(id)).for_each(|id| top.insert(0, id));
+    ids.take(ROWS_MAX).filter(|id| !owners.contains(id)).for_each(|id| top_sessions.insert(0, id));
     let to_row = |(ephemerals, id): (u64, u64)| {
         let session = tree.session(id)?; // The session may have ended since the scan.
         Some(json!({
@@ -30,31 +31,31 @@ pub fn sessions(StateView { tree, .. }: &StateView, scan: &EphemeralScan) -> Val
             "node": session.owner.node().0,
         }))
     };
-    json!({ "rows": top.into_rows().filter_map(to_row).collect::<Vec<_>>(), "all": session_count })
+    json!({ "rows": top_sessions.into_rows().filter_map(to_row).collect::<Vec<_>>(), "all": session_count })
 }
 
-/// Leases, sorted by their number of keys.
+/// Lists leases, sorted by their number of keys.
 pub fn leases(keys: &kv::ReadView) -> Value {
-    let (mut top, mut remaining_visits) = (TopN::default(), VISITS_MAX);
+    let (mut top_leases, mut remaining_visits) = (TopN::default(), VISITS_MAX);
     for (lease, ttl_s) in keys.leases() {
         let key_count = keys.lease_keys(lease).take(remaining_visits).count();
-        top.insert(key_count as u64, (lease, ttl_s));
+        top_leases.insert(key_count as u64, (lease, ttl_s));
         remaining_visits = remaining_visits.saturating_sub(1 + key_count);
         if remaining_visits == 0 {
             break;
         }
     }
     let to_row = |(key_count, (lease, ttl_s))| json!({ "id": format!("{lease:x}"), "keys": key_count, "ttl_s": ttl_s });
-    json!({ "rows": top.into_rows().map(to_row).collect::<Vec<_>>(), "all": keys.lease_count() })
+    json!({ "rows": top_leases.into_rows().map(to_row).collect::<Vec<_>>(), "all": keys.lease_count() })
 }
 
-/// Locks, sorted by their number of waiters. Recognizes the znodes and keys of the usual lock and election recipes. Also lists
-/// keys held by Consul sessions, whose waiters are unknown.
+/// Lists locks, sorted by their number of waiters. Locks are recognized by the znodes and keys that the usual lock and election
+/// recipes create. Keys held by Consul sessions are listed too, but their waiters are unknown.
 pub fn locks(view: &StateView, scan: &EphemeralScan) -> Value {
-    let mut top = TopN::default();
+    let mut top_locks = TopN::default();
     let mut add_queues = |kind: &'static str, queues: &LockQueues| {
         for (name, queue) in queues {
-            top.insert(queue.contenders - 1, (kind, name.clone(), format!("{:x}", queue.holder)));
+            top_locks.insert(queue.contender_count - 1, (kind, name.clone(), format!("{:x}", queue.holder)));
         }
     };
     add_queues("znodes", &scan.queues);
@@ -62,14 +63,14 @@ pub fn locks(view: &StateView, scan: &EphemeralScan) -> Value {
     for (lock_key, _) in view.catalog.table(TableId::SessionLocks).ascend(std::ops::Bound::Unbounded).take(ROWS_MAX) {
         let lock_key = lock_key.to_vec();
         if let Some((session, key)) = lock_key.split_first_chunk::<16>() {
-            top.insert(0, ("entries", key.to_vec(), format_uuid(session)));
+            top_locks.insert(0, ("entries", key.to_vec(), format_uuid(session)));
         }
     }
     let to_row = |(waiter_count, (kind, name, holder)): (u64, (&str, Vec<u8>, String))| {
         let name = to_latin1(&name);
         json!({ "kind": kind, "name": name, "holder": holder, "waiting": waiter_count })
     };
-    json!({ "rows": top.into_rows().map(to_row).collect::<Vec<_>>() })
+    json!({ "rows": top_locks.into_rows().map(to_row).collect::<Vec<_>>() })
 }
 
 /// Finds etcd-style locks. Each contender creates the key `NAME/LEASE`, attached to that lease.
@@ -93,7 +94,8 @@ fn key_lock_queues(keys: &kv::ReadView) -> LockQueues {
     queues
 }
 
-/// The sessions or leases that hold or wait for a lock, in order of arrival.
+/// Lists the sessions or leases that hold or wait for the lock `target`, in order of arrival. `is_key_lock` selects a lock made
+/// of etcd keys instead of znodes.
 pub fn lock_queue(view: &StateView, PageQuery { target, .. }: &PageQuery, is_key_lock: bool) -> Value {
     let (mut queue, mut remaining_visits) = (Vec::new(), VISITS_MAX);
     if is_key_lock {

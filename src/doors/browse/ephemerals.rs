@@ -8,16 +8,18 @@ use quorate_realms::tree::{Tree, paths};
 
 use super::top::TopN;
 
-/// The maximum number of ephemeral znodes scanned in one turn. `ZNODES_MAX` limits the whole scan.
+/// The maximum number of ephemeral znodes scanned in one turn.
 const ZNODES_PER_TURN: usize = 1_000;
+/// The maximum number of ephemeral znodes in a whole scan.
 const ZNODES_MAX: usize = 200_000;
 /// The maximum number of lock queues that a scan records.
 const QUEUES_MAX: usize = 10_000;
 
-/// The queue of one lock. `holder` is the session or lease with the lowest sequence number, which holds the lock.
+/// The queue of one lock. `holder` is the id of the session or lease that holds the lock because it has the lowest sequence
+/// number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LockQueue {
-    pub contenders: u64,
+    pub contender_count: u64,
     min_sequence: u64,
     pub holder: u64,
 }
@@ -27,13 +29,13 @@ pub type LockQueues = BTreeMap<Vec<u8>, LockQueue>;
 /// Adds the session or lease `owner`, with sequence number `sequence`, to the queue of lock `name`.
 pub fn add_contender(queues: &mut LockQueues, name: &[u8], sequence: u64, owner: u64) {
     if let Some(queue) = queues.get_mut(name) {
-        queue.contenders += 1;
+        queue.contender_count += 1;
         if sequence < queue.min_sequence {
             queue.min_sequence = sequence;
             queue.holder = owner;
         }
     } else if queues.len() < QUEUES_MAX {
-        queues.insert(name.to_vec(), LockQueue { contenders: 1, min_sequence: sequence, holder: owner });
+        queues.insert(name.to_vec(), LockQueue { contender_count: 1, min_sequence: sequence, holder: owner });
     }
 }
 
@@ -42,10 +44,11 @@ pub struct EphemeralScan {
     /// The sessions with the most ephemeral znodes.
     pub sessions: TopN<u64>,
     pub queues: LockQueues,
-    /// The scan's position, as session and path. `count` is that session's number of znodes so far.
-    position: (u64, Vec<u8>),
-    count: u64,
-    scanned_znodes: usize,
+    /// The session and path of the last znode scanned. The next slice resumes after this znode.
+    resume_after: (u64, Vec<u8>),
+    /// The number of ephemeral znodes found so far for the session in `resume_after`.
+    session_znode_count: u64,
+    scanned_znode_count: usize,
 }
 
 #[derive(Debug, Default)]
@@ -85,39 +88,39 @@ impl EphemeralScan {
     fn step(&mut self, tree: &Tree) -> bool {
         let mut last_path = None;
         let mut remaining_visits = ZNODES_PER_TURN;
-        let (session, after) = std::mem::take(&mut self.position);
+        let (session, after) = std::mem::take(&mut self.resume_after);
         let mut current_session = session;
         for (session, path) in tree.ephemerals_after(session, &after).take(ZNODES_PER_TURN) {
             if session != current_session {
                 self.finish_session(current_session);
                 current_session = session;
             }
-            self.count += 1;
+            self.session_znode_count += 1;
             if let Some((lock_path, sequence)) = parse_lock_path(path) {
                 add_contender(&mut self.queues, lock_path, sequence, session);
             }
             last_path = Some(path);
             remaining_visits -= 1;
         }
-        self.scanned_znodes += ZNODES_PER_TURN - remaining_visits;
-        if remaining_visits > 0 || self.scanned_znodes >= ZNODES_MAX {
+        self.scanned_znode_count += ZNODES_PER_TURN - remaining_visits;
+        if remaining_visits > 0 || self.scanned_znode_count >= ZNODES_MAX {
             self.finish_session(current_session);
             return true;
         }
-        self.position = (current_session, last_path.unwrap_or_default().to_vec());
+        self.resume_after = (current_session, last_path.unwrap_or_default().to_vec());
         false
     }
 
     fn finish_session(&mut self, session: u64) {
-        let count = std::mem::take(&mut self.count);
+        let count = std::mem::take(&mut self.session_znode_count);
         if count > 0 {
             self.sessions.insert(count, session);
         }
     }
 }
 
-/// If the path looks like part of a lock or election recipe, returns the lock's path and the znode's sequence number. Other
-/// sequential ephemeral znodes usually mark group members, which are not waiters.
+/// If the path looks like part of a lock or election recipe, returns the lock's path and the znode's sequence number. The path
+/// must contain a word such as `lock`, because other sequential ephemeral znodes usually mark group members, not waiters.
 pub fn parse_lock_path(path: &[u8]) -> Option<(&[u8], u64)> {
     const KEYWORDS: [&[u8]; 5] = [b"lock", b"latch", b"lease", b"elect", b"leader"];
     let (parent, name) = paths::split(path);

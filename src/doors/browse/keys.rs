@@ -9,7 +9,8 @@ use super::{PageQuery, ROWS_MAX, kubernetes, page_json, to_latin1, value_json};
 /// The maximum number of records that one page may scan, including deleted keys that are not compacted yet.
 const VISITS_MAX: usize = 100_000;
 
-/// The keys with a prefix. On this page, the cursor `after` is the first key that the previous page did not cover.
+/// Lists the keys that start with `target`. Unlike in other lists, the cursor `after` is inclusive: it is the first key that the
+/// previous page did not cover.
 pub fn list(keys: &ReadView, PageQuery { target, after, .. }: &PageQuery) -> Value {
     let start_key = if after.is_empty() { target } else { after };
     let (mut rows, mut next_key) = (Vec::new(), None);
@@ -30,7 +31,7 @@ pub fn list(keys: &ReadView, PageQuery { target, after, .. }: &PageQuery) -> Val
     page
 }
 
-/// One key, at the current or the requested revision.
+/// Returns one key with its value, at the current or the requested revision.
 pub fn get(keys: &ReadView, query: &PageQuery) -> Option<Value> {
     let revision = keys.resolve_revision(query.revision).ok()?;
     let (mut result, params) = (None, RangeParams { revision, ..RangeParams::default() });
@@ -43,7 +44,8 @@ pub fn get(keys: &ReadView, query: &PageQuery) -> Option<Value> {
     result
 }
 
-/// A key's versions, newest first. `after` is the number of the last change on the previous page.
+/// Lists a key's versions, newest first. The cursor `after` identifies the last version on the previous page by its change
+/// number.
 pub fn history(keys: &ReadView, PageQuery { target, after, .. }: &PageQuery) -> Option<Value> {
     let cursor = if after.is_empty() { None } else { Some(std::str::from_utf8(after).ok()?.parse().ok()?) };
     let (mut rows, mut last_change, mut has_more) = (Vec::new(), 0, false);

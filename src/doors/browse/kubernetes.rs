@@ -4,9 +4,10 @@ use quorate_wire::protobuf::bytes_field;
 use serde_json::{Value, json};
 
 const MAGIC: &[u8] = b"k8s\0";
+/// The maximum length in bytes of an object's name, namespace, kind and API version.
 const NAME_MAX: usize = 1024;
 
-/// The field numbers in Kubernetes' messages. Every kind of object has its `ObjectMeta` in the same field.
+/// The protobuf field numbers in Kubernetes' messages. Every kind of object has its `ObjectMeta` in the same field.
 const UNKNOWN_TYPE_META: u64 = 1;
 const UNKNOWN_RAW: u64 = 2;
 const TYPE_API_VERSION: u64 = 1;

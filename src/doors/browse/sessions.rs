@@ -32,7 +32,7 @@ impl SessionRef {
         u64::from_str_radix(id, 16).ok().map(SessionRef::Lease)
     }
 
-    /// The command that ends this session or lease, and its payload.
+    /// Returns the header and the payload of the command that ends this session or lease.
     pub fn close_command(&self) -> (WriteHeader, Vec<u8>) {
         match *self {
             SessionRef::ZkSession(session) => {

@@ -13,7 +13,7 @@ use quorate_state::{Command, Envelope, RealmId};
 use super::*;
 use crate::ClusterView;
 
-/// A machine at the oldest feature level that this release supports.
+/// Creates a state machine at the oldest feature level that this release supports.
 fn new_machine() -> Machine {
     let mut machine = Machine::new();
     apply_as(&mut machine, RealmId::Core, core::RAISE_LEVEL, 0, &quorate_realms::machine::OLDEST_LEVEL.to_le_bytes());
@@ -42,7 +42,7 @@ fn apply_as(machine: &mut Machine, realm: RealmId, kind: u8, session: u64, paylo
     effects.reply
 }
 
-/// Requests the view for a page, and runs the browser until the view is ready.
+/// Requests the view for a page, and calls `Browser::observe` until the view is ready.
 fn take_view(browser: &Browser, machine: &Machine, page: &str) -> StateView {
     let mut request_id = browser.request_view(page);
     loop {
@@ -62,7 +62,7 @@ fn observe(browser: &Browser, machine: &Machine) {
     browser.observe(&NodeState { now: Nanos(0), cluster_view: &cluster_view, machine });
 }
 
-/// Collects the rows of all pages of a list by following the cursors.
+/// Follows the cursors through all pages of the list `name`, and returns the value of `field` in each row.
 fn collect_rows(view: &StateView, name: &str, target: &str, field: &str) -> Vec<String> {
     let (mut rows, mut after) = (Vec::new(), String::new());
     loop {
@@ -117,7 +117,7 @@ fn pagination_visits_every_item_once() {
     assert!(view.render("znodes", "at=/nosuch").is_none());
 }
 
-fn create(machine: &mut Machine, session: u64, path: &str, flags: i32) {
+fn create_znode(machine: &mut Machine, session: u64, path: &str, flags: i32) {
     let mut payload = AuthIdSet::default().bytes().to_vec();
     payload.put_bytes(path.as_bytes());
     payload.put_bytes(b"");
@@ -144,12 +144,12 @@ fn sessions_leases_and_locks_are_listed_by_size_and_can_be_closed() {
         let reply = apply_as(&mut machine, RealmId::Tree, kind::OPEN_SESSION, 0, &timeout);
         u64::from_be_bytes(reply[12..20].try_into().unwrap())
     };
-    let [idle, first, second] = [open_session(), open_session(), open_session()];
-    create(&mut machine, idle, "/jobs", 0);
-    create(&mut machine, first, "/jobs/a-lock-", EPHEMERAL_SEQUENTIAL);
-    create(&mut machine, second, "/jobs/b-lock-", EPHEMERAL_SEQUENTIAL);
+    let [idle_session, first_session, second_session] = [open_session(), open_session(), open_session()];
+    create_znode(&mut machine, idle_session, "/jobs", 0);
+    create_znode(&mut machine, first_session, "/jobs/a-lock-", EPHEMERAL_SEQUENTIAL);
+    create_znode(&mut machine, second_session, "/jobs/b-lock-", EPHEMERAL_SEQUENTIAL);
     // Create more znodes than one turn can scan, so that the scan must resume.
-    (0..2_500).for_each(|index| create(&mut machine, second, &format!("/own-{index}"), EPHEMERAL));
+    (0..2_500).for_each(|index| create_znode(&mut machine, second_session, &format!("/own-{index}"), EPHEMERAL));
     for lease in [0x1f, 0x2f] {
         apply_kv(&mut machine, Op::Grant(ops::Grant { lease, ttl_s: 60 }));
     }
@@ -161,22 +161,28 @@ fn sessions_leases_and_locks_are_listed_by_size_and_can_be_closed() {
 
     let to_hex = |id: u64| format!("{id:x}");
     let page = render_page(&browser, &machine, "sessions", "");
-    let expected = [[to_hex(second), "2501".into()], [to_hex(first), "1".into()], [to_hex(idle), "0".into()]];
+    let expected = [
+        [to_hex(second_session), "2501".into()],
+        [to_hex(first_session), "1".into()],
+        [to_hex(idle_session), "0".into()],
+    ];
     assert_eq!(rows(&page, ["id", "ephemerals"]), expected);
     let page = render_page(&browser, &machine, "leases", "");
     assert_eq!(rows(&page, ["id", "keys"]), [["2f", "2"], ["1f", "1"]]);
     let page = render_page(&browser, &machine, "locks", "");
-    let expected = [["znodes", "/jobs", &to_hex(first), "1"], ["keys", "jobs", "1f", "1"]];
+    let expected = [["znodes", "/jobs", &to_hex(first_session), "1"], ["keys", "jobs", "1f", "1"]];
     assert_eq!(rows(&page, ["kind", "name", "holder", "waiting"]), expected);
     let page = render_page(&browser, &machine, "znodes-queue", "at=/jobs");
-    assert_eq!(rows(&page, ["id"]), [[to_hex(first)], [to_hex(second)]]);
+    assert_eq!(rows(&page, ["id"]), [[to_hex(first_session)], [to_hex(second_session)]]);
     let page = render_page(&browser, &machine, "keys-queue", "at=jobs");
     assert_eq!(rows(&page, ["id"]), [["1f"], ["2f"]]);
 
     let uuid = "07070707-0707-0707-0707-070707070707";
-    for session_ref in
-        [SessionRef::parse_session(&to_hex(first)), SessionRef::parse_lease("1f"), SessionRef::parse_session(uuid)]
-    {
+    for session_ref in [
+        SessionRef::parse_session(&to_hex(first_session)),
+        SessionRef::parse_lease("1f"),
+        SessionRef::parse_session(uuid),
+    ] {
         let session_ref = session_ref.unwrap();
         assert!(take_view(&browser, &machine, "").contains(&session_ref), "{session_ref}");
         let (header, payload) = session_ref.close_command();
@@ -184,7 +190,7 @@ fn sessions_leases_and_locks_are_listed_by_size_and_can_be_closed() {
         assert!(!take_view(&browser, &machine, "").contains(&session_ref), "{session_ref}");
     }
     let page = render_page(&browser, &machine, "locks", "");
-    assert_eq!(rows(&page, ["name", "holder"]), [["/jobs", &to_hex(second)], ["jobs", "2f"]]);
+    assert_eq!(rows(&page, ["name", "holder"]), [["/jobs", &to_hex(second_session)], ["jobs", "2f"]]);
 }
 
 #[test]
@@ -215,7 +221,7 @@ fn the_readable_history_of_a_key_is_paginated() {
     assert_eq!(render_page(&browser, &machine, "history", "at=nosuch"), Value::Null);
 }
 
-/// Anyone who reads a password hash or a token's secret could impersonate its owner. No page needs these values.
+/// No page shows a password hash or a token's secret, because anyone who reads these could impersonate their owner.
 #[test]
 fn passwords_and_tokens_are_never_shown() {
     let (mut machine, browser) = (new_machine(), Browser::default());

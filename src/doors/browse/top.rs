@@ -5,7 +5,7 @@ use std::collections::BinaryHeap;
 
 use super::ROWS_MAX;
 
-/// Keeps the `ROWS_MAX` items with the highest cost.
+/// Keeps the `ROWS_MAX` items with the highest score.
 #[derive(Clone, Debug)]
 pub struct TopN<T>(BinaryHeap<Reverse<(u64, T)>>);
 
@@ -16,17 +16,17 @@ impl<T: Ord> Default for TopN<T> {
 }
 
 impl<T: Ord> TopN<T> {
-    pub fn insert(&mut self, cost: u64, item: T) {
+    pub fn insert(&mut self, score: u64, item: T) {
         if self.0.len() < ROWS_MAX {
-            self.0.push(Reverse((cost, item)));
+            self.0.push(Reverse((score, item)));
         } else if let Some(mut smallest) = self.0.peek_mut()
-            && (cost, &item) > (smallest.0.0, &smallest.0.1)
+            && (score, &item) > (smallest.0.0, &smallest.0.1)
         {
-            *smallest = Reverse((cost, item));
+            *smallest = Reverse((score, item));
         }
     }
 
-    /// The items in order of decreasing cost.
+    /// Returns the items with their scores, highest score first.
     pub fn into_rows(self) -> impl Iterator<Item = (u64, T)> {
         self.0.into_sorted_vec().into_iter().map(|Reverse(row)| row)
     }

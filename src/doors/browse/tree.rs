@@ -56,7 +56,7 @@ fn kind_name(kind: NodeKind) -> String {
     }
 }
 
-/// Formats an ACL entry. Omits the hash of a digest id, because the hash would allow offline password guessing.
+/// Formats an ACL entry. For the `digest` scheme, omits the password hash, because it would allow offline password guessing.
 fn acl_entry_json(entry: AclEntry<'_>) -> Value {
     let to_text = |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
     let (scheme, mut id) = (to_text(entry.scheme), to_text(entry.id));

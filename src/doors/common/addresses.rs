@@ -8,7 +8,7 @@ use std::sync::Mutex;
 pub struct ConnectionCounts(Mutex<BTreeMap<IpAddr, u32>>);
 
 impl ConnectionCounts {
-    /// Counts a new connection and returns the address's total.
+    /// Counts a new connection, and returns how many connections this address now has.
     pub fn increment(&self, ip: IpAddr) -> u32 {
         let mut counts = self.0.lock().expect("the lock is not poisoned");
         let count = counts.entry(ip.to_canonical()).or_default();

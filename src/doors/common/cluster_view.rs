@@ -14,7 +14,7 @@ pub struct ClusterView {
     /// `None` during an election, or if this node has no contact with a leader.
     pub leader: Option<NodeId>,
     pub epoch: Epoch,
-    /// The current feature level.
+    /// The cluster's current feature level.
     pub level: u16,
     pub members: Vec<Member>,
     pub live: Arc<LiveStatus>,
@@ -25,22 +25,23 @@ pub struct ClusterView {
 pub struct LiveStatus {
     /// When this node last received a message from a leader.
     pub leader_contact_at: Counter,
-    /// On the leader: the number of members that are in contact with it.
+    /// On the leader, the number of members that are in contact with it.
     pub followers: Counter,
     /// The revision of users and roles in the applied state, or 0 if authentication of the `kv` realm is off.
     pub auth_revision: Counter,
-    /// The value of `Tree::has_acls` in the applied state.
+    /// 1 if `Tree::has_acls` is true for the applied state, and 0 otherwise.
     pub has_acls: Counter,
 }
 
 impl LiveStatus {
-    /// Makes the doors check each write before it is logged, because the node has not recovered its users and roles yet.
+    /// Makes the doors check the permission for each write before it is logged. This applies while the node has not yet recovered
+    /// its users and roles.
     pub fn assume_authentication(&self) {
         self.auth_revision.set(u64::MAX);
     }
 
-    /// Publishes which access control is in use. Only changed values are written, because the doors read them for every
-    /// request.
+    /// Updates `auth_revision` and `has_acls` from the applied state. Unchanged values are not written again, because the doors
+    /// read them for every request.
     pub fn publish_access_control(&self, machine: &Machine) {
         let revision = if machine.kv().is_auth_enabled() { machine.kv().auth_revision() } else { 0 };
         for (counter, value) in [(&self.auth_revision, revision), (&self.has_acls, machine.tree().has_acls().into())] {

@@ -1,7 +1,7 @@
 //! The queues between a node's edges and its mover, the thread that communicates with the source cluster during a move.
 //!
-//! An edge sends the mover the requests that the realm has marked for forwarding. The mover cannot propose commands itself, so
-//! edge 0 proposes them on its behalf.
+//! An edge sends the mover the client requests that the `kv` realm wants forwarded to the source cluster. The mover cannot
+//! propose commands itself, so edge 0 proposes them on its behalf.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -18,9 +18,13 @@ pub struct AppliedState {
     pub move_state: MoveState,
     pub comparison: Comparison,
     pub revision: u64,
+    /// The revision up to which the history has been compacted.
     pub compacted: u64,
+    /// The number of keys.
     pub keys: u64,
+    /// The number of leases.
     pub leases: u64,
+    /// The size of the data that counts against the storage quota.
     pub bytes: u64,
     pub is_auth_enabled: bool,
     pub auth_revision: u64,
@@ -31,13 +35,13 @@ pub struct AppliedState {
 
 #[derive(Debug)]
 pub enum ToMover {
-    /// A client's request, encoded as a `ForwardedRequest`.
+    /// A client's request that the mover must forward to the source cluster, encoded as a `ForwardedRequest`.
     Relay {
         edge_index: u8,
         request_id: u64,
         request: Vec<u8>,
     },
-    /// The reply to `ToEdge::Write` or `ToEdge::ReadView`. `None` if the outcome is unknown.
+    /// The reply to `ToEdge::Write` or `ToEdge::ReadView`. `reply` is `None` if the outcome is unknown.
     Outcome {
         id: u32,
         reply: Option<Vec<u8>>,
@@ -46,7 +50,7 @@ pub enum ToMover {
         id: u32,
         view: Arc<ReadView>,
     },
-    /// A client's read and this node's response, in the door's wire format.
+    /// A client's read and this node's response, both in the door's wire format, for comparison with the source cluster.
     Sample {
         request: Vec<u8>,
         response: Vec<u8>,
@@ -88,12 +92,13 @@ struct Mailbox {
     has_messages: AtomicBool,
 }
 
+/// The message queues between the mover and each edge, and the state that the node publishes for the mover.
 pub struct MoverChannels {
     edges: Vec<Mailbox>,
     inbox: Mutex<Vec<ToMover>>,
     state: Mutex<AppliedState>,
-    /// Whether writes can be forwarded without going through the log, because the source is the primary and there are no
-    /// permissions to check.
+    /// Whether writes can be forwarded to the source cluster without going through the log. This is the case while the source is
+    /// the primary and authentication is off.
     is_direct: AtomicBool,
     sample_interval: AtomicU32,
     wake_mover: Box<dyn Fn() + Send + Sync>,
@@ -104,9 +109,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl MoverChannels {
-    pub fn new(edges: usize, wake_mover: impl Fn() + Send + Sync + 'static) -> MoverChannels {
+    pub fn new(edge_count: usize, wake_mover: impl Fn() + Send + Sync + 'static) -> MoverChannels {
         let (inbox, state, is_direct, sample_interval) = Default::default();
-        let edges = (0..edges).map(|_| Mailbox::default()).collect();
+        let edges = (0..edge_count).map(|_| Mailbox::default()).collect();
         MoverChannels { edges, inbox, state, is_direct, sample_interval, wake_mover: Box::new(wake_mover) }
     }
 
@@ -115,9 +120,10 @@ impl MoverChannels {
         let (kv, cluster_view) = (node.machine.kv(), node.cluster_view);
         let (move_state, mut state) = (kv.move_state(), lock(&self.state));
         let leader_epoch = cluster_view.is_leader().then_some(cluster_view.epoch);
-        let has_changed = state.move_state.version != move_state.version || state.leader_epoch != leader_epoch;
+        let has_move_or_epoch_changed =
+            state.move_state.version != move_state.version || state.leader_epoch != leader_epoch;
         let has_advanced = (state.revision, state.compacted) != (kv.revision(), kv.compact_revision());
-        if has_changed {
+        if has_move_or_epoch_changed {
             state.move_state = move_state.clone();
             state.comparison = kv.comparison();
             state.leader_epoch = leader_epoch;
@@ -133,7 +139,7 @@ impl MoverChannels {
         self.is_direct.store(move_state.phase == Phase::Following && !kv.is_auth_enabled(), Ordering::Relaxed);
         self.sample_interval.store(move_state.sample_interval, Ordering::Relaxed);
         let is_replicating = move_state.is_following() || move_state.is_reverse_replicating() && leader_epoch.is_some();
-        if has_changed || has_advanced && is_replicating {
+        if has_move_or_epoch_changed || has_advanced && is_replicating {
             (self.wake_mover)();
         }
     }
@@ -142,11 +148,12 @@ impl MoverChannels {
         lock(&self.state).clone()
     }
 
+    /// Whether writes can be forwarded to the source cluster without going through the log.
     pub fn is_direct(&self) -> bool {
         self.is_direct.load(Ordering::Relaxed)
     }
 
-    /// One in this many reads should be sent as a `Sample`. 0 disables sampling.
+    /// The number of reads per `ToMover::Sample` that an edge should send. 0 disables sampling.
     pub fn sample_interval(&self) -> u32 {
         self.sample_interval.load(Ordering::Relaxed)
     }

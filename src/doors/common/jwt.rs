@@ -18,7 +18,7 @@ pub static ALGORITHMS: [(&str, &dyn VerificationAlgorithm); 9] = [
     ("EdDSA", &signature::ED25519),
 ];
 
-/// Extracts the raw public key from a `SubjectPublicKeyInfo`.
+/// Extracts the raw public key from a DER-encoded `SubjectPublicKeyInfo`.
 pub fn public_key(key_info: &[u8]) -> Option<Vec<u8>> {
     let key = yasna::parse_der(key_info, |reader| {
         reader.read_sequence(|fields| {
@@ -42,7 +42,7 @@ pub fn fixed_width_signature(der: &[u8], width: usize) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// A token that has not been verified.
+/// A parsed JSON Web Token whose signature has not been verified.
 pub struct Token<'a> {
     /// The `alg` field of the header. The field is untrusted, so the caller must check that it names an expected algorithm.
     pub algorithm: String,

@@ -57,8 +57,8 @@ pub use server::{Host, ListenAddresses, NodeMetrics, NodeSettings, NodeState, Pa
 pub use usage::Usage;
 pub use window::ReadWindow;
 
-/// The maximum number of pending list requests per connection. At this limit the door stops reading, because each list can cost a
-/// millisecond and produce a large response that the client may not read.
+/// The maximum number of pending list requests (such as key ranges) per connection. At this limit the door stops reading from the
+/// connection, because each such request can take a millisecond and produce a large response that the client may not read.
 pub const PENDING_LISTS_MAX: usize = 4;
 
 /// How fresh a read must be.
@@ -98,7 +98,7 @@ pub enum ReadResult<'a> {
     TreeView(&'a Arc<tree::ReadView>, &'a [u8]),
     /// A view of the catalog. Every catalog query has this result.
     CatalogView(&'a Arc<catalog::State>),
-    /// The result of a membership change.
+    /// The result of a membership change or a leadership transfer.
     MemberChange(ChangeOutcome),
     /// No quorum confirmed this linearizable read in time. The read is safe to retry.
     Unconfirmed,
@@ -107,17 +107,17 @@ pub enum ReadResult<'a> {
 /// Why `on_bytes` stopped consuming input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopReason {
-    /// The next frame is incomplete. It needs at least this many bytes in total, which must be more than are available.
-    /// `on_bytes` is not called again until they have arrived.
+    /// The next frame is incomplete. The value is the minimum number of bytes that it needs in total, and must exceed the number
+    /// available. `on_bytes` is not called again until that many bytes have arrived.
     NeedBytes(usize),
     /// A complete frame is waiting, but `Cx::can_admit` returned false.
     NoPermits,
-    /// The session cannot accept a request now, for example because its handshake is pending or its window is full. The edge
-    /// offers the input again after the session's next outcome, read result or `SessionAccess::with_session`.
+    /// The session cannot accept a request now, for example because its handshake or too many of its requests are pending. The
+    /// edge offers the input again after the session's next outcome, read result or `SessionAccess::with_session`.
     SessionBusy,
 }
 
-/// A connection's number of watches and its protocol-level session id, which is 0 if it has none.
+/// What the admin pages show about a connection: its number of watches, and its protocol's session id or 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClientInfo {
     pub watches: usize,
@@ -133,8 +133,8 @@ pub trait SessionAccess<S> {
     /// through `Door::on_internal_outcome` and `Door::on_internal_read`.
     fn with_door_context(&mut self, f: impl FnOnce(&mut Cx<'_>));
 
-    /// Charges one step to the turn's budget, plus the cost of writing `bytes` bytes. Returns false if the step must wait for the
-    /// next turn.
+    /// Charges one step, plus the cost of writing `bytes` bytes, to the work budget of this turn. Returns false if the step must
+    /// wait for the next turn.
     fn has_budget(&mut self, bytes: usize) -> bool;
 }
 
@@ -152,15 +152,15 @@ pub enum TlsMode {
 /// The static description of one of a door's listeners.
 #[derive(Debug)]
 pub struct ListenerSpec {
-    /// The name of the flag that sets the address. Messages use the same name, and `cluster.json` uses it with `_` in place of
-    /// `-`.
+    /// The name of the flag that sets the listener's address. Log and error messages use the same name, and `cluster.json` uses
+    /// it with `_` in place of `-`.
     pub name: &'static str,
     pub tls: TlsMode,
-    /// The TLS handshake offers HTTP/2.
+    /// Whether the TLS handshake offers HTTP/2.
     pub http2: bool,
-    /// The port on the first node of `quorate dev`, or `None` if the listener is off there.
+    /// The listener's port on the first node of `quorate dev`, or `None` if that command does not open this listener.
     pub dev_port: Option<u16>,
-    /// The listener also receives datagrams on the same port.
+    /// Whether the listener also receives UDP datagrams on the same port.
     pub datagrams: bool,
 }
 
@@ -216,8 +216,8 @@ pub trait Door {
     fn on_closed(&mut self, session: &mut Self::Session, conn: ConnId) {}
 
     /// Notifies watchers of the changes made by one command of the batch at `index`. `changes` is in the realm's encoding. Called
-    /// for each realm that this door `serves`, in log order, before the command's outcome. Returns false if the turn's budget ran
-    /// out. The edge then calls again with the same changes before it delivers anything else.
+    /// for each realm that this door `serves`, in log order, before the command's outcome. Returns false if the work budget of
+    /// this turn ran out. The edge then repeats the call with the same changes before it delivers anything else.
     fn on_changes(
         &mut self,
         index: Index,
@@ -232,8 +232,8 @@ pub trait Door {
     /// come after the result of a linearizable read that was issued after the keep-alive.
     fn on_expired(&mut self, realm: RealmId, id: u64, sessions: &mut impl SessionAccess<Self::Session>) {}
 
-    /// Called when a snapshot has replaced the state, before any read result or change from the new state. The skipped changes
-    /// are never delivered.
+    /// Called when a snapshot has replaced the state, before any read result or change from the new state. The changes between
+    /// the old and the new state are never delivered.
     fn on_snapshot_restored(&mut self, sessions: &mut impl SessionAccess<Self::Session>) {}
 
     /// Whether this door needs `on_changes` and `on_expired` for this realm.
@@ -280,7 +280,7 @@ pub trait Door {
         ClientInfo::default()
     }
 
-    /// The numbers of `kv` watches and of leases kept alive.
+    /// Returns the number of watches on the `kv` realm, and the number of leases that clients keep alive through this door.
     fn gauges(&self) -> (usize, usize) {
         (0, 0)
     }
@@ -290,7 +290,7 @@ pub trait Door {
         Nanos::MAX
     }
 
-    /// Does a bounded amount of the door's own work. If work remains, `deadline` must stay in the past.
+    /// Does a bounded amount of the door's background work. While work remains, `deadline` must return a time in the past.
     fn on_deadline(&mut self, now: Nanos, sessions: &mut impl SessionAccess<Self::Session>) {}
 }
 

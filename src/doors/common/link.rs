@@ -1,7 +1,7 @@
 //! The per-connection part of a `Cx`, owned by the edge: buffered output, the close request and the alarm.
 //!
-//! Output is buffered in chunks. A client that does not read may accumulate thousands of them, but no operation copies or sends
-//! more than one chunk at a time.
+//! Output is buffered in chunks. A client that does not read its responses may accumulate thousands of chunks, but no operation
+//! copies or sends more than one chunk at a time.
 
 use std::collections::VecDeque;
 
@@ -9,7 +9,7 @@ use quorate_base::Nanos;
 
 use crate::ReadWindow;
 
-/// A chunk that has reached this size takes no further responses.
+/// Once a chunk has reached this size, the next response starts a new chunk.
 pub const CHUNK_BYTES: usize = 64 << 10;
 
 #[derive(Debug)]
@@ -22,11 +22,11 @@ pub struct Link {
     pub close_reason: Option<&'static str>,
     /// When `on_alarm` is due.
     pub alarm: Nanos,
-    /// The alarm also fires as soon as some output has been sent.
+    /// Whether the alarm also fires as soon as some output has been sent.
     pub awaits_drain: bool,
-    /// The alarm also fires as soon as the edge admits requests again.
+    /// Whether the alarm also fires as soon as the edge admits requests again.
     pub awaits_permit: bool,
-    /// The client has presented valid credentials.
+    /// Whether the client has presented valid credentials.
     pub is_authenticated: bool,
     pub read_window: ReadWindow,
 }
@@ -34,8 +34,8 @@ pub struct Link {
 #[derive(Debug, Default)]
 struct ChunkQueue {
     chunks: VecDeque<Vec<u8>>,
-    bytes: usize,
-    capacity: usize,
+    size_bytes: usize,
+    capacity_bytes: usize,
 }
 
 impl Default for Link {
@@ -54,22 +54,22 @@ impl Default for Link {
 }
 
 impl Link {
-    /// The number of buffered bytes.
+    /// The number of output bytes that are still buffered.
     pub fn unsent_bytes(&self) -> usize {
-        self.out.len() + self.queue.as_ref().map_or(0, |queue| queue.bytes)
+        self.out.len() + self.queue.as_ref().map_or(0, |queue| queue.size_bytes)
     }
 
     /// The memory allocated for buffered output, in bytes.
     pub fn capacity(&self) -> usize {
-        self.out.capacity() + self.queue.as_ref().map_or(0, |queue| queue.capacity)
+        self.out.capacity() + self.queue.as_ref().map_or(0, |queue| queue.capacity_bytes)
     }
 
     /// The buffer for the next response. `new_buffer` supplies an empty buffer if one is needed.
     pub fn out(&mut self, new_buffer: impl FnOnce() -> Vec<u8>) -> &mut Vec<u8> {
         if self.out.len() >= CHUNK_BYTES {
             let queue = self.queue.get_or_insert_default();
-            queue.bytes += self.out.len();
-            queue.capacity += self.out.capacity();
+            queue.size_bytes += self.out.len();
+            queue.capacity_bytes += self.out.capacity();
             queue.chunks.push_back(std::mem::take(&mut self.out));
         }
         if self.out.capacity() == 0 {
@@ -84,8 +84,8 @@ impl Link {
             return (!self.out.is_empty()).then(|| std::mem::take(&mut self.out));
         };
         let chunk = queue.chunks.pop_front().expect("the queue is dropped when it becomes empty");
-        queue.bytes -= chunk.len();
-        queue.capacity -= chunk.capacity();
+        queue.size_bytes -= chunk.len();
+        queue.capacity_bytes -= chunk.capacity();
         if queue.chunks.is_empty() {
             self.queue = None;
         }
@@ -116,12 +116,12 @@ mod tests {
             expected.extend(reply);
             assert_eq!(link.unsent_bytes(), expected.len());
         }
-        let mut out = Vec::new();
+        let mut sent_bytes = Vec::new();
         while let Some(chunk) = link.next_chunk() {
             let size_max = CHUNK_BYTES + 1000;
             assert!((1..size_max).contains(&chunk.len()) && chunk.capacity() <= 2 * size_max);
-            out.extend(chunk);
+            sent_bytes.extend(chunk);
         }
-        assert!(out == expected && link.unsent_bytes() == 0 && !link.owns_buffer());
+        assert!(sent_bytes == expected && link.unsent_bytes() == 0 && !link.owns_buffer());
     }
 }

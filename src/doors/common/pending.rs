@@ -26,7 +26,8 @@ pub struct RequestLimits {
     pub reads: usize,
     /// The maximum total size of the pending reads.
     pub query_bytes: usize,
-    /// The size in bytes of each connection's `ReadWindow`. The node's memory accounting sets it.
+    /// The number of bytes that one connection's pending reads may occupy (see `ReadWindow`). The node's memory accounting sets
+    /// it.
     pub read_window: u64,
     /// The maximum number of keep-alives per turn. Further keep-alives are counted and dropped. Dropping is safe, because
     /// clients repeat them.
@@ -56,10 +57,11 @@ pub struct WriteHeader {
     pub kind: u8,
     /// The feature level that the command needs.
     pub feature: u16,
+    /// The id of the user who issues the command, or 0.
     pub principal: u32,
     /// The protocol's session id, or 0.
     pub session: u64,
-    /// The request's number within its session, or 0.
+    /// The request's number within its session, or 0 if requests are not numbered.
     pub request: u64,
 }
 
@@ -78,7 +80,7 @@ pub struct ReadItem {
     pub tag: u64,
     pub realm: u8,
     pub is_linearizable: bool,
-    /// The end offset of the query's bytes. They start where the previous query ends.
+    /// The offset in `QueryBatch::bytes` at which this query ends. The query starts where the previous one ends.
     pub end: u32,
     /// The sequence number of this edge's write that must be applied first, or 0.
     pub after_sequence: u64,
@@ -110,7 +112,7 @@ struct PendingWrite {
     conn: ConnId,
     token: u64,
     started_at: Nanos,
-    bytes: u32,
+    size_bytes: u32,
 }
 
 #[derive(Debug)]
@@ -118,11 +120,11 @@ struct ReadSlot {
     generation: u32,
     /// The index of the next free slot. Valid only while this slot is free.
     next_free: u32,
-    bytes: u32,
+    size_bytes: u32,
     requester: Option<Requester>,
 }
 
-/// The connection that waits for a read, with its token and start time.
+/// The connection that waits for a read, with the read's token, start time and consistency level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Requester {
     pub conn: ConnId,
@@ -140,13 +142,13 @@ pub struct QueryBatch {
 
 const NO_SLOT: u32 = u32::MAX;
 
-/// The `ConnId` slot of requests that belong to a door instead of a connection. The generation then holds the door's id.
+/// The `ConnId::slot` of requests that belong to a door instead of a connection. `ConnId::generation` then holds the door's id.
 pub const INTERNAL_SLOT: u32 = u32::MAX;
 
 /// The maximum number of small buffers kept for reuse. An event may go to thousands of watchers, and each needs a buffer.
 const SMALL_BUFFERS_MAX: usize = 4096;
 const SMALL_BUFFER_BYTES: usize = 1 << 10;
-/// The largest buffer kept for reuse. Such a buffer holds one turn's responses to a busy connection.
+/// The capacity of the largest buffer that is kept for reuse. It is enough for one turn's responses to a busy connection.
 const POOLED_BYTES_MAX: usize = 2 * CHUNK_BYTES;
 
 /// The pending requests of one edge.
@@ -159,6 +161,7 @@ pub struct PendingRequests {
     /// The sequence number of the next write.
     next_sequence: u64,
     limits: RequestLimits,
+    /// The encoded commands that the sessions have issued in this turn.
     pub commands: Vec<u8>,
     pub command_count: u32,
     writes: VecDeque<PendingWrite>,
@@ -169,20 +172,24 @@ pub struct PendingRequests {
     first_free_slot: u32,
     read_count: usize,
     read_bytes: usize,
+    /// The keep-alives of this turn, each as a realm and the id of a session or lease.
     pub keep_alives: Vec<(u8, u64)>,
     pub keep_alives_dropped: u64,
     /// The number of commands and queries issued so far.
     pub issued_count: u64,
+    /// Connections to close at the end of the turn, each with the reason.
     pub evicted: Vec<(ConnId, &'static str)>,
     /// Connections with a request that timed out, each with the reason.
     pub timed_out: Vec<(ConnId, &'static str)>,
     /// Connections that have presented their first valid credentials in this turn.
     pub authenticated: Vec<ConnId>,
+    /// The requested membership changes, each with the tag under which its result is returned.
     pub member_changes: Vec<(u64, MemberChange)>,
+    /// The work that sessions have charged through `Cx::spend`.
     pub work_spent: usize,
     /// Outgoing datagrams, grouped by listener.
     pub datagrams: Vec<(Listener, Datagrams)>,
-    pool: Vec<Vec<u8>>,
+    buffer_pool: Vec<Vec<u8>>,
 }
 
 impl<'a> Cx<'a> {
@@ -202,7 +209,7 @@ impl<'a> Cx<'a> {
         self.pending.can_admit_from(self.link)
     }
 
-    /// Like `can_admit`, for a request that does not have to wait for the pending reads of this connection.
+    /// Like `can_admit`, but ignores how many reads of this connection are pending.
     pub fn can_admit_write(&self) -> bool {
         self.pending.can_admit()
     }
@@ -244,8 +251,8 @@ impl<'a> Cx<'a> {
         self.link.read_window.on_read(self.pending.read(realm, requester, self.user, 0, query));
     }
 
-    /// Issues a local read that runs between the write with sequence number `write_sequence` and the edge's next write. If `write_sequence` is 0,
-    /// the read runs on the current state. The read never observes a write that this edge issues later.
+    /// Issues a local read that runs between the write with sequence number `write_sequence` and the edge's next write. If
+    /// `write_sequence` is 0, the read runs on the current state. The read never observes a write that this edge issues later.
     pub fn read_after(&mut self, realm: RealmId, write_sequence: u64, token: u64, query: impl FnOnce(&mut Vec<u8>)) {
         let requester = Requester { conn: self.conn, token, started_at: self.now, consistency: Consistency::Local };
         self.link.read_window.on_read(self.pending.read(realm, requester, self.user, write_sequence, query));
@@ -275,10 +282,10 @@ impl<'a> Cx<'a> {
         self.link.out(|| self.pending.take_buffer())
     }
 
-    /// Borrows `out` and `cluster_view` together.
+    /// Returns the results of `out` and `cluster_view` together, so that both can be borrowed at once.
     pub fn out_and_cluster_view(&mut self) -> (&mut Vec<u8>, &ClusterView) {
-        let PendingRequests { pool, cluster_view, .. } = &mut *self.pending;
-        (self.link.out(|| pool.pop().unwrap_or_default()), cluster_view)
+        let PendingRequests { buffer_pool, cluster_view, .. } = &mut *self.pending;
+        (self.link.out(|| buffer_pool.pop().unwrap_or_default()), cluster_view)
     }
 
     /// The number of buffered output bytes that have not been passed to the network.
@@ -301,7 +308,8 @@ impl<'a> Cx<'a> {
         self.link.close_reason.get_or_insert(reason);
     }
 
-    /// Records that the client has presented valid credentials. A full connection table then evicts other clients first.
+    /// Records that the client has presented valid credentials. When the connection table is full, unauthenticated clients are
+    /// evicted first.
     pub fn mark_authenticated(&mut self) {
         if !std::mem::replace(&mut self.link.is_authenticated, true) {
             self.pending.authenticated.push(self.conn);
@@ -316,13 +324,13 @@ impl<'a> Cx<'a> {
         self.link.close_reason.is_some()
     }
 
-    /// Charges the turn's budget with as much work as writing `bytes` bytes would take.
+    /// Charges the work budget of this turn with as much work as writing `bytes` bytes would take.
     pub fn spend(&mut self, bytes: usize) {
         self.pending.work_spent += bytes;
     }
 
-    /// Whether the work charged through `spend` has used up the turn's budget. If so, the session should wait as it does when
-    /// `can_admit` returns false.
+    /// Whether the work charged through `spend` has used up the work budget of this turn. If so, the session should treat this
+    /// like a false result of `can_admit`.
     pub fn has_spent_turn(&self) -> bool {
         self.pending.work_spent >= quorate_base::work::TURN_BUDGET
     }
@@ -368,7 +376,7 @@ impl PendingRequests {
         self.read_count
     }
 
-    /// The total size of the pending writes and reads.
+    /// The total size in bytes of the pending writes and reads.
     pub fn bytes(&self) -> usize {
         self.write_bytes + self.read_bytes
     }
@@ -383,18 +391,19 @@ impl PendingRequests {
         self.next_sequence - self.writes.len() as u64
     }
 
-    /// Takes this turn's commands. Returns the first sequence number, the count and the encoded bytes. `spare_buffer` becomes the new
-    /// buffer.
+    /// Takes this turn's commands. Returns the first sequence number, the number of commands, and their encoding. `spare_buffer`
+    /// becomes the buffer for the next commands.
     pub fn take_commands(&mut self, spare_buffer: Vec<u8>) -> (u64, u32, Vec<u8>) {
         let count = std::mem::take(&mut self.command_count);
         (self.next_sequence - u64::from(count), count, std::mem::replace(&mut self.commands, spare_buffer))
     }
 
-    /// Completes the write `sequence`, which must be the oldest. Returns its connection, token and start time.
+    /// Completes the write with this sequence number, which must be the oldest pending write. Returns its connection, token and
+    /// start time.
     pub fn complete_write(&mut self, sequence: u64) -> (ConnId, u64, Nanos) {
         assert_eq!(sequence, self.oldest_sequence(), "outcomes arrive in the order of the writes");
         let write = self.writes.pop_front().expect("an outcome for a write that was never issued");
-        self.write_bytes -= write.bytes as usize;
+        self.write_bytes -= write.size_bytes as usize;
         (write.conn, write.token, write.started_at)
     }
 
@@ -406,12 +415,12 @@ impl PendingRequests {
         slot.generation = slot.generation.wrapping_add(1);
         slot.next_free = std::mem::replace(&mut self.first_free_slot, index);
         self.read_count -= 1;
-        self.read_bytes -= std::mem::take(&mut slot.bytes) as usize;
+        self.read_bytes -= std::mem::take(&mut slot.size_bytes) as usize;
         Some(requester)
     }
 
     pub fn can_admit_from(&self, link: &Link) -> bool {
-        self.can_admit() && link.read_window.bytes() < self.limits.read_window
+        self.can_admit() && link.read_window.estimated_bytes() < self.limits.read_window
     }
 
     pub fn can_admit(&self) -> bool {
@@ -445,16 +454,16 @@ impl PendingRequests {
         if Command::encode(envelope, &mut self.commands, payload).is_err() {
             reject::write_too_large(envelope, &mut self.commands);
         }
-        let bytes = (self.commands.len() - start) as u32;
-        self.writes.push_back(PendingWrite { conn, token, started_at: now, bytes });
-        self.write_bytes += bytes as usize;
+        let size_bytes = (self.commands.len() - start) as u32;
+        self.writes.push_back(PendingWrite { conn, token, started_at: now, size_bytes });
+        self.write_bytes += size_bytes as usize;
         self.next_sequence += 1;
         self.command_count += 1;
         self.issued_count += 1;
         sequence
     }
 
-    /// Queues a read, and returns the number of bytes charged for it.
+    /// Queues a read, and returns the number of bytes that it counts against `RequestLimits::query_bytes`.
     fn read(
         &mut self,
         realm: RealmId,
@@ -470,9 +479,9 @@ impl PendingRequests {
         };
         let start = queries.bytes.len();
         query(&mut queries.bytes);
-        let bytes = queries.bytes.len() - start + size_of::<ReadItem>() + size_of::<ReadSlot>();
-        self.read_slots[tag as u32 as usize].bytes = bytes as u32;
-        self.read_bytes += bytes;
+        let size_bytes = queries.bytes.len() - start + size_of::<ReadItem>() + size_of::<ReadSlot>();
+        self.read_slots[tag as u32 as usize].size_bytes = size_bytes as u32;
+        self.read_bytes += size_bytes;
         queries.items.push(ReadItem {
             tag,
             realm: realm as u8,
@@ -481,7 +490,7 @@ impl PendingRequests {
             after_sequence,
             user,
         });
-        bytes
+        size_bytes
     }
 
     fn allocate_read(&mut self, requester: Requester) -> u64 {
@@ -489,7 +498,12 @@ impl PendingRequests {
         self.issued_count += 1;
         if self.first_free_slot == NO_SLOT {
             let index = self.read_slots.len() as u64;
-            self.read_slots.push(ReadSlot { generation: 0, next_free: NO_SLOT, bytes: 0, requester: Some(requester) });
+            self.read_slots.push(ReadSlot {
+                generation: 0,
+                next_free: NO_SLOT,
+                size_bytes: 0,
+                requester: Some(requester),
+            });
             return index;
         }
         let index = self.first_free_slot;
@@ -501,7 +515,7 @@ impl PendingRequests {
 
     /// An empty buffer, from the pool if possible.
     pub fn take_buffer(&mut self) -> Vec<u8> {
-        self.pool.pop().unwrap_or_default()
+        self.buffer_pool.pop().unwrap_or_default()
     }
 
     pub fn recycle_buffer(&mut self, mut buffer: Vec<u8>) {
@@ -510,9 +524,9 @@ impl PendingRequests {
         } else {
             self.limits.pool_bytes / POOLED_BYTES_MAX
         };
-        if (1..=POOLED_BYTES_MAX).contains(&buffer.capacity()) && self.pool.len() < pool_limit {
+        if (1..=POOLED_BYTES_MAX).contains(&buffer.capacity()) && self.buffer_pool.len() < pool_limit {
             buffer.clear();
-            self.pool.push(buffer);
+            self.buffer_pool.push(buffer);
         }
     }
 }
@@ -537,8 +551,8 @@ mod tests {
         let mut cx = Cx::new(Nanos(0), conn, true, &mut link, &mut pending);
         assert_eq!(cx.write(&PUT, 70, |p| p.extend_from_slice(b"abc")), 1);
         assert_eq!(cx.write(&PUT, 71, |_| {}), 2);
-        let (first, command_count, bytes) = pending.take_commands(Vec::new());
-        assert_eq!((first, command_count), (1, 2));
+        let (first_sequence, command_count, bytes) = pending.take_commands(Vec::new());
+        assert_eq!((first_sequence, command_count), (1, 2));
         let commands: Vec<_> = Command::decode_all(&bytes).map(|c| (c.envelope.sequence, c.payload.to_vec())).collect();
         assert_eq!(commands, [(1, b"abc".to_vec()), (2, vec![])]);
         assert_eq!(pending.complete_write(1), (conn, 70, Nanos(0)));
@@ -552,12 +566,12 @@ mod tests {
         let mut pending = pending(RequestLimits::default());
         let conn = ConnId { slot: 1, generation: 0 };
         let requester = |token| Requester { conn, token, started_at: Nanos(3), consistency: Consistency::Local };
-        let first = pending.allocate_read(requester(9));
-        assert_eq!(pending.complete_read(first), Some(requester(9)));
-        let second = pending.allocate_read(requester(10));
-        assert_eq!(second as u32, first as u32, "the slot is reused");
-        assert_eq!(pending.complete_read(first), None, "a late duplicate finds no waiter");
-        assert_eq!(pending.complete_read(second), Some(requester(10)));
+        let first_tag = pending.allocate_read(requester(9));
+        assert_eq!(pending.complete_read(first_tag), Some(requester(9)));
+        let second_tag = pending.allocate_read(requester(10));
+        assert_eq!(second_tag as u32, first_tag as u32, "the slot is reused");
+        assert_eq!(pending.complete_read(first_tag), None, "a late duplicate finds no waiter");
+        assert_eq!(pending.complete_read(second_tag), Some(requester(10)));
         assert_eq!(pending.read_count(), 0);
     }
 

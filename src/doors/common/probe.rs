@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, Weak};
 
 use quorate_base::Nanos;
 
-/// Marks a request sent by an HTTP health check. The client that registered the check controls the request, so its source address
-/// must not be trusted.
+/// The header that marks requests sent by HTTP health checks. The client that registered the check controls such a request, so
+/// the receiver must not trust the request because of its source address.
 pub const CHECK_HEADER: &str = "X-Quorate-Check";
 
 /// The maximum number of concurrent probes, excluding long-running probes.
@@ -21,7 +21,7 @@ pub struct Probe {
     pub timeout: Nanos,
     pub policy: AddressPolicy,
     pub cancel: Option<CancelToken>,
-    /// Called with the resulting status and an explanation, unless the probe is cancelled.
+    /// Called with the resulting health status and an explanation, unless the probe is cancelled.
     pub on_done: Box<dyn FnOnce(&'static str, String) + Send>,
 }
 
@@ -64,6 +64,7 @@ impl Drop for Interrupt {
     }
 }
 
+/// The state machine of one kind of probe. It answers each I/O event with the next step to perform.
 pub trait ProbeProtocol: Send {
     fn on_event(&mut self, event: Event<'_>) -> Step;
 
@@ -83,7 +84,7 @@ pub enum Event<'a> {
     Response(HttpResponse<'a>),
     /// The remote side has closed the connection.
     Closed,
-    /// The timeout passed without input.
+    /// No input arrived before the timeout.
     TimedOut,
     /// An I/O error. `is_reachable` is set if the host responded, for example by refusing the connection.
     Failed {
@@ -102,7 +103,9 @@ pub enum Step {
     Receive,
     /// Sends an HTTP request over the current connection, reads the response, and closes the connection.
     Http(HttpRequest),
+    /// Runs a program. The first element is the program, and the others are its arguments.
     Exec(Vec<String>),
+    /// Ends the probe with a health status and an explanation.
     Done(&'static str, String),
 }
 
@@ -134,12 +137,12 @@ pub struct HttpResponse<'a> {
     pub body: &'a [u8],
 }
 
-/// Where to connect.
+/// The host and port to which a probe connects, and the transport that it uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Endpoint {
     pub host: String,
     pub port: u16,
-    /// Use UDP instead of TCP.
+    /// Whether to use UDP instead of TCP.
     pub is_udp: bool,
     pub tls: Option<TlsOptions>,
 }
@@ -148,18 +151,18 @@ pub struct Endpoint {
 pub struct TlsOptions {
     /// The name that the certificate must have. If empty, the host name is used.
     pub server_name: String,
-    /// Skip certificate verification.
+    /// Whether to skip the verification of the server's certificate.
     pub skip_verify: bool,
-    /// Negotiate HTTP/2.
+    /// Whether to negotiate HTTP/2.
     pub is_http2: bool,
 }
 
 /// The addresses that a probe may connect to. The policy also applies to resolved names and to redirect targets.
 #[derive(Clone, Debug, Default)]
 pub struct AddressPolicy {
-    /// Allows every address, including the server's own loopback.
+    /// Whether every address is allowed, including the server's own loopback addresses.
     pub allows_all: bool,
-    /// If not empty, allows only these networks. `allows_all` overrides this list.
+    /// If this list is not empty, only addresses in these networks are allowed. `allows_all` overrides the list.
     pub nets: Arc<[Cidr]>,
 }
 

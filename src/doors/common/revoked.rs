@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, Weak};
 
-/// A weak reference to a read view of any realm. Views are compared by address, and this reference keeps a new view from reusing
-/// the address.
+/// A weak reference to a read view of any realm. Views are compared by their memory address, and this reference prevents a new
+/// view from being allocated at the same address.
 pub type WeakView = Weak<dyn Send + Sync>;
 
 /// A set of read views whose readers the edges must disconnect.

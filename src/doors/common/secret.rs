@@ -1,4 +1,4 @@
-//! Compares secrets.
+//! Compares secrets without leaking them through timing.
 
 use ring::digest;
 

@@ -46,18 +46,18 @@ pub trait Server: Sized + Send + Sync + 'static {
     /// Appends this door's metrics to `/metrics` on the admin port.
     fn write_metrics(&self, now: Nanos, writer: &mut MetricsWriter) {}
 
-    /// A page's name in the audit log, and the permission that it requires.
+    /// Returns the name under which the audit log records a page, and the permission that the page requires.
     fn page_permission(&self, name: &str) -> (&'static str, Permission) {
         ("", Permission::ReadAll)
     }
 
-    /// Requests a page's data from the event loops, which the caller then wakes. Returns a request id, or `None` if no data is
-    /// needed.
+    /// Asks the event loops for the data of a page. The caller must then wake the loops. Returns a request id, or `None` if the
+    /// page needs no data from them.
     fn request_page_data(&self, name: &str) -> Option<u64> {
         None
     }
 
-    /// Whether the loops have supplied the data for this request.
+    /// Whether the event loops have supplied the data for this request.
     fn is_page_ready(&self, request_id: u64) -> bool {
         true
     }
@@ -80,9 +80,9 @@ pub type ListenAddresses = Vec<(Listener, SocketAddr)>;
 pub struct NodeSettings<'a> {
     pub id: NodeId,
     pub data_dir: &'a Path,
-    /// The node's peer address.
+    /// The address on which the node listens for other members.
     pub peer: Option<SocketAddr>,
-    /// The node has TLS certificates.
+    /// Whether the node has TLS certificates.
     pub has_tls: bool,
     /// The arguments of all doors.
     pub doors: &'a [&'a dyn Any],
@@ -112,7 +112,7 @@ pub struct Host {
     pub read_file: fn(&Path) -> Result<Vec<u8>, String>,
     /// The channels to the node's mover, if a move is configured.
     pub mover: Option<Arc<MoverChannels>>,
-    /// The memory for requests that this node forwards to other systems.
+    /// Limits the memory of the requests that this node forwards to other systems.
     pub forward_budget: crate::Budget,
 }
 
@@ -127,14 +127,15 @@ pub struct NodeState<'a> {
 pub struct NodeMetrics {
     /// Writes the process's metrics for memory, CPU time and files.
     pub process: fn(&mut MetricsWriter),
-    /// The time until a batch is durable on this node's disk. `apply_latency` is the time until the batch is applied.
+    /// The time until a batch is durable on this node's disk.
     pub disk_latency: SharedHistogram,
+    /// The time until a batch is applied.
     pub apply_latency: SharedHistogram,
-    /// Round-trip times from the leader to each member, by node.
+    /// The round-trip times from the leader to each member, indexed by node id.
     pub round_trips: Arc<[Buckets]>,
-    /// The traffic with each member, by node.
+    /// The traffic with each member, indexed by node id.
     pub traffic: Arc<[Traffic]>,
-    /// How long this node's checkpoints have taken.
+    /// The durations of this node's checkpoints.
     pub checkpoints: Arc<Buckets>,
     pub cluster: ClusterId,
     pub totals: Box<dyn Fn() -> Totals + Send + Sync>,
@@ -175,7 +176,7 @@ quorate_observe::counters!(
 /// A page served on the admin port.
 #[derive(Default)]
 pub struct Page {
-    /// MIME type.
+    /// The MIME type of the body.
     pub content_type: &'static str,
     pub body: String,
 }

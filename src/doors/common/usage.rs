@@ -10,7 +10,7 @@ pub struct Usage {
     /// Responses that are being built, or that the client has not read.
     pub responses: usize,
     pub watches: usize,
-    /// Queries that wait for a change.
+    /// Consul's blocking queries, which wait for a change before they respond.
     pub blocking_queries: usize,
 }
 

@@ -28,8 +28,8 @@ pub const UNSENT_BYTES_MAX: usize = 128 << 10;
 /// The maximum number of watches per edge. `WATCHES_PER_CONN_MAX` is the limit per connection.
 const WATCHES_MAX: usize = 200_000;
 
-/// The maximum number of event-watch matches for one revision. If a revision has more matches, the watches read the revision
-/// from history at their own pace.
+/// The maximum number of pairs of an event and a matching watch in one revision. If a revision has more, each watch reads the
+/// revision from history at its own pace.
 const MATCHES_MAX: usize = WATCHES_MAX;
 pub const WATCHES_PER_CONN_MAX: usize = 10_000;
 
@@ -39,12 +39,12 @@ const WATCH_BYTES: usize = 160;
 /// The maximum number of pending history reads per connection. Each can produce a response of the maximum size.
 const HISTORY_READS_MAX: u32 = 8;
 
-/// The delivery of a revision charges the turn's budget only if it skips more than this many watches.
-const FREE_VISITS: usize = 16;
+/// Up to this many watches can be visited without receiving an event before a revision is charged to the turn's work budget.
+const UNCHARGED_VISITS_MAX: usize = 16;
 
 /// Set in the token of every read that a watch issues. Pass the results of such reads to `Watches::on_read_result`.
 pub const TOKEN_BIT: u64 = 1 << 63;
-/// An additional token bit for the read that fetches the current revision.
+/// Set, in addition to `TOKEN_BIT`, in the token of the read that fetches the current revision.
 const REVISION_READ_BIT: u64 = 1 << 62;
 
 /// A session that supports watches. The session chooses the watch ids, which must be below 2^62.
@@ -57,11 +57,12 @@ pub trait Watcher: Sized {
     /// Whether the client has so much unread output that this watch must be suspended.
     fn is_full(&mut self, cx: &mut Cx<'_>, watch_id: u64) -> bool;
 
-    /// Appends an event in wire format, once for all watchers. The previous value must come last. Returns the event's length
-    /// without the previous value, which only some watchers request.
+    /// Appends an event in wire format. The result is shared by all watchers. The previous value must come last, because only
+    /// some watchers request it. Returns the event's length without the previous value.
     fn encode(event: &Record<'_>, previous: Option<&Record<'_>>, out: &mut Vec<u8>) -> usize;
 
-    /// Confirms a new watch that starts at revision `next_revision`. `current_revision` is the current revision, if it was read.
+    /// Confirms a new watch that starts at revision `next_revision`. `current_revision` is `None` if the store's revision was not
+    /// read.
     fn send_created(&mut self, cx: &mut Cx<'_>, watch_id: u64, next_revision: u64, current_revision: Option<u64>);
 
     /// Sends the events of one revision.
@@ -70,8 +71,8 @@ pub trait Watcher: Sized {
     /// Sends a page of history to a watch that is catching up.
     fn send_history(&mut self, cx: &mut Cx<'_>, watch_id: u64, page: &HistoryPage<'_>);
 
-    /// Reports the end of a watch. `reason` is the realm's error, or `None` if no quorum confirmed the current revision. All events
-    /// below revision `next_revision` have been sent.
+    /// Reports the end of a watch. `reason` is the realm's error, or `None` if no quorum confirmed the current revision. All
+    /// events below revision `next_revision` have been sent.
     fn send_canceled(&mut self, cx: &mut Cx<'_>, watch_id: u64, reason: Option<Status>, next_revision: u64);
 }
 
@@ -80,8 +81,8 @@ pub trait Watcher: Sized {
 pub struct WatchSet {
     /// Each watch's id and handle, sorted by id.
     entries: Vec<(u64, Handle)>,
-    /// The estimated memory use of these watches.
-    bytes: usize,
+    /// The estimated memory use of these watches, in bytes.
+    size_bytes: usize,
     /// The number of pending history reads.
     pending_history_reads: u32,
     /// Suspended watches. They resume when the client has read its output, or when other history reads have completed.
@@ -94,11 +95,11 @@ pub struct WatchRequest<'a> {
     pub key: &'a [u8],
     /// The end of the range, encoded as in `ops::Delete`.
     pub end: &'a [u8],
-    /// The first revision, or 0 to start after the current one.
+    /// The first revision to report, or 0 to start after the current revision.
     pub revision: u64,
-    /// The number of events of that revision to skip.
+    /// The number of events to skip at the start of `revision`.
     pub sub_revision: u32,
-    /// Include each key's previous value.
+    /// Whether each event includes the key's previous value.
     pub with_previous: bool,
     /// The user whose permissions apply, or 0 for an anonymous client.
     pub user: u32,
@@ -114,6 +115,7 @@ struct Watch {
     sub_revision: u32,
     with_previous: bool,
     user: u32,
+    /// Whether the client has been told that the watch was created.
     is_confirmed: bool,
     state: WatchState,
 }
@@ -130,11 +132,12 @@ enum WatchState {
 #[derive(Debug, Default)]
 pub struct Watches {
     ranges: IntervalTree<Watch>,
-    /// The matches of the event group being delivered. `events` holds the encoded events, and `sent_hits` counts the matches
-    /// already sent.
+    /// The matches between watches and the events of the revision that is being delivered.
     hits: Vec<Hit>,
+    /// The encoded events to which `hits` refer.
     events: Vec<u8>,
-    sent_hits: usize,
+    /// The number of `hits` that have already been sent.
+    sent_hit_count: usize,
     /// The offset of the current event group in the command's changes.
     group_offset: usize,
     /// Watches of closed connections. They are removed gradually, because one connection may have thousands.
@@ -151,7 +154,7 @@ impl WatchSet {
     }
 
     pub fn bytes(&self) -> usize {
-        self.bytes
+        self.size_bytes
             + self.entries.capacity() * size_of::<(u64, Handle)>()
             + self.suspended_ids.capacity() * size_of::<u64>()
     }
@@ -216,11 +219,11 @@ impl Watches {
             end => self.ranges.insert(request.key, Some(end), watch),
         };
         watch_set.entries.insert(index, (watch_id, handle));
-        let (bytes, mut freed_bytes) = (self.watch_bytes(handle), 0);
-        watch_set.bytes += bytes;
+        let (added_bytes, mut freed_bytes) = (self.watch_bytes(handle), 0);
+        watch_set.size_bytes += added_bytes;
         // Free at least as many bytes as the new watch takes. Otherwise clients could add watches faster than the cleanup
         // removes the watches of closed connections.
-        while freed_bytes < bytes && self.has_pending_cleanup() {
+        while freed_bytes < added_bytes && self.has_pending_cleanup() {
             freed_bytes += self.cleanup_step();
         }
         if request.revision > 0 && !S::NEEDS_CURRENT_REVISION {
@@ -242,7 +245,7 @@ impl Watches {
     pub fn cancel<S: Watcher>(&mut self, session: &mut S, watch_id: u64) -> Option<u64> {
         let watch_set = session.watch_set();
         let (_, handle) = watch_set.entries.remove(watch_set.find(watch_id).ok()?);
-        watch_set.bytes -= self.watch_bytes(handle);
+        watch_set.size_bytes -= self.watch_bytes(handle);
         self.ranges.remove(handle).map(|watch| watch.next_revision)
     }
 
@@ -377,7 +380,8 @@ impl Watches {
         Ok(())
     }
 
-    /// Makes the watch live if it has passed `revision`, the store's revision in the last response. Otherwise reads more history.
+    /// Makes the watch live if it has caught up with `revision`, which is the store's revision in the last response. Otherwise
+    /// reads the next page of history.
     fn advance<S: Watcher>(&mut self, session: &mut S, cx: &mut Cx<'_>, handle: Handle, revision: u64) {
         let watch = self.watch_mut(handle);
         if watch.next_revision > revision {
@@ -406,7 +410,7 @@ impl Watches {
         let page = HistoryPage::parse(body, revision).ok_or(Status::Malformed)?;
         watch.send_created(session, cx, None);
         session.send_history(cx, watch.watch_id, &page);
-        // Never move a watch back before its start revision, which may be in the future.
+        // The watch may start at a future revision, so never lower `next_revision`.
         watch.next_revision = watch.next_revision.max(page.next_revision);
         watch.sub_revision = page.sub_revision;
         self.advance(session, cx, handle, revision);
@@ -418,16 +422,16 @@ impl Watches {
     pub fn on_changes<S: Watcher>(&mut self, changes: &[u8], sessions: &mut impl SessionAccess<S>) -> bool {
         if self.ranges.is_empty() {
             self.group_offset = 0;
-            self.sent_hits = 0;
+            self.sent_hit_count = 0;
             self.hits.clear();
             return true;
         }
-        // `group_offset`, `hits` and `sent_hits` record where the previous call stopped.
+        // `group_offset`, `hits` and `sent_hit_count` record where the previous call stopped.
         let mut rest = &changes[self.group_offset..];
         while let Some(group) = EventGroup::decode(&mut rest) {
             let has_events = group.event_count != ops::EVENTS_OMITTED;
             let mut visit_count = if has_events && self.hits.is_empty() { self.find_hits::<S>(&group) } else { 0 };
-            // If the events are missing or match too many watches, each watch reads them from the history instead.
+            // If the changes omit the events, or the events match too many watches, each watch reads them from history instead.
             if !has_events || visit_count > MATCHES_MAX {
                 visit_count += self.ranges.len();
                 let handles: Vec<Handle> = self.ranges.iter().map(|(handle, _)| handle).collect();
@@ -435,13 +439,13 @@ impl Watches {
             } else {
                 let (hits, events) = (std::mem::take(&mut self.hits), std::mem::take(&mut self.events));
                 let mut has_budget = true;
-                for watch_hits in hits[self.sent_hits..].chunk_by(|a, b| a.handle == b.handle) {
+                for watch_hits in hits[self.sent_hit_count..].chunk_by(|a, b| a.handle == b.handle) {
                     has_budget = sessions.has_budget(0);
                     if !has_budget {
                         break;
                     }
                     self.deliver(group.revision, watch_hits, &events, sessions);
-                    self.sent_hits += watch_hits.len();
+                    self.sent_hit_count += watch_hits.len();
                 }
                 self.hits = hits;
                 self.events = events;
@@ -449,11 +453,11 @@ impl Watches {
                     return false;
                 }
                 self.hits.clear();
-                self.sent_hits = 0;
+                self.sent_hit_count = 0;
             }
             self.group_offset = changes.len() - rest.len();
-            // Charge the turn's budget for the skipped watches too. They get no event, but finding them takes time.
-            if visit_count > FREE_VISITS && !sessions.has_budget(visit_count * work::RECORD_COST / 4) {
+            // Charge the turn's work budget for the skipped watches too. They get no event, but finding them takes time.
+            if visit_count > UNCHARGED_VISITS_MAX && !sessions.has_budget(visit_count * work::RECORD_COST / 4) {
                 return false;
             }
         }
@@ -461,7 +465,7 @@ impl Watches {
         true
     }
 
-    /// After a snapshot has replaced the state, makes all live watches read the skipped changes from history.
+    /// Makes all live watches read from history the changes that they missed because a snapshot replaced the state.
     pub fn resync_all<S: Watcher>(&mut self, sessions: &mut impl SessionAccess<S>) {
         let handles: Vec<(Handle, u64)> =
             self.ranges.iter().map(|(handle, watch)| (handle, watch.next_revision)).collect();
@@ -480,8 +484,8 @@ impl Watches {
     }
 
     /// Matches a group's events against the watches, and sorts the hits by connection, watch and event. Returns the number of
-    /// matches skipped because the watch is not live or does not need this revision. If there are more than `MATCHES_MAX`
-    /// matches, all are skipped.
+    /// matches that were skipped because the watch is not live or does not need this revision. If there are more than
+    /// `MATCHES_MAX` matches, it stops early and counts every match as skipped.
     fn find_hits<S: Watcher>(&mut self, group: &EventGroup<'_>) -> usize {
         let mut skip_count = 0;
         self.hits.clear();
@@ -545,7 +549,7 @@ impl Watch {
         self.sub_revision = 0;
     }
 
-    /// Confirms the watch once, before its first event.
+    /// Confirms the watch to the client, unless it has been confirmed already.
     fn send_created<S: Watcher>(&mut self, session: &mut S, cx: &mut Cx<'_>, current_revision: Option<u64>) {
         if !std::mem::replace(&mut self.is_confirmed, true) {
             session.send_created(cx, self.watch_id, self.next_revision, current_revision);

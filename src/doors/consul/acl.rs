@@ -28,7 +28,7 @@ pub fn route_kind(request: &Request) -> AclKind {
     }
 }
 
-/// The id or name in the path of a request for one policy, role or token.
+/// Returns the id or name in the path of a request for one policy, role or token. Fails if the path has none.
 pub fn required_id(request: &Request) -> Result<&str, ApiError> {
     request.required_name(["Missing policy ID", "Missing role ID", "Missing token ID"][route_kind(request) as usize])
 }
@@ -43,7 +43,8 @@ pub fn is_builtin(id: &Id) -> bool {
     id[..15] == [0; 15]
 }
 
-/// Writes an ACL record as JSON. `linked_names` holds the names of its linked policies and roles, encoded as in `OpResult::Grant`.
+/// Writes an ACL record as JSON. `linked_names` holds the names of its linked policies and roles, encoded as in
+/// `OpResult::Grant`.
 pub fn put_record(
     out: &mut Vec<u8>,
     kind: AclKind,
@@ -114,7 +115,7 @@ pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut
     put_list(&mut reply.body, records, |out, (id, grant)| {
         let mut body = String::new();
         if kind == AclKind::Policy {
-            // Lists omit a policy's rules.
+            // As in Consul, a list of policies omits their rules.
             let mut fields = parse_fields(grant.body);
             fields.remove("Rules");
             fields.entry("Datacenters").or_insert(Value::Null);
@@ -159,15 +160,15 @@ fn put_expanded(out: &mut Vec<u8>, context: &Context<'_>, state: &State, token: 
     policies.sort();
     policies.dedup();
     let policies = policies.into_iter().filter_map(|id| Some((*id, state.grant(AclKind::Policy, id)?)));
-    let put_all = |out: &mut Vec<u8>, kind, records: Vec<(Id, Grant<'_>)>| {
+    let put_records = |out: &mut Vec<u8>, kind, records: Vec<(Id, Grant<'_>)>| {
         put_list(out, records, |out, (id, grant)| {
             put_record(out, kind, &id, &grant, &state.linked_names(&grant), false)
         });
     };
     out.extend_from_slice(b",\"ExpandedPolicies\":");
-    put_all(out, AclKind::Policy, policies.collect());
+    put_records(out, AclKind::Policy, policies.collect());
     out.extend_from_slice(b",\"ExpandedRoles\":");
-    put_all(out, AclKind::Role, roles);
+    put_records(out, AclKind::Role, roles);
     let default_policy = if context.config.acl_mode == AclMode::Allow { "allow" } else { "deny" };
     let extra_fields = json!({
         "NamespaceDefaultPolicyIDs": null, "NamespaceDefaultRoleIDs": null, "AgentACLDefaultPolicy": default_policy,
@@ -186,12 +187,13 @@ pub fn read_self(request: &Request, _: &Context<'_>, state: &State, reply: &mut 
     Ok(Progress::Done)
 }
 
-/// Resolves the policy or role links in the JSON field `name`. Each link has an id or a name. Returns the concatenated ids.
+/// Resolves the links to policies or roles in the JSON field `name`. Each link gives either an id or a name. Returns the ids of
+/// the linked records, concatenated and without duplicates.
 pub fn resolve_links(state: &State, kind: AclKind, object: &JsonObject, name: &str) -> Result<Vec<u8>, ApiError> {
     let mut ids: Vec<Id> = Vec::new();
-    let empty = Map::new();
+    let empty_object = Map::new();
     for link in schema::list(object, name) {
-        let text = |name| schema::text(link.as_object().unwrap_or(&empty), name).map_err(server_error);
+        let text = |name| schema::text(link.as_object().unwrap_or(&empty_object), name).map_err(server_error);
         let (id, name) = (text("ID")?, text("Name")?);
         let linked_id = match id {
             "" => state.grant_id_by_name(kind, name),
@@ -264,11 +266,11 @@ pub fn put(request: &Request, context: &Context<'_>, state: &State, ops: &mut Op
     let title = if kind == AclKind::Policy { "Policy" } else { "Role" };
     let name = schema::text(&fields, "Name").map_err(server_error)?;
     let not_found = |id| server_error(format!("cannot find {} {}", kind_name(kind), format_uuid(&id)));
-    let old = id.map(|id| state.grant(kind, &id).ok_or_else(|| not_found(id))).transpose()?;
+    let old_record = id.map(|id| state.grant(kind, &id).ok_or_else(|| not_found(id))).transpose()?;
     if name.is_empty() {
         return Err(server_error(format!("Invalid {title}: no Name is set")));
     }
-    if old.is_none_or(|old| old.name != name) {
+    if old_record.is_none_or(|old_record| old_record.name != name) {
         check_name(kind, name).map_err(|error| server_error(format!("Invalid {title}: invalid Name. {error}")))?;
         if state.grant_id_by_name(kind, name).is_some() {
             return Err(server_error(format!("Invalid {title}: A {title} with Name {name:?} already exists")));
@@ -285,7 +287,7 @@ pub fn put(request: &Request, context: &Context<'_>, state: &State, ops: &mut Op
     if !applies_in(&fields, context.datacenter()).map_err(server_error)? {
         rules.clear();
     }
-    if id.is_some_and(|id| is_builtin(&id)) && old.is_some_and(|old| old.rules != rules) {
+    if id.is_some_and(|id| is_builtin(&id)) && old_record.is_some_and(|old_record| old_record.rules != rules) {
         return Err(server_error(format!("Changing the Rules for the builtin {name} policy is not permitted")));
     }
     let body = hashed_body(schema, &fields.clone().into(), &[name.as_bytes(), &policies]).map_err(server_error)?;

@@ -1,4 +1,5 @@
-//! `/v1/agent/`: the endpoints of a host's local agent. Every server acts as the agent of all hosts: see `Host`.
+//! `/v1/agent/`: the endpoints that Consul's local agent serves on each host. Here every server acts as the agent of all hosts;
+//! see `Host`.
 
 pub mod checks;
 pub mod clients;
@@ -20,13 +21,13 @@ use crate::records::parse_fields;
 use crate::request::Via;
 use crate::{filter_fields, host};
 
-/// Serf's member status codes.
+/// The member status codes of Serf, Consul's gossip library.
 const ALIVE: u64 = 1;
 const LEAVING: u64 = 2;
 const LEFT: u64 = 3;
 const FAILED: u64 = 4;
 
-/// Lists the servers, and then the client agents. Hosts without an agent are not members.
+/// Lists the servers, followed by the client agents. Hosts that run no agent are not listed.
 pub fn members(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let is_wan = request.non_empty_param("wan").is_some();
     let servers = context.cluster_view.members.iter().zip(0..).filter_map(|(member, index)| {
@@ -136,7 +137,7 @@ pub fn reload(_: &Request, context: &Context<'_>, _: &mut Reply) -> ReadResult {
     Ok(Progress::Done)
 }
 
-/// Succeeds if the address already belongs to a member. This endpoint cannot add members.
+/// Handles `/v1/agent/join`. It cannot add members, so it succeeds only if the address already belongs to a member.
 pub fn join(request: &Request, context: &Context<'_>, _: &mut Reply) -> ReadResult {
     let text = request.key_text();
     let (target_host, _) = host::split_address(&text);
@@ -150,7 +151,7 @@ pub fn join(request: &Request, context: &Context<'_>, _: &mut Reply) -> ReadResu
     Err(server_error(text))
 }
 
-/// Fails with 403 unless the caller may control this server.
+/// Fails with status 403 unless the caller may control this server. `action` names the request in the error text.
 fn require_operator(request: &Request, context: &Context<'_>, action: &str) -> Result<(), ApiError> {
     let credential = match context.config.acl_mode {
         _ if context.is_operator(request) => return Ok(()),
@@ -162,7 +163,8 @@ fn require_operator(request: &Request, context: &Context<'_>, action: &str) -> R
     Err(ApiError::new(403, format!("Permission denied: {action} needs {credential}")))
 }
 
-/// Stops the server as SIGTERM does, after the `Maintainer` has recorded the departure.
+/// Requests a shutdown. The `Maintainer` first records in the catalog that the server has left, and then stops it as SIGTERM
+/// does.
 pub fn leave(request: &Request, context: &Context<'_>, _: &mut Reply) -> ReadResult {
     require_operator(request, context, "stopping a server")?;
     if context.config.hooks.is_none() {
@@ -187,7 +189,7 @@ pub fn force_leave(request: &Request, context: &Context<'_>, state: &State, ops:
     if is_reachable {
         return Ok(WritePlan::respond(""));
     }
-    // `operator:write` is sufficient, so skip the realm's check for `node:write`.
+    // The route requires only `operator:write`, so write without a caller. Otherwise the realm would also require `node:write`.
     *ops = Ops::new(ops.new_id, None);
     ops.push(&Op::Node(Verb::Delete, Node { name: node.name, ..Node::default() }));
     Ok(WritePlan::Commit(respond_empty))

@@ -1,4 +1,4 @@
-//! `/v1/acl/auth-method` and `/v1/acl/binding-rule`: the records that `login` evaluates.
+//! `/v1/acl/auth-method` and `/v1/acl/binding-rule`: the ACL records that decide who may log in and which permissions they get.
 
 use quorate_base::checksum::hash128;
 use quorate_realms::catalog::acl::AclKind;
@@ -10,11 +10,12 @@ use crate::claims::{BindingRule, Verifier};
 use crate::prelude::*;
 use crate::records::{parse_fields, parse_uuid};
 
-/// Limits on the size of an auth method or binding rule, and on the number of rules per method. The limits exist because any
-/// client can make a server parse these records by attempting a login.
+/// The maximum size in bytes of an auth method or a binding rule. Any client can make a server parse these records by attempting
+/// a login.
 const BODY_MAX: usize = 32 << 10;
+/// The maximum number of binding rules per auth method. Each login evaluates all of them.
 const RULES_MAX: usize = 256;
-/// The maximum number of tokens that the deletion of a method removes with one command.
+/// The maximum number of tokens that one request to delete an auth method removes.
 const TOKENS_MAX: usize = 4000;
 
 pub fn method_id(method: &str) -> Id {
@@ -36,7 +37,7 @@ pub fn require_unchanged(method: &Grant<'_>, ops: &mut Ops) {
     ops.push(&Op::Grant(Verb::CheckIndex, AclKind::AuthMethod, method_id(method.name), expected));
 }
 
-fn parse(request: &Request) -> Result<JsonObject, ApiError> {
+fn parse_body(request: &Request) -> Result<JsonObject, ApiError> {
     if request.body.len() > BODY_MAX {
         return Err(ApiError::new(413, format!("an auth method or a binding rule may have {BODY_MAX} bytes")));
     }
@@ -44,7 +45,7 @@ fn parse(request: &Request) -> Result<JsonObject, ApiError> {
 }
 
 pub fn put_method(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
-    let object = parse(request)?;
+    let object = parse_body(request)?;
     let text = |name| schema::text(&object, name).map_err(server_error);
     let path = request.key_text();
     let name = match text("Name")? {
@@ -79,14 +80,14 @@ pub fn delete_method(request: &Request, _: &Context<'_>, state: &State, ops: &mu
     // Require that no ACL record has changed. Otherwise the token of a concurrent login would outlive its auth method.
     let expected = Grant { modify: state.topic_index(Topic::Grants), ..Grant::default() };
     ops.push(&Op::Grant(Verb::CheckIndex, AclKind::Token, [0; 16], expected));
-    let mut delete = |kind, id| ops.push(&Op::Grant(Verb::Delete, kind, id, Grant::default()));
-    grants_of_method(state, AclKind::BindingRule, name).for_each(|(id, _)| delete(AclKind::BindingRule, id));
+    let mut push_delete = |kind, id| ops.push(&Op::Grant(Verb::Delete, kind, id, Grant::default()));
+    grants_of_method(state, AclKind::BindingRule, name).for_each(|(id, _)| push_delete(AclKind::BindingRule, id));
     let mut tokens = grants_of_method(state, AclKind::Token, name);
-    tokens.by_ref().take(TOKENS_MAX).for_each(|(id, _)| delete(AclKind::Token, id));
+    tokens.by_ref().take(TOKENS_MAX).for_each(|(id, _)| push_delete(AclKind::Token, id));
     if tokens.next().is_some() {
         return Ok(WritePlan::Commit(respond_partly_deleted));
     }
-    delete(AclKind::AuthMethod, method_id(name));
+    push_delete(AclKind::AuthMethod, method_id(name));
     Ok(WritePlan::Commit(respond_true))
 }
 
@@ -98,13 +99,13 @@ fn respond_partly_deleted(_: &Request, result: &ApplyResult<'_>, _: &mut Reply) 
 }
 
 pub fn put_rule(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
-    let mut object = parse(request)?;
+    let mut object = parse_body(request)?;
     let (verb, id) = match request.key_text() {
         path if path.is_empty() => (Verb::Cas, ops.new_id),
         path => {
-            let old = find_record(state, AclKind::BindingRule, parse_uuid(&path));
-            let (id, old) = old.ok_or_else(|| server_error(format!("cannot find binding rule {path}")))?;
-            let auth_method = parse_fields(old.body).remove("AuthMethod").unwrap_or_default();
+            let old_rule = find_record(state, AclKind::BindingRule, parse_uuid(&path));
+            let (id, old_rule) = old_rule.ok_or_else(|| server_error(format!("cannot find binding rule {path}")))?;
+            let auth_method = parse_fields(old_rule.body).remove("AuthMethod").unwrap_or_default();
             if schema::text(&object, "AuthMethod").is_ok_and(|name| !name.is_empty() && auth_method != name) {
                 return Err(server_error("the AuthMethod field of an Binding Rule is immutable"));
             }

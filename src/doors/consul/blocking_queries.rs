@@ -15,29 +15,30 @@ use crate::request::Request;
 #[derive(Default)]
 pub struct BlockingQueries {
     groups: BTreeMap<u32, QueryGroup>,
-    by_key: BTreeMap<Vec<u8>, u32>,
-    /// Maps ranges of notification keys to the groups that watch them.
+    group_ids_by_key: BTreeMap<Vec<u8>, u32>,
+    /// Maps ranges of notification keys (see `range_key`) to the ids of the groups that wait for them.
     notifications: IntervalTree<u32>,
     last_group_id: u32,
-    /// Groups affected by changes that the current state does not include yet.
+    /// The groups affected by changes that the edge's current copy of the catalog does not include yet.
     woken_groups: BTreeSet<u32>,
     /// Whether a snapshot replaced the catalog after the current state was read.
     pub has_pending_reset: bool,
-    /// Groups to evaluate against the current state.
+    /// The groups whose handler must run against the current state.
     ready_groups: BTreeSet<u32>,
-    /// Whether the current state is the first that was read since the catalog was replaced. If so, every query gets a response.
+    /// Whether the current state is the first one read after the catalog was replaced. If so, every waiting query gets a
+    /// response.
     pub is_replaced: bool,
 }
 
 struct QueryGroup {
     request: Request,
-    /// The waiting connections, each with the index that it has seen.
+    /// The waiting connections, each with the value of its `?index` parameter.
     waiters: BTreeMap<ConnId, u64>,
     notifications: Vec<Handle>,
-    bytes: usize,
+    size_bytes: usize,
 }
 
-/// The estimated memory of one table entry, excluding its key.
+/// The estimated size in bytes of one entry in the maps of `BlockingQueries`, excluding its key.
 const ENTRY_BYTES: usize = 128;
 
 /// Encodes a notification as a key of the interval tree.
@@ -56,8 +57,8 @@ impl BlockingQueries {
     /// Parks a connection until a change matches one of the encoded notifications. Returns the id of its group.
     pub fn join(&mut self, request: Request, notifications: &[u8], conn: ConnId) -> u32 {
         let (group_key, seen_index) = (request.group_key(), request.index);
-        let bytes = request.memory_bytes() + group_key.capacity() + 2 * notifications.len();
-        let group_id = *self.by_key.entry(group_key).or_insert_with(|| {
+        let size_bytes = request.memory_bytes() + group_key.capacity() + 2 * notifications.len();
+        let group_id = *self.group_ids_by_key.entry(group_key).or_insert_with(|| {
             self.last_group_id = self.last_group_id.wrapping_add(1);
             self.last_group_id
         });
@@ -69,16 +70,17 @@ impl BlockingQueries {
                 self.notifications.insert(&start, Some(&end), group_id)
             };
             let notifications: Vec<_> = Notification::decode_all(notifications).map(subscribe).collect();
-            let bytes = bytes + (3 + notifications.len()) * ENTRY_BYTES;
-            QueryGroup { request, waiters: BTreeMap::new(), notifications, bytes }
+            let size_bytes = size_bytes + (3 + notifications.len()) * ENTRY_BYTES;
+            QueryGroup { request, waiters: BTreeMap::new(), notifications, size_bytes }
         });
         group.waiters.insert(conn, seen_index);
         group_id
     }
 
-    /// The memory that a group uses. Each member is charged the full amount, because any one member keeps the group alive.
+    /// The memory that a group uses, in bytes. Each waiting connection is charged the full amount, because a single one is enough
+    /// to keep the group alive.
     pub fn memory_bytes(&self, group_id: u32) -> usize {
-        self.groups.get(&group_id).map_or(0, |group| group.bytes)
+        self.groups.get(&group_id).map_or(0, |group| group.size_bytes)
     }
 
     /// Removes a connection from its group and returns its request.
@@ -94,7 +96,7 @@ impl BlockingQueries {
 
     fn remove(&mut self, group_id: u32) {
         if let Some(group) = self.groups.remove(&group_id) {
-            self.by_key.remove(&group.request.group_key());
+            self.group_ids_by_key.remove(&group.request.group_key());
             for handle in group.notifications {
                 self.notifications.remove(handle);
             }
@@ -103,7 +105,7 @@ impl BlockingQueries {
         self.ready_groups.remove(&group_id);
     }
 
-    /// Wakes the groups that a command's changes affect. Returns whether any group is woken.
+    /// Wakes the groups that a command's changes affect. Returns whether any woken group now needs a newer state.
     pub fn wake(&mut self, changes: &[u8]) -> bool {
         if self.groups.is_empty() {
             return false;
@@ -116,7 +118,7 @@ impl BlockingQueries {
             }
             let (key, woken_groups) = (range_key(&notification), &mut self.woken_groups);
             if let Notification::Tree(_) = notification {
-                // A change to a prefix also wakes all queries under it.
+                // A change to a whole prefix also wakes all queries for keys under that prefix.
                 for (handle, group_id) in self.notifications.iter() {
                     if self.notifications.range(handle).is_some_and(|(start, _)| start.starts_with(&key)) {
                         woken_groups.insert(*group_id);
@@ -148,7 +150,8 @@ impl BlockingQueries {
         !self.woken_groups.is_empty()
     }
 
-    /// The next group to evaluate, and its request. The request carries the lowest index of the group's members.
+    /// Takes the next group to evaluate, and returns its id and its request. The request carries the lowest `?index` of the
+    /// group's connections.
     pub fn next_group(&mut self) -> Option<(u32, Request)> {
         let mut ready_ids = std::iter::from_fn(|| self.ready_groups.pop_first());
         let (group_id, group) = ready_ids.find_map(|id| Some((id, self.groups.get(&id)?)))?;
@@ -156,7 +159,7 @@ impl BlockingQueries {
         Some((group_id, Request { index, ..group.request.clone() }))
     }
 
-    /// Removes and returns the members that have not seen `index`. If `index` is `None`, all members are released.
+    /// Removes and returns the group's connections whose `?index` is below `index`. If `index` is `None`, removes all of them.
     pub fn release(&mut self, group_id: u32, index: Option<u64>) -> Vec<ConnId> {
         let Some(group) = self.groups.get_mut(&group_id) else { return Vec::new() };
         let is_newer = |seen_index: u64| index.is_none_or(|index| index > seen_index);
@@ -169,7 +172,7 @@ impl BlockingQueries {
     }
 }
 
-/// The result that a group's members receive.
+/// The result of a blocking query, which all connections of its group receive.
 pub enum SharedResult {
     Response(Arc<Vec<u8>>),
     /// The response is too large to buffer. Each connection writes its own from this state.
@@ -185,8 +188,8 @@ mod tests {
 
     use super::*;
 
-    /// Regression: responding to thousands of queries takes several turns. A query woken in between was evaluated against the old
-    /// state, saw no change, and slept until its timeout.
+    /// Regression test: responding to thousands of queries takes several turns. A query that was woken during these turns was
+    /// evaluated against the old state, saw no change, and slept until its timeout.
     #[test]
     fn a_change_after_the_current_state_is_evaluated_on_the_next_one() {
         let request = http1::Request {

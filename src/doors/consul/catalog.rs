@@ -70,16 +70,16 @@ pub fn services(request: &Request, context: &Context<'_>, state: &State, reply: 
         let instance = state.instance(row_key).filter(|(node, _)| matches_node_meta(request, node));
         if let Some((node, service)) =
             instance.filter(|(_, service)| context.can_read(Resource::Service, service.name))
-            // A filter can test a node's fields, so skip the nodes that the caller may not read. The result would reveal their
-            // fields.
+            // A filter can test a node's fields, so its result could reveal them. Therefore skip the nodes that the caller may
+            // not read.
             && (!is_filtered || context.can_read(Resource::Node, node.name) && rows.accepts(|out| put_instance(out, &node, &service)))
         {
             rows.tags.entry(service.name.into()).or_default().extend(parse_tags(&service));
         }
         // At the last instance of a service, write one row with the tags of all its instances.
-        let name = &row_key[..row_key.iter().position(|byte| *byte == 0).map_or(0, |offset| offset + 1)];
-        let next = state.table(TableId::Instances).first_from(&[row_key, &[0]].concat());
-        if next.is_none_or(|(next, _)| !next.starts_with(name)) {
+        let service_prefix = &row_key[..row_key.iter().position(|byte| *byte == 0).map_or(0, |offset| offset + 1)];
+        let next_row = state.table(TableId::Instances).first_from(&[row_key, &[0]].concat());
+        if next_row.is_none_or(|(next_key, _)| !next_key.starts_with(service_prefix)) {
             for (name, tags) in std::mem::take(rows.tags) {
                 rows.add_summary(&name, |out| put_list(out, &tags, |out, tag| put_text(out, tag)));
             }
@@ -103,7 +103,8 @@ pub fn service(request: &Request, context: &Context<'_>, state: &State, reply: &
     })
 }
 
-/// Looks up a node by name or id. Returns `None` if it does not exist or the caller may not read it.
+/// Looks up the node in the request path, by name or id. Returns whether a blocking query must wait, and the node if it exists
+/// and the caller may read it.
 fn find_node<'a>(
     request: &Request,
     context: &Context<'_>,
@@ -153,11 +154,13 @@ pub fn node_services(request: &Request, context: &Context<'_>, state: &State, re
     })
 }
 
-/// Size limits for one service. They bound the work of a turn, in which a query parses and matches hundreds of services.
+/// The maximum number of tags of one service. This limit and the next bound the work of a turn, in which a query may parse
+/// hundreds of services.
 const TAGS_MAX: usize = 512;
+/// The maximum size in bytes of a service's tags and other fields, encoded as JSON.
 const SERVICE_MAX: usize = 64 << 10;
 
-/// The parsed fields that a service record borrows from.
+/// The parsed fields of a service. `record` borrows from them to build the catalog record.
 pub struct ServiceParts<'a> {
     pub id: &'a str,
     pub name: &'a str,
@@ -166,15 +169,15 @@ pub struct ServiceParts<'a> {
 }
 
 impl<'a> ServiceParts<'a> {
-    /// Parses a service and checks its size. `name` is the JSON field that holds the service's name.
-    pub fn parse(object: &'a JsonObject, name: &str) -> Result<ServiceParts<'a>, ApiError> {
-        let name = schema::text(object, name).map_err(decode_error)?;
+    /// Parses a service and checks its size. `name_field` is the JSON field that holds the service's name.
+    pub fn parse(object: &'a JsonObject, name_field: &str) -> Result<ServiceParts<'a>, ApiError> {
+        let name = schema::text(object, name_field).map_err(decode_error)?;
         let id = schema::text(object, "ID").map_err(decode_error)?;
         let tag_list = schema::string_list(object, "Tags").map_err(decode_error)?.unwrap_or_default();
-        let count = tag_list.len();
+        let tag_count = tag_list.len();
         let tags = to_json_text(|out| put_list(out, tag_list, put_text));
         let body = schema::normalize(schema::SERVICE, object).map_err(decode_error)?;
-        if name.len().max(id.len()) > NAME_MAX || count > TAGS_MAX || tags.len() + body.len() > SERVICE_MAX {
+        if name.len().max(id.len()) > NAME_MAX || tag_count > TAGS_MAX || tags.len() + body.len() > SERVICE_MAX {
             let text = format!(
                 "a service has at most {TAGS_MAX} tags, {NAME_MAX} bytes in its name or id, and {SERVICE_MAX} bytes in its other fields"
             );
@@ -197,7 +200,7 @@ pub fn register(request: &Request, context: &Context<'_>, ops: &mut Ops) -> Writ
     Ok(WritePlan::Commit(respond_true))
 }
 
-/// Handles `SkipNodeUpdate`, which leaves an existing node unchanged but creates a missing node.
+/// Handles a registration with `SkipNodeUpdate`, which leaves an existing node unchanged but creates a missing node.
 pub fn register_keeping_node(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
     let object = decode(&request.body)?;
     if schema::text(&object, "Node").is_ok_and(|name| !name.is_empty() && state.node(name).is_none()) {
@@ -253,7 +256,8 @@ pub fn put_registration(
     Ok(())
 }
 
-/// The derived fields of a check record. The other fields are borrowed from the request's JSON object.
+/// The fields of a check record that must be computed from the request. `record` borrows the other fields from the request's JSON
+/// object.
 pub struct CheckParts {
     body: String,
     definition: CheckDefinition,

@@ -18,7 +18,7 @@ const KEYS_MAX: usize = 8;
 /// The fields that a binding rule's selector can refer to.
 const SELECTOR_FIELDS: &Fields = &[("value", MapOf(&Text)), ("list", MapOf(&StringList))];
 
-/// The `Config` of an auth method of the type `jwt`.
+/// Verifies tokens according to the `Config` of an auth method of the type `jwt`.
 pub struct Verifier {
     keys: Vec<Vec<u8>>,
     algorithms: Vec<String>,
@@ -83,7 +83,7 @@ impl Verifier {
         })
     }
 
-    /// Returns the mapped claims of a valid token.
+    /// Verifies a token's signature and claims. Returns the claims under the names that the auth method maps them to.
     pub fn verify(&self, token: &str, now_ms: u64) -> Result<Value, String> {
         let token = Token::parse(token.trim().as_bytes()).ok_or("error parsing token: it is not a JSON Web Token")?;
         if !self.algorithms.contains(&token.algorithm) || !self.keys.iter().any(|key| token.is_signed_by(key)) {
@@ -104,16 +104,16 @@ impl Verifier {
             .ok_or("no issue time, notbefore, or expiration time encoded in token")?;
         let not_before = not_before.or(issued_at).unwrap_or(expires_at - not_before_leeway);
         let mut audiences = as_list(&claims["aud"]).iter().filter_map(Value::as_str).peekable();
-        // A token with an `aud` claim is valid only if the claim matches a bound audience.
+        // If the token has an `aud` claim or the auth method has `BoundAudiences`, the two must have an audience in common.
         let has_no_audience = self.audiences.is_empty() && audiences.peek().is_none();
-        let is_bound = |audience: &str| self.audiences.iter().any(|expected| expected == audience);
+        let is_bound_audience = |audience: &str| self.audiences.iter().any(|expected| expected == audience);
         if !self.issuer.is_empty() && claims["iss"] != self.issuer {
             Err("invalid issuer claim (iss)")
         } else if now_s + skew < not_before.max(issued_at.unwrap_or(0.0)) {
             Err("token not valid yet (nbf)")
         } else if now_s - skew > expires_at {
             Err("token is expired (exp)")
-        } else if has_no_audience || audiences.any(is_bound) {
+        } else if has_no_audience || audiences.any(is_bound_audience) {
             Ok(())
         } else {
             Err("aud claim does not match any bound audience")
@@ -162,7 +162,7 @@ impl<'a> BindingRule<'a> {
         }
     }
 
-    /// Checks that `BindName` refers only to claims that the auth method maps.
+    /// Checks that `BindName` refers only to claims that the auth method maps, and that it expands to a valid name.
     pub fn validate(&self, verifier: &Verifier) -> Result<(), String> {
         let targets = verifier.claim_mappings.values().filter_map(Value::as_str);
         let values: JsonObject = targets.map(|target| (target.into(), "fake".into())).collect();

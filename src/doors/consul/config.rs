@@ -30,30 +30,30 @@ pub struct Config {
     /// Seeds the generator of ids. Each process has a different seed.
     pub seed: u64,
     pub acl_mode: AclMode,
-    /// The reset index that permits another ACL bootstrap, or 0.
+    /// The reset index that an operator has supplied to permit another ACL bootstrap, or 0.
     pub bootstrap_reset_index: u64,
     /// The file with the secret of the initial management token.
     pub management_token_file: Option<PathBuf>,
     pub secrets: Secrets,
-    /// The address that the door listens on, unless it is a wildcard.
+    /// The address that the door listens on, or `None` for a wildcard address.
     pub address: Option<IpAddr>,
     /// Whether all hosts other than the servers share one catalog node.
     pub single_host_node: bool,
     /// Whether script checks are allowed.
     pub enable_scripts: bool,
-    /// Whether callers on this host may register checks of its loopback addresses without a token while ACLs are off.
+    /// Whether, while ACLs are off, callers on this host may register checks that probe its loopback addresses without a token.
     pub loopback_checks: bool,
     /// The networks that remotely registered checks may probe. An empty list adds no restriction.
     pub probe_networks: Arc<[Cidr]>,
     /// Probe results that the `Maintainer` has not processed yet.
     pub probe_results: Arc<ProbeInbox>,
-    /// Set when a client requests that this server leave.
+    /// Set when a client asks this server to shut down through `/v1/agent/leave`.
     pub leave_requested: Arc<AtomicBool>,
     pub metrics: Arc<OnceLock<Arc<NodeMetrics>>>,
     /// The maximum number of connections from one address. 0 means unlimited.
     pub per_address_max: u32,
     pub connection_counts: Arc<ConnectionCounts>,
-    /// If `None`, no probes run and the server cannot leave.
+    /// The callbacks into the running process. Without them, no probes run and `/v1/agent/leave` fails.
     pub hooks: Option<ProcessHooks>,
 }
 
@@ -67,7 +67,7 @@ pub struct ProcessHooks {
     pub read_file: fn(&Path) -> Result<Vec<u8>, String>,
 }
 
-/// Whether ACLs are enabled, and the default policy if no rule matches.
+/// Whether ACLs are enabled and, if so, whether a request that matches no rule is denied or allowed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Deserialize)]
 #[serde(try_from = "String")]
 pub enum AclMode {

@@ -13,7 +13,7 @@ use crate::error::ApiError;
 pub struct Context<'a> {
     pub config: &'a Config,
     pub cluster_view: &'a ClusterView,
-    /// The caller's token. `None` if ACLs are off or the node itself is acting.
+    /// The caller's identity. It is `None` if ACLs are off or if the node itself is acting.
     pub caller: Option<Caller>,
     pub authorizer: Authorizer<'a>,
 }
@@ -24,7 +24,8 @@ impl<'a> Context<'a> {
         Context { config, cluster_view, caller: None, authorizer: Authorizer::default() }
     }
 
-    /// Restricts the context to a token's permissions. An empty secret selects the anonymous token.
+    /// Restricts the context to the permissions of the token whose secret is `token`. An empty secret selects the anonymous
+    /// token.
     pub fn with_token(self, token: &str, state: &'a State) -> Result<Context<'a>, ApiError> {
         let default_allow = match self.config.acl_mode {
             AclMode::Off => return Ok(self),
@@ -40,7 +41,8 @@ impl<'a> Context<'a> {
         self.config.hooks.map_or(0, |hooks| (hooks.wall_ms)())
     }
 
-    /// Whether the caller may read the named resource. A denial is recorded, so that the response can report hidden rows.
+    /// Whether the caller may read the named resource. A denial is recorded, so that the response can report that ACLs have
+    /// filtered its results.
     pub fn can_read(&self, resource: Resource, name: impl AsRef<[u8]>) -> bool {
         self.authorizer.can_read(resource, name.as_ref())
     }

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::prelude::*;
 
-/// The number of dimensions that Consul's agents use.
+/// The number of dimensions of the coordinates that Consul's agents compute.
 const DIMENSIONS: usize = 8;
 
 /// A Vivaldi coordinate. The height models the latency of the node's access link.
@@ -61,7 +61,8 @@ fn put_float(out: &mut Vec<u8>, number: f64) {
     out.extend_from_slice(if is_decimal { format!("{number}") } else { format!("{number:e}") }.as_bytes());
 }
 
-/// Sorts the list by distance from the node in the `near` parameter. `_agent` means the client's host.
+/// Sorts the rows of the response by their node's distance from the node named in `?near`. The name `_agent` stands for the
+/// client's host.
 pub fn sort_by_distance(
     request: &Request,
     context: &Context<'_>,
@@ -84,7 +85,7 @@ fn write_json(out: &mut Vec<u8>, coordinate: &Coordinate<'_>) {
     object.end();
 }
 
-/// Whether the request selects the default network segment, which is the only one.
+/// Whether the request selects the default network segment. This server has no other segments.
 fn is_default_segment(request: &Request) -> bool {
     request.param("segment").is_none_or(|segment| segment.is_empty())
 }

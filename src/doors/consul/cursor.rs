@@ -1,4 +1,4 @@
-//! The positions that a `Reply` keeps between turns. `lists` and `archive::save` advance them.
+//! The cursors with which a `Reply` resumes its work in the next turn. The modules `lists` and `archive::save` advance them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,7 @@ use quorate_wire::filter::Filter;
 use quorate_wire::gzip::{Compressor, GzipStream};
 use ring::digest::{Context, SHA256};
 
-/// The position in a list that is written over several turns.
+/// The progress of a response that lists many records and is written over several turns.
 #[derive(Debug, Default)]
 pub struct ListCursor {
     /// The key of the next record to visit. Empty before the first turn.
@@ -15,7 +15,8 @@ pub struct ListCursor {
     pub has_started: bool,
     pub row_count: u64,
     pub filter: Option<Filter>,
-    /// The bytes matched against the filter's patterns. They count towards the turn's budget.
+    /// The number of bytes that were matched against the filter's regular expressions. They count towards the work limit of the
+    /// turn.
     pub matched_bytes: usize,
     /// The tags collected so far for each service name. See `RowWriter::tags`.
     pub tags: BTreeMap<String, BTreeSet<String>>,
@@ -24,19 +25,22 @@ pub struct ListCursor {
     /// Whether `Reply::scan_max_index` has found a record that the caller may read.
     pub has_visible_record: bool,
     pub is_scan_complete: bool,
-    /// The records in output order, if that differs from the table's order. See `Reply::sort`.
+    /// The rows in output order, if that order differs from the table's. See `Reply::sort`.
     pub sorted_rows: Vec<SortedRow>,
     pub is_sorted: bool,
+    /// The index in `sorted_rows` of the next row to write.
     pub sorted_position: usize,
-    /// The operations of a read-only transaction, and the offset of the next one.
+    /// The encoded operations of a read-only transaction.
     pub ops: Vec<u8>,
+    /// The offset in `ops` of the next operation to run.
     pub op_offset: usize,
     /// Whether the transaction has skipped a record that the caller may not read.
     pub has_filtered: bool,
 }
 
-/// Memory estimates for an entry of `sorted_rows` or `tags`, and for a filter or one of its patterns.
+/// The estimated size in bytes of an entry of `sorted_rows` or `tags`.
 const ROW_BYTES: usize = 128;
+/// The estimated memory use in bytes of a filter, and of each unit of its `Filter::cost`.
 const FILTER_BYTES: usize = 32 << 10;
 
 impl ListCursor {
@@ -53,22 +57,23 @@ impl ListCursor {
 pub struct SortedRow {
     pub rank: Rank,
     pub key: Vec<u8>,
-    /// The row's data, for rows that are not in the table.
+    /// The row's data if the row does not come from the table, and `None` otherwise.
     pub record: Option<Vec<u8>>,
 }
 
-/// An ascending sort key: a distance, then a number that breaks ties.
+/// The key by which rows are sorted in ascending order: a distance, followed by a number that breaks ties.
 pub type Rank = (f64, u64);
 
-/// The position in a snapshot archive that is written over several turns.
+/// The progress of a snapshot archive that is written over several turns.
 pub struct ArchiveCursor {
-    /// The current table. `next_key` is the next key in it.
-    pub table: usize,
+    /// The index in `archive::save::TABLES` of the table that is being written.
+    pub table_index: usize,
+    /// The key of the next record to write from that table.
     pub next_key: Vec<u8>,
-    /// Whether the first pass, which computes `size`, has finished.
+    /// Whether the first pass, which computes `state_bytes`, has finished.
     pub is_measured: bool,
     /// The size of `state.bin` in bytes.
-    pub size: u64,
+    pub state_bytes: u64,
     pub hasher: Context,
     pub checksums: String,
     pub gzip: GzipStream,
@@ -78,10 +83,10 @@ pub struct ArchiveCursor {
 impl Default for ArchiveCursor {
     fn default() -> ArchiveCursor {
         ArchiveCursor {
-            table: 0,
+            table_index: 0,
             next_key: Vec::new(),
             is_measured: false,
-            size: 0,
+            state_bytes: 0,
             hasher: Context::new(&SHA256),
             checksums: String::new(),
             gzip: GzipStream::default(),

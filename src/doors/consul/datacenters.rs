@@ -20,21 +20,22 @@ pub const DEFAULT_NAME: &str = "dc1";
 /// Marks a request that a server of another datacenter has forwarded.
 pub const FORWARDED_HEADER: &str = "X-Quorate-Forwarded";
 
-/// The time limit for connecting, and the interval at which a call checks whether its caller still waits.
+/// The time limit for connecting. It is also the interval at which a waiting call checks whether its result is still wanted.
 const POLL_INTERVAL: Nanos = Nanos(2_000_000_000);
-/// The maximum number of calls of one door that run at once.
+/// The maximum number of calls that one door may run concurrently.
 const CALLS_MAX: usize = 1024;
 const RESPONSE_MAX: usize = 16 << 20;
-/// The bytes of memory charged for each byte of a response while it is parsed. The factor for JSON is an estimate.
-const RESPONSE_COPIES: usize = 2;
-const JSON_COPIES: usize = 16;
+/// The bytes of memory that are charged for each byte of a response that is passed on unchanged.
+const RAW_MEMORY_FACTOR: usize = 2;
+/// The bytes of memory that are charged for each byte of a response that is parsed as JSON. This is an estimate.
+const JSON_MEMORY_FACTOR: usize = 16;
 
 #[derive(Clone, Debug)]
 pub struct Datacenters {
     pub local_name: String,
     remotes: Vec<Arc<RemoteDatacenter>>,
     pub probe: Option<fn(Probe)>,
-    /// The memory for responses. A call fails if its response does not fit.
+    /// Limits the memory for responses. A call fails if its response does not fit.
     pub budget: Budget,
     slots: SlotPool<CALLS_MAX>,
 }
@@ -86,7 +87,7 @@ pub fn host_and_port(text: &str, default_port: u16) -> Result<(String, u16), Par
     Ok((host.trim_matches(['[', ']']).into(), port.ok_or_else(|| ParseError::Address(text.into()))?))
 }
 
-/// A request for one datacenter.
+/// An encoded HTTP request, and the datacenter to which it must be sent.
 #[derive(Debug)]
 pub struct Call {
     datacenter: Arc<RemoteDatacenter>,
@@ -114,15 +115,15 @@ pub struct RemoteResponse {
     _charge: Charge,
 }
 
-/// A handle to running calls. Dropping it cancels them.
+/// A handle to the calls of a running `CallPlan`. Dropping the handle cancels them.
 pub struct CallHandle {
     response: Arc<Mutex<Option<RemoteResponse>>>,
     started_at: Nanos,
 }
 
 impl CallHandle {
-    /// Returns `Err` with the time of the next poll while the calls run. `Ok(None)` means that no call returned an acceptable
-    /// response.
+    /// While the calls are still running, returns `Err` with the time at which to poll again. `Ok(None)` means that no call
+    /// returned an acceptable response.
     pub fn poll(&self, now: Nanos) -> Result<Option<RemoteResponse>, Nanos> {
         match Arc::weak_count(&self.response) {
             0 => Ok(self.response.lock().expect("no thread panics while holding the lock").take()),
@@ -175,9 +176,9 @@ impl Datacenters {
         Some(Call { datacenter, bytes })
     }
 
-    /// Starts the calls. If the client has used up its share of the slots, the handle completes immediately without a response.
-    /// Each token has a share, and anonymous clients count as one token. Only the remote datacenter can verify a token, so each
-    /// client address is limited too.
+    /// Starts the calls. Each token and each client address may occupy only a share of the `CALLS_MAX` slots, and all anonymous
+    /// clients count as one token. Addresses are limited too because only the remote datacenter can verify a token. If either
+    /// share is used up, the handle completes at once without a response.
     pub fn start(&self, calls: CallPlan, token: &str, client_ip: IpAddr, now: Nanos) -> CallHandle {
         let handle = CallHandle { response: Arc::default(), started_at: now };
         let accounts = [token, &client_ip.to_canonical().to_string()].map(|name| hash64(name.as_bytes()));
@@ -185,7 +186,7 @@ impl Datacenters {
             let response = Arc::downgrade(&handle.response);
             let runner = CallRunner {
                 calls,
-                server: 0,
+                server_index: 0,
                 failure_count: 0,
                 idle_time: None,
                 input: Vec::new(),
@@ -204,9 +205,9 @@ impl Datacenters {
 struct CallRunner {
     calls: CallPlan,
     /// The index of the server that the current call uses.
-    server: usize,
+    server_index: usize,
     failure_count: usize,
-    /// How long the call has waited without receiving data. `None` until the request is sent.
+    /// How long the call has been waiting for data, counted in whole `POLL_INTERVAL`s. It is `None` until the request is sent.
     idle_time: Option<Nanos>,
     input: Vec<u8>,
     charge: Charge,
@@ -220,19 +221,19 @@ impl CallRunner {
     fn connect(&mut self) -> Step {
         let Some(Call { datacenter, .. }) = self.calls.queue.front() else { return DONE };
         if self.failure_count == 0 {
-            self.server = datacenter.preferred_server.load(Ordering::Relaxed);
+            self.server_index = datacenter.preferred_server.load(Ordering::Relaxed);
         }
         self.idle_time = None;
         self.input = Vec::new();
         drop(self.charge.take());
-        Step::Connect(datacenter.servers[self.server].clone())
+        Step::Connect(datacenter.servers[self.server_index].clone())
     }
 
     fn next_server(&mut self) -> Step {
         let server_count = self.calls.queue[0].datacenter.servers.len();
-        self.server = (self.server + 1) % server_count;
+        self.server_index = (self.server_index + 1) % server_count;
         self.failure_count += 1;
-        self.calls.queue[0].datacenter.preferred_server.store(self.server, Ordering::Relaxed);
+        self.calls.queue[0].datacenter.preferred_server.store(self.server_index, Ordering::Relaxed);
         match self.failure_count < server_count && (self.calls.is_read_only || self.idle_time.is_none()) {
             true => self.connect(),
             false => self.next_call(),
@@ -271,8 +272,10 @@ impl ProbeProtocol for CallRunner {
                 Step::Send(self.calls.queue[0].bytes.clone())
             }
             Event::Received(bytes) => {
-                let copies = if self.calls.validator.is_some() { JSON_COPIES } else { RESPONSE_COPIES };
-                if self.input.len() > RESPONSE_MAX || !self.charge.grow_to(copies * (self.input.len() + bytes.len())) {
+                let memory_factor = if self.calls.validator.is_some() { JSON_MEMORY_FACTOR } else { RAW_MEMORY_FACTOR };
+                if self.input.len() > RESPONSE_MAX
+                    || !self.charge.grow_to(memory_factor * (self.input.len() + bytes.len()))
+                {
                     return self.next_call();
                 }
                 self.input.extend_from_slice(bytes);

@@ -14,10 +14,11 @@ const HEADERS_MAX: usize = 64 << 10;
 
 /// The shortest interval between probes, in nanoseconds.
 const INTERVAL_MIN_NS: u64 = 1_000_000_000;
-/// The minimum of `DeregisterCriticalServiceAfter`, in nanoseconds.
+/// The smallest effective value of `DeregisterCriticalServiceAfter`, in nanoseconds. Smaller values other than 0 are raised to
+/// it.
 const DEREGISTER_AFTER_MIN_NS: u64 = 60_000_000_000;
 
-/// The fields that define a probed check, each with the resulting check type.
+/// The JSON fields that make a check a probed check, each with the check type that it implies.
 const PROBE_FIELDS: &[(&str, &str)] = &[
     ("GRPC", "grpc"),
     ("HTTP", "http"),
@@ -50,12 +51,12 @@ fn is_set(value: &Value) -> bool {
     }
 }
 
-/// Whether a check's headers are small enough. A name counts once for each of its values.
+/// Whether the HTTP headers of a check fit into `HEADERS_MAX` bytes. A header's name counts once for each of its values.
 pub fn headers_fit(headers: &Value) -> bool {
-    let bytes = headers.as_object().into_iter().flatten().flat_map(|(name, values)| {
+    let line_lengths = headers.as_object().into_iter().flatten().flat_map(|(name, values)| {
         values.as_array().into_iter().flatten().map(|value| name.len() + value.as_str().map_or(0, str::len) + 4)
     });
-    bytes.sum::<usize>() <= HEADERS_MAX
+    line_lengths.sum::<usize>() <= HEADERS_MAX
 }
 
 /// The client that registers a check.
@@ -70,11 +71,12 @@ pub struct Registrant {
 impl CheckDefinition {
     /// Parses and validates a definition. Errors use Consul's wording where possible.
     pub fn parse(object: &JsonObject) -> Result<CheckDefinition, String> {
-        let duration = |name| {
+        let read_duration_ns = |name| {
             let value = schema::get(object, name);
             parse_duration(value).map(|duration| duration.0).ok_or_else(|| format!("time: invalid duration {value}"))
         };
-        let (interval, timeout, ttl) = (duration("Interval")?, duration("Timeout")?, duration("TTL")?);
+        let (interval, timeout, ttl) =
+            (read_duration_ns("Interval")?, read_duration_ns("Timeout")?, read_duration_ns("TTL")?);
         let probe = PROBE_FIELDS.iter().find(|(name, _)| is_set(schema::get(object, name)));
         let is_alias = ["AliasNode", "AliasService"].iter().any(|name| is_set(schema::get(object, name)));
         let read_number = |name| schema::get(object, name).as_u64().unwrap_or(0);
@@ -100,7 +102,7 @@ impl CheckDefinition {
             (None, true) => "alias",
             (None, false) => "ttl",
         };
-        let deregister_after = duration("DeregisterCriticalServiceAfter")?;
+        let deregister_after = read_duration_ns("DeregisterCriticalServiceAfter")?;
         Ok(CheckDefinition {
             kind,
             interval: Nanos(interval),
@@ -163,13 +165,16 @@ mod tests {
 
     #[test]
     fn parses_check_kinds_and_rejects_invalid_definitions() {
-        let ttl = parse(r#"{"ttl":"10s","deregister_critical_service_after":"5s"}"#).unwrap();
-        assert_eq!((ttl.kind, ttl.ttl, ttl.deregister_after), ("ttl", 10_000_000_000, 60_000_000_000));
-        let http = parse(r#"{"HTTP":"http://a","Interval":"10ms","Timeout":2000000000,"Local":true}"#).unwrap();
+        let ttl_check = parse(r#"{"ttl":"10s","deregister_critical_service_after":"5s"}"#).unwrap();
+        assert_eq!(
+            (ttl_check.kind, ttl_check.ttl, ttl_check.deregister_after),
+            ("ttl", 10_000_000_000, 60_000_000_000)
+        );
+        let http_check = parse(r#"{"HTTP":"http://a","Interval":"10ms","Timeout":2000000000,"Local":true}"#).unwrap();
         let probe = r#""Kind":"http","Interval":"1s","Timeout":"2s","HTTP":"http://a","H2PingUseTLS":true"#;
-        assert_eq!((http.kind, &http.probe[..]), ("http", probe));
-        let docker = parse(r#"{"DockerContainerID":"x","Args":["a"],"Interval":"1s"}"#).unwrap();
-        assert_eq!((docker.kind, &docker.probe[..]), ("docker", ""), "Docker checks are not probed");
+        assert_eq!((http_check.kind, &http_check.probe[..]), ("http", probe));
+        let docker_check = parse(r#"{"DockerContainerID":"x","Args":["a"],"Interval":"1s"}"#).unwrap();
+        assert_eq!((docker_check.kind, &docker_check.probe[..]), ("docker", ""), "Docker checks are not probed");
         for (input, error) in [
             ("{}", "TTL must be > 0"),
             (r#"{"TCP":"a:1"}"#, "Interval must be > 0"),

@@ -28,7 +28,7 @@ use crate::session::Session;
 
 const TOO_MANY_CONNECTIONS: &str = "Your IP is issuing too many concurrent connections, please rate limit your calls\n";
 
-/// The maximum size of a response that is encoded once and shared by a group of identical blocking queries.
+/// The maximum size in bytes of a response that is encoded once and shared by a group of identical blocking queries.
 const SHARED_RESPONSE_MAX: usize = 4 << 20;
 
 /// The Consul door on one edge. It serves the edge's connections and their blocking queries.
@@ -36,20 +36,21 @@ pub struct Consul {
     edge: EdgeState,
     /// Whether a catalog read is in flight for woken blocking queries.
     is_reading: bool,
-    /// The result of the catalog read, kept until all woken groups have been evaluated.
+    /// The result of the catalog read, kept until all woken groups of blocking queries have been evaluated.
     state: Option<Arc<State>>,
-    /// The group whose shared response is being written.
+    /// The id of the group of blocking queries whose shared response is being built, and that response.
     shared_response: Option<(u32, LongResponse)>,
-    /// A shared response that is being delivered.
+    /// A finished shared response that is being sent to the connections of its group.
     delivery: Option<Delivery>,
-    /// The ids of aborted snapshot uploads, whose staged records the catalog must discard.
+    /// The ids of aborted snapshot uploads. The catalog must discard the records that these uploads have already logged.
     aborted_uploads: Vec<u64>,
-    /// Set only on edge 0, because maintenance runs once per node.
+    /// Runs the node's health checks and registers the node. Only edge 0 has a `Maintainer`, because this work is done once per
+    /// node.
     maintainer: Option<Maintainer>,
 }
 
 struct Delivery {
-    group: u32,
+    group_id: u32,
     result: SharedResult,
     recipients: Vec<ConnId>,
 }
@@ -75,36 +76,42 @@ impl Consul {
         }
     }
 
-    /// Responds to woken blocking queries until the turn's budget runs out.
+    /// Responds to woken blocking queries until the work budget of this turn runs out.
     fn serve_woken_queries(&mut self, sessions: &mut impl SessionAccess<Session>) {
         loop {
-            while let Some(Delivery { group, result, mut recipients }) = self.delivery.take() {
+            while let Some(Delivery { group_id, result, mut recipients }) = self.delivery.take() {
                 let Some(conn) = recipients.pop() else { break };
-                sessions.with_session(conn, |session, cx| session.on_group_result(&mut self.edge, cx, group, &result));
+                sessions
+                    .with_session(conn, |session, cx| session.on_group_result(&mut self.edge, cx, group_id, &result));
                 let bytes = if let SharedResult::Response(response) = &result { response.len() } else { 0 };
-                self.delivery = Some(Delivery { group, result, recipients });
+                self.delivery = Some(Delivery { group_id, result, recipients });
                 if !sessions.has_budget(bytes) {
                     return;
                 }
             }
-            if let Some((group, long_response)) = self.shared_response.take() {
-                self.step_group(group, long_response, sessions);
+            if let Some((group_id, long_response)) = self.shared_response.take() {
+                self.step_group(group_id, long_response, sessions);
                 if !sessions.has_budget(0) {
                     return;
                 }
                 continue;
             }
             let Some(state) = self.state.clone() else { return };
-            let Some((group, mut request)) = self.edge.blocking_queries.next_group() else { break };
+            let Some((group_id, mut request)) = self.edge.blocking_queries.next_group() else { break };
             request.is_wait_over = self.edge.blocking_queries.is_replaced;
-            self.shared_response = Some((group, LongResponse::new(request.into(), state, Nanos(0))));
+            self.shared_response = Some((group_id, LongResponse::new(request.into(), state, Nanos(0))));
         }
         self.state = None;
         self.edge.blocking_queries.is_replaced = false;
     }
 
-    /// Runs a group's handler for one step. Starts the delivery once the response is ready.
-    fn step_group(&mut self, group: u32, mut long_response: LongResponse, sessions: &mut impl SessionAccess<Session>) {
+    /// Runs one step of the handler for a group of blocking queries. Starts the delivery once the response is ready.
+    fn step_group(
+        &mut self,
+        group_id: u32,
+        mut long_response: LongResponse,
+        sessions: &mut impl SessionAccess<Session>,
+    ) {
         sessions.with_door_context(|cx| {
             // `step` checks the permissions again, because they may have been revoked during the wait.
             let outcome = long_response.step(&self.edge.config, cx.cluster_view());
@@ -113,13 +120,13 @@ impl Consul {
                 Ok(Progress::Wait(_)) => return,
                 Ok(Progress::Continue) if long_response.reply.body.len() < SHARED_RESPONSE_MAX => {
                     cx.spend(crate::lists::SLICE_WORK);
-                    self.shared_response = Some((group, long_response));
+                    self.shared_response = Some((group_id, long_response));
                     return;
                 }
                 _ => {}
             }
             let queries = &mut self.edge.blocking_queries;
-            let recipients = queries.release(group, long_response.reply.index().filter(|_| !queries.is_replaced));
+            let recipients = queries.release(group_id, long_response.reply.index().filter(|_| !queries.is_replaced));
             let result = match outcome {
                 Ok(Progress::Continue) => SharedResult::State(long_response.request, long_response.state),
                 outcome => {
@@ -134,11 +141,11 @@ impl Consul {
                 }
             };
             cx.spend(long_response.reply.body.len());
-            self.delivery = Some(Delivery { group, result, recipients });
+            self.delivery = Some(Delivery { group_id, result, recipients });
         });
     }
 
-    /// Continues long responses until the turn's budget runs out.
+    /// Continues the responses that take several turns, until the work budget of this turn runs out.
     fn continue_long_responses(&mut self, sessions: &mut impl SessionAccess<Session>) {
         for _ in 0..self.edge.long_responses.len() {
             let Some(conn) = self.edge.long_responses.pop_front() else { return };
@@ -159,10 +166,10 @@ impl Door for Consul {
     ];
 
     fn open(&mut self, cx: &mut Cx<'_>, _: Listener, from: SocketAddr, _: Option<&Identity>) -> Session {
-        let count = self.edge.config.connection_counts.increment(from.ip());
+        let connection_count = self.edge.config.connection_counts.increment(from.ip());
         let limit = self.edge.config.per_address_max;
         let mut session = Session::new(from.ip(), self.edge.config.acl_mode);
-        if limit > 0 && count > limit {
+        if limit > 0 && connection_count > limit {
             session.reject_and_close(cx, &ApiError::unrouted(429, TOO_MANY_CONNECTIONS));
         }
         session

@@ -19,7 +19,7 @@ pub struct EdgeState {
     pub blocking_queries: BlockingQueries,
     pub renewals: RenewalBatcher,
     pub refreshes: RefreshBatcher,
-    /// Connections with long responses, served round-robin.
+    /// The connections whose responses take several turns to write. They are served in round-robin order.
     pub long_responses: VecDeque<ConnId>,
     pub compressor: Compressor,
 }

@@ -18,9 +18,9 @@ pub const NO_LEADER: &str = "No cluster leader";
 pub struct ApiError {
     pub status: u16,
     pub text: Cow<'static, str>,
-    /// An extra header: name and value.
+    /// The name and the value of an additional response header.
     pub header: Option<(&'static str, String)>,
-    /// The request was rejected before routing, so the response omits the API headers.
+    /// Whether the request was rejected before it reached a route. The response then omits the headers of `put_api_headers`.
     is_unrouted: bool,
 }
 
@@ -29,7 +29,7 @@ impl ApiError {
         ApiError { status, text: text.into(), header: None, is_unrouted: false }
     }
 
-    /// Rejects a request that has not reached a route.
+    /// Creates the error for a request that is rejected before it reaches a route.
     pub fn unrouted(status: u16, text: &'static str) -> ApiError {
         ApiError { is_unrouted: true, ..ApiError::new(status, text) }
     }

@@ -8,12 +8,14 @@ use quorate_wire::pattern;
 use crate::json::put_base64;
 use crate::prelude::*;
 
-/// The maximum size of an event's name, payload and filters. Consul's gossip has the same limit.
+/// The maximum total size in bytes of an event's name, payload and filters. Consul has the same limit.
 const EVENT_MAX: usize = 512;
-/// The maximum work that one list request may spend on evaluating event filters.
+/// The maximum work that one request for the list of events may spend on evaluating their filters, in the unit of
+/// `work::TURN_BUDGET`.
 const WORK_MAX: usize = 32 * work::TURN_BUDGET;
 
-/// Writes an event as JSON. `lamport_time` is the event's index, or 0 in the response to `fire`, which does not know the index.
+/// Writes an event as JSON. `lamport_time` is the catalog index at which the event was fired. It is 0 in the response to `fire`,
+/// which does not know that index.
 fn put_event(out: &mut Vec<u8>, event: &Event<'_>, lamport_time: u64) {
     let mut object = ObjectWriter::begin(out);
     object.text("ID", &event.id.try_into().map(format_uuid).unwrap_or_default());
@@ -83,22 +85,23 @@ fn matches_host(event: &Event<'_>, request: &Request, context: &Context<'_>, sta
             }))
 }
 
-/// Compiles one filter of a stored event that this thread has not cached. Returns false if all filters are cached.
+/// Compiles at most one filter of a stored event that is not yet in this thread's pattern cache. Returns false if all filters are
+/// cached.
 pub fn compile_next(state: &State) -> bool {
-    let compiled_count = pattern::compile_count();
+    let compile_count_before = pattern::compile_count();
     let filters = state.events().flat_map(|event| [event.node, event.service, event.tag]);
     filters.filter(|text| !text.is_empty()).any(|text| {
         let _ = pattern::compile(text);
-        pattern::compile_count() != compiled_count
+        pattern::compile_count() != compile_count_before
     })
 }
 
-/// Lists recent events. The index is derived from the newest event's id and is not monotonic, so a blocking query waits until the
-/// index differs.
+/// Lists recent events. The response's `X-Consul-Index` is derived from the newest event's id and is not monotonic, so a blocking
+/// query waits until that index differs from its own.
 pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let name = request.param("name").unwrap_or_default();
     let is_selected = |event: &Event<'_>| {
-        // Charge for every event, because evaluating its filters takes time even if they reject the event.
+        // Count the work for every event, because evaluating its filters takes time even if they reject the event.
         reply.work += work::RECORD_COST * if event.node.is_empty() && event.service.is_empty() { 1 } else { 4 };
         (name.is_empty() || name == event.name)
             && context.can_read(Resource::Event, event.name)

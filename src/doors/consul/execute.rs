@@ -9,10 +9,12 @@ use crate::prelude::*;
 use crate::prepared::{META, PreparedQuery};
 use crate::records::parse_fields;
 
-/// The size limit of a query from a remote datacenter. The limit is small because the query is parsed again in each turn.
+/// The maximum size in bytes of a query that another datacenter sends. It is small because the query is parsed again in each
+/// turn.
 const BODY_MAX: usize = 8 << 10;
 
-/// Executes the query in the request's body, without failover.
+/// Executes a query definition that another datacenter has sent in the request's body. The definition's failover settings are
+/// ignored.
 pub fn execute_remote(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     if request.body.len() > BODY_MAX {
         return Err(ApiError::new(413, format!("a query for another datacenter may have {BODY_MAX} bytes")));

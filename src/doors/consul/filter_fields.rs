@@ -45,7 +45,7 @@ pub const CHECK: &Fields = &[
 pub const MEMBER: &Fields =
     &[("Name", Text), ("Addr", Text), ("Port", Integer), ("Tags", Map(&Text)), ("Status", Integer)];
 
-/// A row of `/v1/catalog/service/`.
+/// The fields of a row of `/v1/catalog/service/`.
 pub const INSTANCE: &Fields = &[
     ("ID", Text),
     ("Node", Text),
@@ -66,5 +66,5 @@ pub const INSTANCE: &Fields = &[
     ("ServiceEnableTagOverride", Bool),
 ];
 
-/// A row of `/v1/health/service/`.
+/// The fields of a row of `/v1/health/service/`.
 pub const HEALTH: &Fields = &[("Node", Struct(NODE)), ("Service", Struct(SERVICE)), ("Checks", List(CHECK))];

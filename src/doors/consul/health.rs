@@ -91,27 +91,28 @@ pub fn put_health(out: &mut Vec<u8>, state: &State, node: &Node<'_>, service: &S
     object.end();
 }
 
-/// Limits the checks in an instance's row, because the row is built in one turn and each check repeats the service's tags. Beyond
-/// 1 MiB, only the first warning and the first critical check are kept, so that clients still derive the correct health.
+/// Limits the checks that are listed for one instance to about 1 MiB, because they are written in one turn and each repeats the
+/// service's tags. The first check with a warning and the first critical check are always kept, so that clients still derive the
+/// correct health.
 pub fn limit_checks<'a>(
     node: &str,
     service: &Service<'_>,
     checks: impl Iterator<Item = Check<'a>>,
 ) -> impl Iterator<Item = Check<'a>> {
     let repeated_bytes = node.len() + service.id.len() + service.name.len() + service.tags.len();
-    let (mut bytes, mut has_warning, mut has_critical) = (0, false, false);
+    let (mut total_bytes, mut has_warning, mut has_critical) = (0, false, false);
     checks.filter(move |check| {
-        bytes += repeated_bytes + check.id.len() + check.status.len() + check.output.len() + check.body.len();
-        let is_first = match check.status {
+        total_bytes += repeated_bytes + check.id.len() + check.status.len() + check.output.len() + check.body.len();
+        let is_first_of_status = match check.status {
             "warning" => !std::mem::replace(&mut has_warning, true),
             "critical" => !std::mem::replace(&mut has_critical, true),
             _ => false,
         };
-        bytes <= 1 << 20 || is_first
+        total_bytes <= 1 << 20 || is_first_of_status
     })
 }
 
-/// The checks that determine an instance's health: its node's and its own.
+/// Returns the checks that determine an instance's health: those of its node, followed by its own.
 pub fn instance_checks<'a>(state: &'a State, node: &str, service: &str) -> impl Iterator<Item = Check<'a>> + use<'a> {
     state.service_checks(node, "").chain(state.service_checks(node, service))
 }

@@ -22,7 +22,7 @@ use crate::json::JsonObject;
 use crate::ops::Ops;
 use crate::request::{Request, Via};
 
-/// A server's coordinate until a client updates it.
+/// The network coordinate that a server has until a client updates it.
 pub const DEFAULT_COORDINATE: &str =
     r#""Segment":"","Coord":{"Vec":[0,0,0,0,0,0,0,0],"Error":1.5,"Adjustment":0,"Height":0.00001}"#;
 
@@ -33,7 +33,7 @@ pub const ALIVE_OUTPUT: &str = "Agent alive and reachable";
 pub struct Host {
     pub name: String,
     pub address: String,
-    /// The body for the host's node record. `Some` if the node must still be created.
+    /// The JSON fields for the host's node record if the node must still be created, and `None` if it exists.
     new_node_body: Option<String>,
     /// Whether this server runs on the host.
     pub is_local: bool,
@@ -42,7 +42,8 @@ pub struct Host {
 /// The name of the node that all clients share with `--consul-hosts one`.
 const SHARED_NODE_NAME: &str = "hosts";
 
-/// The maximum number of `consul` service instances that a search visits. Clients can register any number of instances.
+/// The maximum number of instances of the `consul` service that `Context::member_node` searches. The limit is needed because
+/// clients can register any number of instances.
 const SERVERS_MAX: usize = 256;
 
 impl Host {
@@ -75,7 +76,7 @@ impl Context<'_> {
             }
     }
 
-    /// Returns the caller's identity and privileges, for the checks that it registers.
+    /// Returns the caller's identity and privileges, which are stored with the health checks that the caller registers.
     pub fn registrant(&self, request: &Request) -> Registrant {
         // A local address grants no privilege by itself, because a proxy on this host gives remote callers the same address.
         // The address only shows that `localhost`, in the caller's checks, refers to this host.
@@ -96,7 +97,7 @@ impl Context<'_> {
         &self.config.datacenters.local_name
     }
 
-    /// Whether this server has a loopback address, which means that all servers share one host.
+    /// Whether this server's peer address is a loopback address, which implies that all servers run on one host.
     pub fn is_on_loopback(&self) -> bool {
         self.local_address().parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
     }
@@ -137,7 +138,7 @@ impl Context<'_> {
         node.map(Host::from_node).ok_or_else(|| ApiError::new(404, format!("there is no node with the name {name:?}")))
     }
 
-    /// The catalog node of a member. `None` if the member has not registered yet.
+    /// Returns the catalog node of a cluster member, or `None` if the member has not registered yet.
     pub fn member_node<'s>(&self, member: NodeId, state: &'s State) -> Option<Node<'s>> {
         let id = member_uuid(self.cluster_view.cluster, member);
         let find_by_meta =
@@ -169,29 +170,30 @@ pub fn member_uuid(cluster: ClusterId, node: NodeId) -> String {
     format_uuid(&hash128(format!("{cluster:?} {node}").as_bytes()).to_be_bytes())
 }
 
-/// A member's address in responses. A single-node cluster may have no peer address. Responses then show Consul's default
-/// address, because clients wait for a nonempty address.
+/// Returns the address that responses show for a member. A single-node cluster may have no peer address. Responses then show
+/// Consul's default address, because clients wait until the address is not empty.
 pub fn display_address(member: &Member) -> &str {
     if member.address.is_empty() { "127.0.0.1:8300" } else { &member.address }
 }
 
-/// Splits a member's address into host and port. A single node's address may be empty.
+/// Splits a member's address into host and port. An empty address, which a single-node cluster may have, yields `127.0.0.1` and
+/// port 0.
 pub fn split_address(address: &str) -> (String, u16) {
     let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
     let host = host.trim_matches(['[', ']']);
     (if host.is_empty() { "127.0.0.1" } else { host }.into(), port.parse().unwrap_or(0))
 }
 
-/// The `serfHealth` check, which reports whether a host is reachable.
+/// Builds a passing `serfHealth` check, the check that reports whether a host is reachable.
 pub fn serf_health_check<'a>(output: &'a str, probe: &'a str) -> Check<'a> {
     let body = r#""Name":"Serf Health Status","Notes":"","Type":"","Interval":"","Timeout":"","ExposedPort":0,"Definition":{}"#;
     Check { id: SERF_CHECK_ID, status: "passing", output, probe, body, ..Check::default() }
 }
 
-/// Marks the `serfHealth` check of a server that has left on request.
+/// The JSON field that marks the `serfHealth` check of a server that was shut down through `/v1/agent/leave`.
 const LEFT_MARKER: &str = r#""Notes":"its server has left""#;
 
-/// Records that this server is leaving on request, so that it is not reported as failed.
+/// Records that this server is shutting down at a client's request, so that it is not reported as failed.
 pub fn record_leave(name: &str, ops: &mut Ops) {
     let check = serf_health_check(ALIVE_OUTPUT, r#""Kind":"host","Local":true"#);
     let body = check.body.replacen(r#""Notes":"""#, LEFT_MARKER, 1);
@@ -228,14 +230,14 @@ pub fn register(context: &Context<'_>, ops: &mut Ops) {
     let (_, port) = split_address(context.cluster_view.local_member().map_or("", |member| &member.address));
     with_local_node(context, |node| ops.push(&Op::Node(Verb::Set, node)));
     ops.push(&Op::Check(Verb::Set, &name, serf_health_check(ALIVE_OUTPUT, r#""Kind":"host","Local":true"#)));
-    // With a configured node id, store the member's UUID in the service metadata so that `Context::member_node` can find the
-    // node.
-    let member = match context.config.node_id {
+    // If the configuration sets the node's id, store the member's UUID in the service metadata, so that `Context::member_node`
+    // can still find the node.
+    let member_field = match context.config.node_id {
         Some(_) => format!(r#""member":"{}","#, member_uuid(*cluster, *node_id)),
         None => String::new(),
     };
     let body = format!(
-        r#""Address":"","Meta":{{{member}"raft_version":"3","version":"{VERSION}"}},"Port":{port},"Weights":{{"Passing":1,"Warning":1}},"EnableTagOverride":false,"Proxy":{{"Mode":"","MeshGateway":{{}},"Expose":{{}}}},"Connect":{{}},"PeerName":"""#
+        r#""Address":"","Meta":{{{member_field}"raft_version":"3","version":"{VERSION}"}},"Port":{port},"Weights":{{"Passing":1,"Warning":1}},"EnableTagOverride":false,"Proxy":{{"Mode":"","MeshGateway":{{}},"Expose":{{}}}},"Connect":{{}},"PeerName":"""#
     );
     ops.push(&Op::SetCoordinate(Coordinate { node: &name, body: DEFAULT_COORDINATE, ..Coordinate::default() }));
     let service = Service { id: SERVER_SERVICE, name: SERVER_SERVICE, tags: "[]", body: &body, ..Service::default() };

@@ -10,7 +10,7 @@ use crate::schema::hashed_body;
 struct Template {
     name: &'static str,
     description: &'static str,
-    /// The rules. `{{.Name}}` is replaced by the template's name variable.
+    /// The rules in HCL. `{{.Name}}` stands for the name that the token or role supplies.
     text: &'static str,
 }
 
@@ -18,12 +18,12 @@ struct Template {
 /// compiled in one turn.
 const IDENTITIES_MAX: usize = 1000;
 
-const SERVICE: &str = "builtin/service";
-const NODE: &str = "builtin/node";
+const SERVICE_TEMPLATE: &str = "builtin/service";
+const NODE_TEMPLATE: &str = "builtin/node";
 
 const TEMPLATES: [Template; 6] = [
     Template {
-        name: SERVICE,
+        name: SERVICE_TEMPLATE,
         description: "Registers a service and its proxy, and finds all others",
         text: r#"service "{{.Name}}" { policy = "write" }
 service "{{.Name}}-sidecar-proxy" { policy = "write" }
@@ -31,7 +31,7 @@ service_prefix "" { policy = "read" }
 node_prefix "" { policy = "read" }"#,
     },
     Template {
-        name: NODE,
+        name: NODE_TEMPLATE,
         description: "Registers a node, and finds all services",
         text: r#"node "{{.Name}}" { policy = "write" }
 service_prefix "" { policy = "read" }"#,
@@ -70,7 +70,8 @@ service "{{.Name}}" { policy = "write" }"#,
 ];
 
 /// The JSON schema of the variables, for templates that take a name.
-const SCHEMA: &str = r#"{"type":"object","properties":{"name":{"type":"string","minLength":1}},"required":["name"]}"#;
+const VARIABLES_SCHEMA: &str =
+    r#"{"type":"object","properties":{"name":{"type":"string","minLength":1}},"required":["name"]}"#;
 
 impl Template {
     fn find(name: &str) -> Result<&'static Template, String> {
@@ -82,7 +83,7 @@ impl Template {
         self.text.contains("{{.Name}}")
     }
 
-    /// Renders the template. The name is validated so that it cannot break out of its quotes.
+    /// Returns the template's rules with `name` filled in. The name is validated so that it cannot break out of its quotes.
     fn render(&self, name: &str) -> Result<String, String> {
         if self.needs_name() && !is_valid_identity(name) {
             let template = self.name;
@@ -94,7 +95,7 @@ impl Template {
     }
 
     fn to_json(&self) -> Value {
-        let schema = if self.needs_name() { SCHEMA } else { "" };
+        let schema = if self.needs_name() { VARIABLES_SCHEMA } else { "" };
         json!({ "TemplateName": self.name, "Schema": schema, "Template": self.text, "Description": self.description })
     }
 }
@@ -110,8 +111,8 @@ pub fn is_valid_identity(name: &str) -> bool {
 
 /// Compiles the rules of a token's or role's identities and templated policies. `owner` is "token" or "role", for error messages.
 pub fn identity_rules(object: &JsonObject, owner: &str, datacenter: &str) -> Result<Vec<u8>, String> {
-    let empty = Map::new();
-    let entries = |name| schema::list(object, name).iter().map(|entry| entry.as_object().unwrap_or(&empty));
+    let empty_object = Map::new();
+    let entries = |name| schema::list(object, name).iter().map(|entry| entry.as_object().unwrap_or(&empty_object));
     let require_field = |kind: &str, field: &str, value: &str| match value {
         "" => Err(format!("{kind} identity is missing the {field} field on this {owner}")),
         _ => Ok(()),
@@ -124,7 +125,7 @@ pub fn identity_rules(object: &JsonObject, owner: &str, datacenter: &str) -> Res
         if !is_valid_identity(name) {
             return Err(format!("Service identity {name:?} has an invalid name. {hint}"));
         }
-        bindings.push((SERVICE, name, schema::string_list(identity, "Datacenters")?.unwrap_or_default()));
+        bindings.push((SERVICE_TEMPLATE, name, schema::string_list(identity, "Datacenters")?.unwrap_or_default()));
     }
     for identity in entries("NodeIdentities") {
         let (name, node_datacenter) = (schema::text(identity, "NodeName")?, schema::text(identity, "Datacenter")?);
@@ -133,10 +134,10 @@ pub fn identity_rules(object: &JsonObject, owner: &str, datacenter: &str) -> Res
         if !is_valid_identity(name) {
             return Err(format!("Node identity has an invalid name. {hint}"));
         }
-        bindings.push((NODE, name, vec![node_datacenter]));
+        bindings.push((NODE_TEMPLATE, name, vec![node_datacenter]));
     }
     for policy in entries("TemplatedPolicies") {
-        let variables = schema::get(policy, "TemplateVariables").as_object().unwrap_or(&empty);
+        let variables = schema::get(policy, "TemplateVariables").as_object().unwrap_or(&empty_object);
         let datacenters = schema::string_list(policy, "Datacenters")?.unwrap_or_default();
         bindings.push((schema::text(policy, "TemplateName")?, schema::text(variables, "Name")?, datacenters));
     }
@@ -213,7 +214,7 @@ mod tests {
             (json!({ "ServiceIdentities": [{}] }), "missing the service name field on this role"),
             (json!({ "NodeIdentities": [{ "NodeName": "a" }] }), "missing the datacenter field"),
             (json!({ "TemplatedPolicies": [{ "TemplateName": "x" }] }), "no such ACL templated policy"),
-            (json!({ "TemplatedPolicies": [{ "TemplateName": NODE }] }), "needs a Name"),
+            (json!({ "TemplatedPolicies": [{ "TemplateName": NODE_TEMPLATE }] }), "needs a Name"),
         ] {
             let error = identity_rules(input.as_object().unwrap(), "role", "dc1").unwrap_err();
             assert!(error.contains(expected), "{error}");

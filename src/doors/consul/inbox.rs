@@ -7,7 +7,7 @@ use std::sync::{Condvar, Mutex, MutexGuard};
 pub struct ProbeResult {
     /// The check's key in the catalog.
     pub key: Vec<u8>,
-    /// The probe's sequence number.
+    /// The number that was assigned to the probe when it started. It matches this result to that probe.
     pub number: u64,
     pub status: &'static str,
     pub output: String,

@@ -17,13 +17,13 @@ pub fn to_json_text(write: impl FnOnce(&mut Vec<u8>)) -> String {
 /// Writes a JSON object field by field.
 pub struct ObjectWriter<'a> {
     out: &'a mut Vec<u8>,
-    is_first: bool,
+    is_first_field: bool,
 }
 
 impl<'a> ObjectWriter<'a> {
     pub fn begin(out: &'a mut Vec<u8>) -> ObjectWriter<'a> {
         out.push(b'{');
-        ObjectWriter { out, is_first: true }
+        ObjectWriter { out, is_first_field: true }
     }
 
     pub fn end(self) {
@@ -39,7 +39,7 @@ impl<'a> ObjectWriter<'a> {
 
     /// Starts a field. The caller appends the value.
     pub fn field(&mut self, name: &str) -> &mut Vec<u8> {
-        if !std::mem::replace(&mut self.is_first, false) {
+        if !std::mem::replace(&mut self.is_first_field, false) {
             self.out.push(b',');
         }
         put_text(self.out, name);
@@ -68,12 +68,12 @@ impl<'a> ObjectWriter<'a> {
         self.field(name).extend_from_slice(json.as_bytes());
     }
 
-    /// Adds encoded, comma-separated fields.
+    /// Adds fields that are already encoded as JSON and separated by commas.
     pub fn fields(&mut self, fields: &str) {
         if fields.is_empty() {
             return;
         }
-        if !std::mem::replace(&mut self.is_first, false) {
+        if !std::mem::replace(&mut self.is_first_field, false) {
             self.out.push(b',');
         }
         self.out.extend_from_slice(fields.as_bytes());
@@ -130,7 +130,8 @@ pub fn put_value(out: &mut Vec<u8>, value: &Value) {
     }
 }
 
-/// Estimates the memory that `json` needs once parsed, excluding strings. The result can be a hundred times the input length.
+/// Estimates how many bytes of memory `json` needs once parsed, excluding the contents of strings. The result can be a hundred
+/// times the input length.
 pub fn parsed_size(json: &[u8]) -> usize {
     let (mut size, mut in_string, mut is_escaped) = (0, false, false);
     for &byte in json {
@@ -147,8 +148,8 @@ pub fn parsed_size(json: &[u8]) -> usize {
     size
 }
 
-/// Indentation may add this many bytes, plus twice the input length. Beyond that budget, line breaks are omitted, because
-/// deeply nested JSON would otherwise grow several hundredfold.
+/// Indentation may add this many bytes, plus twice the input length. Beyond that, line breaks and indentation are omitted,
+/// because deeply nested JSON would otherwise grow several hundredfold.
 const INDENT_BUDGET: usize = 64 << 10;
 
 /// Indents JSON for `?pretty`. The input may arrive in parts.
@@ -157,7 +158,7 @@ pub struct Indenter {
     depth: usize,
     in_string: bool,
     is_escaped: bool,
-    /// The previous byte was an opening bracket.
+    /// Whether the previous byte was an opening bracket or brace.
     is_after_open_bracket: bool,
     input_bytes: usize,
     added_bytes: usize,

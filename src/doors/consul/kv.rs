@@ -55,12 +55,13 @@ fn missing_key_error() -> ApiError {
     bad_request("Missing key name")
 }
 
-/// Sets the index of a prefix read to the last change under the prefix, including deletions, and blocks if the query asks for a
-/// newer index. The returned flag is false if the caller should report that there are no keys.
+/// Sets the response's index to that of the last change under the requested prefix, including deletions. Returns whether a
+/// blocking query must wait, and whether the prefix counts as having keys.
 fn block_on_prefix(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> (Progress, bool) {
     let prefix = request.key();
     if request.has_param("after") || request.has_param("limit") {
-        // A page uses the index of the whole store. Finding the prefix's index would cost as much as listing all its keys.
+        // A paginated request uses the index of the whole store. Finding the prefix's index would cost as much as listing all its
+        // keys.
         let progress = reply.block_on(request, state.topic_index(Topic::Keys), &[Notification::Tree(prefix)]);
         // With ACLs, always report that keys exist. Otherwise status 404 would reveal which prefixes have hidden keys.
         let has_keys =
@@ -68,7 +69,7 @@ fn block_on_prefix(request: &Request, context: &Context<'_>, state: &State, repl
         return (progress, has_keys);
     }
     let inspect = |key: &[u8], record: &[u8]| Some((Entry::open(record)?.modify, context.can_read(Resource::Key, key)));
-    let Some((last_index, has_visible)) = reply.scan_max_index(&ListSource::keys(state, prefix), inspect) else {
+    let Some((last_index, has_visible_key)) = reply.scan_max_index(&ListSource::keys(state, prefix), inspect) else {
         return (Progress::Continue, false);
     };
     let index = match last_index.max(state.tombstone_index(prefix)) {
@@ -76,13 +77,13 @@ fn block_on_prefix(request: &Request, context: &Context<'_>, state: &State, repl
         0 => state.topic_index(Topic::Keys),
         index => index,
     };
-    // A query on an empty folder also wakes on changes in sibling folders. Spring Cloud relies on this behaviour, because it
-    // polls its folders in turn, for a minute each, and most of them are empty.
+    // A query on an empty folder also wakes on changes in sibling folders. Spring Cloud relies on this behaviour: it blocks on
+    // each of its folders in turn for a minute, and most of them are empty.
     let watch_prefix = if last_index == 0 { &prefix[..state.longest_shared_prefix(prefix)] } else { prefix };
-    (reply.block_on(request, index, &[Notification::Tree(watch_prefix)]), has_visible)
+    (reply.block_on(request, index, &[Notification::Tree(watch_prefix)]), has_visible_key)
 }
 
-/// Selects the keys under the prefix, paged by `after` and `limit`.
+/// Selects the keys under the requested prefix, restricted to the page that `?after` and `?limit` describe.
 fn page_source<'a>(request: &Request, state: &'a State) -> Result<ListSource<'a>, ApiError> {
     let after = request.non_empty_param("after");
     let start_key = after.map_or(Vec::new(), |after| match request.param("separator") {
@@ -109,7 +110,7 @@ fn list_changes(request: &Request, context: &Context<'_>, state: &State, reply: 
     }
     let is_selected = |is_tree: bool, key: &[u8]| key.starts_with(prefix) || is_tree && prefix.starts_with(key);
     let deletions = state.deletions(since).filter(|(_, is_tree, key)| is_selected(*is_tree, key));
-    // At equal indexes deletions sort first: a key that still exists was written after the deletion.
+    // At equal indexes, deletions sort before writes, because a key that still exists was written after the deletion.
     reply.add_extra_rows(deletions.map(|(index, is_tree, key)| {
         let record = [&index.to_le_bytes()[..], &[u8::from(is_tree)]].concat();
         ((0.0, index << 1), key, record)
@@ -142,7 +143,8 @@ fn list_changes(request: &Request, context: &Context<'_>, state: &State, reply: 
     })
 }
 
-/// Handles `?keys`. With `separator`, each key is cut after the first separator that follows the prefix.
+/// Handles `?keys`, which lists key names without values. With `?separator`, each key is cut off after the first separator that
+/// follows the prefix.
 fn list_keys(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let prefix = request.key();
     let (progress, has_keys) = block_on_prefix(request, context, state, reply);
@@ -186,7 +188,7 @@ pub fn put(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult {
     for (name, lock_verb) in [("acquire", Verb::Lock), ("release", Verb::Unlock)] {
         let Some(session) = request.param(name) else { continue };
         verb = lock_verb;
-        // A malformed id is replaced by an id that matches no session. `respond_conditional` quotes the original in its error.
+        // A malformed id is replaced by an id that matches no session. `respond_conditional` quotes the original id in its error.
         entry.session = parse_uuid(&session).or((!session.is_empty()).then_some([0; 16]));
     }
     ops.push(&Op::Key(verb, request.key(), entry));
@@ -214,7 +216,7 @@ pub fn delete(request: &Request, _: &Context<'_>, ops: &mut Ops) -> WriteResult 
     Ok(WritePlan::Commit(if cas.is_some() { respond_conditional } else { respond_unconditional }))
 }
 
-/// An unconditional write responds with `true`.
+/// Responds to a write that has no condition. The response is `true` unless the write failed.
 fn respond_unconditional(_: &Request, result: &ApplyResult<'_>, reply: &mut Reply) -> Result<(), ApiError> {
     result.check("raft apply failed: ")?;
     reply.put_bool(true);

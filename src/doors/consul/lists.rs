@@ -1,7 +1,7 @@
-//! Builds list responses from a table's records, a bounded number in each turn. All turns read the same immutable state, so a
-//! list of any length is consistent and does not stall other clients.
+//! Builds responses that list the records of a table, a bounded number in each turn. All turns read the same immutable state, so
+//! a response of any length is consistent and does not stall other clients.
 //!
-//! The session calls a handler again, with the same reply, as long as it returns `Progress::Continue`.
+//! The session calls a handler again, with the same `Reply`, as long as the handler returns `Progress::Continue`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -18,37 +18,37 @@ use crate::progress::{Progress, ReadResult};
 use crate::reply::Reply;
 use crate::request::Request;
 
-/// The number of records rendered in one turn. A row may read a few related records.
+/// The maximum number of records that one turn converts to JSON rows. Each row may also read a few related records.
 const ROWS_PER_TURN: usize = 250;
-/// The number of records scanned in one turn when no rows are rendered.
+/// The maximum number of records that one turn scans if it writes no rows for them.
 pub const SCANS_PER_TURN: usize = 1_000;
-/// A turn starts no further row after this many bytes.
+/// Once a turn has written or filtered this many bytes, it starts no further row.
 pub const BYTES_PER_TURN: usize = 64 << 10;
-/// The turn budget charged for one slice of a list, even if a filter rejects all its rows.
+/// The work that each turn of a list response charges to the edge's work budget, even if a filter rejects all its rows.
 pub const SLICE_WORK: usize = quorate_base::work::TURN_BUDGET / 4;
 
 /// The records of a table whose keys have a given prefix.
 pub struct ListSource<'a> {
     table: &'a Table,
     prefix: Vec<u8>,
-    /// The position of the node's name among the parts of a key.
-    node_position: usize,
-    /// The first key of the page. An empty key selects the first page.
+    /// Which of the zero-separated parts of a record's key holds the node's name, counted from 0.
+    node_name_part: usize,
+    /// The key at which the requested page starts. An empty key selects the first page.
     start_key: Vec<u8>,
     limit: Option<u64>,
 }
 
 impl<'a> ListSource<'a> {
-    /// Selects the records whose composite keys start with `names`.
+    /// Selects the records of `table` whose keys start with the parts in `names`. If `names` is empty, selects all records.
     pub fn by_names(state: &'a State, table: TableId, names: &[&str]) -> ListSource<'a> {
         let prefix = if names.is_empty() { Vec::new() } else { key(&[names, &[""]].concat()) };
-        let node_position = usize::from(table == TableId::Instances);
-        ListSource { table: state.table(table), prefix, node_position, start_key: Vec::new(), limit: None }
+        let node_name_part = usize::from(table == TableId::Instances);
+        ListSource { table: state.table(table), prefix, node_name_part, start_key: Vec::new(), limit: None }
     }
 
-    /// The name of a record's node, in lower case.
+    /// Extracts the name of a record's node from the record's key. The name is in lower case.
     pub fn node_name<'b>(&self, row_key: &'b [u8]) -> &'b str {
-        let name = row_key.split(|byte| *byte == 0).nth(self.node_position).unwrap_or_default();
+        let name = row_key.split(|byte| *byte == 0).nth(self.node_name_part).unwrap_or_default();
         std::str::from_utf8(name).unwrap_or_default()
     }
 
@@ -64,7 +64,7 @@ impl<'a> ListSource<'a> {
 }
 
 impl ListCursor {
-    /// Renders the rows of one record. Returns the prefix to skip, if `render` set one.
+    /// Calls `render` to write the rows of one record. Returns `RowWriter::skip_prefix`, if `render` has set it.
     fn add(
         &mut self,
         out: &mut Vec<u8>,
@@ -72,20 +72,20 @@ impl ListCursor {
         record: &[u8],
         render: &mut impl FnMut(&mut RowWriter<'_>, &[u8], &[u8]),
     ) -> Option<Vec<u8>> {
-        let ListCursor { row_count: count, filter, matched_bytes, tags, .. } = self;
-        let mut rows = RowWriter { out, count, filter: filter.as_ref(), matched_bytes, tags, skip_prefix: None };
+        let ListCursor { row_count, filter, matched_bytes, tags, .. } = self;
+        let mut rows = RowWriter { out, row_count, filter: filter.as_ref(), matched_bytes, tags, skip_prefix: None };
         render(&mut rows, key, record);
         rows.skip_prefix
     }
 }
 
-/// Collects the rows of one record. A record may produce any number of rows.
+/// Writes the JSON rows that one record contributes to a response. A record may produce any number of rows.
 pub struct RowWriter<'a> {
     out: &'a mut Vec<u8>,
-    count: &'a mut u64,
+    row_count: &'a mut u64,
     filter: Option<&'a Filter>,
     matched_bytes: &'a mut usize,
-    /// Tags by service name, accumulated over several records that share one row.
+    /// The tags of each service name. A handler collects them here over several records, and then writes one row for them all.
     pub tags: &'a mut BTreeMap<String, BTreeSet<String>>,
     /// If set, the list skips all remaining records with this key prefix.
     pub skip_prefix: Option<Vec<u8>>,
@@ -96,19 +96,19 @@ impl RowWriter<'_> {
         self.put(None, write);
     }
 
-    /// Adds a row to a list that is a JSON object.
+    /// Adds a row as the value of the key `name`. Use this method if the response is a JSON object instead of an array.
     pub fn add_named(&mut self, name: &str, write: impl FnOnce(&mut Vec<u8>)) {
         self.put(Some(name), write);
     }
 
     /// Tests a row against the filter without adding it.
     pub fn accepts(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> bool {
-        let (length, count) = (self.out.len(), *self.count);
+        let (length, row_count) = (self.out.len(), *self.row_count);
         if self.filter.is_some() {
             self.put(None, write);
             self.out.truncate(length);
         }
-        std::mem::replace(self.count, count) > count || self.filter.is_none()
+        std::mem::replace(self.row_count, row_count) > row_count || self.filter.is_none()
     }
 
     /// Like `add_named`, but bypasses the filter. Use this method for a row that aggregates rows already tested with `accepts`.
@@ -120,7 +120,7 @@ impl RowWriter<'_> {
 
     fn put(&mut self, name: Option<&str>, write: impl FnOnce(&mut Vec<u8>)) {
         let rollback_len = self.out.len();
-        if *self.count > 0 {
+        if *self.row_count > 0 {
             self.out.push(b',');
         }
         if let Some(name) = name {
@@ -134,13 +134,13 @@ impl RowWriter<'_> {
             filter.matches(&serde_json::from_slice(&self.out[start..]).unwrap_or_default())
         };
         match self.filter.is_none_or(is_match) {
-            true => *self.count += 1,
+            true => *self.row_count += 1,
             false => self.out.truncate(rollback_len),
         }
     }
 }
 
-/// The smallest key above all keys that start with `prefix`. Empty if there is none.
+/// Returns the smallest key above all keys that start with `prefix`, or an empty key if there is none.
 pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while end.last() == Some(&0xff) {
@@ -194,7 +194,7 @@ impl Reply {
             let record = record.as_deref().or_else(|| source.table.get(&row_key));
             record.map(|record| cursor.add(body, &row_key, record, &mut render));
         }
-        // The scan seeks to a new position each time that `render` skips a prefix.
+        // Restart the table scan at `next_key` each time `render` asks to skip a prefix.
         'seek: while !cursor.is_sorted {
             for (table_key, record) in source.table.ascend(Bound::Included(&cursor.next_key)) {
                 if !table_key.starts_with(&source.prefix) || cursor.row_count == limit {
@@ -220,7 +220,7 @@ impl Reply {
         Ok(Progress::Done)
     }
 
-    /// Orders the list by `rank` and drops the records that have no rank. Call this method before `list`.
+    /// Orders the records by the result of `rank`, and drops those for which it returns `None`. Call this method before `list`.
     pub fn sort(&mut self, source: &ListSource<'_>, rank: impl Fn(&[u8]) -> Option<Rank>) -> Progress {
         let ListCursor { next_key, sorted_rows, is_sorted, .. } = &mut self.cursor;
         if *is_sorted {
@@ -252,18 +252,19 @@ impl Reply {
         }
     }
 
-    /// The highest rank in a sorted list.
+    /// The highest rank among the rows that `sort` has ordered, or `None` if there are no rows.
     pub fn last_rank(&self) -> Option<Rank> {
         self.cursor.sorted_rows.last().map(|last| last.rank)
     }
 
-    /// Truncates a sorted list.
+    /// Keeps only the first `limit` of the rows that `sort` has ordered.
     pub fn truncate_rows(&mut self, limit: usize) {
         self.cursor.sorted_rows.truncate(limit);
     }
 
-    /// Calls `inspect` for each record to get its index and visibility. Returns the largest index, and whether any record is
-    /// visible. Call this method before `list`. Returns `None` if the scan must continue in the next turn.
+    /// Calls `inspect` with each record's key and data, to get the record's modification index and whether the caller may read
+    /// it. Returns the largest index and whether any record is readable, or `None` if the scan must continue in the next turn.
+    /// Call this method before `list`.
     pub fn scan_max_index(
         &mut self,
         source: &ListSource<'_>,

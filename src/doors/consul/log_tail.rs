@@ -10,7 +10,7 @@ use crate::json::ObjectWriter;
 /// The interval at which the log is polled.
 pub const POLL_INTERVAL: Nanos = Nanos(200_000_000);
 
-/// New lines are dropped while the client has this many unread bytes.
+/// New log lines are dropped while the client has at least this many bytes of unread output.
 const UNREAD_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Debug)]
@@ -27,7 +27,7 @@ impl LogTail {
         LogTail { next_line, level, is_json }
     }
 
-    /// Appends the lines logged since the last call, as one chunk.
+    /// Appends the lines logged since the last call to `out`, as one HTTP chunk.
     pub fn poll(&mut self, unread_bytes: usize, out: &mut Vec<u8>) {
         let (next_line, new_lines) = recent_log::since(self.next_line);
         self.next_line = next_line;

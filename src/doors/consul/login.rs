@@ -61,8 +61,8 @@ pub fn login(request: &Request, context: &Context<'_>, state: &State, ops: &mut 
     let body = hashed_body(schema::TOKEN, &token, &[&roles]).map_err(server_error)?;
     let secret = context.config.secrets.derive(&ops.new_id);
     let ttl = schema::parse_duration(schema::get(&method_fields, "MaxTokenTTL")).unwrap_or_default().0;
-    // Start over without a caller, so that the realm checks no permissions. The verified bearer token has already authorized this
-    // write.
+    // Replace `ops` with a list that has no caller, so that the realm checks no permissions. The verified bearer token has
+    // already authorized this write.
     *ops = Ops::new(ops.new_id, None);
     require_unchanged(&method, ops);
     let grant = Grant { name: &secret, rules: &rules, roles: &roles, ttl, body: &body, ..Grant::default() };

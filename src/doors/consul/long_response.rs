@@ -13,14 +13,14 @@ use crate::reply::{Encoding, Reply};
 use crate::request::Request;
 use crate::routes::{self, Action};
 
-/// A slow reader is disconnected after this time, because its response keeps an old state in memory.
+/// A client is disconnected if its response takes longer than this, because the response keeps an old state in memory.
 pub const SLOW_READER_TIMEOUT: Nanos = Nanos(300_000_000_000);
 
 pub struct LongResponse {
     pub request: Box<Request>,
     pub state: Arc<State>,
     pub reply: Reply,
-    /// The encoding of the body. `None` until the response's head has been sent.
+    /// The transfer encoding and compression of the body. It is `None` until the response's headers have been sent.
     pub encoding: Option<Encoding>,
     pub started_at: Nanos,
 }

@@ -153,7 +153,7 @@ pub fn keyring(_: &Request, context: &Context<'_>, state: &State, _: &mut Reply)
     Err(server_error(text + "\n"))
 }
 
-/// Finds a member by id or by address.
+/// Finds the member whose id or address is `value`. `kind` is `"id"` or `"address"`.
 fn find_member(context: &Context<'_>, kind: &str, value: &str) -> Result<NodeId, ApiError> {
     let cluster_view = context.cluster_view;
     let is_match = |member: &&Member| match kind {

@@ -14,14 +14,14 @@ use crate::error::{ApiError, server_error};
 use crate::reply::Reply;
 use crate::request::Request;
 
-// Tokens that identify the outcomes of the door's own writes.
+// The values of the `token` argument of `Cx::write` that identify the outcomes of the door's own writes.
 pub const TOKEN_RENEWALS: u64 = 1;
 pub const TOKEN_REGISTRATION: u64 = 2;
 pub const TOKEN_REFRESH: u64 = 3;
 pub const TOKEN_PROBE_RESULTS: u64 = 4;
 pub const TOKEN_LEAVE: u64 = 6;
 
-/// The token that identifies the results of the `Maintainer`'s reads.
+/// The value of the `token` argument of `Cx::read` that identifies the results of the `Maintainer`'s reads.
 pub const TOKEN_MAINTAINER: u64 = 5;
 
 /// A list of operations that are applied atomically.
@@ -29,20 +29,20 @@ pub struct Ops {
     pub payload: Vec<u8>,
     /// An unused id, for a record that the request creates.
     pub new_id: Id,
-    /// The payload stops growing once it exceeds this size. The whole request is then rejected.
+    /// The payload stops growing once it exceeds this many bytes. `check_size` then rejects the whole request.
     limit: usize,
 }
 
 impl Ops {
-    /// Creates an empty list. `caller` identifies the ACL token that must authorize the operations. With `None` the realm checks
-    /// no permissions.
+    /// Creates an empty list of operations. `caller` identifies the ACL token that must authorize them. If it is `None`, the
+    /// realm checks no permissions.
     pub fn new(new_id: Id, caller: Option<Caller>) -> Ops {
         let mut payload = vec![0];
         Caller::write(caller, &mut payload);
         Ops { payload, new_id, limit: PAYLOAD_MAX }
     }
 
-    /// A list without the command's header.
+    /// Creates an empty list of operations that has no command header and no size limit, for restoring a snapshot.
     pub fn without_header() -> Ops {
         Ops { payload: Vec::new(), new_id: [0; 16], limit: usize::MAX }
     }
@@ -80,9 +80,9 @@ pub enum WritePlan {
     Commit(RespondFn),
     /// Send this response and commit nothing.
     Respond(Box<Reply>),
-    /// Reset this timer on the leader, then run the handler again: see `refreshes`.
+    /// Reset the timer with this id on the leader, then run the handler again. See the module `refreshes`.
     ResetTimer(u64),
-    /// Dispatch the request again, to a handler that has the state: see `routes::action`.
+    /// Read the catalog, then dispatch the request again to a handler that takes the state. See `routes::action`.
     NeedsState,
 }
 
@@ -109,8 +109,8 @@ pub type RespondFn = fn(&Request, &ApplyResult<'_>, &mut Reply) -> Result<(), Ap
 pub struct ApplyResult<'a> {
     /// Whether all conditions held.
     pub succeeded: bool,
-    /// The resulting records. If `is_rejected` is set, the body instead holds the number and error text of each failed
-    /// operation.
+    /// The encoded records that the operations produced. If `is_rejected` is set, the body instead holds the position and the
+    /// error text of each failed operation.
     pub body: &'a [u8],
     pub is_rejected: bool,
 }
@@ -135,7 +135,8 @@ impl<'a> ApplyResult<'a> {
         std::iter::from_fn(move || Some((u32::from_le_bytes(fields.array()?), fields.text()?)))
     }
 
-    /// Fails with the first failed operation's error. `prefix` is the prefix that Consul gives the message.
+    /// Fails with the error of the first failed operation, if any. Except for a permission error, `prefix` is put before the
+    /// text, to match Consul's message.
     pub fn check(&self, prefix: &str) -> Result<(), ApiError> {
         match self.failures().next() {
             Some((_, error)) if error.starts_with("Permission denied") => Err(ApiError::new(403, error.to_owned())),
@@ -163,7 +164,7 @@ pub fn respond_empty(_: &Request, result: &ApplyResult<'_>, _: &mut Reply) -> Re
     result.check("")
 }
 
-/// The envelope for a catalog command of this kind.
+/// Returns the `WriteHeader` for a catalog command of this kind.
 pub fn catalog_header(kind: u8) -> WriteHeader {
     WriteHeader::new(RealmId::Catalog, kind)
 }
@@ -173,7 +174,7 @@ pub fn write_ops(cx: &mut Cx<'_>, token: u64, payload: &[u8]) {
     cx.write(&catalog_header(ops::WRITE), token, |out| out.extend_from_slice(payload));
 }
 
-/// Makes the catalog discard the records that a snapshot upload has staged.
+/// Makes the catalog discard the records that the snapshot upload `id` has logged so far.
 pub fn abort_restore(cx: &mut Cx<'_>, id: u64) {
     cx.write(&catalog_header(ops::STAGE_RESTORE), 0, |out| encode_stage_restore(out, id, ops::ABORT_RESTORE, &[]));
 }

@@ -16,7 +16,8 @@ pub use quorate_realms::catalog::rules::{Access, Resource};
 pub use crate::config::AclMode;
 pub use crate::request::Permission;
 
-/// A JSON body above this size is parsed only if the caller has some permission that the request could use.
+/// A write's JSON body that exceeds this many bytes is parsed only if the caller has at least one permission that the request
+/// could use.
 pub const UNCHECKED_BODY_MAX: usize = 8 << 10;
 
 /// Whether the client has sent a valid token other than the anonymous one.
@@ -25,7 +26,8 @@ pub fn has_own_token(request: &Request, config: &Config, state: &State) -> bool 
         && state.grant_id_by_name(AclKind::Token, &request.token).is_some_and(|id| id != ANONYMOUS)
 }
 
-/// Resolves the request's token and checks the permissions that apply to the whole route. See the table in the README.
+/// Resolves the request's token, and checks the permissions that apply to the whole route. This crate's README lists them in a
+/// table.
 pub fn authorize<'a>(
     request: &Request,
     config: &'a Config,

@@ -42,10 +42,12 @@ pub fn compile(text: &str) -> Result<Vec<u8>, String> {
     Ok(rules)
 }
 
-/// Collects labeled blocks from an object or an array of objects.
+/// Collects the labelled blocks, such as `key "a" { ... }`, from an object or an array of objects. Returns each label with its
+/// block.
 fn blocks(value: &Value) -> Vec<(&String, &Value)> {
     match value {
-        // A repeated label has a list of blocks. All of them count, so that a denial wins.
+        // If a label is repeated, its value is a list of blocks. Return all of them, so that a later block cannot replace a
+        // denial.
         Value::Object(items) => {
             items.iter().flat_map(|(label, value)| as_list(value).iter().map(move |block| (label, block))).collect()
         }
@@ -62,13 +64,13 @@ fn parse_level(resource: Resource, value: &Value) -> Result<AccessLevel, String>
         .ok_or_else(|| format!("Invalid {} policy: {value}", resource.as_str()))
 }
 
-/// Creates the built-in policies and the anonymous token.
+/// Appends the operations that create the built-in policies and the anonymous token.
 pub fn register_builtins(ops: &mut Ops) {
     for (id, name, level, description) in [
         (MANAGEMENT_POLICY_ID, "global-management", "write", "read and write access"),
         (READ_ONLY_POLICY_ID, "builtin/global-read-only", "read", "read-only access"),
     ] {
-        let text = policy_for_all(level);
+        let text = policy_for_all_resources(level);
         let rules = compile(&text).expect("the built-in policies are valid");
         let description = format!("A built-in policy that grants {description} to all Consul features");
         let body =
@@ -84,7 +86,7 @@ pub fn register_builtins(ops: &mut Ops) {
 }
 
 /// Returns the text of a policy that grants the access `level` on every resource.
-fn policy_for_all(level: &str) -> String {
+fn policy_for_all_resources(level: &str) -> String {
     let prefix_rule = |resource: &str| format!("{resource}_prefix \"\" {{\n\tpolicy = \"{level}\"\n}}\n");
     let global_rule = |resource: &str| format!("{resource} = \"{level}\"\n");
     let [agent, event, key, node, query, session] =
@@ -129,7 +131,7 @@ mod tests {
             let message = compile_rules(text).expect_err(text);
             assert!(message.starts_with(error), "{message}");
         }
-        assert_eq!(compile_rules(&policy_for_all("write")).unwrap().len(), 10);
+        assert_eq!(compile_rules(&policy_for_all_resources("write")).unwrap().len(), 10);
     }
 
     #[test]

@@ -1,17 +1,19 @@
-//! A pool of slots, such as threads, that no single client can exhaust.
+//! A pool of slots that no single client can exhaust. A slot stands for a scarce resource, such as a thread.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-/// A fair pool that charges each slot to two accounts, such as a token and an address. A request succeeds only if its accounts
-/// together hold fewer slots than remain free, so no account holds more than half. The last eighth is reserved for accounts that
-/// hold no slot.
+/// A fair pool that charges each slot to two accounts, such as a token and an address. A request succeeds only if its two
+/// accounts together hold fewer slots than remain free, so no account can hold more than half of the pool. The last eighth of the
+/// pool is reserved for requests whose accounts hold no slot.
 #[derive(Clone, Debug, Default)]
 pub struct SlotPool<const SLOTS: usize>(Arc<Mutex<Usage>>);
 
 #[derive(Debug, Default)]
 struct Usage {
+    /// The number of slots in use.
     total: usize,
+    /// For each of the two kinds of account, the number of slots that each account holds.
     counts: [BTreeMap<u64, usize>; 2],
 }
 
@@ -28,10 +30,10 @@ fn lock(usage: &Mutex<Usage>) -> MutexGuard<'_, Usage> {
 impl<const SLOTS: usize> SlotPool<SLOTS> {
     pub fn try_acquire(&self, accounts: [u64; 2]) -> Option<Slot> {
         let mut usage = lock(&self.0);
-        let account_usage: usize =
+        let held_slot_count: usize =
             usage.counts.iter().zip(&accounts).filter_map(|(counts, account)| counts.get(account)).sum();
-        let reserve = if account_usage == 0 { 0 } else { SLOTS / 8 };
-        if usage.total + account_usage + reserve >= SLOTS {
+        let reserve = if held_slot_count == 0 { 0 } else { SLOTS / 8 };
+        if usage.total + held_slot_count + reserve >= SLOTS {
             return None;
         }
         usage.total += 1;

@@ -1,4 +1,4 @@
-//! A prepared query that is ready to run. Both the HTTP API and the DNS door execute it.
+//! Resolves a prepared query and selects the instances that it matches. Both the HTTP API and the DNS door use this module.
 
 use quorate_base::Nanos;
 use quorate_realms::catalog::State;
@@ -17,10 +17,10 @@ pub const NOT_FOUND: &str = "Query not found";
 pub const REMOTE_EXECUTE: &str = "POST /v1/internal/query/execute";
 const FAILOVER_TIMEOUT: Nanos = Nanos(4_000_000_000);
 
-/// The metadata fields at the end of a response.
+/// The constant JSON fields that end the response to `execute` and `explain`.
 pub const META: &str = r#""Index":1,"LastContact":0,"KnownLeader":true,"ConsistencyLevel":"leader","NotModified":false,"Backend":0,"ResultsFilteredByACLs":false"#;
 
-/// A prepared query that has been resolved, with its template rendered.
+/// A prepared query that has been looked up. If it is a template, its variables are filled in.
 pub struct PreparedQuery<'a> {
     id: Id,
     pub record: Query<'a>,
@@ -53,8 +53,8 @@ impl<'a> PreparedQuery<'a> {
         PreparedQuery::find(state, name).map_err(server_error)?.ok_or_else(|| ApiError::new(404, NOT_FOUND))
     }
 
-    /// Builds the calls that try this query in its failover datacenters until one returns an instance. Returns `None` if the
-    /// query has no known failover datacenter.
+    /// Builds the calls that try this query in its failover datacenters, until one of them returns an instance. Returns `None` if
+    /// the query has no known failover datacenter.
     pub fn failover_calls(&self, datacenters: &Datacenters, token: &str, params: &str) -> Option<CallPlan> {
         let failover = &self.body["Service"]["Failover"];
         let failover_list = |name: &str| failover[name].as_array().into_iter().flatten();
@@ -100,12 +100,12 @@ impl<'a> PreparedQuery<'a> {
         self.service_field("Service")
     }
 
-    /// The node from which results are sorted by distance. Empty if unset.
+    /// The name of the node whose distance determines the order of the results. It is empty if the query sets no `Near`.
     pub fn near(&self) -> &str {
         self.service_field("Near")
     }
 
-    /// The DNS TTL. Empty if unset.
+    /// The TTL for DNS responses, as a duration such as `10s`. It is empty if the query sets none.
     pub fn ttl(&self) -> &str {
         self.body["DNS"]["TTL"].as_str().unwrap_or_default()
     }
@@ -125,7 +125,7 @@ impl<'a> PreparedQuery<'a> {
         let has_tag = |key: &str| tags.contains(&key.to_ascii_lowercase());
         let is_selected =
             |tag: &str| tag.strip_prefix('!').map_or_else(|| has_tag(tag), |excluded_tag| !has_tag(excluded_tag));
-        // There is no service mesh, so a `Connect` query matches nothing.
+        // This server has no service mesh, so a query that asks for `Connect` instances matches nothing.
         criteria["Connect"] != true
             && checks
                 .all(|check| is_healthy(check.status) || self.service_list("IgnoreCheckIDs").any(|id| id == check.id))

@@ -1,5 +1,5 @@
-//! The server's background work for the catalog: it sends heartbeats and runs the checks assigned to it. This module schedules
-//! probes and interprets their results. The runtime does the I/O.
+//! A server's background work for the catalog: sending heartbeats to the leader, and running the health checks assigned to the
+//! server. This module schedules probes and interprets their results. The runtime does the I/O.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -40,17 +40,18 @@ use crate::ops::{
 };
 use crate::{host, tokens};
 
-/// The interval of catalog polls and heartbeats. A server counts as dead after it misses four heartbeats.
+/// The interval at which the server reads the catalog and sends a heartbeat. A server counts as dead after it misses four
+/// heartbeats.
 const POLL_INTERVAL: Nanos = Nanos(200_000_000);
-/// The interval at which all checks are compared with the catalog, even if none has changed.
+/// The interval at which the catalog is scanned for this server's checks, even if no check has changed.
 const FULL_SCAN_INTERVAL: Nanos = Nanos(60_000_000_000);
-/// How long a leaving server waits for its departure to be committed.
+/// How long a server that was asked to leave waits for the record of its departure to be committed.
 const LEAVE_TIMEOUT: Nanos = Nanos(2_000_000_000);
 /// The maximum number of checks or probe results handled in one turn.
 const CHECKS_PER_TURN: usize = 500;
-/// The maximum number of probe results in one command. They fit even if they have the longest names and outputs.
+/// The maximum number of probe results in one command. This many fit into a command even with the longest names and outputs.
 const RESULTS_PER_COMMAND: usize = 100;
-/// The maximum number of alias checks evaluated in one turn. Each reads all checks of its target.
+/// The maximum number of alias checks evaluated in one turn. Evaluating an alias reads all checks of its target.
 const ALIASES_PER_TURN: usize = 32;
 
 /// A check's key in the catalog.
@@ -63,23 +64,23 @@ pub struct Maintainer {
     next_poll: Nanos,
     is_polling: bool,
     is_registering: bool,
-    /// Whether this server's catalog node has matched its configuration at some point since startup.
+    /// Whether this server's node record in the catalog has matched the server's configuration at some point since startup.
     is_node_current: bool,
-    /// The name of this server's node. Empty until the first poll.
+    /// The name of this server's node in the catalog. It is empty until the catalog has been read for the first time.
     local_name: String,
     is_on_loopback: bool,
-    /// The catalog index and the time of the last scan for this server's checks.
+    /// The index of `Topic::Probes` and the time at which the last scan for this server's checks began.
     last_scan: (u64, Nanos),
     scan: Option<Scan>,
     trackers: BTreeMap<Key, CheckTracker>,
     /// The checks that wait for their next probe, ordered by due time.
-    queue: BTreeSet<(Nanos, Key)>,
+    probe_queue: BTreeSet<(Nanos, Key)>,
     aliases: BTreeSet<Key>,
     /// The catalog index at which the aliases were last evaluated.
     aliases_index: u64,
-    /// The state against which aliases are being evaluated, and the next alias.
+    /// While alias checks are being evaluated, the state that they are evaluated against and the key of the next one.
     alias_scan: Option<(Arc<State>, Key)>,
-    /// The number of probes started.
+    /// The number of probes started so far. It supplies each probe's sequence number.
     probe_count: u64,
     probe_slots: ProbeSlots,
     /// The number of commands with probe results that this server has submitted.
@@ -88,14 +89,15 @@ pub struct Maintainer {
     completed_writes: u64,
     /// The value of `completed_writes` when the last catalog read began.
     completed_writes_at_read: u64,
-    /// The deadline for stopping, once the server is leaving.
+    /// The time at which the server stops even if its departure has not been committed. It is `None` until the server is asked to
+    /// leave.
     stop_deadline: Option<Nanos>,
 }
 
 /// A scan of all checks that finds those assigned to this server.
 struct Scan {
     state: Arc<State>,
-    /// The number of this server's result commands that `state` reflects.
+    /// How many of this server's commands with probe results had been applied when `state` was read.
     applied_writes: u64,
     start_key: Key,
     assigned_keys: BTreeSet<Key>,
@@ -118,7 +120,7 @@ impl Maintainer {
         if self.scan.is_some() || self.alias_scan.is_some() || config.probe_results.has_results() {
             return Nanos(0);
         }
-        let next_probe_at = self.queue.first().map_or(Nanos::MAX, |(time, _)| *time);
+        let next_probe_at = self.probe_queue.first().map_or(Nanos::MAX, |(time, _)| *time);
         if self.is_polling { next_probe_at } else { next_probe_at.min(self.next_poll) }
     }
 
@@ -144,7 +146,8 @@ impl Maintainer {
         }
     }
 
-    /// Records the departure, so that other servers do not report a failure, and then stops the server.
+    /// Records in the catalog that this server is leaving, so that other servers do not report it as failed, and then stops the
+    /// server.
     fn leave<S>(&mut self, now: Nanos, config: &Config, sessions: &mut impl SessionAccess<S>) {
         if let Some(deadline) = self.stop_deadline {
             if deadline <= now {
@@ -163,7 +166,7 @@ impl Maintainer {
         config.hooks.into_iter().for_each(|hooks| (hooks.stop)());
     }
 
-    /// Handles the result of a poll. `state` is `None` if the read failed.
+    /// Handles the result of the periodic catalog read. `state` is `None` if the read failed.
     pub fn on_state<S>(
         &mut self,
         state: Option<&Arc<State>>,
@@ -194,7 +197,7 @@ impl Maintainer {
     }
 
     /// Sends the leader a heartbeat, and registers this server and the built-in ACL records if they are missing. `new_id` is an
-    /// unused id.
+    /// unused id for a record that may have to be created.
     fn send_heartbeat(&mut self, cx: &mut Cx<'_>, new_id: Id, config: &Config, state: &State) {
         let context = Context::new(config, cx.cluster_view());
         self.local_name = context.local_name();
@@ -219,8 +222,8 @@ impl Maintainer {
         self.is_registering = false;
     }
 
-    /// Handles the outcome of a probe result command. Schedules a new scan if the outcome is unknown or the command has failed,
-    /// for example because the disks are full.
+    /// Handles the outcome of a command with probe results. Schedules a new scan if the outcome is unknown or the command has
+    /// failed, for example because the disks are full.
     pub fn on_results_written(&mut self, is_applied: bool) {
         self.completed_writes += 1;
         if !is_applied {
@@ -228,14 +231,14 @@ impl Maintainer {
         }
     }
 
-    /// Continues the scan for one turn.
+    /// Continues the scan for this server's checks by up to `CHECKS_PER_TURN` checks.
     fn continue_scan(&mut self, now: Nanos, config: &Config) {
         let Some(mut scan) = self.scan.take() else { return };
         let state = scan.state.clone();
-        let (servers, mut scanned_checks) = (state.servers(), 0);
+        let (servers, mut scanned_check_count) = (state.servers(), 0);
         let start_key = std::mem::take(&mut scan.start_key);
         for (key, check) in state.checks_after(&start_key).take(CHECKS_PER_TURN) {
-            scanned_checks += 1;
+            scanned_check_count += 1;
             let (node, _) = split_key(&key);
             let is_local = |owner: &&str| *owner == self.local_name;
             if !check.probe.is_empty() && owners(&servers, node, check.id).iter().flatten().any(is_local) {
@@ -244,7 +247,7 @@ impl Maintainer {
             }
             scan.start_key = key;
         }
-        if scanned_checks == CHECKS_PER_TURN {
+        if scanned_check_count == CHECKS_PER_TURN {
             self.scan = Some(scan);
             return;
         }
@@ -257,10 +260,11 @@ impl Maintainer {
     fn track(&mut self, now: Nanos, config: &Config, scan: &Scan, key: &Key, check: &Check<'_>) {
         let (node, _) = split_key(key);
         let Some(node) = scan.state.node(node) else { return };
-        let is_same = |tracker: &&mut CheckTracker| tracker.probe == check.probe && tracker.address == node.address;
-        if let Some(tracker) = self.trackers.get_mut(key).filter(is_same) {
-            // The stored status can differ from the tracker's because the state lacks this server's last write, or because a
-            // client has overwritten the status. A later scan distinguishes the two cases.
+        let has_same_definition =
+            |tracker: &&mut CheckTracker| tracker.probe == check.probe && tracker.address == node.address;
+        if let Some(tracker) = self.trackers.get_mut(key).filter(has_same_definition) {
+            // The stored status can differ from the tracker's for two reasons: the scanned state may not include this server's
+            // last write yet, or a client may have overwritten the status. A later scan tells the two cases apart.
             if !tracker.reconcile(check, scan.applied_writes) {
                 self.last_scan = (0, Nanos(0));
             }
@@ -273,20 +277,20 @@ impl Maintainer {
         if is_script && !(config.enable_scripts && plan.is_local && is_local) {
             return; // A script runs only on the server where it was registered.
         }
-        let first_probe_at = if plan.interval.0 == 0 { 0 } else { hash128(key) as u64 % plan.interval.0 };
-        let first_probe_at = now.plus(Nanos(first_probe_at));
+        let delay_ns = if plan.interval.0 == 0 { 0 } else { hash128(key) as u64 % plan.interval.0 };
+        let first_probe_at = now.plus(Nanos(delay_ns));
         if plan.alias.is_some() {
             self.aliases.insert(key.clone());
             self.aliases_index = 0;
         } else {
-            self.queue.insert((first_probe_at, key.clone()));
+            self.probe_queue.insert((first_probe_at, key.clone()));
         }
         self.trackers.insert(key.clone(), CheckTracker::new(check, node.address, plan, now, first_probe_at));
     }
 
     fn untrack(&mut self, key: &Key) {
         if let Some(tracker) = self.trackers.remove(key) {
-            self.queue.remove(&(tracker.next_probe_at, key.clone()));
+            self.probe_queue.remove(&(tracker.next_probe_at, key.clone()));
             self.aliases.remove(key);
         }
     }
@@ -295,10 +299,10 @@ impl Maintainer {
     fn start_due_probes(&mut self, now: Nanos, config: &Config) {
         let Some(hooks) = config.hooks else { return };
         for _ in 0..CHECKS_PER_TURN {
-            if self.queue.first().is_none_or(|(due_at, _)| *due_at > now) {
+            if self.probe_queue.first().is_none_or(|(due_at, _)| *due_at > now) {
                 return;
             }
-            let Some((_, key)) = self.queue.pop_first() else { return };
+            let Some((_, key)) = self.probe_queue.pop_first() else { return };
             let Some(tracker) = self.trackers.get_mut(&key) else { continue };
             self.probe_count += 1;
             let (number, inbox) = (self.probe_count, config.probe_results.clone());
@@ -309,17 +313,18 @@ impl Maintainer {
             let on_done = move |status, output| inbox.push(ProbeResult { key: result_key, number, status, output });
             match tracker.start(&self.probe_slots, now, number, policy, on_done) {
                 Some(probe) => (hooks.probe)(probe),
-                None => _ = self.queue.insert((tracker.next_probe_at, key)),
+                None => _ = self.probe_queue.insert((tracker.next_probe_at, key)),
             }
         }
     }
 
-    /// Schedules the check's next probe. Returns the key, status and output to write, if any.
+    /// Records a probe's result and schedules the check's next probe. If the catalog must be updated, returns the check's key,
+    /// status and output.
     fn on_probe_result(&mut self, now: Nanos, result: ProbeResult) -> Option<(Key, String, String)> {
         let tracker = self.trackers.get_mut(&result.key).filter(|tracker| tracker.in_flight == Some(result.number))?;
         tracker.in_flight = None;
         tracker.next_probe_at = now.plus(tracker.plan.interval);
-        self.queue.insert((tracker.next_probe_at, result.key.clone()));
+        self.probe_queue.insert((tracker.next_probe_at, result.key.clone()));
         let (status, output) = tracker.record(now, result.status, &result.output)?;
         Some((result.key, status, output))
     }

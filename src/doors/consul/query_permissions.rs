@@ -11,12 +11,13 @@ use crate::json::JsonObject;
 use crate::records::{REDACTED, parse_fields, put_query};
 use crate::schema;
 
-/// The name that ACL rules apply to. A template may have an empty name, which matches all names.
+/// Returns the name that ACL rules apply to, or `None` for an unnamed query. A template's empty name counts as a name, because it
+/// matches all names.
 fn acl_name<'a>(query: &Query<'a>) -> Option<&'a str> {
     (!query.name.is_empty() || query.is_template == 1).then_some(query.name)
 }
 
-/// Whether the caller sees the query in lists.
+/// Whether the caller may see the query in the response to `GET /v1/query`.
 pub fn is_listed(context: &Context<'_>, query: &Query<'_>) -> bool {
     context.can_read_secrets() || acl_name(query).is_some_and(|name| context.can_read(Resource::Query, name))
 }

@@ -1,5 +1,5 @@
-//! Templates of prepared queries: `${name.full}`, `${name.prefix}`, `${name.suffix}`, `${agent.segment}` and `${match(N)}` in
-//! any text of the query's `Service`.
+//! Expands the variables of prepared query templates. Any string in the query's `Service` may contain `${name.full}`,
+//! `${name.prefix}`, `${name.suffix}`, `${agent.segment}` and `${match(N)}`.
 
 use std::cell::Cell;
 
@@ -11,7 +11,7 @@ const EXPANDED_MAX: usize = 64 << 10;
 
 /// The values of the template variables for one requested name.
 pub struct TemplateScope<'a> {
-    /// The template's own name. It matches all names with this prefix.
+    /// The template's own name. The template applies to all requested names that start with it.
     prefix: &'a str,
     name: &'a str,
     capture_groups: Vec<&'a str>,

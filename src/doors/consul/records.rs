@@ -76,7 +76,7 @@ pub fn put_session(out: &mut Vec<u8>, id: &[u8; 16], session: &Session<'_>) {
     object.end_with_indexes(session.create, session.modify);
 }
 
-/// Parses the fields of a record's body.
+/// Parses a record's `body`, which holds the fields of a JSON object without the enclosing braces.
 pub fn parse_fields(body: &str) -> JsonObject {
     serde_json::from_str(&format!("{{{body}}}")).unwrap_or_default()
 }

@@ -1,7 +1,9 @@
-//! Batches TTL check updates that change nothing. Such a refresh resets the leader's timer and bypasses the log (see
-//! `catalog::heartbeats`). If the timer has just expired, the update is written to the log instead.
+//! Batches refreshes, which are updates of TTL checks that change neither status nor output. A refresh only resets the check's
+//! timer on the leader and is not logged (see `catalog::heartbeats`). If the timer has just expired, the update is logged after
+//! all.
 //!
-//! Each update needs a quorum to confirm the leader, so concurrent updates share a round. A single client is not delayed.
+//! Each refresh needs a quorum to confirm the leader, so concurrent refreshes are sent together as one round. A client that is
+//! alone in refreshing is not delayed.
 
 use std::collections::VecDeque;
 
@@ -10,16 +12,16 @@ use quorate_base::{ConnId, Nanos};
 /// How long an update is kept in case the leader reports that its timer had expired.
 const RETENTION: Nanos = Nanos(1_000_000_000);
 const RECENT_UPDATES_MAX: usize = 4096;
-/// The minimum interval between rounds.
+/// The minimum interval between two rounds of refreshes.
 const ROUND_INTERVAL: Nanos = Nanos(10_000_000);
 
 #[derive(Default)]
 pub struct RefreshBatcher {
-    /// Recent updates: arrival time, timer, and the payload of the equivalent write.
+    /// The recent refreshes, each with its arrival time, its timer's id, and the payload of the equivalent logged write.
     recent_updates: VecDeque<(Nanos, u64, Vec<u8>)>,
-    /// The connections and timers for the next round.
+    /// The refreshes that wait for the next round, each as its connection and its timer's id.
     next_round: Vec<(ConnId, u64)>,
-    /// The connection of the last round, if that round had only one update.
+    /// The connection that the last round served, if that round had only one refresh.
     last_conn: Option<ConnId>,
     not_before: Nanos,
 }

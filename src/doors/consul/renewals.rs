@@ -1,4 +1,4 @@
-//! Batches an edge's session renewals into one command. An idle edge sends a renewal immediately.
+//! Batches an edge's renewals of Consul sessions into one command. After a quiet period, a renewal is sent immediately.
 
 use std::collections::VecDeque;
 
@@ -15,7 +15,7 @@ use crate::ops::{TOKEN_RENEWALS, catalog_header};
 use crate::records::put_session;
 use crate::reply::Reply;
 
-/// The minimum interval between commands.
+/// The minimum interval between two renewal commands, unless renewals are left over from a full batch.
 const BATCH_INTERVAL: Nanos = Nanos(40_000_000);
 /// The maximum number of renewals in one command.
 const BATCH_MAX: usize = 256;
@@ -63,7 +63,8 @@ impl RenewalBatcher {
         let result = outcome.reply().filter(|reply| reply.status == Status::Ok);
         let mut fields = FieldReader(result.map_or(&[], |result| result.body));
         for Renewal { conn, id, .. } in batch {
-            // Each renewal has a tag: 1 for renewed, 2 for denied, and any other value for not found.
+            // In the realm's reply, each renewal starts with a byte: 1 for renewed, 2 for denied, and any other value for not
+            // found.
             let response = match fields.byte() {
                 Some(1) => records::Session::take(&mut fields).map(|session| {
                     let mut reply = Reply::default();

@@ -22,10 +22,10 @@ const JSON: &str = "application/json";
 
 const FILTERED_HEADER: &str = "X-Consul-Results-Filtered-By-Acls";
 
-/// The minimum size of a body that is compressed.
-const GZIP_MIN: usize = 1400;
+/// A body is compressed only if it has at least this many bytes.
+const GZIP_BYTES_MIN: usize = 1400;
 
-/// An estimate of a compressor's memory use.
+/// The estimated memory use of a gzip compressor, in bytes.
 const COMPRESSOR_BYTES: usize = 320 << 10;
 
 /// A response under construction.
@@ -33,16 +33,17 @@ const COMPRESSOR_BYTES: usize = 320 << 10;
 pub struct Reply {
     /// The HTTP status. 0 means 200.
     pub status: u16,
-    /// The content type. Empty means JSON, if there is a body.
+    /// The content type. If it is empty and there is a body, JSON is assumed.
     pub content_type: &'static str,
     pub body: Vec<u8>,
-    /// The value of `X-Consul-Index`. Only the response to a read has an index.
+    /// The value of the `X-Consul-Index` header. Only the response to a read has an index.
     index: Option<u64>,
     /// Whether `index` can decrease. See `block_on_unordered`.
     is_unordered: bool,
-    /// The requested record does not exist.
+    /// Whether the requested record does not exist.
     pub is_missing: bool,
-    /// Extra turn budget to charge, for handler work that the body's length does not reflect.
+    /// Work that the handler has done beyond what the body's length reflects. The caller charges it to the turn through
+    /// `Cx::spend`.
     pub work: usize,
     headers: Vec<(&'static str, Cow<'static, str>)>,
     pub(super) cursor: ListCursor,
@@ -60,7 +61,7 @@ impl Encoding {
     fn new(request: &Request, reply: &Reply, is_complete: bool) -> Encoding {
         let is_json = reply.content_type.is_empty() && !reply.body.is_empty();
         let should_compress =
-            request.accepts_gzip && reply.archive.is_none() && (!is_complete || reply.body.len() >= GZIP_MIN);
+            request.accepts_gzip && reply.archive.is_none() && (!is_complete || reply.body.len() >= GZIP_BYTES_MIN);
         Encoding {
             indenter: (is_json && request.has_param("pretty")).then(Indenter::default),
             gzip: should_compress.then(GzipStream::default),
@@ -83,7 +84,7 @@ impl Encoding {
     }
 }
 
-/// The node's state that goes into response headers.
+/// The facts about this node that response headers report.
 #[derive(Clone, Copy)]
 pub struct NodeStatus<'a> {
     pub cluster_view: &'a ClusterView,
@@ -108,8 +109,8 @@ impl Reply {
             + self.archive.as_ref().map_or(0, |_| COMPRESSOR_BYTES)
     }
 
-    /// Sets the index of the data's last change. If a blocking query has already seen that index, the result makes it wait for
-    /// one of `notifications`.
+    /// Sets the response's index to `index`, the index of the data's last change. If the request is a blocking query that has
+    /// already seen that index, returns `Progress::Wait` with `notifications`.
     pub fn block_on(&mut self, request: &Request, index: u64, notifications: &[Notification<'_>]) -> Progress {
         let index = index.max(1); // A client that received 0 would never block.
         self.index = Some(index);
@@ -133,7 +134,7 @@ impl Reply {
         self.block_on(&request, index, &[Notification::Topic(topic as u8)])
     }
 
-    /// Writes the next part of a snapshot with `step`, which returns true after the last part.
+    /// Calls `step` to write the next part of a snapshot archive. `step` must return true when it has written the last part.
     pub fn write_archive(&mut self, mut step: impl FnMut(&mut ArchiveCursor, &mut Vec<u8>) -> bool) -> Progress {
         let is_last = step(self.archive.get_or_insert_default(), &mut self.body);
         if !self.body.is_empty() {
@@ -142,12 +143,13 @@ impl Reply {
         if is_last { Progress::Done } else { Progress::Continue }
     }
 
-    /// Sets the index without blocking.
+    /// Sets the response's index, for a request that never blocks on it.
     pub fn set_index(&mut self, index: u64) {
         self.index = Some(index);
     }
 
-    /// Like `block_on`, for a record that does not exist. A query that waits for its creation keeps waiting.
+    /// Like `block_on`, for a record that does not exist. A query that is waiting for the record's creation keeps waiting, even
+    /// if `index` has grown.
     pub fn block_on_missing(&mut self, request: &Request, index: u64, notifications: &[Notification<'_>]) -> Progress {
         self.is_missing = true;
         let index = if request.was_missing && !request.is_wait_over { request.index.min(index) } else { index };
@@ -162,8 +164,8 @@ impl Reply {
         self.body = error.text.into_owned().into_bytes();
     }
 
-    /// Returns the response's index. The response can answer the blocking queries that have a lower index. `None` means that
-    /// there is no ordered index, and the response can answer all of them.
+    /// Returns the response's index. The response satisfies the blocking queries whose `?index` is lower. `None` means that the
+    /// response has no monotonic index, and then it satisfies all of them.
     pub fn index(&self) -> Option<u64> {
         self.index.filter(|_| !self.is_unordered)
     }
@@ -172,7 +174,7 @@ impl Reply {
         self.headers.push((name, value.into()));
     }
 
-    /// Adds the header that reports rows hidden by ACLs. Anonymous callers do not receive this header.
+    /// Adds `FILTERED_HEADER` if ACLs have hidden rows from the caller. Anonymous callers do not receive this header.
     pub fn report_filtered(&mut self, request: &Request, context: &Context<'_>) {
         let is_reported = self.headers.iter().any(|(name, _)| *name == FILTERED_HEADER);
         // `/v1/txn` gets no header, because a transaction reports hidden rows in its body.

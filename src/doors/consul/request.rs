@@ -12,7 +12,7 @@ use quorate_wire::http1::{self, Headers, accepts_gzip, percent_decode};
 use crate::datacenters::FORWARDED_HEADER;
 use crate::error::{ApiError, bad_request, server_error};
 
-/// The maximum and the default of the `wait` parameter.
+/// The longest time that a blocking query waits, whatever its `?wait` parameter says.
 const WAIT_MAX: Nanos = Nanos(600_000_000_000);
 const DEFAULT_WAIT: Nanos = Nanos(300_000_000_000);
 
@@ -23,7 +23,8 @@ const CACHED_ROUTES: &[&str] = &["/v1/catalog/services", "/v1/catalog/service/",
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Permission(pub Resource, pub Access);
 
-/// The route that a request has matched. This type omits the handler, so that this module does not depend on the handlers.
+/// The route that a request has matched. Unlike `routes::Route`, this type omits the handler, so that this module does not depend
+/// on the handlers.
 #[derive(Clone, Copy, Debug)]
 pub struct Endpoint {
     /// The route's position in `ROUTES`.
@@ -33,7 +34,7 @@ pub struct Endpoint {
     pub permission: Permission,
 }
 
-/// The client's address. The wrapper is opaque, so that handlers must read the address through `Request::client_ip`.
+/// The client's address. The wrapper is opaque, which forces handlers to read the address through `Request::client_ip`.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientAddress(IpAddr);
 
@@ -50,7 +51,7 @@ pub enum Via {
     Agent(String),
     /// Through a server of another datacenter.
     Datacenter,
-    /// From a health check.
+    /// From an HTTP health check that a server or an agent runs.
     Check,
 }
 
@@ -64,7 +65,7 @@ pub struct Request {
     pub(super) path: Vec<u8>,
     pub(super) key_offset: usize,
     pub(super) query: String,
-    /// Offsets into `query` for each parameter: its start, the end of its name and the end of its value.
+    /// Three offsets into `query` for each parameter: its start, the end of its name, and the end of its value.
     pub(super) params: Vec<[u32; 3]>,
     pub body: Vec<u8>,
     pub accepts_gzip: bool,
@@ -77,17 +78,19 @@ pub struct Request {
     pub is_retry: bool,
     pub(super) client_address: ClientAddress,
     pub received_at: Nanos,
-    /// The index that a blocking query has already seen. 0 for other requests.
+    /// The value of `?index`, which is the index that the client of a blocking query has already seen. It is 0 for other
+    /// requests.
     pub index: u64,
-    /// Whether the record was missing when the wait began. If so, its continued absence is not a change.
+    /// Whether the requested record was missing when the blocking query began to wait. If so, its continued absence does not end
+    /// the wait.
     pub was_missing: bool,
-    /// Whether the wait has ended. If so, the handler responds even if nothing has changed.
+    /// Whether the blocking query's wait has ended. If so, the handler responds even if nothing has changed.
     pub is_wait_over: bool,
-    /// Whether the request is served from this server's state, which may be stale.
+    /// Whether the request is served from this server's state without a quorum check, so that the response may be stale.
     pub is_stale: bool,
     /// Whether the client prefers plain text to JSON.
     pub accepts_text: bool,
-    /// The timer that this request has already reset, or 0. See `WritePlan::ResetTimer`.
+    /// The id of the TTL timer that this request has already reset, or 0. See `WritePlan::ResetTimer`.
     pub reset_timer: u64,
 }
 
@@ -121,8 +124,8 @@ fn split_query(query: &str) -> Vec<[u32; 3]> {
         let length = query[start..].find('&').unwrap_or(query.len() - start);
         let part = &query[start..start + length];
         if !part.is_empty() {
-            let name = part.find('=').unwrap_or(length);
-            params.push([start, start + name, start + length].map(|offset| offset as u32));
+            let name_len = part.find('=').unwrap_or(length);
+            params.push([start, start + name_len, start + length].map(|offset| offset as u32));
         }
         start += length + 1;
     }
@@ -150,7 +153,7 @@ fn check_enterprise(route: &Endpoint, query: &str, headers: Headers<'_, '_>) -> 
     Ok(())
 }
 
-/// Strips the scheme and host, which clients include in requests to a proxy.
+/// Strips the scheme and the host from a request target. Clients include them when they talk to a proxy.
 pub fn origin_form(target: &str) -> &str {
     let after_scheme = ["http://", "https://"].iter().find_map(|scheme| target.strip_prefix(scheme));
     after_scheme.map_or(target, |rest| rest.find(['/', '?']).map_or("/", |offset| &rest[offset..]))
@@ -159,13 +162,13 @@ pub fn origin_form(target: &str) -> &str {
 /// Whether the request comes from a web page of another host. A browser on the server's host could send such a request without
 /// the user's knowledge, across origins or through DNS rebinding.
 pub fn is_cross_site(headers: Headers<'_, '_>) -> bool {
-    let host = |name| {
+    let header_host = |name| {
         let value = String::from_utf8_lossy(headers.get(name));
         let host = value.split_once("://").map_or(&*value, |(_, host)| host);
         let port = host.rsplit_once(':').filter(|(_, port)| port.bytes().all(|byte| byte.is_ascii_digit()));
         port.map_or(host, |(host, _)| host).to_ascii_lowercase()
     };
-    let (host, origin) = (host("host"), host("origin"));
+    let (host, origin) = (header_host("host"), header_host("origin"));
     let is_literal_host = host == "localhost" || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
     let is_browser = !origin.is_empty() || headers.get("user-agent").starts_with(b"Mozilla/");
     is_browser && (!is_literal_host || !origin.is_empty() && origin != host)
@@ -253,12 +256,12 @@ impl Request {
         String::from_utf8_lossy(self.key())
     }
 
-    /// The method and target, for forwarding the request.
+    /// Returns the method and the target in the form of an HTTP request line without the version, for forwarding the request.
     pub fn request_line(&self) -> String {
         format!("{} {}?{}", self.route.method, http1::percent_encode(&self.path), self.query)
     }
 
-    /// The route's argument as a string. `missing_message` is the error text for an empty argument.
+    /// Returns the route's argument as a string. Fails with the text `missing_message` if the argument is empty.
     pub fn required_name(&self, missing_message: &'static str) -> Result<&str, ApiError> {
         match std::str::from_utf8(self.key()) {
             Ok("") => Err(bad_request(missing_message)),
@@ -269,8 +272,8 @@ impl Request {
 
     fn params(&self) -> impl Iterator<Item = (&str, &str)> {
         self.params.iter().map(|param| {
-            let [start, name, end] = param.map(|offset| offset as usize);
-            (&self.query[start..name], self.query[name..end].strip_prefix('=').unwrap_or(""))
+            let [start, name_end, end] = param.map(|offset| offset as usize);
+            (&self.query[start..name_end], self.query[name_end..end].strip_prefix('=').unwrap_or(""))
         })
     }
 
@@ -318,8 +321,8 @@ impl Request {
         Err(bad_request(format!("Conflicting flags: {}", pairs.join("&"))))
     }
 
-    /// Returns the consistency level that the request needs. `time_since_contact` is the time since this server had contact with the
-    /// leader. A stale read requires that `time_since_contact` does not exceed `?max_stale`.
+    /// Returns the consistency level that the request needs. `time_since_contact` is the time since this server last heard from
+    /// the leader. If it exceeds `?max_stale`, even a stale read must be linearizable.
     pub fn consistency_level(&self, time_since_contact: Nanos) -> Result<Consistency, ApiError> {
         if self.query.is_empty() {
             return Ok(Consistency::Linearizable);
@@ -354,8 +357,8 @@ impl Request {
         Ok(if wait == Nanos(0) { DEFAULT_WAIT } else { wait.min(WAIT_MAX) })
     }
 
-    /// The client's address. A blocking query may use it only if `depends_on_host` is true, because other responses are shared between
-    /// hosts.
+    /// The client's address. A blocking query may use it only if `depends_on_host` is true, because otherwise its response is
+    /// shared with clients on other hosts.
     pub fn client_ip(&self) -> IpAddr {
         let is_blocking = self.route.method == "GET" && self.index > 0;
         debug_assert!(!is_blocking || self.depends_on_host(), "{} is shared between hosts", self.route.path);
@@ -368,8 +371,8 @@ impl Request {
             || self.param("near").is_some_and(|near| near == "_agent")
     }
 
-    /// Blocking queries with equal keys share one response. The key therefore covers everything that the response depends on:
-    /// caller, path, parameters and encoding. It omits `index` and `wait`.
+    /// Returns the key by which blocking queries are grouped. Queries with equal keys share one response, so the key covers
+    /// everything that the response depends on: caller, path, parameters and encoding. It omits `?index` and `?wait`.
     pub fn group_key(&self) -> Vec<u8> {
         let encoding = [self.accepts_gzip, self.accepts_text, self.is_http10, self.was_missing].map(u8::from);
         let host =
@@ -393,7 +396,9 @@ mod tests {
     fn query_parameters_are_parsed() {
         let parse = |query: &str| {
             let offsets = split_query(query).into_iter().map(|param| param.map(|offset| offset as usize));
-            Vec::from_iter(offsets.map(|[start, name, end]| format!("{}|{}", &query[start..name], &query[name..end])))
+            Vec::from_iter(
+                offsets.map(|[start, name_end, end]| format!("{}|{}", &query[start..name_end], &query[name_end..end])),
+            )
         };
         assert_eq!(parse("stale&&index=7&a=b=c&=x&"), ["stale|", "index|=7", "a|=b=c", "|=x"]);
         assert_eq!(parse(""), [""; 0]);
@@ -401,12 +406,12 @@ mod tests {
 
     #[test]
     fn paths_are_cleaned_like_go() {
-        for (path, clean) in
+        for (path, expected_path) in
             [("/v1//kv/a", "/v1/kv/a"), ("/a/./b/../c/", "/a/c/"), ("/..", "/"), ("", "/"), ("/a/", "/a/")]
         {
-            assert_eq!(clean_path(path.as_bytes()), clean.as_bytes(), "{path}");
-            assert_eq!(is_clean(path.as_bytes()), path == clean, "{path}");
-            assert!(is_clean(clean.as_bytes()), "{clean}");
+            assert_eq!(clean_path(path.as_bytes()), expected_path.as_bytes(), "{path}");
+            assert_eq!(is_clean(path.as_bytes()), path == expected_path, "{path}");
+            assert!(is_clean(expected_path.as_bytes()), "{expected_path}");
         }
         for (target, path) in
             [("http://x:8500/v1/kv/a?b", "/v1/kv/a?b"), ("https://x", "/"), ("/http://x/", "/http://x/")]

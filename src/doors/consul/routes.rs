@@ -38,8 +38,8 @@ pub enum Action {
     Write(fn(&Request, &Context<'_>, &mut Ops) -> WriteResult),
     /// Builds operations after a linearizable read of the catalog.
     ReadWrite(fn(&Request, &Context<'_>, &State, &mut Ops) -> WriteResult),
-    /// Updates a TTL check, which usually changes nothing. The handler first runs on the local state to detect that case, and
-    /// then again after a linearizable read.
+    /// Updates a TTL check, which usually changes nothing. The handler first runs on the local state, to find out whether
+    /// resetting the check's timer is enough. It then runs again after a linearizable read.
     Refresh(fn(&Request, &Context<'_>, &State, &mut Ops) -> WriteResult),
     /// Renews a session. See `renewals`.
     Renew,
@@ -224,7 +224,8 @@ pub fn find(method: &str, path: &[u8]) -> Result<Endpoint, ApiError> {
     })
 }
 
-/// The handler of a request.
+/// Returns the handler for a request. If the route's own handler has returned `WritePlan::NeedsState`, returns its counterpart
+/// that takes the state.
 pub fn action(request: &Request) -> Action {
     match request.route.path {
         _ if !request.needs_state => ROUTES[request.route.index].action,

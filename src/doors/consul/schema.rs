@@ -1,5 +1,5 @@
-//! Schemas of the API's JSON objects. Input is normalized to its schema once, on arrival. Field names match regardless of case
-//! and underscores, and unknown fields are ignored.
+//! Schemas of the API's JSON objects. Input is normalized to its schema once, when it arrives. Field names are matched without
+//! regard to case and underscores, and unknown fields are ignored.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -29,13 +29,13 @@ enum FieldType {
     ObjectMap(&'static [Field]),
     /// A duration, given in nanoseconds or as a string such as `10s`. The output is always a string.
     Duration,
-    /// Any JSON value, with this default.
+    /// Any JSON value. The string is the JSON that is used if the field is missing.
     Any(&'static str),
-    /// A number with this default.
+    /// A number. The given value is used if the field is missing.
     NumberOr(u64),
-    /// A value of the given kind, with a default in JSON.
+    /// A value of the given type. The string is the JSON that is used if the field is missing.
     WithDefault(&'static FieldType, &'static str),
-    /// A value that is omitted if empty.
+    /// A value of the given type, which is left out of the output if it is empty, zero or false.
     OmitEmpty(&'static FieldType),
 }
 
@@ -177,7 +177,8 @@ pub const AUTOPILOT: &[Field] = &[
     field("UpgradeVersionTag", Text),
 ];
 
-/// A probe's settings: see `definitions`. The fields `Local` and `Client` are left out, so that clients cannot set them.
+/// The settings of a probe, as `CheckDefinition` stores them. The stored fields `Local` and `Client` are not in this schema, so
+/// that clients cannot set them.
 pub const PROBE: &[Field] = &[
     field("Kind", Text),
     field("Interval", OmitEmpty(&Duration)),
@@ -214,7 +215,7 @@ pub fn get<'a>(object: &'a JsonObject, name: &str) -> &'a Value {
     object.get(name).or_else(find_inexact).unwrap_or(&Value::Null)
 }
 
-/// Reads a string field. A missing field is empty.
+/// Reads a string field. Returns an empty string if the field is missing.
 pub fn text<'a>(object: &'a JsonObject, name: &str) -> Result<&'a str, String> {
     match get(object, name) {
         Value::Null => Ok(""),
@@ -223,7 +224,7 @@ pub fn text<'a>(object: &'a JsonObject, name: &str) -> Result<&'a str, String> {
     }
 }
 
-/// Reads an array field. A field that is missing or has another type is empty.
+/// Reads an array field. Returns an empty slice if the field is missing or has another type.
 pub fn list<'a>(object: &'a JsonObject, name: &str) -> &'a [Value] {
     get(object, name).as_array().map_or(&[], Vec::as_slice)
 }
@@ -267,7 +268,8 @@ fn type_error(name: &str, value: &Value, expected: &str) -> String {
     format!("json: cannot unmarshal {actual} into Go struct field .{name} of type {expected}")
 }
 
-/// Normalizes an object to a record's body: its fields without the enclosing braces.
+/// Normalizes an object according to `schema`. Returns its fields without the enclosing braces, which is the form of a record's
+/// `body`.
 pub fn normalize(schema: &'static [Field], object: &JsonObject) -> Result<String, String> {
     let mut out = Vec::new();
     put_object(schema, object, &mut out)?;
@@ -312,17 +314,17 @@ fn is_empty(value: &Value) -> bool {
 }
 
 fn put_field(name: &str, kind: &'static FieldType, value: &Value, out: &mut Vec<u8>) -> Result<(), String> {
-    let (is_match, zero_value, expected) = match kind {
+    let (has_expected_type, zero_value, expected) = match kind {
         Text => (value.is_string(), "\"\"", "string"),
         Bool => (value.is_boolean(), "false", "bool"),
         Number | NumberOr(_) => (value.is_i64() || value.is_u64(), "0", "int"),
         StringMap => {
-            let is_match = value.as_object().is_some_and(|items| items.values().all(Value::is_string));
-            (is_match, "null", "map[string]string")
+            let has_expected_type = value.as_object().is_some_and(|items| items.values().all(Value::is_string));
+            (has_expected_type, "null", "map[string]string")
         }
         List => {
-            let is_match = value.as_array().is_some_and(|items| items.iter().all(Value::is_string));
-            (is_match, "null", "[]string")
+            let has_expected_type = value.as_array().is_some_and(|items| items.iter().all(Value::is_string));
+            (has_expected_type, "null", "[]string")
         }
         Any(default) => (true, *default, ""),
         Object(_) | ObjectMap(_) => (value.is_object(), "{}", "object"),
@@ -333,12 +335,12 @@ fn put_field(name: &str, kind: &'static FieldType, value: &Value, out: &mut Vec<
         }
         OmitEmpty(_) | WithDefault(..) => unreachable!("the caller unwraps these kinds"),
     };
-    let empty = Map::new();
+    let empty_object = Map::new();
     match (kind, value) {
         (NumberOr(default), Value::Null) => out.extend_from_slice(default.to_string().as_bytes()),
-        (Object(schema), Value::Null) => put_object(schema, &empty, out)?,
+        (Object(schema), Value::Null) => put_object(schema, &empty_object, out)?,
         (_, Value::Null) => out.extend_from_slice(zero_value.as_bytes()),
-        _ if !is_match => return Err(type_error(name, value, expected)),
+        _ if !has_expected_type => return Err(type_error(name, value, expected)),
         (Object(schema), Value::Object(fields)) => put_object(schema, fields, out)?,
         (ObjectMap(schema), Value::Object(items)) => {
             let mut object = ObjectWriter::begin(out);
@@ -407,7 +409,7 @@ pub fn hashed_body(schema: &'static [Field], object: &Value, extra_parts: &[&[u8
     Ok(body)
 }
 
-/// The body of a node's record. Its size is limited, because responses repeat it for each service of the node.
+/// Builds the `body` of a node's record. Its size is limited, because responses repeat it for each service of the node.
 pub fn node_body(object: &JsonObject) -> Result<String, String> {
     let body = normalize(NODE, object)?;
     if body.len() > 64 << 10 { Err("a node's metadata and addresses may have at most 64 KiB".into()) } else { Ok(body) }

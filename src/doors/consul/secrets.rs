@@ -10,17 +10,17 @@ use ring::hmac;
 /// The node's secret material.
 #[derive(Clone, Default)]
 pub struct Secrets {
-    /// Generated randomly when the node starts.
+    /// The key from which ids and token secrets are derived. It is generated randomly when the node starts.
     pub seed: [u8; 32],
     /// The secret of the initial management token. Empty if none is configured.
     pub management: String,
-    /// The token for requests that have none.
+    /// The token that is used for requests that carry none.
     pub default: SharedToken,
     /// The admin token from the node's data directory.
     pub admin: SharedToken,
 }
 
-/// A token's secret that can be replaced while the process runs. Empty if there is none.
+/// A token's secret that can be replaced while the process runs. An empty secret means that no token is set.
 #[derive(Clone, Default)]
 pub struct SharedToken(Arc<RwLock<String>>);
 
@@ -47,7 +47,7 @@ impl fmt::Debug for Secrets {
 }
 
 impl Secrets {
-    /// Derives a secret from an id. The id may be public.
+    /// Derives a token secret from an id. The secret cannot be guessed even if the id is public.
     pub fn derive(&self, id: &Id) -> String {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &self.seed);
         format_uuid(hmac::sign(&key, id).as_ref().first_chunk().expect("a signature has 32 bytes"))

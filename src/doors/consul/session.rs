@@ -27,26 +27,28 @@ use crate::ops::RespondFn;
 use crate::reply::{NodeStatus, Reply};
 use crate::request::Request;
 
-/// The time allowed for receiving a request. A snapshot upload must make progress in each such period.
+/// The time allowed for receiving a request. A snapshot upload may take longer, but must make progress in each period of this
+/// length.
 const READ_TIMEOUT: Nanos = Nanos(30_000_000_000);
 
-/// The interval at which the edge recomputes the memory use of a client that reads a shared response slowly. That client's
-/// share of the buffer grows as the other readers finish.
+/// The interval at which the edge recomputes the memory use of a client that is slow to read a shared response. The response's
+/// memory is divided among its readers, so that client's share grows as the others finish.
 const SHARE_CHECK_INTERVAL: Nanos = Nanos(250_000_000);
 
-/// One HTTP connection, which handles its requests in order. Consul's lock sessions are in `sessions`.
+/// One HTTP connection, which handles its requests in order. This type is unrelated to Consul's lock sessions, which are in the
+/// module `sessions`.
 pub struct Session {
     pub(crate) remote_ip: IpAddr,
     acl_mode: AclMode,
     /// Whether the client has sent a token with the current request. The default token does not count.
     has_sent_token: bool,
-    requests: RequestReader,
+    request_reader: RequestReader,
     pending: Pending,
-    /// The connection closes after the current response.
+    /// Whether the connection closes after the current response.
     should_close: bool,
     /// Whether a streaming response has started.
     is_streaming: bool,
-    /// When the first bytes of an incomplete request arrived, or 0.
+    /// When the first bytes of the incomplete request arrived, or 0 if no request is incomplete.
     request_started_at: Nanos,
     /// Set if the request's body is a snapshot that has not been read yet.
     upload: Option<UploadHead>,
@@ -65,17 +67,17 @@ enum Pending {
     Outcome(Box<Request>, RespondFn),
     /// Waiting for a batch of session renewals.
     Renewal(Box<Request>),
-    /// Waiting for the next round of TTL check updates.
+    /// Waiting for the next round in which the edge sends timer resets of TTL checks. See `RefreshBatcher`.
     Refresh(Box<Request>),
-    /// A blocking query, with its group and deadline.
+    /// Waiting as a blocking query. The fields are the id of its group in `BlockingQueries`, and its deadline.
     Blocked(u32, Nanos),
     /// Writing a long response in parts, as the client reads them.
     LongResponse(Box<LongResponse>),
-    /// Sending a shared response, with the number of bytes sent so far.
+    /// Sending an encoded response that other connections may share. The number counts the bytes sent so far.
     SharedResponse(Arc<Vec<u8>>, usize),
     /// Waiting for more bytes of a snapshot.
     Restoring(Box<Restore>),
-    /// Waiting for a slice of a snapshot to be applied.
+    /// Waiting for a command with records of an uploaded snapshot to be applied.
     Staged(Box<Restore>),
     /// Streaming log lines until the client disconnects.
     LogStream(Box<LogTail>),
@@ -91,7 +93,7 @@ impl Session {
             remote_ip,
             acl_mode,
             has_sent_token: false,
-            requests: RequestReader::default(),
+            request_reader: RequestReader::default(),
             pending: Pending::Idle,
             should_close: false,
             is_streaming: false,
@@ -101,7 +103,7 @@ impl Session {
     }
 
     pub(crate) fn usage(&self, blocking_queries: &BlockingQueries) -> Usage {
-        let (request, responses) = match &self.pending {
+        let (request_bytes, responses) = match &self.pending {
             Pending::Idle | Pending::LogStream(_) | Pending::Blocked(..) => (0, 0),
             Pending::Leader(request)
             | Pending::State(request)
@@ -120,7 +122,7 @@ impl Session {
             Pending::Forwarded(forwarded) => (2 * forwarded.1.memory_bytes(), forwarded.2.memory_bytes()),
         };
         let blocking_queries = self.group().map_or(0, |group| blocking_queries.memory_bytes(group));
-        Usage { requests: request + self.requests.memory_bytes(), responses, watches: 0, blocking_queries }
+        Usage { requests: request_bytes + self.request_reader.memory_bytes(), responses, watches: 0, blocking_queries }
     }
 
     pub(crate) fn holds_revoked_view(&self, revoked: &RevokedViews) -> bool {
@@ -168,7 +170,8 @@ impl Session {
         }
     }
 
-    /// Sends as much of a shared response as the output buffer's limit allows.
+    /// Sends the response from `offset` on, until the connection has `UNSENT_BYTES_MAX` bytes of unsent output. The rest follows
+    /// as the client reads.
     fn send_shared(&mut self, cx: &mut Cx<'_>, response: Arc<Vec<u8>>, offset: usize) {
         let end = response.len().min(offset + UNSENT_BYTES_MAX.saturating_sub(cx.out_len()));
         let start = cx.out().len();
@@ -184,13 +187,13 @@ impl Session {
         self.pending = Pending::SharedResponse(response, end);
     }
 
-    /// The id of this connection's snapshot upload, if the catalog holds staged records for it.
+    /// The id of this connection's snapshot upload, if some of its records have already been logged.
     pub fn staging_id(&self) -> Option<u64> {
         let (Pending::Restoring(restore) | Pending::Staged(restore)) = &self.pending else { return None };
         restore.staging_id()
     }
 
-    /// The group of this connection's blocking query.
+    /// The id of the group in `BlockingQueries` in which this connection's blocking query waits.
     pub fn group(&self) -> Option<u32> {
         if let Pending::Blocked(group, _) = self.pending { Some(group) } else { None }
     }

@@ -12,7 +12,7 @@ use crate::records::{parse_uuid, put_session};
 
 const SECOND: u64 = 1_000_000_000;
 const LOCK_DELAY_MAX: u64 = 60 * SECOND;
-/// The size limit of a session's record. The limit is small because every member copies the record for each renewal.
+/// The maximum size of a session's record, in bytes. It is small because every member copies the record for each renewal.
 const RECORD_MAX: usize = 16 << 10;
 
 pub fn create(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
@@ -30,11 +30,11 @@ pub fn create(request: &Request, context: &Context<'_>, state: &State, ops: &mut
     Ok(WritePlan::Commit(respond_created))
 }
 
-/// Validates a session's definition and calls `f` with its record on `node`.
+/// Validates a session's definition, and calls `f` with the catalog record of such a session on the node named `node`.
 pub fn with_session<T>(object: &JsonObject, node: &str, f: impl FnOnce(Session<'_>) -> T) -> Result<T, ApiError> {
     let text = |name| schema::text(object, name).map_err(decode_error);
     let (name, ttl, behavior) = (text("Name")?, text("TTL")?, text("Behavior")?);
-    let delay = parse_lock_delay(schema::get(object, "LockDelay")).map_err(decode_error)?;
+    let delay_ns = parse_lock_delay(schema::get(object, "LockDelay")).map_err(decode_error)?;
     let lifetime = parse_ttl(ttl)?;
     let behavior = if behavior.is_empty() { "release" } else { behavior };
     if !matches!(behavior, "release" | "delete") {
@@ -45,13 +45,13 @@ pub fn with_session<T>(object: &JsonObject, node: &str, f: impl FnOnce(Session<'
     let mut body = Vec::new();
     let mut fields = ObjectWriter::begin(&mut body);
     fields.text("Name", name);
-    fields.number("LockDelay", delay);
+    fields.number("LockDelay", delay_ns);
     fields.text("Behavior", behavior);
     fields.text("TTL", ttl);
     put_value(fields.field("NodeChecks"), &checks.node_checks.into());
     put_value(fields.field("ServiceChecks"), &checks.service_checks);
     let body = std::str::from_utf8(&body[1..]).expect("JSON is text");
-    let (lock_delay, delete_keys) = (delay.min(LOCK_DELAY_MAX), u64::from(behavior == "delete"));
+    let (lock_delay, delete_keys) = (delay_ns.min(LOCK_DELAY_MAX), u64::from(behavior == "delete"));
     // As in Consul, a session lives for twice its TTL. Clients rely on the extra time.
     let ttl = 2 * lifetime.0;
     Ok(f(Session { node, ttl, lock_delay, delete_keys, checks: &checks.ids, body, ..Session::default() }))
@@ -62,7 +62,7 @@ fn respond_created(_: &Request, result: &ApplyResult<'_>, reply: &mut Reply) -> 
     result.respond_with_id("session", reply)
 }
 
-/// Parses `LockDelay` from a string or a number, into nanoseconds. Values below 1,000 are taken as seconds.
+/// Parses `LockDelay`, a string or a number, into nanoseconds. As in Consul, a value below 1,000 is taken to mean seconds.
 fn parse_lock_delay(value: &Value) -> Result<u64, String> {
     let nanos = match value {
         Value::Null => return Ok(15 * SECOND),
@@ -73,7 +73,7 @@ fn parse_lock_delay(value: &Value) -> Result<u64, String> {
     Ok(if nanos < 1_000 { nanos * SECOND } else { nanos })
 }
 
-/// Parses a session's TTL. 0 means that it never expires.
+/// Parses a session's TTL. A result of 0 means that the session never expires.
 fn parse_ttl(ttl: &str) -> Result<Nanos, ApiError> {
     if ttl.is_empty() {
         return Ok(Nanos(0));

@@ -28,13 +28,13 @@ pub fn put_token(request: &Request, context: &Context<'_>, state: &State, ops: &
     let text = |name| schema::text(&fields, name).map_err(server_error);
     let (accessor, secret) = (text("AccessorID")?, text("SecretID")?);
     let not_found = |id| server_error(format!("Cannot find token {:?}", format_uuid(&id)));
-    let old = id.map(|id| state.grant(AclKind::Token, &id).ok_or_else(|| not_found(id))).transpose()?;
+    let old_token = id.map(|id| state.grant(AclKind::Token, &id).ok_or_else(|| not_found(id))).transpose()?;
     let policies = resolve_links(state, AclKind::Policy, &fields, "Policies")?;
     let roles = resolve_links(state, AclKind::Role, &fields, "Roles")?;
     let rules = identity_rules(&fields, "token", context.datacenter()).map_err(server_error)?;
     // Ignore the client's `AuthMethod` and keep the stored value, because only a login may set it.
     let mut body_fields = fields.clone();
-    let method = old.and_then(|old| parse_fields(old.body).remove("AuthMethod"));
+    let method = old_token.and_then(|old_token| parse_fields(old_token.body).remove("AuthMethod"));
     body_fields.insert("AuthMethod".into(), method.unwrap_or_default());
     let body = hashed_body(schema::TOKEN, &body_fields.into(), &[&policies, &roles]).map_err(server_error)?;
     let grant = Grant { policies: &policies, roles: &roles, rules: &rules, body: &body, ..Grant::default() };
@@ -46,11 +46,11 @@ pub fn put_token(request: &Request, context: &Context<'_>, state: &State, ops: &
     };
     let ttl = schema::parse_duration(schema::get(&fields, "ExpirationTTL"))
         .ok_or_else(|| server_error("invalid ExpirationTTL"))?;
-    if let (Some(id), Some(old)) = (id, old) {
-        if !secret.is_empty() && secret != old.name {
+    if let (Some(id), Some(old_token)) = (id, old_token) {
+        if !secret.is_empty() && secret != old_token.name {
             return Err(server_error("Changing a token's SecretID is not permitted"));
         }
-        if ttl.0 > 0 || expires_ms > 0 && expires_ms != old.expires_ms {
+        if ttl.0 > 0 || expires_ms > 0 && expires_ms != old_token.expires_ms {
             return Err(server_error(format!("Cannot change expiration time of {}", format_uuid(&id))));
         }
         ops.push(&Op::Grant(Verb::Set, AclKind::Token, id, grant));
@@ -81,18 +81,19 @@ fn validate_chosen_id(field: &str, text: &str, state: &State) -> Result<Id, ApiE
 
 fn clone_token(request: &Request, path: &[u8], context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
     let id = std::str::from_utf8(path).ok().and_then(parse_uuid);
-    let old = id.and_then(|id| state.grant(AclKind::Token, &id)).ok_or(ApiError::new(403, ACL_NOT_FOUND))?;
+    let old_token = id.and_then(|id| state.grant(AclKind::Token, &id)).ok_or(ApiError::new(403, ACL_NOT_FOUND))?;
     let overrides: Value = serde_json::from_slice(&request.body).unwrap_or_default();
-    let mut fields = parse_fields(old.body);
+    let mut fields = parse_fields(old_token.body);
     if fields.contains_key("AuthMethod") {
         return Err(server_error("Cannot clone a token created from an auth method"));
     }
     if let Some(description) = overrides["Description"].as_str().filter(|description| !description.is_empty()) {
         fields.insert("Description".into(), description.into());
     }
-    let body = hashed_body(schema::TOKEN, &fields.into(), &[old.policies, old.roles]).map_err(server_error)?;
+    let body =
+        hashed_body(schema::TOKEN, &fields.into(), &[old_token.policies, old_token.roles]).map_err(server_error)?;
     let name = context.config.secrets.derive(&ops.new_id);
-    let grant = Grant { name: &name, body: &body, ttl: 0, ..old };
+    let grant = Grant { name: &name, body: &body, ttl: 0, ..old_token };
     ops.push(&Op::Grant(Verb::Cas, AclKind::Token, ops.new_id, grant));
     Ok(WritePlan::Commit(respond_with_record))
 }
@@ -100,21 +101,23 @@ fn clone_token(request: &Request, path: &[u8], context: &Context<'_>, state: &St
 /// Deletes a token, policy or role.
 pub fn delete(request: &Request, _: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
     let kind = route_kind(request);
-    let old = find_record(state, kind, parse_uuid(required_id(request)?));
-    let (id, old) = old.ok_or_else(|| ApiError::new(404, format!("Cannot find {} to delete", kind_name(kind))))?;
+    let record = find_record(state, kind, parse_uuid(required_id(request)?));
+    let (id, record) =
+        record.ok_or_else(|| ApiError::new(404, format!("Cannot find {} to delete", kind_name(kind))))?;
     if is_builtin(&id) {
         let is_policy = kind == AclKind::Policy;
-        let target = if is_policy { format!("builtin {} policy", old.name) } else { "anonymous token".into() };
+        let target = if is_policy { format!("builtin {} policy", record.name) } else { "anonymous token".into() };
         return Err(server_error(format!("Delete operation not permitted on the {target}")));
     }
-    if kind == AclKind::Token && old.name == request.token {
+    if kind == AclKind::Token && record.name == request.token {
         return Err(server_error("Deletion of the request's authorization token is not permitted"));
     }
     ops.push(&Op::Grant(Verb::Delete, kind, id, Grant::default()));
     Ok(WritePlan::Commit(respond_true))
 }
 
-/// Creates a management token. `last_index` is the index of the previous bootstrap, or 0.
+/// Appends the operation that creates a management token. `last_index` is the index of the previous bootstrap, or 0 if there was
+/// none.
 fn push_bootstrap(last_index: u64, secret: &str, description: &str, ops: &mut Ops) {
     let body = hashed_body(schema::TOKEN, &json!({ "Description": description }), &[&MANAGEMENT_POLICY_ID])
         .expect("the fields match the schema");
@@ -145,7 +148,8 @@ fn respond_bootstrapped(_: &Request, result: &ApplyResult<'_>, reply: &mut Reply
     Ok(())
 }
 
-/// If ACLs are enabled, creates the built-in policies and the initial management token, unless they exist.
+/// If ACLs are enabled, appends the operations that create the built-in policies and the initial management token, unless they
+/// already exist.
 pub fn register_builtins(config: &Config, state: &State, ops: &mut Ops) {
     let management_secret = &config.secrets.management;
     if config.acl_mode == AclMode::Off {

@@ -51,7 +51,7 @@ pub fn run(request: &Request, context: &Context<'_>, ops: &mut Ops) -> WriteResu
 
 struct ParsedTxn {
     is_read_only: bool,
-    /// The number and error text of each invalid operation.
+    /// The position in the transaction and the error text of each invalid operation.
     failures: Vec<(u32, String)>,
 }
 
@@ -124,7 +124,7 @@ fn parse_key_op(verb: Verb, fields: &JsonObject, ops: &mut Ops) -> ParsedOp {
     Ok(Ok(()))
 }
 
-/// Returns an operation's node, service or check, and its expected `ModifyIndex`.
+/// Returns the node, service or check in the field `name` of an operation, and the `ModifyIndex` that the operation expects.
 fn operand(fields: &JsonObject, name: &str) -> (JsonObject, u64) {
     let operand = schema::get(fields, name).as_object().cloned().unwrap_or_default();
     let index = schema::get(&operand, "ModifyIndex").as_u64().unwrap_or(0);
@@ -196,7 +196,7 @@ fn respond(_: &Request, result: &ApplyResult<'_>, reply: &mut Reply) -> Result<(
     Ok(())
 }
 
-/// Runs a read-only transaction. Like a list, its response is written over several turns, as fast as the client reads.
+/// Runs a read-only transaction. Its response is written over several turns, as fast as the client reads it.
 pub fn run_read_only(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     if !reply.cursor.has_started {
         let mut ops = Ops::without_header();
@@ -224,7 +224,8 @@ pub fn run_read_only(request: &Request, context: &Context<'_>, state: &State, re
     end_read_only(request, reply)
 }
 
-/// Writes one turn's part of the results. No operation can fail, because all have been checked against this state.
+/// Writes as many results as one turn allows. No operation can fail here, because `run_read_only` has already checked each of
+/// them against this state.
 fn put_next_results(context: &Context<'_>, state: &State, reply: &mut Reply) -> Progress {
     let Reply { cursor: ListCursor { ops, op_offset, next_key, row_count, .. }, body, work, .. } = reply;
     let mut append_result = |body: &mut Vec<u8>, result: OpResult<'_>| {

@@ -16,7 +16,7 @@ pub fn empty_list(request: &Request, _: &Context<'_>, _: &State, reply: &mut Rep
     Ok(Progress::Done)
 }
 
-/// Returns an empty list of a service's mesh instances. Blocking queries follow the service's index.
+/// Lists a service's mesh instances, of which there are never any. A blocking query still wakes when the service changes.
 pub fn mesh_instances(request: &Request, _: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let name = request.required_name("Missing service name")?;
     ready!(reply.block_on(request, state.service_index(name), &[Notification::Service(&key(&[name]))]));
@@ -24,7 +24,7 @@ pub fn mesh_instances(request: &Request, _: &Context<'_>, state: &State, reply: 
     Ok(Progress::Done)
 }
 
-/// The kinds of configuration entries. All of them configure the mesh.
+/// The kinds of configuration entries. All of them configure the service mesh.
 const CONFIG_ENTRY_KINDS: &[&str] = &[
     "service-defaults",
     "proxy-defaults",

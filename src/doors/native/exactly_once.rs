@@ -1,7 +1,7 @@
 //! The exactly-once session that a connection's writes belong to.
 //!
-//! A client may disconnect while its session is being opened. The outcome of the opening command therefore goes to the door,
-//! which closes the session in that case.
+//! A client may disconnect while its session is being opened. The outcome of the `OPEN_SESSION` command therefore goes to the
+//! door instead of the connection. The door closes the new session if the client is gone.
 
 use quorate_base::{ConnId, Nanos};
 use quorate_door::{Cx, Outcome, SessionAccess, WriteHeader};
@@ -15,7 +15,7 @@ use super::session::Session;
 use super::sessions::Reservation;
 use super::wire::{self, ErrorCode};
 
-/// The tokens of the door's own writes, which open and close sessions.
+/// The token of the door's own writes that open a session. Writes that close a session carry `CLOSE_TOKEN`.
 pub const OPEN_TOKEN: u64 = 1;
 const CLOSE_TOKEN: u64 = 0;
 
@@ -23,7 +23,7 @@ const CLOSE_TOKEN: u64 = 0;
 #[derive(Debug)]
 pub struct PendingOpen {
     conn: ConnId,
-    request: u64,
+    request_id: u64,
     remote_ip: std::net::IpAddr,
 }
 
@@ -43,7 +43,7 @@ impl Session {
         &mut self,
         door: &mut Native,
         cx: &mut Cx<'_>,
-        request: u64,
+        request_id: u64,
         body: &[u8],
     ) -> Result<(), Rejection> {
         OpenSession::decode(body).ok_or(ErrorCode::Malformed)?;
@@ -53,7 +53,7 @@ impl Session {
             Reservation::LimitReached => return Err(Status::TooManySessions.into()),
         }
         cx.write_for_door::<Session>(&core_header(core::OPEN_SESSION), OPEN_TOKEN, |out| out.extend_from_slice(body));
-        door.pending_opens.push_back(PendingOpen { conn: cx.conn, request, remote_ip: self.remote_ip });
+        door.pending_opens.push_back(PendingOpen { conn: cx.conn, request_id, remote_ip: self.remote_ip });
         Ok(())
     }
 
@@ -61,7 +61,7 @@ impl Session {
         &mut self,
         door: &Native,
         cx: &mut Cx<'_>,
-        request: u64,
+        request_id: u64,
         body: &[u8],
     ) -> Result<(), Rejection> {
         let session = wire::decode_u64(body).ok_or(ErrorCode::Malformed)?;
@@ -71,15 +71,15 @@ impl Session {
         door.sessions.on_closed(session);
         self.session_id = 0;
         self.set_alarm(cx);
-        cx.write(&core_header(core::CLOSE_SESSION), request, |payload| payload.extend_from_slice(body));
+        cx.write(&core_header(core::CLOSE_SESSION), request_id, |payload| payload.extend_from_slice(body));
         Ok(())
     }
 }
 
 impl Native {
-    /// Handles the outcome of the oldest pending command that opens a session.
+    /// Handles the outcome of the oldest pending `OPEN_SESSION` command.
     pub(super) fn on_opened(&mut self, outcome: Outcome<'_>, sessions: &mut impl SessionAccess<Session>) {
-        let Some(PendingOpen { conn, request, remote_ip }) = self.pending_opens.pop_front() else { return };
+        let Some(PendingOpen { conn, request_id, remote_ip }) = self.pending_opens.pop_front() else { return };
         let new_session = parse_open_reply(outcome);
         match new_session {
             Some((id, ttl_ms)) => self.sessions.on_opened(remote_ip, id, clamp_ttl(ttl_ms), self.now),
@@ -90,7 +90,7 @@ impl Native {
                 session.attach(self, cx, id, ttl_ms);
                 session.is_resumed = false;
             }
-            session.on_outcome(cx, request, outcome);
+            session.on_outcome(cx, request_id, outcome);
         });
         if let Some((id, _)) = new_session.filter(|_| !is_connected) {
             self.sessions.on_closed(id);
@@ -99,7 +99,7 @@ impl Native {
     }
 }
 
-/// The new session's id and TTL. `None` if the command failed or its outcome is unknown.
+/// Returns the new session's id and its TTL in milliseconds, or `None` if the command failed or its outcome is unknown.
 fn parse_open_reply(outcome: Outcome<'_>) -> Option<(u64, u32)> {
     let body = outcome.reply().filter(|reply| reply.status == Status::Ok)?.body;
     let (id, open_bytes) = body.split_first_chunk::<8>()?;

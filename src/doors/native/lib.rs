@@ -37,16 +37,17 @@ impl HasDoorId for Session {
     const DOOR_ID: u32 = 0;
 }
 
-/// The time limit for a connection's `Hello` frame.
+/// How long a new connection may take to send its `Hello` frame.
 const HANDSHAKE_TIMEOUT: Nanos = Nanos(5_000_000_000);
 
-/// The maximum number of watches and leases of closed connections that one turn removes.
+/// The maximum number of cleanup steps per turn. Each step removes up to one watch and one lease entry of closed connections.
 const CLEANUPS_PER_TURN: usize = 500;
 
 /// The state that the native sessions of one edge share.
 #[derive(Debug, Default)]
 pub struct Native {
     connection_counts: Arc<ConnectionCounts>,
+    /// The maximum number of connections from one address. 0 means no limit.
     per_address_max: u32,
     sessions: Arc<SessionRegistry>,
     /// The maximum number of exactly-once sessions that one address may open at this node. 0 means no limit.
@@ -57,19 +58,19 @@ pub struct Native {
     watches: Watches,
     /// The connections that keep each lease alive, as (lease, connection) pairs.
     lease_holders: BTreeSet<(u64, ConnId)>,
-    /// Entries of closed connections to remove from `lease_holders`. There may be thousands, so the door removes them
-    /// gradually.
+    /// The leases of closed connections that are still listed in `lease_holders`. There may be thousands, so the door removes
+    /// them gradually.
     closed_leases: Vec<(ConnId, Vec<u64>)>,
 }
 
 impl Native {
-    /// Creates the door for one edge. All edges of the node share `connection_counts`. `per_address_max` limits the connections per
-    /// address, unless it is 0.
+    /// Creates the door for one edge. All edges of the node share `connection_counts`. `per_address_max` limits the connections
+    /// per address, unless it is 0.
     pub fn new(connection_counts: Arc<ConnectionCounts>, per_address_max: u32) -> Native {
         Native { connection_counts, per_address_max, ..Native::default() }
     }
 
-    /// Limits each address to `max` sessions, unless `max` is 0. All edges of the node share `sessions`.
+    /// Limits each address to `max` exactly-once sessions, unless `max` is 0. All edges of the node share `sessions`.
     pub fn limit_sessions(self, sessions: Arc<SessionRegistry>, max: u32) -> Native {
         Native { sessions, sessions_max: max, ..self }
     }
@@ -88,8 +89,8 @@ impl Door for Native {
 
     fn open(&mut self, cx: &mut Cx<'_>, _: Listener, remote_addr: SocketAddr, _: Option<&Identity>) -> Session {
         cx.set_alarm(cx.now.plus(HANDSHAKE_TIMEOUT));
-        let count = self.connection_counts.increment(remote_addr.ip());
-        if self.per_address_max > 0 && count > self.per_address_max {
+        let connection_count = self.connection_counts.increment(remote_addr.ip());
+        if self.per_address_max > 0 && connection_count > self.per_address_max {
             rejection::send_error(cx, 0, &wire::ErrorCode::TooManyConnections.into());
             cx.close("too many connections from this address");
         }

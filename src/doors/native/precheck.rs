@@ -1,6 +1,6 @@
 //! Checks writes before they are logged. The native protocol has no users, so its clients cannot write while etcd's
-//! authentication is on. A node that has applied that setting therefore checks each write first. The frame stays in the
-//! connection's input during the check, which keeps the writes in order.
+//! authentication is on. If authentication is on in this node's applied state, the door therefore checks each write first. The
+//! frame stays in the connection's input during the check, which keeps the writes in order.
 
 use quorate_door::{Cx, WriteHeader};
 use quorate_realms::core;
@@ -15,7 +15,7 @@ use crate::session::{PRECHECK_TOKEN, PrecheckState, Session};
 use crate::wire::{self, ErrorCode, Header, RequestKind, ResponseKind};
 
 impl Session {
-    /// Starts the precheck of a frame that needs one. Returns true while the precheck is pending.
+    /// Starts the permission check if this frame needs one before it is logged. Returns true while the check is pending.
     #[inline]
     pub(super) fn awaits_precheck(&mut self, cx: &mut Cx<'_>, header: &Header) -> bool {
         if self.precheck == PrecheckState::None && cx.cluster_view().is_auth_enabled() {
@@ -45,8 +45,8 @@ impl Session {
             Some(PrecheckResult::Reply(reply)) if !is_denial(reply) => {
                 wire::put_frame(cx.out(), ResponseKind::Reply as u8, request, reply);
             }
-            // Do not report a definite failure for a retry. The copy from an earlier connection may still reach the log after
-            // authentication has been turned off again.
+            // Do not report a definite failure for a write that may be a retry. The original, sent on an earlier connection, may
+            // still reach the log after authentication has been turned off again.
             _ if may_be_retry => send_error(cx, request, &ErrorCode::UnknownOutcome.into()),
             Some(_) => send_error(cx, request, &Status::UserEmpty.into()),
             None => send_error(cx, request, &ErrorCode::Unconfirmed.into()),

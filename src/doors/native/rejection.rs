@@ -1,4 +1,4 @@
-//! Error responses.
+//! The error responses of the native protocol.
 
 use std::fmt::Display;
 use std::io::Write as _;
@@ -26,12 +26,12 @@ impl From<Status> for Rejection {
     }
 }
 
-pub(super) fn send_error(cx: &mut Cx<'_>, request: u64, rejection: &Rejection) {
+pub(super) fn send_error(cx: &mut Cx<'_>, request_id: u64, rejection: &Rejection) {
     let (code, text): (u16, &dyn Display) = match rejection {
         Rejection::Door(error) => (*error as u16, error),
         Rejection::Realm(status) => (*status as u16, status),
     };
-    wire::put_frame_with(cx.out(), ResponseKind::Error as u8, request, |out| {
+    wire::put_frame_with(cx.out(), ResponseKind::Error as u8, request_id, |out| {
         out.extend_from_slice(&code.to_le_bytes());
         let _ = write!(out, "{text}"); // Writing to a `Vec` cannot fail.
     });

@@ -33,7 +33,7 @@ pub struct Config {
     pub sessions_max: u32,
 }
 
-/// The default limit per address: a tenth of the cluster's capacity.
+/// The default number of exactly-once sessions per address: a tenth of what the cluster can hold.
 const DEFAULT_SESSIONS_MAX: u32 = core::SESSIONS_MAX as u32 / 10;
 
 pub struct Server {

@@ -18,12 +18,13 @@ use crate::wire::{self, ErrorCode, Header, Hello, ParseResult, REQUEST_MAX, Requ
 #[derive(Debug)]
 pub struct Session {
     pub(super) remote_ip: IpAddr,
-    has_hello: bool,
+    has_received_hello: bool,
     pub(super) precheck: PrecheckState,
     /// Whether this connection resumed an exactly-once session that an earlier connection opened.
     pub(super) is_resumed: bool,
-    /// The exactly-once session that writes belong to; 0 for none.
+    /// The id of the exactly-once session that this connection's writes belong to, or 0 if there is none.
     pub(super) session_id: u64,
+    /// The time to live of the exactly-once session.
     pub(super) ttl: Nanos,
     /// The highest revision that the client saw on earlier connections. The field is reset to 0 once this node has reached that
     /// revision.
@@ -33,13 +34,13 @@ pub struct Session {
     /// The leases that this connection keeps alive.
     pub(super) leases: Vec<u64>,
     /// The request ids of the pending reads, other than single-key reads.
-    pending_lists: Vec<u64>,
+    pending_list_ids: Vec<u64>,
 }
 
 /// The token of a precheck's read. A watch with the highest request id would get the same token, so `on_watch` rejects that id.
 pub const PRECHECK_TOKEN: u64 = u64::MAX;
 
-/// The precheck of the next frame.
+/// The state of the permission check for the next frame in the connection's input.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PrecheckState {
     #[default]
@@ -50,7 +51,7 @@ pub enum PrecheckState {
         may_be_retry: bool,
     },
     Permitted,
-    /// The client has its response, so the frame is skipped.
+    /// The check has already produced the response, so the frame must be skipped.
     Responded,
 }
 
@@ -65,7 +66,7 @@ impl Session {
     pub(super) fn new(remote_ip: IpAddr) -> Session {
         Session {
             remote_ip,
-            has_hello: false,
+            has_received_hello: false,
             precheck: PrecheckState::None,
             is_resumed: false,
             session_id: 0,
@@ -73,7 +74,7 @@ impl Session {
             min_revision: 0,
             watch_set: WatchSet::default(),
             leases: Vec::new(),
-            pending_lists: Vec::new(),
+            pending_list_ids: Vec::new(),
         }
     }
 
@@ -85,7 +86,7 @@ impl Session {
                 Ok(ParseResult::Incomplete(bytes)) => break StopReason::NeedBytes(bytes),
                 Ok(ParseResult::Frame(..)) if !cx.can_admit() => break StopReason::NoPermits,
                 Ok(ParseResult::Frame(header, body)) => {
-                    if self.is_backpressured(cx) || self.has_hello && self.awaits_precheck(cx, &header) {
+                    if self.is_backpressured(cx) || self.has_received_hello && self.awaits_precheck(cx, &header) {
                         break StopReason::SessionBusy;
                     }
                     rest = after_frame;
@@ -110,53 +111,53 @@ impl Session {
         Consumed { bytes: bytes.len() - rest.len(), stop }
     }
 
-    /// Whether to stop reading requests because of unsent output or pending lists.
+    /// Whether to stop reading requests, because the client has too much unread output or too many pending list requests.
     fn is_backpressured(&self, cx: &mut Cx<'_>) -> bool {
         let is_output_full = cx.out_len() > UNSENT_BYTES_MAX;
         if is_output_full {
             cx.alarm_when_drained();
         }
-        is_output_full || self.pending_lists.len() >= PENDING_LISTS_MAX
+        is_output_full || self.pending_list_ids.len() >= PENDING_LISTS_MAX
     }
 
     fn on_frame(&mut self, door: &mut Native, cx: &mut Cx<'_>, header: &Header, body: &[u8]) -> Result<(), Rejection> {
-        let request = header.request_id;
+        let request_id = header.request_id;
         let kind = RequestKind::from_byte(header.kind).ok_or(ErrorCode::UnknownKind)?;
-        if self.has_hello == (kind == RequestKind::Hello) {
+        if self.has_received_hello == (kind == RequestKind::Hello) {
             cx.close("hello must be the first frame and may not be repeated");
             return Err(ErrorCode::Malformed.into());
         }
-        if request >= REQUEST_MAX {
+        if request_id >= REQUEST_MAX {
             return Err(ErrorCode::BadRequestId.into());
         }
         match kind {
-            RequestKind::Hello => self.on_hello(door, cx, request, body),
-            RequestKind::Write => self.on_write(cx, request, body),
-            RequestKind::Read => self.on_read(cx, Consistency::Linearizable, request, body),
-            RequestKind::ReadLocal => self.on_read(cx, Consistency::Local, request, body),
-            RequestKind::OpenSession => self.on_open(door, cx, request, body),
-            RequestKind::CloseSession => self.on_close(door, cx, request, body),
-            RequestKind::Watch => self.on_watch(door, cx, request, body),
+            RequestKind::Hello => self.on_hello(door, cx, request_id, body),
+            RequestKind::Write => self.on_write(cx, request_id, body),
+            RequestKind::Read => self.on_read(cx, Consistency::Linearizable, request_id, body),
+            RequestKind::ReadLocal => self.on_read(cx, Consistency::Local, request_id, body),
+            RequestKind::OpenSession => self.on_open(door, cx, request_id, body),
+            RequestKind::CloseSession => self.on_close(door, cx, request_id, body),
+            RequestKind::Watch => self.on_watch(door, cx, request_id, body),
             RequestKind::CancelWatch => self.on_cancel(door, cx, body),
-            RequestKind::KeepAlive => self.on_keep_alive(door, cx, request, body),
+            RequestKind::KeepAlive => self.on_keep_alive(door, cx, request_id, body),
             RequestKind::Ping => {
-                wire::put_frame(cx.out(), ResponseKind::Pong as u8, request, &[]);
+                wire::put_frame(cx.out(), ResponseKind::Pong as u8, request_id, &[]);
                 Ok(())
             }
         }
     }
 
-    fn on_hello(&mut self, door: &Native, cx: &mut Cx<'_>, request: u64, body: &[u8]) -> Result<(), Rejection> {
+    fn on_hello(&mut self, door: &Native, cx: &mut Cx<'_>, request_id: u64, body: &[u8]) -> Result<(), Rejection> {
         let Some(hello) = Hello::decode(body) else {
             cx.close("malformed hello");
             return Err(ErrorCode::Malformed.into());
         };
-        self.has_hello = true;
+        self.has_received_hello = true;
         self.is_resumed = hello.session != 0;
         self.min_revision = hello.last_seen_revision;
         self.attach(door, cx, hello.session, hello.ttl_ms);
         let welcome = Welcome { body_max: wire::BODY_MAX }.encode();
-        wire::put_frame(cx.out(), ResponseKind::Welcome as u8, request, &welcome);
+        wire::put_frame(cx.out(), ResponseKind::Welcome as u8, request_id, &welcome);
         Ok(())
     }
 
@@ -164,21 +165,21 @@ impl Session {
         cx.set_alarm(if self.session_id == 0 { Nanos::MAX } else { cx.now.plus(Nanos(self.ttl.0 / 3)) });
     }
 
-    fn on_write(&mut self, cx: &mut Cx<'_>, request: u64, body: &[u8]) -> Result<(), Rejection> {
+    fn on_write(&mut self, cx: &mut Cx<'_>, request_id: u64, body: &[u8]) -> Result<(), Rejection> {
         let archived_write = ops::Write::open(body).ok_or(ErrorCode::Malformed)?;
         archived_write.check()?;
-        if self.session_id != 0 && request == 0 {
+        if self.session_id != 0 && request_id == 0 {
             return Err(ErrorCode::BadRequestId.into());
         }
         let session = self.session_id;
         let header = |kind| WriteHeader {
             session,
-            request: if session == 0 { 0 } else { request },
+            request: if session == 0 { 0 } else { request_id },
             ..WriteHeader::new(RealmId::Kv, kind)
         };
         match GuardedPut::from_write(archived_write) {
-            Some(guarded_put) => cx.write(&header(ops::UPDATE), request, |payload| guarded_put.write(payload)),
-            None => cx.write(&header(ops::WRITE), request, |payload| payload.extend_from_slice(body)),
+            Some(guarded_put) => cx.write(&header(ops::UPDATE), request_id, |payload| guarded_put.write(payload)),
+            None => cx.write(&header(ops::WRITE), request_id, |payload| payload.extend_from_slice(body)),
         };
         Ok(())
     }
@@ -187,25 +188,25 @@ impl Session {
         &mut self,
         cx: &mut Cx<'_>,
         consistency: Consistency,
-        request: u64,
+        request_id: u64,
         body: &[u8],
     ) -> Result<(), Rejection> {
         let query = ops::Query::open(body).ok_or(ErrorCode::Malformed)?;
         if !matches!(query, ops::ArchivedQuery::Range(range) if range.end.is_empty()) {
-            self.pending_lists.push(request);
+            self.pending_list_ids.push(request_id);
         }
-        let needs_check = consistency == Consistency::Local && self.min_revision > 0;
-        let token = if needs_check { request | CHECK_REVISION_BIT } else { request };
+        let needs_revision_check = consistency == Consistency::Local && self.min_revision > 0;
+        let token = if needs_revision_check { request_id | CHECK_REVISION_BIT } else { request_id };
         cx.read(RealmId::Kv, consistency, token, |query| query.extend_from_slice(body));
         Ok(())
     }
 
-    fn on_watch(&mut self, door: &mut Native, cx: &mut Cx<'_>, request: u64, body: &[u8]) -> Result<(), Rejection> {
+    fn on_watch(&mut self, door: &mut Native, cx: &mut Cx<'_>, request_id: u64, body: &[u8]) -> Result<(), Rejection> {
         let query = rkyv::access::<ops::ArchivedHistoryQuery, Failure>(body).map_err(|_| ErrorCode::Malformed)?;
         if query.key.is_empty() || query.key.len() > ops::KEY_MAX {
             return Err(Status::KeyLength.into());
         }
-        if self.watch_set.contains(request) || request == PRECHECK_TOKEN % REQUEST_MAX {
+        if self.watch_set.contains(request_id) || request_id == PRECHECK_TOKEN % REQUEST_MAX {
             return Err(ErrorCode::BadRequestId.into());
         }
         let watch = WatchRequest {
@@ -217,16 +218,16 @@ impl Session {
             user: 0,
         };
         let consistency = if self.min_revision > 0 { Consistency::Linearizable } else { Consistency::Local };
-        match door.watches.open(self, cx, request, &watch, consistency) {
+        match door.watches.open(self, cx, request_id, &watch, consistency) {
             true => Ok(()),
             false => Err(ErrorCode::TooManyWatches.into()),
         }
     }
 
     fn on_cancel(&mut self, door: &mut Native, cx: &mut Cx<'_>, body: &[u8]) -> Result<(), Rejection> {
-        let request = wire::decode_u64(body).ok_or(ErrorCode::Malformed)?;
-        let next_revision = door.watches.cancel(self, request).ok_or(ErrorCode::BadRequestId)?;
-        send_watch_ended(cx, request, 0, next_revision);
+        let request_id = wire::decode_u64(body).ok_or(ErrorCode::Malformed)?;
+        let next_revision = door.watches.cancel(self, request_id).ok_or(ErrorCode::BadRequestId)?;
+        send_watch_ended(cx, request_id, 0, next_revision);
         Ok(())
     }
 
@@ -236,7 +237,7 @@ impl Session {
         &mut self,
         door: &mut Native,
         cx: &mut Cx<'_>,
-        request: u64,
+        request_id: u64,
         body: &[u8],
     ) -> Result<(), Rejection> {
         let lease = wire::decode_u64(body).ok_or(ErrorCode::Malformed)?;
@@ -245,14 +246,14 @@ impl Session {
             self.leases.push(lease);
         }
         let query = ops::Query::Lease { lease, keys: false, from: Vec::new() }.encode();
-        cx.read(RealmId::Kv, Consistency::Linearizable, request, |out| out.extend_from_slice(&query));
+        cx.read(RealmId::Kv, Consistency::Linearizable, request_id, |out| out.extend_from_slice(&query));
         Ok(())
     }
 
-    pub(super) fn on_outcome(&mut self, cx: &mut Cx<'_>, request: u64, outcome: Outcome<'_>) {
+    pub(super) fn on_outcome(&mut self, cx: &mut Cx<'_>, request_id: u64, outcome: Outcome<'_>) {
         match outcome {
-            Outcome::Done { reply, .. } => wire::put_frame(cx.out(), ResponseKind::Reply as u8, request, reply),
-            Outcome::Unknown => send_error(cx, request, &ErrorCode::UnknownOutcome.into()),
+            Outcome::Done { reply, .. } => wire::put_frame(cx.out(), ResponseKind::Reply as u8, request_id, reply),
+            Outcome::Unknown => send_error(cx, request_id, &ErrorCode::UnknownOutcome.into()),
         }
     }
 
@@ -264,25 +265,25 @@ impl Session {
         if token & watch::TOKEN_BIT != 0 {
             return door.watches.on_read_result(self, cx, token, reply);
         }
-        let request = token & (REQUEST_MAX - 1);
-        if let Some(index) = self.pending_lists.iter().position(|list| *list == request) {
-            self.pending_lists.swap_remove(index);
+        let request_id = token & (REQUEST_MAX - 1);
+        if let Some(index) = self.pending_list_ids.iter().position(|id| *id == request_id) {
+            self.pending_list_ids.swap_remove(index);
         }
-        let Some(bytes) = reply else { return send_error(cx, request, &ErrorCode::Unconfirmed.into()) };
+        let Some(bytes) = reply else { return send_error(cx, request_id, &ErrorCode::Unconfirmed.into()) };
         if token & CHECK_REVISION_BIT != 0
             && let Some(Reply { revision, .. }) = Reply::decode(&mut &bytes[..])
         {
             if revision < self.min_revision {
-                return send_error(cx, request, &ErrorCode::ServerBehind.into());
+                return send_error(cx, request_id, &ErrorCode::ServerBehind.into());
             }
             self.min_revision = 0; // A node's revision never decreases, so later reads need no check.
         }
-        wire::put_frame(cx.out(), ResponseKind::Reply as u8, request, bytes);
+        wire::put_frame(cx.out(), ResponseKind::Reply as u8, request_id, bytes);
         door.watches.resume(self, cx);
     }
 
     pub(super) fn on_alarm(&mut self, door: &mut Native, cx: &mut Cx<'_>) {
-        if !self.has_hello {
+        if !self.has_received_hello {
             return cx.close("timed out waiting for hello");
         }
         if self.session_id != 0 {
@@ -300,7 +301,7 @@ impl Watcher for Session {
         &mut self.watch_set
     }
 
-    fn is_full(&mut self, cx: &mut Cx<'_>, _request: u64) -> bool {
+    fn is_full(&mut self, cx: &mut Cx<'_>, _request_id: u64) -> bool {
         cx.out_len() > UNSENT_BYTES_MAX
     }
 
@@ -312,14 +313,14 @@ impl Watcher for Session {
         length
     }
 
-    fn send_created(&mut self, cx: &mut Cx<'_>, request: u64, next_revision: u64, _current_revision: Option<u64>) {
-        wire::put_frame_with(cx.out(), ResponseKind::Reply as u8, request, |out| {
+    fn send_created(&mut self, cx: &mut Cx<'_>, request_id: u64, next_revision: u64, _current_revision: Option<u64>) {
+        wire::put_frame_with(cx.out(), ResponseKind::Reply as u8, request_id, |out| {
             reply::write_status(out, Status::Ok, next_revision)
         });
     }
 
-    fn send_events(&mut self, cx: &mut Cx<'_>, request: u64, revision: u64, events: Events<'_>) {
-        wire::put_frame_with(cx.out(), ResponseKind::Event as u8, request, |out| {
+    fn send_events(&mut self, cx: &mut Cx<'_>, request_id: u64, revision: u64, events: Events<'_>) {
+        wire::put_frame_with(cx.out(), ResponseKind::Event as u8, request_id, |out| {
             let length: usize = events.iter().map(|(_, bytes)| bytes.len()).sum();
             out.extend_from_slice(&revision.to_le_bytes());
             out.extend_from_slice(&(events.len() as u32).to_le_bytes());
@@ -328,22 +329,22 @@ impl Watcher for Session {
         });
     }
 
-    fn send_history(&mut self, cx: &mut Cx<'_>, request: u64, page: &HistoryPage<'_>) {
+    fn send_history(&mut self, cx: &mut Cx<'_>, request_id: u64, page: &HistoryPage<'_>) {
         if !page.groups.is_empty() {
-            wire::put_frame(cx.out(), ResponseKind::Event as u8, request, page.groups);
+            wire::put_frame(cx.out(), ResponseKind::Event as u8, request_id, page.groups);
         }
     }
 
-    fn send_canceled(&mut self, cx: &mut Cx<'_>, request: u64, reason: Option<Status>, next_revision: u64) {
+    fn send_canceled(&mut self, cx: &mut Cx<'_>, request_id: u64, reason: Option<Status>, next_revision: u64) {
         match reason {
-            Some(status) => send_watch_ended(cx, request, status as u16, next_revision),
-            None => send_error(cx, request, &ErrorCode::Unconfirmed.into()),
+            Some(status) => send_watch_ended(cx, request_id, status as u16, next_revision),
+            None => send_error(cx, request_id, &ErrorCode::Unconfirmed.into()),
         }
     }
 }
 
-fn send_watch_ended(cx: &mut Cx<'_>, request: u64, code: u16, revision: u64) {
-    wire::put_frame_with(cx.out(), ResponseKind::WatchEnded as u8, request, |out| {
+fn send_watch_ended(cx: &mut Cx<'_>, request_id: u64, code: u16, revision: u64) {
+    wire::put_frame_with(cx.out(), ResponseKind::WatchEnded as u8, request_id, |out| {
         out.extend_from_slice(&u64::from(code).to_le_bytes());
         out.extend_from_slice(&revision.to_le_bytes());
     });

@@ -1,8 +1,8 @@
 //! The exactly-once sessions that each address has opened at this node.
 //!
-//! A cluster holds a fixed number of sessions. Each address has a limit, so that one client cannot take them all. At the limit, a
-//! new session replaces the one that has been unused on this node for longest. The door closes that session with the same command
-//! that its client would send.
+//! A cluster can hold only a fixed number of sessions. Each address has a limit, so that one client cannot take them all. At the
+//! limit, a new session replaces the address's session that has been idle on this node for the longest time. The door closes that
+//! session with the same command that its client would send.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,7 +10,7 @@ use std::sync::{Mutex, MutexGuard};
 
 use quorate_base::Nanos;
 
-/// The maximum number of expired sessions that one `reserve` call removes. The limit exceeds 1 so that the table can shrink.
+/// The maximum number of expired sessions that one `reserve` call removes. It is greater than 1, so that the registry can shrink.
 const EXPIRIES_PER_OPEN: usize = 4;
 
 /// Tracks the sessions of each address. Shared by all edges of a node.
@@ -21,7 +21,7 @@ pub struct SessionRegistry(Mutex<RegistryState>);
 struct RegistryState {
     sessions: BTreeMap<u64, Session>,
     addresses: BTreeMap<IpAddr, AddressSessions>,
-    /// Unused sessions, by expiry time.
+    /// The expiry time and id of each session that no connection uses.
     by_expiry: BTreeSet<(Nanos, u64)>,
 }
 
@@ -39,7 +39,7 @@ struct Session {
 struct AddressSessions {
     /// The number of sessions, including those that are being opened.
     count: u32,
-    /// The unused sessions, least recently used first.
+    /// The sessions that no connection uses, as (idle since, id) pairs, so that the least recently used comes first.
     idle_sessions: BTreeSet<(Nanos, u64)>,
 }
 
@@ -58,8 +58,8 @@ impl SessionRegistry {
         self.0.lock().expect("the lock is not poisoned")
     }
 
-    /// Reserves a session for an address, which may have at most `max` sessions. 0 means no limit. Unless the result is
-    /// `Reservation::LimitReached`, the caller must later call `on_opened` or `cancel_reservation`.
+    /// Reserves a session for an address, which may have at most `max` sessions. If `max` is 0, there is no limit. Unless the
+    /// result is `Reservation::LimitReached`, the caller must later call `on_opened` or `cancel_reservation`.
     pub fn reserve(&self, owner_ip: IpAddr, max: u32, now: Nanos) -> Reservation {
         let mut state = self.lock();
         for _ in 0..EXPIRIES_PER_OPEN {
@@ -118,14 +118,14 @@ impl SessionRegistry {
 }
 
 impl RegistryState {
-    /// Adds a session to the sets of unused sessions.
+    /// Adds a session to `by_expiry` and to its address's `idle_sessions`.
     fn mark_idle(&mut self, id: u64) {
         let Some(session) = self.sessions.get(&id) else { return };
         self.by_expiry.insert((session.expires_at, id));
         self.addresses.entry(session.owner_ip).or_default().idle_sessions.insert((session.idle_since, id));
     }
 
-    /// Removes a session from the sets of unused sessions.
+    /// Removes a session from `by_expiry` and from its address's `idle_sessions`.
     fn mark_active(&mut self, id: u64) {
         let Some(session) = self.sessions.get(&id) else { return };
         self.by_expiry.remove(&(session.expires_at, id));
@@ -158,8 +158,8 @@ mod tests {
 
     const TTL: Nanos = Nanos(100);
 
-    fn ip(last: u8) -> IpAddr {
-        [10, 0, 0, last].into()
+    fn ip(last_octet: u8) -> IpAddr {
+        [10, 0, 0, last_octet].into()
     }
 
     #[test]

@@ -85,7 +85,7 @@ struct Parser<'a> {
 
 /// One side of a comparison.
 enum Operand {
-    /// A selector, or an unquoted string where a value is expected.
+    /// A selector. Where a value is expected, it stands for an unquoted string.
     Path(Vec<String>),
     Value(String),
 }
@@ -114,36 +114,36 @@ impl Parser<'_> {
         is_match
     }
 
-    fn parse_or(&mut self, depth: u32) -> Result<Expr<Comparison>, Reason> {
-        let mut operands = vec![self.parse_and(depth)?];
+    fn parse_or(&mut self, remaining_depth: u32) -> Result<Expr<Comparison>, Reason> {
+        let mut operands = vec![self.parse_and(remaining_depth)?];
         while self.consume_keywords(&["or"]) {
-            operands.push(self.parse_and(depth)?);
+            operands.push(self.parse_and(remaining_depth)?);
         }
         Ok(if operands.len() == 1 { operands.remove(0) } else { Expr::Or(operands) })
     }
 
-    fn parse_and(&mut self, depth: u32) -> Result<Expr<Comparison>, Reason> {
-        let mut operands = vec![self.parse_unary(depth)?];
+    fn parse_and(&mut self, remaining_depth: u32) -> Result<Expr<Comparison>, Reason> {
+        let mut operands = vec![self.parse_unary(remaining_depth)?];
         while self.consume_keywords(&["and"]) {
-            operands.push(self.parse_unary(depth)?);
+            operands.push(self.parse_unary(remaining_depth)?);
         }
         Ok(if operands.len() == 1 { operands.remove(0) } else { Expr::And(operands) })
     }
 
-    fn parse_unary(&mut self, depth: u32) -> Result<Expr<Comparison>, Reason> {
-        if depth == 0 {
+    fn parse_unary(&mut self, remaining_depth: u32) -> Result<Expr<Comparison>, Reason> {
+        if remaining_depth == 0 {
             return self.syntax_error("less nesting");
         }
         let start = self.input.position;
         if self.input.consume("not") && self.skip_whitespace() {
-            return Ok(Expr::Not(Box::new(self.parse_unary(depth - 1)?)));
+            return Ok(Expr::Not(Box::new(self.parse_unary(remaining_depth - 1)?)));
         }
         self.input.position = start;
         if !self.input.consume("(") {
             return self.parse_comparison().map(Expr::Leaf);
         }
         self.skip_whitespace();
-        let expr = self.parse_or(depth - 1)?;
+        let expr = self.parse_or(remaining_depth - 1)?;
         self.skip_whitespace();
         if self.input.consume(")") { Ok(expr) } else { self.syntax_error("\")\"") }
     }
@@ -244,7 +244,7 @@ impl Parser<'_> {
         Ok(rest[..end].into())
     }
 
-    /// Parses a string: raw in backquotes, or with escapes in double quotes.
+    /// Parses a string literal. Escapes are processed between double quotes, but not between backquotes.
     fn parse_string(&mut self) -> Result<String, Reason> {
         let rest = self.input.rest();
         let Some(quote) = rest.chars().next().filter(|c| matches!(c, '"' | '`')) else {

@@ -2,13 +2,13 @@ use serde_json::json;
 
 use super::*;
 
-static ADDRESS: &Fields = &[("Address", FieldType::Text), ("Port", FieldType::Integer)];
-static ROW: &Fields = &[
+static ADDRESS_FIELDS: &Fields = &[("Address", FieldType::Text), ("Port", FieldType::Integer)];
+static ROW_FIELDS: &Fields = &[
     ("Node", FieldType::Text),
     ("Port", FieldType::Integer),
     ("Tags", FieldType::StringList),
     ("Meta", FieldType::Map(&FieldType::Text)),
-    ("TaggedAddresses", FieldType::Map(&FieldType::Struct(ADDRESS))),
+    ("TaggedAddresses", FieldType::Map(&FieldType::Struct(ADDRESS_FIELDS))),
     (
         "Checks",
         FieldType::List(&[("Status", FieldType::Text), ("Definition", FieldType::Struct(&[("TLS", FieldType::Bool)]))]),
@@ -48,7 +48,7 @@ fn filters_match_rows_as_in_consul() {
         ("Node matches `^db-[0-9]+$`", true),
         ("b in Node", true),
     ] {
-        let filter = Filter::new(text, ROW).unwrap_or_else(|error| panic!("{text}: {error}"));
+        let filter = Filter::new(text, ROW_FIELDS).unwrap_or_else(|error| panic!("{text}: {error}"));
         assert_eq!(filter.matches(&row), expected, "{text}");
     }
     let empty_row = json!({});
@@ -57,7 +57,7 @@ fn filters_match_rows_as_in_consul() {
         ("Checks is empty and Tags is empty and Meta is empty", true),
         (r#"Node == "" and Port == 0"#, true),
     ] {
-        assert_eq!(Filter::new(text, ROW).unwrap().matches(&empty_row), expected, "{text}");
+        assert_eq!(Filter::new(text, ROW_FIELDS).unwrap().matches(&empty_row), expected, "{text}");
     }
 }
 
@@ -80,7 +80,7 @@ fn malformed_filters_are_rejected_with_a_reason() {
         ("(Node == x", "expected: \")\""),
         ("Meta[\"x\" == 3", "Unclosed index expression"),
     ] {
-        let error = Filter::new(text, ROW).expect_err(text).to_string();
+        let error = Filter::new(text, ROW_FIELDS).expect_err(text).to_string();
         assert!(error.starts_with("Failed to create boolean expression evaluator: "), "{error}");
         assert!(error.contains(expected), "{text}: {error}");
     }
@@ -89,17 +89,17 @@ fn malformed_filters_are_rejected_with_a_reason() {
 #[test]
 fn nesting_and_length_are_limited() {
     for opener in ["(", "not "] {
-        assert!(Filter::new(&(opener.repeat(100_000) + "Port == 80"), ROW).is_err());
+        assert!(Filter::new(&(opener.repeat(100_000) + "Port == 80"), ROW_FIELDS).is_err());
     }
     let filter_with_patterns = |count| vec!["Node matches `a`"; count].join(" or ");
-    assert!(Filter::new(&filter_with_patterns(PATTERNS_MAX), ROW).is_ok());
+    assert!(Filter::new(&filter_with_patterns(PATTERNS_MAX), ROW_FIELDS).is_ok());
     assert!(
-        Filter::new(&filter_with_patterns(PATTERNS_MAX + 1), ROW)
+        Filter::new(&filter_with_patterns(PATTERNS_MAX + 1), ROW_FIELDS)
             .unwrap_err()
             .to_string()
             .ends_with("16 regular expressions")
     );
     let long_filter = vec!["Port == 80"; TERMS_MAX].join(" and ");
-    assert!(Filter::new(&long_filter, ROW).unwrap().matches(&json!({"Port": 80})));
-    assert!(Filter::new(&(long_filter + " and Port == 80"), ROW).is_err());
+    assert!(Filter::new(&long_filter, ROW_FIELDS).unwrap().matches(&json!({"Port": 80})));
+    assert!(Filter::new(&(long_filter + " and Port == 80"), ROW_FIELDS).is_err());
 }

@@ -1,23 +1,24 @@
-//! Translates patterns from Go's syntax, which Consul uses, to that of the `regex` crate. In Go:
+//! Translates patterns from Go's syntax, which Consul uses, to that of the `regex` crate. Go's syntax differs in three ways:
 //!
-//! - Classes such as `\w` match only ASCII. Their Unicode versions have hundreds of ranges.
+//! - Classes such as `\w` match only ASCII. In the `regex` crate they cover Unicode and have hundreds of ranges.
 //! - Classes do not nest.
-//! - Flags are `i`, `m`, `s` and `U`.
+//! - The only flags are `i`, `m`, `s` and `U`.
 
 use std::iter::Peekable;
 use std::str::Chars;
 
 use super::PatternError;
 
-/// The maximum number of large classes in a pattern. Each takes about 0.1 ms to compile.
-const LARGE_CLASSES_MAX: usize = 16;
+/// The maximum of `Translator::wide_item_count` for one pattern. Each such item can take about 0.1 ms to compile.
+const WIDE_ITEMS_MAX: usize = 16;
 
 struct Translator<'a> {
     rest: Peekable<Chars<'a>>,
     out: String,
-    in_class: bool,
-    /// The number of Unicode classes and negated classes so far. Such a class can cover many characters.
-    large_class_count: usize,
+    is_in_class: bool,
+    /// The number of items so far that can make a class cover many characters: `\p` and `\P`, escaped non-ASCII characters, and,
+    /// inside brackets, non-ASCII characters, numeric escapes and negated classes.
+    wide_item_count: usize,
     /// All flags that the pattern sets or clears.
     flags: String,
 }
@@ -25,7 +26,7 @@ struct Translator<'a> {
 /// Translates a pattern. Fails if the pattern is not supported.
 pub fn translate(text: &str) -> Result<String, PatternError> {
     let (rest, out) = (text.chars().peekable(), String::with_capacity(text.len()));
-    let mut translator = Translator { rest, out, in_class: false, large_class_count: 0, flags: String::new() };
+    let mut translator = Translator { rest, out, is_in_class: false, wide_item_count: 0, flags: String::new() };
     while let Some(ch) = translator.rest.next() {
         translator.translate_char(ch);
     }
@@ -34,8 +35,8 @@ pub fn translate(text: &str) -> Result<String, PatternError> {
     }
     // Case folding visits every character of a class. For a large class, that takes up to 20 ms.
     match translator.flags.contains('i') {
-        true if translator.large_class_count > 0 => Err(PatternError::CannotFoldCase),
-        false if translator.large_class_count > LARGE_CLASSES_MAX => Err(PatternError::TooManyClasses),
+        true if translator.wide_item_count > 0 => Err(PatternError::CannotFoldCase),
+        false if translator.wide_item_count > WIDE_ITEMS_MAX => Err(PatternError::TooManyClasses),
         _ => Ok(translator.out),
     }
 }
@@ -44,19 +45,19 @@ impl Translator<'_> {
     fn translate_char(&mut self, ch: char) {
         match ch {
             '\\' => self.translate_escape(),
-            '[' if self.in_class && self.is_at_posix_class() => self.copy_posix_class(),
-            '[' | '&' | '~' if self.in_class => self.out.extend(['\\', ch]),
+            '[' if self.is_in_class && self.is_at_posix_class() => self.copy_posix_class(),
+            '[' | '&' | '~' if self.is_in_class => self.out.extend(['\\', ch]),
             '[' => self.begin_class(),
-            '(' if !self.in_class => self.record_flags(),
+            '(' if !self.is_in_class => self.record_flags(),
             _ => {
-                self.large_class_count += usize::from(self.in_class && !ch.is_ascii());
-                self.in_class &= ch != ']';
+                self.wide_item_count += usize::from(self.is_in_class && !ch.is_ascii());
+                self.is_in_class &= ch != ']';
                 self.out.push(ch);
             }
         }
     }
 
-    /// Records the flags after `(?`, unless this is a named group.
+    /// Copies a `(`. If it starts `(?flags)` or `(?flags:`, records the flags.
     fn record_flags(&mut self) {
         self.out.push('(');
         let mut lookahead = self.rest.clone();
@@ -67,7 +68,7 @@ impl Translator<'_> {
     }
 
     fn begin_class(&mut self) {
-        self.in_class = true;
+        self.is_in_class = true;
         self.out.push('[');
         self.out.extend(self.rest.next_if_eq(&'^'));
         if self.rest.next_if_eq(&']').is_some() {
@@ -87,7 +88,7 @@ impl Translator<'_> {
     fn copy_posix_class(&mut self) {
         self.out.push('[');
         for ch in self.rest.by_ref() {
-            self.large_class_count += usize::from(ch == '^');
+            self.wide_item_count += usize::from(ch == '^');
             self.out.push(ch);
             if ch == ']' {
                 return;
@@ -97,9 +98,9 @@ impl Translator<'_> {
 
     fn translate_escape(&mut self) {
         let Some(ch) = self.rest.next() else { return self.out.push('\\') };
-        self.large_class_count += usize::from(match ch {
+        self.wide_item_count += usize::from(match ch {
             'p' | 'P' => true,
-            'D' | 'W' | 'S' | 'x' | 'u' | 'U' => self.in_class,
+            'D' | 'W' | 'S' | 'x' | 'u' | 'U' => self.is_in_class,
             _ => !ch.is_ascii(),
         });
         match ch {
@@ -145,14 +146,15 @@ mod tests {
         assert!(compile("a\\").is_err() && compile("[a").is_err() && compile("[[:x").is_err());
     }
 
-    /// Regression: the `regex` crate read `[[^a]b]` as a nested class, and 500 copies of it took three seconds to compile.
+    /// Regression test: the `regex` crate read `[[^a]b]` as a nested class, and 500 copies of that class took three seconds to
+    /// compile.
     #[test]
     fn classes_that_are_slow_to_case_fold_are_rejected() {
         assert_eq!(translate("(?i)[[^a]b]").unwrap(), r"(?i)[\[^a]b]");
         for text in [r"(?i)[\Wa]", "(?i)[ -\u{ffff}]", r"(?i)[\x{0}-\x{ffff}]", "(?i:[[:^alpha:]a])", r"(?s-i)\pL"] {
             assert_eq!(translate(text).unwrap_err(), PatternError::CannotFoldCase, "{text}");
         }
-        assert_eq!(translate(&r"\pL".repeat(LARGE_CLASSES_MAX + 1)).unwrap_err(), PatternError::TooManyClasses);
+        assert_eq!(translate(&r"\pL".repeat(WIDE_ITEMS_MAX + 1)).unwrap_err(), PatternError::TooManyClasses);
         assert_eq!(translate("(?x)#[\n[[^a]b]").unwrap_err(), PatternError::UnknownFlag('x'));
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{Server, Stream};
 
-/// Bytes held for requests and for responses.
+/// The memory, in bytes, that is held for requests (`input`) and for responses (`output`).
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MemoryUsage {
     pub input: usize,
@@ -18,7 +18,7 @@ pub(super) struct MemoryMeter {
 }
 
 impl MemoryMeter {
-    /// Discards the measurement of a stream that may change.
+    /// Discards the measurement of a stream that may be about to change.
     pub fn invalidate<C>(&mut self, stream: &mut Stream<C>) {
         if let Some(usage) = stream.measured_usage.take() {
             self.total.input -= usage.input;

@@ -3,9 +3,9 @@ use crate::hpack;
 use crate::http2::frame_header;
 
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Path(String);
+struct PathHeader(String);
 
-impl HeaderSink for Path {
+impl HeaderSink for PathHeader {
     fn on_header(&mut self, name: &[u8], value: &[u8]) {
         if name == b":path" {
             self.0 = String::from_utf8(value.to_vec()).unwrap();
@@ -38,7 +38,7 @@ fn reset_frame(stream: u32) -> Vec<u8> {
     raw_frame(frame::RST_STREAM, 0, stream, &error::CANCEL.to_be_bytes())
 }
 
-/// A SETTINGS frame that sets the initial window size to each of `sizes` in turn.
+/// Builds a SETTINGS frame that sets the initial window size to each of `sizes` in turn.
 fn window_settings(sizes: &[u32]) -> Vec<u8> {
     let entries: Vec<_> = sizes.iter().map(|size| (setting::INITIAL_WINDOW_SIZE, *size)).collect();
     let mut out = Vec::new();
@@ -46,7 +46,7 @@ fn window_settings(sizes: &[u32]) -> Vec<u8> {
     out
 }
 
-/// Feeds `input` to the server and describes the events, except the final `Incomplete`.
+/// Feeds `input` to the server, and returns a description of each event except the final `Incomplete`.
 fn receive(server: &mut Server<u8>, mut input: &[u8], out: &mut Vec<u8>) -> Result<Vec<String>, ConnectionError> {
     receive_frames(server, &mut input, out)
 }
@@ -59,7 +59,7 @@ fn receive_frames(
 ) -> Result<Vec<String>, ConnectionError> {
     let mut events = Vec::new();
     loop {
-        match server.next_event::<Path>(input, out)? {
+        match server.next_event::<PathHeader>(input, out)? {
             Event::Incomplete(needed_bytes) => {
                 assert!(needed_bytes > input.len());
                 return Ok(events);
@@ -137,7 +137,7 @@ fn output_respects_send_windows_and_buffer_capacity() {
     let sent_bytes: usize = parse_frames(&out).iter().map(|frame| frame.3).sum();
     assert_eq!((sent_bytes, server.unsent_bytes(), server.stream_unsent_bytes(1)), (65_535, 34_465, 34_465));
     assert!(parse_frames(&out).iter().all(|frame| frame.3 <= frame::SIZE_MAX));
-    // The first stream has used up the connection's window, so the second waits too.
+    // The first stream has used up the connection's window, so the second stream must wait too.
     out.clear();
     server.send(3, usize::MAX, &mut out, |out| out.extend_from_slice(b"short"));
     assert_eq!((out.len(), server.unsent_bytes()), (0, 34_470));
@@ -149,8 +149,8 @@ fn output_respects_send_windows_and_buffer_capacity() {
     assert!(server.flush(20_000, &mut out), "the capacity limits the output");
     assert!(server.call_mut(1).is_some());
     assert!(!server.flush(usize::MAX, &mut out));
-    let last = *parse_frames(&out).last().unwrap();
-    assert_eq!((last.0, last.2, server.unsent_bytes()), (frame::HEADERS, 1, 0), "trailers come last");
+    let last_frame = *parse_frames(&out).last().unwrap();
+    assert_eq!((last_frame.0, last_frame.2, server.unsent_bytes()), (frame::HEADERS, 1, 0), "trailers come last");
     assert!(server.call_mut(1).is_none() && server.call_mut(3).is_some());
 }
 
@@ -177,9 +177,12 @@ fn continuations_are_joined_and_protocol_errors_close_the_connection() {
     let (mut server, mut out) = connected_server();
     let full_frame = headers_frame(1, "/long", END_FLAGS);
     let block = &full_frame[frame::HEADER_BYTES..];
-    let first = raw_frame(frame::HEADERS, frame::END_STREAM, 1, &block[..3]);
-    let second = raw_frame(frame::CONTINUATION, frame::END_HEADERS, 1, &block[3..]);
-    assert_eq!(receive(&mut server, &[first, second].concat(), &mut out).unwrap(), ["request 1 /long true"]);
+    let first_frame = raw_frame(frame::HEADERS, frame::END_STREAM, 1, &block[..3]);
+    let second_frame = raw_frame(frame::CONTINUATION, frame::END_HEADERS, 1, &block[3..]);
+    assert_eq!(
+        receive(&mut server, &[first_frame, second_frame].concat(), &mut out).unwrap(),
+        ["request 1 /long true"]
+    );
 
     for (bad_input, code) in [
         (raw_frame(frame::PING, 0, 0, &[0; 4]), error::FRAME_SIZE_ERROR),
@@ -213,7 +216,7 @@ fn padding_is_removed_from_data_and_must_fit_into_the_frame() {
         let (mut server, mut out) = connected_server();
         receive(&mut server, &headers_frame(1, "/a", frame::END_HEADERS), &mut out).unwrap();
         let input = data_frame(1, body, frame::PADDED);
-        let data = server.next_event::<Path>(&mut &input[..], &mut out).map(|event| match event {
+        let data = server.next_event::<PathHeader>(&mut &input[..], &mut out).map(|event| match event {
             Event::Data { bytes, .. } => bytes,
             other => panic!("{other:?}"),
         });
@@ -233,7 +236,7 @@ fn resetting_a_stream_drops_its_pending_output() {
     assert_eq!(receive(&mut server, &data_frame(1, b"late", 0), &mut out).unwrap(), Vec::<String>::new());
 }
 
-/// Regression: each reset shifted all later streams, so a buffer full of resets blocked the edge for 0.1 s.
+/// Regression test: each reset used to shift all later streams, so a buffer full of resets blocked the edge for 0.1 s.
 #[test]
 fn thousands_of_streams_are_reset_as_fast_as_one() {
     let mut server = Server::<[u64; 40]>::default();
@@ -265,7 +268,7 @@ fn long_data_is_split_in_place() {
     }
 }
 
-/// Regression: each setting visited every stream, so 500 KB of settings blocked all other clients for seconds.
+/// Regression test: each setting used to visit every stream, so 500 KB of settings blocked all other clients for seconds.
 #[test]
 fn a_new_initial_window_costs_the_same_with_many_streams_as_with_one() {
     let (mut server, mut out) = connected_server();
@@ -276,7 +279,7 @@ fn a_new_initial_window_costs_the_same_with_many_streams_as_with_one() {
     for _ in 0..40 {
         receive(&mut server, &frame, &mut out).unwrap();
     }
-    assert_eq!(server.stream_scans, 0, "no setting causes a scan of the streams");
+    assert_eq!(server.stream_scan_count, 0, "no setting causes a scan of the streams");
     out.clear();
     server.send(1, usize::MAX, &mut out, |out| out.resize(out.len() + 5_000, 7));
     assert_eq!(parse_frames(&out), [(frame::DATA, 0, 1, 2_699)], "the last entry counts");
@@ -297,8 +300,8 @@ fn a_new_initial_window_cannot_overflow_a_stream_window() {
         let code = receive(&mut server, &window_settings(values), &mut out).map_err(|error| error.code);
         assert_eq!(code.err(), (!is_valid).then_some(error::FLOW_CONTROL_ERROR), "{values:?}");
     }
-    // The window of a closed stream cannot overflow, but detecting that takes a scan. A client that causes too many scans is
-    // disconnected.
+    // A closed stream leaves `window_delta_max` too high, so the server must scan the streams to rule out an overflow. A client
+    // that causes too many scans is disconnected.
     let (mut server, mut out) = connected_server();
     let failure = (0..).find_map(|index| {
         let id = 1 + 2 * index;

@@ -1,4 +1,4 @@
-//! Views of the encoded events and history pages that are sent to watchers.
+//! Borrowed forms of the encoded events and history pages that are sent to watchers.
 
 use quorate_base::ConnId;
 use quorate_realms::kv::ops::EventGroup;
@@ -11,7 +11,8 @@ use super::Handle;
 pub(super) struct Hit {
     pub conn: ConnId,
     pub handle: Handle,
-    /// Offsets of the encoded event: its start, its end without the previous value, and its end with that value.
+    /// Three offsets in the buffer of encoded events: the start of the event, its end without the previous value, and its end
+    /// with the previous value.
     pub offsets: [u32; 3],
     pub is_deletion: bool,
 }
@@ -55,8 +56,9 @@ pub struct HistoryPage<'a> {
     pub groups: &'a [u8],
     /// The store's revision when the page was read.
     pub revision: u64,
-    /// The revision at which the next page starts. `sub_revision` events of that revision have already been returned.
+    /// The revision at which the next page starts.
     pub next_revision: u64,
+    /// The number of events of `next_revision` that have already been returned.
     pub sub_revision: u32,
 }
 

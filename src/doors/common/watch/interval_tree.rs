@@ -1,10 +1,10 @@
 //! An interval tree of watched key ranges. It finds all ranges that contain a key in O(log n + matches).
 //!
 //! The structure is an AVL tree ordered by range start, so no choice of keys can make it deep. Each node records the range with
-//! the greatest end in its subtree, so a search can skip subtrees that end before the key. The nodes live in one vector and
-//! nothing is hashed, so the order of visits is deterministic.
+//! the greatest end in its subtree, so a search can skip subtrees that end before the key. The nodes are stored in one vector,
+//! and the order of visits is deterministic.
 
-/// Identifies a range until it is removed.
+/// Identifies a range in an `IntervalTree`. The handle may be reused after the range is removed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Handle(u32);
 
@@ -22,12 +22,12 @@ struct Node<T> {
     start: Box<[u8]>,
     /// The exclusive end, or `None` if unbounded.
     end: Option<Box<[u8]>>,
-    /// `None` if the node is free.
+    /// The range's value, or `None` if the node is in `free_nodes`.
     value: Option<T>,
     height: u8,
     left: u32,
     right: u32,
-    /// The node with the greatest end in this subtree.
+    /// The index of the node whose range has the greatest end in this subtree.
     max_end_node: u32,
 }
 
@@ -129,7 +129,7 @@ impl<T> IntervalTree<T> {
         }
     }
 
-    /// Whether `a` sorts before `b`.
+    /// Whether node `a` sorts before node `b`. Ranges with equal starts are ordered by node index.
     fn is_before(&self, a: u32, b: u32) -> bool {
         (&self.nodes[a as usize].start, a) < (&self.nodes[b as usize].start, b)
     }
@@ -165,7 +165,7 @@ impl<T> IntervalTree<T> {
         if is_left { &mut node.left } else { &mut node.right }
     }
 
-    /// Moves a child into its parent's place, and returns it.
+    /// Rotates the left or right child of node `index` into that node's place, and returns the child's index.
     fn rotate(&mut self, index: u32, is_left: bool) -> u32 {
         let child = *self.child(index, is_left);
         *self.child(index, is_left) = std::mem::replace(self.child(child, !is_left), index);
@@ -220,7 +220,7 @@ impl<T> IntervalTree<T> {
     }
 }
 
-/// Whether a range with this end may hold `key`.
+/// Whether a range with this exclusive end extends beyond `key`.
 fn ends_after(end: &Option<Box<[u8]>>, key: &[u8]) -> bool {
     end.as_ref().is_none_or(|end| **end > *key)
 }
@@ -247,8 +247,8 @@ mod tests {
             let mut model = Vec::<(Handle, Vec<u8>, Option<Vec<u8>>, u64)>::new();
             for step in 0..300 {
                 if model.is_empty() || rng.chance(0.6) {
-                    let start = key(&mut rng);
-                    let end = rng.chance(0.8).then(|| key(&mut rng)); // Some ranges are empty.
+                    let start = random_key(&mut rng);
+                    let end = rng.chance(0.8).then(|| random_key(&mut rng)); // Some ranges are empty.
                     let handle = ranges.insert(&start, end.as_deref(), step);
                     model.push((handle, start, end, step));
                 } else {
@@ -257,7 +257,7 @@ mod tests {
                     assert_eq!(ranges.remove(handle), None);
                 }
                 assert_eq!(ranges.len(), model.len());
-                let search_key = key(&mut rng);
+                let search_key = random_key(&mut rng);
                 let mut actual = Vec::new();
                 ranges.find(&search_key, |handle, value| actual.push((handle, *value)));
                 actual.sort();
@@ -271,7 +271,7 @@ mod tests {
         }
     }
 
-    fn key(rng: &mut Rng) -> Vec<u8> {
+    fn random_key(rng: &mut Rng) -> Vec<u8> {
         (0..rng.below(4)).map(|_| rng.below(3) as u8).collect()
     }
 
@@ -281,8 +281,8 @@ mod tests {
             let node = ranges.nodes.get(index as usize);
             node.map_or(0, |node| 1 + depth(ranges, node.left).max(depth(ranges, node.right)))
         }
-        // Regression: an earlier version took its node priorities from this generator, so these keys turned the tree into a
-        // list.
+        // Regression test: an earlier implementation was a treap that drew its priorities from this random generator, so these
+        // keys degraded it to a linked list.
         let (mut rng, mut ranges) = (Rng::new(0), IntervalTree::default());
         let keys = (0..1000).map(|_| rng.next_u64()).chain(0..1000);
         let handles: Vec<Handle> = keys.map(|key| ranges.insert(&key.to_be_bytes(), None, ())).collect();

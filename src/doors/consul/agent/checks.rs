@@ -21,7 +21,7 @@ pub fn is_valid_status(status: &str) -> bool {
 /// A check that a client registers for its host.
 pub struct CheckRegistration<'a> {
     pub id: &'a str,
-    /// The id of the check's service. Empty for a node check.
+    /// The id of the service that the check belongs to. It is empty for a check of the node itself.
     pub service: &'a str,
     /// The JSON object that the client sent.
     pub object: &'a JsonObject,
@@ -31,7 +31,7 @@ pub struct CheckRegistration<'a> {
 }
 
 impl CheckRegistration<'_> {
-    /// Appends the registration. An existing check keeps its status and output.
+    /// Appends the operation that registers the check to `ops`. A check that already exists keeps its status and output.
     pub fn push(
         self,
         request: &Request,
@@ -62,7 +62,7 @@ impl CheckRegistration<'_> {
     }
 }
 
-/// Rejects check types that this server does not run for the host.
+/// Fails if this server cannot or may not run checks of this type for the host.
 fn require_supported_kind(kind: &str, request: &Request, context: &Context<'_>, host: &Host) -> Result<(), ApiError> {
     let error = match kind {
         "docker" => {
@@ -83,7 +83,8 @@ fn require_supported_kind(kind: &str, request: &Request, context: &Context<'_>, 
     Err(server_error(error))
 }
 
-/// Returns the id of a standalone check: the first nonempty field of `ID`, `CheckID` and `Name`.
+/// Returns the id of a check that is registered without a service definition: the first of `ID`, `CheckID` and `Name` that is not
+/// empty.
 pub fn check_id(check: &JsonObject) -> Result<&str, String> {
     let ids = [schema::text(check, "ID")?, schema::text(check, "CheckID")?, schema::text(check, "Name")?];
     Ok(ids.into_iter().find(|id| !id.is_empty()).unwrap_or_default())
@@ -120,7 +121,7 @@ pub fn register(request: &Request, context: &Context<'_>, state: &State, ops: &m
 }
 
 /// Finds the check whose id is in the request path.
-fn find<'a>(request: &Request, host: &Host, state: &'a State) -> Result<Check<'a>, ApiError> {
+fn find_check<'a>(request: &Request, host: &Host, state: &'a State) -> Result<Check<'a>, ApiError> {
     let id = request.key_text();
     let check = state.check(&host.name, &id).filter(|check| check.id != SERF_CHECK_ID);
     check.ok_or_else(|| {
@@ -139,13 +140,13 @@ fn require_write(check: &Check<'_>, context: &Context<'_>, host: &Host, state: &
 
 pub fn deregister(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
     let host = context.agent_host(request, state)?;
-    let check = find(request, &host, state)?;
+    let check = find_check(request, &host, state)?;
     require_write(&check, context, &host, state)?;
     ops.push(&Op::Check(Verb::Delete, &host.name, check));
     Ok(WritePlan::Commit(respond_empty))
 }
 
-/// Truncates a check's output to `OUTPUT_MAX` bytes and appends the original size.
+/// If a check's output exceeds `OUTPUT_MAX` bytes, truncates it and appends a note with the original size.
 fn truncate_output(output: &str) -> String {
     if output.len() <= OUTPUT_MAX {
         return output.into();
@@ -154,7 +155,8 @@ fn truncate_output(output: &str) -> String {
     format!("{} ... (captured {OUTPUT_MAX} of {} bytes)", &output[..end], output.len())
 }
 
-/// Updates a TTL check. An update that changes neither status nor output only resets the leader's timer and bypasses the log.
+/// Updates a TTL check. If neither the status nor the output changes, the update only resets the check's timer on the leader and
+/// is not logged.
 fn update_ttl_check(
     request: &Request,
     context: &Context<'_>,
@@ -164,8 +166,8 @@ fn update_ttl_check(
     output: &str,
 ) -> WriteResult {
     let host = context.agent_host(request, state)?;
-    let (old_check, output) = (find(request, &host, state)?, truncate_output(output));
-    // A timer reset never reaches the realm's permission check, so the handler must check the permission.
+    let (old_check, output) = (find_check(request, &host, state)?, truncate_output(output));
+    // A timer reset is not logged, so the realm never checks its permission. The handler must do so.
     require_write(&old_check, context, &host, state)?;
     // A client agent may update checks without a TTL, to report the results of its probes.
     if old_check.ttl == 0 && !matches!(request.via, Via::Agent(_)) {
@@ -181,7 +183,7 @@ fn update_ttl_check(
     }
 }
 
-/// Handles `pass`, `warn` and `fail`, which take the status from the route and the output from `?note`.
+/// Handles the routes `pass`, `warn` and `fail`. The route determines the check's status, and `?note` supplies its output.
 pub fn set_status(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
     let status = match request.route.path {
         "/v1/agent/check/pass/" => "passing",

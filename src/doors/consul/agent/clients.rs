@@ -1,7 +1,7 @@
-//! The server endpoints for client agents: server discovery and heartbeats.
+//! The endpoints that a server offers to client agents, for discovering the servers and for sending heartbeats.
 //!
-//! An agent's `serfHealth` is a TTL check. A heartbeat therefore only resets a timer on the leader, and the check turns critical
-//! if the agent dies.
+//! An agent's `serfHealth` check is implemented as a TTL check. A heartbeat therefore only resets a timer on the leader, and the
+//! check turns critical if the agent dies.
 
 use quorate_realms::catalog::SERF_CHECK_ID;
 use quorate_realms::catalog::records::{Check, Node};
@@ -14,7 +14,7 @@ use crate::prelude::*;
 /// An agent counts as dead after this many nanoseconds without a heartbeat.
 const HEARTBEAT_TTL_NS: u64 = 10_000_000_000;
 
-/// The `serfHealth` check of a node, if the node has an agent.
+/// Returns a node's `serfHealth` check, but only if the node runs a client agent.
 pub fn serf_check<'a>(state: &'a State, node: &str) -> Option<Check<'a>> {
     state.check(node, SERF_CHECK_ID).filter(|check| check.ttl > 0)
 }
@@ -35,7 +35,7 @@ pub fn heartbeat(request: &Request, context: &Context<'_>, state: &State, ops: &
     let object = decode(&request.body)?;
     let text = |name| schema::text(&object, name).map_err(decode_error);
     let (name, client_ip) = (text("Node")?, request.client_ip().to_canonical().to_string());
-    // A timer reset never reaches the realm's permission check, so the handler must check the permission.
+    // A timer reset is not logged, so the realm never checks its permission. The handler must do so.
     context.require(Resource::Node, Access::ToWrite, state.stored_name(name))?;
     if state.server_timer(name).is_some() {
         return Err(ApiError::new(409, format!("{name} is the name of a server; give the agent another node_name")));

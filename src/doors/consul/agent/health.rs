@@ -36,7 +36,7 @@ impl Health {
     }
 }
 
-/// The checks of a service and its node, except `serfHealth`.
+/// Returns the checks of a service instance and of its node, except `serfHealth`.
 fn service_checks<'a>(state: &'a State, node: &str, service: &str) -> impl Iterator<Item = Check<'a>> + use<'a> {
     health::instance_checks(state, node, service).filter(|check| check.id != SERF_CHECK_ID)
 }
@@ -45,7 +45,8 @@ fn aggregated_health(state: &State, node: &str, service: &str) -> Health {
     service_checks(state, node, service).map(|check| Health::from_check(&check)).max().unwrap_or(Health::Passing)
 }
 
-/// Completes the response with a status code and its reason. If the client wants plain text, the reason replaces the body.
+/// Completes the response with a status code, and puts `reason` into `X-Consul-Reason`. If the client wants plain text, `reason`
+/// also replaces the body.
 fn set_status(request: &Request, reply: &mut Reply, code: u16, reason: String) -> ReadResult {
     reply.status = code;
     if request.accepts_text || request.param("format").is_some_and(|format| format == "text") {
@@ -72,7 +73,7 @@ pub fn by_id(request: &Request, context: &Context<'_>, state: &State, reply: &mu
     set_status(request, reply, health.http_status(), health.name().into())
 }
 
-/// The maximum size of a response of `by_name`. The limit exists because that response is built in one turn.
+/// The maximum size in bytes of a response from `by_name`. The limit exists because that response is built in a single turn.
 const RESPONSE_MAX: usize = 4 << 20;
 
 /// Reports the worst status among the host's instances of the service.
@@ -110,7 +111,7 @@ fn put_service_health(out: &mut Vec<u8>, context: &Context<'_>, state: &State, n
     object.end();
 }
 
-/// This endpoint always shows an empty definition.
+/// The `Definition` of every check in these responses. It is always empty.
 const EMPTY_DEFINITION: &str = r#"{"Interval":"0s","Timeout":"0s","DeregisterCriticalServiceAfter":"0s","HTTP":"","Header":null,"Method":"","Body":"","TLSServerName":"","TLSSkipVerify":false,"TCP":"","UDP":"","GRPC":"","OSService":"","GRPCUseTLS":false}"#;
 
 fn put_check(out: &mut Vec<u8>, node: &str, check: &Check<'_>, service: &str, tags: &str) {

@@ -18,20 +18,21 @@ use crate::host::Host;
 use crate::prelude::*;
 use crate::records::parse_fields;
 
-/// The maximum number of checks in one registration. The limit bounds the work of the turn that parses them all.
+/// The maximum number of checks in one service registration. They are all parsed in one turn, so the limit bounds that turn's
+/// work.
 const CHECKS_MAX: usize = 256;
 
 /// A validated registration of a service.
 pub struct Registration {
     pub service: JsonObject,
-    /// Each check with its `CheckID` and `Name` filled in, and its definition.
+    /// The service's checks, each as its JSON object (with `CheckID` and `Name` filled in) and its parsed definition.
     pub checks: Vec<(JsonObject, CheckDefinition)>,
 }
 
 impl Registration {
     pub fn parse(body: &[u8]) -> Result<Registration, ApiError> {
         let mut service = decode(body)?;
-        // An agent shows missing metadata as `{}`, whereas the catalog shows `null`.
+        // For a service without metadata, the agent endpoints show `{}`, whereas the catalog endpoints show `null`.
         if schema::get(&service, "Meta").is_null() {
             service.insert("Meta".into(), Map::new().into());
         }
@@ -92,7 +93,7 @@ pub fn register(request: &Request, context: &Context<'_>, state: &State, ops: &m
     Ok(WritePlan::Commit(respond_empty))
 }
 
-/// Removes the sidecar's definition, which may contain a token and therefore must not reach the catalog.
+/// Removes the definition of a Connect sidecar service, which may contain a token and therefore must not reach the catalog.
 fn drop_sidecar(service: &mut JsonObject) {
     for (name, value) in service.iter_mut() {
         if let Some(connect) = value.as_object_mut().filter(|_| name.eq_ignore_ascii_case("Connect")) {
@@ -149,8 +150,8 @@ pub fn validate_meta(meta: &JsonObject) -> Option<String> {
     })
 }
 
-/// Finds the service whose id is in the request path. The `consul` service is reserved for the servers.
-fn find<'a>(request: &Request, host: &Host, state: &'a State) -> Result<Service<'a>, ApiError> {
+/// Finds the service whose id is in the request path. The `consul` service is reserved for the servers and counts as unknown.
+fn find_service<'a>(request: &Request, host: &Host, state: &'a State) -> Result<Service<'a>, ApiError> {
     let id = request.key_text();
     let service = state.service(&host.name, &id).filter(|service| service.id != SERVER_SERVICE);
     service.ok_or_else(|| {
@@ -161,14 +162,15 @@ fn find<'a>(request: &Request, host: &Host, state: &'a State) -> Result<Service<
 
 pub fn deregister(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
     let host = context.agent_host(request, state)?;
-    let service = find(request, &host, state)?;
+    let service = find_service(request, &host, state)?;
     context.require(Resource::Service, Access::ToWrite, service.name)?;
     ops.push(&Op::Service(Verb::Delete, &host.name, service));
     Ok(WritePlan::Commit(respond_empty))
 }
 
-/// The ids of the checks that mark a service or a node as under maintenance.
+/// The prefix of the id of the check that marks a service as under maintenance. The service's id follows.
 pub const SERVICE_MAINTENANCE: &str = "_service_maintenance:";
+/// The id of the check that marks a node as under maintenance.
 pub const NODE_MAINTENANCE: &str = "_node_maintenance";
 
 fn parse_enable(request: &Request) -> Result<bool, ApiError> {
@@ -176,7 +178,8 @@ fn parse_enable(request: &Request) -> Result<bool, ApiError> {
     parse_bool(&text).ok_or_else(|| bad_request(format!("Invalid value for enable: {text:?}")))
 }
 
-/// Adds or removes a maintenance check. If maintenance is already enabled, the check keeps its original reason.
+/// Adds or removes the maintenance check of `service`, or of the node if `service` is empty. If maintenance is already enabled,
+/// the check keeps its original reason.
 fn set_maintenance(request: &Request, host: &Host, state: &State, service: &str, ops: &mut Ops) -> WriteResult {
     let (subject, id) = match service {
         "" => ("node", NODE_MAINTENANCE.into()),
@@ -205,7 +208,7 @@ pub fn maintenance(request: &Request, context: &Context<'_>, state: &State, ops:
     request.required_name("Missing service ID")?;
     parse_enable(request)?;
     let host = context.agent_host(request, state)?;
-    set_maintenance(request, &host, state, find(request, &host, state)?.id, ops)
+    set_maintenance(request, &host, state, find_service(request, &host, state)?.id, ops)
 }
 
 pub fn node_maintenance(request: &Request, context: &Context<'_>, state: &State, ops: &mut Ops) -> WriteResult {
@@ -223,7 +226,7 @@ pub fn list(request: &Request, context: &Context<'_>, state: &State, reply: &mut
     })
 }
 
-/// Returns one service. With `?hash`, blocks until the service's content hash differs.
+/// Returns one service. With `?hash=HASH`, blocks until the hash of the service's content differs from `HASH`.
 pub fn read_service(request: &Request, context: &Context<'_>, state: &State, reply: &mut Reply) -> ReadResult {
     let host = context.agent_host(request, state)?;
     let id = request.key_text();
@@ -243,7 +246,8 @@ pub fn read_service(request: &Request, context: &Context<'_>, state: &State, rep
     Ok(Progress::Done)
 }
 
-/// Writes a service in the agent's format, without the catalog's fields. A nonempty `hash` becomes `ContentHash`.
+/// Writes a service in the format of the agent endpoints, which omits some catalog fields. If `hash` is not empty, it is written
+/// as `ContentHash`.
 pub fn put_agent_service(out: &mut Vec<u8>, context: &Context<'_>, service: &Service<'_>, hash: &str) {
     let mut object = ObjectWriter::begin(out);
     object.text("ID", service.id);

@@ -15,7 +15,7 @@ fn read_file(context: &Context<'_>, path: &str) -> String {
     String::from_utf8_lossy(&content.unwrap_or_default()).trim_end().to_owned()
 }
 
-/// The value of a line such as `MemTotal:  123 kB`.
+/// Finds the line that starts with `name`, such as `MemTotal:  123 kB`, and returns the value after its `:` or `=`.
 fn find_value<'a>(text: &'a str, name: &str) -> &'a str {
     let value = text.lines().find_map(|line| line.strip_prefix(name)?.trim_start().strip_prefix([':', '=']));
     value.unwrap_or_default().trim().trim_matches('"')
@@ -43,7 +43,7 @@ pub fn host_info(_: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadR
         })
         .collect();
     let (os_release, uptime) = (read_file(context, "/etc/os-release"), read_file(context, "/proc/uptime"));
-    let uptime = uptime.split('.').next().and_then(|uptime| uptime.parse().ok()).unwrap_or(0u64);
+    let uptime_s = uptime.split('.').next().and_then(|seconds| seconds.parse().ok()).unwrap_or(0u64);
     let now_ms = context.wall_ms();
     let info = json!({
         "Memory": {
@@ -54,8 +54,8 @@ pub fn host_info(_: &Request, context: &Context<'_>, reply: &mut Reply) -> ReadR
         },
         "CPU": processors,
         "Host": {
-            "hostname": read_file(context, "/proc/sys/kernel/hostname"), "uptime": uptime,
-            "bootTime": (now_ms / 1000).saturating_sub(uptime), "os": "linux", "platform": find_value(&os_release, "ID"),
+            "hostname": read_file(context, "/proc/sys/kernel/hostname"), "uptime": uptime_s,
+            "bootTime": (now_ms / 1000).saturating_sub(uptime_s), "os": "linux", "platform": find_value(&os_release, "ID"),
             "platformVersion": find_value(&os_release, "VERSION_ID"),
             "kernelVersion": read_file(context, "/proc/sys/kernel/osrelease"), "kernelArch": std::env::consts::ARCH,
         },

@@ -1,4 +1,4 @@
-//! Policies, roles, tokens, auth methods and binding rules in a snapshot.
+//! Converts policies, roles, tokens, auth methods and binding rules to and from the records of a Consul snapshot.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -18,7 +18,7 @@ use crate::records::parse_uuid;
 use crate::schema::{self, hashed_body};
 use crate::{acl, auth_methods};
 
-/// The seconds from Go's epoch, the year 1, to 1970.
+/// The number of seconds between the start of year 1, from which Go counts time, and the Unix epoch.
 const GO_EPOCH_OFFSET_S: u64 = 62_135_596_800;
 
 /// Consul's record types, indexed by `AclKind`.
@@ -28,7 +28,7 @@ pub fn acl_kind(record_type: u8) -> Option<AclKind> {
     AclKind::ALL.into_iter().find(|kind| RECORD_TYPES[*kind as usize] == record_type)
 }
 
-/// Encodes a time in Go's binary format: version, seconds, nanoseconds and the marker for UTC.
+/// Encodes Unix milliseconds in Go's binary time format: a version byte, seconds, nanoseconds and the marker for UTC.
 fn encode_go_time(ms: u64) -> Vec<u8> {
     let (seconds, nanos) = (GO_EPOCH_OFFSET_S + ms / 1000, (ms % 1000 * 1_000_000) as u32);
     [&[1][..], &seconds.to_be_bytes(), &nanos.to_be_bytes(), &[0xff, 0xff]].concat()
@@ -42,7 +42,8 @@ fn decode_go_time(bytes: &[u8]) -> Option<u64> {
     Some(seconds.saturating_mul(1000).saturating_add(u64::from(nanos) / 1_000_000))
 }
 
-/// Writes an ACL record of any kind in Consul's snapshot format. `key` is its table key: a byte for the kind, then the id.
+/// Writes an ACL record of any kind in Consul's snapshot format. `key` is the record's key in its table: one byte for the kind,
+/// followed by the id.
 pub fn export(out: &mut Vec<u8>, state: &State, key: &[u8], grant: &Grant<'_>) {
     let Some((kind, id)) = key.split_first() else { return };
     let id: &Id = id.try_into().unwrap_or(&[0; 16]);
@@ -74,11 +75,11 @@ pub fn import(kind: AclKind, value: &Value<'_>, datacenter: &str, ops: &mut Ops)
         AclKind::Token => parse_uuid(text("AccessorID"))?,
         _ => parse_uuid(text("ID"))?,
     };
-    let linked_ids = |name: &str| -> Vec<u8> {
+    let collect_linked_ids = |name: &str| -> Vec<u8> {
         let items = object[name].as_array().into_iter().flatten();
         items.filter_map(|link| parse_uuid(string_field(link, "ID"))).flatten().collect()
     };
-    let (policies, roles) = (linked_ids("Policies"), linked_ids("Roles"));
+    let (policies, roles) = (collect_linked_ids("Policies"), collect_linked_ids("Roles"));
     let (schema, name, rules) = match kind {
         AclKind::Policy if !acl::applies_in(fields, datacenter).ok()? => (schema::POLICY, text("Name"), Ok(Vec::new())),
         AclKind::Policy => (schema::POLICY, text("Name"), compile(text("Rules"))),

@@ -2,7 +2,7 @@
 
 use serde_json::Value as Json;
 
-// Consul's record types.
+// The type bytes of the records in `state.bin`.
 pub const REGISTRATION: u8 = 0;
 pub const KEY: u8 = 2;
 pub const SESSION: u8 = 3;

@@ -25,7 +25,7 @@ use crate::sessions::with_session;
 pub struct Importer {
     ops: Ops,
     datacenter: String,
-    /// The names of this cluster's servers. A server takes over the snapshot's node of the same name.
+    /// The node names of this cluster's servers. If the snapshot has a node of the same name, that node becomes the server's.
     server_names: Vec<String>,
     /// Whether this cluster's servers are already in the catalog. If so, their records take precedence over the snapshot's.
     has_registered_servers: bool,
@@ -33,7 +33,9 @@ pub struct Importer {
     with_sessions: bool,
     /// The highest index in the snapshot.
     pub last_index: u64,
+    /// The number of imported records of each type.
     pub imported: BTreeMap<&'static str, u64>,
+    /// The number of skipped records of each type.
     pub skipped: BTreeMap<&'static str, u64>,
 }
 
@@ -56,7 +58,7 @@ impl Importer {
         }
     }
 
-    /// Takes the buffered operations if they amount to at least `bytes_min` bytes.
+    /// Takes the encoded operations buffered so far, if they amount to at least `bytes_min` bytes.
     pub fn take_chunk(&mut self, bytes_min: usize) -> Option<Vec<u8>> {
         let has_enough = !self.ops.payload.is_empty() && self.ops.payload.len() >= bytes_min;
         has_enough.then(|| std::mem::take(&mut self.ops.payload))
@@ -154,32 +156,34 @@ impl Importer {
         }
     }
 
-    /// Converts the registration of a node, a service or a check. A node precedes its services and checks.
+    /// Converts the registration of a node, a service or a check. In a snapshot, a node precedes its services and checks. Returns
+    /// false if the record is skipped.
     fn import_registration(&mut self, mut value: Json) -> bool {
         let is_server = self.server_names.iter().any(|name| name.eq_ignore_ascii_case(string_field(&value, "Node")));
-        let part = ["Service", "Check"].into_iter().find(|name| value[*name].is_object()).unwrap_or("");
-        let record = if part.is_empty() { &value } else { &value[part] };
+        let nested_field = ["Service", "Check"].into_iter().find(|name| value[*name].is_object()).unwrap_or("");
+        let record = if nested_field.is_empty() { &value } else { &value[nested_field] };
         let (create, modify) = (number_field(record, "CreateIndex"), number_field(record, "ModifyIndex"));
-        let is_server_record = match part {
+        let is_server_record = match nested_field {
             "Service" => string_field(record, "ID") == SERVER_SERVICE,
             "Check" => is_server && self.has_registered_servers && string_field(record, "CheckID") == SERF_CHECK_ID,
             _ => is_server && self.has_registered_servers,
         };
         if is_server_record {
-            if part == "Service" && !(is_server && self.has_registered_servers) {
+            if nested_field == "Service" && !(is_server && self.has_registered_servers) {
                 self.set_indexes(create, modify);
                 self.release_node_name(value);
             }
             return false;
         }
         let Some(object) = value.as_object_mut() else { return false };
-        // Snapshots hold mesh settings even for plain services, but the API does not show them.
+        // Consul's snapshots hold service mesh settings even for services outside the mesh. Drop them, because the API does not
+        // show them.
         if let Some(service) = object.get_mut("Service").and_then(Json::as_object_mut) {
             let is_native = service.get("Connect").is_some_and(|connect| connect["Native"] == true);
             let is_plain = schema::text(service, "Kind") == Ok("") && !is_native;
             service.retain(|name, _| !is_plain || !["Proxy", "Connect"].contains(&&**name));
         }
-        object.insert("SkipNodeUpdate".into(), (!part.is_empty()).into());
+        object.insert("SkipNodeUpdate".into(), (!nested_field.is_empty()).into());
         if is_server {
             object.remove("ID"); // The server has a different id in this cluster.
         }

@@ -10,10 +10,10 @@ use ring::digest::{Context, SHA256};
 
 use super::import::Importer;
 
-/// The number of compressed bytes decoded at a time. The step is small because the data can expand a thousandfold.
+/// The number of compressed bytes that are decoded at a time. It is small because the data can expand a thousandfold.
 const DECOMPRESS_CHUNK_BYTES: usize = 4 << 10;
 const RECORD_MAX: usize = 16 << 20;
-/// The maximum size of files other than `state.bin`.
+/// The maximum size in bytes of each file in the archive other than `state.bin`.
 const FILE_MAX: u64 = 1 << 20;
 
 /// Why an archive cannot be restored. Each message starts with the same words as the corresponding error in Consul.
@@ -43,17 +43,18 @@ pub struct ArchiveReader {
     decoder: GzDecoder<Vec<u8>>,
     /// Decompressed bytes that have not been parsed yet.
     buffer: Vec<u8>,
-    /// The current file: its name, remaining bytes and padding.
+    /// The file that is being read: its name, the number of its unread bytes, and the length of the padding after it.
     file: Option<(String, u64, usize)>,
     has_ended: bool,
     hasher: Context,
-    /// The computed checksum of each file. `expected_checksums` holds the archive's `SHA256SUMS`.
+    /// The name and the computed checksum of each file read so far.
     checksums: Vec<(String, String)>,
+    /// The content of the archive's `SHA256SUMS` file.
     expected_checksums: Vec<u8>,
     /// An incomplete record. The reader tries to parse it again when it has grown to `retry_len` bytes.
     record: Vec<u8>,
     retry_len: usize,
-    has_header: bool,
+    has_read_header: bool,
     pub importer: Importer,
 }
 
@@ -74,7 +75,7 @@ impl ArchiveReader {
             expected_checksums: Vec::new(),
             record: Vec::new(),
             retry_len: 0,
-            has_header: false,
+            has_read_header: false,
             importer,
         }
     }
@@ -156,21 +157,21 @@ impl ArchiveReader {
         let record = std::mem::take(&mut self.record);
         let mut rest = &record[..];
         loop {
-            let mut next = rest;
-            // The first value is the header with the last index. It has no type byte.
-            let kind = if self.has_header { next.split_off_first().copied() } else { Some(u8::MAX) };
+            let mut after_value = rest;
+            // The first value in `state.bin` is a header that holds the last index. Unlike a record, it has no type byte.
+            let kind = if self.has_read_header { after_value.split_off_first().copied() } else { Some(u8::MAX) };
             let Some(kind) = kind else { break };
-            let Some(value) = Value::take(&mut next).map_err(ArchiveError::Record)? else { break };
-            match std::mem::replace(&mut self.has_header, true) {
+            let Some(value) = Value::take(&mut after_value).map_err(ArchiveError::Record)? else { break };
+            match std::mem::replace(&mut self.has_read_header, true) {
                 true => self.importer.import_record(kind, &value),
                 false => self.importer.observe_index(value.get("LastIndex").as_u64()),
             }
-            rest = next;
+            rest = after_value;
         }
         if rest.len() > RECORD_MAX {
             return Err(ArchiveError::RecordTooLarge);
         }
-        // Doubling the threshold keeps the cost linear for a long record that arrives in many parts.
+        // An incomplete record is parsed again only when its size has doubled. This keeps the total cost linear.
         self.record = rest.to_vec();
         self.retry_len = 2 * rest.len();
         Ok(())

@@ -1,5 +1,5 @@
-//! `PUT /v1/snapshot`: reads an archive as it arrives and stages its records through the log in slices. Once the archive is
-//! verified, the staged records replace the catalog.
+//! `PUT /v1/snapshot`: reads an archive as it arrives, and writes its records to the log in slices. The realm keeps these records
+//! aside ("staged"). Once the archive is verified, the staged records replace the catalog.
 
 use quorate_realms::catalog::State;
 use quorate_realms::catalog::records::Id;
@@ -13,23 +13,23 @@ use crate::request::Request;
 
 /// The target size of the operations staged by one command.
 const SLICE_BYTES: usize = 128 << 10;
-/// How much input is parsed between checks for a full slice.
+/// The maximum number of input bytes that are parsed before checking whether a slice of `SLICE_BYTES` is ready.
 const READ_CHUNK_BYTES: usize = 16 << 10;
 const CHUNK_MAX: usize = 4 << 20;
 
-/// The framing of an upload, from its HTTP head.
+/// What the HTTP headers of an upload say about its body and its connection.
 #[derive(Clone, Copy)]
 pub struct UploadHead {
-    /// The body's length. `None` if it is chunked.
+    /// The body's length in bytes, or `None` if the body is chunked.
     pub length: Option<u64>,
-    /// The client wants the connection closed, even after a complete upload.
+    /// Whether the client wants the connection closed after the response.
     pub wants_close: bool,
 }
 
 pub struct Restore {
     pub request: Box<Request>,
     pub reader: ArchiveReader,
-    /// The remaining bytes of the body. `None` if it is chunked.
+    /// The number of body bytes that have not been read yet, or `None` if the body is chunked.
     remaining_bytes: Option<u64>,
     pub wants_close: bool,
     /// Whether the whole body has been read.
@@ -37,10 +37,11 @@ pub struct Restore {
     pub id: u64,
     pub slice_count: u64,
     /// Whether the command in flight is the final one, which replaces the catalog.
-    pub is_last: bool,
+    pub is_replacing: bool,
     pub consumed_bytes: usize,
     pub received_bytes: usize,
-    /// The value of `received_bytes` at the last progress check. `None` if no check is scheduled.
+    /// The value of `received_bytes` when the session last checked that the upload is making progress. It is `None` while no such
+    /// check is scheduled.
     pub last_checked_bytes: Option<usize>,
 }
 
@@ -48,7 +49,9 @@ pub struct Restore {
 pub enum RestoreStep {
     /// Wait for more input.
     NeedInput,
+    /// Log these encoded operations, which the realm keeps aside until `Replace`.
     Stage(Vec<u8>),
+    /// Log the command that replaces the catalog with the staged records.
     Replace,
 }
 
@@ -66,14 +69,14 @@ impl Restore {
             is_complete: false,
             id,
             slice_count: 0,
-            is_last: false,
+            is_replacing: false,
             consumed_bytes: 0,
             received_bytes: 0,
             last_checked_bytes: None,
         }
     }
 
-    /// The id under which the catalog holds the staged records. `None` before the first slice.
+    /// The id under which the catalog holds the staged records, or `None` if no slice has been sent yet.
     pub fn staging_id(&self) -> Option<u64> {
         (self.slice_count > 0).then_some(self.id)
     }

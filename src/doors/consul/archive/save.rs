@@ -19,8 +19,9 @@ use crate::prelude::*;
 use crate::records::{parse_fields, put_check, put_node, put_query, put_service, put_session};
 use crate::schema::parse_duration;
 
-/// Limits on the work done in one turn.
+/// The maximum number of records written in one turn.
 const RECORDS_PER_TURN: usize = 250;
+/// A turn ends once it has written this many bytes of records.
 const BYTES_PER_TURN: usize = 64 << 10;
 
 /// The tables in the order in which Consul restores them. Each record precedes the records that refer to it.
@@ -35,7 +36,7 @@ const TABLES: &[TableId] = &[
     TableId::Grants,
 ];
 
-/// The names in Consul's index table, with the matching topics.
+/// The keys of Consul's `index` table, each with the topic whose index supplies the value.
 const INDEXES: &[(&str, Topic)] = &[
     ("nodes", Topic::Nodes),
     ("services", Topic::Services),
@@ -54,10 +55,11 @@ pub fn save(_: &Request, context: &Context<'_>, state: &State, reply: &mut Reply
 }
 
 impl ArchiveCursor {
-    /// Does one turn's work. The first pass produces no output. Returns true after the last part.
+    /// Does one turn's work. The first pass only measures `state.bin` and produces no output. Returns true when the archive is
+    /// complete.
     fn step(&mut self, context: &Context<'_>, state: &State, out: &mut Vec<u8>) -> bool {
         let mut part = Vec::new();
-        let is_first = self.table == 0 && self.next_key.is_empty();
+        let is_first = self.table_index == 0 && self.next_key.is_empty();
         if is_first && self.is_measured {
             self.put_meta(context, state, &mut part);
         }
@@ -69,9 +71,9 @@ impl ArchiveCursor {
         }
         let is_last = self.put_records(state, &mut part);
         if !self.is_measured {
-            self.size += part.len() as u64;
+            self.state_bytes += part.len() as u64;
             if is_last {
-                self.table = 0;
+                self.table_index = 0;
                 self.next_key = Vec::new();
                 self.is_measured = true;
             }
@@ -79,7 +81,7 @@ impl ArchiveCursor {
         }
         self.hasher.update(&part[start..]);
         if is_last {
-            part.resize(part.len() + tar::padding(self.size), 0);
+            part.resize(part.len() + tar::padding(self.state_bytes), 0);
             let checksum = self.hasher.clone().finish();
             self.checksums += &format!("{}  state.bin\n", hex::encode(checksum.as_ref()));
             put_file(&mut part, "SHA256SUMS", self.checksums.as_bytes());
@@ -105,17 +107,17 @@ impl ArchiveCursor {
             "Peers": null,
             "Configuration": {"Servers": servers},
             "ConfigurationIndex": 1,
-            "Size": self.size,
+            "Size": self.state_bytes,
         });
         let meta = format!("{meta}\n");
         self.checksums = format!("{}  meta.json\n", hex::encode(digest(&SHA256, meta.as_bytes()).as_ref()));
         put_file(out, "meta.json", meta.as_bytes());
-        tar::put_header(out, "state.bin", self.size);
+        tar::put_header(out, "state.bin", self.state_bytes);
     }
 
     fn put_records(&mut self, state: &State, out: &mut Vec<u8>) -> bool {
         let (mut remaining_records, start) = (RECORDS_PER_TURN, out.len());
-        while let Some(table) = TABLES.get(self.table) {
+        while let Some(table) = TABLES.get(self.table_index) {
             for (key, record) in state.table(*table).ascend(Bound::Included(&self.next_key)) {
                 if remaining_records == 0 || out.len() - start >= BYTES_PER_TURN {
                     self.next_key = key.to_vec();
@@ -124,7 +126,7 @@ impl ArchiveCursor {
                 remaining_records -= 1;
                 put_record(out, state, *table, &key.to_vec(), record);
             }
-            self.table += 1;
+            self.table_index += 1;
             self.next_key = Vec::new();
         }
         if let Some(autopilot) = state.autopilot_config() {
@@ -156,8 +158,8 @@ fn to_json(write: impl FnOnce(&mut Vec<u8>)) -> Value {
     serde_json::from_slice(&out).unwrap_or_default()
 }
 
-/// The node's fields in a registration record.
-fn registration(node: &Node<'_>) -> Value {
+/// Returns the JSON fields that describe a node in a registration record.
+fn registration_fields(node: &Node<'_>) -> Value {
     let mut fields = to_json(|out| put_node(out, node));
     fields["NodeMeta"] = fields["Meta"].take();
     fields
@@ -171,16 +173,16 @@ fn put_record(out: &mut Vec<u8>, state: &State, table: TableId, key: &[u8], reco
     let (kind, value) = match table {
         TableId::Keys => return put_key(out, key, &Entry::open(record).unwrap_or_default()),
         TableId::Grants => return acl_records::export(out, state, key, &Grant::open(record).unwrap_or_default()),
-        TableId::Nodes => (REGISTRATION, registration(&Node::open(record).unwrap_or_default())),
+        TableId::Nodes => (REGISTRATION, registration_fields(&Node::open(record).unwrap_or_default())),
         TableId::Services => {
-            let mut fields = registration(&node());
+            let mut fields = registration_fields(&node());
             let service = Service::open(record).unwrap_or_default();
             fields["Service"] = to_json(|out| put_service(out, &service));
             (REGISTRATION, fields)
         }
         TableId::Checks => {
             let node = node();
-            let mut fields = registration(&node);
+            let mut fields = registration_fields(&node);
             let check = Check::open(record).unwrap_or_default();
             let service = state.service(node.name, check.service).unwrap_or_default();
             fields["Check"] = to_json(|out| put_check(out, node.name, &check, &service));

@@ -13,6 +13,7 @@ use super::message::{Owner, ResponseBuilder, put_name};
 use super::question::Question;
 use super::types::{Config, Host, Instance, Lookup, LookupResult};
 
+/// The maximum number of servers that a response to an NS or SOA query lists.
 const SERVERS_MAX: usize = 3;
 /// The maximum length of one string in a TXT record.
 const TXT_STRING_MAX: usize = 255;
@@ -29,7 +30,7 @@ pub fn build_response(question: &Question, result: &LookupResult<'_>, config: &C
     response.finish(code, is_authoritative, config)
 }
 
-/// An empty, truncated response that makes the client retry over TCP. The response is never longer than the query.
+/// Builds an empty response with the truncation flag, which makes the client retry over TCP. It is never longer than the query.
 pub fn truncated_response(question: &Question) -> Vec<u8> {
     let config = Config { enable_truncate: true, ..Config::default() };
     let mut response = ResponseBuilder::new(question);
@@ -163,7 +164,7 @@ fn put_soa(response: &mut ResponseBuilder<'_>, section: Section, config: &Config
         let write_data = |out: &mut Vec<u8>| {
             put_name(out, &format!("ns.{domain}"))?;
             put_name(out, &format!("hostmaster.{domain}"))?;
-            // Serial, refresh, retry, expire, and the TTL of negative answers.
+            // The fields are the serial number, the refresh, retry and expiry intervals, and the TTL of negative answers.
             let soa_fields = [serial, 3600, 600, 86400, 0];
             soa_fields.iter().for_each(|number| out.extend_from_slice(&number.to_be_bytes()));
             Some(())
@@ -221,7 +222,7 @@ fn put_node(response: &mut ResponseBuilder<'_>, rtype: Rtype, host: &Host, ttl: 
     }
 }
 
-/// Adds a node's metadata as `key=value` TXT records. Keys that start with `rfc1035-` yield only the value.
+/// Adds a node's metadata as `key=value` TXT records. For a key that starts with `rfc1035-`, the record holds only the value.
 fn put_metadata(
     response: &mut ResponseBuilder<'_>,
     section: Section,

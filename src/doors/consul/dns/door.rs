@@ -30,7 +30,7 @@ pub struct Dns {
     config: Arc<Config>,
     rng: Rng,
     wall_ms: fn() -> u64,
-    pending: VecDeque<(Endpoints, Question)>,
+    pending_datagrams: VecDeque<(Endpoints, Question)>,
     /// Whether a catalog read is in flight for the pending datagrams.
     is_reading: bool,
     /// The result of the catalog read, kept until all pending datagrams are answered.
@@ -51,7 +51,7 @@ impl Dns {
             config,
             rng: Rng::new(seed),
             wall_ms,
-            pending: VecDeque::new(),
+            pending_datagrams: VecDeque::new(),
             is_reading: false,
             state: None,
             resolver: Resolver::default(),
@@ -61,8 +61,8 @@ impl Dns {
         }
     }
 
-    /// Derives the message ids of forwarded queries from `secret`. The seed is unsafe for this purpose: it also determines the
-    /// order of the answers, so clients could infer it.
+    /// Derives the message ids of forwarded queries from `secret` instead of the seed. The seed also determines the order of the
+    /// answers, so clients could infer it and predict the ids.
     pub fn with_secret(self, secret: &[u8]) -> Dns {
         Dns { recursors: Recursors::new(secret), ..self }
     }
@@ -123,7 +123,7 @@ impl Dns {
         ((self.wall_ms)() / 1000) as u32
     }
 
-    /// The response when no recursor has answered.
+    /// Builds the response for a forwarded query that no recursor has answered.
     fn failure_response(&self, mut pending: Box<PendingQuery>) -> Vec<u8> {
         if let Some(alias) = &pending.alias {
             return with_cname_target(&pending.question, alias, &[], &self.config);
@@ -133,16 +133,16 @@ impl Dns {
     }
 
     fn read_state(&mut self, sessions: &mut impl SessionAccess<Session>) {
-        if !self.is_reading && self.state.is_none() && !self.pending.is_empty() {
+        if !self.is_reading && self.state.is_none() && !self.pending_datagrams.is_empty() {
             self.is_reading = true;
             sessions.with_door_context(|cx| read_catalog(cx, Consistency::Local, 0, QUERY_STATE));
         }
     }
 
-    /// Answers pending datagrams until the turn's budget runs out.
+    /// Answers pending datagrams until the work budget of this turn runs out.
     fn serve_pending(&mut self, sessions: &mut impl SessionAccess<Session>) {
         while let Some(state) = self.state.clone()
-            && let Some((from, question)) = self.pending.pop_front()
+            && let Some((from, question)) = self.pending_datagrams.pop_front()
         {
             let mut response_len = 0;
             sessions.with_door_context(|cx| {
@@ -170,8 +170,8 @@ impl Dns {
             if let Some(response) = self.resolve(cx, question, Destination::Datagram(from), None) {
                 send_datagram(cx, from, &response);
             }
-        } else if self.pending.len() < PENDING_MAX {
-            self.pending.push_back((from, question));
+        } else if self.pending_datagrams.len() < PENDING_MAX {
+            self.pending_datagrams.push_back((from, question));
         }
     }
 
@@ -221,7 +221,7 @@ impl Door for Dns {
     fn on_bytes(&mut self, session: &mut Session, cx: &mut Cx<'_>, bytes: &[u8]) -> Consumed {
         let mut rest = bytes;
         let stop = loop {
-            if session.is_busy || cx.is_closing() {
+            if session.has_pending_query || cx.is_closing() {
                 break StopReason::SessionBusy;
             }
             let Some((length, tail)) = rest.split_first_chunk() else { break StopReason::NeedBytes(2) };
@@ -235,7 +235,7 @@ impl Door for Dns {
             rest = tail;
             match Question::parse(message, false, &self.config) {
                 Ok(question) => {
-                    session.is_busy = true;
+                    session.has_pending_query = true;
                     if question.needs_catalog() {
                         read_catalog(cx, Consistency::Local, 0, QUERY_STATE);
                         session.question = Some(question);
@@ -284,7 +284,7 @@ impl Door for Dns {
         self.is_reading = false;
         match response {
             ReadResult::CatalogView(state) => self.state = Some(state.clone()),
-            _ => self.pending.clear(), // The clients will retry.
+            _ => self.pending_datagrams.clear(), // The clients will retry.
         }
         self.serve_pending(sessions);
     }

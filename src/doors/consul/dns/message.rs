@@ -7,7 +7,7 @@ use domain::base::iana::{Rcode, Rtype};
 use super::question::{HEADER_LEN, Question};
 use super::types::Config;
 
-/// The maximum number of answers over UDP to clients that accept only 512 bytes.
+/// The maximum number of answer records in a UDP response to a client that accepts only 512 bytes.
 const NON_EDNS_ANSWERS_MAX: usize = 3;
 /// The bits that mark a compression pointer.
 const POINTER: u16 = 0xc000;
@@ -31,7 +31,7 @@ pub enum Owner<'a> {
 
 pub struct ResponseBuilder<'a> {
     question: &'a Question,
-    /// Header, question and answers.
+    /// The encoded header, question and answer section.
     out: Vec<u8>,
     /// The authority and additional sections.
     later_sections: [Vec<u8>; 2],
@@ -82,7 +82,8 @@ impl<'a> ResponseBuilder<'a> {
         }
     }
 
-    /// Keeps the records from `write` only if all of them fit and have valid names. Returns false if they did not fit.
+    /// Runs `write`, and keeps the records that it adds only if all of them fit and have valid names. Returns false if they did
+    /// not fit.
     pub fn add(&mut self, write: impl FnOnce(&mut ResponseBuilder<'a>) -> Option<()>) -> bool {
         let lengths = [self.out.len(), self.later_sections[0].len(), self.later_sections[1].len()];
         let record_counts = self.record_counts;
@@ -98,7 +99,8 @@ impl<'a> ResponseBuilder<'a> {
         fits
     }
 
-    /// Appends a record and returns the offset of its data. The offset is a valid pointer target only in the answer section.
+    /// Appends a record and returns the offset of its data. A compression pointer may refer to that offset only if the record is
+    /// in the answer section.
     pub fn put(
         &mut self,
         section: Section,

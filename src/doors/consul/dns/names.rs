@@ -49,8 +49,8 @@ fn parse_subdomain(labels: &[String], rtype: Rtype, config: &Config) -> Option<L
     };
     let is_local = datacenter.eq_ignore_ascii_case(&config.datacenter);
     (is_local || config.datacenters.remote_names().any(|other| other == datacenter)).then_some(())?;
-    let last = prefix.last()?;
-    // Recognize `_NAME._PROTOCOL`, the form of RFC 2782. The protocol is treated as a tag, except for `_tcp`.
+    let last_label = prefix.last()?;
+    // Recognize `_NAME._PROTOCOL`, the form of RFC 2782. The protocol is treated as a tag, except that `_tcp` means no tag.
     let srv_labels = match prefix {
         [name, second] => name.strip_prefix('_').zip(second.strip_prefix('_')),
         _ => None,
@@ -61,7 +61,7 @@ fn parse_subdomain(labels: &[String], rtype: Rtype, config: &Config) -> Option<L
         }
         ("service", None) => {
             let tag = &prefix[..prefix.len() - 1];
-            Lookup::Service { name: last.clone(), tag: (!tag.is_empty()).then(|| tag.join(".")) }
+            Lookup::Service { name: last_label.clone(), tag: (!tag.is_empty()).then(|| tag.join(".")) }
         }
         ("query", Some((name, "tcp"))) => Lookup::PreparedQuery(name.into()),
         ("query", _) => Lookup::PreparedQuery(prefix.join(".")),
@@ -72,7 +72,8 @@ fn parse_subdomain(labels: &[String], rtype: Rtype, config: &Config) -> Option<L
     Some(if is_local { lookup } else { Lookup::Remote(datacenter.clone(), lookup.into()) })
 }
 
-/// Parses `HEX.addr`, the SRV target of an instance that has its own address.
+/// Parses the labels before `.addr`, which hold an IP address in hexadecimal. Such names are the SRV targets of instances that
+/// have their own address.
 fn parse_hex_address(labels: &[String]) -> Option<IpAddr> {
     let [digits] = labels else { return None };
     match digits.len() {

@@ -7,7 +7,7 @@ use domain::base::{Message, Name, ToName};
 use super::names;
 use super::types::{Config, Lookup};
 
-/// The largest UDP response, regardless of what the client accepts. The limit restricts amplification attacks.
+/// The maximum size in bytes of a UDP response, even if the client accepts more. The limit restricts amplification attacks.
 pub const DATAGRAM_MAX: u16 = 4096;
 
 #[derive(Clone, Debug)]
@@ -16,7 +16,7 @@ pub struct Question {
     pub name: Name<Vec<u8>>,
     pub rtype: Rtype,
     pub class: Class,
-    /// The size limit of a UDP response. `None` over TCP.
+    /// The maximum size in bytes of a UDP response, or `None` if the query came over TCP.
     pub udp_size_max: Option<u16>,
     /// The EDNS record to echo in the response.
     pub edns_record: Option<Vec<u8>>,
@@ -28,7 +28,7 @@ pub struct Question {
 pub enum InvalidQuery {
     /// Send nothing. The message either has no header or is a response. Answering a response could start a loop.
     Ignore,
-    /// Send this error header.
+    /// Send this error response, which consists only of a header.
     Respond([u8; HEADER_LEN]),
 }
 
@@ -73,7 +73,8 @@ impl Question {
 /// Returns the client's UDP size limit and the EDNS record to echo. Returns `None` if the sections after the question are
 /// malformed.
 fn parse_edns(message: &Message<Vec<u8>>) -> Option<(u16, Option<Vec<u8>>)> {
-    const SUBNET: [u8; 2] = [0, 8];
+    /// The code of the EDNS Client Subnet option.
+    const CLIENT_SUBNET_OPTION: [u8; 2] = [0, 8];
     /// The offset of the options in an OPT record.
     const OPTIONS_OFFSET: usize = 11;
     let counts = message.header_counts();
@@ -87,7 +88,8 @@ fn parse_edns(message: &Message<Vec<u8>>) -> Option<(u16, Option<Vec<u8>>)> {
             continue;
         }
         let size = record.class().to_int();
-        // An empty OPT record (RFC 6891): root name, type 41, UDP size, extended flags and data length.
+        // An empty OPT record (RFC 6891) consists of the root name, type 41, the UDP size, the extended flags and the data
+        // length.
         let mut opt_record = vec![0, 0, 41, 0, 0, 0, 0, 0, 0, 0, 0];
         opt_record[3..5].copy_from_slice(&size.to_be_bytes());
         let mut rest: &[u8] = record.data().data();
@@ -95,9 +97,9 @@ fn parse_edns(message: &Message<Vec<u8>>) -> Option<(u16, Option<Vec<u8>>)> {
             let (head, tail) = rest.split_first_chunk::<4>()?;
             let (option, tail) = tail.split_at_checked(u16::from_be_bytes([head[2], head[3]]).into())?;
             rest = tail;
-            if head.starts_with(&SUBNET) && opt_record.len() == OPTIONS_OFFSET {
-                // Echo the client subnet option (family, source prefix, scope prefix, address) with scope 0, which means that the
-                // answer is valid for all networks.
+            if head.starts_with(&CLIENT_SUBNET_OPTION) && opt_record.len() == OPTIONS_OFFSET {
+                // Echo the client subnet option (family, source prefix, scope prefix, address) with a scope prefix of 0. That
+                // scope tells resolvers that the answer is valid for all networks.
                 let ([_, _, length, _], address) = option.split_first_chunk().filter(|_| option.len() <= 20)?;
                 opt_record.extend_from_slice(head);
                 opt_record.extend_from_slice(&[option[0], option[1], *length, 0]);

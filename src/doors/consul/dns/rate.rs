@@ -5,13 +5,15 @@ use std::net::IpAddr;
 
 use quorate_base::Nanos;
 
-/// The maximum number of tracked networks. Further networks are not limited, because an attack on so many networks sends little
-/// traffic to each of them.
+/// The maximum number of networks that are tracked in one second. Further networks are not limited, because an attack on so many
+/// networks sends little traffic to each of them.
 const NETWORKS_MAX: usize = 65_536;
 
 #[derive(Default)]
 pub struct RateLimiter {
+    /// The second of monotonic time to which `counts` applies.
     second: u64,
+    /// The number of responses to each network in that second.
     counts: BTreeMap<[u8; 7], u32>,
 }
 
@@ -22,7 +24,7 @@ impl RateLimiter {
         if std::mem::replace(&mut self.second, second) != second {
             self.counts.clear();
         }
-        let key = network(address);
+        let key = network_prefix(address);
         if self.counts.len() >= NETWORKS_MAX && !self.counts.contains_key(&key) {
             return true;
         }
@@ -32,8 +34,9 @@ impl RateLimiter {
     }
 }
 
-/// The prefix of a typical customer network: /24 for IPv4 and /56 for IPv6.
-fn network(address: IpAddr) -> [u8; 7] {
+/// Returns the prefix that identifies the address's network: /24 for IPv4 and /56 for IPv6, the sizes of a typical customer
+/// network.
+fn network_prefix(address: IpAddr) -> [u8; 7] {
     match address.to_canonical() {
         IpAddr::V4(ip) => {
             let [a, b, c, _] = ip.octets();

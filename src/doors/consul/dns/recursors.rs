@@ -1,4 +1,4 @@
-//! Forwards queries for other domains to upstream servers, with a concurrency limit and a timeout.
+//! Forwards queries for other domains to upstream DNS servers, which Consul calls recursors.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -16,7 +16,7 @@ use super::session::Session;
 
 /// The maximum number of forwarded queries in flight on one edge.
 const PENDING_MAX: usize = 1024;
-/// The timeout for each recursor.
+/// How long to wait for one recursor before trying the next.
 const TIMEOUT: Nanos = Nanos(2_000_000_000);
 
 /// The destination of a response.
@@ -38,14 +38,14 @@ impl Destination {
 pub struct PendingQuery {
     pub question: Question,
     pub destination: Destination,
-    /// The CNAME target being resolved. `None` if the client's own query is forwarded.
+    /// The CNAME target that is being resolved, or `None` if the client's own query is forwarded.
     pub alias: Option<Alias>,
     /// The query to send to the recursors.
     query: Vec<u8>,
     /// The number of recursors that have failed.
     failure_count: usize,
-    /// The index of the current recursor.
-    server: usize,
+    /// The index in `Config::recursors` of the recursor that is being tried.
+    server_index: usize,
     deadline: Nanos,
 }
 
@@ -56,11 +56,19 @@ impl PendingQuery {
             (None, Destination::Connection(..)) => build_query(&question.name, &question),
             (None, Destination::Datagram(_)) => question.bytes().to_vec(),
         };
-        Box::new(PendingQuery { question, destination, alias, query, failure_count: 0, server: 0, deadline: Nanos(0) })
+        Box::new(PendingQuery {
+            question,
+            destination,
+            alias,
+            query,
+            failure_count: 0,
+            server_index: 0,
+            deadline: Nanos(0),
+        })
     }
 }
 
-/// Builds a query that accepts the largest UDP response.
+/// Builds a query for `name` that accepts a UDP response of up to `DATAGRAM_MAX` bytes.
 fn build_query(name: &Name<Vec<u8>>, question: &Question) -> Vec<u8> {
     let mut builder = MessageBuilder::new_vec().question();
     builder.header_mut().set_rd(true);
@@ -82,9 +90,10 @@ pub struct Recursors {
     id_counter: u64,
     /// The queries in flight, by upstream message id.
     pending: BTreeMap<u16, Box<PendingQuery>>,
-    /// Deadlines and message ids. All queries have the same timeout, so the queue is sorted.
+    /// The deadline and the message id of each forwarded query. All queries have the same timeout, so the queue is sorted by
+    /// deadline.
     deadlines: VecDeque<(Nanos, u16)>,
-    /// The index of the recursor that answered last. New queries try this recursor first.
+    /// The index of the recursor that most recently gave an answer. New queries try this recursor first.
     preferred_server: usize,
 }
 
@@ -111,8 +120,8 @@ impl Recursors {
         if pending.failure_count >= servers.len() || self.pending.len() >= PENDING_MAX {
             return Err(pending);
         }
-        pending.server = (self.preferred_server + pending.failure_count) % servers.len();
-        let server = servers[pending.server];
+        pending.server_index = (self.preferred_server + pending.failure_count) % servers.len();
+        let server = servers[pending.server_index];
         // A random id and source port make responses hard to forge.
         let id = loop {
             let id = self.generate_id();
@@ -130,8 +139,8 @@ impl Recursors {
         Ok(())
     }
 
-    /// Matches a response to its pending query, if any. The flag is false if the recursor has failed, so that the caller must
-    /// try the next recursor.
+    /// Finds and removes the pending query that a response belongs to. Also returns whether the recursor succeeded. If it did
+    /// not, the caller must try the next recursor.
     pub fn on_response(
         &mut self,
         from: SocketAddr,
@@ -142,12 +151,12 @@ impl Recursors {
         let id = message.header().id();
         let pending = self.pending.get(&id)?;
         let is_match = message.header().qr()
-            && servers.get(pending.server) == Some(&from)
+            && servers.get(pending.server_index) == Some(&from)
             && message.sole_question().ok()? == Message::from_octets(&pending.query).ok()?.sole_question().ok()?;
         let mut pending = if is_match { self.pending.remove(&id)? } else { return None };
         let is_success = [Rcode::NOERROR, Rcode::NXDOMAIN].contains(&message.header().rcode());
         if is_success {
-            self.preferred_server = pending.server;
+            self.preferred_server = pending.server_index;
         }
         pending.failure_count += usize::from(!is_success);
         Some((pending, is_success))

@@ -1,4 +1,4 @@
-//! Resolves names in other datacenters, and the failover of prepared queries, through the HTTP API of their servers.
+//! Uses the HTTP API of other datacenters to resolve names in them, and to fail over prepared queries to them.
 
 use quorate_base::{Nanos, parse_duration_or_zero};
 use quorate_realms::catalog::State;
@@ -54,8 +54,8 @@ pub struct RemoteResolver {
 }
 
 impl RemoteResolver {
-    /// Whether the client may start another query. The client's address must hold fewer slots than remain free, so that one
-    /// address cannot fill the queue.
+    /// Whether the client may start another query. Its address must have fewer pending queries than there are free places in the
+    /// queue, so that one address cannot fill the queue.
     pub fn has_capacity(&self, destination: &Destination) -> bool {
         let same_address_count =
             self.pending.iter().filter(|(.., other)| other.address() == destination.address()).count();
@@ -87,11 +87,11 @@ impl RemoteResolver {
             question.fail();
         }
         let json = response.map(|response| response.json).unwrap_or_default();
-        Some((destination, respond(&question, &json, config, serial)))
+        Some((destination, response_from_json(&question, &json, config, serial)))
     }
 }
 
-fn respond(question: &Question, json: &Value, config: &Config, serial: u32) -> Vec<u8> {
+fn response_from_json(question: &Question, json: &Value, config: &Config, serial: u32) -> Vec<u8> {
     let to_text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let parse_host = |node: &Value| Host::new(&to_text(&node["Node"]), &to_text(&node["Address"]), &node["Meta"]);
     let service = to_text(&json["Service"]);

@@ -18,14 +18,14 @@ use crate::records::parse_fields;
 
 /// The maximum number of cached names.
 const CACHED_NAMES_MAX: usize = 1000;
-/// A cache above this size is cleared before the next insertion. `CACHED_NAMES_MAX` alone is not enough, because a query template can
-/// map many names to one large service.
+/// A cache that exceeds this many bytes is cleared before the next insertion. `CACHED_NAMES_MAX` alone is not enough, because a
+/// query template can map many names to one large service.
 const CACHE_BYTES_MAX: usize = 8 << 20;
-/// A result stays cached for this many nanoseconds per record, even if the catalog changes. The delay bounds the share of
-/// time spent on rebuilding results, even for a large service that changes often.
+/// A result stays cached for this many nanoseconds per scanned record, even if the catalog changes. This bounds the share of time
+/// spent on rebuilding results, even for a large service that changes often.
 const CACHE_NANOS_PER_RECORD: u64 = 50_000;
 
-/// The cache of recent lookups.
+/// Resolves lookups against the catalog, and caches recent results.
 #[derive(Default)]
 pub struct Resolver {
     services: Cache,
@@ -40,10 +40,11 @@ type Cache = BTreeMap<String, Cached<Vec<Instance>>>;
 #[derive(Default)]
 struct Cached<T> {
     value: T,
-    /// The catalog index of the data's last change.
+    /// The catalog index of the last change to the records from which `value` was built.
     change_index: u64,
+    /// Until this time, `value` is used even if the catalog has changed.
     fresh_until: Nanos,
-    bytes: usize,
+    size_bytes: usize,
 }
 
 impl<T> Cached<T> {
@@ -176,7 +177,7 @@ impl Resolver {
                 }
             }
             let fresh_until = now.plus(Nanos(scan_count * CACHE_NANOS_PER_RECORD));
-            self.by_address = Cached { value: by_address, change_index, bytes: 0, fresh_until };
+            self.by_address = Cached { value: by_address, change_index, size_bytes: 0, fresh_until };
         }
         self.by_address.value.get(address)
     }
@@ -196,18 +197,19 @@ fn get_or_build<'a>(
             return &[]; // Unknown names are not cached.
         }
         cache.remove(name);
-        if cache.len() >= CACHED_NAMES_MAX || cache.values().map(|cached| cached.bytes).sum::<usize>() > CACHE_BYTES_MAX
+        if cache.len() >= CACHED_NAMES_MAX
+            || cache.values().map(|cached| cached.size_bytes).sum::<usize>() > CACHE_BYTES_MAX
         {
             cache.clear();
         }
         let fresh_until = now.plus(Nanos(scan_count * CACHE_NANOS_PER_RECORD));
-        let bytes = memory_bytes(&instances);
-        cache.insert(name.into(), Cached { value: instances, change_index, fresh_until, bytes });
+        let size_bytes = memory_bytes(&instances);
+        cache.insert(name.into(), Cached { value: instances, change_index, fresh_until, size_bytes });
     }
     &cache[name].value
 }
 
-/// Estimates the memory of these instances.
+/// Estimates the memory use of these instances, in bytes.
 fn memory_bytes(instances: &[Instance]) -> usize {
     let strings = instances.iter().flat_map(|instance| {
         instance.tags.iter().chain([&instance.service, &instance.address, &instance.host.node, &instance.host.address])
@@ -217,8 +219,8 @@ fn memory_bytes(instances: &[Instance]) -> usize {
     strings.chain(meta).map(|text| 2 * size_of::<String>() + text.len()).sum()
 }
 
-/// Builds an instance, or returns `None` if one of its checks is unhealthy. `last_host` caches the host across consecutive
-/// instances of one node.
+/// Builds an instance, or returns `None` if one of its checks is unhealthy. `last_host` holds the host of the previous instance,
+/// and is reused if this instance is on the same node.
 fn build_instance(
     state: &State,
     node: &Node<'_>,

@@ -50,7 +50,7 @@ impl quorate_door::Server for Server {
     type Door = Dns;
 
     fn validate(args: &Args, node: &NodeSettings<'_>) -> Result<(ListenAddresses, Config), ConfigError> {
-        let ttl = |text: &String| {
+        let parse_service_ttl = |text: &String| {
             let entry = text.split_once('=').and_then(|(name, ttl)| Some((name.to_owned(), ttl.parse().ok()?)));
             let message = format!("{text:?} is not NAME=SECONDS, such as web=30 or db*=5");
             entry.ok_or_else(|| config_error("consul-dns-service-ttl", message))
@@ -66,7 +66,12 @@ impl quorate_door::Server for Server {
             datacenters,
             only_passing: args.consul_dns_only_passing.unwrap_or(false),
             node_ttl: args.consul_dns_node_ttl.unwrap_or(0),
-            service_ttls: args.consul_dns_service_ttl.iter().flatten().map(ttl).collect::<Result<_, _>>()?,
+            service_ttls: args
+                .consul_dns_service_ttl
+                .iter()
+                .flatten()
+                .map(parse_service_ttl)
+                .collect::<Result<_, _>>()?,
             enable_truncate: args.consul_dns_truncate.unwrap_or(false),
             recursors: args.consul_dns_recursors.iter().flatten().map(parse_recursor).collect::<Result<_, _>>()?,
             rate_limit: args.consul_dns_rate_limit.unwrap_or(0),

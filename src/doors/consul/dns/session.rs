@@ -17,25 +17,29 @@ pub struct Session {
     pub(super) remote_ip: IpAddr,
     /// The query that is waiting for the catalog.
     pub(super) question: Option<Question>,
-    pub(super) is_busy: bool,
+    pub(super) has_pending_query: bool,
 }
 
 impl Session {
     pub fn open(cx: &mut Cx<'_>, remote_ip: IpAddr) -> Session {
         cx.set_alarm(cx.now.plus(IDLE_TIMEOUT));
-        Session { remote_ip, question: None, is_busy: false }
+        Session { remote_ip, question: None, has_pending_query: false }
     }
 
     pub fn respond(&mut self, cx: &mut Cx<'_>, message: &[u8]) {
         let length = u16::try_from(message.len()).expect("the message fits its size limit");
         cx.out().extend_from_slice(&length.to_be_bytes());
         cx.out().extend_from_slice(message);
-        self.is_busy = false;
+        self.has_pending_query = false;
         cx.set_alarm(cx.now.plus(IDLE_TIMEOUT));
     }
 
     pub fn on_alarm(&mut self, cx: &mut Cx<'_>) {
-        if self.is_busy { cx.set_alarm(cx.now.plus(IDLE_TIMEOUT)) } else { cx.close("the connection was idle") }
+        if self.has_pending_query {
+            cx.set_alarm(cx.now.plus(IDLE_TIMEOUT))
+        } else {
+            cx.close("the connection was idle")
+        }
     }
 }
 

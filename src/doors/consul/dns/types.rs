@@ -17,19 +17,19 @@ pub struct Config {
     /// The datacenter that the names in a response belong to.
     pub datacenter: String,
     pub datacenters: Datacenters,
-    /// Also omit instances whose status is `warning`.
+    /// Whether to omit instances whose status is `warning`, in addition to critical ones.
     pub only_passing: bool,
     /// The TTL of node records, in seconds.
     pub node_ttl: u32,
-    /// The TTLs of services, by name. A trailing `*` matches any suffix.
+    /// The TTLs of services in seconds, by service name. A trailing `*` in a name matches any suffix.
     pub service_ttls: Vec<(String, u32)>,
-    /// Set the TC flag on truncated responses, so that clients can retry over TCP.
+    /// Whether to set the TC flag on truncated responses, so that clients can retry over TCP.
     pub enable_truncate: bool,
     /// The upstream servers for other domains, tried in turn.
     pub recursors: Vec<SocketAddr>,
-    /// The maximum UDP responses per second to one network. 0 means unlimited.
+    /// The maximum number of UDP responses per second to one network. 0 means unlimited.
     pub rate_limit: u32,
-    /// The anonymous caller. `None` if ACLs are off.
+    /// The identity with which lookups run if no token applies, or `None` if ACLs are off.
     pub caller: Option<Caller>,
     /// The ACL token for all lookups, because a DNS query cannot carry a token. If empty, the anonymous token applies.
     pub token: SharedToken,
@@ -62,11 +62,11 @@ pub enum Lookup {
     },
     Node(String),
     PreparedQuery(String),
-    /// One of the lookups above, in another datacenter.
+    /// A lookup of a service, a node or a prepared query in the named remote datacenter.
     Remote(String, Box<Lookup>),
-    /// A name that encodes an address.
+    /// A name of the form `HEX.addr`, which encodes this IP address.
     Address(IpAddr),
-    /// A reverse lookup.
+    /// A reverse lookup, which asks for the name that belongs to this IP address.
     Reverse(IpAddr),
     Servers,
     /// A name in this server's domain that cannot exist.
@@ -91,7 +91,7 @@ pub struct Instance {
     pub host: Host,
     /// The service's name.
     pub service: String,
-    /// Empty if the instance uses its node's address.
+    /// The instance's own address. It is empty if the instance uses its node's address.
     pub address: String,
     /// The effective address as an IP address. `None` if the address is a host name.
     pub ip: Option<IpAddr>,
@@ -110,7 +110,8 @@ impl Host {
 }
 
 impl Instance {
-    /// An instance without tags, from the fields of its service. `has_warning` is set if one of its checks has a warning.
+    /// Builds an instance from the JSON fields of its service, leaving `tags` empty. `has_warning` selects the weight for an
+    /// instance with a check in the `warning` state.
     pub fn new(host: Host, service: &str, fields: &Value, has_warning: bool) -> Instance {
         let to_u16 = |value: &Value| value.as_u64().and_then(|number| u16::try_from(number).ok());
         let address = fields["Address"].as_str().unwrap_or("");
@@ -138,14 +139,15 @@ impl Instance {
 /// The result of a lookup.
 #[derive(Clone, Debug)]
 pub enum LookupResult<'a> {
-    /// Healthy instances in response order.
+    /// The healthy instances, in the order in which the response lists them.
     Instances {
         instances: Vec<&'a Instance>,
         ttl: u32,
     },
     Node(Host),
-    /// The node or service that a reverse lookup found.
+    /// The name of the node that a reverse lookup found.
     ReverseNode(String),
+    /// The name of the service that a reverse lookup found.
     ReverseService(String),
     Servers(Vec<&'a Host>),
     NotFound,

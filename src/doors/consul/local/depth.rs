@@ -1,5 +1,5 @@
-//! Limits the JSON nesting depth of registrations. The parser accepts 127 levels, and the agent's state file and the servers'
-//! listings wrap a registration in a few more.
+//! Limits the JSON nesting depth of registrations. The JSON parser accepts only 127 levels, and both the agent's state file and
+//! the servers' responses nest a registration a few levels deeper.
 
 use crate::error::{ApiError, bad_request};
 
@@ -7,7 +7,7 @@ const REGISTRATION_DEPTH_MAX: usize = 64;
 const PARSER_DEPTH_MAX: usize = 120;
 
 /// Pairs each byte with its nesting depth.
-fn depths(json: &[u8]) -> impl Iterator<Item = (u8, usize)> {
+fn with_depths(json: &[u8]) -> impl Iterator<Item = (u8, usize)> {
     let (mut depth, mut in_string, mut is_escaped) = (0_usize, false, false);
     json.iter().map(move |&byte| {
         let previous_depth = depth;
@@ -24,7 +24,7 @@ fn depths(json: &[u8]) -> impl Iterator<Item = (u8, usize)> {
 }
 
 pub fn check_depth(registration: &[u8]) -> Result<(), ApiError> {
-    if depths(registration).any(|(_, depth)| depth > REGISTRATION_DEPTH_MAX) {
+    if with_depths(registration).any(|(_, depth)| depth > REGISTRATION_DEPTH_MAX) {
         return Err(bad_request(format!("a registration may have {REGISTRATION_DEPTH_MAX} levels of nested JSON")));
     }
     Ok(())
@@ -34,7 +34,7 @@ pub fn check_depth(registration: &[u8]) -> Result<(), ApiError> {
 /// may contain such values.
 pub fn without_deep_values(json: &[u8]) -> Vec<u8> {
     let (mut out, mut previous_depth) = (Vec::with_capacity(json.len()), 0);
-    for (byte, depth) in depths(json) {
+    for (byte, depth) in with_depths(json) {
         if depth <= PARSER_DEPTH_MAX {
             out.push(byte);
         } else if previous_depth <= PARSER_DEPTH_MAX {

@@ -23,7 +23,7 @@ use crate::schema;
 #[derive(Debug, PartialEq)]
 pub struct Call {
     pub path: String,
-    /// The ACL token with which the service or check was registered. `None` selects the agent's own token.
+    /// The ACL token with which the service or check was registered. If it is `None`, the agent's own token is used.
     pub token: Option<String>,
     pub body: Value,
 }
@@ -33,7 +33,7 @@ pub struct Call {
 pub struct Registry {
     services: BTreeMap<String, Entry>,
     checks: BTreeMap<String, Entry>,
-    /// The number of probes started.
+    /// The number of probes started so far. It supplies each probe's sequence number.
     #[serde(skip)]
     probe_count: u64,
     #[serde(skip)]
@@ -50,8 +50,8 @@ struct Entry {
     /// Whether this version of the entry has been sent to a server.
     #[serde(skip)]
     is_sent: bool,
-    /// For a service, its catalog row after the last sync. If a later sync finds a different row, another client has changed
-    /// the service.
+    /// For a service, the JSON that the servers listed for it at the last `reconcile`. If a later `reconcile` finds different
+    /// JSON, another client has changed the service.
     #[serde(skip)]
     synced_row: Option<Value>,
     /// For a check, whether its latest status, from the catalog or from a probe, is critical.
@@ -78,7 +78,7 @@ impl Entry {
     }
 }
 
-/// Indexes an agent's listing by ids in lower case.
+/// Indexes the rows of a response to `/v1/agent/services` or `/v1/agent/checks` by their lowercase ids.
 fn index_by_id(listing: &Value) -> BTreeMap<String, &Value> {
     listing.as_object().into_iter().flatten().map(|(id, row)| (id.to_ascii_lowercase(), row)).collect()
 }
@@ -96,7 +96,8 @@ impl Registry {
         serde_json::to_vec(self).expect("all keys are strings")
     }
 
-    /// Whether the service or check that the change removes, or the service of a new check, is registered.
+    /// Whether the registration that a change depends on exists. A removal depends on its service or check, and a new check
+    /// depends on its service.
     pub fn has_target(&self, change: &Change) -> bool {
         let has_service = |id: &str| self.services.contains_key(&id.to_ascii_lowercase());
         match change {
@@ -116,15 +117,15 @@ impl Registry {
 
     /// Replaces all registrations that come from configuration files. Each change is paired with its ACL token.
     pub fn replace_files(&mut self, changes: Vec<(Change, String)>) {
-        let old: BTreeMap<_, _> = self.checks.extract_if(.., |_, check| check.is_from_file).collect();
+        let old_checks: BTreeMap<_, _> = self.checks.extract_if(.., |_, check| check.is_from_file).collect();
         self.services.retain(|_, service| !service.is_from_file);
         for (change, token) in changes {
             self.put(change, || Entry { token: token.clone(), is_from_file: true, ..Entry::default() });
         }
-        for (id, old) in old {
-            if let Some(new_check) = self.checks.get_mut(&id).filter(|new_check| new_check.body == old.body) {
-                new_check.tracker = old.tracker;
-                new_check.result = old.result;
+        for (id, old_check) in old_checks {
+            if let Some(new_check) = self.checks.get_mut(&id).filter(|new_check| new_check.body == old_check.body) {
+                new_check.tracker = old_check.tracker;
+                new_check.result = old_check.result;
             }
         }
         let has_service = |id: &str| id.is_empty() || self.services.contains_key(&id.to_ascii_lowercase());
@@ -147,15 +148,15 @@ impl Registry {
             Change::DeregisterCheck(id) => return drop(self.checks.remove(&id.to_ascii_lowercase())),
         };
         for body in checks {
-            let mut new = Entry { body, ..new_entry() };
-            let id = new.text("CheckID").to_ascii_lowercase();
+            let mut new_check = Entry { body, ..new_entry() };
+            let id = new_check.text("CheckID").to_ascii_lowercase();
             // Keep the probe schedule and the last result of an unchanged check. Clients repeat their registrations, and a repeat
             // must not postpone the probes.
-            if let Some(old) = self.checks.remove(&id).filter(|old| old.body == new.body) {
-                new.tracker = old.tracker;
-                new.result = old.result;
+            if let Some(old_check) = self.checks.remove(&id).filter(|old_check| old_check.body == new_check.body) {
+                new_check.tracker = old_check.tracker;
+                new_check.result = old_check.result;
             }
-            self.checks.insert(id, new);
+            self.checks.insert(id, new_check);
         }
     }
 
@@ -219,7 +220,8 @@ impl Registry {
         self.checks.values_mut().filter_map(take_update).collect()
     }
 
-    /// Marks all entries as unsent because calls may have been lost. The next `reconcile` and `take_updates` resend them.
+    /// Marks all entries as unsent. Use this method when calls to the servers may have been lost: the next `reconcile` and
+    /// `take_updates` then repeat them.
     pub fn mark_unsynced(&mut self) {
         for entry in self.services.values_mut().chain(self.checks.values_mut()) {
             entry.is_sent = false;
@@ -227,8 +229,8 @@ impl Registry {
         }
     }
 
-    /// Runs anti-entropy. Compares the registry with the responses to `/v1/agent/services` and `/v1/agent/checks`, and returns
-    /// the calls that repair the catalog.
+    /// Compares the registry with the servers' responses to `/v1/agent/services` and `/v1/agent/checks`, and returns the calls
+    /// that make the catalog match the registry. Consul calls this process anti-entropy.
     pub fn reconcile(&mut self, node: &str, services: &Value, checks: &Value) -> Vec<Call> {
         let (services, checks) = (index_by_id(services), index_by_id(checks));
         // Do not re-register a service that the servers removed because of `DeregisterCriticalServiceAfter`.
@@ -308,15 +310,16 @@ mod tests {
     #[test]
     fn the_catalog_is_repaired_only_where_it_differs() {
         let mut registry = registry_with(r#"{"Name":"Web","Check":{"TTL":"5s"}}"#);
-        let (web, check) =
+        let (web_services, web_checks) =
             (json!({"Web": {"Port": 1}}), json!({"service:Web": {"Status": "passing"}, "_node_maintenance": {}}));
-        assert_eq!(registry.reconcile("n", &web, &check), []);
-        for (services, checks) in [(&json!({"Web": {"Port": 2}}), &check), (&web, &json!({})), (&json!({}), &json!({}))]
+        assert_eq!(registry.reconcile("n", &web_services, &web_checks), []);
+        for (services, checks) in
+            [(&json!({"Web": {"Port": 2}}), &web_checks), (&web_services, &json!({})), (&json!({}), &json!({}))]
         {
             assert_eq!(paths(registry.reconcile("n", services, checks)), ["/v1/agent/service/register"]);
-            assert_eq!(registry.reconcile("n", &web, &check), []);
+            assert_eq!(registry.reconcile("n", &web_services, &web_checks), []);
         }
-        let calls = registry.reconcile("n", &json!({"Web": {"Port": 1}, "other": {}}), &check);
+        let calls = registry.reconcile("n", &json!({"Web": {"Port": 1}, "other": {}}), &web_checks);
         let bodies: Vec<_> = calls.into_iter().map(|call| call.body).collect();
         assert_eq!(bodies, [json!({"Node": "n", "ServiceID": "other"})]);
     }

@@ -6,7 +6,8 @@ use serde_json::Value;
 
 use crate::records::parse_fields;
 
-/// Returns the worst status among the target's checks, and an output. The alias check itself (`alias_key`) is ignored.
+/// Returns the worst status among the checks of the aliased node or service, and the output for the alias check. `alias_key`
+/// holds the node and the id of the alias check itself, which is ignored.
 ///
 /// If ACLs are enabled, the output does not quote the failing check, because readers of the alias may have no permission to
 /// read that check.

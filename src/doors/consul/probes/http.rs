@@ -1,13 +1,13 @@
-//! HTTP checks: describes the request, and maps the response to a status. Redirects are followed as in Go's client. Each
-//! redirect needs a new `Step::Connect`, so the runtime checks every address against the probe's policy.
+//! HTTP checks: builds the request, and maps the response to a health status. Redirects are followed as in Go's client. Each
+//! redirect needs a new `Step::Connect`, so the runtime checks every address against the probe's `AddressPolicy`.
 
 use quorate_door::probe::{CHECK_HEADER, Endpoint, Event, HttpRequest, HttpResponse, ProbeProtocol, Step, TlsOptions};
 use quorate_realms::catalog::records::{CRITICAL, PASSING};
 
 use crate::definitions::OUTPUT_MAX;
 
-/// A check may not set these headers. With other framing, a server could parse the body as a second request, which would lack
-/// `CHECK_HEADER`. `Host` is sent separately.
+/// The headers that a check may not set. By changing the framing, a check could make the target parse the body as a second
+/// request, which would lack `CHECK_HEADER`. `Host` is listed because it is sent as `HttpRequest::host`.
 const RESERVED_HEADERS: [&str; 5] = ["Host", "Connection", "Content-Length", "Transfer-Encoding", "Expect"];
 const REDIRECTS_MAX: u32 = 10;
 
@@ -19,10 +19,11 @@ pub struct HttpProbe {
     pub headers: Vec<(String, String)>,
     pub body: String,
     pub disable_redirects: bool,
-    /// The name that the TLS certificate must have, unless `skip_verify` is set.
+    /// The name that the TLS certificate must have, unless `skip_verify` is set. If it is empty, the URL's host is used.
     pub server_name: String,
     pub skip_verify: bool,
-    /// The node's address, which replaces `localhost` and its equivalents in the URL.
+    /// The address of the check's node, if the first request must connect to it instead of the `localhost` (or equivalent) in the
+    /// URL.
     pub host_override: Option<String>,
     /// The current URL, after redirects.
     pub current_url: Url,
@@ -175,7 +176,7 @@ impl ProbeProtocol for HttpProbe {
     }
 }
 
-/// The last `OUTPUT_MAX` bytes of an output.
+/// Returns the last `OUTPUT_MAX` bytes of an output as text.
 pub fn tail(output: &[u8]) -> String {
     let start = output.len().saturating_sub(OUTPUT_MAX);
     String::from_utf8_lossy(&output[start..]).into_owned()
@@ -190,7 +191,7 @@ pub fn tls_settings(is_enabled: bool, server_name: &str, skip_verify: bool, is_h
 mod tests {
     use super::*;
 
-    fn http(url: &str) -> HttpProbe {
+    fn http_probe(url: &str) -> HttpProbe {
         HttpProbe { method: "GET".into(), url: url.into(), ..HttpProbe::default() }
     }
 
@@ -205,7 +206,7 @@ mod tests {
 
     #[test]
     fn the_status_code_decides_the_result() {
-        let mut probe = http("http://a/x?y=<1>");
+        let mut probe = http_probe("http://a/x?y=<1>");
         assert_eq!(connect_target(probe.on_event(Event::Started)), ("a".into(), 80, false));
         let Step::Http(request) = probe.on_event(Event::Connected) else { panic!() };
         assert_eq!([request.method, request.host, request.target], ["GET", "a", "/x?y=%3C1%3E"]);
@@ -220,16 +221,17 @@ mod tests {
     #[test]
     fn a_check_cannot_inject_http_lines_through_its_url_or_method() {
         let line = " HTTP/1.1\r\nX: y";
-        for mut probe in
-            [http(&format!("http://a/{line}")), HttpProbe { method: format!("GET /{line}"), ..http("http://a/") }]
-        {
+        for mut probe in [
+            http_probe(&format!("http://a/{line}")),
+            HttpProbe { method: format!("GET /{line}"), ..http_probe("http://a/") },
+        ] {
             assert!(matches!(probe.on_event(Event::Started), Step::Done("critical", _)), "{probe:?}");
         }
     }
 
     #[test]
     fn redirects_are_followed_up_to_a_limit() {
-        let mut probe = HttpProbe { host_override: Some("10.0.0.7".into()), ..http("http://localhost/a/b") };
+        let mut probe = HttpProbe { host_override: Some("10.0.0.7".into()), ..http_probe("http://localhost/a/b") };
         assert_eq!(connect_target(probe.on_event(Event::Started)).0, "10.0.0.7");
         let location = "https://localhost:9/c";
         assert_eq!(connect_target(probe.on_event(redirect(location))), ("localhost".into(), 9, true));

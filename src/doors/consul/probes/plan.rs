@@ -12,9 +12,10 @@ use crate::json::JsonObject;
 use crate::records::parse_fields;
 use crate::schema::{parse_duration, string_list, text};
 
-/// Defaults for settings that a check omits.
+/// The timeout of a probe whose check sets none. Scripts use `SCRIPT_TIMEOUT` instead.
 const DEFAULT_TIMEOUT: Nanos = Nanos(10_000_000_000);
 const SCRIPT_TIMEOUT: Nanos = Nanos(30_000_000_000);
+/// The interval at which the servers test whether a host is reachable.
 const HOST_INTERVAL: Nanos = Nanos(5_000_000_000);
 /// The port at which hosts are probed. The port need not be open, because "connection refused" also proves that the host is up.
 const HOST_PORT: u16 = 8500;
@@ -26,20 +27,22 @@ pub struct ProbePlan {
     pub timeout: Nanos,
     /// Whether the client that registered the check may probe the server's loopback addresses. See `Registrant::is_local`.
     pub is_local: bool,
-    /// A hash of the token that registered the check. If there was no token, the hash covers the name of the check's node
-    /// instead.
+    /// A hash of the token that registered the check or, if there was no token, of the name of the check's node. It identifies
+    /// the client in `ProbeSlots`.
     pub client: u64,
-    /// A hash of the probed host and port, or of the script's program.
+    /// A hash of the probed host and port, or of the script's program. It identifies the target in `ProbeSlots`.
     pub target: u64,
-    /// The number of consecutive results needed to change to passing, warning and critical.
+    /// The number of consecutive successes after which the check becomes passing.
     pub success_threshold: u64,
+    /// The number of consecutive failures after which the check has a warning.
     pub warning_threshold: u64,
+    /// The number of consecutive failures after which the check becomes critical.
     pub critical_threshold: u64,
     /// The node and service that an alias check mirrors.
     pub alias: Option<(String, String)>,
 }
 
-/// Whether `host` is `localhost` or an equivalent.
+/// Whether `host` refers to the local machine: `localhost`, a loopback or unspecified address, or an empty name.
 fn is_localhost(host: &str) -> bool {
     let address = host.parse::<std::net::IpAddr>();
     host.is_empty()
@@ -132,17 +135,18 @@ mod tests {
 
     #[test]
     fn localhost_is_the_host_that_registered_the_check() {
-        let plan = |probe: &str, is_local_node| ProbePlan::parse(probe, "n", "10.0.0.7", is_local_node).protocol;
-        let tcp = |target: &str, extra_fields: &str, is_local_node| {
-            plan(&format!(r#""Kind":"tcp","TCP":"{target}"{extra_fields}"#), is_local_node).destination.host
+        let parse_protocol =
+            |probe: &str, is_local_node| ProbePlan::parse(probe, "n", "10.0.0.7", is_local_node).protocol;
+        let tcp_host = |target: &str, extra_fields: &str, is_local_node| {
+            parse_protocol(&format!(r#""Kind":"tcp","TCP":"{target}"{extra_fields}"#), is_local_node).destination.host
         };
         for target in ["localhost:1", "127.0.0.1:1", "127.1.1.1:1", "[::1]:1", "0.0.0.0:1", ":1"] {
-            assert_eq!(tcp(target, "", true), "10.0.0.7", "{target}");
-            assert_eq!(tcp(target, r#","Local":true"#, false), "10.0.0.7", "{target}");
+            assert_eq!(tcp_host(target, "", true), "10.0.0.7", "{target}");
+            assert_eq!(tcp_host(target, r#","Local":true"#, false), "10.0.0.7", "{target}");
         }
-        assert_eq!(tcp("localhost:1", r#","Local":true"#, true), "localhost");
-        assert_eq!(tcp("10.0.0.8:1", "", false), "10.0.0.8");
-        let http = plan(r#""Kind":"http","HTTP":"http://localhost:9/x""#, false).http;
+        assert_eq!(tcp_host("localhost:1", r#","Local":true"#, true), "localhost");
+        assert_eq!(tcp_host("10.0.0.8:1", "", false), "10.0.0.8");
+        let http = parse_protocol(r#""Kind":"http","HTTP":"http://localhost:9/x""#, false).http;
         assert_eq!(http.host_override.as_deref(), Some("10.0.0.7"));
     }
 

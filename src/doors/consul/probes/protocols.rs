@@ -42,7 +42,7 @@ fn critical(output: impl Into<String>) -> Step {
     Step::Done(CRITICAL, output.into())
 }
 
-/// A TCP check passes if the connection is accepted. A UDP check passes unless the datagram is refused.
+/// A TCP or UDP probe. A TCP check passes if the connection is accepted. A UDP check passes unless the datagram is refused.
 struct ConnectProbe {
     destination: Endpoint,
     target: String,
@@ -75,7 +75,7 @@ impl ProbeProtocol for HostProbe {
 
 struct GrpcHealth {
     destination: Endpoint,
-    /// `HOST:PORT`, or `HOST:PORT/SERVICE`.
+    /// The check's target, in the form `HOST:PORT` or `HOST:PORT/SERVICE`.
     target: String,
     client: GrpcClient,
     received_bytes: usize,

@@ -1,4 +1,4 @@
-//! Tracks one check that this server runs, and decides which probe results to write.
+//! Tracks one check that this server runs, and decides which of its probe results must be written to the catalog.
 
 use quorate_base::Nanos;
 use quorate_base::checksum::hash64;
@@ -9,7 +9,7 @@ use super::plan::ProbePlan;
 use crate::host::ALIVE_OUTPUT;
 use crate::pool::SlotPool;
 
-/// The minimum interval between writes that change only the output.
+/// The minimum interval between writes that change only a check's output and not its status.
 const OUTPUT_SYNC_INTERVAL: Nanos = Nanos(300_000_000_000);
 /// A host counts as dead after it has been unreachable for this long.
 const HOST_TIMEOUT: Nanos = Nanos(10_000_000_000);
@@ -17,12 +17,14 @@ const HOST_TIMEOUT: Nanos = Nanos(10_000_000_000);
 /// The minimum retry delay when no probe thread is free. Jitter can double the delay.
 const RETRY_DELAY: Nanos = Nanos(500_000_000);
 
-/// The threads that run probes. Each probe is charged to the client that registered its check, and to its target.
+/// Limits the number of probes that run at once. Each probe is charged to the client that registered its check, and to its
+/// target.
 pub type ProbeSlots = SlotPool<RUNNING_MAX>;
 
 pub struct CheckTracker {
-    /// The probe's settings and the node's address. If either changes, the `Maintainer` replaces the tracker.
+    /// The probe's settings as stored in the check. If they or `address` change, the `Maintainer` replaces the tracker.
     pub probe: String,
+    /// The address of the check's node.
     pub address: String,
     pub plan: ProbePlan,
     /// The scheduled time of the next or current probe.
@@ -33,13 +35,14 @@ pub struct CheckTracker {
     cancel_guard: CancelGuard,
     success_count: u64,
     failure_count: u64,
-    /// The status and output in the catalog. `last_write_at` is the time of this server's last write.
+    /// The check's status in the catalog, as far as this server knows. The same holds for `output`.
     status: String,
     output: String,
+    /// When this server last wrote a result of the check.
     last_write_at: Nanos,
     /// For a host check, when the host last responded.
     last_seen_at: Nanos,
-    /// The number of the last command that carried a result of this check.
+    /// The number of the last command that carried a result of this check. The `Maintainer` numbers these commands from 1.
     pub last_command: u64,
 }
 
@@ -85,8 +88,9 @@ impl CheckTracker {
         Some(Probe { protocol: self.plan.protocol.new_exchange(), timeout: self.plan.timeout, policy, cancel, on_done })
     }
 
-    /// Reconciles the tracker with the check's catalog record, which reflects this server's first `applied_writes`
-    /// commands. Returns false if the two differ while a result is in flight. The caller must then read the catalog again.
+    /// Adopts the status and output of the check's catalog record, which reflects this server's first `applied_writes` commands.
+    /// If the check's last result is in a later command, adopts nothing. Returns false if the tracker and the record then still
+    /// differ, in which case the caller must read the catalog again.
     pub fn reconcile(&mut self, check: &Check<'_>, applied_writes: u64) -> bool {
         if self.last_command <= applied_writes {
             check.status.clone_into(&mut self.status);
@@ -114,7 +118,8 @@ impl CheckTracker {
         Some((status.into(), output.into()))
     }
 
-    /// Applies the thresholds for consecutive results. Returns `None` until a threshold is reached.
+    /// Counts consecutive successes and failures, and returns the status that the check should have. Returns `None` while no
+    /// threshold is reached.
     fn apply_thresholds<'a>(&mut self, status: &'a str) -> Option<&'a str> {
         if status != CRITICAL {
             self.success_count += 1;
@@ -147,14 +152,14 @@ mod tests {
     use super::*;
     use crate::records::UNREACHABLE_OUTPUT;
 
-    fn tracker(probe: &str, output: &str) -> CheckTracker {
+    fn new_tracker(probe: &str, output: &str) -> CheckTracker {
         let check = Check { status: "passing", output, probe, ..Check::default() };
         CheckTracker::new(&check, "", ProbePlan::parse(probe, "n", "10.0.0.7", false), Nanos(0), Nanos(0))
     }
 
     #[test]
     fn a_status_changes_after_enough_equal_results() {
-        let mut tracker = tracker(
+        let mut tracker = new_tracker(
             r#""Kind":"tcp","TCP":"a:1","Interval":"1s","SuccessBeforePassing":2,"FailuresBeforeWarning":2,"FailuresBeforeCritical":3"#,
             "",
         );
@@ -169,7 +174,7 @@ mod tests {
     #[test]
     fn a_host_that_has_responded_before_is_dead_after_ten_silent_seconds() {
         let second = |second: u64| Nanos(second * 1_000_000_000);
-        let mut tracker = tracker(r#""Kind":"host""#, "not yet");
+        let mut tracker = new_tracker(r#""Kind":"host""#, "not yet");
         assert_eq!(tracker.record(second(60), "critical", UNREACHABLE_OUTPUT), None);
         assert!(tracker.record(second(61), "passing", ALIVE_OUTPUT).is_some());
         assert_eq!(tracker.record(second(66), "critical", UNREACHABLE_OUTPUT), None);

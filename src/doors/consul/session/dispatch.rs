@@ -33,10 +33,10 @@ const LEADER_TIMEOUT: Nanos = Nanos(7_000_000_000);
 /// The delay before retrying a read that no quorum confirmed.
 const RETRY_DELAY: Nanos = Nanos(50_000_000);
 
-/// The turn budget charged for parsing and converting one byte of a JSON body.
+/// The work that is charged to the turn for parsing and converting one byte of a JSON body.
 pub const JSON_BYTE_COST: usize = work::RECORD_COST / 2;
 
-/// The maximum memory that a parsed JSON body may use.
+/// The maximum memory in bytes that a parsed JSON body may use.
 pub const PARSED_MAX: usize = 8 << 20;
 
 impl Session {
@@ -55,8 +55,8 @@ impl Session {
         if !is_local && !matches!(action, Action::Local(_)) && !cx.is_serving {
             return self.wait_for_leader(cx, request);
         }
-        // With ACLs, checking permissions requires a read of the state. Only a public route with a `Local` handler skips that
-        // read.
+        // If ACLs are enabled, the permission check needs a read of the state. Only a public route with a `Local` handler skips
+        // that read.
         let is_public = request.route.permission.0 == Resource::Public && matches!(action, Action::Local(_));
         match action {
             Action::Read(_) => self.read_state(cx, request, consistency),
@@ -71,8 +71,8 @@ impl Session {
                 let consistency = if request.is_retry { Consistency::Linearizable } else { Consistency::Local };
                 self.read_state(cx, request, consistency);
             }
-            // Event handlers compile regular expressions. The read defers that work to a phase of the turn that enforces the
-            // budget.
+            // Handlers for user events compile regular expressions. Reading the state first moves that work to the delivery of
+            // read results, where the turn's work budget is enforced.
             _ if request.route.permission.0 == Resource::Event => self.read_state(cx, request, Consistency::Local),
             _ => self.run_handler(edge, cx, request, None),
         }
@@ -115,8 +115,8 @@ impl Session {
             Ok(WritePlan::Commit(respond)) => {
                 let denials = state.map(|state| state.denials(&ops.payload)).unwrap_or_default();
                 if !denials.is_empty() || state.is_some_and(|state| state.is_no_op(&ops.payload)) {
-                    // Denied writes and no-ops skip the log. Confirm with a linearizable read first, because the local state may
-                    // be stale.
+                    // A write that would be denied or would change nothing is not logged. Confirm this with a linearizable read
+                    // first, because the local state may be stale.
                     if !request.is_retry {
                         return self.retry_linearizable(cx, request);
                     }
@@ -148,7 +148,7 @@ impl Session {
         state: Option<&Arc<State>>,
     ) {
         let action = routes::action(&request);
-        // Generating an id costs an HMAC, and the most frequent requests need no id.
+        // Generating an id costs an HMAC, so skip it for the most frequent requests, which need no id.
         let needs_id = request.route.path != "/v1/kv/" && !matches!(action, Action::Read(_) | Action::Renew);
         let new_id = if needs_id { edge.generate_id() } else { [0; 16] };
         if request.route.path != "/v1/kv/" {
@@ -170,7 +170,8 @@ impl Session {
         let is_write = matches!(action, Action::Refresh(_) | Action::Write(_));
         let context = match authorization {
             Ok(context) => context,
-            // Retry before rejecting, because the local state may lack a token or a rule that was just created through another node.
+            // Retry before rejecting, because the local state may lack a token or a rule that was just created through another
+            // node.
             Err(error) if !request.is_retry && (error.text == ACL_NOT_FOUND || is_write) => {
                 return self.retry_linearizable(cx, request);
             }
@@ -182,7 +183,8 @@ impl Session {
                 let result = handler(&request, &context, &mut reply);
                 self.finish(edge, cx, request, reply, result);
             }
-            // Read the state again to yield to other clients between regex compilations.
+            // After compiling one event's regular expression, read the state again. That lets other clients run between
+            // compilations.
             (Action::Read(_), Some(state))
                 if request.route.permission.0 == Resource::Event && crate::events::compile_next(state) =>
             {
@@ -244,8 +246,8 @@ impl Session {
                     let restore = Restore::new(request, upload, &context, state, new_id);
                     self.continue_upload(cx, restore.into());
                 }
-                // The session recognizes an upload by its literal path before it reads the body. This request has spelled the path
-                // differently, so its body was not streamed.
+                // The session recognizes an upload by the undecoded path, before it reads the body. This request has encoded the
+                // path differently, so its body was not streamed.
                 None => self.reject(cx, &bad_request("upload snapshots to the exact path /v1/snapshot")),
             },
             (Action::Read(_) | Action::ReadWrite(_) | Action::Refresh(_) | Action::Restore, None) => {
@@ -299,7 +301,7 @@ impl Session {
         self.respond(cx, &request, &reply, &mut edge.compressor);
     }
 
-    /// Queues the response. The door calls `continue_long_response` whenever a turn has time left.
+    /// Queues a response that takes several turns. The door calls `continue_long_response` whenever a turn has time left.
     pub(super) fn queue_long_response(&mut self, edge: &mut EdgeState, cx: &Cx<'_>, long_response: Box<LongResponse>) {
         self.pending = Pending::LongResponse(long_response);
         edge.long_responses.push_back(cx.conn);

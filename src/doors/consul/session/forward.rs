@@ -14,8 +14,8 @@ use crate::reply::Reply;
 use crate::request::{Request, Via};
 use crate::schema;
 
-/// The timeout of a forwarded request, excluding the wait of a blocking query. The timeout exceeds the 7 s for which a server
-/// without a leader holds a request.
+/// The timeout of a forwarded request, excluding the wait of a blocking query. It exceeds the 7 s for which the remote server
+/// holds a request while it has no leader.
 const FORWARD_TIMEOUT: Nanos = Nanos(10_000_000_000);
 
 /// The remote datacenter that the request is addressed to, if any.
@@ -44,13 +44,13 @@ impl Session {
         let headers =
             [("X-Consul-Token", &*request.token), ("Accept-Encoding", if request.accepts_gzip { "gzip" } else { "" })];
         let call = edge.config.datacenters.build_call(datacenter, &request.request_line(), &headers, &request.body);
-        // A request is forwarded only once, so wrong addresses cannot form a loop.
+        // A request is forwarded only once, so misconfigured datacenter addresses cannot cause a forwarding loop.
         let Some(call) = call.filter(|_| request.via != Via::Datacenter) else {
             return self.reject(cx, &server_error("No path to datacenter"));
         };
-        let wait = request.wait_timeout().ok().filter(|_| request.index > 0).map_or(0, |wait| wait.0 + wait.0 / 16);
+        let wait_ns = request.wait_timeout().ok().filter(|_| request.index > 0).map_or(0, |wait| wait.0 + wait.0 / 16);
         let is_read_only = request.route.method == "GET";
-        let timeout = FORWARD_TIMEOUT.plus(Nanos(wait));
+        let timeout = FORWARD_TIMEOUT.plus(Nanos(wait_ns));
         let calls = CallPlan { queue: [call].into(), is_read_only, timeout, validator: None };
         let reply = server_error("Remote DC has no server currently reachable").into();
         self.finish(edge, cx, request, reply, Ok(Progress::Forward(calls.into())));

@@ -19,10 +19,11 @@ use crate::reply::Reply;
 use crate::request::{Request, Via, is_cross_site};
 use crate::{log_tail, operator, routes};
 
-/// The largest request body. The limit allows a transaction with a value of the maximum size, encoded in base64.
+/// The maximum size of a request body, in bytes. It is enough for a transaction that carries one base64-encoded value of the
+/// maximum size.
 pub const BODY_MAX: usize = 1 << 20;
 
-/// The start of a snapshot upload, the only request whose body is unbounded.
+/// The first bytes of a snapshot upload, which is the only request whose body has no size limit.
 const SNAPSHOT_UPLOAD_PREFIX: &[u8] = b"PUT /v1/snapshot";
 pub const CROSS_SITE_ERROR: &str =
     "requests from web pages of other hosts are rejected; enable ACLs (--consul-acl) and send a token";
@@ -47,7 +48,7 @@ impl Session {
             let (parse_result, length) = if is_archive {
                 take_head(&mut rest, &mut headers, cx.out())
             } else {
-                (self.requests.take(&mut rest, &mut headers, BODY_MAX, cx.out()), None)
+                (self.request_reader.take(&mut rest, &mut headers, BODY_MAX, cx.out()), None)
             };
             match parse_result {
                 ParseResult::Incomplete(bytes) => {
@@ -91,8 +92,8 @@ impl Session {
         }
     }
 
-    /// Continues a TTL check update after its timer reset was sent. The reset reaches the leader before the linearizable read
-    /// does.
+    /// Continues a TTL check update with a linearizable read, after its timer reset has been sent. The reset reaches the leader
+    /// before the read does.
     pub(crate) fn on_refresh(&mut self, cx: &mut Cx<'_>) {
         match std::mem::take(&mut self.pending) {
             Pending::Refresh(request) => self.read_state(cx, request, Consistency::Linearizable),
@@ -118,10 +119,10 @@ impl Session {
             request.reset_timer = 0; // The next leader has not received the timer reset.
             return self.wait_for_leader(cx, request);
         };
-        let compiled_count = pattern::compile_count();
+        let compile_count_before = pattern::compile_count();
         self.run_handler(edge, cx, request, Some(state));
         // Compiling a regular expression can take a whole turn.
-        cx.spend((pattern::compile_count() - compiled_count) * quorate_base::work::TURN_BUDGET);
+        cx.spend((pattern::compile_count() - compile_count_before) * quorate_base::work::TURN_BUDGET);
     }
 
     /// Delivers the result that a group of identical blocking queries shares, if this connection's query is still in that group.

@@ -1,4 +1,4 @@
-//! Receives a snapshot upload and submits its slices to the log, one at a time.
+//! Receives a snapshot upload, and submits its records to the log one slice at a time. See `archive::restore`.
 
 use quorate_door::{Cx, Outcome, StopReason};
 use quorate_realms::catalog::fields::FieldWriter;
@@ -17,7 +17,7 @@ use crate::reply::Reply;
 const PROGRESS_BYTES_MIN: usize = 64 << 10;
 
 impl Session {
-    /// Continues with the input that is already buffered. Further input goes to `feed_archive`.
+    /// Advances the upload as far as possible without new input. Input that arrives later goes to `feed_archive`.
     pub(super) fn continue_upload(&mut self, cx: &mut Cx<'_>, restore: Box<Restore>) {
         self.pending = Pending::Restoring(restore);
         self.feed_archive(cx, &mut &[][..]);
@@ -32,7 +32,7 @@ impl Session {
                 return None;
             }
         };
-        let mut submit = |kind, write_payload: &dyn Fn(&mut Vec<u8>)| {
+        let mut submit_command = |kind, write_payload: &dyn Fn(&mut Vec<u8>)| {
             cx.write(&catalog_header(kind), 0, |out| write_payload(out));
             Some(StopReason::SessionBusy)
         };
@@ -50,7 +50,7 @@ impl Session {
                 return Some(StopReason::NeedBytes(rest.len() + 1));
             }
             Ok(RestoreStep::Stage(ops)) => {
-                submit(STAGE_RESTORE, &|out| encode_stage_restore(out, id, slice_index, &ops))
+                submit_command(STAGE_RESTORE, &|out| encode_stage_restore(out, id, slice_index, &ops))
             }
             // Do not replace the catalog with an empty archive.
             Ok(RestoreStep::Replace) if slice_index == 0 => {
@@ -59,9 +59,9 @@ impl Session {
                 return None;
             }
             Ok(RestoreStep::Replace) => {
-                restore.is_last = true;
+                restore.is_replacing = true;
                 let last_index = restore.reader.importer.last_index;
-                submit(RESTORE, &|out| [id, last_index].iter().for_each(|number| out.put_number(*number)))
+                submit_command(RESTORE, &|out| [id, last_index].iter().for_each(|number| out.put_number(*number)))
             }
             Err(error) => {
                 self.should_close = true; // The rest of the body will not be read.
@@ -86,7 +86,8 @@ impl Session {
         self.reject(cx, &error);
     }
 
-    /// Aborts an upload that is too slow, because it would delay other restores.
+    /// Aborts the upload if it has delivered fewer than `PROGRESS_BYTES_MIN` bytes since the last check. A slow upload would
+    /// delay other restores.
     pub(super) fn check_upload_progress(&mut self, cx: &mut Cx<'_>, mut restore: Box<Restore>) {
         if restore
             .last_checked_bytes
@@ -100,7 +101,7 @@ impl Session {
         self.pending = Pending::Restoring(restore);
     }
 
-    /// Handles the outcome of a staged slice or of the final replacement.
+    /// Handles the outcome of an upload's command, which either stored a slice of records or replaced the catalog.
     pub(super) fn on_staged(
         &mut self,
         edge: &mut EdgeState,
@@ -110,7 +111,7 @@ impl Session {
     ) {
         let error: String = match outcome.reply().map(|reply| (reply.status, reply.flags)) {
             Some((reply::Status::Ok, flags)) if flags & CONDITION_FAILED == 0 => {
-                if restore.is_last {
+                if restore.is_replacing {
                     return self.respond(cx, &restore.request, &Reply::default(), &mut edge.compressor);
                 }
                 return self.continue_upload(cx, restore);
