@@ -169,7 +169,8 @@ fn bench_memory(args: &Args) -> Result<()> {
     let rss_before = resident_bytes()?;
     let mut kv = Kv::new();
     bench_puts(&mut kv, "kv: apply put, new keys", &value, 0..args.keys, false);
-    let table_bytes = kv.tables().iter().map(Table::bytes).sum::<u64>() + kv.history().map_or(0, History::bytes);
+    let table_bytes =
+        kv.tables().iter().map(Table::size_bytes).sum::<u64>() + kv.history().map_or(0, History::size_bytes);
     let rss_growth = resident_bytes()? - rss_before;
     let per_key = |bytes: u64| bytes as f64 / args.keys as f64;
     println!("{:44} {:8.1} bytes per key", "records in the tables", per_key(table_bytes));

@@ -1,8 +1,8 @@
 //! Accounting for all memory that a node holds on behalf of clients.
 //!
-//! Requests and replies between the stages wait when their share of the limit is used up. Waiting frees no memory of a
-//! connection, because only the client can complete a request or read a response. When the connections exceed their share, the
-//! edges close the largest connections.
+//! Requests and replies that travel between the stages wait when their share of the memory limit is used up. Waiting does not
+//! shrink the buffers of a connection, because only the client can complete a request or read a response. When the connections
+//! exceed their share, the edges close the largest connections.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -10,19 +10,22 @@ use crossbeam::utils::CachePadded;
 use quorate_doors::{Budget, RequestLimits, Usage};
 use quorate_observe::Counter;
 
-/// The limit in tests and simulations. It equals the limit of a server with `--memory 256M`.
+/// The limit on client memory, in bytes, in tests and simulations. It equals the limit of a server with `--memory 256M`.
 pub const DEFAULT_LIMIT: usize = 64 << 20;
 
-/// The fields of `Usage`, followed by the requests in flight to the apply stage and the replies in flight from it.
+/// The names of the memory categories: the fields of `Usage`, followed by the requests in flight to the apply stage and the
+/// replies in flight from it.
 const CATEGORIES: [&str; 6] = ["requests", "responses", "watches", "parked_queries", "submitted", "replies"];
-const CONNECTION_CATEGORIES: usize = 4;
+/// The number of leading `CATEGORIES` that count memory held by connections.
+const CONNECTION_CATEGORY_COUNT: usize = 4;
 
 #[derive(Debug)]
 pub struct MemoryAccount {
     limit: usize,
-    /// The budget for requests that a live move relays, and for responses from other datacenters.
+    /// The memory budget for requests that a live move relays, and for responses from other datacenters.
     pub forward_budget: Budget,
-    /// The budget for TLS sessions that belong to no edge, because they are still in the handshake or the edge has closed them.
+    /// The memory budget for TLS sessions that belong to no edge, because they are still in the handshake or the edge has closed
+    /// them.
     pub handshake_budget: Budget,
     /// The bytes per edge and category. Each edge publishes its values once per turn.
     edges: Vec<CachePadded<[Counter; CATEGORIES.len()]>>,
@@ -50,12 +53,13 @@ impl MemoryAccount {
         categories.chain(budgets.map(|(name, budget)| (name, budget.used() as u64)))
     }
 
-    /// One edge's share of a queue budget. Writes, reads, replies and spare buffers each get a sixteenth of the limit.
+    /// The bytes that one edge may use for each of four purposes: writes, reads, replies and spare buffers. Each purpose gets a
+    /// sixteenth of `limit`, divided equally among the edges.
     pub(crate) fn queue_bytes(limit: usize, edge_count: usize) -> usize {
         limit / 16 / edge_count.max(1)
     }
 
-    /// The admission limits of each edge.
+    /// The limits on the requests that each edge may have in flight.
     pub fn edge_limits(&self) -> RequestLimits {
         let (defaults, max_bytes) =
             (RequestLimits::default(), MemoryAccount::queue_bytes(self.limit, self.edges.len()));
@@ -79,7 +83,7 @@ impl MemoryAccount {
     pub(crate) fn allowed_bytes(&self, edge_index: usize) -> usize {
         let other_edges = self.edges.iter().enumerate().filter(|(other, _)| *other != edge_index);
         let used_bytes: u64 =
-            other_edges.flat_map(|(_, bytes)| &bytes[..CONNECTION_CATEGORIES]).map(Counter::read).sum();
+            other_edges.flat_map(|(_, bytes)| &bytes[..CONNECTION_CATEGORY_COUNT]).map(Counter::read).sum();
         (self.guaranteed_bytes() * self.edges.len()).saturating_sub(used_bytes as usize).max(self.guaranteed_bytes())
     }
 

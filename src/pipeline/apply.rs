@@ -34,14 +34,16 @@ use crate::checkpoints::{CheckpointConfig, CheckpointLoader, Checkpointer, Reque
 use crate::deferred_reads::DeferredReads;
 use crate::message::{ApplyError, ApplyIn, ApplyOut, Changes, ClusterView, EdgeOut, Outcomes, Reads, ResultSlot};
 
-/// The command budget of one turn, about half a millisecond of small writes.
+/// The maximum number of commands that one turn applies, about half a millisecond of small writes. An expensive command counts as
+/// several.
 pub const COMMANDS_PER_TURN: usize = work::TURN_BUDGET / work::COMMAND_COST;
-/// The number of channel slots that are kept free for the messages of one step, so that the step never stops halfway.
+/// The number of slots that must stay free in each outgoing channel before the stage starts more work. These slots are for the
+/// messages that the work produces, so that the stage never has to stop halfway.
 const RESERVED_SLOTS: usize = 4;
-/// The size from which a batch counts as large. Such a batch takes about twenty microseconds to apply.
+/// A batch of at least this many bytes counts as large. A batch of this size takes about twenty microseconds to apply.
 const LARGE_BATCH_BYTES: usize = 8 << 10;
-/// The bytes of changes that cost as much as one command. This accounts for long commands, such as ending a session with many
-/// ephemeral nodes.
+/// A command counts as one extra command towards `COMMANDS_PER_TURN` each time its changes grow by this many bytes. This accounts
+/// for expensive commands, such as ending a session with many ephemeral nodes.
 const CHANGE_BYTES_PER_COMMAND: usize = 128;
 
 #[derive(Debug)]
@@ -56,6 +58,7 @@ pub struct Apply {
     node_id: NodeId,
     boot: BootCount,
     channels: ApplyChannels,
+    /// Committed batches that are not fully applied yet, oldest first.
     queue: VecDeque<Batch>,
     /// How far the first batch of the queue is applied.
     cursor: Cursor,
@@ -68,17 +71,16 @@ pub struct Apply {
     now: Nanos,
     /// For each edge, the local reads that wait for an earlier write to be applied.
     deferred_reads: Vec<DeferredReads>,
-    /// Set when outcomes were sent in the middle of a batch, so the capacity of the edge channels must be rechecked.
+    /// Whether outcomes were just sent in the middle of a batch. If so, the edge channels must be checked for free slots again.
     has_sent_early: bool,
-    /// Confirmed reads that wait for their index.
+    /// Linearizable reads that wait for their read index to be applied, keyed by that index.
     waiting_reads: BTreeMap<Index, Vec<Reads>>,
     is_leader: bool,
     /// The epoch that this node is about to lead. Once its first batch is applied, all earlier commits are applied too.
     leading_epoch: Option<Epoch>,
     /// The cluster time, which drives the timers of sessions and leases.
     ticks: Nanos,
-    /// On the leader, a pair of local time and the corresponding cluster time. The next update of `ticks` from this pair is due
-    /// at `tick_at`.
+    /// On the leader, a local time and the cluster time at that moment. `ticks` is next computed from this pair at `tick_at`.
     clock: Option<(Nanos, Nanos)>,
     tick_at: Nanos,
     replay: Replay,
@@ -96,7 +98,8 @@ pub struct Apply {
     changes: Changes,
     /// For each edge, the last sequence number applied since the previous report to the order stage.
     applied_sequences: Vec<(u8, u64)>,
-    /// The edges to notify that a checkpoint replaced the state, each with the first sequence number that may still get an outcome.
+    /// The edges that must be told that a checkpoint replaced the state, each with the first sequence number that may still get
+    /// an outcome.
     pending_resets: Vec<(u8, u64)>,
     /// Keep-alives for unknown sessions and leases. They are retried once all queued batches are applied.
     unknown_keep_alives: Vec<(NodeId, Vec<(u8, u64)>)>,
@@ -112,7 +115,8 @@ pub struct Apply {
     /// Whether the state is missing, because no checkpoint has been loaded yet or the state was dropped.
     is_stateless: bool,
     digest_interval: u64,
-    /// Whether the current batch contains the first command of a newly started node, which triggers a digest comparison.
+    /// Whether the current batch contains an origin's first command. That command indicates a newly started node, and triggers a
+    /// digest comparison.
     has_first_command: bool,
     is_halted: bool,
     /// The active alarms of the kv realm that this process has already logged.
@@ -127,17 +131,18 @@ pub struct Apply {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Cursor {
-    /// Offset of the next command in the body.
+    /// The offset of the next command in the batch's body.
     offset: usize,
     /// Whether the command at `offset` has started and needs another turn.
     is_in_progress: bool,
-    /// The offset up to which the commands' data has been prefetched.
+    /// The records that the commands before this offset need have been prefetched into the CPU cache.
     prefetch_offset: usize,
 }
 
 impl Apply {
-    /// Creates the stage. If `base` is above index 0, a checkpoint must be loaded before anything is applied. The replicas compare
-    /// digests every `digest_interval` batches, and after the first command of a newly started node.
+    /// Creates the stage. If the log begins after a checkpoint (`base.index` is not 0), that checkpoint must be loaded before
+    /// anything is applied. The replicas compare digests every `digest_interval` batches, and after the first command of a newly
+    /// started node.
     pub fn new(
         machine: Machine,
         node_id: NodeId,
@@ -261,7 +266,7 @@ impl Apply {
         self.tick(now);
         self.notify_state_reset();
         let (could_serve_reads, position_before) = (self.can_serve_local_reads(), (self.applied, self.cursor.offset));
-        let mut timer_at = Nanos::MAX;
+        let mut next_timer_check_at = Nanos::MAX;
         if self.is_serving() {
             self.revoke_views();
             self.begin_reads();
@@ -284,12 +289,12 @@ impl Apply {
                 self.serve_linearizable_reads();
             }
             self.account_read_work();
-            timer_at = self.propose_timer_commands();
+            next_timer_check_at = self.propose_timer_commands();
         }
         self.publish_auth_state();
         self.freeze_for_backups();
-        // Queued commands count as a backlog only if they made progress. Without progress, they are blocked on something outside
-        // this stage.
+        // Queued commands count as a backlog only if this turn has applied some of them. Otherwise they are waiting for something
+        // outside this stage.
         let has_backlog = !self.queue.is_empty() && position_before != (self.applied, self.cursor.offset);
         let checkpoint_at = if self.channels.order.0.free_slots() > RESERVED_SLOTS {
             self.poll_checkpoints(has_backlog)
@@ -303,7 +308,7 @@ impl Apply {
         let is_waiting = !self.queue.is_empty() || self.has_blocking_reads() || self.has_servable_reads();
         let is_waiting = is_waiting && self.is_serving() || !self.channels.order.0.flush();
         let deadline = if is_waiting { now.plus(channel::RETRY_INTERVAL) } else { Nanos::MAX };
-        Turn { has_more_work, deadline: deadline.min(checkpoint_at).min(timer_at) }
+        Turn { has_more_work, deadline: deadline.min(checkpoint_at).min(next_timer_check_at) }
     }
 
     /// Whether another turn could apply a command or serve a read without new input.
@@ -318,7 +323,8 @@ impl Apply {
         has_runnable_work && self.is_serving() && self.has_output_capacity()
     }
 
-    /// Notifies the edges of a replaced state, before any new outcomes are sent. Retries later if an edge's channel is full.
+    /// Tells the edges that a checkpoint has replaced the state. This happens before any new outcomes are sent. Retries later if
+    /// an edge's channel is full.
     fn notify_state_reset(&mut self) {
         let edges = &mut self.channels.edges;
         self.pending_resets.retain(|&(edge_index, below)| {
@@ -377,13 +383,13 @@ impl Apply {
     }
 
     fn apply_batches(&mut self) {
-        let mut budget = COMMANDS_PER_TURN;
+        let mut remaining_commands = COMMANDS_PER_TURN;
         let applied_before = self.applied;
-        while budget > 0 && self.has_output_capacity() && !self.is_write_stalled() {
+        while remaining_commands > 0 && self.has_output_capacity() && !self.is_write_stalled() {
             let next_batch = self.queue.front().filter(|batch| batch.index() <= self.reads.apply_limit);
             let Some(batch) = next_batch.cloned() else { break };
             assert_eq!(batch.index(), self.applied.next(), "batches are applied in order");
-            match self.apply_batch(&batch, &mut budget) {
+            match self.apply_batch(&batch, &mut remaining_commands) {
                 Ok(true) => {
                     self.queue.pop_front();
                     self.cursor = Cursor::default();
@@ -395,7 +401,7 @@ impl Apply {
             }
             self.send_outcomes(batch.index());
         }
-        self.work += (COMMANDS_PER_TURN - budget) * work::COMMAND_COST;
+        self.work += (COMMANDS_PER_TURN - remaining_commands) * work::COMMAND_COST;
         if self.applied > applied_before {
             self.report_applied();
         }
@@ -408,9 +414,9 @@ impl Apply {
         self.channels.order.0.send_or_queue(ApplyOut::Applied { index, applied_sequences, state_size });
     }
 
-    /// Applies the commands of `batch` from the cursor on, as far as `budget` allows. Returns true when the whole batch is
-    /// applied.
-    fn apply_batch(&mut self, batch: &Batch, budget: &mut usize) -> Result<bool, ApplyError> {
+    /// Applies the commands of `batch` from the cursor on, and subtracts their cost from `remaining_commands`, the number of
+    /// commands that this turn may still apply. Returns true when the whole batch is applied.
+    fn apply_batch(&mut self, batch: &Batch, remaining_commands: &mut usize) -> Result<bool, ApplyError> {
         let header = batch.header();
         let ctx = ApplyContext {
             index: header.index,
@@ -425,12 +431,12 @@ impl Apply {
         let body = batch.body();
         while self.cursor.offset < body.len() {
             if std::mem::take(&mut self.has_sent_early) && (!self.has_output_capacity() || self.has_blocking_reads()) {
-                *budget = 0;
+                *remaining_commands = 0;
             }
-            if *budget == 0 {
+            if *remaining_commands == 0 {
                 return Ok(false);
             }
-            *budget -= 1;
+            *remaining_commands -= 1;
             let mut rest = &body[self.cursor.offset..];
             if self.cursor.offset >= self.cursor.prefetch_offset {
                 self.cursor.prefetch_offset = self.cursor.offset + self.machine.prefetch(rest).max(1);
@@ -440,14 +446,15 @@ impl Apply {
             let is_complete = self.with_leaves(&command, |apply| apply.apply_command(&ctx, &command)).transpose()?;
             if is_complete != Some(true) {
                 self.cursor.is_in_progress |= is_complete.is_some();
-                *budget = 0;
+                *remaining_commands = 0;
                 return Ok(false);
             }
             let extra_cost =
                 self.effects.changes.len() / CHANGE_BYTES_PER_COMMAND + self.effects.work / work::COMMAND_COST;
-            *budget = budget.saturating_sub(extra_cost + self.effects.reply.len() / work::COMMAND_COST);
+            *remaining_commands =
+                remaining_commands.saturating_sub(extra_cost + self.effects.reply.len() / work::COMMAND_COST);
             if self.cursor.is_in_progress {
-                *budget = 0; // End the turn, so that the reads that waited for this command can run.
+                *remaining_commands = 0; // End the turn, so that the reads that waited for this command can run.
             }
             if command.envelope.origin == Origin::default() {
                 self.pending_timer_commands = self.pending_timer_commands.saturating_sub(1);
@@ -465,7 +472,7 @@ impl Apply {
         let is_new = match self.machine.apply(ctx, command, is_local, &mut self.effects)? {
             ApplyResult::Pending => return Ok(false),
             ApplyResult::Done => true,
-            ApplyResult::Dropped(_) => false, // A duplicate, whose first copy produced the outcome.
+            ApplyResult::Dropped(_) => false, // A duplicate of a command that has already produced its outcome.
         };
         self.has_first_command |= is_new && sequence == 1;
         let command_bytes = command.payload.len() + self.effects.changes.len() + self.effects.reply.len();
@@ -494,7 +501,8 @@ impl Apply {
         Ok(true)
     }
 
-    /// Sends one message to each edge that has changes or outcomes to deliver. The edge delivers the changes first.
+    /// Sends the collected changes and outcomes to the edges, in at most one message per edge. The edge delivers the changes
+    /// first.
     fn send_outcomes(&mut self, index: Index) {
         self.publish_auth_state();
         let changes = Arc::new(std::mem::take(&mut self.changes));

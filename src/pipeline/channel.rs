@@ -31,12 +31,12 @@ pub fn noop_waker() -> Arc<dyn ChannelWaker> {
     Arc::new(NoopWaker)
 }
 
-/// Returns a channel's (length, capacity). Any thread may call it.
+/// A function that returns a channel's (length, capacity). Any thread may call it.
 pub type DepthFn = Box<dyn Fn() -> (usize, usize) + Send>;
 
 /// The byte accounting of a channel with a size limit.
 struct ByteLimit<T> {
-    bytes: AtomicUsize,
+    queued_bytes: AtomicUsize,
     max_bytes: usize,
     size_fn: fn(&T) -> usize,
 }
@@ -59,7 +59,7 @@ pub fn channel<T>(capacity: usize) -> (Tx<T>, Rx<T>) {
     channel_with_waker(capacity, noop_waker())
 }
 
-/// Creates a channel to another thread, which `waker` wakes.
+/// Creates a channel to another thread. The sender uses `waker` to wake that thread.
 pub fn channel_with_waker<T>(capacity: usize, waker: Arc<dyn ChannelWaker>) -> (Tx<T>, Rx<T>) {
     let queue = Arc::new(ArrayQueue::new(capacity));
     (Tx { queue: queue.clone(), waker, overflow: VecDeque::new(), byte_limit: None }, Rx { queue, byte_limit: None })
@@ -68,7 +68,7 @@ pub fn channel_with_waker<T>(capacity: usize, waker: Arc<dyn ChannelWaker>) -> (
 /// Makes a new channel report no free slots while it holds more than `max_bytes`. The limit is soft, because the sender may still
 /// fill slots that were reported earlier.
 pub fn limit_bytes<T>((tx, rx): (Tx<T>, Rx<T>), max_bytes: usize, size_fn: fn(&T) -> usize) -> (Tx<T>, Rx<T>) {
-    let byte_limit = Some(Arc::new(ByteLimit { bytes: AtomicUsize::new(0), max_bytes, size_fn }));
+    let byte_limit = Some(Arc::new(ByteLimit { queued_bytes: AtomicUsize::new(0), max_bytes, size_fn }));
     (Tx { byte_limit: byte_limit.clone(), ..tx }, Rx { byte_limit, ..rx })
 }
 
@@ -88,10 +88,10 @@ impl<T> Tx<T> {
     /// The number of free slots. There is only one sender, so they stay free until it sends.
     pub fn free_slots(&self) -> usize {
         let free_count = if self.overflow.is_empty() { self.queue.capacity() - self.queue.len() } else { 0 };
-        match self.byte_limit.as_ref().map(|limit| (limit.bytes.load(Ordering::Relaxed), limit.max_bytes)) {
+        match self.byte_limit.as_ref().map(|limit| (limit.queued_bytes.load(Ordering::Relaxed), limit.max_bytes)) {
             Some((bytes, max_bytes)) if bytes > max_bytes => 0,
-            // Above half the byte limit, report at most two free slots. The apply stage keeps the last slots for reads, so the
-            // remaining bytes are kept for reads too.
+            // Above half the byte limit, report at most two free slots. The apply stage reserves the last slots for responses to
+            // reads, so this reserves the other half of the bytes for those responses.
             Some((bytes, max_bytes)) if bytes > max_bytes / 2 => free_count.min(2),
             _ => free_count,
         }
@@ -108,7 +108,7 @@ impl<T> Tx<T> {
     /// Sends a message. Panics if the channel is full, so the caller must check `free_slots` first.
     pub fn send(&mut self, message: T) {
         if let Some(byte_limit) = &self.byte_limit {
-            byte_limit.bytes.fetch_add((byte_limit.size_fn)(&message), Ordering::Relaxed);
+            byte_limit.queued_bytes.fetch_add((byte_limit.size_fn)(&message), Ordering::Relaxed);
         }
         assert!(self.queue.push(message).is_ok(), "a channel overflowed: its sender did not check for free slots");
         // Read the length after the push. Otherwise the receiver could drain the channel and go to sleep in between, and the
@@ -156,14 +156,14 @@ impl<T> Rx<T> {
         // Check `is_empty` first. Channels are usually empty, and `pop` needs a full memory barrier to detect that.
         let message = if self.queue.is_empty() { None } else { self.queue.pop() }?;
         if let Some(byte_limit) = &self.byte_limit {
-            byte_limit.bytes.fetch_sub((byte_limit.size_fn)(&message), Ordering::Relaxed);
+            byte_limit.queued_bytes.fetch_sub((byte_limit.size_fn)(&message), Ordering::Relaxed);
         }
         Some(message)
     }
 
     /// The bytes in the channel, or 0 if it has no byte limit.
-    pub fn bytes(&self) -> usize {
-        self.byte_limit.as_ref().map_or(0, |byte_limit| byte_limit.bytes.load(Ordering::Relaxed))
+    pub fn size_bytes(&self) -> usize {
+        self.byte_limit.as_ref().map_or(0, |byte_limit| byte_limit.queued_bytes.load(Ordering::Relaxed))
     }
 
     pub fn is_empty(&self) -> bool {
@@ -197,9 +197,9 @@ mod tests {
         let (mut tx, mut rx) = limit_bytes(channel(8), 100, |bytes: &usize| *bytes);
         tx.send(60);
         tx.send(70);
-        assert_eq!((tx.free_slots(), rx.bytes()), (0, 130));
+        assert_eq!((tx.free_slots(), rx.size_bytes()), (0, 130));
         rx.try_recv();
-        assert_eq!((tx.free_slots(), rx.bytes()), (2, 70));
+        assert_eq!((tx.free_slots(), rx.size_bytes()), (2, 70));
         rx.try_recv();
         assert_eq!(tx.free_slots(), 8);
     }
@@ -211,11 +211,11 @@ mod tests {
         assert_eq!((tx.free_slots(), rx.try_recv()), (0, Some(1)));
         assert!(!tx.flush());
         tx.send_or_queue(6);
-        let mut rest = Vec::new();
+        let mut received = Vec::new();
         while !(tx.flush() && rx.is_empty()) {
-            rest.extend(std::iter::from_fn(|| rx.try_recv()));
+            received.extend(std::iter::from_fn(|| rx.try_recv()));
         }
-        assert_eq!(rest, [2, 3, 4, 5, 6]);
+        assert_eq!(received, [2, 3, 4, 5, 6]);
     }
 
     /// Mimics an event loop, which sleeps only if it has not been woken since it began to poll its channels.
@@ -233,17 +233,16 @@ mod tests {
         }
     }
 
-    /// Regression: the receiver drained the channel and went to sleep between the sender's check and its push. No later send woke
-    /// it, because the channel was never empty again. On a busy machine, hand-offs between two loops took seconds or never
-    /// happened.
+    /// Checks that no wakeup is lost when the receiver drains the channel and goes to sleep during a send. Such a loss would be
+    /// permanent, because later sends find the channel non-empty and do not wake the receiver.
     #[test]
     fn wakeups_are_never_lost() {
-        const COUNT: u32 = 300_000;
+        const MESSAGE_COUNT: u32 = 300_000;
         let (setup_tx, setup_rx) = std::sync::mpsc::channel();
         let receiver = std::thread::spawn(move || {
             let (waker, mut rx): (Arc<ThreadWaker>, Rx<u32>) = setup_rx.recv().unwrap();
             let mut received = 0;
-            while received < COUNT {
+            while received < MESSAGE_COUNT {
                 waker.0.store(AWAKE, Ordering::SeqCst);
                 while let Some(n) = rx.try_recv() {
                     assert_eq!(n, received);
@@ -253,7 +252,7 @@ mod tests {
                     continue;
                 }
                 let started_at = Instant::now();
-                while received < COUNT && waker.0.load(Ordering::SeqCst) == ASLEEP {
+                while received < MESSAGE_COUNT && waker.0.load(Ordering::SeqCst) == ASLEEP {
                     std::thread::park_timeout(Duration::from_secs(1));
                     // A slow sender may still be about to call the waker. Once it has sent a second message, the wakeup is lost.
                     let is_wakeup_lost = rx.len() > 1 || started_at.elapsed() > Duration::from_secs(60);
@@ -264,7 +263,7 @@ mod tests {
         let waker = Arc::new(ThreadWaker(AtomicU32::new(AWAKE), receiver.thread().clone()));
         let (mut tx, rx) = channel_with_waker(64, waker.clone());
         setup_tx.send((waker, rx)).unwrap();
-        for n in 0..COUNT {
+        for n in 0..MESSAGE_COUNT {
             while tx.free_slots() == 0 && !receiver.is_finished() {
                 std::thread::yield_now();
             }

@@ -5,7 +5,8 @@
 //! damaged leaves. [`CheckpointSender`] and [`CheckpointReceiver`] transfer a checkpoint to a peer. [`Conversion`] writes
 //! a checkpoint from a snapshot.
 //!
-//! To the replica, a checkpoint is a snapshot at some index. Each node chooses these indexes itself.
+//! The consensus code (`quorate-replica`) calls a checkpoint a snapshot. Each node decides for itself at which log indexes it
+//! writes checkpoints.
 
 mod checkpointer;
 mod convert;
@@ -31,17 +32,18 @@ use crate::volume::VolumeStats;
 /// The maximum number of extents that have been sent to the store stage but are not yet durable.
 const EXTENTS_IN_FLIGHT_MAX: usize = 16;
 
-/// The memory budget of the state, and the thresholds that trigger frequent checkpoints. Below these thresholds, checkpoints
-/// follow the growth of the log (`OrderLimits::snapshot_bytes`).
+/// The memory budget of the state, and the thresholds that trigger *frequent* checkpoints, which keep the startup of a large
+/// state short. Regular checkpoints are triggered by the growth of the log instead (`OrderLimits::snapshot_bytes`).
 #[derive(Clone, Copy, Debug)]
 pub struct CheckpointLimits {
     /// A state below this size is loaded in full at startup, so frequent checkpoints would gain little.
     pub large_state_bytes: u64,
-    /// A checkpoint is due at this many dirty leaves, because each costs a random read during crash recovery.
+    /// A checkpoint is due once this many leaves have changed, because each changed leaf costs a random read during crash
+    /// recovery.
     pub dirty_leaves_max: u64,
     /// A checkpoint is also due after this many bytes of log.
     pub log_bytes: u64,
-    /// The bytes of log that may be appended while a frequent checkpoint is written.
+    /// The bytes of log that may be appended while a checkpoint that one of these thresholds has triggered is being written.
     pub log_allowance_bytes: u64,
     /// For this long after startup, the node reads leaves only on demand. Without the delay, the simulator's small states would
     /// be fully loaded before most commands arrive.
@@ -52,11 +54,11 @@ pub struct CheckpointLimits {
     pub memory_used: fn() -> u64,
     /// When memory is low, a checkpoint is due at this many bytes of dirty leaves, because dirty leaves cannot be evicted.
     pub dirty_bytes_max: u64,
-    /// The minimum duration of one scrubber pass over all extents.
+    /// The minimum duration of one pass of the scrubber, which verifies all extents in the background.
     pub scrub_period: Nanos,
     /// How long clients may wait for the repair of a leaf before the node restarts to fall back to another checkpoint.
     pub repair_timeout: Nanos,
-    /// Blocks the thread of a reader that waits for a repair.
+    /// The function that puts a thread to sleep while it waits for the repair of a leaf.
     pub sleep: fn(Nanos),
 }
 
@@ -66,7 +68,8 @@ impl CheckpointLimits {
         (self.memory_used)().saturating_sub(self.memory_budget)
     }
 
-    /// Whether tables and history of this size fit in memory, with their inner nodes and the index.
+    /// Whether tables and histories with a total size of `bytes` fit into `memory_budget`, allowing an extra quarter for inner
+    /// nodes and the checkpoint index.
     pub fn fits_in_memory(&self, bytes: u64) -> bool {
         bytes + bytes / 4 < self.memory_budget
     }

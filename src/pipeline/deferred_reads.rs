@@ -9,7 +9,7 @@ use crate::message::Reads;
 #[derive(Debug, Default)]
 pub struct DeferredReads {
     /// The deferred reads, keyed by the sequence number of the write that they wait for.
-    waiting: BTreeMap<u64, Reads>,
+    reads_by_awaited_write: BTreeMap<u64, Reads>,
     /// The sequence number of the edge's last applied write.
     applied_sequence: u64,
 }
@@ -26,7 +26,7 @@ impl DeferredReads {
         for (index, item) in reads.items.iter().enumerate() {
             let group = match item.after_sequence {
                 sequence if sequence <= applied_sequence => &mut ready,
-                sequence => self.waiting.entry(sequence).or_insert_with(empty_reads),
+                sequence => self.reads_by_awaited_write.entry(sequence).or_insert_with(empty_reads),
             };
             group.push(*item, reads.query(index));
         }
@@ -38,14 +38,14 @@ impl DeferredReads {
         self.applied_sequence = self.applied_sequence.max(sequence);
     }
 
-    /// Takes reads whose write is applied.
+    /// Removes and returns the reads that wait for the oldest awaited write, if that write is applied.
     pub fn take_ready(&mut self) -> Option<Reads> {
-        let first = self.waiting.first_entry()?;
+        let first = self.reads_by_awaited_write.first_entry()?;
         (*first.key() <= self.applied_sequence).then(|| first.remove())
     }
 
     pub fn has_ready(&self) -> bool {
-        self.waiting.first_key_value().is_some_and(|(sequence, _)| *sequence <= self.applied_sequence)
+        self.reads_by_awaited_write.first_key_value().is_some_and(|(sequence, _)| *sequence <= self.applied_sequence)
     }
 }
 

@@ -1,8 +1,8 @@
 //! The edge stage serves client connections and their sessions, and relays requests to the order and apply stages.
 //!
-//! An edge owns its connections, their pending requests and their unsent output. It leaves protocols to the doors, and knows only
-//! the order of its own commands. Its memory is bounded in three ways. Permits limit the requests in flight. The edge stops
-//! reading from a client that does not read its output. It closes connections when the node's memory account is full.
+//! An edge owns its connections, their pending requests and their unsent output. The doors implement the protocols. The edge
+//! bounds its memory in three ways: it limits the requests in flight (each needs a *permit*), it stops reading from a client that
+//! does not read its output, and it closes connections when the node's `MemoryAccount` reaches its limit.
 
 mod admin;
 mod connections;
@@ -46,7 +46,7 @@ pub struct Edge {
     connections: Connections,
     /// Whether outgoing messages are waiting for a free slot in a channel.
     is_backpressured: bool,
-    /// Whether a client has connected, sent bytes or disconnected since the last turn.
+    /// Whether any client has connected, sent bytes or disconnected since the last turn.
     has_events: bool,
     messages_received: u64,
     /// The current message from the apply stage, until it is fully delivered.
@@ -64,9 +64,9 @@ enum Delivery {
 
 /// Kinds of operations whose latencies are measured separately.
 const OP_NAMES: [&str; 3] = ["write", "read", "read_local"];
-const WRITE: usize = 0;
-const READ: usize = 1;
-const READ_LOCAL: usize = 2;
+const WRITE_OP_INDEX: usize = 0;
+const READ_OP_INDEX: usize = 1;
+const LOCAL_READ_OP_INDEX: usize = 2;
 
 /// How long clients of one door have waited for one kind of operation.
 pub struct OpLatency {
@@ -99,18 +99,18 @@ impl LatencyRecorder {
         }
     }
 
-    /// Publishes the recorded latencies. Returns the time of the next call.
+    /// Publishes the recorded latencies. Returns the time at which to call this method again.
     fn publish(&mut self, now: Nanos) -> Nanos {
         self.flush();
         self.latency.publish(now)
     }
 }
 
-/// Limits the messages handled per turn, so that sockets are not starved.
+/// The maximum number of messages from the apply stage that one turn handles, so that the sockets are not starved.
 const MESSAGES_PER_TURN: usize = 16;
 
 impl Edge {
-    /// `origin` identifies this edge for this boot of the node. Its sequence numbers start at 1.
+    /// Creates an edge. `origin` identifies it for this boot of the node. The sequence numbers of its commands start at 1.
     pub fn new(
         origin: Origin,
         request_limits: RequestLimits,
@@ -131,7 +131,8 @@ impl Edge {
         }
     }
 
-    /// Charges this edge's clients to the node-wide account. Until this call, the edge uses a private account.
+    /// Makes the memory of this edge's clients count towards the node-wide `account`. Until this call, the edge uses a private
+    /// account.
     pub fn set_account(&mut self, account: Arc<MemoryAccount>, edge_id: usize) {
         self.connections.memory.account = account;
         self.connections.memory.edge_id = edge_id;
@@ -139,7 +140,7 @@ impl Edge {
 
     /// The set in which this edge marks the reads of closed connections. Pass it to `Apply::set_abandoned_reads`.
     pub fn abandoned_reads(&self) -> Arc<AbandonedReads> {
-        self.connections.memory.abandoned.clone()
+        self.connections.memory.abandoned_reads.clone()
     }
 
     /// The counters for the metrics page. Any thread may read them.
@@ -171,8 +172,8 @@ impl Edge {
         }
     }
 
-    /// The sum of issued commands and queries, accepted connections and received messages. It stays constant while clients send
-    /// only heartbeats.
+    /// The total number of commands and queries issued, connections accepted, and messages received from other stages. It stays
+    /// constant while clients send only heartbeats.
     pub fn activity_count(&self) -> u64 {
         self.connections.pending.issued_count + self.connections.counters.accepted.read() + self.messages_received
     }
@@ -240,11 +241,11 @@ impl Edge {
         self.connections.begin_turn(now);
         self.has_events = false;
         self.doors.on_turn(now, &mut self.connections);
-        let mut has_more = self.receive_messages();
-        has_more |= self.connections.scan_connections(&mut self.doors);
-        has_more |= self.connections.serve_admin_requests(&self.doors);
+        let mut has_more_work = self.receive_messages();
+        has_more_work |= self.connections.scan_connections(&mut self.doors);
+        has_more_work |= self.connections.serve_admin_requests(&self.doors);
         self.connections.fire_timers(&mut self.doors);
-        has_more |= self.connections.resume(&mut self.doors, net);
+        has_more_work |= self.connections.resume(&mut self.doors, net);
         self.send_messages();
         self.connections.flush(&mut self.doors, net);
         let queued_datagrams = self.connections.pending.datagrams.iter_mut();
@@ -254,7 +255,7 @@ impl Edge {
         }
         self.connections.update_gauges();
         let Connections { memory, pending, .. } = &self.connections;
-        memory.account.publish(memory.edge_id, memory.usage, pending.bytes(), self.channels.from_apply.bytes());
+        memory.account.publish(memory.edge_id, memory.usage, pending.bytes(), self.channels.from_apply.size_bytes());
         let (watches, leases) = self.doors.gauges();
         self.connections.counters.native_watches.set(watches as u64);
         self.connections.counters.native_leases.set(leases as u64);
@@ -264,7 +265,7 @@ impl Edge {
         if self.is_backpressured {
             deadline = deadline.min(now.plus(channel::RETRY_INTERVAL));
         }
-        Turn { has_more_work: has_more, deadline }
+        Turn { has_more_work, deadline }
     }
 
     /// Handles messages from the order and apply stages. Returns true if more may be waiting.
@@ -310,7 +311,7 @@ impl Edge {
                 tags.into_iter().for_each(|tag| self.complete_read(tag, ReadResult::Unconfirmed));
             }
             EdgeOut::MemberChangeResult { tag, outcome } => self.complete_read(tag, ReadResult::MemberChange(outcome)),
-            EdgeOut::Revoked(views) => self.connections.memory.revoked = Some(views),
+            EdgeOut::Revoked(views) => self.connections.memory.revoked_views = Some(views),
             EdgeOut::Expired(ids) => {
                 for (realm, id) in ids {
                     if let Some(realm) = RealmId::from_byte(realm) {
@@ -329,7 +330,8 @@ impl Edge {
         }
     }
 
-    /// Lets the doors announce this node to the cluster. Only edge 0 does so, on behalf of the whole node.
+    /// Lets the doors write this node's settings, such as its client URLs, to the log. Only edge 0 does so, on behalf of the
+    /// whole node.
     fn announce(&mut self) {
         if self.connections.is_serving && self.edge_id == 0 {
             let doors = &mut self.doors;
@@ -337,7 +339,7 @@ impl Edge {
         }
     }
 
-    /// Delivers as much of the current message as the turn's budget allows. Returns true once it is fully delivered.
+    /// Delivers as much of the current message as this turn's work limit allows. Returns true once it is fully delivered.
     fn deliver(&mut self) -> bool {
         let Some(mut delivery) = self.delivery.take() else { return true };
         let is_done = match &mut delivery {
@@ -379,8 +381,8 @@ impl Edge {
             if sequence < self.connections.pending.oldest_sequence() {
                 continue; // A duplicate after a leader change. The client already has its response.
             }
-            // The apply stage handles an edge's commands without gaps. A skipped command was therefore covered by a snapshot, and
-            // this node cannot know its outcome.
+            // The apply stage applies an edge's commands without gaps. If an outcome is missing, this node has received that
+            // command's effect as part of a peer's checkpoint, and cannot know the outcome.
             while self.connections.pending.oldest_sequence() < sequence {
                 self.complete_write(self.connections.pending.oldest_sequence(), Outcome::Unknown);
             }
@@ -395,7 +397,7 @@ impl Edge {
             Outcome::Unknown => self.connections.counters.writes_unknown.add(1),
         }
         let (conn, token, started_at) = self.connections.pending.complete_write(sequence);
-        self.record_latency(conn, WRITE, started_at);
+        self.record_latency(conn, WRITE_OP_INDEX, started_at);
         let doors = &mut self.doors;
         if conn.slot == INTERNAL_SLOT {
             return doors.on_internal_outcome(conn.generation, token, outcome, &mut self.connections);
@@ -434,7 +436,7 @@ impl Edge {
         if matches!(response, ReadResult::Unconfirmed) {
             self.connections.log_timeout(conn, "no majority of the members has confirmed the read");
         }
-        let op = if consistency == Consistency::Local { READ_LOCAL } else { READ };
+        let op = if consistency == Consistency::Local { LOCAL_READ_OP_INDEX } else { READ_OP_INDEX };
         self.record_latency(conn, op, started_at);
         self.connections.counters.reads.add(1);
         let doors = &mut self.doors;
@@ -449,8 +451,8 @@ impl Edge {
     /// sees the renewal.
     fn send_messages(&mut self) {
         let pending = &mut self.connections.pending;
-        // Stop at the first full channel, because sending a later kind of request would break that order. The flag stays set
-        // unless everything was sent.
+        // Stop at the first full channel, because sending the remaining requests would break the order described above.
+        // `is_backpressured` stays set unless everything was sent.
         self.is_backpressured = true;
         if !pending.local_reads.items.is_empty() {
             if self.channels.to_apply.free_slots() == 0 {

@@ -26,7 +26,7 @@ impl LoopSpec {
     }
 }
 
-/// One end of a channel, which is either a core stage or one of the edges.
+/// One end of a channel, which is either one of the edges or a stage of another kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Endpoint {
     Stage(Stage),
@@ -42,7 +42,7 @@ impl Endpoint {
         }
     }
 
-    /// The position in `loops` of the loop that runs this stage.
+    /// The position in `loops` of the loop that runs this endpoint.
     pub fn loop_index(self, loops: &[LoopSpec]) -> usize {
         let (stage, ordinal) = match self {
             Endpoint::Stage(stage) => (stage, 0),
@@ -68,7 +68,7 @@ pub const EDGES_MAX: usize = 64;
 
 /// With at least this many cores, the order stage gets its own thread.
 const ORDER_THREAD_CORES_MIN: usize = 8;
-/// With at least this many cores, three cores are left to the kernel.
+/// With at least this many cores, three cores get no event loop, so that the kernel can use them.
 const KERNEL_RESERVE_CORES_MIN: usize = 16;
 
 /// Returns the loops for a node that may use `cores` cores, on a machine that has `online_cores`.

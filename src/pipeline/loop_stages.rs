@@ -34,23 +34,23 @@ pub struct LoopStages {
     stop_deadline: Option<Nanos>,
     is_done: bool,
     /// The commit index, last index, applied index and edge activity at the last call of `is_quiet`.
-    progress: [u64; 4],
+    last_progress: [u64; 4],
 }
 
 impl LoopStages {
     /// Moves each stage to the loop that the layout has chosen for it. Returns one entry for each of `loops`.
     pub fn distribute(loops: &[LoopSpec], core: CoreStages, edges: Vec<Edge>, doors: Arc<Servers>) -> Vec<LoopStages> {
-        let mut groups: Vec<LoopStages> = loops.iter().map(|_| LoopStages::default()).collect();
+        let mut stage_groups: Vec<LoopStages> = loops.iter().map(|_| LoopStages::default()).collect();
         for (edge_id, edge) in edges.into_iter().enumerate() {
-            groups[Endpoint::Edge(edge_id).loop_index(loops)].edge = Some(edge);
+            stage_groups[Endpoint::Edge(edge_id).loop_index(loops)].edge = Some(edge);
         }
         let loop_index = |stage| Endpoint::Stage(stage).loop_index(loops);
-        groups[loop_index(Stage::Order)].order = Some(core.order);
-        groups[loop_index(Stage::Store)].store = Some(core.store);
-        groups[loop_index(Stage::Peer)].peers = Some(core.peers);
-        groups[loop_index(Stage::Apply)].apply = Some(core.apply);
-        groups[loop_index(Stage::Apply)].doors = Some(doors);
-        groups
+        stage_groups[loop_index(Stage::Order)].order = Some(core.order);
+        stage_groups[loop_index(Stage::Store)].store = Some(core.store);
+        stage_groups[loop_index(Stage::Peer)].peers = Some(core.peers);
+        stage_groups[loop_index(Stage::Apply)].apply = Some(core.apply);
+        stage_groups[loop_index(Stage::Apply)].doors = Some(doors);
+        stage_groups
     }
 
     /// The reason why the node must stop, if this loop runs the order stage and that stage has halted.
@@ -58,7 +58,7 @@ impl LoopStages {
         self.order.as_ref().and_then(Order::halt_reason)
     }
 
-    /// Whether damaged data caused that halt.
+    /// Whether the order stage has halted because of damaged data.
     pub fn is_data_damaged(&self) -> bool {
         self.order.as_ref().is_some_and(Order::is_data_damaged)
     }
@@ -128,7 +128,7 @@ impl StageGroup for LoopStages {
         let edge_activity = self.edge.as_ref().map_or(0, Edge::activity_count);
         let progress = [commit, last_index, applied, edge_activity];
         let has_pending_requests = self.edge.as_ref().is_some_and(Edge::has_pending_requests);
-        std::mem::replace(&mut self.progress, progress) == progress && !has_pending_requests
+        std::mem::replace(&mut self.last_progress, progress) == progress && !has_pending_requests
     }
 
     fn is_blocked_on_send(&self) -> bool {

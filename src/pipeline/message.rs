@@ -55,7 +55,7 @@ pub struct Reads {
 }
 
 impl Reads {
-    /// Appends a read. The `end` of `item` is replaced by the end of `query` in this message.
+    /// Appends a read. Sets `item.end` to the offset at which `query` ends in `queries`.
     pub fn push(&mut self, item: ReadItem, query: &[u8]) {
         self.queries.extend_from_slice(query);
         self.items.push(ReadItem { end: self.queries.len() as u32, ..item });
@@ -119,9 +119,10 @@ pub struct ReadResponses {
     pub index: Index,
     pub items: Vec<(u64, u32)>,
     pub bytes: Vec<u8>,
-    /// Responses that are read views instead of bytes, in order and with their tags.
+    /// The (tag, read view) of the kv queries that are answered with a view instead of bytes, in the order of `items`.
     pub kv_views: Vec<(u64, Arc<ReadView>)>,
-    /// Views for long tree reads, which the edge executes itself. For these items, `bytes` holds the query.
+    /// The (tag, read view) of long reads of the tree realm. The edge executes these reads itself, and `bytes` holds their
+    /// queries.
     pub tree_views: Vec<(u64, Arc<tree::ReadView>)>,
     /// The shared response to all catalog queries. Those items have no bytes.
     pub catalog: Option<Arc<catalog::State>>,
@@ -143,7 +144,8 @@ impl EdgeOut {
 pub enum ApplyIn {
     /// The next committed batches.
     Committed(Vec<Batch>),
-    /// Local reads must wait for this index. Sent when a node that started without a commit index finds a leader.
+    /// Local reads must wait for this index. The order stage sends this message when a node that started without a commit index
+    /// finds a leader.
     MinReadIndex(Index),
     /// Linearizable reads to serve once `index` is applied.
     ReadAt {
@@ -154,7 +156,8 @@ pub enum ApplyIn {
     ClusterView(Arc<ClusterView>),
     /// The epoch in which this node leads, or `None`. Timers restart with their full duration at the epoch's first batch.
     Leading(Option<Epoch>),
-    /// Leader only: the cluster time `ticks` at `local_time`. Both clocks advance together from that point.
+    /// Leader only: the cluster time was `ticks` when this node's clock showed `local_time`. Both clocks advance together from
+    /// that point.
     Clock {
         local_time: Nanos,
         ticks: Nanos,
@@ -183,7 +186,7 @@ pub enum ApplyIn {
         index: Index,
         root: Option<Arc<Root>>,
     },
-    /// A checkpoint is due, unless a checkpoint above this index has already begun.
+    /// Begin a checkpoint, unless one with an index greater than `above` has already begun.
     Checkpoint {
         above: Index,
     },
@@ -197,7 +200,8 @@ pub enum ApplyIn {
     ExtentDamaged(Extent),
     /// Another thread has found these leaves damaged, and waits for their repair.
     LeavesDamaged(quorate_state::PrefetchSet),
-    /// A peer requests one part of the delta from its checkpoint at `since` to `root`.
+    /// A peer requests one part of a delta: the changes between the peer's checkpoint at `since` and this node's checkpoint
+    /// `root`.
     SendDeltaPart {
         to: NodeId,
         root: Arc<Root>,
@@ -235,7 +239,7 @@ pub enum ReceiveEvent {
 /// A message from the apply stage to the order stage.
 #[derive(Debug)]
 pub enum ApplyOut {
-    /// The last applied index, the last applied sequence of each local edge, and the estimated size of a snapshot.
+    /// The last applied index, the last applied sequence number of each local edge, and the estimated size of a snapshot.
     Applied {
         index: Index,
         applied_sequences: Vec<(u8, u64)>,
@@ -265,7 +269,7 @@ pub enum ApplyOut {
         part: u64,
         bytes: Vec<u8>,
     },
-    /// The checkpoint at this index cannot be read for a peer.
+    /// The checkpoint at this index could not be read while it was being sent to a peer.
     CheckpointUnreadable {
         index: Index,
     },
@@ -335,7 +339,7 @@ pub enum AdminRequest {
     Freeze(ResultSlot),
 }
 
-/// The state after a batch. Any thread may write it as a snapshot.
+/// An immutable copy of the state as it was after one batch. Any thread may write it as a snapshot.
 pub struct FrozenState {
     pub base: Base,
     pub encoder: SnapshotEncoder,
@@ -399,7 +403,7 @@ pub struct Status {
     pub node: NodeId,
     pub cluster: ClusterId,
     pub leader: Option<NodeId>,
-    /// This node is, or follows, a leader with a quorum. Doors that serve local reads accept clients only then.
+    /// This node is, or follows, a leader with a quorum. Doors that serve local reads accept clients only while this is true.
     pub serving: bool,
     /// The committed configuration records the incarnations of all initial members. Until then, a commit needs all members
     /// instead of a majority.
@@ -412,17 +416,17 @@ pub struct Status {
     pub durable: Index,
     pub last_index: Index,
     pub base: Index,
-    /// The newest snapshot that was read back and verified; 0 for none.
+    /// The index of the newest checkpoint that was read back and verified; 0 for none.
     pub snapshot: Index,
     pub config: Membership,
     pub incarnation: Incarnation,
     pub boot: BootCount,
-    /// The feature level in force, and the newest level that this build supports.
+    /// The cluster's current feature level, and the newest level that this build supports.
     pub level: u16,
     pub max_level: u16,
     /// The number of log slots whose content was lost and awaits repair.
     pub unknown_slots: u64,
-    /// Why no node can be elected, as far as this node knows.
+    /// The reason why no leader can be elected, if this node knows of one.
     pub election_deadlock: Option<String>,
     pub halt_reason: Option<String>,
     /// This node was a member, and has been removed.

@@ -36,11 +36,13 @@ pub struct Tuning {
     pub timing: Timing,
     pub order: OrderLimits,
     pub checkpoints: CheckpointLimits,
-    /// Limits for the batches in flight to one follower.
+    /// The maximum total size of the batches in flight to one follower.
     pub window_bytes: usize,
+    /// The maximum number of batches in flight to one follower.
     pub window_count: usize,
+    /// The maximum total size of the batches that wait to be written to this node's disk.
     pub pending_bytes: usize,
-    /// The bytes of batches that stay in memory for lagging followers.
+    /// The maximum total size of the batches that stay in memory for lagging followers.
     pub cache_bytes: usize,
     /// The maximum memory that the node holds on behalf of clients.
     pub client_bytes: usize,
@@ -55,7 +57,7 @@ pub struct Tuning {
     pub seed: u64,
     /// The newest feature level that this build supports. The simulator overrides it.
     pub max_level: u16,
-    /// The node announces at most this level, so no leader raises the cluster above it.
+    /// The node announces at most this feature level, so no leader raises the cluster above it.
     pub level_cap: Option<u16>,
 }
 
@@ -238,7 +240,7 @@ impl CoreStages {
         Stages { edge, order: Some(order), store: Some(store), peers: Some(peers), apply: Some(apply), last_turns }
     }
 
-    /// Describes what the stages are waiting for.
+    /// Describes what the stages are waiting for, to help diagnose a node that is stuck.
     pub fn describe_progress(&self) -> String {
         let (order, apply, peers) =
             (self.order.has_pending_messages(), self.apply.has_pending_messages(), self.peers.has_pending_messages());

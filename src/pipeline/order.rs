@@ -1,7 +1,7 @@
 //! The order stage groups commands into batches, runs consensus, and passes committed batches to the apply stage.
 //!
-//! A batch holds the commands that arrived while earlier batches were in flight. A small batch lingers for up to a millisecond to
-//! collect more. Commands from local edges are kept until they are applied locally, and are resent to every new leader. The apply
+//! A batch holds the commands that arrived while earlier batches were in flight. A small batch waits up to a millisecond for more
+//! commands. Commands from local edges are kept until they are applied locally, and are resent to every new leader. The apply
 //! stage drops duplicates by origin and sequence.
 
 mod announced;
@@ -56,15 +56,16 @@ pub struct OrderLimits {
     /// The maximum number of uncommitted batches. A lower limit yields larger batches. A higher limit keeps the pipeline full
     /// during a slow disk write.
     pub in_flight_max: u64,
-    /// The minimum log bytes between two snapshots. The interval grows to six times the size of the last snapshot, so that
-    /// snapshots add at most a fifth to the log's write volume.
+    /// The minimum growth of the log, in bytes, between two checkpoints. The interval is raised to six times the size of the last
+    /// checkpoint, so that checkpoints add at most a fifth to the log's write volume.
     pub snapshot_bytes: u64,
-    /// The upper limit on the log between two snapshots, so that the log does not fill up.
+    /// The maximum growth of the log, in bytes, between two checkpoints, so that the log does not fill up.
     pub snapshot_bytes_max: u64,
-    /// The number of batches that stay in the log below a snapshot, for lagging members.
+    /// The number of batches that stay in the log although a checkpoint covers them, so that lagging members can still fetch
+    /// them.
     pub retained_batches: u64,
-    /// The log bytes retained below newer snapshots for a lagging member. Fetching batches is faster than fetching a snapshot,
-    /// and a member that is still fetching a snapshot cannot help a new leader to commit.
+    /// The maximum bytes of log that are kept for a lagging member although a checkpoint covers them. Fetching batches is faster
+    /// than fetching a snapshot, and a member that is still fetching a snapshot cannot help a new leader to commit.
     pub retained_bytes: u64,
     /// Like `retained_bytes`, for a member that is fetching a snapshot. Both that snapshot and the log after it are retained.
     pub transfer_retained_bytes: u64,
@@ -88,8 +89,7 @@ impl OrderLimits {
     /// Derives the limits from the size of the log.
     pub fn from_params(params: &Params) -> OrderLimits {
         let capacity = params.usable_bytes();
-        // Leave space for the batches that arrive while a snapshot is written. A small log sometimes fills up unless half of it
-        // is free.
+        // Leave space for the batches that arrive while a checkpoint is written. A small log needs half of its capacity for them.
         let headroom = (capacity / 2).min(512 << 20).max(capacity / 8 * 3);
         OrderLimits {
             batch_bytes: 512 << 10,
@@ -155,9 +155,9 @@ pub struct Order {
     /// A buffer for the replica's effects.
     effects: Vec<Effect>,
     outbox: Vec<(NodeId, Msg)>,
-    /// The number of `PeerOut::Up` events so far.
+    /// The number of `PeerOut::Up` events that this stage has handled. Each event reports a new link to a peer.
     links_seen: u64,
-    /// This turn's messages to the peers only announce the commit index, so they are sent last.
+    /// Whether this turn's messages to the peers only announce the commit index. Such messages are sent at the end of the round.
     has_only_commit_notices: bool,
     announced: AnnouncedState,
     timings: BatchTimings,
@@ -172,7 +172,7 @@ pub struct Order {
 }
 
 impl Order {
-    /// `checkpoints` lists the checkpoints that the state can be loaded from, oldest first.
+    /// Creates the stage. `checkpoints` lists the checkpoints that the state can be loaded from, oldest first.
     pub fn new(
         replica: Replica,
         limits: OrderLimits,
@@ -260,7 +260,8 @@ impl Order {
         self.has_pending_messages() || !self.channels.apply.1.is_empty()
     }
 
-    /// Whether log reads are waiting for the apply stage, and that stage has reported progress.
+    /// Whether this stage has stopped sending batches because the apply stage was too far behind, and that stage has since sent a
+    /// message.
     pub fn can_resume_feed(&self) -> bool {
         self.apply_feed.is_at_limit && !self.channels.apply.1.is_empty()
     }
@@ -337,8 +338,8 @@ impl Order {
         while let Some(event) = self.channels.peer.1.try_recv() {
             match event {
                 PeerOut::Message { from, key, msg } => {
-                    // Set the sender's key again. The replica learned it from the sender's hello, but may have forgotten it if
-                    // many other nodes have connected since.
+                    // Set the sender's key again. The replica learned it from the sender's hello message, but may have forgotten
+                    // it if many other nodes have connected since.
                     key.into_iter().for_each(|key| self.replica.set_key(from, key));
                     self.on_message(now, from, msg);
                 }
@@ -348,7 +349,7 @@ impl Order {
                     self.replica.on_link_up(now, id);
                     if self.replica.leader() == Some(id) {
                         self.outbox.retain(|(_, msg)| !matches!(msg, Msg::Forward { .. }));
-                        self.resubmit(); // Messages on the old link may be lost.
+                        self.resubmit(); // Commands that were forwarded over the old link may have been lost.
                     }
                 }
                 PeerOut::Down { id, refused } => self.replica.on_link_down(now, id, refused),
@@ -528,7 +529,8 @@ impl Order {
                 }
             }
         }
-        // Keep-alives that arrive with reads are sent with each read index request for those reads.
+        // If reads arrived in the same turn, queue the keep-alives with them. The keep-alives are then sent before each attempt
+        // to get a read index for those reads.
         match reads.is_empty() {
             true => self.send_keep_alives(now, keep_alives),
             false => self.reads.push(now, reads, keep_alives),

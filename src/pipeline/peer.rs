@@ -4,7 +4,7 @@
 //! to the replica. Each connection carries messages in one direction only. A closed link is redialled immediately. If that dial
 //! fails with "connection refused", the peer's process is gone, and the stage notifies the order stage.
 //!
-//! Messages of one member id reach the replica in the order in which they were sent; some may be lost.
+//! The messages from each member reach the replica in the order in which they were sent, but some may be lost.
 
 mod auth;
 mod counters;
@@ -49,7 +49,8 @@ use crate::unauthenticated::UnauthenticatedPeers;
 pub enum PeerIn {
     Send {
         messages: Vec<(NodeId, Msg)>,
-        /// This node's state for future hellos. The state is at least as recent as `messages`.
+        /// The state that this node reports in the hello message that opens each new link. The state is at least as recent as
+        /// `messages`.
         peer_state: PeerState,
         /// The number of `PeerOut::Up` events that the order stage had seen when it created `messages`. See `Link::accepts`.
         links_seen: u64,
@@ -61,7 +62,7 @@ pub enum PeerIn {
         member_list: MemberList,
         keys: Vec<(MemberId, Fingerprint)>,
     },
-    /// Request keys from the trusted peers and from the nodes at these members' addresses.
+    /// Ask the trusted peers, and the nodes at these members' addresses, which public keys the members have.
     LookUpKeys(Vec<(NodeId, String)>),
     /// Close the inbound connections from the given node.
     Disconnect(NodeId),
@@ -94,16 +95,17 @@ pub enum PeerOut {
 
 /// The initial backoff after a failed dial.
 const REDIAL_DELAY: Nanos = Nanos(20_000_000);
-/// The maximum backoff. A dial that is still pending after this long also gets a parallel dial, in case the network has
-/// recovered. The first dial to succeed wins, however late, because the peer may be distant.
+/// The maximum delay between dials. If a dial is still pending after this long, a second dial starts in parallel, in case the
+/// network has recovered. The first dial to succeed wins, however late, because the peer may be distant.
 const REDIAL_DELAY_MAX: Nanos = Nanos(250_000_000);
-/// How long the dialled node may take to prove that it has the secret.
+/// How long the dialled node may take to prove that it has the cluster's secret.
 const AUTH_TIMEOUT: Nanos = Nanos(2_000_000_000);
+/// Replaces `AUTH_TIMEOUT` while the secret is optional. After this time, the link is used without a proof.
 const OPTIONAL_AUTH_TIMEOUT: Nanos = Nanos(200_000_000);
 /// The maximum number of links to nodes that connect to this node but are not in its configuration.
 const NON_MEMBER_LINKS_MAX: usize = 4;
 
-/// The maximum number of entries in `latest_connections`.
+/// The maximum number of peer incarnations that `Peers::latest_connections` remembers.
 const INCARNATIONS_MAX: usize = 64;
 /// The maximum bytes queued for one peer. Above this limit the link is closed, and the replica resends what is still needed.
 const OUTBOX_BYTES_MAX: usize = 32 << 20;
@@ -135,7 +137,7 @@ pub struct Peers {
     tx: Tx<PeerOut>,
     /// Whether output is waiting for a send in flight.
     is_blocked_on_send: bool,
-    /// Whether there is input for the next turn.
+    /// Whether a network event has left work for the next turn.
     needs_turn: bool,
     is_paused: bool,
     auth: Authenticator,
@@ -196,7 +198,8 @@ impl Peers {
         }
     }
 
-    /// Sets the key of this node's data directory, with which it signs. `salt` is random and new in each boot.
+    /// Sets the key with which this node signs its handshakes. The key belongs to its data directory. `salt` is random and new in
+    /// each boot.
     pub fn set_signing_key(&mut self, key: Option<Arc<DirKey>>, salt: [u8; 32]) {
         let previous = std::mem::replace(&mut self.auth, Authenticator::new(key, salt));
         self.auth.secrets = previous.secrets;
@@ -279,8 +282,8 @@ impl Peers {
                 known_sender
                     .inspect(|from| self.stats.traffic[usize::from(from.id.0)].bytes_in.add(bytes.len() as u64));
                 let result = self.process_bytes(&mut inbound, bytes);
-                // If these bytes completed a hello, the replica now uses that hello's key for the sender. Close the sender's
-                // older connections, even if an invalid message followed the hello.
+                // If these bytes completed the sender's hello message, the replica now identifies the sender by the key in that
+                // message. Close the sender's older connections, even if an invalid message followed the hello.
                 if let Some(from) = inbound.sender.filter(|_| known_sender.is_none()) {
                     self.unauthenticated.remove(*conn);
                     self.redial_if_restarted(now, from, inbound.boot, net);
@@ -354,7 +357,7 @@ impl Peers {
         matches!(self.links[&id].state, LinkState::Dialling { last_token, .. } if last_token == token)
     }
 
-    /// Marks the link as up. `initial_bytes` is sent before any message.
+    /// Marks the link to node `id` as up, and queues `initial_bytes` to be sent before any message.
     fn activate_link(&mut self, id: NodeId, conn: ConnId, initial_bytes: Vec<u8>) {
         self.stats.reset(id);
         let link = self.links.get_mut(&id).expect("a dialled link exists");
@@ -363,7 +366,7 @@ impl Peers {
         link.outbox = initial_bytes;
         link.backoff = REDIAL_DELAY;
         self.links_opened += 1;
-        link.number = self.links_opened;
+        link.up_event_number = self.links_opened;
         self.notify_order(PeerOut::Up(id));
     }
 
@@ -485,7 +488,7 @@ impl Peers {
                     let deadline = now.plus(REDIAL_DELAY_MAX);
                     link.state = LinkState::Dialling { first_token, last_token, redial_at: deadline };
                     turn.deadline = turn.deadline.min(deadline);
-                    // A host name that cannot be resolved yet is retried like an unresponsive node.
+                    // If the host name cannot be resolved yet, the dial is retried later, as for a node that does not respond.
                     if let Some(address) = members::resolve(self.resolver.as_deref(), &link.address) {
                         net.dial(last_token, address);
                     }

@@ -18,7 +18,7 @@ use crate::checkpoints::{self, ConvertError};
 /// The checkpoints to load from, and the files to keep until a state is loaded.
 #[derive(Debug, Default)]
 pub struct SnapshotFiles {
-    /// Sealed checkpoints from which the log continues, the oldest first.
+    /// The sealed checkpoints after which the log holds all batches, the oldest first.
     pub usable: Vec<(Base, Arc<Root>)>,
     /// The indexes of the files from which the state cannot be loaded.
     pub unusable: Vec<Index>,
@@ -34,16 +34,16 @@ pub struct SnapshotFiles {
 pub struct PageFiles {
     /// The number and the length of each page file.
     pub files: Vec<(u32, u64)>,
-    /// The snapshot files that are roots.
+    /// The root files, each with its decoded root.
     pub roots: Vec<(File, Arc<Root>)>,
-    /// The snapshot files that were not read, or could not be read. Each of them may be a root.
+    /// The files that are named like root files, but were not read or could not be read. Each of them may be a root.
     pub unread: Vec<File>,
 }
 
 /// Inspects every root file. If the only candidates have a format that this build does not support, returns a version error that
 /// identifies the build that wrote them. If the directory has a snapshot but no checkpoint, converts that snapshot.
 pub fn scan(disk: &mut impl BlockingDisk, cluster: ClusterId, log: &Log) -> Result<SnapshotFiles, OpenError> {
-    let snapshot_files = list(disk, cluster, log)?;
+    let snapshot_files = list_snapshot_files(disk, cluster, log)?;
     if !snapshot_files.usable.is_empty() || snapshot_files.snapshots.is_empty() {
         return Ok(snapshot_files);
     }
@@ -57,10 +57,14 @@ pub fn scan(disk: &mut impl BlockingDisk, cluster: ClusterId, log: &Log) -> Resu
             Err(error) => tracing::error!("{file}: {error}"),
         }
     }
-    list(disk, cluster, log)
+    list_snapshot_files(disk, cluster, log)
 }
 
-fn list(disk: &mut impl BlockingDisk, cluster: ClusterId, log: &Log) -> Result<SnapshotFiles, OpenError> {
+fn list_snapshot_files(
+    disk: &mut impl BlockingDisk,
+    cluster: ClusterId,
+    log: &Log,
+) -> Result<SnapshotFiles, OpenError> {
     let all_files = disk.files()?;
     let mut files: Vec<File> = all_files.iter().map(|(file, _)| *file).collect();
     files.retain(|file| file.snapshot_index().is_some());
@@ -76,7 +80,7 @@ fn list(disk: &mut impl BlockingDisk, cluster: ClusterId, log: &Log) -> Result<S
         let index = same_index_files[0].snapshot_index().expect("only files with an index remain");
         let mut candidates = same_index_files.to_vec();
         if let [first, second] = candidates[..]
-            && is_better(disk, cluster, first, second)
+            && should_prefer_first(disk, cluster, first, second)
         {
             candidates.reverse();
         }
@@ -111,9 +115,10 @@ fn list(disk: &mut impl BlockingDisk, cluster: ClusterId, log: &Log) -> Result<S
     }
 }
 
-/// Whether to prefer `first` of two files with the same index. This case is rare, so reading `first` in full is acceptable. A
-/// damaged file is better than a partially fetched file. Each check is tried twice, because the worse file will be overwritten.
-fn is_better(disk: &mut impl BlockingDisk, cluster: ClusterId, first: File, second: File) -> bool {
+/// Whether `first` should be used instead of `second`, a file with the same log index. That is so if `first` is intact, or if
+/// `second` is not even sealed. Such pairs are rare, so reading `first` in full is acceptable. Each check is tried twice, because
+/// the other file will be overwritten.
+fn should_prefer_first(disk: &mut impl BlockingDisk, cluster: ClusterId, first: File, second: File) -> bool {
     (0..2).any(|_| snapshot::verify_file(disk, cluster, first, |_| {}).is_ok())
         || (0..2).all(|_| snapshot::inspect(disk, cluster, second).is_err())
 }
@@ -154,7 +159,8 @@ fn read_info_once(
     Ok((base, Some(Arc::new(root))))
 }
 
-/// Whether the log continues from the snapshot at `base`, which requires the log to have the same chain at that index.
+/// Whether the log can be replayed on top of the snapshot at `base`. The log must have the same chain hash as the snapshot at
+/// that index.
 fn log_continues_from(log: &Log, base: &Base) -> bool {
     let log_base = log.superblock().hard_state.base;
     let header = |index: Index| log.slot(index).and_then(|slot| slot.header);

@@ -1,7 +1,7 @@
 //! The interface between a loop and the stages of its thread.
 //!
-//! The runtime runs a stage group on real I/O, and the simulator runs it on a heap of virtual events. Neither knows which stages
-//! the group contains. The loop always delivers all pending events, then calls `turn` until no work is left, and then sleeps.
+//! The runtime runs a stage group on real I/O, and the simulator runs it on simulated events. Neither knows which stages the
+//! group contains. The loop always delivers all pending events, then calls `turn` until no work is left, and then sleeps.
 
 use quorate_base::Nanos;
 use quorate_base::ports::{Disk, DiskEvent, Net, NetEvent, Turn};
@@ -28,13 +28,13 @@ pub trait StageGroup {
     /// every round, after a wakeup, and at the deadline of the last `Turn`.
     fn turn<P: Ports>(&mut self, now: Nanos, ports: &mut P) -> Turn;
 
-    /// Whether only client and peer heartbeats have arrived since the last call. The runtime may then poll less often, to handle
-    /// heartbeats in batches. There is no default implementation, because a wrapper that failed to forward this call would cost
-    /// two rounds per ping of an idle client.
+    /// Whether nothing but heartbeats from clients and peers has arrived since the last call. The runtime may then poll less
+    /// often, to handle heartbeats in batches. There is no default implementation, because a wrapper that failed to forward this
+    /// call would cost two rounds per ping of an idle client.
     fn is_quiet(&mut self) -> bool;
 
-    /// Whether output is waiting for a send in flight. If not, the runtime may delay `Sent` events until another event arrives,
-    /// which avoids empty rounds.
+    /// Whether a connection has output that must wait until an earlier send completes. If not, the runtime may delay `Sent`
+    /// events until another event arrives, which avoids empty rounds.
     fn is_blocked_on_send(&self) -> bool;
 
     /// Describes what took most of this round's time, and what caused it. The loop logs this text after a slow round.

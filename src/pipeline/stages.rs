@@ -13,8 +13,8 @@ use crate::peer::Peers;
 use crate::stage_group::Ports;
 use crate::store::Store;
 
-/// The result of each stage's last turn. A stage without new input is skipped until its deadline. An empty turn costs
-/// microseconds in cache misses, and a single write takes four rounds of each node's loop.
+/// The result of each stage's last turn. A stage without new input is skipped until its deadline. Skipping matters because even
+/// an empty turn costs microseconds in cache misses, and a single write takes four rounds of each node's loop.
 #[derive(Clone, Copy, Debug)]
 pub struct LastTurns {
     edge: Turn,
@@ -25,7 +25,7 @@ pub struct LastTurns {
 }
 
 impl Default for LastTurns {
-    /// Every stage runs in the next round.
+    /// Returns results that make every stage run in the next round.
     fn default() -> LastTurns {
         let immediate_turn = Turn { has_more_work: true, deadline: Nanos(0) };
         LastTurns {
@@ -49,7 +49,7 @@ pub struct Stages<'a> {
 }
 
 impl Stages<'_> {
-    /// Keeps only the stages that are in `stages`.
+    /// Leaves out every stage that is not listed in `stages`.
     pub fn retain(mut self, stages: &[Stage]) -> Self {
         let is_included = |stage| stages.contains(&stage);
         self.edge = self.edge.filter(|_| is_included(Stage::Edge));
@@ -60,7 +60,7 @@ impl Stages<'_> {
         self
     }
 
-    /// Dispatches a network event. Most events are for client connections, which the edge recognizes by their slot.
+    /// Dispatches a network event. Most events are for client connections, which the edge recognizes by their connection id.
     pub fn on_net<P: Ports>(self, now: Nanos, event: NetEvent<'_>, ports: &mut P) {
         let is_client =
             event.conn().is_some_and(|conn| self.edge.as_ref().is_some_and(|edge| edge.has_connection(conn)));
@@ -98,9 +98,10 @@ impl Stages<'_> {
         {
             self.last_turns.order = order.turn(now, ports.wall_ms());
         }
-        // Send messages that peers must act on before the local writes and replies. Commit notices are less urgent and go last.
-        let sends_first = self.order.as_ref().is_none_or(|order| !order.sent_only_commit_notices());
-        if sends_first {
+        // If the peers must act on the new messages, send them before the local writes and replies. Messages that only announce a
+        // commit are less urgent, and are sent at the end of the round.
+        let runs_peers_early = self.order.as_ref().is_none_or(|order| !order.sent_only_commit_notices());
+        if runs_peers_early {
             self.run_peers(now, ports);
         }
         if let Some(apply) = &mut self.apply
@@ -118,7 +119,7 @@ impl Stages<'_> {
         if !edge_has_work || self.edge.as_ref().is_some_and(|edge| edge.has_work()) {
             self.run_edge(now, ports);
         }
-        if !sends_first {
+        if !runs_peers_early {
             self.run_peers(now, ports);
         }
         self.next_turn()

@@ -1,9 +1,10 @@
 //! The store stage owns the disk. It appends batches and acknowledges them when they are durable. It also truncates, repairs and
 //! recycles the log, and writes the superblock, the root files and the page files.
 //!
-//! Several batches are in flight at a time. A batch is durable when its body and its frame are written, and is acknowledged only
-//! when all earlier batches are durable too. A truncation or log reset waits for all in-flight writes and then for the superblock
-//! write. Until then, the freed space is not reused. A failed log write is fatal, so the stage reports it and stops.
+//! Several batches are in flight at a time. A batch is durable when its body and its frame (a page that describes the batch) are
+//! written, and is acknowledged only when all earlier batches are durable too. A truncation or log reset waits for all in-flight
+//! writes and then for the superblock write. Until then, the freed space is not reused. A failed log write is fatal, so the stage
+//! reports it and stops.
 
 #[cfg(any(test, feature = "testing"))]
 pub mod harness;
@@ -57,8 +58,7 @@ pub struct Store {
     /// A request that must wait for in-flight operations. It blocks all requests behind it.
     blocked_request: Option<StoreIn>,
     /// Batches waiting to be written, because the disk is busy or the log is full. Other requests overtake them for two reasons:
-    /// saving an election promise must not wait behind a slow disk's backlog, and a request that frees space may arrive after the
-    /// batches.
+    /// a vote must be saved without waiting for a slow disk's backlog, and a full log may need a later request to free space.
     queue: VecDeque<(Epoch, Batch)>,
     ops: DiskOps,
     in_flight: InFlight,
@@ -68,13 +68,14 @@ pub struct Store {
     damage: Damage,
     fetches: Fetches,
     watermark: Watermark,
-    /// The log below this index is no longer needed. It is recycled up to the first write in flight.
+    /// The log below this index is no longer needed. Its segments are recycled, except those from the first batch in flight
+    /// onwards.
     recycle_below: Index,
     superblock: SuperblockWriter,
     space: SpaceState,
     root_files: RootFiles,
     pages: Pages,
-    /// A disk operation has completed since the last turn.
+    /// Whether a disk operation has completed since the last turn.
     has_events: bool,
     /// Set at shutdown. The stage accepts no more input.
     is_closing: bool,
@@ -186,9 +187,9 @@ impl Store {
         self.flush();
         let retry_at = if self.outbox.is_empty() { Nanos::MAX } else { now.plus(channel::RETRY_INTERVAL) };
         let deadline = self.retry_at().min(watermark_deadline).min(background_deadline).min(retry_at);
-        let has_more =
+        let has_pending_work =
             !self.outbox.is_empty() || self.blocked_request.is_none() && !self.rx.is_empty() && !self.is_closing;
-        Turn { has_more_work: has_more && self.tx.free_slots() > 0, deadline }
+        Turn { has_more_work: has_pending_work && self.tx.free_slots() > 0, deadline }
     }
 
     /// Handles a request, or returns it if it must wait.
@@ -243,8 +244,9 @@ impl Store {
         self.in_flight.is_empty() && !self.ops.has_log_writes() && self.superblock.is_idle()
     }
 
-    /// Recycles the log below `recycle_below`. The new base must be durable first, and no in-flight write may target a freed
-    /// file. Such writes exist, because a snapshot may cover a batch that a majority has stored but this disk has not.
+    /// Recycles the log below `recycle_below`. Waits until the new base is durable, and spares the segments that still have a
+    /// write in flight. Such writes are possible because a snapshot may cover a batch that a majority has stored but this disk
+    /// has not.
     fn recycle(&mut self) {
         let first_in_flight = self.in_flight.first_index().unwrap_or(Index(u64::MAX));
         if self.recycle_below > self.log.superblock().hard_state.base.index.next()
@@ -263,7 +265,7 @@ impl Store {
         }
     }
 
-    /// Starts writing queued batches in order, up to the in-flight limits.
+    /// Starts writing the queued batches in order, as far as the limits on the number and size of batches in flight allow.
     fn write_queued(&mut self, now: Nanos, disk: &mut impl Disk) {
         // Do not append while a truncation or reset is pending, because it moves the end of the log.
         let is_truncating = matches!(self.blocked_request, Some(StoreIn::Truncate { .. } | StoreIn::ResetLog { .. }));
@@ -275,16 +277,16 @@ impl Store {
             return;
         }
         let params = *self.log.params();
-        // The bytes of log that may be written before the current checkpoint makes progress.
-        let mut budget_bytes = self.pages.log_allowance(self.log.used_bytes());
+        // While a checkpoint is being written, the log may grow only in step with it. This many bytes may be appended now.
+        let mut appendable_bytes = self.pages.log_allowance(self.log.used_bytes());
         while let Some((_, batch)) = self.queue.front()
-            && budget_bytes > 0
+            && appendable_bytes > 0
             && self.in_flight.len() < params.window_batches as usize
             && (self.in_flight.is_empty()
-                || self.in_flight.bytes() + batch.block().padded().len() <= params.window_bytes)
+                || self.in_flight.size_bytes() + batch.block().padded().len() <= params.window_bytes)
         {
             let (epoch, batch) = self.queue.pop_front().expect("checked above");
-            budget_bytes = budget_bytes.saturating_sub(batch.block().padded().len() as u64);
+            appendable_bytes = appendable_bytes.saturating_sub(batch.block().padded().len() as u64);
             if self.append(epoch, &batch, disk).is_err() {
                 self.queue.push_front((epoch, batch));
                 return self.ensure_spare_segment(now, disk);
@@ -305,7 +307,8 @@ impl Store {
         Ok(())
     }
 
-    /// Records a completed write of the batch at `index`. Returns false if that batch still has writes in flight.
+    /// Records a completed write of the batch at `index`. `fence` is the value of `InFlight::fence` when the write began. Returns
+    /// false if that batch still has writes in flight.
     fn on_appended(&mut self, fence: u32, index: Index) -> bool {
         let is_complete = self.in_flight.on_write(fence, index);
         while let Some(epoch) = self.in_flight.pop_written() {
@@ -351,13 +354,13 @@ impl Store {
         Nanos::MAX
     }
 
-    /// Begins shutdown, which writes the watermark without delay. Without the watermark, recovery would mistake later damage to
-    /// the last batches for a torn tail and truncate them.
+    /// Begins the shutdown. The stage then records the durable index on disk without the usual delay. Without that record,
+    /// recovery would mistake later damage to the last batches for a torn tail and truncate them.
     pub fn close(&mut self) {
         self.is_closing = true;
     }
 
-    /// Whether no log write is in flight, and the watermark is on the disk.
+    /// Whether no log write is in flight, and the disk records the current durable index.
     pub fn is_closed(&self) -> bool {
         let is_watermark_written =
             self.watermark.covers(self.log.durable) || !self.log.has_segment() || self.superblock.is_truncating();

@@ -15,28 +15,32 @@ const HANDSHAKE_TIMEOUT: Nanos = Nanos(10_000_000_000);
 #[derive(Debug, Default)]
 pub struct UnauthenticatedPeers {
     /// The connections with their deadlines, oldest first.
-    pending: VecDeque<(Nanos, ConnId)>,
+    connections: VecDeque<(Nanos, ConnId)>,
 }
 
 impl UnauthenticatedPeers {
     /// Adds a connection. If that exceeds the limit, returns the oldest connection, which the caller must close.
     pub fn admit(&mut self, now: Nanos, conn: ConnId) -> Option<ConnId> {
-        self.pending.push_back((now.plus(HANDSHAKE_TIMEOUT), conn));
-        if self.pending.len() > CONNECTIONS_MAX { self.pending.pop_front().map(|(_, oldest)| oldest) } else { None }
+        self.connections.push_back((now.plus(HANDSHAKE_TIMEOUT), conn));
+        if self.connections.len() > CONNECTIONS_MAX {
+            self.connections.pop_front().map(|(_, oldest)| oldest)
+        } else {
+            None
+        }
     }
 
     /// Removes a connection that has identified itself or is closed.
     pub fn remove(&mut self, conn: ConnId) {
-        self.pending.retain(|(_, other)| *other != conn);
+        self.connections.retain(|(_, other)| *other != conn);
     }
 
     /// Removes and returns a connection whose deadline has passed.
     pub fn pop_expired(&mut self, now: Nanos) -> Option<ConnId> {
-        if self.deadline() > now { None } else { self.pending.pop_front().map(|(_, conn)| conn) }
+        if self.deadline() > now { None } else { self.connections.pop_front().map(|(_, conn)| conn) }
     }
 
     /// The earliest handshake deadline, or `Nanos::MAX` if there is none.
     pub fn deadline(&self) -> Nanos {
-        self.pending.front().map_or(Nanos::MAX, |(deadline, _)| *deadline)
+        self.connections.front().map_or(Nanos::MAX, |(deadline, _)| *deadline)
     }
 }

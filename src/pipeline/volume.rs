@@ -63,11 +63,11 @@ pub struct VolumeStats {
     /// The size limit of the data directory, in bytes.
     pub disk_limit: Counter,
     pub used_bytes: Counter,
-    /// The maximum size of the state under `disk_limit`.
+    /// The size in bytes of the largest state that fits within `disk_limit`.
     pub state_limit: Counter,
-    /// The state limit that applies while `is_sole_voter` is 1, which means that this node is the only member and uses
-    /// checkpoints.
+    /// Replaces `state_limit` if it is larger and `is_sole_voter` is 1.
     pub sole_voter_state_limit: Counter,
+    /// 1 if this node is the only member and uses checkpoints, otherwise 0.
     pub is_sole_voter: Counter,
     pub checkpoints: CheckpointCounters,
     pub checkpoint_times: Arc<Buckets>,
@@ -75,7 +75,8 @@ pub struct VolumeStats {
     pub log_bytes: Counter,
     /// 1 while the state of a peer is being received.
     pub is_receiving: Counter,
-    /// The number of blocking reads. It is an atomic instead of a `Counter`, because several threads write it.
+    /// The number of blocking reads of leaves from disk. It is an atomic instead of a `Counter`, because several threads write
+    /// it.
     pub blocking_reads: AtomicU64,
     /// Whether `DamagedLeaves::reported` has entries.
     pub has_damage_reports: AtomicBool,

@@ -379,7 +379,7 @@ impl Machine {
     pub fn size(&self) -> (u64, u64) {
         let (records, bytes) = self.table_size();
         let histories = self.realms().into_iter().filter_map(|(_, realm)| realm.history());
-        histories.fold((records, bytes), |total, history| (total.0 + history.len(), total.1 + history.bytes()))
+        histories.fold((records, bytes), |total, history| (total.0 + history.len(), total.1 + history.size_bytes()))
     }
 
     /// Estimates the size of a snapshot in bytes. Also tells the `kv` realm how much of `size_limit_bytes` is left for its

@@ -174,7 +174,7 @@ impl Tree {
     /// sessions.
     pub fn stats(&self) -> [u64; 4] {
         let nodes = &self.store.tables[table::NODES];
-        [nodes.len(), self.store.ephemeral_count, nodes.bytes(), self.sessions.len() as u64]
+        [nodes.len(), self.store.ephemeral_count, nodes.size_bytes(), self.sessions.len() as u64]
     }
 
     /// For monitoring: each session's expiry time, in milliseconds of cluster time. Valid only on the leader.

@@ -34,14 +34,14 @@ pub use crate::table::LeafReader;
 use crate::table::LeafRequest;
 use crate::{History, Key, Table};
 
-/// Returns the length of a record's *summary*, or `None` if the record has none. A summary is the prefix of the value that a
-/// realm needs to rebuild its derived indexes. The checkpoint index stores all summaries, so a table with this function can be
-/// used before its leaves are loaded. Other tables must be loaded in full before use.
+/// A function that returns the length of a record's *summary*, or `None` if the record has no summary. A summary is the prefix of
+/// the value that a realm needs to rebuild its derived indexes. The checkpoint index stores all summaries, so a table that has a
+/// `SummaryFn` can be used before its leaves are loaded. Other tables must be loaded in full before use.
 pub type SummaryFn = fn(Key<'_>, &[u8]) -> Option<usize>;
 
 /// The tables and histories that a checkpoint stores.
 pub trait StateParts {
-    /// All tables, sorted by id.
+    /// The id and the summary function of each table, sorted by id.
     fn tables(&self) -> Vec<(PartId, Option<SummaryFn>)>;
     fn table(&mut self, id: PartId) -> &mut Table;
     fn histories(&self) -> Vec<(PartId, &History)>;
@@ -57,7 +57,7 @@ pub trait ReadTask {
     fn on_read(&mut self, read: &ReadRequest, bytes: &[u8]) -> Result<(), CorruptionError>;
 }
 
-/// A range of the stream to read.
+/// A request to read a byte range of the checkpoint stream.
 #[derive(Clone, Copy, Debug)]
 pub struct ReadRequest {
     pub offset: u64,
@@ -73,7 +73,7 @@ impl ReadRequest {
 
 #[derive(Clone, Copy, Debug)]
 enum ReadTag {
-    /// A chunk of the index, by run and position in the run.
+    /// A chunk of the index, identified by the number of its sorted run and its position in that run.
     IndexChunk(usize, usize),
     /// A history block, by its position in the manifest.
     Block(usize),

@@ -1,7 +1,7 @@
 //! A command of the log: an envelope written by the server, then the client's payload unchanged.
 //!
-//! The edge that receives a request writes its envelope, once. A client controls the payload and, within the limits of its door,
-//! the kind. A client can never choose the realm, the principal, the origin or an internal kind.
+//! The edge that receives a request writes its envelope, once. A client controls the payload, and chooses among the command kinds
+//! that its door offers. A client can never choose the realm, the principal, the origin or an internal kind.
 
 use quorate_base::Origin;
 
@@ -55,8 +55,8 @@ pub struct Envelope {
     pub feature: u16,
     /// The numeric id of the authenticated user, or 0 before a login.
     pub principal: u32,
-    /// Non-zero only in a rejection, which the leader logs in place of a rejected command. Holds the number of replies due for
-    /// that command.
+    /// Non-zero only in a rejection, which the leader logs in place of a rejected command. Holds the number of error replies that
+    /// the realm must produce for the rejected command.
     pub rejected_replies: u32,
     /// The client's session; 0 if the door has no sessions.
     pub session: u64,
@@ -89,8 +89,8 @@ impl RealmId {
 }
 
 impl Envelope {
-    /// Appends one of the server's own commands. Use `Command::encode` if a client can
-    /// make the payload larger than a key.
+    /// Appends a command that the server itself has created, and panics if `payload` is too large. Use `Command::encode` for a
+    /// payload whose size a client controls.
     pub fn write(&self, payload: &[u8], out: &mut Vec<u8>) {
         Command::encode(*self, out, |out| out.extend_from_slice(payload)).expect("the server's own commands are small");
     }
@@ -206,11 +206,11 @@ impl<'a> Command<'a> {
 mod tests {
     use super::*;
 
-    /// Covers every combination of zero fields.
+    /// Checks the round trip for every combination of optional envelope fields that are zero and therefore omitted.
     #[test]
     fn commands_round_trip() {
-        for fields in 0..16u64 {
-            let field_bit = |bit: u32| fields >> bit & 1;
+        for nonzero_fields in 0..16u64 {
+            let field_bit = |bit: u32| nonzero_fields >> bit & 1;
             let envelope = Envelope {
                 realm: 1,
                 kind: 4,
@@ -228,7 +228,7 @@ mod tests {
             let decoded: Vec<_> = Command::decode_all(&out).map(|c| (c.envelope, c.payload)).collect();
             assert_eq!(decoded, [(envelope, &b"seventeen bytes!!"[..]), (envelope, b"")]);
             assert!((0..out.len()).all(|len| Command::decode_all(&out[..len]).count() < 2));
-            assert!(out.len() <= 2 * ENVELOPE_BYTES + 32 && (fields > 0 || out.len() == 48 + 32));
+            assert!(out.len() <= 2 * ENVELOPE_BYTES + 32 && (nonzero_fields > 0 || out.len() == 48 + 32));
         }
     }
 

@@ -1,12 +1,12 @@
 //! The history of a table: earlier versions of its records, in the order in which they were superseded.
 //!
 //! Entries are appended, read by a stable number, and dropped from the front. An entry may have a *predecessor*, such as the
-//! previous change of the same key. `links` supports walking the resulting chains in both directions, with skip pointers. The
-//! links are derived data, so snapshots omit them.
+//! previous change of the same key. The `links` module supports walking the resulting chains in both directions, with skip
+//! pointers. The links are derived data, so snapshots omit them.
 //!
 //! Entries are stored back to back in reference-counted blocks. `freeze` copies a pointer to each block, and the first append
-//! afterwards copies the last block. The end of a block is determined by its entries, and only whole blocks are dropped. All
-//! replicas therefore have the same blocks, and the digest is a sum over blocks.
+//! afterwards copies the last block. The sizes of the entries alone determine where a block ends, and only whole blocks are
+//! dropped. All replicas therefore have the same blocks, and the digest is a sum over blocks.
 
 mod links;
 #[cfg(test)]
@@ -21,10 +21,10 @@ use quorate_base::checksum::{hash64, hash128_seeded};
 use crate::table::{OutOfOrder, prefetch_lines};
 use crate::varint;
 
-/// A block is full once it reaches this size. A history of 4 GiB has eight thousand blocks and freezes in less than a
+/// A block is full once it reaches this size. A history of 4 GiB then has eight thousand blocks, so `freeze` takes less than a
 /// millisecond.
 const BLOCK_BYTES: usize = 512 << 10;
-/// The capacity reserved for a block.
+/// The bytes to reserve for a block. The margin is for its last entry, which may end beyond `BLOCK_BYTES`.
 const BLOCK_CAPACITY: usize = BLOCK_BYTES + (4 << 10);
 
 #[derive(Default)]
@@ -34,7 +34,7 @@ pub struct History {
     /// The number of the next entry.
     end: u64,
     bytes: u64,
-    /// The digest of the full blocks.
+    /// The sum of the digests of the full blocks.
     sealed_digest: u128,
     links: Links,
     /// Whether this history is a read-only view. A view has no links, so `walk_back` reads its entries one by one.
@@ -75,7 +75,7 @@ pub struct Block {
     digest: u128,
     /// Set if the block is known to contain no deletion, so it can be dropped without reading its entries.
     has_no_deletes: bool,
-    /// The positions of the entries that create or delete a key. `None` for a block that was loaded from disk.
+    /// The positions in this block of the entries that create or delete a key. `None` for a block that was loaded from disk.
     lifecycle_entries: Option<Vec<u32>>,
 }
 
@@ -94,7 +94,7 @@ pub struct Entry<'a> {
     /// The number of the predecessor, which may already have been dropped.
     pub previous: Option<u64>,
     pub body: &'a [u8],
-    /// The encoded size of the entry.
+    /// The encoded size of the entry in bytes.
     pub bytes: usize,
 }
 
@@ -168,11 +168,11 @@ impl History {
     }
 
     /// The total size of all entries.
-    pub fn bytes(&self) -> u64 {
+    pub fn size_bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The total size of the entries from `number` on.
+    /// The total size in bytes of entry `number` and all later entries.
     pub fn bytes_from(&self, number: u64) -> u64 {
         let block_bytes = |block: &Arc<Block>| {
             let skipped_count = number.saturating_sub(block.first).min(block.ends.len() as u64) as usize;
@@ -201,7 +201,8 @@ impl History {
         self.links = Links::default();
     }
 
-    /// Appends an entry whose body is the concatenation of `parts`. Returns its encoded size.
+    /// Appends an entry whose body is the concatenation of `parts`. `previous` is the number of its predecessor, if any. Returns
+    /// its encoded size.
     pub fn push(&mut self, previous: Option<u64>, kind: ChangeKind, parts: &[&[u8]]) -> usize {
         let distance = previous.map_or(0, |number| self.end - number);
         if self.blocks.back().is_none_or(|block| block.is_full()) {
@@ -219,8 +220,8 @@ impl History {
             lifecycle_entries.push(block.ends.len() as u32);
         }
         let old_len = block.bytes.len();
-        // Prefetch ahead of the write. A new block is not in the CPU cache, and the next atomic instruction would wait for every
-        // store that misses.
+        // Prefetch the memory that later entries will be written to. A new block is not in the CPU cache, and the next atomic
+        // instruction would stall until all writes that missed the cache have completed.
         prefetch_lines(block.bytes.as_ptr().wrapping_add(old_len + 1024), 3);
         varint::encode(distance, &mut block.bytes);
         parts.iter().for_each(|part| block.bytes.extend_from_slice(part));
@@ -276,7 +277,7 @@ impl History {
         self.blocks.push_back(Arc::new(block));
     }
 
-    /// Drops the full blocks whose entries are all below `below`.
+    /// Drops the full blocks in which all entry numbers are less than `below`.
     pub fn truncate_front(&mut self, below: u64) {
         let is_obsolete = |block: &Arc<Block>| block.is_full() && block.end() <= below;
         while self.blocks.front().is_some_and(is_obsolete)
@@ -319,19 +320,21 @@ impl History {
         self.blocks.range(index..).map(move |block| (&**block, number.saturating_sub(block.first) as usize))
     }
 
-    /// The entries from `number` on.
+    /// Iterates over entry `number` and all later entries.
     pub fn iter_from(&self, number: u64) -> impl Iterator<Item = Entry<'_>> {
-        self.blocks_from(number).flat_map(|(block, skip)| (skip..block.ends.len()).map(|index| block.entry(index)))
+        self.blocks_from(number)
+            .flat_map(|(block, first_position)| (first_position..block.ends.len()).map(|index| block.entry(index)))
     }
 
-    /// The entries from `number` on at which keys were created or deleted. Blocks loaded from a snapshot lack this information,
-    /// so all their entries are returned.
+    /// Iterates over the entries that create or delete a key, starting at entry `number`. Blocks that were loaded from disk do
+    /// not record which entries these are, so all their entries are returned.
     pub fn lifecycle_entries(&self, number: u64) -> impl Iterator<Item = Entry<'_>> {
-        self.blocks_from(number).flat_map(|(block, skip)| {
+        self.blocks_from(number).flat_map(|(block, first_position)| {
             let listed_positions = block.lifecycle_entries.as_deref().unwrap_or_default();
-            let unlisted_positions = if block.lifecycle_entries.is_some() { 0..0 } else { skip..block.ends.len() };
+            let unlisted_positions =
+                if block.lifecycle_entries.is_some() { 0..0 } else { first_position..block.ends.len() };
             let listed_positions =
-                &listed_positions[listed_positions.partition_point(|&index| (index as usize) < skip)..];
+                &listed_positions[listed_positions.partition_point(|&index| (index as usize) < first_position)..];
             listed_positions
                 .iter()
                 .map(|&index| index as usize)
@@ -356,9 +359,9 @@ impl History {
         block.first + low as u64
     }
 
-    /// Skips up to `max_entries` entries of one block, from `number` on, and returns their count and size. Skipping avoids reads
-    /// of entries that are not in the CPU cache. Returns `None` if the block may contain a deletion, or if `can_drop` returns
-    /// false for its last entry.
+    /// Returns the count and total size of up to `max_entries` entries, starting at `number` and ending within its block.
+    /// Compaction uses this to skip entries without reading them. Returns `None` if the block may contain a deletion, or if
+    /// `can_drop` returns false for the block's last entry.
     pub fn skip_entries(&self, number: u64, max_entries: u64, can_drop: impl Fn(&[u8]) -> bool) -> Option<(u64, u64)> {
         let block = &self.blocks[self.block_index(number)?];
         if !block.has_no_deletes || !can_drop(block.entry(block.ends.len() - 1).body) {
@@ -369,13 +372,14 @@ impl History {
         Some(((end - index) as u64, (block.start(end) - block.start(index)) as u64))
     }
 
-    /// The next entry in the same chain.
+    /// The number of the entry whose predecessor is entry `number`, if there is one.
     pub fn successor(&self, number: u64) -> Option<u64> {
         self.links.successor(number)
     }
 
-    /// Walks the chain back from `number` and returns its oldest entry at or after `limit`. Adds the steps taken to `steps`. A
-    /// chain of length n takes about 2 log2 n steps, plus up to `links::UNLINKED_MAX` for its newest entries.
+    /// Follows the predecessors of entry `number`, and returns the lowest entry number reached that is not less than `limit`.
+    /// Adds the number of links followed to `steps`. Passing n predecessors takes about 2 log2 n steps, plus up to
+    /// `links::UNLINKED_MAX` steps for the newest entries, which have no skip pointers yet.
     pub fn walk_back(&self, number: u64, limit: u64, steps: &mut usize) -> u64 {
         if !self.is_view {
             return self.links.walk_back(number, limit, steps);

@@ -5,7 +5,8 @@ use crate::varint;
 /// Identifies a *part* of the state, which is a table or a history, by its realm and its number within the realm.
 pub type PartId = [u8; 2];
 
-/// A range of the stream with its checksum. The checksum of a leaf covers its records. Other checksums cover the raw bytes.
+/// A byte range of the checkpoint stream, with a checksum. For a leaf, the checksum is computed from the decoded records. For an
+/// index chunk or a history block, it is computed from the raw bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(Rust, packed(4))] // Packed to save memory: each of millions of evicted leaves stores one.
 pub struct Location {

@@ -7,8 +7,9 @@
 //! footer  per table: 0 realm u8 | 1 table u8 | 2 zero u16 | 4 zero u32 | records u64 | digest u128
 //! ```
 //! Records are sorted by realm, table and key. A chunk ends after `CHUNK_RECORDS` records or once it reaches `CHUNK_BYTES`,
-//! regardless of the size of the steps. The same state therefore yields the same bytes on every replica. A realm's history is
-//! stored as its table `HISTORY_TABLE`. Each history block is a separate chunk, with the same layout as in memory:
+//! regardless of how many records each call of the encoder handles. The same state therefore yields the same bytes on every
+//! replica. A realm's history is stored as its table `HISTORY_TABLE`. Each history block is a separate chunk, with the same
+//! layout as in memory:
 //! ```text
 //! block   0 realm u8 | 1 table u8 | 2 zero u16 | 4 zero u32 | 8 number of the first entry u64 | per entry its end u32 | bytes
 //! ```
@@ -32,8 +33,8 @@ const HEADER_BYTES: usize = 40;
 const RECORD_HEADER_BYTES: usize = 8;
 const FOOTER_ENTRY_BYTES: usize = 32;
 const MAGIC: u32 = u32::from_le_bytes(*b"QSNP");
-/// Version 2 added the history of keys, version 3 stored histories in blocks, and version 4 added the time of a session's last
-/// handshake.
+/// The version of the snapshot format. Version 2 added the history of keys, version 3 stored histories in blocks, and version 4
+/// added the time of a session's last handshake.
 pub const VERSION: u16 = 4;
 const KIND_RECORDS: u16 = 1;
 const KIND_FOOTER: u16 = 2;
@@ -72,10 +73,11 @@ pub struct SnapshotEncoder {
     /// Sorted by realm and table number in descending order, so the next part is the last element.
     parts: Vec<(u8, u8, Part)>,
     footer: Vec<u8>,
-    footer_count: u32,
+    footer_entry_count: u32,
     chunk_number: u64,
     chunk: BlockMut,
-    records: u32,
+    /// The number of records in `chunk`.
+    record_count: u32,
     is_done: bool,
 }
 
@@ -111,7 +113,8 @@ pub enum SnapshotError {
     Truncated,
 }
 
-/// Counts the blocking reads of one step. Returns true if the step should end before the table's next record.
+/// Increments `blocking_reads` if the table's next record needs a blocking read. Returns true if the count then exceeds the limit
+/// for one step, in which case the step should end before that record.
 fn exceeds_read_budget(table: &FrozenTable, blocking_reads: &mut usize) -> bool {
     const READS_MAX: usize = 32;
     *blocking_reads += usize::from(table.may_block());
@@ -142,10 +145,10 @@ impl LoadedPart {
         }
     }
 
-    pub fn bytes(&self) -> u64 {
+    pub fn size_bytes(&self) -> u64 {
         match self {
-            LoadedPart::Table(table) => table.bytes(),
-            LoadedPart::History(history) => history.bytes(),
+            LoadedPart::Table(table) => table.size_bytes(),
+            LoadedPart::History(history) => history.size_bytes(),
         }
     }
 }
@@ -161,10 +164,19 @@ impl SnapshotEncoder {
             footer.extend_from_slice(&count.to_le_bytes());
             footer.extend_from_slice(&digest.to_le_bytes());
         }
-        let footer_count = parts.len() as u32;
+        let footer_entry_count = parts.len() as u32;
         parts.reverse();
         let chunk = BlockMut::with_capacity(0);
-        SnapshotEncoder { index, parts, footer, footer_count, chunk_number: 0, chunk, records: 0, is_done: false }
+        SnapshotEncoder {
+            index,
+            parts,
+            footer,
+            footer_entry_count,
+            chunk_number: 0,
+            chunk,
+            record_count: 0,
+            is_done: false,
+        }
     }
 
     pub fn index(&self) -> Index {
@@ -176,13 +188,13 @@ impl SnapshotEncoder {
         let mut blocking_reads = 0;
         for _ in 0..max_records {
             let Some((realm, table_number, part)) = self.parts.last_mut() else {
-                if self.records > 0 {
+                if self.record_count > 0 {
                     return EncodeStep::Chunk(self.seal(KIND_RECORDS));
                 }
                 if std::mem::replace(&mut self.is_done, true) {
                     return EncodeStep::End;
                 }
-                self.records = self.footer_count;
+                self.record_count = self.footer_entry_count;
                 self.chunk = BlockMut::with_capacity(HEADER_BYTES + self.footer.len());
                 self.chunk.grow(HEADER_BYTES);
                 self.chunk.extend(&self.footer);
@@ -192,7 +204,7 @@ impl SnapshotEncoder {
                 Part::Table(table) if exceeds_read_budget(table, &mut blocking_reads) => break,
                 Part::Table(table) => table.next(),
                 // History blocks get their own chunks, so seal the open chunk first.
-                Part::History(_) if self.records > 0 => return EncodeStep::Chunk(self.seal(KIND_RECORDS)),
+                Part::History(_) if self.record_count > 0 => return EncodeStep::Chunk(self.seal(KIND_RECORDS)),
                 Part::History(history) => {
                     if let Some(block) = history.next() {
                         let id = [*realm, *table_number];
@@ -205,7 +217,7 @@ impl SnapshotEncoder {
                 self.parts.pop();
                 continue;
             };
-            if self.records == 0 {
+            if self.record_count == 0 {
                 self.chunk = BlockMut::with_capacity(CHUNK_BYTES + 8 * PAGE);
                 self.chunk.grow(HEADER_BYTES);
             }
@@ -218,8 +230,8 @@ impl SnapshotEncoder {
             for piece in [&header[..], prefix, tail, value] {
                 self.chunk.extend(piece);
             }
-            self.records += 1;
-            if self.records == CHUNK_RECORDS || self.chunk.len() >= HEADER_BYTES + CHUNK_BYTES {
+            self.record_count += 1;
+            if self.record_count == CHUNK_RECORDS || self.chunk.len() >= HEADER_BYTES + CHUNK_BYTES {
                 return EncodeStep::Chunk(self.seal(KIND_RECORDS));
             }
         }
@@ -234,7 +246,7 @@ impl SnapshotEncoder {
         header[..2].copy_from_slice(&id);
         header[8..].copy_from_slice(&block.first.to_le_bytes());
         [&header[..], ends, &block.bytes].into_iter().for_each(|piece| self.chunk.extend(piece));
-        self.records = block.ends.len() as u32;
+        self.record_count = block.ends.len() as u32;
         self.seal(KIND_BLOCK)
     }
 
@@ -248,13 +260,13 @@ impl SnapshotEncoder {
         header[6..8].copy_from_slice(&kind.to_le_bytes());
         header[8..16].copy_from_slice(&self.index.0.to_le_bytes());
         header[16..24].copy_from_slice(&self.chunk_number.to_le_bytes());
-        header[24..28].copy_from_slice(&self.records.to_le_bytes());
+        header[24..28].copy_from_slice(&self.record_count.to_le_bytes());
         header[28..32].copy_from_slice(&length.to_le_bytes());
         header[32..36].copy_from_slice(&crc.to_le_bytes());
         let crc = checksum::crc32c(&header[..36]);
         header[36..40].copy_from_slice(&crc.to_le_bytes());
         self.chunk_number += 1;
-        self.records = 0;
+        self.record_count = 0;
         let padding = chunk.len().next_multiple_of(PAGE) - chunk.len();
         chunk.grow(padding); // Chunks start on page boundaries.
         chunk.freeze()
@@ -474,7 +486,8 @@ impl Loader {
         &self.parts
     }
 
-    /// Removes and returns the full pages of the current table. Afterwards only that table's count and digest are valid.
+    /// Removes and returns the completed leaves of the table that is being loaded. That table then lacks their records, but its
+    /// record count and digest still include them.
     pub(crate) fn take_leaves(&mut self) -> Option<(PartId, Vec<LeafImage>)> {
         let Some((realm, table_number, PartBuilder::Table(table))) = &mut self.current_part else {
             return None;
@@ -482,7 +495,8 @@ impl Loader {
         Some(([*realm, *table_number], table.take_leaves()))
     }
 
-    /// Discards the full pages, for a caller that only verifies the snapshot. The tables of the first realm are kept.
+    /// Discards the completed leaves of the table that is being loaded, to save memory when the caller only verifies the
+    /// snapshot. The tables of the core realm keep their leaves.
     pub fn drop_leaves(&mut self) {
         if self.current_part.as_ref().is_some_and(|(realm, ..)| *realm > 0) {
             self.take_leaves();

@@ -119,12 +119,12 @@ impl Table {
     }
 
     /// The total size of all keys and values.
-    pub fn bytes(&self) -> u64 {
+    pub fn size_bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The total bytes that were replaced or evicted while a view shared them. The growth of this total since a view was taken
-    /// bounds the memory that this view and all later views keep alive.
+    /// The total size of the pages that were replaced or evicted while a view shared them. The growth of this total since a view
+    /// was taken bounds the memory that this view and all later views keep alive.
     pub fn superseded_bytes(&self) -> u64 {
         self.pool.superseded_bytes
     }
@@ -183,7 +183,7 @@ impl Table {
         let mut rank = 0;
         loop {
             let index = node.find(key);
-            rank += node.children.records(index);
+            rank += node.children.record_count(index);
             match &node.children {
                 Children::Leaves(leaves) => return rank + rank_in_leaf(&leaves[index]),
                 Children::Inners(inners) => node = &inners[index],
@@ -239,7 +239,8 @@ impl Table {
         self.put_at(path, key, value)
     }
 
-    /// Performs a read-modify-write with a single lookup. `build` receives the old value, if any, and produces the new value.
+    /// Performs a read-modify-write with a single lookup. `build` receives the old value, if any, and the buffer `value`, in
+    /// which it must leave the new value.
     pub fn put_with(
         &mut self,
         TableKey(key): TableKey<'_>,
@@ -254,20 +255,23 @@ impl Table {
     fn put_at(&mut self, path: TreePath, key: &[u8], value: &[u8]) -> bool {
         let key_hash = hash64(key);
         let mut put = Put { key, value, key_hash, replaced: None, pool: &mut self.pool };
-        let split: Vec<(Vec<u8>, Node)> = match &mut self.root {
+        let new_siblings: Vec<(Vec<u8>, Node)> = match &mut self.root {
             Node::Leaf(leaf) => {
-                let split = page::put(put.pool.mark_dirty(leaf, path.slot == Err(0)), path.slot, &mut put);
+                let new_siblings = page::put(put.pool.mark_dirty(leaf, path.slot == Err(0)), path.slot, &mut put);
                 let changes = &mut put.pool.changes;
-                split.into_iter().map(|(separator, page)| (separator, Node::Leaf(changes.new_leaf(page)))).collect()
+                new_siblings
+                    .into_iter()
+                    .map(|(separator, page)| (separator, Node::Leaf(changes.new_leaf(page))))
+                    .collect()
             }
             Node::Inner(inner) => {
-                let split = inner.put(path, &mut put);
-                split.into_iter().map(|(separator, inner)| (separator, Node::Inner(inner))).collect()
+                let new_siblings = inner.put(path, &mut put);
+                new_siblings.into_iter().map(|(separator, inner)| (separator, Node::Inner(inner))).collect()
             }
         };
         let replaced = put.replaced;
-        if !split.is_empty() {
-            let nodes = std::iter::once((Vec::new(), std::mem::take(&mut self.root))).chain(split).collect();
+        if !new_siblings.is_empty() {
+            let nodes = std::iter::once((Vec::new(), std::mem::take(&mut self.root))).chain(new_siblings).collect();
             self.root = Node::Inner(Arc::new(Inner::new(nodes)));
         }
         self.digest = self.digest.wrapping_add(record_hash(key_hash, value));
@@ -337,8 +341,8 @@ impl Table {
         Table { root: self.root.clone(), pool: self.pool.for_view(), path_cache: None, summaries: None, ..*self }
     }
 
-    /// Takes the summaries (see `checkpoint::SummaryFn`) of a table that was just opened from a checkpoint. The realm rebuilds
-    /// its indexes from them without reading any leaf.
+    /// For a table that was just opened from a checkpoint, takes the value prefixes that the checkpoint's index holds for its
+    /// records (see `checkpoint::SummaryFn`). The realm rebuilds its indexes from them without reading any leaf.
     pub fn take_summaries(&mut self) -> Option<Table> {
         self.summaries.take().map(|summaries| *summaries)
     }

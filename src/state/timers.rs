@@ -2,7 +2,7 @@
 //! epoch.
 //!
 //! Every replica keeps the ids and their timeouts, because any replica may become the leader. Only the leader checks deadlines. A
-//! renewal only records its time. The queue is updated when the old deadline is reached.
+//! renewal only records its time. The timer's entry in the priority queue is moved only when its old deadline is reached.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -166,8 +166,8 @@ mod tests {
         assert_eq!(expire_due(&mut timers, 111), [2]);
     }
 
-    /// Regression (sessions, seed 16): in an idle cluster, a re-elected leader counted from a time in its earlier epoch that was
-    /// ahead of the cluster time. No timer expired until the cluster time caught up.
+    /// A re-elected leader may hold renewal times from its earlier epoch that are ahead of the cluster time. Checks that its
+    /// timers do not wait for the cluster time to catch up.
     #[test]
     fn a_fast_clock_in_an_earlier_epoch_does_not_delay_expiry() {
         let mut timers = Timers::default();
@@ -179,8 +179,8 @@ mod tests {
         assert_eq!(expire_due(&mut timers, 30), [1]);
     }
 
-    /// Regression (sessions, seed 4): a session that moved expired 138 ms early, because the leader applied the move after a
-    /// later keep-alive.
+    /// A command that resets a timer may be applied after a keep-alive that arrived later than the command. Checks that the
+    /// keep-alive still counts, so that the session does not expire early.
     #[test]
     fn resetting_a_timer_preserves_a_later_renewal() {
         let mut timers = Timers::default();

@@ -27,13 +27,13 @@ pub fn decode(input: &mut &[u8]) -> Option<u64> {
     None
 }
 
-/// Takes `count` bytes off the front.
+/// Returns the first `count` bytes of `input` and advances past them.
 #[inline]
 pub fn take_bytes<'a>(input: &mut &'a [u8], count: u64) -> Option<&'a [u8]> {
     input.split_off(..usize::try_from(count).ok()?)
 }
 
-/// Takes a fixed number of bytes off the front.
+/// Returns the first `N` bytes of `input` and advances past them.
 #[inline]
 pub fn take_array<const N: usize>(input: &mut &[u8]) -> Option<[u8; N]> {
     input.split_off(..N)?.try_into().ok()

@@ -5,8 +5,8 @@ use quorate_realms::kv::ops::{Alarm, alarm};
 use super::Apply;
 
 impl Apply {
-    /// Logs the alarms that were raised or cleared since the last call. Called only once all known batches are applied, so that
-    /// replay at startup does not log old alarms again.
+    /// Logs the alarms that were raised or cleared since the last call. The stage calls it only when its queue of batches is
+    /// empty, so that replay at startup does not log old alarms again.
     pub(super) fn log_alarms(&mut self) {
         let kv = self.machine.kv();
         if *kv.alarms() == self.alarms {

@@ -13,22 +13,24 @@ use super::Apply;
 use crate::checkpoints::{LeafRepairer, Pager, Waiter};
 use crate::message::{ApplyError, ApplyOut, ReadItem, Reads};
 
-/// Prefetching for queued batches stops after this many batches without a leaf miss.
+/// The stage stops prefetching leaves for queued batches after this many batches in a row have needed no evicted leaf.
 const PREFETCH_IDLE_BATCHES: u64 = 32;
-/// The number of following queries whose leaves are prefetched while a query is blocked.
+/// While a query waits for its leaves, the stage prefetches the leaves of up to this many queries behind it.
 const PREFETCH_QUERIES: usize = 64;
-/// The maximum number of parked queries. Beyond this limit, a query that misses a leaf blocks the queries behind it.
-const PARKED_MAX: usize = 4096;
+/// The maximum number of queries that are set aside while their leaf is loaded. Beyond this limit, a query that needs an evicted
+/// leaf blocks the queries behind it.
+const PARKED_QUERIES_MAX: usize = 4096;
 /// The maximum bytes of repaired leaves that are kept for read views, not counting the newest leaf.
 const REPAIRED_BYTES_MAX: usize = 4 << 20;
-/// Eviction visits one inner node per turn for every this many bytes over the budget.
+/// The number of inner nodes that eviction visits per turn is the excess over the memory budget, in bytes, divided by this
+/// constant.
 const EXCESS_BYTES_PER_NODE: u64 = 32 << 10;
 const EVICTION_NODES_MIN: u64 = 8;
 const EVICTION_NODES_MAX: u64 = 512;
-/// Eviction yields after this many leaves, which take about a third of a millisecond.
+/// A turn stops evicting after this many leaves. Evicting them takes about a third of a millisecond.
 const EVICTIONS_PER_TURN: u64 = 1024;
-/// After this many sweeps without an eviction, only dirty leaves remain. The first sweep may be partial, and the second clears
-/// every recently-used mark.
+/// Eviction pauses after this many sweeps over all leaves have evicted nothing, because only dirty leaves can then remain. The
+/// first sweep may be partial, and the second clears every recently-used mark.
 const IDLE_SWEEPS_MAX: u8 = 3;
 
 #[derive(Default)]
@@ -40,17 +42,18 @@ pub(super) struct Paging {
     prefetch: PrefetchSet,
     /// Leaves have been requested for all batches up to this index.
     prefetched_index: Index,
-    /// The index of the latest batch that had a leaf miss, during either apply or prefetch.
+    /// The log index at which a command last needed an evicted leaf, either when it was applied or when its leaves were
+    /// prefetched.
     last_miss_index: Index,
     /// Single-key reads that wait for a leaf, keyed by the leaf's offset. Each entry is (edge id, item, query).
-    parked: BTreeMap<u64, Vec<(u8, ReadItem, Vec<u8>)>>,
+    parked_reads: BTreeMap<u64, Vec<(u8, ReadItem, Vec<u8>)>>,
     parked_count: usize,
     /// Parked reads whose leaf has been loaded. They are served before the next command, which might change that leaf.
-    pub resumed: Vec<Reads>,
+    pub resumed_reads: Vec<Reads>,
     eviction_cursor: EvictionCursor,
     /// The number of sweeps left before eviction pauses.
     remaining_sweeps: u8,
-    has_warned: bool,
+    has_warned_about_memory: bool,
 }
 
 impl Paging {
@@ -60,13 +63,13 @@ impl Paging {
     }
 
     fn resume_reads(&mut self, offset: u64) {
-        for (edge_id, item, query) in self.parked.remove(&offset).unwrap_or_default() {
+        for (edge_id, item, query) in self.parked_reads.remove(&offset).unwrap_or_default() {
             self.parked_count -= 1;
-            let index = self.resumed.iter().position(|reads| reads.edge_id == edge_id).unwrap_or_else(|| {
-                self.resumed.push(Reads { edge_id, ..Reads::default() });
-                self.resumed.len() - 1
+            let index = self.resumed_reads.iter().position(|reads| reads.edge_id == edge_id).unwrap_or_else(|| {
+                self.resumed_reads.push(Reads { edge_id, ..Reads::default() });
+                self.resumed_reads.len() - 1
             });
-            self.resumed[index].push(item, &query);
+            self.resumed_reads[index].push(item, &query);
         }
     }
 }
@@ -90,10 +93,10 @@ fn request_query_leaves(machine: &Machine, reads: &Reads, index: usize, prefetch
 impl Apply {
     /// Resets paging after the state has been replaced, and resumes all parked reads.
     pub(super) fn restart_paging(&mut self) {
-        while let Some((&offset, _)) = self.paging.parked.first_key_value() {
+        while let Some((&offset, _)) = self.paging.parked_reads.first_key_value() {
             self.paging.resume_reads(offset);
         }
-        self.paging = Paging { resumed: std::mem::take(&mut self.paging.resumed), ..Paging::default() };
+        self.paging = Paging { resumed_reads: std::mem::take(&mut self.paging.resumed_reads), ..Paging::default() };
         self.checkpointer.update_dirty_stats(&self.machine);
         self.paging.pager.preloader =
             Some((self.now.plus(self.checkpoint_config.limits.preload_delay), Preloader::new()));
@@ -110,8 +113,8 @@ impl Apply {
         if !self.paging.is_active {
             return Some(apply(self));
         }
-        let Paging { pager, prefetch, resumed, last_miss_index, .. } = &mut self.paging;
-        if pager.is_blocked(Waiter::Command) || !resumed.is_empty() && !self.machine.is_partially_applied() {
+        let Paging { pager, prefetch, resumed_reads, last_miss_index, .. } = &mut self.paging;
+        if pager.is_blocked(Waiter::Command) || !resumed_reads.is_empty() && !self.machine.is_partially_applied() {
             return None;
         }
         prefetch.clear();
@@ -123,17 +126,18 @@ impl Apply {
         }
         let loads_before = self.machine.read_cache_len();
         let result = apply(self);
-        // Count commands that read a leaf which `request_leaves` did not predict. Skip the count if `has_sent_early` is set: the
-        // reads that waited for the command have run too and may have loaded the leaf.
+        // Count commands that read a leaf which `request_leaves` did not predict. If `has_sent_early` is set, the queries that
+        // waited for this command have also run and may have caused that read, so it is not counted.
         if is_exact && !self.has_sent_early && self.machine.read_cache_len() > loads_before {
             self.checkpoint_config.volume.checkpoints.prefetch_misses.add(1);
         }
         Some(result)
     }
 
-    /// Requests the evicted leaves that the query at `index` needs.
+    /// Requests the evicted leaves that the query at position `index` of `reads` needs, and returns whether the query can run
+    /// now.
     pub(super) fn prepare_query(&mut self, reads: &Reads, index: usize) -> Readiness {
-        let Paging { pager, prefetch, parked, parked_count, is_active: true, .. } = &mut self.paging else {
+        let Paging { pager, prefetch, parked_reads, parked_count, is_active: true, .. } = &mut self.paging else {
             return Readiness::Ready;
         };
         if pager.is_blocked(Waiter::Query) {
@@ -144,10 +148,10 @@ impl Apply {
         match prefetch[..] {
             [] => return Readiness::Ready,
             // An evicted leaf cannot change, so the read returns the same result later as it would now.
-            [leaf] if is_single_key && *parked_count < PARKED_MAX => {
+            [leaf] if is_single_key && *parked_count < PARKED_QUERIES_MAX => {
                 pager.request_urgent(None, prefetch);
                 let read = (reads.edge_id, reads.items[index], reads.query(index).to_vec());
-                parked.entry(leaf.offset()).or_default().push(read);
+                parked_reads.entry(leaf.offset()).or_default().push(read);
                 *parked_count += 1;
                 return Readiness::Parked;
             }
@@ -214,7 +218,7 @@ impl Apply {
             && (checkpoint_index.is_searching() || self.checkpoint_config.limits.excess_bytes() > 0)
     }
 
-    /// Issues leaf reads, and advances repair and eviction. Returns the time of the next poll.
+    /// Issues disk reads for leaves, and does some repair and eviction work. Returns the time of the next poll.
     pub(super) fn poll_paging(&mut self) -> Nanos {
         let Some(root) = self.checkpointer.root.clone().filter(|_| self.checkpoint_config.reader.is_some()) else {
             self.publish_paging_metrics();
@@ -284,7 +288,7 @@ impl Apply {
 
     /// Advances the repair of damaged leaves. Returns the time of the next poll.
     fn poll_repair(&mut self) -> Nanos {
-        let Paging { pager, repairer, parked, .. } = &mut self.paging;
+        let Paging { pager, repairer, parked_reads, .. } = &mut self.paging;
         let checkpoint_index = &mut self.checkpointer.checkpoint_index;
         if repairer.is_idle(checkpoint_index, pager) {
             return Nanos::MAX;
@@ -295,7 +299,10 @@ impl Apply {
         });
         self.checkpointer.on_repair_progress();
         let cutoff = Nanos(self.now.0.saturating_sub(self.checkpoint_config.limits.repair_timeout.0));
-        if repairer.corrupt_before(cutoff).any(|offset| pager.has_waiter_for(offset) || parked.contains_key(&offset)) {
+        if repairer
+            .corrupt_before(cutoff)
+            .any(|offset| pager.has_waiter_for(offset) || parked_reads.contains_key(&offset))
+        {
             if let Some(reader) = &self.checkpoint_config.reader {
                 reader.restart(&ApplyError::DamagedLeaf.to_string());
             }
@@ -330,7 +337,7 @@ impl Apply {
             self.paging.resume_eviction();
         } else if self.paging.remaining_sweeps == 0
             && limits.memory_budget > 0
-            && !std::mem::replace(&mut self.paging.has_warned, true)
+            && !std::mem::replace(&mut self.paging.has_warned_about_memory, true)
         {
             tracing::warn!(
                 "this node needs more than its memory budget, even with all unchanged pages evicted; compact the history, or \
@@ -349,7 +356,9 @@ impl Apply {
         if let Some(command) = next_command {
             self.machine.request_leaves(&command, prefetch);
         }
-        if let Some((reads, index)) = self.reads.current.as_ref().filter(|(reads, index)| *index < reads.items.len()) {
+        if let Some((reads, index)) =
+            self.reads.current_message.as_ref().filter(|(reads, index)| *index < reads.items.len())
+        {
             request_query_leaves(&self.machine, reads, *index, prefetch);
         }
         prefetch.clear();

@@ -18,9 +18,10 @@ use crate::message::{ApplyIn, ApplyOut, FrozenState, ResultSlot};
 #[derive(Debug, Default)]
 pub(super) struct Replay {
     pub last_index: Index,
-    /// The bytes replayed since the last checkpoint. Above `threshold`, the replay ends with a new checkpoint.
-    bytes: u64,
-    threshold: u64,
+    /// The bytes of log replayed since the last checkpoint. If they exceed both `threshold_bytes` and a quarter of the state's
+    /// size, the replay ends with a new checkpoint.
+    replayed_bytes: u64,
+    threshold_bytes: u64,
 }
 
 impl Apply {
@@ -47,10 +48,11 @@ impl Apply {
         }
     }
 
-    /// Sets `last_index`, the end of this node's log at startup. A node that replays more than `threshold` bytes writes a
-    /// checkpoint. Otherwise a node that crashes repeatedly would replay the same log at each startup.
-    pub fn set_replay_target(&mut self, last_index: Index, threshold: u64) {
-        self.replay = Replay { last_index, bytes: 0, threshold };
+    /// Sets `last_index`, the end of this node's log at startup. A node that replays more than `threshold_bytes`, and more than a
+    /// quarter of the state's size, then writes a checkpoint. Otherwise a node that crashes repeatedly would replay the same log
+    /// at each startup.
+    pub fn set_replay_target(&mut self, last_index: Index, threshold_bytes: u64) {
+        self.replay = Replay { last_index, replayed_bytes: 0, threshold_bytes };
     }
 
     /// Whether this batch ends the replay, and the replay was long enough that a checkpoint pays off after a few restarts.
@@ -59,9 +61,10 @@ impl Apply {
             return false;
         }
         let batch_bytes = batch.block().padded().len() as u64;
-        self.replay.bytes = if batch.has_flag(flag::SNAPSHOT) { 0 } else { self.replay.bytes + batch_bytes };
+        self.replay.replayed_bytes =
+            if batch.has_flag(flag::SNAPSHOT) { 0 } else { self.replay.replayed_bytes + batch_bytes };
         batch.index() == self.replay.last_index
-            && self.replay.bytes > self.replay.threshold.max(self.machine.update_size_estimate() / 4)
+            && self.replay.replayed_bytes > self.replay.threshold_bytes.max(self.machine.update_size_estimate() / 4)
     }
 
     /// Begins a checkpoint after this batch, if one is due.
@@ -101,8 +104,8 @@ impl Apply {
         event.into_iter().for_each(|event| self.notify_order(event));
     }
 
-    /// Starts loading the checkpoint `root`. The current state is kept if it already includes `base`: in that case the node has
-    /// lost only a log slot.
+    /// Starts loading the checkpoint `root`. The current state is kept if it is at least as new as `base`. This happens when the
+    /// node needs the checkpoint only because it has lost a batch of its log.
     fn load(&mut self, base: Base, root: Arc<Root>, is_local: bool) {
         if !self.is_stateless && base.index <= self.applied {
             return self.keep_state(base);
@@ -123,7 +126,8 @@ impl Apply {
         self.issue_load_reads();
     }
 
-    /// Frees the current state before another is loaded, because the inner nodes of both would not fit in memory.
+    /// Frees the current state before another state is loaded. This is needed when memory is too low for the inner nodes of both
+    /// states.
     fn drop_state(&mut self) {
         let mut empty_machine = Machine::new();
         empty_machine.inherit_settings(&self.machine);
@@ -218,7 +222,8 @@ impl Apply {
             self.pending_resets.push((edge_id, last_sequence + 1));
         }
         self.notify_order(ApplyOut::Loaded { base, applied: base.index, is_replaced: true });
-        // Report now: the order stage keeps commands until they are reported as applied, and the next batch may come late.
+        // Report now: the order stage keeps commands until they are reported as applied, and the next batch may not arrive for a
+        // long time.
         self.report_applied();
     }
 }

@@ -13,8 +13,8 @@ use super::Apply;
 use crate::message::EdgeOut;
 
 const CHECK_INTERVAL: Nanos = Nanos(20_000_000);
-/// Divides the memory budget to give a threshold. A read view is revoked if the node exceeds its budget by more than the
-/// threshold, and the view may keep more than the threshold alive in old pages.
+/// The threshold for revoking read views is the memory budget divided by this number. A read view is revoked if two amounts
+/// exceed the threshold: the node's memory use beyond its budget, and the old pages that the view may keep alive.
 const MEMORY_DIVISOR: u64 = 16;
 
 #[derive(Debug)]
@@ -61,14 +61,14 @@ impl Apply {
         }
         *next_check_at = self.now.plus(CHECK_INTERVAL);
         views.retain(|entry| entry.view.strong_count() > 0);
-        let bytes_max = limits.memory_budget / MEMORY_DIVISOR;
-        // Simulations use a budget of 0 to evict all leaves.
-        if bytes_max == 0 || limits.excess_bytes() <= bytes_max {
+        let threshold_bytes = limits.memory_budget / MEMORY_DIVISOR;
+        // Simulations set the memory budget to 0 in order to evict all leaves. That must not revoke any views.
+        if threshold_bytes == 0 || limits.excess_bytes() <= threshold_bytes {
             return;
         }
         let is_old = |entry: &&IssuedView| {
             let growth_since = |baseline| self.machine.superseded_bytes(entry.realm).abs_diff(baseline);
-            entry.superseded_bytes.is_none_or(|baseline| growth_since(baseline) > bytes_max)
+            entry.superseded_bytes.is_none_or(|baseline| growth_since(baseline) > threshold_bytes)
         };
         let old_views = Vec::from_iter(views.iter().filter(is_old).map(|entry| entry.view.clone()));
         if !old_views.is_empty() {

@@ -26,21 +26,21 @@ const RESPONSE_RESERVE_MAX: usize = 16 << 10;
 #[derive(Debug, Default)]
 pub(super) struct ReadState {
     budget: QueryBudget,
-    /// Indexed by edge id.
-    abandoned: Vec<Arc<AbandonedReads>>,
+    /// For each edge, the reads whose connections have closed.
+    abandoned_reads: Vec<Arc<AbandonedReads>>,
     pub issued_views: IssuedViews,
-    /// The reads being served, and the index of the next item.
-    pub current: Option<(Reads, usize)>,
+    /// The message of reads that is being served, and the position of its next unserved read.
+    pub current_message: Option<(Reads, usize)>,
     responses: ReadResponses,
     /// The average size of recent responses, used to preallocate the response buffer.
     average_response_bytes: usize,
-    /// For each edge, the number of read messages to serve before the next batch starts. The list is empty if the messages must
-    /// be counted again.
+    /// For each edge, the number of read messages to serve before the next batch starts. An empty list means that the next turn
+    /// must count the messages in the channels.
     pending_messages: Vec<usize>,
     /// Local reads wait until this index is applied. It is the commit index that this node knew at startup.
     min_read_index: Index,
-    /// The last queued batch when `pending_messages` was counted. Later batches must wait, because their writes may have been
-    /// sent after reads that are not counted yet.
+    /// The index of the last batch that was queued when `pending_messages` was counted. Later batches must wait, because a client
+    /// may have sent their writes after a read that has not been counted yet.
     pub apply_limit: Index,
 }
 
@@ -55,7 +55,7 @@ impl Apply {
         self.applied >= self.reads.min_read_index
     }
 
-    /// Reports to the doors which access control is in use.
+    /// Tells the doors whether access control is enabled. Until the state is recovered, they must assume that it is.
     pub(super) fn publish_auth_state(&self) {
         if self.is_stateless || !self.can_serve_local_reads() {
             self.cluster_view.live.assume_authentication();
@@ -65,8 +65,8 @@ impl Apply {
     }
 
     /// Lets this stage skip the reads of closed connections. There is one entry for each edge.
-    pub fn set_abandoned_reads(&mut self, abandoned: Vec<Arc<AbandonedReads>>) {
-        self.reads.abandoned = abandoned;
+    pub fn set_abandoned_reads(&mut self, abandoned_reads: Vec<Arc<AbandonedReads>>) {
+        self.reads.abandoned_reads = abandoned_reads;
     }
 
     /// Sets the number of records that reads may visit per turn.
@@ -90,7 +90,8 @@ impl Apply {
     /// Serves the local reads that arrived before the next batch and do not wait for a write. Returns false if some remain.
     pub(super) fn serve_local_reads(&mut self) -> bool {
         if !self.can_serve_local_reads() {
-            // The reads stay in their channels, and must not see batches that commit later.
+            // The reads wait in their channels. Apply no batch beyond `min_read_index`, because the reads must not see writes
+            // that were sent after them.
             self.reads.apply_limit = self.reads.min_read_index;
             return true;
         }
@@ -102,7 +103,7 @@ impl Apply {
         if !self.continue_reads() {
             return false;
         }
-        while let Some(reads) = self.paging.resumed.pop() {
+        while let Some(reads) = self.paging.resumed_reads.pop() {
             if !self.serve_reads(reads) {
                 return false;
             }
@@ -136,7 +137,7 @@ impl Apply {
     /// applied.
     pub(super) fn serve_ready_reads(&mut self, edge_id: usize) -> bool {
         while self.deferred_reads[edge_id].has_ready() {
-            if self.reads.current.is_some() || self.channels.edges[edge_id].0.free_slots() <= 1 {
+            if self.reads.current_message.is_some() || self.channels.edges[edge_id].0.free_slots() <= 1 {
                 return false;
             }
             let reads = self.deferred_reads[edge_id].take_ready().expect("checked above");
@@ -149,7 +150,7 @@ impl Apply {
 
     /// Serves the linearizable reads whose read index has been applied.
     pub(super) fn serve_linearizable_reads(&mut self) {
-        while self.reads.current.is_none()
+        while self.reads.current_message.is_none()
             && let Some(mut entry) = self.waiting_reads.first_entry()
             && *entry.key() <= self.applied
         {
@@ -169,19 +170,19 @@ impl Apply {
 
     /// Starts serving `reads`. Returns false if some of them must wait for a later turn.
     fn serve_reads(&mut self, reads: Reads) -> bool {
-        assert!(self.reads.current.is_none(), "reads would be served out of order");
+        assert!(self.reads.current_message.is_none(), "reads would be served out of order");
         if reads.items.is_empty() {
             return true;
         }
-        self.reads.current = Some((reads, 0));
+        self.reads.current_message = Some((reads, 0));
         self.continue_reads()
     }
 
     /// Continues serving the current read message. Returns true once all its reads are served.
     pub(super) fn continue_reads(&mut self) -> bool {
         let has_capacity = |reads: &Reads| self.channels.edges[usize::from(reads.edge_id)].0.free_slots() > 1;
-        let Some((reads, mut index)) = self.reads.current.take_if(|(reads, _)| has_capacity(reads)) else {
-            return self.reads.current.is_none();
+        let Some((reads, mut index)) = self.reads.current_message.take_if(|(reads, _)| has_capacity(reads)) else {
+            return self.reads.current_message.is_none();
         };
         let expected_bytes = self.reads.average_response_bytes * (reads.items.len() - index).min(READ_RECORDS_PER_TURN);
         self.reads.responses.bytes.reserve(expected_bytes.min(MESSAGE_BYTES));
@@ -214,17 +215,17 @@ impl Apply {
                 Some(Readiness::Ready) | None => {}
             }
             let (item, query) = (reads.items[index], reads.query(index));
-            // A read counts as long if it began in an earlier turn. It gets this turn's whole budget.
+            // A read counts as long if it began in an earlier turn. Such a read may visit all the records that this turn allows.
             let is_long = self.reads.budget.resume.is_some();
             let ReadResponses { items, bytes, kv_views, tree_views, catalog, .. } = &mut self.reads.responses;
-            let abandoned = self.reads.abandoned.get(usize::from(reads.edge_id));
+            let abandoned_reads = self.reads.abandoned_reads.get(usize::from(reads.edge_id));
             let mut visit_count = 0;
             let permission = self.machine.authorize_query(item.realm, item.user, query, &mut visit_count);
             self.reads.budget.spend(visit_count, 0);
             if let Err(error) = permission {
                 self.reads.budget.spend(1, 0);
                 reply::write_status(bytes, error, self.machine.kv().revision());
-            } else if !is_long && abandoned.is_some_and(|reads| reads.contains(item.tag as u32)) {
+            } else if !is_long && abandoned_reads.is_some_and(|reads| reads.contains(item.tag as u32)) {
                 self.reads.budget.spend(1, 0);
             } else if self.machine.try_forward_query(item.realm, item.user, item.is_linearizable, query, bytes) {
                 self.reads.budget.spend(1, query.len());
@@ -237,7 +238,8 @@ impl Apply {
                 self.reads.budget.spend(1, 0);
             } else if self.machine.read_step(item.realm, query, &mut self.reads.budget, bytes) == Progress::Pending {
                 let view = is_long.then(|| self.machine.tree_view(item.realm, query, self.read_records_per_turn));
-                let Some(view) = view.flatten() else { continue }; // The read budget is spent, so the loop ends.
+                // This turn may visit no more records, so the next iteration ends the loop.
+                let Some(view) = view.flatten() else { continue };
                 bytes.truncate(self.reads.budget.resume.as_ref().map_or(bytes.len(), |position| position.start));
                 bytes.extend_from_slice(query);
                 self.reads.issued_views.add(&self.machine, item.realm, &view);
@@ -253,7 +255,7 @@ impl Apply {
             self.send_responses(reads.edge_id);
         }
         if !is_done {
-            self.reads.current = Some((reads, index));
+            self.reads.current_message = Some((reads, index));
         }
         is_done
     }
@@ -261,14 +263,14 @@ impl Apply {
     /// Whether the last turn left any reads that are ready to be served.
     pub(super) fn has_servable_reads(&self) -> bool {
         let first_waiting_reads = self.waiting_reads.first_key_value();
-        self.reads.current.is_some()
-            || !self.paging.resumed.is_empty()
+        self.reads.current_message.is_some()
+            || !self.paging.resumed_reads.is_empty()
             || first_waiting_reads.is_some_and(|(index, _)| *index <= self.applied)
     }
 
     /// Whether any reads must be served before the next command is applied.
     pub(super) fn has_blocking_reads(&self) -> bool {
-        self.reads.current.is_some() || self.deferred_reads.iter().any(DeferredReads::has_ready)
+        self.reads.current_message.is_some() || self.deferred_reads.iter().any(DeferredReads::has_ready)
     }
 
     /// Discards a partial response after the state has been replaced, so that the read starts over.

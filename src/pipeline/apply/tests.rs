@@ -73,12 +73,12 @@ impl Harness {
 
     /// Runs turns until all committed batches are applied. Returns the number of turns.
     fn apply_all(&mut self) -> usize {
-        let mut turns = 0;
+        let mut turn_count = 0;
         while self.apply.applied() < self.last_index {
             self.apply.turn(Nanos(0));
-            turns += 1;
+            turn_count += 1;
         }
-        turns
+        turn_count
     }
 
     fn take_order_messages(&mut self) -> Vec<ApplyOut> {
@@ -123,7 +123,7 @@ impl Harness {
         u64::from_be_bytes(effects.reply[12..20].try_into().unwrap())
     }
 
-    /// Sends one read of /x for each element of `after`, which is the sequence number of the write that the read waits for.
+    /// Sends one read of /x for each element of `after`. The element is the sequence number of the write that the read waits for.
     fn read(&mut self, after: &[u64]) {
         let (mut reads, query) = (Reads::default(), query(op::GET_DATA, false));
         for &after_sequence in after {
@@ -213,7 +213,7 @@ fn reads_are_answered_between_the_writes_of_a_batch() {
     assert_eq!(harness.take_edge_messages(), expected);
 }
 
-/// Regression: a member that had just started served reads from a partially replayed log.
+/// Checks that a member that has just started serves no reads from a partially replayed log.
 #[test]
 fn local_reads_wait_for_the_known_commit_index() {
     let mut harness = Harness::new();
@@ -276,9 +276,9 @@ fn keep_alives_wait_until_their_session_is_applied() {
     assert_eq!(take_unknown_sessions(&mut harness), [(from, vec![(RealmId::Tree as u8, session + 1)])]);
 }
 
-/// Regression: a new leader has not applied all committed batches after a full restart, or after the old leader dies on the first
-/// write after a pause. It measured timeouts from the time of its stale state, so every session expired in the first second of
-/// its epoch. A former leader even reused its old clock.
+/// A new leader may not have applied all committed batches yet, for example after a restart of the whole cluster. Checks that it
+/// measures session timeouts from the first batch of its epoch, and neither from the time of its stale state nor with its clock
+/// from an earlier epoch.
 #[test]
 fn session_timeouts_restart_at_the_first_batch_of_an_epoch() {
     let mut harness = Harness::new();
@@ -300,8 +300,8 @@ fn session_timeouts_restart_at_the_first_batch_of_an_epoch() {
     assert!(!harness.take_order_messages().iter().any(is_expiry), "no session was due to expire");
 }
 
-/// Regression: a keep-alive was timed from the last clock reading, which is taken every 10 ms. Sessions expired up to 10 ms
-/// early.
+/// Checks that a timeout is measured from the arrival of the keep-alive. Measuring from the leader's last clock reading, which is
+/// taken every 10 ms, would expire the session up to 10 ms early.
 #[test]
 fn session_timeout_restarts_when_a_keep_alive_arrives() {
     let mut harness = Harness::new();
@@ -314,10 +314,10 @@ fn session_timeout_restarts_when_a_keep_alive_arrives() {
     assert_eq!(harness.session_deadlines(), [(session, 15_009)]);
 }
 
-/// Regression: the order stage runs before the apply stage in a round, so the next read of a checkpoint stayed in the channel
-/// until a heartbeat woke the loop. A restart with 2 GiB of state loaded one megabyte per 100 ms.
+/// The order stage runs before the apply stage in each round. Checks that the apply stage requests another round after it has
+/// sent an urgent message, which would otherwise stay in the channel until a heartbeat wakes the loop.
 #[test]
-fn output_for_order_requests_another_turn() {
+fn message_to_the_order_stage_requests_another_turn() {
     let mut harness = Harness::new();
     assert!(!harness.apply.turn(Nanos(0)).has_more_work);
     let base = Base { index: Index(5), ..Base::default() };
@@ -328,8 +328,8 @@ fn output_for_order_requests_another_turn() {
     assert!(!harness.apply.turn(Nanos(0)).has_more_work);
 }
 
-/// Regression: a write of 600 puts in an exactly-once session took several turns, and only the client's node kept the whole
-/// result. That node's state diverged, and it was quarantined.
+/// Applies a write that takes several turns in an exactly-once session. Checks that the node whose client waits for the reply
+/// reaches the same state as another node.
 #[test]
 fn a_long_command_gives_the_same_state_with_or_without_a_waiter() {
     let digests = [NodeId(1), NodeId(2)].map(|node| {
@@ -351,7 +351,8 @@ fn a_long_command_gives_the_same_state_with_or_without_a_waiter() {
     assert_eq!(digests[0], digests[1]);
 }
 
-/// The digest check is the equivalent of etcd's `InitialCorruptCheck`.
+/// Checks that the replicas compare their digests after the first command of a node that has just started. This is the equivalent
+/// of etcd's `InitialCorruptCheck`.
 #[test]
 fn first_command_after_boot_triggers_a_digest_check() {
     let mut harness = Harness::for_node(NodeId(2));
@@ -363,7 +364,8 @@ fn first_command_after_boot_triggers_a_digest_check() {
     assert_eq!(digest_indexes.collect::<Vec<_>>(), [Index(1)]);
 }
 
-/// Regression: ten clients that repeatedly listed large znodes delayed other clients' writes by seconds.
+/// Checks that listing a znode with many children delays a write by at most a few turns, because the listing is handed to the
+/// edge.
 #[test]
 fn no_write_waits_for_a_long_listing() {
     let mut harness = Harness::new();
@@ -388,14 +390,15 @@ fn no_write_waits_for_a_long_listing() {
     }
     let EdgeOut::ReadResponses(responses) = &edge_messages[0] else { panic!("the read came first") };
     let (cursor, reply) = (&mut QueryBudget::default(), &mut Vec::new());
-    let mut turns = 1;
+    let mut turn_count = 1;
     while responses.tree_views[0].1.read_step(&responses.bytes, cursor, reply) == Progress::Pending {
-        turns += 1;
+        turn_count += 1;
     }
-    assert!(turns > 10 && reply[12..16] == 200i32.to_be_bytes(), "{turns} turns");
+    assert!(turn_count > 10 && reply[12..16] == 200i32.to_be_bytes(), "{turn_count} turns");
 }
 
-/// Regression: a node that was killed every 30 seconds replayed the same gigabytes of log at each startup.
+/// Checks that only a long replay ends with a checkpoint. Without that checkpoint, a node that crashes often would replay the
+/// same log at each startup.
 #[test]
 fn a_long_replay_ends_with_a_checkpoint() {
     for (threshold, expected) in [(10_000, Some(Index(2))), (1 << 20, None)] {
@@ -444,7 +447,8 @@ fn only_old_views_are_revoked_and_only_when_memory_is_low() {
     assert!(revoked.contains(&old_view) && !revoked.contains(&new_view));
 }
 
-/// Regression: a restarted node logged the writes of anonymous clients until it had recovered its users.
+/// Checks that a restarted node assumes that authentication is on until it has recovered its users. Otherwise it would accept
+/// writes from anonymous clients into the log.
 #[test]
 fn authentication_counts_as_enabled_until_the_state_is_recovered() {
     let mut harness = Harness::new();

@@ -5,8 +5,8 @@ use quorate_base::{Nanos, NodeId};
 use super::Apply;
 use crate::message::ApplyOut;
 
-/// The maximum number of pending commands from timers. Client commands wait behind these commands, and each lease expiry must
-/// delete the lease's keys. A realm with expensive commands uses a lower limit.
+/// The maximum number of commands from timers that are proposed but not yet applied. Client commands wait behind these commands,
+/// and each lease expiry must delete the lease's keys. A realm with expensive commands uses a lower limit.
 const TIMER_COMMANDS_MAX: usize = 128;
 /// How often the leader checks for expired timers. The expiries of one interval are proposed together.
 const TIMER_INTERVAL: Nanos = Nanos(10_000_000);
@@ -22,8 +22,8 @@ impl Apply {
         }
     }
 
-    /// Renews sessions and leases, and reports the unknown ones as expired. The report waits until the queue is empty, because a
-    /// queued batch may create the session.
+    /// Renews sessions and leases, and reports the unknown ones as expired. While batches are queued, the unknown ids are kept
+    /// for a retry instead, because one of those batches may create them.
     pub(super) fn keep_alive(&mut self, from: NodeId, mut ids: Vec<(u8, u64)>) {
         let (machine, now) = (&mut self.machine, self.ticks);
         ids.retain(|&(realm, id)| !machine.keep_alive(realm, id, now));

@@ -25,8 +25,8 @@ pub(super) struct Transfers {
     senders: Vec<CheckpointSender>,
     /// The id of the current receive attempt, assigned by the order stage.
     attempt: u32,
-    /// The target of an attempt that has not started. The attempt builds on the local checkpoint, so it waits until that
-    /// checkpoint is loaded.
+    /// The checkpoint to receive in an attempt that has not started yet. The attempt builds on the local checkpoint, so it waits
+    /// until that checkpoint is loaded.
     pending_base: Option<Base>,
     receiver: Option<CheckpointReceiver>,
     /// Set after a delta fails, so that the next attempt requests the full state.
@@ -40,7 +40,7 @@ impl Transfers {
         self.receiver.is_some()
     }
 
-    /// Cancels the current attempt and schedules `next`, if given.
+    /// Cancels the current attempt to receive a checkpoint. `next`, if given, holds the id and the target of the next attempt.
     pub fn restart_receive(&mut self, next: Option<(u32, Base)>) {
         self.receiver = None;
         self.pending_base = next.map(|(_, base)| base);
@@ -58,7 +58,8 @@ impl Transfers {
 }
 
 impl Apply {
-    /// Handles a peer's request for one part of the delta between its checkpoint at `since` and `root`.
+    /// Handles a request from peer `to` for one part of a delta: the changes between the peer's checkpoint at `since` and this
+    /// node's checkpoint `root`.
     pub(super) fn on_part_request(&mut self, to: NodeId, root: Arc<Root>, since: Index, part: u64) {
         let (now, senders) = (self.now, &mut self.transfers.senders);
         if senders.iter_mut().any(|sender| sender.to == to && sender.request_part(now, &root, since, part)) {

@@ -13,36 +13,39 @@ use super::{CheckpointConfig, EXTENTS_IN_FLIGHT_MAX, Pager};
 use crate::message::ApplyOut;
 use crate::volume::CheckpointCounters;
 
-/// Records of at least this average size mostly have their own leaf, so a checkpoint rewrites little unchanged data.
+/// If records have at least this average size, a leaf holds very few of them, so a checkpoint rewrites little unchanged data.
 const LARGE_RECORD_BYTES: u64 = 700;
 /// The disk bandwidth that checkpoints may always use.
 const BASELINE_BYTES_PER_SEC: u64 = 16 << 20;
-/// How many times the dirty statistics are sampled while the log grows by `log_allowance_bytes`.
+/// How many times the number and size of the dirty leaves are sampled while the log grows by
+/// `CheckpointLimits::log_allowance_bytes`.
 const SAMPLES_PER_ALLOWANCE: u64 = 64;
 const STEPS_PER_TURN_MAX: u64 = 6;
 
 #[derive(Default)]
 pub struct Checkpointer {
     config: CheckpointConfig,
-    /// The index structure of the newest checkpoint, on which the in-memory state builds.
+    /// The metadata of the newest checkpoint, including the location of each leaf.
     pub checkpoint_index: CheckpointIndex,
     pub root: Option<Arc<Root>>,
-    /// The state does not fit in memory, or barely fits. While this flag is set, `dirty_bytes` is updated after every batch.
+    /// Whether the state is close to or above the memory budget. While this flag is set, `dirty_bytes` is updated after every
+    /// batch.
     is_memory_low: bool,
     dirty_bytes: u64,
-    active: Option<ActiveCheckpoint>,
-    /// The index of the newest checkpoint, and when it began or was loaded.
+    active_checkpoint: Option<ActiveCheckpoint>,
+    /// The log index of the newest checkpoint.
     newest_index: Index,
+    /// When the newest checkpoint began or was loaded.
     newest_started_at: Nanos,
     /// Bytes of batches applied since `newest_started_at`.
     log_bytes: u64,
     log_bytes_at_sample: u64,
-    /// The value of `log_bytes` when the merge into the checkpoint index began, or 0 during a checkpoint.
-    log_bytes_at_merge: u64,
-    /// A checkpoint is due because of an explicit request, a repair or a retry.
+    /// The value of `log_bytes` when the last checkpoint was completed, or 0 if another checkpoint has begun since.
+    log_bytes_at_completion: u64,
+    /// Whether a checkpoint is due because of an explicit request, a repair or a retry.
     is_requested: bool,
-    /// A checkpoint is due because of the `CheckpointLimits` thresholds. Only such a checkpoint has a log allowance, which limits
-    /// how much the log may grow while the checkpoint is written.
+    /// Whether a checkpoint is due because of the `CheckpointLimits` thresholds. Only such a checkpoint has a log allowance,
+    /// which limits how much the log may grow while the checkpoint is written.
     is_frequent: bool,
     /// The earliest start of the next checkpoint, used to back off after a failure or a repair.
     not_before: Nanos,
@@ -53,11 +56,12 @@ struct ActiveCheckpoint {
     base: Base,
     writer: CheckpointWriter,
     is_frequent: bool,
-    /// The store stage knows the checkpoint's size, and paces the log and the checkpoint against each other.
+    /// Whether the store stage has been told the checkpoint's size. From then on, it writes the checkpoint at a rate that matches
+    /// the growth of the log.
     is_planned: bool,
-    /// The store stage has been instructed to write at full speed.
+    /// Whether the store stage has been instructed to write at full speed.
     is_unthrottled: bool,
-    /// The writer is waiting for leaves that it has to relocate.
+    /// Whether the writer is waiting for evicted leaves to be loaded, so that it can move them out of sparse extents.
     awaits_leaves: bool,
     /// The number of extents that are not yet durable.
     extents_in_flight: usize,
@@ -87,10 +91,11 @@ impl Checkpointer {
 
     /// The index of the checkpoint that is being written.
     pub fn active_index(&self) -> Option<Index> {
-        self.active.as_ref().map(|active| active.base.index)
+        self.active_checkpoint.as_ref().map(|active| active.base.index)
     }
 
-    /// Records that a checkpoint at `index` is on disk, so that no other root overwrites its file.
+    /// Records that a checkpoint at `index` is on disk, so that this node does not begin another checkpoint at that index, which
+    /// would overwrite its root file.
     pub fn on_snapshot(&mut self, index: Index) {
         self.newest_index = self.newest_index.max(index);
     }
@@ -101,7 +106,7 @@ impl Checkpointer {
         self.checkpoint_index = checkpoint_index.unwrap_or_else(|| CheckpointIndex::new(self.config.extent_bytes));
         self.root = root;
         self.begin_interval(now);
-        let abandoned_index = self.active.take().map(|active| active.base.index);
+        let abandoned_index = self.active_checkpoint.take().map(|active| active.base.index);
         self.publish_metrics();
         abandoned_index
     }
@@ -111,7 +116,7 @@ impl Checkpointer {
         self.newest_started_at = now;
         self.log_bytes = 0;
         self.log_bytes_at_sample = 0;
-        self.log_bytes_at_merge = 0;
+        self.log_bytes_at_completion = 0;
     }
 
     /// Requests a checkpoint, unless a checkpoint with an index greater than `above` has already begun.
@@ -132,15 +137,16 @@ impl Checkpointer {
 
     /// Requests a checkpoint to replace the damaged extents, once all their leaves have been found.
     pub fn on_repair_progress(&mut self) {
-        self.is_requested |=
-            !self.checkpoint_index.is_searching() && self.active.is_none() && self.checkpoint_index.damaged_count() > 0;
+        self.is_requested |= !self.checkpoint_index.is_searching()
+            && self.active_checkpoint.is_none()
+            && self.checkpoint_index.damaged_count() > 0;
         self.wake();
         self.publish_metrics();
     }
 
     /// Resumes the writer after a leaf has been loaded or found damaged.
     pub fn wake(&mut self) {
-        self.active.iter_mut().for_each(|active| active.awaits_leaves = false);
+        self.active_checkpoint.iter_mut().for_each(|active| active.awaits_leaves = false);
     }
 
     pub fn is_memory_low(&self) -> bool {
@@ -152,24 +158,25 @@ impl Checkpointer {
         self.is_memory_low && self.dirty_bytes >= self.config.limits.dirty_bytes_max
     }
 
-    /// Whether batches must wait for a checkpoint. Dirty bytes may grow in proportion to the checkpoint's progress, up to twice
-    /// their limit. A failed checkpoint never stalls writes, because deletions must proceed when the disk is full.
+    /// Whether committed batches must wait until a checkpoint has written more dirty leaves. The size of the dirty leaves may
+    /// exceed `dirty_bytes_max` in proportion to the checkpoint's progress, up to twice that limit. Writes do not stall while the
+    /// node waits to retry a failed checkpoint, because deletions must proceed when the disk is full.
     pub fn should_stall_writes(&self) -> bool {
         let (limit, counters) = (self.config.limits.dirty_bytes_max, self.counters());
         let (total_bytes, written_bytes) = (counters.running_bytes.read().max(1), counters.running_done_bytes.read());
         let headroom =
             || (u128::from(limit) * u128::from(written_bytes.min(total_bytes)) / u128::from(total_bytes)) as u64;
         self.has_memory_pressure()
-            && match self.active {
+            && match self.active_checkpoint {
                 Some(_) => self.dirty_bytes >= limit + headroom(),
                 None => self.checkpoint_index.is_merging() && self.dirty_bytes >= 2 * limit,
             }
     }
 
-    /// Accounts for an applied batch of `length` bytes, and periodically checks whether a checkpoint is due.
-    pub fn on_batch(&mut self, now: Nanos, length: u64, machine: &Machine) {
-        self.log_bytes += length;
-        self.config.volume.log_bytes.add(length);
+    /// Accounts for an applied batch of `batch_bytes` bytes, and periodically checks whether a checkpoint is due.
+    pub fn on_batch(&mut self, now: Nanos, batch_bytes: u64, machine: &Machine) {
+        self.log_bytes += batch_bytes;
+        self.config.volume.log_bytes.add(batch_bytes);
         let sample_bytes = self.config.limits.log_allowance_bytes / SAMPLES_PER_ALLOWANCE;
         if self.is_memory_low || self.log_bytes - self.log_bytes_at_sample >= sample_bytes {
             self.log_bytes_at_sample = self.log_bytes;
@@ -191,7 +198,7 @@ impl Checkpointer {
         bytes >= self.config.limits.large_state_bytes && is_replay_slow && is_cheap
     }
 
-    /// Recomputes and publishes the dirty statistics, and updates `is_memory_low`.
+    /// Recomputes and publishes the number and size of the dirty leaves, and updates `is_memory_low`.
     pub fn update_dirty_stats(&mut self, machine: &Machine) -> quorate_state::table::DirtyStats {
         let (dirty, limits) = (machine.dirty_stats(), self.config.limits);
         self.is_memory_low =
@@ -205,7 +212,8 @@ impl Checkpointer {
     /// When a checkpoint at this index may begin, or `Nanos::MAX` if none is due.
     pub fn next_start_time(&self, index: Index) -> Nanos {
         let is_due = self.is_requested || self.is_frequent;
-        let is_idle = self.active.is_none() && !self.checkpoint_index.is_merging() && index > self.newest_index;
+        let is_idle =
+            self.active_checkpoint.is_none() && !self.checkpoint_index.is_merging() && index > self.newest_index;
         let is_urgent = self.has_memory_pressure() && !self.has_failed;
         if is_due && is_idle { if is_urgent { Nanos(0) } else { self.not_before } } else { Nanos::MAX }
     }
@@ -213,14 +221,14 @@ impl Checkpointer {
     /// Begins a checkpoint. `base` identifies the last batch that `machine` has applied.
     pub fn begin(&mut self, now: Nanos, base: Base, machine: &mut Machine) {
         assert!(base.index > self.newest_index, "checkpoint {} is not newer than the last one", base.index);
-        // The disk budget gives the page files 20/7 times the maximum state size, and this checkpoint may use 9/7. The rest is
-        // reserved for receiving a peer's state or rewriting the whole state.
+        // The page files may take 20/7 times the maximum size of the state on disk. This checkpoint may take 9/7 times that size.
+        // The rest is reserved for receiving a peer's state or rewriting the whole state.
         let capacity = (self.config.volume.state_max() / 7).saturating_mul(9);
         machine.flush();
         let writer = CheckpointWriter::begin(&mut self.checkpoint_index, machine, base.index.0, capacity);
         let span = tracing::error_span!("checkpoint", index = %base.index);
         tracing::debug!(parent: &span, log_bytes = self.log_bytes, "started");
-        self.active = Some(ActiveCheckpoint {
+        self.active_checkpoint = Some(ActiveCheckpoint {
             base,
             writer,
             is_frequent: std::mem::take(&mut self.is_frequent),
@@ -238,7 +246,7 @@ impl Checkpointer {
 
     /// Whether `step` has something to do.
     pub fn has_work(&self) -> bool {
-        self.active.as_ref().map_or(self.checkpoint_index.is_merging(), |active| match active.phase {
+        self.active_checkpoint.as_ref().map_or(self.checkpoint_index.is_merging(), |active| match active.phase {
             _ if self.should_unthrottle(active) => true,
             Phase::Writing => active.extents_in_flight < EXTENTS_IN_FLIGHT_MAX && !active.awaits_leaves,
             Phase::Written { .. } => active.extents_in_flight == 0,
@@ -252,24 +260,26 @@ impl Checkpointer {
         active.is_planned && !active.is_unthrottled && self.has_memory_pressure()
     }
 
-    /// The number of steps to run in this turn. Pending commands have priority. However, in phases that the store stage does not
-    /// pace, the checkpoint gets more CPU as the log grows. Otherwise each checkpoint would take longer than the previous one.
+    /// The number of checkpoint steps to run in this turn. Pending commands have priority. However, until the checkpoint is
+    /// planned and the store stage controls its speed, the number of steps rises with the growth of the log. Otherwise each
+    /// checkpoint would take longer than the previous one.
     pub fn steps_per_turn(&self, has_pending_commands: bool) -> u64 {
-        let is_paced = self.active.as_ref().is_some_and(|active| active.is_planned);
-        let lag = (self.log_bytes - self.log_bytes_at_merge) / (self.config.limits.log_allowance_bytes / 32).max(1);
+        let is_paced = self.active_checkpoint.as_ref().is_some_and(|active| active.is_planned);
+        let catch_up_steps =
+            (self.log_bytes - self.log_bytes_at_completion) / (self.config.limits.log_allowance_bytes / 32).max(1);
         if self.should_stall_writes() {
             STEPS_PER_TURN_MAX
         } else if is_paced {
             3
         } else {
-            lag.clamp(u64::from(!has_pending_commands), STEPS_PER_TURN_MAX)
+            catch_up_steps.clamp(u64::from(!has_pending_commands), STEPS_PER_TURN_MAX)
         }
     }
 
     /// Runs one bounded step. Returns a message for the order stage, if any.
     pub fn step(&mut self, now: Nanos, machine: &mut Machine, pager: &mut Pager) -> Option<ApplyOut> {
-        let should_unthrottle = self.active.as_ref().is_some_and(|active| self.should_unthrottle(active));
-        let Some(active) = &mut self.active else {
+        let should_unthrottle = self.active_checkpoint.as_ref().is_some_and(|active| self.should_unthrottle(active));
+        let Some(active) = &mut self.active_checkpoint else {
             self.checkpoint_index.merge();
             return None;
         };
@@ -292,8 +302,8 @@ impl Checkpointer {
             }
             WriteStep::Planned(total_bytes) => {
                 active.is_planned = true;
-                // Let the log grow by at least a quarter of the checkpoint's size. After a long interval the checkpoint is large,
-                // so the allowance starts large and shrinks from one checkpoint to the next instead of all at once.
+                // While the checkpoint is written, allow the log to grow by at least a quarter of the checkpoint's size. The
+                // first checkpoint after a long interval is large, and a fixed allowance would slow down writes abruptly.
                 let log_allowance_bytes =
                     active.is_frequent.then_some(self.config.limits.log_allowance_bytes.max(total_bytes / 4));
                 self.counters().running_bytes.set(total_bytes);
@@ -313,7 +323,7 @@ impl Checkpointer {
     }
 
     pub fn on_written(&mut self, index: Index) {
-        if let Some(active) = self.active.as_mut().filter(|active| active.base.index == index) {
+        if let Some(active) = self.active_checkpoint.as_mut().filter(|active| active.base.index == index) {
             active.extents_in_flight = active.extents_in_flight.saturating_sub(1);
             self.counters().written_bytes.add(self.config.extent_bytes);
             self.counters().running_done_bytes.add(self.config.extent_bytes);
@@ -323,7 +333,7 @@ impl Checkpointer {
     /// Completes the active checkpoint after the store stage has sealed its root. Returns the message for the order stage.
     pub fn commit(&mut self, now: Nanos, root: Arc<Root>, machine: &mut Machine) -> Option<ApplyOut> {
         let is_sealing = |active: &mut ActiveCheckpoint| matches!(active.phase, Phase::Sealing);
-        let Some(ActiveCheckpoint { base, writer, span, .. }) = self.active.take_if(is_sealing) else {
+        let Some(ActiveCheckpoint { base, writer, span, .. }) = self.active_checkpoint.take_if(is_sealing) else {
             return self.abandon(now);
         };
         assert_eq!(root.index, base.index, "the store has sealed the root of another checkpoint");
@@ -331,7 +341,7 @@ impl Checkpointer {
         tracing::debug!(parent: &span, elapsed_ms = now.since(self.newest_started_at).as_millis(), "completed");
         self.config.leaf_reader(&root).inspect(|leaf_reader| self.checkpoint_index.attach(machine, leaf_reader));
         self.root = Some(root.clone());
-        self.log_bytes_at_merge = self.log_bytes;
+        self.log_bytes_at_completion = self.log_bytes;
         self.newest_index = self.newest_index.max(base.index);
         self.has_failed = false;
         self.counters().completed.add(1);
@@ -346,7 +356,7 @@ impl Checkpointer {
 
     /// Abandons the active checkpoint, if any, and schedules a retry. Returns the message for the order stage.
     pub fn abandon(&mut self, now: Nanos) -> Option<ApplyOut> {
-        let ActiveCheckpoint { base, writer, span, .. } = self.active.take()?;
+        let ActiveCheckpoint { base, writer, span, .. } = self.active_checkpoint.take()?;
         writer.abandon(&mut self.checkpoint_index);
         tracing::debug!(parent: &span, "abandoned");
         self.counters().abandoned.add(1);
@@ -357,8 +367,8 @@ impl Checkpointer {
         Some(ApplyOut::SnapshotFailed { index: base.index })
     }
 
-    /// Returns the time of the next attempt. The delay is eight times the estimated duration of the last attempt, but between 1
-    /// and 30 seconds.
+    /// Returns the time of the next attempt. The delay is eight times the time that the last attempt's writes would take at 256
+    /// MiB/s, but between 1 and 30 seconds.
     fn retry_at(&self, now: Nanos) -> Nanos {
         let backoff = Nanos::for_bytes(8 * self.counters().running_done_bytes.read(), 256 << 20);
         now.plus(backoff.clamp(Nanos::from_millis(1_000), Nanos::from_millis(30_000)))
@@ -366,9 +376,9 @@ impl Checkpointer {
 
     fn publish_metrics(&self) {
         let counters = self.counters();
-        counters.used_bytes.set(self.checkpoint_index.bytes());
+        counters.used_bytes.set(self.checkpoint_index.size_bytes());
         counters.damaged_extents.set(self.checkpoint_index.damaged_count() as u64);
-        if self.active.is_none() {
+        if self.active_checkpoint.is_none() {
             counters.running_bytes.set(0);
             counters.running_done_bytes.set(0);
         }

@@ -38,7 +38,7 @@ pub struct Conversion {
     writer: ExtentWriter,
 }
 
-/// Turns the converter's output into extents, and writes them to consecutive slots.
+/// Turns the converter's output into extents, and writes them to consecutive slots of the page files.
 struct ExtentWriter {
     receiver: DeltaReceiver,
     root: Root,
@@ -87,7 +87,7 @@ impl Conversion {
         Ok(())
     }
 
-    /// Writes the remaining extents, and then the root to `file`. The root makes the checkpoint valid.
+    /// Writes the remaining extents, and then the root to `file`. The checkpoint is valid only once its root is written.
     pub fn finish(
         self,
         disk: &mut impl BlockingDisk,
@@ -139,8 +139,8 @@ impl ExtentWriter {
     }
 }
 
-/// Replaces a snapshot file in a data directory with a checkpoint. Releases 0.3.0 and 0.3.1 keep such a file from a restore or an
-/// import until their next checkpoint. A crash leaves either the snapshot or a complete checkpoint.
+/// Replaces a snapshot file in a data directory with a checkpoint. In releases 0.3.0 and 0.3.1, a restore or an import left such
+/// a file in the directory until the next checkpoint. A crash leaves either the snapshot or a complete checkpoint.
 pub fn replace_snapshot_file(
     disk: &mut impl BlockingDisk,
     cluster: ClusterId,

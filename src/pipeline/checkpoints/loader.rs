@@ -77,11 +77,11 @@ impl CheckpointLoader {
     pub fn finish(self) -> Result<LoadedCheckpoint, LoadError> {
         let OpenedCheckpoint { mut parts, checkpoint: checkpoint_index } = self.opener.finish()?;
         // Attach the leaf reader before `install`, because a realm may read records while it rebuilds its indexes.
-        for (realm, part_index, part) in &mut parts {
+        for (realm, table_number, part) in &mut parts {
             if let (LoadedPart::Table(table), Some(leaf_reader)) = (part, &self.leaf_reader)
-                && checkpoint_index.paged_tables().any(|id| id == [*realm, *part_index])
+                && checkpoint_index.paged_tables().any(|id| id == [*realm, *table_number])
             {
-                table.attach([*realm, *part_index], leaf_reader.clone());
+                table.attach([*realm, *table_number], leaf_reader.clone());
             }
         }
         let mut machine = Machine::new();

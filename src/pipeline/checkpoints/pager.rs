@@ -12,8 +12,9 @@ use quorate_state::table::LeafRequest;
 
 use super::RequestIds;
 
-/// Limits on reads in flight: on-demand reads of leaves, and background reads of whole extents.
+/// No on-demand read of leaves begins while this many reads are in flight.
 const LEAF_READS_MAX: usize = 64;
+/// The maximum number of background reads of whole extents in flight.
 const EXTENT_READS_MAX: usize = 2;
 /// No on-demand read of leaves begins while at least this many bytes are in flight.
 const READ_BYTES_MAX: usize = 8 << 20;
@@ -51,7 +52,7 @@ pub struct Pager {
     queue: VecDeque<LeafRequest>,
     retries: PrefetchSet,
     /// The state of each leaf that is requested but not yet loaded, keyed by offset.
-    states: BTreeMap<u64, LeafState>,
+    leaf_states: BTreeMap<u64, LeafState>,
     /// The reads in flight, keyed by request id.
     in_flight: BTreeMap<u64, (ReadKind, PrefetchSet)>,
     /// The offsets of the leaves that each `Waiter` is blocked on.
@@ -59,12 +60,12 @@ pub struct Pager {
     /// The offsets of leaves whose requests have completed. The caller drains this list.
     pub completed_offsets: Vec<u64>,
     /// Newly found corrupt leaves. The `LeafRepairer` drains this list.
-    pub corrupt: PrefetchSet,
+    pub new_corrupt_leaves: PrefetchSet,
     pub loader: LeafLoader,
-    /// The start time and the progress of preloading, which reads the remaining leaves in the background while memory allows.
+    /// The start time and the progress of the preloader. It reads the remaining leaves in the background while memory allows.
     pub preloader: Option<(Nanos, Preloader)>,
-    extent_reads: usize,
-    read_bytes: usize,
+    extent_reads_in_flight: usize,
+    bytes_in_flight: usize,
 }
 
 impl Pager {
@@ -77,13 +78,13 @@ impl Pager {
     }
 
     pub fn is_corrupt(&self, offset: u64) -> bool {
-        self.states.get(&offset) == Some(&LeafState::Corrupt)
+        self.leaf_states.get(&offset) == Some(&LeafState::Corrupt)
     }
 
     /// Requests these leaves ahead of all others. `waiter`, if given, is blocked until they are loaded.
     pub fn request_urgent(&mut self, waiter: Option<Waiter>, leaves: &[LeafRequest]) {
         for leaf in leaves.iter().rev() {
-            if *self.states.entry(leaf.offset()).or_insert(LeafState::Queued) == LeafState::Queued {
+            if *self.leaf_states.entry(leaf.offset()).or_insert(LeafState::Queued) == LeafState::Queued {
                 self.queue.push_front(*leaf);
             }
             waiter.into_iter().for_each(|waiter| _ = self.awaited_offsets[waiter as usize].insert(leaf.offset()));
@@ -93,7 +94,7 @@ impl Pager {
     /// Requests leaves that will be needed soon.
     pub fn prefetch(&mut self, leaves: &[LeafRequest]) {
         for leaf in leaves {
-            self.states.entry(leaf.offset()).or_insert_with(|| {
+            self.leaf_states.entry(leaf.offset()).or_insert_with(|| {
                 self.queue.push_back(*leaf);
                 LeafState::Queued
             });
@@ -106,7 +107,7 @@ impl Pager {
 
     /// Completes the request for a leaf that is now in memory or no longer part of its table.
     pub fn complete(&mut self, offset: u64) {
-        if self.states.remove(&offset).is_some() {
+        if self.leaf_states.remove(&offset).is_some() {
             self.awaited_offsets.iter_mut().for_each(|awaited_offsets| _ = awaited_offsets.remove(&offset));
             self.completed_offsets.push(offset);
         }
@@ -114,7 +115,7 @@ impl Pager {
 
     /// Returns the next disk read to issue for the requested leaves.
     pub fn next_read(&mut self, root: &Arc<Root>, request_ids: &mut RequestIds) -> Option<StoreIn> {
-        while self.in_flight.len() < LEAF_READS_MAX && self.read_bytes < READ_BYTES_MAX {
+        while self.in_flight.len() < LEAF_READS_MAX && self.bytes_in_flight < READ_BYTES_MAX {
             let (kind, mut leaves) = match self.retries.pop() {
                 Some(leaf) => (ReadKind::Retry, vec![leaf]),
                 None => (ReadKind::Initial, self.next_run()?),
@@ -141,7 +142,7 @@ impl Pager {
         };
         while let Some(leaf) = self.queue.front().copied().filter(|next| can_merge(&run, next)) {
             self.queue.pop_front();
-            if let Some(state) = self.states.get_mut(&leaf.offset()).filter(|state| **state == LeafState::Queued) {
+            if let Some(state) = self.leaf_states.get_mut(&leaf.offset()).filter(|state| **state == LeafState::Queued) {
                 *state = LeafState::Reading;
                 run.push(leaf);
             }
@@ -158,7 +159,7 @@ impl Pager {
     ) -> StoreIn {
         let (request_id, (offset, len)) = (request_ids.next(), covering_range(&leaves));
         self.in_flight.insert(request_id, (kind, leaves));
-        self.read_bytes += len;
+        self.bytes_in_flight += len;
         StoreIn::PagesRead { request_id, root: root.clone(), offset, len }
     }
 
@@ -171,30 +172,30 @@ impl Pager {
     /// Returns the next background read to issue.
     pub fn next_preload_read(&mut self, root: &Arc<Root>, request_ids: &mut RequestIds) -> Option<StoreIn> {
         self.preloader.take_if(|(_, preloader)| preloader.is_done());
-        let (_, preloader) = self.preloader.as_mut().filter(|_| self.extent_reads < EXTENT_READS_MAX)?;
+        let (_, preloader) = self.preloader.as_mut().filter(|_| self.extent_reads_in_flight < EXTENT_READS_MAX)?;
         let retain_in_checkpoint = |mut leaves: PrefetchSet| {
             leaves.retain(|leaf| is_in_checkpoint(root, leaf));
             (!leaves.is_empty()).then_some(leaves)
         };
         let leaves = std::iter::from_fn(|| preloader.next_group()).find_map(retain_in_checkpoint)?;
-        self.extent_reads += 1;
+        self.extent_reads_in_flight += 1;
         Some(self.start_read(ReadKind::Background, leaves, root, request_ids))
     }
 
     /// Handles a completed read. `bytes` is empty if the read failed. Returns the number of leaves that the read covered.
     pub fn on_read(&mut self, parts: &mut impl StateParts, request_id: u64, bytes: &[u8]) -> usize {
         let Some((kind, leaves)) = self.in_flight.remove(&request_id) else { return 0 };
-        self.extent_reads -= usize::from(kind == ReadKind::Background);
+        self.extent_reads_in_flight -= usize::from(kind == ReadKind::Background);
         let (offset, len) = covering_range(&leaves);
-        self.read_bytes -= len;
+        self.bytes_in_flight -= len;
         for &leaf in &leaves {
             match (self.loader.load(parts, leaf, offset, bytes), kind) {
                 (Ok(()), _) => self.complete(leaf.offset()),
                 (Err(_), ReadKind::Background) => self.prefetch(&[leaf]),
                 (Err(_), ReadKind::Initial) => self.retries.push(leaf),
                 (Err(_), ReadKind::Retry) => {
-                    self.states.insert(leaf.offset(), LeafState::Corrupt);
-                    self.corrupt.push(leaf);
+                    self.leaf_states.insert(leaf.offset(), LeafState::Corrupt);
+                    self.new_corrupt_leaves.push(leaf);
                 }
             }
         }

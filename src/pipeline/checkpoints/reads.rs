@@ -58,7 +58,8 @@ impl ReadScheduler {
     }
 }
 
-/// Reads a range of a checkpoint's stream with blocking calls. Returns an empty vector if a read fails.
+/// Reads `len` bytes at offset `position` of a checkpoint's byte stream with blocking calls. `read` fills a buffer from an offset
+/// in a page file. Returns an empty vector if a read fails.
 pub fn read_blocking(
     root: &Root,
     position: u64,

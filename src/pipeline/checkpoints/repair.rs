@@ -13,9 +13,9 @@ use super::Pager;
 const RETRY_INTERVAL: Nanos = Nanos(100_000_000);
 /// The maximum number of peer requests per turn. Leaves that block a command or query are exempt.
 const REQUESTS_PER_TURN: usize = 32;
-/// The search for affected leaves pauses while this many are under repair.
+/// The search for the leaves in damaged extents pauses while this many leaves are under repair.
 const SUSPECTS_MAX: usize = 4096;
-/// The maximum number of damaged leaves that `status` lists.
+/// The maximum number of damaged leaves whose locations appear in the node's status.
 const REPORTED_LOCATIONS_MAX: usize = 8;
 
 #[derive(Default)]
@@ -23,8 +23,8 @@ pub struct LeafRepairer {
     /// Leaves in damaged extents that are not yet marked for rewriting by the next checkpoint. Sorted by offset.
     suspects: Vec<SuspectLeaf>,
     /// Leaves that cannot be read from disk, keyed by offset.
-    corrupt: BTreeMap<u64, CorruptLeaf>,
-    /// When to check the suspects again.
+    corrupt_leaves: BTreeMap<u64, CorruptLeaf>,
+    /// When to check the leaves in `suspects` again.
     next_check_at: Nanos,
 }
 
@@ -36,22 +36,22 @@ struct CorruptLeaf {
 
 impl LeafRepairer {
     pub fn corrupt_count(&self) -> u64 {
-        self.corrupt.len() as u64
+        self.corrupt_leaves.len() as u64
     }
 
     /// Describes the file and offset of the first few corrupt leaves.
     pub fn corrupt_locations(&self, root: &Root) -> Vec<String> {
-        let reads = self.corrupt.keys().filter_map(|offset| root.plan_reads(*offset, 1)?.pop());
+        let reads = self.corrupt_leaves.keys().filter_map(|offset| root.plan_reads(*offset, 1)?.pop());
         let locations = reads.map(|read| format!("{} at offset {}", read.file, read.offset + read.skip as u64));
         locations.take(REPORTED_LOCATIONS_MAX).collect()
     }
 
     /// The offsets of the leaves that were found to be corrupt before `time`.
     pub fn corrupt_before(&self, time: Nanos) -> impl Iterator<Item = u64> {
-        self.corrupt.iter().filter(move |(_, corrupt)| corrupt.found_at < time).map(|(offset, _)| *offset)
+        self.corrupt_leaves.iter().filter(move |(_, corrupt)| corrupt.found_at < time).map(|(offset, _)| *offset)
     }
 
-    /// Rechecks the suspects in the next turn, for example because a leaf has been loaded.
+    /// Makes the next turn recheck the leaves under repair, for example because a leaf has been loaded.
     pub fn wake(&mut self) {
         self.next_check_at = Nanos(0);
     }
@@ -59,12 +59,13 @@ impl LeafRepairer {
     /// Whether `turn` has nothing to do, now or later.
     pub fn is_idle(&self, checkpoint_index: &CheckpointIndex, pager: &Pager) -> bool {
         self.suspects.is_empty()
-            && self.corrupt.is_empty()
-            && pager.corrupt.is_empty()
+            && self.corrupt_leaves.is_empty()
+            && pager.new_corrupt_leaves.is_empty()
             && !checkpoint_index.is_searching()
     }
 
-    /// Runs a bounded amount of repair work. `send_request` sends a request to the peers. Returns the time of the next turn.
+    /// Runs a bounded amount of repair work. `send_request` sends a leaf's offset and its encoded repair request to the peers.
+    /// Returns the time of the next turn.
     pub fn turn(
         &mut self,
         now: Nanos,
@@ -73,11 +74,11 @@ impl LeafRepairer {
         parts: &mut impl StateParts,
         mut send_request: impl FnMut(u64, Vec<u8>),
     ) -> Nanos {
-        for leaf in pager.corrupt.drain(..) {
+        for leaf in pager.new_corrupt_leaves.drain(..) {
             if !self.suspects.iter().any(|suspect| suspect.leaf_request() == leaf) {
                 checkpoint_index.on_damaged_leaf(leaf.leaf_ref.location);
             }
-            self.corrupt.entry(leaf.offset()).or_insert(CorruptLeaf { found_at: now, requested_at: None });
+            self.corrupt_leaves.entry(leaf.offset()).or_insert(CorruptLeaf { found_at: now, requested_at: None });
             self.next_check_at = now;
         }
         let is_searching =
@@ -101,7 +102,7 @@ impl LeafRepairer {
                 !pager.is_corrupt(*offset) || !checkpoint_index.is_searching() && !is_suspect(offset)
             };
             let resolved_offsets: Vec<u64> =
-                self.corrupt.extract_if(.., is_resolved).map(|(offset, _)| offset).collect();
+                self.corrupt_leaves.extract_if(.., is_resolved).map(|(offset, _)| offset).collect();
             resolved_offsets.into_iter().for_each(|offset| pager.complete(offset));
             self.request_from_peers(now, pager, &mut send_request);
         }
@@ -112,7 +113,7 @@ impl LeafRepairer {
         let mut request_count = 0;
         for suspect in &self.suspects {
             let offset = suspect.offset();
-            let Some(corrupt) = self.corrupt.get_mut(&offset) else {
+            let Some(corrupt) = self.corrupt_leaves.get_mut(&offset) else {
                 pager.prefetch(&[suspect.leaf_request()]);
                 continue;
             };
@@ -142,11 +143,11 @@ impl LeafRepairer {
         bytes: &[u8],
     ) -> Option<LeafRequest> {
         let suspect = self.suspects.iter().find(|suspect| suspect.offset() == offset)?;
-        if !self.corrupt.contains_key(&offset) || !pager.loader.repair(parts, suspect, bytes) {
+        if !self.corrupt_leaves.contains_key(&offset) || !pager.loader.repair(parts, suspect, bytes) {
             return None;
         }
         checkpoint_index.mark_for_rewrite(parts, suspect);
-        self.corrupt.remove(&offset);
+        self.corrupt_leaves.remove(&offset);
         pager.complete(offset);
         self.next_check_at = Nanos(0);
         Some(suspect.leaf_request())

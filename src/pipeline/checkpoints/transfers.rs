@@ -12,7 +12,7 @@ use super::reads::ReadScheduler;
 use super::{EXTENTS_IN_FLIGHT_MAX, RequestIds};
 use crate::message::ReceiveEvent;
 
-/// Further requests from a peer are ignored while this many parts are pending.
+/// Further requests from a peer are ignored while this many of the delta parts that it has requested are not sent yet.
 const PENDING_PARTS_MAX: usize = 64;
 
 /// Produces the parts of a delta for one peer.
@@ -42,7 +42,7 @@ impl CheckpointSender {
     }
 }
 
-/// Writes the checkpoint at `base` from a peer's parts.
+/// Writes the checkpoint at `base` from the parts of a delta that a peer sends.
 pub struct CheckpointReceiver {
     base: Base,
     delta: DeltaReceiver,

@@ -42,13 +42,13 @@ pub struct ConnectionList {
 #[derive(Debug)]
 pub enum EdgeCommand {
     Disconnect(ConnId),
-    /// A command whose outcome no client waits for.
+    /// Proposes a command with this header and payload. No client waits for its outcome.
     Write(WriteHeader, Vec<u8>),
 }
 
 #[derive(Debug, Default)]
 pub struct EdgeAdminHandle {
-    /// Incremented by each list request.
+    /// The id of the latest request for a list of connections.
     last_request_id: AtomicU64,
     sort_key: Mutex<SortKey>,
     result: Mutex<(u64, ConnectionList)>,
@@ -59,8 +59,8 @@ pub struct EdgeAdminHandle {
 const NOT_POISONED: &str = "the lock is not poisoned";
 
 impl EdgeAdminHandle {
-    /// Requests a list, which the edge builds over its next turns. The caller must wake the edge's event loop. Only one request
-    /// may be outstanding.
+    /// Requests a list of the most expensive connections, and returns the id to pass to `take_list`. The edge builds the list
+    /// over its next turns. The caller must wake the edge's event loop. Only one request may be outstanding.
     pub fn request_list(&self, sort_key: SortKey) -> u64 {
         *self.sort_key.lock().expect(NOT_POISONED) = sort_key;
         self.last_request_id.fetch_add(1, Ordering::AcqRel) + 1
@@ -79,7 +79,7 @@ impl EdgeAdminHandle {
         self.has_commands.store(true, Ordering::Relaxed);
     }
 
-    /// The edge polls this id to detect a new list request.
+    /// The id of the latest request for a list of connections. The edge polls it to detect a new request.
     pub(super) fn last_request_id(&self) -> u64 {
         self.last_request_id.load(Ordering::Acquire)
     }

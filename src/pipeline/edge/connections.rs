@@ -33,7 +33,7 @@ enum InputBlock {
     Permits,
     /// The session is busy.
     Session,
-    /// Unsent output exceeds the high-water mark.
+    /// The unsent output exceeds `ConnectionLimits::output_high_water_bytes`.
     Output,
 }
 
@@ -41,7 +41,7 @@ pub(super) struct Connection {
     generation: u32,
     remote_ip: IpAddr,
     remote_port: u16,
-    /// The index into the list of doors.
+    /// The position of the connection's door in `quorate_doors::NAMES`.
     door_index: u8,
     /// The session, or `None` after the door has released it and only the last output remains to be sent.
     session: Option<AnySession>,
@@ -56,18 +56,19 @@ pub(super) struct Connection {
     /// The buffer capacity of the send in flight.
     sending_capacity: usize,
     send_started_at: Nanos,
-    /// The memory currently charged to the account for this connection.
+    /// The memory that this connection currently counts towards the node's `MemoryAccount`.
     usage: Usage,
-    /// More output, blocked input or a close is waiting for the send in flight to complete.
+    /// Whether more output, blocked input or a close is waiting for the send in flight to complete.
     is_blocked_on_send: bool,
-    /// Whether the connection is listed in `Connections::dirty`.
+    /// Whether the connection is listed in `Connections::dirty_connections`.
     is_dirty: bool,
-    /// Whether the connection is listed in `Connections::retry`.
+    /// Whether the connection is listed in `Connections::connections_to_retry`.
     is_retrying: bool,
-    /// The session is waiting for a permit, and is called when another request can be admitted.
+    /// Whether the session is waiting because the edge has too many requests in flight. The session is called once another
+    /// request can be admitted.
     is_parked: bool,
-    /// The output that the session was waiting on has drained. The session is called in the next turn, even if it has since
-    /// rescheduled its timer.
+    /// Whether a send has completed that the session was waiting for. If so, the session is called in the next turn, even if it
+    /// has since rescheduled its timer.
     is_woken: bool,
     /// The deadline of this connection's earliest entry in `timers`.
     queued_timer_at: Nanos,
@@ -81,11 +82,11 @@ impl Connection {
         self.link.unsent_bytes() + self.sending_bytes
     }
 
-    /// Adds this connection, whose id is `conn`, to the list `dirty` unless it is already listed.
-    fn mark_dirty(&mut self, conn: ConnId, dirty: &mut Vec<ConnId>) {
+    /// Adds this connection, whose id is `conn`, to the list `dirty_connections` unless it is already listed.
+    fn mark_dirty(&mut self, conn: ConnId, dirty_connections: &mut Vec<ConnId>) {
         if !self.is_dirty {
             self.is_dirty = true;
-            dirty.push(conn);
+            dirty_connections.push(conn);
         }
     }
 }
@@ -102,17 +103,17 @@ pub(super) struct Connections {
     slots: Vec<Option<Connection>>,
     open_count: usize,
     /// Connections whose session was called, or that have output or are about to close.
-    dirty: Vec<ConnId>,
+    dirty_connections: Vec<ConnId>,
     /// Connections whose blocked input should be retried.
-    retry: Vec<ConnId>,
-    /// Connections that wait for a permit, the oldest first.
-    parked: VecDeque<ConnId>,
+    connections_to_retry: Vec<ConnId>,
+    /// Connections that wait because the edge has too many requests in flight, the oldest first.
+    parked_connections: VecDeque<ConnId>,
     timers: BinaryHeap<Reverse<(Nanos, ConnId)>>,
     /// The slot of the next connection to notify that `is_serving` has changed.
     notify_cursor: Option<usize>,
     /// The slot of the next connection to check for a stalled send.
-    sweep_cursor: Option<usize>,
-    sweep_at: Nanos,
+    stall_check_cursor: Option<usize>,
+    next_stall_check_at: Nanos,
     sends_in_flight: usize,
     /// The number of connections with `is_blocked_on_send` set.
     send_blocked_count: usize,
@@ -122,13 +123,14 @@ pub(super) struct Connections {
     log_throttle: Throttle<(&'static str, IpAddr)>,
     /// The total work so far, in the unit of `quorate_base::work`.
     pub(super) work: usize,
-    /// The value of `work` at which this turn's budget is spent.
+    /// The value of `work` at which this turn must end.
     turn_work_limit: usize,
-    /// The most expensive session call of this round, as (time, bytes of work, connection).
+    /// The most expensive call into a session in this round of the event loop, as (time, work in the unit of
+    /// `quorate_base::work`, connection).
     largest_call: (Nanos, usize, ConnId),
 }
 
-/// The number of connections that a scan visits per turn.
+/// The number of connections that a scan over all connections visits per turn. Also limits the timers that fire per turn.
 const CONNECTIONS_PER_TURN: usize = 1000;
 
 /// A connection may be closed while a send of up to this size is in flight. The network layer completes the send.
@@ -151,13 +153,13 @@ impl Connections {
             limits,
             slots: Vec::new(),
             open_count: 0,
-            dirty: Vec::new(),
-            retry: Vec::new(),
-            parked: VecDeque::new(),
+            dirty_connections: Vec::new(),
+            connections_to_retry: Vec::new(),
+            parked_connections: VecDeque::new(),
             timers: BinaryHeap::new(),
             notify_cursor: None,
-            sweep_cursor: None,
-            sweep_at: Nanos::MAX,
+            stall_check_cursor: None,
+            next_stall_check_at: Nanos::MAX,
             sends_in_flight: 0,
             send_blocked_count: 0,
             unsent_bytes: 0,
@@ -176,21 +178,22 @@ impl Connections {
             .flush(now, |text, suppressed| tracing::warn!("{suppressed} similar events in the last minute: {text}"));
     }
 
-    /// Charges one call and `bytes` to this turn's work budget. Returns false if the budget was already spent.
+    /// Adds the cost of one call that handles `bytes` bytes to `work`. Returns false if this turn had already reached its work
+    /// limit.
     pub(super) fn charge_work(&mut self, bytes: usize) -> bool {
         let has_budget = !self.is_budget_spent();
         self.work += work::CALL_COST + bytes + std::mem::take(&mut self.pending.work_spent);
         has_budget
     }
 
-    /// Whether this turn has used up its work budget.
+    /// Whether this turn has done the maximum amount of work, `work::TURN_BUDGET`.
     pub(super) fn is_budget_spent(&self) -> bool {
         self.work >= self.turn_work_limit
     }
 
     /// Whether any connection has buffered input that is ready for a retry.
     pub(super) fn has_buffered_input(&self) -> bool {
-        !self.retry.is_empty()
+        !self.connections_to_retry.is_empty()
     }
 
     pub(super) fn is_blocked_on_send(&self) -> bool {
@@ -202,7 +205,7 @@ impl Connections {
         let (writes, bytes) = self.pending.pending_writes();
         counters.connections.set(self.open_count as u64);
         counters.unsent_bytes.set(self.unsent_bytes as u64);
-        counters.throttled_connections.set(self.parked.len() as u64);
+        counters.throttled_connections.set(self.parked_connections.len() as u64);
         counters.writes_pending.set(writes as u64);
         counters.write_bytes_pending.set(bytes as u64);
         counters.reads_pending.set(self.pending.read_count() as u64);
@@ -276,7 +279,7 @@ impl Connections {
         self.open_count += 1;
         self.counters.accepted.add(1);
         if is_closing {
-            self.dirty.push(conn);
+            self.dirty_connections.push(conn);
         }
         self.with_session(conn, |_, _| {});
     }
@@ -287,7 +290,8 @@ impl Connections {
         conn: ConnId,
         f: impl FnOnce(&mut AnySession, &mut Cx<'_>) -> R,
     ) -> Option<R> {
-        let connection = find(&mut self.slots, conn).filter(|connection| connection.link.close_reason.is_none())?;
+        let connection =
+            find_connection(&mut self.slots, conn).filter(|connection| connection.link.close_reason.is_none())?;
         let session = connection.session.as_mut()?;
         let (unsent_before, issued_before) = (connection.link.unsent_bytes(), self.pending.issued_count);
         let mut cx = Cx::new(self.now, conn, self.is_serving, &mut connection.link, &mut self.pending);
@@ -300,14 +304,14 @@ impl Connections {
         if work >= self.largest_call.1 || self.largest_call.0 != self.now {
             self.largest_call = (self.now, work, conn);
         }
-        connection.mark_dirty(conn, &mut self.dirty);
+        connection.mark_dirty(conn, &mut self.dirty_connections);
         if !connection.is_retrying && connection.input_block == InputBlock::Session {
             connection.is_retrying = true;
-            self.retry.push(conn);
+            self.connections_to_retry.push(conn);
         }
         if std::mem::take(&mut connection.link.awaits_permit) && !connection.is_parked {
             connection.is_parked = true;
-            self.parked.push_back(conn);
+            self.parked_connections.push_back(conn);
         }
         if connection.link.alarm < connection.queued_timer_at {
             connection.queued_timer_at = connection.link.alarm;
@@ -319,28 +323,28 @@ impl Connections {
     /// Handles a completed send. Returns true if more work was waiting for it.
     pub(super) fn on_sent(&mut self, conn: ConnId, buffer: Vec<u8>) -> bool {
         self.pending.recycle_buffer(buffer);
-        let Some(connection) = find(&mut self.slots, conn) else { return false };
+        let Some(connection) = find_connection(&mut self.slots, conn) else { return false };
         self.unsent_bytes -= std::mem::take(&mut connection.sending_bytes);
         connection.usage.responses -= connection.sending_capacity;
         self.memory.usage.responses -= std::mem::take(&mut connection.sending_capacity);
         self.sends_in_flight -= 1;
         self.send_blocked_count -= usize::from(std::mem::take(&mut connection.is_blocked_on_send));
         if connection.link.close_reason.is_some() || connection.link.unsent_bytes() > 0 {
-            connection.mark_dirty(conn, &mut self.dirty);
+            connection.mark_dirty(conn, &mut self.dirty_connections);
         }
         if !connection.is_retrying
             && connection.input_block == InputBlock::Output
             && connection.link.unsent_bytes() <= self.limits.output_high_water_bytes
         {
             connection.is_retrying = true;
-            self.retry.push(conn);
+            self.connections_to_retry.push(conn);
         }
         if std::mem::take(&mut connection.link.awaits_drain) {
             connection.is_woken = true;
             connection.queued_timer_at = self.now;
             self.timers.push(Reverse((self.now, conn)));
         }
-        !(self.dirty.is_empty() && self.retry.is_empty()) || self.deadline() <= self.now
+        !(self.dirty_connections.is_empty() && self.connections_to_retry.is_empty()) || self.deadline() <= self.now
     }
 
     pub(super) fn on_closed(&mut self, doors: &mut Doors, conn: ConnId) {
@@ -357,18 +361,18 @@ impl Connections {
         for (conn, reason) in std::mem::take(&mut self.pending.evicted) {
             self.with_session(conn, |_, cx| cx.close(reason));
         }
-        let mut dirty = std::mem::take(&mut self.dirty);
-        for conn in dirty.drain(..) {
+        let mut dirty_connections = std::mem::take(&mut self.dirty_connections);
+        for conn in dirty_connections.drain(..) {
             self.flush_connection(doors, conn, net);
         }
-        self.dirty = dirty;
+        self.dirty_connections = dirty_connections;
         self.close_revoked(doors, net);
         self.enforce_memory_limit(doors, net);
         self.abandon_reads();
     }
 
     fn flush_connection(&mut self, doors: &mut Doors, conn: ConnId, net: &mut impl Net) {
-        let Some(connection) = find(&mut self.slots, conn) else { return };
+        let Some(connection) = find_connection(&mut self.slots, conn) else { return };
         connection.is_dirty = false;
         if connection.sending_bytes == 0
             && let Some(buffer) = connection.link.next_chunk()
@@ -380,8 +384,8 @@ impl Connections {
             self.sends_in_flight += 1;
             self.counters.sends.add(1);
             self.counters.bytes_out.add(buffer.len() as u64);
-            if self.sweep_at == Nanos::MAX {
-                self.sweep_at = self.now.plus(self.limits.stall_timeout);
+            if self.next_stall_check_at == Nanos::MAX {
+                self.next_stall_check_at = self.now.plus(self.limits.stall_timeout);
             }
             net.send(conn, buffer);
         }
@@ -390,17 +394,17 @@ impl Connections {
         }
         self.update_send_blocked(conn);
         self.update_usage(doors, conn, net);
-        let Some(connection) = find(&mut self.slots, conn) else { return };
+        let Some(connection) = find_connection(&mut self.slots, conn) else { return };
         if connection.link.close_reason.is_some() {
             self.end_session(doors, conn);
             // If output is queued behind the send in flight, `on_sent` reschedules the connection. The close also waits for a
-            // large send, whose buffer must stay charged to the account.
+            // large send, because its buffer must keep counting towards the memory limit until the send completes.
             let is_done = |connection: &mut Connection| {
                 connection.link.unsent_bytes() == 0
                     && (connection.sending_bytes <= CLOSABLE_SEND_BYTES_MAX
                         || self.now.since(connection.send_started_at) >= self.limits.stall_timeout)
             };
-            if find(&mut self.slots, conn).is_some_and(is_done) {
+            if find_connection(&mut self.slots, conn).is_some_and(is_done) {
                 self.counters.closed_by_server.add(1);
                 net.close(conn);
                 self.remove(doors, conn);
@@ -410,7 +414,7 @@ impl Connections {
 
     /// Sets `is_blocked_on_send` if output, input or a close is waiting for the send in flight.
     fn update_send_blocked(&mut self, conn: ConnId) {
-        let Some(connection) = find(&mut self.slots, conn) else { return };
+        let Some(connection) = find_connection(&mut self.slots, conn) else { return };
         let is_waiting = connection.link.unsent_bytes() > 0
             || connection.link.close_reason.is_some()
             || connection.input_block == InputBlock::Output;
@@ -421,7 +425,7 @@ impl Connections {
 
     /// Removes the session from its door. Later replies are dropped.
     fn end_session(&mut self, doors: &mut Doors, conn: ConnId) {
-        let Some(connection) = find(&mut self.slots, conn) else { return };
+        let Some(connection) = find_connection(&mut self.slots, conn) else { return };
         self.pending.recycle_buffer(std::mem::take(&mut connection.input));
         if let Some(mut session) = connection.session.take() {
             doors.on_closed(&mut session, conn);
@@ -430,7 +434,7 @@ impl Connections {
 
     fn remove(&mut self, doors: &mut Doors, conn: ConnId) {
         self.end_session(doors, conn);
-        if let Some(connection) = find(&mut self.slots, conn) {
+        if let Some(connection) = find_connection(&mut self.slots, conn) {
             self.open_count -= 1;
             self.sends_in_flight -= usize::from(connection.sending_bytes > 0);
             self.send_blocked_count -= usize::from(connection.is_blocked_on_send);
@@ -450,7 +454,8 @@ impl Connections {
         }
     }
 
-    /// Advances the incremental scans that report a change of `is_serving` and detect stalled sends. Returns true if more remains.
+    /// Continues two scans over all connections. One tells the sessions that `is_serving` has changed, and the other detects
+    /// stalled sends. Returns true if either scan is unfinished.
     pub(super) fn scan_connections(&mut self, doors: &mut Doors) -> bool {
         if let Some(start) = self.notify_cursor {
             let end = self.slots.len().min(start + CONNECTIONS_PER_TURN);
@@ -461,22 +466,22 @@ impl Connections {
             }
             self.notify_cursor = (end < self.slots.len()).then_some(end);
         }
-        if self.now >= self.sweep_at && self.sweep_cursor.is_none() {
-            self.sweep_cursor = Some(0);
+        if self.now >= self.next_stall_check_at && self.stall_check_cursor.is_none() {
+            self.stall_check_cursor = Some(0);
         }
-        if let Some(start) = self.sweep_cursor {
+        if let Some(start) = self.stall_check_cursor {
             let end = self.slots.len().min(start + CONNECTIONS_PER_TURN);
             for slot in start..end {
                 self.check_stall(slot);
             }
-            self.sweep_cursor = (end < self.slots.len()).then_some(end);
-            if self.sweep_cursor.is_none() {
+            self.stall_check_cursor = (end < self.slots.len()).then_some(end);
+            if self.stall_check_cursor.is_none() {
                 let is_idle = self.sends_in_flight == 0;
-                self.sweep_at =
+                self.next_stall_check_at =
                     if is_idle { Nanos::MAX } else { self.now.plus(Nanos(self.limits.stall_timeout.0 / 2)) };
             }
         }
-        self.notify_cursor.is_some() || self.sweep_cursor.is_some()
+        self.notify_cursor.is_some() || self.stall_check_cursor.is_some()
     }
 
     fn check_stall(&mut self, slot: usize) {
@@ -487,13 +492,13 @@ impl Connections {
             self.unsent_bytes -= connection.link.unsent_bytes();
             drop(connection.link.discard_output());
             connection.link.close_reason.get_or_insert("client does not read");
-            connection.mark_dirty(conn, &mut self.dirty);
+            connection.mark_dirty(conn, &mut self.dirty_connections);
             self.log_disconnect(conn, "it has read nothing for ten minutes");
         }
     }
 
     pub(super) fn fire_timers(&mut self, doors: &mut Doors) {
-        // Timers have their own budget, so that a busy edge does not starve them.
+        // Timers get a separate work limit, so that a busy edge does not starve them.
         let work_limit = self.work + work::TURN_BUDGET;
         for _ in 0..CONNECTIONS_PER_TURN {
             let Some(&Reverse((deadline, conn))) = self.timers.peek() else { break };
@@ -501,7 +506,7 @@ impl Connections {
                 break;
             }
             self.timers.pop();
-            let Some(connection) = find(&mut self.slots, conn) else { continue };
+            let Some(connection) = find_connection(&mut self.slots, conn) else { continue };
             if connection.queued_timer_at != deadline {
                 continue; // This entry was superseded by an earlier timer.
             }
@@ -513,14 +518,15 @@ impl Connections {
             if std::mem::take(&mut connection.is_woken) || is_due {
                 self.with_session(conn, |session, cx| doors.on_alarm(session, cx));
             } else {
-                self.with_session(conn, |_, _| {}); // Requeue the rescheduled timer.
+                // The session has postponed its timer. This empty call queues the timer again.
+                self.with_session(conn, |_, _| {});
             }
         }
     }
 
     pub(super) fn deadline(&self) -> Nanos {
         let next_timer = self.timers.peek().map_or(Nanos::MAX, |Reverse((deadline, _))| *deadline);
-        next_timer.min(self.sweep_at).min(self.memory.deadline(self.now))
+        next_timer.min(self.next_stall_check_at).min(self.memory.deadline(self.now))
     }
 
     fn conn_at(&self, slot: usize) -> Option<ConnId> {
@@ -529,7 +535,7 @@ impl Connections {
     }
 }
 
-fn find(slots: &mut [Option<Connection>], conn: ConnId) -> Option<&mut Connection> {
+fn find_connection(slots: &mut [Option<Connection>], conn: ConnId) -> Option<&mut Connection> {
     slots.get_mut(conn.slot as usize)?.as_mut().filter(|connection| connection.generation == conn.generation)
 }
 

@@ -13,12 +13,12 @@ use crate::channel::{Rx, Tx, channel};
 use crate::edge::{ConnectionLimits, Edge, EdgeChannels};
 use crate::message::{EdgeIn, EdgeOut, Outcomes, Proposals, Reads};
 
-/// Records the edge's network calls. Each slot is used once.
+/// Records the edge's network calls. Connections are identified by their slot number alone.
 #[derive(Debug, Default)]
 pub struct FakeNet {
     /// Sends that have not yet completed with a `Sent` event, keyed by slot.
     pub in_flight: BTreeMap<u32, Vec<u8>>,
-    pub sends: usize,
+    pub send_count: usize,
     pub paused: BTreeMap<u32, bool>,
     pub closed: Vec<u32>,
 }
@@ -26,7 +26,7 @@ pub struct FakeNet {
 impl Net for FakeNet {
     fn send(&mut self, conn: ConnId, buffer: Vec<u8>) {
         assert!(!buffer.is_empty());
-        self.sends += 1;
+        self.send_count += 1;
         assert!(self.in_flight.insert(conn.slot, buffer).is_none(), "two sends at once");
     }
 
@@ -134,13 +134,13 @@ impl Harness {
         self.connect(slot);
         self.receive(slot, &frame(RequestKind::Hello, 0, &Hello::default().encode()));
         self.turn();
-        self.deliver();
+        self.complete_sends();
         self.received.clear();
-        self.net.sends = 0;
+        self.net.send_count = 0;
     }
 
     /// Completes all in-flight sends.
-    pub fn deliver(&mut self) {
+    pub fn complete_sends(&mut self) {
         for (slot, bytes) in std::mem::take(&mut self.net.in_flight) {
             self.on_net(NetEvent::Sent { conn: conn(slot), buffer: Vec::new() });
             self.received.entry(slot).or_default().extend_from_slice(&bytes);
@@ -149,7 +149,7 @@ impl Harness {
 
     /// Completes all sends, and returns the client's unread frames as (kind, request id, body).
     pub fn frames(&mut self, slot: u32) -> Vec<(u8, u64, Vec<u8>)> {
-        self.deliver();
+        self.complete_sends();
         let bytes = self.received.remove(&slot).unwrap_or_default();
         let mut rest = &bytes[..];
         let mut frames = Vec::new();
@@ -160,7 +160,7 @@ impl Harness {
         frames
     }
 
-    /// Returns (connections, pending writes, pending write bytes, pending reads, connections waiting for a permit).
+    /// Returns (connections, pending writes, pending write bytes, pending reads, throttled connections).
     pub fn gauges(&self) -> (u64, u64, u64, u64, u64) {
         let counters = self.edge.counters();
         let [writes, bytes, reads] = [&counters.writes_pending, &counters.write_bytes_pending, &counters.reads_pending];

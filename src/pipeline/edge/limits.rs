@@ -1,4 +1,4 @@
-//! Limits on the connections of an edge stage. `account` limits their memory.
+//! Limits on the connections of an edge stage. Their memory is limited separately, by `MemoryAccount`.
 
 use quorate_base::Nanos;
 

@@ -41,7 +41,7 @@ fn writes_and_replies_are_batched_per_turn() {
     assert!(harness.take_proposals().is_none());
 
     harness.send_outcomes(&[(1, b"a"), (2, b"bb"), (3, b""), (4, b"d")]);
-    assert_eq!(harness.net.sends, 2, "one per connection");
+    assert_eq!(harness.net.send_count, 2, "one per connection");
     let reply = ResponseKind::Reply as u8;
     assert_eq!(harness.frames(0), [(reply, 10, b"a".to_vec()), (reply, 11, b"bb".to_vec()), (reply, 12, vec![])]);
     assert_eq!(harness.frames(1), [(reply, 99, b"d".to_vec())]);
@@ -74,7 +74,8 @@ fn connection_pauses_without_permits_and_resumes() {
     assert_eq!(harness.gauges(), (2, 2, proposals.commands.len() as u64, 0, 2));
     harness.turn();
     assert!(harness.take_proposals().is_none(), "nothing enters without a permit");
-    // Two permits are released. Both go to the longest-waiting connection, which then queues behind the other connection.
+    // Two writes complete, which makes room for two more. Both places go to the connection that has waited longest, which then
+    // queues behind the other connection.
     harness.send_outcomes(&[(1, b""), (2, b"")]);
     assert_eq!(payloads(&harness.take_proposals().unwrap()), [put(b"x"), put(b"x")]);
     harness.send_outcomes(&[(3, b""), (4, b"")]);
@@ -91,7 +92,7 @@ fn outcomes_for_closed_connections_return_their_permits() {
     harness.send_put(0, 1, b"x");
     harness.turn();
     harness.close(0);
-    // The slot's next owner must not get the reply.
+    // A new connection that reuses the slot must not get the reply.
     harness.connect_to(ConnId { slot: 0, generation: 2 }, native::LISTENER);
     harness.send_outcomes(&[(1, b"reply")]);
     assert_eq!(harness.gauges(), (1, 0, 0, 0, 0));
@@ -104,9 +105,9 @@ fn a_write_without_an_outcome_has_an_unknown_result() {
     (0..4).for_each(|n| harness.send_put(0, n, b"x"));
     harness.turn();
     harness.from_apply.send(EdgeOut::OutcomesUnknown { below_sequence: 2 });
-    // The first message skips sequence 2. The second repeats 1 and 3 before it delivers 4.
+    // The first message of outcomes skips sequence number 2. The second repeats the numbers 1 and 3 before it delivers 4.
     harness.send_outcomes(&[(3, b"c")]);
-    harness.deliver();
+    harness.complete_sends();
     harness.send_outcomes(&[(1, b"late"), (3, b"late"), (4, b"d")]);
     let kinds: Vec<(u8, u64)> = harness.frames(0).into_iter().map(|(kind, request, _)| (kind, request)).collect();
     let (reply, error) = (ResponseKind::Reply as u8, ResponseKind::Error as u8);
@@ -145,7 +146,7 @@ fn a_client_that_does_not_read_is_paused_and_then_disconnected() {
     harness.receive(0, &ping.repeat(20));
     assert_eq!(harness.net.paused.get(&0), Some(&true), "320 bytes of replies wait");
     harness.turn();
-    harness.deliver();
+    harness.complete_sends();
     harness.turn();
     assert_eq!(harness.net.paused.get(&0), Some(&false));
     assert_eq!(harness.frames(0).len(), 20);
@@ -166,14 +167,14 @@ fn a_completed_send_wakes_the_edge_only_if_more_output_waits() {
     let mut harness = Harness::with_clients(1);
     harness.send_ping(0, 1);
     harness.turn();
-    harness.deliver();
+    harness.complete_sends();
     assert!(!harness.edge.has_work());
     for request in [2, 3] {
         harness.send_ping(0, request);
         harness.turn();
     }
     assert!(!harness.edge.has_work());
-    harness.deliver();
+    harness.complete_sends();
     assert!(harness.edge.has_work(), "the second reply waits behind the first");
 }
 
@@ -207,11 +208,11 @@ fn a_client_without_a_hello_is_disconnected_after_five_seconds() {
 fn the_final_message_is_sent_before_the_close() {
     let mut harness = Harness::with_clients(1);
     harness.send_ping(0, 1);
-    harness.turn(); // The pong is being sent.
+    harness.turn(); // This starts the send of the pong, which stays in flight.
     harness.receive(0, &[0xff; 16]);
     harness.turn();
     assert!(harness.net.closed.is_empty(), "the error waits behind the pong");
-    harness.deliver();
+    harness.complete_sends();
     harness.turn();
     assert_eq!(harness.net.closed, [0]);
     let frames = harness.frames(0);
@@ -244,7 +245,7 @@ fn connections_above_the_limit_are_rejected() {
     assert_eq!((harness.net.closed.clone(), harness.edge.counters().rejected.read()), (vec![2], 1));
 }
 
-/// Regression: a connection that the door rejected during accept stayed open forever without being served.
+/// Checks that a connection that its door rejects while it is being accepted does not stay open.
 #[test]
 fn a_connection_that_the_door_refuses_is_closed() {
     let mut harness = Harness::with_clients(0);
@@ -265,7 +266,7 @@ fn idle_connections_own_no_buffers() {
     harness.receive(7, &frame(RequestKind::Write, 1, &put(b"x"))[9..]);
     harness.turn();
     harness.send_outcomes(&[(1, b"")]);
-    harness.deliver();
+    harness.complete_sends();
     assert_eq!(harness.edge.connections.allocated_buffer_count(), 0);
     let size = size_of::<Option<connections::Connection>>();
     assert!(size <= 392, "a connection takes {size} bytes");
@@ -283,17 +284,20 @@ fn operators_see_the_most_expensive_clients() {
     let list_connections = |harness: &mut Harness| {
         harness.now = harness.now.plus(Nanos::from_millis(1_000));
         let request_id = admin_handle.request_list(SortKey::Requests);
-        let mut turns = 0;
+        let mut turn_count = 0;
         loop {
             harness.turn();
-            turns += 1;
+            turn_count += 1;
             if let Some(list) = admin_handle.take_list(request_id) {
-                return (turns, list);
+                return (turn_count, list);
             }
         }
     };
-    let (turns, list) = list_connections(&mut harness);
-    assert!(turns > 2 && list.count_by_door["native"] == 2_500 && list.rows.len() < 2_500, "{turns} {list:?}");
+    let (turn_count, list) = list_connections(&mut harness);
+    assert!(
+        turn_count > 2 && list.count_by_door["native"] == 2_500 && list.rows.len() < 2_500,
+        "{turn_count} {list:?}"
+    );
     let top_rows: Vec<_> = list.rows[..3].iter().map(|row| (row.conn, row.request_rate, row.door)).collect();
     assert_eq!(top_rows[..2], [(conn(1_700), 3, "native"), (conn(2_400), 1, "native")]);
     assert_eq!(top_rows[2].1, 0);
@@ -326,7 +330,8 @@ fn respond(harness: &mut Harness, reads: &Reads, bytes: usize) {
     harness.from_apply.send(EdgeOut::ReadResponses(message));
 }
 
-/// Creates a harness as edge 0 of an account that allows connections 12,000 bytes.
+/// Creates a harness whose edge is the first of `edge_count` edges. The connections of all these edges may use 12,000 bytes in
+/// total.
 fn low_memory_harness(edge_count: usize) -> (Harness, Arc<MemoryAccount>) {
     let (mut harness, account) = (Harness::with_clients(0), Arc::new(MemoryAccount::new(16_000, edge_count)));
     harness.edge.set_account(account.clone(), 0);
@@ -347,7 +352,7 @@ fn largest_connection_is_closed_when_memory_is_low() {
         harness.turn();
     }
     assert_eq!(harness.net.closed, [1]);
-    harness.deliver();
+    harness.complete_sends();
     harness.turn();
     assert_eq!(harness.edge.counters().unsent_bytes.read(), 0);
     assert!(account.usage_by_category().all(|(_, bytes)| bytes == 0));
@@ -397,25 +402,25 @@ fn pending_reads_of_a_closed_connection_are_marked_abandoned() {
 fn output_per_turn_is_bounded() {
     let mut harness = Harness::with_clients(1);
     send_read_responses(&mut harness, 0, 100, 100_000);
-    let (mut turns, mut previous_unsent) = (0, 0);
+    let (mut turn_count, mut previous_unsent) = (0, 0);
     let counters = harness.edge.counters();
     while harness.turn().has_more_work {
         let unsent = counters.unsent_bytes.read();
         assert!(unsent - previous_unsent < 1_300_000, "{} bytes in one turn", unsent - previous_unsent);
-        turns += 1;
+        turn_count += 1;
         previous_unsent = unsent;
     }
-    assert!(turns >= 8, "{turns} turns");
+    assert!(turn_count >= 8, "{turn_count} turns");
     while let Some(chunk) = harness.net.in_flight.get(&0) {
         assert!(chunk.len() < 200_000, "a send of {} bytes", chunk.len());
-        harness.deliver();
+        harness.complete_sends();
         harness.turn();
     }
     assert_eq!(harness.received[&0].len(), 100 * (100_000 + wire::HEADER_BYTES));
 }
 
 #[test]
-fn several_edges_and_the_budgets_share_one_limit() {
+fn edges_and_forwarded_requests_share_one_memory_limit() {
     let account = Arc::new(MemoryAccount::new(64_000, 3));
     let total_bytes = || account.usage_by_category().map(|(_, bytes)| bytes).sum::<u64>();
     let mut edges = [0, 1, 2].map(|edge_index| {

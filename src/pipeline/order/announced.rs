@@ -18,8 +18,8 @@ pub struct AnnouncedState {
     cluster_view: Arc<ClusterView>,
     /// The leader, epoch, feature level and configuration version that `cluster_view` was built from.
     view_inputs: Option<(Option<NodeId>, Epoch, u16, Option<ConfigVersion>)>,
-    /// The serving flag last sent to the edges.
-    serving: bool,
+    /// The value last sent to the edges in `EdgeOut::Serving`.
+    is_serving: bool,
     /// The configuration version last sent to the peer stage.
     config: Option<ConfigVersion>,
     /// Whether the newest configuration includes this node's incarnation.
@@ -31,7 +31,7 @@ pub struct AnnouncedState {
 }
 
 impl AnnouncedState {
-    /// `commit` is the commit index recovered from disk.
+    /// Creates the initial state. `commit` is the commit index that was recovered from disk.
     pub fn new(commit: Index) -> AnnouncedState {
         AnnouncedState {
             commit: (commit, Nanos(0)),
@@ -45,20 +45,21 @@ impl AnnouncedState {
     }
 
     pub fn is_serving(&self) -> bool {
-        self.serving
+        self.is_serving
     }
 
     pub fn is_member(&self) -> bool {
         self.is_member
     }
 
-    /// Returns true, at most once, if the apply stage still needs the minimum index for local reads.
+    /// Records that local reads are enabled. Returns true if they were not, in which case the caller must send
+    /// `ApplyIn::MinReadIndex`.
     pub fn enable_local_reads(&mut self) -> bool {
         !replace(&mut self.are_local_reads_enabled, true)
     }
 
-    pub fn update_serving(&mut self, serving: bool) -> bool {
-        replace(&mut self.serving, serving) != serving
+    pub fn update_serving(&mut self, is_serving: bool) -> bool {
+        replace(&mut self.is_serving, is_serving) != is_serving
     }
 
     pub fn update_config(&mut self, config: Option<ConfigVersion>) -> bool {
@@ -78,7 +79,8 @@ impl AnnouncedState {
         is_due
     }
 
-    /// Refreshes the shared gauges. Returns a new cluster view if any other value has changed.
+    /// Updates the gauges in `ClusterView::live` in place. Returns a new cluster view if the leader, epoch, feature level or
+    /// configuration has changed.
     pub fn update_cluster_view(&mut self, replica: &Replica, level: u16) -> Option<Arc<ClusterView>> {
         let live_gauges = &self.cluster_view.live;
         live_gauges.leader_contact_at.set(replica.last_contact().0);

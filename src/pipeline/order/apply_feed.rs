@@ -9,16 +9,17 @@ use super::{APPLY_REQUEST_ID, Order};
 use crate::channel::Tx;
 use crate::message::ApplyIn;
 
-/// The maximum number of log reads in flight for the apply stage. Together they cover half of the read-ahead limit.
+/// The maximum number of log reads in flight for the apply stage. Together they cover half of `OrderLimits::read_ahead_bytes`.
 const FETCHES_MAX: usize = 8;
-/// The apply stage's queue holds at most this multiple of the read-ahead limit. The same bound applies to the committed batches
-/// that wait in the log cache.
+/// The apply stage's queue holds at most this multiple of `OrderLimits::read_ahead_bytes`. The same bound applies to the
+/// committed batches that wait in the log cache.
 const QUEUE_LIMIT_FACTOR: usize = 2;
-/// Batches leave this many slots free in the channel to the apply stage, so that reads and other messages do not overflow.
+/// Batches are sent only while the channel to the apply stage has more than this many free slots. The remaining slots are for
+/// reads and other messages.
 const RESERVED_SLOTS: usize = 8;
 
 /// The position of the apply stage in the log. That stage receives batches in order and without gaps. It receives no batches
-/// while it loads a snapshot. The read-ahead is bounded.
+/// while it loads a snapshot.
 #[derive(Debug, Default)]
 pub struct ApplyFeed {
     /// The last batch that the apply stage has reported as applied.
@@ -31,14 +32,15 @@ pub struct ApplyFeed {
     last_evicted: Index,
     /// The number of log reads in flight.
     fetches_in_flight: usize,
-    /// Whether the read-ahead is at its limit, so that the next read waits until the apply stage makes progress.
+    /// Whether so many batches are queued or read ahead that the feed must wait until the apply stage makes progress.
     pub is_at_limit: bool,
     /// Whether the feed is paused, because the apply stage is loading a snapshot or waiting for one.
     pub is_loading: bool,
 }
 
 impl ApplyFeed {
-    /// Starts above the log's base, whose snapshot must be loaded first.
+    /// Creates a feed that starts with the batch after `base`. Unless `base` is 0, the feed is paused until that checkpoint is
+    /// loaded.
     pub fn new(base: Index) -> ApplyFeed {
         ApplyFeed {
             applied: base,
@@ -70,7 +72,7 @@ impl ApplyFeed {
         }
     }
 
-    /// Takes the next cached batches up to `commit`, at most `max_batches`.
+    /// Returns the next batches up to index `commit` that are in memory, at most `max_batches`, and records them as sent.
     fn take_batches(&mut self, log: &Log, commit: Index, max_batches: usize) -> Vec<Batch> {
         let indexes = self.last_sent.next().0..=commit.0.min(self.last_sent.0 + max_batches as u64);
         let batches: Vec<Batch> = indexes.map_while(|index| log.batch(Index(index)).cloned()).collect();
@@ -130,8 +132,8 @@ impl Order {
             self.channels.apply.0.send_or_queue(ApplyIn::Committed(batches));
         }
         self.replica.evict(feed.last_sent);
-        // The apply stage may fall far behind while it waits for the disk. To bound memory, evict the excess durable batches and
-        // reread them later.
+        // The apply stage may fall far behind while it waits for the disk. To bound memory, drop the durable batches beyond the
+        // limit of `QUEUE_LIMIT_FACTOR` from the cache, and read them from disk later.
         feed.last_evicted = feed.last_evicted.max(feed.last_sent);
         while feed.last_evicted < commit.min(self.replica.durable()) {
             feed.last_evicted = feed.last_evicted.next();

@@ -8,7 +8,7 @@ use crate::message::EdgeOut;
 use crate::order::{Order, Proposal};
 
 /// The maximum bytes of commands in a batch that requests a snapshot while the log is full. Such a batch is proposed about once
-/// per second, so the log's reserve lasts many minutes.
+/// per second, so the space that the log reserves for these batches lasts many minutes.
 const FULL_LOG_BATCH_BYTES: usize = 32 << 10;
 
 impl Order {
@@ -17,8 +17,8 @@ impl Order {
         let node_id = self.replica.node_id();
         match self.replica.leader() {
             Some(leader) if leader == node_id => self.queue.admit(proposal),
-            // Forward only as a member. The leader would drop the commands of a non-member, and would not notice the gap when
-            // later commands arrive.
+            // Forward commands only if this node is a member. The leader would drop the commands of a non-member, and would not
+            // notice the gap when later commands arrive.
             Some(leader) if self.announced.is_member() => {
                 let epoch = self.replica.promised();
                 let Proposal { origin, first_sequence, count, commands, .. } = proposal;
@@ -36,8 +36,8 @@ impl Order {
     }
 
     pub(super) fn propose(&mut self, now: Nanos, wall_ms: u64) {
-        // Propose no ordinary batches while the log is nearly full. It then accepts only a batch that requests a snapshot, which
-        // frees space.
+        // Propose no ordinary batches while the log is nearly full. The log then accepts only a batch that requests a snapshot,
+        // because a snapshot lets it free space.
         while !self.queue.is_empty()
             && !self.disk_space.is_log_full
             && !self.is_writing_final_checkpoint()
@@ -69,7 +69,7 @@ impl Order {
                 self.snapshots.not_before = now.plus(self.disk_space.snapshot_backoff());
             }
             // If no disk has space for the snapshot either, no other batch can enter the log. This batch therefore also carries
-            // rejections, and deletions that shrink the next snapshot.
+            // the queued commands. Those that add data are replaced with rejections, and the deletions shrink the next snapshot.
             let includes_commands =
                 self.disk_space.is_log_full && self.disk_space.rejects_writes && !self.queue.is_empty();
             let body = if includes_commands {

@@ -1,5 +1,5 @@
-//! Decides whether the cluster has disk space for more data. The leader checks before a command enters the log. The apply stage
-//! never checks, because it must be deterministic and disks differ between nodes.
+//! Decides whether the cluster has disk space for more data. The leader makes this check before a command enters the log. The
+//! apply stage cannot make the check, because that stage must be deterministic and disks differ between nodes.
 
 use std::sync::Arc;
 
@@ -14,12 +14,12 @@ use crate::volume::VolumeStats;
 pub struct SpaceMonitor {
     /// Disk space, as measured by the runtime.
     pub volume: Arc<VolumeStats>,
-    /// The file system is full, although the data directory has not reached its limit.
+    /// Whether the file system is full, although the data directory has not reached its limit.
     pub is_disk_full: bool,
-    /// The log has no spare segment.
+    /// Whether the log has run out of spare segments.
     pub is_log_full: bool,
     /// The leader transfers leadership if the log is still full at this time.
-    transfer_at: Nanos,
+    leadership_transfer_at: Nanos,
     /// The estimated size of a snapshot of the state, in bytes.
     pub state_size: u64,
     /// Leader only: the largest state that a majority of the nodes can store.
@@ -45,11 +45,11 @@ impl SpaceMonitor {
 
     /// Allows time for a snapshot to free the log before leadership is transferred.
     pub fn postpone_transfer(&mut self, now: Nanos) {
-        self.transfer_at = now.plus(self.snapshot_backoff());
+        self.leadership_transfer_at = now.plus(self.snapshot_backoff());
     }
 
     pub fn is_transfer_due(&self, now: Nanos) -> bool {
-        self.is_log_full && now >= self.transfer_at
+        self.is_log_full && now >= self.leadership_transfer_at
     }
 
     /// Leader only: whether too few nodes have space for new files to form a majority.
@@ -57,8 +57,8 @@ impl SpaceMonitor {
         self.quorum_capacity == 0
     }
 
-    /// The bytes of state that this disk can hold. 0 means that a write ran out of space, and only another write can show whether
-    /// space is available again. A measured capacity needs no such trial write, so it is never reported as 0.
+    /// The bytes of state that this disk can hold. The result is 0 only if a write has run out of space, in which case only
+    /// another write can show whether space is available again. Otherwise the result is at least 1.
     pub fn capacity(&self) -> u64 {
         if self.is_disk_full { 0 } else { self.volume.state_max().max(1) }
     }
@@ -69,7 +69,8 @@ impl SpaceMonitor {
         backoff.clamp(Nanos::from_millis(1_000), Nanos::from_millis(30_000))
     }
 
-    /// Decides whether to reject commands that add data. Returns true if the capacity has changed.
+    /// Records `capacity`, the size in bytes of the largest state that a majority can store, and decides whether to reject
+    /// commands that add data. Returns true if the capacity has changed.
     fn update_quorum_capacity(&mut self, capacity: u64) -> bool {
         // Use hysteresis, so that writes resume only once there is some margin.
         let limit = if self.rejects_writes { capacity - capacity / 32 } else { capacity };

@@ -13,7 +13,8 @@ use crate::order::digests::DigestVerdict;
 use crate::order::{Order, OrderLimits};
 use crate::peer::{MemberList, PeerIn};
 
-/// The maximum log bytes retained when no member lags. An older base would pin the extents of more checkpoints.
+/// The maximum bytes of log that are kept below the newest checkpoint while no member lags. Keeping more would need an older
+/// base, and so would keep the extents of more checkpoints on disk.
 const RETAINED_BYTES_MAX: u64 = 32 << 20;
 
 impl Order {
@@ -26,12 +27,12 @@ impl Order {
         self.timings.latencies()
     }
 
-    /// Whether the last turn sent the peers only commit notices, which no node is waiting for.
+    /// Whether the last turn sent the peers nothing but announcements of the commit index, which are not urgent.
     pub fn sent_only_commit_notices(&self) -> bool {
         self.has_only_commit_notices
     }
 
-    /// Sets the key of this node's data directory.
+    /// Tells the replica the fingerprint of the key with which this node identifies itself to its peers.
     pub fn set_key(&mut self, key: Fingerprint) {
         self.replica.set_key(self.replica.member_id(), key);
     }
@@ -55,7 +56,7 @@ impl Order {
         effects.extend(self.replica.poll_effects());
         for effect in effects.drain(..) {
             match effect {
-                // Without a checkpoint there is nothing to offer yet; the follower is probed again.
+                // Drop the offer of a checkpoint whose root this node does not have. The leader will probe the follower again.
                 Effect::Send { msg: Msg::SnapshotOffer { base, .. }, .. }
                     if self.snapshots.root(base.index).is_none() => {}
                 Effect::Send { to, msg } => self.outbox.push((to, msg)),
@@ -233,7 +234,7 @@ impl Order {
         self.send_to_peer(PeerIn::Members { peers, local_addr, member_list, keys });
         let is_member = self.replica.config().contains(self.replica.member_id());
         if self.announced.update_membership(is_member) {
-            // The leader ignored this node's commands until now. (Found by the simulator with native clients, seed 42.)
+            // This node has just become a member. Until now, the leader would have ignored its commands.
             self.resubmit();
         }
     }

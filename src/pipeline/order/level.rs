@@ -38,7 +38,7 @@ impl FeatureLevel {
         let envelope = Envelope {
             realm: RealmId::Core as u8,
             kind: core::RAISE_LEVEL,
-            feature: next_level, // A build that does not support this level stops here, with a message.
+            feature: next_level, // A build that does not support this level halts when it reaches this command.
             ..Envelope::default()
         };
         let mut command = Vec::new();

@@ -12,8 +12,8 @@ use super::Order;
 use super::announced::member_infos;
 use crate::message::EdgeOut;
 
-/// How long the leader retries a change that fails for a transient reason. A learner that reports being ready may still lack its
-/// last batches, and a promotion may not be committed yet.
+/// How long the leader retries a change that fails for a transient reason. For example, a learner that reports being ready may
+/// still lack its last batches, or an earlier promotion may not be committed yet.
 const TRANSIENT_RETRY_PERIOD: Nanos = Nanos(1_000_000_000);
 
 /// The client or the node that waits for the outcome.
@@ -21,7 +21,7 @@ const TRANSIENT_RETRY_PERIOD: Nanos = Nanos(1_000_000_000);
 pub(super) enum Requester {
     /// A client of this node. Its edge identifies the request by `tag`.
     Client { edge_id: u8, tag: u64 },
-    /// A client of another node, which identifies the request by this id.
+    /// A client of another node. That node identifies the request by `id`.
     Node { node: NodeId, id: u64 },
 }
 
@@ -83,7 +83,7 @@ impl Order {
         }
     }
 
-    /// Takes the next step, if possible. Returns an outcome when the request is finished.
+    /// Advances a change request to its next state, if possible. Returns an outcome when the request is finished.
     fn advance_change(&mut self, now: Nanos, wall_ms: u64, state: &mut ChangeState) -> Option<ChangeOutcome> {
         match state {
             ChangeState::New(change) => match self.replica.leader() {
@@ -93,7 +93,8 @@ impl Order {
                 },
                 Some(leader) if self.announced.is_member() => {
                     let (id, change) = (self.reads.allocate_id(), change.clone());
-                    // A member's absence proves its removal only if an earlier committed configuration listed the member.
+                    // The removal counts as done once the committed configuration lacks the member. That test is valid only if
+                    // the committed configuration lists the member now.
                     let (_, committed) = self.replica.log().config_for(self.replica.commit());
                     let removed = match change {
                         MemberChange::Remove { node } => committed.member(node).map(|member| member.id),
@@ -123,8 +124,8 @@ impl Order {
         None
     }
 
-    /// If this leader is not a voter in `target`, transfers leadership to a node that is, and returns true. If the leader removed
-    /// itself instead, the other nodes would first have to detect the missing leader.
+    /// If this leader is not a voter in `target`, tries to transfer leadership to a node that is a voter there. Returns whether a
+    /// transfer has started. If the leader removed itself instead, the other nodes would first have to detect the missing leader.
     fn transfer_if_leaving(&mut self, now: Nanos, target: &[MemberInfo]) -> bool {
         let will_vote = |id: NodeId| target.iter().any(|info| info.node == id && info.is_voter);
         let is_leaving = !will_vote(self.replica.node_id());

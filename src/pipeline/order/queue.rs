@@ -48,7 +48,8 @@ impl UnappliedProposals {
         self.0.entry(proposal.origin.edge_id()).or_default().push_back(proposal);
     }
 
-    /// Drops the proposals of `edge_id` that are fully applied, given its last applied sequence `up_to`.
+    /// Drops the proposals of `edge_id` that are fully applied, given `up_to`, the sequence number of that edge's last applied
+    /// command.
     pub fn on_applied(&mut self, edge_id: u8, up_to: u64) {
         let Some(proposals) = self.0.get_mut(&edge_id) else { return };
         let is_applied = |proposal: &Proposal| proposal.first_sequence + u64::from(proposal.count) <= up_to + 1;
@@ -101,7 +102,9 @@ impl ProposalQueue {
         let next_sequence = self.next_sequence.entry(proposal.origin).or_insert(proposal.first_sequence);
         let end = proposal.first_sequence + u64::from(proposal.count);
         if proposal.first_sequence > *next_sequence || end <= *next_sequence {
-            return; // A duplicate or a gap. A gap means that the link broke, so the origin will resend everything.
+            // The proposal is a duplicate, or follows a gap in the sequence numbers. A gap means that the link broke, so the
+            // origin will resend everything.
+            return;
         }
         if proposal.first_sequence < *next_sequence {
             let duplicate_count = (*next_sequence - proposal.first_sequence) as usize;
@@ -164,8 +167,8 @@ impl ProposalQueue {
         }
     }
 
-    /// Dequeues the body of the next batch, which is up to `max_bytes` or a single larger proposal. With `rejects_writes`,
-    /// commands that add data are replaced with rejections.
+    /// Dequeues the body of the next batch: as many proposals as fit into `max_bytes`, but at least one. If `rejects_writes` is
+    /// true, commands that add data are replaced with rejections.
     pub fn take_body(&mut self, max_bytes: usize, rejects_writes: bool) -> BatchBuilder {
         let mut bytes = 0;
         let fits = |proposal: &&Proposal| {
@@ -184,15 +187,14 @@ impl ProposalQueue {
 }
 
 /// Whether a small batch should wait for more commands. A batch smaller than a page costs every node as many synced writes,
-/// messages and wakeups as a full page. It is therefore sent immediately only if it is about as large as all in-flight batches
-/// combined. Two sequential writers then never wait for each other, while many writers share batches.
+/// messages and wakeups as a full page. It is therefore sent immediately only if its size, `bytes`, is at least three quarters of
+/// the size of all batches in flight. Two sequential writers then never wait for each other, while many writers share batches.
 fn should_linger(bytes: usize, in_flight_bytes: usize) -> bool {
     in_flight_bytes / 4 * 3 > bytes
 }
 
 /// Splits one turn's commands into proposals that each fit in a batch. A proposal never spans batches, and a busy edge can
-/// receive more than a batch per turn. (Without the split, 3,000 writes of 1 KB in one turn stopped a leader and then its
-/// successor.)
+/// receive more than a batch per turn.
 pub fn split_proposals(input: Proposals, max_bytes: usize, arrived_at: Nanos) -> Vec<Proposal> {
     let Proposals { origin, first_sequence, count, commands } = input;
     if commands.len() <= max_bytes {
@@ -276,7 +278,8 @@ mod tests {
         assert_eq!(drain(&mut queue), 128);
     }
 
-    /// Followers of release 0.3.0 forward oversized commands.
+    /// Checks that the leader rejects an oversized command itself, because followers of release 0.3.0 forward commands without
+    /// checking their size.
     #[test]
     fn a_forwarded_command_that_no_batch_can_hold_is_rejected() {
         let mut commands = vec![0; ENVELOPE_BYTES + BATCH_MAX];

@@ -6,8 +6,9 @@ use quorate_journal::message::StoreIn;
 use super::Order;
 use crate::message::ApplyIn;
 
-/// How long a shutdown waits for the leadership transfer and for the final checkpoint.
+/// How long a shutdown waits for the leadership transfer.
 const TRANSFER_TIMEOUT: Nanos = Nanos(1_000_000_000);
+/// How long a shutdown waits for the final checkpoint.
 const CHECKPOINT_TIMEOUT: Nanos = Nanos(5_000_000_000);
 
 #[derive(Clone, Copy, Debug)]

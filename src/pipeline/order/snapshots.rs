@@ -23,9 +23,9 @@ pub struct SnapshotTracker {
     log_bytes: u64,
     /// The index of each recent snapshot, and the value of `log_bytes` at that index.
     log_positions: VecDeque<(Index, u64)>,
-    /// Leader only: a snapshot was proposed and has neither completed nor failed.
+    /// Leader only: whether a snapshot was proposed and has neither completed nor failed.
     pub is_requested: bool,
-    /// A checkpoint was requested from the apply stage and has not started yet.
+    /// Whether a checkpoint was requested from the apply stage and has not started yet.
     is_checkpoint_requested: bool,
     /// The earliest time to propose the next snapshot, used to back off after a failure.
     pub not_before: Nanos,
@@ -34,7 +34,8 @@ pub struct SnapshotTracker {
 }
 
 impl SnapshotTracker {
-    /// `checkpoints` lists the loadable checkpoints, oldest first. `log_bytes` is the size of the log above its base.
+    /// Creates a tracker. `checkpoints` lists the loadable checkpoints, oldest first. `log_bytes` is the size of the log above
+    /// its base.
     pub fn new(checkpoints: Vec<(Base, Arc<Root>)>, log_bytes: u64) -> SnapshotTracker {
         let roots = checkpoints.iter().map(|(base, root)| (base.index, root.clone())).collect();
         SnapshotTracker { roots, load_candidates: checkpoints, log_bytes, ..SnapshotTracker::default() }
@@ -75,7 +76,8 @@ impl SnapshotTracker {
         }
     }
 
-    /// Returns the index above which the apply stage should write a checkpoint, or `None` if a request is already pending.
+    /// Marks a checkpoint as requested, and returns the log index that the new checkpoint must exceed. Returns `None` if a
+    /// request is already pending.
     pub fn request_checkpoint_once(&mut self) -> Option<Index> {
         let last_started_index = self.log_positions.back().map_or(Index(0), |(index, _)| *index);
         (!std::mem::replace(&mut self.is_checkpoint_requested, true)).then_some(last_started_index.max(self.newest()))
@@ -114,8 +116,8 @@ impl SnapshotTracker {
         !self.pending_rebases.is_empty()
     }
 
-    /// Called once `base` is durable in the superblock. Returns the oldest rebase that is now complete, with the snapshots to
-    /// remove.
+    /// Called once `base` is durable in the superblock. Returns the oldest pending base that is now durable, with the snapshots
+    /// that it makes obsolete.
     pub fn complete_rebase(&mut self, base: Index) -> Option<(Base, Vec<Index>)> {
         self.pending_rebases.front().filter(|(new_base, _)| new_base.index <= base)?;
         let (new_base, obsolete) = self.pending_rebases.pop_front()?;
@@ -130,8 +132,8 @@ mod tests {
 
     use super::*;
 
-    /// Regression: at peak load, the log on a 512 MB disk sometimes filled up if less than half of it was free when a snapshot
-    /// began.
+    /// Checks that a small log is still half free when a snapshot becomes due. With less free space, the log on a 512 MB disk can
+    /// fill up at peak load.
     #[test]
     fn a_small_log_is_half_free_when_a_snapshot_begins() {
         for (disk_limit, expected_ratio) in [(512 << 20, 0.5), (2 << 30, 0.5), (1 << 40, 0.625)] {

@@ -7,7 +7,7 @@ use quorate_replica::{PlanProgress, ProposeError};
 use super::Order;
 use crate::message::{AdminRequest, AdminResponse, ApplyIn, Status};
 
-/// A warning is logged if the disk takes this long for a batch.
+/// A warning is logged if a batch waits this long to be written to disk.
 const SLOW_DISK_THRESHOLD: Nanos = Nanos(1_000_000_000);
 
 impl Order {
@@ -98,7 +98,8 @@ impl Order {
         });
     }
 
-    /// Warns of a slow disk. No client waits for the disk of a follower, so the operator would not notice otherwise.
+    /// Logs a warning if the disk is slow. An operator might not notice a slow follower otherwise, because no client waits for
+    /// its disk.
     pub(super) fn warn_of_slow_disk(&mut self, now: Nanos) {
         let (index, lag) = self.timings.disk_lag(now);
         if lag >= SLOW_DISK_THRESHOLD
@@ -115,7 +116,7 @@ impl Order {
         }
     }
 
-    /// Describes the work in progress.
+    /// Describes the stage's pending work, to help diagnose a node that is stuck.
     pub fn describe_progress(&self) -> String {
         let (in_flight, unsent) = self.reads.counts();
         format!(

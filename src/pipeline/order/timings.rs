@@ -4,7 +4,7 @@ use quorate_base::{Index, Nanos};
 use quorate_journal::{Batch, BatchHeader};
 use quorate_observe::{LatencyTracker, SharedHistogram, Trace, Traces};
 
-/// Records each event of a batch in both the histograms and the traces, so that the two agree.
+/// Times the progress of batches. Each event is recorded in both the histograms and the traces, so that the two agree.
 #[derive(Debug, Default)]
 pub struct BatchTimings {
     commit: LatencyTracker,
@@ -72,7 +72,7 @@ impl BatchTimings {
         [("commit", commit), ("disk", disk), ("apply", apply)].map(|(name, tracker)| (name, tracker.published()))
     }
 
-    /// The first batch that is not on this node's disk yet, and how long it has waited.
+    /// The index of the first batch that is not on this node's disk yet, and how long it has waited.
     pub fn disk_lag(&self, now: Nanos) -> (u64, Nanos) {
         self.disk.oldest().map_or((0, Nanos(0)), |(index, started_at)| (index, now.since(started_at)))
     }

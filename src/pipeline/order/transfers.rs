@@ -14,10 +14,10 @@ use crate::message::{ApplyIn, ReceiveEvent};
 #[derive(Debug, Default)]
 pub(super) struct Transfers {
     /// The id of the current attempt to receive a delta. The apply stage's messages about earlier attempts are dropped.
-    attempt: u32,
+    attempt_id: u32,
     /// The index of the checkpoint being received.
     receiving: Option<Index>,
-    /// The root that the store has just sealed.
+    /// The root of the checkpoint that the store stage has just written. `StoreOut::SnapshotSealed` follows.
     pub sealed_root: Option<Arc<Root>>,
 }
 
@@ -31,9 +31,9 @@ impl Order {
     }
 
     pub(super) fn begin_receiving(&mut self, base: Base) {
-        self.transfers.attempt += 1;
+        self.transfers.attempt_id += 1;
         self.transfers.receiving = Some(base.index);
-        self.send_to_apply(ApplyIn::ReceiveDelta(Some((self.transfers.attempt, base))));
+        self.send_to_apply(ApplyIn::ReceiveDelta(Some((self.transfers.attempt_id, base))));
     }
 
     pub(super) fn end_receiving(&mut self, index: Index) {
@@ -42,8 +42,8 @@ impl Order {
         }
     }
 
-    pub(super) fn on_receive_event(&mut self, now: Nanos, attempt: u32, event: ReceiveEvent) {
-        let Some(index) = self.transfers.receiving.filter(|_| attempt == self.transfers.attempt) else {
+    pub(super) fn on_receive_event(&mut self, now: Nanos, attempt_id: u32, event: ReceiveEvent) {
+        let Some(index) = self.transfers.receiving.filter(|_| attempt_id == self.transfers.attempt_id) else {
             return;
         };
         match event {
@@ -74,8 +74,8 @@ impl Order {
         self.transfers.sealed_root = Some(root);
     }
 
-    /// Passes the damaged leaves that blocked readers have reported to the apply stage. The readers cannot wake that stage, so
-    /// the order stage, which runs at least once per heartbeat, polls for their reports.
+    /// Tells the apply stage about leaves that other threads have found damaged during blocking reads. Those threads cannot wake
+    /// that stage, so the order stage, which runs at least once per heartbeat, polls for their reports.
     pub(super) fn forward_damage_reports(&mut self) {
         let volume = &self.disk_space.volume;
         if volume.has_damage_reports.load(Ordering::Relaxed) && volume.has_damage_reports.swap(false, Ordering::Acquire)

@@ -29,16 +29,17 @@ use crate::peer::{AUTH_TIMEOUT, Inbound, LinkState, OPTIONAL_AUTH_TIMEOUT, Peers
 
 const CHALLENGE_MAGIC: &[u8; 8] = b"quorate?";
 pub(super) const RESPONSE_MAGIC: &[u8; 8] = b"quorate!";
-/// The callee's nonce begins with this prefix and the callee's node id, so that its proof cannot be relayed as that of another
-/// node. In release 0.3.0, the whole nonce is random.
+/// The callee's nonce begins with this prefix and the callee's node id, so that an attacker cannot pass off the callee's proof as
+/// another node's. In release 0.3.0, the whole nonce is random.
 const CALLEE_MAGIC: &[u8; 7] = b"callee:";
 /// Marks a hello that only one node may accept. The caller's nonce then begins with this prefix and the first `RECIPIENT_LEN`
 /// bytes of that node's key fingerprint.
 const RECIPIENT_MAGIC: &[u8; 6] = b"tokey:";
 const RECIPIENT_LEN: usize = 12;
-/// `magic u64 | nonce 32 | proof 32`
+/// The size of a challenge: `magic u64 | nonce 32 | proof 32`.
 const CHALLENGE_LEN: usize = 72;
-/// `magic u64 | proof 32`, then `signature 64` if the hello had one.
+/// The size of the response to a challenge: `magic u64 | proof 32`. A signature of `SIGNATURE_LEN` bytes follows if the hello was
+/// signed.
 const RESPONSE_LEN: usize = 40;
 const SIGNATURE_LEN: usize = 64;
 
@@ -47,7 +48,7 @@ const SIGNATURE_LEN: usize = 64;
 pub struct Authenticator {
     /// The cluster's secrets, or `None` if links are encrypted or local to this host.
     pub secrets: Option<Secrets>,
-    /// The data directory's key, or `None` if the directory had no space for it.
+    /// The data directory's key, or `None` if the disk was too full to store a key.
     pub key: Option<Arc<DirKey>>,
     nonce_key: hmac::Key,
     nonce_count: u64,
@@ -64,7 +65,8 @@ impl Default for Authenticator {
 }
 
 impl Authenticator {
-    /// `salt` is random, and new in each boot of each node.
+    /// Creates an authenticator without secrets. Nonces are derived from `salt`, which must be random and new in each boot of
+    /// each node.
     pub fn new(key: Option<Arc<DirKey>>, salt: [u8; 32]) -> Authenticator {
         Authenticator { secrets: None, key, nonce_key: hmac::Key::new(hmac::HMAC_SHA256, &salt), nonce_count: 0 }
     }
@@ -142,8 +144,8 @@ impl Authenticator {
         Ok(Some((response, matched_secret.is_first)))
     }
 
-    /// Consumes and verifies the response to the challenge `local_nonce`. Returns the signing key, if any, or `Ok(None)` if more
-    /// input is needed.
+    /// Consumes and verifies the response to the challenge that carried `local_nonce`. Returns `Ok(None)` if more input is
+    /// needed. Otherwise the inner `Option` holds the fingerprint of the caller's key, if the caller has signed.
     fn verify_response(
         secrets: &Secrets,
         hello: &Hello,
@@ -177,7 +179,8 @@ fn signed_bytes(hello: &Hello) -> Vec<u8> {
     [&hello.nonce.unwrap_or_default()[..], &hello.auth_input()].concat()
 }
 
-/// Verifies a hello that is not challenged. Returns the signing key, if the hello is signed.
+/// Verifies the signature of a hello when no challenge follows. Returns the fingerprint of the signing key, if the hello is
+/// signed.
 fn verify_hello(hello: &Hello) -> Result<Option<Fingerprint>, &'static str> {
     let Some(signed) = &hello.signature else { return Ok(None) };
     verify_signature(signed, "hello", &[&signed_bytes(hello)]).ok_or(BAD_SIGNATURE).map(Some)
@@ -246,7 +249,8 @@ impl Peers {
         true
     }
 
-    /// Returns the caller's hello and its key, once they are verified.
+    /// Reads and verifies the hello of a node that has dialled this node. Returns the hello and the fingerprint of the caller's
+    /// key, or `Ok(None)` if more input is needed.
     pub(super) fn read_hello(
         &mut self,
         inbound: &mut Inbound,

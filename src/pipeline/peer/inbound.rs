@@ -27,7 +27,7 @@ pub struct Inbound {
     pub partial_frame: Vec<u8>,
     /// The peer's hello, and the nonce that it was challenged with.
     pub challenge: Option<(Hello, Nonce)>,
-    /// The state of a query that was sent before any hello.
+    /// The state of the `PeerQuery`, if the peer has sent one instead of a hello.
     pub query_state: QueryState,
     /// A query that has yet to be forwarded to the admin port.
     pub admin_query: Option<AdminQuery>,
@@ -142,8 +142,8 @@ impl Peers {
         self.latest_connections.iter().find(|(sender, ..)| *sender == member).map(|(_, (boot, _), _)| *boot)
     }
 
-    /// Replaces the link to a member that has restarted without closing its connections, as after a power loss. The old link would
-    /// lose all messages until it times out, and with them the keep-alives of sessions.
+    /// Replaces the link to a member that has restarted without closing its connections, for example after a power loss. Until it
+    /// timed out, the old link would lose all messages, including the keep-alives of sessions.
     pub(super) fn redial_if_restarted(&mut self, now: Nanos, from: MemberId, boot: BootCount, net: &mut impl Net) {
         let has_stale_inbound = self.inbounds.values().any(|old| old.sender == Some(from) && old.boot < boot);
         if has_stale_inbound
@@ -156,12 +156,13 @@ impl Peers {
     }
 
     /// Closes the earlier connections of a member that has connected again. Their remaining messages would arrive after newer
-    /// ones, and promises are valid only if messages arrive in the order in which they were sent.
+    /// ones, and the promises of an election are valid only if messages arrive in the order in which they were sent.
     pub(super) fn close_older_connections(&mut self, from: MemberId, net: &mut impl Net) {
         close_matching(&mut self.inbounds, net, |inbound| inbound.sender == Some(from));
     }
 
-    /// Closes the connections that were admitted before this node knew their members' keys, and that lack those keys.
+    /// Closes the connections whose peers did not authenticate with the key that is now recorded for them. Such a connection was
+    /// admitted before this node knew the key.
     pub(super) fn close_wrong_key_connections(&mut self, net: &mut impl Net) {
         close_matching(&mut self.inbounds, net, |inbound| {
             inbound.sender.is_some_and(|from| has_wrong_key(&self.keys, from, inbound.key))
@@ -186,7 +187,7 @@ fn close_matching(inbounds: &mut BTreeMap<ConnId, Inbound>, net: &mut impl Net, 
     inbounds.extract_if(.., |_, inbound| predicate(inbound)).for_each(|(conn, _)| net.close(conn));
 }
 
-/// Whether `id` is connected to this node.
+/// Whether node `id` has an inbound connection to this node.
 pub fn has_inbound_from(inbounds: &BTreeMap<ConnId, Inbound>, id: NodeId) -> bool {
     inbounds.values().any(|inbound| inbound.sender.is_some_and(|from| from.id == id))
 }

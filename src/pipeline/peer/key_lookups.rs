@@ -1,4 +1,4 @@
-//! Looks up keys for the replica: see `replica::claims`.
+//! Asks other nodes for the members' public keys, so that the replica can verify who is connecting. See `replica::claims`.
 //!
 //! A lookup dials an address that the operator has given, and requests the member list on that connection. The address identifies
 //! the responding node, whereas a node that dials in can claim any id.
@@ -9,7 +9,7 @@ use quorate_replica::KeyReport;
 
 use super::{CHALLENGE_PREFIX, MemberList, PeerOut, PeerQuery, Peers, REDIAL_DELAY_MAX, decode_response, members};
 
-const TIMEOUT: Nanos = Nanos(5_000_000_000);
+const LOOKUP_TIMEOUT: Nanos = Nanos(5_000_000_000);
 /// The maximum size of a response. Every valid member list fits.
 const RESPONSE_BYTES_MAX: usize = 16 << 10;
 
@@ -19,7 +19,7 @@ pub struct KeyLookups {
     trusted_peers: Vec<String>,
     /// Whether `trusted_peers` are trusted only until this node has joined.
     is_join_only: bool,
-    pending: Vec<KeyLookup>,
+    pending_lookups: Vec<KeyLookup>,
 }
 
 #[derive(Debug, Default)]
@@ -38,19 +38,20 @@ struct KeyLookup {
 impl KeyLookups {
     /// Ends the lookups that have timed out, and returns the time of the next timeout.
     pub fn expire(&mut self, now: Nanos, net: &mut impl Net) -> Nanos {
-        let expired_lookups = self.pending.extract_if(.., |lookup| now.since(lookup.started_at) >= TIMEOUT);
+        let expired_lookups =
+            self.pending_lookups.extract_if(.., |lookup| now.since(lookup.started_at) >= LOOKUP_TIMEOUT);
         expired_lookups.filter_map(|lookup| lookup.conn).for_each(|conn| net.close(conn));
-        self.pending.iter().map(|lookup| lookup.started_at.plus(TIMEOUT)).min().unwrap_or(Nanos::MAX)
+        self.pending_lookups.iter().map(|lookup| lookup.started_at.plus(LOOKUP_TIMEOUT)).min().unwrap_or(Nanos::MAX)
     }
 
     /// Whether a lookup has output that waits for a send in flight.
     pub fn is_blocked_on_send(&self) -> bool {
-        self.pending.iter().any(|lookup| !lookup.output.is_empty())
+        self.pending_lookups.iter().any(|lookup| !lookup.output.is_empty())
     }
 }
 
 impl Peers {
-    /// Sets the peer addresses whose nodes may confirm the keys of members.
+    /// Sets the addresses of the nodes that this node trusts to report the members' public keys.
     pub fn set_trusted_peers(&mut self, addresses: Vec<String>) {
         self.lookups.trusted_peers = addresses;
         self.lookups.is_join_only = false;
@@ -62,34 +63,35 @@ impl Peers {
         self.lookups.is_join_only = true;
     }
 
-    /// Dials these members and the trusted peers.
+    /// Starts a key lookup at the address of each of `members`, and at each trusted peer.
     pub(super) fn look_up_keys(&mut self, now: Nanos, members: Vec<(NodeId, String)>, net: &mut impl Net) {
-        let KeyLookups { trusted_peers, is_join_only, pending } = &mut self.lookups;
+        let KeyLookups { trusted_peers, is_join_only, pending_lookups } = &mut self.lookups;
         let trusted_peers = trusted_peers.iter().filter(|_| !*is_join_only || self.member_list.is_joining());
         let members = members.into_iter().map(|(id, address)| (Some(id), address));
         for (member, address) in members.chain(trusted_peers.map(|address| (None, address.clone()))) {
             let is_recent = |lookup: &KeyLookup| {
                 lookup.member == member && lookup.address == address && now.since(lookup.started_at) < REDIAL_DELAY_MAX
             };
-            if !pending.iter().any(is_recent)
+            if !pending_lookups.iter().any(is_recent)
                 && let Some(socket_addr) = members::resolve(self.resolver.as_deref(), &address)
             {
                 self.dial_count += 1;
-                let token = self.dial_count << 8; // Link tokens have a nonzero node id in the low byte, so they cannot collide.
-                pending.push(KeyLookup { member, address, token, started_at: now, ..KeyLookup::default() });
+                // The low byte is zero, so this token differs from the dial tokens of links, which hold a node id there.
+                let token = self.dial_count << 8;
+                pending_lookups.push(KeyLookup { member, address, token, started_at: now, ..KeyLookup::default() });
                 net.dial(token, socket_addr);
             }
         }
     }
 
-    /// Handles a network event for a lookup. Returns false if the event does not belong to one.
+    /// Handles a network event for a lookup. Returns false if the event belongs to no lookup.
     pub(super) fn on_lookup_event(&mut self, event: &NetEvent<'_>, net: &mut impl Net) -> bool {
         let matches_event = |lookup: &KeyLookup| match event {
             NetEvent::Dialled { token, .. } | NetEvent::DialFailed { token, .. } => lookup.token == *token,
             _ => lookup.conn.is_some() && lookup.conn == event.conn(),
         };
-        let Some(index) = self.lookups.pending.iter().position(matches_event) else { return false };
-        let mut lookup = self.lookups.pending.swap_remove(index);
+        let Some(index) = self.lookups.pending_lookups.iter().position(matches_event) else { return false };
+        let mut lookup = self.lookups.pending_lookups.swap_remove(index);
         let stays_open = match event {
             NetEvent::Dialled { conn, identity, .. } => {
                 lookup.conn = Some(*conn);
@@ -115,7 +117,7 @@ impl Peers {
             lookup.is_sending = true;
             net.send(conn, std::mem::take(&mut lookup.output));
         }
-        self.lookups.pending.push(lookup);
+        self.lookups.pending_lookups.push(lookup);
         true
     }
 

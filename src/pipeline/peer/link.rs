@@ -13,22 +13,23 @@ pub struct Link {
     /// The peer's host name or IP address, and its port.
     pub address: String,
     pub state: LinkState,
-    /// The number of the `PeerOut::Up` event that announced the current connection.
-    pub number: u64,
+    /// The ordinal of the `PeerOut::Up` event that announced the current connection, counted from 1 over all links.
+    pub up_event_number: u64,
     pub outbox: Vec<u8>,
     /// Whether a send is in flight.
     pub is_sending: bool,
-    /// The buffer that is not in flight.
+    /// The buffer of the last completed send, kept for reuse as `outbox`.
     pub spare_buffer: Vec<u8>,
     pub backoff: Nanos,
     /// The earliest time for the next dial after the loss of an established connection.
     pub next_quick_redial_at: Nanos,
-    /// The peer has connected to this node but is not in its configuration. The link exists while that peer is connected. Without
-    /// such a link, a node that missed a membership change could not respond to the new members and would never learn of them.
+    /// Whether the peer has connected to this node without being in this node's configuration. The link exists while that peer is
+    /// connected. Without such a link, a node that missed a membership change could not respond to the new members and would
+    /// never learn of them.
     pub is_non_member: bool,
     /// If the peer is a non-member, the key that it presented. See `Authenticator::sign_hello_for`.
     pub recipient: Option<Fingerprint>,
-    /// This node's address has been sent to the other node.
+    /// Whether the hello on this link included this node's address from the configuration.
     pub has_sent_address: bool,
     /// During authentication, the hello that was sent and the part of the peer's challenge received so far.
     pub handshake: Option<(Hello, Vec<u8>)>,
@@ -39,7 +40,7 @@ impl Link {
         Link {
             address,
             state: LinkState::Down { dial_at },
-            number: 0,
+            up_event_number: 0,
             outbox: Vec::new(),
             is_sending: false,
             spare_buffer: Vec::new(),
@@ -56,8 +57,8 @@ impl Link {
     pub fn schedule_redial(&mut self, now: Nanos) {
         let dial_at;
         if matches!(self.state, LinkState::Up(_)) {
-            // Redial at once, because "connection refused" then shows that the process is gone. Limit the rate. Otherwise a peer
-            // that closes each connection after the handshake would keep both nodes busy.
+            // Redial at once, because a refused dial quickly shows that the peer's process is gone. Limit the rate of these
+            // redials, so that a peer that closes each connection after the handshake does not keep both nodes busy.
             dial_at = now.max(self.next_quick_redial_at);
             self.next_quick_redial_at = dial_at.plus(REDIAL_DELAY);
             self.backoff = REDIAL_DELAY;
@@ -75,7 +76,8 @@ impl Link {
     /// may have been lost with the previous connection. A new connection therefore carries no commands until the order stage has
     /// noticed the connection and resent all pending commands.
     pub fn accepts(&self, msg: &Msg, links_seen: u64) -> bool {
-        matches!(self.state, LinkState::Up(_)) && (links_seen >= self.number || !matches!(msg, Msg::Forward { .. }))
+        matches!(self.state, LinkState::Up(_))
+            && (links_seen >= self.up_event_number || !matches!(msg, Msg::Forward { .. }))
     }
 
     pub fn host(&self) -> &str {
@@ -93,13 +95,13 @@ pub enum LinkState {
     Down {
         dial_at: Nanos,
     },
-    /// Dials with tokens in this range are in progress. Another dial starts at `redial_at`.
+    /// The dials with tokens from `first_token` to `last_token` may be in progress. Another dial starts at `redial_at`.
     Dialling {
         first_token: u64,
         last_token: u64,
         redial_at: Nanos,
     },
-    /// The hello was sent, and the other node has to send its proof.
+    /// The hello was sent, and the other node has yet to prove that it has the cluster's secret.
     Authenticating {
         conn: ConnId,
         deadline: Nanos,

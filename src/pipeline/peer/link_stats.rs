@@ -1,5 +1,5 @@
 //! Measures the round-trip time to each peer. A probe is an append that requires an immediate response, which does not wait for
-//! the disk. The round trip ends with the first response that echoes the probe's read round or a later one.
+//! the disk. The round trip ends with the first response whose `read_round` field is at least that of the probe.
 
 use std::sync::Arc;
 
@@ -8,7 +8,8 @@ use quorate_doors::Traffic;
 use quorate_observe::Buckets;
 use quorate_replica::{Append, Msg};
 
-/// The histogram's bounds, as in etcd: from a tenth of a millisecond to three seconds.
+/// The bucket bounds of the round-trip histograms. They are the same as in etcd, and range from a tenth of a millisecond to three
+/// seconds.
 const BUCKET_BOUNDS: &[Nanos] = &{
     let mut bounds = [Nanos(100_000); 16];
     let mut index = 1;
@@ -25,7 +26,7 @@ pub struct LinkStats {
     /// The outstanding probe of each node, as (epoch, read round, send time).
     pending_probes: Vec<Option<(Epoch, u64, Nanos)>>,
     round_trips: Arc<[Buckets]>,
-    /// Indexed by node id. Any thread may read it.
+    /// The traffic counters of each peer, indexed by node id. Any thread may read them.
     pub traffic: Arc<[Traffic]>,
 }
 

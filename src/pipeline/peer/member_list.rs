@@ -25,7 +25,8 @@ impl MemberList {
         self.0.members().is_empty()
     }
 
-    /// Encodes the response: `cluster u128 | membership | this node's key 16`. Release 0.3.0 sends no keys, and ignores them.
+    /// Encodes the response: `cluster u128 | membership | this node's key 16`. A node of release 0.3.0 sends no keys, and ignores
+    /// the keys that it receives.
     pub fn encode(&self, cluster: ClusterId, key: Option<Fingerprint>, out: &mut Vec<u8>) {
         let redact = |member: &Member| {
             let is_known = member.incarnation != Incarnation::UNKNOWN;
@@ -67,7 +68,7 @@ mod tests {
         }
         let (cluster, decoded) = MemberList::decode(queries::decode_response(&bytes).unwrap().unwrap()).unwrap();
         assert_eq!((cluster, decoded.members().len()), (ClusterId(7), 3));
-        // A real incarnation would allow impersonation.
+        // The list must not reveal the real incarnations, which would help to impersonate a member.
         assert!(decoded.members().iter().all(|member| member.incarnation == REDACTED_INCARNATION));
         assert!(queries::decode_response(b"HTTP/1.1 400").is_err());
     }

@@ -1,4 +1,4 @@
-//! The nodes to keep links to, their addresses, and which certificates are valid for them.
+//! Keeps the set of links in line with the membership, resolves the members' addresses, and checks their certificates.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -77,8 +77,8 @@ impl Peers {
                 _ => removed_ids.push(*id),
             }
         }
-        // Links that were dialled before this node knew its own address are dialled again with the address, so that the other
-        // node can respond even if its configuration does not list this node.
+        // Redial the links that were opened before this node knew its own address. The new hello carries that address, so the
+        // other node can respond even if its configuration does not list this node.
         let has_local_address = self.address.is_some();
         let mut redialled_ids = Vec::new();
         for (id, link) in self.links.iter_mut().filter(|(_, link)| has_local_address && !link.has_sent_address) {

@@ -14,9 +14,9 @@ use super::{Inbound, NON_MEMBER_LINKS_MAX, Peers};
 /// The maximum number of inbound connections from non-members. It includes `MEMBERS_MAX`, because a joining node treats all
 /// members as non-members.
 pub const INBOUNDS_MAX: usize = MEMBERS_MAX + NON_MEMBER_LINKS_MAX;
-/// The maximum bytes of all non-members' incomplete frames. The same limit applies separately to their messages that wait for the
-/// order stage.
-const BYTES_MAX: usize = 3 * FRAME_MAX;
+/// The maximum total size of the incomplete frames received from non-members. The same limit applies separately to their messages
+/// that wait for the order stage.
+const NON_MEMBER_BYTES_MAX: usize = 3 * FRAME_MAX;
 /// The extra bytes charged for each batch, because a batch takes whole pages in memory.
 const BATCH_PADDING_BYTES: usize = 4096;
 
@@ -24,8 +24,9 @@ const BATCH_PADDING_BYTES: usize = 4096;
 pub struct NonMemberBudget {
     /// The number of messages sent to the order stage so far, from members and non-members.
     pub message_count: u64,
-    /// The sequence numbers and sizes of the non-members' waiting messages, and the sum of the sizes.
-    queued: VecDeque<(u64, usize)>,
+    /// For each message of a non-member that may still be waiting for the order stage: the value of `message_count` when it was
+    /// sent, and its size in bytes.
+    queued_messages: VecDeque<(u64, usize)>,
     queued_bytes: usize,
 }
 
@@ -55,14 +56,16 @@ impl Peers {
     }
 
     /// Enforces the limits on non-members. Closes their oldest connections while there are too many, and their largest
-    /// connections while their incomplete frames exceed `BYTES_MAX`.
+    /// connections while their incomplete frames exceed `NON_MEMBER_BYTES_MAX`.
     pub(super) fn evict_non_members(&mut self, net: &mut impl Net) {
         loop {
             let is_non_member = |inbound: &Inbound| inbound.sender.is_some_and(|sender| self.is_non_member(sender));
             let non_members = || self.inbounds.iter().filter(|(_, inbound)| is_non_member(inbound));
             let victim = if non_members().count() > INBOUNDS_MAX {
                 non_members().min_by_key(|(_, inbound)| inbound.accepted_at)
-            } else if non_members().map(|(_, inbound)| inbound.partial_frame.capacity()).sum::<usize>() > BYTES_MAX {
+            } else if non_members().map(|(_, inbound)| inbound.partial_frame.capacity()).sum::<usize>()
+                > NON_MEMBER_BYTES_MAX
+            {
                 non_members().max_by_key(|(_, inbound)| inbound.partial_frame.capacity())
             } else {
                 None
@@ -74,22 +77,23 @@ impl Peers {
         }
     }
 
-    /// Accounts for a non-member's message, which gets the next sequence number. `length` is its size on the wire.
+    /// Counts a non-member's message towards the bytes that wait for the order stage, and fails if they would exceed
+    /// `NON_MEMBER_BYTES_MAX`. `length` is the message's size on the wire.
     pub(super) fn charge_non_member(&mut self, msg: &Msg, length: usize) -> Result<(), &'static str> {
         let budget = &mut self.non_member_budget;
         let pending_count = self.tx.pending_count() as u64;
-        while let Some(&(sequence, bytes)) = budget.queued.front()
+        while let Some(&(sequence, bytes)) = budget.queued_messages.front()
             && sequence + pending_count < budget.message_count
         {
-            budget.queued.pop_front();
+            budget.queued_messages.pop_front();
             budget.queued_bytes -= bytes;
         }
         let batch_count = if let Msg::Append(append) = msg { append.batches.len() } else { 1 };
         let bytes = length + batch_count * BATCH_PADDING_BYTES;
-        if budget.queued_bytes + bytes > BYTES_MAX {
+        if budget.queued_bytes + bytes > NON_MEMBER_BYTES_MAX {
             return Err("too many messages of nodes that are not members are waiting");
         }
-        budget.queued.push_back((budget.message_count, bytes));
+        budget.queued_messages.push_back((budget.message_count, bytes));
         budget.queued_bytes += bytes;
         Ok(())
     }

@@ -29,13 +29,13 @@ use crate::channel::{Rx, Tx};
 pub const MEMBERS_QUERY: &[u8] = b"quorate:who";
 /// Sent instead of a hello to request an admin page. The page's name and a line feed follow.
 const PAGE_QUERY: &[u8] = b"quorate:say";
-/// The maximum length of a page name. It must fit a forwarded command that contains a host name.
+/// The maximum length of an admin page's name. A forwarded admin command is sent as a page name, and may contain a host name.
 const PAGE_NAME_MAX: usize = 512;
 /// Precedes the nonce in a challenge.
 pub const CHALLENGE_PREFIX: &[u8] = b"quorate?";
 
 const MAGIC: &[u8; 8] = b"quorate:";
-/// An error body in the admin port's JSON format.
+/// The response to a page query that no member has signed, in the JSON format of the admin port's errors.
 const NOT_A_MEMBER_BODY: &[u8] = br#"{"error":"it responds only to members, and its configuration does not record the key of this node's data directory"}"#;
 pub(super) const NOT_A_QUORATE_NODE: &str = "the server at that address is not a quorate node";
 
@@ -79,8 +79,8 @@ impl PeerQuery {
         }
     }
 
-    /// Returns the response to `callee`'s nonce: `magic u64 | proof 32`, followed for a page by `public key 32 | signature 64`.
-    /// Fields for which the requester has no secret or key are zero.
+    /// Returns the response to `callee`'s nonce: `magic u64 | proof 32`, followed by `public key 32 | signature 64` if the query
+    /// is for an admin page. Fields for which the requester has no secret or key are zero.
     pub fn challenge_response(
         &self,
         callee: NodeId,
@@ -193,8 +193,8 @@ impl Peers {
         self.member_list.0.has_keys() || self.member_list.is_joining() && page != "node"
     }
 
-    /// Consumes and verifies the challenge response. Returns the member that signed the query, if any, or `Ok(None)` if more
-    /// input is needed.
+    /// Consumes and verifies the challenge response. Returns `Ok(None)` if more input is needed. Otherwise the inner `Option`
+    /// holds the member that signed the query, if any.
     fn authenticate_query(
         &self,
         nonce: &Nonce,

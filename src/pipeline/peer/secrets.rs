@@ -30,7 +30,7 @@ pub enum SecretsError {
 }
 
 impl Secrets {
-    /// `text` contains one secret per line.
+    /// Parses `text`, which contains one secret per line.
     pub fn new(text: &[u8], is_optional: bool) -> Result<Secrets, SecretsError> {
         Ok(Secrets { keys: Arc::new(Mutex::new(parse(text)?)), is_optional })
     }
@@ -52,7 +52,7 @@ impl Secrets {
         compute_mac(&self.current_keys()[0], purpose, parts)
     }
 
-    /// Returns the secret under which `mac` is valid, if any.
+    /// Returns the secret under which `mac` is the HMAC of `purpose` and `parts`, if there is one.
     pub fn verify(&self, purpose: &[u8], parts: &[&[u8]], mac: &[u8]) -> Option<MatchedSecret> {
         let (secrets, message) = (self.current_keys(), [&[purpose], parts].concat().concat());
         let index = secrets.iter().position(|secret| hmac::verify(secret, &message, mac).is_ok())?;
@@ -60,7 +60,7 @@ impl Secrets {
     }
 }
 
-/// The secret that the peer has proved to know.
+/// The secret that a peer has used for its proof.
 pub struct MatchedSecret {
     key: hmac::Key,
     pub is_first: bool,

@@ -57,7 +57,7 @@ struct Node {
 }
 
 impl Node {
-    /// `capacity` is the capacity of the channel to the order stage.
+    /// Creates the stage. Its channel to the order stage holds `capacity` messages.
     fn new(capacity: usize) -> Node {
         let ((_, rx), (tx, events)) = (channel(8), channel(capacity));
         Node { peers: Peers::new(member_id(1), CLUSTER, PEER_STATE, rx, tx), events, net: FakeNet::default() }
@@ -157,8 +157,8 @@ fn encode(msg: Msg) -> Vec<u8> {
     bytes
 }
 
-/// Regression: with too many peers, the stage evicted the entry with the lowest id, usually a member's. It then accepted a stale
-/// connection of that member as new.
+/// Checks that many short-lived peers do not make the stage forget a connected peer's latest connection. It would then accept a
+/// stale connection of that peer as new.
 #[test]
 fn short_lived_connections_do_not_evict_a_connected_peer() {
     let mut node = Node::new(1_000);
@@ -175,8 +175,8 @@ fn short_lived_connections_do_not_evict_a_connected_peer() {
     assert_eq!(node.net.closed, [conn(2)], "the stale connection is rejected");
 }
 
-/// Regression: messages from an older connection were delivered after those of a newer connection. A batch that a voter had
-/// already replaced was then counted as part of its log at the time of its promise.
+/// Checks that a peer's new connection closes its older one. Otherwise older messages could arrive after newer ones, and a leader
+/// could count a batch that a voter has already replaced.
 #[test]
 fn a_new_connection_replaces_earlier_ones() {
     let mut node = Node::new(64);
@@ -195,7 +195,7 @@ fn a_new_connection_replaces_earlier_ones() {
     assert_eq!([first, second], [member_id(3), member_id(2)]);
 }
 
-/// Regression: when its channel was full, the stage paused existing connections but still read from new ones.
+/// Checks that a full channel to the order stage also pauses the connections that are accepted later.
 #[test]
 fn new_connection_is_paused_under_backpressure() {
     let mut node = Node::new(1);
@@ -209,8 +209,7 @@ fn new_connection_is_paused_under_backpressure() {
     assert_eq!(node.net.paused[2..], [(conn(1), false), (conn(2), false)]);
 }
 
-/// Regression: a node with a new disk accepted messages from its own old incarnation until its log reached the entry in which it
-/// joined.
+/// Checks that a node accepts no messages from a peer with its own node id, such as its previous incarnation.
 #[test]
 fn a_peer_cannot_use_this_nodes_id() {
     let mut node = Node::new(64);
@@ -218,7 +217,7 @@ fn a_peer_cannot_use_this_nodes_id() {
     assert!(node.take_messages().is_empty());
 }
 
-/// The replica needs this message to elect a new leader when the leader shuts down.
+/// The replica needs `Msg::ShuttingDown` to elect a new leader when the leader shuts down.
 #[test]
 fn a_shutdown_notice_is_forwarded() {
     let mut node = Node::new(64);
@@ -248,7 +247,7 @@ fn new_connections_evict_only_unauthenticated_ones() {
     assert_eq!(node.peers.inbounds[&conn(1_000)].sender, Some(member_id(3)), "a member is always accepted");
 }
 
-/// Regression: a second query crashed the process if the first response had not been read yet.
+/// Checks that a second query on the same connection closes it, and that only a node with the secret gets the member list.
 #[test]
 fn the_member_list_is_sent_once_and_requires_the_secret() {
     let mut node = Node::new(64);
@@ -326,7 +325,7 @@ fn admin_responses_are_relayed_to_other_nodes() {
     assert_eq!((to, decode_response(&sent), node.net.sent.len()), (conn(1), Ok(Some(&b"all well"[..])), 0));
     node.connect(2, &[&query[..11], &[b'x'; 600]].concat());
     assert_eq!(node.net.closed, [conn(2)]);
-    // Regression: while the secret was optional, any client could send commands as if it were another node's admin port.
+    // Even while the secret is optional, a page query needs a proof. Otherwise any client could send admin commands.
     node.peers.set_secrets(secrets(SECRET, true));
     node.connect(3, &query);
     assert!(node.net.sent.remove(0).1.starts_with(CHALLENGE_PREFIX) && queries.is_empty());
@@ -334,7 +333,7 @@ fn admin_responses_are_relayed_to_other_nodes() {
     assert!(decode_response(&node.net.sent.remove(0).1).unwrap().is_some(), "a joining node may have no secret yet");
 }
 
-/// Regression: the stage kept waiting for a pending dial long after the network had recovered.
+/// Checks that the stage does not wait for a single pending dial, which may hang long after the network has recovered.
 #[test]
 fn slow_dial_is_retried_in_parallel_and_first_success_wins() {
     let mut node = Node::new(64);
@@ -354,7 +353,7 @@ fn slow_dial_is_retried_in_parallel_and_first_success_wins() {
 }
 
 #[test]
-fn a_new_link_forwards_no_commands_until_order_has_seen_it() {
+fn a_new_link_forwards_no_commands_until_the_order_stage_has_seen_it() {
     let mut node = Node::new(64);
     let leader = NodeId(2);
     node.add_link(ADDRESS);
@@ -367,7 +366,8 @@ fn a_new_link_forwards_no_commands_until_order_has_seen_it() {
     }
 }
 
-/// Regression: a follower sent keep-alives on a dead link to a leader that had restarted after a power loss.
+/// After a power loss, a member's old connections are dead but not closed. Checks that its hello with a higher boot count
+/// replaces the link, and that an impostor's hello does not.
 #[test]
 fn the_link_to_a_member_is_replaced_when_the_member_restarts() {
     let mut node = Node::new(64);
@@ -400,7 +400,7 @@ fn a_certificate_authenticates_the_member_whose_host_it_names() {
     }
 }
 
-/// Regression: a removed member could remove other members, because it still had the secret.
+/// A removed member still has the secret. Checks that an admin command also needs the signature of a current member.
 #[test]
 fn only_admin_commands_from_members_are_executed() {
     const COMMAND: &str = "order DELETE /member/2";
@@ -440,7 +440,8 @@ fn a_removed_member_cannot_impersonate_another_member() {
     }
 }
 
-/// Regression: a node that had just joined kept the connection of a caller whose key it could not check yet.
+/// A node that has just joined cannot check keys yet. Checks that it disconnects an impostor as soon as it learns the members'
+/// keys.
 #[test]
 fn a_caller_without_its_key_is_disconnected_when_the_key_becomes_known() {
     let mut node = Node::new(10);
@@ -452,8 +453,8 @@ fn a_caller_without_its_key_is_disconnected_when_the_key_becomes_known() {
     assert_eq!(Vec::from_iter(node.peers.inbounds.keys().copied()), [conn(4)]);
 }
 
-/// Regression: a process without the secret listened at the port of a stopped member. It obtained a valid proof by passing the
-/// caller's nonce on to a running member.
+/// An attacker may listen at the port of a stopped member, and pass the caller's nonce on to a running member. Checks that the
+/// caller rejects the proof obtained in this way.
 #[test]
 fn the_proof_of_a_callee_is_not_valid_for_another_node() {
     let mut node = Node::new(64);

@@ -67,7 +67,7 @@ impl Harness {
     }
 
     pub fn turn(&mut self) {
-        // Run two turns with a pause in between, so that an idle store writes its watermark.
+        // Let time pass between two turns, so that an idle store records its durable index on disk.
         self.store.turn(self.now, &mut self.disk);
         self.now = self.now.plus(Nanos::from_millis(10));
         self.store.turn(self.now, &mut self.disk);
@@ -117,14 +117,14 @@ impl Harness {
         self.outputs.iter().any(predicate)
     }
 
-    /// Completes one request in flight.
+    /// Completes the disk request at position `index` of those in flight, and runs the stage.
     pub fn complete(&mut self, index: usize) {
         let event = self.disk.complete(index);
         self.store.on_disk(self.now, event, &mut self.disk);
         self.turn();
     }
 
-    /// Runs until nothing is in flight.
+    /// Runs the stage and completes its disk requests until none is in flight.
     pub fn settle(&mut self) {
         self.turn();
         while !self.disk.in_flight.is_empty() {

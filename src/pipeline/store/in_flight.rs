@@ -12,7 +12,8 @@ pub struct InFlight {
     /// Consecutive batches, the oldest first.
     batches: VecDeque<InFlightBatch>,
     bytes: usize,
-    /// Incremented by each truncation or log reset. Completions with an older value are stale.
+    /// The number of truncations and log resets so far. Each write carries the value from when it began, so a write with an older
+    /// value belongs to a batch that was removed.
     fence: u32,
     written_index: Index,
 }
@@ -27,7 +28,7 @@ struct InFlightBatch {
 }
 
 impl InFlight {
-    /// Starts with a log that ends at `last_index`.
+    /// Creates an empty tracker for a log that ends at `last_index`.
     pub fn new(last_index: Index) -> InFlight {
         InFlight { batches: VecDeque::new(), bytes: 0, fence: 0, written_index: last_index }
     }
@@ -40,7 +41,7 @@ impl InFlight {
         self.batches.is_empty()
     }
 
-    pub fn bytes(&self) -> usize {
+    pub fn size_bytes(&self) -> usize {
         self.bytes
     }
 
@@ -53,7 +54,7 @@ impl InFlight {
         self.written_index
     }
 
-    /// Adds a batch that takes `pending_writes` writes. Returns the operation that identifies these writes.
+    /// Adds a batch of `bytes` bytes that needs `pending_writes` disk writes. Returns the operation that identifies these writes.
     pub fn push(&mut self, index: Index, epoch: Epoch, bytes: usize, pending_writes: usize) -> Op {
         let previous_index = self.batches.back().map_or(self.written_index, |batch| batch.index);
         assert_eq!(index, previous_index.next(), "the durable index would skip a batch");
@@ -83,7 +84,7 @@ impl InFlight {
         Some(batch.epoch)
     }
 
-    /// Forgets all batches after a truncation or reset. The log now ends at `last_index`.
+    /// Forgets all batches in flight, because the log was truncated or reset and now ends at `last_index`.
     pub fn reset(&mut self, last_index: Index) {
         *self = InFlight { fence: self.fence + 1, ..InFlight::new(last_index) };
     }
@@ -102,7 +103,7 @@ mod tests {
         assert_eq!((in_flight.pop_written(), in_flight.written_index()), (None, Index(4)));
         assert!(in_flight.on_write(0, Index(5)));
         assert_eq!([(); 3].map(|()| in_flight.pop_written()), [Some(Epoch(1)), Some(Epoch(2)), None]);
-        assert_eq!((in_flight.written_index(), in_flight.bytes()), (Index(6), 0));
+        assert_eq!((in_flight.written_index(), in_flight.size_bytes()), (Index(6), 0));
     }
 
     #[test]

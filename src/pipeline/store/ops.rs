@@ -1,5 +1,6 @@
-//! Tracks the store's in-flight disk operations. A token consists of a slot (low 32 bits) and that slot's generation (high 32
-//! bits), so a stale completion matches no operation.
+//! Tracks the store's in-flight disk operations. Each operation is identified by a token, which consists of its position in
+//! `DiskOps::slots` (low 32 bits) and the number of times that position was used before (high 32 bits). Therefore a stale
+//! completion matches no operation.
 
 use quorate_base::ports::{Disk, File};
 use quorate_base::{Block, Index};
@@ -15,7 +16,7 @@ pub enum Op {
         fence: u32,
         index: Index,
     },
-    /// A state frame that records the log as durable up to this index.
+    /// The write of a state frame (a frame without a batch) that records the log as durable up to this index.
     Watermark(Index),
     Superblock,
     Repair(Index),
@@ -37,7 +38,7 @@ impl DiskOps {
         self.slots.len() == self.free_slots.len()
     }
 
-    /// Describes the work in progress.
+    /// Lists the first few operations in flight, for diagnostics.
     pub fn describe(&self) -> String {
         format!("in flight {:?}", self.slots.iter().filter_map(|slot| slot.1).take(8).collect::<Vec<_>>())
     }

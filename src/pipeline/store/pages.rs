@@ -21,8 +21,9 @@ use super::ops::Op;
 use super::{Store, roots};
 use crate::snapshot_files::PageFiles;
 
-/// The maximum number of extents being written or verified at once. A log write may have to wait for all of them.
-const IN_FLIGHT_MAX: usize = 8;
+/// The maximum number of extents being written or verified at once. It is small, because a write to the log may queue behind all
+/// of them on the disk.
+const EXTENTS_IN_FLIGHT_MAX: usize = 8;
 
 /// An operation on a page file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +32,7 @@ pub enum Step {
     /// Writes an extent for the checkpoint attempt with this id. `Verify` then reads it back.
     Write(u32, Extent),
     Verify(u32, Extent),
-    /// Reads one part of a `StreamRead`, given as (request id, part).
+    /// Reads one part of a `StreamRead`. The fields are the request id and the position in `StreamRead::parts`.
     Read(u64, usize),
     Scrub(Extent),
 }
@@ -40,7 +41,7 @@ pub enum Step {
 pub(super) struct Pages {
     extent_bytes: u64,
     files: BTreeSet<u32>,
-    is_creating: bool,
+    is_creating_file: bool,
     /// The number of extent slots in all page files.
     slot_count: u32,
     free_slots: Vec<u32>,
@@ -55,7 +56,7 @@ pub(super) struct Pages {
     /// The number of slots at startup. These slots are not reused while `unread_files` is non-empty, because an unread root may
     /// list them and may be readable at the next startup.
     initial_slot_count: u32,
-    /// The checkpoint on which the state in memory builds.
+    /// The root of the checkpoint that holds the unchanged leaves of the current state.
     current_root: Option<Arc<Root>>,
     attempt: Option<Attempt>,
     last_attempt_id: u32,
@@ -104,9 +105,10 @@ impl Pages {
         format!("checkpoint {attempt:?}")
     }
 
-    /// How many more bytes may be appended to the log before the checkpoint must make progress.
-    pub fn log_allowance(&self, log_used: u64) -> u64 {
-        self.attempt.as_ref().map_or(u64::MAX, |attempt| attempt.pacer.log_allowance(log_used))
+    /// How many more bytes may be appended to the log before the running checkpoint must write more. `log_used_bytes` is the
+    /// current size of the log in bytes.
+    pub fn log_allowance(&self, log_used_bytes: u64) -> u64 {
+        self.attempt.as_ref().map_or(u64::MAX, |attempt| attempt.pacer.log_allowance(log_used_bytes))
     }
 
     pub fn on_appended(&mut self, bytes: u64) {
@@ -124,7 +126,7 @@ impl Pages {
         self.refresh_free_slots();
     }
 
-    /// The free slots, in descending order.
+    /// Computes which slots of the page files are free. Returns them in descending order.
     fn unused_slots(&self) -> Vec<u32> {
         let mut is_used = vec![false; self.slot_count as usize];
         is_used[..self.initial_slot_count as usize].fill(!self.unread_files.is_empty());
@@ -192,8 +194,9 @@ impl Store {
     pub(super) fn accept_pages(&mut self, now: Nanos, message: StoreIn, disk: &mut impl Disk) -> Option<StoreIn> {
         match message {
             StoreIn::CheckpointBegin { index, total_bytes, log_allowance_bytes, parent } => {
-                // Frequent checkpoints use much of the disk's bandwidth. If peers can repair damage, leave the verification of
-                // these checkpoints to the scrubber.
+                // A checkpoint with a log allowance is one of the frequent kind (see `CheckpointLimits`), which uses much of the
+                // disk's bandwidth. If peers can repair damage, do not read its extents back now. The scrubber verifies them
+                // later.
                 let verifies_writes =
                     log_allowance_bytes.is_none() || self.log.superblock().hard_state.config.majority() == 1;
                 let free_bytes = self.log.free_bytes(!self.is_growth_blocked());
@@ -267,7 +270,7 @@ impl Store {
         let scrub_at = self.scrub(now, disk);
         let (extent_size, pages) = (self.pages.extent_bytes, &mut self.pages);
         let Some(attempt) = &mut pages.attempt else { return scrub_at };
-        while pages.busy_slots.len() < IN_FLIGHT_MAX && !attempt.queue.is_empty() && !pages.is_creating {
+        while pages.busy_slots.len() < EXTENTS_IN_FLIGHT_MAX && !attempt.queue.is_empty() && !pages.is_creating_file {
             let due_at = attempt.pacer.next_write_at(attempt.extents.len() as u64 * extent_size, self.log.used_bytes());
             if due_at > now && !pages.is_urgent && !attempt.is_urgent {
                 return due_at.min(scrub_at);
@@ -276,7 +279,7 @@ impl Store {
             let (file, offset) = locate(slot, extent_size);
             let file_number = slot / slots_per_file(extent_size);
             if !pages.files.contains(&file_number) {
-                pages.is_creating = true;
+                pages.is_creating_file = true;
                 self.ops.create(Op::Pages(Step::Create(file_number)), file, 0, disk);
                 break;
             }
@@ -300,7 +303,7 @@ impl Store {
             }
             Step::Scrub(extent) => return self.on_scrubbed(extent, result.ok().flatten()),
             Step::Create(file_number) => {
-                self.pages.is_creating = false;
+                self.pages.is_creating_file = false;
                 return match result {
                     Ok(_) => _ = self.pages.files.insert(file_number),
                     Err(fault) => self.fail_checkpoint(&fault, fault.is_out_of_space()),

@@ -12,8 +12,8 @@ use super::ops::Op;
 /// Adjacent batches are read together, up to this size.
 const READ_BYTES_MAX: usize = 1 << 20;
 
-/// The maximum number of fetches in flight. Further fetches wait in the channel. Each fetch may hold a megabyte, and up to eight
-/// fetches are for the apply stage.
+/// The maximum number of fetches in flight. Further fetches wait in the channel. Each fetch may hold a megabyte. The apply stage
+/// uses up to eight fetches, which leaves the rest for peers.
 const FETCHES_MAX: usize = 16;
 
 #[derive(Debug, Default)]
@@ -37,9 +37,9 @@ struct Fetch {
     next_index: Index,
     remaining_bytes: usize,
     batches: Vec<Batch>,
-    /// The expected headers of the run being read.
+    /// The expected headers of the adjacent batches that the current disk read covers.
     run_headers: Vec<BatchHeader>,
-    /// The run is being read for the second time.
+    /// Whether the current disk read is the second attempt at a batch.
     is_retry: bool,
 }
 
@@ -57,7 +57,8 @@ impl Store {
         self.read_run(self.fetches.active.len() - 1, READ_BYTES_MAX, disk);
     }
 
-    /// Starts reading the next run, or completes the fetch if there is none.
+    /// Starts one disk read of up to `max_bytes` for the next adjacent batches of the fetch at `position` in `Fetches::active`.
+    /// Completes the fetch if no further batch can be read.
     fn read_run(&mut self, position: usize, max_bytes: usize, disk: &mut impl Disk) {
         let fetch = &mut self.fetches.active[position];
         fetch.run_headers.clear();

@@ -64,7 +64,8 @@ impl Store {
         }
     }
 
-    /// Starts the repairs whose disk location is known. A repair that must wait for a neighbouring slot is retried later.
+    /// Starts the repairs whose disk location is known. If a batch's location depends on a neighbouring slot that is also lost,
+    /// its repair is retried later.
     pub(super) fn start_repairs(&mut self, disk: &mut impl Disk) {
         for index in self.damage.repairs.keys().copied().collect::<Vec<_>>() {
             if self.ops.is_repairing(index) {

@@ -41,7 +41,7 @@ pub struct RootFiles {
     writers: BTreeMap<Index, FileWriter>,
     /// Files that are being removed. Their names are not reused until the removal completes.
     pending_removals: BTreeSet<File>,
-    /// The last checkpoint failed because the disk was full.
+    /// Whether the last checkpoint failed because the disk was full.
     is_disk_full: bool,
 }
 
@@ -51,10 +51,10 @@ struct FileWriter {
     name: File,
     /// The encoded root, padded to whole pages.
     data: Block,
-    /// The seal and the trailer.
+    /// The bytes that follow the root in the file: the seal, which records the checkpoint's log position, and the trailer.
     footer: Block,
-    /// The file is removed when the operation in flight completes. An earlier removal could let a late write land in the next
-    /// root, which may reuse the file.
+    /// Whether the write was cancelled. If so, the file is removed when the operation in flight completes. An earlier removal
+    /// could let a late write land in the next root, which may reuse the file.
     is_aborted: bool,
 }
 
@@ -86,17 +86,17 @@ impl RootFiles {
         self.is_disk_full |= is_out_of_space;
     }
 
-    /// Describes the work in progress.
+    /// Lists the root files that are being written or removed, for diagnostics.
     pub fn describe(&self) -> String {
         format!("writing roots {:?}, removing {:?}", self.writers.keys(), self.pending_removals)
     }
 
-    /// The newest file of this index.
+    /// The most recently written root file of the checkpoint at `index`.
     pub fn file_for(&self, index: Index) -> File {
         self.new_files.get(&index).or(self.files.get(&index)).copied().unwrap_or(File::Snapshot(index))
     }
 
-    /// Returns whichever of the two file names for `index` the valid file does not use.
+    /// Each log index has two possible names for its root file. Returns the name that the valid file for `index` does not use.
     pub fn unused_name(&self, index: Index) -> File {
         match self.files.get(&index) {
             Some(File::Snapshot(_)) => File::AltSnapshot(index),

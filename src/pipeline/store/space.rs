@@ -25,8 +25,8 @@ impl Store {
             self.space.retry_at = None; // No more segments are needed.
         }
         let can_retry = self.space.retry_at.is_none_or(|retry_at| now >= retry_at);
-        // Create a segment as soon as only the reserve is free. After a failure, keep retrying to detect when the disk has space
-        // again.
+        // Create a segment as soon as only the reserved segments are free. After a failure, keep retrying to detect when the disk
+        // has space again.
         let needs_segment = free_segments <= reserved_segments || self.space.retry_at.is_some();
         // Accepted batches must be written, so the file limit does not apply when no segment is free. That can happen when
         // several short epochs each append a batch before any of them completes a snapshot.
@@ -34,8 +34,8 @@ impl Store {
             self.space.is_creating = true;
             self.ops.create(Op::CreateSegment, File::Segment(file_count), params.segment_bytes, disk);
         }
-        // If no further segment can be created, reserve the last free segments for batches that lead to free space, namely an
-        // epoch's first batch and snapshot batches. The log stays full while a retry is in progress.
+        // If no further segment can be created, reserve the last free segments for the batches that are needed to free space: the
+        // first batch of an epoch, and batches that request a snapshot. The log stays full while a retry is in progress.
         let is_full = free_segments <= reserved_segments && (is_at_limit || self.space.retry_at.is_some());
         // Report each change, but keep the log marked as full until at least one segment is free.
         if is_full != self.space.has_reported_log_full && (is_full || free_segments > 0) {

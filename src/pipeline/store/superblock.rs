@@ -1,6 +1,6 @@
 //! Writes the superblock, one generation (version of the superblock) at a time. The two copies of a generation are written
 //! sequentially, so a crash can tear at most one copy. Changes that arrive during a write are merged into the next generation,
-//! and the last value wins.
+//! and a later change to a field replaces an earlier one.
 
 use quorate_base::ports::{Disk, File};
 use quorate_base::{Epoch, Index, Membership};
@@ -11,8 +11,8 @@ use super::ops::{DiskOps, Op};
 
 #[derive(Debug, Default)]
 pub struct SuperblockWriter {
-    /// The changes for the next generation.
-    pending: Change,
+    /// The changes for the next write of the superblock.
+    pending_change: Change,
     in_flight: Option<InFlightWrite>,
 }
 
@@ -26,7 +26,7 @@ pub struct LogReset {
     pub config_index: Index,
 }
 
-/// The changes that one generation makes.
+/// The changes that one write of the superblock makes.
 #[derive(Debug, Default)]
 pub struct Change {
     pub hard_state: Option<HardState>,
@@ -52,47 +52,47 @@ impl SuperblockWriter {
     /// Whether a truncation or log reset is pending or in flight.
     pub fn is_truncating(&self) -> bool {
         let truncates = |change: &Change| change.truncation.is_some() || change.reset.is_some();
-        truncates(&self.pending) || self.in_flight.as_ref().is_some_and(|in_flight| truncates(&in_flight.change))
+        truncates(&self.pending_change) || self.in_flight.as_ref().is_some_and(|in_flight| truncates(&in_flight.change))
     }
 
     /// The base index of the newest hard state that is not durable yet.
     pub fn pending_base(&self) -> Option<Index> {
         let in_flight = self.in_flight.as_ref().map(|in_flight| in_flight.superblock.hard_state.base.index);
-        self.pending.hard_state.as_ref().map(|hard_state| hard_state.base.index).or(in_flight)
+        self.pending_change.hard_state.as_ref().map(|hard_state| hard_state.base.index).or(in_flight)
     }
 
     pub fn set_hard_state(&mut self, hard_state: HardState, log: &Log, ops: &mut DiskOps, disk: &mut impl Disk) {
-        self.pending.hard_state = Some(hard_state);
+        self.pending_change.hard_state = Some(hard_state);
         self.start(log, ops, disk);
     }
 
     pub fn set_file_count(&mut self, file_count: u32, log: &Log, ops: &mut DiskOps, disk: &mut impl Disk) {
-        self.pending.file_count = Some(file_count);
+        self.pending_change.file_count = Some(file_count);
         self.start(log, ops, disk);
     }
 
     pub fn truncate(&mut self, epoch: Epoch, after: Index, log: &Log, ops: &mut DiskOps, disk: &mut impl Disk) {
         assert!(after >= log.superblock().hard_state.commit, "truncating after {after} would remove committed batches");
         assert!(after <= log.last_index(), "truncating after {after}, the log ends at {}", log.last_index());
-        self.pending.truncation = Some((epoch, after));
+        self.pending_change.truncation = Some((epoch, after));
         self.start(log, ops, disk);
     }
 
     pub fn reset(&mut self, reset: LogReset, log: &Log, ops: &mut DiskOps, disk: &mut impl Disk) {
         assert!(reset.base.index >= log.superblock().hard_state.base.index, "a reset must not lower the base");
-        self.pending.reset = Some(reset);
+        self.pending_change.reset = Some(reset);
         self.start(log, ops, disk);
     }
 
-    /// Starts to write the next generation, if changes are pending and no write is in flight.
+    /// Starts to write the next version of the superblock, if changes are pending and no write is in flight.
     pub fn start(&mut self, log: &Log, ops: &mut DiskOps, disk: &mut impl Disk) {
         let is_unchanged =
-            matches!(self.pending, Change { hard_state: None, truncation: None, reset: None, file_count: None });
+            matches!(self.pending_change, Change { hard_state: None, truncation: None, reset: None, file_count: None });
         if is_unchanged || self.in_flight.is_some() {
             return;
         }
-        let change = std::mem::take(&mut self.pending);
-        let superblock = successor(log, &change);
+        let change = std::mem::take(&mut self.pending_change);
+        let superblock = next_superblock(log, &change);
         write_copy(&superblock, 0, ops, disk);
         self.in_flight = Some(InFlightWrite { superblock, change, copies_written: 0 });
     }
@@ -111,7 +111,7 @@ impl SuperblockWriter {
 }
 
 /// Returns the next generation of the superblock, with `change` applied.
-fn successor(log: &Log, change: &Change) -> Superblock {
+fn next_superblock(log: &Log, change: &Change) -> Superblock {
     let mut superblock = log.superblock().successor();
     superblock.recycled_index = log.start().index;
     superblock.watermark = log.watermark();
@@ -122,8 +122,8 @@ fn successor(log: &Log, change: &Change) -> Superblock {
         assert_eq!(hard_state.boot, previous.boot, "the boot count must not change while the store runs");
         assert_eq!(hard_state.incarnation, previous.incarnation, "the incarnation must not change");
         let commit_limit = match hard_state.base.index > previous.base.index {
-            // When the base advances, use the end of the log as the limit. The durable index may be too low, because damage below
-            // the new base holds it back until this write completes.
+            // When the base advances, the commit index may reach the end of the log. The durable index may be too low, because
+            // damage below the new base holds it back until this write completes.
             true => log.last_index().max(hard_state.base.index),
             false => log.durable().max(hard_state.base.index).max(previous.commit),
         };

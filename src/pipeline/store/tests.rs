@@ -57,18 +57,19 @@ fn appended_batches_survive_a_restart() {
 
 #[test]
 fn the_durable_index_has_no_gaps_and_waits_for_the_frame() {
-    let params = Params { segments: 3, ..Params::tiny() }; // No segment has to be created.
+    // With three segments, the store creates no new one during the test.
+    let params = Params { segments: 3, ..Params::tiny() };
     let mut harness = Harness::format(params);
     harness.append_many(3, 100);
     harness.turn();
     // Each batch writes a body and a frame. The first batch also writes the state frame that opens the segment.
     assert_eq!(harness.disk.in_flight.len(), 7);
-    (0..4).for_each(|_| harness.complete(3)); // All writes of the second and third batch.
+    (0..4).for_each(|_| harness.complete(3)); // Complete all writes of the second and third batches.
     assert_eq!(harness.durable, Index(0));
-    harness.complete(1); // The first batch's body.
+    harness.complete(1); // Complete the write of the first batch's body.
     harness.complete(0);
     assert_eq!(harness.durable, Index(0));
-    harness.complete(0); // The first batch's frame.
+    harness.complete(0); // Complete the write of the first batch's frame.
     assert_eq!(harness.durable, Index(3));
 }
 
@@ -115,8 +116,8 @@ fn hard_state_log_reset_and_recycling_survive_a_restart() {
     assert_eq!((harness.hard_state.base, report.present_slots, harness.store.log.last_index()), (base, 1, Index(91)));
 }
 
-/// Regression: two followers committed without the leader's disk, so a snapshot covered batches that the leader was still
-/// writing. Their segment was recycled during the write.
+/// Two followers can commit without the leader's disk, so a snapshot may cover batches that the leader is still writing. Checks
+/// that their segment is not recycled during the write.
 #[test]
 fn a_segment_that_is_still_written_to_is_not_recycled() {
     let params = Params { window_batches: 16, window_bytes: 1 << 20, ..Params::tiny() };
@@ -144,8 +145,8 @@ fn a_segment_that_is_still_written_to_is_not_recycled() {
     assert_eq!((harness.durable, harness.store.log.first_index()), (Index(16), Index(5)));
 }
 
-/// Regression: a hard state whose base covered a damaged slot was still queued when a newer hard state with a higher commit index
-/// replaced it. The store still counted the damage against that commit index, and stopped.
+/// Queues a hard state whose base covers a damaged slot, and then replaces it with one that has a higher commit index. Checks
+/// that the store accepts this commit index, although the damage still holds back its durable index.
 #[test]
 fn base_past_damage_allows_a_later_commit_index() {
     let mut harness = Harness::format(Params::tiny());
@@ -201,7 +202,7 @@ fn a_full_disk_is_reported_and_the_log_continues_in_the_spare_segment() {
     harness.append_many(4, 100);
     harness.settle();
     assert_eq!((is_log_full(&harness), harness.durable), (Some(true), Index(4)), "with a whole segment left");
-    harness.append_durably(1, 100); // Goes into the spare segment.
+    harness.append_durably(1, 100); // This batch goes into the spare segment.
     assert_eq!(harness.durable, Index(5));
     // The store retries every second. Until a retry succeeds, it must not report free space, not even during an attempt.
     harness.outputs.clear();
@@ -267,8 +268,8 @@ fn watermark_is_written_when_idle() {
     assert_eq!(recovered.report.watermark, Index(3));
 }
 
-/// Regression: a clean shutdown left the last batches above the watermark. When they were later damaged, recovery mistook them
-/// for a torn tail and truncated them.
+/// Checks that a clean shutdown records the last batches as durable. If they are damaged later, recovery must report the damage
+/// instead of truncating them as a torn tail.
 #[test]
 fn closing_the_store_writes_the_watermark() {
     let params = Params::tiny();
@@ -279,7 +280,8 @@ fn closing_the_store_writes_the_watermark() {
     harness.store.close();
     while !harness.store.is_closed() {
         let event = harness.disk.complete(0);
-        harness.store.on_disk(harness.now, event, &mut harness.disk); // No time passes.
+        // The clock does not advance, so the store cannot rely on its usual delay.
+        harness.store.on_disk(harness.now, event, &mut harness.disk);
         harness.store.turn(harness.now, &mut harness.disk);
     }
     let recovered = quorate_journal::examine(&mut harness.disk, &params, ExpectedOwner::default()).unwrap();
@@ -353,7 +355,7 @@ fn a_discarded_root_is_removed_after_its_write_completes() {
     assert!(!harness.disk.files.contains_key(&File::Snapshot(Index(7))));
 }
 
-/// Regression: a node stopped because there was no disk space for a snapshot (seed 267).
+/// Checks that the store keeps appending to the log when there is no disk space for a checkpoint.
 #[test]
 fn full_disk_fails_the_snapshot_but_not_the_log() {
     let mut harness = Harness::format(Params::tiny());
@@ -376,7 +378,8 @@ fn a_corrupt_root_is_detected() {
     assert_eq!(read_root(&mut harness.disk, Index(7)), None);
 }
 
-/// Regression: several short epochs each appended a batch, and used up the last segment before any of them completed a snapshot.
+/// Several short epochs may each append a batch before any of them completes a snapshot. Checks that the store writes these
+/// batches even if that takes more segments than the limit allows.
 #[test]
 fn accepted_appends_may_exceed_the_segment_limit() {
     let params = Params { segments_max: 3, ..Params::tiny() };

@@ -5,23 +5,24 @@
 
 use quorate_base::{Index, Nanos};
 
-const DELAY: Nanos = Nanos(3_000_000);
+/// How long an idle store waits for another batch before it writes a state frame.
+const STATE_FRAME_DELAY: Nanos = Nanos(3_000_000);
 
 #[derive(Debug)]
 pub struct Watermark {
     /// The highest durable index that a state frame on disk records.
     durable: Index,
-    /// The commit index in the last frame.
+    /// The commit index in the last frame whose write has begun.
     commit: Index,
     /// The durable index and the commit index for the next state frame, which is due at `due_at`.
-    pending: (Index, Index),
+    pending_indexes: (Index, Index),
     due_at: Nanos,
 }
 
 impl Watermark {
-    /// Starts with the indexes that the disk already records.
+    /// Creates the tracker with the durable index and the commit index that the disk already records.
     pub fn new(durable: Index, commit: Index) -> Watermark {
-        Watermark { durable, commit, pending: (Index(0), Index(0)), due_at: Nanos(0) }
+        Watermark { durable, commit, pending_indexes: (Index(0), Index(0)), due_at: Nanos(0) }
     }
 
     /// Restarts from the indexes that the superblock records after a truncation or reset.
@@ -40,9 +41,9 @@ impl Watermark {
         if self.covers(durable) && commit <= self.commit {
             return None;
         }
-        if self.pending != (durable, commit) {
-            self.pending = (durable, commit);
-            self.due_at = now.plus(DELAY);
+        if self.pending_indexes != (durable, commit) {
+            self.pending_indexes = (durable, commit);
+            self.due_at = now.plus(STATE_FRAME_DELAY);
         }
         Some(self.due_at)
     }

@@ -250,12 +250,12 @@ impl Store {
 
     /// The bytes that compaction could free: tombstones and history entries.
     pub fn history_bytes(&self) -> u64 {
-        self.tables[KEYS].bytes() - self.live_bytes + self.change_bytes
+        self.tables[KEYS].size_bytes() - self.live_bytes + self.change_bytes
     }
 
     /// The size of all versions of all keys, and of the leases.
     pub fn size_bytes(&self) -> u64 {
-        let tables = [KEYS, LEASES, LEASE_KEYS].map(|table| self.tables[table].bytes());
+        let tables = [KEYS, LEASES, LEASE_KEYS].map(|table| self.tables[table].size_bytes());
         tables.iter().sum::<u64>() + self.change_bytes
     }
 

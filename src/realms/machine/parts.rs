@@ -27,7 +27,7 @@ impl Machine {
     /// The number of records and their size in bytes, excluding the history.
     pub fn table_size(&self) -> (u64, u64) {
         let tables = self.realms().into_iter().flat_map(|(_, realm)| realm.tables());
-        tables.fold((0, 0), |total, table| (total.0 + table.len(), total.1 + table.bytes()))
+        tables.fold((0, 0), |total, table| (total.0 + table.len(), total.1 + table.size_bytes()))
     }
 
     /// See `Realm::request_leaves`.

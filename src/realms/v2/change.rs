@@ -213,7 +213,7 @@ impl V2 {
         self.index += 1;
         let events = &mut self.tables[EVENTS];
         events.put(&self.index.to_be_bytes(), &mutation.event);
-        while events.len() > EVENTS_MAX || events.len() > 1 && events.bytes() > EVENT_BYTES_MAX {
+        while events.len() > EVENTS_MAX || events.len() > 1 && events.size_bytes() > EVENT_BYTES_MAX {
             let oldest_key = events.first_from(&[]).map(|(key, _)| key.to_vec()).unwrap_or_default();
             events.remove(&oldest_key);
         }

@@ -12,13 +12,14 @@ use crate::table::{Builder, FIRST_GENERATION, KeyList};
 
 /// The maximum number of entries that one call of `merge` loads into the in-memory index.
 const MERGES_PER_STEP: usize = 2048;
-/// The size of the bitmap `CleanerPass::filter`.
+/// The number of bits in the bitmap `CleanerPass::filter`.
 const FILTER_BITS: usize = 1 << 16;
 
 #[derive(Default)]
 pub struct CheckpointIndex {
     pub(super) manifest: Manifest,
-    /// The entries of all leaves. The writer updates them in place while a checkpoint is in progress.
+    /// One `Entry` per leaf, keyed by the table id and the leaf's first key. The writer updates the entries in place while a
+    /// checkpoint is in progress.
     pub(super) index: Table,
     /// The sorted runs of entries from disk, and the builder that merges them into `index` after startup. The node serves clients
     /// during the merge. The field is `None` once `index` is complete.
@@ -26,11 +27,13 @@ pub struct CheckpointIndex {
     /// The undo log of an abandoned checkpoint, as encoded chunks of former `index` entries. Chunks are applied last to first.
     pub(super) undo: Vec<Vec<u8>>,
     pub(super) usage: ExtentUsage,
-    /// The current generation of all tables. A table with a different generation has replaced the table that the index describes.
+    /// The current generation of all tables. If a table's generation differs, a command has replaced that table, and the index no
+    /// longer describes it.
     pub(super) generation: u32,
     /// The newest generation on disk for each table. A table that is not listed must be written in full.
     pub(super) saved_generations: BTreeMap<PartId, u32>,
-    /// Former first keys of leaves, whose index entries may be stale. They are kept until a checkpoint succeeds.
+    /// For each table, the keys that used to be the first key of a leaf. The index entries under these keys may be stale. The
+    /// keys are kept until a checkpoint succeeds.
     pub(super) stale_keys: Vec<(PartId, KeyList)>,
     pub(super) cleaner_pass: Option<CleanerPass>,
     /// Extents that are unreadable or corrupt.
@@ -46,7 +49,7 @@ pub(super) struct CleanerPass {
     victims: Vec<u64>,
     /// A bitmap of the victims' numbers modulo `FILTER_BITS`. It rules out most extents without a binary search.
     filter: Vec<u64>,
-    /// The live bytes in the victims at the start of the pass.
+    /// The live bytes in the victim extents at the start of the pass.
     pub live_bytes: u64,
     /// The last key of the index that the cleaner has visited.
     pub last_key: Vec<u8>,
@@ -73,13 +76,14 @@ pub(super) struct ExtentUsage {
     pub extent_bytes: u64,
     /// Pairs of extent number and live bytes, sorted by number.
     pub extents: Vec<(u64, u64)>,
-    /// Caches positions in `extents` by the low bits of the extent number, because startup looks up the extent of every leaf.
-    hints: Vec<u32>,
+    /// A cache of positions in `extents`, indexed by the low bits of the extent number. It avoids a binary search when startup
+    /// looks up the extent of every leaf.
+    position_hints: Vec<u32>,
 }
 
 impl ExtentUsage {
     pub fn new(extent_bytes: u64, extents: Vec<(u64, u64)>) -> ExtentUsage {
-        ExtentUsage { extent_bytes, hints: vec![0; (4 * extents.len()).next_power_of_two()], extents }
+        ExtentUsage { extent_bytes, position_hints: vec![0; (4 * extents.len()).next_power_of_two()], extents }
     }
 
     pub fn contains(&self, number: u64) -> bool {
@@ -103,8 +107,8 @@ impl ExtentUsage {
     #[inline]
     fn update(&mut self, location: Location, update: impl Fn(&mut u64, u64)) -> Option<usize> {
         let (extent_numbers, extent_size) = (location.extents(self.extent_bytes), self.extent_bytes);
-        let slot = extent_numbers.start as usize & (self.hints.len() - 1);
-        let hint = &mut self.hints[slot];
+        let slot = extent_numbers.start as usize & (self.position_hints.len() - 1);
+        let hint = &mut self.position_hints[slot];
         if self.extents.get(*hint as usize).is_none_or(|extent| extent.0 != extent_numbers.start) {
             *hint = self.extents.binary_search_by_key(&extent_numbers.start, |extent| extent.0).ok()? as u32;
         }
@@ -128,7 +132,7 @@ impl CheckpointIndex {
     }
 
     /// The total size of the extents that the newest checkpoint uses.
-    pub fn bytes(&self) -> u64 {
+    pub fn size_bytes(&self) -> u64 {
         self.usage.extents.len() as u64 * self.usage.extent_bytes
     }
 
@@ -171,18 +175,19 @@ impl CheckpointIndex {
         }
     }
 
-    /// Chooses the extents to free, emptiest first, until the checkpoint would fit into `disk_limit`. Returns `None` if no extent
-    /// is chosen. The limit is clamped to between 1.25 and 1.8 times the live bytes. At 1.8, cleaning adds a third more writes
-    /// under random overwrites. Below 1.25, cleaning would saturate the disk. The next checkpoint rewrites `changed_bytes` of
-    /// leaves. If space is tight, the plan accounts for the garbage that the rewrite creates.
+    /// Chooses the extents to free, emptiest first, until the checkpoint would fit into `disk_limit` bytes. Returns `None` if no
+    /// extent is chosen. `changed_bytes` is the size of the leaves that the next checkpoint rewrites. If space is tight, the plan
+    /// also counts their old copies as garbage. The limit is clamped to between 1.25 and 1.8 times the live bytes: at 1.8,
+    /// cleaning adds a third more writes under random overwrites, and below 1.25 it would saturate the disk.
     pub(super) fn plan_cleaner_pass(&self, disk_limit: u64, changed_bytes: u64) -> Option<CleanerPass> {
         let extent_size = self.usage.extent_bytes;
         let used_bytes: u64 = self.usage.extents.iter().map(|extent| extent.1).sum();
-        let changed_bytes = if self.bytes() + changed_bytes > disk_limit { changed_bytes.min(used_bytes) } else { 0 };
+        let changed_bytes =
+            if self.size_bytes() + changed_bytes > disk_limit { changed_bytes.min(used_bytes) } else { 0 };
         let surviving_bytes = |bytes: u64| bytes - bytes * changed_bytes / used_bytes.max(1);
-        let mut excess_bytes =
-            (self.bytes() + changed_bytes).saturating_sub(disk_limit.clamp(used_bytes / 4 * 5, used_bytes / 5 * 9 + 4));
-        let (mut victims, mut bytes) = (Vec::new(), 0);
+        let mut excess_bytes = (self.size_bytes() + changed_bytes)
+            .saturating_sub(disk_limit.clamp(used_bytes / 4 * 5, used_bytes / 5 * 9 + 4));
+        let (mut victims, mut victim_live_bytes) = (Vec::new(), 0);
         if excess_bytes >= extent_size {
             // Skip extents that hold index chunks. The index is only rewritten as a whole, so cleaning would not free them.
             let index_extents: BTreeSet<u64> =
@@ -196,9 +201,9 @@ impl CheckpointIndex {
                 }
                 excess_bytes = excess_bytes.saturating_sub(extent_size - used_bytes);
                 victims.push(number);
-                bytes += used_bytes;
+                victim_live_bytes += used_bytes;
             }
         }
-        (!victims.is_empty()).then(|| CleanerPass::new(victims, bytes))
+        (!victims.is_empty()).then(|| CleanerPass::new(victims, victim_live_bytes))
     }
 }

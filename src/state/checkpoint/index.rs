@@ -14,7 +14,7 @@ use crate::varint;
 
 pub const MALFORMED: CorruptionError = CorruptionError::Malformed("its index is malformed");
 
-/// The target size of a chunk. A chunk ends with the first record that reaches this size.
+/// The target size of a chunk of the index. A chunk ends as soon as it has reached this size.
 pub const CHUNK_BYTES: usize = 64 << 10;
 
 /// The index entry of one leaf.
@@ -22,6 +22,7 @@ pub struct Entry<'a> {
     pub leaf_ref: LeafRef,
     /// The key range from this entry to the next entry has not changed after this log index.
     pub modified_index: u64,
+    /// The encoded summaries of the leaf's records. See `SummaryFn`.
     pub summaries: &'a [u8],
 }
 
@@ -75,7 +76,8 @@ impl RecordEncoder {
         self.last_key.clear();
     }
 
-    /// Resets the encoder to the summaries of this leaf, and sets `key` to the leaf's index key.
+    /// Replaces the encoder's contents with the record summaries (see `SummaryFn`) of the leaf `image`. Also sets `key` to the
+    /// leaf's key in the index.
     pub fn summarize_leaf(&mut self, id: PartId, image: &LeafImage, summary_fn: Option<SummaryFn>, key: &mut Vec<u8>) {
         self.clear();
         if let Some(summary_fn) = summary_fn {

@@ -17,6 +17,7 @@ pub struct Manifest {
     pub parts: Vec<Part>,
     /// Sorted by history id and first entry.
     pub blocks: Vec<HistoryBlock>,
+    /// The sorted runs of the index, oldest first. Each run is a list of the locations of its chunks.
     pub runs: Vec<Vec<Location>>,
 }
 
@@ -25,6 +26,7 @@ pub struct Manifest {
 pub struct Part {
     pub id: PartId,
     pub has_summaries: bool,
+    /// The number of records in the table, or of entries in the history.
     pub count: u64,
     pub bytes: u64,
     pub digest: u128,
@@ -35,6 +37,7 @@ pub struct Part {
 pub struct HistoryBlock {
     pub id: PartId,
     pub first_entry: u64,
+    /// The number of entries in the block.
     pub entries: u64,
     pub modified_index: u64,
     pub location: Location,

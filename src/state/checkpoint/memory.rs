@@ -8,7 +8,7 @@ use super::index::Entry;
 use super::{CheckpointIndex, CorruptionError, LeafReader, PartId, StateParts, split_key};
 use crate::table::{LeafDecoder, LeafRequest, PrefetchSet};
 
-/// The number of index entries that one step groups by extent.
+/// The number of index entries that one call of `Preloader::scan_index` visits.
 const ENTRIES_PER_STEP: usize = 4096;
 
 /// Decodes leaves that were read from disk and installs them in their tables.
@@ -19,8 +19,8 @@ pub struct LeafLoader {
 }
 
 impl LeafLoader {
-    /// Installs `leaf` from `bytes`, which start at stream position `offset`. The call succeeds even if the table no longer needs
-    /// the leaf.
+    /// Decodes `leaf` and installs it in its table. `bytes` were read from `offset` in the checkpoint stream, and must cover the
+    /// leaf. The call succeeds even if the table no longer needs the leaf.
     pub fn load(
         &mut self,
         parts: &mut impl StateParts,
@@ -37,7 +37,7 @@ impl LeafLoader {
 /// The hand of the CLOCK eviction algorithm, which sweeps all leaves in key order.
 #[derive(Default)]
 pub struct EvictionCursor {
-    table: usize,
+    table_position: usize,
     next_key: Vec<u8>,
 }
 
@@ -46,7 +46,7 @@ pub struct EvictionCursor {
 pub struct Preloader {
     /// The last index key scanned, or `None` when the scan is complete.
     last_key: Option<Vec<u8>>,
-    extents: BTreeMap<u64, PrefetchSet>,
+    leaves_by_extent: BTreeMap<u64, PrefetchSet>,
 }
 
 impl CheckpointIndex {
@@ -70,10 +70,10 @@ impl CheckpointIndex {
         self.pending_load.is_none()
     }
 
-    /// Evicts the eligible leaves below one inner node, and advances `cursor` past that node. Returns true at the end of a full
-    /// sweep.
+    /// Evicts the unchanged leaves below one inner node that were not used recently, and advances `cursor` past that node.
+    /// Returns true at the end of a full sweep.
     pub fn evict(&self, cursor: &mut EvictionCursor, parts: &mut impl StateParts) -> bool {
-        let Some(id) = self.paged_tables().nth(cursor.table) else {
+        let Some(id) = self.paged_tables().nth(cursor.table_position) else {
             *cursor = EvictionCursor::default();
             return true;
         };
@@ -87,7 +87,7 @@ impl CheckpointIndex {
                 Some(Entry::decode_trusted(self.index.get(&index_key)?).leaf_ref)
             })
         });
-        cursor.table += usize::from(next_key.is_none());
+        cursor.table_position += usize::from(next_key.is_none());
         cursor.next_key = next_key.unwrap_or_default();
         false
     }
@@ -95,7 +95,7 @@ impl CheckpointIndex {
 
 impl Preloader {
     pub fn new() -> Preloader {
-        Preloader { last_key: Some(Vec::new()), extents: BTreeMap::new() }
+        Preloader { last_key: Some(Vec::new()), leaves_by_extent: BTreeMap::new() }
     }
 
     /// Scans the next entries of the index. Returns true if more remain. The scan must finish before `next_group` yields
@@ -107,7 +107,7 @@ impl Preloader {
             let id = split_key(&key.to_vec()).0;
             if paged_tables.contains(&id) {
                 let leaf = LeafRequest { id, leaf_ref: Entry::decode_trusted(value).leaf_ref };
-                self.extents.entry(leaf.offset() / checkpoint.usage.extent_bytes).or_default().push(leaf);
+                self.leaves_by_extent.entry(leaf.offset() / checkpoint.usage.extent_bytes).or_default().push(leaf);
             }
             if index == ENTRIES_PER_STEP {
                 self.last_key = Some(key.to_vec());
@@ -119,10 +119,10 @@ impl Preloader {
 
     /// Returns the leaves that start in the next extent, newest extent first. Some of the leaves may already be in memory.
     pub fn next_group(&mut self) -> Option<PrefetchSet> {
-        Some(self.last_key.is_none().then(|| self.extents.pop_last())??.1)
+        Some(self.last_key.is_none().then(|| self.leaves_by_extent.pop_last())??.1)
     }
 
     pub fn is_done(&self) -> bool {
-        self.last_key.is_none() && self.extents.is_empty()
+        self.last_key.is_none() && self.leaves_by_extent.is_empty()
     }
 }

@@ -1,6 +1,8 @@
 //! Loads a checkpoint into tables and histories. The caller performs the reads, concurrently and in any order.
 //!
-//! The inner nodes of all tables are built from the index alone. The leaves of tables with summaries can stay on disk.
+//! The inner nodes of all tables are built from the checkpoint's index alone. For some tables, the index also holds the part of
+//! each record that the realm needs at startup (its *summary*, see [`SummaryFn`](super::SummaryFn)). The leaves of those tables
+//! can stay on disk.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +22,7 @@ const MERGES_PER_STEP: usize = 4000;
 
 const UNLISTED_EXTENT: CorruptionError = CorruptionError::Malformed("it refers to an extent that it does not list");
 
-/// How the opener treats the leaves of tables that have summaries.
+/// How the opener treats leaves that can stay on disk, which are those of tables with a [`SummaryFn`](super::SummaryFn).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LeafMode {
     /// The leaves stay on disk and are not read.
@@ -44,26 +46,27 @@ pub struct CheckpointOpener {
     manifest: Manifest,
     /// Collects the chunks of the index. `finish` passes them on to the `CheckpointIndex`.
     runs: RunMerger,
-    missing_chunks: usize,
+    missing_chunk_count: usize,
     merge_cursor: Option<RunMerger>,
     is_merged: bool,
     /// The number of history blocks requested so far. Blocks are loaded in order, so out-of-order reads wait in `early_blocks`.
-    requested_blocks: usize,
-    loaded_blocks: usize,
+    requested_block_count: usize,
+    loaded_block_count: usize,
     early_blocks: BTreeMap<usize, Vec<u8>>,
     histories: BTreeMap<PartId, History>,
     builders: TableBuilders,
     /// One table per part of the manifest. Empty until the index is merged.
     tables: Vec<Table>,
-    /// The leaves that are being read, keyed by the position of their extent.
-    in_flight: BTreeMap<usize, PrefetchSet>,
+    /// The leaves that are being read, keyed by the position of their extent in `ExtentUsage::extents`.
+    leaves_in_flight: BTreeMap<usize, PrefetchSet>,
     decoder: LeafDecoder,
 }
 
 /// Builds the tables from the index entries.
 #[derive(Default)]
 struct TableBuilders {
-    /// Each part of the manifest with its inner nodes, its summaries and the sum of its leaf checksums.
+    /// For each part of the manifest: its metadata, a builder for its inner nodes, a builder for its record summaries, and the
+    /// sum of its leaf checksums.
     parts: Vec<(Part, InnerNodeBuilder, Builder, u64)>,
     part_index: usize,
     /// The key of the previous entry if its leaf holds only one record, and otherwise empty.
@@ -71,7 +74,7 @@ struct TableBuilders {
     key: Vec<u8>,
     usage: ExtentUsage,
     leaf_mode: LeafMode,
-    /// The leaves that must be read before the state is used, indexed by the position of their extent.
+    /// The leaves that must be read before the state is used, indexed by the position of their extent in `usage`.
     required_leaves: Vec<PrefetchSet>,
 }
 
@@ -97,7 +100,7 @@ impl CheckpointOpener {
         };
         Ok(CheckpointOpener {
             runs: RunMerger::new(&manifest.runs),
-            missing_chunks: manifest.index_chunks().count(),
+            missing_chunk_count: manifest.index_chunks().count(),
             manifest,
             builders,
             ..CheckpointOpener::default()
@@ -107,9 +110,9 @@ impl CheckpointOpener {
     fn on_block_read(&mut self, index: usize, bytes: &[u8]) -> Result<(), CorruptionError> {
         self.manifest.blocks[index].location.verify_checksum(hash64(bytes))?;
         self.early_blocks.insert(index, bytes.to_vec());
-        while let Some(bytes) = self.early_blocks.remove(&self.loaded_blocks) {
-            let block = self.manifest.blocks[self.loaded_blocks];
-            self.loaded_blocks += 1;
+        while let Some(bytes) = self.early_blocks.remove(&self.loaded_block_count) {
+            let block = self.manifest.blocks[self.loaded_block_count];
+            self.loaded_block_count += 1;
             let history = self.histories.entry(block.id).or_default();
             let ends_and_bytes = bytes.split_at_checked((block.entries as usize).saturating_mul(4));
             let load_result = ends_and_bytes
@@ -120,7 +123,7 @@ impl CheckpointOpener {
     }
 
     fn on_leaves_read(&mut self, extent: usize, offset: u64, bytes: &[u8]) -> Result<(), CorruptionError> {
-        let group = self.in_flight.get_mut(&extent).expect("a group stays until its leaves have arrived");
+        let group = self.leaves_in_flight.get_mut(&extent).expect("a group stays until its leaves have arrived");
         while let Some(&LeafRequest { id, leaf_ref }) = group.last() {
             let index = self.manifest.parts.partition_point(|part| part.id < id);
             let bytes = leaf_ref.location.slice(offset, bytes);
@@ -134,13 +137,13 @@ impl CheckpointOpener {
             }
             group.pop();
         }
-        self.in_flight.remove(&extent);
+        self.leaves_in_flight.remove(&extent);
         Ok(())
     }
 
     /// Whether `step` has something to do.
     pub fn has_work(&self) -> bool {
-        !self.is_merged && self.missing_chunks == 0
+        !self.is_merged && self.missing_chunk_count == 0
     }
 
     /// Builds the inner nodes for up to `MERGES_PER_STEP` index entries.
@@ -170,8 +173,8 @@ impl CheckpointOpener {
 
     /// Whether `finish` may be called. Check this after `next_read` has returned `None`.
     pub fn is_ready(&self) -> bool {
-        let has_all_leaves = self.in_flight.is_empty() && self.builders.required_leaves.is_empty();
-        self.is_merged && has_all_leaves && self.loaded_blocks == self.manifest.blocks.len()
+        let has_all_leaves = self.leaves_in_flight.is_empty() && self.builders.required_leaves.is_empty();
+        self.is_merged && has_all_leaves && self.loaded_block_count == self.manifest.blocks.len()
     }
 
     pub fn finish(mut self) -> Result<OpenedCheckpoint, CorruptionError> {
@@ -210,21 +213,23 @@ impl ReadTask for CheckpointOpener {
         if let Some(read) = self.runs.next_read(usize::MAX) {
             return Some(read);
         }
-        if let Some(block) = self.manifest.blocks.get(self.requested_blocks) {
-            self.requested_blocks += 1;
-            return Some(ReadRequest::new(block.location, ReadTag::Block(self.requested_blocks - 1)));
+        if let Some(block) = self.manifest.blocks.get(self.requested_block_count) {
+            self.requested_block_count += 1;
+            return Some(ReadRequest::new(block.location, ReadTag::Block(self.requested_block_count - 1)));
         }
         let required_leaves = &mut self.builders.required_leaves;
         let group =
             std::iter::from_fn(|| self.is_merged.then(|| required_leaves.pop())?).find(|group| !group.is_empty())?;
         let ((offset, len), extent) = (covering_range(&group), required_leaves.len());
-        self.in_flight.insert(extent, group);
+        self.leaves_in_flight.insert(extent, group);
         Some(ReadRequest { offset, len, tag: ReadTag::Leaves(extent as u64, 0) })
     }
 
     fn on_read(&mut self, read: &ReadRequest, bytes: &[u8]) -> Result<(), CorruptionError> {
         match read.tag {
-            ReadTag::IndexChunk(run, index) => self.runs.on_read(run, index, bytes).map(|()| self.missing_chunks -= 1),
+            ReadTag::IndexChunk(run, index) => {
+                self.runs.on_read(run, index, bytes).map(|()| self.missing_chunk_count -= 1)
+            }
             ReadTag::Block(index) => self.on_block_read(index, bytes),
             ReadTag::Leaves(extent, _) => self.on_leaves_read(extent as usize, read.offset, bytes),
         }

@@ -1,7 +1,7 @@
 //! Repairs damaged extents. Each affected leaf is loaded from the disk or from a peer, and then rewritten.
 //!
-//! Leaf boundaries differ between nodes. A node therefore requests a number of records starting at a key, and verifies them
-//! against the checksum in its own index.
+//! Leaf boundaries differ between nodes. A node therefore asks a peer for a given number of records starting at a given key, and
+//! verifies them against the checksum in its own index.
 //!
 //! ```text
 //! request  record count | checksum u64 | table id | first key
@@ -76,7 +76,7 @@ impl CheckpointIndex {
         !self.search.extents.is_empty() || !self.search.next_extents.is_empty()
     }
 
-    /// Runs one step of the search, and appends the leaves that it finds to `suspects`.
+    /// Runs one step of the search for leaves in damaged extents, and appends the leaves that it finds to `suspects`.
     pub fn search(&mut self, suspects: &mut Vec<SuspectLeaf>) {
         let (search, extent_size) = (&mut self.search, self.usage.extent_bytes);
         if search.extents.is_empty() {

@@ -1,4 +1,4 @@
-//! Merges the runs of an index while their chunks are still being read.
+//! Merges the sorted runs of a checkpoint's index while their chunks are still being read.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -25,11 +25,11 @@ pub enum MergeStep {
 struct Cursor {
     locations: Vec<Location>,
     /// The number of fully decoded chunks.
-    decoded_chunks: usize,
-    /// The requested chunks from the current chunk on. `None` marks a read in flight.
+    decoded_chunk_count: usize,
+    /// The current chunk and the later chunks that were requested. `None` marks a read in flight.
     chunks: VecDeque<Option<std::sync::Arc<[u8]>>>,
     key: Vec<u8>,
-    /// The range of the current value in the first chunk. The next record starts at its end.
+    /// The byte range of the current record's value in the first of `chunks`. The next record starts at its end.
     value: Range<usize>,
 }
 
@@ -38,11 +38,11 @@ impl Cursor {
     fn advance(&mut self) -> Result<MergeStep, CorruptionError> {
         if matches!(self.chunks.front(), Some(Some(chunk)) if chunk.len() == self.value.end) {
             self.chunks.pop_front();
-            self.decoded_chunks += 1;
+            self.decoded_chunk_count += 1;
             self.value = 0..0;
         }
         let Some(Some(chunk)) = self.chunks.front() else {
-            return Ok(if self.decoded_chunks == self.locations.len() { MergeStep::End } else { MergeStep::Wait });
+            return Ok(if self.decoded_chunk_count == self.locations.len() { MergeStep::End } else { MergeStep::Wait });
         };
         let mut rest = &chunk[self.value.end..];
         let value = decode_record(&mut rest, &mut self.key).ok_or(MALFORMED)?;
@@ -73,7 +73,7 @@ impl RunMerger {
     /// Returns the next chunk to read, keeping up to `read_ahead` chunks per run buffered or in flight.
     pub fn next_read(&mut self, read_ahead: usize) -> Option<ReadRequest> {
         self.cursors.iter_mut().enumerate().find_map(|(run, cursor)| {
-            let index = cursor.decoded_chunks + cursor.chunks.len();
+            let index = cursor.decoded_chunk_count + cursor.chunks.len();
             let location = *cursor.locations.get(index).filter(|_| cursor.chunks.len() < read_ahead)?;
             cursor.chunks.push_back(None);
             Some(ReadRequest::new(location, ReadTag::IndexChunk(run, index)))
@@ -83,7 +83,7 @@ impl RunMerger {
     pub fn on_read(&mut self, run: usize, index: usize, bytes: &[u8]) -> Result<(), CorruptionError> {
         let cursor = &mut self.cursors[run];
         cursor.locations[index].verify_checksum(hash64(bytes))?;
-        cursor.chunks[index - cursor.decoded_chunks] = Some(bytes.into());
+        cursor.chunks[index - cursor.decoded_chunk_count] = Some(bytes.into());
         Ok(())
     }
 

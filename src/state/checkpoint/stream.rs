@@ -1,4 +1,4 @@
-//! Appends to the stream and splits it into extents.
+//! Appends to the checkpoint stream, and splits that stream into extents.
 
 use std::collections::VecDeque;
 

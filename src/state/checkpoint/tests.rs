@@ -89,7 +89,7 @@ fn cleaner_moves_evicted_leaves_without_blocking() {
     for _ in 0..12 {
         assert!(node.save_with(|node| (node.evict(1), true).1));
     }
-    assert!(node.checkpoint.bytes() < 2_000_000 && node.disk.blocking_reads.load(Ordering::Relaxed) == 0);
+    assert!(node.checkpoint.size_bytes() < 2_000_000 && node.disk.blocking_reads.load(Ordering::Relaxed) == 0);
     assert_eq!(records(&node.state.tables[0]).len(), 1_000);
 }
 
@@ -154,7 +154,7 @@ fn write_and_space_amplification_are_bounded() {
         }
         overwrite_randomly(&mut node, 200, 10_000);
         node.save();
-        max_bytes = max_bytes.max(node.checkpoint.bytes());
+        max_bytes = max_bytes.max(node.checkpoint.size_bytes());
     }
     let changed_bytes = 100 * 200 * 1_000;
     assert!(node.written_bytes < changed_bytes / 2 * 3, "{} bytes were written", node.written_bytes);
@@ -166,21 +166,25 @@ fn cleaner_frees_sparse_extents() {
     let mut node = filled_node(4_000, 1_000);
     (0..4_000).filter(|n| n % 4 > 0).for_each(|n| _ = node.state.tables[0].remove(&key(n)));
     (0..12).for_each(|_| node.save());
-    assert!(node.checkpoint.bytes() < 2_000_000, "{} bytes hold a state of a million", node.checkpoint.bytes());
+    assert!(
+        node.checkpoint.size_bytes() < 2_000_000,
+        "{} bytes hold a state of a million",
+        node.checkpoint.size_bytes()
+    );
     assert_eq!(node.saved_state().tables[0].digest(), node.state.tables[0].digest());
 }
 
-/// Regression: a checkpoint that changed half of the leaves took twice the size of the state, leaving no space to receive a
-/// peer's checkpoint.
+/// Checks that a checkpoint stays close to its disk limit however many leaves have changed. Otherwise a node could lack the space
+/// to receive a peer's checkpoint.
 #[test]
 fn checkpoint_stays_near_its_disk_limit() {
     for count in [50, 400, 1_000, 3_000, 10_000] {
         let mut node = filled_node(4_000, 1_000);
-        node.disk_limit = node.checkpoint.bytes() / 7 * 9;
+        node.disk_limit = node.checkpoint.size_bytes() / 7 * 9;
         for round in 0..8 {
             overwrite_randomly(&mut node, count, 4_000);
             node.save();
-            let bytes = node.checkpoint.bytes();
+            let bytes = node.checkpoint.size_bytes();
             assert!(bytes < node.disk_limit / 9 * 10, "{count} writes, round {round}: {bytes} bytes");
         }
     }
@@ -234,8 +238,9 @@ fn replacing_uncollected_table_aborts_checkpoint() {
     assert!(node.saved_state().tables[0].is_empty());
 }
 
-/// Regression: the cleaner mistook a removed leaf's neighbour for that leaf, and wrote the neighbour twice in one step. An
-/// abandoned checkpoint then restored the wrong index entry for the neighbour.
+/// Removes a leaf while the cleaner is moving leaves, and abandons the checkpoint after each possible number of steps. If the
+/// cleaner mistook the removed leaf's neighbour for that leaf, it would write the neighbour twice in one step, and the rollback
+/// would restore a wrong index entry.
 #[test]
 fn cleaner_does_not_mistake_neighbour_for_removed_leaf() {
     for steps in 0.. {

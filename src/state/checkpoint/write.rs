@@ -2,8 +2,8 @@
 //!
 //! The planning phases collect the dirty leaves and drop the index entries of removed leaves. The writing phases then append the
 //! dirty leaves, the leaves that the cleaner moves out of sparse extents, the new history blocks, and a sorted run of index
-//! entries. The caller limits the writer's speed only by the bytes written, so the writer defers nearly all work to the writing
-//! phases.
+//! entries. The caller throttles the writer only by the bytes written, so planning runs unthrottled. The writer therefore defers
+//! nearly all work to the writing phases.
 //!
 //! A checkpoint can be abandoned at any point. The writer updates the [`CheckpointIndex`] in place and keeps an undo log for that
 //! case.
@@ -49,11 +49,12 @@ pub enum WriteStep {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Phase {
-    /// Collecting the dirty leaves of the table at this position.
+    /// Collecting the dirty leaves of the table at this position in `CheckpointWriter::tables`.
     Collect(usize),
-    /// Removing stale index entries, at this list and position in `CheckpointIndex::stale_keys`.
+    /// Removing stale index entries. The fields are the position of a key list in `CheckpointIndex::stale_keys`, and the position
+    /// of the next key in that list.
     Retire(usize, usize),
-    /// Removing the index entries of tables that are rewritten in full, from this table position on.
+    /// Removing the index entries of tables that are rewritten in full, starting at this position in `CheckpointWriter::tables`.
     Replace(usize),
     /// Writing the dirty leaves, then the leaves that the cleaner moves.
     Leaves,
@@ -67,9 +68,9 @@ enum Phase {
 pub struct CheckpointWriter {
     phase: Phase,
     tables: Vec<(PartId, Option<SummaryFn>)>,
-    /// The generation that this checkpoint has ended.
+    /// The generation that ended when this checkpoint began.
     generation: u32,
-    /// The log index of the state.
+    /// The log index of the state that this checkpoint saves.
     index: u64,
     manifest: Manifest,
     stream: Appender,
@@ -84,14 +85,14 @@ pub struct CheckpointWriter {
     pending_moves: VecDeque<Vec<u8>>,
     leaf_bytes: usize,
     blocks: VecDeque<(PartId, Arc<history::Block>, u64)>,
-    /// The changed index entries, which form the new run unless `is_full_run` is set.
+    /// The changed index entries, which form the new sorted run of the index unless `is_full_run` is set.
     changes: Table,
     /// The undo log of the index, with one chunk of former entries per step. `step_undo` collects the current step's chunk.
     undo: Vec<Vec<u8>>,
     step_undo: RecordEncoder,
     /// Whether the new run holds the whole index and replaces all earlier runs.
     is_full_run: bool,
-    /// The last key that was written to the new run.
+    /// The last key that was written to the new run of the index.
     last_key: Vec<u8>,
     encoder: RecordEncoder,
     key: Vec<u8>,
@@ -121,19 +122,19 @@ impl CheckpointWriter {
             }
             let saved_generation = checkpoint.saved_generations.get(&id).copied().unwrap_or(0);
             checkpoint.stale_keys.push((id, table.begin_generation(checkpoint.generation, Some(saved_generation))));
-            let (count, bytes, digest) = (table.len(), table.bytes(), table.digest());
+            let (count, bytes, digest) = (table.len(), table.size_bytes(), table.digest());
             manifest.parts.push(Part { id, has_summaries: summary_fn.is_some(), count, bytes, digest });
         }
         let mut blocks = VecDeque::new();
         for (id, history) in parts.histories() {
-            let (count, bytes, digest) = (history.len(), history.bytes(), history.digest());
+            let (count, bytes, digest) = (history.len(), history.size_bytes(), history.digest());
             manifest.parts.push(Part { id, has_summaries: false, count, bytes, digest });
             blocks.extend(history.freeze().map(|block| (id, block, index)));
         }
         manifest.parts.sort_by_key(|part| part.id);
         // If an eighth of the checkpoint or more has changed, the cleaner scans the whole index anyway. In that case, drop an
         // unfinished pass and plan a new one.
-        let cleaner_pass = checkpoint.cleaner_pass.clone().filter(|_| changed_bytes < checkpoint.bytes() / 8);
+        let cleaner_pass = checkpoint.cleaner_pass.clone().filter(|_| changed_bytes < checkpoint.size_bytes() / 8);
         let usage = ExtentUsage::new(checkpoint.usage.extent_bytes, checkpoint.usage.extents.clone());
         CheckpointWriter {
             phase: Phase::Collect(0),
@@ -216,11 +217,12 @@ impl CheckpointWriter {
         self.step_undo.clear();
     }
 
-    /// Writes leaves in groups, so that the cache misses of a group overlap.
+    /// Writes the next leaves. They are handled in groups, so that the CPU can wait for the cache misses of a whole group at
+    /// once.
     fn write_leaves(&mut self, checkpoint: &mut CheckpointIndex) {
         let (mut keys, mut values): ([Vec<u8>; PREFETCH_KEYS_MAX], [Vec<u8>; PREFETCH_KEYS_MAX]) = Default::default();
-        let (mut count, mut bytes) = (0, 0);
-        while count < LEAVES_PER_STEP && bytes < LEAF_BYTES_PER_STEP && !self.leaves.is_empty() {
+        let (mut leaf_count, mut bytes) = (0, 0);
+        while leaf_count < LEAVES_PER_STEP && bytes < LEAF_BYTES_PER_STEP && !self.leaves.is_empty() {
             let mut group_len = 0;
             while group_len < PREFETCH_KEYS_MAX
                 && bytes < LEAF_BYTES_PER_STEP
@@ -235,7 +237,7 @@ impl CheckpointWriter {
             for (key, value) in keys.iter().zip(&mut values).take(group_len) {
                 self.set_entry(&mut checkpoint.index, key, value);
             }
-            count += group_len;
+            leaf_count += group_len;
         }
         self.end_step();
     }
@@ -272,7 +274,7 @@ impl CheckpointWriter {
         self.manifest.blocks.push(HistoryBlock::new(id, &block, modified_index, location));
     }
 
-    /// Writes the next chunk of the new run, which holds either the changed entries or the whole index.
+    /// Writes the next chunk of the index's new run. That run holds either the changed entries or the whole index.
     fn write_index_chunk(&mut self, checkpoint: &CheckpointIndex) {
         let entries = if self.is_full_run { &checkpoint.index } else { &self.changes };
         self.encoder.clear();

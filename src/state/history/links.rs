@@ -14,7 +14,7 @@ use crate::table::prefetch_line;
 const CHUNK_LEN: usize = 4096;
 /// The maximum number of entries that wait to be linked.
 pub(super) const UNLINKED_MAX: u64 = 256;
-/// The bits of a jump's distance, enough for 134 million entries. Longer jumps are not stored.
+/// The number of bits that hold a jump's distance, which is enough for 134 million entries. Longer jumps are not stored.
 const DISTANCE_BITS: u32 = 27;
 
 #[derive(Default)]
@@ -22,9 +22,11 @@ pub(super) struct Links {
     chunks: VecDeque<Box<[Link; CHUNK_LEN]>>,
     /// The number of the first chunk's first entry, divided by `CHUNK_LEN`.
     first_chunk: u64,
+    /// The number of the oldest retained entry.
     first: u64,
+    /// The number of the next entry.
     end: u64,
-    /// The entries with a lower number are linked.
+    /// The number of the first entry whose links have not been computed yet.
     linked_end: u64,
 }
 

@@ -7,7 +7,7 @@ use super::*;
 struct Model {
     first: u64,
     entries: Vec<(Option<u64>, Vec<u8>)>,
-    /// The entries at which keys were created or deleted.
+    /// The numbers of the entries that create or delete a key.
     lifecycle_entries: Vec<u64>,
 }
 
@@ -22,7 +22,7 @@ impl Model {
         let actual = history.iter_from(self.first).map(|entry| (entry.number, (entry.previous, entry.body)));
         assert!(actual.eq((self.first..history.end()).map(|number| (number, self.get(number)))));
         let bytes = |from: u64| history.iter_from(from).map(|entry| entry.bytes as u64).sum::<u64>();
-        assert_eq!((history.bytes(), history.bytes_from(self.first)), (bytes(0), bytes(self.first)));
+        assert_eq!((history.size_bytes(), history.bytes_from(self.first)), (bytes(0), bytes(self.first)));
     }
 
     /// Compares the history's chains with the chains that a brute-force search finds.
@@ -51,14 +51,15 @@ impl Model {
     }
 }
 
-/// Appends entries to random chains. At least half of them go to the first chain, on average.
-fn append_random(history: &mut History, model: &mut Model, heads: &mut [Option<u64>], rng: &mut Rng, count: u64) {
+/// Appends `count` entries to random chains, with about half or more going to the first chain. `chain_heads` holds the number of
+/// each chain's newest entry.
+fn append_random(history: &mut History, model: &mut Model, chain_heads: &mut [Option<u64>], rng: &mut Rng, count: u64) {
     for _ in 0..count {
-        let chain = if rng.chance(0.5) { 0 } else { rng.below(heads.len() as u64) as usize };
+        let chain = if rng.chance(0.5) { 0 } else { rng.below(chain_heads.len() as u64) as usize };
         let size = if rng.chance(0.001) { 300_000 } else { rng.below(200) };
         let body = vec![rng.next_u64() as u8; size as usize];
-        let previous = heads[chain].filter(|_| rng.chance(0.99));
-        heads[chain] = Some(history.end());
+        let previous = chain_heads[chain].filter(|_| rng.chance(0.99));
+        chain_heads[chain] = Some(history.end());
         let split = body.len() / 3;
         let kind = *rng.pick(&[ChangeKind::Created, ChangeKind::Updated, ChangeKind::Updated, ChangeKind::Deleted]);
         if kind != ChangeKind::Updated {
@@ -70,7 +71,7 @@ fn append_random(history: &mut History, model: &mut Model, heads: &mut [Option<u
     }
 }
 
-fn copy(history: &History) -> History {
+fn copy_via_blocks(history: &History) -> History {
     let (frozen, mut loaded) = (history.freeze(), History::default());
     loaded.start_at(history.first());
     frozen.for_each(|block| loaded.load(block.first, &block.ends, &block.bytes).unwrap());
@@ -82,17 +83,17 @@ fn history_behaves_like_list() {
     for seed in 0..12 {
         let mut rng = Rng::new(seed);
         let (mut history, mut model) = (History::default(), Model::default());
-        let mut heads = vec![None; *rng.pick(&[1, 3, 5_000])];
+        let mut chain_heads = vec![None; *rng.pick(&[1, 3, 5_000])];
         for _ in 0..8 {
             let count = rng.below(6_000);
-            append_random(&mut history, &mut model, &mut heads, &mut rng, count + 1);
+            append_random(&mut history, &mut model, &mut chain_heads, &mut rng, count + 1);
             model.first = rng.between(model.first, history.end() - 1);
             history.truncate_front(model.first);
             model.check(&history);
             model.check_chains(&history, &mut rng);
             // A copy has the same block boundaries, so it can replace the original for the rest of the test.
-            let loaded = copy(&history);
-            assert_eq!((loaded.digest(), loaded.bytes()), (history.digest(), history.bytes()), "seed {seed}");
+            let loaded = copy_via_blocks(&history);
+            assert_eq!((loaded.digest(), loaded.size_bytes()), (history.digest(), history.size_bytes()), "seed {seed}");
             model.check_chains(&loaded, &mut rng);
             if rng.chance(0.5) {
                 history = loaded;
@@ -118,13 +119,13 @@ fn history_behaves_like_list() {
 #[test]
 fn frozen_history_ignores_later_writes() {
     let mut rng = Rng::new(4);
-    let (mut history, mut model, mut heads) = (History::default(), Model::default(), vec![None; 10]);
-    append_random(&mut history, &mut model, &mut heads, &mut rng, 30_000);
+    let (mut history, mut model, mut chain_heads) = (History::default(), Model::default(), vec![None; 10]);
+    append_random(&mut history, &mut model, &mut chain_heads, &mut rng, 30_000);
     let (first, end, digest) = (history.first(), history.end(), history.digest());
     let mut frozen = history.freeze();
     let mut number = first;
     while number < end {
-        append_random(&mut history, &mut model, &mut heads, &mut rng, 10_000);
+        append_random(&mut history, &mut model, &mut chain_heads, &mut rng, 10_000);
         history.truncate_front(history.end() - 3_000);
         let block = frozen.next().unwrap();
         assert_eq!(block.first, number);

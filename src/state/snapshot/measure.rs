@@ -11,20 +11,25 @@ use super::{
 /// record.
 pub struct SizeCalculator {
     parts: Vec<(u8, u8, Part)>,
-    length: u64,
-    /// The record count and the size of the open chunk.
-    records: u32,
-    bytes: usize,
+    snapshot_bytes: u64,
+    /// The record count and the body size of the chunk that is being measured.
+    record_count: u32,
+    body_bytes: usize,
 }
 
-fn padded_len(body: usize) -> u64 {
-    (HEADER_BYTES + body).next_multiple_of(PAGE) as u64
+fn padded_len(body_bytes: usize) -> u64 {
+    (HEADER_BYTES + body_bytes).next_multiple_of(PAGE) as u64
 }
 
 impl SizeCalculator {
     /// Creates a calculator for the snapshot that `encoder` would write. `encoder` must not have been advanced.
     pub fn new(encoder: SnapshotEncoder) -> SizeCalculator {
-        SizeCalculator { length: padded_len(encoder.footer.len()), parts: encoder.parts, records: 0, bytes: 0 }
+        SizeCalculator {
+            snapshot_bytes: padded_len(encoder.footer.len()),
+            parts: encoder.parts,
+            record_count: 0,
+            body_bytes: 0,
+        }
     }
 
     /// Measures up to `max_records` more records. Returns the total length when finished.
@@ -35,9 +40,9 @@ impl SizeCalculator {
                 Some((_, _, Part::Table(table))) if exceeds_read_budget(table, &mut blocking_reads) => break,
                 Some((_, _, Part::Table(table))) => match table.next() {
                     Some((key, value)) => {
-                        self.bytes += RECORD_HEADER_BYTES + key.len() + value.len();
-                        self.records += 1;
-                        if self.records == CHUNK_RECORDS || self.bytes >= CHUNK_BYTES {
+                        self.body_bytes += RECORD_HEADER_BYTES + key.len() + value.len();
+                        self.record_count += 1;
+                        if self.record_count == CHUNK_RECORDS || self.body_bytes >= CHUNK_BYTES {
                             self.finish_chunk();
                         }
                     }
@@ -45,13 +50,13 @@ impl SizeCalculator {
                 },
                 Some((_, _, Part::History(history))) => {
                     let block_lengths = history.map(|block| padded_len(BLOCK_HEADER_BYTES + block.stored_len()));
-                    self.length += block_lengths.sum::<u64>();
+                    self.snapshot_bytes += block_lengths.sum::<u64>();
                     self.parts.pop();
                     self.finish_chunk();
                 }
                 None => {
                     self.finish_chunk();
-                    return Some(self.length);
+                    return Some(self.snapshot_bytes);
                 }
             }
         }
@@ -59,10 +64,10 @@ impl SizeCalculator {
     }
 
     fn finish_chunk(&mut self) {
-        if self.records > 0 {
-            self.length += padded_len(self.bytes);
+        if self.record_count > 0 {
+            self.snapshot_bytes += padded_len(self.body_bytes);
         }
-        self.records = 0;
-        self.bytes = 0;
+        self.record_count = 0;
+        self.body_bytes = 0;
     }
 }

@@ -89,7 +89,7 @@ fn snapshots_round_trip_regardless_of_slicing() {
         let loaded = load(&bytes).unwrap();
         assert_eq!(loaded.len(), tables.len());
         for ((realm, table_number, loaded), (index, table)) in loaded.iter().zip(tables.iter().enumerate()) {
-            assert_eq!((usize::from(realm * 2 + table_number), loaded.bytes()), (index, table.bytes()));
+            assert_eq!((usize::from(realm * 2 + table_number), loaded.size_bytes()), (index, table.size_bytes()));
             assert_eq!(loaded.count_and_digest(), (table.len(), table.digest()));
         }
     }

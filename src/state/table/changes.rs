@@ -15,15 +15,16 @@ pub(crate) const FIRST_GENERATION: u32 = 1;
 
 pub(super) struct ChangeTracker {
     pub generation: u32,
-    /// Keys that were the first key of a leaf when this generation began, but no longer are. The index must drop their entries.
+    /// Keys that were the first key of a leaf when this generation began, but no longer are. The checkpoint's index must drop
+    /// their entries.
     stale_keys: KeyList,
-    /// An estimate of the leaves that have changed in this generation.
-    dirty: DirtyStats,
+    /// The estimated number and size of the leaves that have changed in this generation.
+    dirty_stats: DirtyStats,
     collector: Option<Collector>,
     /// Old pages that writes have preserved for the checkpoint in progress.
     preserved_pages: Vec<LeafImage>,
-    /// In a view, the lengths of the original's `stale_keys` and `preserved_pages` when the view was taken. Used by
-    /// `Table::roll_back`.
+    /// Set only in a view: the lengths that `stale_keys` and `preserved_pages` had in the original table when the view was taken.
+    /// `Table::roll_back` truncates both lists to these lengths.
     savepoint: (usize, usize),
 }
 
@@ -66,7 +67,7 @@ impl Default for ChangeTracker {
         ChangeTracker {
             generation: FIRST_GENERATION,
             stale_keys: KeyList::default(),
-            dirty: DirtyStats::default(),
+            dirty_stats: DirtyStats::default(),
             collector: None,
             preserved_pages: Vec::new(),
             savepoint: (0, 0),
@@ -118,8 +119,8 @@ impl ChangeTracker {
     }
 
     fn count_dirty(&mut self, page: &[u8]) {
-        self.dirty.leaves += 1;
-        self.dirty.bytes += page.len() as u64;
+        self.dirty_stats.leaves += 1;
+        self.dirty_stats.bytes += page.len() as u64;
     }
 
     /// Whether the checkpoint in progress has yet to collect this leaf.
@@ -132,11 +133,12 @@ impl ChangeTracker {
 }
 
 impl Table {
-    /// The leaves that have changed since the last checkpoint began. Before the first checkpoint, all leaves count as changed.
+    /// The estimated number and size of the leaves that have changed since the last checkpoint began. Before the first
+    /// checkpoint, all leaves count as changed.
     pub fn dirty_stats(&self) -> DirtyStats {
         match self.pool.changes.generation {
             FIRST_GENERATION => DirtyStats { leaves: self.count.min(self.bytes.div_ceil(2 << 10)), bytes: self.bytes },
-            _ => self.pool.changes.dirty,
+            _ => self.pool.changes.dirty_stats,
         }
     }
 
@@ -157,15 +159,16 @@ impl Table {
         self.pool.changes.generation
     }
 
-    /// Begins generation `next`, and returns the stale keys of the previous generation. With `saved_generation`, also begins to
-    /// collect the leaves that have changed after that generation.
+    /// Begins generation `next`, and returns the `ChangeTracker::stale_keys` of the previous generation. If `saved_generation` is
+    /// given, also begins to collect the leaves that have changed after that generation.
     pub(crate) fn begin_generation(&mut self, next: u32, saved_generation: Option<u32>) -> KeyList {
         let collector = saved_generation.map(|saved_generation| Collector { saved_generation, next_key: Vec::new() });
         let tracker = ChangeTracker { generation: next, collector, ..ChangeTracker::default() };
         std::mem::replace(&mut self.pool.changes, tracker).stale_keys
     }
 
-    /// Collects the changed leaves below one inner node. Returns true when all are collected. No command may be in progress.
+    /// Passes the changed leaves below the next inner node to `visit`. Returns true once all changed leaves of the table have
+    /// been collected. No command may be in progress.
     pub(crate) fn collect(&mut self, mut visit: impl FnMut(LeafImage)) -> bool {
         let changes = &self.pool.changes;
         let Some(collector) = &changes.collector else { return true };
@@ -187,8 +190,8 @@ impl Table {
         self.dirty_leaves_from(key, 0)
     }
 
-    /// Like `leaves_from`, but skips a subtree that has not changed after `saved_generation` by returning no leaves and its upper
-    /// bound.
+    /// Like `leaves_from`, but if `key` lies in a subtree that has not changed after `saved_generation`, returns no leaves and
+    /// the upper bound of that subtree.
     #[inline]
     fn dirty_leaves_from(&self, key: &[u8], saved_generation: u32) -> (&[Leaf], Option<&[u8]>) {
         let mut node = match &self.root {

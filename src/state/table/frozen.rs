@@ -9,11 +9,11 @@ use super::leaf::Leaf;
 use super::page::{Key, Page, PageView};
 use super::paging::Paging;
 
-/// The limit for one coalesced read of evicted leaves that are adjacent on disk.
+/// Evicted leaves that are adjacent on disk are fetched with a single read of up to about this many bytes.
 const READ_AHEAD_BYTES: u64 = 256 << 10;
 
-/// Yields records in key order and releases each page after reading it. Releasing a page frees it if the live table has replaced
-/// it. Otherwise the live table can change the page without a copy.
+/// Yields records in key order and releases each page after reading it. If the live table has replaced that page, this frees its
+/// memory. Otherwise it lets the live table change the page without copying it.
 pub struct FrozenTable {
     /// The unvisited nodes at each level of the tree, deepest level last.
     levels: Vec<vec::IntoIter<Node>>,
@@ -21,7 +21,7 @@ pub struct FrozenTable {
     /// Evicted leaves that were read ahead, in reverse order.
     read_ahead: Vec<Page>,
     page: Option<Page>,
-    index: usize,
+    record_index: usize,
     /// The record count and the digest of the whole table.
     pub(crate) count: u64,
     pub(crate) digest: u128,
@@ -31,12 +31,12 @@ impl FrozenTable {
     pub(super) fn new(table: &Table) -> FrozenTable {
         let Table { count, digest, .. } = *table;
         let (levels, paging) = (vec![vec![table.root.clone()].into_iter()], table.pool.paging.for_view());
-        FrozenTable { levels, paging, read_ahead: Vec::new(), page: None, index: 0, count, digest }
+        FrozenTable { levels, paging, read_ahead: Vec::new(), page: None, record_index: 0, count, digest }
     }
 
     /// Whether all records of the current page have been returned.
     fn is_page_done(&self) -> bool {
-        self.page.as_ref().is_none_or(|page| self.index == PageView(page).count())
+        self.page.as_ref().is_none_or(|page| self.record_index == PageView(page).count())
     }
 
     /// Whether the next record may cost a blocking read.
@@ -51,11 +51,11 @@ impl FrozenTable {
         while self.is_page_done() {
             self.page = None;
             self.page = Some(self.next_page()?);
-            self.index = 0;
+            self.record_index = 0;
         }
         let view = PageView(self.page.as_ref()?);
-        self.index += 1;
-        Some((view.key(self.index - 1), view.value(self.index - 1)))
+        self.record_index += 1;
+        Some((view.key(self.record_index - 1), view.value(self.record_index - 1)))
     }
 
     fn next_page(&mut self) -> Option<Page> {

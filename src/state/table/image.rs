@@ -5,8 +5,8 @@
 //! ```
 //! All numbers are `varint`s.
 //!
-//! A leaf's checksum is the low 64 bits of its records' contribution to the table's digest. The checksums in the index therefore
-//! add up to the low half of the digest, and two checkpoints can be compared without reading any leaf.
+//! A leaf's checksum is the low 64 bits of its records' contribution to the table's digest. The checksums in a checkpoint's index
+//! therefore add up to the low half of the digest, and two checkpoints can be compared without reading any leaf.
 
 use quorate_base::checksum::hash64;
 

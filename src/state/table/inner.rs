@@ -11,11 +11,12 @@ use super::page::{self, PAGE_MAX, PAGE_MERGE_THRESHOLD, PageView, Put};
 use super::page_pool::PagePool;
 use super::{FIRST_GENERATION, TreePath, prefetch_line, prefetch_lines};
 
-/// The maximum number of children of a node. The first write after a freeze copies the node, and increments the reference counts
-/// of its children.
+/// The maximum number of children of a node. It is kept moderate because the first write after a view was taken copies the node,
+/// which increments the reference count of every child.
 pub(super) const FANOUT: usize = 128;
 /// The maximum number of children of a merged node, so that it does not soon split again.
 const MERGED_MAX: usize = FANOUT * 3 / 4;
+/// A node with fewer children than this is merged with a sibling, if possible.
 const MERGE_THRESHOLD: usize = FANOUT / 4;
 /// The increment by which a node's vector of leaves grows. Doubling would waste memory that cannot be evicted.
 const GROWTH_STEP: usize = 16;
@@ -47,7 +48,7 @@ pub(super) struct Inner {
     separators: Separators,
     pub children: Children,
     /// The number of records in all leaves below this node.
-    pub records: u64,
+    pub record_count: u64,
     /// An upper bound on the generations of the leaves below this node. It lets a checkpoint skip clean subtrees.
     pub max_generation: u32,
 }
@@ -59,8 +60,10 @@ struct Separators {
     ends: Vec<u32>,
     /// Length of the prefix that all separators share.
     prefix_len: usize,
+    /// For each separator, the first eight bytes after the shared prefix. See `key_head`.
     heads: Vec<u64>,
-    /// Every eighth head. A search reads the sample and then eight heads, three cache lines in total.
+    /// Every eighth element of `heads`. A search scans this sample and then only eight of `heads`, about three cache lines in
+    /// total.
     sample: Vec<u64>,
 }
 
@@ -69,7 +72,7 @@ struct Separators {
 pub(super) enum PartialSearch {
     /// The shared prefix alone determines the child.
     Child(usize),
-    /// The key's head is among the `HEADS_PER_LINE` heads from `start` on.
+    /// The search continues among the `HEADS_PER_LINE` separator heads that begin at position `start`. `head` is the key's head.
     Line { head: u64, start: usize },
 }
 
@@ -102,7 +105,7 @@ impl Separators {
         self.finish_find(self.begin_find(key), key)
     }
 
-    /// The first half of `find`, which reads only the shared prefix and the sample.
+    /// The first half of `find`, which reads only the shared prefix and `self.sample`.
     #[inline]
     fn begin_find(&self, key: &[u8]) -> PartialSearch {
         if self.ends.is_empty() {
@@ -130,14 +133,14 @@ impl Separators {
         if self.heads.get(index) != Some(&head) {
             return index;
         }
-        let mut equal_heads = self.heads[index..].partition_point(|&other| other == head);
-        while equal_heads > 0 {
-            let half = equal_heads / 2;
+        let mut equal_head_count = self.heads[index..].partition_point(|&other| other == head);
+        while equal_head_count > 0 {
+            let half = equal_head_count / 2;
             if self.get(index + half) <= key {
                 index += half + 1;
-                equal_heads -= half + 1;
+                equal_head_count -= half + 1;
             } else {
-                equal_heads = half;
+                equal_head_count = half;
             }
         }
         index
@@ -219,10 +222,10 @@ impl Children {
     }
 
     /// The number of records below the first `child_count` children.
-    pub fn records(&self, child_count: usize) -> u64 {
+    pub fn record_count(&self, child_count: usize) -> u64 {
         match self {
-            Children::Leaves(leaves) => leaves[..child_count].iter().map(|leaf| leaf.records() as u64).sum(),
-            Children::Inners(inners) => inners[..child_count].iter().map(|inner| inner.records).sum(),
+            Children::Leaves(leaves) => leaves[..child_count].iter().map(|leaf| leaf.record_count() as u64).sum(),
+            Children::Inners(inners) => inners[..child_count].iter().map(|inner| inner.record_count).sum(),
         }
     }
 
@@ -258,8 +261,8 @@ impl Inner {
         let max_generation =
             generations.chain(inners.iter().map(|inner| inner.max_generation)).fold(FIRST_GENERATION, u32::max);
         let children = if inners.is_empty() { Children::Leaves(leaves) } else { Children::Inners(inners) };
-        let records = children.records(children.len());
-        Inner { separators, children, records, max_generation }
+        let record_count = children.record_count(children.len());
+        Inner { separators, children, record_count, max_generation }
     }
 
     /// The index of the child whose range covers `key`.
@@ -304,7 +307,7 @@ impl Inner {
     /// Creates a node without children. Fill it with `push`.
     pub fn with_leaf_capacity(capacity: usize) -> Inner {
         let children = Children::Leaves(Vec::with_capacity(capacity));
-        Inner { separators: Separators::default(), children, records: 0, max_generation: FIRST_GENERATION }
+        Inner { separators: Separators::default(), children, record_count: 0, max_generation: FIRST_GENERATION }
     }
 
     /// Appends a leaf. The first leaf's separator is ignored. Call `seal` after the last leaf.
@@ -313,7 +316,7 @@ impl Inner {
         if !leaves.is_empty() {
             self.separators.push(separator);
         }
-        self.records += leaf.records() as u64;
+        self.record_count += leaf.record_count() as u64;
         leaves.push(leaf);
     }
 
@@ -347,12 +350,12 @@ impl Inner {
         match &mut inner.children {
             Children::Leaves(leaves) => {
                 let page = put.pool.mark_dirty(&mut leaves[index], path.slot == Err(0));
-                let split = page::put(page, path.slot, put);
-                inner.records += u64::from(put.replaced.is_none());
-                if split.is_empty() {
+                let new_siblings = page::put(page, path.slot, put);
+                inner.record_count += u64::from(put.replaced.is_none());
+                if new_siblings.is_empty() {
                     return Vec::new();
                 }
-                for (i, (separator, page)) in split.into_iter().enumerate() {
+                for (i, (separator, page)) in new_siblings.into_iter().enumerate() {
                     if leaves.len() == leaves.capacity() {
                         leaves.reserve_exact(GROWTH_STEP);
                     }
@@ -361,12 +364,12 @@ impl Inner {
                 }
             }
             Children::Inners(inners) => {
-                let split = inners[index].put(path, put);
-                inner.records += u64::from(put.replaced.is_none());
-                if split.is_empty() {
+                let new_siblings = inners[index].put(path, put);
+                inner.record_count += u64::from(put.replaced.is_none());
+                if new_siblings.is_empty() {
                     return Vec::new();
                 }
-                for (i, (separator, sibling)) in split.into_iter().enumerate() {
+                for (i, (separator, sibling)) in new_siblings.into_iter().enumerate() {
                     inners.insert(index + 1 + i, sibling);
                     inner.separators.insert(index + i, &separator);
                 }
@@ -375,7 +378,8 @@ impl Inner {
         inner.split_if_full(index)
     }
 
-    /// Splits a node with too many children. `split_child` is the child that was split last.
+    /// Splits a node with too many children. `split_child` is the index of the child that has just split. Returns the new right
+    /// sibling, if any, with its separator.
     fn split_if_full(&mut self, split_child: usize) -> Vec<(Vec<u8>, Arc<Inner>)> {
         let len = self.children.len();
         if len <= FANOUT {
@@ -384,12 +388,12 @@ impl Inner {
         // If keys are inserted in ascending order, leave the left node full.
         let split_index = if split_child + 4 >= len { len - 4 } else { len / 2 };
         let children = self.children.split_off(split_index);
-        let records = children.records(children.len());
-        self.records -= records;
+        let record_count = children.record_count(children.len());
+        self.record_count -= record_count;
         let right = Inner {
             separators: self.separators.split_off(split_index),
             children,
-            records,
+            record_count,
             max_generation: self.max_generation,
         };
         let separator = self.separators.get(split_index - 1).to_vec();
@@ -400,7 +404,7 @@ impl Inner {
     /// Removes a record that is known to exist.
     pub fn remove(self: &mut Arc<Self>, key: &[u8], pool: &mut PagePool) {
         let inner = self.make_mut(pool);
-        inner.records -= 1;
+        inner.record_count -= 1;
         let index = inner.find(key);
         match &mut inner.children {
             Children::Leaves(leaves) => {
@@ -415,10 +419,10 @@ impl Inner {
             }
             Children::Inners(inners) => {
                 inners[index].remove(key, pool);
-                let remaining = inners[index].children.len();
-                if remaining == 0 {
+                let child_count = inners[index].children.len();
+                if child_count == 0 {
                     inner.drop_child(index);
-                } else if remaining < MERGE_THRESHOLD {
+                } else if child_count < MERGE_THRESHOLD {
                     inner.merge_with_sibling(index, pool);
                 }
             }
@@ -469,14 +473,14 @@ impl Inner {
         }
     }
 
-    /// Appends all children of `right`.
+    /// Appends all children of the sibling `right`. `separator` is the key that separated the two nodes in their parent.
     fn append(&mut self, separator: &[u8], right: Inner) {
         self.separators.push(separator);
         for index in 0..right.separators.len() {
             self.separators.push(right.separators.get(index));
         }
         self.separators.rebuild_heads();
-        self.records += right.records;
+        self.record_count += right.record_count;
         self.max_generation = self.max_generation.max(right.max_generation);
         match (&mut self.children, right.children) {
             (Children::Leaves(leaves), Children::Leaves(right_children)) => leaves.extend(right_children),

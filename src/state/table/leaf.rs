@@ -44,13 +44,13 @@ pub type PrefetchSet = Vec<LeafRequest>;
 
 /// Reads leaves synchronously, for callers that cannot suspend. Any thread may use it.
 pub trait LeafReader: Send + Sync {
-    /// Reads a range of the stream with a blocking call. Returns an empty vector on failure.
+    /// Reads a byte range of the checkpoint stream with a blocking call. Returns an empty vector on failure.
     fn read(&self, offset: u64, len: usize) -> Vec<u8>;
     /// Blocks until a peer has supplied the bytes of a damaged leaf. Returns `None` on timeout.
     fn await_repair(&self, _leaf: LeafRequest) -> Option<Vec<u8>> {
         None
     }
-    /// Reports a damaged leaf in a table that is already in use. The node must restart.
+    /// Reports that a leaf which a reader needs is damaged and could not be repaired. The node must restart.
     fn on_fatal_damage(&self, error: &CorruptionError);
 }
 
@@ -88,7 +88,7 @@ impl Leaf {
     }
 
     /// The approximate size of the page. Does not read an evicted leaf.
-    pub fn bytes(&self) -> usize {
+    pub fn size_bytes(&self) -> usize {
         match self {
             Leaf::Resident(resident) => resident.page.len(),
             Leaf::Evicted(leaf_ref) => leaf_ref.location.len as usize,
@@ -96,7 +96,7 @@ impl Leaf {
     }
 
     /// The number of records. Does not read an evicted leaf.
-    pub fn records(&self) -> usize {
+    pub fn record_count(&self) -> usize {
         match self {
             Leaf::Resident(resident) => PageView(&resident.page).count(),
             Leaf::Evicted(leaf_ref) => leaf_ref.records as usize,

@@ -31,9 +31,9 @@ pub struct ScanRange<'a> {
 pub struct LeafPrefetcher<'a> {
     table: &'a Table,
     requests: &'a mut PrefetchSet,
-    /// The total size of the leaves added so far. Resident leaves count too. Otherwise each retry after a load would request
-    /// further leaves, beyond the limit.
-    bytes: usize,
+    /// The total size of the leaves added so far. Leaves that are already in memory count too. Otherwise a command that is
+    /// retried after its leaves were loaded would request further leaves, and exceed `PREFETCH_BYTES_MAX`.
+    requested_bytes: usize,
 }
 
 impl LeafPrefetcher<'_> {
@@ -43,15 +43,15 @@ impl LeafPrefetcher<'_> {
         self.request_leaf(table.cached_path(key).map_or_else(|| &table.leaves_from(key).0[0], |found| found.1));
     }
 
-    /// Like `add_key`, for each leaf that a scan of `range` visits to find `records` records. Returns the number of records in
-    /// those leaves, not counting the first leaf.
-    pub fn add_range(&mut self, range: ScanRange<'_>, records: usize) -> usize {
-        self.table.for_each_leaf(range, records, |leaf| self.request_leaf(leaf))
+    /// Like `add_key`, for each leaf that a scan of `range` visits to find `max_records` records. Returns the number of records
+    /// in those leaves, not counting the first leaf.
+    pub fn add_range(&mut self, range: ScanRange<'_>, max_records: usize) -> usize {
+        self.table.for_each_leaf(range, max_records, |leaf| self.request_leaf(leaf))
     }
 
     /// Whether the prefetcher has reached `PREFETCH_BYTES_MAX` and ignores further leaves.
     pub fn is_full(&self) -> bool {
-        self.bytes >= PREFETCH_BYTES_MAX
+        self.requested_bytes >= PREFETCH_BYTES_MAX
     }
 
     #[inline]
@@ -59,7 +59,7 @@ impl LeafPrefetcher<'_> {
         if self.is_full() {
             return;
         }
-        self.bytes += leaf.bytes();
+        self.requested_bytes += leaf.size_bytes();
         match leaf {
             Leaf::Resident(resident) => resident.is_used.store(true, Ordering::Relaxed),
             Leaf::Evicted(leaf_ref) => {
@@ -71,7 +71,7 @@ impl LeafPrefetcher<'_> {
 
 impl Table {
     pub fn prefetcher<'a>(&'a self, requests: &'a mut PrefetchSet) -> LeafPrefetcher<'a> {
-        LeafPrefetcher { table: self, requests, bytes: 0 }
+        LeafPrefetcher { table: self, requests, requested_bytes: 0 }
     }
 
     #[cfg(test)]
@@ -81,9 +81,9 @@ impl Table {
 
     /// Loads the evicted leaves of a scan into the read cache, with coalesced blocking reads. Use this only on a short-lived
     /// view.
-    pub fn cache_range(&self, range: ScanRange<'_>, records: usize) {
+    pub fn cache_range(&self, range: ScanRange<'_>, max_records: usize) {
         let mut leaves = Vec::new();
-        self.for_each_leaf(range, records, |leaf| {
+        self.for_each_leaf(range, max_records, |leaf| {
             if let Leaf::Evicted(leaf_ref) = leaf {
                 leaves.push(*leaf_ref);
             }
@@ -92,11 +92,11 @@ impl Table {
         self.pool.paging.cache_leaves(&leaves);
     }
 
-    /// Returns the leaves that hold the first `records` records from `from` on, or `None` if a leaf is damaged. Blocks on evicted
-    /// leaves.
-    pub(crate) fn images_from(&self, from: &[u8], records: usize) -> Option<Vec<LeafImage>> {
+    /// Returns the leaves that hold the first `max_records` records at or after the key `from`, or `None` if a leaf is damaged.
+    /// Blocks on evicted leaves.
+    pub(crate) fn images_from(&self, from: &[u8], max_records: usize) -> Option<Vec<LeafImage>> {
         let mut images = Vec::new();
-        self.for_each_leaf(ScanRange { from, end: None, reverse: false }, records, |leaf| {
+        self.for_each_leaf(ScanRange { from, end: None, reverse: false }, max_records, |leaf| {
             images.push(match leaf {
                 Leaf::Resident(resident) => Some(LeafImage(resident.page.clone())),
                 Leaf::Evicted(leaf_ref) => self.read_saved(*leaf_ref),
@@ -110,12 +110,13 @@ impl Table {
         self.pool.paging.try_read(&[leaf_ref]).ok()?.pop().map(LeafImage)
     }
 
-    fn for_each_leaf(&self, range: ScanRange<'_>, records: usize, mut visitor: impl FnMut(&Leaf)) -> usize {
+    fn for_each_leaf(&self, range: ScanRange<'_>, max_records: usize, mut visitor: impl FnMut(&Leaf)) -> usize {
         let mut record_count = None;
         let mut visitor = |leaf: &Leaf| {
             visitor(leaf);
             // Do not count the first leaf, because the scan may start after all of its records.
-            *record_count.insert(record_count.map_or(0, |record_count| record_count + leaf.records())) < records
+            *record_count.insert(record_count.map_or(0, |record_count| record_count + leaf.record_count()))
+                < max_records
         };
         match &self.root {
             Node::Leaf(leaf) => visitor(leaf),
@@ -124,21 +125,22 @@ impl Table {
         record_count.unwrap_or(0)
     }
 
-    /// Returns a lower per-step limit if the first `records` records of a scan are too large to load at once. Like `visit_limit`,
-    /// this method is only for queries.
-    pub fn record_limit(&self, range: ScanRange<'_>, records: usize) -> Option<usize> {
+    /// If the leaves that hold the first `max_records` records of `range` are too large to load in one step, returns the number
+    /// of records to visit instead. The result depends on which leaves are in memory, so only queries may use it.
+    pub fn record_limit(&self, range: ScanRange<'_>, max_records: usize) -> Option<usize> {
         let (mut bytes, mut count) = (0, 0);
         if self.evicted_count() > 0 {
-            self.for_each_leaf(range, records, |leaf| {
-                count += if bytes < COLD_BYTES_MAX { leaf.records() } else { 0 };
-                bytes += leaf.bytes();
+            self.for_each_leaf(range, max_records, |leaf| {
+                count += if bytes < COLD_BYTES_MAX { leaf.record_count() } else { 0 };
+                bytes += leaf.size_bytes();
             });
         }
         (bytes > COLD_BYTES_MAX).then_some(count.max(2))
     }
 
-    /// Limits the records per step of a scan without prefetching, to keep its thread responsive. The result depends on which
-    /// leaves are in memory, so only queries may use it, and only to decide where to pause.
+    /// The number of records, at most `max`, that a scan may visit per step if it does not prefetch its leaves. The number is
+    /// small if any leaf is evicted, because each record may then cost a blocking read. The result depends on which leaves are in
+    /// memory, so only queries may use it, and only to decide where to pause.
     pub fn visit_limit(&self, max: usize) -> usize {
         if self.evicted_count() > 0 { max.min(COLD_VISITS_MAX) } else { max }
     }

@@ -24,12 +24,13 @@ pub struct OutOfOrder {
 pub struct Builder {
     /// The completed leaves, each with the separator before it.
     leaves: Vec<(Vec<u8>, Leaf)>,
-    /// Keys and values of the page being filled, back to back, and the end of each key and value.
+    /// The keys and values of the page being filled, back to back.
     bytes: Vec<u8>,
+    /// For each record in `bytes`, the end offsets of its key and its value.
     ends: Vec<(usize, usize)>,
     /// The last key of the previous page.
     previous_key: Vec<u8>,
-    count: u64,
+    record_count: u64,
     total_bytes: u64,
     digest: u128,
     pool: PagePool,
@@ -41,10 +42,11 @@ impl Builder {
     }
 
     pub fn push(&mut self, key: &[u8], value: &[u8]) -> Result<(), OutOfOrder> {
-        if key.len() > STORED_KEY_MAX || (self.count > 0 && key <= self.last_key()) {
-            return Err(OutOfOrder { index: self.count });
+        if key.len() > STORED_KEY_MAX || (self.record_count > 0 && key <= self.last_key()) {
+            return Err(OutOfOrder { index: self.record_count });
         }
-        // The overhead of a record: its slot and lengths. The prefix that its key may share is not deducted.
+        // The bytes that a record needs in a page besides its key and value, rounded up. The estimate below ignores the savings
+        // from a shared key prefix.
         const RECORD_OVERHEAD: usize = 16;
         let used_bytes = self.bytes.len() + RECORD_OVERHEAD * (self.ends.len() + 2);
         if !self.ends.is_empty() && !page::fits(used_bytes + key.len() + value.len(), self.ends.len() + 1) {
@@ -54,7 +56,7 @@ impl Builder {
         let key_end = self.bytes.len();
         self.bytes.extend_from_slice(value);
         self.ends.push((key_end, self.bytes.len()));
-        self.count += 1;
+        self.record_count += 1;
         self.total_bytes += (key.len() + value.len()) as u64;
         self.digest = self.digest.wrapping_add(record_hash(hash64(key), value));
         Ok(())
@@ -87,16 +89,16 @@ impl Builder {
         self.ends.clear();
     }
 
-    /// Takes the pages that are full. The finished table lacks them, but its count and digest still cover all records.
+    /// Removes and returns the completed leaves. The finished table lacks them, but its count and digest still cover all records.
     pub(crate) fn take_leaves(&mut self) -> Vec<LeafImage> {
         self.leaves.drain(..).filter_map(|(_, leaf)| leaf.resident_page().cloned().map(LeafImage)).collect()
     }
 
     pub fn finish(mut self) -> Table {
         self.seal();
-        let Builder { leaves, count, total_bytes, digest, pool, .. } = self;
+        let Builder { leaves, record_count, total_bytes, digest, pool, .. } = self;
         let nodes = leaves.into_iter().map(|(separator, leaf)| (separator, Node::Leaf(leaf))).collect();
-        Table { root: build_root(nodes), count, bytes: total_bytes, digest, pool, ..Table::default() }
+        Table { root: build_root(nodes), count: record_count, bytes: total_bytes, digest, pool, ..Table::default() }
     }
 }
 
@@ -128,7 +130,7 @@ pub(crate) struct InnerNodeBuilder {
     /// The node being filled, and the separator before it.
     current_node: Option<(Vec<u8>, Inner)>,
     leaf_count: u64,
-    count: u64,
+    record_count: u64,
 }
 
 impl InnerNodeBuilder {
@@ -136,7 +138,7 @@ impl InnerNodeBuilder {
     pub fn push(&mut self, separator: &[u8], leaf_ref: LeafRef) {
         let leaf = Leaf::Evicted(leaf_ref);
         self.leaf_count += 1;
-        self.count += leaf.records() as u64;
+        self.record_count += leaf.record_count() as u64;
         let (_, inner) =
             self.current_node.get_or_insert_with(|| (separator.to_vec(), Inner::with_leaf_capacity(BULK_FANOUT)));
         inner.push(separator, leaf);
@@ -154,7 +156,7 @@ impl InnerNodeBuilder {
     pub fn finish(mut self, id: PartId, bytes: u64, digest: u128, summaries: Option<Table>) -> Table {
         self.seal();
         let (root, summaries) = (build_root(self.nodes), summaries.map(Box::new));
-        let mut table = Table { root, count: self.count, bytes, digest, summaries, ..Table::default() };
+        let mut table = Table { root, count: self.record_count, bytes, digest, summaries, ..Table::default() };
         table.pool.paging = Paging::new(id, None, self.leaf_count);
         table.collapse_root();
         table

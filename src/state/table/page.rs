@@ -8,9 +8,10 @@
 //!    heap, growing downwards from the end: per record value length u16 | tail of the key | value
 //! ```
 //! A key's *tail* is its remainder after the prefix, and its *hint* is the first four bytes of the tail. Thanks to the hints, a
-//! search usually reads only the slots and one record. Offsets count from the end of the page, so a page can grow by copying two
-//! ranges. Only a page with a single record may exceed `PAGE_MAX` bytes. That record has offset 0 and starts right after its
-//! slot. A value length of 65535 means that the value extends to the end of the page.
+//! search usually reads only the slots and one record. The header field `heap` is the size of the heap, and `dead` counts the
+//! heap bytes that belong to no record. Offsets count from the end of the page, so a page can grow by copying two ranges. Only a
+//! page with a single record may exceed `PAGE_MAX` bytes. That record has offset 0 and starts right after its slot. A value
+//! length of 65535 means that the value extends to the end of the page.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -24,8 +25,8 @@ pub(super) type Page = Arc<[u8]>;
 /// The maximum size of a page with several records, which is 4 KiB including `ALLOC_OVERHEAD`. Pages of 8 KiB were no faster to
 /// read, 10 % slower to write, and caused longer stalls when copied.
 pub(super) const PAGE_MAX: usize = 4096 - ALLOC_OVERHEAD;
-/// A page whose records exceed this size on average is limited to `PAGE_MAX / 2`. A checkpoint writes whole pages, so changing
-/// one 1 KB record would otherwise write three times its size.
+/// A page with several records may exceed `PAGE_MAX / 2` only if their average size is at most this many bytes. A checkpoint
+/// writes whole pages, so changing one 1 KB record would otherwise write three times its size.
 const LARGE_RECORD_BYTES: usize = 512;
 /// A page with fewer live bytes than this is merged with a neighbour, if possible.
 pub(super) const PAGE_MERGE_THRESHOLD: usize = PAGE_MAX / 4;
@@ -141,7 +142,7 @@ fn u32_at(bytes: &[u8], offset: usize) -> usize {
     u32::from_le_bytes([bytes[offset], bytes[offset + 1], bytes[offset + 2], bytes[offset + 3]]) as usize
 }
 
-/// Counts `len` more bytes of the heap as dead.
+/// Records that `len` more bytes of the page's heap belong to no record.
 #[inline]
 fn add_dead_bytes(bytes: &mut [u8], len: usize) {
     set_u32(bytes, 8, u32_at(bytes, 8) + len);
@@ -203,7 +204,7 @@ impl<'a> PageView<'a> {
         self.0[start..start + SLOT_BYTES * self.count()].as_chunks::<SLOT_BYTES>().0
     }
 
-    /// The bytes in use, excluding the gap and dead heap space.
+    /// The bytes in use, excluding the free space between slots and heap, and the heap bytes that belong to no record.
     pub fn live_bytes(&self) -> usize {
         self.slots_offset() + SLOT_BYTES * self.count() + self.heap_bytes() - self.dead_bytes()
     }
@@ -243,15 +244,16 @@ impl<'a> PageView<'a> {
         &self.0[from..to]
     }
 
-    /// Touches the cache lines that usually hold the header and slots, so that a cold page costs one memory latency instead of
-    /// three.
+    /// Touches the second to fourth cache lines of the page, which usually hold the slots. The CPU then fetches them in parallel
+    /// with the header, instead of after it.
     #[inline]
     fn prefetch(&self) {
         let line = |offset: usize| self.0.get(offset).copied().unwrap_or(0);
         std::hint::black_box(line(64) ^ line(128) ^ line(192));
     }
 
-    /// Returns the index and offset of the first record that `find` would compare with `key`. Uses only the hints.
+    /// Returns the index and offset of the first record that `find` would compare with `key`. Uses only the four-byte key hints
+    /// in the slots.
     pub fn candidate_slot(&self, key: &[u8]) -> Option<(usize, usize)> {
         let hint = key_hint(key.strip_prefix(self.prefix())?);
         let slots = self.slots();
@@ -279,8 +281,8 @@ impl<'a> PageView<'a> {
                     Ordering::Greater => {}
                 }
                 // Binary-search the remaining keys with the same hint.
-                let equal_hints = rest.partition_point(|slot| slot_hint(slot) == hint);
-                let found = rest[..equal_hints].binary_search_by(|slot| self.key_tail(slot).1.cmp(tail));
+                let equal_hint_count = rest.partition_point(|slot| slot_hint(slot) == hint);
+                let found = rest[..equal_hint_count].binary_search_by(|slot| self.key_tail(slot).1.cmp(tail));
                 found.map(|i| low + 1 + i).map_err(|i| low + 1 + i)
             }
             _ => Err(low),
@@ -309,8 +311,8 @@ pub(super) fn empty() -> Page {
 pub(super) fn put(page: &mut Page, position: Result<usize, usize>, put: &mut Put<'_>) -> Split {
     let view = PageView(page);
     match position {
-        // The key exists. Overwrite its value in place if the new value is not longer. Otherwise move the record into the gap,
-        // or repack the page if the gap is too small.
+        // The key exists. Overwrite its value in place if the new value is not longer. Otherwise move the record into the page's
+        // free space, or repack the page if that space is too small.
         Ok(index) => {
             let (from, to) = view.value_range(index);
             let old_len = to - from;
@@ -320,28 +322,29 @@ pub(super) fn put(page: &mut Page, position: Result<usize, usize>, put: &mut Put
                 Arc::make_mut(page)[from..to].copy_from_slice(put.value);
                 return Split::new();
             }
-            let tail = view.key(index).tail.len();
+            let tail_len = view.key(index).tail.len();
             if !fills_page && put.value.len() < old_len {
                 let bytes = Arc::make_mut(page);
                 bytes[from..from + put.value.len()].copy_from_slice(put.value);
-                set_u16(bytes, from - tail - LEN_BYTES, put.value.len());
+                set_u16(bytes, from - tail_len - LEN_BYTES, put.value.len());
                 add_dead_bytes(bytes, old_len - put.value.len());
                 trim(page, put.pool);
                 return Split::new();
             }
             if !fills_page
-                && LEN_BYTES + tail + put.value.len() <= view.free_bytes()
+                && LEN_BYTES + tail_len + put.value.len() <= view.free_bytes()
                 && view.live_bytes() + put.value.len() <= PAGE_MAX
             {
                 let bytes = Arc::make_mut(page);
-                let offset = append(bytes, from - tail..from, put.value);
+                let offset = append(bytes, from - tail_len..from, put.value);
                 set_u16(bytes, slot_offset(bytes, index) + 4, offset);
-                add_dead_bytes(bytes, LEN_BYTES + tail + old_len);
+                add_dead_bytes(bytes, LEN_BYTES + tail_len + old_len);
                 return Split::new();
             }
             rebuild(page, index, true, put)
         }
-        // The key is new. Insert the record into the gap if the key has the page's prefix, and otherwise repack the page.
+        // The key is new. Insert the record into the page's free space if the key has the page's prefix, and otherwise repack the
+        // page.
         Err(index) => {
             if put.key.starts_with(view.prefix()) && view.count() > 0 {
                 let tail = &put.key[view.prefix().len()..];
@@ -407,7 +410,7 @@ fn append(bytes: &mut [u8], tail: std::ops::Range<usize>, value: &[u8]) -> usize
     offset
 }
 
-/// Writes a new record into the gap, which must be large enough.
+/// Writes a new record into the free space between slots and heap, which must be large enough.
 fn insert(bytes: &mut [u8], index: usize, tail: &[u8], value: &[u8]) {
     let count = usize::from(u16_at(bytes, 0));
     let offset = u32_at(bytes, 4) + LEN_BYTES + tail.len() + value.len();
@@ -430,7 +433,7 @@ fn set_slot(bytes: &mut [u8], slot: usize, tail: &[u8], offset: usize) {
     set_u16(bytes, slot + 6, tail.len());
 }
 
-/// Whether `count` records that take `bytes` belong in one page.
+/// Whether `count` records with a total size of `bytes` may share one page.
 #[inline]
 pub(super) fn fits(bytes: usize, count: usize) -> bool {
     count == 1 || bytes <= PAGE_MAX.min((count * LARGE_RECORD_BYTES).max(PAGE_MAX / 2))
@@ -443,8 +446,8 @@ fn size_class(needed_bytes: usize) -> usize {
     (needed_bytes + ALLOC_OVERHEAD).next_multiple_of(step) - ALLOC_OVERHEAD
 }
 
-/// Reallocates a page without dead space so that `needed_bytes` more fit. The slots stay at the start and the heap moves to the
-/// new end.
+/// Moves a page to a larger allocation, with room for another `needed_bytes`. The page must have no dead bytes. The slots stay at
+/// the start and the heap moves to the new end.
 fn grow(page: &mut Page, needed_bytes: usize, pool: &mut PagePool) {
     let view = PageView(page);
     let (front_len, heap_bytes) = (slot_offset(page, view.count()), view.heap_bytes());
@@ -522,7 +525,7 @@ fn split_point(entries: &[(Key<'_>, &[u8])]) -> usize {
     for (index, entry) in entries.iter().enumerate() {
         let next = running_bytes + record_size(entry);
         if next * 2 > total_bytes {
-            // The record in the middle goes to the smaller side, so that a large record gets its own page.
+            // Choose the side for the record that straddles the middle, so that a large record gets its own page.
             let split = if total_bytes - next > running_bytes { index + 1 } else { index };
             let split = if next > PAGE_MAX && index > 0 { index } else { split };
             return split.clamp(1, entries.len() - 1);

@@ -1,7 +1,7 @@
 //! Page allocation for a table, with a scratch buffer and small free lists.
 //!
-//! A growing page moves to the next size class, and a neighbour soon needs the size that it vacates. Keeping a few free pages per
-//! class avoids most allocator calls and reuses memory that is still in the CPU cache.
+//! A growing page moves to the next size class, and another page soon needs an allocation of the size that it has freed. Keeping
+//! a few free pages per class avoids most allocator calls and reuses memory that is still in the CPU cache.
 
 use std::sync::Arc;
 

@@ -15,18 +15,19 @@ use super::page::{Key, Page, PageView};
 use super::{FIRST_GENERATION, Table};
 use crate::location::{CorruptionError, Location, PartId};
 
-/// The bytes that one turn may read with blocking calls. Each read counts as at least `CACHED_LEAF_BYTES_MIN`.
+/// The bytes of leaves that one turn may read with blocking calls. Each leaf counts as at least `CACHED_LEAF_BYTES_MIN`.
 const READ_CACHE_BYTES_MAX: usize = 4 << 20;
 const CACHED_LEAF_BYTES_MIN: usize = 64 << 10;
 
 #[derive(Default)]
 pub(super) struct Paging {
     pub id: PartId,
-    /// Reads the checkpoint that holds the evicted leaves. That checkpoint's extents stay pinned while any table holds the
-    /// reader.
+    /// The reader for the checkpoint that holds the evicted leaves. That checkpoint's extents are not reused while any table
+    /// holds the reader.
     pub reader: Option<Arc<dyn LeafReader>>,
     pub evicted_count: u64,
-    /// Pages from blocking reads, keyed by stream position. Each view has its own cache, which is dropped with the view.
+    /// Pages from blocking reads, keyed by their offset in the checkpoint stream. Each view has its own cache, which is dropped
+    /// with the view.
     read_cache: OnceLock<Box<FrozenMap<u64, Page>>>,
     /// The bytes that on-demand reads have added to `read_cache`. Leaves that `cache_leaves` read in advance do not count.
     read_cache_bytes: AtomicUsize,
@@ -159,7 +160,8 @@ impl Table {
         self.pool.paging.reader.is_some()
     }
 
-    /// Replaces an evicted leaf with its loaded page. Returns false if the table no longer refers to `leaf_ref`.
+    /// Replaces an evicted leaf with its loaded page, using `key` as a scratch buffer. Returns false if the table no longer
+    /// refers to `leaf_ref`.
     pub(crate) fn install_leaf(&mut self, leaf_ref: LeafRef, image: LeafImage, key: &mut Vec<u8>) -> bool {
         image.first_key().copy_to(key);
         let leaf = &mut self.leaves_from_mut(key, FIRST_GENERATION)[0];
@@ -206,8 +208,8 @@ impl Table {
     }
 
     /// Runs CLOCK eviction over the leaves of one inner node, from `key` on. Evicts each leaf that is unchanged after
-    /// `saved_generation` and unused since the last pass. Returns the key at which the next node starts, or `None` after the last
-    /// node.
+    /// `saved_generation` and unused since the last pass. `lookup` maps a leaf's first key to its place on disk. Returns the key
+    /// at which the next node starts, or `None` after the last node.
     pub(crate) fn evict_from(
         &mut self,
         key: &[u8],

@@ -18,8 +18,8 @@ const PREFETCH_MIN_BYTES: u64 = 256 << 10;
 #[derive(Default)]
 pub(super) struct PathCache {
     paths: [(u64, TreePath); PREFETCH_KEYS_MAX],
-    next: usize,
-    end: usize,
+    next_position: usize,
+    path_count: usize,
 }
 
 /// A cheap hash of the key, made of its length and its last eight bytes.
@@ -28,11 +28,11 @@ fn key_tag(key: &[u8]) -> u64 {
 }
 
 impl Table {
-    /// Returns the cache position of the key's path and its leaf, if the cached path still leads to the key.
+    /// If `path_cache` holds a path that still leads to `key`, returns the position of that path in the cache and the key's leaf.
     #[inline]
     pub(super) fn cached_path(&self, key: &[u8]) -> Option<(usize, &Leaf)> {
         let cache = self.path_cache.as_ref()?;
-        let index = (cache.next..cache.end).find(|index| cache.paths[*index].0 == key_tag(key))?;
+        let index = (cache.next_position..cache.path_count).find(|index| cache.paths[*index].0 == key_tag(key))?;
         let path = cache.paths[index].1;
         let (slot, leaf) = (path.slot.ok()?, self.leaf(path)?);
         let page = PageView(leaf.resident_page()?);
@@ -44,7 +44,7 @@ impl Table {
     pub(super) fn path_to(&mut self, key: &[u8]) -> TreePath {
         match (self.cached_path(key).map(|found| found.0), &mut self.path_cache) {
             (Some(index), Some(cache)) => {
-                cache.next = index + 1;
+                cache.next_position = index + 1;
                 cache.paths[index].1
             }
             _ => self.locate(key),
@@ -60,8 +60,8 @@ impl Table {
     pub fn prefetch_paths(&mut self, keys: &[impl AsRef<[u8]>]) {
         let Node::Inner(root) = &self.root else { return };
         let cache = self.path_cache.get_or_insert_default();
-        **cache = PathCache { end: keys.len().min(PREFETCH_KEYS_MAX), ..PathCache::default() };
-        let keys = &keys[..cache.end];
+        **cache = PathCache { path_count: keys.len().min(PREFETCH_KEYS_MAX), ..PathCache::default() };
+        let keys = &keys[..cache.path_count];
         let mut nodes: [&Inner; PREFETCH_KEYS_MAX] = [root; PREFETCH_KEYS_MAX];
         let nodes = &mut nodes[..keys.len()];
         let mut leaves: [Option<&Page>; PREFETCH_KEYS_MAX] = [None; PREFETCH_KEYS_MAX];

@@ -38,7 +38,7 @@ fn pages(table: &Table) -> Vec<page::Page> {
 fn assert_matches_model(table: &Table, model: &Model) {
     assert_eq!(table.len(), model.len() as u64);
     let bytes: usize = model.iter().map(|(key, value)| key.len() + value.len()).sum();
-    assert_eq!(table.bytes(), bytes as u64);
+    assert_eq!(table.size_bytes(), bytes as u64);
     assert!(table.ascend(Bound::Unbounded).map(to_owned).eq(model.clone()), "ascending");
     assert!(table.descend(Bound::Unbounded).map(to_owned).eq(model.clone().into_iter().rev()), "descending");
     let mut rebuilt = Table::new();
@@ -98,7 +98,8 @@ fn table_behaves_like_btreemap() {
             for _ in 0..1_500 / PREFETCH_KEYS_MAX {
                 let keys: [_; PREFETCH_KEYS_MAX] = std::array::from_fn(|_| random_key(&mut rng, key_space));
                 if rng.chance(0.5) {
-                    table.prefetch_paths(&keys); // Tests stale paths too: a write to one key may change the path to a later key.
+                    // This also exercises stale cached paths, because a write to one key may change the path to a later key.
+                    table.prefetch_paths(&keys);
                 }
                 for key in keys {
                     if rng.chance(remove_rate) {
@@ -129,7 +130,7 @@ fn table_behaves_like_btreemap() {
         for key in model.keys() {
             assert!(table.remove(key));
         }
-        assert_eq!((table.len(), table.bytes(), table.digest()), (0, 0, 0), "seed {seed}");
+        assert_eq!((table.len(), table.size_bytes(), table.digest()), (0, 0, 0), "seed {seed}");
     }
 }
 

@@ -130,8 +130,9 @@ pub fn read(path: &Path, max_bytes: u64) -> Result<(StandaloneFile, VerifiedSnap
     }
     let mut machine = Machine::new();
     let mut parts = loader.finish().with_context(error_context)?;
-    let size =
-        parts.iter().fold((0, 0), |total, (.., part)| (total.0 + part.count_and_digest().0, total.1 + part.bytes()));
+    let size = parts
+        .iter()
+        .fold((0, 0), |total, (.., part)| (total.0 + part.count_and_digest().0, total.1 + part.size_bytes()));
     parts.retain(|(realm, ..)| *realm == 0 || !is_large);
     machine.install(parts).with_context(error_context)?;
     Ok((standalone, verified_snapshot, machine, size))

@@ -14,11 +14,11 @@ use crate::snapshot_files;
 const CLUSTER: ClusterId = ClusterId(7);
 const BASE: Base = Base { index: Index(5), epoch: Epoch(1), chain: Chain(9), ticks: Nanos(0) };
 
-/// Returns a directory in the form that a restore by release 0.3.1 creates, and the digest of its state. The state has keys and a
-/// history.
-fn directory_with_snapshot(puts: u32) -> (TestDisk, u128) {
+/// Returns a data directory like the one that a restore creates in release 0.3.1, and the digest of its state. The state results
+/// from `put_count` writes to 100 keys.
+fn directory_with_snapshot(put_count: u32) -> (TestDisk, u128) {
     let (mut machine, mut disk) = (Machine::new(), TestDisk::default());
-    for n in 0..puts {
+    for n in 0..put_count {
         let put = Put { key: (n % 100).to_be_bytes().to_vec(), value: vec![n as u8; 200], ..Put::default() };
         let envelope = Envelope { realm: RealmId::Kv as u8, kind: WRITE, ..Envelope::default() };
         let command = Command { envelope, payload: &Write { ops: vec![Op::Put(put)] }.encode() };
@@ -42,7 +42,7 @@ fn directory_with_snapshot(puts: u32) -> (TestDisk, u128) {
 }
 
 /// Scans the directory in the same way as a node at startup. Returns the digest of the newest usable checkpoint.
-fn start(disk: &mut TestDisk) -> Result<Option<u128>, OpenError> {
+fn scan_like_startup(disk: &mut TestDisk) -> Result<Option<u128>, OpenError> {
     let log = quorate_journal::examine(disk, &Params::tiny(), ExpectedOwner::default())?.log;
     let newest = snapshot_files::scan(disk, CLUSTER, &log)?.usable.pop();
     Ok(newest.map(|(base, root)| {
@@ -53,12 +53,16 @@ fn start(disk: &mut TestDisk) -> Result<Option<u128>, OpenError> {
 
 #[test]
 fn a_snapshot_becomes_a_checkpoint_with_the_same_state() {
-    for puts in [0, 10_000] {
-        let (mut disk, digest) = directory_with_snapshot(puts);
-        assert_eq!(start(&mut disk), Ok(Some(digest)));
+    for put_count in [0, 10_000] {
+        let (mut disk, digest) = directory_with_snapshot(put_count);
+        assert_eq!(scan_like_startup(&mut disk), Ok(Some(digest)));
         assert!(!disk.files.contains_key(&File::Snapshot(BASE.index)));
         let writes = disk.writes;
-        assert_eq!((start(&mut disk), disk.writes), (Ok(Some(digest)), writes), "the next start converts nothing");
+        assert_eq!(
+            (scan_like_startup(&mut disk), disk.writes),
+            (Ok(Some(digest)), writes),
+            "the next start converts nothing"
+        );
     }
 }
 
@@ -67,9 +71,9 @@ fn a_crash_at_any_write_of_the_conversion_loses_nothing() {
     let (original, digest) = directory_with_snapshot(150);
     for writes_left in 1.. {
         let mut disk = TestDisk { writes_left: Some(writes_left), ..original.clone() };
-        let is_complete = start(&mut disk).is_ok();
+        let is_complete = scan_like_startup(&mut disk).is_ok();
         disk.writes_left = None;
-        assert_eq!(start(&mut disk), Ok(Some(digest)), "after {writes_left} writes");
+        assert_eq!(scan_like_startup(&mut disk), Ok(Some(digest)), "after {writes_left} writes");
         if is_complete {
             return assert!(writes_left > 5);
         }
@@ -80,6 +84,6 @@ fn a_crash_at_any_write_of_the_conversion_loses_nothing() {
 fn a_damaged_snapshot_is_kept_but_not_used() {
     let (mut disk, _) = directory_with_snapshot(150);
     disk.files.get_mut(&File::Snapshot(BASE.index)).unwrap()[5_000] ^= 1;
-    assert_eq!(start(&mut disk), Ok(None));
+    assert_eq!(scan_like_startup(&mut disk), Ok(None));
     assert!(disk.files.contains_key(&File::Snapshot(BASE.index)));
 }

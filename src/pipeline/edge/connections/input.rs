@@ -4,12 +4,12 @@ use quorate_base::ports::Net;
 use quorate_base::{ConnId, work};
 use quorate_doors::{Consumed, Doors, PendingRequests, StopReason};
 
-use super::{Connections, InputBlock, find};
+use super::{Connections, InputBlock, find_connection};
 
 impl Connections {
     pub(in crate::edge) fn on_bytes(&mut self, doors: &mut Doors, conn: ConnId, bytes: &[u8], net: &mut impl Net) {
         self.counters.bytes_in.add(bytes.len() as u64);
-        let Some(connection) = find(&mut self.slots, conn) else { return };
+        let Some(connection) = find_connection(&mut self.slots, conn) else { return };
         if connection.link.close_reason.is_some() {
             return;
         }
@@ -26,7 +26,7 @@ impl Connections {
 
     /// Passes the buffered input and then `rest` to the session, and buffers the bytes that it does not consume.
     fn process_input(&mut self, doors: &mut Doors, conn: ConnId, mut rest: &[u8], net: &mut impl Net) {
-        let Some(connection) = find(&mut self.slots, conn) else { return };
+        let Some(connection) = find_connection(&mut self.slots, conn) else { return };
         connection.input_block = InputBlock::Unblocked;
         let mut input = std::mem::take(&mut connection.input);
         let mut needed_bytes = connection.needed_bytes;
@@ -37,8 +37,8 @@ impl Connections {
                 append_input(&mut input, rest, &mut self.pending);
                 return self.store_input(conn, input, needed_bytes, InputBlock::Unblocked, net);
             }
-            // A session that requests one more byte does not know the frame's length. Double the buffered input, because a call
-            // per byte would reparse the whole input each time.
+            // A session that requests only one more byte does not know the frame's length yet. Copy up to as many bytes as are
+            // already buffered, because calling the session once per byte would reparse the whole input each time.
             let copy_len = if missing_bytes == 1 { input.len().min(rest.len()) } else { missing_bytes };
             input.extend_from_slice(&rest[..copy_len]);
             rest = &rest[copy_len..];
@@ -51,25 +51,26 @@ impl Connections {
             needed_bytes = needed_frame_len(consumed.stop, input.len());
         }
         self.pending.recycle_buffer(input);
-        let (mut remaining, mut input_block) = (rest, None);
+        let (mut unconsumed_input, mut input_block) = (rest, None);
         if !rest.is_empty() {
             let Some(consumed) = self.offer_to_session(doors, conn, rest) else { return };
-            remaining = &rest[consumed.bytes..];
+            unconsumed_input = &rest[consumed.bytes..];
             input_block = self.block_reason(conn, consumed.stop);
-            needed_bytes = if input_block.is_some() { 1 } else { needed_frame_len(consumed.stop, remaining.len()) };
+            needed_bytes =
+                if input_block.is_some() { 1 } else { needed_frame_len(consumed.stop, unconsumed_input.len()) };
         }
-        if remaining.is_empty() && input_block.is_none() {
+        if unconsumed_input.is_empty() && input_block.is_none() {
             return self.store_input(conn, Vec::new(), 1, InputBlock::Unblocked, net);
         }
         let mut input = Vec::new();
-        append_input(&mut input, remaining, &mut self.pending);
+        append_input(&mut input, unconsumed_input, &mut self.pending);
         self.store_input(conn, input, needed_bytes, input_block.unwrap_or(InputBlock::Unblocked), net);
     }
 
     /// Passes `bytes` to the session and returns how much it consumed. Returns `None` if the connection is closing or closed.
     fn offer_to_session(&mut self, doors: &mut Doors, conn: ConnId, bytes: &[u8]) -> Option<Consumed> {
         let consumed = self.with_session(conn, |session, cx| doors.on_bytes(session, cx, bytes))?;
-        let connection = find(&mut self.slots, conn)?;
+        let connection = find_connection(&mut self.slots, conn)?;
         assert!(consumed.bytes <= bytes.len(), "a session consumed more bytes than it received");
         if connection.link.close_reason.is_some() { None } else { Some(consumed) }
     }
@@ -92,7 +93,7 @@ impl Connections {
         input_block: InputBlock,
         net: &mut impl Net,
     ) {
-        let Some(connection) = find(&mut self.slots, conn) else { return };
+        let Some(connection) = find_connection(&mut self.slots, conn) else { return };
         let is_empty = input.is_empty();
         connection.input = input;
         connection.needed_bytes = needed_bytes;
@@ -102,7 +103,7 @@ impl Connections {
             InputBlock::Unblocked => return self.set_paused(conn, false, net),
             InputBlock::Permits => {
                 self.counters.throttled.add(1);
-                self.parked.push_back(conn);
+                self.parked_connections.push_back(conn);
             }
             // The session is waiting for a commit during a handshake. The client usually waits too, so pause the connection only
             // if more input arrives.
@@ -113,7 +114,7 @@ impl Connections {
     }
 
     fn set_paused(&mut self, conn: ConnId, is_paused: bool, net: &mut impl Net) {
-        if let Some(connection) = find(&mut self.slots, conn)
+        if let Some(connection) = find_connection(&mut self.slots, conn)
             && connection.is_paused != is_paused
         {
             connection.is_paused = is_paused;
@@ -121,11 +122,12 @@ impl Connections {
         }
     }
 
-    /// Retries input that may no longer be blocked. Returns true if parked connections can proceed in the next turn.
+    /// Retries input that may no longer be blocked. Returns true if a connection that waits because of the limit on requests in
+    /// flight can proceed in the next turn.
     pub(in crate::edge) fn resume(&mut self, doors: &mut Doors, net: &mut impl Net) -> bool {
-        let mut retry = std::mem::take(&mut self.retry);
-        for conn in retry.drain(..) {
-            let Some(connection) = find(&mut self.slots, conn) else { continue };
+        let mut connections_to_retry = std::mem::take(&mut self.connections_to_retry);
+        for conn in connections_to_retry.drain(..) {
+            let Some(connection) = find_connection(&mut self.slots, conn) else { continue };
             connection.is_retrying = false;
             if connection.link.close_reason.is_none()
                 && matches!(connection.input_block, InputBlock::Session | InputBlock::Output)
@@ -133,19 +135,19 @@ impl Connections {
                 self.process_input(doors, conn, &[], net);
             }
         }
-        // Connections that `process_input` added to `retry` again wait for the next turn.
-        retry.append(&mut self.retry);
-        self.retry = retry;
+        // Connections that `process_input` added to `connections_to_retry` again wait for the next turn.
+        connections_to_retry.append(&mut self.connections_to_retry);
+        self.connections_to_retry = connections_to_retry;
         // Each waiting connection is called at most once per turn.
         let work_limit = self.work + work::TURN_BUDGET;
-        for _ in 0..self.parked.len() {
+        for _ in 0..self.parked_connections.len() {
             if !self.pending.can_admit() || self.work >= work_limit {
                 break;
             }
-            let Some(conn) = self.parked.pop_front() else { break };
-            let Some(connection) = find(&mut self.slots, conn) else { continue };
+            let Some(conn) = self.parked_connections.pop_front() else { break };
+            let Some(connection) = find_connection(&mut self.slots, conn) else { continue };
             if !self.pending.can_admit_from(&connection.link) {
-                self.parked.push_back(conn);
+                self.parked_connections.push_back(conn);
             } else if std::mem::take(&mut connection.is_parked) {
                 self.with_session(conn, |session, cx| doors.on_alarm(session, cx));
             } else if connection.input_block == InputBlock::Permits {
@@ -153,9 +155,10 @@ impl Connections {
             }
         }
         let is_admitted = |conn: &ConnId| {
-            find(&mut self.slots, *conn).is_some_and(|connection| self.pending.can_admit_from(&connection.link))
+            find_connection(&mut self.slots, *conn)
+                .is_some_and(|connection| self.pending.can_admit_from(&connection.link))
         };
-        self.pending.can_admit() && self.parked.iter().any(is_admitted)
+        self.pending.can_admit() && self.parked_connections.iter().any(is_admitted)
     }
 }
 

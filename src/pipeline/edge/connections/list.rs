@@ -14,10 +14,10 @@ pub(super) struct Listing {
     /// The id of the last completed request.
     completed_request_id: u64,
     completed_at: Nanos,
-    /// The next slot to scan.
+    /// The position in `Connections::slots` at which the scan continues.
     next_slot: usize,
     /// The most expensive connections so far, each with its requests per second.
-    top: TopN<(ConnId, u64)>,
+    top_connections: TopN<(ConnId, u64)>,
     count_by_door: BTreeMap<&'static str, usize>,
 }
 
@@ -50,21 +50,23 @@ impl Connections {
                 SortKey::Watches => doors.client_info(session, conn).watches as u64,
                 SortKey::Unread => connection.unsent_bytes() as u64,
             };
-            self.listing.top.insert(cost, (conn, request_rate));
+            self.listing.top_connections.insert(cost, (conn, request_rate));
         }
         self.listing.next_slot = end;
         if end < self.slots.len() {
             return true;
         }
-        let Listing { top, count_by_door, .. } = std::mem::take(&mut self.listing);
-        let rows = top.into_rows().filter_map(|(_, (conn, request_rate))| self.row(doors, conn, request_rate));
+        let Listing { top_connections, count_by_door, .. } = std::mem::take(&mut self.listing);
+        let rows = top_connections
+            .into_rows()
+            .filter_map(|(_, (conn, request_rate))| self.connection_info(doors, conn, request_rate));
         self.admin_handle.publish_list(request_id, ConnectionList { rows: rows.collect(), count_by_door });
         self.listing = Listing { completed_request_id: request_id, completed_at: self.now, ..Listing::default() };
         false
     }
 
     /// Builds the list entry for a connection. Returns `None` if the connection or its session has ended.
-    fn row(&self, doors: &Doors, conn: ConnId, request_rate: u64) -> Option<ConnectionInfo> {
+    fn connection_info(&self, doors: &Doors, conn: ConnId, request_rate: u64) -> Option<ConnectionInfo> {
         let connection = self.get(conn)?;
         let client = connection.session.as_ref().map(|session| doors.client_info(session, conn))?;
         let (door, remote_addr) =

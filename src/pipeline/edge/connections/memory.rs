@@ -8,27 +8,28 @@ use quorate_base::ports::Net;
 use quorate_base::{ConnId, Nanos, work};
 use quorate_doors::{Doors, INTERNAL_SLOT, RevokedViews, Usage};
 
-use super::{Connections, find};
+use super::{Connections, find_connection};
 use crate::account::{AbandonedReads, DEFAULT_LIMIT, MemoryAccount};
 
-/// How often an edge that exceeds its share checks whether other edges need the memory.
+/// How often an edge that uses more than its guaranteed share of client memory checks whether other edges need the memory.
 const RECHECK_INTERVAL: Nanos = Nanos(20_000_000);
 
-/// The search for abandoned reads visits all pending reads. It runs at most this often, and only if many reads are pending.
+/// The minimum interval between two searches for the pending reads of closed connections. A search visits all pending reads, and
+/// runs only if there are at least `ABANDON_SCAN_READS_MIN`.
 const ABANDON_SCAN_INTERVAL: Nanos = Nanos(2_000_000);
 const ABANDON_SCAN_READS_MIN: usize = 16;
 
 pub(in crate::edge) struct MemoryTracker {
     pub account: Arc<MemoryAccount>,
-    /// This edge's index in the account.
+    /// This edge's position among the edges that share `account`.
     pub edge_id: usize,
     /// The sum of the last measured usage of each connection.
     pub usage: Usage,
-    pub abandoned: Arc<AbandonedReads>,
-    /// A connection has closed since the last search for abandoned reads.
+    pub abandoned_reads: Arc<AbandonedReads>,
+    /// Whether a connection has closed since the last search for the pending reads of closed connections.
     pub has_closed_connection: bool,
     next_scan_at: Nanos,
-    pub revoked: Option<Arc<RevokedViews>>,
+    pub revoked_views: Option<Arc<RevokedViews>>,
 }
 
 impl MemoryTracker {
@@ -37,10 +38,10 @@ impl MemoryTracker {
             account: MemoryAccount::new(DEFAULT_LIMIT, 1).into(),
             edge_id: 0,
             usage: Usage::default(),
-            abandoned: AbandonedReads::new(reads_max).into(),
+            abandoned_reads: AbandonedReads::new(reads_max).into(),
             has_closed_connection: false,
             next_scan_at: Nanos(0),
-            revoked: None,
+            revoked_views: None,
         }
     }
 
@@ -56,7 +57,7 @@ impl MemoryTracker {
 impl Connections {
     /// Recomputes the memory that a connection uses for its session, input and output.
     pub(super) fn update_usage(&mut self, doors: &mut Doors, conn: ConnId, net: &impl Net) {
-        let Some(connection) = find(&mut self.slots, conn) else { return };
+        let Some(connection) = find_connection(&mut self.slots, conn) else { return };
         let mut usage =
             connection.session.as_mut().map(|session| doors.memory_usage(session, conn)).unwrap_or_default();
         usage.requests += connection.input.capacity() + net.tls_bytes(conn);
@@ -64,20 +65,20 @@ impl Connections {
         self.memory.usage = self.memory.usage + usage - std::mem::replace(&mut connection.usage, usage);
     }
 
-    /// While the account is over its limit, closes the largest connection of the IP address that uses the most memory. A client
-    /// therefore gains nothing by spreading its load over many connections.
+    /// While this edge's connections use more memory than the node's account allows them, closes the largest connection of the IP
+    /// address that uses the most memory. A client therefore gains nothing by spreading its load over many connections.
     pub(super) fn enforce_memory_limit(&mut self, doors: &mut Doors, net: &mut impl Net) {
         if !self.memory.exceeds_share() {
             return;
         }
-        let allowance = self.memory.account.allowed_bytes(self.memory.edge_id);
-        if self.memory.usage.total() <= allowance {
+        let allowed_bytes = self.memory.account.allowed_bytes(self.memory.edge_id);
+        if self.memory.usage.total() <= allowed_bytes {
             return;
         }
         let mut clients = self.usage_by_address();
         self.work += self.open_count * work::RECORD_COST;
-        // Free a sixteenth of the allowance more than needed, so that the scan of all connections stays rare.
-        while self.memory.usage.total() > allowance - allowance / 16
+        // Free memory until the usage is a sixteenth below `allowed_bytes`, so that the scan of all connections stays rare.
+        while self.memory.usage.total() > allowed_bytes - allowed_bytes / 16
             && let Some((address_bytes, mut connections)) = clients.pop()
             && let Some((bytes, conn)) = connections.pop()
         {
@@ -90,11 +91,11 @@ impl Connections {
 
     /// Closes the connections that hold revoked read views.
     pub(super) fn close_revoked(&mut self, doors: &mut Doors, net: &mut impl Net) {
-        let Some(revoked) = self.memory.revoked.take() else { return };
+        let Some(revoked_views) = self.memory.revoked_views.take() else { return };
         self.work += self.open_count * work::RECORD_COST;
         for slot in 0..self.slots.len() {
             let session = self.slots[slot].as_mut().and_then(|connection| connection.session.as_mut());
-            if session.is_some_and(|session| doors.holds_revoked_view(session, &revoked))
+            if session.is_some_and(|session| doors.holds_revoked_view(session, &revoked_views))
                 && let Some(conn) = self.conn_at(slot)
             {
                 self.counters.disconnects_memory.add(1);
@@ -119,8 +120,8 @@ impl Connections {
     }
 
     pub(in crate::edge) fn end_read(&mut self, conn: ConnId, tag: u64, query_bytes: usize, reply_bytes: usize) {
-        self.memory.abandoned.set(tag as u32, false);
-        if let Some(connection) = find(&mut self.slots, conn) {
+        self.memory.abandoned_reads.set(tag as u32, false);
+        if let Some(connection) = find_connection(&mut self.slots, conn) {
             connection.link.read_window.on_response(query_bytes, reply_bytes);
         }
     }
@@ -135,7 +136,7 @@ impl Connections {
         }
         self.memory.next_scan_at = self.now.plus(ABANDON_SCAN_INTERVAL);
         for (read, conn) in self.pending.pending_reads() {
-            self.memory.abandoned.set(read, conn.slot != INTERNAL_SLOT && self.get(conn).is_none());
+            self.memory.abandoned_reads.set(read, conn.slot != INTERNAL_SLOT && self.get(conn).is_none());
         }
     }
 }

@@ -42,7 +42,8 @@ fn order_with_log(log: &[Batch]) -> (Order, Rx<ApplyIn>, Rx<StoreIn>) {
     (Order::new(replica, OrderLimits::default(), channels, vec![]), apply, store)
 }
 
-/// Regression: each megabyte of log was requested only after the previous one had arrived, so the disk was idle half of the time.
+/// Checks that the log is read ahead with a bounded number of reads and bytes, and that the batches reach the apply stage in
+/// order even if the reads complete out of order.
 #[test]
 fn log_read_ahead_is_bounded() {
     let mut log: Vec<Batch> = Vec::new();
@@ -83,7 +84,7 @@ fn log_read_ahead_is_bounded() {
 }
 
 #[test]
-fn batches_are_sent_again_only_if_apply_has_replaced_its_state() {
+fn batches_are_sent_again_only_if_the_state_was_replaced() {
     for (is_replaced, expected) in [(false, Index(9)), (true, Index(5))] {
         let mut feed = ApplyFeed { last_sent: Index(9), ..ApplyFeed::new(Index(5)) };
         feed.on_loaded(Index(5), is_replaced);

@@ -13,17 +13,17 @@ use crate::store::Store;
 use crate::store::ops::Op;
 use crate::volume::VolumeStats;
 
-/// Scrub rates in bytes per second. The low rate applies to full passes and during a checkpoint. At other times, the scrubber
-/// verifies new extents at the higher rate.
+/// The scrubber's read rate, in bytes per second, for its passes over all extents and while a checkpoint is being written.
 const SCRUB_RATE_LOW: u64 = 4 << 20;
+/// The scrubber's read rate, in bytes per second, for verifying new extents while no checkpoint is being written.
 const SCRUB_RATE: u64 = 32 << 20;
 
 /// A read of a byte range of a checkpoint's stream, which may span several extents.
 pub(super) struct StreamRead {
-    /// Prevents reuse of the slots during the read.
+    /// Holding the root keeps its slots in the page files from being reused during the read.
     _root: Arc<Root>,
     parts: Vec<(AlignedRead, Option<Block>)>,
-    in_flight: usize,
+    pending_part_count: usize,
 }
 
 /// Verifies the extents that were not read back when they were written, newest first. Also makes periodic passes over all
@@ -33,11 +33,12 @@ pub struct Scrubber {
     pub(super) unverified_extents: BTreeSet<u64>,
     is_reading: bool,
     due_at: Nanos,
-    /// The minimum duration of a pass. `None` disables passes.
+    /// The minimum duration of a pass over all extents. `None` disables these passes.
     period: Option<Nanos>,
-    /// The next extent number of the pass, and when it is due. `None` before the first extent.
+    /// The number of the next extent in the pass over all extents, and when to read it. The field is `None` until the first pass
+    /// begins.
     cursor: Option<(u64, Nanos)>,
-    /// Makes each node start its pass at a different extent. Otherwise all nodes would check the last extents late.
+    /// Makes each node start its pass at a different extent. Otherwise the same data would be checked last on every node.
     seed: u64,
     volume: Arc<VolumeStats>,
 }
@@ -83,16 +84,17 @@ impl Store {
         for (part, range) in ranges.iter().enumerate() {
             self.ops.read(Op::Pages(Step::Read(request_id, part)), range.file, range.offset, range.aligned_len, disk);
         }
-        let (in_flight, parts) = (ranges.len(), ranges.into_iter().map(|range| (range, None)).collect());
-        self.pages.reads.insert(request_id, StreamRead { _root: root, parts, in_flight });
+        let (pending_part_count, parts) = (ranges.len(), ranges.into_iter().map(|range| (range, None)).collect());
+        self.pages.reads.insert(request_id, StreamRead { _root: root, parts, pending_part_count });
     }
 
-    /// Responds once all parts are read. An empty response means that a read failed. The apply stage verifies the checksums.
+    /// Records the result of one part of a `StreamRead`, and responds once all its parts are read. An empty response means that a
+    /// read failed. The apply stage verifies the checksums.
     pub(super) fn on_part_read(&mut self, request_id: u64, part: usize, block: Option<Block>) {
         let read = self.pages.reads.get_mut(&request_id).expect("a read stays until all its parts complete");
-        read.in_flight -= 1;
+        read.pending_part_count -= 1;
         read.parts[part].1 = block;
-        if read.in_flight == 0 {
+        if read.pending_part_count == 0 {
             let parts = read.parts.iter().map(|(range, block)| block.as_ref()?.get(range.skip..range.skip + range.len));
             let bytes = parts.collect::<Option<Vec<_>>>().unwrap_or_default().concat();
             self.pages.reads.remove(&request_id);

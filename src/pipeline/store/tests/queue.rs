@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// When the disk falls behind, queued batches are submitted together, and a promise does not wait for any of them.
+/// When the disk falls behind, queued batches are submitted together, and saving an election promise does not wait for any of
+/// them.
 #[test]
 fn batches_queued_for_a_slow_disk_are_written_together() {
     let params = Params { header_slots: 100, segment_bytes: 1 << 20, ..Params::tiny() };
@@ -30,7 +31,7 @@ fn batches_queued_for_a_slow_disk_are_written_together() {
     assert_eq!(harness.durable, Index(56));
 }
 
-/// The completion of only one of a batch's two writes must not cost a turn.
+/// Checks that the stage requests a turn only when both writes of a batch, its body and its frame, have completed.
 #[test]
 fn a_partly_written_batch_does_not_wake_the_store() {
     let params = Params { segments: 3, ..Params::tiny() };

@@ -39,8 +39,8 @@ fn assert_no_silent_loss(disk: &mut TestDisk, params: &Params, acked: &[Batch], 
     unknown_count
 }
 
-/// Regression: recovery scans the log below a snapshot backwards, and read a megabyte for each page. Restarting a killed leader
-/// took ten seconds.
+/// Recovery scans the log below a snapshot backwards. Checks that it still reads only a small multiple of the log's size, instead
+/// of a megabyte for each page.
 #[test]
 fn a_log_is_read_once_forwards_or_backwards() {
     let params = Params { segment_bytes: 2048 * PAGE as u64, header_slots: 900, window_batches: 8, ..Params::tiny() };
@@ -54,8 +54,7 @@ fn a_log_is_read_once_forwards_or_backwards() {
     assert!((log_bytes..4 * log_bytes).contains(&bytes_read), "{bytes_read} bytes read of a log of {log_bytes}");
 }
 
-/// Regression: with gigabytes of log in large batches, startup read every frame slot of each segment, although only one in twenty
-/// was in use.
+/// A segment with large batches uses few of its frame slots. Checks that startup does not read all the unused slots.
 #[test]
 fn startup_reads_only_existing_frames() {
     let params = Params { segment_bytes: 2600 * PAGE as u64, header_slots: 2050, window_batches: 16, ..Params::tiny() };
@@ -70,8 +69,9 @@ fn startup_reads_only_existing_frames() {
     assert!(bytes_read < 2 * frame_area_bytes + file_count * (1 << 20), "{bytes_read} bytes read");
 }
 
-/// Loses more adjacent frames than the gap at which recovery stops reading a segment. Recovery still finds the later batches,
-/// because the next segment refers to them, and because it reads the newest segment completely.
+/// Recovery normally stops reading a segment after a certain number of invalid frames in a row. This test erases more frames than
+/// that. Recovery still finds the later batches, because the next segment refers to them, and because it reads the newest segment
+/// completely.
 #[test]
 fn a_long_gap_between_frames_does_not_end_the_log() {
     let params = Params { segment_bytes: 162 * PAGE as u64, header_slots: 102, window_batches: 2, ..Params::tiny() };
@@ -90,7 +90,7 @@ fn a_long_gap_between_frames_does_not_end_the_log() {
 struct World {
     params: Params,
     rng: Rng,
-    /// The expected batches, from `start` on.
+    /// The batches that the log should hold after `start`.
     log: Vec<Batch>,
     start: Base,
     acked: Index,
@@ -127,8 +127,8 @@ impl World {
         harness.complete(self.rng.below(harness.disk.in_flight.len() as u64) as usize);
     }
 
-    fn run_random_steps(&mut self, harness: &mut Harness, turns: u64) {
-        for _ in 0..turns {
+    fn run_random_steps(&mut self, harness: &mut Harness, step_count: u64) {
+        for _ in 0..step_count {
             match self.rng.below(20) {
                 0..=8 if harness.tx.free_slots() > 2 => {
                     let bytes = self.rng.below(9000) as usize;
@@ -201,8 +201,8 @@ impl World {
         self.acked = self.acked.max(harness.durable.min(self.last()));
     }
 
-    /// Opens the disk after a crash and compares the log with the model. Then takes the replica's role, and repairs or truncates
-    /// the unknown slots.
+    /// Opens the disk after a crash and compares the log with the model. Then does what the replica would do: repairs or
+    /// truncates the unknown slots.
     fn reopen(&mut self, disk: TestDisk, corrupted_index: Option<Index>, seed: u64) -> Harness {
         let mut harness = Harness::new(disk, &self.params);
         let log = harness.store.log();
@@ -240,7 +240,7 @@ impl World {
 /// absent.
 #[test]
 fn acknowledged_batches_survive_power_loss() {
-    let (mut truncations, mut torn_slots, mut wraps, mut repairs) = (0, 0, 0, 0);
+    let (mut truncations, mut torn_slots, mut reused_segment_count, mut repairs) = (0, 0, 0, 0);
     for seed in 0..400 {
         let params = Params::tiny();
         let mut harness = Harness::format(params);
@@ -248,8 +248,8 @@ fn acknowledged_batches_survive_power_loss() {
         let mut world =
             World { params, rng, log: Vec::new(), start: Base::default(), acked: Index(0), hard_state, epoch: 1 };
         for _ in 0..6 {
-            let turns = world.rng.between(1, 120);
-            world.run_random_steps(&mut harness, turns);
+            let step_count = world.rng.between(1, 120);
+            world.run_random_steps(&mut harness, step_count);
             let crash_model = CrashModel {
                 loss_probability: world.rng.next_f64() / 2.0,
                 tear_probability: world.rng.next_f64() / 2.0,
@@ -274,20 +274,20 @@ fn acknowledged_batches_survive_power_loss() {
             assert!(recovered.superblock.hard_state.promised >= promised.unwrap_or_default(), "seed {seed}");
             truncations += usize::from(recovered.report.truncation.is_some());
             torn_slots += recovered.report.unknown_slots.len();
-            wraps += usize::from(recovered.files.iter().any(|file| file.sequence > 8));
+            reused_segment_count += usize::from(recovered.files.iter().any(|file| file.sequence > 8));
             repairs += usize::from(corrupted_index.is_some());
-            recovery_survives_its_own_crashes(&disk, &params, seed);
+            assert_recovery_survives_crashes(&disk, &params, seed);
             harness = world.reopen(disk, corrupted_index, seed);
         }
     }
     // The runs must have covered each kind of event often enough.
     assert!(truncations > 50 && torn_slots > 50, "{truncations} truncations, {torn_slots} torn slots");
-    assert!(wraps > 20 && repairs > 50, "{wraps} wraps, {repairs} repairs");
+    assert!(reused_segment_count > 20 && repairs > 50, "{reused_segment_count} wraps, {repairs} repairs");
 }
 
-/// Checks that recovery reaches the same result if it is interrupted at any of its writes and repeated. Regression (seed 74): a
-/// batch body that was truncated long before reappeared once the frames of its replacement were no longer valid.
-fn recovery_survives_its_own_crashes(disk: &TestDisk, params: &Params, seed: u64) {
+/// Checks that recovery reaches the same result if it is interrupted at any of its writes and repeated. In particular, a
+/// truncated batch must not reappear when the frames of its replacement become invalid.
+fn assert_recovery_survives_crashes(disk: &TestDisk, params: &Params, seed: u64) {
     let mut reference_disk = disk.clone();
     reference_disk.writes = 0;
     let reference = open(&mut reference_disk, params, ExpectedOwner::default(), 0).unwrap();
@@ -298,7 +298,7 @@ fn recovery_survives_its_own_crashes(disk: &TestDisk, params: &Params, seed: u64
         crashed_disk.writes_left = None;
         let opened = open(&mut crashed_disk, params, ExpectedOwner::default(), 0).unwrap();
         // The watermark may exceed the reference, because the interrupted write may complete a torn frame that records a higher
-        // watermark (seed 100).
+        // watermark.
         let (watermark, reference_watermark) = (opened.log.watermark(), reference.log.watermark());
         assert!(watermark >= reference_watermark, "seed {seed}, stopped at write {crash_at_write}");
         let headers = |log: &Log| log.slots().map(|slot| (slot.header, slot.is_present())).collect::<Vec<_>>();
@@ -376,7 +376,7 @@ fn bad_directories_are_reported_and_left_unchanged() {
     let error = open_error(&mixed_disk, any_owner);
     assert!(matches!(error, OpenError::WrongCluster { file: File::Segment(0), offset: 8192, .. }), "{error}");
 
-    // Written by a newer release.
+    // A newer release has written the superblock or a segment.
     for (file, offset) in [(File::Superblock, 0), (File::Segment(0), 2 * PAGE)] {
         let mut newer_disk = disk.clone();
         let len = if file == File::Superblock { quorate_journal::COPY_BYTES } else { PAGE };

@@ -17,8 +17,8 @@ fn log_space_is_counted_in_slots_and_pages() {
     assert!(harness.store.log().free_bytes(false) < harness.store.log().free_bytes(true));
 }
 
-/// Regression: the log retained below a snapshot for lagging members counted as growth since that snapshot. A restarted node that
-/// became leader therefore requested another snapshot immediately.
+/// The log that is kept below the base for lagging members must not count as growth after a restart. Otherwise a restarted leader
+/// would request another snapshot immediately.
 #[test]
 fn log_below_the_base_does_not_trigger_a_snapshot() {
     let params = Params::tiny();
@@ -32,31 +32,31 @@ fn log_below_the_base_does_not_trigger_a_snapshot() {
     assert_eq!(reopened.store.log().used_bytes(), params.segment_bytes);
 }
 
-/// Regression: a leader whose log filled up before the snapshot finished accepted no writes for 25 seconds.
+/// Checks that appends are slowed down enough for the log not to fill up while a checkpoint is written, but never stall for long.
 #[test]
 fn the_log_lasts_until_the_checkpoint_is_finished() {
     append_during_checkpoint(0);
-    // Much of the log is recycled right after the snapshot has begun.
+    // Repeat the test with a log of which much is recycled right after the checkpoint has begun.
     append_during_checkpoint(100);
 }
 
 /// Appends batches while a checkpoint is written, and asserts that appends never stall for long. The log starts with
-/// `initial_batches`, which are recycled soon after the checkpoint begins.
+/// `initial_batches` batches, which are recycled soon after the checkpoint begins.
 fn append_during_checkpoint(initial_batches: usize) {
-    const EXTENTS: u64 = 32;
+    const EXTENT_COUNT: u64 = 32;
     let params = Params::tiny();
     let mut harness = Harness::format(params);
     let batches = harness.append_durably(initial_batches, 100);
     harness.settle();
     let (index, mut is_full, mut stalled_rounds, mut longest_stall) = (Index(200), false, 0, 0);
-    let (total_bytes, block) = (EXTENTS * params.extent_bytes(), quorate_base::Block::from_slice(&[1; 4096]));
+    let (total_bytes, block) = (EXTENT_COUNT * params.extent_bytes(), quorate_base::Block::from_slice(&[1; 4096]));
     harness.tx.send(StoreIn::CheckpointBegin { index, total_bytes, log_allowance_bytes: None, parent: None });
     for round in 0.. {
         // A leader has a few batches in flight, and none while the log is full.
         while !is_full && harness.next_index.0 - harness.durable.0 <= 4 {
             harness.append(1, 100);
         }
-        if round < EXTENTS {
+        if round < EXTENT_COUNT {
             harness.tx.send(StoreIn::WriteExtent { index, number: round, block: block.clone() });
         }
         if let Some(last) = batches.last().filter(|_| round == 2) {
@@ -82,7 +82,7 @@ fn append_during_checkpoint(initial_batches: usize) {
         longest_stall = longest_stall.max(stalled_rounds);
         is_full = is_log_full(&harness) == Some(true);
         let written = harness.outputs.iter().filter(|out| matches!(out, StoreOut::ExtentWritten { .. }));
-        if written.count() as u64 == EXTENTS {
+        if written.count() as u64 == EXTENT_COUNT {
             assert!(round > 40, "the checkpoint took {round} rounds");
             break;
         }

@@ -14,13 +14,13 @@ pub struct SnapshotConverter {
     /// The snapshot's log index.
     index: u64,
     tables: Vec<(PartId, Option<SummaryFn>)>,
-    /// The last table whose leaves were all taken.
-    last_finished: Option<PartId>,
+    /// The id of the last table that `take_leaves` has converted completely.
+    last_finished_table: Option<PartId>,
 }
 
 impl SnapshotConverter {
     pub fn new(index: u64, tables: Vec<(PartId, Option<SummaryFn>)>) -> SnapshotConverter {
-        SnapshotConverter { index, tables, last_finished: None }
+        SnapshotConverter { index, tables, last_finished_table: None }
     }
 
     fn summary_fn(&self, id: PartId) -> Option<SummaryFn> {
@@ -30,11 +30,11 @@ impl SnapshotConverter {
     /// Returns a delta part with the leaves that the loader has built since the last call.
     pub fn take_leaves(&mut self, loader: &mut Loader) -> Vec<u8> {
         let mut part = Vec::new();
-        for (realm, table_number, loaded) in loader.parts() {
-            if let (LoadedPart::Table(table), id) = (loaded, [*realm, *table_number])
-                && self.last_finished < Some(id)
+        for (realm, table_number, loaded_part) in loader.parts() {
+            if let (LoadedPart::Table(table), id) = (loaded_part, [*realm, *table_number])
+                && self.last_finished_table < Some(id)
             {
-                self.last_finished = Some(id);
+                self.last_finished_table = Some(id);
                 self.encode_leaves(id, table.images_from(&[], usize::MAX).unwrap_or_default(), &mut part);
             }
         }
@@ -55,20 +55,21 @@ impl SnapshotConverter {
         }
     }
 
-    /// Passes the remaining delta parts to `on_part`. `loaded` is the result of the loader, after `take_leaves` has drained it.
+    /// Passes the remaining delta parts to `on_part`. `loaded_parts` holds the tables and histories that the snapshot's `Loader`
+    /// returned after the last call of `take_leaves`.
     pub fn finish<E>(
         &self,
-        mut loaded: Vec<(u8, u8, LoadedPart)>,
+        mut loaded_parts: Vec<(u8, u8, LoadedPart)>,
         mut on_part: impl FnMut(Vec<u8>) -> Result<(), E>,
     ) -> Result<(), E> {
         // A checkpoint lists every table, but a snapshot taken near the start of the log lacks some realms.
         for &([realm, table_number], _) in &self.tables {
-            if let Err(position) = loaded.binary_search_by_key(&(realm, table_number), |part| (part.0, part.1)) {
-                loaded.insert(position, (realm, table_number, LoadedPart::Table(Table::new())));
+            if let Err(position) = loaded_parts.binary_search_by_key(&(realm, table_number), |part| (part.0, part.1)) {
+                loaded_parts.insert(position, (realm, table_number, LoadedPart::Table(Table::new())));
             }
         }
         let mut manifest = Manifest::default();
-        for (realm, table_number, contents) in &loaded {
+        for (realm, table_number, contents) in &loaded_parts {
             let (id, (count, digest)) = ([*realm, *table_number], contents.count_and_digest());
             if let LoadedPart::History(history) = contents {
                 for block in history.freeze() {
@@ -79,7 +80,7 @@ impl SnapshotConverter {
                 }
             }
             let has_summaries = self.summary_fn(id).is_some();
-            manifest.parts.push(Part { id, has_summaries, count, bytes: contents.bytes(), digest });
+            manifest.parts.push(Part { id, has_summaries, count, bytes: contents.size_bytes(), digest });
         }
         let mut last_part = Vec::new();
         [Item::Header(&manifest.encode()), Item::End].iter().for_each(|item| item.encode(&mut last_part));

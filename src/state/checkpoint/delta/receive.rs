@@ -1,8 +1,8 @@
 //! Merges a peer's delta with the newest local checkpoint into a new checkpoint, as the parts arrive.
 //!
-//! The receiver reads the local index from disk chunk by chunk, merges in the peer's entries, and writes the result as one run.
-//! It therefore needs little memory for a state of any size. If a local leaf crosses the boundary of a kept range, the receiver
-//! reads the leaf and trims it to that range.
+//! The receiver reads the local index from disk chunk by chunk, merges in the peer's entries, and writes the result as one sorted
+//! run. It therefore needs little memory for a state of any size. If a local leaf crosses the boundary of a key range that the
+//! delta says to keep, the receiver reads the leaf and trims it to that range.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -21,7 +21,7 @@ use crate::table::{LeafDecoder, LeafRef};
 
 /// The maximum number of delta items and local entries that one step handles.
 const ITEMS_PER_STEP: usize = 1024;
-/// The maximum number of entries queued behind leaves that are being trimmed.
+/// The maximum number of index entries that may wait in `DeltaReceiver::queue` while earlier leaves are read and trimmed.
 const QUEUE_MAX: usize = 1024;
 
 const MISMATCH: CorruptionError = CorruptionError::Malformed("the delta does not fit this node's checkpoint");
@@ -30,7 +30,7 @@ const MISMATCH: CorruptionError = CorruptionError::Malformed("the delta does not
 #[derive(Debug)]
 pub enum ReceiveStep {
     More,
-    /// A part was consumed, so the caller may request another.
+    /// A part of the delta was consumed, so the caller may request another.
     PartConsumed,
     Extent(u64, Block),
     /// All extents were returned. The new checkpoint consists of `manifest` and the extents with these numbers.
@@ -46,14 +46,17 @@ pub struct DeltaReceiver {
     /// The offset of the next item in the first part.
     offset: usize,
     local: LocalIndex,
-    /// The start of the open `Keep` range. The next item determines its end.
-    keep_from: Option<Vec<u8>>,
-    /// The pending entries of the new index, in key order. `queue_start` is the sequence number of the first entry.
-    queue: VecDeque<Slot>,
+    /// The first key of the `Item::Keep` range that is being processed. The next item of the delta determines where the range
+    /// ends.
+    keep_range_start: Option<Vec<u8>>,
+    /// The entries of the new index that are not written yet, in key order.
+    queue: VecDeque<QueuedEntry>,
+    /// The number of entries that have left `queue`. A pending read identifies its entry by this number plus its position in
+    /// `queue`.
     queue_start: u64,
     reads: VecDeque<ReadRequest>,
     /// Whether the receiver is blocked on a read.
-    is_waiting: bool,
+    is_waiting_for_read: bool,
     is_finished: bool,
     manifest: Manifest,
     /// The running record count and sum of leaf checksums for each table.
@@ -68,12 +71,12 @@ pub struct DeltaReceiver {
 #[derive(Default)]
 struct LocalIndex {
     runs: RunMerger,
-    /// The next two entries, as keys and values.
+    /// The next two index entries, as (key, value). The second key is an upper bound on the keys of the first entry's leaf.
     entries: VecDeque<(Vec<u8>, Vec<u8>)>,
     blocks: Vec<HistoryBlock>,
 }
 
-enum Slot {
+enum QueuedEntry {
     Ready(Vec<u8>, Vec<u8>),
     /// A local leaf that is being read, to be trimmed to the keys in `from..end`.
     Trim {
@@ -115,7 +118,8 @@ impl DeltaReceiver {
 
     /// Whether `step` has something to do.
     pub fn has_work(&self) -> bool {
-        !self.stream.full_extents.is_empty() || !self.is_waiting && (self.is_finished || !self.parts.is_empty())
+        !self.stream.full_extents.is_empty()
+            || !self.is_waiting_for_read && (self.is_finished || !self.parts.is_empty())
     }
 
     /// Does a bounded amount of work. Must not be called again after `Done` or an error.
@@ -127,13 +131,13 @@ impl DeltaReceiver {
             if !self.has_work() {
                 break;
             }
-            if let Some(Slot::Ready(..) | Slot::Empty) = self.queue.front() {
+            if let Some(QueuedEntry::Ready(..) | QueuedEntry::Empty) = self.queue.front() {
                 self.queue_start += 1;
-                if let Some(Slot::Ready(key, value)) = self.queue.pop_front() {
+                if let Some(QueuedEntry::Ready(key, value)) = self.queue.pop_front() {
                     self.add_entry(&key, &value)?;
                 }
             } else if self.queue.len() >= QUEUE_MAX || self.is_finished && !self.queue.is_empty() {
-                self.is_waiting = true;
+                self.is_waiting_for_read = true;
             } else if self.is_finished {
                 self.finish_chunk();
                 self.stream.close_extent();
@@ -154,22 +158,23 @@ impl DeltaReceiver {
         Ok(ReceiveStep::More)
     }
 
-    /// Handles the next item. If a `Keep` range is still open, handles one local entry of that range instead.
+    /// Handles the next item of `part`. While an `Item::Keep` range is unfinished, handles one local index entry of that range
+    /// instead.
     fn process_item(&mut self, part: &[u8]) -> Result<(), CorruptionError> {
         let mut rest = &part[self.offset..];
         let item = Item::decode(&mut rest).ok_or(MALFORMED)?;
-        if let Some(from) = self.keep_from.take() {
+        if let Some(from) = self.keep_range_start.take() {
             let end = match item {
                 Item::Keep(key) | Item::Leaf { key, .. } if key[..2] == from[..2] => key.to_vec(),
                 _ => table_end(&from),
             };
-            self.keep_from = self.keep_next_entry(&from, end)?.then_some(from);
+            self.keep_range_start = self.keep_next_entry(&from, end)?.then_some(from);
             return Ok(());
         }
         self.offset = part.len() - rest.len();
         match item {
             Item::Header(manifest) => self.manifest.parts = Manifest::decode(manifest)?.parts,
-            Item::Keep(key) => self.keep_from = Some(key.to_vec()),
+            Item::Keep(key) => self.keep_range_start = Some(key.to_vec()),
             Item::Leaf { key, entry, bytes } => {
                 let mut entry = Entry::decode(entry).ok_or(MALFORMED)?;
                 let records = self.decoder.verify(entry.leaf_ref, bytes).map_err(|_| MALFORMED)?;
@@ -177,7 +182,7 @@ impl DeltaReceiver {
                     return Err(MALFORMED);
                 }
                 entry.leaf_ref.location = self.stream.append(bytes, entry.leaf_ref.location.checksum);
-                self.queue.push_back(Slot::Ready(key.to_vec(), entry.to_vec()));
+                self.queue.push_back(QueuedEntry::Ready(key.to_vec(), entry.to_vec()));
             }
             Item::Block(block, []) => {
                 let identity = |block: &HistoryBlock| (block.id, block.first_entry, block.location.checksum);
@@ -196,7 +201,8 @@ impl DeltaReceiver {
         Ok(())
     }
 
-    /// Handles the next local entry for the kept range `from..end`. Returns false at the end of the range.
+    /// Handles the next entry of the local index for `from..end`, a key range in which the local records are kept. Returns false
+    /// at the end of the range.
     fn keep_next_entry(&mut self, from: &[u8], end: Vec<u8>) -> Result<bool, CorruptionError> {
         let LocalIndex { runs, entries, .. } = &mut self.local;
         while entries.len() < 2 {
@@ -204,7 +210,7 @@ impl DeltaReceiver {
                 MergeStep::Entry => entries.push_back((runs.entry().0.to_vec(), runs.entry().1.to_vec())),
                 MergeStep::End => break,
                 MergeStep::Wait => {
-                    self.is_waiting = true;
+                    self.is_waiting_for_read = true;
                     return Ok(true);
                 }
             }
@@ -219,15 +225,15 @@ impl DeltaReceiver {
         };
         if &key[..] >= from && upper_bound <= end {
             self.stream.usage.add(leaf_ref.location).ok_or(MISMATCH)?;
-            self.queue.extend(entries.pop_front().map(|(key, value)| Slot::Ready(key, value)));
+            self.queue.extend(entries.pop_front().map(|(key, value)| QueuedEntry::Ready(key, value)));
             return Ok(true);
         }
-        // Keep the entry if its leaf extends past this range, because the leaf may also overlap the next kept range.
+        // Leave the entry in `entries` if its leaf extends past `end`, because the leaf may also overlap the next range to keep.
         let is_consumed = upper_bound <= end;
         if &upper_bound[..] > from {
             let sequence = self.queue_start + self.queue.len() as u64;
             self.reads.push_back(ReadRequest::new(leaf_ref.location, ReadTag::Leaves(sequence, 0)));
-            self.queue.push_back(Slot::Trim { entry: value.clone(), from: from.to_vec(), end });
+            self.queue.push_back(QueuedEntry::Trim { entry: value.clone(), from: from.to_vec(), end });
         }
         if is_consumed {
             entries.pop_front();
@@ -235,16 +241,19 @@ impl DeltaReceiver {
         Ok(is_consumed)
     }
 
-    /// Builds a new leaf from the records of a local leaf that lie in a kept range.
+    /// Completes the `QueuedEntry::Trim` at position `index` of the queue: builds a new leaf from those records of the local leaf
+    /// in `bytes` that lie in the range to keep.
     fn trim_leaf(&mut self, index: usize, bytes: &[u8]) -> Result<(), CorruptionError> {
-        let Slot::Trim { entry, from, end } = &self.queue[index] else { unreachable!("only trimming reads a leaf") };
+        let QueuedEntry::Trim { entry, from, end } = &self.queue[index] else {
+            unreachable!("only trimming reads a leaf")
+        };
         let Entry { leaf_ref, modified_index, mut summaries } = Entry::decode_trusted(entry);
         let (id, from) = split_key(from);
         let end = end.strip_prefix(&id);
         let mut records = self.decoder.verify(leaf_ref, bytes)?;
         records.retain(|(key, _)| key.compare(from).is_ge() && end.is_none_or(|end| key.compare(end).is_lt()));
         let Some(image) = self.decoder.pack(&records) else {
-            self.queue[index] = Slot::Empty;
+            self.queue[index] = QueuedEntry::Empty;
             return Ok(());
         };
         let (mut kept_summaries, mut key, mut bytes) = (RecordEncoder::default(), Vec::new(), Vec::new());
@@ -257,7 +266,7 @@ impl DeltaReceiver {
         let leaf_ref = LeafRef { location: self.stream.append(&bytes, checksum), records: image.count() as u32 };
         let key = [&id, &image.first_key().to_vec()[..]].concat();
         self.queue[index] =
-            Slot::Ready(key, Entry { leaf_ref, modified_index, summaries: &kept_summaries.bytes }.to_vec());
+            QueuedEntry::Ready(key, Entry { leaf_ref, modified_index, summaries: &kept_summaries.bytes }.to_vec());
         Ok(())
     }
 
@@ -304,7 +313,7 @@ impl ReadTask for DeltaReceiver {
     }
 
     fn on_read(&mut self, read: &ReadRequest, bytes: &[u8]) -> Result<(), CorruptionError> {
-        self.is_waiting = false;
+        self.is_waiting_for_read = false;
         match read.tag {
             ReadTag::IndexChunk(run, index) => self.local.runs.on_read(run, index, bytes),
             ReadTag::Leaves(number, _) => self.trim_leaf((number - self.queue_start) as usize, bytes),

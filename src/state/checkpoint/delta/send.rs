@@ -23,17 +23,17 @@ pub struct DeltaSender {
     /// The target size of a part. A part also ends after `part_bytes / 4` visited entries, so that the receiver sees progress.
     part_bytes: usize,
     runs: RunMerger,
-    /// Whether planning is blocked on the read of an index chunk.
-    is_waiting: bool,
-    /// The table of the last item, if that item is a `Keep`.
+    /// Whether the sender is waiting for the read of an index chunk.
+    is_waiting_for_read: bool,
+    /// If the last item was an `Item::Keep`, the id of its table. Consecutive unchanged leaves of a table share one such item.
     keep_table: Option<PartId>,
     /// The number of history blocks planned so far. `None` until all leaves are planned.
-    planned_blocks: Option<usize>,
+    planned_block_count: Option<usize>,
     is_finished: bool,
-    /// The part that is being planned. `part_number` and `visited_entries` refer to this part.
+    /// The part that is being planned. `part_number` and `visited_entry_count` refer to this part.
     current_part: PartPlan,
     part_number: u64,
-    visited_entries: usize,
+    visited_entry_count: usize,
     requested_parts: BTreeSet<u64>,
     /// Parts that wait for their reads.
     planned_parts: BTreeMap<u64, PartPlan>,
@@ -45,9 +45,10 @@ pub struct DeltaSender {
 #[derive(Default)]
 struct PartPlan {
     bytes: Vec<u8>,
-    /// The gaps in `bytes` that reads must fill, as (leaf to read, offset of the gap). `records == 0` marks a history block.
-    holes: Vec<(LeafRef, usize)>,
-    pending_reads: usize,
+    /// The gaps in `bytes` that reads must fill, as (leaf to read, offset of the gap). A `LeafRef` with zero records stands for a
+    /// history block.
+    gaps: Vec<(LeafRef, usize)>,
+    pending_read_count: usize,
 }
 
 impl DeltaSender {
@@ -65,7 +66,7 @@ impl DeltaSender {
         })
     }
 
-    /// Requests a part. Returns false if the sender has already passed that part.
+    /// Requests a part. Returns false if it is too late, because the sender has already returned or skipped that part.
     pub fn request_part(&mut self, part_number: u64) -> bool {
         if part_number >= self.part_number {
             self.requested_parts.insert(part_number);
@@ -80,20 +81,20 @@ impl DeltaSender {
 
     /// Whether `step` has something to do.
     pub fn has_work(&self) -> bool {
-        !self.requested_parts.is_empty() && !self.is_waiting && !self.is_finished
+        !self.requested_parts.is_empty() && !self.is_waiting_for_read && !self.is_finished
     }
 
-    /// Does a bounded amount of planning for the current part.
+    /// Adds a bounded number of items to the current part. The bytes of their leaves and history blocks are read later.
     pub fn step(&mut self) -> Result<(), CorruptionError> {
         for _ in 0..VISITS_PER_STEP {
-            match self.planned_blocks {
+            match self.planned_block_count {
                 None => self.plan_leaf()?,
                 Some(index) => self.plan_block(index),
             }
-            if self.is_waiting {
+            if self.is_waiting_for_read {
                 break;
             }
-            let is_full = self.current_part.bytes.len().max(4 * self.visited_entries) >= self.part_bytes;
+            let is_full = self.current_part.bytes.len().max(4 * self.visited_entry_count) >= self.part_bytes;
             if is_full || self.is_finished {
                 self.finish_part();
                 break;
@@ -104,13 +105,13 @@ impl DeltaSender {
 
     fn plan_leaf(&mut self) -> Result<(), CorruptionError> {
         match self.runs.advance()? {
-            MergeStep::Wait => self.is_waiting = true,
-            MergeStep::End => self.planned_blocks = Some(0),
+            MergeStep::Wait => self.is_waiting_for_read = true,
+            MergeStep::End => self.planned_block_count = Some(0),
             MergeStep::Entry => {
                 let (key, entry) = self.runs.entry();
                 let Entry { leaf_ref, modified_index, .. } = Entry::decode(entry).ok_or(MALFORMED)?;
                 let id = key.first_chunk().copied();
-                self.visited_entries += 1;
+                self.visited_entry_count += 1;
                 if modified_index > self.base_index {
                     self.keep_table = None;
                     self.zeros.resize(leaf_ref.location.len as usize, 0);
@@ -124,7 +125,7 @@ impl DeltaSender {
     }
 
     fn plan_block(&mut self, index: usize) {
-        self.planned_blocks = Some(index + 1);
+        self.planned_block_count = Some(index + 1);
         match self.manifest.blocks.get(index) {
             Some(&block) if block.modified_index > self.base_index => {
                 self.zeros.resize(block.location.len as usize, 0);
@@ -143,18 +144,18 @@ impl DeltaSender {
     fn finish_part(&mut self) {
         let (mut plan, part_number) = (std::mem::take(&mut self.current_part), self.part_number);
         self.part_number += 1;
-        self.visited_entries = 0;
+        self.visited_entry_count = 0;
         if !self.requested_parts.remove(&part_number) {
             return;
         }
-        plan.holes.sort_unstable_by_key(|(leaf_ref, _)| leaf_ref.location.offset);
-        let mut first_hole = 0;
-        for run in plan.holes.chunk_by(|previous, next| previous.0.location.can_coalesce(next.0.location)) {
+        plan.gaps.sort_unstable_by_key(|(leaf_ref, _)| leaf_ref.location.offset);
+        let mut first_gap = 0;
+        for run in plan.gaps.chunk_by(|previous, next| previous.0.location.can_coalesce(next.0.location)) {
             let (offset, end) = (run[0].0.location.offset, run[run.len() - 1].0.location.end());
-            let tag = ReadTag::Leaves(part_number, first_hole);
+            let tag = ReadTag::Leaves(part_number, first_gap);
             self.reads.push_back(ReadRequest { offset, len: (end - offset) as usize, tag });
-            first_hole += run.len();
-            plan.pending_reads += 1;
+            first_gap += run.len();
+            plan.pending_read_count += 1;
         }
         self.planned_parts.insert(part_number, plan);
     }
@@ -162,7 +163,7 @@ impl DeltaSender {
     /// The next part that is complete, with its number.
     pub fn next_part(&mut self) -> Option<(u64, Vec<u8>)> {
         let (part_number, plan) =
-            self.planned_parts.first_entry().filter(|first| first.get().pending_reads == 0)?.remove_entry();
+            self.planned_parts.first_entry().filter(|first| first.get().pending_read_count == 0)?.remove_entry();
         Some((part_number, plan.bytes))
     }
 }
@@ -170,7 +171,7 @@ impl DeltaSender {
 impl PartPlan {
     fn push(&mut self, item: &Item<'_>, leaf_ref: LeafRef) {
         item.encode(&mut self.bytes);
-        self.holes.push((leaf_ref, self.bytes.len() - leaf_ref.location.len as usize));
+        self.gaps.push((leaf_ref, self.bytes.len() - leaf_ref.location.len as usize));
     }
 }
 
@@ -180,25 +181,24 @@ impl ReadTask for DeltaSender {
     }
 
     fn on_read(&mut self, read: &ReadRequest, bytes: &[u8]) -> Result<(), CorruptionError> {
-        let (part_number, first_hole) = match read.tag {
+        let (part_number, first_gap) = match read.tag {
             ReadTag::IndexChunk(run, index) => {
-                return self.runs.on_read(run, index, bytes).map(|()| self.is_waiting = false);
+                return self.runs.on_read(run, index, bytes).map(|()| self.is_waiting_for_read = false);
             }
-            ReadTag::Leaves(part_number, first_hole) => (part_number, first_hole),
+            ReadTag::Leaves(part_number, first_gap) => (part_number, first_gap),
             ReadTag::Block(_) => unreachable!("blocks are read like leaves"),
         };
         let plan = self.planned_parts.get_mut(&part_number).expect("a part stays until its reads have completed");
         let end = read.offset + read.len as u64;
-        for &(leaf_ref, hole_offset) in plan.holes[first_hole..].iter().take_while(|hole| hole.0.location.offset < end)
-        {
+        for &(leaf_ref, gap_offset) in plan.gaps[first_gap..].iter().take_while(|gap| gap.0.location.offset < end) {
             let bytes = leaf_ref.location.slice(read.offset, bytes);
             match leaf_ref.records {
                 0 => leaf_ref.location.verify_checksum(hash64(bytes))?,
                 _ => drop(self.decoder.verify(leaf_ref, bytes)?),
             }
-            plan.bytes[hole_offset..][..bytes.len()].copy_from_slice(bytes);
+            plan.bytes[gap_offset..][..bytes.len()].copy_from_slice(bytes);
         }
-        plan.pending_reads -= 1;
+        plan.pending_read_count -= 1;
         Ok(())
     }
 }

@@ -17,7 +17,8 @@ pub const EXTENT_BYTES: u64 = 4096;
 
 pub type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// Two tables and a history. The first table has summaries for the values that begin with 0.
+/// Two tables and a history. In the first table, each value that begins with a zero byte has that byte as its summary (see
+/// `SummaryFn`).
 #[derive(Default)]
 pub struct State {
     pub tables: [Table; 2],
@@ -135,7 +136,8 @@ impl Node {
         self.state.history.truncate_front(self.state.history.end().saturating_sub(3_000));
     }
 
-    /// Writes a checkpoint, calling `on_step` before each step. Abandons the checkpoint if `on_step` returns false.
+    /// Writes a checkpoint, calling `on_step` before each step. Abandons the checkpoint if `on_step` returns false. Returns
+    /// whether the checkpoint was completed.
     pub fn save_with(&mut self, mut on_step: impl FnMut(&mut Node) -> bool) -> bool {
         self.finish_merge();
         let index = self.index;
@@ -218,7 +220,7 @@ impl Node {
         suspects
     }
 
-    /// Starts from the newest checkpoint, with its leaves on disk.
+    /// Simulates a restart: reopens the newest checkpoint without loading the evictable leaves.
     pub fn restart(&mut self) {
         (self.state, self.checkpoint) = self.open(LeafMode::Lazy).unwrap();
         self.attach();

@@ -7,8 +7,9 @@ use crate::checkpoint::index::Entry;
 use crate::checkpoint::{CheckpointIndex, Location, StateParts, split_key};
 use crate::table::{PrefetchSet, SavedLeaf};
 
-/// Per-step limits on inner nodes collected, entries retired, and entries visited by the cleaner. A step that reaches its limit
-/// takes about a quarter of a millisecond when the table is far larger than the CPU's caches.
+/// Limits for one step: the inner nodes whose dirty leaves are collected, the index entries that are removed, and the index
+/// entries that the cleaner visits. A step that reaches its limit takes about a quarter of a millisecond when the table is far
+/// larger than the CPU's caches.
 const NODES_PER_STEP: usize = 64;
 const RETIRES_PER_STEP: usize = 128;
 const VISITS_PER_STEP: usize = 4000;
@@ -17,7 +18,8 @@ const VISITS_PER_MOVE: usize = 24;
 /// The cleaner pauses while this many leaves are waiting to be loaded.
 const PENDING_MOVES_MAX: usize = 128;
 
-/// The entries that the cleaner visits per dirty leaf. A pass therefore ends by the time an eighth of the leaves have changed.
+/// The number of index entries that the cleaner visits per dirty leaf. A pass over the index therefore ends by the time an eighth
+/// of the leaves have changed.
 const VISITS_PER_CHANGE: usize = 8;
 /// In each checkpoint, the cleaner may visit at least this many entries, and move at least `MOVE_QUOTA_EXTENTS_MIN` extents of
 /// data.
@@ -62,8 +64,8 @@ impl CheckpointWriter {
         self.set_entry(&mut checkpoint.index, key, &mut Vec::new());
     }
 
-    /// Marks the entry before `key` as modified, because it is about to absorb the range of `key`. Otherwise a delta would miss
-    /// the removal.
+    /// Marks the index entry before `key` as modified. The entry of `key` is about to be removed, which extends the key range of
+    /// the previous entry. Otherwise a delta would miss the removal.
     fn extend_previous_range(&mut self, checkpoint: &mut CheckpointIndex, key: &[u8]) {
         let mut entries = checkpoint.index.descend(Bound::Included(key));
         let previous = entries.next().filter(|(found_key, _)| *found_key == *key).and_then(|_| entries.next());
@@ -80,12 +82,17 @@ impl CheckpointWriter {
         }
     }
 
-    pub(super) fn retire_stale(&mut self, mut list: usize, mut position: usize, checkpoint: &mut CheckpointIndex) {
+    pub(super) fn retire_stale(
+        &mut self,
+        mut list_position: usize,
+        mut position: usize,
+        checkpoint: &mut CheckpointIndex,
+    ) {
         let mut index_key = Vec::new();
         for _ in 0..RETIRES_PER_STEP {
-            let Some((id, keys)) = checkpoint.stale_keys.get(list) else { break };
+            let Some((id, keys)) = checkpoint.stale_keys.get(list_position) else { break };
             let Some(key) = keys.get(position) else {
-                list += 1;
+                list_position += 1;
                 position = 0;
                 continue;
             };
@@ -96,7 +103,11 @@ impl CheckpointWriter {
             position += 1;
         }
         self.end_step();
-        self.phase = if list < checkpoint.stale_keys.len() { Phase::Retire(list, position) } else { Phase::Replace(0) };
+        self.phase = if list_position < checkpoint.stale_keys.len() {
+            Phase::Retire(list_position, position)
+        } else {
+            Phase::Replace(0)
+        };
     }
 
     /// Removes all index entries of the tables that are rewritten in full.
@@ -156,17 +167,17 @@ impl CheckpointWriter {
     fn advance_cleaner(&mut self, checkpoint: &CheckpointIndex) -> bool {
         let can_advance = self.can_clean() && self.pending_moves.len() < PENDING_MOVES_MAX;
         let Some(pass) = self.cleaner_pass.as_mut().filter(|_| can_advance) else { return false };
-        let mut work = 0;
+        let mut step_cost = 0;
         for (key, value) in checkpoint.index.ascend(Bound::Excluded(&pass.last_key)) {
-            work += 1;
+            step_cost += 1;
             self.visit_quota -= 1;
             let location = Location::decode(&mut &*value).expect("the index in memory was checked");
             if pass.should_move(location, self.stream.usage.extent_bytes) {
-                work += VISITS_PER_MOVE;
+                step_cost += VISITS_PER_MOVE;
                 self.move_quota_bytes = self.move_quota_bytes.saturating_sub(location.len as usize);
                 self.pending_moves.push_back(key.to_vec());
             }
-            if self.visit_quota == 0 || self.move_quota_bytes == 0 || work >= VISITS_PER_STEP {
+            if self.visit_quota == 0 || self.move_quota_bytes == 0 || step_cost >= VISITS_PER_STEP {
                 key.copy_to(&mut pass.last_key);
                 return true;
             }
@@ -175,16 +186,16 @@ impl CheckpointWriter {
         true
     }
 
-    /// Sets the cleaner's quota and returns the bytes that it is expected to move. The estimate assumes that visiting a fraction
-    /// of the index entries moves the same fraction of the pass's live bytes.
+    /// Sets `visit_quota` and `move_quota_bytes`, and returns the number of bytes that the cleaner is expected to move. The
+    /// estimate assumes that visiting a fraction of the index entries moves the same fraction of the pass's live bytes.
     fn plan_cleaning(&mut self, checkpoint: &CheckpointIndex) -> u64 {
         let Some(pass) = &self.cleaner_pass else { return 0 };
-        let visits = VISIT_QUOTA_MIN.max(VISITS_PER_CHANGE * self.leaves.len());
-        let share_bytes = u128::from(pass.live_bytes) * visits as u128 / u128::from(checkpoint.index.len().max(1));
+        let visit_count = VISIT_QUOTA_MIN.max(VISITS_PER_CHANGE * self.leaves.len());
+        let share_bytes = u128::from(pass.live_bytes) * visit_count as u128 / u128::from(checkpoint.index.len().max(1));
         let bytes = (share_bytes.min(pass.live_bytes.into()) as usize).min(3 * self.leaf_bytes);
         // The leaves to move are not spread evenly over the index, so allow 50 % more bytes than the estimate.
         self.move_quota_bytes = (bytes / 2 * 3).max(MOVE_QUOTA_EXTENTS_MIN * self.stream.usage.extent_bytes as usize);
-        self.visit_quota = visits;
+        self.visit_quota = visit_count;
         bytes as u64
     }
 
@@ -215,7 +226,7 @@ impl CheckpointWriter {
         }
         old_blocks.for_each(|dropped| self.stream.usage.remove(dropped.location));
 
-        // Even a short run keeps an extent in use, so it counts as at least one extent.
+        // Even a short run of the index keeps an extent in use, so it counts as at least one extent.
         let run_bytes = |run: &Vec<Location>| run.iter().map(|location| u64::from(location.len)).sum::<u64>();
         let first_run_bytes = self.manifest.runs.first().map_or(0, run_bytes);
         let later_run_bytes: u64 = self.manifest.runs.iter().skip(1).map(|run| run_bytes(run).max(extent_size)).sum();

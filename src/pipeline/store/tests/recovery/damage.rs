@@ -1,5 +1,5 @@
-//! Tests damage at rest to single copies, page ranges and file lengths. Every acknowledged batch must be intact or known to be
-//! lost, unless opening the directory fails.
+//! Tests recovery after a closed log is damaged: flipped bytes, a lost body or frame, lost ranges of pages, and truncated files.
+//! Every acknowledged batch must be intact or known to be lost, unless opening the directory fails.
 
 use super::*;
 
@@ -30,16 +30,16 @@ fn no_flipped_byte_causes_silent_loss() {
 fn a_single_node_never_loses_data_silently_to_a_flipped_byte() {
     let params = smallest_params();
     let (disk, batches) = durable_log(1, &params, 4, 300);
-    let mut rejections = 0;
+    let mut failed_open_count = 0;
     flip_each_byte(&disk, 1, |disk, context| match examine(disk, &params, ExpectedOwner::default()) {
         Ok(recovered) => {
             assert_eq!(recovered.log.last_index(), Index(4), "{context}");
             assert!(recovered.log.slots().zip(&batches).all(|(slot, batch)| slot.header == Some(*batch.header())));
         }
-        Err(OpenError::BatchLost { .. }) => rejections += 1,
+        Err(OpenError::BatchLost { .. }) => failed_open_count += 1,
         Err(error) => panic!("{context}: {error}"),
     });
-    assert!(rejections > 4 * 300, "{rejections}");
+    assert!(failed_open_count > 4 * 300, "{failed_open_count}");
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn any_one_copy_of_every_batch_may_be_damaged() {
             corrupt_bodies += usize::from(corrupts_body);
             let offset = if corrupts_body { location.body_offset() } else { location.frame_offset() };
             if rng.chance(0.3) {
-                // A misdirected write: an intact page in the wrong place.
+                // Simulate a misdirected write, which puts an intact page in the wrong place.
                 let other = locations[rng.below(locations.len() as u64) as usize];
                 let source_offset = if corrupts_body { other.body_offset() } else { other.frame_offset() };
                 let page = disk.files[&File::Segment(other.file)][source_offset as usize..][..PAGE].to_vec();
@@ -119,8 +119,8 @@ fn any_one_copy_of_every_batch_may_be_damaged() {
     }
 }
 
-/// Destroys both copies of many adjacent batches, and all frames that refer to them. No batch below the watermark may be reported
-/// absent, and all must be repairable.
+/// Destroys ranges of pages, which can hit the bodies of many adjacent batches and all frames that refer to them. No acknowledged
+/// batch may be reported absent, and every lost batch must be repairable.
 #[test]
 fn lost_page_ranges_can_be_repaired() {
     for seed in 0..200 {
