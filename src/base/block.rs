@@ -11,12 +11,14 @@ pub const PAGE: usize = 4096;
 #[derive(Clone)]
 struct Page([u8; PAGE]);
 
-/// The block sizes, in pages, that are pooled for reuse. These are the sizes of extents and of single-leaf reads.
+/// The block sizes, in pages, that are pooled for reuse. Checkpoints use these sizes for their extents and for reads of a single
+/// table page.
 ///
 /// The pool avoids fragmentation. glibc serves an aligned allocation only from a hole that is larger than the block, so
 /// the hole that an extent leaves between two long-lived allocations never fits the next extent. Under load, such holes
 /// wasted 2.5 GB with a state of 4.5 GB.
 const POOLED_SIZES: [usize; 6] = [1, 2, 3, 16, 32, 64];
+/// The maximum number of free blocks that are kept for each pooled size.
 const POOL_BLOCKS_MAX: usize = 64;
 
 /// The free blocks of each pooled size. The pools are global, because one thread may fill an extent and another may
@@ -108,7 +110,7 @@ impl BlockMut {
         &mut bytes[..self.len]
     }
 
-    /// Makes the pages immutable.
+    /// Turns the block into an immutable one that can be shared, without copying it.
     pub fn freeze(self) -> Block {
         Block(Arc::new(self))
     }
@@ -130,7 +132,7 @@ impl Block {
         block.freeze()
     }
 
-    /// The bytes in use, with zeros up to the end of the last page, for direct writes.
+    /// The bytes in use, followed by zeros up to the end of the last page. Direct I/O writes only whole pages.
     pub fn padded(&self) -> &[u8] {
         as_bytes(&self.0.pages)
     }
@@ -191,7 +193,7 @@ mod tests {
         assert_eq!(block.padded().as_ptr() as usize % PAGE, 0);
         assert!(block.padded()[5005..].iter().all(|&b| b == 0));
         assert_eq!(&block[..6], b"hello\x07");
-        // Test all positions relative to a page boundary, in memory that previously held other data.
+        // Try lengths on and around page boundaries, in memory that previously held other data.
         for first_len in [0, 1, 4095, 4096, 4097] {
             for second_len in [0, 1, 4095, 4096, 8192, 8193] {
                 drop(Block::from_slice(&[0xff; 16_384]));

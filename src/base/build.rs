@@ -1,4 +1,4 @@
-//! The version of the build that wrote a file. A build that cannot read the file includes this version in its error.
+//! The release version that is stored in a file. A release that cannot read the file names this version in its error message.
 
 use std::fmt;
 

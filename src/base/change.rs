@@ -37,7 +37,7 @@ pub enum MemberChange {
     TransferLeadership {
         node: NodeId,
     },
-    /// Changes the membership step by step to the list `to`. Fails unless the current membership equals `from`.
+    /// Changes the membership step by step until it equals `to`. Fails unless the current membership equals `from`.
     Reconfigure {
         from: Vec<MemberInfo>,
         to: Vec<MemberInfo>,
@@ -59,9 +59,9 @@ pub enum ChangeOutcome {
     /// The learner has not caught up.
     LearnerNotReady,
     TooManyLearners,
-    /// An added member has not started, or too few of the remaining members respond.
+    /// A member that was added earlier has not started yet, or too few members would be responsive after the change.
     NotStarted,
-    /// The node cannot lead: it is not a voter, or its log is behind.
+    /// The target of the leadership transfer cannot lead, because it is not a voter or its log is behind.
     CannotLead,
     /// The membership no longer matches the `from` list of the request.
     Outdated,

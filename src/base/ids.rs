@@ -16,7 +16,7 @@ macro_rules! define_number {
     };
 }
 
-/// Implements the given formatting traits as hexadecimal numbers of a fixed width.
+/// Implements the given formatting traits for `$name`, so that it prints as `$digits` hexadecimal digits.
 macro_rules! format_as_hex {
     ($name:ident, $digits:literal, $($format:ident),*) => {$(
         impl fmt::$format for $name {
@@ -41,9 +41,9 @@ define_number!(
     Index(u64)
 );
 define_number!(
-    /// Identifies one opening of a data directory and increases with every opening. The count starts at the wall-clock
-    /// time of formatting, in milliseconds, so successive disks of one node use different counts. The node persists the
-    /// new count before it sends any message.
+    /// Identifies one opening of a data directory, and increases with every opening. The count starts at the wall-clock time at
+    /// which the directory was formatted, in milliseconds, so successive disks of one node use different counts. The node
+    /// persists the new count before it sends any message.
     BootCount(u64)
 );
 define_number!(
@@ -57,7 +57,7 @@ define_number!(
 pub struct Incarnation(pub u64);
 
 impl Incarnation {
-    /// A placeholder in a configuration until the incarnation is known. It matches any incarnation of the node.
+    /// Stands for a member's incarnation until the real one is recorded. It matches any incarnation of the node.
     pub const UNKNOWN: Incarnation = Incarnation(0);
 }
 
@@ -192,7 +192,7 @@ mod tests {
         let [first, second] = [3 << 60, 5 << 60].map(|random| initial_count.next(random));
         assert!(first > initial_count && second > initial_count && first != second);
         assert!(first.next(0) > second && second.next(0) > first);
-        // The boot counts last for eight years at one restart per second.
+        // The 48 bits of a boot count last for eight years at one restart per second.
         assert!((1 << 48) - first.0 > (8 * 365 * 86_400) << BootCount::RANDOM_BITS);
     }
 

@@ -4,8 +4,9 @@
 use std::net::SocketAddr;
 use std::str::FromStr;
 
-/// Declares a group of configuration keys. Each key is both a flag and a file key of the same name, and its help text
-/// states the default. `with` embeds another group, which is read from the file separately.
+/// Declares a struct of configuration keys. Each field is both a command-line flag and a key of the configuration file, and its
+/// doc comment is the help text, which should state the default. A trailing `with field: Type` embeds another such struct, which
+/// the caller must read from the file separately.
 #[macro_export]
 macro_rules! keys {
     (
@@ -15,7 +16,7 @@ macro_rules! keys {
     ) => {
         $(#[$struct_attr])*
         #[derive(Clone, Debug, Default, clap::Args, serde::Deserialize)]
-        #[group(skip)] // Several commands include it in their own `Args`.
+        #[group(skip)] // No clap group: several commands flatten this struct into their own `Args`.
         #[serde(rename_all = "kebab-case")]
         pub struct $Args {
             $($(#[$key_attr])* #[arg(long)] pub $key: Option<$Type>,)*
@@ -23,7 +24,7 @@ macro_rules! keys {
         }
 
         impl $Args {
-            /// Fills the missing values from `file`.
+            /// Fills each key that is not set in `self` with its value from the configuration `file`.
             pub fn or(self, file: $Args) -> $Args {
                 $Args { $($key: self.$key.or(file.$key),)* $($group: self.$group.or(file.$group),)? }
             }

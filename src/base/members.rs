@@ -13,8 +13,8 @@ pub enum Role {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Member {
     pub id: NodeId,
-    /// `UNKNOWN` for the founding members until they have connected to each other, and for a learner until its first
-    /// message.
+    /// `Incarnation::UNKNOWN` for the founding members until they have connected to each other, and for a learner until its first
+    /// message arrives.
     pub incarnation: Incarnation,
     pub role: Role,
     /// The peer address, as `host:port`.
@@ -28,13 +28,13 @@ impl Member {
         Member { id, incarnation, role, address: address.into(), key: None }
     }
 
-    /// Whether `address` is a well-formed `host:port` that the encodings can store. The host name is not resolved.
+    /// Whether `address` is a well-formed `host:port` of at most 255 bytes. The host name is not resolved.
     pub fn is_valid_address(address: &str) -> bool {
         let is_host_char = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_');
         let is_hostname = address.rsplit_once(':').is_some_and(|(host, port)| {
             (1..250).contains(&host.len()) && host.bytes().all(is_host_char) && port.parse::<u16>().is_ok()
         });
-        // The encodings store the length in one byte, and a port may have any number of leading zeros.
+        // An encoded address stores its length in one byte. The port can exceed that limit, because it may have leading zeros.
         address.len() <= usize::from(u8::MAX) && (is_hostname || address.parse::<std::net::SocketAddr>().is_ok())
     }
 
@@ -68,7 +68,7 @@ pub(crate) fn take<const N: usize>(input: &mut &[u8]) -> Option<[u8; N]> {
     input.split_off(..N)?.try_into().ok()
 }
 
-/// Appends `length u8, address`.
+/// Appends the length of `address` as one byte, followed by the address.
 pub(crate) fn encode_address(address: &str, out: &mut Vec<u8>) {
     out.push(address.len() as u8);
     out.extend_from_slice(address.as_bytes());
@@ -142,8 +142,8 @@ impl Membership {
         self.voters().count() == 1 && self.is_voter(member_id)
     }
 
-    /// Whether the incarnation of a founding voter is not recorded yet. Until then, any disk formatted with its id
-    /// counts as that voter.
+    /// Whether the incarnation of any founding voter is still unrecorded. Until it is recorded, any disk that was formatted with
+    /// that voter's id counts as the voter.
     pub fn has_unknown_incarnations(&self) -> bool {
         self.voters().any(Member::is_incarnation_unknown)
     }
@@ -156,9 +156,10 @@ impl Membership {
         if self.has_unknown_incarnations() { voter_count } else { voter_count / 2 + 1 }
     }
 
-    /// The number of voters that must lack an entry to prove that it was never committed. With fixed voters, N -
-    /// majority + 1 would be enough. But the entry may itself add or remove a voter, or the next configuration may have
-    /// committed it. A majority overlaps every majority of such an adjacent configuration, whereas exactly half of the
+    /// The number of voters that must lack an entry to prove that it was never committed.
+    ///
+    /// With a fixed set of N voters, `N - majority + 1` would be enough. But the entry may have been committed by a configuration
+    /// that has one voter more or fewer. A majority overlaps every majority of such a configuration, whereas exactly half of the
     /// voters may not.
     pub fn nack_quorum(&self) -> usize {
         self.voters().count() / 2 + 1
@@ -260,7 +261,7 @@ impl Membership {
 /// A change of one member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Adds a non-voting member. An existing member with this id loses its vote.
+    /// Adds a non-voting member. If a member with this id exists, the learner replaces it.
     AddLearner {
         id: NodeId,
         incarnation: Incarnation,

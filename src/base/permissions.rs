@@ -40,16 +40,16 @@ pub const ANYBODY: &str = "anybody";
 /// The access policy of the admin port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Permissions {
-    /// No grants are configured. Every client has `View`, and the other permissions need the node's admin token. With
-    /// `requires_cert`, only clients with a certificate have `View`.
+    /// No permissions are configured. Every client has `View`, and the other permissions need the node's admin token. If
+    /// `requires_cert` is set, only clients with a certificate have `View`.
     ByToken { requires_cert: bool },
     /// The certificate subjects that hold each permission.
     Granted { view: Vec<String>, operate: Vec<String>, read_all: Vec<String> },
 }
 
 impl Permissions {
-    /// Whether the dashboard may make changes with its user's permissions. Unless the operator's `setting` overrides
-    /// it, changes are allowed only if grants or client certificates are configured.
+    /// Whether the dashboard may make changes with its user's permissions. The operator's `setting` decides if there is one.
+    /// Otherwise changes are allowed only if permissions are granted to identities or client certificates are required.
     pub fn allows_dashboard_writes(&self, setting: Option<bool>) -> bool {
         setting.unwrap_or(*self != Permissions::ByToken { requires_cert: false })
     }

@@ -17,14 +17,14 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// The listener for the other nodes.
+    /// The listener that accepts connections from the other nodes of the cluster.
     pub const PEERS: Listener = Listener { door: u32::MAX, index: 0 };
 
     const OUTBOUND_V4: u32 = u32::MAX - 1;
     const OUTBOUND_V6: u32 = u32::MAX;
 
-    /// The socket from which a door sends requests as datagrams. The kernel assigns its port when an event loop first
-    /// uses it.
+    /// The socket from which `door` sends its own datagram requests to the address family of `remote`. The kernel assigns the
+    /// socket's port when an event loop first uses it.
     pub fn outbound(door: u32, remote: IpAddr) -> Listener {
         Listener { door, index: if remote.is_ipv4() { Listener::OUTBOUND_V4 } else { Listener::OUTBOUND_V6 } }
     }
@@ -54,7 +54,7 @@ impl From<SocketAddr> for Endpoints {
 pub struct Datagrams {
     bytes: Vec<u8>,
     /// Each datagram's addresses and end offset. A datagram starts where the previous one ends.
-    items: Vec<(Endpoints, usize)>,
+    entries: Vec<(Endpoints, usize)>,
 }
 
 impl Datagrams {
@@ -62,30 +62,31 @@ impl Datagrams {
     /// bytes.
     pub fn push(&mut self, endpoints: impl Into<Endpoints>, write: impl FnOnce(&mut Vec<u8>)) {
         write(&mut self.bytes);
-        self.items.push((endpoints.into(), self.bytes.len()));
+        self.entries.push((endpoints.into(), self.bytes.len()));
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (Endpoints, &[u8])> {
         let mut start = 0;
-        self.items
+        self.entries
             .iter()
             .map(move |(endpoints, end)| (*endpoints, &self.bytes[std::mem::replace(&mut start, *end)..*end]))
     }
 
     pub fn is_empty(&self) -> bool {
-        self.items.is_empty()
+        self.entries.is_empty()
     }
 
     pub fn clear(&mut self) {
         self.bytes.clear();
-        self.items.clear();
+        self.entries.clear();
     }
 }
 
 /// Why a connection ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CloseReason {
-    /// The other side closed, or its process died. A kernel sends a reset if the process dies with unread bytes.
+    /// The other side closed the connection, or its process died. This includes the reset that a kernel sends if a process dies
+    /// with unread bytes.
     Closed,
     /// The connection timed out, or the host is unreachable.
     Broken,
@@ -107,14 +108,14 @@ pub enum NetEvent<'a> {
     Bytes { conn: ConnId, bytes: &'a [u8] },
     /// The buffer passed to `send` was sent completely. It is returned empty for reuse.
     Sent { conn: ConnId, buffer: Vec<u8> },
-    /// The connection is closed; no further event for it follows. A buffer in flight is lost.
+    /// The connection is closed, and no further event for it follows. A buffer that was still being sent is not returned.
     Closed { conn: ConnId, reason: CloseReason },
     /// Datagrams arrived at a listener. Datagrams may be lost or duplicated, and their source address may be spoofed.
     Datagrams { listener: Listener, datagrams: &'a Datagrams },
 }
 
 impl NetEvent<'_> {
-    /// The connection that the event belongs to. `None` for datagrams, new connections and failed dials.
+    /// The established connection that the event belongs to. `None` for datagrams, new connections and failed dials.
     pub fn conn(&self) -> Option<ConnId> {
         match self {
             NetEvent::Bytes { conn, .. } | NetEvent::Sent { conn, .. } | NetEvent::Closed { conn, .. } => Some(*conn),
@@ -143,10 +144,11 @@ pub trait Net {
     fn abort(&mut self, conn: ConnId) {
         self.close(conn);
     }
-    /// Records that the client has presented valid credentials. A full connection table evicts other clients first.
+    /// Records that the client has presented valid credentials. When the connection table is full, unauthenticated clients are
+    /// evicted first.
     fn mark_authenticated(&mut self, _conn: ConnId) {}
-    /// Returns the memory that the connection's TLS session uses, excluding a send in flight, or 0 without TLS. An
-    /// empty `Bytes` event signals that this amount has grown.
+    /// Returns the bytes of memory that the connection's TLS session uses, excluding a send in flight, or 0 without TLS. An empty
+    /// `NetEvent::Bytes` signals that this amount has grown.
     fn tls_bytes(&self, _conn: ConnId) -> usize {
         0
     }
@@ -262,8 +264,8 @@ pub trait Disk {
     /// Creates a file of exactly `len` bytes and writes zeros to it, so that later writes change no metadata. A failure
     /// leaves no file.
     ///
-    /// A new snapshot file (`len` 0) may reuse a removed snapshot file, because overwriting needs no block allocation.
-    /// The caller removes any leftover bytes with `truncate`.
+    /// A new snapshot file, which has `len` 0, may reuse the space of a removed one, because overwriting allocates no disk
+    /// blocks. The caller must then cut off any leftover bytes with `truncate`.
     fn create(&mut self, token: u64, file: File, len: u64);
     /// Truncates a snapshot file to `len`. Completes with `Written`.
     fn truncate(&mut self, token: u64, file: File, len: u64);
@@ -291,12 +293,12 @@ pub trait BlockingDisk {
     }
 }
 
-/// Reads page files with blocking calls, from any thread. It serves long reads and the rare leaf that was not
-/// prefetched.
+/// Reads page files with blocking calls, from any thread. It serves long-running queries, and the rare table page that is needed
+/// but was not prefetched.
 pub trait PageReader: Send + Sync {
     /// Fills `buf`, whose length must be a multiple of the page size.
     fn read(&self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault>;
-    /// Whether this process has to check its whole checkpoint before it serves.
+    /// Whether this process must verify its whole checkpoint before it serves requests, as it must after `restart`.
     fn needs_full_check(&self) -> bool;
     /// Restarts the node after a damaged page was found in a state that is already in use. The new process verifies the
     /// whole checkpoint first, and can fall back to an older checkpoint or to a peer. If this call returns, the caller

@@ -1,9 +1,9 @@
 //! Work accounting for the edge and apply stages. One unit is the time needed to write one byte of a response.
 //!
-//! A stage ends its turn when it has counted `TURN_BUDGET`. The search for expensive requests (`src/search`) compares
-//! these counts with CPU time.
+//! A stage ends its turn when its work reaches `TURN_BUDGET`. The search for expensive requests (`src/search`) compares the
+//! counted work with CPU time.
 
-/// The budget of one turn: about half a millisecond.
+/// The units of work that a stage may do in one turn, which take about half a millisecond.
 pub const TURN_BUDGET: usize = 1 << 20;
 
 /// The fixed cost of one call into a client's session.
@@ -12,7 +12,7 @@ pub const CALL_COST: usize = 256;
 /// The cost of applying one small command.
 pub const COMMAND_COST: usize = 1 << 10;
 
-/// The number of records that queries can visit within one budget.
+/// The number of records that queries can visit within `TURN_BUDGET`.
 pub const RECORDS_PER_TURN: usize = 5_000;
 
 /// The cost of visiting one record in a query.

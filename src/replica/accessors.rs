@@ -13,7 +13,7 @@ impl Replica {
         self.snapshots.is_stateless()
     }
 
-    /// Whether the state is being loaded from this disk.
+    /// Whether the state machine is being loaded from a snapshot on the local disk.
     pub fn is_loading_state(&self) -> bool {
         self.snapshots.is_loading()
     }
@@ -67,7 +67,7 @@ impl Replica {
         }
     }
 
-    /// Returns a text for debugging. It describes this node's record of `peer_id`, or this node if no peer is given.
+    /// Returns a description for debugging: of what this node knows about `peer_id`, or of this node itself if that is `None`.
     pub fn describe(&self, peer_id: Option<NodeId>) -> String {
         match peer_id {
             Some(id) => format!("tracks it as {:?}", self.peer(id)),
@@ -139,12 +139,12 @@ impl Replica {
         }
     }
 
-    /// The batch, if it is cached.
+    /// The batch at `index`, if it is cached in memory.
     pub fn batch(&self, index: Index) -> Option<&Batch> {
         self.log.batch(index)
     }
 
-    // Accessors that the simulator's oracles also use.
+    // The simulator's oracles also use the following accessors.
 
     /// Whether the log has no spare segment.
     pub fn is_log_full(&self) -> bool {
@@ -184,12 +184,14 @@ impl Replica {
         matches!(&self.state, State::Leader(state) if state.transferee.is_some_and(|(transferee, _)| transferee == NodeId(0)))
     }
 
-    /// The best target for a leadership transfer. Prefers voters with free disk space, then the highest match index.
+    /// The best target for a leadership transfer. Voters with free disk space are preferred, and among them the one with the
+    /// highest match index.
     pub fn best_transferee(&self) -> Option<NodeId> {
         self.pick_transferee(|_| true)
     }
 
-    /// Like `best_transferee`, but only among voters that have reported capacity for `bytes` of state in this epoch.
+    /// Like `best_transferee`, but considers only voters that have reported in this epoch that their disk can hold a state of
+    /// size `bytes`.
     pub fn transferee_with_capacity(&self, bytes: u64) -> Option<NodeId> {
         self.pick_transferee(|peer| peer.match_index.0 > 0 && peer.capacity >= bytes.max(1))
     }

@@ -1,10 +1,10 @@
 //! Admission decides which messages a replica accepts. It runs before every handler, because handlers can raise the
 //! epoch or send data to the sender.
 //!
-//! A replica accepts messages from the members in its log. But a node that missed membership changes, or has just
-//! joined, does not know the members that it must elect and follow. Candidates, and leaders that start replicating,
-//! therefore *advertise* their newest configuration. Any node can forge an advertisement, so `claims` verifies it. A
-//! removed member that campaigns is sent the newer configuration.
+//! A replica accepts messages from the members that its log lists. But a node that missed membership changes, or has just joined,
+//! does not know the members that it must elect and follow. Candidates, and leaders that start replicating, therefore *advertise*
+//! their newest configuration. Any node can forge an advertisement, so the module `claims` verifies it. A removed member that
+//! campaigns is sent the newer configuration.
 
 use quorate_base::{Epoch, Index, Member, MemberId, Membership, Nanos, NodeId, Role};
 
@@ -12,12 +12,12 @@ use crate::Msg;
 use crate::claims::MembershipClaims;
 use crate::core::{Effect, Replica};
 
-/// The largest plausible increase of the epoch. Each election raises the epoch by only one.
+/// The largest plausible amount by which a message's epoch exceeds this node's. Each election raises the epoch by only one.
 const EPOCH_JUMP_MAX: u64 = 1 << 32;
 /// The minimum interval between log lines about rejected messages.
 const LOG_INTERVAL: Nanos = Nanos(60_000_000_000);
 
-/// The position of a configuration in a log. Across logs, the greater position has the newer configuration.
+/// The epoch and index of a configuration in a log. Even across different logs, the greater position has the newer configuration.
 pub(super) type ConfigPosition = (Epoch, Index);
 
 /// The configuration that a node last advertised, and that node's role in it.
@@ -25,7 +25,7 @@ pub(super) type ConfigPosition = (Epoch, Index);
 pub(super) struct AdvertisedConfig {
     pub position: ConfigPosition,
     pub role: Option<Role>,
-    /// The advertised configuration. `None` if the sender was not a member at that time.
+    /// The advertised configuration. `None` if the sender was not a member when the advertisement arrived.
     pub config: Option<Membership>,
     /// Whether the configuration omits the local node.
     excludes_self: bool,
@@ -38,7 +38,7 @@ pub(super) struct Admission {
     /// decreases.
     newest_advertised: (ConfigPosition, Vec<Member>),
     pub claims: MembershipClaims,
-    /// This node was a member and has been removed.
+    /// Whether this node was a member and has been removed.
     pub is_removed: bool,
     /// The number of messages rejected since `logged_at`.
     rejected_count: u64,
@@ -91,7 +91,7 @@ impl Replica {
             return true;
         }
         let local_position = self.config_position();
-        // Messages on behalf of clients are accepted only from the members in this log.
+        // Messages on behalf of clients are accepted only from members that the local log lists.
         if !msg.is_for_clients() && self.admit_new_member(now, sender, msg, is_allowed) {
             return true;
         }
@@ -114,7 +114,7 @@ impl Replica {
         })
     }
 
-    /// Whether `sender` is in any configuration of this log, or in a newer configuration that `sender` or a member has
+    /// Whether `sender` is in any configuration of the local log, or in a newer configuration that `sender` or a member has
     /// advertised.
     pub fn is_possible_member(&self, sender: MemberId) -> bool {
         self.claimed_role(sender).is_some()
@@ -136,7 +136,7 @@ impl Replica {
         targets
     }
 
-    /// The sender's most recent role in the configurations in effect, ignoring the newest configuration.
+    /// The sender's most recent role in `active_configs`, ignoring the newest configuration.
     pub(super) fn previous_role(&self, sender: MemberId) -> Option<Role> {
         self.active_configs().skip(1).find_map(|config| config.role(sender))
     }
@@ -150,8 +150,8 @@ impl Replica {
         false
     }
 
-    /// Like `reject`, but also asks other nodes to confirm the sender's membership. Logs the rejection only once their
-    /// responses are overdue, because every new member begins unconfirmed.
+    /// Like `reject`, but also asks other nodes to confirm the sender's membership. Every new member is unconfirmed at first, so
+    /// the rejection is logged only once their responses are overdue.
     fn reject_unconfirmed(&mut self, now: Nanos, sender: MemberId, reason: &str) -> bool {
         if self.query_membership(now) {
             return self.reject(now, sender, || reason.into());
@@ -160,10 +160,10 @@ impl Replica {
         false
     }
 
-    /// Detects that this node has been removed. A removed node may never learn that its removal was committed. The
-    /// removal therefore also counts as confirmed if a majority of the other voters advertise configurations without
-    /// this node. The check ignores reports from non-members, because under `quorate etcd` a false report would
-    /// terminate the process.
+    /// Updates `is_removed`. The removal is certain once a configuration without this node is committed, but a removed node may
+    /// never learn of that commit. The removal therefore also counts if a majority of the other voters advertise configurations
+    /// without this node. Advertisements from non-members are ignored, because under `quorate etcd` a forged one would terminate
+    /// the process.
     pub(super) fn detect_removal(&mut self) {
         let (self_id, local_position) = (self.member_id(), self.config_position());
         let confirms_removal = |voter: &Member| {
@@ -195,8 +195,8 @@ impl Replica {
         (epoch.unwrap_or(base.epoch), index)
     }
 
-    /// Advertises the newest configuration. Skips the founding configuration, which cannot be newer than the
-    /// receiver's.
+    /// Advertises the newest configuration to the node `to`. The founding configuration is never sent, because it cannot be newer
+    /// than the receiver's.
     pub(super) fn send_membership(&mut self, to: NodeId) {
         let (epoch, index) = self.config_position();
         if index.0 > 0 {

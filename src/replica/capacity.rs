@@ -6,7 +6,7 @@ use quorate_base::{Epoch, Index, Member, Nanos, NodeId};
 use crate::core::Replica;
 
 impl Replica {
-    /// Sets the largest state that fits on the local disk, in bytes. Zero means that no new file fits.
+    /// Sets the size of the largest state that fits on the local disk. Zero means that the disk has no room for a new file.
     pub fn set_capacity(&mut self, bytes: u64) {
         self.space.set_capacity(bytes);
     }
@@ -23,8 +23,8 @@ impl Replica {
         }
     }
 
-    /// The largest state that fits on a majority of the voters, as known to the leader. Unresponsive voters count as
-    /// having no capacity.
+    /// The size in bytes of the largest state that fits on a majority of the voters, as known to the leader. Unresponsive voters
+    /// count as having no capacity.
     pub fn quorum_capacity(&self, now: Nanos) -> u64 {
         let timeout = Nanos(2 * self.options.timing.election_timeout.0);
         let capacity_of = |member: &Member| {

@@ -3,9 +3,9 @@
 //! | the sender is | its key must be |
 //! |---|---|
 //! | a member with a recorded key | that key |
-//! | a member without a recorded key | the one that this node gets when it dials the member's address |
+//! | a member without a recorded key | the key that the node at the member's address presents when this node dials it |
 //! | unknown to this node | in the newer configuration of a known member, or in the report of a trusted peer |
-//! | any node, while this node joins | in the report of a trusted peer, because the replayed log names removed members too |
+//! | any node, while this node joins | in the report of a trusted peer, because the replayed log also names removed members |
 //!
 //! A *trusted peer* is an address that the operator has configured. If no peer confirms a key, this node logs the
 //! problem and waits.
@@ -20,10 +20,10 @@ const RESPONSE_WAIT_TIMEOUTS: u64 = 2;
 /// How long membership queries and their responses stay valid, in election timeouts.
 const QUERY_TTL_TIMEOUTS: u64 = 10;
 
-/// Builds that do not know this feature level neither confirm new members nor verify them.
+/// The feature level that introduced the verification of claims. Older builds neither confirm new members nor verify them.
 const CLAIMS_FEATURE_LEVEL: u16 = 4;
 
-/// The response from an address that this node has dialled. Release 0.3.0 reports no keys.
+/// The response from an address that this node has dialled to learn keys. `key` is `None` if that node runs release 0.3.0.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyReport {
     /// The key of the node at a member's address.
@@ -39,11 +39,11 @@ pub(super) struct MembershipClaims {
     /// while this node replays older configurations that do not list the leader.
     leader: Option<(MemberId, Option<Fingerprint>, Epoch)>,
     has_joined: bool,
-    /// Whether any trusted peer has reported keys. `None` until one has responded.
+    /// Whether any trusted peer has reported members with recorded keys. `None` until a trusted peer has reported its members.
     cluster_has_keys: Option<bool>,
     /// The latest report of each trusted peer.
     trusted_reports: Vec<TrustedReport>,
-    /// For each member without a recorded key: its id, its address, and the key that this node got by dialling that
+    /// For each member without a recorded key: its id, its address, and the key that was presented when this node dialled that
     /// address.
     dialled_keys: Vec<(NodeId, String, Option<Fingerprint>)>,
 }
@@ -95,7 +95,7 @@ impl Replica {
             KeyReport::Trusted { address, key, members } => {
                 let has_keys = (!members.members().is_empty()).then(|| members.has_keys());
                 if (claims.cluster_has_keys, has_keys) == (Some(false), Some(true)) {
-                    claims.leader = None; // This leader was accepted without a check.
+                    claims.leader = None; // The leader was accepted without a check of its key, which is now possible.
                 }
                 claims.cluster_has_keys = claims.cluster_has_keys.max(has_keys);
                 claims.trusted_reports.retain(|old| old.address != address);
@@ -104,8 +104,8 @@ impl Replica {
         }
     }
 
-    /// At startup, marks this node as joined if any of its configurations lists it as a voter. This covers founding
-    /// members, which get their configuration from the operator.
+    /// At startup, marks this node as joined if any configuration in its log lists it as a voter. Founding members are therefore
+    /// joined from the start, because they get their configuration from the operator.
     pub(super) fn detect_founder(&mut self) {
         let member_id = self.member_id();
         self.admission.claims.has_joined = self.log.configs().iter().any(|(_, config)| config.is_voter(member_id));
@@ -126,12 +126,12 @@ impl Replica {
         self.admission.claims = claims;
     }
 
-    /// Whether `node` is in a configuration of this log that is still in effect.
+    /// Whether `node` is a member of one of the `active_configs`.
     pub(super) fn is_active_member(&self, node: MemberId) -> bool {
         self.config().contains(node) || self.previous_role(node).is_some()
     }
 
-    /// The members of all configurations in force, beginning with the newest.
+    /// The members of all `active_configs`, beginning with the newest configuration.
     fn active_members(&self) -> impl Iterator<Item = &Member> {
         self.active_configs().flat_map(Membership::members)
     }
@@ -140,7 +140,7 @@ impl Replica {
         self.active_members().filter(|member| member.key.is_none() && member.id != self.options.node_id)
     }
 
-    /// Whether the node is a member in this log, and has authenticated with that member's key.
+    /// Whether `node` is a member according to the local log, and has authenticated with that member's key.
     pub(super) fn has_member_key(&self, node: MemberId) -> bool {
         let key = self.incarnations.key(node);
         let is_at_address = |member: &Member| {
@@ -153,8 +153,8 @@ impl Replica {
             .any(|member| if member.key.is_some() { member.key == key } else { is_at_address(member) })
     }
 
-    /// Checks the key of a sender that is a member in this log, or of any sender while this node joins. On failure,
-    /// returns a message for the operator.
+    /// Checks the key of a sender that the local log lists as a member. While this node joins, it checks the key of every sender.
+    /// On failure, returns a message for the operator.
     pub(super) fn check_key(&mut self, now: Nanos, sender: MemberId, msg: &Msg) -> Result<(), &'static str> {
         if !self.verifies_keys() {
             if self.is_joining() {
@@ -223,7 +223,8 @@ impl Replica {
         })
     }
 
-    /// Whether a newer configuration permits this message. `is_allowed` tests whether a role may send it.
+    /// Whether `sender` may send `msg` according to a configuration that is newer than the local log's. `is_allowed` tests
+    /// whether a given role may send the message.
     pub(super) fn admit_new_member(
         &mut self,
         now: Nanos,
@@ -270,7 +271,8 @@ impl Replica {
         self.admission.claims.query.filter(|query| now.since(query.started_at) < self.query_ttl())
     }
 
-    /// Requests configurations and keys, at most once per heartbeat. Returns whether the responses are overdue.
+    /// Asks the peers for their configurations and keys, at most once per heartbeat interval. Returns whether the responses are
+    /// overdue.
     pub(super) fn query_membership(&mut self, now: Nanos) -> bool {
         let MembershipQuery { started_at, retry_at } =
             self.active_query(now).unwrap_or(MembershipQuery { started_at: now, retry_at: now });
@@ -287,7 +289,7 @@ impl Replica {
         now.since(started_at).0 >= RESPONSE_WAIT_TIMEOUTS * self.options.timing.election_timeout.0
     }
 
-    /// Resends the active query's request after a reconnection.
+    /// After a reconnection to the peer `to`, repeats the request of a membership query that is still active.
     pub(super) fn resend_membership_query(&mut self, now: Nanos, to: NodeId) {
         if self.active_query(now).is_some() && self.peer(to).is_some() {
             self.send(to, Msg::MembershipRequest);

@@ -1,4 +1,4 @@
-//! Encodes numbers and lists of a message as little-endian bytes, and decodes them.
+//! Encodes the fields of a message as little-endian bytes, and decodes them.
 
 use quorate_base::{Epoch, Index};
 
@@ -30,6 +30,7 @@ impl Writer<'_> {
         self.u32(bytes.len() as u32).0.extend_from_slice(bytes);
         self
     }
+    /// Writes a count, followed by each pair of a realm and an id within that realm.
     pub fn ids(&mut self, ids: &[(u8, u64)]) -> &mut Self {
         self.u32(ids.len() as u32);
         for &(realm, id) in ids {
@@ -77,6 +78,7 @@ impl<'a> Reader<'a> {
         self.0 = rest;
         Some(head.to_vec())
     }
+    /// Reads the pairs that `Writer::ids` writes. Each pair takes nine bytes.
     pub fn ids(&mut self) -> Option<Vec<(u8, u64)>> {
         let count = self.u32()? as usize;
         if count > self.0.len() / 9 {

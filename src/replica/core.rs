@@ -1,4 +1,4 @@
-//! The replica: its state, the dispatch of messages to their handlers, and the work at the end of every step.
+//! The replica: its state, the dispatch of messages to their handlers, and `finish_step`, which runs after every input.
 
 use quorate_base::{Epoch, Fingerprint, Index, MemberId, Membership, Nanos, NodeId};
 use quorate_journal::message::{Base, HardState, StoreIn};
@@ -30,11 +30,11 @@ pub enum Effect {
     Store(StoreIn),
     /// Every batch up to this index is committed.
     Committed(Index),
-    /// This node has become leader and now advances the cluster time.
+    /// This node has become the leader. From now on it advances the cluster time, the clock that the log replicates.
     BecameLeader {
         epoch: Epoch,
     },
-    /// This node now follows `leader`; `None` during an election.
+    /// This node now follows `leader`, which is `None` during an election.
     BecameFollower {
         leader: Option<NodeId>,
     },
@@ -47,8 +47,8 @@ pub enum Effect {
     ReadFailed {
         id: u64,
     },
-    /// The apply stage must build the checkpoint at this base from a peer's delta. The caller then calls
-    /// `on_ready_for_delta`.
+    /// The apply stage must prepare to build the checkpoint at this base from a peer's delta, which holds the changed key ranges.
+    /// The caller then calls `on_ready_for_delta`.
     ReceiveDelta(Base),
     /// The next part of the delta that is being received.
     DeltaPart(Vec<u8>),
@@ -125,7 +125,7 @@ pub struct Replica {
 
     /// The index of the last applied batch. The caller sets it.
     pub applied: Index,
-    /// The feature level in force at `applied`. The caller sets it.
+    /// The feature level that is in force at the index `applied`. The caller sets it.
     pub feature_level: u16,
     pub stats: ReplicaStats,
     pub(super) effects: Vec<Effect>,
@@ -187,7 +187,8 @@ impl Replica {
         replica
     }
 
-    /// Trims the batch cache. Only durable batches up to `up_to`, which were passed to the apply stage, can be evicted.
+    /// Trims the batch cache to its size limit. Only durable batches up to the index `up_to` can be evicted. The caller must
+    /// already have passed them to the apply stage.
     pub fn evict(&mut self, up_to: Index) {
         self.log.evict(up_to.min(self.durable()), self.options.cache_bytes);
     }
@@ -204,8 +205,8 @@ impl Replica {
         self.effects.drain(..)
     }
 
-    /// If this node leads, sends each follower the batches that it lacks. Call this once per turn after all input, so
-    /// that one message carries the new batches, the commit index and the read round.
+    /// If this node leads, sends each follower the batches that it lacks. Call this once per turn, after all input, so that one
+    /// message carries the new batches, the commit index and the request to confirm reads.
     pub fn flush(&mut self, now: Nanos) {
         if self.is_leader() {
             self.broadcast(now);
@@ -214,7 +215,7 @@ impl Replica {
 
     // Handlers for input.
 
-    /// Handles a message. An admitted message that is meant for the order stage is returned to the caller.
+    /// Handles a message. If the message is admitted but the order stage must handle it, returns it to the caller.
     pub fn on_message(&mut self, now: Nanos, sender: MemberId, msg: Msg) -> Option<Msg> {
         if !self.admit(now, sender, &msg) {
             return None;
@@ -285,7 +286,7 @@ impl Replica {
         None
     }
 
-    /// Handles expired timers. Must be called no later than `deadline`.
+    /// Handles expired timers. Must be called no later than the time that `deadline` returns.
     pub fn on_tick(&mut self, now: Nanos) {
         self.timestamp_lease_contact(now);
         match &self.state {
@@ -399,8 +400,8 @@ impl Replica {
         self.follower.on_contact(now);
         self.record_lease_contact(now);
         self.reset_election_timer(now);
-        // A read or its response may be lost with a connection while the leader stays the same. Only this timeout
-        // detects that.
+        // A forwarded read or its response can be lost when a connection breaks, even though the leader stays the same. Only this
+        // timeout detects such a loss.
         if self.forwarded_reads.has_timed_out(now, self.options.timing.election_timeout) {
             self.fail_forwarded_reads();
         }
@@ -454,7 +455,8 @@ impl Replica {
         }
     }
 
-    /// Runs after every input. Advances the commit index, confirms reads, and saves the hard state if it is dirty.
+    /// Runs after every input. On the leader, advances the commit index and confirms reads. Saves the hard state if it has
+    /// changed.
     pub(super) fn finish_step(&mut self, now: Nanos) {
         self.update_peers(now);
         if self.leader().is_some() {

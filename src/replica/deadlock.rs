@@ -1,6 +1,8 @@
-//! Detects a lasting *election deadlock*, in which the vote responses show that no voter is electable. Other members
-//! can repair any single loss (a batch, a snapshot, or the end of a log), but several losses together can be permanent
-//! and need an operator. The node raises an alarm and keeps trying, because a returning disk may have the lost data.
+//! Detects a lasting *election deadlock*, in which the vote responses show that no voter is electable.
+//!
+//! Other members can repair any single loss, such as that of a batch, a snapshot or the end of a log. But several losses together
+//! can be permanent and need an operator. The node raises an alarm and keeps trying, because a member that returns may still have
+//! the lost data.
 
 use quorate_base::{Index, Member, MemberId, Nanos};
 
@@ -11,7 +13,7 @@ use crate::report::LogReport;
 #[derive(Clone, Debug)]
 struct ElectionDeadlock {
     reason: String,
-    /// When this reason first appeared. Most deadlocks end with the first repair.
+    /// When this reason first appeared. The alarm is delayed, because most deadlocks end with the first repair.
     since: Nanos,
     is_reported: bool,
 }
@@ -39,7 +41,7 @@ impl DataLoss {
         self.allows_stateless_leader &= is_this_node;
     }
 
-    /// Records that no voter has the batch at `lost_index`. Returns whether this has persisted for `duration`.
+    /// Records that no voter has the batch at `lost_index`. Returns whether that batch has been missing for at least `duration`.
     pub fn track_lost_batch(&mut self, now: Nanos, lost_index: Index, duration: Nanos) -> bool {
         let (index, since) = *self.lost_batch.get_or_insert((lost_index, now));
         if index != lost_index {
@@ -84,7 +86,7 @@ impl Replica {
         ballot.responses.iter().filter(|response| member.matches(response.from)).find_map(|response| response.report)
     }
 
-    /// Once a majority has responded, checks whether those voters could elect one of themselves.
+    /// Once a majority has responded, checks whether those voters could elect a leader from among themselves.
     pub(super) fn check_deadlock(&mut self, now: Nanos) {
         if !matches!(self.state, State::Candidate(_)) {
             return;
@@ -104,8 +106,8 @@ impl Replica {
             self.data_loss.allows_stateless_leader = false;
             return;
         }
-        // A node that has lost its snapshot must lead if the only node with an intact snapshot has too short a log to
-        // be elected (seed 5100002789).
+        // A node that has lost its snapshot must lead if the only node with an intact snapshot cannot be elected because its log
+        // is too short (simulator seed 5100002789).
         let base = self.log.base().index;
         self.data_loss.allows_stateless_leader = self.is_stateless()
             && received_reports().any(|report| report.is_intact() && report.last_entry.index >= base);
@@ -155,8 +157,8 @@ impl Replica {
         }
     }
 
-    /// On a stateless leader, transfers leadership to a node with an intact snapshot once that node has the whole log.
-    /// Returns false if the transfer has not succeeded within 16 election timeouts.
+    /// On a leader that has lost its snapshot, transfers leadership to another voter once that voter has the whole log. Returns
+    /// false if the transfer has not succeeded within 16 election timeouts of this leader's election.
     pub(super) fn transfer_to_stateful_node(&mut self, now: Nanos) -> bool {
         let last = self.log.last_index();
         let State::Leader(state) = &self.state else { return true };

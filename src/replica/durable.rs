@@ -35,7 +35,7 @@ impl Replica {
     /// Handles a batch that can no longer be read from disk. The batch still counts in elections, and is fetched from
     /// other members.
     pub fn on_damage(&mut self, now: Nanos, index: Index) {
-        // Ignore reports about a slot that is already known to be damaged or is being repaired.
+        // Ignore reports about a slot that is already known to be damaged, or that is being repaired.
         let is_new_damage = !self.log.is_repairing(index) && !self.log.is_unknown(index);
         if is_new_damage && index > self.log.base().index && index <= self.log.last_index() {
             match self.log.batch(index).cloned() {
@@ -69,8 +69,8 @@ impl Replica {
         }
     }
 
-    /// The commit index, if it is safe to persist. Returns `None` while the promised epoch is not durable. If a crash
-    /// lost that promise, an older leader could overwrite batches below the commit index.
+    /// The commit index, if it is safe to persist. Returns `None` while the promised epoch is not durable, because a crash would
+    /// lose that promise, and an older leader could then overwrite batches below the persisted commit index.
     pub fn persistable_commit(&self) -> Option<Index> {
         (self.promise.durable_epoch() == self.promised()).then_some(self.commit)
     }
@@ -81,8 +81,7 @@ impl Replica {
         self.rewrite(batch);
     }
 
-    /// Rewrites a batch that is known but damaged on the disk. Until the write completes, the durable index stays below
-    /// this batch.
+    /// Writes `batch` over its damaged copy on disk. Until the write completes, the durable index stays below this batch.
     pub(super) fn rewrite(&mut self, batch: Batch) {
         self.stats.repairs += 1;
         self.log.begin_repair(batch.index());
@@ -97,8 +96,8 @@ impl Replica {
         self.finish_step(now);
     }
 
-    /// Requests the first unknown batch from all connected nodes. A copy that provably matches is accepted even from a
-    /// removed node.
+    /// Requests the batch of the first unknown slot from all connected nodes. A copy that provably matches the slot is accepted
+    /// even from a removed node.
     pub(super) fn request_unknown_batch(&mut self) {
         let Some(index) = self.log.first_unknown() else { return };
         for id in self.peers.connected() {
@@ -106,8 +105,9 @@ impl Replica {
         }
     }
 
-    /// Asks the peers for lost data while there is no leader. Requests the damaged batch, a snapshot that covers the
-    /// batch, or the log's base snapshot. Also retries the local read, because the disk error may have been transient.
+    /// Asks the peers for lost data while there is no leader: for the first lost batch, and for a snapshot that covers that batch
+    /// or replaces the lost snapshot at the log's base. Also reads the batch from the local disk again, because the disk error
+    /// may have been transient.
     pub(super) fn request_lost_data(&mut self) {
         self.request_unknown_batch();
         let lost_index = self.log.first_unknown();
@@ -133,8 +133,8 @@ impl Replica {
         }
     }
 
-    /// Sends a batch to a node that has lost it. The batch may lie above an unknown slot of this log, because the
-    /// requester verifies the batch.
+    /// Sends a batch to a node that has lost it. An unknown slot earlier in the local log is no obstacle, because the requester
+    /// verifies the batch.
     pub(super) fn on_batch_request(&mut self, from: NodeId, index: Index) {
         if self.log.is_unknown(index) || index <= self.log.base().index || index > self.disk.written() {
             return;
@@ -145,8 +145,8 @@ impl Replica {
                 self.send(from, Msg::BatchResponse { batch });
             }
             None => {
-                // Send the batch as soon as the read completes. A full cache would evict it before the peer's next
-                // request.
+                // Remember the request, so that the batch is sent as soon as the read completes. A full cache would evict the
+                // batch before the peer asks again.
                 let request_id = u64::from(from.0);
                 self.batch_requests.push(from, index);
                 self.effects.push(Effect::Store(StoreIn::Fetch { request_id, from: index, bytes: 1 }));
@@ -154,8 +154,8 @@ impl Replica {
         }
     }
 
-    /// Handles batches read from disk. `request_id` is the id of the peer that needs them. Any other value marks a
-    /// local read.
+    /// Handles batches that were read from disk. `request_id` is the node id of the peer that needs them. If it names no peer,
+    /// the batches were read for this node, and are cached.
     pub fn on_fetched(&mut self, now: Nanos, request_id: u64, batches: &[Batch]) {
         self.restore_readable_slots(batches);
         self.serve_batch_requests(batches);

@@ -19,7 +19,7 @@ pub(super) struct Ballot {
     pub responses: Vec<VoterResponse>,
     /// The index of the batch that the candidate has lost. Each `VoterResponse::slot` reports on this index.
     pub lost_index: Option<Index>,
-    /// Whether this election requests only promises and no votes.
+    /// Whether this election requests only promises and no votes, because the candidate has lost data and cannot lead.
     pub is_resolve_only: bool,
     /// Whether the election is part of a leadership transfer.
     pub is_transfer: bool,
@@ -34,9 +34,9 @@ pub(super) struct VoterResponse {
     pub report: Option<LogReport>,
     /// The voter's report on the candidate's first unknown slot.
     pub slot: Option<SlotReport>,
-    /// The voter's batch at `lost_index`, if the local log cannot verify that it is the lost batch.
+    /// The voter's batch at `Ballot::lost_index`, kept here if the local log cannot verify that it is the lost batch.
     pub copy: Option<Batch>,
-    /// The voter has promised this epoch and cannot supply the snapshot at the local log's base.
+    /// Whether the voter has promised this epoch and cannot supply the snapshot at the local log's base.
     pub lacks_state: bool,
 }
 
@@ -83,8 +83,8 @@ impl Replica {
         self.log.first_unknown().is_none() && self.data_loss.allows_stateless_leader()
     }
 
-    /// Reverts a leader or candidate to follower after a local data loss. This also ends a resolve-only election,
-    /// because responses about one slot do not apply to an earlier slot.
+    /// Turns a leader or candidate into a follower after a local data loss. This also ends a resolve-only election, because its
+    /// responses concern a later slot than the one that was just lost.
     pub(super) fn step_down(&mut self, now: Nanos) {
         if matches!(self.state, State::Leader(_) | State::Candidate(_)) {
             self.become_follower(now, None);
@@ -151,8 +151,8 @@ impl Replica {
         let own_rank = (self.last_entry(), self.options.node_id);
         let sender_rank = (last_entry, from);
         let is_campaigning = self.is_campaigning();
-        // If two nodes campaign at once, the lower (last entry, node id) yields, which avoids a split vote. A node that
-        // cannot lead always yields.
+        // If two nodes campaign at once, the node with the lower last entry yields, or on a tie the node with the lower id. This
+        // avoids a split vote. A node that cannot lead always yields.
         let is_eligible = self.can_lead() || self.can_lead_stateless();
         let should_yield = !is_campaigning || sender_rank > own_rank || !is_eligible;
         let granted = self.can_vote()
@@ -229,8 +229,8 @@ impl Replica {
         let self_id = self.member_id();
         let has_own_vote =
             |ballot: &Ballot| ballot.responses.iter().any(|response| response.from == self_id && response.granted);
-        // Check eligibility again. A stateless candidate may have learnt during the election that another voter can
-        // lead.
+        // Check eligibility again. A candidate that has lost its snapshot may have learnt during the election that another voter
+        // can lead.
         let is_eligible = self.can_lead() || self.can_lead_stateless();
         if matches!(&self.state, State::Candidate(ballot) if !ballot.is_resolve_only && has_own_vote(ballot))
             && is_eligible
@@ -255,8 +255,7 @@ impl Replica {
         }
         let is_vote_available = self.vote().is_none() || self.vote() == Some(from);
         let is_leaderless = matches!(self.state, State::Follower { leader: None });
-        // Check the old leader's lease again. Another message may already have raised the epoch, so that the check
-        // above was skipped.
+        // Check the old leader's lease again. The check above is skipped if another message has already raised the epoch.
         let can_vote = is_vote_available && is_leaderless && !is_lease_bound;
         let granted = epoch == self.promised() && !is_resolve_only && can_vote && self.is_up_to_date(last_entry);
         if granted && self.promise.vote_for(now, from) {
@@ -307,9 +306,8 @@ impl Replica {
             && ballot.is_resolve_only
         {
             if ballot.lost_index != Some(lost_index) {
-                // The first unknown slot has advanced, because a loss at an earlier index would have ended the
-                // election. Keep only the `Absent` reports, because a voter that lacks the earlier slot also lacks the
-                // later slot.
+                // The first unknown slot is now a later one; a new loss at an earlier index would have ended the election. Keep
+                // only the `Absent` reports, because a voter that lacks the earlier slot also lacks the later slot.
                 ballot.lost_index = Some(lost_index);
                 let stale_responses =
                     ballot.responses.iter_mut().filter(|response| response.slot != Some(SlotReport::Absent));

@@ -46,8 +46,8 @@ impl Replica {
         )));
     }
 
-    /// Truncates the log before `index`, where it conflicts with the leader's. A leader never loses its own batches, so
-    /// a conflict in a log that ends in the current epoch implies a second leader.
+    /// Removes the batch at `index`, which conflicts with the leader's log, and all later batches. A leader never loses its own
+    /// batches, so a conflict in a log that ends in the current epoch proves a second leader, and the node halts.
     fn truncate_conflict(&mut self, leader: NodeId, index: Index) {
         let last_epoch = self.log.epoch(self.log.last_index());
         if last_epoch == Some(self.promised()) {
@@ -62,15 +62,15 @@ impl Replica {
             return;
         }
         self.follower.on_leader_commit(commit);
-        // A node that has lost its state requests a snapshot. It asks again if the install has stalled, because the
-        // source may have deleted the snapshot that it offered.
+        // A node that has lost its state requests a snapshot. It asks again if the installation has stalled, because the sending
+        // node may have deleted the snapshot that it offered.
         if self.is_stateless() && !self.is_installing(now) {
             // Ask for a snapshot at or above the log's base. An older snapshot would leave a gap before the log.
             self.send(from, Msg::SnapshotRequest { epoch, above: self.log.base().index.prev() });
         }
         if self.disk.is_truncating() || self.is_installing(now) {
-            // Append nothing for now. When the truncation or install completes, `report_log_end` tells the leader where
-            // to resume.
+            // Append nothing for now. When the truncation or the snapshot installation completes, `report_log_end` tells the
+            // leader where to resume.
             self.keep_fetch_alive();
             let lease_ms = self.lease_ms();
             return self.send(from, Msg::HeartbeatResponse { epoch, read_round, lease_ms });
@@ -103,13 +103,13 @@ impl Replica {
         }
     }
 
-    /// Whether to append a batch although the log is full. The batch that would free space comes later in the log. An
-    /// uncommitted batch is accepted after two election timeouts, because the leader may need this node's
-    /// acknowledgement before it can take a snapshot.
+    /// Whether to append a batch although the log is full. Refusing forever could block the cluster, because the batch that would
+    /// free space comes later in the log. An uncommitted batch is accepted after two election timeouts, because the leader may
+    /// need this node's acknowledgement before it can take a snapshot.
     ///
-    /// A committed batch does not fit if a full disk has prevented the last local snapshot. This node then first
-    /// requests the leader's snapshot, which replaces the whole log. The node accepts the batch after 12 election
-    /// timeouts, because no snapshot may be possible without its acknowledgement (seed 5706).
+    /// If a committed batch does not fit, a full disk has prevented the last local snapshot. This node then first requests the
+    /// leader's snapshot, which replaces the whole log. It accepts the batch after 12 election timeouts, because the leader may
+    /// be unable to take a snapshot without this node's acknowledgement (simulator seed 5706).
     fn should_force_append(&mut self, now: Nanos, leader: NodeId, is_committed: bool) -> bool {
         let wait_time = self.space.reject_batch(now);
         let election_timeout = self.options.timing.election_timeout.0;
@@ -202,8 +202,8 @@ impl Replica {
         }
     }
 
-    /// Sends the end of the log to the leader as a rejection hint, so that replication resumes there after a truncation
-    /// or an install.
+    /// Tells the leader where the local log ends, in the hint of an `AppendRejected`. Replication then resumes there after a
+    /// truncation or a snapshot installation.
     pub(super) fn report_log_end(&mut self) {
         let State::Follower { leader: Some(leader) } = self.state else { return };
         let hint = self.log.first_unknown().map_or(self.log.last_index(), Index::prev);

@@ -19,7 +19,7 @@ pub struct Hello {
     pub address: Option<SocketAddr>,
     /// Random bytes for authentication with the cluster's shared secret. `None` if the sender has no secret.
     pub nonce: Option<[u8; 32]>,
-    /// The signature of the other fields with the sender's directory key. `decode` does not verify it.
+    /// The signature of `auth_input`, made with the key of the sender's data directory. `decode` does not verify it.
     pub signature: Option<KeySignature>,
 }
 
@@ -40,7 +40,7 @@ impl KeySignature {
         bytes
     }
 
-    /// Decodes the first signature in `bytes`.
+    /// Decodes a public key and its signature from the start of `bytes`.
     pub fn from_bytes(bytes: &[u8]) -> Option<KeySignature> {
         let (public_key, rest) = bytes.split_first_chunk()?;
         Some(KeySignature { public_key: *public_key, signature: *rest.first_chunk()? })
@@ -152,7 +152,7 @@ mod tests {
         hello.encode(&mut bytes);
         assert_eq!(bytes.len(), HELLO_BYTES);
         assert_eq!(Hello::decode(&mut &bytes[..]).unwrap(), Some(hello));
-        // A later release sends more fields. The decoder skips them and leaves the following bytes in the input.
+        // Imitate a later release that sends more fields. The decoder must skip them and leave the following bytes in the input.
         bytes.extend_from_slice(b"more");
         bytes[8..10].copy_from_slice(&(HELLO_BYTES as u16 + 4).to_le_bytes());
         let crc = checksum::crc32c(&bytes[16..]);

@@ -24,7 +24,7 @@ pub(super) struct IncarnationState {
     promised: Epoch,
     /// The highest committed index that the node has acknowledged.
     acked_commit: Index,
-    /// The node's last hello revealed a rollback, so its messages are rejected.
+    /// Whether the node's last hello revealed a rolled-back disk. Its messages are then rejected.
     is_rejected: bool,
     /// The highest feature level that the node supports, according to its last hello.
     max_level: u16,
@@ -71,7 +71,7 @@ pub struct PeerState {
     pub max_level: u16,
 }
 
-/// A node reports less progress than it reported earlier.
+/// The error that a node's hello shows less progress than the node reported earlier.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "node {node} reports boot count {}, epoch {} and a log that ends at {}; earlier it had boot count {}, epoch {} and the \
@@ -121,7 +121,7 @@ impl Replica {
     ) -> Result<(), DiskRolledBack> {
         let state = self.incarnation_state(node);
         if state.key != key {
-            // The earlier values may be an impostor's, so forget them.
+            // The recorded values were reported under another key, so they may come from an impostor. Forget them.
             *state = IncarnationState { key, ..IncarnationState::default() };
         }
         let PeerState { boot, promised, last_index, max_level } = peer_state;
@@ -168,8 +168,8 @@ impl Replica {
             && let Some(peer) = self.peer_mut(node.id)
             && peer.incarnation != Some(node.incarnation)
         {
-            let (next, now) = (peer.next_index, peer.last_contact);
-            peer.reset(next, now);
+            let (next_index, now) = (peer.next_index, peer.last_contact);
+            peer.reset(next_index, now);
             peer.incarnation = Some(node.incarnation);
         }
         if let Msg::VoteResponse { epoch, .. }
@@ -190,7 +190,7 @@ impl Replica {
         state.acked_commit = state.acked_commit.max(committed_index);
     }
 
-    /// The current incarnation of a node. For a peer, this is the incarnation in its last message.
+    /// The current incarnation of the node `id`. For a peer, this is the incarnation in its last message.
     pub(super) fn incarnation_of(&self, id: NodeId) -> Option<quorate_base::Incarnation> {
         if id == self.options.node_id {
             return Some(self.incarnation());
@@ -219,7 +219,7 @@ impl Replica {
         self.is_active_member(self.member_id())
     }
 
-    /// Whether this incarnation may campaign, and count its own vote.
+    /// Whether this incarnation may campaign: it is a voter in the newest configuration, and does not lead already.
     pub(super) fn can_campaign(&self) -> bool {
         self.config().is_voter(self.member_id()) && !self.is_leader()
     }

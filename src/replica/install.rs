@@ -1,7 +1,8 @@
 //! Installs a peer's snapshot: fetches the snapshot in parts, waits until it is verified and loaded, and continues the
 //! log after it.
 //!
-//! Only the delta from the local checkpoint is fetched. The apply stage builds a new checkpoint from it.
+//! Only the *delta* is fetched: the key ranges that differ from the local checkpoint. The apply stage builds a new checkpoint
+//! from the delta.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,8 @@ use crate::core::{Effect, Replica};
 
 /// The nominal size of a part of a delta. Offsets in messages advance by this amount for each part.
 pub const PART_BYTES: usize = 256 << 10;
-/// The sentinel length in the offer of a checkpoint, whose delta has no known length.
+/// The `length` that a snapshot offer states for a checkpoint. It is a placeholder, because the size of the delta is not known in
+/// advance.
 pub const DELTA_LENGTH: u64 = u64::MAX;
 /// The maximum number of parts that are requested but not yet written to disk. Pipelining avoids one round trip per
 /// part.
@@ -30,15 +32,15 @@ pub struct SnapshotInstall {
     offset: u64,
     /// The parts before this offset have been requested.
     requested_offset: u64,
-    /// Parts that arrived out of order.
+    /// The parts that arrived out of order, by offset.
     out_of_order_parts: BTreeMap<u64, Vec<u8>>,
-    /// Parts that the apply stage has not consumed yet.
-    unwritten_parts: u64,
+    /// The number of parts that the apply stage has not consumed yet.
+    unwritten_part_count: u64,
     phase: Phase,
     progress_at: Nanos,
     /// The index of the local checkpoint that the delta builds on. `None` until the apply stage has reported it.
     since: Option<Index>,
-    /// The source has stopped responding. A new offer of the same snapshot resumes the fetch.
+    /// Whether the sending node has stopped responding. A new offer of the same snapshot resumes the fetch.
     is_stalled: bool,
 }
 
@@ -46,7 +48,7 @@ pub struct SnapshotInstall {
 enum Phase {
     #[default]
     Fetching,
-    /// All parts have arrived; the store writes and verifies the root.
+    /// All parts have arrived, and the store stage is writing and verifying the checkpoint's root file.
     Verifying,
     /// The apply stage is loading the snapshot.
     Loading,
@@ -67,8 +69,8 @@ impl SnapshotInstall {
 }
 
 impl Replica {
-    /// Abandons a fetch once the commit index has reached its snapshot. The partial file would collide with the local
-    /// snapshot at that index, and the wrong file could later be removed.
+    /// Abandons a fetch once the commit index has reached the index of its snapshot, unless the snapshot would replace lost data.
+    /// The partial file would collide with the local snapshot at that index, and the wrong file could later be removed.
     pub(super) fn abandon_obsolete_install(&mut self) {
         let lost_index = self.log.first_unknown();
         let is_obsolete = |install: &&SnapshotInstall| {
@@ -82,7 +84,7 @@ impl Replica {
         }
     }
 
-    /// Abandons the current install and discards the fetched parts.
+    /// Abandons the current installation and discards the fetched parts.
     pub(super) fn abandon_install(&mut self) {
         if let Some(install) = self.install.take() {
             self.effects.push(Effect::DiscardSnapshot(install.base.index));
@@ -112,8 +114,8 @@ impl Replica {
         {
             return;
         }
-        // A snapshot that covers a damaged slot is useful even if it is already applied here. The batch may be in no
-        // log any more, and committing the next snapshot may need this node's acknowledgement.
+        // A snapshot that covers a damaged slot is useful even if this node has already applied its index. No log may hold the
+        // lost batch any more, and committing the next snapshot may need this node's acknowledgement.
         let covers_lost_slot = self.log.first_unknown().is_some_and(|lost_index| lost_index <= base);
         let is_useful = base > self.commit || self.is_stateless() || covers_lost_slot;
         if !is_useful || offer.base.index < self.log.base().index {
@@ -134,8 +136,8 @@ impl Replica {
             }
             _ => {
                 self.abandon_install();
-                // The disk has space for only two copies of the state. The log will be replaced anyway, so release its
-                // older snapshots now.
+                // The disk has space for only two copies of the state. The local log will be replaced anyway, so move its base
+                // forward now, which releases the older snapshots.
                 if let Some(local_base) = self.next_base(0, false).filter(|_| base > self.log.last_index()) {
                     self.rebase(now, local_base);
                 }
@@ -153,7 +155,7 @@ impl Replica {
         let Some(install) = self.install.as_mut().filter(|install| install.phase == Phase::Fetching) else { return };
         let Some(since) = install.since else { return };
         let (to, index, mut offsets) = (install.from, install.base.index, Vec::new());
-        while (install.requested_offset - install.offset) / PART_BYTES as u64 + install.unwritten_parts
+        while (install.requested_offset - install.offset) / PART_BYTES as u64 + install.unwritten_part_count
             < PARTS_IN_FLIGHT_MAX
         {
             if !install.out_of_order_parts.contains_key(&install.requested_offset) {
@@ -175,7 +177,7 @@ impl Replica {
         self.request_parts();
     }
 
-    /// Called when the apply stage has received the whole delta and the store is writing the root.
+    /// Called when the apply stage has received the whole delta, and the store stage is writing the checkpoint's root file.
     pub fn on_delta_received(&mut self) {
         self.install.iter_mut().for_each(|install| install.phase = Phase::Verifying);
     }
@@ -189,10 +191,10 @@ impl Replica {
         }
     }
 
-    /// Called when the apply stage has consumed a part, which makes space for another request.
+    /// Called when the apply stage has consumed a part of the delta for `index`, so that another part may be requested.
     pub fn on_part_written(&mut self, index: Index) {
         if let Some(install) = self.install.as_mut().filter(|install| install.base.index == index) {
-            install.unwritten_parts = install.unwritten_parts.saturating_sub(1);
+            install.unwritten_part_count = install.unwritten_part_count.saturating_sub(1);
             self.request_parts();
         }
     }
@@ -219,15 +221,15 @@ impl Replica {
         install.progress_at = now;
         install.out_of_order_parts.insert(offset, bytes);
         while let Some(bytes) = install.out_of_order_parts.remove(&install.offset) {
-            install.unwritten_parts += 1;
+            install.unwritten_part_count += 1;
             install.offset += PART_BYTES as u64;
             self.effects.push(Effect::DeltaPart(bytes));
         }
         self.request_parts();
     }
 
-    /// Called when the store has read back a fetched snapshot. Returns whether the snapshot belongs to the current
-    /// install.
+    /// Called when the store stage has read back a fetched snapshot. Returns whether the snapshot belongs to the current
+    /// installation.
     pub fn on_fetched_snapshot(&mut self, now: Nanos, index: Index, is_verified: bool) -> bool {
         let is_current = |install: &&mut SnapshotInstall| {
             install.base.index == index && (install.phase == Phase::Verifying || !is_verified)
@@ -275,9 +277,9 @@ impl Replica {
         self.finish_step(now);
     }
 
-    /// Called when the snapshot at `base` fails to load. The node fetches it again, or halts if no other node can have
-    /// a copy. No local snapshot is deleted until another one has loaded, because the cause may be this build or
-    /// machine instead of the file.
+    /// Called when the snapshot at `base` fails to load. The node fetches it again, or halts if no other node can have a copy. No
+    /// local snapshot is deleted until another one has loaded, because the file may be intact, and this build or this machine may
+    /// be at fault.
     pub fn on_load_failed(&mut self, now: Nanos, base: Index, reason: &str) {
         let has_other_voters = self.config().voters().any(|member| member.id != self.options.node_id);
         // Do not halt a new member whose configuration is still empty. Other voters exist, and their leader will
@@ -293,7 +295,7 @@ impl Replica {
         if let Some(install) = self.install.take_if(is_loading) {
             self.effects.push(Effect::DiscardSnapshot(base));
             self.snapshots.pause_fetching(now.plus(self.options.timing.election_timeout));
-            // The source's file may be damaged without its knowledge, so request a newer snapshot.
+            // The sender may not know that its file is damaged, so request a newer snapshot.
             self.send(install.from, Msg::SnapshotRequest { epoch: self.promised(), above: base });
         } else {
             self.snapshots.remove(base);
@@ -332,7 +334,7 @@ impl Replica {
         self.finish_step(now);
     }
 
-    /// Whether an install is in progress, so that appends must wait. A stalled fetch does not count.
+    /// Whether a snapshot installation is in progress, so that appends must wait. A stalled fetch does not count.
     pub(super) fn is_installing(&mut self, now: Nanos) -> bool {
         let election_timeout = self.options.timing.election_timeout;
         let Some(install) = &mut self.install else { return false };
@@ -348,7 +350,7 @@ impl Replica {
         self.install.as_ref().is_some_and(|install| install.phase == Phase::ResettingLog)
     }
 
-    /// Whether the install has finished fetching and can no longer be abandoned.
+    /// Whether a snapshot installation has finished fetching, and can no longer be abandoned.
     pub(super) fn is_finishing_install(&self) -> bool {
         self.install.as_ref().is_some_and(|install| install.phase != Phase::Fetching)
     }

@@ -12,7 +12,7 @@ fn check(condition: bool, violation: &'static str) -> Result<(), &'static str> {
 }
 
 impl Replica {
-    /// Describes the first invariant that does not hold.
+    /// Checks all invariants. The error describes the first one that does not hold.
     pub fn check_invariants(&self) -> Result<(), &'static str> {
         self.check_cheap_invariants()?;
         self.check_costly_invariants()

@@ -36,7 +36,8 @@ impl Replica {
         self.config().member(self.options.node_id).is_some_and(|member| self.unrecorded_key(member, false).is_some())
     }
 
-    /// Returns `config` with all known but unrecorded keys added.
+    /// Returns `config` with all known but unrecorded keys added. `include_learners` also adds the keys of caught-up learners
+    /// whose incarnation is not recorded yet.
     pub(super) fn with_keys(&self, config: Membership, include_learners: bool) -> Membership {
         let add_key = |member: &Member| {
             let (incarnation, key) = self.unrecorded_key(member, include_learners)?;

@@ -14,7 +14,7 @@ use crate::msg::{Append, LogPosition};
 use crate::peer::{Peer, ReplicationMode};
 use crate::reads::PendingRead;
 
-/// The maximum number of bytes of batches in a message, unless a single batch is larger.
+/// The maximum total size of the batches in one message. A larger batch is sent alone.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
 /// The state of a leader in its epoch.
@@ -31,11 +31,11 @@ pub(super) struct LeaderState {
     /// acknowledged a round that was first sent after the read arrived. The acknowledgements prove that the node was
     /// still the leader when the read arrived.
     pub(super) read_round: u64,
-    /// Whether an append has carried the current round, so that a later read needs a new round.
+    /// Whether an `Append` has carried the current read round, so that a later read needs a new round.
     pub(super) is_read_round_sent: bool,
     pub(super) lease: Lease,
     pub reads: VecDeque<PendingRead>,
-    /// Reads that arrived before the epoch's first batch was committed.
+    /// The requester and id of each read that arrived before the epoch's first batch was committed.
     pub deferred_reads: Vec<(MemberId, u64)>,
     /// The target and deadline of a leadership transfer. The target becomes `NodeId(0)` once `TimeoutNow` has been
     /// sent.
@@ -90,15 +90,15 @@ impl Replica {
         let last_epoch = self.log.epoch(self.log.last_index());
         assert!(last_epoch < Some(self.promised()), "the log already has a batch of the new leader's epoch");
         self.stats.last_led_epoch = self.promised();
-        let next = self.log.last_index().next();
-        self.peers.iter_mut().for_each(|peer| peer.reset(next, now));
+        let next_index = self.log.last_index().next_index();
+        self.peers.iter_mut().for_each(|peer| peer.reset(next_index, now));
         // Keep a fetched snapshot that is being loaded, because the previous snapshot may be damaged.
         if !self.is_finishing_install() {
             self.abandon_install();
         }
         self.follower.set_leader(self.options.node_id);
         self.state = State::Leader(LeaderState {
-            start_index: next,
+            start_index: next_index,
             tick_at: now,
             start_cluster_time: self.log.ticks(),
             elected_at: now,
@@ -115,7 +115,8 @@ impl Replica {
         self.append(batch);
     }
 
-    /// The cluster time. Each leader continues it from the last batch, using its own monotonic clock.
+    /// The cluster time, which is the clock that the log replicates. Each leader continues it from the timestamp of the last
+    /// batch, using its own monotonic clock.
     pub fn cluster_time(&self, now: Nanos) -> Nanos {
         match &self.state {
             State::Leader(state) => state.start_cluster_time.plus(now.since(state.elected_at)),
@@ -128,8 +129,8 @@ impl Replica {
         self.log.bytes_between(self.durable(), self.log.last_index())
     }
 
-    /// Whether too many bytes wait for the local disk. Followers can commit without that disk, so the backlog needs its
-    /// own limit.
+    /// Whether too many bytes are waiting to be written to the local disk. The followers can commit batches without the leader's
+    /// disk, so this backlog needs its own limit.
     pub fn is_disk_backlogged(&self) -> bool {
         self.unwritten_bytes() > self.options.unwritten_bytes_max
     }
@@ -148,7 +149,7 @@ impl Replica {
         matches!(&self.state, State::Leader(state) if state.transferee.is_none()) && !self.is_stateless()
     }
 
-    /// Appends the commands in `body` as the next batch.
+    /// Appends the commands in `body` as the next batch, and returns its index.
     pub fn propose(&mut self, now: Nanos, wall_ms: u64, body: BatchBuilder, flags: u16) -> Result<Index, ProposeError> {
         match &self.state {
             State::Leader(_) if self.can_propose() => {}
@@ -299,8 +300,8 @@ impl Replica {
         let first_position = newest_position.saturating_sub(1);
         let mut new_commit = configs[first_position].0.min(self.log.last_index()).max(self.commit);
         for (position, (index, config)) in configs.iter().enumerate().skip(first_position) {
-            let next = configs.get(position + 1).map(|next| next.0);
-            if next.is_some_and(|next| next <= self.commit) {
+            let next_config_index = configs.get(position + 1).map(|next_config_index| next_config_index.0);
+            if next_config_index.is_some_and(|next_config_index| next_config_index <= self.commit) {
                 continue; // All batches of this configuration are already committed.
             }
             let quorum_index = config.quorum_index(|member| self.match_index(member));
@@ -309,8 +310,10 @@ impl Replica {
             }
             // Stop before the next configuration's entry, which needs a majority of both configurations. A member whose
             // disk was replaced still counts as a voter in the older configuration, although it cannot respond.
-            new_commit = new_commit.max(next.map_or(quorum_index, |next| quorum_index.min(next.prev())));
-            if next.is_some_and(|next| quorum_index < next) {
+            new_commit = new_commit.max(
+                next_config_index.map_or(quorum_index, |next_config_index| quorum_index.min(next_config_index.prev())),
+            );
+            if next_config_index.is_some_and(|next_config_index| quorum_index < next_config_index) {
                 break;
             }
         }
@@ -354,8 +357,8 @@ impl Replica {
         let (durable, commit, last) = (self.durable(), self.commit, self.log.last_index());
         let is_sending_snapshot = self.peers.iter().any(|peer| matches!(peer.mode, ReplicationMode::Snapshot(_)));
         let State::Leader(state) = &mut self.state else { return };
-        // Step down if the followers respond but nothing commits. For example, their logs may be too full for the
-        // batches that precede the next snapshot. A new leader may not have those batches and can then make progress.
+        // Step down if the followers respond but nothing commits. For example, their logs may be too full for the batches that
+        // precede the next snapshot. A new leader might not have those batches, and could then make progress.
         state.commit_stalled_since = match state.commit_stalled_since {
             _ if commit == last || is_sending_snapshot => None,
             Some((index, since)) if index == commit => Some((index, since)),
@@ -396,7 +399,7 @@ impl Replica {
         }
     }
 
-    /// Sends every follower the batches that it lacks, as far as its window allows.
+    /// Sends every follower the batches that it lacks, as far as the limits on unacknowledged batches allow.
     pub(super) fn broadcast(&mut self, now: Nanos) {
         let heartbeat = self.options.timing.heartbeat;
         let last = self.log.last_index();
@@ -449,27 +452,31 @@ impl Replica {
         let (bytes_max, count_max) = (self.options.window_bytes, self.options.window_count);
         let peer = &self.peers[peer_index];
         let (mut bytes, mut batches) = (0, Vec::new());
-        let mut next = peer.next_index;
-        while let Some(batch) = self.log.batch(next).or_else(|| peer.prefetched_batch(next)) {
+        let mut next_index = peer.next_index;
+        while let Some(batch) = self.log.batch(next_index).or_else(|| peer.prefetched_batch(next_index)) {
             let length = batch.block().len();
-            let in_flight_bytes = self.log.bytes_between(peer.received, next);
-            let in_flight_count = (next.0 - peer.received.0) as usize;
+            let in_flight_bytes = self.log.bytes_between(peer.received, next_index);
+            let in_flight_count = (next_index.0 - peer.received.0) as usize;
             let is_window_full = (in_flight_bytes > bytes_max || in_flight_count > count_max) && in_flight_count > 1;
-            let is_backlogged = self.log.bytes_between(peer.match_index, next) > self.options.unwritten_bytes_max
-                && peer.match_index < next.prev();
+            let is_backlogged = self.log.bytes_between(peer.match_index, next_index) > self.options.unwritten_bytes_max
+                && peer.match_index < next_index.prev();
             if is_window_full || is_backlogged || (!batches.is_empty() && bytes + length > MESSAGE_BYTES_MAX) {
                 break;
             }
             bytes += length;
             batches.push(batch.clone());
-            next = next.next();
+            next_index = next_index.next_index();
         }
         if batches.is_empty() {
-            let is_cached = self.log.batch(next).is_some() || peer.prefetched_batch(next).is_some();
-            if next <= self.log.last_index() && !is_cached && !peer.is_fetching {
+            let is_cached = self.log.batch(next_index).is_some() || peer.prefetched_batch(next_index).is_some();
+            if next_index <= self.log.last_index() && !is_cached && !peer.is_fetching {
                 let request_id = u64::from(peer.id.0);
                 self.peers[peer_index].is_fetching = true;
-                self.effects.push(Effect::Store(StoreIn::Fetch { request_id, from: next, bytes: MESSAGE_BYTES_MAX }));
+                self.effects.push(Effect::Store(StoreIn::Fetch {
+                    request_id,
+                    from: next_index,
+                    bytes: MESSAGE_BYTES_MAX,
+                }));
             }
             return false;
         }
@@ -477,12 +484,12 @@ impl Replica {
         if peer.has_received_all() {
             peer.progress_at = now; // The follower was idle, so its progress timeout starts now.
         }
-        // Request an immediate response once the window is half full, so that a slow disk on the follower does not
-        // stall the window.
-        let is_half_full = 2 * self.log.bytes_between(peer.received, next.prev()) > bytes_max
-            || 2 * (next.0 - peer.received.next().0) as usize > count_max;
+        // Request an immediate response once half of the allowed bytes or batches are unacknowledged. Otherwise a slow disk on
+        // the follower would delay the response and stall replication.
+        let is_half_full = 2 * self.log.bytes_between(peer.received, next_index.prev()) > bytes_max
+            || 2 * (next_index.0 - peer.received.next_index().0) as usize > count_max;
         self.send_append(now, peer_index, batches, needs_response || is_half_full);
-        self.peers[peer_index].continue_from(next);
+        self.peers[peer_index].continue_from(next_index);
         true
     }
 

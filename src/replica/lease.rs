@@ -1,14 +1,16 @@
 //! The leader's lease: linearizable reads without a round of messages, for as long as no other node can become leader.
 //!
-//! The lease is off by default, because it assumes that no clock runs a third faster than another. A follower that
-//! acknowledges a read round is *bound*. It neither campaigns nor votes for one election timeout after the leader's
-//! message, even if it learns that the leader has died. A restarted node does not know its last contact, so it waits
-//! one election timeout after its start. Each response states how long its sender is bound, which is zero with the
-//! lease off, so settings may differ between nodes. Once a majority has acknowledged a round, the lease lasts for three
-//! quarters of their shortest election timeout. That time counts from when the leader sent the round. There are two
-//! hazards. First, a process may pause between reading the clock and reading its sockets. The leader therefore checks
-//! the lease with a timestamp taken after the read arrived, and a follower counts from a timestamp taken after the
-//! leader's message. Second, followers ignore the lease during a leadership transfer, so the old leader must give it up
+//! The lease is off by default, because it assumes that no clock runs more than a third faster than another.
+//!
+//! A follower that acknowledges a read round is *bound*: it neither campaigns nor votes for one election timeout after the
+//! leader's message, even if it learns that the leader has died. A restarted node does not know when it last heard from a leader,
+//! so it waits one election timeout after its start. Each response states how long its sender is bound (zero if the lease is off
+//! there), so settings may differ between nodes. Once a majority has acknowledged a round, the lease lasts for three quarters of
+//! their shortest election timeout, counted from when the leader sent the round.
+//!
+//! There are two hazards. First, a process may pause between reading the clock and reading its sockets. The leader therefore
+//! checks the lease with a timestamp taken after the read arrived, and a follower counts from a timestamp taken after the
+//! leader's message arrived. Second, followers ignore the lease during a leadership transfer, so the old leader must give it up
 //! when it sends `TimeoutNow`.
 
 use std::cell::Cell;
@@ -28,7 +30,7 @@ pub(super) struct Lease {
     is_revoked: bool,
 }
 
-/// The time of this node's last contact with a leader, for the lease.
+/// The time of this node's last contact with a leader, from which that leader's lease binds this node.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LeaseContact {
     time: Nanos,
@@ -55,8 +57,8 @@ impl Replica {
         if self.is_lease_enabled() { self.options.timing.election_timeout.as_millis() as u32 } else { 0 }
     }
 
-    /// Finalises the time of the last leader contact. A message handled in an earlier turn certainly arrived before
-    /// `now`.
+    /// Replaces the provisional time of the last contact with a leader by `now`. A message that was handled in an earlier turn
+    /// certainly arrived before `now`.
     pub(super) fn timestamp_lease_contact(&mut self, now: Nanos) {
         if self.options.timing.lease && self.lease_contact.needs_timestamp && now > self.lease_contact.time {
             self.lease_contact = LeaseContact { time: now, needs_timestamp: false };
@@ -124,13 +126,14 @@ impl Replica {
         }
     }
 
-    /// Schedules an immediate turn if the last leader contact still needs its timestamp.
+    /// A deadline that forces an immediate turn if the time of the last contact with a leader is still provisional.
     pub(super) fn lease_contact_deadline(&self) -> Nanos {
         let needs_timestamp = self.options.timing.lease && self.lease_contact.needs_timestamp;
         if needs_timestamp { self.lease_contact.time.plus(Nanos(1)) } else { Nanos::MAX }
     }
 
-    /// Schedules an immediate turn for pending lease reads, which need a clock reading taken after their arrival.
+    /// A deadline that forces an immediate turn if reads are waiting to be confirmed by the lease. They need a clock reading that
+    /// was taken after their arrival.
     pub(super) fn lease_deadline(&self) -> Nanos {
         let State::Leader(state) = &self.state else { return Nanos::MAX };
         match state.reads.back() {

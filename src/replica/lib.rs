@@ -5,8 +5,8 @@
 //! Start with [`Replica`]. The commented traces in the folder `stories` show it at work. In each turn, its caller:
 //!
 //! 1. passes in messages ([`Replica::on_message`]), completed writes ([`Replica::on_durable`],
-//! [`Replica::on_hard_state_saved`]),
-//!    changes of connections ([`Replica::on_link_up`]) and requests ([`Replica::propose`], [`Replica::read`]);
+//!    [`Replica::on_hard_state_saved`]), changes of connections ([`Replica::on_link_up`]) and requests
+//!    ([`Replica::propose`], [`Replica::read`]);
 //! 2. calls [`Replica::on_tick`] if [`Replica::deadline`] has passed;
 //! 3. calls [`Replica::flush`], and carries out the [`Effect`]s from [`Replica::poll_effects`] in order.
 //!

@@ -31,8 +31,7 @@ pub struct Log {
     torn_slots: BTreeSet<Index>,
     /// Slots whose batch has been recovered and is being rewritten to disk.
     repairing_slots: BTreeSet<Index>,
-    /// Each configuration with its log index, in ascending order. The list starts with the configuration in force at
-    /// the base.
+    /// Each configuration with its log index, in ascending order of index. The first is the one in force at the base.
     configs: Vec<(Index, Membership)>,
     /// The `Slot::end_offset` of the batch at the base.
     start_offset: u64,
@@ -42,8 +41,8 @@ pub struct Log {
     evicted_index: Index,
 }
 
-/// The memory size of a batch, in whole pages. If only the used bytes counted, small batches could take ten times the
-/// budget.
+/// The memory size of a batch in bytes, rounded up to whole pages. If only the used bytes counted, small batches could take ten
+/// times the memory that the cache is allowed.
 fn memory_size(batch: &Batch) -> usize {
     batch.block().padded().len()
 }
@@ -88,7 +87,7 @@ impl Log {
         self.end_offset(up_to).saturating_sub(self.end_offset(after)) as usize
     }
 
-    /// How many of the last batches, at most `max_count`, fit into `bytes`.
+    /// The number of batches at the end of the log that together fit into `bytes` of memory, up to `max_count`.
     pub fn tail_len_within(&self, max_count: u64, bytes: u64) -> u64 {
         let fits =
             |count: u64| self.bytes_between(Index(self.last_index().0 - count), self.last_index()) as u64 <= bytes;
@@ -126,7 +125,7 @@ impl Log {
         self.header(index).map(|header| header.chain)
     }
 
-    /// The batch, if it is cached.
+    /// The batch at `index`, if it is cached in memory.
     pub fn batch(&self, index: Index) -> Option<&Batch> {
         self.slot(index)?.batch.as_ref()
     }
@@ -138,7 +137,7 @@ impl Log {
         self.slots.iter().rev().take(count).map(|slot| (body_size(slot) + PAGE) as u64).sum()
     }
 
-    /// Cluster time of the last batch.
+    /// The cluster time of the last batch whose header is readable, or of the base if there is none.
     pub fn ticks(&self) -> Nanos {
         self.slots.iter().rev().find_map(|slot| slot.header).map_or(self.base.ticks, |header| header.ticks)
     }
@@ -228,7 +227,7 @@ impl Log {
 
     /// The configuration in force at an index, and the index of its entry.
     pub fn config_for(&self, index: Index) -> &(Index, Membership) {
-        let position = self.configs.iter().rposition(|&(position, _)| position <= index).unwrap_or(0);
+        let position = self.configs.iter().rposition(|&(config_index, _)| config_index <= index).unwrap_or(0);
         &self.configs[position]
     }
 
@@ -271,7 +270,7 @@ impl Log {
         self.torn_slots.remove(&index);
     }
 
-    /// Whether the first unknown slot may be a torn write, because it is above the disk's durable watermark.
+    /// Whether the first unknown slot may be a torn write, because it lies above the index that the disk had recorded as durable.
     pub fn is_first_torn(&self) -> bool {
         self.first_unknown().is_some_and(|index| self.torn_slots.contains(&index))
     }
@@ -352,8 +351,8 @@ impl Log {
         }
     }
 
-    /// Whether a configuration at `index` would be missing from `configs`. Configurations before the first known one
-    /// are superseded and not needed.
+    /// Whether `configs` would need a new entry for a configuration at `index`. Configurations before the first known one are
+    /// superseded, and need no entry.
     fn lacks_config(&self, index: Index) -> bool {
         index > self.configs[0].0 && !self.configs.iter().any(|&(config_index, _)| config_index == index)
     }
@@ -366,7 +365,8 @@ impl Log {
         }
     }
 
-    /// Whether a lost batch up to this index may have changed the members. A snapshot does not hold the configuration.
+    /// Whether a lost batch at or below `up_to` may hold a configuration that `configs` lacks. A snapshot cannot supply it,
+    /// because snapshots do not contain the configuration.
     pub fn may_hide_config(&self, up_to: Index) -> bool {
         let may_be_config =
             |index| self.header(index).is_none_or(|header| header.flags & quorate_journal::flag::CONFIG != 0);
@@ -404,9 +404,9 @@ impl Log {
         }
     }
 
-    /// Evicts batches up to `up_to` until the cache holds at most `budget` bytes.
-    pub fn evict(&mut self, up_to: Index, budget: usize) {
-        while self.cached_bytes > budget && self.evicted_index < up_to {
+    /// Evicts the oldest batches, none above the index `up_to`, until the cache holds at most `budget_bytes`.
+    pub fn evict(&mut self, up_to: Index, budget_bytes: usize) {
+        while self.cached_bytes > budget_bytes && self.evicted_index < up_to {
             self.evicted_index = self.evicted_index.next();
             self.evict_batch(self.evicted_index);
         }
@@ -424,7 +424,8 @@ mod tests {
     use super::*;
     use crate::tests::batch_chain;
 
-    /// Regression: on a 512 MB disk, the thousand batches retained for lagging members filled the whole log.
+    /// Checks that `tail_len_within` limits bytes as well as the count. Without that, the thousand batches that are retained for
+    /// lagging members would fill a 512 MB disk.
     #[test]
     fn the_retained_log_is_bounded_in_bytes() {
         let mut log = Log::new(Base::default(), Index(0), Membership::with_voters(3));

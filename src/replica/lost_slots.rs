@@ -12,16 +12,20 @@ use crate::election::VoterResponse;
 use crate::report::SlotReport;
 
 impl Replica {
-    /// Handles a voter's batch for the lost slot that cannot be verified locally. `copy` is `None` if the batch
-    /// provably differs, which means that the voter lacks the lost batch.
+    /// Handles a batch that a voter has sent for the lost slot, and that the local log cannot confirm as the lost batch. `copy`
+    /// is `None` if the batch provably differs, which means that the voter lacks the lost batch.
     pub(super) fn on_unverified_copy(&mut self, now: Nanos, from: MemberId, lost_index: Index, copy: Option<Batch>) {
         let State::Candidate(ballot) = &mut self.state else { return };
-        let is_newer = copy.as_ref().is_some_and(|batch| batch.header().epoch >= ballot.epoch);
+        let is_from_newer_leader = copy.as_ref().is_some_and(|batch| batch.header().epoch >= ballot.epoch);
         let is_requested = ballot.lost_index == Some(lost_index);
         let response = ballot.response_mut(from);
         // A voter that has unknown slots itself may claim a better log than it has.
         let is_reliable = response.report.is_some_and(|report| report.first_unknown.is_none());
-        if !is_requested || response.slot != Some(SlotReport::Present) || is_newer || copy.is_some() && !is_reliable {
+        if !is_requested
+            || response.slot != Some(SlotReport::Present)
+            || is_from_newer_leader
+            || copy.is_some() && !is_reliable
+        {
             return;
         }
         if copy.is_none() {
@@ -38,13 +42,13 @@ impl Replica {
     /// *every* voter must have responded, and none may hold an unsent copy. No further copy can then appear, and two
     /// cases remain.
     ///
-    /// If every damaged copy is torn (unreadable and above its disk's watermark), the slot is resolved. A committed
-    /// batch was completely written on a majority, and a power loss does not damage completed writes. Each disk of that
-    /// majority would thus have had to corrupt this very batch, one of the few in flight. That is outside the fault
+    /// If every damaged copy is torn (unreadable, and above the index that its disk had recorded as durable), the slot is
+    /// resolved. A committed batch was completely written on a majority, and a power loss does not damage completed writes. Each
+    /// disk of that majority would thus have had to corrupt this very batch, one of the few in flight. That is outside the fault
     /// model, whereas a cluster-wide power loss under load produces exactly this pattern and must be survived.
     ///
-    /// If a copy is damaged below its watermark, that disk did hold the batch, so it may have been committed. If no
-    /// voter has a copy, the node halts instead of guessing.
+    /// If a damaged copy had been recorded as durable, that disk did hold the batch, so it may have been committed. If no voter
+    /// has an intact copy, the node halts instead of guessing.
     pub(super) fn check_unknown_slot(&mut self, now: Nanos, lost_index: Index) {
         let State::Candidate(ballot) = &self.state else { return };
         let config = self.config();
@@ -55,7 +59,7 @@ impl Replica {
         if conclusive_responses.count() >= config.nack_quorum() {
             return self.resolve_unknown_slot(now, lost_index);
         }
-        let first_index = self.log.config_for(lost_index.prev()).0;
+        let prior_config_index = self.log.config_for(lost_index.prev()).0;
         // Any of these configurations may have committed the lost batch.
         let possible_voters = || self.log.configs_since(lost_index.prev()).flat_map(Membership::voters);
         let (self_id, is_locally_torn) = (self.member_id(), self.log.is_first_torn());
@@ -67,7 +71,7 @@ impl Replica {
         let no_copy_exists = ballot.responses.iter().all(|response| response.copy.is_none());
         // The superblock stores only one configuration. If the lost batch introduced it, the earlier voters are
         // unknown.
-        let knows_voters = first_index < lost_index;
+        let knows_voters = prior_config_index < lost_index;
         if !knows_voters || !possible_voters().all(has_responded) {
             if no_copy_exists && config.voters().all(has_responded) {
                 self.effects.push(Effect::Log(format!(
@@ -96,10 +100,9 @@ impl Replica {
         self.data_loss.track_lost_batch(now, lost_index, Nanos(2 * self.options.timing.election_timeout.0))
     }
 
-    /// Takes the copy from the voter with the most up-to-date log, or truncates the slot if no voter sent a copy. As in
-    /// elections, the most up-to-date log of a majority holds every committed batch. The copies' own epochs are
-    /// irrelevant, because a later leader may have committed an old batch while a batch of an intermediate epoch
-    /// survived on one disk.
+    /// Takes the copy from the voter with the most up-to-date log, or truncates the log before the slot if no voter sent a copy.
+    /// As in elections, the most up-to-date log of a majority holds every committed batch. The copies' own epochs are irrelevant,
+    /// because a later leader may have committed an old batch while a batch of an intermediate epoch survived on one disk.
     fn resolve_unknown_slot(&mut self, now: Nanos, lost_index: Index) {
         let State::Candidate(ballot) = &self.state else { return };
         let responses_with_copies = ballot.responses.iter().filter(|response| response.copy.is_some());
@@ -127,8 +130,8 @@ impl Replica {
         let lacks_state = |member: &Member| {
             member.matches(self.member_id()) || ballot.has_response(member, |response| response.lacks_state)
         };
-        // Check learners too. They get no vote requests, so they never count as lacking the snapshot. A learner with an
-        // intact copy offers that copy on request.
+        // Include the learners, which may hold an intact copy and offer it on request. They get no vote requests, so they never
+        // count as lacking the snapshot, and a cluster with a learner never halts here.
         if self.log.configs_since(base).flat_map(Membership::members).all(lacks_state) {
             self.effects.push(Effect::Halt(format!(
                 "the checkpoint at {base}, where this log starts, is damaged on this node, and no other member has an intact \

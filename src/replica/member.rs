@@ -7,7 +7,7 @@ use quorate_state::{Command, Envelope, RealmId};
 /// The kind of a configuration command, in the core realm.
 pub const CONFIG_KIND: u8 = 1;
 
-/// Encodes this configuration as the body of a batch.
+/// Encodes `config` as the body of a batch.
 pub fn config_batch(config: &Membership) -> BatchBuilder {
     let mut payload = Vec::new();
     config.encode(&mut payload);

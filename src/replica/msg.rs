@@ -4,8 +4,8 @@
 //! | batches`. The second checksum covers the fixed part and its length. Batches carry their own checksums. Numbers are
 //! little-endian.
 //!
-//! Builds of two releases exchange messages while a cluster is upgraded. Fields are therefore never changed or removed.
-//! Later releases add fields at the end, and new kinds of messages. Earlier releases skip unknown fields and kinds.
+//! Builds of two releases exchange messages while a cluster is upgraded. Fields are therefore never changed or removed. Later
+//! releases may append fields and add new kinds of messages. Earlier releases skip the fields and kinds that they do not know.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use quorate_journal::{BATCH_HEADER_BYTES, Batch, BatchHeader};
 use crate::codec::{Reader, Writer};
 use crate::report::{LogReport, SlotReport};
 
-/// The maximum size of a frame. No node sends a longer frame.
+/// The maximum size of a frame in bytes.
 pub const FRAME_MAX: usize = 8 << 20;
 /// The maximum number of batches in a frame. It bounds memory, because each decoded batch takes at least a page. A
 /// leader has at most 64 batches in flight per follower.
@@ -41,13 +41,13 @@ pub struct LogPosition {
 #[derive(Clone, Debug, Default)]
 pub struct Append {
     pub epoch: Epoch,
-    /// Echoed in the response, to confirm reads.
+    /// The leader's current read round. The response echoes it, which confirms that the sender was still the leader.
     pub read_round: u64,
     pub commit: Index,
     pub prev: LogPosition,
     /// The index up to which a majority has verified snapshots.
     pub recyclable: Index,
-    /// The log above this index is still needed by a lagging member.
+    /// The match index of the slowest member, which still needs the log above this index.
     pub min_match: Index,
     /// Whether the follower must respond immediately, without waiting for its disk. Set for heartbeats, probes and
     /// reads, but not for a mere update of the commit index.
@@ -59,9 +59,9 @@ pub struct Append {
 pub struct Vote {
     pub epoch: Epoch,
     pub last_entry: LastEntry,
-    /// The sender has lost data, and requests only the promise and a log report instead of a vote.
+    /// Whether the sender has lost data, and therefore requests only the promise and a log report instead of a vote.
     pub is_resolve_only: bool,
-    /// The election is part of a leadership transfer.
+    /// Whether the election is part of a leadership transfer.
     pub is_transfer: bool,
     /// The first batch that the sender's disk has lost.
     pub lost_index: Option<Index>,
@@ -87,9 +87,10 @@ pub enum Msg {
         report: LogReport,
     },
     Append(Append),
-    /// Acknowledges an append. The sender's log matches the leader's up to `received` and is on disk up to `durable`.
-    /// The sender neither campaigns nor votes for `lease_ms` after it received `read_round` (see `lease`). `capacity`
-    /// is the largest state, in bytes, that fits on its disk.
+    /// Acknowledges an `Append`. The sender's log matches the leader's up to `received` and is on disk up to `durable`.
+    /// `snapshot` is the index of its newest usable snapshot. The sender neither campaigns nor votes for `lease_ms` after it
+    /// received `read_round` (see the module `lease`). `capacity` is the size in bytes of the largest state that fits on its
+    /// disk.
     AppendResponse {
         epoch: Epoch,
         read_round: u64,
@@ -99,8 +100,8 @@ pub enum Msg {
         lease_ms: u32,
         capacity: u64,
     },
-    /// The sender's log does not contain `prev`. The leader should try at or below `hint`, whose epoch in the sender's
-    /// log is `hint_epoch`.
+    /// The sender's log does not contain `Append::prev`. The leader should try again at or below the index `hint`, whose epoch in
+    /// the sender's log is `hint_epoch`.
     AppendRejected {
         epoch: Epoch,
         read_round: u64,
@@ -110,15 +111,17 @@ pub enum Msg {
     /// Offers a snapshot, because the batches that the receiver lacks are no longer in the log.
     SnapshotOffer {
         epoch: Epoch,
-        /// Whether the sender leads. Without a leader, other nodes may offer missing data.
+        /// Whether the sender is the leader. While there is no leader, any node may offer a snapshot to a node that has lost
+        /// data.
         is_leader: bool,
         base: Base,
-        /// Always `DELTA_LENGTH`, unless release 0.3.0 or 0.3.1 offers the snapshot file that it was restored from.
+        /// Always `DELTA_LENGTH`, except that a node of release 0.3.0 or 0.3.1 may offer the snapshot file from which it was
+        /// restored.
         length: u64,
         config: Membership,
         config_index: Index,
     },
-    /// Reports that the sender is still verifying or loading the snapshot. `offset` is `DELTA_LENGTH`.
+    /// Reports that the sender is still verifying or loading the snapshot that it has fetched. `offset` is always `DELTA_LENGTH`.
     FetchSnapshot {
         epoch: Epoch,
         index: Index,
@@ -172,7 +175,7 @@ pub enum Msg {
         count: u32,
         commands: Arc<Vec<u8>>,
     },
-    /// The sessions and leases for which the sender has received keep-alives.
+    /// The sessions and leases for which the sender has received keep-alives, each as a pair of realm and id.
     KeepAlives {
         ids: Vec<(u8, u64)>,
     },
@@ -214,7 +217,7 @@ pub enum Msg {
         since: Index,
         offset: u64,
     },
-    /// Requests the records of a leaf that is damaged on the sender's disk. The response echoes `offset`.
+    /// Requests the records of a leaf (a page of a table) that is damaged on the sender's disk. The response echoes `offset`.
     LeafRequest {
         offset: u64,
         request: Vec<u8>,
@@ -228,7 +231,7 @@ pub enum Msg {
 /// The highest message kind that this build knows. Kinds are numbered from 1, in the order in which they were added.
 const KIND_MAX: u8 = 29;
 
-/// The size of the four `u32` fields that precede the fixed part.
+/// The size of the four `u32` fields at the start of a frame.
 const HEADER_BYTES: usize = 16;
 
 impl Msg {
@@ -397,8 +400,8 @@ impl Msg {
     fn decode_frame(input: &mut &[u8]) -> Result<Option<(u8, Option<Msg>)>, &'static str> {
         let Some((prefix, rest)) = input.split_first_chunk::<8>() else { return Ok(None) };
         let length = u32::from_le_bytes(prefix[..4].try_into().unwrap()) as usize;
-        // The length has its own checksum. A corrupt length would otherwise stall the link while the receiver waits for
-        // megabytes of data.
+        // The length has its own checksum. Otherwise a corrupt length would stall the link, because the receiver would wait for
+        // megabytes that never come.
         let is_length_valid = checksum::crc32c(&prefix[..4]) == u32::from_le_bytes(prefix[4..].try_into().unwrap());
         if !is_length_valid || !(9..=FRAME_MAX).contains(&length) {
             return Err("a peer frame has an invalid length");
@@ -535,7 +538,7 @@ fn read_batches(mut bytes: &[u8]) -> Result<Vec<Batch>, &'static str> {
         let Some((batch, rest)) = bytes.split_at_checked((header.length as usize).max(BATCH_HEADER_BYTES)) else {
             return Err("a batch from a peer is truncated");
         };
-        // Copy the batch from the socket buffer into aligned pages. A follower copies it only this once.
+        // Copy the batch from the socket buffer into aligned pages. This is the only time that a follower copies it.
         let batch = Batch::from_block(Block::from_slice(batch)).map_err(|_| "a batch from a peer is damaged")?;
         batches.push(batch);
         bytes = rest;

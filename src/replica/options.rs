@@ -24,12 +24,13 @@ pub struct Options {
     pub node_id: NodeId,
     pub cluster: ClusterId,
     pub timing: Timing,
-    /// The replication window per follower, in bytes and in batches.
+    /// The limits on the batches that were sent to one follower but whose receipt it has not acknowledged: their size, and their
+    /// number.
     pub window_bytes: usize,
     pub window_count: usize,
-    /// The maximum number of bytes of batches that wait in a node's memory for its disk.
+    /// The maximum total size of the batches that wait in a node's memory to be written to its disk.
     pub unwritten_bytes_max: usize,
-    /// The maximum number of bytes of batches kept in memory for lagging followers.
+    /// The maximum total size of the batches that are cached in memory for lagging followers.
     pub cache_bytes: usize,
     pub seed: u64,
     /// The newest feature level that this build knows.
@@ -42,9 +43,10 @@ pub struct RecoveredState {
     pub hard_state: HardState,
     /// The header, if known, and the state of each slot from `hard_state.base.index + 1` on.
     pub headers: Vec<(Option<BatchHeader>, SlotState)>,
-    /// The log's base snapshot is damaged on this disk. The log is usable, but the state must come from a peer.
+    /// Whether the snapshot at the log's base is damaged on this disk. The log is then usable, but the state must come from a
+    /// peer.
     pub stateless: bool,
-    /// Snapshots on this disk other than the base. They are not deleted before a state has been loaded.
+    /// The snapshots on this disk other than the base. They are kept until the state machine has been loaded.
     pub leftover_snapshots: Vec<Index>,
     /// The batches in the log that hold a configuration.
     pub configs: Vec<Batch>,

@@ -14,7 +14,8 @@ pub(super) enum ReplicationMode {
     /// The leader searches for the last matching index, with one empty append at a time.
     #[default]
     Probing,
-    /// The logs match, so the leader pipelines batches up to the limit of the window.
+    /// The logs match, so the leader sends batches without waiting for each response, up to `Options::window_bytes` and
+    /// `Options::window_count`.
     Streaming,
     /// The follower lacks batches that are no longer in the log, and fetches the snapshot at this index.
     Snapshot(Index),
@@ -34,7 +35,7 @@ pub(super) struct Peer {
     /// The time of the peer's last response in this epoch.
     pub last_contact: Nanos,
     pub mode: ReplicationMode,
-    /// The next batch to send.
+    /// The index of the next batch to send.
     pub next_index: Index,
     /// The peer has received the log up to this index. The later batches before `next_index` are in flight.
     pub received: Index,
@@ -53,7 +54,7 @@ pub(super) struct Peer {
     pub lease_ms: u32,
     /// The last commit index sent to the peer.
     pub commit_sent: Index,
-    /// The index of the peer's newest verified snapshot.
+    /// The index of the peer's newest verified snapshot, as last reported.
     pub snapshot: Index,
     /// Non-zero while the peer needs a snapshot. A snapshot request sets the counter, and each append response
     /// decrements it.
@@ -138,7 +139,7 @@ impl Peer {
         self.prefetched_batches.get(index.0.checked_sub(self.prefetched_batches.front()?.index().0)? as usize)
     }
 
-    /// Whether the peer is a suitable transferee. A transfer to a node that first needs a snapshot would only delay
+    /// Whether leadership may be transferred to this peer. A transfer to a node that first needs a snapshot would only delay
     /// writes.
     pub fn can_lead(&self) -> bool {
         self.is_connected && self.needs_snapshot_countdown == 0 && !matches!(self.mode, ReplicationMode::Snapshot(_))
@@ -164,7 +165,7 @@ pub(super) struct Peers {
     list: Vec<Peer>,
     /// The configurations from which `list` was built.
     config_version: Option<ConfigVersion>,
-    /// All connected nodes, including non-members, which a later configuration may add.
+    /// All connected nodes. This includes non-members, because a later configuration may add them.
     links: Vec<NodeId>,
 }
 
@@ -174,7 +175,7 @@ impl Peers {
         self.links.clone()
     }
 
-    /// Adds and removes peers so that the list matches `ids`. Probing of a new peer starts at `last`, the end of this
+    /// Adds and removes peers so that the list matches `ids`. Probing of a new peer starts at `last_index`, the end of this
     /// node's log.
     fn set_members(&mut self, now: Nanos, ids: &[NodeId], last_index: Index) {
         self.list.retain(|peer| ids.contains(&peer.id));
@@ -261,7 +262,7 @@ impl Replica {
         self.update_claims();
         self.detect_removal();
         let ids: Vec<NodeId> = self.other_members().iter().map(|member| member.id).collect();
-        // Send a final append, so that a removed node learns that its removal is committed.
+        // If this node leads, send a final append to each removed node, so that it learns that its removal is committed.
         for peer_index in 0..self.peers.len() {
             if self.peers[peer_index].is_connected && !ids.contains(&self.peers[peer_index].id) {
                 self.send_append(now, peer_index, Vec::new(), false);
@@ -282,7 +283,7 @@ impl Replica {
     pub fn on_link_up(&mut self, now: Nanos, id: NodeId) {
         self.peers.on_link_up(id);
         self.follower.on_link_up(id);
-        self.request_vote(id); // A request may have been lost with the old connection.
+        self.request_vote(id); // A vote request may have been lost with the old connection.
         self.resend_membership_query(now, id);
         self.finish_step(now);
     }
@@ -297,7 +298,7 @@ impl Replica {
         self.finish_step(now);
     }
 
-    /// Handles the exit of a peer's process. If the peer was the leader, starts an election immediately.
+    /// Handles the exit of a peer's process. If the peer was the leader, starts an election without waiting for the timeout.
     pub(super) fn on_peer_exited(&mut self, now: Nanos, id: NodeId) {
         let was_leader = matches!(self.state, State::Follower { leader } if leader == Some(id));
         if was_leader && self.follower.mark_leader_dead(id) {

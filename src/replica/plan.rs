@@ -52,15 +52,15 @@ impl Replica {
     /// Begins a plan by proposing its first step. Returns the index of that entry, which identifies the plan.
     pub fn begin_plan(&mut self, now: Nanos, wall_ms: u64, steps: Vec<Step>) -> Result<Index, ProposeError> {
         let pending_steps = &self.config().plan.steps;
-        // A pending plan can be cancelled by removing the nodes that it adds, for example if they never start. Its own
-        // pending removals are then dropped.
+        // A pending plan can be cancelled by a new plan that removes the nodes that it adds, for example if they never start. The
+        // removals that the pending plan still contains are then dropped.
         let is_removed = |id| steps.contains(&Step::Remove { id });
         let cancels_plan = pending_steps.first().is_some_and(|first| is_removed(first.id()))
             && pending_steps.iter().all(|step| is_removed(step.id()) || matches!(step, Step::Remove { .. }));
         if !pending_steps.is_empty() && !steps.is_empty() && !cancels_plan {
             return Err(ProposeError::ChangePending);
         }
-        // The id 0 is reserved for local requests. A member with that id would receive the log reads of the apply
+        // The id 0 marks local requests. A member with that id would receive the batches that are read from disk for the apply
         // stage.
         if steps.iter().any(|step| matches!(step, Step::AddLearner { id: NodeId(0), .. })) {
             return Err(ProposeError::InvalidVoterChange);
@@ -75,7 +75,7 @@ impl Replica {
             if !next.can_follow(&config) {
                 return Err(ProposeError::InvalidVoterChange);
             }
-            // A removal must leave an active quorum. After a promotion, that cannot be checked in advance.
+            // A removal must leave a quorum of responsive voters. That cannot be checked in advance if a promotion comes first.
             can_check_quorum &= !matches!(step, Step::Promote { .. });
             if can_check_quorum && matches!(step, Step::Remove { .. }) && !self.has_active_quorum(now, &next) {
                 return Err(ProposeError::WouldLoseQuorum);
@@ -88,9 +88,9 @@ impl Replica {
         self.propose_config(now, wall_ms, &config)
     }
 
-    /// Continues the leader's plan. First the incarnations of the founders are recorded, as soon as all are known. Then
-    /// each step is proposed once the previous one is committed and the step is possible. When no step is left,
-    /// members' keys are recorded.
+    /// Continues the leader's plan. First it records the incarnations of the founding members, as soon as all of them are known.
+    /// Then it proposes each step once the previous one is committed and the step is possible. When no step is left, it records
+    /// the members' keys.
     pub fn advance_plan(&mut self, now: Nanos, wall_ms: u64) {
         if self.leader_epoch().is_none() || self.log().config_index() > self.commit() || !self.can_propose() {
             return;

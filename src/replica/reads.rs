@@ -7,7 +7,7 @@ use crate::Msg;
 use crate::core::{Effect, Replica, State};
 use crate::peer::Peer;
 
-/// How long reads wait for the fastest peers before the leader contacts all peers.
+/// How long reads wait for confirmation by the fastest peers before the leader asks all peers.
 const BROADCAST_DELAY: Nanos = Nanos(2_000_000);
 
 #[derive(Clone, Copy, Debug)]
@@ -79,9 +79,9 @@ impl Replica {
         }
     }
 
-    /// The newest read round that a majority of voters has acknowledged, given each peer's `acked_round`. The leader
-    /// implicitly acknowledges every round. `requester` does too, because its request proves that it still followed
-    /// this leader after its reads arrived.
+    /// The newest read round that a majority of voters has acknowledged, given each peer's `acked_round`. The leader counts as
+    /// having acknowledged every round. So does `requester`, the member that asked for the reads, because its request proves that
+    /// it still followed this leader after those reads had arrived.
     pub(super) fn quorum_read_round(&self, requester: MemberId, acked_round: impl Fn(&Peer) -> u64) -> u64 {
         let member_round = |member: &Member| {
             let is_implicit = member.matches(self.member_id()) || member.matches(requester);

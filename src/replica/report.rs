@@ -10,11 +10,11 @@ pub struct LogReport {
     pub last_entry: LastEntry,
     /// The voter's first unknown slot.
     pub first_unknown: Option<Index>,
-    /// Whether `first_unknown` is above the disk's durable watermark, and so may be a torn write.
+    /// Whether `first_unknown` may be a torn write, because it lies above the index that the disk had recorded as durable.
     pub is_torn: bool,
     /// Whether the voter's base snapshot is damaged.
     pub is_stateless: bool,
-    /// The state of the slot that the candidate has lost.
+    /// The index of the batch that the candidate has lost, and the state of the voter's copy of it.
     pub slot: Option<(Index, SlotReport)>,
 }
 

@@ -46,8 +46,9 @@ impl Replica {
         self.snapshots.verified()
     }
 
-    /// The index of the newest verified snapshot that would be usable after a crash. The durable log must reach the
-    /// snapshot, which a slow disk can delay. A full log waives this rule, because only a snapshot can free space.
+    /// The index of the newest verified snapshot that would be usable after a crash. That requires the log to be durable up to
+    /// the snapshot, which a slow disk can delay. The requirement is dropped if the log is full, because only a snapshot can free
+    /// space.
     pub fn snapshot_index(&self) -> Index {
         let is_usable = |snapshot: &Base| snapshot.index <= self.durable() || self.space.is_full();
         self.snapshots.newest(is_usable).map_or(Index(0), |snapshot| snapshot.index)
@@ -125,8 +126,8 @@ impl Replica {
         self.finish_step(now);
     }
 
-    /// Moves the base past the first lost slot, when no peer can supply that batch. Returns false if no local snapshot
-    /// covers the slot.
+    /// Moves the log's base past the first unknown slot. Used when no peer can supply that batch. Returns false if no local
+    /// snapshot covers the slot.
     pub(super) fn rebase_past_lost_slot(&mut self, now: Nanos) -> bool {
         let Some(lost_index) = self.log.first_unknown() else { return false };
         // A snapshot does not hold the configuration, so skipping a lost membership change would keep the wrong voters.
@@ -161,9 +162,9 @@ impl Replica {
         min_match.unwrap_or_default()
     }
 
-    /// The newest snapshot that may become the log's base, if it is newer than the current base. The log keeps
-    /// `retained_batches` for slightly lagging members. With `has_space`, the log also keeps the batches that members
-    /// further behind need.
+    /// The newest snapshot that may become the log's base, if it is newer than the current base. The log keeps its last
+    /// `retained_batches` committed batches for slightly lagging members. If `has_space` is set, it also keeps the batches that
+    /// members further behind need.
     pub fn next_base(&self, retained_batches: u64, has_space: bool) -> Option<Base> {
         let limit = if has_space { self.retention.max_base(self.min_match()) } else { Index(u64::MAX) };
         let up_to = self.recyclable().min(limit);
@@ -215,9 +216,9 @@ impl Replica {
         self.send_snapshot_offer(self.peers[peer_index].id, base);
     }
 
-    /// Called when a snapshot that a peer requested cannot be read. A new snapshot is needed, but committing it may
-    /// require the very peers that are waiting. If the unreadable snapshot is the base, leadership therefore moves to a
-    /// node that has a snapshot.
+    /// Called when a snapshot that a peer requested cannot be read. A new snapshot is needed, but committing it may require the
+    /// very peers that are waiting. So if the unreadable snapshot is the log's base, this node transfers leadership to a node
+    /// that has a snapshot.
     pub fn on_unreadable_snapshot(&mut self, now: Nanos, index: Index) {
         self.snapshots.remove(index);
         if self.is_leader() {
@@ -257,8 +258,8 @@ impl Replica {
         if let Some(peer) = self.peer_mut(from) {
             peer.needs_snapshot_countdown = 2;
         }
-        // Offer only a snapshot that a majority will have, counting this follower. Otherwise the follower must not drop
-        // its log. If the follower were not counted, two of three nodes that lost their copies would wait for each
+        // Offer only a snapshot that a majority will have once this follower has it, because the follower may drop its log only
+        // for such a snapshot. If the follower were not counted, two of three nodes that lost their copies would wait for each
         // other forever.
         let up_to = self.quorum_snapshot_index(Some(from));
         let newest_base = self.snapshots.newest(|snapshot| snapshot.index <= up_to);

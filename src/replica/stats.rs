@@ -10,7 +10,7 @@ pub struct ReplicaStats {
     pub truncations: u64,
     pub repairs: u64,
     pub lost_slots_truncated: u64,
-    /// Lost batches with unknown content that were replaced from the voter with the most up-to-date log.
+    /// The number of lost batches with unknown content that were replaced by the copy of the voter with the most up-to-date log.
     pub lost_slots_replaced: u64,
     /// Local snapshots that were written and verified.
     pub snapshots: u64,
@@ -24,7 +24,7 @@ pub struct ReplicaStats {
     pub resends: u64,
     /// Reads served under the leader lease.
     pub lease_reads: u64,
-    /// Ignored messages from non-members and from unknown incarnations.
+    /// The number of ignored messages from non-members and from unknown incarnations.
     pub outsider_messages: u64,
     /// How often this node has reported that no voter can lead.
     pub alarms: u64,

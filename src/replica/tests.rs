@@ -1,4 +1,5 @@
-//! The test harness, a cluster with instant messages and disks. Random faults are tested by the simulator.
+//! The test harness: a cluster whose messages arrive and whose writes complete instantly. Random faults are left to the
+//! simulator.
 
 mod admission;
 mod basics;
@@ -34,13 +35,13 @@ struct Cluster {
     /// The latency of superblock writes.
     superblock_delay: Nanos,
     pending_hard_states: Vec<(Nanos, NodeId, HardState)>,
-    /// The batches, from index 1 on, that any node can read back from disk.
+    /// The batches, from index 1 on, that any node gets when it reads its log from disk.
     disk: Vec<Batch>,
     /// The number of reads from `disk`.
     fetch_count: usize,
-    /// The trusted peer of all other nodes.
+    /// The node that responds at the trusted peer address of every node.
     trusted_peer: Option<NodeId>,
-    /// If set, collects the effects of all nodes.
+    /// If set, collects the effects of all nodes, each with the id of its node.
     trace: Option<Vec<(NodeId, Effect)>>,
 }
 
@@ -194,7 +195,7 @@ impl Cluster {
         node.on_link_down(now, dead_node, true);
     }
 
-    /// Isolates one of three nodes and reports its exit to the other two.
+    /// Simulates the exit of node `id` in a cluster of three: isolates the node, and reports its exit to the other two.
     fn kill(&mut self, id: NodeId) {
         self.isolated_nodes = vec![id];
         other_nodes(3, id).for_each(|other| self.report_exit(other, id));
@@ -251,7 +252,7 @@ impl Cluster {
     }
 }
 
-/// The id of a node whose incarnation equals its number, as in `Membership::with_voters`.
+/// The member id of node `id`, whose incarnation equals its id, as in `Membership::with_voters`.
 const fn member_id(id: u8) -> MemberId {
     MemberId { id: NodeId(id), incarnation: Incarnation(id as u64) }
 }
@@ -314,9 +315,10 @@ fn intact_slots(batches: &[Batch]) -> Vec<(Option<BatchHeader>, SlotState)> {
     batches.iter().map(|batch| (Some(*batch.header()), SlotState::Present)).collect()
 }
 
-/// The state that voter `id` of `voters` recovers if it has promised epoch 1 and has these slots.
-fn recovered_state(id: u8, voters: u8, headers: Vec<(Option<BatchHeader>, SlotState)>) -> RecoveredState {
-    let (config, incarnation) = (Membership::with_voters(voters), member_id(id).incarnation);
+/// The recovered state of node `id` in a cluster of `voter_count` voters. The node has promised epoch 1, and its log has the
+/// slots in `headers`.
+fn recovered_state(id: u8, voter_count: u8, headers: Vec<(Option<BatchHeader>, SlotState)>) -> RecoveredState {
+    let (config, incarnation) = (Membership::with_voters(voter_count), member_id(id).incarnation);
     let hard_state = HardState { promised: Epoch(1), config, incarnation, ..HardState::default() };
     RecoveredState { hard_state, headers, ..RecoveredState::default() }
 }
@@ -328,7 +330,8 @@ fn restart(id: u8, count: u8, recovered: RecoveredState) -> Replica {
     node
 }
 
-/// Creates node 2 of 3 with eight batches of epoch 1 and the given damage. Also returns the intact batches.
+/// Creates node 2 of 3 with eight batches of epoch 1. The batches at the indexes in `lost_headers` are lost entirely, and those
+/// in `lost_bodies` keep only their header. Also returns the intact batches.
 fn damaged_replica(lost_headers: &[u64], lost_bodies: &[u64]) -> (Replica, Vec<Batch>) {
     damaged_replica_with_config(Membership::with_voters(3), lost_headers, lost_bodies)
 }
@@ -357,7 +360,7 @@ fn append_after(prev: &Batch, batches: &[Batch]) -> Msg {
     Msg::Append(Append { epoch: Epoch(1), read_round: 1, prev, needs_response: true, batches, ..Append::default() })
 }
 
-/// Delivers a part of `batch_chain(8)` from node 1, and returns the effects. The part must not include the first batch.
+/// Delivers `batches` from node 1, and returns the effects. They must be a slice of `batch_chain(8)` without its first batch.
 fn append_from_leader(node: &mut Replica, batches: &[Batch]) -> Vec<Effect> {
     let prev = batch_chain(batches[0].index().0 - 1).pop().expect("the batch has a predecessor");
     node.on_message(Nanos(1), NODE_1, append_after(&prev, batches));

@@ -17,8 +17,8 @@ pub struct FaultAtlas {
     policy: DamagePolicy,
     /// The node that may lose its whole disk. It belongs to every region's minority.
     wipeable_node: Option<NodeId>,
-    /// This disk's superblock records the log as durable up to this index. Batches up to the index may lose both body
-    /// and frame.
+    /// The index up to which this disk's superblock records the log as durable. Only batches up to this index may lose both their
+    /// body and their frame.
     pub durable_index: Index,
 }
 
@@ -26,7 +26,7 @@ pub struct FaultAtlas {
 /// differ between nodes.
 const PAGES_REGION: u64 = 5;
 
-/// The number of consecutive batches that share one `Zone` on a node.
+/// The number of consecutive batches on one node that share a `Zone`, which is the kind of data that may be damaged.
 const BATCHES_PER_ZONE: u64 = 16;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -48,7 +48,7 @@ impl FaultAtlas {
         FaultAtlas { policy: DamagePolicy::Everything, ..FaultAtlas::none() }
     }
 
-    /// Creates the atlas for `node`. The nodes 1 to `voter_count` are the founders, and all others join later.
+    /// Creates the atlas for `node`. The nodes 1 to `voter_count` are the founding members, and all other nodes join later.
     pub fn new(node: NodeId, voter_count: u8, seed: u64, wipeable_node: Option<NodeId>) -> FaultAtlas {
         FaultAtlas { node, voter_count, seed, policy: DamagePolicy::Minority, wipeable_node, durable_index: Index(0) }
     }
@@ -77,7 +77,7 @@ impl FaultAtlas {
         }
     }
 
-    /// Whether this node may lose the contents of `page` in this file image.
+    /// Whether this node may lose the contents of page number `page` of `file`. `image` is the whole content of that file.
     pub fn allows_page(&self, file: File, image: &[u8], page: usize) -> bool {
         match (self.policy, file) {
             (DamagePolicy::Nothing, _) => false,
@@ -114,7 +114,7 @@ impl FaultAtlas {
     pub fn allows_region(&self, region: Region) -> bool {
         match region {
             Region::Frame(index) => match self.zone(index / BATCHES_PER_ZONE) {
-                // An intact body can replace its frame, so any number of nodes may lose the frame.
+                // Recovery can rebuild a frame from its intact body, so any number of nodes may lose the frame.
                 Zone::Frames => mix(self.seed ^ index) & 1 == 1,
                 Zone::Both => index <= self.durable_index.0 && self.allows(index << 8 | 2),
                 Zone::States | Zone::Bodies => false,
@@ -151,7 +151,8 @@ impl FaultAtlas {
     }
 }
 
-/// The kind of data that may be damaged in one stretch of a node's log. `Both` means batch frames and their bodies.
+/// The kind of data that may be damaged in one stretch of a node's log: the frames of batches, the state frames of segments, the
+/// bodies of batches, or both the frames and the bodies of batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Zone {
     Frames,

@@ -47,17 +47,17 @@ use crate::world::{Event, World};
 
 /// How long a client waits for a response before it tries another server.
 pub const RESPONSE_TIMEOUT: Nanos = Nanos(1_500_000_000);
-/// After this many responses, clients send fewer requests.
+/// Once the native clients have received this many responses, all callers send fewer requests.
 const REPLY_TARGET: u64 = 600;
-/// The maximum delay of the final watch events. A client may first have to notice that its server is down.
+/// How long the last watch events of a run may take to arrive. A client may first have to notice that its server is down.
 const EVENT_DELAY_MAX: Nanos = Nanos(6_000_000_000);
-/// In worlds with Consul clients, one server stops `OUTAGE_START` into `Phase::Converging` and stays down for
+/// In worlds with Consul clients, one server stops this long after `Phase::Converging` has begun, and stays down for
 /// `OUTAGE_DURATION`. The other servers must take over its health checks.
 const OUTAGE_START: Nanos = Nanos(5_000_000_000);
 const OUTAGE_DURATION: Nanos = Nanos(9_000_000_000);
-/// The number of the first Consul client that registers services.
+/// The id of the first Consul client that registers services.
 const FIRST_HOST: usize = FIRST_CONSUL_CLIENT + 5;
-/// The number of the first Consul client that runs blocking queries.
+/// The id of the first Consul client that only runs blocking queries.
 const FIRST_WATCHER: usize = FIRST_HOST + 3;
 
 /// Connection state common to the clients of all protocols.
@@ -65,9 +65,9 @@ const FIRST_WATCHER: usize = FIRST_HOST + 3;
 struct ClientConn {
     client_id: usize,
     rng: Rng,
-    /// The handshake is complete.
+    /// Whether the protocol's handshake is complete.
     is_ready: bool,
-    /// The client wants to close this connection.
+    /// Whether the client wants to close this connection.
     should_close: bool,
     /// The approximate time at which the oldest pending request was sent.
     waiting_since: Nanos,
@@ -133,11 +133,11 @@ impl ClientSlot {
 /// The callers of a world, which are the simulated clients that use a door's real wire protocol.
 #[derive(Default)]
 pub struct Callers {
-    /// The clients, by machine number.
+    /// The clients and their sockets, by client id.
     slots: BTreeMap<usize, ClientSlot>,
     shared: SharedState,
     think_time_us: u64,
-    /// When the keys or the tree last changed.
+    /// When the model of the key-value store or of the ZooKeeper tree last changed.
     changed_at: Nanos,
     /// Whether `stop_one_server` has made its single attempt.
     has_tried_outage: bool,
@@ -148,7 +148,7 @@ pub struct Callers {
 }
 
 impl Callers {
-    /// Generates a random swarm configuration whose log segments are large enough for these clients' writes.
+    /// Generates random parameters for a world, with log segments that are large enough for the callers' writes.
     pub fn random_swarm(rng: &mut Rng) -> SwarmConfig {
         let mut swarm = SwarmConfig::random(rng);
         swarm.loses_all_copies = false;
@@ -203,7 +203,8 @@ impl Callers {
         self.slots.values().find_map(|slot| slot.client.missed_event(&self.shared))
     }
 
-    /// Invariant 10: the tree equals the model's. Reads every znode as the superuser.
+    /// Invariant 10: the node's ZooKeeper tree equals the model's. Reads every znode as the superuser. `read` runs a query on the
+    /// node's state.
     fn check_tree(&self, node: NodeId, read: impl Fn(&[u8], &mut Vec<u8>)) -> Result<()> {
         let tree = &self.shared.oracle.tree;
         let mut ids = AuthIdSet::default();
@@ -225,7 +226,7 @@ impl Callers {
         Ok(())
     }
 
-    /// Invariant 10: the keys equal the model's.
+    /// Invariant 10: the node's key-value store equals the model's. `read` runs a query on the node's state.
     fn check_keys(&self, node: NodeId, read: impl Fn(&[u8], &mut Vec<u8>)) -> Result<()> {
         let mut from = vec![0];
         loop {
@@ -271,7 +272,7 @@ impl World {
         }
     }
 
-    /// Checks the catalog's invariants after a node's turn.
+    /// Checks the invariants of the Consul catalog after a node's turn.
     pub(super) fn check_catalog(&mut self, node: NodeId) {
         let Some(callers) = self.callers.as_mut().filter(|_| self.swarm.has_consul_clients) else { return };
         let Some(process) = &self.machines[node].process else { return };
@@ -307,7 +308,7 @@ impl World {
         }
     }
 
-    /// Describes why the callers keep the run from ending.
+    /// Describes why the callers keep the run from ending, or returns `None` if they do not.
     pub(super) fn callers_busy_reason(&self) -> Option<String> {
         let callers = self.callers.as_ref()?;
         if callers.healthy_since.get().is_none() {

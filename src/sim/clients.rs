@@ -1,8 +1,9 @@
 //! Simulated clients of the register realm. Each client runs one operation at a time and records the operation's start,
 //! end and result. A missing response counts as an unknown outcome, never as a failure.
 //!
-//! These clients use no door. Virtual edges stamp their commands with an origin and a sequence number and put them
-//! directly into a node's channels. When a node dies, the outcomes of its pending requests become unknown.
+//! These clients use no door. Instead, *virtual edges* stand in for the edge stage: they stamp each command with an origin and a
+//! sequence number, and put it directly into a node's channels. When a node dies, the outcomes of its pending requests become
+//! unknown.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +20,7 @@ pub struct Request {
     pub node: NodeId,
     pub register: u32,
     pub op: RegisterOp,
-    /// The read is served from the node's local state, which may be stale.
+    /// Whether the read is served from the node's local state, which may be stale.
     pub is_local: bool,
     /// The write's number in the client's session, used to detect retries. 0 if the request is never retried.
     pub sequence: u64,
@@ -61,9 +62,9 @@ enum State {
 
 struct Client {
     state: State,
-    /// The target of the next request. The client keeps using a node as long as it responds.
+    /// The node that gets the next request. The client keeps using a node as long as that node responds.
     node: NodeId,
-    /// The number of the client's last write.
+    /// The sequence number of the client's last write.
     sequence: u64,
 }
 
@@ -78,7 +79,8 @@ pub struct ClientOptions {
     /// The longest pause between operations.
     pub think_time_us: u64,
     pub timeout: Nanos,
-    /// Probability that a write with an unknown outcome is retried. If above 0, writes carry their client's session.
+    /// The probability that a write with an unknown outcome is retried. If it is above 0, every write carries its client's
+    /// session, so that the server can detect retries.
     pub retry_chance: f64,
 }
 
@@ -89,12 +91,12 @@ pub struct Clients {
     rng: Rng,
     next_value: u64,
     last_request_id: u64,
-    /// Operations that were sent more than once.
+    /// The positions in `history` of the operations that were sent more than once.
     retried_ops: BTreeSet<usize>,
     /// The values of rejected writes.
     rejected_values: BTreeSet<u64>,
-    /// The last value that any client saw in each register. Swaps use it as their expected value, so that some swaps
-    /// succeed.
+    /// The last value that any client saw in each register. Compare-and-swap operations use it as their expected value, so that
+    /// some of them succeed.
     seen_values: Vec<u64>,
     pub history: Vec<Operation>,
     pub local_reads: Vec<LocalRead>,
@@ -169,7 +171,7 @@ impl Clients {
         Request { client, request_id, node, register, op, is_local: false, sequence }
     }
 
-    /// Stops waiting for a response. The client either retries, or leaves the operation in the history without an end.
+    /// Stops waiting for a response. The client either retries the request, or leaves the operation unfinished in the history.
     fn abandon_request(&mut self, client: usize, nodes: &[NodeId]) {
         let State::Waiting { operation, request, .. } = self.clients[client].state else { return };
         self.switch_node(client, nodes);
@@ -186,7 +188,8 @@ impl Clients {
         self.clients[client].node = *self.rng.pick(nodes);
     }
 
-    /// Makes the client idle if it waits for this request. Returns the request and its position in the history.
+    /// Makes the client idle if it is waiting for the request `target`. Returns the operation's position in the history, and the
+    /// request.
     fn complete_request(&mut self, target: RequestRef) -> Option<(Option<usize>, Request)> {
         let state = &mut self.clients[target.client].state;
         match *state {
@@ -306,7 +309,7 @@ impl Clients {
     }
 }
 
-/// The pending requests of one virtual edge in one process.
+/// The pending requests of one virtual edge, which stands in for an edge stage of one server process.
 #[derive(Debug, Default)]
 pub struct InFlight {
     pub origin: Origin,

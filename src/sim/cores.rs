@@ -19,7 +19,7 @@ const SKIP_CHANCE: f64 = 0.3;
 /// The simulated threads of one process.
 pub struct SimThreads {
     threads: Vec<SimThread>,
-    /// The index of the real edge. The other edges are virtual and run by the world.
+    /// The index of the only edge that runs the production code. The world simulates the other edges.
     real_edge: usize,
 }
 
@@ -46,7 +46,7 @@ impl SimThread {
 }
 
 impl SimThreads {
-    /// Creates the threads for a machine with `cores` cores. `real_edge` is the number of the real edge.
+    /// Creates the threads for a machine with `cores` cores. `real_edge` is the index of the edge that runs the production code.
     pub fn new(cores: usize, real_edge: usize) -> SimThreads {
         let mut stages: Vec<Vec<Stage>> =
             layout(cores, cores, PinPolicy::No).into_iter().map(|spec| spec.stages).collect();

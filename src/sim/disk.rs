@@ -1,9 +1,9 @@
 //! A virtual disk with durable contents, operations in flight, and faults that affect both.
 //!
-//! A write is persisted when it completes. On power loss, each write in flight is lost, persisted completely, or torn,
-//! which persists any subset of its 512-byte sectors. If only the process dies, the write is lost or persisted
-//! completely, immediately or later. All other corruption happens only where the `FaultAtlas` permits it. The atlas
-//! leaves an intact copy on enough nodes. Any data loss is therefore a bug in the server.
+//! A write is persisted when it completes. On power loss, each write in flight is lost, persisted completely, or torn, which
+//! persists any subset of its 512-byte sectors. If only the process dies, the write is either lost or persisted completely,
+//! possibly after a delay. All other corruption happens only where the `FaultAtlas` permits it. The atlas leaves an intact copy
+//! on enough nodes, so any loss of acknowledged data is a bug in the server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -18,7 +18,7 @@ use crate::atlas::FaultAtlas;
 use crate::durability::DurabilityRecord;
 use crate::faults::exponential;
 
-/// The unit of atomic writes.
+/// The size in bytes of a sector, the largest unit that is written atomically.
 pub const SECTOR: usize = 512;
 
 /// The disk's latency and fault rates. All probabilities are per operation.
@@ -34,23 +34,23 @@ pub struct DiskOptions {
     /// Half of the new writes to segments are delayed until this time. Later operations can overtake them.
     pub delay_writes_until: Option<Nanos>,
     /// Probability that a write is reported as complete but never persisted.
-    pub lost_write: f64,
+    pub lost_write_chance: f64,
     /// Probability that a write is persisted at the wrong location.
-    pub misdirected_write: f64,
+    pub misdirected_write_chance: f64,
     /// Probability that a read returns the bytes of another location.
-    pub misdirected_read: f64,
+    pub misdirected_read_chance: f64,
     /// Probability that a read returns one flipped bit. The stored data stays intact.
-    pub flipped_read: f64,
-    pub read_error: f64,
-    pub write_error: f64,
+    pub flipped_read_chance: f64,
+    pub read_error_chance: f64,
+    pub write_error_chance: f64,
     /// Probability that a write in flight at a power loss is torn, rather than lost or persisted completely.
     pub tear_chance: f64,
-    /// Files cannot be created or extended.
+    /// Whether the disk is full, so that files cannot be created or extended.
     pub is_full: bool,
-    /// The limit on the total size of all files, including a removed snapshot file that is kept for reuse. `None` means
+    /// The limit on the total size of all files in bytes, including a removed snapshot file that is kept for reuse. `None` means
     /// unlimited.
     pub capacity: Option<u64>,
-    /// Every write and read fails until the faults end.
+    /// Whether the disk has failed, so that every write and read returns an error.
     pub is_dead: bool,
 }
 
@@ -62,12 +62,12 @@ impl Default for DiskOptions {
             latency_factor: 1,
             stall_chance: 0.0,
             delay_writes_until: None,
-            lost_write: 0.0,
-            misdirected_write: 0.0,
-            misdirected_read: 0.0,
-            flipped_read: 0.0,
-            read_error: 0.0,
-            write_error: 0.0,
+            lost_write_chance: 0.0,
+            misdirected_write_chance: 0.0,
+            misdirected_read_chance: 0.0,
+            flipped_read_chance: 0.0,
+            read_error_chance: 0.0,
+            write_error_chance: 0.0,
             tear_chance: 0.5,
             is_full: false,
             capacity: None,
@@ -93,7 +93,7 @@ pub struct DiskFaultStats {
     /// Writes that were still in flight after their process had died.
     pub late_writes: u64,
     pub bit_flips: u64,
-    /// I/O errors, which justify a node's halt. A full disk does not count.
+    /// The number of I/O errors after which a node may halt. Errors from a full disk are not counted here.
     pub errors: u64,
     pub stalls: u64,
     pub out_of_space_errors: u64,
@@ -140,14 +140,15 @@ pub struct VirtualDisk {
     pub options: DiskOptions,
     pub atlas: FaultAtlas,
     pub fault_stats: DiskFaultStats,
-    /// The current time. The world sets it before it lets the node run.
+    /// The current time. The world sets it before it runs the node.
     pub now: Nanos,
-    /// Operations that the world has not scheduled yet, as (completion time, operation).
+    /// The completion time and id of each operation that the world has not scheduled yet.
     pub outbox: Vec<(Nanos, u64)>,
-    /// The machine dies after this many more writes through `BlockingDisk`. The countdown simulates a crash during
+    /// If set, the number of further writes through `BlockingDisk` after which the machine dies. This simulates a crash during
     /// recovery.
     pub writes_until_crash: Option<u32>,
-    /// The crash set by `writes_until_crash` has happened. Every call fails until the world restarts the node.
+    /// Whether the crash that `writes_until_crash` counts down to has happened. Every blocking read and write then fails until
+    /// the world restarts the node.
     pub has_crashed: bool,
     /// The oracles' record of the writes that the disk reported as durable.
     pub durability: DurabilityRecord,
@@ -157,10 +158,10 @@ pub struct VirtualDisk {
     /// Describes a write in flight that overlapped another write, or whose file was removed. Such a conflict is a bug
     /// in the server, because the operations could complete in either order.
     pub write_conflict: Option<String>,
-    /// Increases whenever the disk is replaced.
+    /// A number that increases whenever the disk is replaced or restored from a copy.
     pub serial: u32,
-    /// Failed and interrupted writes are persisted completely. The world sets this flag while this disk may hold the
-    /// only copy of data that another disk has lost.
+    /// Whether failed and interrupted writes are persisted completely. The world sets this flag while this disk may hold the only
+    /// copy of data that another disk has lost.
     pub persists_all_writes: bool,
 }
 
@@ -190,7 +191,7 @@ impl VirtualDisk {
         self.serial += 1;
     }
 
-    /// The durable bytes, for oracles and for damage at rest.
+    /// The durable contents of each file. The oracles inspect them, and faults corrupt them through `contents_mut`.
     pub fn contents(&self) -> &BTreeMap<File, Vec<u8>> {
         &self.contents
     }
@@ -264,7 +265,7 @@ impl VirtualDisk {
         self.bad_pages.insert((file, page));
     }
 
-    /// Persists the sectors that `keeps_sector` selects. A write to a removed file has no effect.
+    /// Persists those sectors of a write for whose index `keeps_sector` returns true. A write to a removed file has no effect.
     fn persist(&mut self, file: File, offset: u64, bytes: &[u8], keeps_sector: impl Fn(usize) -> bool) {
         let Some(image) = self.contents.get_mut(&file) else { return };
         if file.can_grow() && image.len() < offset as usize + bytes.len() {
@@ -279,8 +280,8 @@ impl VirtualDisk {
                 image[position..position + sector.len()].copy_from_slice(sector);
                 has_written = true;
             } else {
-                // A lost sector does no harm if the disk already holds the same bytes. This happens with padding, and
-                // with the few bytes in a batch's last sector (seed 172).
+                // A lost sector does no harm if the disk already holds the same bytes there. That happens with padding, and when
+                // a batch's last sector has only a few bytes (seed 172).
                 let significant_bytes =
                     &sector[..significant_len.saturating_sub(sector_index * SECTOR).min(sector.len())];
                 is_complete &= image.get(position..position + significant_bytes.len()) == Some(significant_bytes);
@@ -333,9 +334,9 @@ impl VirtualDisk {
     }
 
     /// Completes an operation that is due. Returns `None` if a crash has cancelled it.
-    pub fn complete(&mut self, operation: u64) -> Option<DiskEvent> {
+    pub fn complete(&mut self, op_id: u64) -> Option<DiskEvent> {
         self.persist_late_writes(self.now);
-        let (token, op) = self.pending_ops.remove(&operation)?;
+        let (token, op) = self.pending_ops.remove(&op_id)?;
         Some(match op {
             DiskOp::Write { file, offset, block } => {
                 DiskEvent::Written { token, result: self.finish_write(file, offset, &block) }
@@ -364,7 +365,7 @@ impl VirtualDisk {
             }
             return Err(make_fault("input/output error"));
         }
-        if self.rng.chance(self.options.write_error) {
+        if self.rng.chance(self.options.write_error_chance) {
             self.fault_stats.errors += 1;
             self.persist_at_crash(file, offset, block); // A failed write may leave any of its sectors behind.
             return Err(make_fault("input/output error"));
@@ -385,8 +386,8 @@ impl VirtualDisk {
         if let File::Pages(_) = file {
             self.extent_store.extents().insert((file, offset), block.clone());
         }
-        let is_lost = self.rng.chance(self.options.lost_write);
-        let is_misdirected = self.rng.chance(self.options.misdirected_write);
+        let is_lost = self.rng.chance(self.options.lost_write_chance);
+        let is_misdirected = self.rng.chance(self.options.misdirected_write_chance);
         if (is_lost || is_misdirected) && self.can_lose(file, offset, bytes) {
             self.record_durable(file, offset, bytes); // The node sees the write succeed.
             if is_misdirected && let Some((file, offset)) = self.random_damageable_range(file, offset, bytes.len()) {
@@ -413,18 +414,19 @@ impl VirtualDisk {
         buf.copy_from_slice(source);
         let pages = offset as usize / PAGE..(offset as usize + buf.len()) / PAGE;
         let is_unreadable = self.has_bad_page(file, pages);
-        let is_injected_error = self.rng.chance(self.options.read_error) && self.can_damage(file, offset, buf.len());
+        let is_injected_error =
+            self.rng.chance(self.options.read_error_chance) && self.can_damage(file, offset, buf.len());
         if self.options.is_dead || is_unreadable || is_injected_error {
             self.fault_stats.errors += 1;
             return Err(make_fault("input/output error"));
         }
-        if self.rng.chance(self.options.misdirected_read)
+        if self.rng.chance(self.options.misdirected_read_chance)
             && self.can_damage(file, offset, buf.len())
             && let Some((file, offset)) = self.random_damageable_range(file, offset, buf.len())
         {
             self.fault_stats.misdirected_ops += 1;
             buf.copy_from_slice(&self.contents[&file][offset as usize..offset as usize + buf.len()]);
-        } else if !buf.is_empty() && self.rng.chance(self.options.flipped_read) {
+        } else if !buf.is_empty() && self.rng.chance(self.options.flipped_read_chance) {
             let bit = self.rng.below(buf.len() as u64 * 8) as usize;
             if self.can_damage(file, offset + (bit / 8 / PAGE * PAGE) as u64, PAGE) {
                 self.fault_stats.bit_flips += 1;
@@ -434,7 +436,7 @@ impl VirtualDisk {
         Ok(())
     }
 
-    /// Whether the atlas allows damage to the current contents of these pages.
+    /// Whether the atlas allows damage to the current contents of the pages in this byte range.
     pub fn can_damage(&self, file: File, offset: u64, len: usize) -> bool {
         let Some(image) = self.contents.get(&file) else { return false };
         let pages = offset as usize / PAGE..(offset as usize + len).div_ceil(PAGE);
@@ -462,7 +464,7 @@ impl VirtualDisk {
         None
     }
 
-    /// Counts a synchronous write. Returns true if the machine dies during it.
+    /// Counts a blocking write against `writes_until_crash`. Returns true if the machine dies during this write.
     fn tick_crash_countdown(&mut self) -> bool {
         match &mut self.writes_until_crash {
             Some(0) => self.has_crashed = true,

@@ -12,11 +12,11 @@ use quorate_journal::{BatchHeader, Frame, Kind, Superblock};
 pub struct DurabilityRecord {
     /// The incarnation with which the disk was formatted.
     pub incarnation: Incarnation,
-    /// The newest superblock records the log as durable up to this index.
+    /// The index up to which the newest superblock records the log as durable.
     pub durable_index: Index,
     /// The generation of the newest superblock.
     generation: u64,
-    /// The batches whose bodies and frames have been durable.
+    /// The batches whose body has ever been durable, and those whose frame has.
     bodies: BTreeSet<(Index, Chain)>,
     frames: BTreeSet<(Index, Chain)>,
     /// The highest promised epoch in any superblock copy.
@@ -25,7 +25,7 @@ pub struct DurabilityRecord {
     /// oracle reports.
     pub votes: BTreeMap<Epoch, MemberId>,
     pub double_vote: Option<(Epoch, MemberId, MemberId)>,
-    /// How often a segment file was reused.
+    /// The number of times that a segment file was reused.
     pub segment_reuses: u64,
     segment_sequences: BTreeMap<u32, u64>,
     /// The record of the previous disk. A leader may have counted that disk toward a quorum before it was replaced.
@@ -48,7 +48,7 @@ impl DurabilityRecord {
             || self.previous.as_ref().is_some_and(|previous| previous.any_for_incarnation(incarnation, predicate))
     }
 
-    /// Switches to `old`, the record of the copy from which the disk was restored.
+    /// Switches to `old`, the record that belongs to the copy from which the disk was restored.
     pub fn restore(&mut self, old: DurabilityRecord) {
         self.previous = Some(Box::new(std::mem::replace(self, old)));
     }

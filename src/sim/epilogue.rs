@@ -16,18 +16,18 @@ use crate::oracles::decode_root;
 use crate::phases::Phase;
 use crate::world::{Event, World};
 
-/// The leader must reject a restored disk within this time.
+/// The time within which the leader must reject a node whose disk was restored from an old copy.
 const DETECTION_TIME_MAX: Nanos = Nanos(5_000_000_000);
 
 /// The state of the unmaskable faults that are injected at the end of a run.
 #[derive(Debug, Default)]
 pub struct Epilogue {
     backup: Option<DiskBackup>,
-    /// `backup` was taken about halfway through the healing phase.
+    /// Whether `backup` was taken late, about halfway through the healing phase.
     has_late_backup: bool,
     /// The member whose disk was restored, and when.
     restored_member: Option<(MemberId, Nanos)>,
-    /// The batch of which no intact copy remains. 0 means that all snapshots are damaged instead.
+    /// The index of the batch of which no intact copy remains. 0 means that all snapshots are damaged instead.
     lost_index: Index,
     /// The message with which a node reported the loss.
     pub loss_report: Option<String>,
@@ -44,8 +44,8 @@ struct DiskBackup {
 }
 
 impl World {
-    /// In a world with three voters, takes a new disk backup once `served_count` reaches 60.
-    /// `restore_and_damage_snapshots` needs a copy so recent that the other nodes' logs still reach back to it.
+    /// In a world with three voters, takes a new disk backup once the clients have been served 60 times, as counted by
+    /// `served_count`. `restore_and_damage_snapshots` needs a copy so recent that the other nodes' logs still reach back to it.
     pub(super) fn capture_late_image(&mut self, served_count: u64) {
         let is_enabled = self.swarm.restores_old_disk && self.swarm.voters == 3;
         if is_enabled && served_count >= 60 && !self.epilogue.has_late_backup {
@@ -89,7 +89,8 @@ impl World {
         let Some(replica) = machine.replica() else { return false };
         let member = replica.member_id();
         let is_voter = replica.config().is_voter(member);
-        // The leader must know that this node held more than the copy does, and must be able to lead without it.
+        // The leader must know that this node has acknowledged more batches than the backup holds, and must be able to lead
+        // without this node.
         let is_outdated = machine.disk.serial == backup.disk_serial && last_index.0 + 2 < self.oracles.commit_index().0;
         if is_voter && is_outdated && self.epilogue.has_late_backup && self.restore_and_damage_snapshots(&backup) {
             return true;
@@ -116,8 +117,8 @@ impl World {
         true
     }
 
-    /// Restarts all other members, so that no member remembers the contents of the restored disk. The node must rejoin,
-    /// catch up and serve its clients. It must not repeat a boot count that the cluster has already seen.
+    /// Restarts all members except `node`, so that none of them remembers what the restored disk held before. `node` must then
+    /// rejoin, catch up and serve its clients, without repeating a boot count that the cluster has already seen.
     fn restart_other_members(&mut self, node: NodeId) {
         for id in self.machines.ids_where(|machine| machine.should_run && machine.id != node) {
             self.kill(id, false);
@@ -130,9 +131,9 @@ impl World {
         }
     }
 
-    /// Cuts the power of all nodes. One node restarts from `backup`, and so has a shorter log. The other nodes restart
-    /// with damaged base snapshots. Together they still have all data, so the cluster must recover (invariant 32).
-    /// Returns false, and does nothing, if the members or their logs do not suit this scenario.
+    /// Cuts the power of all nodes. One node restarts from `backup`, and so has a shorter log. The other nodes restart with
+    /// damaged base snapshots. Together they still have all data, so the cluster must recover (invariant 32). Returns false, and
+    /// does nothing, if the membership or the logs do not allow this scenario.
     fn restore_and_damage_snapshots(&mut self, backup: &DiskBackup) -> bool {
         let DiskBackup { node, last_index, .. } = *backup;
         let nodes = self.machines.members();
@@ -156,7 +157,7 @@ impl World {
         true
     }
 
-    /// Invariant 6: a leader must reject a disk that holds less than it has acknowledged. The disk is then replaced.
+    /// Invariant 6: a leader must reject a node whose disk holds less than that node has acknowledged. The disk is then replaced.
     pub(super) fn check_restored_disk(&mut self) {
         let Some((member, since)) = self.epilogue.restored_member else { return };
         let leader_process = self.leader().and_then(|id| self.machines[id].process.as_ref());
@@ -183,8 +184,8 @@ impl World {
         }
     }
 
-    /// Damages either all snapshots or every copy of one batch. The batch must be durable on all disks, and no snapshot
-    /// may cover it. Returns false if no batch qualifies.
+    /// Damages either all snapshots or every copy of one batch. The batch must be durable on all disks, and no snapshot may cover
+    /// it. Returns false if nothing could be damaged.
     pub(super) fn lose_all_copies(&mut self) -> bool {
         let nodes = self.machines.members();
         let (params, commit_index) = (self.swarm.params, self.oracles.commit_index());
@@ -195,13 +196,12 @@ impl World {
             if !recovery.report.unknown_slots.is_empty() {
                 return false; // The node would have to resolve the unknown slot first.
             }
-            // The batch must follow the last membership change. Otherwise the nodes would wait for a former member's
-            // copy.
+            // The batch must come after the last membership change. Otherwise the nodes would wait for a former member's copy.
             let is_config_change = |header: &BatchHeader| header.flags & flag::CONFIG != 0;
             let last_config = recovery.log.slots().filter_map(|slot| slot.header).filter(is_config_change).last();
             let base = recovery.superblock.hard_state.base.index;
             low_index = low_index.max(base).max(last_config.map_or(Index(0), |header| header.index));
-            // The batch must also follow the newest snapshot, which could replace it.
+            // The batch must also come after the newest snapshot, which would make the batch unnecessary.
             low_index = low_index.max(recovery.snapshots.last().copied().unwrap_or_default());
             high_index = high_index.min(recovery.report.watermark);
             logs.push((node, base, recovery.log));
@@ -244,7 +244,8 @@ impl World {
         self.stats.all_snapshots_lost += 1;
     }
 
-    /// Invariants 5 and 19: no node leads, no node drops the lost batch, and some node reports it.
+    /// Invariants 5 and 19: after every copy of a batch or snapshot is damaged, no node leads, no node drops the lost batch from
+    /// its log, and some node reports the loss.
     pub(super) fn check_loss_reported(&mut self, has_timed_out: bool) {
         let lost_index = self.epilogue.lost_index;
         let lost_item = if lost_index.0 == 0 { "snapshot".into() } else { format!("batch {lost_index} ") };
@@ -257,7 +258,7 @@ impl World {
         }
         let violation = self.machines.processes().find_map(|(node, process)| {
             let (replica, last_index) = (process.replica(), process.replica().last_index());
-            // A node that is still starting, or has not reached the batch, has not found the damage yet.
+            // A node that is still loading its state, or has not applied the log up to the batch, has not found the damage yet.
             let is_leader =
                 replica.is_leader() && !replica.is_loading_state() && process.core.apply.applied() >= lost_index;
             let role = if is_leader { "leads" } else { "does not lead" };
@@ -288,8 +289,8 @@ impl World {
         true
     }
 
-    /// Whether the journals together can recover all committed batches after the newest intact snapshot, or from index
-    /// 1 if there is none.
+    /// Whether the disks together hold all committed batches after the newest intact snapshot, or from index 1 on if there is no
+    /// such snapshot.
     fn is_recoverable(&mut self) -> bool {
         let params = self.swarm.params;
         let (mut newest_snapshot, mut intact_indexes) = (Index(0), BTreeSet::new());

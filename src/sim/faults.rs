@@ -32,7 +32,7 @@ fault_kinds! {
     PowerLoss,
     /// All machines lose power at once.
     CrashAll,
-    /// A machine loses power, and again while it recovers.
+    /// A machine loses power, and loses it again during recovery.
     CrashInRecovery,
     /// A process is paused for a while.
     Pause,
@@ -45,13 +45,13 @@ fault_kinds! {
     Minority,
     /// Each node reaches only its two neighbours.
     RingPartition,
-    /// The cluster splits in two, and one node reaches both parts.
+    /// The cluster splits into two parts, and one node can still reach both.
     BridgePartition,
     /// One link is cut in one direction.
     OneWayCut,
     /// One link is repeatedly cut and restored.
     Flap,
-    /// All links stall and resume in random order.
+    /// Every link stalls for its own random time.
     StallLinks,
     /// The leader's connections are reset while it keeps running.
     CloseLeaderLinks,
@@ -83,12 +83,12 @@ fault_kinds! {
     Wipe,
     /// The leader receives a request to take a snapshot.
     Snapshot,
-    /// The newest committed batch on a disk is corrupted, and the machine loses power before the batch is read.
+    /// The newest committed batch on a disk is corrupted, and the machine loses power before the node has noticed the damage.
     CorruptTail,
-    /// A snapshot is corrupted and its machine loses power. This fault waits until all other nodes are intact.
+    /// A snapshot is corrupted and its machine loses power. This fault waits until no other node has lost data.
     CorruptSnapshot,
-    /// The leader is partitioned with its clients, and its disk is slow. Its unreplicated writes are torn by a power
-    /// loss, or are still in flight when the partition heals.
+    /// The leader and its clients are partitioned from the other nodes, and its disk is slow. Its unreplicated writes are torn by
+    /// a power loss, or are still in flight when the partition heals.
     IsolateLeaderSlowDisk,
     /// Both body and frame are corrupted in a batch that the superblock records as durable.
     CorruptBodyAndFrame,
@@ -96,18 +96,19 @@ fault_kinds! {
     AtTrigger,
     /// A fault hits each of the next few leaders right after its election.
     ShortEpochs,
-    /// The leader is partitioned with its clients, and its disk stalls. It rejoins with unreplicated writes in flight.
+    /// The leader and its clients are partitioned from the other nodes, and its disk stalls. It rejoins with unreplicated writes
+    /// in flight.
     IsolateLeaderStalledDisk,
-    /// The leader starts a transfer and is partitioned before it learns the result. For a while, two leaders have
-    /// clients.
+    /// The leader starts a leadership transfer and is partitioned before it learns the result. For a while, two nodes act as
+    /// leader, and both have clients.
     TwoLeaders,
     /// One follower loses contact with the leader. Then the other followers restart, which erases their memory of the
     /// leader's lease, and the leader is partitioned.
     ForgottenLease,
     /// A follower is isolated and its messages are delayed. They reach the leader in a later epoch.
     LateMessages,
-    /// The leader is partitioned with its clients. Half of its disk writes stay in flight until a new leader has
-    /// truncated those batches and sent their replacements.
+    /// The leader and its clients are partitioned from the other nodes. Half of its disk writes stay in flight until a new leader
+    /// has truncated those batches and sent their replacements.
     LateWrite,
 }
 
@@ -128,43 +129,43 @@ pub struct SwarmConfig {
     pub net_options: NetOptions,
     pub heartbeat_ms: u64,
     pub election_timeout_ms: u64,
-    /// The leader serves reads under a lease.
+    /// Whether the leader serves reads under a lease.
     pub uses_lease: bool,
     pub batch_bytes: usize,
     pub in_flight_max: u64,
     pub snapshot_bytes: u64,
     pub retained_batches: u64,
     pub edge_count: u8,
-    /// Nodes may restart with a newer build. They may return to the older build until the cluster raises its feature
+    /// Whether nodes may restart with a newer build. They may return to the older build until the cluster raises its feature
     /// level.
     pub has_upgrades: bool,
     /// The newest feature level of the build that all nodes have at first. The newer build supports the next level.
     pub feature_level: u16,
     pub checkpoints: CheckpointLimits,
-    /// The only node that may lose its whole disk. The fault atlas counts this node in the minority of every region.
+    /// The only node that may lose its whole disk. `FaultAtlas` counts it among the nodes that may lose each piece of data.
     pub wipeable_node: Option<NodeId>,
     /// The number of faults to inject before healing starts.
     pub fault_count: u64,
-    /// At the end, a disk is restored from an old copy.
+    /// Whether a disk is restored from an old copy at the end of the run.
     pub restores_old_disk: bool,
-    /// At the very end every copy of one batch is damaged.
+    /// Whether every copy of one batch, or every snapshot, is damaged as the last step of the run.
     pub loses_all_copies: bool,
-    /// Non-members impersonate members. The configuration must then record each member's incarnation, or any disk would
+    /// Whether non-members impersonate members. The configuration must then record each member's incarnation, or any disk would
     /// be accepted.
     pub has_outsiders: bool,
-    /// Members authenticate each other with the cluster secret.
+    /// Whether members authenticate each other with the cluster secret.
     pub has_secret: bool,
-    /// The world has ZooKeeper clients in addition to native clients, and quotas are enforced.
+    /// Whether the world has ZooKeeper clients in addition to native clients. Quotas are then enforced.
     pub has_zk_clients: bool,
     pub has_etcd_clients: bool,
     pub has_consul_clients: bool,
-    /// The nodes serve Consul's DNS interface.
+    /// Whether the nodes serve Consul's DNS interface.
     pub has_dns: bool,
     /// Cores per machine. With three or more, a node has several threads.
     pub cores: usize,
 }
 
-/// Seeds that always set the state's memory budget to zero. Other seeds set it to zero about half of the time.
+/// The seeds that always set the state's memory budget to zero. Other seeds do so about half of the time.
 pub const NO_MEMORY_SEEDS: std::ops::Range<u64> = 60_000_000..70_000_000;
 
 /// Draws from an exponential distribution with the given mean.
@@ -198,8 +199,8 @@ impl SwarmConfig {
         }
     }
 
-    /// Chooses the feature level of the first build, and the checkpoint limits. In most worlds any state counts as
-    /// large, so checkpoints are frequent and nodes load leaves lazily at startup.
+    /// Chooses the initial feature level and the checkpoint limits. In most worlds the threshold for a large state is zero, so
+    /// checkpoints are frequent and nodes load table pages lazily at startup.
     fn randomize_checkpoints(mut self, rng: &mut Rng) -> SwarmConfig {
         if rng.chance(if self.has_upgrades { 0.5 } else { 0.1 }) {
             self.feature_level = FEATURE_LEVEL - 1;
@@ -254,12 +255,12 @@ impl SwarmConfig {
         }
         let mut disk_fault_rate = |chance: f64| if rng.chance(0.3) { chance } else { 0.0 };
         let disk_options = DiskOptions {
-            lost_write: disk_fault_rate(0.01),
-            misdirected_write: disk_fault_rate(0.01),
-            misdirected_read: disk_fault_rate(0.05),
-            flipped_read: disk_fault_rate(0.05),
-            read_error: disk_fault_rate(0.05),
-            write_error: disk_fault_rate(0.000_5),
+            lost_write_chance: disk_fault_rate(0.01),
+            misdirected_write_chance: disk_fault_rate(0.01),
+            misdirected_read_chance: disk_fault_rate(0.05),
+            flipped_read_chance: disk_fault_rate(0.05),
+            read_error_chance: disk_fault_rate(0.05),
+            write_error_chance: disk_fault_rate(0.000_5),
             stall_chance: disk_fault_rate(0.000_5),
             latency_min_us: rng.between(5, 100),
             latency_mean_us: rng.between(20, 600),
@@ -311,7 +312,7 @@ impl SwarmConfig {
             wipeable_node,
             fault_count: rng.between(10, 25),
             restores_old_disk: voters > 1 && rng.chance(0.1),
-            // This fault is more likely with one voter, because no earlier fault may damage that voter's only copy of
+            // This fault is more likely in a world with one voter, because no earlier fault may damage that voter's only copy of
             // the log.
             loses_all_copies: rng.chance(if voters == 1 { 0.5 } else { 0.1 }),
             uses_lease: rng.chance(0.3),

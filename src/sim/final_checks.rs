@@ -9,7 +9,7 @@ use quorate_replica::Replica;
 use crate::machine::expected_owner;
 use crate::world::World;
 
-/// The linearizability search gives up after this many states of one register.
+/// The number of states of one register after which the linearizability search gives up.
 const STATES_MAX: usize = 2_000_000;
 
 impl World {
@@ -71,8 +71,8 @@ impl World {
         let history = &self.clients.history;
         check_revision_order(history).map_err(|violation| anyhow!("9, 12: {violation}"))?;
         match check_linearizable(history, STATES_MAX).map_err(|violation| *violation) {
-            // Operations with unknown outcomes made the search too long. The run does not fail, because the revision
-            // check has passed.
+            // Operations with unknown outcomes made the search too long. The run does not fail, because `check_revision_order`
+            // has passed.
             Err(CheckError::SearchLimitReached { .. }) => self.stats.searches_abandoned += 1,
             result => result.map_err(|violation| anyhow!("12: {violation}"))?,
         }

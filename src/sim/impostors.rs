@@ -25,19 +25,19 @@ pub struct Exchange {
     inbox: Vec<u8>,
     /// The bytes to send next.
     outbox: Vec<u8>,
-    /// The previous send has completed.
+    /// Whether the previous send has completed.
     can_send: bool,
 }
 
 enum Attack {
     AdminCommand(PeerQuery),
-    /// Impersonates a member with the `Hello`, and sends the encoded messages after authentication.
+    /// Sends the `Hello` of another member, and then, after authentication, the encoded messages.
     Impersonate(Box<Hello>, Vec<u8>),
 }
 
 pub type Exchanges = BTreeMap<(usize, ConnId), Exchange>;
 
-/// Replaces the node's admin server as the receiver of forwarded admin commands.
+/// Stands in for the node's admin server, and receives the admin commands that peers forward to the node.
 pub struct FakeAdmin {
     queries: Rx<(ConnId, AdminQuery)>,
     _responses: Tx<(ConnId, Vec<u8>)>,
@@ -55,7 +55,7 @@ pub fn secrets() -> Secrets {
     Secrets::new(b"the secret of this world", false).expect("it is long enough")
 }
 
-/// The directory key of the disk with this incarnation.
+/// The key of the data directory that belongs to this incarnation of a node.
 pub fn dir_key(member_id: MemberId) -> Arc<DirKey> {
     let mut seed = [member_id.id.0; DirKey::SEED_LEN];
     seed[..8].copy_from_slice(&member_id.incarnation.0.to_le_bytes());
@@ -77,9 +77,10 @@ impl World {
         (!candidates.is_empty()).then(|| *self.fault_rng.pick(&candidates))
     }
 
-    /// Forges an identity: a new voter, or a learner that has no recorded key. Returns the identity and the message
-    /// that claims its membership. The target may be joining or partitioned. Returns `None` if the target is down, or
-    /// if the target cannot detect the forgery because of an old build or a member without keys.
+    /// Forges the identity of a new voter, or of a learner whose incarnation is not recorded yet. Returns the identity and the
+    /// encoded message that claims its membership. The target `to` may be joining or partitioned. Returns `None` if the target is
+    /// down, or if it cannot detect the forgery because it runs an old build or the members' keys are not recorded. `disk_owner`
+    /// is the removed member whose key the impostor uses.
     fn forge_membership(&mut self, to: NodeId, disk_owner: MemberId) -> Option<(MemberId, Vec<u8>)> {
         let target_replica = self.machines[to].replica()?;
         let has_keys = |node: &Replica| node.log().config_for(node.commit()).1.has_keys();
@@ -100,7 +101,8 @@ impl World {
         Some((forged_id, claim))
     }
 
-    /// Forwards an admin command or impersonates a member. Returns false if no suitable identity exists.
+    /// Starts an attack on the connection `conn` of the outsider at `index`: forwards an admin command or impersonates a member.
+    /// Returns false if no suitable identity exists.
     pub(super) fn start_attack(&mut self, index: usize, conn: ConnId, hello: Hello, messages: &[u8]) -> bool {
         let Some(removed_member) = self.pick_removed_member() else { return false };
         let salt = std::array::from_fn(|_| self.fault_rng.next_u64() as u8);
@@ -109,7 +111,7 @@ impl World {
         let target = hello.to;
         let mut outbox = Vec::new();
         let attack = if self.fault_rng.chance(0.5) {
-            // The command includes the real sender, for `check_admin_commands`.
+            // Include the real sender in the command, so that `check_admin_commands` can identify it.
             let page =
                 format!("order DELETE /member/{} {} {}", hello.to, removed_member.id, removed_member.incarnation.0);
             let query = PeerQuery::Page(page);

@@ -24,17 +24,17 @@ pub enum FaultStep {
     RestoreSpeed(NodeId),
     RestoreDisk(NodeId),
     RestoreClock(NodeId),
-    /// Toggles the link this many more times.
+    /// Cuts or restores the link between the two nodes, and repeats that the given number of times.
     Flap(NodeId, NodeId, u32),
     /// Resets all connections this many more times.
     ResetConnections(u32),
-    /// Corrupts a snapshot as soon as that is safe. Gives up after this many attempts.
+    /// Corrupts a snapshot as soon as no other node has lost data. The field is the number of attempts that remain.
     CorruptSnapshot(u32),
     /// Requests a transfer of leadership to this node.
     TransferBack(NodeId),
-    /// The second and third steps of `Fault::ForgottenLease`. The fields are the leader and the follower that loses
-    /// contact with it.
+    /// The second step of `Fault::ForgottenLease`. The fields are the leader and the follower that loses contact with it.
     PartitionFollower(NodeId, NodeId),
+    /// The third step of `Fault::ForgottenLease`, with the same fields as `PartitionFollower`.
     RestartFollowers(NodeId, NodeId),
     /// Restores a page's old contents, unless the disk has been replaced since.
     Rollback {
@@ -107,7 +107,7 @@ impl World {
             }
             Fault::ResetStorm => self.run_fault_step(FaultStep::ResetConnections(5)),
             Fault::FlipBit | Fault::BadSector | Fault::StalePage => self.corrupt_page(node, fault, duration),
-            // Spare a disk that may hold the only copy of data that another disk has lost.
+            // Do not fail a disk that may hold the only copy of data that another disk has lost.
             Fault::DeadDisk if self.machines[node].disk.persists_all_writes => {}
             Fault::DeadDisk if self.corrupted_node.is_some_and(|other| other != node) => {}
             Fault::DeadDisk => {
@@ -158,7 +158,7 @@ impl World {
         }
     }
 
-    /// Pauses the node's process, if it has one. A restarted process is not paused.
+    /// Pauses the node's process, if it is running. A restart ends the pause.
     pub(super) fn pause(&mut self, node: NodeId, duration: Nanos) {
         if self.machines[node].process.is_none() {
             return;
@@ -286,7 +286,7 @@ impl World {
         self.cut_links_where(&all_nodes, duration, |a, b| is_in_group(a) != is_in_group(b));
     }
 
-    /// Cuts the links between `nodes` that `should_cut` selects by the positions of their two ends.
+    /// Cuts links between `nodes` for `duration`. `should_cut` selects each link by the indexes of its two ends in `nodes`.
     fn cut_links_where(&mut self, nodes: &[NodeId], duration: Nanos, should_cut: impl Fn(usize, usize) -> bool) {
         let mut links = Vec::new();
         for (from_index, a) in nodes.iter().enumerate() {
@@ -433,8 +433,8 @@ impl World {
         self.pending_changes.push_back((leaving_node, None));
     }
 
-    /// Sends the pending membership changes to the leader, all at once or one by one. Removes the committed changes
-    /// from the queue.
+    /// Removes the committed membership changes from `pending_changes`. If there were none, sends the pending changes to the
+    /// leader: all at once or only the first, depending on the seed.
     pub fn submit_member_changes(&mut self) {
         self.protect_last_copies();
         if self.pending_changes.is_empty() {

@@ -51,7 +51,8 @@ impl World {
                 self.oracles.on_restart(node);
                 let machine = &self.machines[node];
                 let process = machine.process.as_ref().expect("the node has just started");
-                // Skip the check after misdirected I/O, which may have hit a frame that recovery repaired.
+                // Skip the check if an I/O operation was misdirected during startup, because it may have hit a frame that
+                // recovery repaired.
                 if machine.disk.fault_stats.misdirected_ops == misdirected_before
                     && let Err(error) =
                         self.oracles.check_recovery(node, process.core.store.log(), report.watermark, &machine.disk)
@@ -67,8 +68,8 @@ impl World {
         }
     }
 
-    /// Picks the feature level of the build with which a node starts. Operators may roll a new release back as long as
-    /// some node still runs the old release. During that time, old and new builds must behave alike.
+    /// Picks the feature level of the build with which a node starts. A node may switch between the old and the new build until
+    /// the cluster raises its feature level. Until then, both builds must behave alike.
     fn pick_build_level(&mut self, node: NodeId) -> u16 {
         let (old_level, new_level) = (self.swarm.feature_level, self.swarm.feature_level + 1);
         let previous_level = self.machines[node].max_level.clamp(old_level, new_level);
@@ -99,7 +100,7 @@ impl World {
 
     /// Kills the node's process. With `is_power_loss`, the machine also loses power.
     pub fn kill(&mut self, node: NodeId, is_power_loss: bool) {
-        let endpoints = self.machines.members();
+        let member_nodes = self.machines.members();
         let machine = &mut self.machines[node];
         machine.boot += 1;
         machine.backlog.clear();
@@ -110,7 +111,7 @@ impl World {
         machine.disk.crash(is_power_loss);
         self.stats.add_process(&process.core);
         let mut lost_requests: Vec<_> = process.in_flight.iter().flat_map(InFlight::pending_requests).collect();
-        lost_requests.retain(|&request| self.clients.on_unknown_outcome(request, &endpoints));
+        lost_requests.retain(|&request| self.clients.on_unknown_outcome(request, &member_nodes));
         self.net.now = self.now;
         self.net.stop(node, is_power_loss);
         let now = self.now;

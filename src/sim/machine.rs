@@ -47,18 +47,18 @@ pub fn expected_owner(node: NodeId) -> ExpectedOwner {
 /// A machine's clocks. The monotonic clock can drift, and the wall clock can jump.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
-    /// The world time at the last change of `rate`.
+    /// The world's true time at the last change of `rate`.
     base_global: Nanos,
     /// This clock's reading at `base_global`.
     base_local: Nanos,
-    /// The clock's speed in thousandths. 1000 is exact.
+    /// The clock's speed in thousandths of the true speed. A clock with 1000 is exact.
     rate: u64,
-    wall_ms: i64,
+    wall_offset_ms: i64,
 }
 
 impl Default for Clock {
     fn default() -> Clock {
-        Clock { base_global: Nanos(0), base_local: Nanos(0), rate: 1000, wall_ms: 1_700_000_000_000 }
+        Clock { base_global: Nanos(0), base_local: Nanos(0), rate: 1000, wall_offset_ms: 1_700_000_000_000 }
     }
 }
 
@@ -78,11 +78,11 @@ impl Clock {
     }
 
     pub fn jump(&mut self, ms: i64) {
-        self.wall_ms += ms;
+        self.wall_offset_ms += ms;
     }
 
     pub fn wall_ms(&self, now: Nanos) -> u64 {
-        (self.wall_ms + now.as_millis() as i64).max(0) as u64
+        (self.wall_offset_ms + now.as_millis() as i64).max(0) as u64
     }
 }
 
@@ -97,16 +97,16 @@ pub struct Process {
     pub core: CoreStages,
     pub in_flight: Vec<InFlight>,
     pub edges: Vec<EdgeChannels>,
-    /// The real edge stage with its doors, in worlds that have protocol clients.
+    /// The production edge stage with its doors. Only worlds with clients that speak a real protocol have one.
     pub edge: Option<Edge>,
     /// The simulated threads that run the stages, or `None` if the machine has only one core.
     threads: Option<SimThreads>,
     pub admin: AdminChannels,
-    /// Receives forwarded admin commands, if `has_outsiders` is set.
+    /// Receives forwarded admin commands, if `SwarmConfig::has_outsiders` is set.
     pub fake_admin: Option<FakeAdmin>,
-    /// The node has reported to its edges that it serves clients.
+    /// Whether the node has reported to its edges that it serves clients.
     pub is_serving: bool,
-    /// The results of membership changes that a test requested, by tag.
+    /// The results of the membership changes that a test requested, each with the tag of its request.
     pub change_results: Vec<(u64, ChangeOutcome)>,
 }
 
@@ -117,11 +117,11 @@ pub struct Machine {
     pub incarnation: Incarnation,
     pub disk: VirtualDisk,
     pub process: Option<Process>,
-    /// Increases whenever a process starts or ends. Events that carry an older value are dropped.
+    /// A counter that increases whenever a process starts or ends. Events that carry an older value are dropped.
     pub boot: u64,
     pub clock: Clock,
     pub paused_until: Nanos,
-    /// Multiplies the duration of each turn.
+    /// The factor by which each turn takes longer than normal.
     pub slowdown: u64,
     /// When the next turn is due.
     pub wake_at: Nanos,
@@ -133,7 +133,7 @@ pub struct Machine {
     pub backlog: VecDeque<IoEvent>,
     /// The replica's state when the traps (faults that wait for a trigger) were last checked.
     pub observed_state: ObservedState,
-    /// The node is a member or is about to join, so it is restarted when it dies.
+    /// Whether the node is a member or is about to join. Such a node is restarted when it dies.
     pub should_run: bool,
     /// The highest feature level that the installed build supports, or 0 before the first start.
     pub max_level: u16,
@@ -274,8 +274,8 @@ impl Machine {
         self.process.as_ref().map(Process::replica)
     }
 
-    /// Opens the data directory, connects the stages, and returns the recovery report. With `has_doors`, the node also
-    /// gets a real edge with doors.
+    /// Opens the data directory, connects the stages, and returns the recovery report. If `has_doors` is set, the node also gets
+    /// a production edge stage with doors.
     pub fn open(
         &mut self,
         now: Nanos,
@@ -349,7 +349,7 @@ impl Process {
         }
     }
 
-    /// Sends a client's request on an edge's channel. Returns false, without any effect, if the channel is full.
+    /// Sends a client's request on the channel of a virtual edge. Returns false, without any effect, if the channel is full.
     pub fn submit(&mut self, request: &Request) -> bool {
         let edge_index = request.client % self.in_flight.len();
         let request_ref = RequestRef { client: request.client, request_id: request.request_id };

@@ -1,12 +1,12 @@
 //! A model checker for the production replica. It explores every order of message deliveries, disk flushes, timeouts
 //! and crashes within small bounds.
 //!
-//! The `stateright` crate is unsuitable, because it hashes and compares states as values and has its own actors and
-//! network. Here the state is the replica itself. Its timestamps must not distinguish states, and its effects pass
-//! through a disk with pending flushes. A hand-written depth-first search takes less code than an adapter would.
+//! The `stateright` crate is unsuitable, because it hashes and compares states as values and has its own actors and network. Here
+//! the state is the replica itself, whose timestamps must not distinguish states, and whose writes pass through a disk with
+//! pending flushes. A hand-written depth-first search takes less code than an adapter would.
 //!
-//! Fingerprints reduce each timestamp to past, recent (within the election timeout) or future. Every violation found is
-//! real, but the search is exhaustive only up to this abstraction.
+//! Before a state is hashed, each timestamp is reduced to past, recent (within the election timeout) or future. Every violation
+//! found is real, but the search is exhaustive only up to this abstraction.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::fmt::Write as _;
@@ -17,22 +17,22 @@ use quorate_journal::message::{HardState, StoreIn};
 use quorate_journal::{Batch, BatchBuilder, SlotState, flag};
 use quorate_replica::{Effect, KeyReport, Msg, Options, RecoveredState, Replica, Timing};
 
-/// How often each action may occur along one path.
+/// The size of the cluster, and how often each action may occur along one path of the search.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
     pub nodes: u8,
-    /// A node's election timeout fires, whether or not the leader has failed.
+    /// How often an election timeout may fire, whether or not the leader has failed.
     pub timeouts: u8,
-    /// A leader sends a heartbeat, from which followers also learn the commit index.
+    /// How often a leader may send a heartbeat, from which followers also learn the commit index.
     pub heartbeats: u8,
     pub proposals: u8,
     pub crashes: u8,
-    /// A link breaks and loses its messages.
+    /// How often a link may break and lose its messages.
     pub link_breaks: u8,
-    /// The last member's disk is replaced by an empty disk. If wipes are allowed, that member's election timeout never
-    /// fires.
+    /// How often the disk of the highest-numbered member may be replaced by an empty disk. If this is above zero, that member's
+    /// election timeout never fires.
     pub wipes: u8,
-    /// The leader proposes a membership change.
+    /// How often a leader may propose a membership change.
     pub changes: u8,
     /// The search stops after this many states and reports that it was not exhaustive.
     pub max_states: usize,
@@ -42,7 +42,7 @@ pub struct Bounds {
 #[derive(Debug)]
 pub struct Outcome {
     pub states: usize,
-    /// The search has visited every state within the bounds.
+    /// Whether the search has visited every state within the bounds.
     pub is_exhaustive: bool,
     /// The number of states in which a leader has committed in its epoch.
     pub states_with_leader: usize,
@@ -90,13 +90,13 @@ struct ModelNode {
 #[derive(Clone)]
 struct Model {
     members: Vec<ModelNode>,
-    /// Messages in flight, indexed by sender and then receiver.
+    /// The messages in flight on each link, at the index `sender * node count + receiver`.
     links: Vec<VecDeque<Msg>>,
     remaining_actions: Bounds,
     /// The batches that any node has reported as committed.
     committed_chains: BTreeMap<Index, Chain>,
     leaders: BTreeMap<Epoch, NodeId>,
-    /// The batches on replaced disks. Their acknowledgements were valid when they were sent.
+    /// The batches that were on replaced disks, each with its node. Their acknowledgements were valid when they were sent.
     wiped_batches: Vec<(NodeId, Chain)>,
     /// Whether a disk may be replaced in this search.
     can_wipe: bool,
@@ -410,7 +410,7 @@ impl Model {
         Ok(())
     }
 
-    /// Hashes the state, with timestamps reduced by `normalize`.
+    /// Hashes the state, with timestamps reduced by `normalize`. `text` is a scratch buffer.
     fn fingerprint(&self, text: &mut String) -> u128 {
         text.clear();
         for member in &self.members {
@@ -433,8 +433,8 @@ impl Model {
     }
 }
 
-/// Rewrites `text` from `start` on: reduces timestamps to past, recent or future, and removes the state of random
-/// generators.
+/// Rewrites the debug output in `text` from the offset `start` on. Reduces timestamps to past, recent or future, and removes the
+/// state of random generators.
 fn normalize(text: &mut String, start: usize, now: Nanos) {
     let tail = text.split_off(start);
     let mut rest = tail.as_str();

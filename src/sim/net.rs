@@ -41,29 +41,29 @@ impl Default for NetOptions {
     }
 }
 
-/// A scheduled network event. `pair` identifies a connection. `side` is 0 for the end that dialled, and 1 for the end
-/// that accepted.
+/// A scheduled network event. `pair_id` identifies a connection, which is a pair of endpoints. `side` is 0 for the end that
+/// dialled, and 1 for the end that accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NetTask {
     /// The first buffer in flight to `side` arrives.
     Arrive {
-        pair: u64,
+        pair_id: u64,
         side: usize,
     },
     /// The buffer that `side` sent has left its machine.
     SendComplete {
-        pair: u64,
+        pair_id: u64,
         side: usize,
     },
     /// `side` learns that the connection has ended.
     Disconnected {
-        pair: u64,
+        pair_id: u64,
         side: usize,
         reason: CloseReason,
     },
-    /// `side` times out if the link is still cut.
+    /// `side` times out if the link has stayed cut since its generation was `cut_generation`.
     Timeout {
-        pair: u64,
+        pair_id: u64,
         side: usize,
         cut_generation: u64,
     },
@@ -76,7 +76,7 @@ pub enum NetTask {
     },
     /// The side that dialled learns that the connection is established.
     SynAck {
-        pair: u64,
+        pair_id: u64,
         token: u64,
     },
     DialFailed {
@@ -111,11 +111,11 @@ struct Endpoint {
     send_buffer: Option<Vec<u8>>,
     is_paused: bool,
     is_open: bool,
-    /// This end was closed gracefully. The other end sees the close after the last byte.
+    /// Whether this end was closed gracefully. The other end then sees the close after the last byte.
     is_closing: bool,
-    /// The connection was reset. Bytes in flight and later sends are lost, and a `Disconnected` task is scheduled.
+    /// Whether the connection was reset. Bytes in flight and later sends are then lost, and a `Disconnected` task is scheduled.
     is_broken: bool,
-    /// An `Arrive` task is already scheduled for this end.
+    /// Whether an `Arrive` task is already scheduled for this end.
     is_arrival_scheduled: bool,
 }
 
@@ -124,14 +124,14 @@ struct Link {
     is_cut: bool,
     /// The link delays all bytes until this time.
     stalled_until: Nanos,
-    /// Counts cuts and restorations, so that the timeout of an earlier cut does not end a connection.
+    /// Counts how often the link was cut or restored, so that the timeout of an earlier cut does not end a connection.
     generation: u64,
 }
 
 #[derive(Debug, Default)]
 struct Host {
     is_up: bool,
-    /// The machine has power, so it refuses connections when no process listens.
+    /// Whether the machine has power. If so, it refuses connections while no process listens, instead of staying silent.
     has_power: bool,
     boot: u64,
     /// The current generation of each connection slot.
@@ -147,7 +147,7 @@ pub struct VirtualNet {
     hosts: BTreeMap<NodeId, Host>,
     /// The datagrams in flight, by id.
     datagrams: BTreeMap<u64, datagrams::Datagram>,
-    /// Connections to this node are refused although it is running.
+    /// The node that refuses all new connections although it is running.
     pub refusing_node: Option<NodeId>,
     last_id: u64,
     rng: Rng,
@@ -162,7 +162,7 @@ pub struct VirtualNet {
     pub outbox: Vec<(Nanos, NetTask)>,
 }
 
-/// A send completes only after delivery if more than this many bytes are in flight to the same end.
+/// If more than this many bytes are in flight to one end, a further send to that end completes only after its delivery.
 const WINDOW_BYTES: usize = 256 << 10;
 
 /// The timeout of a connection attempt.
@@ -173,7 +173,7 @@ impl VirtualNet {
         VirtualNet { rng, ..VirtualNet::default() }
     }
 
-    /// Records a disturbance that will delay this machine or its traffic.
+    /// Records a disturbance: an event, such as a restart, a pause or a link fault, that delays this machine or its traffic.
     pub fn record_disturbance(&mut self, node: NodeId) {
         *self.disturbances.entry(node).or_default() += 1;
         self.disturbed_at = self.now;
@@ -192,8 +192,8 @@ impl VirtualNet {
     /// Returns the index of the session client at the other end of a node's connection, and whether that end is still
     /// open.
     pub fn session_client_of(&self, node: NodeId, conn: ConnId) -> Option<(usize, bool)> {
-        let &(pair, side) = self.ends_by_conn.get(&(node, conn))?;
-        let remote_end = &self.connections.get(&pair)?[1 - side];
+        let &(pair_id, side) = self.ends_by_conn.get(&(node, conn))?;
+        let remote_end = &self.connections.get(&pair_id)?[1 - side];
         as_session_client(remote_end.node).map(|index| (index, remote_end.is_open))
     }
 
@@ -211,7 +211,7 @@ impl VirtualNet {
         host.boot += 1;
     }
 
-    /// Closes the sockets of a dead process. With `is_power_loss`, peers notice only by timeout.
+    /// Closes the sockets of a dead process. If `is_power_loss` is set, the other ends notice that only through a timeout.
     pub fn stop(&mut self, node: NodeId, is_power_loss: bool) {
         self.record_disturbance(node);
         let host = self.hosts.entry(node).or_default();
@@ -219,21 +219,21 @@ impl VirtualNet {
         host.has_power = !is_power_loss;
         let node_ends: Vec<(u64, usize)> =
             self.ends_by_conn.iter().filter(|((owner, _), _)| *owner == node).map(|(_, &end_id)| end_id).collect();
-        for (pair, side) in node_ends {
-            self.release(pair, side);
-            if !self.connections.contains_key(&pair) {
+        for (pair_id, side) in node_ends {
+            self.release(pair_id, side);
+            if !self.connections.contains_key(&pair_id) {
                 continue; // The other end was already closed.
             }
             if is_power_loss {
-                let timeout = self.random_timeout(pair, 1 - side);
-                self.schedule_disconnect(pair, 1 - side, CloseReason::Broken, timeout);
+                let timeout = self.random_timeout(pair_id, 1 - side);
+                self.schedule_disconnect(pair_id, 1 - side, CloseReason::Broken, timeout);
             } else {
                 // The kernel closes the socket. Buffered bytes may or may not be delivered.
                 if self.rng.chance(0.5) {
-                    self.end_mut(pair, 1 - side).inbound.clear();
+                    self.end_mut(pair_id, 1 - side).inbound.clear();
                 }
-                self.end_mut(pair, side).is_closing = true;
-                self.propagate_close(pair, side);
+                self.end_mut(pair_id, side).is_closing = true;
+                self.propagate_close(pair_id, side);
             }
         }
     }
@@ -250,15 +250,15 @@ impl VirtualNet {
         let cut_generation = link.generation;
         self.record_disturbance(from);
         self.record_disturbance(to);
-        for (pair, side) in self.ends_between(from, to) {
+        for (pair_id, side) in self.ends_between(from, to) {
             if is_cut {
-                // Senders on either side notice that nothing is acknowledged.
+                // Both sides eventually time out, because nothing that they send is acknowledged.
                 for side in 0..2 {
-                    let due_at = self.now.plus(self.random_timeout(pair, side));
-                    self.outbox.push((due_at, NetTask::Timeout { pair, side, cut_generation }));
+                    let due_at = self.now.plus(self.random_timeout(pair_id, side));
+                    self.outbox.push((due_at, NetTask::Timeout { pair_id, side, cut_generation }));
                 }
             } else {
-                self.schedule_arrival(pair, side);
+                self.schedule_arrival(pair_id, side);
             }
         }
     }
@@ -288,24 +288,24 @@ impl VirtualNet {
 
     /// Resets all connections between two nodes and drops the bytes in flight.
     pub fn reset(&mut self, a: NodeId, b: NodeId) {
-        for (pair, _) in self.ends_between(a, b) {
-            self.break_pair(pair);
+        for (pair_id, _) in self.ends_between(a, b) {
+            self.break_pair(pair_id);
         }
     }
 
-    fn break_pair(&mut self, pair: u64) {
+    fn break_pair(&mut self, pair_id: u64) {
         for side in 0..2 {
-            let end = self.end_mut(pair, side);
+            let end = self.end_mut(pair_id, side);
             end.inbound.clear();
             end.is_broken = true;
             let node = end.node;
             self.record_disturbance(node);
             let delay = self.random_delay();
-            self.schedule_disconnect(pair, side, CloseReason::Broken, delay);
+            self.schedule_disconnect(pair_id, side, CloseReason::Broken, delay);
         }
     }
 
-    /// The endpoints at `to` of all connections with `from`.
+    /// For each connection between `from` and `to`, its id and the side that belongs to `to`.
     fn ends_between(&self, from: NodeId, to: NodeId) -> Vec<(u64, usize)> {
         let is_between = |pair: &[Endpoint; 2], side: usize| pair[side].node == to && pair[1 - side].node == from;
         self.connections
@@ -314,8 +314,8 @@ impl VirtualNet {
             .collect()
     }
 
-    fn end_mut(&mut self, pair: u64, side: usize) -> &mut Endpoint {
-        &mut self.connections.get_mut(&pair).expect("the caller found this pair")[side]
+    fn end_mut(&mut self, pair_id: u64, side: usize) -> &mut Endpoint {
+        &mut self.connections.get_mut(&pair_id).expect("the caller found this pair")[side]
     }
 
     fn random_delay(&mut self) -> Nanos {
@@ -324,23 +324,23 @@ impl VirtualNet {
 
     /// How long this side waits on a silent connection before it times out. Between nodes, the side that dialled
     /// notices sooner because it usually has data in flight. The other side relies on keepalives.
-    fn random_timeout(&mut self, pair: u64, side: usize) -> Nanos {
+    fn random_timeout(&mut self, pair_id: u64, side: usize) -> Nanos {
         let is_client = |end: &Endpoint| as_session_client(end.node).or(as_caller(end.node)).is_some();
         let (min_ms, max_ms) = match side {
-            _ if self.connections[&pair].iter().any(is_client) => (800, 4000),
+            _ if self.connections[&pair_id].iter().any(is_client) => (800, 4000),
             0 => (1200, 2500),
             _ => (2200, 6500),
         };
         Nanos::from_millis(self.rng.between(min_ms, max_ms))
     }
 
-    fn schedule_disconnect(&mut self, pair: u64, side: usize, reason: CloseReason, delay: Nanos) {
-        self.outbox.push((self.now.plus(delay), NetTask::Disconnected { pair, side, reason }));
+    fn schedule_disconnect(&mut self, pair_id: u64, side: usize, reason: CloseReason, delay: Nanos) {
+        self.outbox.push((self.now.plus(delay), NetTask::Disconnected { pair_id, side, reason }));
     }
 
     /// Frees this end of the connection.
-    fn release(&mut self, pair: u64, side: usize) {
-        let end = &mut self.connections.get_mut(&pair).expect("the connection exists")[side];
+    fn release(&mut self, pair_id: u64, side: usize) {
+        let end = &mut self.connections.get_mut(&pair_id).expect("the connection exists")[side];
         if !end.is_open {
             return;
         }
@@ -351,8 +351,8 @@ impl VirtualNet {
         let host = self.hosts.get_mut(&node).expect("a connection has a host");
         host.generations[conn.slot as usize] += 1;
         host.free_slots.push(conn.slot);
-        if self.connections[&pair].iter().all(|end| !end.is_open) {
-            self.connections.remove(&pair);
+        if self.connections[&pair_id].iter().all(|end| !end.is_open) {
+            self.connections.remove(&pair_id);
         }
     }
 
@@ -366,17 +366,17 @@ impl VirtualNet {
     }
 
     /// Notifies the other end once `side` has closed and all its bytes have been delivered.
-    fn propagate_close(&mut self, pair: u64, side: usize) {
-        let Some(ends) = self.connections.get(&pair) else { return };
+    fn propagate_close(&mut self, pair_id: u64, side: usize) {
+        let Some(ends) = self.connections.get(&pair_id) else { return };
         if ends[side].is_closing && ends[1 - side].is_open && ends[1 - side].inbound.is_empty() {
             let delay = self.random_delay();
-            self.schedule_disconnect(pair, 1 - side, CloseReason::Closed, delay);
+            self.schedule_disconnect(pair_id, 1 - side, CloseReason::Closed, delay);
         }
     }
 
-    fn schedule_arrival(&mut self, pair: u64, side: usize) {
+    fn schedule_arrival(&mut self, pair_id: u64, side: usize) {
         let now = self.now;
-        let Some(ends) = self.connections.get_mut(&pair) else { return };
+        let Some(ends) = self.connections.get_mut(&pair_id) else { return };
         let (from, to) = (ends[1 - side].node, ends[side].node);
         let link = self.links.get(&(from, to)).copied().unwrap_or_default();
         let end = &mut ends[side];
@@ -385,48 +385,48 @@ impl VirtualNet {
         }
         let Some((due_at, _)) = end.inbound.front() else { return };
         end.is_arrival_scheduled = true;
-        self.outbox.push((now.max(*due_at).max(link.stalled_until), NetTask::Arrive { pair, side }));
+        self.outbox.push((now.max(*due_at).max(link.stalled_until), NetTask::Arrive { pair_id, side }));
     }
 
     /// Handles a scheduled event. Returns the event to deliver to a node, if any.
     pub fn run_task(&mut self, task: NetTask) -> Option<(NodeId, OwnedNetEvent)> {
         match task {
-            NetTask::Arrive { pair, side } => self.arrive(pair, side),
-            NetTask::SendComplete { pair, side } => {
-                let end = &mut self.connections.get_mut(&pair)?[side];
+            NetTask::Arrive { pair_id, side } => self.arrive(pair_id, side),
+            NetTask::SendComplete { pair_id, side } => {
+                let end = &mut self.connections.get_mut(&pair_id)?[side];
                 let mut buffer = end.send_buffer.take()?;
                 buffer.clear();
                 end.is_open.then_some((end.node, OwnedNetEvent::Sent { conn: end.conn, buffer }))
             }
-            NetTask::Disconnected { pair, side, reason } => {
-                let end = &self.connections.get(&pair)?[side];
+            NetTask::Disconnected { pair_id, side, reason } => {
+                let end = &self.connections.get(&pair_id)?[side];
                 if !end.is_open {
                     return None;
                 }
                 let event = (end.node, OwnedNetEvent::Closed { conn: end.conn, reason });
-                self.release(pair, side);
+                self.release(pair_id, side);
                 Some(event)
             }
-            NetTask::Timeout { pair, side, cut_generation } => {
-                let ends = self.connections.get(&pair)?;
+            NetTask::Timeout { pair_id, side, cut_generation } => {
+                let ends = self.connections.get(&pair_id)?;
                 let (a, b) = (ends[side].node, ends[1 - side].node);
                 let is_still_cut = [(a, b), (b, a)].iter().any(|direction| {
                     self.links.get(direction).is_some_and(|link| link.is_cut && link.generation == cut_generation)
                 });
-                if is_still_cut && self.connections[&pair][side].is_open {
+                if is_still_cut && self.connections[&pair_id][side].is_open {
                     self.record_disturbance(a);
                     self.record_disturbance(b);
-                    self.end_mut(pair, 1 - side).inbound.clear();
-                    let timeout = self.random_timeout(pair, 1 - side);
-                    self.schedule_disconnect(pair, 1 - side, CloseReason::Broken, timeout);
-                    return self.run_task(NetTask::Disconnected { pair, side, reason: CloseReason::Broken });
+                    self.end_mut(pair_id, 1 - side).inbound.clear();
+                    let timeout = self.random_timeout(pair_id, 1 - side);
+                    self.schedule_disconnect(pair_id, 1 - side, CloseReason::Broken, timeout);
+                    return self.run_task(NetTask::Disconnected { pair_id, side, reason: CloseReason::Broken });
                 }
                 None
             }
             NetTask::Datagram(id) => self.deliver_datagram(id),
             NetTask::Syn { from, token, to, boot } => self.handle_syn(from, token, to, boot),
-            NetTask::SynAck { pair, token } => {
-                let end = &self.connections.get(&pair)?[0];
+            NetTask::SynAck { pair_id, token } => {
+                let end = &self.connections.get(&pair_id)?[0];
                 let event = (end.node, OwnedNetEvent::Dialled { token, conn: end.conn });
                 end.is_open.then_some(event)
             }
@@ -437,19 +437,19 @@ impl VirtualNet {
         }
     }
 
-    fn arrive(&mut self, pair: u64, side: usize) -> Option<(NodeId, OwnedNetEvent)> {
+    fn arrive(&mut self, pair_id: u64, side: usize) -> Option<(NodeId, OwnedNetEvent)> {
         let (now, bit_flip_rate) = (self.now, self.options.bit_flip_rate);
-        let ends = self.connections.get_mut(&pair)?;
+        let ends = self.connections.get_mut(&pair_id)?;
         let (from, to) = (ends[1 - side].node, ends[side].node);
         let link = self.links.get(&(from, to)).copied().unwrap_or_default();
-        // Client frames have no checksum, so their bits are never flipped. In addition, the buffers of session clients
-        // are never split.
+        // Client protocols have no checksums, so the bits of client traffic are never flipped. The buffers of session clients are
+        // also never split.
         let is_session_client = as_session_client(from).or(as_session_client(to)).is_some();
         let is_client_traffic = is_session_client || as_caller(from).or(as_caller(to)).is_some();
         let end = &mut ends[side];
         end.is_arrival_scheduled = false;
         if !end.is_open || end.is_paused || link.is_cut || link.stalled_until > now {
-            self.schedule_arrival(pair, side);
+            self.schedule_arrival(pair_id, side);
             return None;
         }
         let (due_at, mut bytes) = end.inbound.pop_front()?;
@@ -463,8 +463,8 @@ impl VirtualNet {
             bytes[bit / 8] ^= 1 << (bit % 8);
         }
         let event = (end.node, OwnedNetEvent::Bytes { conn: end.conn, bytes });
-        self.schedule_arrival(pair, side);
-        self.propagate_close(pair, 1 - side);
+        self.schedule_arrival(pair_id, side);
+        self.propagate_close(pair_id, 1 - side);
         Some(event)
     }
 
@@ -486,7 +486,7 @@ impl VirtualNet {
             return None;
         }
         self.last_id += 1;
-        let pair = self.last_id;
+        let pair_id = self.last_id;
         let ends = [from, target].map(|node| Endpoint {
             node,
             conn: self.new_conn(node),
@@ -499,11 +499,11 @@ impl VirtualNet {
             is_arrival_scheduled: false,
         });
         for (side, end) in ends.iter().enumerate() {
-            self.ends_by_conn.insert((end.node, end.conn), (pair, side));
+            self.ends_by_conn.insert((end.node, end.conn), (pair_id, side));
         }
         let conn = ends[1].conn;
-        self.connections.insert(pair, ends);
-        self.outbox.push((reply_at, NetTask::SynAck { pair, token }));
+        self.connections.insert(pair_id, ends);
+        self.outbox.push((reply_at, NetTask::SynAck { pair_id, token }));
         Some((target, OwnedNetEvent::Accepted { conn, from: address(from) }))
     }
 }
@@ -516,13 +516,13 @@ pub struct NodeNet<'a> {
 
 impl Net for NodeNet<'_> {
     fn send(&mut self, conn: ConnId, buffer: Vec<u8>) {
-        let Some(&(pair, side)) = self.net.ends_by_conn.get(&(self.node, conn)) else { return };
+        let Some(&(pair_id, side)) = self.net.ends_by_conn.get(&(self.node, conn)) else { return };
         let delay = self.net.random_delay();
         let is_lost = self.net.rng.chance(self.net.options.loss_rate);
         let is_reset = self.net.rng.chance(self.net.options.reset_rate);
         let stall = if is_lost { Nanos::from_millis(self.net.rng.between(200, 1000)) } else { Nanos(0) };
         let now = self.net.now;
-        let ends = self.net.connections.get_mut(&pair).expect("`ends_by_conn` lists only existing connections");
+        let ends = self.net.connections.get_mut(&pair_id).expect("`ends_by_conn` lists only existing connections");
         let local_end = &mut ends[side];
         assert!(local_end.send_buffer.is_none(), "{}: a second send before the first has completed", self.node);
         assert!(!buffer.is_empty(), "{}: an empty send", self.node);
@@ -538,25 +538,25 @@ impl Net for NodeNet<'_> {
         remote_end.inbound.push_back((due_at, bytes));
         // If the window is full, the send completes only after delivery.
         let sent_at = if queued_bytes > WINDOW_BYTES { due_at.plus(delay) } else { now.plus(Nanos(2_000)) };
-        self.net.outbox.push((sent_at, NetTask::SendComplete { pair, side }));
+        self.net.outbox.push((sent_at, NetTask::SendComplete { pair_id, side }));
         if is_reset {
-            self.net.break_pair(pair);
+            self.net.break_pair(pair_id);
         } else {
-            self.net.schedule_arrival(pair, 1 - side);
+            self.net.schedule_arrival(pair_id, 1 - side);
         }
     }
 
     fn pause(&mut self, conn: ConnId, is_paused: bool) {
-        let Some(&(pair, side)) = self.net.ends_by_conn.get(&(self.node, conn)) else { return };
-        self.net.end_mut(pair, side).is_paused = is_paused;
-        self.net.schedule_arrival(pair, side);
+        let Some(&(pair_id, side)) = self.net.ends_by_conn.get(&(self.node, conn)) else { return };
+        self.net.end_mut(pair_id, side).is_paused = is_paused;
+        self.net.schedule_arrival(pair_id, side);
     }
 
     fn close(&mut self, conn: ConnId) {
-        let Some(&(pair, side)) = self.net.ends_by_conn.get(&(self.node, conn)) else { return };
-        self.net.end_mut(pair, side).is_closing = true;
-        self.net.propagate_close(pair, side);
-        self.net.release(pair, side);
+        let Some(&(pair_id, side)) = self.net.ends_by_conn.get(&(self.node, conn)) else { return };
+        self.net.end_mut(pair_id, side).is_closing = true;
+        self.net.propagate_close(pair_id, side);
+        self.net.release(pair_id, side);
     }
 
     fn dial(&mut self, token: u64, to: SocketAddr) {

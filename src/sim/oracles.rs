@@ -21,7 +21,7 @@ use crate::machine::Machines;
 /// The oracles' record of one node, kept across restarts.
 #[derive(Clone, Debug, Default)]
 struct NodeView {
-    /// The log positions at the last check of the current process.
+    /// The node's commit index, durable index, last index and base at the last check.
     commit: Index,
     durable: Index,
     last: Index,
@@ -29,21 +29,21 @@ struct NodeView {
     /// The node has durably held all committed batches up to this index, and must never lose them.
     retained_commit: Index,
     boot: u64,
-    /// The current process has not been checked yet.
+    /// Whether the current process has not been checked yet.
     is_first_check: bool,
-    /// The newest snapshot that the node has verified.
+    /// The index of the newest snapshot that the node has verified.
     snapshot: Index,
-    /// The newest snapshot that the node has reported to its peers.
+    /// The index of the newest snapshot that the node has reported to its peers.
     announced_snapshot: Index,
-    /// The newest snapshot that was checked as a checkpoint.
+    /// The index of the newest checkpoint that `check_checkpoints` has examined.
     checkpoint: Index,
-    /// The sealed snapshot files that the node must keep until its state machine is loaded. `None` once the state
+    /// The completely written snapshot files that the node must keep until its state machine is loaded. `None` once the state
     /// machine is loaded.
     required_snapshots: Option<Vec<File>>,
     has_had_state: bool,
     /// The furthest durable log position since the last truncation.
     highest_durable: LastEntry,
-    /// The number of truncations, installs and replaced slots at the last check.
+    /// The total number of truncations, snapshot installations and replaced slots at the last check.
     log_resets: u64,
     vote: Option<(Epoch, MemberId)>,
     /// On a leader, the epoch and match index of each other member at the last check.
@@ -59,18 +59,19 @@ pub struct Oracles {
     /// The chain and epoch of each committed batch, from index 1 on.
     committed_batches: Vec<(Chain, Epoch)>,
     elections: Elections,
-    /// Batches that the leader of their own epoch has appended.
+    /// The batches that were appended by the leader of the batch's epoch.
     proposed_batches: BTreeSet<(Index, Chain)>,
     views: BTreeMap<NodeId, NodeView>,
-    /// The last base of each replaced disk. Delayed messages may still refer to that base.
+    /// For each node whose disk was replaced, the last base of the old disk's log. Delayed messages may still refer to that base.
     bases: BTreeMap<NodeId, Index>,
-    /// The newest snapshot that each node has had. The snapshot still counts after the disk is replaced.
+    /// The index of the newest snapshot that each node has had. The snapshot still counts after the disk is replaced.
     snapshots: BTreeMap<NodeId, Index>,
     /// Configurations that some leader has used for quorums, by log index.
     configs: BTreeMap<Index, Membership>,
-    /// For each node, a read view of the registers and the view's age in checkpoints. The view includes evicted leaves.
+    /// For each node, a read-only view of its table of registers, and the number of checkpoints since the view was taken. The
+    /// view is taken while some of the table's pages are evicted from memory.
     read_views: BTreeMap<NodeId, Option<(quorate_state::Table, u8)>>,
-    /// State digests by index.
+    /// The first state digest that was seen at each index, and the node that reported it.
     digests: BTreeMap<Index, (NodeId, u128)>,
 }
 
@@ -170,10 +171,10 @@ impl Oracles {
         let prev_commit = self.views[&node_id].commit;
         let from = prev_commit.max(log.base().index);
         if replica.is_leader() && replica.commit() > prev_commit {
-            let (epoch, log_index) = (replica.promised(), replica.commit());
+            let (epoch, commit_index) = (replica.promised(), replica.commit());
             // As in Raft (section 5.4.2), a leader may advance the commit index only to a batch of its own epoch.
-            if log_index > log.base().index && log.epoch(log_index) != Some(epoch) {
-                bail!("4: node {node_id} leads epoch {epoch} and commits batch {log_index} of an older epoch");
+            if commit_index > log.base().index && log.epoch(commit_index) != Some(epoch) {
+                bail!("4: node {node_id} leads epoch {epoch} and commits batch {commit_index} of an older epoch");
             }
         }
         for index in (from.0 + 1..=replica.commit().0).map(Index) {
@@ -263,7 +264,7 @@ impl Oracles {
         {
             bail!("5: node {node_id} replaced the committed batch {}", view.retained_commit);
         }
-        // A base replaces the batches below it only after the superblock records the base (`--native`, seed 333).
+        // A base replaces the batches below it only after the superblock records that base (seed 333 of `--native`).
         view.retained_commit =
             view.retained_commit.max(replica.durable_base().min(Index(self.committed_batches.len() as u64)));
         while let Some(&(chain, _)) = self.committed_batches.get(view.retained_commit.0 as usize)
@@ -308,7 +309,7 @@ impl Oracles {
             view.announced_snapshot = view.announced_snapshot.max(replica.snapshot_index());
         }
         let awaits_state = (replica.is_loading_state() || replica.is_stateless()) && !replica.is_resetting_log();
-        // Only sealed snapshots are required. The node may delete partly fetched snapshots.
+        // Only completely written snapshots are required. The node may delete partly fetched ones.
         let snapshots = contents.iter().rev().take_while(|(file, _)| file.snapshot_index().is_some());
         // A node that has dropped its state to fetch a peer's state needs to keep only its newest snapshot.
         view.has_had_state |= !replica.is_loading_state() && !replica.is_stateless();
@@ -339,8 +340,8 @@ impl Oracles {
         let config_index = replica.log().config_for(base).0;
         let mut configs = local_configs.chain(self.configs.range(config_index..).map(|(_, config)| config));
         let has_quorum = |config: &Membership| config.voters().filter(has_snapshot).count() >= config.majority();
-        // A node may discard a damaged log that its own snapshot covers. Such a log is useless and prevents the node
-        // from leading.
+        // A node may discard a damaged log that its own snapshot covers, because such a log is useless and prevents the node from
+        // leading.
         let was_damaged = view.damaged_slots.range(..=base).next().is_some();
         // Check only voters. A learner or a new node may not know the other members yet, and relies on the leader.
         if replica.config().is_voter(replica.member_id()) && !was_damaged && !configs.any(has_quorum) {
@@ -350,8 +351,9 @@ impl Oracles {
         Ok(())
     }
 
-    /// Invariant 19: every batch that recovery reports as present is intact on disk. Batches up to `watermark` are
-    /// exempt, because recovery trusts their frames and the node detects damage only when it reads them.
+    /// Invariant 19: every batch that recovery reports as present is intact on disk. Batches up to `watermark`, the index that
+    /// the disk had recorded as durable, are exempt. Recovery trusts their frames, and the node detects damage only when it reads
+    /// them.
     pub fn check_recovery(&self, node: NodeId, log: &Log, watermark: Index, disk: &VirtualDisk) -> Result<()> {
         for slot in log.slots().filter(|slot| slot.is_present() && slot.index > watermark) {
             if slot.header.is_some_and(|header| is_corrupt(disk, log, slot.index, &header)) {
@@ -389,7 +391,8 @@ impl Oracles {
     }
 }
 
-/// Whether the log has a location for the batch at `index`, and the bytes there are not the batch with this header.
+/// Whether the disk holds anything other than the intact batch with `header` at the location that `log` gives for `index`. False
+/// if `log` has no such location.
 fn is_corrupt(disk: &VirtualDisk, log: &Log, index: Index, header: &BatchHeader) -> bool {
     let Some(location) = log.location(index) else { return false };
     let image = disk.contents().get(&File::Segment(location.file));

@@ -23,7 +23,8 @@ use crate::targeted_faults::FaultAction;
 use crate::world::{Event, World};
 
 const OUTSIDER_COUNT: usize = 3;
-/// Real elections never reach this epoch. A node that promises it has accepted an outsider's message.
+/// The lowest of the very high epochs that outsiders send. Real elections never reach it, so a node that promises such an epoch
+/// has accepted an outsider's message.
 pub const FORGED_EPOCH_MIN: u64 = 1 << 31;
 
 #[derive(Default)]
@@ -32,7 +33,7 @@ pub struct Outsiders {
     pub(super) former_members: Vec<MemberId>,
     pub(super) exchanges: Exchanges,
     dial_count: u64,
-    /// Until this time, one voter is partitioned while the membership changes.
+    /// The time until which node 1 is partitioned while the membership changes.
     isolated_until: Nanos,
 }
 
@@ -55,7 +56,7 @@ impl World {
         world
     }
 
-    /// Records that this disk no longer belongs to a member.
+    /// Records that the disk with this member id no longer belongs to a member, so that outsiders may pose as it.
     pub(super) fn record_former_member(&mut self, member_id: MemberId) {
         if let Some(outsiders) = self.outsiders.as_mut().filter(|_| member_id.incarnation != Incarnation::UNKNOWN) {
             outsiders.former_members.push(member_id);
@@ -109,8 +110,8 @@ impl World {
         self.outsiders.iter_mut().for_each(|outsiders| drop(outsiders.exchanges.remove(&(index, conn))));
     }
 
-    /// Picks the identity that an outsider presents to node `to`. Avoids identities that the node may still consider
-    /// members and therefore cannot reject. A lagging node may even learn of a former member's addition later.
+    /// Picks the identity that an outsider presents to node `to`. Avoids identities that the node may still consider members and
+    /// therefore cannot reject. That includes all former members while the node lags, because it may yet replay their addition.
     fn pick_identity(&mut self, to: NodeId) -> MemberId {
         let unknown_id = MemberId { id: NodeId(9), incarnation: Incarnation(self.fault_rng.next_u64()) };
         let wrong_incarnation = MemberId { id: NodeId(to.0 % self.swarm.voters + 1), ..unknown_id };
@@ -127,7 +128,8 @@ impl World {
         if could_be_member { unknown_id } else { member_id }
     }
 
-    /// Partitions a voter, changes the membership repeatedly, and kills the leader when the voter returns.
+    /// Occasionally partitions node 1, changes the membership repeatedly in its absence, and kills the leader when node 1
+    /// returns.
     fn isolate_during_changes(&mut self) {
         let Some(outsiders) = &self.outsiders else { return };
         if self.phase != Phase::Faults || self.swarm.voters < 3 {

@@ -12,7 +12,7 @@ const HEALING_OPS_MIN: u64 = 100;
 const FAULT_PHASE_MAX: Nanos = Nanos(10_000_000_000);
 /// The time limit for each phase after the faults, in virtual time.
 const RECOVERY_TIMEOUT: Nanos = Nanos(20_000_000_000);
-/// Extra time for the last Consul sessions to expire.
+/// The extra time that the converging phase gets for the last Consul sessions to expire.
 const CONSUL_EXPIRY_GRACE: Nanos = Nanos(22_000_000_000);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,7 +23,7 @@ pub enum Phase {
     Healing,
     /// The clients have stopped, and all members must reach the same state.
     Converging,
-    /// Every copy of one batch is damaged. A node must report the loss, and no node may lead.
+    /// Every copy of one batch, or every snapshot, is damaged. A node must report the loss, and no node may lead.
     DataLoss,
     Finished,
 }

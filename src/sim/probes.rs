@@ -1,5 +1,5 @@
-//! Simulates the network probes of Consul health checks, in place of the runtime's `probes.rs`. A host responds unless
-//! its link is cut. A service's port accepts connections unless the simulated host has closed it.
+//! Simulates the network probes of Consul health checks, in place of the runtime's `probes.rs`. A probed host responds unless its
+//! link is cut. A service's port accepts connections unless the simulated host has closed it.
 
 use std::cell::RefCell;
 
@@ -41,7 +41,7 @@ impl World {
             if let Some(Err(error)) = self.catalog_oracle().map(|oracle| oracle.record_probe(node, &endpoint, now)) {
                 self.fail(error);
             }
-            // Some probes take so long that another server owns the check when they finish.
+            // Some probes take so long that another server has taken over the health check by the time they finish.
             let is_slow = self.phase == Phase::Faults && self.rng.chance(0.1);
             let max_delay = if is_slow { RESPONSE_TIMEOUT.0 * 2 } else { 20_000_000 };
             let (boot, delay) = (self.machines[node].boot, Nanos(self.rng.between(100_000, max_delay)));

@@ -35,7 +35,7 @@ pub struct RunResult {
     pub summary: String,
 }
 
-/// Runs the world of this seed. With `prints_trace`, prints a trace.
+/// Runs the world of this seed. If `prints_trace` is set, prints the world's parameters and every event.
 pub fn run(scenario: Scenario, seed: u64, prints_trace: bool) -> RunResult {
     let mut world = match scenario {
         Scenario::Plain => World::new(seed),
@@ -65,7 +65,7 @@ pub fn run(scenario: Scenario, seed: u64, prints_trace: bool) -> RunResult {
 mod tests {
     use super::*;
 
-    /// All randomness comes from the seed, so a failure can be replayed.
+    /// Checks that a seed gives the same trace twice, which is what allows a failure to be replayed.
     #[test]
     fn a_seed_gives_the_same_run_twice() {
         assert_deterministic(1..=1);

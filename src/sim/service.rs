@@ -1,4 +1,4 @@
-//! Passes the register clients' requests to the nodes, and the responses back.
+//! Passes the requests of the register realm's clients to the nodes, and returns the responses to the clients.
 
 use quorate_base::{Nanos, NodeId};
 use quorate_pipeline::message::EdgeOut;
@@ -18,7 +18,7 @@ fn decode_replies(items: &[(u64, u32)], bytes: &[u8]) -> impl Iterator<Item = (u
 }
 
 impl World {
-    /// Handles the messages that a node has sent to its virtual edges.
+    /// Handles the responses that a node has sent to its virtual edges, which stand in for the edge stages (see `clients`).
     pub(super) fn collect_responses(&mut self, node: NodeId) {
         let now = self.now;
         let machine = &mut self.machines[node];
@@ -79,9 +79,9 @@ impl World {
                 self.schedule(think_time, Event::Client(request_ref.client));
             }
         }
-        let endpoints = self.machines.members();
+        let member_nodes = self.machines.members();
         for request_ref in lost_requests {
-            if self.clients.on_unknown_outcome(request_ref, &endpoints) {
+            if self.clients.on_unknown_outcome(request_ref, &member_nodes) {
                 self.schedule(Nanos::from_millis(1), Event::Client(request_ref.client));
             }
         }
@@ -100,19 +100,19 @@ impl World {
             if self.now < self.quiet_until && self.is_fault_phase() {
                 return self.schedule(Nanos::from_millis(20), Event::Client(client));
             }
-            // Clients slow down once the run has enough responses.
+            // Clients slow down once enough operations have been acknowledged for this phase.
             if has_enough_acks && self.rng.chance(0.9) {
                 return self.schedule(Nanos::from_millis(100), Event::Client(client));
             }
         }
-        let endpoints = self.machines.members();
-        let (request, next_step_at) = self.clients.step(self.now, client, &endpoints);
+        let member_nodes = self.machines.members();
+        let (request, next_step_at) = self.clients.step(self.now, client, &member_nodes);
         if let Some(request) = request {
             let machine = &mut self.machines[request.node];
             if machine.paused_until > self.now
                 || !machine.process.as_mut().is_some_and(|process| process.submit(&request))
             {
-                self.clients.on_rejected(client, &endpoints);
+                self.clients.on_rejected(client, &member_nodes);
                 return self.schedule(Nanos::from_millis(20), Event::Client(client));
             }
             self.wake(request.node, Nanos(2_000));

@@ -19,8 +19,8 @@ use crate::net::{ClientSocket, DialState, OwnedNetEvent, SocketEvent, VirtualNet
 use crate::phases::Phase;
 use crate::world::{Event, World};
 
-/// The timeout of a connection attempt, which is longer than the network's dial timeout. A server that dies while it
-/// accepts the connection never responds.
+/// The client's own timeout for a connection attempt, which is longer than the network's. It is needed because a server that dies
+/// while it accepts the connection never responds.
 const CONNECT_TIMEOUT: Nanos = Nanos(5_000_000_000);
 
 /// A client and its socket.
@@ -64,8 +64,8 @@ pub struct SessionClients {
 }
 
 impl SessionClients {
-    /// Generates a configuration with several voters, so that a node can be partitioned from a majority. The
-    /// configuration disables `Fault::ChangeMembers` and the epilogue.
+    /// Generates a world's parameters with several voters, so that a node can be partitioned from a majority. Disables
+    /// `Fault::ChangeMembers` and the final faults of the module `epilogue`.
     pub fn random_swarm(rng: &mut Rng) -> SwarmConfig {
         let mut swarm = SwarmConfig::random_replicated(rng);
         swarm.enabled_faults.retain(|kind| *kind != Fault::ChangeMembers);
@@ -136,7 +136,7 @@ impl World {
         matches!(step, Some(ScriptStep::WritesPaused | ScriptStep::TransferringBack | ScriptStep::Finished))
     }
 
-    /// Describes why the session clients keep the run from ending.
+    /// Describes why the session clients keep the run from ending, or returns `None` if they do not.
     pub(crate) fn sessions_busy_reason(&self) -> Option<String> {
         let mut clients = self.session_clients.as_ref()?.clients.iter().map(|slot| &slot.client);
         let client = clients.find(|client| client.session.is_open && client.has_pending())?;
@@ -146,23 +146,23 @@ impl World {
     /// Runs one step of a client.
     pub(crate) fn step_session_client(&mut self, index: usize) {
         let Some(mut pool) = self.session_clients.take() else { return };
-        let endpoints = self.machines.members();
+        let member_nodes = self.machines.members();
         let is_quiet = self.phase != Phase::Faults && pool.script_step != ScriptStep::NotStarted;
         let now = self.now;
         self.net.now = now;
         let timeout = pool.timeout;
         let acked_zxid = pool.clients.iter().map(|slot| slot.client.last_write_zxid).max().unwrap_or(0);
         let slot = &mut pool.clients[index];
-        // Every third client only pings. A pending write would block all responses, and so hide a partitioned server
-        // that responds to pings.
-        let request_rate = if is_quiet || index.is_multiple_of(3) { 0.0 } else { 0.4 };
+        // Every third client sends only pings. A pending write blocks all later responses of its session, and would hide the bug
+        // that a partitioned server still responds to pings.
+        let request_chance = if is_quiet || index.is_multiple_of(3) { 0.0 } else { 0.4 };
         let is_idle = is_quiet && slot.client.session.is_open && !slot.client.has_pending();
         let rng = &mut slot.client.rng;
         let pause = Nanos(rng.between(1_000_000, 20_000_000));
         match slot.socket.state {
             _ if slot.silent_until > now => {}
             DialState::Disconnected if rng.chance(0.3) => {
-                let to = *rng.pick(&endpoints);
+                let to = *rng.pick(&member_nodes);
                 self.log(|| format!("  client {index} connects to node {to}"));
                 slot.socket.dial(&mut self.net, to);
                 self.stats.session_reconnects += u64::from(slot.client.session.id != 0);
@@ -185,15 +185,15 @@ impl World {
             }
             DialState::Connected(_) if slot.client.session.is_open => {
                 let was_closing = slot.client.is_closing();
-                let out =
-                    if was_closing { Vec::new() } else { slot.client.next_requests(now, request_rate, acked_zxid) };
+                let request_bytes =
+                    if was_closing { Vec::new() } else { slot.client.next_requests(now, request_chance, acked_zxid) };
                 if slot.client.is_closing() && !was_closing {
                     self.log(|| format!("  client {index} closes its session"));
                     pool.oracle.on_close_request(slot.client.session.id);
                 }
-                if !out.is_empty() {
+                if !request_bytes.is_empty() {
                     self.log(|| format!("  client {index} waits for {:?}", slot.client.session.pending));
-                    slot.socket.send(&mut self.net, &out);
+                    slot.socket.send(&mut self.net, &request_bytes);
                 }
             }
             _ => {}
@@ -241,8 +241,8 @@ impl World {
         self.session_clients = Some(pool);
     }
 
-    /// Records that a node has received bytes from a client. `is_current_conn` is false if the client has closed the
-    /// connection.
+    /// Records that `node` has received bytes from the client with the index `from`. `is_current_conn` is false if the client has
+    /// closed that connection.
     pub(crate) fn record_session_contact(&mut self, node: NodeId, from: usize, is_current_conn: bool) {
         let Some(pool) = &mut self.session_clients else { return };
         let client = &pool.clients[from].client;
@@ -276,15 +276,15 @@ impl World {
         self.machines.members().into_iter().try_for_each(|node| pool.check_final_state(&self.machines[node]))
     }
 
-    /// Advances the script and returns true when it has finished. The script does not start until `has_recovered` is
-    /// true.
+    /// Advances the script that follows the fault phase, and returns true when it has finished. The script does not start until
+    /// `has_recovered` is true.
     pub(crate) fn advance_script(&mut self, has_recovered: bool) -> bool {
         let Some(pool) = &self.session_clients else { return has_recovered };
         let (now, timeout, script_step) = (self.now, pool.timeout, pool.script_step);
         let elapsed = now.since(pool.step_started_at);
         let next_step = match (script_step, self.leader()) {
             (ScriptStep::NotStarted, Some(_)) if has_recovered => ScriptStep::WritesPaused,
-            // Wait long enough that a new leader would expire the sessions if it counted from the last write.
+            // Wait so long that a new leader would expire the sessions if it wrongly measured their timeouts from the last write.
             (ScriptStep::WritesPaused, Some(leader)) if elapsed > Nanos(timeout.0 * 2) => {
                 if self.fault_rng.chance(0.5) {
                     ScriptStep::CrashLeader(leader, now.plus(Nanos(1_000 * self.fault_rng.between(500, 60_000))))

@@ -30,11 +30,11 @@ stats! {
     crashes,
     crashes_in_recovery,
     halts,
-    /// Clusters that raised their feature level.
+    /// The number of worlds in which the cluster raised its feature level.
     level_upgrades,
     /// Nodes that halted because their build did not support the new feature level.
     outdated_builds,
-    /// Acknowledged operations.
+    /// The number of client operations that were acknowledged.
     acked_ops,
     /// Operations whose outcome stayed unknown.
     unknown_outcomes,
@@ -44,7 +44,7 @@ stats! {
     truncations,
     /// Recoveries that found the end of the log torn.
     torn_tails,
-    /// Repairs, by kind of damage.
+    /// The number of batch bodies that were repaired.
     repaired_bodies,
     repaired_frames,
     repaired_superblocks,
@@ -55,9 +55,9 @@ stats! {
     /// Completed checkpoints.
     checkpoints,
     checkpoints_abandoned,
-    /// Restarts caused by a damaged leaf that was found after the node had begun to serve.
+    /// Restarts caused by a damaged table page that was found after the node had begun to serve requests.
     damaged_leaf_restarts,
-    /// Leaves that were read with a blocking call.
+    /// Table pages that were read with a blocking call.
     blocking_reads,
     evicted_leaves,
     repaired_leaves,
@@ -67,10 +67,10 @@ stats! {
     /// How often a segment file was reused.
 segment_reuses,
     member_changes,
-    /// Reads whose leader changed before they were confirmed.
+    /// Reads that failed because the leader stepped down before it had confirmed them.
     read_races,
     lease_reads,
-    /// Histories that passed the revision check but exceeded the limit of the linearizability search.
+    /// Histories that passed `check_revision_order`, but were too complex for the linearizability search.
     searches_abandoned,
     rejected_frames,
     torn_writes,
@@ -92,35 +92,36 @@ segment_reuses,
     states_lost,
     /// Worlds in which every snapshot was damaged at the end.
     all_snapshots_lost,
-    /// For `--sessions`: responses, watch events, events delivered after a reconnect, resumed sessions and expired
-    /// sessions.
+    /// The five `session` counters are for `--sessions`: responses, watch events, events delivered after a reconnection, resumed
+    /// sessions and expired sessions.
     session_replies,
     session_events,
     session_catch_up_events,
     session_reconnects,
     sessions_expired,
-    /// For native clients: responses, watch events, retried requests, watches cancelled by compaction, and expired
-    /// leases and sessions.
+    /// This counter and the next four are for native clients: responses, watch events, retried requests, watches cancelled by
+    /// compaction, and expired leases and sessions.
     native_replies,
     native_events,
     native_retries,
     watches_compacted,
     leases_expired,
-    /// Rejected messages and admin commands from non-members.
+    /// Rejected messages from non-members.
     outsider_messages,
     admin_commands_rejected,
-    /// For etcd clients: responses, watch events, progress notifications and lease renewals.
+    /// This counter and the next three are for etcd clients: responses, watch events, progress notifications and lease renewals.
     etcd_replies,
     etcd_events,
     etcd_progress,
     leases_renewed,
-    /// For Consul clients: responses, results of blocking queries, expired sessions and checks, and probes.
+    /// The `consul` counters are for Consul clients: responses, results of blocking queries, expired sessions and checks, and
+    /// probes.
     consul_replies,
     consul_blocking_replies,
     consul_expired,
     consul_probes,
-    /// For ZooKeeper clients in `--native`: responses, watch events, removed container and TTL znodes, and failed
-    /// multis.
+    /// This counter and the next three are for ZooKeeper clients in `--native`: responses, watch events, removed container and
+    /// TTL znodes, and failed `multi` requests.
     zk_replies,
     zk_events,
     nodes_reaped,
@@ -129,11 +130,12 @@ segment_reuses,
     uncommitted_batches_lost,
     /// Worlds in which damage to several disks destroyed committed data, and a node reported it.
     election_deadlocks,
-    /// Reports that no node can lead.
+    /// How often a node reported that no voter can be elected.
     alarms,
     /// How often all members were killed and one returned alone.
     outages,
-    /// Local reads that a node served shortly after startup while it had no leader, by door.
+    /// The `leaderless` counters, one per door, count local reads that a node served shortly after startup while it had no
+    /// leader.
     leaderless_native,
     leaderless_etcd,
     leaderless_consul,
@@ -141,14 +143,14 @@ segment_reuses,
 }
 
 impl Stats {
-    /// Adds the counts of a recovery.
+    /// Adds the counts from one recovery of a journal.
     pub fn add_recovery(&mut self, report: &RecoveryReport) {
         self.torn_tails += u64::from(report.truncation.is_some());
         self.repaired_frames += report.frames_repaired;
         self.repaired_superblocks += report.bad_superblocks;
     }
 
-    /// Adds a process's counts when the process or the run ends.
+    /// Adds the counts of a node's process. Called when the process or the run ends.
     pub fn add_process(&mut self, core: &CoreStages) {
         let replica_stats = core.order.replica().stats;
         let checkpoints = &core.order.volume().checkpoints;

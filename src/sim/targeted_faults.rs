@@ -32,11 +32,11 @@ pub enum Trigger {
     ChangeProposed,
     /// The node has verified a snapshot.
     SnapshotSaved,
-    /// The leader has sent `TimeoutNow` to the transferee.
+    /// The leader has sent `TimeoutNow` to the target of a leadership transfer.
     TimeoutNowSent,
 }
 
-/// The triggers that `Fault::AtTrigger` chooses from. A repeated trigger is twice as likely.
+/// The triggers that `Fault::AtTrigger` chooses from. A trigger that is listed twice is twice as likely.
 const TRIGGERS: [Trigger; 8] = [
     Trigger::Truncated,
     Trigger::DurableAfterTruncation,
@@ -76,7 +76,8 @@ pub struct Trap {
 pub struct ObservedState {
     boot: u64,
     truncations: u64,
-    /// The first index after a truncation. `Trigger::DurableAfterTruncation` occurs when it is durable again.
+    /// The index of the first batch that the last truncation removed. `Trigger::DurableAfterTruncation` occurs when the log is
+    /// durable up to this index again.
     truncated_at: Option<Index>,
     installs: u64,
     promised: Epoch,
@@ -206,7 +207,7 @@ impl World {
         self.set_trap(trigger, action, remaining_count);
     }
 
-    /// Sets a trap that may stop a leader before it commits a membership change.
+    /// Sets a trap that may partition a leader, or cut its power, before it commits a membership change.
     pub(super) fn trap_member_change(&mut self) {
         let action = *self.fault_rng.pick(&[FaultAction::Isolate, FaultAction::Isolate, FaultAction::PowerLoss]);
         self.set_trap(Trigger::ChangeProposed, action, 1);
@@ -296,8 +297,8 @@ impl World {
         self.schedule(Nanos::from_millis(50), Event::FaultStep(FaultStep::PartitionFollower(leader, follower)));
     }
 
-    /// Step 2: partitions one follower from the leader. That follower will campaign, and the other followers will
-    /// reject its vote requests.
+    /// Step 2 of `Fault::ForgottenLease`: partitions one follower from the leader. That follower will campaign, and the other
+    /// followers will reject its vote requests.
     pub(super) fn partition_follower(&mut self, leader: NodeId, follower: NodeId) {
         let timeout_ms = self.swarm.election_timeout_ms;
         self.cut_links(vec![(leader, follower), (follower, leader)], Nanos::from_millis(4 * timeout_ms));
@@ -305,7 +306,7 @@ impl World {
         self.schedule(Nanos::from_millis(5 * timeout_ms / 2), Event::FaultStep(step));
     }
 
-    /// Step 3: restarts the other followers and partitions the leader.
+    /// Step 3 of `Fault::ForgottenLease`: restarts the other followers and partitions the leader.
     pub(super) fn restart_followers(&mut self, leader: NodeId, follower: NodeId) {
         if self.leader() != Some(leader) {
             return;
@@ -330,8 +331,8 @@ impl World {
     // Disk faults.
 
     pub(super) fn corrupt_tail(&mut self, node: NodeId) {
-        // Damage only a committed batch. An uncommitted batch may have no other copy, and the cluster could then never
-        // determine its outcome.
+        // Damage only a committed batch. An uncommitted batch may have no other copy, and the cluster could then never determine
+        // whether it was committed.
         let commit_index = self.oracles.commit_index();
         let index = self.machines[node].replica().map(|replica| replica.durable().min(commit_index));
         if index.is_some_and(|index| self.corrupt_batch(node, index, false)) {

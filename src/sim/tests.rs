@@ -16,11 +16,11 @@ use crate::net::{self, NetOptions};
 use crate::run::{Scenario, run};
 use crate::world::World;
 
-/// Creates a world whose only faults are jumps of the wall clock.
-fn fault_free_world(seed: u64, voters: u8) -> World {
+/// Creates a world with `voter_count` voters, whose only faults are jumps of the wall clock.
+fn fault_free_world(seed: u64, voter_count: u8) -> World {
     let mut rng = Rng::new(seed);
     let mut swarm = SwarmConfig::random(&mut rng);
-    swarm.voters = voters;
+    swarm.voters = voter_count;
     swarm.wipeable_node = None;
     swarm.enabled_faults = vec![Fault::WallJump];
     swarm.disk_options = DiskOptions::default();
@@ -71,8 +71,8 @@ fn change_members(world: &mut World, node: NodeId, change: MemberChange) -> Chan
     first_outcome(world).unwrap()
 }
 
-/// Regression: the removed leader's response was lost or ignored. The change succeeded, but after five seconds the
-/// client received "outcome unknown".
+/// Checks that a client of a follower learns that its request to remove the leader has succeeded, although the response comes
+/// from a node that is no longer a member.
 #[test]
 fn a_follower_reports_the_removal_of_the_leader() {
     for seed in 1..=4 {
@@ -84,8 +84,7 @@ fn a_follower_reports_the_removal_of_the_leader() {
     }
 }
 
-/// Regression: a new node that had just reported ready could not be promoted yet, and blocked the addition of the next
-/// node.
+/// Checks that a new node that reports itself ready can be promoted at once, and does not block the addition of the next node.
 #[test]
 fn a_ready_learner_can_be_promoted_immediately() {
     let [node_4, node_5] = [4, 5].map(NodeId);
@@ -100,7 +99,7 @@ fn a_ready_learner_can_be_promoted_immediately() {
         run_until(&mut world, "the node is ready", |world| {
             let Some(process) = &world.machines[node_4].process else { return false };
             let status = process.core.order.status(world.now);
-            // The same condition as in `/readyz`.
+            // This is the condition that `/readyz` checks.
             status.serving && status.is_bootstrapped && status.leader_commit.0.saturating_sub(status.applied.0) <= 100
         });
         let next_change = if is_voter { add(node_5, false) } else { MemberChange::Promote { node: node_4 } };
@@ -108,7 +107,7 @@ fn a_ready_learner_can_be_promoted_immediately() {
     }
 }
 
-/// A replica whose state differs from all others halts with instructions for the operator.
+/// Checks that a replica whose state differs from that of all others halts with instructions for the operator.
 #[test]
 fn a_replica_whose_state_differs_is_quarantined() {
     let run_tampered = |seed| {
@@ -125,7 +124,7 @@ fn a_replica_whose_state_differs_is_quarantined() {
     }
 }
 
-/// Removed members that still know the secret send admin commands and impersonate members. See `impostors`.
+/// Checks that admin commands from removed members that still know the cluster secret are rejected. See the module `impostors`.
 #[test]
 fn commands_of_removed_members_are_rejected() {
     let mut rejected_count = 0;
@@ -137,7 +136,7 @@ fn commands_of_removed_members_are_rejected() {
     assert!(rejected_count > 0, "no admin command was rejected");
 }
 
-/// Invariant 34: a leader that cannot write steps down within one election timeout and reports the failure.
+/// Invariant 34: a leader whose disk fails halts within two election timeouts, and another node takes over.
 #[test]
 fn a_leader_whose_disk_fails_is_replaced() {
     for seed in 1..=8 {
@@ -157,8 +156,8 @@ fn a_leader_whose_disk_fails_is_replaced() {
     }
 }
 
-/// All members are killed and one restarts. It must apply the batches that it knew to be committed, even without a
-/// leader. Regression: the node knew only the commit index of the last election, and showed an empty state.
+/// Checks that a member that restarts alone, after all members were killed, applies the batches that it knew to be committed.
+/// There is no leader that could tell it the commit index.
 #[test]
 fn an_isolated_member_knows_its_commit_index() {
     for seed in 1..=8 {
@@ -177,9 +176,8 @@ fn an_isolated_member_knows_its_commit_index() {
     }
 }
 
-/// Regression: the disk had space for snapshots but not for a third segment, so the log stayed full. The leader
-/// accepted no writes, did not step down, and triggered one snapshot after another. Its followers kept all these
-/// snapshots.
+/// Checks that the cluster keeps serving writes, and that snapshots do not pile up, if the leader's log stays full. The leader's
+/// disk has space for snapshots, but not for another log segment.
 #[test]
 #[ignore = "slow: fills the logs of three clusters"]
 fn a_leader_whose_log_stays_full_is_replaced() {
@@ -201,8 +199,8 @@ fn a_leader_whose_log_stays_full_is_replaced() {
     }
 }
 
-/// All members restart, one with an old copy of its disk. Regression: that member repeated a boot count, so the cluster
-/// dropped its clients' writes as duplicates.
+/// Checks that the cluster keeps working if all members restart, one of them with an old copy of its disk. If that member
+/// repeated a boot count, the cluster would drop its clients' writes as duplicates.
 #[test]
 fn an_old_disk_copy_is_accepted_after_all_nodes_restart() {
     let serve = |world: &mut World| {
@@ -211,7 +209,7 @@ fn an_old_disk_copy_is_accepted_after_all_nodes_restart() {
     };
     for seed in 1..=6 {
         let mut world = fault_free_world(seed, 3);
-        // End the fault phase after enough responses.
+        // Require no further faults or crashes, so that the fault phase ends once enough operations are acknowledged.
         world.swarm.fault_count = 0;
         world.stats.crashes = 1;
         serve(&mut world);
@@ -219,7 +217,7 @@ fn an_old_disk_copy_is_accepted_after_all_nodes_restart() {
         world.kill(NodeId(2), false);
         world.start_after(NodeId(2), Nanos::from_millis(10));
         serve(&mut world);
-        // The restore would lose a batch that only node 2 and one other node have stored.
+        // Restoring the old copy would otherwise destroy one of the only two copies of a committed batch.
         run_until(&mut world, "both other nodes have the log of node 2", |world| {
             let replicas = [1, 2, 3].map(|id| world.machines[NodeId(id)].replica());
             matches!(replicas, [Some(one), Some(two), Some(three)] if one.durable().min(three.durable()) >= two.last_index())
@@ -234,7 +232,7 @@ fn an_old_disk_copy_is_accepted_after_all_nodes_restart() {
     }
 }
 
-/// No disk has space for another file. Regression: leadership moved between the equally full nodes once a second.
+/// Checks that leadership does not keep moving between nodes if none of their disks has space for another file.
 #[test]
 fn leadership_is_stable_when_all_disks_are_full() {
     for seed in 1..=3 {
@@ -251,8 +249,8 @@ fn leadership_is_stable_when_all_disks_are_full() {
     }
 }
 
-/// One node loses a batch, another loses the snapshot that covers it, and the third never had either. Each loss alone
-/// is repairable, but the combination is not. Regression: no node halted, so no node reported the problem.
+/// Checks that a node reports the election deadlock if one node has lost a batch, another has lost the snapshot that covers it,
+/// and the third never had either. Each loss alone is repairable, but the combination is not.
 #[test]
 fn a_cluster_without_an_electable_node_reports_it() {
     let [log_holder, snapshot_holder, lagging_node] = [1, 2, 3].map(NodeId);

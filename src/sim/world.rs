@@ -34,7 +34,7 @@ use crate::sessions::SessionClients;
 use crate::stats::Stats;
 use crate::targeted_faults::{FaultAction, Trap};
 
-/// A node that runs more turns than this without sleeping is in a busy loop.
+/// A node that runs more than this many turns without sleeping counts as being in a busy loop.
 const BUSY_TURNS_MAX: u32 = 20_000;
 /// The salt for the seeds of worlds with session clients, which makes them differ from plain worlds.
 const SESSIONS_SEED_SALT: u64 = 0x7a6b << 32;
@@ -46,7 +46,7 @@ pub const SPARE_MACHINES: u8 = 2;
 #[derive(Debug)]
 pub enum Event {
     Turn { node: NodeId, boot: u64, due_at: Nanos },
-    Disk { node: NodeId, boot: u64, operation: u64 },
+    Disk { node: NodeId, boot: u64, op_id: u64 },
     Net(NetTask),
     Client(usize),
     SessionClient(usize),
@@ -64,7 +64,7 @@ pub enum Event {
     FirstSeconds,
 }
 
-/// A running hash of all events. With `is_printed`, the run also prints a trace.
+/// A running hash of all events. If `is_printed` is set, the run also prints the events.
 #[derive(Debug, Default)]
 pub struct Trace {
     pub hash: u64,
@@ -86,7 +86,7 @@ pub struct World {
     /// The scheduled events, ordered by time, then by a random tie-breaker, then by insertion.
     events: BTreeMap<(Nanos, u32, u64), Event>,
     event_sequence: u64,
-    /// The generator for tie-breakers and the duration of turns.
+    /// The generator for the tie-breakers between simultaneous events, and for the duration of turns.
     pub(super) rng: Rng,
     /// The generator for faults and their timing.
     pub fault_rng: Rng,
@@ -224,8 +224,8 @@ impl World {
 
     /// Formats the initial members' disks, and schedules the start of the nodes, the clients and the faults.
     fn bootstrap(&mut self) {
-        // In half of the worlds, the initial configuration lists the members' incarnations. Otherwise the members must
-        // exchange them during bootstrap.
+        // In half of the worlds, the initial configuration lists the members' incarnations. In the others, the members must learn
+        // them from each other before the first election.
         let pins_incarnations = self.seed % 4 < 2 || self.swarm.has_outsiders;
         let initial_member = |id: NodeId| {
             let incarnation = if pins_incarnations { self.next_incarnation(id) } else { Incarnation::UNKNOWN };
@@ -249,7 +249,8 @@ impl World {
     pub fn format(&mut self, node: NodeId, config: Membership) {
         let params = self.swarm.params;
         let incarnation = self.next_incarnation(node);
-        // The first boot count may be lower than that of the previous disk, as if the clock had gone back.
+        // Derive the first boot count from the random incarnation. It may thus be lower than that of the previous disk, as if the
+        // wall clock had gone back.
         let boot = BootCount(incarnation.0 >> 20);
         let previous_incarnation = std::mem::replace(&mut self.machines[node].incarnation, incarnation);
         self.record_former_member(MemberId { id: node, incarnation: previous_incarnation });
@@ -321,12 +322,12 @@ impl World {
                     self.turn(node);
                 }
             }
-            Event::Disk { node, boot, operation } => {
+            Event::Disk { node, boot, op_id } => {
                 let machine = &mut self.machines[node];
                 if machine.boot == boot
-                    && let Some(io_event) = machine.disk.complete(operation)
+                    && let Some(io_event) = machine.disk.complete(op_id)
                 {
-                    self.trace.mix(operation);
+                    self.trace.mix(op_id);
                     self.deliver(node, IoEvent::Disk(io_event));
                 }
             }
@@ -398,8 +399,8 @@ impl World {
         for index in 0..self.machines.0.len() {
             let machine = &mut self.machines.0[index];
             let (node, boot) = (machine.id, machine.boot);
-            for (due_at, operation) in std::mem::take(&mut machine.disk.outbox) {
-                self.schedule(Nanos(due_at.0.saturating_sub(self.now.0)), Event::Disk { node, boot, operation });
+            for (due_at, op_id) in std::mem::take(&mut machine.disk.outbox) {
+                self.schedule(Nanos(due_at.0.saturating_sub(self.now.0)), Event::Disk { node, boot, op_id });
             }
         }
         for (due_at, task) in std::mem::take(&mut self.net.outbox) {
@@ -407,7 +408,7 @@ impl World {
         }
     }
 
-    // The processes.
+    // Running the nodes' processes.
 
     fn deliver(&mut self, node: NodeId, io_event: IoEvent) {
         let now = self.now;
@@ -534,11 +535,11 @@ impl World {
         if self.phase == Phase::DataLoss {
             self.epilogue.loss_report = Some(error);
         } else if self.has_unrecoverable_batch(node) {
-            // Reporting the loss and halting is correct here. The run cannot continue.
+            // It is correct for the node to report the loss and halt, but the run cannot continue.
             self.stats.uncommitted_batches_lost += 1;
             return self.enter_phase(Phase::Finished);
         } else if machine.max_level == self.swarm.feature_level && error.contains("start the newer release") {
-            // All other nodes have the newer build, so this node restarts with the newer build too.
+            // The cluster has raised its feature level, so this node must restart with the newer build.
             self.feature_level = self.swarm.feature_level + 1;
             self.stats.outdated_builds += 1;
         } else if machine.disk.extent_store.is_restart_requested() {

@@ -11,14 +11,14 @@ use quorate_doors::zk::wire::{self, xid};
 use quorate_realms::tree::jute::{DecodeError, Reader, Write};
 use quorate_realms::tree::ops::op;
 
-/// A session that outlives its connections. `R` is the workload's record of a pending request.
+/// A session, which outlives its connections. `R` is the type in which the workload describes a pending request.
 pub struct Session<R> {
-    /// 0 until a server has assigned an id.
+    /// The session id, or 0 until a server has assigned one.
     pub id: u64,
     password: Vec<u8>,
     /// The highest zxid in any response.
     pub last_zxid: u64,
-    /// The handshake of the current connection is complete.
+    /// Whether the handshake of the current connection is complete.
     pub is_open: bool,
     /// The requests that await a response, with their xids, oldest first.
     pub pending: VecDeque<(i32, R)>,
@@ -32,7 +32,7 @@ pub struct Session<R> {
 /// A frame from the server.
 pub enum Frame<R> {
     Connected,
-    /// The server has rejected the handshake. The workload must call `abandon`.
+    /// The server has rejected the handshake, because the session has expired. The workload must call `Session::abandon`.
     Expired,
     /// A watch event. `zxid` is -1 if the change happened while the client was disconnected.
     Event {
@@ -79,7 +79,8 @@ impl<R> Session<R> {
         out
     }
 
-    /// Appends a request to `out`. `next_frame` returns `request` with the response.
+    /// Appends a request with the opcode `code` and the encoded `record` to `out`. `next_frame` later returns `request` together
+    /// with the response.
     pub fn send(&mut self, now: Nanos, out: &mut Vec<u8>, code: i32, record: &[u8], request: R) {
         self.sent_count += 1;
         self.sent_at = now;
@@ -133,8 +134,8 @@ impl<R> Session<R> {
         self.inbox.extend_from_slice(bytes);
     }
 
-    /// Takes the next complete frame from the received bytes. `is_alive` returns whether the committed state contains a
-    /// session.
+    /// Takes the next complete frame from the received bytes. `is_alive` returns whether the committed state contains the session
+    /// with a given id.
     pub fn next_frame(&mut self, now: Nanos, is_alive: impl Fn(u64) -> bool) -> Result<Option<Frame<R>>> {
         let next_frame = wire::take_frame(&self.inbox, u32::MAX >> 1).map_err(|error| anyhow!("{error}"))?;
         let Some((body, size)) = next_frame else { return Ok(None) };
@@ -205,7 +206,8 @@ pub fn read_record(path: &[u8], watch: bool) -> Vec<u8> {
     record
 }
 
-/// Encodes the record of a delete or a check with its version, or of `AddWatch` with its mode.
+/// Encodes a request record that consists of a path and a number: the version for `delete` and `check`, or the mode for
+/// `addWatch`.
 pub fn path_and_int_record(path: &[u8], number: i32) -> Vec<u8> {
     let mut record = Vec::new();
     record.put_bytes(path);

@@ -92,7 +92,7 @@ fn messages_round_trip() {
     assert!(input.is_empty() && Msg::decode(&mut input).unwrap().is_none());
 }
 
-/// Unknown fields and kinds from a later release do not end the connection.
+/// Checks that the decoder skips unknown fields and message kinds from a later release, instead of reporting an error.
 #[test]
 fn unknown_fields_and_kinds_are_skipped() {
     let encode_frame = |fields: &[u8]| {

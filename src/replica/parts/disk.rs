@@ -52,7 +52,7 @@ impl DiskState {
     }
 
     pub fn on_written(&mut self, up_to: Index) {
-        // A completion from before a truncation may include batches that are being removed.
+        // A write that completed before the truncation began may cover batches that are now being removed.
         self.written_index = self.written_index.max(self.truncate_after.map_or(up_to, |after| up_to.min(after)));
     }
 
@@ -87,12 +87,12 @@ impl DiskState {
     }
 }
 
-/// Tracks whether the superblock needs a write. Also holds the superblock's values that are constant during a boot.
+/// Tracks whether the superblock needs to be written. Also holds those of its values that do not change until the next restart.
 #[derive(Clone, Debug)]
 pub struct SuperblockState {
     incarnation: Incarnation,
     boot: BootCount,
-    /// The index of the configuration in the last write.
+    /// The log index of the configuration that the last write of the superblock included.
     config_index: Index,
     is_dirty: bool,
 }
@@ -118,7 +118,7 @@ impl SuperblockState {
         self.is_dirty = true;
     }
 
-    /// Requests a write unless an earlier write already included the configuration at this index.
+    /// Marks the superblock as dirty, unless an earlier write already included the configuration at `index`.
     pub fn require_config(&mut self, index: Index) {
         self.is_dirty |= index > self.config_index;
     }
@@ -163,7 +163,7 @@ impl SpaceState {
         self.rejecting_since = self.rejecting_since.filter(|_| is_full);
     }
 
-    /// Records that a batch does not fit. Returns how long batches have been rejected.
+    /// Records that a batch does not fit into the full log. Returns for how long the log has been rejecting batches.
     pub fn reject_batch(&mut self, now: Nanos) -> Nanos {
         now.since(self.rejecting_since.get_or_insert((now, now)).0)
     }

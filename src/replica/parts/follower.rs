@@ -2,7 +2,7 @@
 
 use quorate_base::{Index, Nanos, NodeId, Rng};
 
-/// What this node has learned from leaders. The `epoch` part is reset when a new epoch begins.
+/// What this node has learned from leaders. The field `epoch` is reset when a new epoch begins.
 #[derive(Clone, Debug, Default)]
 pub struct FollowerState {
     epoch: EpochState,
@@ -30,7 +30,7 @@ impl FollowerState {
         self.epoch.leader = Some(leader);
     }
 
-    /// The leader that this node has followed in this epoch, if that is not `node`.
+    /// The known leader of this epoch, unless that leader is `node`.
     pub fn leader_other_than(&self, node: NodeId) -> Option<NodeId> {
         self.epoch.leader.filter(|&other| other != node)
     }

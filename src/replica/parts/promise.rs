@@ -55,7 +55,7 @@ impl Promise {
         self.durable_promise == (self.epoch, Some(candidate))
     }
 
-    /// Whether a promise or vote of this boot is waiting for the disk.
+    /// Whether a promise or vote that was made since startup is still waiting to be written to disk.
     pub fn is_pending(&self) -> bool {
         self.pending_since.is_some()
     }

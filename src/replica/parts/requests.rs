@@ -7,7 +7,8 @@ use quorate_base::{Index, Nanos, NodeId};
 /// The maximum number of pending batch requests.
 const BATCH_REQUESTS_MAX: usize = 64;
 
-/// The reads that this follower has forwarded to its leader, oldest first. Each is confirmed or failed exactly once.
+/// The id and send time of each read that this follower has forwarded to its leader, oldest first. Each read is confirmed or
+/// failed exactly once.
 #[derive(Clone, Debug, Default)]
 pub struct ForwardedReads(VecDeque<(u64, Nanos)>);
 
@@ -20,8 +21,8 @@ impl ForwardedReads {
         self.0.front().is_some_and(|(_, sent_at)| now.since(*sent_at) > timeout)
     }
 
-    /// Removes the read `id`, or returns `None` if it is not pending. Also removes all earlier reads and returns their
-    /// ids. Responses arrive in order, so the responses to those reads were lost with a connection.
+    /// Removes the read `id` and all earlier reads, and returns the ids of the earlier ones. Responses arrive in order, so their
+    /// responses were lost with a connection. Returns `None` if `id` is not pending.
     pub fn confirm(&mut self, id: u64) -> Option<impl Iterator<Item = u64>> {
         let position = self.0.iter().position(|(pending_id, _)| *pending_id == id)?;
         Some(self.0.drain(..=position).take(position).map(|(id, _)| id))

@@ -13,7 +13,7 @@ pub struct Snapshots {
     /// The snapshots other than the base that were on the disk at startup. They are kept until the state is loaded,
     /// because any of them may be the only intact snapshot.
     leftovers: Vec<Index>,
-    /// The snapshot that this node is writing.
+    /// The index of the snapshot that this node is writing.
     saving_index: Option<Index>,
     fetch_paused_until: Nanos,
     is_loading: bool,
@@ -22,7 +22,7 @@ pub struct Snapshots {
 }
 
 impl Snapshots {
-    /// Creates the list of snapshots at startup. `is_stateless` is true if the snapshot at `base` is damaged.
+    /// Creates the state at startup. `is_stateless` is true if the snapshot at `base` is damaged.
     pub fn recover(base: Base, is_stateless: bool, leftovers: Vec<Index>) -> Snapshots {
         let verified_bases = if base.index.0 > 0 && !is_stateless { vec![base] } else { Vec::new() };
         Snapshots { verified_bases, leftovers, is_stateless, ..Snapshots::default() }
@@ -56,8 +56,8 @@ impl Snapshots {
         self.verified_bases = vec![base];
     }
 
-    /// Removes and returns redundant snapshots, which accumulate while the log is full or cannot be recycled. Keeps the
-    /// oldest snapshot above `base` as the next base, and the newest for lagging followers.
+    /// Removes redundant snapshots and returns their indexes. They accumulate while the log is full or cannot be recycled. Of the
+    /// snapshots above `base`, keeps the oldest as the next base, the newest for lagging followers, and those that are in use.
     pub fn prune(&mut self, base: Index, is_in_use: impl Fn(Index) -> bool) -> Vec<Index> {
         if self.is_loading || self.is_stateless {
             return Vec::new(); // The node may still need any of the snapshots to load its state.
@@ -125,7 +125,8 @@ impl Snapshots {
         self.is_loading
     }
 
-    /// Whether the state must come from a peer. Meanwhile the node votes and acknowledges, but proposes no commands.
+    /// Whether the local snapshot is lost, so that the state must come from a peer. Until then the node votes and acknowledges
+    /// batches, but proposes no commands.
     pub fn is_stateless(&self) -> bool {
         self.is_stateless
     }
@@ -157,7 +158,7 @@ impl Snapshots {
 pub struct Retention {
     recyclable: Index,
     min_match: Index,
-    /// On the leader: the oldest snapshot that a follower is fetching.
+    /// On the leader: the index of the oldest snapshot that a follower is fetching.
     snapshot_in_transfer: Option<Index>,
     /// The lowest index that the disk has space to retain for a lagging member.
     lag_floor: Index,
@@ -166,7 +167,7 @@ pub struct Retention {
 }
 
 impl Retention {
-    /// A majority has verified snapshots up to this index, according to a leader. The index only grows.
+    /// The index up to which a majority has verified snapshots, according to a leader. It never decreases.
     pub fn recyclable(&self) -> Index {
         self.recyclable
     }
@@ -190,7 +191,7 @@ impl Retention {
         self.snapshot_in_transfer = snapshot;
     }
 
-    /// The highest allowed base of the log, given the slowest member's `min_match`.
+    /// The highest index to which the log's base may advance, if the slowest member's match index is `min_match`.
     pub fn max_base(&self, min_match: Index) -> Index {
         // If a snapshot were deleted while a follower fetches it, the follower would have to start again, possibly
         // forever.

@@ -52,8 +52,8 @@ fn epoch_raising_messages(epoch: Epoch) -> Vec<Msg> {
     ]
 }
 
-/// Regression: one vote request in epoch 2^64 - 1 disabled a cluster permanently, because no later epoch existed. A
-/// removed member or an unknown incarnation could also depose the leader at will.
+/// Checks that neither a removed member nor an unknown incarnation can depose the leader. A single accepted vote request in epoch
+/// 2^64 - 1 would disable the cluster permanently, because no later epoch exists.
 #[test]
 fn non_member_cannot_raise_the_epoch() {
     let (mut cluster, _) = Cluster::with_leader(4);
@@ -73,7 +73,8 @@ fn non_member_cannot_raise_the_epoch() {
     cluster.assert_logged("ignoring node 4 (0000000000000004)");
 }
 
-/// Regression: a forged configuration got a removed member admitted, and the leader executed its membership changes.
+/// Checks that the leader rejects membership changes from a removed member, even if that member advertises a forged configuration
+/// that lists it.
 #[test]
 fn removed_member_cannot_change_membership_with_forged_config() {
     let (mut cluster, _) = Cluster::with_leader(4);
@@ -98,7 +99,8 @@ fn an_implausibly_high_epoch_is_ignored() {
     cluster.assert_logged("implausibly far ahead");
 }
 
-/// If nodes accepted only the members in their own log, this cluster would never elect a leader again.
+/// Checks that a node votes for members that were added while it was isolated. If nodes accepted only the members in their own
+/// log, this cluster would never elect a leader again.
 #[test]
 fn a_node_that_missed_membership_changes_votes_for_new_members() {
     let mut cluster = Cluster::new(5);
@@ -117,7 +119,7 @@ fn a_node_that_missed_membership_changes_votes_for_new_members() {
     let leader = cluster.leader();
     assert!(leader >= NodeId(4), "{leader}");
     assert_eq!(cluster.node(NodeId(3)).config(), &Membership::with_voters(3));
-    // Isolate the leader, so that a majority needs the voter that was down.
+    // Isolate the leader, so that a majority needs node 3, which missed the changes.
     cluster.isolated_nodes = vec![NodeId(1), NodeId(2), leader];
     cluster.reconnect_all();
     cluster.run(5_000);
@@ -157,7 +159,7 @@ impl Cluster {
             || node.effects.iter().any(|effect| matches!(effect, Effect::Send { msg: Msg::BatchResponse { .. }, .. }))
     }
 
-    /// Whether the sender can raise the node's epoch with a forged configuration, within ten seconds.
+    /// Whether `from` can raise the epoch of `target` within ten seconds by advertising a forged configuration.
     fn accepts_forged_config(&mut self, target: NodeId, from: MemberId) -> bool {
         let config = Membership::new(vec![Member::new(from.id, from.incarnation, Role::Voter, "")]);
         (0..100).any(|_| {
@@ -190,7 +192,7 @@ fn a_forged_configuration_gives_no_access_to_the_log() {
     }
 }
 
-/// An outsider must never be accepted as leader, because it could then append a configuration that makes it a member.
+/// Checks that a non-member is never accepted as leader. A leader could append a configuration that makes it a member.
 #[test]
 fn a_forged_configuration_does_not_make_a_leader_even_during_elections() {
     let mut cluster = cluster_with_keys();
@@ -218,7 +220,7 @@ fn a_known_member_confirms_a_new_one_and_its_key() {
     cluster.isolate_node_3_and_add_voter();
     cluster.transfer_leadership(cluster.leader(), NODE_4.id).unwrap();
     cluster.run(1_000);
-    // With another key, the same id and incarnation are rejected.
+    // Node 3 rejects a sender with the new member's id and incarnation if it presents another key.
     cluster.node(NodeId(3)).set_key(NODE_4, key(9));
     cluster.isolated_nodes.clear();
     cluster.reconnect_all();
@@ -253,8 +255,8 @@ fn a_partitioned_node_does_not_follow_an_unconfirmed_leader() {
     assert!(!cluster.accepts_forged_config(NodeId(3), NODE_4));
 }
 
-/// Release 0.3.0 cannot confirm a new member. While a voter runs that release, nodes accept a new member's own claim.
-/// Otherwise a rolling upgrade would stall.
+/// Checks that nodes accept a new member's unconfirmed claim only while a voter runs release 0.3.0. That release cannot confirm
+/// new members, so a rolling upgrade would otherwise stall.
 #[test]
 fn a_claim_is_enough_only_while_a_voter_runs_an_old_release() {
     for (max_level, level, is_accepted) in [(3, 3, true), (4, 3, false), (3, 4, false)] {
@@ -275,7 +277,7 @@ fn a_joining_node_follows_only_a_leader_that_its_trusted_peer_confirms() {
     let removed_node = cluster.node(NodeId(3)).member_id();
     cluster.change_config(|config| config.without_member(removed_node.id));
     cluster.trusted_peer = Some(NODE_1.id);
-    // In the first case, the node has replayed the log up to a configuration that still has the removed member.
+    // With `old_config`, the joining node has replayed the log up to a configuration that still lists the removed member.
     for config in [old_config, Membership::default()] {
         *cluster.node(joiner) = cluster.new_replica(joiner, Incarnation(5), config, 5);
         cluster.exchange_keys();

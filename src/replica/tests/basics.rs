@@ -1,4 +1,4 @@
-//! Elections, replication, reads and repairs.
+//! Tests of elections, replication, reads and repairs.
 
 use super::*;
 
@@ -44,8 +44,8 @@ fn connection_refused_triggers_immediate_election() {
     assert_ne!(cluster.leader(), old_leader);
 }
 
-/// Regression: a follower often detected the leader's death only after it had rejected the other follower's pre-vote.
-/// The other follower then did not yield either, and both waited for their election timeout.
+/// Checks that no election timeout is needed if the followers detect the leader's death one after the other. The second follower
+/// has then already rejected the first follower's pre-vote.
 #[test]
 fn staggered_failure_detection_elects_immediately() {
     for is_descending in [true, false] {
@@ -65,8 +65,8 @@ fn staggered_failure_detection_elects_immediately() {
     }
 }
 
-/// Regression: a killed leader's last messages arrived after its death was detected, and the follower accepted it as
-/// leader again.
+/// Checks that a follower does not accept a killed leader again if that leader's last messages arrive after its death was
+/// detected.
 #[test]
 fn late_messages_of_a_dead_leader_are_ignored() {
     let (mut cluster, old_leader) = Cluster::with_leader(3);
@@ -111,8 +111,7 @@ fn reads_are_confirmed_by_a_quorum_only() {
     assert_eq!(cluster.reads, [(leader, 3, None)]);
 }
 
-/// Regression: a read index request that was lost with a connection stayed at the head of the queue, and blocked all
-/// later responses from the same leader.
+/// Checks that a `ReadIndex` request that is lost with a connection fails, and does not block the responses to later requests.
 #[test]
 fn lost_read_does_not_block_later_reads() {
     let (mut cluster, leader) = Cluster::with_leader(3);
@@ -131,8 +130,7 @@ fn lost_read_does_not_block_later_reads() {
     assert_eq!(cluster.reads, [(follower, 3, None)]);
 }
 
-/// Regression: a read that arrived before a new leader had committed was forgotten when that leader was
-/// deposed.
+/// Checks that a read that arrives before a new leader's first commit fails, and is not forgotten, when that leader is deposed.
 #[test]
 fn deferred_read_fails_when_leader_steps_down() {
     let (mut cluster, old_leader) = Cluster::with_leader(3);
@@ -153,8 +151,8 @@ fn deferred_read_fails_when_leader_steps_down() {
     assert_eq!(cluster.reads, [(new_leader, 7, None)]);
 }
 
-/// Regression: the replica ignored a batch that was damaged on the disk but still in memory. The store waited
-/// for its repair, and acknowledged nothing more.
+/// Checks that a batch that is damaged on disk but still cached is rewritten from memory. The store stage acknowledges no further
+/// writes until that repair.
 #[test]
 fn a_damaged_batch_that_is_still_in_memory_is_written_back() {
     let (mut cluster, leader) = Cluster::with_leader(3);
@@ -179,7 +177,8 @@ fn leadership_transfer_is_immediate() {
     assert!(cluster.node(transferee).promised() > Epoch(1));
 }
 
-/// The followers can commit without the leader's disk, but the leader still transfers leadership and logs the reason.
+/// Checks that a leader with a stalled disk transfers leadership and logs the reason, although the followers can commit without
+/// it.
 #[test]
 fn leader_with_stalled_disk_transfers_leadership() {
     let (mut cluster, slow_leader) = Cluster::with_leader(3);
@@ -212,7 +211,7 @@ fn a_learner_joins_and_becomes_a_voter() {
     assert!(cluster.node(follower).config().is_voter(sender));
 }
 
-/// Regression: the later of two repairs finished first, and the node acknowledged all batches up to the later slot.
+/// Checks that the durable index stays below the first of two damaged batches if the repair of the second one finishes first.
 #[test]
 fn an_acknowledgement_waits_for_every_repair_before_it() {
     let (mut node, batches) = damaged_replica(&[], &[5, 7]);
@@ -228,8 +227,8 @@ fn an_acknowledgement_waits_for_every_repair_before_it() {
     assert_eq!(node.durable(), Index(8));
 }
 
-/// Seed 2057: a damage report that arrived after the repair had begun left the slot unknown, while the follower kept
-/// acknowledging all later batches as received.
+/// Checks that a follower reports its log as received only up to a batch that it has lost, even if it had verified that batch
+/// before. A damage report during the repair must be ignored (simulator seed 2057).
 #[test]
 fn a_batch_lost_after_verification_is_requested_again() {
     let (mut node, batches) = damaged_replica(&[], &[5]);
@@ -249,8 +248,8 @@ fn a_batch_lost_after_verification_is_requested_again() {
     assert_eq!(received_indexes.next_back(), Some(Index(4)));
 }
 
-/// Regression: a completely unreadable slot was truncated and appended again. In between, the node reported a possibly
-/// acknowledged batch as absent.
+/// Checks that completely unreadable slots at the end of the log are overwritten in place. If the node truncated them first, it
+/// would briefly report a possibly acknowledged batch as absent.
 #[test]
 fn unreadable_log_tail_is_repaired_not_truncated() {
     let (mut node, batches) = damaged_replica(&[7, 8], &[]);
@@ -260,8 +259,8 @@ fn unreadable_log_tail_is_repaired_not_truncated() {
     assert_eq!((repair_count, node.stats.truncations), (2, 0));
 }
 
-/// Found by seeds 14, 26 and 166: a node that had joined became leader after all nodes had lost power. That node knew
-/// no configuration for its first batches, and never committed again.
+/// Checks that a node that joined later can commit as leader after a restart, although it knows no configuration for the first
+/// batches of its log (simulator seeds 14, 26 and 166).
 #[test]
 fn leader_without_bootstrap_config_commits() {
     let (mut cluster, leader) = Cluster::with_leader(3);

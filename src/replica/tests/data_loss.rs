@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// Seed 9132: two nodes had lost different slots, and each had the batch that the other lacked, above its own lost
-/// slot.
+/// Checks that a node sends a requested batch that lies above its own lost slot. Otherwise two nodes that have lost different
+/// batches could not repair each other (simulator seed 9132).
 #[test]
 fn a_batch_above_a_lost_slot_is_sent_on_request() {
     let (mut node, batches) = damaged_replica(&[], &[3]);
@@ -15,7 +15,8 @@ fn a_batch_above_a_lost_slot_is_sent_on_request() {
     assert!(messages.iter().any(|msg| matches!(msg, Msg::BatchResponse { batch } if batch.index() == Index(5))));
 }
 
-/// Seed 9780: the only node whose log allowed it to lead had lost its snapshot, and only leaders offered snapshots.
+/// Checks that a follower offers its snapshot while there is no leader. The only node whose log is long enough to lead may have
+/// lost its own snapshot (simulator seed 9780).
 #[test]
 fn without_a_leader_any_node_offers_a_snapshot() {
     let (mut sender, _) = damaged_replica(&[], &[]);
@@ -38,7 +39,8 @@ fn without_a_leader_any_node_offers_a_snapshot() {
     receiver.on_message(Nanos(3), NODE_1, Msg::SnapshotPart { epoch: Epoch(0), index: base.index, offset: 0, bytes });
 }
 
-/// Seed 52003770: a node moved its base past a lost batch that had added a member, and so never learnt of that member.
+/// Checks that a node does not move its base past a lost batch that may have changed the membership, because it would never learn
+/// of that change (simulator seed 52003770).
 #[test]
 fn possible_lost_config_change_blocks_rebase() {
     let replica_with_snapshot = |lost_headers: &[u64], lost_bodies: &[u64]| {
@@ -71,7 +73,7 @@ fn the_loss_of_every_snapshot_is_reported() {
     cluster.run(20_000);
 }
 
-/// Seed 39: a sole voter must halt, although it receives no vote response that would trigger the check.
+/// Checks that a sole voter halts if it has lost its snapshot, although no vote response triggers that check (simulator seed 39).
 #[test]
 fn a_single_node_reports_a_lost_snapshot() {
     let mut cluster = Cluster::new(1);
@@ -81,7 +83,8 @@ fn a_single_node_reports_a_lost_snapshot() {
     assert!(cluster.nodes[0].poll_effects().any(|effect| matches!(effect, Effect::Halt(_))));
 }
 
-/// Seed 1191: the remaining space of a full log is reserved for the batch that triggers a snapshot.
+/// Checks that a full log rejects membership changes, because its remaining space is reserved for the batch that triggers a
+/// snapshot (simulator seed 1191).
 #[test]
 fn full_log_rejects_membership_change() {
     let (mut cluster, leader) = Cluster::with_leader(3);
@@ -93,8 +96,8 @@ fn full_log_rejects_membership_change() {
     assert!(node.propose_config(now, 0, &config_with_learner).is_ok());
 }
 
-/// Seed 7028: a follower with a full log must eventually accept a batch if the leader cannot commit without that
-/// follower.
+/// Checks that a follower with a full log eventually accepts a batch if the leader cannot commit without it (simulator seed
+/// 7028).
 #[test]
 fn a_full_log_eventually_accepts_uncommitted_batches() {
     let (mut cluster, leader) = Cluster::with_leader(3);
@@ -108,7 +111,8 @@ fn a_full_log_eventually_accepts_uncommitted_batches() {
     assert!(cluster.node(leader).commit() >= index, "a follower must have accepted the batch");
 }
 
-/// Regression: a node waited forever for a lost batch that all other nodes had already compacted into a snapshot.
+/// Checks that a node stops waiting for a lost batch once it has installed a snapshot that covers the batch. All other nodes may
+/// already have dropped that batch from their logs.
 #[test]
 fn lost_slot_below_snapshot_does_not_block_progress() {
     let (mut node, batches) = damaged_replica(&[], &[3]);
@@ -122,7 +126,8 @@ fn lost_slot_below_snapshot_does_not_block_progress() {
     assert_eq!(node.durable(), Index(8));
 }
 
-/// Found by seeds 76 and 119: a snapshot that failed to load stopped the node, although other nodes had a copy.
+/// Checks that a node whose snapshot fails to load requests a copy from the leader instead of halting (simulator seeds 76 and
+/// 119).
 #[test]
 fn unloadable_snapshot_is_requested_again() {
     let (mut node, batches) = damaged_replica(&[], &[]);
@@ -136,7 +141,7 @@ fn unloadable_snapshot_is_requested_again() {
     assert!(requests_snapshot(&mut node));
 }
 
-/// Creates one of three voters with these slots after `base`. If `base` is not 0, its snapshot is lost.
+/// Creates voter `id` of three, whose log has `slots` after the index `base`. If `base` is not 0, the snapshot at `base` is lost.
 fn replica_with_losses(id: u8, base: usize, slots: &[SlotState]) -> Replica {
     let batches = batch_chain(8);
     let headers = batches[base..].iter().map(|batch| Some(*batch.header())).zip(slots.iter().copied()).collect();
@@ -148,8 +153,8 @@ fn replica_with_losses(id: u8, base: usize, slots: &[SlotState]) -> Replica {
     restart(id, 3, recovered)
 }
 
-/// Seed 5100002789 (sessions): two nodes had lost their base snapshots and could not lead. The third had its state but
-/// a shorter log. Together they had all data, but no election succeeded.
+/// Checks that a leader is elected if two nodes have lost their base snapshots, and the third has its state but a shorter log.
+/// Together they still have all data (simulator seed 5100002789, sessions world).
 #[test]
 fn a_stateless_node_leads_until_a_node_with_a_state_has_the_log() {
     let present = SlotState::Present;
@@ -167,8 +172,8 @@ fn a_stateless_node_leads_until_a_node_with_a_state_has_the_log() {
     assert!(index > Index(8) && cluster.nodes.iter().all(|node| node.commit() >= index));
 }
 
-/// Regression: a node that could not lead rejected the pre-vote of an electable node, because their logs were equal and
-/// the rejecting node had the higher id.
+/// Checks that a node that cannot lead grants the pre-vote of an electable node, even if their logs are equal and its own id is
+/// higher.
 #[test]
 fn a_node_that_cannot_lead_yields() {
     let present = SlotState::Present;
@@ -180,7 +185,7 @@ fn a_node_that_cannot_lead_yields() {
     assert_eq!(cluster.leader(), NodeId(1));
 }
 
-/// Regression: if persisting a promise took longer than the election timeout, no election ever completed.
+/// Checks that an election completes even if persisting a promise takes longer than the election timeout.
 #[test]
 fn slow_disks_elect_a_leader() {
     for delay_ms in [1_000, 3_000, 9_000] {
@@ -191,8 +196,8 @@ fn slow_disks_elect_a_leader() {
     }
 }
 
-/// Regression: no node reported why elections failed. Node 1 has lost a batch, node 2 has lost the snapshot that covers
-/// it, and node 3 never had either.
+/// Checks that a node logs why no voter can be elected, once per reason. Node 1 has lost a batch, node 2 has lost the snapshot
+/// that covers that batch, and node 3 never had either.
 #[test]
 fn election_deadlock_is_reported_once() {
     let (present, unknown) = (SlotState::Present, SlotState::Unknown { torn: false });
@@ -223,7 +228,7 @@ fn election_deadlock_is_reported_once() {
     assert!(cluster.nodes.iter().all(|node| node.election_deadlock().is_none()));
 }
 
-/// A missing quorum is not a data loss, so no deadlock is reported.
+/// Checks that a missing quorum is not reported as an election deadlock, because no data is lost.
 #[test]
 fn minority_does_not_report_election_deadlock() {
     let (mut cluster, leader) = Cluster::with_leader(3);
@@ -232,8 +237,8 @@ fn minority_does_not_report_election_deadlock() {
     assert!(cluster.log_lines.is_empty(), "{:?}", cluster.log_lines);
 }
 
-/// Regression: a node that had lost its base snapshot requested any snapshot. The offered snapshot was older than the
-/// start of the node's log, and no peer wrote a newer snapshot.
+/// Checks that a node that has lost its base snapshot requests one at or above that base. An older snapshot would leave a gap
+/// before the node's log.
 #[test]
 fn a_replacement_snapshot_must_reach_the_start_of_the_log() {
     let mut node = replica_with_losses(1, 4, &[SlotState::Present; 4]);

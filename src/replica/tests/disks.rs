@@ -1,9 +1,9 @@
-//! Nodes with full or damaged disks, and their requests to other nodes.
+//! Tests of nodes with full or damaged disks, and of their requests to other nodes.
 
 use super::*;
 
-/// Seed 137: a node with a full cache evicted a batch that it had read for a peer before the peer retried. Three nodes
-/// with one damaged batch each waited for one another forever.
+/// Checks that a batch that is read from disk for a peer is sent as soon as the read completes. A full cache would evict it
+/// before the peer retries, and the peer would wait forever (simulator seed 137).
 #[test]
 fn requested_batch_is_sent_after_disk_read() {
     let (mut node, batches) = damaged_replica(&[], &[]);
@@ -18,8 +18,8 @@ fn requested_batch_is_sent_after_disk_read() {
     assert!(!node.poll_effects().any(|effect| is_batch_response(&effect)), "the batch is sent only once");
 }
 
-/// Seeds 232 and 257: a disk was full when the snapshot was due, and the log filled up to its last segment. The next
-/// snapshot came after batches that no longer fitted.
+/// Checks that a follower whose log is full asks the leader for a snapshot. Its own next snapshot would come after batches that
+/// no longer fit (simulator seeds 232 and 257).
 #[test]
 fn follower_with_full_log_requests_snapshot() {
     let mut cluster = Cluster::new(3);
@@ -36,7 +36,7 @@ fn follower_with_full_log_requests_snapshot() {
     assert!(cluster.node(leader).is_snapshot_requested(), "no existing snapshot is new enough for the follower");
 }
 
-/// Regression: a candidate found that its snapshot was damaged, but still became leader.
+/// Checks that a candidate does not become leader if it finds during the election that its snapshot is damaged.
 #[test]
 fn a_candidate_that_loses_its_state_does_not_lead() {
     let (mut cluster, old_leader) = Cluster::with_leader(3);
@@ -53,8 +53,8 @@ fn a_candidate_that_loses_its_state_does_not_lead() {
     assert!(!cluster.node(candidate).is_leader());
 }
 
-/// Regression: the last part of a snapshot arrived during a pre-vote. When the pre-vote was granted, the node
-/// campaigned with a log that was about to be replaced.
+/// Checks that a node does not start an election if the last part of a snapshot arrives during its pre-vote, because its log is
+/// about to be replaced.
 #[test]
 fn a_node_whose_log_is_about_to_be_replaced_does_not_campaign() {
     let (mut node, batches) = damaged_replica(&[], &[]);
@@ -69,8 +69,8 @@ fn a_node_whose_log_is_about_to_be_replaced_does_not_campaign() {
     assert_eq!((node.promised(), node.candidate_epoch()), (Epoch(1), None));
 }
 
-/// Seed 141: the message that a snapshot had been installed was lost with a connection. Later messages acknowledged
-/// less than the snapshot, so the leader waited forever.
+/// Checks that every response after a snapshot installation acknowledges at least the snapshot's index. The first such response
+/// may be lost with a connection, and the leader would then wait forever (simulator seed 141).
 #[test]
 fn batches_in_a_fetched_snapshot_count_as_received() {
     let (mut node, batches) = damaged_replica(&[], &[]);
@@ -84,8 +84,8 @@ fn batches_in_a_fetched_snapshot_count_as_received() {
     assert!(append_from_leader(&mut node, &batches[3..4]).iter().any(acks_snapshot));
 }
 
-/// Found with a full disk on a slow machine: a snapshot that could not be written was fetched again at once, 130 times
-/// a second.
+/// Checks that a node waits for an election timeout before it fetches a snapshot again that it could not write. With a full disk,
+/// it would otherwise retry over a hundred times per second.
 #[test]
 fn a_snapshot_that_cannot_be_written_is_not_fetched_again_at_once() {
     let (mut node, batches) = damaged_replica(&[6], &[]);
@@ -103,8 +103,8 @@ fn a_snapshot_that_cannot_be_written_is_not_fetched_again_at_once() {
     assert!(starts_fetch(&mut node, after_backoff));
 }
 
-/// Regression: a full table of incarnations evicted the lowest node id, even if it was a member. A rollback of that
-/// member's disk would then have gone undetected.
+/// Checks that a full table of incarnations evicts non-members, and not the member with the lowest id. Otherwise a rollback of
+/// that member's disk would go undetected.
 #[test]
 fn non_members_do_not_displace_a_member() {
     let (mut cluster, _) = Cluster::with_leader(3);
@@ -119,8 +119,8 @@ fn non_members_do_not_displace_a_member() {
     assert!(node.on_hello(NODE_1, peer_state(80), None).is_err(), "the rollback must be detected");
 }
 
-/// Regression: a disk restored from an old copy voted again in an epoch that already had a leader. The second leader
-/// then made a follower truncate batches that the follower had acknowledged to the first leader.
+/// Checks that a follower halts instead of truncating acknowledged batches if a second leader appears in its epoch. That can
+/// happen if a disk that was restored from an old copy votes again.
 #[test]
 fn a_node_halts_on_two_leaders_of_one_epoch() {
     let halt_reason = |effects: Vec<Effect>| {
@@ -139,8 +139,8 @@ fn a_node_halts_on_two_leaders_of_one_epoch() {
     let reason = halt_reason(node.poll_effects().collect()).unwrap();
     assert!(reason.contains("node 1 and node 3 both lead epoch 1") && reason.contains("replace"), "{reason}");
 
-    // After a restart the node does not know which leader it followed, but its log shows that another node led this
-    // epoch.
+    // After a restart the node does not know which leader it followed. But a conflicting batch of the same epoch shows that this
+    // epoch has had another leader.
     let (mut node, _) = damaged_replica(&[], &[]);
     let conflicting_batch =
         BatchBuilder::default().seal(CLUSTER, Epoch(1), Index(8), batches[6].chain(), 0, 5, Nanos(9));
@@ -148,8 +148,7 @@ fn a_node_halts_on_two_leaders_of_one_epoch() {
     assert!(halt_reason(node.poll_effects().collect()).unwrap().contains("another node and node 3"));
 }
 
-/// Regression: after a leader with a failed disk had announced its shutdown, the followers ignored its closed port and
-/// waited for a full election timeout.
+/// Checks that the followers elect a new leader without waiting for the election timeout if the leader announces its shutdown.
 #[test]
 fn a_leader_that_announces_its_shutdown_is_replaced_at_once() {
     let (mut cluster, old_leader) = Cluster::with_leader(3);
@@ -162,8 +161,8 @@ fn a_leader_that_announces_its_shutdown_is_replaced_at_once() {
     assert_ne!(cluster.leader(), old_leader);
 }
 
-/// Regression: a follower received batches only as fast as its disk wrote them, which slowed down its clients. Its
-/// unwritten batches must still be bounded, and must not count towards a quorum.
+/// Checks that a follower receives and commits batches faster than its disk writes them, so that its clients are not slowed down.
+/// Its unwritten batches must still be bounded, and must not count towards a quorum.
 #[test]
 fn a_follower_with_a_slow_disk_receives_new_batches() {
     let (mut cluster, leader) = Cluster::with_leader(3);

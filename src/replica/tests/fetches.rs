@@ -1,4 +1,4 @@
-//! Tests of pipelined snapshot fetches, and of retention during a fetch.
+//! Tests of pipelined snapshot fetches, and of how long a snapshot is kept while a follower fetches it.
 
 use super::*;
 use crate::core::State;
@@ -12,8 +12,8 @@ fn requested_parts(node: &mut Replica) -> Vec<u64> {
     node.poll_effects().filter_map(as_part_number).collect()
 }
 
-/// Regression: one part per round trip gave 25 MB/s at 10 ms. If the log grew faster than that, the fetch restarted
-/// forever.
+/// Checks that a fetch keeps 16 parts in flight, and requests another part whenever one has been written. One part per round trip
+/// of 10 ms would give only 25 MB/s, too little to catch up with a busy log.
 #[test]
 fn parts_in_flight_are_limited_by_the_disk() {
     let (mut node, _) = damaged_replica(&[], &[]);
@@ -50,7 +50,8 @@ fn parts_in_flight_are_limited_by_the_disk() {
     assert!(node.on_fetched_snapshot(Nanos(5), base.index, true), "all parts have arrived");
 }
 
-/// A member with release 0.3.1 offers the snapshot file that it was restored from, until it has written a checkpoint.
+/// Checks that a node responds to the offer of a snapshot file by requesting a checkpoint. A member of release 0.3.1 offers the
+/// file from which it was restored until it has written a checkpoint.
 #[test]
 fn offer_of_a_snapshot_file_triggers_a_checkpoint_request() {
     let (mut node, _) = damaged_replica(&[], &[]);
@@ -90,8 +91,8 @@ fn snapshot_in_transfer_is_retained_while_space_allows() {
     assert_eq!(next_base(node, true), Some(Index(30)), "the fetch has stalled");
 }
 
-/// Seed etcd/42002030: a stalled fetch re-enabled appends. When its last part arrived late, the node kept accepting
-/// appends during the log reset, and halted.
+/// Checks that a node stops appending again if the last part of a stalled fetch arrives late. An append during the reset of the
+/// log would halt the node (simulator seed 42002030, etcd world).
 #[test]
 fn late_last_snapshot_part_blocks_appends() {
     let (mut node, batches) = damaged_replica(&[], &[]);
@@ -107,8 +108,8 @@ fn late_last_snapshot_part_blocks_appends() {
     assert!(!node.poll_effects().any(is_append));
 }
 
-/// Seed 48200508: a node with a damaged snapshot became leader while it loaded a peer's snapshot. It discarded the
-/// fetched file, and also deleted its own snapshot after it had loaded the state.
+/// Checks that a node that becomes leader while it loads a peer's snapshot keeps the fetched file. Its own snapshot is damaged,
+/// so it would otherwise have none (simulator seed 48200508).
 #[test]
 fn new_leader_keeps_the_snapshot_it_is_loading() {
     let (mut node, batches) = damaged_replica(&[], &[]);

@@ -17,7 +17,7 @@ impl Cluster {
         }
     }
 
-    /// Carries out `Effect::LookUpKeys` for node `to`.
+    /// Carries out the `Effect::LookUpKeys` of node `to`, and passes the responses to that node.
     pub(super) fn look_up_keys(&mut self, to: NodeId, members: Vec<(NodeId, String)>) {
         let now = self.now;
         for (id, address) in members {
@@ -52,8 +52,8 @@ fn keys_are_recorded_once() {
     cluster.run(500);
     assert_eq!(cluster.node(leader).last_index(), last_index, "no further configuration is proposed");
 
-    // A permanent learner's key is recorded together with its incarnation. A future voter's key is recorded at its
-    // promotion.
+    // A node that is added only as a learner gets its key recorded together with its incarnation, and keeps the key when it is
+    // promoted.
     let add_learner = Step::AddLearner { id: NodeId(4), incarnation: Incarnation::UNKNOWN, address: String::new() };
     cluster.begin_plan(leader, &[add_learner]).unwrap();
     cluster.run(1_000);

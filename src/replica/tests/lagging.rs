@@ -3,8 +3,8 @@
 use super::*;
 use crate::peer::ReplicationMode;
 
-/// Returns the cluster, its leader, a follower that missed 40 batches, and the other follower. The batches are
-/// committed and applied.
+/// Returns the cluster, its leader, a follower that has missed 40 batches, and the other follower. The leader and the other
+/// follower have committed and applied those batches.
 fn cluster_with_lagging_follower() -> (Cluster, NodeId, NodeId, NodeId) {
     let (mut cluster, leader) = Cluster::with_leader(3);
     let [lagging_follower, other_follower] = followers_of(leader);
@@ -20,8 +20,8 @@ fn cluster_with_lagging_follower() -> (Cluster, NodeId, NodeId, NodeId) {
     (cluster, leader, lagging_follower, other_follower)
 }
 
-/// Regression: batches read for a lagging follower were evicted first from a full cache, so every small message cost a
-/// 1 MB disk read. After a failover, the leader had no quorum for two seconds.
+/// Checks that batches that are read from disk for a lagging follower are kept although the cache is full. Otherwise every small
+/// message to that follower would cost a disk read of 1 MB.
 #[test]
 fn batches_read_for_lagging_follower_survive_full_cache() {
     let (mut cluster, leader, lagging_follower, _) = cluster_with_lagging_follower();
@@ -35,8 +35,8 @@ fn batches_read_for_lagging_follower_survive_full_cache() {
     assert!(cluster.fetch_count <= 2, "{} reads for 40 batches", cluster.fetch_count);
 }
 
-/// Seed 4296: the follower's request for the snapshot was lost with its connection. The leader's own connection stayed
-/// up, so the leader waited forever.
+/// Checks that the leader probes a follower again if a snapshot offer leads to no fetch. The follower's request may be lost with
+/// its connection while the leader's own connection stays up (simulator seed 4296).
 #[test]
 fn a_follower_that_ignores_an_offer_is_probed_again() {
     let (mut cluster, leader, lagging_follower, other_follower) = cluster_with_lagging_follower();
@@ -52,8 +52,8 @@ fn a_follower_that_ignores_an_offer_is_probed_again() {
     assert_eq!(cluster.node(lagging_follower).last_index(), Index(41));
 }
 
-/// Regression: a follower that requested a snapshot got no time to start the fetch. After a long silence, its next
-/// heartbeat response made the leader treat the offer as lost.
+/// Checks that a follower that requests a snapshot after a long silence gets time to start the fetch. Its next response must not
+/// make the leader treat the offer as lost.
 #[test]
 fn a_follower_has_one_timeout_to_fetch_a_requested_snapshot() {
     let (mut cluster, leader, lagging_follower, other_follower) = cluster_with_lagging_follower();
@@ -69,7 +69,7 @@ fn a_follower_has_one_timeout_to_fetch_a_requested_snapshot() {
     assert_eq!(node.peers[peer_index].mode, ReplicationMode::Snapshot(Index(20)));
     node.on_message(now, from, append_response(epoch, 0, Index(1)));
     assert_eq!(node.peers[peer_index].mode, ReplicationMode::Snapshot(Index(20)), "the offer stands");
-    // Regression: leadership was repeatedly offered to a node with a full disk, which blocked writes each time.
+    // A node that needs a snapshot cannot take over as leader, and each attempted transfer would block writes.
     assert_eq!(node.transfer_leadership(now, lagging_follower), Err(ProposeError::MemberNotReady));
 }
 

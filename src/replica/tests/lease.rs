@@ -36,13 +36,13 @@ fn a_leader_reads_locally_until_its_lease_expires() {
     assert!(cluster.serves_read_locally(leader, 1));
     cluster.now = Nanos(cluster.now.0 + 500 * NANOS_PER_MS);
     assert!(cluster.serves_read_locally(leader, 2));
-    // Three quarters of 900 ms have passed since the last response.
+    // The lease lasts for three quarters of the election timeout of 900 ms, and that time has now passed.
     cluster.now = Nanos(cluster.now.0 + 200 * NANOS_PER_MS);
     assert!(!cluster.serves_read_locally(leader, 3));
 }
 
-/// The leader must check its lease against a time read after the request arrived. Otherwise a leader that was paused
-/// between reading the clock and the socket could serve reads that arrived after its lease had expired.
+/// Checks that the leader tests its lease against a clock reading taken after the request arrived. Otherwise a leader that was
+/// paused between reading the clock and reading the socket could serve reads that arrived after its lease had expired.
 #[test]
 fn a_read_waits_for_a_fresh_clock_reading() {
     let (mut cluster, leader, _) = Cluster::with_lease();
@@ -84,8 +84,8 @@ fn a_restarted_node_waits_before_it_votes() {
     assert_eq!(cluster.node(follower_a).promised(), epoch);
 }
 
-/// Regression: the lease blocked a vote only if the candidate's epoch was new to the voter. Otherwise the candidate was
-/// elected while the previous leader still served lease reads.
+/// Checks that the lease blocks a vote even if the voter has already promised the candidate's epoch. Otherwise the candidate
+/// could be elected while the previous leader still serves reads under its lease.
 #[test]
 fn lease_blocks_vote_even_in_promised_epoch() {
     let (mut cluster, leader, [follower_a, follower_b]) = Cluster::with_lease();
@@ -128,8 +128,8 @@ fn a_node_with_the_lease_off_is_not_bound() {
     assert!(cluster.reads.iter().any(|&(node_id, id, index)| (node_id, id) == (leader, 1) && index.is_some()));
 }
 
-/// Seed 352: a read that arrived under the lease, but was processed after its expiry, scheduled immediate turns in an
-/// endless loop.
+/// Checks that a read that arrives under the lease, but is processed after its expiry, does not schedule immediate turns in an
+/// endless loop (simulator seed 352).
 #[test]
 fn read_needs_quorum_after_lease_expires() {
     let (mut cluster, leader, _) = Cluster::with_lease();

@@ -38,8 +38,8 @@ fn is_vote_granted(responses: &[Msg]) -> bool {
         .any(|msg| matches!(msg, Msg::VoteResponse { granted: true, .. } | Msg::PreVoteResponse { granted: true, .. }))
 }
 
-/// Regression: a wiped node followed the leader and replayed the entry that had made its former disk a learner. The
-/// node took that entry as permission to vote, although its former disk had already voted in the epoch.
+/// Checks that a wiped node does not vote until a configuration lists its new incarnation. The entry that had added its former
+/// disk gives no permission, because that disk may already have voted in the epoch.
 #[test]
 fn wiped_voter_does_not_vote_until_readded() {
     let (mut cluster, leader) = Cluster::with_leader(3);
@@ -97,7 +97,7 @@ fn acks_from_unknown_incarnation_are_ignored() {
     assert_eq!(cluster.node(leader).commit(), index);
 }
 
-/// A node votes once per epoch, and another incarnation of the same node is a different candidate.
+/// Checks that a node that has voted for a candidate rejects another incarnation of that candidate in the same epoch.
 #[test]
 fn a_vote_is_for_an_incarnation() {
     let mut cluster = Cluster::new(5);
@@ -113,7 +113,8 @@ fn a_vote_is_for_an_incarnation() {
     assert!(!is_vote_granted(&cluster.responses_to(NodeId(5), other_incarnation, vote)));
 }
 
-/// A node whose disk was restored from an old copy has forgotten promises and batches, so its messages are rejected.
+/// Checks that the leader rejects the messages of a node whose disk was restored from an old copy, because that node has
+/// forgotten promises and batches.
 #[test]
 fn rolled_back_disk_is_rejected() {
     let (mut cluster, leader) = Cluster::with_leader(3);
@@ -149,8 +150,8 @@ fn rolled_back_disk_is_rejected() {
     cluster.node(leader).on_hello(MemberId { incarnation: OTHER_INCARNATION, ..sender }, new_state, None).unwrap();
 }
 
-/// If the founders were formatted separately, no node leads until all have connected. The log then records their
-/// incarnations.
+/// Checks that founding members that were formatted separately elect no leader until all of them have connected, and that the log
+/// then records their incarnations.
 #[test]
 fn bootstrap_with_unknown_incarnations_needs_all_voters() {
     let founder = |id| Member::new(NodeId(id), Incarnation::UNKNOWN, Role::Voter, "");
@@ -175,7 +176,7 @@ fn bootstrap_with_unknown_incarnations_needs_all_voters() {
     assert!(cluster.node(leader).stats.outsider_messages > 0);
 }
 
-/// The leader fails after the first step of a plan that replaces a member. The next leader completes the plan.
+/// Checks that the next leader completes a plan to replace a member if the leader fails after the plan's first step.
 #[test]
 fn membership_plan_survives_leader_change() {
     let mut cluster = Cluster::new(4);
@@ -221,7 +222,7 @@ fn invalid_plan_is_rejected_and_pending_plan_can_be_cancelled() {
     assert_eq!(cluster.node(leader).plan_progress(empty_plan), PlanProgress::Done);
 }
 
-/// If one of three voters is down, only that voter can be removed.
+/// Checks that while one of three voters is down, that voter can be removed but a running one cannot.
 #[test]
 fn removal_that_breaks_quorum_is_rejected() {
     let (mut cluster, leader) = Cluster::with_leader(3);
@@ -233,8 +234,8 @@ fn removal_that_breaks_quorum_is_rejected() {
     assert!(remove(dead_node).is_ok());
 }
 
-/// A removed node learns of its removal, whether it stays connected or reconnects later. Messages from non-members
-/// never convince a member that it was removed.
+/// Checks that a removed node learns of its removal, whether it stays connected or reconnects later, and that a non-member cannot
+/// convince a member that it was removed.
 #[test]
 fn a_member_learns_of_its_removal() {
     for is_isolated in [false, true] {
@@ -277,14 +278,14 @@ fn pending_learner_can_be_removed_and_address_change_keeps_the_vote() {
     assert_eq!(config.member(NodeId(2)).unwrap().address, address);
 }
 
-/// The entry that removes a voter also needs a majority of the previous voters: a majority of the remaining voters
-/// could be a minority of the previous voters.
+/// Checks that the entry that removes a voter also needs a majority of the previous voters. A majority of the remaining voters
+/// could be a minority of the previous ones.
 #[test]
 fn voter_change_needs_old_and_new_majority() {
     let (mut cluster, leader) = Cluster::with_leader(4);
     let followers: Vec<NodeId> = other_nodes(4, leader).collect();
     cluster.isolated_nodes = followers[1..].to_vec();
-    // One of four voters is removed. The leader and one more are a majority of the three that remain, but not of the
+    // Remove one of four voters. The leader and its one reachable follower are a majority of the remaining three, but not of all
     // four.
     let index = cluster.begin_plan(leader, &[Step::Remove { id: followers[2] }]).unwrap();
     cluster.run_until_idle();
@@ -294,8 +295,8 @@ fn voter_change_needs_old_and_new_majority() {
     assert!(cluster.node(leader).commit() >= index);
 }
 
-/// Regression: the superblock did not record a change that was committed before it was locally durable. After a
-/// restart, the node then needed a majority of the previous members to commit the change again.
+/// Checks that the superblock records a membership change that was committed before it became durable on the local disk.
+/// Otherwise the node would need a majority of the previous members to commit the change again after a restart.
 #[test]
 fn committed_config_reaches_superblock_once_locally_durable() {
     let (mut cluster, slow_leader) = Cluster::with_leader(3);

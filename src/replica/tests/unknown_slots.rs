@@ -1,9 +1,9 @@
-//! Tests of slots that are unreadable on several disks, through torn writes or corruption.
+//! Tests of slots that are unreadable on several disks because of torn writes or corruption.
 
 use super::*;
 
-/// Creates three nodes that restart with seven intact batches of epoch 1. `last_slots` gives the state of the eighth
-/// batch on each node.
+/// Creates three nodes that restart with seven intact batches of epoch 1. `last_slots` gives the state of the eighth batch on
+/// each node, where `None` means that the node does not have it.
 fn cluster_after_power_loss(last_slots: [Option<SlotState>; 3]) -> Cluster {
     let batches = batch_chain(8);
     let restart_node = |(id, last_slot): (u8, Option<SlotState>)| {
@@ -21,8 +21,8 @@ const TORN: Option<SlotState> = Some(SlotState::Unknown { torn: true });
 const DAMAGED: Option<SlotState> = Some(SlotState::Unknown { torn: false });
 const INTACT: Option<SlotState> = Some(SlotState::Present);
 
-/// Regression: if two of three copies of a slot were torn, the third node could not prove anything, and the cluster
-/// stayed down.
+/// Checks that the cluster truncates a slot and recovers by itself if every copy of that slot is torn, even if only two of the
+/// three nodes have a copy.
 #[test]
 fn slot_torn_on_all_nodes_is_truncated_automatically() {
     for last_slots in [[TORN, TORN, TORN], [TORN, None, TORN], [TORN, TORN, None]] {
@@ -37,7 +37,8 @@ fn slot_torn_on_all_nodes_is_truncated_automatically() {
     }
 }
 
-/// One intact copy is enough. It must never be truncated, because its node may have acknowledged it.
+/// Checks that a single intact copy of a batch repairs the other copies. It must never be truncated, because its node may have
+/// acknowledged it.
 #[test]
 fn slot_is_repaired_from_single_intact_copy() {
     for last_slots in [[TORN, INTACT, TORN], [DAMAGED, DAMAGED, INTACT], [INTACT, TORN, DAMAGED]] {
@@ -50,7 +51,7 @@ fn slot_is_repaired_from_single_intact_copy() {
     }
 }
 
-/// A torn slot must stay while a voter is unreachable, because that voter may have an intact copy.
+/// Checks that a torn slot is not truncated while a voter is unreachable, because that voter may have an intact copy.
 #[test]
 fn nothing_is_truncated_before_every_voter_has_responded() {
     let mut cluster = cluster_after_power_loss([TORN, TORN, INTACT]);
@@ -62,16 +63,15 @@ fn nothing_is_truncated_before_every_voter_has_responded() {
     cluster.leader();
 }
 
-/// A batch that was once durable may have been committed. If no node has an intact copy, the cluster reports the loss
-/// and stops.
+/// Checks that the cluster reports the loss and halts if no node has an intact copy of a batch that was once durable. Such a
+/// batch may have been committed.
 #[test]
 #[should_panic(expected = "no other voter has an intact copy")]
 fn a_batch_that_is_damaged_everywhere_stops_the_cluster() {
     cluster_after_power_loss([DAMAGED, TORN, DAMAGED]).run(20_000);
 }
 
-/// Seed 575: a sole voter with a torn slot that recovery had not truncated got no vote responses, and campaigned
-/// forever.
+/// Checks that a sole voter resolves an unknown slot by itself, although it gets no vote responses (simulator seed 575).
 #[test]
 fn a_single_node_truncates_a_torn_slot_and_stops_at_a_damaged_one() {
     let restart_single_node = |state: SlotState| {
@@ -88,21 +88,22 @@ fn a_single_node_truncates_a_torn_slot_and_stops_at_a_damaged_one() {
     );
 }
 
-/// Creates node 1 of `voters` in a resolve-only election for epoch 2. The node has lost the body of the last of its
-/// eight batches.
-fn candidate_without_its_last_batch(voters: u8, is_torn: bool) -> (Replica, Epoch) {
-    candidate_in_epoch(2, voters, is_torn, Some(*batch_chain(8)[7].header()))
+/// Creates node 1 of a cluster with `voter_count` voters, in a resolve-only election for epoch 2. The node has lost the body of
+/// the last of its eight batches.
+fn candidate_without_its_last_batch(voter_count: u8, is_torn: bool) -> (Replica, Epoch) {
+    candidate_in_epoch(2, voter_count, is_torn, Some(*batch_chain(8)[7].header()))
 }
 
-/// Like `candidate_without_its_last_batch`, with `header` as the surviving header of the lost batch.
-fn candidate_in_epoch(epoch: u64, voters: u8, is_torn: bool, header: Option<BatchHeader>) -> (Replica, Epoch) {
-    let mut recovered = recovered_state(1, voters, intact_slots(&batch_chain(7)));
+/// Like `candidate_without_its_last_batch`, but campaigns for `epoch`. `header` is the header of the lost batch, if it has
+/// survived.
+fn candidate_in_epoch(epoch: u64, voter_count: u8, is_torn: bool, header: Option<BatchHeader>) -> (Replica, Epoch) {
+    let mut recovered = recovered_state(1, voter_count, intact_slots(&batch_chain(7)));
     recovered.hard_state.promised = Epoch(epoch - 1);
     recovered.headers.push((header, SlotState::Unknown { torn: is_torn }));
-    let mut node = restart(1, voters, recovered);
+    let mut node = restart(1, voter_count, recovered);
     node.on_tick(node.deadline());
     let epoch = Epoch(epoch);
-    for id in 2..=voters / 2 + 1 {
+    for id in 2..=voter_count / 2 + 1 {
         node.on_message(Nanos(1), member_id(id), Msg::PreVoteResponse { epoch, granted: true });
     }
     assert_eq!(node.promised(), epoch);
@@ -114,9 +115,8 @@ fn vote_response(epoch: Epoch, last_index: u64, report: LogReport) -> Msg {
     Msg::VoteResponse { epoch, granted: false, report: LogReport { last_entry, ..report } }
 }
 
-/// Regression: reports about one lost slot were applied to an earlier slot that was lost during the election. Two
-/// voters without batch 8 were counted as lacking batch 6, which they had, and a third report made the candidate
-/// truncate that batch.
+/// Checks that reports about one lost slot are not applied to an earlier slot that is lost during the election. The two voters
+/// that lack batch 8 do have batch 6, so the candidate must not truncate batch 6.
 #[test]
 fn reports_on_a_slot_do_not_cover_earlier_slots() {
     let (mut node, epoch) = candidate_without_its_last_batch(5, false);
@@ -127,24 +127,23 @@ fn reports_on_a_slot_do_not_cover_earlier_slots() {
     assert_eq!((node.stats.lost_slots_truncated, node.last_index()), (0, Index(8)));
 }
 
-/// Seed 236: after a power failure the last batch was torn on two of three nodes, and one of them had also lost an old
-/// batch. That node reported only the old batch, so the candidate never learnt that no node had the last batch. No node
-/// could lead.
+/// Checks that a voter's report on the requested slot counts even if that voter has also lost an older batch. Otherwise the
+/// candidate would never learn that no node has the torn last batch, and no node could lead (simulator seed 236).
 #[test]
 fn a_voter_reports_on_the_requested_slot() {
     let (mut node, epoch) = candidate_without_its_last_batch(3, true);
     node.on_message(Nanos(2), member_id(3), vote_response(epoch, 5, LogReport::default()));
     let report = LogReport { first_unknown: Some(Index(3)), ..LogReport::default() };
     node.on_message(Nanos(2), member_id(2), vote_response(epoch, 8, report));
-    // This report comes from an older build, and does not cover batch 8.
+    // The report above omits the requested slot, as an older build would, so it says nothing about batch 8.
     assert_eq!((node.stats.lost_slots_truncated, node.last_index()), (0, Index(8)));
     let report = LogReport { slot: Some((Index(8), SlotReport::Torn)), ..report };
     node.on_message(Nanos(2), member_id(2), vote_response(epoch, 8, report));
     assert_eq!((node.stats.lost_slots_truncated, node.last_index()), (1, Index(7)));
 }
 
-/// Seed 387 (Consul): a cluster lost power during bootstrap, when elections need all voters. One disk lost its last
-/// batch including the header, so the node could neither verify nor rule out the other voters' copies.
+/// Checks that a node that has lost its last batch, including the header, takes the copy of the voter with the most up-to-date
+/// log. It can neither verify nor rule out any copy by itself (simulator seed 387, Consul world).
 #[test]
 fn an_unidentified_lost_batch_is_taken_from_the_best_log() {
     let batches = batch_chain(8);
@@ -179,8 +178,8 @@ fn an_unidentified_lost_batch_is_taken_from_the_best_log() {
     }
 }
 
-/// Node 1 must not adopt node 2's copy while node 3 reports its own as damaged. Nodes 1 and 3 may have committed a
-/// different batch.
+/// Checks that node 1 does not adopt node 2's unverifiable copy while node 3 reports its own copy as damaged. Nodes 1 and 3 may
+/// have committed a different batch.
 #[test]
 fn unverified_copy_is_rejected_if_a_voter_reports_damage() {
     let (mut node, epoch) = candidate_in_epoch(2, 3, true, None);

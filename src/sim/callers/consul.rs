@@ -25,7 +25,7 @@ const KEY_COUNT: u64 = 4;
 const LOCK_KEY: &str = "lock";
 /// The shortest session TTL that Consul accepts.
 const SESSION_TTL: Nanos = Nanos(10_000_000_000);
-/// A session expires after twice its TTL.
+/// The time after which a session expires. As in Consul, this is twice its TTL.
 const SESSION_LIFETIME: Nanos = Nanos(2 * SESSION_TTL.0);
 
 enum PendingRequest {
@@ -43,11 +43,11 @@ pub struct ConsulClient {
     conn: ClientConn,
     pending: Option<PendingRequest>,
     session: Option<String>,
-    /// The session was successfully destroyed. The client keeps using the session for a while, and those requests must
+    /// Whether the session was successfully destroyed. The client keeps using the session for a while, and those requests must
     /// fail.
     is_destroyed: bool,
     sent_at: Nanos,
-    /// The last index that this client has seen for each key.
+    /// The last `ModifyIndex` that this client has seen for each key.
     seen_indexes: BTreeMap<String, u64>,
 }
 

@@ -30,13 +30,13 @@ use super::oracle::abbreviate;
 use super::shared::SharedState;
 use super::{ClientConn, ProtocolClient};
 
-/// gRPC status codes.
+/// This constant and the next four are gRPC status codes.
 const RESOURCE_EXHAUSTED: u8 = 8;
 const OUT_OF_RANGE: u8 = 11;
 const UNAVAILABLE: u8 = 14;
 const UNKNOWN: u8 = 2;
 const NOT_FOUND: u8 = 5;
-/// All clients compete for this lock.
+/// The name of the lock for which all clients compete.
 const LOCK_NAME: &[u8] = b"lock";
 const WATCHES_MAX: usize = 6;
 /// Clients renew a lease up to this long after its deadline, so that the renewal races with the expiry.
@@ -52,7 +52,7 @@ enum PendingCall {
         kind: u64,
         min_revision: u64,
     },
-    /// A grant or a revocation. `granted_lease` is the id of the new lease.
+    /// A request to grant or revoke a lease. For a grant, `granted_lease` is the id of the new lease.
     Lease {
         payload_hash: u128,
         granted_lease: Option<u64>,
@@ -76,7 +76,7 @@ pub struct EtcdClient {
     leases: Vec<u64>,
     /// The approximate deadlines of recently granted or renewed leases.
     lease_deadlines: BTreeMap<u64, Nanos>,
-    /// Pending renewals: the lease, and its number of committed renewals when the request was sent.
+    /// For each pending renewal, the lease id and the number of its renewals that were committed when the request was sent.
     pending_renewals: VecDeque<(u64, u64)>,
     keep_alive_stream: u32,
     watches: BTreeMap<i64, Watch>,
@@ -103,7 +103,7 @@ impl EtcdClient {
         }
     }
 
-    /// Starts a call with a single request.
+    /// Starts a gRPC call that sends a single request message.
     fn call(&mut self, now: Nanos, out: &mut Vec<u8>, path: &'static str, message: &[u8], pending: PendingCall) {
         self.start_timer(now);
         let stream = self.grpc.call(out, path, message);

@@ -1,14 +1,14 @@
 //! Worlds in which clients of every door use a node from its first accepted connection (`--first-seconds`).
 //!
-//! When a node starts, some of the ordinary clients move to it, and the usual oracles check their responses. The
-//! `readers` send local reads to the node to check two more invariants:
+//! When a node starts, some of the ordinary clients move to it, and the usual oracles check their responses. The clients in the
+//! module `readers` send local reads to the node to check two more invariants:
 //!
 //! - 37: a local read never shows a state older than the node's required state.
 //! - 38: a node that has a required state serves local reads, with or without a leader.
 //!
-//! The required state includes everything that the node had applied at least `SETTLE_TIME` before it was killed. The
-//! oracle samples the state machines and does not trust the commit index on disk. These worlds have no disk faults,
-//! because a damaged disk may lose that index.
+//! A node's *required state* includes everything that it had applied at least `SETTLE_TIME` before it was killed. The oracle
+//! samples the state machines and does not trust the commit index on disk. These worlds have no disk faults, because a damaged
+//! disk may lose that index.
 
 mod readers;
 
@@ -24,7 +24,7 @@ use crate::phases::Phase;
 use crate::run::Scenario;
 use crate::world::{Event, World};
 
-/// The interval between samples, and between reads.
+/// The interval at which the nodes' progress is sampled, and at which new local reads begin.
 const SAMPLE_INTERVAL: Nanos = Nanos(20_000_000);
 /// A node has this long to record on its disk that a batch is committed.
 const SETTLE_TIME: Nanos = Nanos(300_000_000);
@@ -48,7 +48,7 @@ struct NodeRecord {
     incarnation: Incarnation,
     boot: u64,
     started_at: Nanos,
-    /// The samples of this process that are younger than `SETTLE_TIME`.
+    /// The samples of this process's progress that are younger than `SETTLE_TIME`, each with its time.
     recent_samples: VecDeque<(Nanos, Progress)>,
     /// The progress that must survive a restart.
     durable_progress: Progress,
@@ -65,8 +65,7 @@ struct PendingRead {
     reader: Reader,
 }
 
-/// A scripted fault in which all members are killed and one restarts before the others. No other fault begins
-/// meanwhile.
+/// A scripted fault in which all members are killed, and one restarts before the others. No other fault begins during an outage.
 #[derive(Clone, Copy, Default)]
 enum Outage {
     #[default]
@@ -153,7 +152,8 @@ impl World {
         self.schedule(SAMPLE_INTERVAL, Event::FirstSeconds);
     }
 
-    /// Called when a fault is due. Returns true if an outage takes its place.
+    /// Advances the scripted `Outage` when a random fault is due. Returns true if an outage is planned or in progress, in which
+    /// case the random fault is skipped.
     pub(crate) fn step_outage(&mut self) -> bool {
         let is_active = self.with_scenario(|scenario, world| {
             scenario.outage = match scenario.outage {
@@ -198,8 +198,8 @@ impl FirstSeconds {
         let previous_record =
             self.nodes.remove(&node).filter(|previous_record| previous_record.incarnation == incarnation);
         let own_progress = previous_record.map(|previous_record| previous_record.durable_progress);
-        // A new member first catches up with a leader. Any other node may be that leader, so require only the oldest
-        // durable state among the other nodes.
+        // A new member first catches up with a leader. Any other node may be that leader, so the new member is required to have
+        // only the oldest durable state among the other nodes.
         let oldest_progress = self.nodes.values().map(|other| other.durable_progress).min();
         let record = NodeRecord {
             incarnation,

@@ -19,7 +19,7 @@ use super::oracle::{abbreviate, is_descending};
 use super::shared::SharedState;
 use super::{ClientConn, ProtocolClient};
 
-/// Session writes use the request ids below this value, and all other requests use higher ids.
+/// The writes of a session use request ids below this value, and all other requests use higher ids.
 const SESSIONLESS_ID_BASE: u64 = 1 << 40;
 const SESSION_TTL_MS: u32 = 2_000;
 
@@ -55,7 +55,8 @@ pub struct NativeClient {
     pending_requests: BTreeMap<u64, PendingRequest>,
     watches: BTreeMap<u64, Watch>,
     session: Option<ClientSession>,
-    /// The session's unanswered writes. The client retries them on the next connection.
+    /// The payload hash and the encoding of each unanswered write of the session, by request id. The client retries these writes
+    /// on the next connection.
     writes_to_retry: BTreeMap<u64, (u128, Rc<Vec<u8>>)>,
     leases: Vec<u64>,
     last_request_id: u64,
@@ -113,7 +114,7 @@ impl NativeClient {
                 let oldest_id = self.pending_requests.keys().next().copied().unwrap_or(u64::MAX);
                 let window_end = oldest_id.saturating_add(shared.workload.pipeline_depth as u64);
                 let request_id = match &mut self.session {
-                    // The session's window is full until its oldest request completes.
+                    // The session has its maximum number of writes in flight, so wait until the oldest one completes.
                     Some(session) if session.last_request + 1 >= window_end => return,
                     Some(session) => {
                         session.last_request += 1;
@@ -195,7 +196,7 @@ impl NativeClient {
         match (pending, error, status) {
             (Some(PendingRequest::Write { payload_hash, write, .. }), Some(UnknownOutcome), _) => {
                 if self.session.is_some() {
-                    // Retry on another connection. The session keeps the result.
+                    // Retry on another connection. If the write was applied, the server has kept its result in the session.
                     self.writes_to_retry.insert(request_id, (payload_hash, write));
                     self.conn.should_close = true;
                 }
@@ -289,8 +290,8 @@ impl ProtocolClient for NativeClient {
         &mut self.conn
     }
 
-    /// Whether the client has pending requests, writes to retry, or watches to resume. Watches count because the run
-    /// could otherwise end just after a disconnect (seed 592).
+    /// Whether the client has pending requests, writes to retry, or watches to resume. Watches count because the run could
+    /// otherwise end just after a disconnection, before their missed events arrive (seed 592).
     fn is_waiting(&self) -> bool {
         let needs_resume = !self.conn.is_ready && !self.watches.is_empty();
         !self.pending_requests.is_empty() || !self.writes_to_retry.is_empty() || needs_resume

@@ -12,9 +12,10 @@ pub struct Workload {
     pub bulk_max: u64,
     /// The maximum size of a command in bytes.
     pub command_bytes_max: usize,
-    /// The probability of a maximum-size value.
+    /// The probability that a large write is sent when the generator has picked that kind of request. Its value has the maximum
+    /// size.
     pub large_value_chance: f64,
-    /// Scales the probability that a client opens a session, which makes its writes exactly-once.
+    /// A factor for the probability that a client opens a session. Within a session, each write takes effect exactly once.
     pub session_chance: f64,
     /// The maximum number of pending requests per client.
     pub pipeline_depth: usize,
@@ -40,11 +41,11 @@ pub enum NativeAction {
     Ping,
 }
 
-/// A key that sorts after all hot keys.
+/// A key that sorts after all hot keys, the few keys for which the clients compete.
 pub const HOT_KEYS_END: &[u8] = b"m";
 const FOLDER_COUNT: u64 = 4;
 
-/// The start and the end of a folder's key range.
+/// The start and the end of the range of keys that have the common prefix of `folder`.
 fn folder_range(folder: u64) -> (Vec<u8>, Vec<u8>) {
     (format!("n{folder}/").into_bytes(), format!("n{folder}0").into_bytes())
 }

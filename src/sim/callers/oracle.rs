@@ -25,12 +25,12 @@ struct ExpectedWrite {
     results: Vec<(OpResult, u64)>,
 }
 
-/// A session of exactly-once requests.
+/// A session of the native protocol, in which each write takes effect exactly once.
 struct Session {
     window: u64,
     opened_at: Nanos,
     ttl: Nanos,
-    /// The last request in each slot of the window.
+    /// For each remainder of a request number modulo `window`, the last accepted request number.
     slots: BTreeMap<u64, u64>,
     max_request: u64,
 }
@@ -42,18 +42,20 @@ pub struct ModelOracle {
     pub tree: tree::model::Model,
     /// The sequence number of each origin's last applied command.
     last_sequences: BTreeMap<Origin, u64>,
-    /// Each node's boot counts that have appeared in the log, with the current one last.
+    /// For each node, the boot counts that have appeared in the log. The current one comes last.
     boots: BTreeMap<NodeId, Vec<BootCount>>,
     sessions: BTreeMap<u64, Session>,
     /// The number of sessions opened so far.
     session_count: u64,
-    /// Results by command hash. Native clients send the same bytes twice only as a retry.
+    /// The expected results of the writes in the log, by the hash of their payload. Native clients send the same bytes twice only
+    /// as a retry.
     outcomes: BTreeMap<u128, Vec<ExpectedWrite>>,
-    /// How often etcd clients have sent each write. Their writes are not unique.
+    /// How often etcd clients have sent each write, by the hash of its payload. Unlike native clients, they may send identical
+    /// writes.
     pub send_counts: BTreeMap<u128, u64>,
     /// When each lease was granted and last renewed. The renewal time is 0 until the first renewal.
     leases: BTreeMap<u64, (Nanos, Nanos)>,
-    /// The number of renewals of each lease, including ended leases.
+    /// The number of renewals of each lease, including leases that have ended.
     renewals: BTreeMap<u64, u64>,
     /// When the last epoch began, in cluster time.
     epoch_start: Nanos,
@@ -67,12 +69,13 @@ impl ModelOracle {
         ModelOracle { next_index: Index(1), model, ..ModelOracle::default() }
     }
 
-    /// The index of the first change at or after `revision`.
+    /// The index in `Model::changes` of the first change at or after `revision`.
     pub fn first_change_at(&self, revision: u64) -> usize {
         self.model.changes.partition_point(|change| change.mod_revision < revision)
     }
 
-    /// Finds the first matching change from index `start` on. Also returns the index at which to continue.
+    /// Finds the first change in `Model::changes`, from the index `start` on, that `matches` accepts. Also returns the index at
+    /// which to continue the search.
     pub fn next_change(&self, start: usize, matches: impl Fn(&ModelRecord) -> bool) -> (Option<&ModelRecord>, usize) {
         let changes = &self.model.changes;
         match (start..changes.len()).find(|&index| matches(&changes[index])) {
@@ -81,7 +84,7 @@ impl ModelOracle {
         }
     }
 
-    /// Applies a batch to the models, unless another node has already supplied it.
+    /// Applies a batch to the models, unless another node has already supplied that batch.
     pub fn apply_batch(&mut self, batch: &Batch) -> Result<()> {
         let header = batch.header();
         if header.index < self.next_index {
@@ -109,8 +112,8 @@ impl ModelOracle {
         Ok(())
     }
 
-    /// Decides whether to apply a command. The command must be the next in its origin's sequence. It is rejected if a
-    /// later boot of the same node already has an applied command.
+    /// Decides whether to apply a command, and records its sequence number. The command must be the next in its origin's
+    /// sequence. It is rejected if a command from a later boot of the same node has already been applied.
     fn accept_sequence(&mut self, command: &Command<'_>) -> bool {
         let (origin, sequence) = (command.envelope.origin, command.envelope.sequence);
         if origin == Origin::default() {
@@ -267,7 +270,7 @@ impl ModelOracle {
         self.outcomes.get(&payload_hash).is_some_and(|outcomes| outcomes.iter().any(is_rejection))
     }
 
-    /// Invariant 29: a lock is granted to the oldest remaining waiter.
+    /// Invariant 29: a lock is granted to the waiter whose key is the oldest one that still exists.
     pub fn check_lock(&self, key: &[u8], revision: u64) -> Result<()> {
         let name = &key[..key.iter().position(|byte| *byte == b'/').map_or(key.len(), |index| index + 1)];
         let end = [&name[..name.len() - 1], b"0"].concat();
@@ -293,7 +296,8 @@ impl ModelOracle {
         bail!("{invariant}: a write returned {actual} at revision {revision}, but the model has {expected}")
     }
 
-    /// Checks the response to a native write. Returns the revision that it shows, or `None` if the session has ended.
+    /// Checks the response to a native write. Returns the revision that the response shows, 0 if it shows none, or `None` if the
+    /// session has ended.
     pub fn check_write(&self, payload_hash: u128, session: u64, is_retry: bool, body: &[u8]) -> Result<Option<u64>> {
         let mut rest = body;
         let mut next_reply = || Reply::decode(&mut rest);
@@ -392,8 +396,8 @@ impl ModelOracle {
     }
 }
 
-/// Decodes a write from the log, and returns it with the hash of the bytes that its client sent. An `UPDATE` command is
-/// first converted back into the client's transaction.
+/// Decodes a write from the log, and returns it with the hash of the bytes that its client sent. An `UPDATE` command, the compact
+/// form of a conditional put, is first converted back into the client's transaction.
 fn decode_write(command: &Command<'_>) -> Option<(u128, Write)> {
     if command.envelope.kind == ops::UPDATE {
         let write = Write { ops: vec![GuardedPut::parse(command.payload)?.to_op()] };
@@ -408,7 +412,7 @@ pub fn is_descending(range: &Range) -> bool {
 }
 
 impl Session {
-    /// Records the request and returns true if it is new and not older than the window.
+    /// Records the request number and returns true, unless it is a duplicate or lies `window` or more below the highest number.
     fn accept(&mut self, request: u64) -> bool {
         let last_request = self.slots.get(&(request % self.window)).copied().unwrap_or(0);
         let is_accepted = request > last_request && request + self.window > self.max_request;
@@ -421,7 +425,7 @@ impl Session {
 }
 
 impl ExpectedWrite {
-    /// The size of the reply in bytes.
+    /// The total size in bytes of the replies to all operations of the write.
     fn reply_size(&self) -> usize {
         self.results.iter().map(|(result, _)| reply_size(result)).sum()
     }

@@ -50,9 +50,9 @@ impl SharedState {
         true
     }
 
-    /// Encodes a write with unique bytes, because the oracle identifies writes by their hash. A duplicate gets a fresh
-    /// prefix, which the decoder ignores. The server would re-encode a lone `GuardedPut` without that prefix, so such a
-    /// write also gets an empty transaction.
+    /// Encodes a write so that its bytes are unique in the run, because the oracle identifies writes by their hash. Returns the
+    /// hash and the bytes. A duplicate gets a fresh prefix, which the server's decoder ignores. The server would re-encode a lone
+    /// `GuardedPut` without that prefix, so an empty transaction is also appended to such a write.
     pub fn encode_unique(&mut self, mut write: Write) -> (u128, Rc<Vec<u8>>) {
         let mut bytes = write.encode();
         if !self.write_hashes.insert(hash128(&bytes)) {

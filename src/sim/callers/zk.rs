@@ -1,4 +1,4 @@
-//! The ZooKeeper workload of `--native`. It sends all kinds of requests and checks each response and event against the
+//! The ZooKeeper client of the `--native` worlds. It sends all kinds of requests and checks each response and event against the
 //! log.
 
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ use super::{ClientConn, ProtocolClient};
 use crate::net::{address, caller_id};
 use crate::zk_session::{Frame, Session, path_and_int_record};
 
-/// The credentials that some clients use, and the resulting digest id.
+/// The credentials with which some clients authenticate. `DIGEST_ID` is the identity that they result in.
 const CREDENTIALS: &[u8] = b"user:password";
 const DIGEST_ID: &[u8] = b"user:tpUq/4Pn5A64fVZyQ0gOJ8ZWqkY=";
 /// The maximum number of znodes that a client remembers.
@@ -38,7 +38,7 @@ enum PendingRequest {
         watch: bool,
         min_zxid: u64,
     },
-    /// The path of a new persistent watch, and whether the watch is recursive.
+    /// Adds a persistent watch. The fields are its path, and whether it is recursive.
     PersistentWatch(Vec<u8>, bool),
     /// Restores the watches on a new connection. The field is the last zxid that the client saw before it reconnected.
     SetWatches(u64),
@@ -50,9 +50,9 @@ type WatchKey = (WatchKind, bool, Vec<u8>);
 
 #[derive(Clone, Copy)]
 struct WatchCursor {
-    /// The index of the watch's next event in the model.
+    /// The index of the watch's next event in the list that `Model::events` returns for it.
     next_event: usize,
-    /// The znode did not exist when the watch was set.
+    /// Whether the znode was missing when the watch was set.
     was_missing: bool,
 }
 
@@ -62,7 +62,7 @@ pub struct ZkClient {
     has_credentials: bool,
     session: Session<PendingRequest>,
     watches: BTreeMap<WatchKey, WatchCursor>,
-    /// Events received for changes that happened while the client was disconnected.
+    /// The type and path of each event that was received for a change that happened while the client was disconnected.
     catch_up_events: Vec<(u8, Vec<u8>)>,
     known_znodes: Vec<KnownZnode>,
 }
@@ -312,7 +312,7 @@ impl ZkClient {
         }
     }
 
-    /// Invariant 26: each event is the next expected event of some watch.
+    /// Invariant 26: each received event is the next expected event of one of the client's watches.
     fn on_event(&mut self, zxid: u64, event_type: u8, path: &[u8], tree: &Model) -> Result<()> {
         let (ids, mut is_expected) = (&self.ids, false);
         self.watches.retain(|(watch_kind, is_persistent, watch_path), cursor| {
@@ -335,7 +335,7 @@ impl ZkClient {
         Ok(())
     }
 
-    /// Invariant 26: a response never shows a change before that change's watch event.
+    /// Invariant 26: a response never shows a change before the watch event for that change has arrived.
     fn check_events_delivered(&mut self, zxid: u64, tree: &Model) -> Result<()> {
         let (ids, mut error) = (&self.ids, None);
         self.watches.retain(|(watch_kind, is_persistent, path), cursor| {
@@ -352,8 +352,8 @@ impl ZkClient {
         error.map_or(Ok(()), Err)
     }
 
-    /// Invariant 26: after a reconnect, one-time watches fire for the changes that they missed. The remaining watches
-    /// continue from `zxid`.
+    /// Invariant 26: after a reconnection, one-time watches fire for the changes that they have missed since `last_zxid`. The
+    /// remaining watches continue from `zxid`.
     fn on_watches_restored(&mut self, last_zxid: u64, zxid: u64, tree: &Model) -> Result<()> {
         // Events arrive in the order in which the request listed the watches.
         let one_time_watches = WATCH_LISTS[..3].iter().flat_map(|list| self.watches_in(list));
@@ -378,7 +378,8 @@ impl ZkClient {
     }
 }
 
-/// The lists of a `SetWatches2` record, in order, as (kind, persistent, znode was missing).
+/// The lists of paths in a `SetWatches2` record, in order. Each entry gives the kind of the list's watches, whether they are
+/// persistent, and whether their znodes were missing.
 const WATCH_LISTS: [(WatchKind, bool, bool); 5] = [
     (WatchKind::Data, false, false),
     (WatchKind::Data, false, true),
@@ -414,8 +415,8 @@ impl ProtocolClient for ZkClient {
         out
     }
 
-    /// Resets the connection's state. In one of five cases, the client also abandons its session, which then expires
-    /// with its ephemeral znodes.
+    /// Resets the connection's state. With a probability of one in five, the client also abandons its session, which then expires
+    /// and takes its ephemeral znodes with it.
     fn on_disconnect(&mut self, _: &mut SharedState) {
         self.session.disconnect();
         self.catch_up_events.clear();

@@ -18,15 +18,15 @@ pub struct ZkGenerator<'a> {
     pub known_znodes: &'a [KnownZnode],
     /// The maximum number of znodes that one request creates.
     pub bulk_max: u64,
-    /// The probability of maximum-size data, and that size.
+    /// A factor for the probability that a write has data of the maximum size, and that size in bytes.
     pub large_data: (f64, usize),
 }
 
 pub enum ZkAction {
     Write(i32, Vec<u8>),
-    /// An opcode, its request record, and whether the read sets a watch.
+    /// A read. The fields are its opcode, its request record, and whether it sets a watch.
     Read(i32, Vec<u8>, bool),
-    /// The path of a persistent watch, and whether the watch is recursive.
+    /// Adds a persistent watch. The fields are its path, and whether it is recursive.
     PersistentWatch(Vec<u8>, bool),
     Sync,
     CloseSession,
@@ -93,7 +93,7 @@ impl ZkGenerator<'_> {
         (code, record)
     }
 
-    /// Generates a write that may also be part of a multi.
+    /// Generates the opcode and record of a write, which can be sent alone or as part of a `multi` request.
     fn random_write(&mut self) -> (i32, Vec<u8>) {
         let (path, version) = self.random_znode();
         match self.rng.below(10) {
@@ -113,7 +113,7 @@ impl ZkGenerator<'_> {
         ops
     }
 
-    /// Creates many znodes at once, usually ephemeral ones.
+    /// Generates the operations of a `multi` request that creates many znodes, usually ephemeral ones.
     fn bulk_create(&mut self) -> Vec<(i32, Vec<u8>)> {
         let (parent, flags) = (self.random_parent(), i32::from(self.rng.chance(0.8)));
         let (count, first_number) = (self.rng.between(1, self.bulk_max), self.rng.below(10_000));
@@ -122,7 +122,7 @@ impl ZkGenerator<'_> {
         (0..count).map(|offset| (op::CREATE, create_record(&path(offset), b"", acl::OPEN, flags))).collect()
     }
 
-    /// Creates or deletes the znodes that define a folder's quota.
+    /// Generates the operations that create or delete the znodes that define the quota of a random parent znode.
     fn quota_ops(&mut self) -> Vec<(i32, Vec<u8>)> {
         let quota_path = self.random_quota_path();
         let names = ["", "/zookeeper_limits", "/zookeeper_stats"];

@@ -54,7 +54,7 @@ pub struct Args {
     pub threads: usize,
 }
 
-/// A sweep of at least this many seeds fails if a required kind of event never occurs.
+/// A run of at least this many seeds fails if one of the `Stats::required_counters` stays at zero.
 const COVERAGE_SEEDS_MIN: u64 = 300;
 
 /// Exits with status 1 if a seed fails.
@@ -70,8 +70,8 @@ fn main() -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Keeps freed memory in the process for the disks of the next world. Returning the memory to the kernel after each
-/// world took a quarter of the run time.
+/// Makes the allocator keep freed memory, which the virtual disks of the next world can reuse. Returning the memory to the kernel
+/// after each world took a quarter of the run time.
 fn retain_freed_memory() {
     for option in [libc::M_MMAP_THRESHOLD, libc::M_TRIM_THRESHOLD] {
         // SAFETY: sets two options of the allocator before any other thread runs.

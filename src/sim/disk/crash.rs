@@ -27,8 +27,8 @@ impl VirtualDisk {
                     if is_power_loss {
                         self.persist_at_crash(file, offset, &block);
                     } else if self.rng.chance(0.3) {
-                        // The delay is up to about one election timeout, so half of these writes land after the
-                        // restart.
+                        // The delay is up to about one election timeout, so some of these writes land after the node has
+                        // restarted.
                         let persists_at = self.now.plus(Nanos(self.rng.below(500_000_000)));
                         self.fault_stats.late_writes += 1;
                         self.late_writes.push((persists_at, file, offset, block));

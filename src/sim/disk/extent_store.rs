@@ -1,7 +1,7 @@
 //! Undamaged copies of the extents that a disk has reported as written.
 //!
-//! The oracles read checkpoints from this store, so that a bug in the node is never mistaken for a disk fault. Blocking
-//! reads of leaves also use the store, because a damaged leaf would terminate the simulator's own process. All other
+//! The oracles read checkpoints from this store, so that a bug in the node is never mistaken for a disk fault. Blocking reads
+//! through `PageReader` also use the store, because damage in such a read would terminate the simulator's own process. All other
 //! reads are subject to the disk's faults.
 
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ pub type Extents = BTreeMap<(File, u64), Block>;
 #[derive(Default)]
 pub struct ExtentStore {
     extents: Mutex<Extents>,
-    /// The process has requested a restart. The next process must verify its whole checkpoint.
+    /// Whether the process has requested a restart. The next process must then verify its whole checkpoint.
     is_restart_requested: AtomicBool,
     needs_full_check: AtomicBool,
 }

@@ -19,10 +19,10 @@ fn a_write_is_invisible_until_it_completes() {
     let mut disk = new_disk(1);
     Disk::write(&mut disk, 7, File::Segment(0), 0, page(9));
     assert_eq!(disk.contents()[&File::Segment(0)][0], 0);
-    let (_, operation) = disk.outbox.pop().unwrap();
-    assert!(matches!(disk.complete(operation), Some(DiskEvent::Written { token: 7, result: Ok(()) })));
+    let (_, op_id) = disk.outbox.pop().unwrap();
+    assert!(matches!(disk.complete(op_id), Some(DiskEvent::Written { token: 7, result: Ok(()) })));
     assert_eq!(disk.contents()[&File::Segment(0)][PAGE - 1], 9);
-    assert!(disk.complete(operation).is_none());
+    assert!(disk.complete(op_id).is_none());
 }
 
 #[test]
@@ -79,8 +79,8 @@ fn recovery_crashes_at_the_chosen_write() {
 #[test]
 fn the_disk_corrupts_data_only_where_the_atlas_allows() {
     let mut disk = new_disk(5);
-    disk.options.lost_write = 1.0;
-    disk.options.flipped_read = 1.0;
+    disk.options.lost_write_chance = 1.0;
+    disk.options.flipped_read_chance = 1.0;
     BlockingDisk::write(&mut disk, File::Segment(0), 0, &page(5)).unwrap();
     let mut read_back = [0; PAGE];
     BlockingDisk::read(&mut disk, File::Segment(0), 0, &mut read_back).unwrap();

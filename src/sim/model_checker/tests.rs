@@ -12,14 +12,14 @@ const NO_ACTIONS: Bounds = Bounds {
     max_states: 60_000,
 };
 
-/// Two members elect a leader and commit a proposal, in every order.
+/// Checks the invariants for every order of events in which two members elect a leader and commit a proposal.
 #[test]
 fn exhaustive_search_of_a_proposal_with_two_members() {
     let outcome = explore(Bounds { nodes: 2, timeouts: 1, proposals: 1, ..NO_ACTIONS }).unwrap();
     assert!(outcome.is_exhaustive && outcome.states_with_leader > 0, "{outcome:?}");
 }
 
-/// Two members go through elections, a proposal and a crash, in every order.
+/// Checks the invariants for every order of two election timeouts, a proposal and a crash in a cluster of two.
 #[test]
 #[ignore = "exhaustive: visits tens of thousands of states"]
 fn exhaustive_search_of_two_members_with_a_crash() {
@@ -28,7 +28,7 @@ fn exhaustive_search_of_two_members_with_a_crash() {
     assert!(outcome.is_exhaustive && outcome.states_with_leader > 0, "{outcome:?}");
 }
 
-/// Three members elect a leader and synchronize their logs.
+/// Checks the invariants for every order of events in which three members elect a leader and synchronize their logs.
 #[test]
 #[ignore = "exhaustive: visits tens of thousands of states"]
 fn exhaustive_search_of_an_election_among_three() {
@@ -36,7 +36,7 @@ fn exhaustive_search_of_an_election_among_three() {
     assert!(outcome.is_exhaustive && outcome.states_with_leader > 0, "{outcome:?}");
 }
 
-/// A voter loses its disk, and with it its promises, during two elections. No epoch may get two leaders.
+/// Checks that no epoch gets two leaders if a voter loses its disk, and with it its promises, during two elections.
 #[test]
 #[ignore = "exhaustive: visits tens of thousands of states"]
 fn a_voter_that_loses_its_disk_never_votes_twice() {
@@ -44,7 +44,8 @@ fn a_voter_that_loses_its_disk_never_votes_twice() {
     assert!(outcome.states_with_leader > 0, "{outcome:?}");
 }
 
-/// A voter that has lost its disk rejoins with a new incarnation, first as a learner and then as a voter.
+/// Checks the invariants while a voter that has lost its disk rejoins with a new incarnation, first as a learner and then as a
+/// voter.
 #[test]
 #[ignore = "exhaustive: visits tens of thousands of states"]
 fn a_voter_that_lost_its_disk_is_readmitted() {
@@ -52,8 +53,8 @@ fn a_voter_that_lost_its_disk_is_readmitted() {
     assert!(outcome.states_with_leader > 0 && outcome.states_with_change > 0, "{outcome:?}");
 }
 
-/// A voter becomes a learner and a voter again. Old and new majorities must intersect. Two elections, two changes and a
-/// crash give too many states for a test, so each search lowers one of these bounds.
+/// Checks that old and new majorities intersect while a voter becomes a learner and then a voter again. Two elections, two
+/// changes and a crash give too many states for a test, so each search lowers one of these bounds.
 #[test]
 #[ignore = "exhaustive: visits tens of thousands of states"]
 fn exhaustive_search_of_changes_with_two_members() {

@@ -29,8 +29,8 @@ pub struct ClientSocket {
     outbox: Vec<u8>,
     is_sending: bool,
     dial_count: u64,
-    /// When the client last dialled. A dial needs a timeout, because a server that dies while it accepts the connection
-    /// never responds.
+    /// When the client last dialled. The client needs its own timeout for a dial, because a server that dies while it accepts the
+    /// connection never responds.
     pub dialled_at: Nanos,
 }
 

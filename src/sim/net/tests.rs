@@ -115,7 +115,8 @@ fn a_paused_end_gets_nothing_until_it_resumes() {
     assert_eq!(received_bytes(&run(&mut net, Nanos::MAX)), [7]);
 }
 
-/// Regression: bytes sent after a reset were still delivered, so a client mistook the second response for the first.
+/// Checks that bytes that are sent after a reset are not delivered. The first message may have been lost, and a client would
+/// mistake the second response for the first.
 #[test]
 fn no_bytes_are_delivered_after_a_loss() {
     for seed in 0..50 {

@@ -1,5 +1,5 @@
-//! Invariants 39 to 43: checkpoints match the state and stay intact while retained, commands find their leaves in
-//! memory, deltas reproduce the sender's state, and read views stay readable.
+//! Invariants 39 to 43: checkpoints match the state and stay intact while they are retained, commands find their table pages in
+//! memory, deltas reproduce the sender's state, and read-only views of a table stay readable.
 
 use std::ops::Bound;
 
@@ -14,8 +14,8 @@ use quorate_state::Table;
 use super::{Oracles, is_intact};
 use crate::disk::VirtualDisk;
 
-/// A read view is verified after this many checkpoints. By then the node would have reused the view's extent slots,
-/// unless the view pins them.
+/// The number of checkpoints after which a read-only view of a table is verified. By then the node would have overwritten the
+/// view's extents on disk, had the view not pinned them.
 const READ_VIEW_AGE: u8 = 5;
 
 /// Decodes a checkpoint root. Returns `None` if the file is damaged.
@@ -53,8 +53,8 @@ impl Oracles {
                 bail!("43: a read view of node {node_id} has changed since it was created");
             }
         }
-        // Skip an index that has two files, because one file may be a damaged root that the other file replaces. Also
-        // skip corrupted files, because rolled-back pages can form an intact root that was removed long ago.
+        // Skip an index that has two files, because one may be a damaged root file that the other replaces. Also skip corrupted
+        // files, because pages that a fault has reverted can form an intact root file that was removed long ago.
         let is_corrupted = |index| {
             [File::Snapshot(index), File::AltSnapshot(index)].iter().any(|file| disk.corrupted_files.contains(file))
         };

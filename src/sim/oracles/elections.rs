@@ -41,7 +41,7 @@ impl Oracles {
         Ok(())
     }
 
-    /// Records the members of all configurations in the replica's log.
+    /// Adds the members of all configurations in the replica's log to `known_members` or `unbound_nodes`.
     pub(super) fn record_members(&mut self, replica: &Replica) {
         let view = self.views.entry(replica.node_id()).or_default();
         let config_version = Some((replica.log().config_index(), replica.log().configs().len()));
@@ -136,8 +136,9 @@ impl Oracles {
         Ok(())
     }
 
-    /// Invariants 4 and 7: a leader counts a follower only for batches of its own log that are on the follower's disk,
-    /// and only after the follower has promised its epoch. Acknowledgements from earlier epochs do not count.
+    /// Invariants 4 and 7: a leader counts a follower's acknowledgement only for batches of the leader's log that are on the
+    /// follower's disk, and only after the follower has promised the leader's epoch. Acknowledgements from earlier epochs do not
+    /// count.
     pub(super) fn check_match_indexes(&mut self, replica: &Replica, machines: &Machines) -> Result<()> {
         let (node_id, epoch, log) = (replica.node_id(), replica.promised(), replica.log());
         for (member_id, match_index) in replica.match_indexes() {

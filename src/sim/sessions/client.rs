@@ -16,17 +16,17 @@ const SHARED_PATH_COUNT: u64 = 4;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Request {
-    /// A path, and whether the znode is ephemeral.
+    /// Creates the znode at this path. The flag says whether the znode is ephemeral.
     Create(String, bool),
     Set(String),
-    /// A path, and whether the read sets a watch.
+    /// Reads the znode at this path. The flag says whether the read sets a watch.
     Get(String, bool),
     /// Reads one of the session's ephemeral znodes, which must exist.
     GetEphemeral(String),
     AddWatch(String),
     Ping,
     SetWatches,
-    /// Holds the zxid of the last write that was acknowledged to any client before the sync.
+    /// A `sync`. The field is the zxid of the last write that was acknowledged to any client before the `sync` was sent.
     Sync(i64),
     Close,
 }
@@ -34,7 +34,7 @@ pub(super) enum Request {
 /// A persistent watch, which must report every change of its path.
 #[derive(Default)]
 struct PersistentWatch {
-    /// The version at which the path was last read.
+    /// The version that the znode had when it was last read.
     last_version: Option<i32>,
     /// The number of events since the path was last read.
     event_count: i32,
@@ -61,12 +61,12 @@ pub struct Client {
     pub index: usize,
     pub rng: Rng,
     pub(super) session: Session<Request>,
-    /// The client is disconnected or wants to disconnect.
+    /// Whether the client is disconnected or wants to disconnect.
     pub is_disconnected: bool,
     /// One-time watches that have not fired, by path, with the znode's mzxid when the watch was set.
     watches: BTreeMap<String, i64>,
     persistent_watches: BTreeMap<String, PersistentWatch>,
-    /// The mzxid at which each path was last read or written on this connection.
+    /// For each path, the znode's mzxid when it was last read or written on this connection.
     last_mzxids: BTreeMap<String, i64>,
     ephemerals: Vec<String>,
     pub unknown_creates: Vec<UnknownCreate>,
@@ -97,12 +97,13 @@ impl Client {
         !self.session.pending.is_empty()
     }
 
-    /// Whether a close request is pending. That request does not keep the session alive.
+    /// Whether a request to close the session is pending. Such a request does not keep the session alive.
     pub fn is_closing(&self) -> bool {
         self.session.pending.iter().any(|(_, request)| *request == Request::Close)
     }
 
-    /// The watches that have not fired. Empty unless the client is connected and has no pending requests.
+    /// The path and mzxid of each one-time watch that has not fired. Empty unless the client is connected and has no pending
+    /// requests.
     pub fn pending_watches(&self) -> impl Iterator<Item = (&String, i64)> {
         self.watches.iter().filter(|_| self.session.is_idle()).map(|(path, zxid)| (path, *zxid))
     }
@@ -112,14 +113,14 @@ impl Client {
         self.ephemerals.iter().filter(|_| self.session.is_idle())
     }
 
-    /// Returns the bytes to send. The client sends new requests with probability `request_rate`. Otherwise it sends a
+    /// Returns the bytes to send. The client sends new requests with probability `request_chance`. Otherwise it sends a
     /// ping if one is due. `acked_zxid` is the zxid of the last write acknowledged to any client.
-    pub fn next_requests(&mut self, now: Nanos, request_rate: f64, acked_zxid: i64) -> Vec<u8> {
+    pub fn next_requests(&mut self, now: Nanos, request_chance: f64, acked_zxid: i64) -> Vec<u8> {
         let mut out = Vec::new();
-        if request_rate > 0.0 && self.session.pending.len() < 6 && self.rng.chance(request_rate) {
+        if request_chance > 0.0 && self.session.pending.len() < 6 && self.rng.chance(request_chance) {
             self.send_random_request(now, acked_zxid, &mut out);
-            // Pipeline several requests. Pipelining exposed a bug with seed 1: a ping between two writes showed a
-            // higher zxid than the second write.
+            // Pipeline several requests. This catches, for example, a ping between two writes whose response shows a higher zxid
+            // than the second write (seed 1).
             while self.session.pending.len() < 6 && self.rng.chance(0.4) {
                 self.send_random_request(now, acked_zxid, &mut out);
             }
@@ -163,7 +164,7 @@ impl Client {
         let mut out = self.session.handshake();
         // Like a real client library, restore the watches right after the handshake request.
         if self.session.id != 0 && !(self.watches.is_empty() && self.persistent_watches.is_empty()) {
-            // Reset the event counts, because persistent watches get no events for changes that they missed while
+            // Reset the event counts, because a persistent watch gets no events for the changes that happen while the client is
             // disconnected.
             self.persistent_watches.values_mut().for_each(|watch| *watch = PersistentWatch::default());
             let one_time_watches = self.watches.keys().map(String::as_bytes).collect();
@@ -191,7 +192,7 @@ impl Client {
             40..47 => (op::ADD_WATCH, path_and_int_record(path.as_bytes(), 0), Request::AddWatch(path)),
             47..70 => (op::SET_DATA, set_data_record(path.as_bytes(), b"v", -1), Request::Set(path)),
             70..90 => {
-                // The shared paths are always persistent.
+                // The paths that all clients share (`/r...`) are never ephemeral.
                 let prefix = if self.rng.chance(0.5) { "/e" } else { "/p" };
                 if !self.rng.chance(0.3) {
                     path = format!("{prefix}{}-{}", self.index, self.session.sent_count);
@@ -241,7 +242,7 @@ impl Client {
         Ok(())
     }
 
-    /// Sets the cutoff of the creates that were waiting for the next response.
+    /// Replaces `Cutoff::NextResponse` with `cutoff` in all creates with an unknown outcome.
     fn set_cutoff(&mut self, cutoff: Cutoff) {
         for create in self.unknown_creates.iter_mut().filter(|create| create.cutoff == Cutoff::NextResponse) {
             create.cutoff = cutoff;

@@ -11,44 +11,44 @@ use crate::machine::{Machine, Machines};
 use crate::net::VirtualNet;
 use crate::oracles::Oracles;
 
-/// The tolerated delay of an expiry without faults. It covers a round of heartbeats and a commit.
+/// How late a session may expire in the absence of faults. This covers a round of heartbeats and a commit.
 const EXPIRY_TOLERANCE: Nanos = Nanos(1_000_000_000);
 /// The time within which a proposal is applied if there are no faults.
 const COMMIT_DELAY_MAX: Nanos = Nanos(300_000_000);
 /// After a pause, a node may respond to queued requests for this long before it notices a partition.
 const RESUME_GRACE: Nanos = Nanos(200_000_000);
 
-/// A heartbeat: a server received bytes from a session while its link to the leader was healthy.
+/// A heartbeat of a session: `node` received bytes from the session while its link to `leader` was healthy.
 #[derive(Clone, Copy)]
 struct Heartbeat {
     time: Nanos,
     node: NodeId,
     leader: NodeId,
     epoch: Epoch,
-    /// The disturbance counts of `node` and `leader` at `time`.
+    /// The values of `VirtualNet::disturbances` for `node` and `leader` at `time`.
     disturbances: (u64, u64),
 }
 
 #[derive(Default)]
 struct SessionRecord {
-    /// The session has been seen in a node's state, so its later absence means that it has just ended.
+    /// Whether the session has been seen in a node's state, so that its absence from a later state means that it has ended.
     is_confirmed: bool,
-    /// The client has sent a close request.
+    /// Whether the client has sent a request to close the session.
     is_closing: bool,
     /// When the client sent its last successful handshake.
     handshake_at: Nanos,
     /// When any server last received bytes from the session.
     last_contact: Nanos,
     heartbeats: Vec<Heartbeat>,
-    /// The cluster time of the session's last handshake in the log. A partitioned server may have delayed the handshake
-    /// (seed 70).
+    /// The cluster time of the session's last handshake in the log. It can be much later than `handshake_at`, because a
+    /// partitioned server may have delayed the handshake (seed 70).
     logged_handshake: Option<Nanos>,
 }
 
 #[derive(Default)]
 pub struct SessionOracle {
     timeout: Nanos,
-    /// The shortest real duration of the timeout when measured by a drifting clock.
+    /// The shortest true time that can pass while a drifting clock measures `timeout`.
     min_timeout: Nanos,
     /// When a leader's log was last full.
     log_full_at: Nanos,
@@ -88,14 +88,14 @@ impl SessionOracle {
         if self.end_zxids.contains_key(&id) {
             return;
         }
-        let entry = self.sessions.entry(id).or_default();
-        entry.handshake_at = entry.handshake_at.max(handshake_at);
-        entry.last_contact = entry.last_contact.max(handshake_at);
+        let record = self.sessions.entry(id).or_default();
+        record.handshake_at = record.handshake_at.max(handshake_at);
+        record.last_contact = record.last_contact.max(handshake_at);
     }
 
     pub fn on_close_request(&mut self, id: u64) {
-        if let Some(entry) = self.sessions.get_mut(&id) {
-            entry.is_closing = true;
+        if let Some(record) = self.sessions.get_mut(&id) {
+            record.is_closing = true;
         }
     }
 
@@ -110,8 +110,8 @@ impl SessionOracle {
         machines: &Machines,
         net: &VirtualNet,
     ) {
-        let Some(entry) = self.sessions.get_mut(&id) else { return };
-        entry.last_contact = now;
+        let Some(record) = self.sessions.get_mut(&id) else { return };
+        record.last_contact = now;
         let process = machines[node].process.as_ref();
         let Some(process) = process.filter(|process| is_current_conn && process.is_serving) else { return };
         let replica = process.replica();
@@ -120,8 +120,8 @@ impl SessionOracle {
         let is_slow = |id: NodeId| machines[id].slowdown > 1 || machines[id].paused_until > now;
         if is_connected && !is_slow(node) && !is_slow(leader) && !net.is_blocked(node, leader) {
             let disturbances = (net.disturbances(node), net.disturbances(leader));
-            entry.heartbeats.retain(|heartbeat| now.since(heartbeat.time) < self.timeout);
-            entry.heartbeats.push(Heartbeat { time: now, node, leader, epoch, disturbances });
+            record.heartbeats.retain(|heartbeat| now.since(heartbeat.time) < self.timeout);
+            record.heartbeats.push(Heartbeat { time: now, node, leader, epoch, disturbances });
         }
     }
 
@@ -157,22 +157,22 @@ impl SessionOracle {
             self.index = apply.applied();
             let ended_sessions: Vec<u64> = self.sessions.keys().copied().filter(|&id| !tree.has_session(id)).collect();
             for id in ended_sessions {
-                let entry = self.sessions.remove(&id).expect("just listed");
+                let record = self.sessions.remove(&id).expect("just listed");
                 self.end_zxids.insert(id, tree.zxid() as i64);
-                self.expired_count += u64::from(!entry.is_closing);
-                if entry.is_confirmed && !entry.is_closing {
+                self.expired_count += u64::from(!record.is_closing);
+                if record.is_confirmed && !record.is_closing {
                     let epochs = (from.0..=up_to.0).filter_map(|index| oracles.epoch(Index(index))).collect();
-                    self.check_not_early(id, &entry, epochs, now, net)?;
+                    self.check_not_early(id, &record, epochs, now, net)?;
                 }
             }
-            self.sessions.values_mut().for_each(|entry| entry.is_confirmed = true);
+            self.sessions.values_mut().for_each(|record| record.is_confirmed = true);
         }
         match stable_since {
             Some(stable_since) if replica.leader_epoch().is_some() => {
-                for (&id, entry) in &mut self.sessions {
+                for (&id, record) in &mut self.sessions {
                     let logged_handshake = tree.last_handshake(id);
-                    if std::mem::replace(&mut entry.logged_handshake, logged_handshake) != logged_handshake {
-                        entry.last_contact = now;
+                    if std::mem::replace(&mut record.logged_handshake, logged_handshake) != logged_handshake {
+                        record.last_contact = now;
                     }
                 }
                 self.check_not_overdue(replica.promised(), stable_since, now)
@@ -181,12 +181,12 @@ impl SessionOracle {
         }
     }
 
-    /// Invariant 24: a session lasts at least one timeout after the start of the epoch, its last handshake and its last
-    /// heartbeat.
+    /// Invariant 24: a session does not expire within one timeout of the start of the leader's epoch, of its last handshake, or
+    /// of its last heartbeat.
     fn check_not_early(
         &self,
         id: u64,
-        entry: &SessionRecord,
+        record: &SessionRecord,
         epochs: Vec<Epoch>,
         now: Nanos,
         net: &VirtualNet,
@@ -202,8 +202,8 @@ impl SessionOracle {
         {
             return early_error(&format!("node {leader} became the leader"), since);
         }
-        if now.since(entry.handshake_at) < self.min_timeout {
-            return early_error("its handshake was sent", entry.handshake_at);
+        if now.since(record.handshake_at) < self.min_timeout {
+            return early_error("its handshake was sent", record.handshake_at);
         }
         let was_delivered = |heartbeat: &&Heartbeat| {
             let elapsed = now.since(heartbeat.time);
@@ -212,7 +212,7 @@ impl SessionOracle {
                 && elapsed < self.min_timeout
                 && elapsed > self.max_heartbeat_delay.plus(COMMIT_DELAY_MAX)
         };
-        match entry.heartbeats.iter().rev().find(was_delivered) {
+        match record.heartbeats.iter().rev().find(was_delivered) {
             Some(&Heartbeat { node, leader, time, .. }) => {
                 early_error(&format!("its heartbeat at node {node}, which was connected to leader {leader}"), time)
             }
@@ -220,20 +220,20 @@ impl SessionOracle {
         }
     }
 
-    /// Invariant 24: without faults, no session outlives its timeout by much.
+    /// Invariant 24: without faults, a silent session expires at most `EXPIRY_TOLERANCE` after its timeout.
     fn check_not_overdue(&self, epoch: Epoch, stable_since: Nanos, now: Nanos) -> Result<()> {
         let Some(&(leader, since)) = self.leaderships.get(&epoch) else { return Ok(()) };
         let earliest_start = since.max(stable_since).max(self.log_full_at);
-        let is_overdue = |entry: &SessionRecord| {
-            now > entry.last_contact.max(earliest_start).plus(self.timeout).plus(EXPIRY_TOLERANCE)
+        let is_overdue = |record: &SessionRecord| {
+            now > record.last_contact.max(earliest_start).plus(self.timeout).plus(EXPIRY_TOLERANCE)
         };
-        match self.sessions.iter().find(|(_, entry)| entry.is_confirmed && is_overdue(entry)) {
+        match self.sessions.iter().find(|(_, record)| record.is_confirmed && is_overdue(record)) {
             None => Ok(()),
-            Some((id, entry)) => Err(anyhow!(
+            Some((id, record)) => Err(anyhow!(
                 "24: session {id:x} with a timeout of {} ms still exists {} ms after its last heartbeat, \
                  {} ms into the epoch of node {leader}",
                 self.timeout.as_millis(),
-                now.since(entry.last_contact).as_millis(),
+                now.since(record.last_contact).as_millis(),
                 now.since(since).as_millis()
             )),
         }

@@ -8,16 +8,16 @@ use super::*;
 
 const NODE_1: NodeId = NodeId(1);
 
-/// Kills node 1 while it has a sealed snapshot newer than its base. Returns the world and the indexes of both
-/// snapshots.
-fn world_with_two_snapshots(voters: u8) -> (World, Index, Index) {
+/// Creates a world with `voter_count` voters, and kills node 1 while it has a verified snapshot that is newer than its base.
+/// Returns the world, the index of the base, and the index of the newer snapshot.
+fn world_with_two_snapshots(voter_count: u8) -> (World, Index, Index) {
     let snapshot_indexes = |world: &World| {
         let process = world.machines[NODE_1].process.as_ref()?;
         let (base, newest) = (durable_base(process), process.replica().snapshots().last()?.index);
         (base.0 > 0 && newest > base).then_some((base, newest))
     };
     let try_seed = |seed| {
-        let mut world = fault_free_world(seed, voters);
+        let mut world = fault_free_world(seed, voter_count);
         while snapshot_indexes(&world).is_none() {
             if !world.step() {
                 return None;
@@ -41,28 +41,28 @@ fn restart_and_await_progress(world: &mut World) {
     });
 }
 
-/// Regression: the node deleted the newer snapshot without reading it, and halted if no peer could send a snapshot.
+/// Checks that a node whose base snapshot is corrupt starts from its newer snapshot, without fetching one from a peer.
 #[test]
 fn a_sealed_snapshot_replaces_a_corrupt_one() {
-    for voters in [1, 3] {
-        let (mut world, base, newest) = world_with_two_snapshots(voters);
+    for voter_count in [1, 3] {
+        let (mut world, base, newest) = world_with_two_snapshots(voter_count);
         world.machines[NODE_1].disk.flip_bit(File::Snapshot(base), 100, 3);
         restart_and_await_progress(&mut world);
         let replica_stats = world.machines[NODE_1].replica().expect("the process runs").stats;
         assert_eq!(
             (replica_stats.installs, replica_stats.refetches),
             (0, 0),
-            "{voters} voters: no snapshot is fetched"
+            "{voter_count} voters: no snapshot is fetched"
         );
 
         // Conversely, the older snapshot and the log replace a damaged newer snapshot.
-        let (mut world, _, _) = world_with_two_snapshots(voters);
+        let (mut world, _, _) = world_with_two_snapshots(voter_count);
         world.machines[NODE_1].disk.flip_bit(File::Snapshot(newest), 100, 3);
         restart_and_await_progress(&mut world);
     }
 }
 
-/// Regression: a single node halted on a damaged batch although its newer snapshot covered that batch.
+/// Checks that a single node keeps running if a damaged batch is covered by its newer snapshot.
 #[test]
 fn a_newer_snapshot_covers_a_damaged_batch() {
     for damages_newest in [false, true] {
@@ -77,7 +77,8 @@ fn a_newer_snapshot_covers_a_damaged_batch() {
     }
 }
 
-/// The next checkpoints must build on the older root, whose extents the newer root may no longer list.
+/// Checks that a node whose newest checkpoint is damaged starts from the older one. Its next checkpoints must build on the older
+/// checkpoint, whose extents the damaged one may no longer list.
 #[test]
 fn a_node_falls_back_to_the_older_checkpoint_and_builds_on_it() {
     let (mut world, base, newest) = world_with_two_snapshots(1);
@@ -125,8 +126,8 @@ impl<D: BlockingDisk> BlockingDisk for FlakyDisk<'_, D> {
     }
 }
 
-/// Regression: one failed read at startup ranked the intact file below the damaged file of the same snapshot. The node
-/// then overwrote the intact file.
+/// Checks that one failed read at startup does not make the node prefer the damaged file of a snapshot to the intact one. The
+/// node would then overwrite the intact file.
 #[test]
 fn a_failed_read_does_not_decide_between_two_files_of_a_snapshot() {
     let (mut world, base, _) = world_with_two_snapshots(1);
@@ -141,7 +142,7 @@ fn a_failed_read_does_not_decide_between_two_files_of_a_snapshot() {
     assert_eq!(files.into_iter().rfind(|file| file.snapshot_index() == Some(base)), Some(intact_file));
 }
 
-/// Sets the format version in a snapshot's first chunk.
+/// Sets the format version in the header at the start of a snapshot file, and updates the header's checksum.
 fn change_format(world: &mut World, file: File, version: u16) {
     let disk = &mut world.machines[NODE_1].disk;
     let old = disk.contents()[&file][..40].to_vec();
@@ -154,8 +155,8 @@ fn change_format(world: &mut World, file: File, version: u16) {
     }
 }
 
-/// Regression: after a format change, every node deleted its only snapshot, so a rollback to the old build did not
-/// help.
+/// Checks that a node keeps a snapshot in a format that it cannot read, and names the format in its error. If it deleted the
+/// snapshot, a rollback to the other build could not help.
 #[test]
 fn snapshot_of_another_build_is_kept_and_reported() {
     let (mut world, _, _) = world_with_two_snapshots(1);

@@ -2,9 +2,9 @@
 
 use crate::run::{Scenario, run};
 
-/// Asserts that the first `seeds` worlds violate no invariant.
-fn check(scenario: Scenario, seeds: u64) {
-    for seed in 1..=seeds {
+/// Asserts that the worlds with the seeds 1 to `seed_count` violate no invariant.
+fn check(scenario: Scenario, seed_count: u64) {
+    for seed in 1..=seed_count {
         assert_eq!(run(scenario, seed, false).failure, None, "{scenario:?}, seed {seed}");
     }
 }

@@ -7,9 +7,9 @@ use anyhow::{Result, bail, ensure};
 /// The combined observations of all Consul clients.
 #[derive(Default)]
 pub struct ConsulHistory {
-    /// The value that a key had at an index.
+    /// The observed value for each pair of a key and its `ModifyIndex`.
     values: BTreeMap<(String, u64), String>,
-    /// The highest index of each key.
+    /// The highest `ModifyIndex` that was observed for each key.
     max_indexes: BTreeMap<String, u64>,
     /// The (key, index) pairs against which a compare-and-swap has succeeded.
     pub successful_swaps: BTreeSet<(String, u64)>,
@@ -24,8 +24,8 @@ impl ConsulHistory {
         self.max_indexes.get(key).copied().unwrap_or(0)
     }
 
-    /// Checks and records an observed value. `min_index` is the lowest index allowed, given the responses before this
-    /// request.
+    /// Checks and records that `key` had `value` at `index`. `min_index` is the lowest index allowed, given the responses that
+    /// arrived before the request was sent.
     pub fn observe(&mut self, key: &str, index: u64, value: &str, min_index: u64) -> Result<()> {
         ensure!(index >= min_index, "12: a read of {key} returned index {index}, but a client had seen {min_index}");
         if self.failed_values.contains(value) {

@@ -19,7 +19,7 @@ struct Service {
     id: String,
     port: u16,
     ttl: Nanos,
-    /// The output of the service's TTL check. A refresh that changes the output goes through the log.
+    /// The number that the service's TTL check reports as its output. A refresh that changes the output is written to the log.
     check_output: u64,
     /// When the check is refreshed next.
     next_refresh: Nanos,
@@ -27,8 +27,8 @@ struct Service {
 
 enum PendingRequest {
     Register(Service),
-    /// Refreshes the TTL check of the service with this id. The flag is set if the refresh goes through the log.
-    /// Otherwise the refresh is only a heartbeat to the leader.
+    /// Refreshes the TTL check of the service with this id. The flag is set if the refresh is written to the log. Otherwise the
+    /// refresh is only a heartbeat to the leader.
     Refresh(String, bool),
     Deregister,
 }
@@ -41,7 +41,7 @@ pub struct ServiceHost {
     services: Vec<Service>,
     /// Services whose registration has an unknown outcome.
     unconfirmed_services: Vec<Service>,
-    /// The host's node exists in the catalog.
+    /// Whether the host's node exists in the catalog.
     is_registered: bool,
 }
 

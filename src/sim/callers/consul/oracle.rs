@@ -11,21 +11,22 @@ use quorate_realms::catalog::records::{CRITICAL, Check};
 use quorate_realms::catalog::topics::Topic;
 use quorate_realms::catalog::{State, format_uuid};
 
-/// The tolerated delay without faults. It covers a round of heartbeats, a commit and the delivery to a client.
+/// How late an expiry, a probe or a response may come in the absence of faults. This covers a round of heartbeats, a commit and
+/// the delivery to a client.
 const DELAY_MAX: Nanos = Nanos(1_000_000_000);
-/// Every check must be assigned to a server within this time after the last disturbance.
+/// Every health check must be assigned to a server within this time after the last disturbance.
 const SETTLE_TIME: Nanos = Nanos(3_000_000_000);
 /// The interval of the TCP checks.
 pub const PROBE_INTERVAL: Nanos = Nanos(1_000_000_000);
 /// The port on which two servers probe whether a host is alive.
 pub const HOST_PORT: u16 = 8500;
-/// The interval between checks for overdue events.
+/// How often the oracle looks for overdue expiries, responses and probes.
 const CHECK_INTERVAL: Nanos = Nanos(20_000_000);
 
 /// Returns the index at which a query's result last changed, or `None` if its service does not exist.
 type ChangeIndexFn = fn(&State) -> Option<u64>;
 
-/// The queries that watchers choose from.
+/// The blocking queries that a `Watcher` chooses from: the path of each, and how to find the index of its last change.
 pub const QUERIES: [(&str, ChangeIndexFn); 6] = [
     ("health/service/a", |state| health_index("a", state)),
     ("health/service/b", |state| health_index("b", state)),
@@ -39,7 +40,7 @@ fn health_index(service: &str, state: &State) -> Option<u64> {
     state.instances(service).next().map(|_| state.health_index(service))
 }
 
-/// Returns the shortest real time in which a drifting clock can measure `duration`.
+/// Returns the shortest true time that can pass while a drifting clock measures `duration`.
 fn min_real_duration(duration: Nanos) -> Nanos {
     Nanos((duration.0 / 10 * 9).saturating_sub(3_000_000))
 }
@@ -49,9 +50,9 @@ pub struct TtlState {
     ttl: Nanos,
     /// When the client last sent a renewal, whether or not it arrived.
     pub renewed_at: Nanos,
-    /// The earliest allowed expiry. 0 if unknown.
+    /// The earliest time at which the session or check may expire, or 0 if that is unknown.
     earliest_expiry: Nanos,
-    /// The client has sent a request to destroy the session.
+    /// Whether the client has sent a request to destroy the session.
     pub is_destroying: bool,
 }
 
@@ -62,8 +63,8 @@ impl TtlState {
         TtlState { ttl, renewed_at: sent_at, earliest_expiry, is_destroying: false }
     }
 
-    /// Records the response to a renewal sent at `sent_at`. If the renewal may have been too late and did not go
-    /// through the log, the earliest expiry becomes unknown.
+    /// Records the response to a renewal that was sent at `sent_at`. `is_logged` says whether the renewal was written to the log.
+    /// If it was not, and it may have come too late, the earliest expiry becomes unknown.
     pub fn on_renewal_acked(&mut self, sent_at: Nanos, now: Nanos, is_logged: bool) {
         let is_certain = is_logged || now < self.earliest_expiry;
         self.earliest_expiry = if is_certain { sent_at.plus(min_real_duration(self.ttl)) } else { Nanos(0) };
@@ -86,10 +87,10 @@ pub struct BlockedQuery {
 
 #[derive(Default)]
 pub struct CatalogOracle {
-    /// Checks and sessions by id. Ids are never reused.
+    /// The clients' records of their TTL checks and sessions, by id. Ids are never reused.
     pub checks: BTreeMap<String, TtlState>,
     pub sessions: BTreeMap<String, TtlState>,
-    /// The ports that their hosts have closed.
+    /// The service ports that the simulated hosts have closed.
     pub closed_ports: BTreeSet<u16>,
     /// When each port was last opened or closed.
     pub toggled_at: BTreeMap<u16, Nanos>,
@@ -103,7 +104,7 @@ pub struct CatalogOracle {
     state: Arc<State>,
     /// For each query, a lower bound on the index at which its result last changed.
     change_indexes: [u64; QUERIES.len()],
-    /// Each server's index, and when it was sampled.
+    /// The catalog index of each server's state, and when it was sampled.
     server_indexes: BTreeMap<NodeId, (u64, Nanos)>,
     /// The servers that the catalog lists as alive.
     live_servers: Vec<String>,
@@ -114,11 +115,12 @@ pub struct CatalogOracle {
     /// For each host and port, when each server last probed it.
     probes: BTreeMap<(String, u16), BTreeMap<NodeId, Nanos>>,
     epoch_start: (Epoch, Nanos),
-    /// `Phase::Converging` has begun, so clients start no new operations.
+    /// Whether `Phase::Converging` has begun, so that clients start no new operations.
     pub is_quiescing: bool,
-    /// Since this time there has been no disturbance, and all members have been intact.
+    /// The time since which there has been no disturbance, and all members have been intact.
     pub stable_since: Option<Nanos>,
-    /// When a server last lost power. An older connection may be dead, but appears healthy until the client sends data.
+    /// When a server last lost power. A connection from before that time may be dead, yet appear healthy until the client sends
+    /// data.
     pub power_lost_at: Nanos,
     /// When `stop_one_server` stopped a server that is still down.
     pub server_stopped_at: Option<Nanos>,
@@ -180,7 +182,7 @@ impl CatalogOracle {
         if now.since(self.last_checked_at) <= CHECK_INTERVAL {
             return Ok(());
         }
-        // The other servers must take over a dead server's checks once the catalog shows its failure.
+        // The other servers must take over the health checks of a stopped server once the catalog shows its failure.
         if self.server_stopped_at.is_some_and(|stopped_at| stopped_at < self.servers_changed_at) {
             self.last_checked_at = now;
             return self.check_probes(self.servers_changed_at.plus(SETTLE_TIME), now);
@@ -193,7 +195,7 @@ impl CatalogOracle {
         self.check_probes(self.settled_at(stable_since), now)
     }
 
-    /// The time by which every check must be assigned to a server.
+    /// The time by which every health check must be assigned to a server.
     fn settled_at(&self, stable_since: Nanos) -> Nanos {
         stable_since.max(self.servers_changed_at).plus(SETTLE_TIME)
     }
@@ -244,7 +246,7 @@ impl CatalogOracle {
         Ok(())
     }
 
-    /// Invariant 24: without faults, no session or check outlives its TTL by much.
+    /// Invariant 24: without faults, a session or check that is not renewed expires at most `DELAY_MAX` after its TTL.
     fn check_overdue(&self, not_before: Nanos, now: Nanos) -> Result<()> {
         let check_deadline = |name: &str, id: &str, ttl_state: Option<&TtlState>, ttl: Nanos| {
             // A session has no `TtlState` if the response to its creation was lost.
@@ -294,7 +296,8 @@ impl CatalogOracle {
         Ok(())
     }
 
-    /// Records a probe, and checks that not too many servers probe the same target.
+    /// Records a probe. Once the cluster has settled, checks that only one server probes each service port, and at most two probe
+    /// each `HOST_PORT`.
     pub fn record_probe(&mut self, prober: NodeId, target: &Endpoint, now: Nanos) -> Result<()> {
         self.probe_count += 1;
         let probe_times = self.probes.entry((target.host.clone(), target.port)).or_default();
@@ -329,7 +332,7 @@ impl CatalogOracle {
         Ok(())
     }
 
-    /// Describes the sessions and checks that must expire before the run can end.
+    /// Describes the sessions and checks that must expire before the run can end, or returns `None` if there are none.
     pub fn busy_reason(&self) -> Option<String> {
         let session_count = self.state.sessions().filter(|(_, session)| session.ttl > 0).count();
         let check_count = self.live_ttl_checks().count();

@@ -24,10 +24,10 @@ pub struct Watcher {
     conn: ClientConn,
     pending: Option<PendingQuery>,
     query_id: usize,
-    /// The index of the last response, or 0.
+    /// The `X-Consul-Index` of the last response, or 0.
     seen_index: u64,
     connected_at: Nanos,
-    /// The query was sent after all faults had ended, so the client waits without a timeout.
+    /// Whether the query was sent after all faults had ended, so that the client waits without a timeout.
     skips_timeout: bool,
 }
 

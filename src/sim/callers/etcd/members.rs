@@ -1,5 +1,4 @@
-//! Membership calls that may move the leader but keep the set of members. Each call goes through the leader and the
-//! log.
+//! Membership calls that may transfer leadership but never change the set of members. The leader executes each call.
 
 use quorate_base::{NodeId, Rng};
 use quorate_doors::etcd::member_id;

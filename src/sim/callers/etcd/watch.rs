@@ -16,21 +16,21 @@ pub struct Watch {
     start_revision: u64,
     /// The revision at which to resume after a reconnect.
     resume_revision: u64,
-    /// The index of the next expected change in the model.
+    /// The index of the next expected change in `Model::changes`.
     next_change: usize,
-    /// The index of the first change after the last completely received revision.
+    /// The index in `Model::changes` of the first change after the last completely received revision.
     resume_change: usize,
     filters_puts: bool,
     filters_deletions: bool,
     wants_prev_kv: bool,
     allows_fragments: bool,
-    /// The client has sent a cancel request.
+    /// Whether the client has sent a request to cancel the watch.
     pub is_cancelling: bool,
 }
 
 impl Watch {
-    /// Creates a watch on `key..end`. Bits 0 and 1 of `flags` select the event filter, bit 2 selects `prev_kv`, and bit
-    /// 3 allows fragments.
+    /// Creates a watch on `key..end`. `flags` holds random bits: bit 0 enables an event filter, and bit 1 chooses between
+    /// filtering out puts and deletions. Bit 2 requests `prev_kv`, and bit 3 allows fragments.
     pub fn new(oracle: &ModelOracle, key: Vec<u8>, end: Vec<u8>, start_revision: u64, flags: u64) -> Watch {
         let next_change = oracle.first_change_at(start_revision);
         let has_bit = |bit: u64| flags >> bit & 1 != 0;
@@ -49,7 +49,7 @@ impl Watch {
         }
     }
 
-    /// Rewinds to the last complete revision after a disconnect.
+    /// Prepares the watch to resume after a disconnection, by going back to the end of the last completely received revision.
     pub fn rewind(mut self) -> Watch {
         self.next_change = self.resume_change;
         self
@@ -92,8 +92,8 @@ impl Watch {
         candidates.map(|record| &**record).find(|record| self.matches(record))
     }
 
-    /// Invariant 30: a watch receives every change once and in order, and no revision is split unless it allows
-    /// fragments. Returns the number of events.
+    /// Invariant 30: a watch receives every change once and in order, and no revision is split across responses unless the watch
+    /// allows fragments. Returns the number of events.
     pub fn on_events(&mut self, oracle: &ModelOracle, response: WatchResponse) -> Result<u64> {
         let (model, mut count, mut last_revision) = (&oracle.model, 0, 0);
         for event in response.events {
@@ -134,7 +134,7 @@ impl Watch {
         Ok(count)
     }
 
-    /// Invariant 30: a progress notification follows all events up to its revision.
+    /// Invariant 30: a progress notification arrives only after all events up to its revision.
     pub fn on_progress(&mut self, oracle: &ModelOracle, revision: u64) -> Result<()> {
         if let Some(missed_change) = self.first_missed(&oracle.model, revision) {
             bail!(

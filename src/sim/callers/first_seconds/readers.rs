@@ -1,5 +1,5 @@
-//! Readers that send one local read on a new connection, for each door that serves reads without a leader. The
-//! ZooKeeper door is excluded, because it closes connections while there is no leader.
+//! Clients that each send one local read on a new connection. There is one kind for each door that serves reads without a leader.
+//! The ZooKeeper door is excluded, because it closes connections while there is no leader.
 
 use anyhow::{Result, anyhow, ensure};
 use quorate_base::{Index, NodeId};
@@ -18,7 +18,7 @@ use crate::callers::shared::SharedState;
 use crate::net::{DNS_CLIENT, FIRST_CONSUL_CLIENT, FIRST_ZK_CLIENT, address, caller_id};
 use crate::stats::Stats;
 
-/// The range of keys that the ordinary clients change most often.
+/// The start of the range of keys that the ordinary clients change most often.
 const RANGE_START: &[u8] = b"k";
 const RANGE_END: &[u8] = b"l";
 /// The Consul clients write this key and never delete it.
@@ -40,7 +40,7 @@ pub enum Door {
 impl Door {
     pub const ALL: [Door; 4] = [Door::Native, Door::Etcd, Door::Consul, Door::Dns];
 
-    /// Returns the reader's machine, which is the last in the range of client machines assigned to this door.
+    /// Returns the machine on which this door's reader runs. It is the last one in the range of client machines of this door.
     pub fn machine(self) -> NodeId {
         caller_id([FIRST_ZK_CLIENT - 1, FIRST_CONSUL_CLIENT - 1, DNS_CLIENT - 1, DNS_CLIENT][self as usize])
     }

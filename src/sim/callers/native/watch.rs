@@ -11,7 +11,7 @@ use crate::callers::shared::SharedState;
 /// A watch and its position in the model's list of changes.
 pub struct Watch {
     pub query: HistoryQuery,
-    /// The index of the next change to expect.
+    /// The index of the next expected change in `Model::changes`.
     pub next_change: usize,
 }
 
@@ -48,7 +48,7 @@ impl Watch {
         Ok(last_revision)
     }
 
-    /// Checks the end of a watch. Either its start was compacted, or it has received all changes below `revision`.
+    /// Checks the end of a watch. Either its start revision was compacted, or it must have received all changes below `revision`.
     pub fn on_end(&self, code: u16, revision: u64, shared: &mut SharedState) -> Result<()> {
         let oracle = &shared.oracle;
         if Status::from_code(code) == Some(Status::Compacted) {
