@@ -153,8 +153,8 @@ impl BootCount {
     /// directory restored from an old copy would repeat boot counts, and the cluster would mistake its new commands for
     /// duplicates.
     pub fn next(self, random: u64) -> BootCount {
-        let count = (self.0 >> BootCount::RANDOM_BITS) + 1;
-        BootCount(count << BootCount::RANDOM_BITS | random >> (64 - BootCount::RANDOM_BITS))
+        let high_bits = (self.0 >> BootCount::RANDOM_BITS) + 1;
+        BootCount(high_bits << BootCount::RANDOM_BITS | random >> (64 - BootCount::RANDOM_BITS))
     }
 }
 

@@ -99,8 +99,8 @@ impl Membership {
 
     /// Creates a test configuration of voters 1 to `count`, without addresses. Each voter's incarnation equals its id.
     pub fn with_voters(count: u8) -> Membership {
-        let voter = |id| Member::new(NodeId(id), Incarnation(u64::from(id)), Role::Voter, "");
-        Membership::new((1..=count).map(voter).collect())
+        let new_voter = |id| Member::new(NodeId(id), Incarnation(u64::from(id)), Role::Voter, "");
+        Membership::new((1..=count).map(new_voter).collect())
     }
 
     pub fn members(&self) -> &[Member] {
@@ -168,19 +168,19 @@ impl Membership {
     /// The highest index that a majority of voters holds; `match_index` returns the index of each voter.
     pub fn quorum_index(&self, match_index: impl Fn(&Member) -> Index) -> Index {
         let mut indexes: [Index; MEMBERS_MAX] = [Index(0); MEMBERS_MAX];
-        let mut count = 0;
+        let mut voter_count = 0;
         for member in &self.members {
             if member.role == Role::Voter {
-                indexes[count] = match_index(member);
-                count += 1;
+                indexes[voter_count] = match_index(member);
+                voter_count += 1;
             }
         }
-        if count == 0 {
+        if voter_count == 0 {
             return Index(0);
         }
-        let indexes = &mut indexes[..count];
+        let indexes = &mut indexes[..voter_count];
         indexes.sort_unstable();
-        indexes[count - self.majority()]
+        indexes[voter_count - self.majority()]
     }
 
     /// Returns a copy that contains `member`, replacing any member with the same id.
@@ -227,9 +227,9 @@ impl Membership {
         }
         self.plan.encode(out);
         let keys = self.members.iter().filter_map(|member| Some((member.id, member.key?)));
-        let count = keys.clone().count();
-        if count > 0 {
-            out.push(count as u8);
+        let key_count = keys.clone().count();
+        if key_count > 0 {
+            out.push(key_count as u8);
             for (id, key) in keys {
                 out.push(id.0);
                 out.extend_from_slice(&key.0);
@@ -401,8 +401,8 @@ mod tests {
     fn another_incarnation_is_another_voter() {
         let three_voters = Membership::with_voters(3);
         let replacement = Member::new(NodeId(3), Incarnation(33), Role::Voter, "");
-        let (old, new) = (three_voters.members()[2].member_id(), replacement.member_id());
-        assert!(three_voters.is_voter(old) && !three_voters.contains(new));
+        let (old_id, new_id) = (three_voters.members()[2].member_id(), replacement.member_id());
+        assert!(three_voters.is_voter(old_id) && !three_voters.contains(new_id));
         let config_with_replacement = three_voters.with_member(replacement.clone());
         assert!(!config_with_replacement.can_follow(&three_voters), "a replacement is two changes");
         let config_with_learner = three_voters.with_member(Member { role: Role::Learner, ..replacement });
@@ -413,8 +413,8 @@ mod tests {
 
     #[test]
     fn founders_with_unknown_incarnations_must_be_unanimous() {
-        let founder = |id| Member::new(NodeId(id), Incarnation::UNKNOWN, Role::Voter, "");
-        let initial_config = Membership::new((1..=3).map(founder).collect());
+        let new_founder = |id| Member::new(NodeId(id), Incarnation::UNKNOWN, Role::Voter, "");
+        let initial_config = Membership::new((1..=3).map(new_founder).collect());
         assert_eq!((initial_config.majority(), initial_config.nack_quorum()), (3, 2));
         assert!(initial_config.is_voter(MemberId { id: NodeId(2), incarnation: Incarnation(77) }));
         let resolved_config = Membership::with_voters(3);

@@ -75,13 +75,13 @@ mod tests {
 
     #[test]
     fn same_seed_gives_same_sequence() {
-        let sample = |seed| {
+        let draw_sample = |seed| {
             let mut rng = Rng::new(seed);
             (0..100).map(|_| rng.below(1000)).collect::<Vec<_>>()
         };
-        let first_sample = sample(7);
-        assert_eq!(first_sample, sample(7));
-        assert_ne!(first_sample, sample(8));
+        let first_sample = draw_sample(7);
+        assert_eq!(first_sample, draw_sample(7));
+        assert_ne!(first_sample, draw_sample(8));
         assert!(first_sample.iter().all(|&n| n < 1000));
     }
 }

@@ -193,14 +193,14 @@ impl Replica {
     /// Like `best_transferee`, but considers only voters that have reported in this epoch that their disk can hold a state of
     /// size `bytes`.
     pub fn transferee_with_capacity(&self, bytes: u64) -> Option<NodeId> {
-        self.pick_transferee(|peer| peer.match_index.0 > 0 && peer.capacity >= bytes.max(1))
+        self.pick_transferee(|peer| peer.match_index.0 > 0 && peer.capacity_bytes >= bytes.max(1))
     }
 
     fn pick_transferee(&self, is_suitable: impl Fn(&Peer) -> bool) -> Option<NodeId> {
-        let voters = self.config().voters().filter_map(|member| self.peer_of(member));
-        voters
+        let voter_peers = self.config().voters().filter_map(|member| self.peer_of(member));
+        voter_peers
             .filter(|peer| peer.can_lead() && is_suitable(peer))
-            .max_by_key(|peer| (peer.capacity > 0, peer.match_index, peer.id))
+            .max_by_key(|peer| (peer.capacity_bytes > 0, peer.match_index, peer.id))
             .map(|peer| peer.id)
     }
 }

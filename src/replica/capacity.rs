@@ -19,7 +19,7 @@ impl Replica {
         if epoch == self.promised()
             && let Some(peer) = self.peer_mut(from)
         {
-            peer.capacity = bytes;
+            peer.capacity_bytes = bytes;
         }
     }
 
@@ -30,7 +30,7 @@ impl Replica {
         let capacity_of = |member: &Member| {
             Index(match self.peer_of(member) {
                 _ if member.id == self.options.node_id => self.space.capacity(),
-                Some(peer) if now.since(peer.last_contact) < timeout => peer.capacity,
+                Some(peer) if now.since(peer.last_contact) < timeout => peer.capacity_bytes,
                 _ => 0,
             })
         };

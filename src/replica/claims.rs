@@ -37,7 +37,7 @@ pub(super) struct MembershipClaims {
     query: Option<MembershipQuery>,
     /// The new member that this node has accepted as leader, with its key and its epoch. The leader stays accepted
     /// while this node replays older configurations that do not list the leader.
-    leader: Option<(MemberId, Option<Fingerprint>, Epoch)>,
+    accepted_leader: Option<(MemberId, Option<Fingerprint>, Epoch)>,
     has_joined: bool,
     /// Whether any trusted peer has reported members with recorded keys. `None` until a trusted peer has reported its members.
     cluster_has_keys: Option<bool>,
@@ -84,10 +84,10 @@ impl Replica {
         let claims = &mut self.admission.claims;
         match report {
             KeyReport::Member { id, address, key } => {
-                let entry = (id, address, key);
-                if !claims.dialled_keys.contains(&entry) {
-                    claims.dialled_keys.retain(|old| (old.0, &old.1) != (id, &entry.1));
-                    claims.dialled_keys.push(entry);
+                let dialled_key = (id, address, key);
+                if !claims.dialled_keys.contains(&dialled_key) {
+                    claims.dialled_keys.retain(|old| (old.0, &old.1) != (id, &dialled_key.1));
+                    claims.dialled_keys.push(dialled_key);
                     self.effects.push(Effect::Disconnect(id));
                     self.update_claims();
                 }
@@ -95,7 +95,7 @@ impl Replica {
             KeyReport::Trusted { address, key, members } => {
                 let has_keys = (!members.members().is_empty()).then(|| members.has_keys());
                 if (claims.cluster_has_keys, has_keys) == (Some(false), Some(true)) {
-                    claims.leader = None; // The leader was accepted without a check of its key, which is now possible.
+                    claims.accepted_leader = None; // The leader was accepted without a check of its key, which is now possible.
                 }
                 claims.cluster_has_keys = claims.cluster_has_keys.max(has_keys);
                 claims.trusted_reports.retain(|old| old.address != address);
@@ -119,7 +119,7 @@ impl Replica {
             config.member(node.id).is_some_and(|member| member.incarnation == node.incarnation)
         };
         claims.has_joined |= self.log.configs().iter().any(|(_, config)| is_recorded(config, self.member_id()));
-        claims.leader.take_if(|(leader, ..)| claims.has_joined && is_recorded(self.config(), *leader));
+        claims.accepted_leader.take_if(|(leader, ..)| claims.has_joined && is_recorded(self.config(), *leader));
         claims.dialled_keys.retain(|(id, address, _)| {
             self.members_without_keys().any(|member| member.id == *id && member.address == *address)
         });
@@ -197,14 +197,14 @@ impl Replica {
     }
 
     fn is_new_leader(&self, node: MemberId) -> bool {
-        self.admission.claims.leader == Some((node, self.incarnations.key(node), self.promised()))
+        self.admission.claims.accepted_leader == Some((node, self.incarnations.key(node), self.promised()))
     }
 
     fn record_new_leader(&mut self, sender: MemberId, msg: &Msg) {
         if matches!(msg, Msg::Append(_) | Msg::SnapshotOffer { is_leader: true, .. })
             && let Some(epoch) = msg.epoch().filter(|epoch| *epoch >= self.promised())
         {
-            self.admission.claims.leader = Some((sender, self.incarnations.key(sender), epoch));
+            self.admission.claims.accepted_leader = Some((sender, self.incarnations.key(sender), epoch));
         }
     }
 

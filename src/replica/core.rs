@@ -429,10 +429,10 @@ impl Replica {
     /// Seals the commands in `builder` as the next batch of this leader's epoch.
     pub(super) fn seal(&self, builder: BatchBuilder, flags: u16, wall_ms: u64, ticks: Nanos) -> Batch {
         assert!(self.is_leader(), "a node that does not lead creates a batch");
-        let last = self.log.last_index();
-        let prev = self.log.chain(last).expect("a leader's log has no unknown slots");
+        let last_index = self.log.last_index();
+        let prev = self.log.chain(last_index).expect("a leader's log has no unknown slots");
         let ticks = ticks.max(self.log.ticks());
-        builder.seal(self.options.cluster, self.promised(), last.next(), prev, flags, wall_ms, ticks)
+        builder.seal(self.options.cluster, self.promised(), last_index.next(), prev, flags, wall_ms, ticks)
     }
 
     pub(super) fn truncate(&mut self, after: Index) {

@@ -125,8 +125,8 @@ impl Replica {
                     format!("node {id} has lost the checkpoint at the start of its log")
                 }
                 Some(LogReport { last_entry, .. }) => {
-                    let (last, epoch) = (last_entry.index, last_entry.epoch);
-                    format!("the log of node {id} ends at batch {last} of epoch {epoch}, behind the other logs")
+                    let (last_index, epoch) = (last_entry.index, last_entry.epoch);
+                    format!("the log of node {id} ends at batch {last_index} of epoch {epoch}, behind the other logs")
                 }
             })
             .collect();
@@ -160,7 +160,7 @@ impl Replica {
     /// On a leader that has lost its snapshot, transfers leadership to another voter once that voter has the whole log. Returns
     /// false if the transfer has not succeeded within 16 election timeouts of this leader's election.
     pub(super) fn transfer_to_stateful_node(&mut self, now: Nanos) -> bool {
-        let last = self.log.last_index();
+        let last_index = self.log.last_index();
         let State::Leader(state) = &self.state else { return true };
         if now.since(state.elected_at) > Nanos(16 * self.options.timing.election_timeout.0) {
             self.data_loss.allows_stateless_leader = false;
@@ -168,7 +168,7 @@ impl Replica {
         }
         if state.transferee.is_none()
             && let Some(transferee) = self.best_transferee()
-            && self.peer(transferee).is_some_and(|peer| peer.match_index == last)
+            && self.peer(transferee).is_some_and(|peer| peer.match_index == last_index)
         {
             self.effects.push(Effect::Log(format!(
                 "the checkpoint at the start of this log is damaged; transferring leadership to node {transferee}, which has \

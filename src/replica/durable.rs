@@ -117,8 +117,11 @@ impl Replica {
         }
         let first_needed = if self.is_stateless() { Some(self.log.base().index) } else { lost_index };
         if let Some(above) = first_needed.map(Index::prev) {
-            let ids: Vec<NodeId> = self.peers.iter().filter(|peer| peer.is_connected).map(|peer| peer.id).collect();
-            ids.into_iter().for_each(|id| self.send(id, Msg::SnapshotRequest { epoch: self.promised(), above }));
+            let connected_peers: Vec<NodeId> =
+                self.peers.iter().filter(|peer| peer.is_connected).map(|peer| peer.id).collect();
+            connected_peers
+                .into_iter()
+                .for_each(|id| self.send(id, Msg::SnapshotRequest { epoch: self.promised(), above }));
         }
     }
 

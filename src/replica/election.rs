@@ -122,8 +122,8 @@ impl Replica {
     }
 
     fn request_votes(&mut self) {
-        let ids: Vec<NodeId> = self.peers.iter().map(|peer| peer.id).collect();
-        ids.into_iter().for_each(|id| self.request_vote(id));
+        let peer_ids: Vec<NodeId> = self.peers.iter().map(|peer| peer.id).collect();
+        peer_ids.into_iter().for_each(|id| self.request_vote(id));
     }
 
     /// Sends the pending request for a pre-vote or vote to one peer.
@@ -188,8 +188,8 @@ impl Replica {
     fn has_majority(&self) -> bool {
         let (State::PreCandidate(ballot) | State::Candidate(ballot)) = &self.state else { return false };
         let config = self.config();
-        let votes = config.voters().filter(|member| ballot.has_response(member, |response| response.granted));
-        votes.count() >= config.majority()
+        let granting_voters = config.voters().filter(|member| ballot.has_response(member, |response| response.granted));
+        granting_voters.count() >= config.majority()
     }
 
     /// Starts an election for the next epoch. The local vote counts, and the requests are sent, only once the promise

@@ -39,7 +39,7 @@ pub struct SnapshotInstall {
     phase: Phase,
     progress_at: Nanos,
     /// The index of the local checkpoint that the delta builds on. `None` until the apply stage has reported it.
-    since: Option<Index>,
+    local_index: Option<Index>,
     /// Whether the sending node has stopped responding. A new offer of the same snapshot resumes the fetch.
     is_stalled: bool,
 }
@@ -153,7 +153,7 @@ impl Replica {
     fn request_parts(&mut self) {
         let epoch = self.promised();
         let Some(install) = self.install.as_mut().filter(|install| install.phase == Phase::Fetching) else { return };
-        let Some(since) = install.since else { return };
+        let Some(since) = install.local_index else { return };
         let (to, index, mut offsets) = (install.from, install.base.index, Vec::new());
         while (install.requested_offset - install.offset) / PART_BYTES as u64 + install.unwritten_part_count
             < PARTS_IN_FLIGHT_MAX
@@ -171,7 +171,7 @@ impl Replica {
     /// Called when the apply stage is ready to receive a delta on top of its checkpoint at `since`.
     pub fn on_ready_for_delta(&mut self, now: Nanos, since: Index) {
         if let Some(install) = &mut self.install {
-            install.since = Some(since);
+            install.local_index = Some(since);
             install.progress_at = now;
         }
         self.request_parts();

@@ -34,18 +34,18 @@ impl Replica {
     }
 
     fn check_cheap_invariants(&self) -> Result<(), &'static str> {
-        let (log, last) = (&self.log, self.log.last_index());
+        let (log, last_index) = (&self.log, self.log.last_index());
 
         // The commit index lies within the log, and the durable prefix has no gap.
-        check(self.commit <= last, "the commit index is beyond the log")?;
+        check(self.commit <= last_index, "the commit index is beyond the log")?;
         check(self.commit >= log.base().index, "the log's base is not committed")?;
-        check(self.durable() <= last, "the durable index is beyond the log")?;
+        check(self.durable() <= last_index, "the durable index is beyond the log")?;
         check(log.first_missing().is_none_or(|gap| gap > self.durable()), "a lost slot counts as durable")?;
-        check(self.follower.verified_index() <= last, "the verified index is beyond the log")?;
+        check(self.follower.verified_index() <= last_index, "the verified index is beyond the log")?;
 
         // The promised epoch is never behind the log, and messages are deferred only until it is durable.
         check(self.promise.durable_epoch() <= self.promised(), "the durable promise is ahead of memory")?;
-        let last_epoch = log.epoch(last).unwrap_or_default();
+        let last_epoch = log.epoch(last_index).unwrap_or_default();
         check(last_epoch <= self.promised(), "the log has a batch of an epoch that was never promised")?;
         let has_stuck_messages = self.promise.deferred_count() > 0 && self.promise.is_durable();
         check(!has_stuck_messages, "messages are deferred although the promise is durable")?;
@@ -56,8 +56,8 @@ impl Replica {
                 check(log.first_unknown().is_none() && !self.disk.is_truncating(), "the leader's log is incomplete")?;
                 check(!self.is_stateless() || self.data_loss.allows_stateless_leader(), "the leader has no state")?;
                 let has_first_batch = log.epoch(state.start_index).is_none_or(|epoch| epoch == self.promised());
-                check(state.start_index <= last && has_first_batch, "the leader's epoch has no first batch")?;
-                let is_peer_ahead = self.peers.iter().any(|peer| peer.match_index > last);
+                check(state.start_index <= last_index && has_first_batch, "the leader's epoch has no first batch")?;
+                let is_peer_ahead = self.peers.iter().any(|peer| peer.match_index > last_index);
                 check(!is_peer_ahead, "a follower has more of this epoch than its leader")
             }
             State::Candidate(ballot) => {

@@ -90,7 +90,7 @@ impl Replica {
         let last_epoch = self.log.epoch(self.log.last_index());
         assert!(last_epoch < Some(self.promised()), "the log already has a batch of the new leader's epoch");
         self.stats.last_led_epoch = self.promised();
-        let next_index = self.log.last_index().next_index();
+        let next_index = self.log.last_index().next();
         self.peers.iter_mut().for_each(|peer| peer.reset(next_index, now));
         // Keep a fetched snapshot that is being loaded, because the previous snapshot may be damaged.
         if !self.is_finishing_install() {
@@ -216,7 +216,7 @@ impl Replica {
             return self.advance_epoch(now, epoch);
         }
         let State::Leader(_) = self.state else { return };
-        let last = self.log.last_index();
+        let last_index = self.log.last_index();
         if epoch != self.promised() {
             return; // Ignore responses from earlier epochs.
         }
@@ -226,12 +226,12 @@ impl Replica {
         peer.last_contact = now;
         peer.needs_snapshot_countdown = peer.needs_snapshot_countdown.saturating_sub(1);
         peer.on_read_round_acked(now, read_round);
-        peer.snapshot = snapshot; // This may decrease, because a replaced disk has no snapshot.
+        peer.snapshot_index = snapshot; // This may decrease, because a replaced disk has no snapshot.
         if durable > peer.match_index || peer.mode == ReplicationMode::Streaming && received > peer.received {
             peer.progress_at = now;
         }
         if durable > peer.match_index {
-            assert!(durable <= last, "node {from} acknowledges batch {durable}, the log ends at {last}");
+            assert!(durable <= last_index, "node {from} acknowledges batch {durable}, the log ends at {last_index}");
             peer.match_index = durable;
         }
         // If the follower responds but makes no progress for an election timeout, a message was lost, so probe again. A
@@ -239,7 +239,7 @@ impl Replica {
         // they are not durable yet.
         let is_behind = match peer.mode {
             ReplicationMode::Streaming => received.next() < peer.next_index,
-            _ => peer.match_index < last,
+            _ => peer.match_index < last_index,
         };
         match peer.mode {
             ReplicationMode::Probing => peer.stream_after(received),
@@ -354,13 +354,13 @@ impl Replica {
         if self.is_stateless() && !self.transfer_to_stateful_node(now) {
             return self.become_follower(now, None);
         }
-        let (durable, commit, last) = (self.durable(), self.commit, self.log.last_index());
+        let (durable, commit, last_index) = (self.durable(), self.commit, self.log.last_index());
         let is_sending_snapshot = self.peers.iter().any(|peer| matches!(peer.mode, ReplicationMode::Snapshot(_)));
         let State::Leader(state) = &mut self.state else { return };
         // Step down if the followers respond but nothing commits. For example, their logs may be too full for the batches that
         // precede the next snapshot. A new leader might not have those batches, and could then make progress.
         state.commit_stalled_since = match state.commit_stalled_since {
-            _ if commit == last || is_sending_snapshot => None,
+            _ if commit == last_index || is_sending_snapshot => None,
             Some((index, since)) if index == commit => Some((index, since)),
             _ => Some((commit, now)),
         };
@@ -376,9 +376,9 @@ impl Replica {
             state.transferee = None;
         }
         // Transfer leadership if the local disk stalls, or keeps lagging, for longer than an election timeout.
-        let is_lagging = self.log.bytes_between(durable, last) > self.options.unwritten_bytes_max / 2;
+        let is_lagging = self.log.bytes_between(durable, last_index) > self.options.unwritten_bytes_max / 2;
         state.disk_behind_since = match state.disk_behind_since {
-            _ if durable == last => None,
+            _ if durable == last_index => None,
             Some((index, since)) if index == durable || is_lagging => Some((durable, since)),
             _ => Some((durable, now)),
         };
@@ -402,7 +402,7 @@ impl Replica {
     /// Sends every follower the batches that it lacks, as far as the limits on unacknowledged batches allow.
     pub(super) fn broadcast(&mut self, now: Nanos) {
         let heartbeat = self.options.timing.heartbeat;
-        let last = self.log.last_index();
+        let last_index = self.log.last_index();
         let has_lease = self.has_lease(now);
         self.track_fetches(now);
         for peer_index in 0..self.peers.len() {
@@ -421,7 +421,7 @@ impl Replica {
             let needs_read_ack = peer.read_round_sent < needed_round && !has_lease && self.is_in_read_quorum(now, peer);
             match peer.mode {
                 ReplicationMode::Streaming => {
-                    while self.peers[peer_index].next_index <= last
+                    while self.peers[peer_index].next_index <= last_index
                         && self.send_batches(now, peer_index, is_heartbeat_due || needs_read_ack)
                     {}
                     let peer = &self.peers[peer_index];
@@ -465,7 +465,7 @@ impl Replica {
             }
             bytes += length;
             batches.push(batch.clone());
-            next_index = next_index.next_index();
+            next_index = next_index.next();
         }
         if batches.is_empty() {
             let is_cached = self.log.batch(next_index).is_some() || peer.prefetched_batch(next_index).is_some();
@@ -487,7 +487,7 @@ impl Replica {
         // Request an immediate response once half of the allowed bytes or batches are unacknowledged. Otherwise a slow disk on
         // the follower would delay the response and stall replication.
         let is_half_full = 2 * self.log.bytes_between(peer.received, next_index.prev()) > bytes_max
-            || 2 * (next_index.0 - peer.received.next_index().0) as usize > count_max;
+            || 2 * (next_index.0 - peer.received.next().0) as usize > count_max;
         self.send_append(now, peer_index, batches, needs_response || is_half_full);
         self.peers[peer_index].continue_from(next_index);
         true
@@ -518,10 +518,10 @@ impl Replica {
     }
 
     fn maybe_send_timeout_now(&mut self, now: Nanos) {
-        let (last, epoch) = (self.log.last_index(), self.promised());
+        let (last_index, epoch) = (self.log.last_index(), self.promised());
         let State::Leader(state) = &mut self.state else { return };
         let Some((transferee, deadline)) = state.transferee else { return };
-        if self.peers.iter().any(|peer| peer.id == transferee && peer.match_index == last && peer.is_connected) {
+        if self.peers.iter().any(|peer| peer.id == transferee && peer.match_index == last_index && peer.is_connected) {
             // Clear the target so that `TimeoutNow` is sent only once. If the transfer fails, the leader resumes at
             // `deadline`.
             state.transferee = Some((NodeId(0), deadline.min(now.plus(self.options.timing.election_timeout))));

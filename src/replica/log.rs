@@ -132,9 +132,9 @@ impl Log {
 
     /// The disk space that the bodies and frames of the batches above `index` occupy.
     pub fn bytes_above(&self, index: Index) -> u64 {
-        let count = self.last_index().0.saturating_sub(index.0) as usize;
+        let batch_count = self.last_index().0.saturating_sub(index.0) as usize;
         let body_size = |slot: &Slot| slot.header.map_or(0, |header| header.length as usize).next_multiple_of(PAGE);
-        self.slots.iter().rev().take(count).map(|slot| (body_size(slot) + PAGE) as u64).sum()
+        self.slots.iter().rev().take(batch_count).map(|slot| (body_size(slot) + PAGE) as u64).sum()
     }
 
     /// The cluster time of the last batch whose header is readable, or of the base if there is none.

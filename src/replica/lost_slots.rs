@@ -130,8 +130,8 @@ impl Replica {
         let lacks_state = |member: &Member| {
             member.matches(self.member_id()) || ballot.has_response(member, |response| response.lacks_state)
         };
-        // Include the learners, which may hold an intact copy and offer it on request. They get no vote requests, so they never
-        // count as lacking the snapshot, and a cluster with a learner never halts here.
+        // Include the learners, because a learner may hold an intact copy and offer it on request. Learners get no vote
+        // requests, so they never count as lacking the snapshot.
         if self.log.configs_since(base).flat_map(Membership::members).all(lacks_state) {
             self.effects.push(Effect::Halt(format!(
                 "the checkpoint at {base}, where this log starts, is damaged on this node, and no other member has an intact \

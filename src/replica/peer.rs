@@ -48,14 +48,14 @@ pub(super) struct Peer {
     round_sent_at: Nanos,
     rtt: Nanos,
     /// The largest state that fits on the peer's disk, in bytes, as last reported.
-    pub capacity: u64,
+    pub capacity_bytes: u64,
     /// How long the peer refuses to campaign or vote after a message from the leader, in milliseconds. Zero if it
     /// grants no lease.
     pub lease_ms: u32,
     /// The last commit index sent to the peer.
     pub commit_sent: Index,
     /// The index of the peer's newest verified snapshot, as last reported.
-    pub snapshot: Index,
+    pub snapshot_index: Index,
     /// Non-zero while the peer needs a snapshot. A snapshot request sets the counter, and each append response
     /// decrements it.
     pub needs_snapshot_countdown: u8,
@@ -72,14 +72,22 @@ pub(super) struct Peer {
 
 impl Peer {
     fn new(id: NodeId, now: Nanos) -> Peer {
-        Peer { id, last_contact: now, next_index: Index(1), capacity: u64::MAX, progress_at: now, ..Peer::default() }
+        Peer {
+            id,
+            last_contact: now,
+            next_index: Index(1),
+            capacity_bytes: u64::MAX,
+            progress_at: now,
+            ..Peer::default()
+        }
     }
 
     /// Resets the replication progress for a new epoch or incarnation.
     pub fn reset(&mut self, next_index: Index, now: Nanos) {
-        let Peer { is_connected, incarnation, capacity, rtt, .. } = *self;
+        let Peer { is_connected, incarnation, capacity_bytes, rtt, .. } = *self;
         let received = next_index.prev();
-        *self = Peer { is_connected, incarnation, capacity, rtt, next_index, received, ..Peer::new(self.id, now) };
+        *self =
+            Peer { is_connected, incarnation, capacity_bytes, rtt, next_index, received, ..Peer::new(self.id, now) };
     }
 
     /// Returns to probing at `next_index`, to find where the logs match.
@@ -166,13 +174,13 @@ pub(super) struct Peers {
     /// The configurations from which `list` was built.
     config_version: Option<ConfigVersion>,
     /// All connected nodes. This includes non-members, because a later configuration may add them.
-    links: Vec<NodeId>,
+    connected_nodes: Vec<NodeId>,
 }
 
 impl Peers {
     /// All connected nodes, including non-members.
     pub fn connected(&self) -> Vec<NodeId> {
-        self.links.clone()
+        self.connected_nodes.clone()
     }
 
     /// Adds and removes peers so that the list matches `ids`. Probing of a new peer starts at `last_index`, the end of this
@@ -181,7 +189,7 @@ impl Peers {
         self.list.retain(|peer| ids.contains(&peer.id));
         for &id in ids {
             if !self.list.iter().any(|peer| peer.id == id) {
-                let is_connected = self.links.contains(&id);
+                let is_connected = self.connected_nodes.contains(&id);
                 self.list.push(Peer {
                     is_connected,
                     received: last_index,
@@ -195,8 +203,8 @@ impl Peers {
 
     /// Records whether `id` is connected. Returns its peer, if it is a member.
     fn set_link(&mut self, id: NodeId, is_up: bool) -> Option<&mut Peer> {
-        self.links.retain(|&other| other != id);
-        self.links.extend(is_up.then_some(id));
+        self.connected_nodes.retain(|&other| other != id);
+        self.connected_nodes.extend(is_up.then_some(id));
         let peer = self.list.iter_mut().find(|peer| peer.id == id)?;
         peer.is_connected = is_up;
         Some(peer)
@@ -261,14 +269,14 @@ impl Replica {
         self.peers.config_version = version;
         self.update_claims();
         self.detect_removal();
-        let ids: Vec<NodeId> = self.other_members().iter().map(|member| member.id).collect();
+        let member_ids: Vec<NodeId> = self.other_members().iter().map(|member| member.id).collect();
         // If this node leads, send a final append to each removed node, so that it learns that its removal is committed.
         for peer_index in 0..self.peers.len() {
-            if self.peers[peer_index].is_connected && !ids.contains(&self.peers[peer_index].id) {
+            if self.peers[peer_index].is_connected && !member_ids.contains(&self.peers[peer_index].id) {
                 self.send_append(now, peer_index, Vec::new(), false);
             }
         }
-        self.peers.set_members(now, &ids, self.log.last_index());
+        self.peers.set_members(now, &member_ids, self.log.last_index());
     }
 
     pub(super) fn peer(&self, id: NodeId) -> Option<&Peer> {

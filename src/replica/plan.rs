@@ -71,16 +71,16 @@ impl Replica {
         // Check that all steps are possible, except whether a learner will catch up, which cannot be known yet.
         let (mut config, mut can_check_quorum) = (self.config().clone(), true);
         for step in &steps {
-            let next = apply_step(&config, step, |_| Some(Incarnation(u64::MAX)))?;
-            if !next.can_follow(&config) {
+            let next_config = apply_step(&config, step, |_| Some(Incarnation(u64::MAX)))?;
+            if !next_config.can_follow(&config) {
                 return Err(ProposeError::InvalidVoterChange);
             }
             // A removal must leave a quorum of responsive voters. That cannot be checked in advance if a promotion comes first.
             can_check_quorum &= !matches!(step, Step::Promote { .. });
-            if can_check_quorum && matches!(step, Step::Remove { .. }) && !self.has_active_quorum(now, &next) {
+            if can_check_quorum && matches!(step, Step::Remove { .. }) && !self.has_active_quorum(now, &next_config) {
                 return Err(ProposeError::WouldLoseQuorum);
             }
-            config = next;
+            config = next_config;
         }
         let start_index = self.last_index().next();
         let plan = Plan::new(start_index, steps);

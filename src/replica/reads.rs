@@ -100,14 +100,14 @@ impl Replica {
         let (mut reads, node_id) = (std::mem::take(&mut state.reads), self.options.node_id);
         let confirmed_round = |requester: MemberId| self.quorum_read_round(requester, |peer| peer.read_round_acked);
         let (mut confirmed_reads, mut lease_read_count) = (Vec::new(), 0);
-        let mut requester = (self.member_id(), confirmed_round(self.member_id()));
+        let mut last_requester_round = (self.member_id(), confirmed_round(self.member_id()));
         reads.retain(|read| {
-            if requester.0 != read.from {
-                requester = (read.from, confirmed_round(read.from));
+            if last_requester_round.0 != read.from {
+                last_requester_round = (read.from, confirmed_round(read.from));
             }
             // The lease applies only if `now` was taken after the read arrived.
             let has_lease = has_lease && now > read.received_at;
-            let is_confirmed = read.read_round <= requester.1 || has_lease;
+            let is_confirmed = read.read_round <= last_requester_round.1 || has_lease;
             lease_read_count += has_lease as u64;
             if is_confirmed {
                 confirmed_reads.push(*read);

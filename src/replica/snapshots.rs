@@ -69,7 +69,7 @@ impl Replica {
         let local_index = self.snapshot_index();
         let snapshot_index = |member: &Member| match self.peer_of(member) {
             _ if member.id == node_id => local_index,
-            Some(peer) if recipient != Some(peer.id) => peer.snapshot,
+            Some(peer) if recipient != Some(peer.id) => peer.snapshot_index,
             Some(_) => local_index,
             None => Index(0),
         };
@@ -166,8 +166,8 @@ impl Replica {
     /// `retained_batches` committed batches for slightly lagging members. If `has_space` is set, it also keeps the batches that
     /// members further behind need.
     pub fn next_base(&self, retained_batches: u64, has_space: bool) -> Option<Base> {
-        let limit = if has_space { self.retention.max_base(self.min_match()) } else { Index(u64::MAX) };
-        let up_to = self.recyclable().min(limit);
+        let max_base = if has_space { self.retention.max_base(self.min_match()) } else { Index(u64::MAX) };
+        let up_to = self.recyclable().min(max_base);
         let retention_limit = self.commit.0.saturating_sub(retained_batches);
         // Do not wait for a lost batch that the snapshot covers, because all other logs may have recycled it.
         let lost_index = self.log.first_missing().unwrap_or(Index(u64::MAX));
@@ -224,10 +224,12 @@ impl Replica {
         if self.is_leader() {
             self.snapshots.request();
         }
-        let candidates = self.peers.iter().filter(|peer| peer.is_connected && peer.snapshot >= self.log.base().index);
+        let peers_with_snapshot =
+            self.peers.iter().filter(|peer| peer.is_connected && peer.snapshot_index >= self.log.base().index);
         if self.is_leader()
             && index == self.log.base().index
-            && let Some(transferee) = candidates.max_by_key(|peer| (peer.match_index, peer.id)).map(|peer| peer.id)
+            && let Some(transferee) =
+                peers_with_snapshot.max_by_key(|peer| (peer.match_index, peer.id)).map(|peer| peer.id)
         {
             self.effects.push(Effect::Log(format!(
                 "the checkpoint at {index} cannot be read for a peer; transferring leadership to node {transferee}, which has one"

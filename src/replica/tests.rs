@@ -177,9 +177,9 @@ impl Cluster {
 
     /// Restarts node `id` with an empty disk that is formatted for joining.
     fn wipe(&mut self, id: NodeId, incarnation: Incarnation) {
-        let count = self.nodes.len() as u8;
-        *self.node(id) = self.new_replica(id, incarnation, Membership::default(), count);
-        other_nodes(count, id).for_each(|other| self.reconnect(other, id));
+        let node_count = self.nodes.len() as u8;
+        *self.node(id) = self.new_replica(id, incarnation, Membership::default(), node_count);
+        other_nodes(node_count, id).for_each(|other| self.reconnect(other, id));
     }
 
     /// Closes and reopens the connection from node `from` to node `to`.
@@ -294,12 +294,12 @@ fn batch_body(byte: u8) -> BatchBuilder {
 /// The first `count` batches of epoch 1.
 pub(super) fn batch_chain(count: u64) -> Vec<Batch> {
     let mut prev = Base::default().chain;
-    let seal = |index| {
+    let seal_next = |index| {
         let batch = batch_body(index as u8).seal(CLUSTER, Epoch(1), Index(index), prev, 0, 0, Nanos(index));
         prev = batch.chain();
         batch
     };
-    (1..=count).map(seal).collect()
+    (1..=count).map(seal_next).collect()
 }
 
 fn base_at(node: &Replica, index: u64) -> Base {

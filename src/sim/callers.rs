@@ -165,7 +165,7 @@ impl Callers {
         let command_bytes_max =
             swarm.params.batch_max().min(quorate_doors::native::wire::BODY_MAX as usize + 512) - 1024;
         let workload = Workload {
-            bulk_max: if rng.chance(0.7) { 0 } else { (command_bytes_max as u64 / 100).min(600) },
+            bulk_count_max: if rng.chance(0.7) { 0 } else { (command_bytes_max as u64 / 100).min(600) },
             command_bytes_max,
             large_value_chance: if rng.chance(0.5) { 0.0 } else { 0.3 },
             session_chance: *rng.pick(&[0.0, 0.5, 1.0]),
@@ -193,9 +193,9 @@ impl Callers {
         let SharedState { stats, oracle, catalog_oracle, .. } = &self.shared;
         totals.add(stats);
         totals.leases_expired = oracle.expired_count;
-        totals.consul_expired = catalog_oracle.expired_count;
+        totals.consul_expiries = catalog_oracle.expired_count;
         totals.consul_probes = catalog_oracle.probe_count;
-        totals.nodes_reaped = oracle.tree.reaped;
+        totals.znodes_reaped = oracle.tree.reaped;
         totals.multis_failed = oracle.tree.failed_multis;
     }
 
@@ -228,9 +228,9 @@ impl Callers {
 
     /// Invariant 10: the node's key-value store equals the model's. `read` runs a query on the node's state.
     fn check_keys(&self, node: NodeId, read: impl Fn(&[u8], &mut Vec<u8>)) -> Result<()> {
-        let mut from = vec![0];
+        let mut start_key = vec![0];
         loop {
-            let query = Query::Range(Range { key: from, end: vec![0], ..Range::default() });
+            let query = Query::Range(Range { key: start_key, end: vec![0], ..Range::default() });
             let mut out = Vec::new();
             read(&query.encode(), &mut out);
             let oracle = &self.shared.oracle;
@@ -242,7 +242,7 @@ impl Callers {
                 "10: node {node} is at revision {revision}, but the model is at {model_revision}"
             );
             let Some(next_key) = next_key else { return Ok(()) };
-            from = next_key;
+            start_key = next_key;
         }
     }
 }

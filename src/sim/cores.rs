@@ -20,7 +20,7 @@ const SKIP_CHANCE: f64 = 0.3;
 pub struct SimThreads {
     threads: Vec<SimThread>,
     /// The index of the only edge that runs the production code. The world simulates the other edges.
-    real_edge: usize,
+    real_edge_index: usize,
 }
 
 struct SimThread {
@@ -46,21 +46,21 @@ impl SimThread {
 }
 
 impl SimThreads {
-    /// Creates the threads for a machine with `cores` cores. `real_edge` is the index of the edge that runs the production code.
-    pub fn new(cores: usize, real_edge: usize) -> SimThreads {
+    /// Creates the threads for a machine with `cores` cores. The edge at `real_edge_index` runs the production code.
+    pub fn new(cores: usize, real_edge_index: usize) -> SimThreads {
         let mut stages: Vec<Vec<Stage>> =
             layout(cores, cores, PinPolicy::No).into_iter().map(|spec| spec.stages).collect();
         stages.dedup(); // Merge the identical edge threads, because only one edge is real.
         let new_waker = || Arc::new(FlagWaker(AtomicBool::new(true)));
         let threads =
             stages.into_iter().map(|stages| SimThread { stages, waker: new_waker(), deadline: Nanos::MAX }).collect();
-        SimThreads { threads, real_edge }
+        SimThreads { threads, real_edge_index }
     }
 
     fn thread_index(&self, endpoint: Endpoint) -> Option<usize> {
         let stage = match endpoint {
             Endpoint::Stage(stage) => stage,
-            Endpoint::Edge(index) if index == self.real_edge => Stage::Edge,
+            Endpoint::Edge(index) if index == self.real_edge_index => Stage::Edge,
             Endpoint::Edge(_) => return None,
         };
         self.threads.iter().position(|thread| thread.stages.contains(&stage))

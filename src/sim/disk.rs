@@ -275,16 +275,17 @@ impl VirtualDisk {
         let significant_len = BatchHeader::decode(bytes).map_or(bytes.len(), |header| header.length as usize);
         let (mut is_complete, mut has_written) = (true, false);
         for (sector_index, sector) in bytes.chunks(SECTOR).enumerate() {
-            let position = offset as usize + sector_index * SECTOR;
-            if keeps_sector(sector_index) && position + sector.len() <= image.len() {
-                image[position..position + sector.len()].copy_from_slice(sector);
+            let sector_offset = offset as usize + sector_index * SECTOR;
+            if keeps_sector(sector_index) && sector_offset + sector.len() <= image.len() {
+                image[sector_offset..sector_offset + sector.len()].copy_from_slice(sector);
                 has_written = true;
             } else {
                 // A lost sector does no harm if the disk already holds the same bytes there. That happens with padding, and when
                 // a batch's last sector has only a few bytes (seed 172).
                 let significant_bytes =
                     &sector[..significant_len.saturating_sub(sector_index * SECTOR).min(sector.len())];
-                is_complete &= image.get(position..position + significant_bytes.len()) == Some(significant_bytes);
+                is_complete &=
+                    image.get(sector_offset..sector_offset + significant_bytes.len()) == Some(significant_bytes);
             }
         }
         for page in offset as usize / PAGE..(offset as usize + bytes.len()) / PAGE {
@@ -408,10 +409,10 @@ impl VirtualDisk {
     fn finish_read(&mut self, file: File, offset: u64, buf: &mut [u8]) -> Result<(), DiskFault> {
         let make_fault = |reason: &str| fault("read", file, offset, reason);
         let image = self.contents.get(&file).ok_or_else(|| make_fault("no such file"))?;
-        let source = image
+        let stored_bytes = image
             .get(offset as usize..offset as usize + buf.len())
             .ok_or_else(|| make_fault("beyond the end of the file"))?;
-        buf.copy_from_slice(source);
+        buf.copy_from_slice(stored_bytes);
         let pages = offset as usize / PAGE..(offset as usize + buf.len()) / PAGE;
         let is_unreadable = self.has_bad_page(file, pages);
         let is_injected_error =
@@ -456,9 +457,9 @@ impl VirtualDisk {
             let Some(last_page) = (self.contents[&other_file].len() / PAGE).checked_sub(len.div_ceil(PAGE)) else {
                 continue;
             };
-            let position = self.rng.below(last_page as u64 + 1) * PAGE as u64;
-            if (other_file, position) != (file, offset) && self.can_damage(other_file, position, len) {
-                return Some((other_file, position));
+            let other_offset = self.rng.below(last_page as u64 + 1) * PAGE as u64;
+            if (other_file, other_offset) != (file, offset) && self.can_damage(other_file, other_offset, len) {
+                return Some((other_file, other_offset));
             }
         }
         None

@@ -47,7 +47,7 @@ impl World {
     /// In a world with three voters, takes a new disk backup once the clients have been served 60 times, as counted by
     /// `served_count`. `restore_and_damage_snapshots` needs a copy so recent that the other nodes' logs still reach back to it.
     pub(super) fn capture_late_image(&mut self, served_count: u64) {
-        let is_enabled = self.swarm.restores_old_disk && self.swarm.voters == 3;
+        let is_enabled = self.swarm.restores_old_disk && self.swarm.voter_count == 3;
         if is_enabled && served_count >= 60 && !self.epilogue.has_late_backup {
             self.epilogue.has_late_backup = true;
             self.capture_disk_image();
@@ -58,12 +58,12 @@ impl World {
         if !self.swarm.restores_old_disk {
             return;
         }
-        let candidates =
-            self.machines.ids_where(|machine| machine.id.0 <= self.swarm.voters && machine.process.is_some());
-        if candidates.is_empty() {
+        let running_founders =
+            self.machines.ids_where(|machine| machine.id.0 <= self.swarm.voter_count && machine.process.is_some());
+        if running_founders.is_empty() {
             return;
         }
-        let node = *self.fault_rng.pick(&candidates);
+        let node = *self.fault_rng.pick(&running_founders);
         let machine = &self.machines[node];
         let last_index = machine.replica().expect("the node is running").durable();
         let (disk_serial, image) = (machine.disk.serial, machine.disk.capture_image());

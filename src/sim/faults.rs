@@ -120,7 +120,7 @@ const MULTI_VOTER_FAULTS: [Fault; 7] = {
 /// The faults and parameters of one world.
 #[derive(Clone, Debug)]
 pub struct SwarmConfig {
-    pub voters: u8,
+    pub voter_count: u8,
     pub enabled_faults: Vec<Fault>,
     /// Mean time between two faults.
     pub fault_interval_us: u64,
@@ -193,7 +193,7 @@ impl SwarmConfig {
     pub fn random_replicated(rng: &mut Rng) -> SwarmConfig {
         loop {
             let swarm = SwarmConfig::random(rng);
-            if swarm.voters > 1 {
+            if swarm.voter_count > 1 {
                 return swarm;
             }
         }
@@ -206,12 +206,12 @@ impl SwarmConfig {
             self.feature_level = FEATURE_LEVEL - 1;
         }
         if rng.chance(0.75) {
-            let (dirty_leaves_max, allowance) = (rng.between(4, 40), 1 << rng.between(14, 18));
+            let (dirty_leaves_max, allowance_bytes) = (rng.between(4, 40), 1 << rng.between(14, 18));
             self.checkpoints = CheckpointLimits {
                 large_state_bytes: 0,
                 dirty_leaves_max,
                 log_bytes: self.snapshot_bytes.max(32 << 10) / 2,
-                log_allowance_bytes: allowance,
+                log_allowance_bytes: allowance_bytes,
                 preload_delay: Nanos::from_millis(if rng.chance(0.5) { rng.below(1000) } else { 0 }),
                 scrub_period: Nanos::from_millis(*rng.pick(&[300, 3_000, 600_000])),
                 repair_timeout: Nanos::from_millis(*rng.pick(&[100, 1_000])),
@@ -234,7 +234,7 @@ impl SwarmConfig {
     }
 
     fn random_base(rng: &mut Rng) -> SwarmConfig {
-        let voters = *rng.pick(&[1, 3, 3, 3, 5, 5]);
+        let voter_count = *rng.pick(&[1, 3, 3, 3, 5, 5]);
         let enabled_ratio = 0.15 + 0.5 * rng.next_f64();
         // Some choices use a separate generator, so that they do not shift the random sequence of existing seeds.
         let mut side_rng = rng.clone();
@@ -247,31 +247,31 @@ impl SwarmConfig {
         if !enabled_faults.iter().any(|kind| matches!(kind, Fault::Crash | Fault::PowerLoss)) {
             enabled_faults.push(*rng.pick(&[Fault::Crash, Fault::PowerLoss]));
         }
-        let can_wipe = enabled_faults.contains(&Fault::Wipe) && voters > 1;
-        let wipeable_node = can_wipe.then(|| NodeId(rng.between(1, u64::from(voters)) as u8));
+        let can_wipe = enabled_faults.contains(&Fault::Wipe) && voter_count > 1;
+        let wipeable_node = can_wipe.then(|| NodeId(rng.between(1, u64::from(voter_count)) as u8));
         enabled_faults.retain(|&kind| can_wipe || kind != Fault::Wipe);
-        if voters == 1 {
+        if voter_count == 1 {
             enabled_faults.retain(|kind| !MULTI_VOTER_FAULTS.contains(kind));
         }
-        let mut disk_fault_rate = |chance: f64| if rng.chance(0.3) { chance } else { 0.0 };
+        let mut disk_fault_chance = |chance: f64| if rng.chance(0.3) { chance } else { 0.0 };
         let disk_options = DiskOptions {
-            lost_write_chance: disk_fault_rate(0.01),
-            misdirected_write_chance: disk_fault_rate(0.01),
-            misdirected_read_chance: disk_fault_rate(0.05),
-            flipped_read_chance: disk_fault_rate(0.05),
-            read_error_chance: disk_fault_rate(0.05),
-            write_error_chance: disk_fault_rate(0.000_5),
-            stall_chance: disk_fault_rate(0.000_5),
+            lost_write_chance: disk_fault_chance(0.01),
+            misdirected_write_chance: disk_fault_chance(0.01),
+            misdirected_read_chance: disk_fault_chance(0.05),
+            flipped_read_chance: disk_fault_chance(0.05),
+            read_error_chance: disk_fault_chance(0.05),
+            write_error_chance: disk_fault_chance(0.000_5),
+            stall_chance: disk_fault_chance(0.000_5),
             latency_min_us: rng.between(5, 100),
             latency_mean_us: rng.between(20, 600),
             tear_chance: rng.next_f64(),
             ..DiskOptions::default()
         };
-        let mut net_fault_rate = |chance: f64| if rng.chance(0.3) { chance } else { 0.0 };
+        let mut net_fault_chance = |chance: f64| if rng.chance(0.3) { chance } else { 0.0 };
         let net_options = NetOptions {
-            loss_rate: net_fault_rate(0.01),
-            reset_rate: net_fault_rate(0.002),
-            bit_flip_rate: net_fault_rate(0.000_5),
+            loss_chance: net_fault_chance(0.01),
+            reset_chance: net_fault_chance(0.002),
+            bit_flip_chance: net_fault_chance(0.000_5),
             delay_min_us: rng.between(5, 300),
             delay_mean_us: rng.between(10, 2_000),
         };
@@ -294,7 +294,7 @@ impl SwarmConfig {
         };
         let election_timeout_ms = rng.between(100, 400);
         SwarmConfig {
-            voters,
+            voter_count,
             fault_interval_us: rng.between(20_000, 300_000),
             params,
             disk_options,
@@ -311,10 +311,10 @@ impl SwarmConfig {
             checkpoints: CheckpointLimits::default(),
             wipeable_node,
             fault_count: rng.between(10, 25),
-            restores_old_disk: voters > 1 && rng.chance(0.1),
+            restores_old_disk: voter_count > 1 && rng.chance(0.1),
             // This fault is more likely in a world with one voter, because no earlier fault may damage that voter's only copy of
             // the log.
-            loses_all_copies: rng.chance(if voters == 1 { 0.5 } else { 0.1 }),
+            loses_all_copies: rng.chance(if voter_count == 1 { 0.5 } else { 0.1 }),
             uses_lease: rng.chance(0.3),
             has_outsiders: false,
             has_secret: false,
@@ -339,7 +339,7 @@ mod tests {
             let swarm = SwarmConfig::random(&mut Rng::new(seed));
             assert_eq!(swarm.params.validate(), Ok(()));
             assert!(swarm.enabled_faults.contains(&Fault::Crash) || swarm.enabled_faults.contains(&Fault::PowerLoss));
-            assert!(!swarm.enabled_faults.contains(&Fault::Wipe) || swarm.voters > 1);
+            assert!(!swarm.enabled_faults.contains(&Fault::Wipe) || swarm.voter_count > 1);
             seen_faults.extend(swarm.enabled_faults);
         }
         assert_eq!(seen_faults.len(), Fault::ALL.len());

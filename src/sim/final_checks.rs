@@ -35,10 +35,11 @@ impl World {
         let commit_index = self.oracles.commit_index();
         for (node, process) in self.machines.processes() {
             let (replica, applied) = (process.replica(), process.core.apply.applied());
-            let (commit, durable, last) = (replica.commit(), replica.durable(), replica.last_index());
-            if commit != commit_index || applied != commit_index || durable != last || last != commit_index {
+            let (commit, durable, last_index) = (replica.commit(), replica.durable(), replica.last_index());
+            if commit != commit_index || applied != commit_index || durable != last_index || last_index != commit_index
+            {
                 return format!(
-                    "node {node} (leader {leader}) has last {last}, durable {durable}, commit {commit}, applied \
+                    "node {node} (leader {leader}) has last {last_index}, durable {durable}, commit {commit}, applied \
                      {applied}, of {commit_index}; it {}, the leader {}",
                     replica.describe(None) + "; " + &self.describe_node(node),
                     self.machines[leader].replica().map_or(String::new(), |leader| leader.describe(Some(node))),
@@ -49,9 +50,9 @@ impl World {
             }
         }
         for (node, process) in self.machines.processes() {
-            let count = process.core.order.unapplied_count();
-            if count > 0 && self.machines[node].should_run {
-                return format!("{count} proposals of node {node}'s clients have not been applied");
+            let unapplied_count = process.core.order.unapplied_count();
+            if unapplied_count > 0 && self.machines[node].should_run {
+                return format!("{unapplied_count} proposals of node {node}'s clients have not been applied");
             }
         }
         match (0..self.clients.len()).filter(|&client| self.clients.is_waiting(client)).count() {
@@ -105,22 +106,22 @@ impl World {
             let (params, owner, now) = (self.swarm.params, expected_owner(node), self.now);
             let disk = &mut self.machines[node].disk;
             disk.now = now;
-            let examine = |disk: &mut crate::disk::VirtualDisk| {
+            let examine_disk = |disk: &mut crate::disk::VirtualDisk| {
                 let recovery =
                     journal::examine(disk, &params, owner).map_err(|error| anyhow!("17: node {node}: {error}"))?;
                 let slots: Vec<Slot> = recovery.log.slots().copied().collect();
                 anyhow::Ok((recovery.superblock.hard_state, slots))
             };
-            let (hard_state, slots) = examine(disk)?;
+            let (hard_state, slots) = examine_disk(disk)?;
             let opened_log =
                 journal::open(disk, &params, owner, now.0).map_err(|error| anyhow!("21: node {node}: {error}"))?;
-            let (hard_state_after, slots_after) = examine(disk)?;
+            let (hard_state_after, slots_after) = examine_disk(disk)?;
             if slots != slots_after
                 || hard_state_after.promised != hard_state.promised
                 || opened_log.hard_state.boot <= hard_state.boot
             {
-                let differs = |position: &usize| slots.get(*position) != slots_after.get(*position);
-                let mismatch_position = (0..slots.len().max(slots_after.len())).find(differs);
+                let slots_differ = |position: &usize| slots.get(*position) != slots_after.get(*position);
+                let mismatch_position = (0..slots.len().max(slots_after.len())).find(slots_differ);
                 let [slot_before, slot_after] = [&slots, &slots_after].map(|slots| slots.get(mismatch_position?));
                 bail!(
                     "21: two recoveries of node {node} differ: {} and {} slots, {slot_before:?} and {slot_after:?}",

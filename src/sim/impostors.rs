@@ -73,8 +73,8 @@ impl World {
         let replica = self.machines[to].replica()?;
         let members = replica.log().config_for(replica.commit()).1.members().iter();
         let members_with_keys = members.filter(|member| member.key.is_some() && member.id != to);
-        let candidates: Vec<MemberId> = members_with_keys.map(Member::member_id).collect();
-        (!candidates.is_empty()).then(|| *self.fault_rng.pick(&candidates))
+        let member_ids: Vec<MemberId> = members_with_keys.map(Member::member_id).collect();
+        (!member_ids.is_empty()).then(|| *self.fault_rng.pick(&member_ids))
     }
 
     /// Forges the identity of a new voter, or of a learner whose incarnation is not recorded yet. Returns the identity and the
@@ -112,9 +112,9 @@ impl World {
         let mut outbox = Vec::new();
         let attack = if self.fault_rng.chance(0.5) {
             // Include the real sender in the command, so that `check_admin_commands` can identify it.
-            let page =
+            let command =
                 format!("order DELETE /member/{} {} {}", hello.to, removed_member.id, removed_member.incarnation.0);
-            let query = PeerQuery::Page(page);
+            let query = PeerQuery::Page(command);
             outbox = query.encode();
             Attack::AdminCommand(query)
         } else {

@@ -67,22 +67,22 @@ impl World {
             Fault::Pause => self.pause(node, duration),
             Fault::SlowCore => {
                 self.net.record_disturbance(node);
-                self.machines[node].slowdown = 100;
+                self.machines[node].slowdown_factor = 100;
                 self.schedule(duration, Event::FaultStep(FaultStep::RestoreSpeed(node)));
             }
             Fault::Isolate => self.isolate(&[node], duration),
             Fault::IsolateLeader => self.isolate(&[leader], duration),
             Fault::Minority => {
-                let count = (running_nodes.len().saturating_sub(1)) / 2;
+                let minority_size = (running_nodes.len().saturating_sub(1)) / 2;
                 let mut group = running_nodes;
-                while group.len() > count {
+                while group.len() > minority_size {
                     group.swap_remove(self.fault_rng.below(group.len() as u64) as usize);
                 }
                 self.isolate(&group, duration);
             }
             Fault::RingPartition => {
-                let count = running_nodes.len();
-                let should_cut = |a: usize, b: usize| a != b && (a + 1) % count != b && (b + 1) % count != a;
+                let node_count = running_nodes.len();
+                let should_cut = |a: usize, b: usize| a != b && (a + 1) % node_count != b && (b + 1) % node_count != a;
                 self.cut_links_where(&running_nodes, duration, should_cut);
             }
             Fault::BridgePartition => {
@@ -91,12 +91,12 @@ impl World {
                 self.cut_links_where(&running_nodes, duration, should_cut);
             }
             Fault::OneWayCut => {
-                let other = *self.fault_rng.pick(&running_nodes);
-                self.cut_links(vec![(node, other)], duration);
+                let other_node = *self.fault_rng.pick(&running_nodes);
+                self.cut_links(vec![(node, other_node)], duration);
             }
             Fault::Flap => {
-                let other = *self.fault_rng.pick(&running_nodes);
-                self.run_fault_step(FaultStep::Flap(node, other, 6));
+                let other_node = *self.fault_rng.pick(&running_nodes);
+                self.run_fault_step(FaultStep::Flap(node, other_node, 6));
             }
             Fault::StallLinks => self.stall_links(&running_nodes, duration),
             Fault::CloseLeaderLinks => self.reset_connections(&[leader]),
@@ -178,7 +178,7 @@ impl World {
         match step {
             FaultStep::RestoreLinks(links) => links.into_iter().for_each(|(a, b)| self.net.set_cut(a, b, false)),
             FaultStep::AcceptConnections => self.net.refusing_node = None,
-            FaultStep::RestoreSpeed(node) => self.machines[node].slowdown = 1,
+            FaultStep::RestoreSpeed(node) => self.machines[node].slowdown_factor = 1,
             FaultStep::RestoreDisk(node) => {
                 let stall_chance = if self.is_fault_phase() { self.swarm.disk_options.stall_chance } else { 0.0 };
                 let options = &mut self.machines[node].disk.options;
@@ -253,7 +253,7 @@ impl World {
             self.swarm.wipeable_node.filter(|&node| self.pending_changes.contains(&(node, Some(Role::Voter))));
         for machine in &mut self.machines.0 {
             let can_tear =
-                self.swarm.voters > 3 && wiped_node.is_some_and(|wiped_node| machine.id.0 == wiped_node.0 % 5 + 1);
+                self.swarm.voter_count > 3 && wiped_node.is_some_and(|wiped_node| machine.id.0 == wiped_node.0 % 5 + 1);
             machine.disk.persists_all_writes =
                 wiped_node.is_some_and(|wiped_node| wiped_node != machine.id) && !can_tear;
         }
@@ -305,8 +305,8 @@ impl World {
     fn stall_links(&mut self, nodes: &[NodeId], duration: Nanos) {
         for a in nodes {
             for b in nodes.iter().filter(|b| *b != a) {
-                let until = self.now.plus(Nanos(self.fault_rng.below(duration.0.max(1)) + 1));
-                self.net.stall(*a, *b, until);
+                let stalled_until = self.now.plus(Nanos(self.fault_rng.below(duration.0.max(1)) + 1));
+                self.net.stall(*a, *b, stalled_until);
             }
         }
     }
@@ -414,8 +414,8 @@ impl World {
         if !self.pending_changes.is_empty() {
             return;
         }
-        let old_node = NodeId(self.swarm.voters);
-        let new_node = NodeId(self.swarm.voters + 1);
+        let old_node = NodeId(self.swarm.voter_count);
+        let new_node = NodeId(self.swarm.voter_count + 1);
         let (leaving_node, joining_node) =
             if self.machines[old_node].should_run { (old_node, new_node) } else { (new_node, old_node) };
         if self.swarm.wipeable_node == Some(leaving_node) || self.swarm.wipeable_node == Some(joining_node) {
@@ -457,8 +457,10 @@ impl World {
         // Several steps may have completed since the last call, so check only each node's last step.
         let changes: Vec<(NodeId, Option<Role>)> = self.pending_changes.iter().copied().collect();
         let is_done = |count: &usize| {
-            let prefix = &changes[..*count];
-            prefix.iter().all(|(node, _)| prefix.iter().rev().find(|item| item.0 == *node).is_some_and(is_applied))
+            let first_changes = &changes[..*count];
+            first_changes
+                .iter()
+                .all(|(node, _)| first_changes.iter().rev().find(|item| item.0 == *node).is_some_and(is_applied))
         };
         if let Some(done_count) = (1..=changes.len()).rev().find(is_done) {
             for (node, role) in self.pending_changes.drain(..done_count).collect::<Vec<_>>() {
@@ -479,8 +481,8 @@ impl World {
             Some(Role::Voter) => Step::Promote { id },
             None => Step::Remove { id },
         };
-        let count = if self.seed.is_multiple_of(2) { 1 } else { changes.len() };
-        let steps: Vec<Step> = changes[..count].iter().map(to_step).collect();
+        let step_count = if self.seed.is_multiple_of(2) { 1 } else { changes.len() };
+        let steps: Vec<Step> = changes[..step_count].iter().map(to_step).collect();
         // Simulate an operator who repeats the request.
         for _ in 0..if self.fault_rng.chance(0.3) { 2 } else { 1 } {
             self.send_admin_request(leader, AdminRequest::ChangeMembers(steps.clone()));
@@ -496,7 +498,7 @@ impl World {
             machine.disk.options.clear_faults();
             machine.disk.writes_until_crash = None;
             machine.clock.drift(self.now, 1000);
-            machine.slowdown = 1;
+            machine.slowdown_factor = 1;
         }
         let stopped_nodes = self.machines.ids_where(|machine| machine.should_run && machine.process.is_none());
         stopped_nodes.into_iter().for_each(|node| self.start_after(node, Nanos::from_millis(10)));

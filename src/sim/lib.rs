@@ -8,6 +8,7 @@
 //!
 //! - A *swarm* is the random set of faults and parameters that a seed selects, as in swarm testing.
 //! - The *fault phase* is the first phase of a run, in which faults are injected.
+//! - A *virtual edge* stands in for the edge stage, and puts requests directly into a node's channels.
 //! - An *oracle* checks an invariant. Failure messages begin with the invariant's number, which `README.md` explains.
 //! - *Clients* use the register realm directly. *Callers* and *session clients* speak real protocols over the virtual network.
 

@@ -47,34 +47,39 @@ pub fn expected_owner(node: NodeId) -> ExpectedOwner {
 /// A machine's clocks. The monotonic clock can drift, and the wall clock can jump.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
-    /// The world's true time at the last change of `rate`.
-    base_global: Nanos,
-    /// This clock's reading at `base_global`.
-    base_local: Nanos,
+    /// The world's true time at the last change of `rate_per_mille`.
+    changed_at: Nanos,
+    /// This clock's reading at `changed_at`.
+    reading_at_change: Nanos,
     /// The clock's speed in thousandths of the true speed. A clock with 1000 is exact.
-    rate: u64,
+    rate_per_mille: u64,
     wall_offset_ms: i64,
 }
 
 impl Default for Clock {
     fn default() -> Clock {
-        Clock { base_global: Nanos(0), base_local: Nanos(0), rate: 1000, wall_offset_ms: 1_700_000_000_000 }
+        Clock {
+            changed_at: Nanos(0),
+            reading_at_change: Nanos(0),
+            rate_per_mille: 1000,
+            wall_offset_ms: 1_700_000_000_000,
+        }
     }
 }
 
 impl Clock {
     pub fn local(&self, now: Nanos) -> Nanos {
-        Nanos(self.base_local.0 + (now.0 - self.base_global.0) / 1000 * self.rate)
+        Nanos(self.reading_at_change.0 + (now.0 - self.changed_at.0) / 1000 * self.rate_per_mille)
     }
 
     /// Converts a reading of this clock to world time, rounded up. Saturates on overflow.
     pub fn global(&self, local: Nanos) -> Nanos {
-        let elapsed = (local.0.saturating_sub(self.base_local.0) / self.rate).saturating_mul(1000);
-        Nanos(self.base_global.0.saturating_add(elapsed).saturating_add(1_000_000 / self.rate + 1000))
+        let elapsed = (local.0.saturating_sub(self.reading_at_change.0) / self.rate_per_mille).saturating_mul(1000);
+        Nanos(self.changed_at.0.saturating_add(elapsed).saturating_add(1_000_000 / self.rate_per_mille + 1000))
     }
 
-    pub fn drift(&mut self, now: Nanos, rate: u64) {
-        *self = Clock { base_local: self.local(now), base_global: now, rate, ..*self };
+    pub fn drift(&mut self, now: Nanos, rate_per_mille: u64) {
+        *self = Clock { reading_at_change: self.local(now), changed_at: now, rate_per_mille, ..*self };
     }
 
     pub fn jump(&mut self, ms: i64) {
@@ -122,13 +127,13 @@ pub struct Machine {
     pub clock: Clock,
     pub paused_until: Nanos,
     /// The factor by which each turn takes longer than normal.
-    pub slowdown: u64,
+    pub slowdown_factor: u64,
     /// When the next turn is due.
     pub wake_at: Nanos,
     /// The disk's error count when the current process started.
     pub disk_errors_at_start: u64,
     /// The number of consecutive turns that requested another turn immediately.
-    pub busy_turns: u32,
+    pub busy_turn_count: u32,
     /// The events that arrived while the process was paused.
     pub backlog: VecDeque<IoEvent>,
     /// The replica's state when the traps (faults that wait for a trigger) were last checked.
@@ -266,8 +271,8 @@ pub fn tuning(swarm: &SwarmConfig, seed: u64) -> Tuning {
 
 impl Machine {
     pub fn new(id: NodeId, disk: VirtualDisk, uptime: Nanos) -> Machine {
-        let clock = Clock { base_local: uptime, ..Clock::default() };
-        Machine { id, disk, clock, slowdown: 1, wake_at: Nanos::MAX, ..Machine::default() }
+        let clock = Clock { reading_at_change: uptime, ..Clock::default() };
+        Machine { id, disk, clock, slowdown_factor: 1, wake_at: Nanos::MAX, ..Machine::default() }
     }
 
     pub fn replica(&self) -> Option<&Replica> {

@@ -143,7 +143,7 @@ impl ModelNode {
 
 impl Model {
     fn new(bounds: Bounds) -> Model {
-        let count = usize::from(bounds.nodes);
+        let node_count = usize::from(bounds.nodes);
         let hard_state = |index: usize| HardState {
             config: Membership::with_voters(bounds.nodes),
             incarnation: Incarnation(index as u64 + 1),
@@ -151,16 +151,16 @@ impl Model {
         };
         let start_node = |index| ModelNode::start(index, hard_state(index), Vec::new(), Nanos(1));
         let mut model = Model {
-            members: (0..count).map(start_node).collect(),
-            links: vec![VecDeque::new(); count * count],
+            members: (0..node_count).map(start_node).collect(),
+            links: vec![VecDeque::new(); node_count * node_count],
             remaining_actions: bounds,
             committed_chains: BTreeMap::new(),
             leaders: BTreeMap::new(),
             wiped_batches: Vec::new(),
             can_wipe: bounds.wipes > 0,
         };
-        for a in 0..count {
-            for b in (0..count).filter(|&b| b != a) {
+        for a in 0..node_count {
+            for b in (0..node_count).filter(|&b| b != a) {
                 model.members[a].replica.on_link_up(Nanos(1), NodeId(b as u8 + 1));
             }
             model.process_effects(a).expect("the initial state is valid");
@@ -169,7 +169,7 @@ impl Model {
     }
 
     fn actions(&self) -> Vec<Action> {
-        let count = self.members.len();
+        let node_count = self.members.len();
         let mut actions = Vec::new();
         for (node, member) in self.members.iter().enumerate() {
             if !member.pending_writes.is_empty() {
@@ -178,11 +178,11 @@ impl Model {
             if !member.pending_hard_states.is_empty() {
                 actions.push(Action::SaveHardState(node));
             }
-            for to in (0..count).filter(|&to| !self.links[node * count + to].is_empty()) {
+            for to in (0..node_count).filter(|&to| !self.links[node * node_count + to].is_empty()) {
                 actions.push(Action::Deliver { from: node, to });
             }
             let is_leader = member.replica.is_leader();
-            if self.remaining_actions.timeouts > 0 && !(self.can_wipe && node + 1 == count) {
+            if self.remaining_actions.timeouts > 0 && !(self.can_wipe && node + 1 == node_count) {
                 actions.push(Action::Timeout(node));
             }
             if is_leader && self.remaining_actions.heartbeats > 0 {
@@ -198,24 +198,24 @@ impl Model {
                 actions.push(Action::SuspectLeader(node));
             }
             if self.remaining_actions.crashes > 0 {
-                let crash = |persisted_writes| Action::Crash { node, persisted_writes };
-                actions.extend((0..=member.pending_writes.len()).map(crash));
+                let crash_action = |persisted_writes| Action::Crash { node, persisted_writes };
+                actions.extend((0..=member.pending_writes.len()).map(crash_action));
             }
-            if self.remaining_actions.wipes > 0 && node + 1 == count {
+            if self.remaining_actions.wipes > 0 && node + 1 == node_count {
                 actions.push(Action::Wipe);
             }
             if self.remaining_actions.link_breaks > 0 {
-                actions.extend((node + 1..count).map(|b| Action::BreakLink { a: node, b }));
+                actions.extend((node + 1..node_count).map(|b| Action::BreakLink { a: node, b }));
             }
         }
         actions
     }
 
     fn apply(&mut self, action: Action) -> Result<()> {
-        let count = self.members.len();
+        let node_count = self.members.len();
         match action {
             Action::Deliver { from, to } => {
-                let msg = self.links[from * count + to].pop_front().expect("the action is enabled");
+                let msg = self.links[from * node_count + to].pop_front().expect("the action is enabled");
                 let from = self.members[from].replica.member_id();
                 let member = &mut self.members[to];
                 member.replica.on_message(member.now, from, msg);
@@ -276,7 +276,7 @@ impl Model {
             Action::ChangeMembers(node) => {
                 self.remaining_actions.changes -= 1;
                 // Toggle the highest-numbered other member between voter and learner, which changes the quorums.
-                let other = if node + 1 == count { node } else { count };
+                let other = if node + 1 == node_count { node } else { node_count };
                 let other = NodeId(other as u8);
                 let config = self.members[node].replica.config();
                 let other = config.member(other).expect("members are never removed").clone();
@@ -301,19 +301,20 @@ impl Model {
                 member.restart(node);
                 // Supply the batches that the restarted replica would read from disk.
                 member.replica.on_fetched(member.now, 0, &member.log);
-                for other in (0..count).filter(|&other| other != node) {
+                for other in (0..node_count).filter(|&other| other != node) {
                     self.break_link(node, other)?;
                 }
                 self.process_effects(node)
             }
             Action::Wipe => {
                 self.remaining_actions.wipes -= 1;
-                let node = count - 1;
+                let node = node_count - 1;
                 let member = &mut self.members[node];
                 let id = NodeId(node as u8 + 1);
                 self.wiped_batches.extend(member.log.drain(..).map(|batch| (id, batch.chain())));
                 // A disk that is formatted for joining has a new incarnation and no configuration.
-                member.hard_state = HardState { incarnation: Incarnation(100 + count as u64), ..HardState::default() };
+                member.hard_state =
+                    HardState { incarnation: Incarnation(100 + node_count as u64), ..HardState::default() };
                 member.restart(node);
                 for other in 0..node {
                     self.break_link(node, other)?;
@@ -328,9 +329,9 @@ impl Model {
     }
 
     fn break_link(&mut self, a: usize, b: usize) -> Result<()> {
-        let count = self.members.len();
-        self.links[a * count + b].clear();
-        self.links[b * count + a].clear();
+        let node_count = self.members.len();
+        self.links[a * node_count + b].clear();
+        self.links[b * node_count + a].clear();
         for (local, remote) in [(a, b), (b, a)] {
             let member = &mut self.members[local];
             member.replica.on_link_down(member.now, NodeId(remote as u8 + 1), false);
@@ -342,7 +343,7 @@ impl Model {
 
     /// Carries out a node's effects and checks the invariants.
     fn process_effects(&mut self, node: usize) -> Result<()> {
-        let count = self.members.len();
+        let node_count = self.members.len();
         let node_id = NodeId(node as u8 + 1);
         let now = self.members[node].now;
         self.members[node].replica.flush(now);
@@ -355,7 +356,7 @@ impl Model {
                         let promised = member.hard_state.promised;
                         ensure!(epoch <= promised, "{node_id} responds in epoch {epoch}, but has saved {promised}");
                     }
-                    self.links[node * count + usize::from(to.0) - 1].push_back(msg);
+                    self.links[node * node_count + usize::from(to.0) - 1].push_back(msg);
                 }
                 Effect::Store(StoreIn::SaveHardState(hard_state)) => member.pending_hard_states.push_back(hard_state),
                 Effect::Store(request @ (StoreIn::Append { .. } | StoreIn::Truncate { .. })) => {

@@ -28,16 +28,16 @@ pub struct NetOptions {
     /// The mean of an exponentially distributed delay that is added to the minimum.
     pub delay_mean_us: u64,
     /// The probability of packet loss, which stalls the connection for a retransmission timeout of 200 to 1000 ms.
-    pub loss_rate: f64,
+    pub loss_chance: f64,
     /// The probability of a connection reset.
-    pub reset_rate: f64,
+    pub reset_chance: f64,
     /// The probability of a bit flip that TCP's checksum does not detect.
-    pub bit_flip_rate: f64,
+    pub bit_flip_chance: f64,
 }
 
 impl Default for NetOptions {
     fn default() -> Self {
-        NetOptions { delay_min_us: 20, delay_mean_us: 100, loss_rate: 0.0, reset_rate: 0.0, bit_flip_rate: 0.0 }
+        NetOptions { delay_min_us: 20, delay_mean_us: 100, loss_chance: 0.0, reset_chance: 0.0, bit_flip_chance: 0.0 }
     }
 }
 
@@ -153,9 +153,9 @@ pub struct VirtualNet {
     rng: Rng,
     pub options: NetOptions,
     /// How often a link has been cut or restored.
-    pub link_changes: u64,
+    pub link_change_count: u64,
     /// The number of disturbances (such as restarts, pauses and link faults) per machine.
-    disturbances: BTreeMap<NodeId, u64>,
+    disturbance_counts: BTreeMap<NodeId, u64>,
     /// The time of the latest disturbance on any machine.
     pub disturbed_at: Nanos,
     pub now: Nanos,
@@ -175,12 +175,12 @@ impl VirtualNet {
 
     /// Records a disturbance: an event, such as a restart, a pause or a link fault, that delays this machine or its traffic.
     pub fn record_disturbance(&mut self, node: NodeId) {
-        *self.disturbances.entry(node).or_default() += 1;
+        *self.disturbance_counts.entry(node).or_default() += 1;
         self.disturbed_at = self.now;
     }
 
     pub fn disturbances(&self, node: NodeId) -> u64 {
-        self.disturbances.get(&node).copied().unwrap_or(0)
+        self.disturbance_counts.get(&node).copied().unwrap_or(0)
     }
 
     /// Whether the link is cut or stalled in either direction.
@@ -245,7 +245,7 @@ impl VirtualNet {
             return;
         }
         link.is_cut = is_cut;
-        self.link_changes += 1;
+        self.link_change_count += 1;
         link.generation += 1;
         let cut_generation = link.generation;
         self.record_disturbance(from);
@@ -281,9 +281,9 @@ impl VirtualNet {
             self.set_cut(from, to, false);
             self.stall(from, to, Nanos(0));
         }
-        self.options.loss_rate = 0.0;
-        self.options.reset_rate = 0.0;
-        self.options.bit_flip_rate = 0.0;
+        self.options.loss_chance = 0.0;
+        self.options.reset_chance = 0.0;
+        self.options.bit_flip_chance = 0.0;
     }
 
     /// Resets all connections between two nodes and drops the bytes in flight.
@@ -438,7 +438,7 @@ impl VirtualNet {
     }
 
     fn arrive(&mut self, pair_id: u64, side: usize) -> Option<(NodeId, OwnedNetEvent)> {
-        let (now, bit_flip_rate) = (self.now, self.options.bit_flip_rate);
+        let (now, bit_flip_chance) = (self.now, self.options.bit_flip_chance);
         let ends = self.connections.get_mut(&pair_id)?;
         let (from, to) = (ends[1 - side].node, ends[side].node);
         let link = self.links.get(&(from, to)).copied().unwrap_or_default();
@@ -458,7 +458,7 @@ impl VirtualNet {
             let rest = bytes.split_off(self.rng.between(1, bytes.len() as u64 - 1) as usize);
             end.inbound.push_front((due_at, rest));
         }
-        if self.rng.chance(bit_flip_rate) && !is_client_traffic {
+        if self.rng.chance(bit_flip_chance) && !is_client_traffic {
             let bit = self.rng.below(bytes.len() as u64 * 8) as usize;
             bytes[bit / 8] ^= 1 << (bit % 8);
         }
@@ -518,8 +518,8 @@ impl Net for NodeNet<'_> {
     fn send(&mut self, conn: ConnId, buffer: Vec<u8>) {
         let Some(&(pair_id, side)) = self.net.ends_by_conn.get(&(self.node, conn)) else { return };
         let delay = self.net.random_delay();
-        let is_lost = self.net.rng.chance(self.net.options.loss_rate);
-        let is_reset = self.net.rng.chance(self.net.options.reset_rate);
+        let is_lost = self.net.rng.chance(self.net.options.loss_chance);
+        let is_reset = self.net.rng.chance(self.net.options.reset_chance);
         let stall = if is_lost { Nanos::from_millis(self.net.rng.between(200, 1000)) } else { Nanos(0) };
         let now = self.net.now;
         let ends = self.net.connections.get_mut(&pair_id).expect("`ends_by_conn` lists only existing connections");

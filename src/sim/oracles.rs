@@ -22,9 +22,9 @@ use crate::machine::Machines;
 #[derive(Clone, Debug, Default)]
 struct NodeView {
     /// The node's commit index, durable index, last index and base at the last check.
-    commit: Index,
-    durable: Index,
-    last: Index,
+    commit_index: Index,
+    durable_index: Index,
+    last_index: Index,
     base: Index,
     /// The node has durably held all committed batches up to this index, and must never lose them.
     retained_commit: Index,
@@ -32,11 +32,11 @@ struct NodeView {
     /// Whether the current process has not been checked yet.
     is_first_check: bool,
     /// The index of the newest snapshot that the node has verified.
-    snapshot: Index,
+    snapshot_index: Index,
     /// The index of the newest snapshot that the node has reported to its peers.
     announced_snapshot: Index,
     /// The index of the newest checkpoint that `check_checkpoints` has examined.
-    checkpoint: Index,
+    checkpoint_index: Index,
     /// The completely written snapshot files that the node must keep until its state machine is loaded. `None` once the state
     /// machine is loaded.
     required_snapshots: Option<Vec<File>>,
@@ -44,14 +44,14 @@ struct NodeView {
     /// The furthest durable log position since the last truncation.
     highest_durable: LastEntry,
     /// The total number of truncations, snapshot installations and replaced slots at the last check.
-    log_resets: u64,
+    log_reset_count: u64,
     vote: Option<(Epoch, MemberId)>,
     /// On a leader, the epoch and match index of each other member at the last check.
     match_indexes: BTreeMap<MemberId, (Epoch, Index)>,
     /// Damaged slots, each with the disk's fault count when the damage was first seen.
     damaged_slots: BTreeMap<Index, u64>,
     /// The index of the newest configuration and the number of configurations at the last check.
-    configs: Option<(Index, usize)>,
+    config_version: Option<(Index, usize)>,
 }
 
 #[derive(Default)]
@@ -63,9 +63,9 @@ pub struct Oracles {
     proposed_batches: BTreeSet<(Index, Chain)>,
     views: BTreeMap<NodeId, NodeView>,
     /// For each node whose disk was replaced, the last base of the old disk's log. Delayed messages may still refer to that base.
-    bases: BTreeMap<NodeId, Index>,
+    replaced_bases: BTreeMap<NodeId, Index>,
     /// The index of the newest snapshot that each node has had. The snapshot still counts after the disk is replaced.
-    snapshots: BTreeMap<NodeId, Index>,
+    newest_snapshots: BTreeMap<NodeId, Index>,
     /// Configurations that some leader has used for quorums, by log index.
     configs: BTreeMap<Index, Membership>,
     /// For each node, a read-only view of its table of registers, and the number of checkpoints since the view was taken. The
@@ -91,7 +91,7 @@ impl Oracles {
     /// Forgets a node whose disk the world replaces. The resulting data loss is not the node's fault.
     pub fn forget(&mut self, node: NodeId) {
         if let Some(view) = self.views.remove(&node) {
-            self.bases.insert(node, view.base);
+            self.replaced_bases.insert(node, view.base);
         }
     }
 
@@ -135,8 +135,8 @@ impl Oracles {
         let node_id = replica.node_id();
         let log = replica.log();
         let view = self.views.entry(node_id).or_default();
-        let from = view.durable.min(replica.durable()).max(log.base().index);
-        for index in (from.0 + 1..=replica.durable().0).map(Index) {
+        let checked_index = view.durable_index.min(replica.durable()).max(log.base().index);
+        for index in (checked_index.0 + 1..=replica.durable().0).map(Index) {
             let Some(chain) = log.chain(index) else {
                 bail!("7: node {node_id} reports the unknown batch {index} as durable");
             };
@@ -144,10 +144,10 @@ impl Oracles {
                 bail!("16: node {node_id} reports batch {index} as durable before its {part} is written");
             }
         }
-        view.durable = replica.durable();
+        view.durable_index = replica.durable();
         // Include batches that a leader appended in the turn in which it stepped down.
-        let from = view.last.min(log.last_index()).max(log.base().index);
-        for index in (from.0 + 1..=log.last_index().0).map(Index) {
+        let checked_index = view.last_index.min(log.last_index()).max(log.base().index);
+        for index in (checked_index.0 + 1..=log.last_index().0).map(Index) {
             if let (Some(header), Some(prev_chain)) = (log.header(index), log.chain(index.prev()))
                 && header.prev != prev_chain
             {
@@ -159,7 +159,7 @@ impl Oracles {
                 self.proposed_batches.insert((index, chain));
             }
         }
-        view.last = log.last_index();
+        view.last_index = log.last_index();
         Ok(())
     }
 
@@ -168,8 +168,8 @@ impl Oracles {
     fn check_commit(&mut self, replica: &Replica, machines: &Machines) -> Result<()> {
         let node_id = replica.node_id();
         let log = replica.log();
-        let prev_commit = self.views[&node_id].commit;
-        let from = prev_commit.max(log.base().index);
+        let prev_commit = self.views[&node_id].commit_index;
+        let checked_index = prev_commit.max(log.base().index);
         if replica.is_leader() && replica.commit() > prev_commit {
             let (epoch, commit_index) = (replica.promised(), replica.commit());
             // As in Raft (section 5.4.2), a leader may advance the commit index only to a batch of its own epoch.
@@ -177,7 +177,7 @@ impl Oracles {
                 bail!("4: node {node_id} leads epoch {epoch} and commits batch {commit_index} of an older epoch");
             }
         }
-        for index in (from.0 + 1..=replica.commit().0).map(Index) {
+        for index in (checked_index.0 + 1..=replica.commit().0).map(Index) {
             let (Some(chain), Some(epoch)) = (log.chain(index), log.epoch(index)) else {
                 bail!("2: node {node_id} commits the unknown batch {index}");
             };
@@ -202,15 +202,17 @@ impl Oracles {
                 record.is_some_and(|record| record.has_batch(index, chain))
                     || self.views.get(&member.id).is_some_and(|view| view.base >= index)
             };
-            let count = config.voters().filter(has_batch).count();
+            let copy_count = config.voters().filter(has_batch).count();
             // A majority of a later configuration may have committed the batch.
             let mut later_configs =
                 log.configs().iter().filter(|(log_index, _)| *log_index > index && *log_index <= replica.commit());
             let has_later_quorum =
                 later_configs.any(|(_, config)| config.voters().filter(has_batch).count() >= config.majority());
-            if count < config.majority() && !has_later_quorum {
-                let voters = config.voters().count();
-                bail!("8: node {node_id} commits {index} of epoch {epoch}; {count} of {voters} voters have it on disk");
+            if copy_count < config.majority() && !has_later_quorum {
+                let voter_count = config.voters().count();
+                bail!(
+                    "8: node {node_id} commits {index} of epoch {epoch}; {copy_count} of {voter_count} voters have it on disk"
+                );
             }
             self.committed_batches.push((chain, epoch));
             self.proposed_batches = self.proposed_batches.split_off(&(index, Chain(0)));
@@ -222,7 +224,7 @@ impl Oracles {
             bail!("20: node {node_id} has a base at {} that belongs to another log", log.base().index);
         }
         let view = self.views.get_mut(&node_id).expect("checked above");
-        view.commit = view.commit.max(replica.commit());
+        view.commit_index = view.commit_index.max(replica.commit());
         Ok(())
     }
 
@@ -230,10 +232,10 @@ impl Oracles {
     /// change.
     fn check_config(&mut self, replica: &Replica) -> Result<()> {
         let (node_id, log) = (replica.node_id(), replica.log());
-        let (config_index, last) = (log.config_index(), log.last_index());
+        let (config_index, last_index) = (log.config_index(), log.last_index());
         // A committed configuration from a snapshot or superblock may be ahead of the log.
-        if config_index > last && config_index > self.commit_index() {
-            bail!("8: node {node_id} uses the configuration at {config_index}, but its log ends at {last}");
+        if config_index > last_index && config_index > self.commit_index() {
+            bail!("8: node {node_id} uses the configuration at {config_index}, but its log ends at {last_index}");
         }
         if replica.is_leader()
             && self.configs.last_key_value().is_none_or(|(recorded_index, _)| *recorded_index != config_index)
@@ -253,10 +255,10 @@ impl Oracles {
         let node_id = replica.node_id();
         let log = replica.log();
         let view = self.views.get_mut(&node_id).expect("checked above");
-        let (retained_index, last) = (view.retained_commit, log.last_index());
+        let (retained_index, last_index) = (view.retained_commit, log.last_index());
         ensure!(
-            last >= retained_index,
-            "5: node {node_id} held the committed batch {retained_index}, but its log now ends at {last}"
+            last_index >= retained_index,
+            "5: node {node_id} held the committed batch {retained_index}, but its log now ends at {last_index}"
         );
         if let Some(chain) = log.chain(view.retained_commit)
             && view.retained_commit > log.base().index
@@ -283,15 +285,15 @@ impl Oracles {
         // Snapshot files sort last, so search the files in reverse order.
         let disk = &machines[node_id].disk;
         if let Some(newest) = disk.contents().keys().rev().map_while(|file| file.snapshot_index()).max() {
-            let recorded_index = self.snapshots.entry(node_id).or_default();
+            let recorded_index = self.newest_snapshots.entry(node_id).or_default();
             *recorded_index = newest.max(*recorded_index);
         }
         let view = self.views.get_mut(&node_id).expect("checked above");
         let (contents, corrupted_files) = (disk.contents(), &disk.corrupted_files);
         if let Some(verified_index) =
-            replica.snapshots().last().map(|base| base.index).filter(|&index| index > view.snapshot)
+            replica.snapshots().last().map(|base| base.index).filter(|&index| index > view.snapshot_index)
         {
-            view.snapshot = verified_index;
+            view.snapshot_index = verified_index;
             let files = [File::Snapshot(verified_index), File::AltSnapshot(verified_index)];
             let is_present =
                 |file| corrupted_files.contains(file) || contents.get(file).is_some_and(|image| is_intact(image));
@@ -301,9 +303,9 @@ impl Oracles {
         }
         // After a restart, the log must still reach the snapshot that the node has announced. A leader that counted
         // this snapshot may have discarded the log below it.
-        let (last, announced_index) = (replica.last_index(), view.announced_snapshot);
-        if view.is_first_check && last < announced_index {
-            bail!("20: node {node_id} announced a snapshot at {announced_index}, but its log now ends at {last}");
+        let (last_index, announced_index) = (replica.last_index(), view.announced_snapshot);
+        if view.is_first_check && last_index < announced_index {
+            bail!("20: node {node_id} announced a snapshot at {announced_index}, but its log now ends at {last_index}");
         }
         if !replica.is_log_full() {
             view.announced_snapshot = view.announced_snapshot.max(replica.snapshot_index());
@@ -313,8 +315,8 @@ impl Oracles {
         let snapshots = contents.iter().rev().take_while(|(file, _)| file.snapshot_index().is_some());
         // A node that has dropped its state to fetch a peer's state needs to keep only its newest snapshot.
         view.has_had_state |= !replica.is_loading_state() && !replica.is_stateless();
-        let (newest, has_dropped_state) = (view.snapshot, view.has_had_state);
-        let is_required = |file: &File| !has_dropped_state || file.snapshot_index() == Some(newest);
+        let (newest_index, has_dropped_state) = (view.snapshot_index, view.has_had_state);
+        let is_required = |file: &File| !has_dropped_state || file.snapshot_index() == Some(newest_index);
         let sealed_files =
             || snapshots.filter(|(_, image)| is_sealed(image)).map(|(file, _)| *file).filter(is_required).collect();
         view.required_snapshots = awaits_state.then(|| view.required_snapshots.take().unwrap_or_else(sealed_files));
@@ -334,7 +336,8 @@ impl Oracles {
         if base > replica.commit() || base > Index(self.committed_batches.len() as u64) {
             bail!("20: node {node_id} has its base at {base}, which is not committed");
         }
-        let has_snapshot = |member: &&Member| self.snapshots.get(&member.id).is_some_and(|newest| *newest >= base);
+        let has_snapshot =
+            |member: &&Member| self.newest_snapshots.get(&member.id).is_some_and(|newest_index| *newest_index >= base);
         // The leader may have used a configuration that this node has not received yet.
         let local_configs = replica.log().configs().iter().map(|(_, config)| config);
         let config_index = replica.log().config_for(base).0;
@@ -345,7 +348,7 @@ impl Oracles {
         let was_damaged = view.damaged_slots.range(..=base).next().is_some();
         // Check only voters. A learner or a new node may not know the other members yet, and relies on the leader.
         if replica.config().is_voter(replica.member_id()) && !was_damaged && !configs.any(has_quorum) {
-            let snapshots = &self.snapshots;
+            let snapshots = &self.newest_snapshots;
             bail!("20: node {node_id} discards the log up to {base}, but no majority has a snapshot: {snapshots:?}");
         }
         Ok(())

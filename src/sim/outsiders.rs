@@ -83,16 +83,17 @@ impl World {
         let to = NodeId(token as u8);
         let from = self.pick_identity(to);
         let promised = self.machines[to].replica().map_or(Epoch(0), |node| node.promised());
-        let last = self.machines[to].replica().map_or(Index(0), |node| node.last_index());
+        let target_last_index = self.machines[to].replica().map_or(Index(0), |node| node.last_index());
         let rng = &mut self.fault_rng;
-        let peer_state = PeerState { boot: BootCount(rng.next_u64() >> 16), promised, last_index: last, max_level: 9 };
+        let peer_state =
+            PeerState { boot: BootCount(rng.next_u64() >> 16), promised, last_index: target_last_index, max_level: 9 };
         let address = rng.chance(0.5).then(|| address(outsider_id(index)));
         let nonce = rng.chance(0.5).then_some([7; 32]);
         let hello =
             Hello { cluster: CLUSTER, from, to, peer_state, connection_seq: token, address, nonce, signature: None };
         let mut messages = Vec::new();
         for _ in 0..rng.between(1, 8) {
-            random_message(rng, from, promised, last).encode(&mut messages);
+            random_message(rng, from, promised, target_last_index).encode(&mut messages);
         }
         if !(self.fault_rng.chance(0.3) && self.start_attack(index, conn, hello, &messages)) {
             self.log(|| format!("  a non-member connects to node {to} as node {from}"));
@@ -114,7 +115,7 @@ impl World {
     /// therefore cannot reject. That includes all former members while the node lags, because it may yet replay their addition.
     fn pick_identity(&mut self, to: NodeId) -> MemberId {
         let unknown_id = MemberId { id: NodeId(9), incarnation: Incarnation(self.fault_rng.next_u64()) };
-        let wrong_incarnation = MemberId { id: NodeId(to.0 % self.swarm.voters + 1), ..unknown_id };
+        let wrong_incarnation = MemberId { id: NodeId(to.0 % self.swarm.voter_count + 1), ..unknown_id };
         let former_members = self.outsiders.as_ref().map_or(&[][..], |outsiders| &outsiders.former_members);
         let member_id = match self.fault_rng.below(3) {
             0 if !former_members.is_empty() => *self.fault_rng.pick(former_members),
@@ -132,7 +133,7 @@ impl World {
     /// returns.
     fn isolate_during_changes(&mut self) {
         let Some(outsiders) = &self.outsiders else { return };
-        if self.phase != Phase::Faults || self.swarm.voters < 3 {
+        if self.phase != Phase::Faults || self.swarm.voter_count < 3 {
             return;
         }
         if self.now < outsiders.isolated_until {
@@ -142,8 +143,8 @@ impl World {
             self.log(|| "node 1 is partitioned during membership changes".into());
             self.isolate(&[NodeId(1)], duration);
             self.schedule(duration.plus(Nanos::from_millis(5)), Event::LeaderFault(FaultAction::PowerLoss));
-            let until = self.now.plus(duration);
-            self.outsiders.iter_mut().for_each(|outsiders| outsiders.isolated_until = until);
+            let heals_at = self.now.plus(duration);
+            self.outsiders.iter_mut().for_each(|outsiders| outsiders.isolated_until = heals_at);
         }
     }
 }

@@ -52,7 +52,7 @@ pub fn run(scenario: Scenario, seed: u64, prints_trace: bool) -> RunResult {
     world.collect_stats();
     let summary = format!(
         "{} voters, {} operations acknowledged, {} faults, {} crashes in {:.1} s",
-        world.swarm.voters,
+        world.swarm.voter_count,
         world.clients.acked_count,
         world.stats.faults,
         world.stats.crashes,

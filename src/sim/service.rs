@@ -97,7 +97,7 @@ impl World {
             if self.are_writes_paused() {
                 return self.schedule(Nanos::from_millis(100), Event::Client(client));
             }
-            if self.now < self.quiet_until && self.is_fault_phase() {
+            if self.now < self.clients_paused_until && self.is_fault_phase() {
                 return self.schedule(Nanos::from_millis(20), Event::Client(client));
             }
             // Clients slow down once enough operations have been acknowledged for this phase.

@@ -132,7 +132,7 @@ impl SessionClients {
 impl World {
     /// Whether the script currently forbids writes.
     pub(crate) fn are_writes_paused(&self) -> bool {
-        let step = self.session_clients.as_ref().map(|pool| pool.script_step);
+        let step = self.session_clients.as_ref().map(|session_pool| session_pool.script_step);
         matches!(step, Some(ScriptStep::WritesPaused | ScriptStep::TransferringBack | ScriptStep::Finished))
     }
 
@@ -145,14 +145,14 @@ impl World {
 
     /// Runs one step of a client.
     pub(crate) fn step_session_client(&mut self, index: usize) {
-        let Some(mut pool) = self.session_clients.take() else { return };
+        let Some(mut session_pool) = self.session_clients.take() else { return };
         let member_nodes = self.machines.members();
-        let is_quiet = self.phase != Phase::Faults && pool.script_step != ScriptStep::NotStarted;
+        let is_quiet = self.phase != Phase::Faults && session_pool.script_step != ScriptStep::NotStarted;
         let now = self.now;
         self.net.now = now;
-        let timeout = pool.timeout;
-        let acked_zxid = pool.clients.iter().map(|slot| slot.client.last_write_zxid).max().unwrap_or(0);
-        let slot = &mut pool.clients[index];
+        let timeout = session_pool.timeout;
+        let acked_zxid = session_pool.clients.iter().map(|slot| slot.client.last_write_zxid).max().unwrap_or(0);
+        let slot = &mut session_pool.clients[index];
         // Every third client sends only pings. A pending write blocks all later responses of its session, and would hide the bug
         // that a partitioned server still responds to pings.
         let request_chance = if is_quiet || index.is_multiple_of(3) { 0.0 } else { 0.4 };
@@ -189,7 +189,7 @@ impl World {
                     if was_closing { Vec::new() } else { slot.client.next_requests(now, request_chance, acked_zxid) };
                 if slot.client.is_closing() && !was_closing {
                     self.log(|| format!("  client {index} closes its session"));
-                    pool.oracle.on_close_request(slot.client.session.id);
+                    session_pool.oracle.on_close_request(slot.client.session.id);
                 }
                 if !request_bytes.is_empty() {
                     self.log(|| format!("  client {index} waits for {:?}", slot.client.session.pending));
@@ -198,15 +198,15 @@ impl World {
             }
             _ => {}
         }
-        self.session_clients = Some(pool);
+        self.session_clients = Some(session_pool);
         self.schedule(pause, Event::SessionClient(index));
     }
 
     /// Delivers a network event to a client.
     pub(crate) fn on_session_client_event(&mut self, index: usize, event: OwnedNetEvent) {
-        let Some(mut pool) = self.session_clients.take() else { return };
+        let Some(mut session_pool) = self.session_clients.take() else { return };
         let now = self.now;
-        let slot = &mut pool.clients[index];
+        let slot = &mut session_pool.clients[index];
         match slot.socket.on_event(&mut self.net, event) {
             Some(SocketEvent::Connected) => {
                 slot.handshake_at = now;
@@ -215,11 +215,11 @@ impl World {
             Some(SocketEvent::Received(bytes)) => {
                 let was_open = slot.client.session.is_open;
                 let id = slot.client.session.id;
-                let (oracle, machines) = (&pool.oracle, &self.machines);
+                let (oracle, machines) = (&session_pool.oracle, &self.machines);
                 let is_alive = |session| oracle.is_alive(session, machines);
                 let result = slot.client.receive(&bytes, now, is_alive, &mut self.stats);
                 if slot.client.session.is_open && !was_open {
-                    pool.oracle.on_open(slot.client.session.id, slot.handshake_at);
+                    session_pool.oracle.on_open(slot.client.session.id, slot.handshake_at);
                 }
                 if slot.client.session.id != id || slot.client.session.is_open != was_open {
                     let (is_open, new_id) = (slot.client.session.is_open, slot.client.session.id);
@@ -238,27 +238,27 @@ impl World {
             }
             None => {}
         }
-        self.session_clients = Some(pool);
+        self.session_clients = Some(session_pool);
     }
 
     /// Records that `node` has received bytes from the client with the index `from`. `is_current_conn` is false if the client has
     /// closed that connection.
     pub(crate) fn record_session_contact(&mut self, node: NodeId, from: usize, is_current_conn: bool) {
-        let Some(pool) = &mut self.session_clients else { return };
-        let client = &pool.clients[from].client;
+        let Some(session_pool) = &mut self.session_clients else { return };
+        let client = &session_pool.clients[from].client;
         let is_heartbeat = is_current_conn && client.session.is_open && !client.is_closing();
-        pool.oracle.on_contact(client.session.id, is_heartbeat, node, self.now, &self.machines, &self.net);
+        session_pool.oracle.on_contact(client.session.id, is_heartbeat, node, self.now, &self.machines, &self.net);
     }
 
     /// Checks the session invariants after a node's turn. `has_sent_bytes` is true if the node's edge sent bytes in
     /// that turn.
     pub(crate) fn check_sessions(&mut self, node: NodeId, has_sent_bytes: bool) {
-        let Some(pool) = &mut self.session_clients else { return };
+        let Some(session_pool) = &mut self.session_clients else { return };
         let machine = &self.machines[node];
         let stable_since = (self.phase != Phase::Faults).then(|| self.faults_ended_at.max(self.net.disturbed_at));
-        let mut result = pool.oracle.check_node(machine, self.now, stable_since, &self.oracles, &self.net);
+        let mut result = session_pool.oracle.check_node(machine, self.now, stable_since, &self.oracles, &self.net);
         if has_sent_bytes && result.is_ok() {
-            result = pool.oracle.check_silent_if_isolated(machine, self.now);
+            result = session_pool.oracle.check_silent_if_isolated(machine, self.now);
         }
         if let Err(error) = result {
             self.fail(error);
@@ -266,22 +266,22 @@ impl World {
     }
 
     pub(crate) fn track_partitions(&mut self) {
-        if let Some(pool) = &mut self.session_clients {
-            pool.oracle.track_partitions(&self.net, self.swarm.voters, self.now);
+        if let Some(session_pool) = &mut self.session_clients {
+            session_pool.oracle.track_partitions(&self.net, self.swarm.voter_count, self.now);
         }
     }
 
     pub(crate) fn check_session_clients(&self) -> Result<()> {
-        let Some(pool) = &self.session_clients else { return Ok(()) };
-        self.machines.members().into_iter().try_for_each(|node| pool.check_final_state(&self.machines[node]))
+        let Some(session_pool) = &self.session_clients else { return Ok(()) };
+        self.machines.members().into_iter().try_for_each(|node| session_pool.check_final_state(&self.machines[node]))
     }
 
     /// Advances the script that follows the fault phase, and returns true when it has finished. The script does not start until
     /// `has_recovered` is true.
     pub(crate) fn advance_script(&mut self, has_recovered: bool) -> bool {
-        let Some(pool) = &self.session_clients else { return has_recovered };
-        let (now, timeout, script_step) = (self.now, pool.timeout, pool.script_step);
-        let elapsed = now.since(pool.step_started_at);
+        let Some(session_pool) = &self.session_clients else { return has_recovered };
+        let (now, timeout, script_step) = (self.now, session_pool.timeout, session_pool.script_step);
+        let elapsed = now.since(session_pool.step_started_at);
         let next_step = match (script_step, self.leader()) {
             (ScriptStep::NotStarted, Some(_)) if has_recovered => ScriptStep::WritesPaused,
             // Wait so long that a new leader would expire the sessions if it wrongly measured their timeouts from the last write.
@@ -316,12 +316,12 @@ impl World {
             return next_step == ScriptStep::Finished;
         }
         self.log(|| format!("session script: {next_step:?}"));
-        let pool = self.session_clients.as_mut().expect("checked above");
-        pool.script_step = next_step;
-        pool.step_started_at = now;
+        let session_pool = self.session_clients.as_mut().expect("checked above");
+        session_pool.script_step = next_step;
+        session_pool.step_started_at = now;
         if next_step == ScriptStep::TransferringBack {
             // Two clients keep their connections open but stop sending.
-            pool.clients.iter_mut().take(2).for_each(|slot| slot.silent_until = Nanos::MAX);
+            session_pool.clients.iter_mut().take(2).for_each(|slot| slot.silent_until = Nanos::MAX);
         }
         false
     }

@@ -68,7 +68,7 @@ stats! {
 segment_reuses,
     member_changes,
     /// Reads that failed because the leader stepped down before it had confirmed them.
-    read_races,
+    unconfirmed_reads,
     lease_reads,
     /// Histories that passed `check_revision_order`, but were too complex for the linearizability search.
     searches_abandoned,
@@ -112,19 +112,19 @@ segment_reuses,
     /// This counter and the next three are for etcd clients: responses, watch events, progress notifications and lease renewals.
     etcd_replies,
     etcd_events,
-    etcd_progress,
+    etcd_progress_notifications,
     leases_renewed,
     /// The `consul` counters are for Consul clients: responses, results of blocking queries, expired sessions and checks, and
     /// probes.
     consul_replies,
     consul_blocking_replies,
-    consul_expired,
+    consul_expiries,
     consul_probes,
     /// This counter and the next three are for ZooKeeper clients in `--native`: responses, watch events, removed container and
     /// TTL znodes, and failed `multi` requests.
     zk_replies,
     zk_events,
-    nodes_reaped,
+    znodes_reaped,
     multis_failed,
     /// Worlds that correctly halted because damage and power loss left no copy of an uncommitted batch.
     uncommitted_batches_lost,
@@ -136,10 +136,10 @@ segment_reuses,
     outages,
     /// The `leaderless` counters, one per door, count local reads that a node served shortly after startup while it had no
     /// leader.
-    leaderless_native,
-    leaderless_etcd,
-    leaderless_consul,
-    leaderless_dns,
+    leaderless_native_reads,
+    leaderless_etcd_reads,
+    leaderless_consul_reads,
+    leaderless_dns_reads,
 }
 
 impl Stats {
@@ -170,7 +170,7 @@ impl Stats {
         self.snapshots += replica_stats.snapshots;
         self.refetched_snapshots += replica_stats.refetches;
         self.member_changes += replica_stats.config_changes;
-        self.read_races += replica_stats.reads_rejected;
+        self.unconfirmed_reads += replica_stats.reads_rejected;
         self.lease_reads += replica_stats.lease_reads;
         self.leader_down_hints += replica_stats.leader_down_hints;
         self.outsider_messages += replica_stats.outsider_messages;
@@ -185,10 +185,10 @@ impl Stats {
                 ("members that returned alone", self.outages),
                 ("snapshot installs", self.installs),
                 ("member changes", self.member_changes),
-                ("native reads served without a leader", self.leaderless_native),
-                ("etcd reads served without a leader", self.leaderless_etcd),
-                ("Consul reads served without a leader", self.leaderless_consul),
-                ("DNS queries served without a leader", self.leaderless_dns),
+                ("native reads served without a leader", self.leaderless_native_reads),
+                ("etcd reads served without a leader", self.leaderless_etcd_reads),
+                ("Consul reads served without a leader", self.leaderless_consul_reads),
+                ("DNS queries served without a leader", self.leaderless_dns_reads),
                 ("responses to native clients", self.native_replies),
                 ("responses to etcd clients", self.etcd_replies),
                 ("responses to Consul clients", self.consul_replies),
@@ -215,7 +215,7 @@ impl Stats {
                 ("snapshot installs", self.installs),
                 ("responses to etcd clients", self.etcd_replies),
                 ("events of their watches", self.etcd_events),
-                ("progress notifications", self.etcd_progress),
+                ("progress notifications", self.etcd_progress_notifications),
                 ("watches overtaken by compaction", self.watches_compacted),
                 ("leases renewed", self.leases_renewed),
                 ("leases and sessions that expired", self.leases_expired),
@@ -225,7 +225,7 @@ impl Stats {
                 ("snapshot installs", self.installs),
                 ("responses to Consul clients", self.consul_replies),
                 ("responses to blocking queries", self.consul_blocking_replies),
-                ("sessions and checks that expired", self.consul_expired),
+                ("sessions and checks that expired", self.consul_expiries),
                 ("probes of hosts and ports", self.consul_probes),
             ],
             Scenario::Native | Scenario::Cores => vec![
@@ -238,7 +238,7 @@ impl Stats {
                 ("leases and sessions that expired", self.leases_expired),
                 ("responses to ZooKeeper clients", self.zk_replies),
                 ("events of their watches", self.zk_events),
-                ("containers and TTL nodes removed", self.nodes_reaped),
+                ("containers and TTL nodes removed", self.znodes_reaped),
                 ("multis that failed", self.multis_failed),
             ],
             Scenario::Plain => vec![
@@ -260,7 +260,7 @@ impl Stats {
                 ("clusters raised to a new feature level", self.level_upgrades),
                 ("log wraps", self.segment_reuses),
                 ("member changes", self.member_changes),
-                ("read-index races", self.read_races),
+                ("read-index races", self.unconfirmed_reads),
                 ("reads served under the lease", self.lease_reads),
                 ("crashes in recovery", self.crashes_in_recovery),
                 ("writes that completed after their process died", self.late_writes),
@@ -277,7 +277,7 @@ impl Stats {
 impl fmt::Display for Stats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let scenario = match (self.session_replies, self.native_replies) {
-            _ if self.leaderless_native > 0 => Scenario::FirstSeconds,
+            _ if self.leaderless_native_reads > 0 => Scenario::FirstSeconds,
             (0, 0) => Scenario::Plain,
             (0, _) if self.etcd_replies > 0 => Scenario::Etcd,
             (0, _) if self.consul_replies > 0 => Scenario::Consul,

@@ -259,8 +259,8 @@ impl World {
 
     pub(super) fn inject_two_leaders(&mut self, leader: NodeId) {
         self.set_trap(Trigger::Campaigning, FaultAction::IsolateOldLeaders, 1);
-        let candidates: Vec<NodeId> = (1..=self.swarm.voters).map(NodeId).filter(|&id| id != leader).collect();
-        let transferee = self.fault_rng.pick(&candidates);
+        let other_voters: Vec<NodeId> = (1..=self.swarm.voter_count).map(NodeId).filter(|&id| id != leader).collect();
+        let transferee = self.fault_rng.pick(&other_voters);
         // In half of the cases, pause the transferee before it can take over.
         let transferee = Some(*transferee).filter(|_| self.fault_rng.chance(0.5));
         if let Some(transferee) = transferee {
@@ -275,8 +275,8 @@ impl World {
             return;
         }
         let duration = self.random_election_window();
-        let until = self.now.plus(duration);
-        self.net.stall(node, leader, until);
+        let stalled_until = self.now.plus(duration);
+        self.net.stall(node, leader, stalled_until);
         let other_nodes = self.machines.ids_where(|machine| machine.id != node);
         let outbound_links = other_nodes.iter().filter(|&&id| id != leader).map(|&id| (node, id));
         let links = other_nodes.iter().map(|&id| (id, node)).chain(outbound_links).collect();
@@ -288,12 +288,12 @@ impl World {
     /// Step 1 of `Fault::ForgottenLease`: pauses the clients, so that all logs become equal.
     pub(super) fn begin_lease_fault(&mut self, leader: NodeId) {
         let is_running_follower = |id: &NodeId| *id != leader && self.machines[*id].process.is_some();
-        let followers: Vec<NodeId> = (1..=self.swarm.voters).map(NodeId).filter(is_running_follower).collect();
-        if followers.len() + 1 < usize::from(self.swarm.voters) {
+        let followers: Vec<NodeId> = (1..=self.swarm.voter_count).map(NodeId).filter(is_running_follower).collect();
+        if followers.len() + 1 < usize::from(self.swarm.voter_count) {
             return;
         }
         let follower = *self.fault_rng.pick(&followers);
-        self.quiet_until = self.now.plus(Nanos::from_millis(50 + 5 * self.swarm.election_timeout_ms));
+        self.clients_paused_until = self.now.plus(Nanos::from_millis(50 + 5 * self.swarm.election_timeout_ms));
         self.schedule(Nanos::from_millis(50), Event::FaultStep(FaultStep::PartitionFollower(leader, follower)));
     }
 
@@ -365,13 +365,13 @@ impl World {
             let disk = &self.machines[node].disk;
             disk.can_damage(File::Snapshot(index), 0, PAGE) && self.are_others_healthy(node)
         };
-        let all_nodes = (1..=self.swarm.voters).map(NodeId);
-        let candidates: Vec<(NodeId, Index)> =
+        let all_nodes = (1..=self.swarm.voter_count).map(NodeId);
+        let eligible_snapshots: Vec<(NodeId, Index)> =
             all_nodes.filter_map(|node| Some((node, base_of(node)?))).filter(is_eligible).collect();
-        if candidates.is_empty() {
+        if eligible_snapshots.is_empty() {
             return false;
         }
-        let (node, index) = *self.fault_rng.pick(&candidates);
+        let (node, index) = *self.fault_rng.pick(&eligible_snapshots);
         let offset = self.fault_rng.below(64);
         self.machines[node].disk.flip_bit(File::Snapshot(index), offset, 3);
         self.log(|| format!("  snapshot {index} of node {node}"));

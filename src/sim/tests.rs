@@ -20,7 +20,7 @@ use crate::world::World;
 fn fault_free_world(seed: u64, voter_count: u8) -> World {
     let mut rng = Rng::new(seed);
     let mut swarm = SwarmConfig::random(&mut rng);
-    swarm.voters = voter_count;
+    swarm.voter_count = voter_count;
     swarm.wipeable_node = None;
     swarm.enabled_faults = vec![Fault::WallJump];
     swarm.disk_options = DiskOptions::default();
@@ -91,8 +91,8 @@ fn a_ready_learner_can_be_promoted_immediately() {
     for (seed, is_voter) in [(1, false), (2, true), (3, false), (4, true)] {
         let mut world = serving_world(seed);
         let address = |node| net::address(node).to_string();
-        let add = |node, is_voter| MemberChange::Add { node, address: address(node), is_voter };
-        assert_eq!(change_members(&mut world, NodeId(1), add(node_4, is_voter)), ChangeOutcome::Done);
+        let add_member = |node, is_voter| MemberChange::Add { node, address: address(node), is_voter };
+        assert_eq!(change_members(&mut world, NodeId(1), add_member(node_4, is_voter)), ChangeOutcome::Done);
         world.machines[node_4].should_run = true;
         world.format(node_4, Membership::default());
         world.start_after(node_4, Nanos(0));
@@ -102,7 +102,7 @@ fn a_ready_learner_can_be_promoted_immediately() {
             // This is the condition that `/readyz` checks.
             status.serving && status.is_bootstrapped && status.leader_commit.0.saturating_sub(status.applied.0) <= 100
         });
-        let next_change = if is_voter { add(node_5, false) } else { MemberChange::Promote { node: node_4 } };
+        let next_change = if is_voter { add_member(node_5, false) } else { MemberChange::Promote { node: node_4 } };
         assert_eq!(change_members(&mut world, NodeId(2), next_change), ChangeOutcome::Done, "seed {seed}");
     }
 }
@@ -163,7 +163,7 @@ fn an_isolated_member_knows_its_commit_index() {
     for seed in 1..=8 {
         let mut world = serving_world(seed);
         let deadline = world.now.plus(Nanos::from_millis(1_000));
-        world.quiet_until = deadline;
+        world.clients_paused_until = deadline;
         run_until(&mut world, "time passes", |world| world.now > deadline);
         let commit_index = world.oracles.commit_index();
         (1..=3).for_each(|id| world.kill(NodeId(id), seed % 2 == 0));
@@ -189,8 +189,8 @@ fn a_leader_whose_log_stays_full_is_replaced() {
         limit_disk(&mut world, old_leader, free_bytes);
         let (mut max_snapshots, acked_before) = (0, world.clients.acked_count);
         while world.step() {
-            let counts = (1..=3).map(|id| world.machines[NodeId(id)].disk.snapshot_files().len());
-            max_snapshots = counts.fold(max_snapshots, usize::max);
+            let snapshot_counts = (1..=3).map(|id| world.machines[NodeId(id)].disk.snapshot_files().len());
+            max_snapshots = snapshot_counts.fold(max_snapshots, usize::max);
         }
         let served_ops = world.clients.acked_count - acked_before;
         assert!(served_ops > 2_000, "seed {seed}: {served_ops} operations in ten seconds");
@@ -203,7 +203,7 @@ fn a_leader_whose_log_stays_full_is_replaced() {
 /// repeated a boot count, the cluster would drop its clients' writes as duplicates.
 #[test]
 fn an_old_disk_copy_is_accepted_after_all_nodes_restart() {
-    let serve = |world: &mut World| {
+    let serve_clients = |world: &mut World| {
         let target_acks = world.clients.acked_count + 60;
         run_until(world, "clients are served", |world| world.clients.acked_count > target_acks);
     };
@@ -212,11 +212,11 @@ fn an_old_disk_copy_is_accepted_after_all_nodes_restart() {
         // Require no further faults or crashes, so that the fault phase ends once enough operations are acknowledged.
         world.swarm.fault_count = 0;
         world.stats.crashes = 1;
-        serve(&mut world);
+        serve_clients(&mut world);
         let disk_image = world.machines[NodeId(2)].disk.capture_image();
         world.kill(NodeId(2), false);
         world.start_after(NodeId(2), Nanos::from_millis(10));
-        serve(&mut world);
+        serve_clients(&mut world);
         // Restoring the old copy would otherwise destroy one of the only two copies of a committed batch.
         run_until(&mut world, "both other nodes have the log of node 2", |world| {
             let replicas = [1, 2, 3].map(|id| world.machines[NodeId(id)].replica());
@@ -226,7 +226,7 @@ fn an_old_disk_copy_is_accepted_after_all_nodes_restart() {
         world.oracles.forget(NodeId(2));
         world.machines[NodeId(2)].disk.restore(disk_image);
         (1..=3).for_each(|id| world.start_after(NodeId(id), Nanos::from_millis(10)));
-        serve(&mut world);
+        serve_clients(&mut world);
         world.run();
         assert_eq!(world.failure, None, "seed {seed}");
     }

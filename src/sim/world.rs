@@ -112,7 +112,7 @@ pub struct World {
     /// copy of that batch (seed 9313).
     pub(super) corrupted_node: Option<NodeId>,
     /// Clients start no operations before this time.
-    pub quiet_until: Nanos,
+    pub clients_paused_until: Nanos,
     /// Faults that wait for a node to reach a `Trigger`.
     pub traps: Vec<Trap>,
     pub epilogue: Epilogue,
@@ -166,7 +166,7 @@ impl World {
         if NO_MEMORY_SEEDS.contains(&seed) {
             swarm.zero_memory_budget();
         }
-        let voter_count = swarm.voters;
+        let voter_count = swarm.voter_count;
         let mut net = VirtualNet::new(rng.fork());
         net.options = swarm.net_options.clone();
         let nodes: Vec<NodeId> = (1..=voter_count).map(NodeId).collect();
@@ -212,7 +212,7 @@ impl World {
             feature_level: 1,
             pending_changes: VecDeque::new(),
             corrupted_node: None,
-            quiet_until: Nanos(0),
+            clients_paused_until: Nanos(0),
             traps: Vec::new(),
             epilogue: Epilogue::default(),
             failure: None,
@@ -231,8 +231,8 @@ impl World {
             let incarnation = if pins_incarnations { self.next_incarnation(id) } else { Incarnation::UNKNOWN };
             Member::new(id, incarnation, Role::Voter, address(id).to_string())
         };
-        let config = Membership::new((1..=self.swarm.voters).map(NodeId).map(initial_member).collect());
-        for id in (1..=self.swarm.voters).map(NodeId) {
+        let config = Membership::new((1..=self.swarm.voter_count).map(NodeId).map(initial_member).collect());
+        for id in (1..=self.swarm.voter_count).map(NodeId) {
             self.format(id, config.clone());
             let delay = Nanos(self.fault_rng.below(5_000_000));
             self.start_after(id, delay);
@@ -276,10 +276,10 @@ impl World {
     }
 
     pub fn schedule(&mut self, delay: Nanos, event: Event) {
-        let time = self.now.plus(delay);
+        let due_at = self.now.plus(delay);
         self.event_sequence += 1;
         let tie_breaker = self.rng.next_u64() as u32;
-        self.events.insert((time, tie_breaker, self.event_sequence), event);
+        self.events.insert((due_at, tie_breaker, self.event_sequence), event);
     }
 
     /// Ends the run. Only the first failure is kept.
@@ -428,8 +428,8 @@ impl World {
         let wall_ms = machine.clock.wall_ms(now);
         let mut ports = VirtualPorts { disk: &mut machine.disk, net: self.net.for_node(node), wall_ms };
         process.on_event(local_now, io_event, &mut ports);
-        let cost = Nanos(1_000 * self.rng.between(1, 10) * self.machines[node].slowdown);
-        self.wake(node, cost);
+        let processing_time = Nanos(1_000 * self.rng.between(1, 10) * self.machines[node].slowdown_factor);
+        self.wake(node, processing_time);
     }
 
     /// Schedules a turn of the node after the given delay.
@@ -463,8 +463,8 @@ impl World {
         let has_sent_bytes = process.edge.as_ref().is_some_and(|edge| edge.counters().sends.read() > sends_before);
         self.feature_level = self.feature_level.max(process.core.order.level());
         let replica = process.replica();
-        let (commit, last) = (replica.commit().0, replica.last_index().0);
-        self.trace.mix(commit << 32 ^ last << 8 ^ u64::from(node.0));
+        let (commit, last_index) = (replica.commit().0, replica.last_index().0);
+        self.trace.mix(commit << 32 ^ last_index << 8 ^ u64::from(node.0));
         if self.trace.is_printed {
             let text = describe(replica);
             if self.trace.last_printed_states[usize::from(node.0)] != text {
@@ -472,8 +472,9 @@ impl World {
                 self.trace.last_printed_states[usize::from(node.0)] = text;
             }
         }
-        machine.busy_turns = if turn.has_more_work || turn.deadline <= local_now { machine.busy_turns + 1 } else { 0 };
-        if machine.busy_turns > BUSY_TURNS_MAX {
+        machine.busy_turn_count =
+            if turn.has_more_work || turn.deadline <= local_now { machine.busy_turn_count + 1 } else { 0 };
+        if machine.busy_turn_count > BUSY_TURNS_MAX {
             let error = format!("36: node {node} is in a busy loop: {}", self.describe_node(node));
             return self.fail(error);
         }
@@ -490,8 +491,8 @@ impl World {
         self.collect_responses(node);
         self.fire_traps(node);
         if turn.has_more_work {
-            let cost = Nanos(1_000 * self.rng.between(1, 10) * self.machines[node].slowdown);
-            self.wake(node, cost);
+            let processing_time = Nanos(1_000 * self.rng.between(1, 10) * self.machines[node].slowdown_factor);
+            self.wake(node, processing_time);
         } else if deadline < Nanos(u64::MAX / 2) {
             self.wake(node, Nanos(deadline.0.saturating_sub(now.0)));
         }

@@ -45,10 +45,10 @@ impl DiskState {
     /// Recomputes the durable index. `first_missing` is the first slot that is damaged or still being repaired. Returns
     /// true if the index has advanced.
     pub fn update(&mut self, first_missing: Option<Index>) -> bool {
-        let previous = self.durable_index;
+        let previous_index = self.durable_index;
         let intact_index = first_missing.map_or(self.written_index, Index::prev);
         self.durable_index = intact_index.min(self.written_index).max(self.base);
-        self.durable_index > previous
+        self.durable_index > previous_index
     }
 
     pub fn on_written(&mut self, up_to: Index) {
@@ -132,7 +132,7 @@ impl SuperblockState {
 /// The free space on this disk, and how long a full log has been rejecting batches.
 #[derive(Clone, Debug)]
 pub struct SpaceState {
-    capacity: u64,
+    capacity_bytes: u64,
     is_full: bool,
     /// When the full log first rejected a batch, and when this node last requested a snapshot to replace the log.
     /// `None` while the log rejects no batches.
@@ -141,16 +141,16 @@ pub struct SpaceState {
 
 impl SpaceState {
     pub fn unlimited() -> SpaceState {
-        SpaceState { capacity: u64::MAX, is_full: false, rejecting_since: None }
+        SpaceState { capacity_bytes: u64::MAX, is_full: false, rejecting_since: None }
     }
 
     /// The largest state that fits on this disk, in bytes.
     pub fn capacity(&self) -> u64 {
-        self.capacity
+        self.capacity_bytes
     }
 
     pub fn set_capacity(&mut self, bytes: u64) {
-        self.capacity = bytes;
+        self.capacity_bytes = bytes;
     }
 
     /// Whether the log has no spare segment. A full log accepts only batches that help to free space.

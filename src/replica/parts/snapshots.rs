@@ -12,7 +12,7 @@ pub struct Snapshots {
     verified_bases: Vec<Base>,
     /// The snapshots other than the base that were on the disk at startup. They are kept until the state is loaded,
     /// because any of them may be the only intact snapshot.
-    leftovers: Vec<Index>,
+    leftover_indexes: Vec<Index>,
     /// The index of the snapshot that this node is writing.
     saving_index: Option<Index>,
     fetch_paused_until: Nanos,
@@ -23,9 +23,9 @@ pub struct Snapshots {
 
 impl Snapshots {
     /// Creates the state at startup. `is_stateless` is true if the snapshot at `base` is damaged.
-    pub fn recover(base: Base, is_stateless: bool, leftovers: Vec<Index>) -> Snapshots {
+    pub fn recover(base: Base, is_stateless: bool, leftover_indexes: Vec<Index>) -> Snapshots {
         let verified_bases = if base.index.0 > 0 && !is_stateless { vec![base] } else { Vec::new() };
-        Snapshots { verified_bases, leftovers, is_stateless, ..Snapshots::default() }
+        Snapshots { verified_bases, leftover_indexes, is_stateless, ..Snapshots::default() }
     }
 
     /// The snapshots that were read back and verified, oldest first.
@@ -71,7 +71,7 @@ impl Snapshots {
     }
 
     pub fn take_leftovers(&mut self) -> Vec<Index> {
-        std::mem::take(&mut self.leftovers)
+        std::mem::take(&mut self.leftover_indexes)
     }
 
     // Writing and fetching.

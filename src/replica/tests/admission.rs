@@ -15,16 +15,16 @@ impl Cluster {
 
     /// Closes and reopens all connections, as after a long partition.
     fn reconnect_all(&mut self) {
-        let count = self.nodes.len() as u8;
-        for from in (1..=count).map(NodeId) {
-            other_nodes(count, from).for_each(|to| self.reconnect(from, to));
+        let node_count = self.nodes.len() as u8;
+        for from in (1..=node_count).map(NodeId) {
+            other_nodes(node_count, from).for_each(|to| self.reconnect(from, to));
         }
     }
 
     fn change_config(&mut self, update: impl Fn(&Membership) -> Membership) {
         let leader = self.leader();
-        let next = update(self.node(leader).config());
-        self.propose_config(leader, &next).unwrap();
+        let next_config = update(self.node(leader).config());
+        self.propose_config(leader, &next_config).unwrap();
         self.run(3_000);
     }
 }

@@ -52,11 +52,11 @@ fn staggered_failure_detection_elects_immediately() {
         let (mut cluster, old_leader) = Cluster::with_leader(3);
         cluster.isolated_nodes = vec![old_leader];
         let now = cluster.now;
-        let mut ids: Vec<NodeId> = other_nodes(3, old_leader).collect();
+        let mut followers: Vec<NodeId> = other_nodes(3, old_leader).collect();
         if is_descending {
-            ids.reverse();
+            followers.reverse();
         }
-        for id in ids {
+        for id in followers {
             cluster.report_exit(id, old_leader);
             cluster.run_until_idle();
         }
@@ -278,7 +278,7 @@ fn leader_without_bootstrap_config_commits() {
     let mut replica = restart(4, 3, recovered);
     let other_voters = [1, 2, 3].map(member_id);
     replica.on_tick(replica.deadline());
-    let (epoch, last) = (Epoch(replica.promised().0 + 1), replica.last_index());
+    let (epoch, last_index) = (Epoch(replica.promised().0 + 1), replica.last_index());
     for from in other_voters {
         replica.on_message(Nanos(1), from, Msg::PreVoteResponse { epoch, granted: true });
     }
@@ -289,7 +289,7 @@ fn leader_without_bootstrap_config_commits() {
     let hard_state = replica.poll_effects().filter_map(as_hard_state).next_back().expect("the node campaigns");
     replica.on_hard_state_saved(Nanos(2), &hard_state);
     for from in other_voters {
-        let report = LogReport { last_entry: LastEntry { epoch: Epoch(1), index: last }, ..LogReport::default() };
+        let report = LogReport { last_entry: LastEntry { epoch: Epoch(1), index: last_index }, ..LogReport::default() };
         replica.on_message(Nanos(3), from, Msg::VoteResponse { epoch, granted: true, report });
     }
     assert!(replica.is_leader());

@@ -183,8 +183,11 @@ fn a_follower_with_a_slow_disk_receives_new_batches() {
     }
     cluster.run(5_000);
     let (node, now) = cluster.node_and_time(slow_follower);
-    let (unwritten_bytes, limit) = (node.unwritten_bytes(), node.options.unwritten_bytes_max);
-    assert!(unwritten_bytes <= limit && unwritten_bytes > limit - 2 * 4096, "{unwritten_bytes} bytes are not written");
+    let (unwritten_bytes, limit_bytes) = (node.unwritten_bytes(), node.options.unwritten_bytes_max);
+    assert!(
+        unwritten_bytes <= limit_bytes && unwritten_bytes > limit_bytes - 2 * 4096,
+        "{unwritten_bytes} bytes are not written"
+    );
     // The disk works again.
     node.on_durable(now, node.last_index());
     cluster.stalled_disk = None;

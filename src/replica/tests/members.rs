@@ -55,9 +55,9 @@ fn wiped_voter_does_not_vote_until_readded() {
     cluster.wipe(replaced_node, OTHER_INCARNATION);
     cluster.run(1_000);
     let (epoch, last_entry) = (Epoch(50), LastEntry { epoch: Epoch(49), index: Index(1 << 20) });
-    let from = member_id(leader.0);
+    let candidate = member_id(leader.0);
     for request in [Msg::PreVote { epoch, last_entry }, vote_request(epoch, last_entry, true)] {
-        let responses = cluster.responses_to(replaced_node, from, request.clone());
+        let responses = cluster.responses_to(replaced_node, candidate, request.clone());
         assert!(!is_vote_granted(&responses), "{request:?} was granted: {responses:?}");
     }
     assert!(cluster.node(replaced_node).promised() < epoch, "the node must not promise the epoch");
@@ -74,7 +74,7 @@ fn wiped_voter_does_not_vote_until_readded() {
     for node in &cluster.nodes {
         assert!(node.config().is_voter(new_member) && !node.config().contains(old_member), "node {}", node.node_id());
     }
-    let responses = cluster.responses_to(replaced_node, from, vote_request(epoch, last_entry, true));
+    let responses = cluster.responses_to(replaced_node, candidate, vote_request(epoch, last_entry, true));
     assert!(is_vote_granted(&responses), "{responses:?}");
 }
 
@@ -141,8 +141,11 @@ fn rolled_back_disk_is_rejected() {
         cluster.node(leader).on_message(now, sender, append_response(epoch, 1, commit.next()));
         assert_eq!(cluster.node(leader).commit(), commit, "the acknowledgement of a rejected node must not count");
         cluster.isolated_nodes.clear();
-        let last = cluster.node(follower).last_index();
-        cluster.node(leader).on_hello(sender, PeerState { last_index: last, ..current_state }, None).unwrap();
+        let follower_last_index = cluster.node(follower).last_index();
+        cluster
+            .node(leader)
+            .on_hello(sender, PeerState { last_index: follower_last_index, ..current_state }, None)
+            .unwrap();
         cluster.run(200);
     }
     // A new disk of the same node has another incarnation, so no earlier state applies to it.
@@ -154,8 +157,8 @@ fn rolled_back_disk_is_rejected() {
 /// then records their incarnations.
 #[test]
 fn bootstrap_with_unknown_incarnations_needs_all_voters() {
-    let founder = |id| Member::new(NodeId(id), Incarnation::UNKNOWN, Role::Voter, "");
-    let initial_config = Membership::new((1..=3).map(founder).collect());
+    let new_founder = |id| Member::new(NodeId(id), Incarnation::UNKNOWN, Role::Voter, "");
+    let initial_config = Membership::new((1..=3).map(new_founder).collect());
     let mut cluster = Cluster::new(3);
     cluster.bootstrap(3, &initial_config);
     cluster.isolated_nodes = vec![NodeId(3)];
@@ -188,10 +191,10 @@ fn membership_plan_survives_leader_change() {
     cluster.isolated_nodes = vec![NodeId(4)];
     let steps =
         [add_learner_step(4, Incarnation::UNKNOWN), Step::Promote { id: NodeId(4) }, Step::Remove { id: removed_node }];
-    let plan = cluster.begin_plan(leader, &steps).unwrap();
+    let plan_index = cluster.begin_plan(leader, &steps).unwrap();
     assert_eq!(cluster.begin_plan(leader, &steps), Err(ProposeError::ChangePending));
     cluster.run(300);
-    assert_eq!(cluster.node(leader).plan_progress(plan), PlanProgress::Started);
+    assert_eq!(cluster.node(leader).plan_progress(plan_index), PlanProgress::Started);
     cluster.isolated_nodes.push(leader);
     cluster.run(4_000);
     let next_leader = cluster.leader();
@@ -199,26 +202,29 @@ fn membership_plan_survives_leader_change() {
     cluster.isolated_nodes = vec![];
     cluster.run(5_000);
     let final_leader = cluster.leader();
-    let ids: Vec<u8> = cluster.node(final_leader).config().voters().map(|member| member.id.0).collect();
+    let voter_ids: Vec<u8> = cluster.node(final_leader).config().voters().map(|member| member.id.0).collect();
     let expected: Vec<u8> = (1..=4).filter(|&id| id != removed_node.0).collect();
-    assert_eq!(ids, expected);
+    assert_eq!(voter_ids, expected);
     let remaining_nodes: Vec<&Replica> = cluster.nodes.iter().filter(|node| node.node_id() != removed_node).collect();
-    assert!(remaining_nodes.iter().all(|node| node.plan_progress(plan) == PlanProgress::Done));
+    assert!(remaining_nodes.iter().all(|node| node.plan_progress(plan_index) == PlanProgress::Done));
     assert!(remaining_nodes.iter().all(|node| node.config().plan.steps.is_empty()));
 }
 
 #[test]
 fn invalid_plan_is_rejected_and_pending_plan_can_be_cancelled() {
     let (mut cluster, leader) = Cluster::with_leader(3);
-    let remove = |id| Step::Remove { id: NodeId(id) };
-    assert_eq!(cluster.begin_plan(leader, &[remove(1), remove(2), remove(3)]), Err(ProposeError::InvalidVoterChange));
+    let remove_step = |id| Step::Remove { id: NodeId(id) };
+    assert_eq!(
+        cluster.begin_plan(leader, &[remove_step(1), remove_step(2), remove_step(3)]),
+        Err(ProposeError::InvalidVoterChange)
+    );
     assert_eq!(cluster.begin_plan(leader, &[Step::Promote { id: NodeId(9) }]), Err(ProposeError::MemberNotReady));
     let join_steps = [add_learner_step(9, Incarnation::UNKNOWN), Step::Promote { id: NodeId(9) }];
-    let plan = cluster.begin_plan(leader, &join_steps).unwrap();
+    let plan_index = cluster.begin_plan(leader, &join_steps).unwrap();
     cluster.run(300);
     let empty_plan = cluster.begin_plan(leader, &[]).unwrap();
     cluster.run(300);
-    assert_eq!(cluster.node(leader).plan_progress(plan), PlanProgress::Replaced);
+    assert_eq!(cluster.node(leader).plan_progress(plan_index), PlanProgress::Replaced);
     assert_eq!(cluster.node(leader).plan_progress(empty_plan), PlanProgress::Done);
 }
 
@@ -229,9 +235,9 @@ fn removal_that_breaks_quorum_is_rejected() {
     let [dead_node, live_node] = followers_of(leader);
     cluster.isolated_nodes = vec![dead_node];
     cluster.run(3_000);
-    let mut remove = |id| cluster.begin_plan(leader, &[Step::Remove { id }]);
-    assert_eq!(remove(live_node), Err(ProposeError::WouldLoseQuorum));
-    assert!(remove(dead_node).is_ok());
+    let mut begin_removal = |id| cluster.begin_plan(leader, &[Step::Remove { id }]);
+    assert_eq!(begin_removal(live_node), Err(ProposeError::WouldLoseQuorum));
+    assert!(begin_removal(dead_node).is_ok());
 }
 
 /// Checks that a removed node learns of its removal, whether it stays connected or reconnects later, and that a non-member cannot
@@ -267,9 +273,9 @@ fn pending_learner_can_be_removed_and_address_change_keeps_the_vote() {
     cluster.run(300);
     let mut begin_plan = |step| cluster.begin_plan(leader, &[step]);
     assert_eq!(begin_plan(Step::Remove { id: NodeId(1) }), Err(ProposeError::ChangePending));
-    let removal = begin_plan(Step::Remove { id: NodeId(9) }).unwrap();
+    let removal_index = begin_plan(Step::Remove { id: NodeId(9) }).unwrap();
     cluster.run(300);
-    assert_eq!(cluster.node(leader).plan_progress(removal), PlanProgress::Done);
+    assert_eq!(cluster.node(leader).plan_progress(removal_index), PlanProgress::Done);
     let address = "b:2".to_owned();
     cluster.begin_plan(leader, &[Step::UpdateAddress { id: NodeId(2), address: address.clone() }]).unwrap();
     cluster.run(300);

@@ -16,21 +16,21 @@ fn read_round_targets(cluster: &mut Cluster, leader: NodeId) -> Vec<NodeId> {
 #[test]
 fn read_contacts_second_follower_only_if_first_is_slow() {
     let (mut cluster, leader) = Cluster::with_leader(3);
-    let read = |cluster: &mut Cluster, id| {
+    let run_read = |cluster: &mut Cluster, id| {
         cluster.read(leader, id);
         let targets = read_round_targets(cluster, leader);
         cluster.run_until_idle();
         (targets, cluster.reads.iter().any(|&(_, read_id, index)| read_id == id && index.is_some()))
     };
-    let (first_targets, is_complete) = read(&mut cluster, 1);
+    let (first_targets, is_complete) = run_read(&mut cluster, 1);
     assert_eq!((first_targets.len(), is_complete), (1, true));
     cluster.isolated_nodes = first_targets.clone();
-    assert_eq!(read(&mut cluster, 2), (first_targets.clone(), false));
+    assert_eq!(run_read(&mut cluster, 2), (first_targets.clone(), false));
     cluster.now = cluster.node(leader).deadline();
     let now = cluster.now;
     cluster.node(leader).on_tick(now);
     cluster.run_until_idle();
     assert!(cluster.reads.iter().any(|&(_, id, index)| id == 2 && index.is_some()), "{:?}", cluster.reads);
-    let (later_targets, is_complete) = read(&mut cluster, 3);
+    let (later_targets, is_complete) = run_read(&mut cluster, 3);
     assert!(is_complete && later_targets != first_targets, "a slow follower is not probed first: {later_targets:?}");
 }

@@ -156,15 +156,15 @@ fn an_unidentified_lost_batch_is_taken_from_the_best_log() {
             ..LogReport::default()
         },
     };
-    let last = &batches[7];
+    let last_batch = &batches[7];
     let stale_batch = batch_body(9).seal(CLUSTER, Epoch(2), Index(8), batches[6].chain(), 0, 0, Nanos(8));
 
     // The third voter has the same batch, a stale batch of epoch 2, or nothing. In each case the leader of epoch 3 has
     // committed the batch of epoch 1, followed by a batch of its own.
-    for third_voter_batch in [Some(last), Some(&stale_batch), None] {
+    for third_voter_batch in [Some(last_batch), Some(&stale_batch), None] {
         let (mut node, epoch) = candidate_in_epoch(5, 3, false, None);
         node.on_message(Nanos(2), member_id(2), present_response(3, 9));
-        node.on_message(Nanos(3), member_id(2), Msg::BatchResponse { batch: last.clone() });
+        node.on_message(Nanos(3), member_id(2), Msg::BatchResponse { batch: last_batch.clone() });
         assert!(node.log().is_unknown(Index(8)), "a single copy may never have been committed");
         match third_voter_batch {
             Some(batch) => {
@@ -174,7 +174,7 @@ fn an_unidentified_lost_batch_is_taken_from_the_best_log() {
             None => drop(node.on_message(Nanos(4), member_id(3), vote_response(epoch, 7, LogReport::default()))),
         }
         assert_eq!((node.stats.lost_slots_replaced, node.stats.lost_slots_truncated), (1, 0));
-        assert_eq!(node.log().chain(Index(8)), Some(last.chain()));
+        assert_eq!(node.log().chain(Index(8)), Some(last_batch.chain()));
     }
 }
 

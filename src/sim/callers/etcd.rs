@@ -428,7 +428,7 @@ impl EtcdClient {
             shared.stats.etcd_events += watch.on_events(oracle, response)?;
             return Ok(revision);
         }
-        shared.stats.etcd_progress += 1;
+        shared.stats.etcd_progress_notifications += 1;
         for (watch_id, watch) in &mut self.watches {
             if (id == -1 || id == *watch_id) && !watch.is_cancelling {
                 watch.on_progress(oracle, revision)?;

@@ -83,8 +83,8 @@ impl SwarmConfig {
         self.enabled_faults.retain(|kind| allowed_faults.contains(kind));
         self.enabled_faults.extend([Crash, PowerLoss, CrashAll, CrashInRecovery]);
         self.disk_options.clear_faults();
-        self.net_options.loss_rate = 0.0;
-        self.net_options.reset_rate = 0.0;
+        self.net_options.loss_chance = 0.0;
+        self.net_options.reset_chance = 0.0;
         self.has_zk_clients = true;
         self.has_etcd_clients = true;
         self.has_consul_clients = true;

@@ -9,7 +9,7 @@ use quorate_realms::kv::ops::{Delete, Grant, HistoryQuery, Op, Put, Query, Range
 #[derive(Default)]
 pub struct Workload {
     /// The maximum number of puts in one request that fills a folder. 0 disables folders.
-    pub bulk_max: u64,
+    pub bulk_count_max: u64,
     /// The maximum size of a command in bytes.
     pub command_bytes_max: usize,
     /// The probability that a large write is sent when the generator has picked that kind of request. Its value has the maximum
@@ -66,10 +66,10 @@ impl NativeGenerator<'_> {
 
     /// Generates a random request. `unique_id` must be unique in the run.
     pub fn generate(&mut self, unique_id: u64) -> NativeAction {
-        let has_folders = self.workload.bulk_max > 0;
-        let write = |op| NativeAction::Write(Write { ops: vec![op] });
+        let has_folders = self.workload.bulk_count_max > 0;
+        let write_action = |op| NativeAction::Write(Write { ops: vec![op] });
         match self.rng.below(100) {
-            0..30 => write(self.random_op()),
+            0..30 => write_action(self.random_op()),
             30..38 => {
                 NativeAction::Write(Write { ops: (0..self.rng.between(2, 20)).map(|_| self.random_op()).collect() })
             }
@@ -77,15 +77,15 @@ impl NativeGenerator<'_> {
             42..45 if has_folders => {
                 let (key, end) = folder_range(self.rng.below(FOLDER_COUNT));
                 let flags = if self.rng.chance(0.3) { flag::PREV_KV } else { 0 };
-                write(Op::Delete(Delete { key, end, flags }))
+                write_action(Op::Delete(Delete { key, end, flags }))
             }
             45..48 if self.rng.chance(self.workload.large_value_chance) => {
                 let value = vec![unique_id as u8; self.workload.command_bytes_max];
-                write(Op::Put(Put { key: b"large".into(), value, ..Put::default() }))
+                write_action(Op::Put(Put { key: b"large".into(), value, ..Put::default() }))
             }
-            48..52 => write(Op::Grant(Grant { lease: unique_id, ttl_s: self.rng.below(5) })),
-            52..54 if !self.leases.is_empty() => write(Op::Revoke { lease: *self.rng.pick(self.leases) }),
-            54..56 => write(Op::Compact { revision: self.rng.between(self.compacted, self.revision) }),
+            48..52 => write_action(Op::Grant(Grant { lease: unique_id, ttl_s: self.rng.below(5) })),
+            52..54 if !self.leases.is_empty() => write_action(Op::Revoke { lease: *self.rng.pick(self.leases) }),
+            54..56 => write_action(Op::Compact { revision: self.rng.between(self.compacted, self.revision) }),
             56..74 => NativeAction::Read(Query::Range(self.op_generator().range()), self.rng.chance(0.5)),
             74..78 if has_folders => {
                 let (key, end) = folder_range(self.rng.below(FOLDER_COUNT));
@@ -122,15 +122,15 @@ impl NativeGenerator<'_> {
     /// Puts many keys in one request, sometimes with a lease.
     fn bulk_put(&mut self) -> Write {
         let (folder, _) = folder_range(self.rng.below(FOLDER_COUNT));
-        let count = self.rng.between(1, self.workload.bulk_max);
+        let put_count = self.rng.between(1, self.workload.bulk_count_max);
         let first_number = self.rng.below(2_000);
         let lease = if self.rng.chance(0.3) && !self.leases.is_empty() { *self.rng.pick(self.leases) } else { 0 };
         let flags = if self.rng.chance(0.2) { flag::PREV_KV } else { 0 };
         let value_size = self.rng.below(20) as usize;
-        let put = |offset: u64| {
+        let new_put = |offset: u64| {
             let key = [&folder[..], format!("{:04}", first_number + offset).as_bytes()].concat();
             Op::Put(Put { key, value: vec![offset as u8; value_size], lease, flags })
         };
-        Write { ops: (0..count).map(put).collect() }
+        Write { ops: (0..put_count).map(new_put).collect() }
     }
 }

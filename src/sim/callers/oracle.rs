@@ -54,9 +54,9 @@ pub struct ModelOracle {
     /// writes.
     pub send_counts: BTreeMap<u128, u64>,
     /// When each lease was granted and last renewed. The renewal time is 0 until the first renewal.
-    leases: BTreeMap<u64, (Nanos, Nanos)>,
+    lease_times: BTreeMap<u64, (Nanos, Nanos)>,
     /// The number of renewals of each lease, including leases that have ended.
-    renewals: BTreeMap<u64, u64>,
+    renewal_counts: BTreeMap<u64, u64>,
     /// When the last epoch began, in cluster time.
     epoch_start: Nanos,
     /// The number of expired leases and sessions.
@@ -168,21 +168,21 @@ impl ModelOracle {
                 let mut words = words.iter().map(|word| u64::from_le_bytes(*word));
                 let (lease, seen_renewal) = (words.next().unwrap_or(0), words.next());
                 let Some(ttl) = self.model.leases.get(&lease).copied() else { return Ok(()) };
-                let (granted_at, renewed_at) = self.leases.get(&lease).copied().unwrap_or_default();
+                let (granted_at, renewed_at) = self.lease_times.get(&lease).copied().unwrap_or_default();
                 if seen_renewal.is_some_and(|seen_renewal| seen_renewal != renewed_at.0) {
                     return Ok(()); // The lease was renewed after the expiry was proposed.
                 }
-                self.leases.remove(&lease);
+                self.lease_times.remove(&lease);
                 self.model.revoke_lease(lease);
-                let since = granted_at.max(renewed_at);
-                self.check_expiry(&format!("lease {lease}"), since, Nanos(ttl * 1_000_000_000), now)
+                let ttl_started_at = granted_at.max(renewed_at);
+                self.check_expiry(&format!("lease {lease}"), ttl_started_at, Nanos(ttl * 1_000_000_000), now)
             }
             ops::RENEW => {
                 for renewal in command.payload.as_chunks::<16>().0 {
                     let lease = renewal.first_chunk().map_or(0, |id| u64::from_le_bytes(*id));
-                    if let Some(entry) = self.leases.get_mut(&lease) {
+                    if let Some(entry) = self.lease_times.get_mut(&lease) {
                         entry.1 = now;
-                        *self.renewals.entry(lease).or_default() += 1;
+                        *self.renewal_counts.entry(lease).or_default() += 1;
                     }
                 }
                 Ok(())
@@ -193,7 +193,7 @@ impl ModelOracle {
 
     /// Returns the number of committed renewals of a lease.
     pub fn renewals(&self, lease: u64) -> u64 {
-        self.renewals.get(&lease).copied().unwrap_or(0)
+        self.renewal_counts.get(&lease).copied().unwrap_or(0)
     }
 
     fn on_tree(&mut self, ctx: &ApplyContext, command: &Command<'_>) -> Result<()> {
@@ -242,8 +242,8 @@ impl ModelOracle {
         for op in &write.ops {
             let result = self.model.apply(op);
             match (op, &result) {
-                (Op::Grant(grant), OpResult::Done) => drop(self.leases.insert(grant.lease, (now, Nanos(0)))),
-                (Op::Revoke { lease }, OpResult::Deleted { .. }) => drop(self.leases.remove(lease)),
+                (Op::Grant(grant), OpResult::Done) => drop(self.lease_times.insert(grant.lease, (now, Nanos(0)))),
+                (Op::Revoke { lease }, OpResult::Deleted { .. }) => drop(self.lease_times.remove(lease)),
                 _ => {}
             }
             results.push((result, self.model.revision));
@@ -290,9 +290,9 @@ impl ModelOracle {
         if outcomes.iter().any(|outcome| *outcome.results == [(actual.clone(), revision)]) {
             return Ok(());
         }
-        let candidates: Vec<_> = outcomes.iter().map(|outcome| (&outcome.write, &outcome.results)).collect();
-        let invariant = if candidates.is_empty() { 5 } else { 12 };
-        let (actual, expected) = (abbreviate(actual), abbreviate(&candidates));
+        let logged_writes: Vec<_> = outcomes.iter().map(|outcome| (&outcome.write, &outcome.results)).collect();
+        let invariant = if logged_writes.is_empty() { 5 } else { 12 };
+        let (actual, expected) = (abbreviate(actual), abbreviate(&logged_writes));
         bail!("{invariant}: a write returned {actual} at revision {revision}, but the model has {expected}")
     }
 
@@ -354,13 +354,13 @@ impl ModelOracle {
         match (query, reply.status) {
             (Query::Range(range), Status::Ok) => {
                 let (actual, next_key) = decode::range(&reply)?;
-                let mut page = range.clone();
-                page.revision = if range.revision == 0 { revision } else { range.revision };
+                let mut returned_range = range.clone();
+                returned_range.revision = if range.revision == 0 { revision } else { range.revision };
                 if !next_key.is_empty() {
-                    let bound = if is_descending(range) { &mut page.key } else { &mut page.end };
+                    let bound = if is_descending(range) { &mut returned_range.key } else { &mut returned_range.end };
                     *bound = next_key.to_vec();
                 }
-                let mut expected = self.model.range(&page);
+                let mut expected = self.model.range(&returned_range);
                 if let (OpResult::Range { is_complete, .. }, false) = (&mut expected, next_key.is_empty()) {
                     *is_complete = false;
                 }

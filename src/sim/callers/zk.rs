@@ -94,10 +94,11 @@ impl ZkClient {
 
     fn random_action(&mut self, shared: &SharedState) -> ZkAction {
         let workload = &shared.workload;
-        let bulk_max = if workload.bulk_max == 0 { 20 } else { workload.bulk_max };
+        let bulk_count_max = if workload.bulk_count_max == 0 { 20 } else { workload.bulk_count_max };
         let large_data = (workload.large_value_chance, workload.command_bytes_max / 2);
         let ClientConn { rng, client_id, .. } = &mut self.conn;
-        ZkGenerator { rng, client_id: *client_id, known_znodes: &self.known_znodes, bulk_max, large_data }.generate()
+        ZkGenerator { rng, client_id: *client_id, known_znodes: &self.known_znodes, bulk_count_max, large_data }
+            .generate()
     }
 
     fn send_random_request(&mut self, now: Nanos, shared: &SharedState, out: &mut Vec<u8>) {
@@ -305,8 +306,8 @@ impl ZkClient {
                 }
             }
             op::GET_CHILDREN | op::GET_CHILDREN2 if path != b"/" => {
-                let names: Vec<&[u8]> = strings(body).take(KNOWN_ZNODES_MAX / 2).collect();
-                names.iter().for_each(|name| self.remember_znode(&[path, b"/", name].concat(), 0));
+                let child_names: Vec<&[u8]> = strings(body).take(KNOWN_ZNODES_MAX / 2).collect();
+                child_names.iter().for_each(|name| self.remember_znode(&[path, b"/", name].concat(), 0));
             }
             _ => {}
         }
@@ -342,12 +343,12 @@ impl ZkClient {
             let events = tree.events(*watch_kind, path).get(cursor.next_event..).unwrap_or_default();
             let due_events = events.iter().take_while(|event| event.zxid <= zxid);
             let due_events = if *is_persistent { due_events.take(usize::MAX) } else { due_events.take(1) };
-            let count = due_events.clone().count();
+            let due_count = due_events.clone().count();
             if let Some(event) = due_events.into_iter().find(|event| event.is_visible_to(ids.ids())) {
                 error = Some(anyhow!("26: a response has zxid {zxid}, but a watch has not received {event:?}"));
             }
-            cursor.next_event += count;
-            count == 0 || *is_persistent
+            cursor.next_event += due_count;
+            due_count == 0 || *is_persistent
         });
         error.map_or(Ok(()), Err)
     }
@@ -408,8 +409,8 @@ impl ProtocolClient for ZkClient {
             self.send(now, &mut out, op::AUTH, &record, PendingRequest::Other);
         }
         if !self.watches.is_empty() {
-            let lists = WATCH_LISTS.map(|list| self.watches_in(&list).map(|((.., path), _)| &path[..]).collect());
-            let record = self.session.encode_set_watches(&lists);
+            let path_lists = WATCH_LISTS.map(|list| self.watches_in(&list).map(|((.., path), _)| &path[..]).collect());
+            let record = self.session.encode_set_watches(&path_lists);
             self.send(now, &mut out, op::SET_WATCHES2, &record, PendingRequest::SetWatches(self.session.last_zxid));
         }
         out

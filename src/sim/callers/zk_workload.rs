@@ -17,7 +17,7 @@ pub struct ZkGenerator<'a> {
     pub client_id: usize,
     pub known_znodes: &'a [KnownZnode],
     /// The maximum number of znodes that one request creates.
-    pub bulk_max: u64,
+    pub bulk_count_max: u64,
     /// A factor for the probability that a write has data of the maximum size, and that size in bytes.
     pub large_data: (f64, usize),
 }
@@ -57,9 +57,9 @@ impl ZkGenerator<'_> {
     }
 
     fn random_data(&mut self) -> Vec<u8> {
-        let size =
+        let size_bytes =
             if self.rng.chance(self.large_data.0 * 0.05) { self.large_data.1 } else { self.rng.below(200) as usize };
-        vec![b'd'; size]
+        vec![b'd'; size_bytes]
     }
 
     /// Generates a create request of a random mode. Returns its opcode and record.
@@ -116,30 +116,31 @@ impl ZkGenerator<'_> {
     /// Generates the operations of a `multi` request that creates many znodes, usually ephemeral ones.
     fn bulk_create(&mut self) -> Vec<(i32, Vec<u8>)> {
         let (parent, flags) = (self.random_parent(), i32::from(self.rng.chance(0.8)));
-        let (count, first_number) = (self.rng.between(1, self.bulk_max), self.rng.below(10_000));
+        let (znode_count, first_number) = (self.rng.between(1, self.bulk_count_max), self.rng.below(10_000));
         let path =
             |offset| [&parent[..], format!("/e{}-{:05}", self.client_id, first_number + offset).as_bytes()].concat();
-        (0..count).map(|offset| (op::CREATE, create_record(&path(offset), b"", acl::OPEN, flags))).collect()
+        (0..znode_count).map(|offset| (op::CREATE, create_record(&path(offset), b"", acl::OPEN, flags))).collect()
     }
 
     /// Generates the operations that create or delete the znodes that define the quota of a random parent znode.
     fn quota_ops(&mut self) -> Vec<(i32, Vec<u8>)> {
         let quota_path = self.random_quota_path();
-        let names = ["", "/zookeeper_limits", "/zookeeper_stats"];
-        let mut paths = names.map(|name| [&quota_path[..], name.as_bytes()].concat());
+        let path_suffixes = ["", "/zookeeper_limits", "/zookeeper_stats"];
+        let mut paths = path_suffixes.map(|name| [&quota_path[..], name.as_bytes()].concat());
         if self.rng.chance(0.4) {
             paths.reverse();
             return paths.map(|path| (op::DELETE, path_and_int_record(&path, -1))).into();
         }
-        let (count, bytes) = (self.rng.below(60), self.rng.below(6_000));
-        let limits = format!("count=-1,bytes=-1=;byteHardLimit={bytes};countHardLimit={count}");
+        let (count_limit, byte_limit) = (self.rng.below(60), self.rng.below(6_000));
+        let limits = format!("count=-1,bytes=-1=;byteHardLimit={byte_limit};countHardLimit={count_limit}");
         let data = ["", &limits, "count=0,bytes=0"];
-        let create = |(path, data): (&Vec<u8>, &str)| (op::CREATE, create_record(path, data.as_bytes(), acl::OPEN, 0));
-        paths.iter().zip(data).map(create).collect()
+        let create_op =
+            |(path, data): (&Vec<u8>, &str)| (op::CREATE, create_record(path, data.as_bytes(), acl::OPEN, 0));
+        paths.iter().zip(data).map(create_op).collect()
     }
 
     pub fn generate(&mut self) -> ZkAction {
-        let read = |code, path: &[u8], watch| ZkAction::Read(code, read_record(path, watch), watch);
+        let read_action = |code, path: &[u8], watch| ZkAction::Read(code, read_record(path, watch), watch);
         let watch = self.rng.chance(0.4);
         match self.rng.below(100) {
             0..28 => {
@@ -150,8 +151,10 @@ impl ZkGenerator<'_> {
             38..42 => multi_action(&self.bulk_create()),
             42..44 => {
                 // Delete the znodes that the client has seen most recently.
-                let targets = self.known_znodes.iter().rev().take(self.bulk_max as usize);
-                multi_action(&targets.map(|(path, _)| (op::DELETE, path_and_int_record(path, -1))).collect::<Vec<_>>())
+                let recent_znodes = self.known_znodes.iter().rev().take(self.bulk_count_max as usize);
+                multi_action(
+                    &recent_znodes.map(|(path, _)| (op::DELETE, path_and_int_record(path, -1))).collect::<Vec<_>>(),
+                )
             }
             44..47 => multi_action(&self.quota_ops()),
             47..50 => {
@@ -163,15 +166,15 @@ impl ZkGenerator<'_> {
                 record.put_i32(version);
                 ZkAction::Write(op::SET_ACL, record)
             }
-            50..62 => read(op::EXISTS, &self.random_znode().0, watch),
-            62..74 => read(op::GET_DATA, &self.random_znode().0, watch),
-            74..84 => read(*self.rng.pick(&[op::GET_CHILDREN, op::GET_CHILDREN2]), &self.random_parent(), watch),
-            84 => read(op::GET_CHILDREN2, b"/", watch),
-            85 => read(op::GET_DATA, b"/zookeeper/config", watch),
-            86 => read(op::GET_DATA, &[&self.random_quota_path()[..], b"/zookeeper_stats"].concat(), false),
-            87..89 => read(op::GET_ACL, &self.random_znode().0, false),
-            89 => read(op::GET_EPHEMERALS, b"/", false),
-            90 => read(op::GET_ALL_CHILDREN_NUMBER, &self.random_parent(), false),
+            50..62 => read_action(op::EXISTS, &self.random_znode().0, watch),
+            62..74 => read_action(op::GET_DATA, &self.random_znode().0, watch),
+            74..84 => read_action(*self.rng.pick(&[op::GET_CHILDREN, op::GET_CHILDREN2]), &self.random_parent(), watch),
+            84 => read_action(op::GET_CHILDREN2, b"/", watch),
+            85 => read_action(op::GET_DATA, b"/zookeeper/config", watch),
+            86 => read_action(op::GET_DATA, &[&self.random_quota_path()[..], b"/zookeeper_stats"].concat(), false),
+            87..89 => read_action(op::GET_ACL, &self.random_znode().0, false),
+            89 => read_action(op::GET_EPHEMERALS, b"/", false),
+            90 => read_action(op::GET_ALL_CHILDREN_NUMBER, &self.random_parent(), false),
             91..95 => ZkAction::Sync,
             95..99 => ZkAction::PersistentWatch(self.random_znode().0, self.rng.chance(0.5)),
             _ => ZkAction::CloseSession,

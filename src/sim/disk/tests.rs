@@ -53,14 +53,14 @@ fn writes_complete_in_any_order() {
 #[test]
 fn later_writes_overtake_a_delayed_write() {
     let mut disk = new_disk(5);
-    let until = Nanos::from_millis(900);
-    disk.options.delay_writes_until = Some(until);
+    let delayed_until = Nanos::from_millis(900);
+    disk.options.delay_writes_until = Some(delayed_until);
     (0..20).for_each(|token| Disk::write(&mut disk, token, File::Segment(0), token % 8 * PAGE as u64, page(1)));
-    let delayed_count = disk.outbox.iter().filter(|(completes_at, _)| *completes_at == until).count();
+    let delayed_count = disk.outbox.iter().filter(|(completes_at, _)| *completes_at == delayed_until).count();
     assert!((1..20).contains(&delayed_count), "only some writes must be delayed: {delayed_count}");
     disk.outbox.clear();
     Disk::write(&mut disk, 20, File::Superblock, 0, page(2));
-    assert!(disk.outbox[0].0 < until, "a superblock write is not delayed");
+    assert!(disk.outbox[0].0 < delayed_until, "a superblock write is not delayed");
 }
 
 #[test]

@@ -46,7 +46,7 @@ fn count_closed(events: &[(NodeId, OwnedNetEvent)], expected: CloseReason) -> us
 fn bytes_arrive_in_order_despite_delays() {
     for seed in 0..50 {
         let (mut net, client_conn, _) = connected_pair(seed);
-        net.options.loss_rate = 0.3;
+        net.options.loss_chance = 0.3;
         let mut bytes_received = Vec::new();
         for byte in 0..20u8 {
             net.for_node(NodeId(1)).send(client_conn, vec![byte; 3]);
@@ -137,7 +137,7 @@ fn datagrams_can_be_reordered_duplicated_or_lost() {
     let listener = Listener { door: 9, index: 1 };
     let mut datagrams = Datagrams::default();
     (0..100).for_each(|byte| datagrams.push(address(NodeId(2)), |out| out.push(byte)));
-    let send = |net: &mut VirtualNet| {
+    let send_and_receive = |net: &mut VirtualNet| {
         net.for_node(NodeId(1)).send_datagrams(listener, &datagrams);
         let events = run(net, Nanos::MAX);
         let bytes_received = events.iter().filter_map(|(to, event)| match event {
@@ -152,12 +152,12 @@ fn datagrams_can_be_reordered_duplicated_or_lost() {
         });
         bytes_received.collect::<Vec<u8>>()
     };
-    let mut bytes_received = send(&mut net);
+    let mut bytes_received = send_and_receive(&mut net);
     assert!(!bytes_received.is_sorted(), "some datagrams must be reordered: {bytes_received:?}");
     bytes_received.sort_unstable();
     assert!(bytes_received.iter().copied().eq(0..100), "{bytes_received:?}");
-    net.options.loss_rate = 0.2;
-    let mut bytes_received = send(&mut net);
+    net.options.loss_chance = 0.2;
+    let mut bytes_received = send_and_receive(&mut net);
     bytes_received.sort_unstable();
     let duplicate_count = bytes_received.windows(2).filter(|pair| pair[0] == pair[1]).count();
     bytes_received.dedup();
@@ -167,5 +167,5 @@ fn datagrams_can_be_reordered_duplicated_or_lost() {
         bytes_received.len()
     );
     net.set_cut(NodeId(1), NodeId(2), true);
-    assert!(send(&mut net).is_empty());
+    assert!(send_and_receive(&mut net).is_empty());
 }

@@ -38,7 +38,7 @@ impl Oracles {
             *view = Some((registers.view(), 0));
         }
         let Some(&newest_base) = replica.snapshots().last() else { return Ok(()) };
-        if std::mem::replace(&mut self.views.entry(node_id).or_default().checkpoint, newest_base.index)
+        if std::mem::replace(&mut self.views.entry(node_id).or_default().checkpoint_index, newest_base.index)
             == newest_base.index
         {
             return Ok(());

@@ -45,10 +45,10 @@ impl Oracles {
     pub(super) fn record_members(&mut self, replica: &Replica) {
         let view = self.views.entry(replica.node_id()).or_default();
         let config_version = Some((replica.log().config_index(), replica.log().configs().len()));
-        if view.configs == config_version {
+        if view.config_version == config_version {
             return;
         }
-        view.configs = config_version;
+        view.config_version = config_version;
         for member in replica.log().configs().iter().flat_map(|(_, config)| config.members()) {
             if member.incarnation != Incarnation::UNKNOWN {
                 self.elections.known_members.insert(member.member_id());
@@ -68,8 +68,8 @@ impl Oracles {
         if let Some((epoch, first, second)) = own_disk.durability.double_vote {
             bail!("6: node {node_id} voted for {first} and for {second} in epoch {epoch}");
         }
-        let last = log.last_index();
-        let actual_last_entry = LastEntry { epoch: log.epoch(last).unwrap_or_default(), index: last };
+        let last_index = log.last_index();
+        let actual_last_entry = LastEntry { epoch: log.epoch(last_index).unwrap_or_default(), index: last_index };
         if replica.is_campaigning() && log.first_unknown().is_none() && replica.last_entry() != actual_last_entry {
             let claimed_entry = replica.last_entry();
             bail!(
@@ -130,8 +130,11 @@ impl Oracles {
             let record = machines[member.id].disk.durability.for_member(member);
             record.is_some_and(|record| record.promised >= epoch)
         };
-        let count = config.voters().filter(has_promised).count();
-        ensure!(count >= config.majority(), "1: node {node_id} leads epoch {epoch} with only {count} durable promises");
+        let promise_count = config.voters().filter(has_promised).count();
+        ensure!(
+            promise_count >= config.majority(),
+            "1: node {node_id} leads epoch {epoch} with only {promise_count} durable promises"
+        );
         self.elections.leaders.insert(epoch, node_id);
         Ok(())
     }
@@ -156,7 +159,7 @@ impl Oracles {
                 bail!("4: node {node_id} counts batch {match_index} of node {peer}, which has not promised {epoch}");
             }
             let base = self.views.get(&peer).map_or(Index(0), |view| view.base);
-            let base = base.max(self.bases.get(&peer).copied().unwrap_or_default());
+            let base = base.max(self.replaced_bases.get(&peer).copied().unwrap_or_default());
             let Some(chain) = log.chain(match_index).filter(|_| match_index > base) else { continue };
             if !any_record(&|record| record.has_batch(match_index, chain)) {
                 bail!("7: node {node_id} counts batch {match_index} of node {peer}, which is not durable there");
@@ -172,9 +175,9 @@ impl Oracles {
         let (node_id, log) = (replica.node_id(), replica.log());
         let view = self.views.get_mut(&node_id).expect("checked before");
         let stats = &replica.stats;
-        let log_resets = stats.truncations + stats.installs + stats.lost_slots_replaced;
-        if log_resets != view.log_resets || replica.is_resetting_log() {
-            view.log_resets = log_resets;
+        let log_reset_count = stats.truncations + stats.installs + stats.lost_slots_replaced;
+        if log_reset_count != view.log_reset_count || replica.is_resetting_log() {
+            view.log_reset_count = log_reset_count;
             view.highest_durable = LastEntry::default();
         }
         let (claimed_entry, highest_durable) = (replica.last_entry(), view.highest_durable);

@@ -171,8 +171,8 @@ impl Client {
             let persistent_watches = self.persistent_watches.keys().map(String::as_bytes).collect();
             let (code, list_count) =
                 if self.persistent_watches.is_empty() { (op::SET_WATCHES, 3) } else { (op::SET_WATCHES2, 5) };
-            let lists = [one_time_watches, vec![], vec![], persistent_watches, vec![]];
-            let record = self.session.encode_set_watches(&lists[..list_count]);
+            let path_lists = [one_time_watches, vec![], vec![], persistent_watches, vec![]];
+            let record = self.session.encode_set_watches(&path_lists[..list_count]);
             self.session.send(now, &mut out, code, &record, Request::SetWatches);
         }
         out

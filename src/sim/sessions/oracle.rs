@@ -65,14 +65,14 @@ pub struct SessionOracle {
     pub end_zxids: BTreeMap<u64, i64>,
     /// The nodes that cannot reach a majority, each with the time at which it lost contact.
     isolated_since: BTreeMap<NodeId, Nanos>,
-    link_changes: u64,
+    link_change_count: u64,
     pub expired_count: u64,
 }
 
 impl SessionOracle {
     pub fn new(timeout: Nanos, swarm: &SwarmConfig) -> SessionOracle {
         let has_fault = |kind| swarm.enabled_faults.contains(&kind);
-        let (has_drift, has_loss) = (has_fault(Fault::ClockDrift), swarm.net_options.loss_rate > 0.0);
+        let (has_drift, has_loss) = (has_fault(Fault::ClockDrift), swarm.net_options.loss_chance > 0.0);
         let min_timeout = if has_drift { timeout.0 / 10 * 9 } else { timeout.0 };
         SessionOracle {
             timeout,
@@ -117,7 +117,7 @@ impl SessionOracle {
         let replica = process.replica();
         let (Some(leader), epoch) = (replica.leader(), replica.promised()) else { return };
         let is_connected = leader == node || process.core.peers.is_link_up(leader);
-        let is_slow = |id: NodeId| machines[id].slowdown > 1 || machines[id].paused_until > now;
+        let is_slow = |id: NodeId| machines[id].slowdown_factor > 1 || machines[id].paused_until > now;
         if is_connected && !is_slow(node) && !is_slow(leader) && !net.is_blocked(node, leader) {
             let disturbances = (net.disturbances(node), net.disturbances(leader));
             record.heartbeats.retain(|heartbeat| now.since(heartbeat.time) < self.timeout);
@@ -152,7 +152,7 @@ impl SessionOracle {
         let tree = apply.machine().tree();
         if tree.zxid() > self.zxid {
             tree.check_invariants().map_err(|error| anyhow!("23: node {}: {error}", machine.id))?;
-            let (from, up_to) = (self.index.next(), apply.applied().next());
+            let (first_index, last_index) = (self.index.next(), apply.applied().next());
             self.zxid = tree.zxid();
             self.index = apply.applied();
             let ended_sessions: Vec<u64> = self.sessions.keys().copied().filter(|&id| !tree.has_session(id)).collect();
@@ -161,7 +161,8 @@ impl SessionOracle {
                 self.end_zxids.insert(id, tree.zxid() as i64);
                 self.expired_count += u64::from(!record.is_closing);
                 if record.is_confirmed && !record.is_closing {
-                    let epochs = (from.0..=up_to.0).filter_map(|index| oracles.epoch(Index(index))).collect();
+                    let epochs =
+                        (first_index.0..=last_index.0).filter_map(|index| oracles.epoch(Index(index))).collect();
                     self.check_not_early(id, &record, epochs, now, net)?;
                 }
             }
@@ -241,10 +242,10 @@ impl SessionOracle {
 
     /// Updates the set of nodes that cannot reach a majority, even through other nodes.
     pub fn track_partitions(&mut self, net: &VirtualNet, voter_count: u8, now: Nanos) {
-        if self.link_changes == net.link_changes {
+        if self.link_change_count == net.link_change_count {
             return;
         }
-        self.link_changes = net.link_changes;
+        self.link_change_count = net.link_change_count;
         for node in (1..=voter_count).map(NodeId) {
             let mut reachable_nodes = vec![node];
             let mut next_position = 0;
@@ -270,7 +271,7 @@ impl SessionOracle {
         let Some(&since) = self.isolated_since.get(&machine.id) else { return Ok(()) };
         let detection_delay = Nanos(self.election_timeout.0 * 3).plus(RESUME_GRACE);
         let running_time = now.since(since.max(machine.paused_until));
-        if machine.slowdown == 1 && now.since(since) > detection_delay && running_time > RESUME_GRACE {
+        if machine.slowdown_factor == 1 && now.since(since) > detection_delay && running_time > RESUME_GRACE {
             let (node, elapsed_ms) = (machine.id, now.since(since).as_millis());
             bail!("25: node {node} has been partitioned for {elapsed_ms} ms, but still responds to clients");
         }

@@ -13,8 +13,8 @@ const NODE_1: NodeId = NodeId(1);
 fn world_with_two_snapshots(voter_count: u8) -> (World, Index, Index) {
     let snapshot_indexes = |world: &World| {
         let process = world.machines[NODE_1].process.as_ref()?;
-        let (base, newest) = (durable_base(process), process.replica().snapshots().last()?.index);
-        (base.0 > 0 && newest > base).then_some((base, newest))
+        let (base, newest_index) = (durable_base(process), process.replica().snapshots().last()?.index);
+        (base.0 > 0 && newest_index > base).then_some((base, newest_index))
     };
     let try_seed = |seed| {
         let mut world = fault_free_world(seed, voter_count);
@@ -23,9 +23,9 @@ fn world_with_two_snapshots(voter_count: u8) -> (World, Index, Index) {
                 return None;
             }
         }
-        let (base, newest) = snapshot_indexes(&world)?;
+        let (base, newest_index) = snapshot_indexes(&world)?;
         world.kill(NODE_1, false);
-        Some((world, base, newest))
+        Some((world, base, newest_index))
     };
     (1..50).find_map(try_seed).expect("one of the seeds leads to two snapshots")
 }
@@ -45,7 +45,7 @@ fn restart_and_await_progress(world: &mut World) {
 #[test]
 fn a_sealed_snapshot_replaces_a_corrupt_one() {
     for voter_count in [1, 3] {
-        let (mut world, base, newest) = world_with_two_snapshots(voter_count);
+        let (mut world, base, newest_index) = world_with_two_snapshots(voter_count);
         world.machines[NODE_1].disk.flip_bit(File::Snapshot(base), 100, 3);
         restart_and_await_progress(&mut world);
         let replica_stats = world.machines[NODE_1].replica().expect("the process runs").stats;
@@ -57,7 +57,7 @@ fn a_sealed_snapshot_replaces_a_corrupt_one() {
 
         // Conversely, the older snapshot and the log replace a damaged newer snapshot.
         let (mut world, _, _) = world_with_two_snapshots(voter_count);
-        world.machines[NODE_1].disk.flip_bit(File::Snapshot(newest), 100, 3);
+        world.machines[NODE_1].disk.flip_bit(File::Snapshot(newest_index), 100, 3);
         restart_and_await_progress(&mut world);
     }
 }
@@ -66,10 +66,10 @@ fn a_sealed_snapshot_replaces_a_corrupt_one() {
 #[test]
 fn a_newer_snapshot_covers_a_damaged_batch() {
     for damages_newest in [false, true] {
-        let (mut world, base, newest) = world_with_two_snapshots(1);
+        let (mut world, base, newest_index) = world_with_two_snapshots(1);
         let disk = &mut world.machines[NODE_1].disk;
         let log = journal::examine(disk, &world.swarm.params, expected_owner(NODE_1)).expect("the log is intact").log;
-        for index in [Some(base.next()), damages_newest.then_some(newest)].into_iter().flatten() {
+        for index in [Some(base.next()), damages_newest.then_some(newest_index)].into_iter().flatten() {
             let location = log.location(index).expect("the batch is in the log");
             disk.flip_bit(File::Segment(location.file), location.body_offset(), 0);
         }
@@ -81,11 +81,11 @@ fn a_newer_snapshot_covers_a_damaged_batch() {
 /// checkpoint, whose extents the damaged one may no longer list.
 #[test]
 fn a_node_falls_back_to_the_older_checkpoint_and_builds_on_it() {
-    let (mut world, base, newest) = world_with_two_snapshots(1);
+    let (mut world, base, newest_index) = world_with_two_snapshots(1);
     let disk = &mut world.machines[NODE_1].disk;
-    let [old_root, new_root] = [base, newest].map(|index| {
-        let info = quorate_pipeline::snapshot_files::read_info(disk, CLUSTER, File::Snapshot(index));
-        info.expect("it is sealed").1.expect("it is a checkpoint")
+    let [old_root, new_root] = [base, newest_index].map(|index| {
+        let snapshot_info = quorate_pipeline::snapshot_files::read_info(disk, CLUSTER, File::Snapshot(index));
+        snapshot_info.expect("it is sealed").1.expect("it is a checkpoint")
     });
     for extent in new_root.extents.iter().filter(|extent| old_root.extent(extent.number).is_none()) {
         let (file, offset) = locate(extent.slot, new_root.extent_bytes);
@@ -93,7 +93,7 @@ fn a_node_falls_back_to_the_older_checkpoint_and_builds_on_it() {
     }
     restart_and_await_progress(&mut world);
     run_until(&mut world, "a later checkpoint is the base", |world| {
-        world.machines[NODE_1].process.as_ref().is_some_and(|process| durable_base(process) > newest)
+        world.machines[NODE_1].process.as_ref().is_some_and(|process| durable_base(process) > newest_index)
     });
     world.kill(NODE_1, false);
     restart_and_await_progress(&mut world);
@@ -137,8 +137,8 @@ fn a_failed_read_does_not_decide_between_two_files_of_a_snapshot() {
     let copy = disk.contents()[&intact_file].clone();
     disk.contents_mut().insert(damaged_file, copy);
     disk.flip_bit(damaged_file, 100, 3);
-    let info = quorate_pipeline::snapshot_files::scan(&mut FlakyDisk(disk, Some(intact_file)), CLUSTER, &log);
-    let files = info.expect("the disk is readable").files;
+    let scan_result = quorate_pipeline::snapshot_files::scan(&mut FlakyDisk(disk, Some(intact_file)), CLUSTER, &log);
+    let files = scan_result.expect("the disk is readable").files;
     assert_eq!(files.into_iter().rfind(|file| file.snapshot_index() == Some(base)), Some(intact_file));
 }
 
@@ -165,8 +165,8 @@ fn snapshot_of_another_build_is_kept_and_reported() {
     files.iter().for_each(|&file| change_format(&mut world, file, VERSION + 1));
     let contents_before = world.machines[NODE_1].disk.contents().clone();
     let error = world.machines[NODE_1].open(world.now, &world.swarm, 1, false).unwrap_err().to_string();
-    let build = format!("written by quorate {}", env!("CARGO_PKG_VERSION"));
-    for expected in [&format!("format {}", VERSION + 1), &format!("reads format {VERSION}"), &build] {
+    let build_text = format!("written by quorate {}", env!("CARGO_PKG_VERSION"));
+    for expected in [&format!("format {}", VERSION + 1), &format!("reads format {VERSION}"), &build_text] {
         assert!(error.contains(expected), "{error}");
     }
     let contents_after = world.machines[NODE_1].disk.contents();

@@ -22,7 +22,7 @@ struct Service {
     /// The number that the service's TTL check reports as its output. A refresh that changes the output is written to the log.
     check_output: u64,
     /// When the check is refreshed next.
-    next_refresh: Nanos,
+    next_refresh_at: Nanos,
 }
 
 enum PendingRequest {
@@ -69,7 +69,7 @@ impl ServiceHost {
             port: 10_000 + (unique_id % 50_000) as u16,
             ttl: Nanos::from_millis(self.conn.rng.between(250, 2_000)),
             check_output: 0,
-            next_refresh: now,
+            next_refresh_at: now,
         };
         let Service { id, port, ttl, .. } = &service;
         let tcp_check = tcp_check_id(*port);
@@ -83,7 +83,7 @@ impl ServiceHost {
                     "Definition": { "TCP": format!("{address}:{port}"), "Interval": "1s" }
                 }
             });
-            let service = Service { ttl: Nanos(0), next_refresh: Nanos::MAX, ..service };
+            let service = Service { ttl: Nanos(0), next_refresh_at: Nanos::MAX, ..service };
             return (PendingRequest::Register(service), encode_request("PUT", "catalog/register", &body.to_string()));
         }
         shared.catalog_oracle.checks.insert(ttl_check_id(id), TtlState::new(*ttl, now));
@@ -100,11 +100,11 @@ impl ServiceHost {
     /// Refreshes a TTL check, if one is due.
     fn refresh(&mut self, now: Nanos, shared: &mut SharedState) -> Option<(PendingRequest, Vec<u8>)> {
         let rng = &mut self.conn.rng;
-        let service = self.services.iter_mut().find(|service| service.next_refresh <= now)?;
+        let service = self.services.iter_mut().find(|service| service.next_refresh_at <= now)?;
         let ttl_state = shared.catalog_oracle.checks.get_mut(&ttl_check_id(&service.id))?;
         // Sometimes let the TTL expire.
         let delay = if rng.chance(0.1) { service.ttl.0 * 2 } else { service.ttl.0 / 4 };
-        service.next_refresh = now.plus(Nanos(delay));
+        service.next_refresh_at = now.plus(Nanos(delay));
         let is_logged = !ttl_state.must_be_alive(now) || rng.chance(0.2);
         if is_logged {
             service.check_output += 1;

@@ -113,7 +113,7 @@ pub struct CatalogOracle {
     /// When each session or check first appeared in the catalog.
     first_seen_at: BTreeMap<String, Nanos>,
     /// For each host and port, when each server last probed it.
-    probes: BTreeMap<(String, u16), BTreeMap<NodeId, Nanos>>,
+    probe_times: BTreeMap<(String, u16), BTreeMap<NodeId, Nanos>>,
     epoch_start: (Epoch, Nanos),
     /// Whether `Phase::Converging` has begun, so that clients start no new operations.
     pub is_quiescing: bool,
@@ -300,7 +300,7 @@ impl CatalogOracle {
     /// each `HOST_PORT`.
     pub fn record_probe(&mut self, prober: NodeId, target: &Endpoint, now: Nanos) -> Result<()> {
         self.probe_count += 1;
-        let probe_times = self.probes.entry((target.host.clone(), target.port)).or_default();
+        let probe_times = self.probe_times.entry((target.host.clone(), target.port)).or_default();
         probe_times.insert(prober, now);
         let Some(stable_since) = self.stable_since else { return Ok(()) };
         let settled_at = stable_since.max(self.servers_changed_at).plus(SETTLE_TIME);
@@ -315,14 +315,14 @@ impl CatalogOracle {
     fn check_probes(&self, settled_at: Nanos, now: Nanos) -> Result<()> {
         for (_, check) in self.state.checks_after(b"") {
             let Some(port) = port_of(check.id) else { continue };
-            let since = self.first_seen_at.get(check.id).copied().unwrap_or(now).max(settled_at);
-            let port_probes = self.probes.iter().filter(|((_, target), _)| *target == port);
+            let assigned_at = self.first_seen_at.get(check.id).copied().unwrap_or(now).max(settled_at);
+            let port_probes = self.probe_times.iter().filter(|((_, target), _)| *target == port);
             let last_probe_at = port_probes.flat_map(|(_, times)| times.values()).copied().max().unwrap_or(Nanos(0));
-            if now > last_probe_at.max(since).plus(PROBE_INTERVAL).plus(DELAY_MAX) {
-                let elapsed_ms = now.since(last_probe_at.max(since)).as_millis();
+            if now > last_probe_at.max(assigned_at).plus(PROBE_INTERVAL).plus(DELAY_MAX) {
+                let elapsed_ms = now.since(last_probe_at.max(assigned_at)).as_millis();
                 bail!("O: no server has probed check {} for {elapsed_ms} ms", check.id);
             }
-            let toggled_at = self.toggled_at.get(&port).copied().unwrap_or(Nanos(0)).max(since);
+            let toggled_at = self.toggled_at.get(&port).copied().unwrap_or(Nanos(0)).max(assigned_at);
             let is_closed = self.closed_ports.contains(&port);
             if (check.status == CRITICAL) != is_closed && now > toggled_at.plus(PROBE_INTERVAL).plus(DELAY_MAX) {
                 let (id, status, elapsed_ms) = (check.id, check.status, now.since(toggled_at).as_millis());

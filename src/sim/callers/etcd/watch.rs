@@ -88,14 +88,14 @@ impl Watch {
     /// The first matching change up to revision `max_revision` that the watch has not received.
     pub fn first_missed<'a>(&self, model: &'a Model, max_revision: u64) -> Option<&'a ModelRecord> {
         let changes = model.changes.get(self.next_change..)?;
-        let candidates = changes.iter().take_while(|record| record.mod_revision <= max_revision);
-        candidates.map(|record| &**record).find(|record| self.matches(record))
+        let due_changes = changes.iter().take_while(|record| record.mod_revision <= max_revision);
+        due_changes.map(|record| &**record).find(|record| self.matches(record))
     }
 
     /// Invariant 30: a watch receives every change once and in order, and no revision is split across responses unless the watch
     /// allows fragments. Returns the number of events.
     pub fn on_events(&mut self, oracle: &ModelOracle, response: WatchResponse) -> Result<u64> {
-        let (model, mut count, mut last_revision) = (&oracle.model, 0, 0);
+        let (model, mut event_count, mut last_revision) = (&oracle.model, 0, 0);
         for event in response.events {
             let actual = to_record(event.kv.unwrap_or_default());
             let (expected, next_change) = oracle.next_change(self.next_change, |change| self.matches(change));
@@ -113,13 +113,13 @@ impl Watch {
                 let (actual, expected) = (abbreviate(&prev_kv), abbreviate(&expected_prev));
                 bail!("30: an event has the previous value {actual} instead of {expected}");
             }
-            count += 1;
+            event_count += 1;
             last_revision = actual.mod_revision;
         }
         let header_revision = response.header.unwrap_or_default().revision;
         if response.fragment {
             ensure!(self.allows_fragments, "30: an unrequested fragment");
-            return Ok(count);
+            return Ok(event_count);
         }
         if last_revision > 0 {
             if let Some(missed_change) = self.first_missed(model, last_revision) {
@@ -131,7 +131,7 @@ impl Watch {
             self.resume_revision = last_revision + 1;
             self.resume_change = self.next_change;
         }
-        Ok(count)
+        Ok(event_count)
     }
 
     /// Invariant 30: a progress notification arrives only after all events up to its revision.

@@ -47,10 +47,10 @@ impl Door {
 
     pub fn counter(self, stats: &mut Stats) -> &mut u64 {
         match self {
-            Door::Native => &mut stats.leaderless_native,
-            Door::Etcd => &mut stats.leaderless_etcd,
-            Door::Consul => &mut stats.leaderless_consul,
-            Door::Dns => &mut stats.leaderless_dns,
+            Door::Native => &mut stats.leaderless_native_reads,
+            Door::Etcd => &mut stats.leaderless_etcd_reads,
+            Door::Consul => &mut stats.leaderless_consul_reads,
+            Door::Dns => &mut stats.leaderless_dns_reads,
         }
     }
 }

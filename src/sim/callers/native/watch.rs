@@ -53,10 +53,10 @@ impl Watch {
         let oracle = &shared.oracle;
         if Status::from_code(code) == Some(Status::Compacted) {
             shared.stats.watches_compacted += 1;
-            let compacted = oracle.model.compacted;
+            let compacted_revision = oracle.model.compacted;
             ensure!(
-                revision.max(self.query.revision) < compacted,
-                "26: a watch from revision {revision} was rejected, but the compacted revision is {compacted}"
+                revision.max(self.query.revision) < compacted_revision,
+                "26: a watch from revision {revision} was rejected, but the compacted revision is {compacted_revision}"
             );
             return Ok(());
         }
