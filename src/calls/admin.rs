@@ -27,14 +27,16 @@ pub struct AdminClient {
 }
 
 impl AdminClient {
-    /// Creates a client for these calls. Each call is a method and a path, in which "ID" is a placeholder for a segment. The
-    /// caller provides the calls, because the server's route table is in a crate that does I/O.
+    /// Creates a client that sends these calls. Each call is a method and a path, in which "ID" is a placeholder for a random
+    /// argument. The caller must provide the calls, because the admin port's route table is in a crate with I/O, on which this
+    /// crate cannot depend.
     pub fn new(calls: Vec<String>) -> AdminClient {
         AdminClient { calls, responses: ResponseReader::default() }
     }
 }
 
-/// Fills in the arguments of a call. Returns its method and its target.
+/// Replaces the placeholders in `call` with random arguments, and appends random query parameters. Returns the HTTP method and
+/// the request target.
 pub fn fill_arguments<'a>(call: &'a str, rng: &mut Rng, dict: &Dictionary) -> (&'a str, String) {
     let (method, path) = call.split_once(' ').unwrap_or(("GET", call));
     let mut target = path.replace("ID", &random_argument(rng, dict));

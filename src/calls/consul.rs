@@ -11,7 +11,7 @@ use crate::responses::{ResponseReader, format_request, percent_encode_except};
 use crate::{Account, Dictionary, RandomClient, ReceiveError, ResponseCounts};
 use templates::{COMMON_PARAMS, RouteTemplate, TEMPLATES};
 
-/// A client that sends its account's secret as its token.
+/// A client of Consul's HTTP API. It sends its account's secret as the ACL token.
 pub struct ConsulClient {
     account: Account,
     responses: ResponseReader,
@@ -30,11 +30,11 @@ impl RandomClient for ConsulClient {
     }
 
     fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String {
-        // The table lists the most used routes first. Taking the smaller of two random indexes favours those routes.
+        // `ROUTES` lists the most used routes first. Taking the smaller of two random indexes favors those routes.
         let route_count = ROUTES.len() as u64;
         let index = rng.below(route_count).min(rng.below(2 * route_count));
         let Route { method, path, .. } = ROUTES[dict.call_index.unwrap_or(index as usize)];
-        // A route without a template uses a random template.
+        // If no template matches the route, use a random one.
         let fallback_template = rng.pick(TEMPLATES);
         let name = &path["/v1/".len()..];
         let route_template =
@@ -83,8 +83,8 @@ fn random_parameters(method: &str, route_template: &RouteTemplate, rng: &mut Rng
         format!("{name}={}", escape(&values::random_text(template, rng, dict)))
     };
     let mut parameters = Vec::new();
-    // If `list_group` is set, the request should have only one long list. A request with a JSON body has that list in its body,
-    // so omit the route's parameters.
+    // If `list_group` is set, the request should have only one long list. A request with a JSON body gets that list in its body,
+    // so leave out the route's query parameters.
     if !route_template.parameters.is_empty()
         && (dict.list_group.is_none() || method == "GET" || !route_template.body.starts_with('@'))
     {

@@ -1,5 +1,5 @@
-//! Random DNS queries over TCP, for each kind of name in the server's table. To send a query over UDP, drop its two-byte length
-//! prefix.
+//! Random DNS queries for each kind of name that the DNS door serves. They are framed for TCP. To send a query over UDP, drop its
+//! two-byte length prefix.
 
 use quorate_base::Rng;
 use quorate_doors::consul_dns::KINDS;
@@ -8,9 +8,10 @@ use crate::{Dictionary, RandomClient, ReceiveError, ResponseCounts};
 
 /// Queries that `KINDS` does not cover: reverse lookups, and names outside the server's domain.
 const OTHER_KINDS: [&str; 2] = ["reverse", "foreign"];
-/// The record types to query. A, SRV and ANY appear twice each, followed by NS, SOA, PTR, TXT, AAAA and AXFR.
+/// The record types from which a query picks. A, SRV and ANY appear twice to make them more likely, and are followed by NS, SOA,
+/// PTR, TXT, AAAA and AXFR.
 const QUERY_TYPES: [u16; 12] = [1, 1, 33, 33, 255, 255, 2, 6, 12, 16, 28, 252];
-/// An EDNS record that allows datagrams of 4,096 bytes.
+/// An EDNS `OPT` record that announces support for UDP responses of up to 4,096 bytes.
 const EDNS: [u8; 11] = [0, 0, 41, 16, 0, 0, 0, 0, 0, 0, 0];
 const LABEL_MAX: usize = 63;
 const RCODE_MASK: u8 = 0x0f;
@@ -18,7 +19,7 @@ const RCODE_MASK: u8 = 0x0f;
 /// A DNS client. It has no `Account`, because DNS has no authentication.
 #[derive(Default)]
 pub struct DnsClient {
-    id: u16,
+    last_query_id: u16,
     input: Vec<u8>,
     counts: ResponseCounts,
 }
@@ -32,8 +33,8 @@ impl RandomClient for DnsClient {
     fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String {
         let kind = dict.pick_call(rng, &self.call_names()).clone();
         let has_edns = rng.chance(0.5);
-        self.id = self.id.wrapping_add(1);
-        let mut message = [self.id, 0x100, 1, 0, 0, has_edns.into()].map(u16::to_be_bytes).concat();
+        self.last_query_id = self.last_query_id.wrapping_add(1);
+        let mut message = [self.last_query_id, 0x100, 1, 0, 0, has_edns.into()].map(u16::to_be_bytes).concat();
         for label in random_name(&kind, rng, dict).split('.').filter(|label| !label.is_empty()) {
             let label = &label.as_bytes()[..label.len().min(LABEL_MAX)];
             message.push(label.len() as u8);

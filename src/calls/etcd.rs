@@ -27,7 +27,8 @@ const DEPTH_MAX: u32 = 5;
 /// The HTTP/2 error code with which a client cancels a call.
 pub(crate) const CANCEL: u32 = 8;
 
-/// The HTTP endpoints outside the gateway, for which the server has no table. A key is appended to paths that end with a slash.
+/// The HTTP endpoints of the etcd port other than the gateway's. They are listed here because the server has no table of them. A
+/// random key is appended to each path that ends with a slash.
 const HTTP_ENDPOINTS: &[&str] = &[
     "GET /version",
     "GET /metrics",
@@ -47,18 +48,18 @@ const HTTP_ENDPOINTS: &[&str] = &[
 
 const QUERY_FLAGS: &[&str] = &["verbose", "recursive", "dir", "quorum", "wait", "prevExist", "refresh", "ttl"];
 
-/// Returns a random protobuf message of this layout.
+/// Returns a random protobuf message with the schema `layout`.
 pub fn random_message(layout: &Schema, rng: &mut Rng, dict: &Dictionary) -> Vec<u8> {
     nested_message(layout, 0, rng, dict)
 }
 
-/// The layout of a method's requests.
+/// The schema of the method's request message.
 pub fn layout_of(method: Method) -> &'static Schema {
     let base_method = if method == Method::RangeStream { Method::Range } else { method };
     schema::request(base_method).unwrap_or(AuthNameRequest::schema())
 }
 
-/// Returns a random message that is nested `depth` levels deep.
+/// Returns a random message. `depth` is the number of messages that enclose it.
 fn nested_message(Schema { fields, oneof }: &Schema, depth: u32, rng: &mut Rng, dict: &Dictionary) -> Vec<u8> {
     let oneof_field = rng.between(*oneof.start(), *oneof.end());
     let (mut out, mut key) = (Vec::new(), Vec::new());
@@ -70,7 +71,8 @@ fn nested_message(Schema { fields, oneof }: &Schema, depth: u32, rng: &mut Rng, 
                 dict.list(rng, 2, |rng, dict| put_random(field, &mut key, depth, rng, dict, &mut out));
                 continue;
             }
-            // Nearly always send a hash. Otherwise the server hashes the password, which would take most of a search's time.
+            // Nearly always send a hashed password. Otherwise the server hashes the password itself, which would take most of a
+            // search's time.
             _ if field.name == "hashedPassword" && !dict.is_hashing_fast => rng.chance(0.97).into(),
             // Usually set the key and the first two fields. Set the other fields rarely, because requests with many options are
             // seldom valid.
@@ -83,7 +85,8 @@ fn nested_message(Schema { fields, oneof }: &Schema, depth: u32, rng: &mut Rng, 
     out
 }
 
-/// Appends a random value for `field`. `key` stores the message's key, from which `range_end` is derived.
+/// Appends a random value for `field`. If the field is the message's key, also stores the value in `key`, so that `range_end` can
+/// be derived from it.
 fn put_random(field: &Field, key: &mut Vec<u8>, depth: u32, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) {
     let tag = field.number;
     match field.kind {
@@ -125,7 +128,7 @@ fn random_range_end(key: &[u8], rng: &mut Rng, dict: &Dictionary) -> Vec<u8> {
     }
 }
 
-/// A gRPC client. If its account has a name, it logs in on each connection.
+/// A gRPC client for the etcd door. If its account has a name, it logs in at the start of each connection.
 #[derive(Default)]
 pub struct EtcdClient {
     account: Account,
@@ -136,8 +139,8 @@ pub struct EtcdClient {
     pending_streams: BTreeSet<u32>,
     /// The stream of the latest call, if that call has not ended.
     latest_stream: Option<u32>,
-    /// The last message that was compressed, and the result.
-    compressed: Option<(Vec<u8>, Vec<u8>)>,
+    /// The most recently compressed message and its compressed form, so that a repeated message is compressed only once.
+    compression_cache: Option<(Vec<u8>, Vec<u8>)>,
     counts: ResponseCounts,
 }
 
@@ -146,7 +149,7 @@ impl EtcdClient {
         EtcdClient { account, ..EtcdClient::default() }
     }
 
-    /// Starts a call, and returns its stream.
+    /// Appends the headers that start a gRPC call, and returns the call's stream id.
     fn begin_call(&mut self, path: &str, dict: &Dictionary, out: &mut Vec<u8>) -> u32 {
         let mut headers = Vec::new();
         let stream = self.grpc.start_call(&mut headers, path);
@@ -162,8 +165,8 @@ impl EtcdClient {
     fn encode(&mut self, message: Vec<u8>, dict: &Dictionary) -> Vec<u8> {
         let mut body = &message;
         if dict.is_compressed {
-            self.compressed.take_if(|(plain, _)| *plain != message);
-            let (_, compressed) = self.compressed.get_or_insert_with(|| {
+            self.compression_cache.take_if(|(plain, _)| *plain != message);
+            let (_, compressed) = self.compression_cache.get_or_insert_with(|| {
                 let mut encoder = GzEncoder::new(&message[..], Compression::default());
                 let mut compressed = Vec::new();
                 encoder.read_to_end(&mut compressed).expect("reading a slice cannot fail");
@@ -199,7 +202,7 @@ impl RandomClient for EtcdClient {
     }
 
     fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String {
-        // Always advance the generator, so that a seed gives the same calls regardless of the server's responses.
+        // Always draw the random number, so that a seed gives the same calls regardless of the server's responses.
         if let (true, Some(stream)) = (rng.chance(0.1), self.latest_stream) {
             put_reset(out, stream, CANCEL);
         }
@@ -251,12 +254,12 @@ impl RandomClient for EtcdClient {
     }
 }
 
-/// An HTTP/1.1 client of the JSON gateway, the health checks and API version 2.
+/// An HTTP/1.1 client for etcd's JSON gateway, its health endpoints and its API version 2.
 #[derive(Default)]
 pub struct GatewayClient {
     account: Account,
     is_logging_in: bool,
-    /// The header line with the token.
+    /// The `Authorization` header line with the token from the login, or an empty string.
     authorization: String,
     responses: ResponseReader,
 }
@@ -331,8 +334,8 @@ impl RandomClient for GatewayClient {
     }
 }
 
-/// Splits content into frames. `kinds` holds the type of the first frame and the type of the later frames. Only the last frame
-/// gets `flags`.
+/// Splits `content` into HTTP/2 frames, and appends them. `kinds[0]` is the type of the first frame, and `kinds[1]` that of all
+/// later frames. Only the last frame gets `flags`.
 pub(crate) fn put_frames(out: &mut Vec<u8>, content: &[u8], kinds: [u8; 2], flags: u8, stream: u32) {
     let frame_count = content.len().div_ceil(frame::SIZE_MAX);
     for (index, part) in content.chunks(frame::SIZE_MAX).enumerate() {

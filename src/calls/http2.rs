@@ -1,5 +1,5 @@
 //! Generates raw HTTP/2 frames for the etcd port. Unlike a gRPC library, this client leaves streams open, resets them, and
-//! changes its settings and windows at any time.
+//! changes its settings and flow-control windows at arbitrary times.
 
 use quorate_base::Rng;
 use quorate_doors::etcd::methods::METHODS;
@@ -19,7 +19,8 @@ pub struct FrameClient {
 }
 
 impl FrameClient {
-    /// Opens a stream with random extra headers. Headers that exceed one frame go into `CONTINUATION` frames.
+    /// Opens a stream for a gRPC call of `path`, sometimes with extra headers, and returns its id. Headers that do not fit into
+    /// one frame continue in `CONTINUATION` frames.
     fn open_stream(&mut self, path: &str, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> u32 {
         let stream = 2 * self.streams_opened + 1;
         self.streams_opened += 1;
@@ -52,7 +53,7 @@ impl RandomClient for FrameClient {
     fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String {
         let name = *dict.pick_call(rng, &FRAME_NAMES);
         self.frames_sent += 1;
-        // Target the oldest stream, the newest stream, or all streams round-robin.
+        // Address the frame to the oldest stream, the newest stream, or the next stream in round-robin order.
         let stream_count = self.streams_opened.max(1);
         let mut stream = 2 * rng.pick(&[0, stream_count - 1, self.frames_sent % stream_count]) + 1;
         match name {

@@ -12,36 +12,38 @@ pub mod zk;
 
 use quorate_base::Rng;
 
-/// The initial value of a counter, which `Dictionary::advanced` increments. Any seven-digit number is a counter, and so is any
-/// text that ends with such a number.
+/// The initial value of a counter. Counters make repeated calls use distinct names and ids: `Dictionary::advanced` increments
+/// every seven-digit number in a dictionary, and every text that ends with such a number.
 pub const COUNTER_BASE: u64 = 1_000_000;
 const COUNTER_DIGITS: usize = 7;
-/// The number of list groups. Each list of a request is assigned to a random group. `Dictionary::list_group` selects the group
-/// whose lists are long.
+/// Each list in a request is randomly assigned to one of this many groups. `Dictionary::list_group` can then make only the lists
+/// of one group long.
 pub const LIST_GROUPS: u64 = 6;
 
-/// The argument values and options for generating calls. Some values refer to objects that exist, and some do not.
+/// The values from which random calls take their arguments, and options that shape the requests. Some of the values name objects
+/// that exist, and others do not.
 #[derive(Clone, Debug, Default)]
 pub struct Dictionary {
-    /// Keys, paths, names, and ids as text.
+    /// The values for text arguments, such as keys, paths, names and ids.
     pub texts: Vec<Vec<u8>>,
-    /// Lease ids, session ids, member ids and revisions.
+    /// The values for numeric arguments, such as lease ids, session ids, member ids and revisions.
     pub numbers: Vec<u64>,
     /// The call to generate, as an index into `RandomClient::call_names`. `None` selects a random call.
     pub call_index: Option<usize>,
-    /// Whether the server hashes passwords quickly, so that requests need not avoid hashing.
+    /// Whether the server hashes passwords quickly. If not, most requests send a hashed password to spare it that work.
     pub is_hashing_fast: bool,
-    /// The length of long lists. With 0, all lists are short.
+    /// The number of elements in a long list (see `Dictionary::list`). If it is 0, all lists are short.
     pub width: usize,
-    /// If set, only the lists of this group (see `LIST_GROUPS`) are long. With `None`, half of all lists are long.
+    /// If set, only the lists of this group (see `LIST_GROUPS`) are long. Otherwise each list is long with a probability of one
+    /// half.
     pub list_group: Option<u64>,
-    /// A seed for the last element of long lists.
+    /// If set, the last element of each long list is generated from this seed, so that it differs from the other elements.
     pub last_element_seed: Option<u64>,
-    /// The nesting depth of values that allow arbitrary nesting.
+    /// How deeply to nest values for which the protocol allows arbitrary nesting, such as free-form JSON.
     pub depth: usize,
     /// Whether to compress requests or accept compressed responses, where the protocol supports it.
     pub is_compressed: bool,
-    /// Whether gRPC messages lack their last byte.
+    /// Whether each gRPC message announces one more byte than is sent, so that the server keeps waiting for its end.
     pub is_unfinished: bool,
 }
 
@@ -59,10 +61,11 @@ impl Dictionary {
         if self.numbers.is_empty() { 0 } else { *rng.pick(&self.numbers) }
     }
 
-    /// Generates up to `max_len` elements. If `width` is set, half of the lists instead repeat one element `width` times, with
-    /// increasing counters. The last element of such a list may differ.
+    /// Generates a list with `generate`. A short list has up to `max_len` random elements. A long list repeats one element
+    /// `width` times, with increasing counters, except that its last element may differ. `list_group` determines which lists are
+    /// long.
     pub fn list<T>(&self, rng: &mut Rng, max_len: u64, mut generate: impl FnMut(&mut Rng, &Dictionary) -> T) -> Vec<T> {
-        // Fork the generator, so that later random values do not depend on the width.
+        // Fork the random number generator, so that later random values do not depend on the length of this list.
         let mut rng = rng.fork();
         let (count, is_long) = (rng.between(0, max_len), rng.chance(0.5));
         let is_long = self.list_group.map_or(is_long, |group| rng.clone().fork().below(LIST_GROUPS) == group);
@@ -109,7 +112,7 @@ pub struct Account {
     pub secret: String,
 }
 
-/// The client's side of one protocol on one connection, without I/O.
+/// The client side of one connection, which generates random calls in one protocol. It does no I/O.
 pub trait RandomClient {
     /// Returns the first bytes of a new connection: the handshake and the credentials.
     fn connect(&mut self, rng: &mut Rng) -> Vec<u8>;
@@ -119,17 +122,17 @@ pub trait RandomClient {
         true
     }
 
-    /// Appends a call with random arguments. Returns its name in the server's table.
+    /// Appends a call with random arguments to `out`. Returns the call's name, as listed by `call_names`.
     fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String;
 
-    /// Handles bytes from the server. Appends any replies that the protocol requires to `out`, and the decoded payloads to
-    /// `decoded`. After an error, the connection is unusable.
+    /// Handles bytes from the server. Appends any bytes that the protocol requires in reply to `out`, and the payloads of the
+    /// responses to `decoded`. After an error, the connection is unusable.
     fn receive(&mut self, bytes: &[u8], out: &mut Vec<u8>, decoded: &mut Vec<u8>) -> Result<(), ReceiveError>;
 
     /// The names of all calls that this client can generate.
     fn call_names(&self) -> Vec<String>;
 
-    /// Counts the responses on the current connection.
+    /// The numbers of successful and failed responses on the current connection.
     fn response_counts(&self) -> ResponseCounts {
         ResponseCounts::default()
     }

@@ -1,7 +1,7 @@
 //! Random requests of the native protocol.
 //!
-//! The request kinds come from `RequestKind::from_byte`, which the server uses too. The bodies are the server's own types, so a
-//! new kind, variant or field causes a compile error until this file generates it.
+//! The request kinds come from `RequestKind::from_byte`, which the server uses too. The bodies are built from the server's own
+//! types, so a new kind, variant or field causes a compile error until this file generates it.
 
 use quorate_base::Rng;
 use quorate_protocol::OpenSession;
@@ -13,7 +13,8 @@ use quorate_protocol::wire::{self, Hello, ParseResult, RequestKind, ResponseKind
 
 use crate::{Dictionary, RandomClient, ReceiveError, ResponseCounts};
 
-/// Evaluates one arm at random. The compiler checks that the patterns cover the enum.
+/// Evaluates the expression of one arm, chosen at random. The patterns only serve to make the compiler check that every variant
+/// of the enum has an arm.
 macro_rules! any_variant {
     ($rng:expr, $($variant:pat => $value:expr,)+) => {{
         let mut arms = 0..$rng.below([$(stringify!($variant)),+].len() as u64);
@@ -24,7 +25,7 @@ macro_rules! any_variant {
     }};
 }
 
-/// A transaction stops nesting when it has this many nodes.
+/// Once a transaction has this many nodes, further nested transactions are left empty.
 const NODES_MAX: usize = 8;
 
 #[derive(Default)]
@@ -37,7 +38,7 @@ pub struct NativeClient {
     /// The request id of the last `OpenSession`.
     open_request_id: Option<u64>,
     session: u64,
-    watches: Vec<u64>,
+    watch_request_ids: Vec<u64>,
     counts: ResponseCounts,
 }
 
@@ -68,8 +69,9 @@ impl RandomClient for NativeClient {
 
     fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String {
         let weighted_kinds: Vec<RequestKind> =
-            kinds().flat_map(|kind| std::iter::repeat_n(kind, weight(kind))).collect();
-        let kind = dict.call_index.and_then(|index| kinds().nth(index)).unwrap_or_else(|| *rng.pick(&weighted_kinds));
+            request_kinds().flat_map(|kind| std::iter::repeat_n(kind, weight(kind))).collect();
+        let kind =
+            dict.call_index.and_then(|index| request_kinds().nth(index)).unwrap_or_else(|| *rng.pick(&weighted_kinds));
         let request_id = self.next_request_id(kind);
         let body = match kind {
             RequestKind::Hello => {
@@ -89,10 +91,10 @@ impl RandomClient for NativeClient {
             RequestKind::CloseSession if rng.chance(0.5) => self.session.to_le_bytes().to_vec(),
             RequestKind::CloseSession | RequestKind::KeepAlive => dict.number(rng).to_le_bytes().to_vec(),
             RequestKind::Watch => {
-                self.watches.push(request_id);
+                self.watch_request_ids.push(request_id);
                 random_history(rng, dict).encode()
             }
-            RequestKind::CancelWatch => self.watches.pop().unwrap_or(0).to_le_bytes().to_vec(),
+            RequestKind::CancelWatch => self.watch_request_ids.pop().unwrap_or(0).to_le_bytes().to_vec(),
             RequestKind::Ping => dict.text(rng).to_vec(),
         };
         wire::put_frame(out, kind as u8, request_id, &body);
@@ -126,7 +128,7 @@ impl RandomClient for NativeClient {
     }
 
     fn call_names(&self) -> Vec<String> {
-        kinds().map(|kind| format!("{kind:?}")).collect()
+        request_kinds().map(|kind| format!("{kind:?}")).collect()
     }
 
     fn response_counts(&self) -> ResponseCounts {
@@ -134,7 +136,7 @@ impl RandomClient for NativeClient {
     }
 }
 
-fn kinds() -> impl Iterator<Item = RequestKind> {
+fn request_kinds() -> impl Iterator<Item = RequestKind> {
     (0..=u8::MAX).filter_map(RequestKind::from_byte)
 }
 
@@ -164,7 +166,8 @@ fn random_flags(rng: &mut Rng) -> u16 {
     if rng.chance(0.5) { 0 } else { (rng.next_u64() & rng.next_u64()) as u16 }
 }
 
-/// Returns the start and the end of a range: all keys, an open range, any range, a prefix, or one key.
+/// Returns the start and the end of a random range: all keys, a range without an upper bound, an arbitrary range, a prefix, or a
+/// single key.
 fn random_bounds(rng: &mut Rng, dict: &Dictionary) -> (Vec<u8>, Vec<u8>) {
     let key = dict.text(rng).to_vec();
     let end = match rng.below(8) {
@@ -217,7 +220,7 @@ fn random_range(rng: &mut Rng, dict: &Dictionary) -> Range {
     Range { key, end, revision, limit, flags, sort, min_mod, max_mod, min_create, max_create }
 }
 
-/// Appends a node of a transaction, followed by its nested nodes. Returns its index.
+/// Appends a random node of a transaction to `nodes`, followed by the nodes nested in it. Returns the index of the first of them.
 fn add_node(rng: &mut Rng, dict: &Dictionary, nodes: &mut Vec<Node>) -> u32 {
     let index = nodes.len();
     nodes.push(Node::default());

@@ -38,7 +38,7 @@ pub struct ResponseReader {
 }
 
 impl ResponseReader {
-    /// Appends the bodies of all complete responses to `bodies`.
+    /// Consumes `bytes` from the server, and appends the bodies of all responses that are now complete to `bodies`.
     pub fn read(&mut self, bytes: &[u8], bodies: &mut Vec<u8>) -> Result<(), ReceiveError> {
         self.input.extend_from_slice(bytes);
         let mut rest = &self.input[..];

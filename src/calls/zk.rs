@@ -10,7 +10,7 @@ use crate::{Account, Dictionary, RandomClient, ReceiveError, ResponseCounts};
 const TIMEOUT_MS: i32 = 30_000;
 const ALL_PERMISSIONS: i32 = 31;
 
-/// A session that authenticates with the `digest` scheme if its account has a name.
+/// A ZooKeeper client with one session. If its account has a name, it logs in with the `digest` scheme.
 #[derive(Default)]
 pub struct ZkClient {
     account: Account,
@@ -50,7 +50,7 @@ impl RandomClient for ZkClient {
 
     fn write_call(&mut self, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) -> String {
         let (mut code, mut name) = *dict.pick_call(rng, op::ALL);
-        // These operations close the connection, so pick again to make them rarer.
+        // These operations make the server close the connection, so pick once more to make them rarer.
         if code < 0 || matches!(code, op::CHECK | op::DELETE_CONTAINER | op::SASL) {
             (code, name) = *dict.pick_call(rng, op::ALL);
         }
@@ -74,8 +74,8 @@ impl RandomClient for ZkClient {
         while let Ok(Some(frame)) = frames.bytes() {
             unparsed_bytes = frames.rest().len();
             let mut header = Reader::new(frame);
-            // Count only responses to calls and pings. The first frame opens the session and does not count. Nor do watch events
-            // and logins, which have other negative xids.
+            // Count only the responses to calls and pings. This excludes the first frame, which opens the session, as well as
+            // watch events and login responses, whose xids are negative.
             if self.is_ready
                 && let (Ok(1.. | xid::PING), Ok(_), Ok(code)) = (header.i32(), header.i64(), header.i32())
             {
@@ -115,7 +115,7 @@ fn put_record(code: i32, rng: &mut Rng, dict: &Dictionary, out: &mut Vec<u8>) {
                 out,
             );
         }
-        // This read switches the connection to ClickHouse Keeper's variant of `multiRead`.
+        // Reading this znode makes the server use ClickHouse Keeper's variant of `multiRead` on this connection.
         op::GET_DATA if rng.chance(0.05) => {
             out.put_bytes(b"/keeper/feature_flags");
             out.put_bool(false);
@@ -242,7 +242,7 @@ pub fn put_acl_entries(out: &mut Vec<u8>, entries: &[(i32, &str, impl AsRef<[u8]
     }
 }
 
-/// Returns a text from the dictionary as an absolute path, or the parent or a child of that path.
+/// Turns a random text of the dictionary into an absolute path. Sometimes returns the parent or a child of that path instead.
 fn random_path(rng: &mut Rng, dict: &Dictionary) -> Vec<u8> {
     let random_segments = |rng: &mut Rng| dict.text(rng).split(|byte| *byte == b'/').filter(|part| !part.is_empty());
     let mut segments: Vec<&[u8]> = random_segments(rng).collect();

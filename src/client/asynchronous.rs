@@ -23,8 +23,9 @@ pub struct AsyncClient {
 pub struct AsyncWatch {
     worker: Arc<Handle>,
     id: WatchId,
-    /// The request in flight. It survives a dropped `changes` future, so that the next call receives its result.
-    pending: Option<oneshot::Receiver<Result<Changes, Error>>>,
+    /// The pending request for the next changes. It is kept if the future of `changes` is dropped, so that the next call receives
+    /// its result.
+    pending_changes: Option<oneshot::Receiver<Result<Changes, Error>>>,
 }
 
 macro_rules! asynchronous {
@@ -48,10 +49,10 @@ impl AsyncClient {
 
     operations!(asynchronous);
 
-    /// Watches a key range, starting at the given revision. Revision 0 watches only future changes.
+    /// Watches a key range, starting at the revision in `query`. If that revision is 0, only future changes are reported.
     pub async fn watch(&self, query: HistoryQuery) -> Result<AsyncWatch, Error> {
         let id = self.worker.submit(|reply| Command::Watch(query, reply)).await??;
-        Ok(AsyncWatch { worker: self.worker.clone(), id, pending: None })
+        Ok(AsyncWatch { worker: self.worker.clone(), id, pending_changes: None })
     }
 }
 
@@ -69,8 +70,8 @@ impl AsyncWatch {
     /// Waits for the changes of the next revision. No change is lost if the future is dropped, for instance by a timeout.
     pub async fn changes(&mut self) -> Result<Changes, Error> {
         let submit = || self.worker.submit(|reply| Command::Changes(self.id, reply));
-        let result = self.pending.get_or_insert_with(submit).await;
-        self.pending = None;
+        let result = self.pending_changes.get_or_insert_with(submit).await;
+        self.pending_changes = None;
         result?
     }
 }

@@ -32,20 +32,20 @@ impl Client {
         Ok(Client { pipe: Pipe::connect(config)?, reads_locally: false })
     }
 
-    /// The pipe of this client, for concurrent requests.
+    /// The underlying [`Pipe`], through which several requests can be in flight at once.
     pub fn pipe(&mut self) -> &mut Pipe {
         &mut self.pipe
     }
 
-    /// If `local` is true, the server serves reads from its own state, which may be stale. Such reads are faster and work without
-    /// a quorum.
+    /// If `local` is true, the connected server answers reads from its own state, which may be stale. Such reads are faster, and
+    /// work without a quorum.
     pub fn local_reads(&mut self, local: bool) {
         self.reads_locally = local;
     }
 
     operations!(blocking);
 
-    /// See `Pipe::watch`.
+    /// Starts a watch. See [`Pipe::watch`].
     pub fn watch(&mut self, query: HistoryQuery) -> Result<WatchId, Error> {
         self.pipe.watch(query)
     }
@@ -70,7 +70,7 @@ impl Calls for Client {
     }
 }
 
-/// Runs an operation. One poll completes it, because this client's `send` blocks.
+/// Runs the future of an operation to completion. One poll is enough, because this client's `send` blocks instead of suspending.
 fn poll_once<T>(operation: impl Future<Output = T>) -> T {
     match pin!(operation).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(result) => result,

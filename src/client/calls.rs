@@ -1,4 +1,4 @@
-//! The operations, written once for the blocking and the async client.
+//! The client's operations. They are implemented once, and shared by the blocking and the async client.
 
 use quorate_protocol::ops::{Delete, Grant, Op, Put, Query, Range, Sort, Txn, Write, flag};
 
@@ -7,13 +7,15 @@ use crate::{Error, Pipe, RequestId};
 
 const UNEXPECTED_REPLY: Error = Error::Protocol("the response belongs to another operation");
 
-/// Passes the signatures and the documentation of all operations to a macro that defines a client's methods.
+/// Invokes the macro `$define` with the signatures and documentation of all operations. Each client passes a macro that turns
+/// them into its public methods.
 macro_rules! operations {
     ($define:ident) => {
         $define! {
-            /// Puts a key. Returns the revision of the change.
+            /// Sets the value of a key. Returns the revision of the change.
             fn put(key: &[u8], value: &[u8]) -> u64;
-            /// Puts a key with a lease or flags. Returns the revision and, if requested, the previous value.
+            /// Sets the value of a key, with a lease or flags. Returns the revision and, if requested, the key's previous
+            /// version.
             fn put_with(put: Put) -> (u64, Option<Kv>);
             /// Deletes a key. Returns whether the key existed.
             fn delete(key: &[u8]) -> bool;
@@ -21,28 +23,29 @@ macro_rules! operations {
             fn delete_range(delete: Delete) -> Deleted;
             /// Runs a transaction. Returns whether the comparisons succeeded, and the outcomes of the steps that ran.
             fn txn(txn: Txn) -> (bool, Vec<Outcome>);
-            /// Removes the history below a revision.
+            /// Discards the history of changes before `revision`.
             fn compact(revision: u64) -> ();
             /// Grants a lease. Returns its id and the granted TTL in seconds.
             fn grant(grant: Grant) -> (u64, u64);
             /// Revokes a lease. Returns the number of keys that were deleted with it.
             fn revoke(lease: u64) -> u64;
-            /// Renews a lease. Call this method well before the TTL expires. The caller should measure the new TTL from the start
-            /// of the call.
+            /// Renews a lease. Call this method well before the TTL expires. To be safe, count the new TTL from the time at which
+            /// the call was made, not from the response.
             fn keep_alive(lease: u64) -> Lease;
-            /// Returns a lease and, with `keys`, all keys attached to it.
+            /// Returns the state of a lease. If `keys` is true, the result includes all keys that are attached to the lease.
             fn lease(lease: u64, keys: bool) -> Lease;
             /// Returns the ids of all leases.
             fn leases() -> Vec<u64>;
-            /// Returns a key, or `None` if it does not exist.
+            /// Returns a key with its value and metadata, or `None` if the key does not exist.
             fn get(key: &[u8]) -> Option<Kv>;
-            /// Returns a whole range as of one revision. If it is too large for one reply, it is read in parts.
+            /// Returns all keys in a range as of a single revision. A range that is too large for one reply is read in several
+            /// requests.
             fn range(range: Range) -> Ranged;
             /// Returns as much of a range as fits into one reply. `Ranged::next` is the key at which to continue.
             fn range_once(range: &Range) -> Ranged;
-            /// Returns the revision and the size of the store.
+            /// Returns the store's current revision and its size statistics.
             fn totals() -> Totals;
-            /// Runs several operations in one command of the log. Each has its own outcome.
+            /// Runs several operations as one command in the log, and returns their outcomes. Each succeeds or fails on its own.
             fn batch(ops: &[Op]) -> Vec<Outcome>;
         }
     };
@@ -53,7 +56,7 @@ pub(crate) enum Request {
     Write(Vec<u8>),
     /// A query, which is linearizable unless `local` is set.
     Query { query: Query, local: bool },
-    /// The renewal of a lease.
+    /// A request to renew the lease with this id.
     KeepAlive(u64),
 }
 
@@ -69,7 +72,7 @@ impl Request {
 
 /// Implements every operation on top of `send`.
 pub(crate) trait Calls {
-    /// Sends a request and returns its replies.
+    /// Sends a request, and returns the encoded replies from its response.
     async fn send(&mut self, request: Request) -> Result<Vec<u8>, Error>;
 
     fn reads_locally(&self) -> bool;

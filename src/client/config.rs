@@ -15,11 +15,11 @@ pub struct Config {
     pub connect_timeout: Duration,
     /// The timeout of a request, including all reconnections.
     pub timeout: Duration,
-    /// The exactly-once session for writes, if any.
+    /// If set, writes use an exactly-once session with these parameters.
     pub session: Option<Session>,
     /// The TLS settings, or `None` for plaintext.
     pub tls: Option<Tls>,
-    /// The maximum number of pending requests. Further requests wait.
+    /// The maximum number of requests that may await a response. Starting a further request blocks until one completes.
     pub outstanding_max: usize,
 }
 
@@ -28,8 +28,8 @@ pub struct Config {
 pub struct Tls(pub(super) Arc<rustls::ClientConfig>);
 
 impl Tls {
-    /// Loads the CA certificates and the client's certificate and key from PEM files. By default, servers require a client
-    /// certificate.
+    /// Loads the trusted CA certificates from the PEM file `ca`. `client_cert` holds the paths of the client's certificate and
+    /// key, which servers require by default.
     pub fn load(ca: &Path, client_cert: Option<(&Path, &Path)>) -> Result<Tls, TlsError> {
         tls::client_config(ca, client_cert).map(Tls)
     }
@@ -38,7 +38,7 @@ impl Tls {
 /// The requested parameters of an exactly-once session. The server may grant smaller values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Session {
-    /// The maximum number of pending writes.
+    /// The maximum number of writes that may await a response at the same time.
     pub window: u16,
     /// How long the session survives without a connection.
     pub ttl: Duration,
@@ -62,14 +62,14 @@ impl Config {
         }
     }
 
-    /// Enables a session in which writes take effect exactly once, even if connections or leaders change, as long as the session
-    /// lives.
+    /// Enables an exactly-once session. As long as the session has not expired, each write takes effect exactly once, even across
+    /// reconnections and changes of leader.
     pub fn exactly_once(mut self, session: Session) -> Config {
         self.session = Some(session);
         self
     }
 
-    /// Uses TLS: each server's certificate must be valid for its host name in `servers`.
+    /// Enables TLS. Each server's certificate must be valid for its host name in `servers`.
     pub fn tls(mut self, tls: Tls) -> Config {
         self.tls = Some(tls);
         self

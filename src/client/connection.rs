@@ -23,11 +23,12 @@ pub(super) struct Connection {
     pub(super) stall_timeout: Duration,
 }
 
-/// Buffered output of this size is sent without a `flush`.
+/// Once this many bytes of output are buffered, they are sent without waiting for `flush`. It is also the size of each socket
+/// read.
 const FLUSH_BYTES: usize = 64 << 10;
 
-/// How long a write may block before the client reads input instead. The server stops reading when its replies are not read, so
-/// blocking indefinitely would deadlock.
+/// How long a socket write may block before the client pauses to read input. The server stops reading requests while its replies
+/// are unread, so blocking indefinitely could deadlock.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(1);
 
 impl Connection {
@@ -163,7 +164,7 @@ impl Connection {
         }
     }
 
-    /// Returns the next complete frame.
+    /// Returns the next frame from the input received so far, or `None` if no frame is complete. Does not wait.
     pub(super) fn next_frame(&mut self) -> io::Result<Option<(Header, &[u8])>> {
         let input_len = self.input.len();
         let mut rest = &self.input[self.parsed_bytes..];
@@ -194,7 +195,7 @@ mod tests {
     fn a_flush_fails_if_the_server_stops_reading() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        // Without the timeout, the flush ends with another error when the listener closes.
+        // Close the listener eventually, so that the test fails instead of hanging if the stall timeout does not work.
         std::thread::spawn(move || {
             std::thread::sleep(Duration::from_secs(10));
             drop(listener);

@@ -5,13 +5,13 @@ use std::time::Duration;
 use quorate_protocol::reply::Status;
 use quorate_protocol::wire::{ERROR_CODE_BASE, ErrorCode};
 
-/// Why a request has failed.
+/// The reason why a request has failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The state machine rejected the request. Nothing was changed.
     #[error("refused: {0}")]
     Rejected(Status),
-    /// The server's door rejected the request. Nothing was changed.
+    /// The server rejected the request before it reached the state machine. Nothing was changed.
     #[error("the server rejected the request: {0}")]
     Door(ErrorCode),
     /// The write may or may not have been applied.
@@ -22,20 +22,20 @@ pub enum Error {
     TimedOut(Duration),
     #[error("no server of {servers:?} accepted a connection within {waited:?}; the last error: {last_error}")]
     Unreachable { servers: Vec<String>, waited: Duration, last_error: String },
-    /// The exactly-once session expired before the outcome of this write was known. The next write opens another session.
+    /// The exactly-once session expired before the outcome of this write was known. The next write opens a new session.
     #[error("the exactly-once session has expired; the outcome of this write is unknown")]
     SessionExpired,
     #[error("the request has {length} bytes, and the limit is {max}; split it")]
     TooLong { length: usize, max: usize },
     #[error("the server sent an invalid response: {0}")]
     Protocol(&'static str),
-    /// The thread of an async client could not start, or has panicked.
+    /// The background thread of an async client could not be started, or has panicked.
     #[error("the client's thread is not running: {0}; connect again")]
     Thread(String),
 }
 
 impl Error {
-    /// Converts the code from an `Error` frame or from the frame that ends a watch.
+    /// Converts the error code of an `Error` or `WatchEnded` frame.
     pub(super) fn from_code(code: u16) -> Error {
         if code >= ERROR_CODE_BASE {
             return match ErrorCode::from_code(code) {

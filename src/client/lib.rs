@@ -15,7 +15,7 @@
 //! # Ok::<(), quorate_client::Error>(())
 //! ```
 //!
-//! Many requests at once:
+//! To send many requests without waiting for each response:
 //!
 //! ```no_run
 //! use quorate_client::{Config, Op, Pipe, Put, Session};
@@ -32,7 +32,7 @@
 //! # Ok::<(), quorate_client::Error>(())
 //! ```
 //!
-//! With any async executor:
+//! The async client works with any executor:
 //!
 //! ```no_run
 //! use quorate_client::{AsyncClient, Config, HistoryQuery};

@@ -17,7 +17,7 @@ use super::connection::Connection;
 use super::error::Error;
 use super::watch::{Changes, WatchId, Watches};
 
-/// Identifies a request until it is finished.
+/// Identifies a started request until its result has been collected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[must_use]
 pub struct RequestId(u64);
@@ -29,20 +29,21 @@ pub type Completion = (RequestId, Result<Vec<u8>, Error>);
 pub struct Pipe {
     config: Config,
     conn: Option<Connection>,
-    /// The next server to try.
+    /// Selects the current server: it is `config.servers[server_index % config.servers.len()]`. Each failure increments it.
     server_index: usize,
     session: Option<ActiveSession>,
-    /// The request id of the next session write. It is not reset for a new session, so that request ids stay unique.
+    /// The request id for the next write in the exactly-once session. It is not reset for a new session, so that request ids stay
+    /// unique.
     next_write_id: u64,
-    /// The last id given to a request that is not a session write.
+    /// The most recent id given to any request other than a write in the exactly-once session.
     last_sessionless_id: u64,
-    outstanding: BTreeMap<u64, PendingRequest>,
-    completed: BTreeMap<u64, Result<Vec<u8>, Error>>,
+    pending_requests: BTreeMap<u64, PendingRequest>,
+    completed_results: BTreeMap<u64, Result<Vec<u8>, Error>>,
     pub(super) watches: Watches,
     expired_leases: Vec<u64>,
     connect_count: u64,
-    /// The highest revision seen in any response. It is sent in the handshake, so that a lagging server does not serve older
-    /// state.
+    /// The highest revision seen in any response. It is sent in the handshake, so that a lagging server does not return older
+    /// state than this client has already seen.
     seen_revision: u64,
 }
 
@@ -56,8 +57,8 @@ struct ActiveSession {
 struct PendingRequest {
     frame: Vec<u8>,
     retry: Retry,
-    /// The caller no longer waits for the result. The entry stays, because a slot of the session's window may be reused only once
-    /// its write has completed.
+    /// Whether the caller has stopped waiting for the result. The request is still tracked, because a write occupies a slot in
+    /// the session's window until it has completed.
     is_abandoned: bool,
 }
 
@@ -69,7 +70,7 @@ enum Retry {
     No,
 }
 
-/// Session writes have ids below this value. All other requests have ids above it.
+/// Writes in the exactly-once session have request ids below this value, and all other requests have ids above it.
 const SESSIONLESS_ID_BASE: u64 = REQUEST_MAX / 2;
 
 /// The initial delay between two passes over the server list. It doubles each time, up to `BACKOFF_MAX`.
@@ -85,8 +86,8 @@ impl Pipe {
             session: None,
             next_write_id: 1,
             last_sessionless_id: SESSIONLESS_ID_BASE,
-            outstanding: BTreeMap::new(),
-            completed: BTreeMap::new(),
+            pending_requests: BTreeMap::new(),
+            completed_results: BTreeMap::new(),
             watches: Watches::default(),
             expired_leases: Vec::new(),
             connect_count: 0,
@@ -102,8 +103,8 @@ impl Pipe {
         Ok(pipe)
     }
 
-    /// Starts a write. The operations form one command in the log, but each gets its own revision. `finish` returns their
-    /// replies, concatenated in order.
+    /// Starts a write. The operations form one command in the log, but each operation gets its own revision. `finish` returns
+    /// their replies, concatenated in order.
     pub fn start_write(&mut self, ops: &[Op]) -> Result<RequestId, Error> {
         self.start_write_bytes(&ops::Write { ops: ops.to_vec() }.encode())
     }
@@ -128,12 +129,12 @@ impl Pipe {
         self.start_sessionless(kind, &query.encode(), Retry::Yes)
     }
 
-    /// Starts a keep-alive that renews the lease at the leader. The reply has the same format as for `Query::Lease`.
+    /// Starts a request that renews the lease at the leader. The reply has the same format as that of `Query::Lease`.
     pub fn start_keep_alive(&mut self, lease: u64) -> Result<RequestId, Error> {
         self.start_sessionless(RequestKind::KeepAlive, &lease.to_le_bytes(), Retry::Yes)
     }
 
-    /// Checks that the connected server is alive, without involving other servers.
+    /// Starts a ping, which checks that the connected server is alive without involving other servers.
     pub fn start_ping(&mut self) -> Result<RequestId, Error> {
         self.start_sessionless(RequestKind::Ping, &[], Retry::Yes)
     }
@@ -146,15 +147,15 @@ impl Pipe {
         self.ensure_connected(self.deadline())
     }
 
-    /// Waits for a request to complete and returns its encoded replies. See `quorate_protocol::reply` for the format and
-    /// `responses` for parsers.
+    /// Waits for a request to complete, and returns its encoded replies. `quorate_protocol::reply` describes their format, and
+    /// the module `responses` has parsers.
     pub fn finish(&mut self, request_id: RequestId) -> Result<Vec<u8>, Error> {
         let deadline = self.deadline();
         loop {
-            if let Some(result) = self.completed.remove(&request_id.0) {
+            if let Some(result) = self.completed_results.remove(&request_id.0) {
                 return result;
             }
-            if !self.outstanding.contains_key(&request_id.0) {
+            if !self.pending_requests.contains_key(&request_id.0) {
                 return Err(Error::Protocol("the request has already completed"));
             }
             if Instant::now() >= deadline {
@@ -167,15 +168,15 @@ impl Pipe {
     /// Returns any completed request, waiting up to `timeout` for one.
     pub fn finish_any(&mut self, timeout: Duration) -> Result<Option<Completion>, Error> {
         let deadline = Instant::now() + timeout;
-        while self.completed.is_empty() && Instant::now() < deadline {
+        while self.completed_results.is_empty() && Instant::now() < deadline {
             self.wait_for_events(deadline)?;
         }
-        Ok(self.completed.pop_first().map(|(id, result)| (RequestId(id), result)))
+        Ok(self.completed_results.pop_first().map(|(id, result)| (RequestId(id), result)))
     }
 
     /// Returns the number of requests that have no response yet.
     pub fn outstanding(&self) -> usize {
-        self.outstanding.len()
+        self.pending_requests.len()
     }
 
     /// Returns the id of the exactly-once session, if one is open.
@@ -183,18 +184,19 @@ impl Pipe {
         self.session.as_ref().map(|session| session.id)
     }
 
-    /// The number of times that the connection was replaced.
+    /// The number of times that the pipe has reconnected.
     pub fn reconnects(&self) -> u64 {
         self.connect_count.saturating_sub(1)
     }
 
-    /// Returns the leases that this client kept alive and that have been reported as expired since the last call.
+    /// Returns the ids of the leases that the server has reported as expired since the last call. It reports only leases that
+    /// this client has renewed.
     pub fn take_expired_leases(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.expired_leases)
     }
 
-    /// Watches a key range, starting at the given revision. Revision 0 watches only future changes. The watch resumes after a
-    /// reconnect.
+    /// Watches a key range, starting at the revision in `query`. If that revision is 0, only future changes are reported. The
+    /// watch resumes after a reconnect.
     pub fn watch(&mut self, query: HistoryQuery) -> Result<WatchId, Error> {
         let request_id = self.start_sessionless(RequestKind::Watch, &query.encode(), Retry::Yes)?;
         let RequestId(id) = request_id;
@@ -211,7 +213,7 @@ impl Pipe {
         if self.watches.is_live(watch.0) {
             // A cancellation has no reply of its own. The server confirms it by ending the watch.
             let request_id = self.start_sessionless(RequestKind::CancelWatch, &watch.0.to_le_bytes(), Retry::No)?;
-            self.outstanding.remove(&request_id.0);
+            self.pending_requests.remove(&request_id.0);
             let deadline = self.deadline();
             while self.watches.is_live(watch.0) && Instant::now() < deadline {
                 let connect_count = self.connect_count;
@@ -230,7 +232,8 @@ impl Pipe {
         let deadline = Instant::now() + timeout;
         loop {
             match self.watches.take(watch.0) {
-                // The server ended the watch because this client read too slowly. The client has caught up, so reopen the watch.
+                // The server ended the watch because this client read too slowly. All buffered changes have now been consumed, so
+                // reopen the watch.
                 Some(Err(Error::Door(ErrorCode::WatchTooSlow))) => self.reopen_watch(watch)?,
                 Some(result) => return result.map(Some),
                 None => {}
@@ -245,7 +248,7 @@ impl Pipe {
     fn reopen_watch(&mut self, watch: WatchId) -> Result<(), Error> {
         let Some(query) = self.watches.reopen(watch.0) else { return Ok(()) };
         let request_id = self.start(RequestKind::Watch, watch.0, &query.encode(), Retry::Yes)?;
-        if let Some(pending) = self.outstanding.get_mut(&request_id.0) {
+        if let Some(pending) = self.pending_requests.get_mut(&request_id.0) {
             pending.is_abandoned = true;
         }
         Ok(())
@@ -255,7 +258,7 @@ impl Pipe {
     pub fn close_session(&mut self) -> Result<(), Error> {
         self.config.session = None;
         let deadline = self.deadline();
-        while self.outstanding.first_key_value().is_some_and(|(oldest, _)| *oldest < SESSIONLESS_ID_BASE) {
+        while self.pending_requests.first_key_value().is_some_and(|(oldest, _)| *oldest < SESSIONLESS_ID_BASE) {
             if Instant::now() >= deadline {
                 return Err(Error::TimedOut(self.config.timeout));
             }
@@ -266,9 +269,9 @@ impl Pipe {
         self.finish(request_id).map(|_| ())
     }
 
-    /// Gives up on a request that has timed out.
+    /// Gives up on a request that has timed out, and returns the error to report for it.
     pub(super) fn abandon(&mut self, request_id: RequestId) -> Error {
-        if let Some(pending) = self.outstanding.get_mut(&request_id.0) {
+        if let Some(pending) = self.pending_requests.get_mut(&request_id.0) {
             pending.is_abandoned = true;
         }
         self.disconnect_if_silent();
@@ -296,12 +299,13 @@ impl Pipe {
     }
 
     fn is_full(&self) -> bool {
-        self.outstanding.len() >= self.config.outstanding_max
+        self.pending_requests.len() >= self.config.outstanding_max
     }
 
-    /// Whether the next write must wait. A slot of the session's window is reused only after its previous write has completed.
+    /// Whether the session's window is full, so that the next write must wait. The window spans `window` consecutive ids,
+    /// starting at the oldest pending write.
     fn is_window_full(&self) -> bool {
-        let oldest_id = self.outstanding.keys().next();
+        let oldest_id = self.pending_requests.keys().next();
         self.session
             .as_ref()
             .zip(oldest_id)
@@ -339,7 +343,7 @@ impl Pipe {
         let mut frame = Vec::with_capacity(HEADER_BYTES + body.len());
         wire::put_frame(&mut frame, kind as u8, id, body);
         let result = self.conn.as_mut().map_or(Ok(()), |conn| conn.write_frame(&frame));
-        self.outstanding.insert(id, PendingRequest { frame, retry, is_abandoned: false });
+        self.pending_requests.insert(id, PendingRequest { frame, retry, is_abandoned: false });
         if result.is_err() {
             self.disconnect();
         }
@@ -360,7 +364,7 @@ impl Pipe {
                         Some(ActiveSession { id: session_id, window: u64::from(params.window), ttl_ms: params.ttl_ms });
                     return Ok(());
                 }
-                // The response was lost, so retry. If a session was opened, it expires unused.
+                // The response was lost, so retry. If the lost request did open a session, that session expires unused.
                 Err(Error::Unknown) if Instant::now() < deadline => {}
                 Err(error) => return Err(error),
             }
@@ -414,10 +418,10 @@ impl Pipe {
             Some(ResponseKind::Error) if decode_error() == Error::Door(ErrorCode::ServerBehind) => {
                 self.retry_with_quorum(header.request_id)
             }
-            Some(ResponseKind::Error) if self.outstanding.contains_key(&header.request_id) => {
+            Some(ResponseKind::Error) if self.pending_requests.contains_key(&header.request_id) => {
                 self.complete(header.request_id, Err(decode_error()));
             }
-            // The attempt to resume a watch failed.
+            // An error without a pending request means that a watch could not be resumed after a reconnect.
             Some(ResponseKind::Error) => self.watches.on_ended(header.request_id, decode_error()),
             Some(ResponseKind::Event) => {
                 self.seen_revision = self.seen_revision.max(self.watches.on_event(header.request_id, &body))
@@ -435,7 +439,7 @@ impl Pipe {
     /// Resends a local read as a linearizable read. This is necessary when the server's state is older than a revision that this
     /// client has already seen.
     fn retry_with_quorum(&mut self, id: u64) {
-        let Some(pending) = self.outstanding.get_mut(&id) else { return };
+        let Some(pending) = self.pending_requests.get_mut(&id) else { return };
         pending.frame[KIND_OFFSET] = RequestKind::Read as u8;
         if self.conn.as_mut().is_some_and(|conn| conn.write_frame(&pending.frame).is_err()) {
             self.disconnect();
@@ -443,7 +447,7 @@ impl Pipe {
     }
 
     fn complete(&mut self, id: u64, result: Result<Vec<u8>, Error>) {
-        let Some(pending) = self.outstanding.remove(&id) else { return };
+        let Some(pending) = self.pending_requests.remove(&id) else { return };
         let is_expired = match &result {
             Ok(bytes) => Reply::decode(&mut &bytes[..]).is_some_and(|reply| reply.status == Status::SessionExpired),
             Err(error) => *error == Error::SessionExpired,
@@ -451,12 +455,13 @@ impl Pipe {
         let is_session_write = id < SESSIONLESS_ID_BASE;
         if is_expired && is_session_write && pending.retry == Retry::Yes {
             self.session = None;
-            // The server has forgotten which of the session's other writes it has applied, so a retry could apply one twice.
-            self.outstanding.range_mut(..SESSIONLESS_ID_BASE).for_each(|(_, write)| write.retry = Retry::No);
+            // The server has forgotten which of the session's other writes it has applied, so resending one of them could apply
+            // it twice.
+            self.pending_requests.range_mut(..SESSIONLESS_ID_BASE).for_each(|(_, write)| write.retry = Retry::No);
         }
         if !pending.is_abandoned {
             let result = if is_expired && is_session_write { Err(Error::SessionExpired) } else { result };
-            self.completed.insert(id, result);
+            self.completed_results.insert(id, result);
         }
     }
 
@@ -471,9 +476,9 @@ impl Pipe {
     fn disconnect(&mut self) {
         self.conn = None;
         self.server_index += 1;
-        // Requests that cannot be retried fail with an unknown outcome.
+        // Fail the requests that are not safe to resend. Their outcome is unknown.
         let lost_ids: Vec<u64> =
-            self.outstanding.iter().filter(|(_, pending)| pending.retry == Retry::No).map(|(n, _)| *n).collect();
+            self.pending_requests.iter().filter(|(_, pending)| pending.retry == Retry::No).map(|(n, _)| *n).collect();
         for id in lost_ids {
             self.complete(id, Err(Error::Unknown));
         }
@@ -518,11 +523,11 @@ impl Pipe {
         conn.stall_timeout = self.config.timeout;
         self.connect_count += 1;
         // Resend in id order, so that a session's writes arrive in their original order.
-        for pending in self.outstanding.values() {
+        for pending in self.pending_requests.values() {
             conn.write_frame(&pending.frame)?;
         }
         for (id, query) in self.watches.resume() {
-            if !self.outstanding.contains_key(&id) {
+            if !self.pending_requests.contains_key(&id) {
                 let mut frame = Vec::new();
                 wire::put_frame(&mut frame, RequestKind::Watch as u8, id, &query.encode());
                 conn.write_frame(&frame)?;
@@ -551,10 +556,11 @@ mod tests {
     fn writes_of_an_expired_session_are_not_resent() {
         let mut pipe = Pipe::new(Config::new(["127.0.0.1:1"]));
         for id in [1, 2] {
-            pipe.outstanding.insert(id, PendingRequest { frame: Vec::new(), retry: Retry::Yes, is_abandoned: false });
+            pipe.pending_requests
+                .insert(id, PendingRequest { frame: Vec::new(), retry: Retry::Yes, is_abandoned: false });
         }
         pipe.complete(1, Err(Error::SessionExpired));
         pipe.disconnect();
-        assert_eq!(pipe.completed.get(&2), Some(&Err(Error::Unknown)));
+        assert_eq!(pipe.completed_results.get(&2), Some(&Err(Error::Unknown)));
     }
 }

@@ -24,21 +24,22 @@ pub struct Kv {
 /// The result of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// A put. `previous` is the key's earlier version, if that was requested and the key existed.
+    /// The result of a put. `previous` is the key's previous version, if it was requested and the key existed.
     Put { revision: u64, previous: Option<Kv> },
-    /// A deletion.
+    /// The result of a delete.
     Deleted(Deleted),
-    /// A range within a transaction.
+    /// The result of a range read within a transaction.
     Ranged(Ranged),
-    /// A transaction. `succeeded` tells which branch ran, and `steps` has the results of that branch.
+    /// The result of a transaction. `succeeded` says whether all comparisons held, and `steps` has the results of the branch that
+    /// ran.
     Txn { revision: u64, succeeded: bool, steps: Vec<Outcome> },
-    /// A new lease with the TTL that the server granted.
+    /// A lease was granted, with this id and TTL in seconds.
     Granted { lease: u64, ttl_s: u64 },
-    /// The revocation of a lease, with the number of keys that it deleted.
+    /// A lease was revoked. `deleted` is the number of keys that were deleted with it.
     Revoked { deleted: u64 },
-    /// A compaction.
+    /// The history was compacted.
     Compacted,
-    /// The operation changed nothing. Other operations of the same request may have succeeded.
+    /// The operation was rejected, and changed nothing. Other operations of the same request may have succeeded.
     Rejected(Status),
 }
 
@@ -46,7 +47,7 @@ pub enum Outcome {
 pub struct Deleted {
     pub revision: u64,
     pub count: u64,
-    /// The deleted keys, if requested.
+    /// The deleted keys with their last values, if the request asked for them.
     pub previous: Vec<Kv>,
 }
 
@@ -54,10 +55,11 @@ pub struct Deleted {
 pub struct Ranged {
     /// The store's revision at the time of the read.
     pub revision: u64,
-    /// The number of keys in the range, if that was requested or the limit was not reached.
+    /// The total number of keys in the range. If the limit cut the result short, it is exact only if the request asked for the
+    /// count.
     pub count: u64,
     pub kvs: Vec<Kv>,
-    /// The range has more keys than the limit.
+    /// Whether the range has more keys than the limit allowed to be returned.
     pub more: bool,
     /// The key at which to continue, if the server read only part of the range.
     pub next: Option<Vec<u8>>,
@@ -67,6 +69,7 @@ pub struct Ranged {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lease {
     pub lease: u64,
+    /// The TTL that was granted, in seconds.
     pub granted_s: u64,
     pub remaining_ms: u64,
     pub keys: Vec<Vec<u8>>,
@@ -76,9 +79,11 @@ pub struct Lease {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
     pub revision: u64,
+    /// The revision up to which the history has been compacted.
     pub compacted: u64,
     pub keys: u64,
     pub history_bytes: u64,
+    /// The size limit of the history, in bytes.
     pub history_budget: u64,
     pub leases: u64,
 }
@@ -104,13 +109,13 @@ pub fn parse_single(mut bytes: &[u8]) -> Result<Reply<'_>, Error> {
     if reply.status == Status::Ok { Ok(reply) } else { Err(Error::Rejected(reply.status)) }
 }
 
-/// Parses the replies to a command. Each operation in `ops` determines the format of its reply.
+/// Parses the replies to a write of `ops`. The operations are needed because each determines the format of its reply.
 pub fn parse_outcomes(ops: &[Op], mut bytes: &[u8]) -> Result<Vec<Outcome>, Error> {
     let input = &mut bytes;
     let first_reply = Reply::decode(&mut &input[..]).ok_or(MALFORMED_REPLY)?;
     let outcomes: Result<Vec<Outcome>, Error> = ops.iter().map(|op| parse_outcome(op, input)).collect();
     match outcomes {
-        // A session or format error rejects the whole frame with a single reply.
+        // If the request as a whole was rejected, for example because its session has expired, there is only a single reply.
         Err(_) if first_reply.status != Status::Ok => Err(Error::Rejected(first_reply.status)),
         other => other,
     }
@@ -176,7 +181,7 @@ fn parse_txn(request: &Txn, node: usize, reply: &Reply<'_>) -> Result<Outcome, E
     Ok(Outcome::Txn { revision: reply.revision, succeeded, steps })
 }
 
-/// Parses a lease. If its key list is incomplete, also returns the key at which to continue.
+/// Parses the reply to a lease query. If its list of keys is incomplete, also returns the key at which to continue.
 pub fn parse_lease(reply: &Reply<'_>) -> Result<(Lease, Option<Vec<u8>>), Error> {
     let body = reply.body;
     let tail = body.get(32..).ok_or(MALFORMED_REPLY)?;

@@ -1,4 +1,4 @@
-//! The client's side of watches: received changes, and where to continue after a reconnection.
+//! The client-side state of watches: the changes that have been received, and the position at which to resume after a reconnect.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -25,7 +25,7 @@ pub struct Change {
     /// The key-value pair after a put. For a deletion, only the key and the revision are set.
     pub current: Kv,
     pub deleted: bool,
-    /// The previous value, if that was requested and the key existed.
+    /// The key's previous version, if the watch requested it and the key existed.
     pub previous: Option<Kv>,
 }
 
@@ -35,11 +35,12 @@ pub(super) struct Watches(BTreeMap<u64, Watch>);
 #[derive(Default)]
 struct Watch {
     query: HistoryQuery,
-    /// The last revision received.
+    /// The most recent revision for which changes have been received.
     last_revision: u64,
     /// The number of changes received for `last_revision`.
     last_change_count: usize,
-    /// The number of changes of `last_revision` that the server will resend after a reconnect.
+    /// The number of changes of `last_revision` that were received before a reconnect, and must be skipped when the server
+    /// resends them.
     duplicates_to_skip: usize,
     received_changes: VecDeque<Changes>,
     error: Option<Error>,
@@ -66,7 +67,8 @@ impl Watches {
         watch.received_changes.pop_front().map(Ok).or_else(|| watch.error.clone().map(Err))
     }
 
-    /// Records the start revision that the server chose for a watch from revision 0, so that a reconnect misses no changes.
+    /// Handles the reply that confirms a watch. If the watch asked for revision 0, records the start revision that the server
+    /// chose, so that no changes are missed after a reconnect.
     pub(super) fn on_opened(&mut self, id: u64, mut reply: &[u8]) {
         if let Some(watch) = self.0.get_mut(&id)
             && let Some(reply) = Reply::decode(&mut reply)
@@ -76,7 +78,7 @@ impl Watches {
         }
     }
 
-    /// Buffers the changes of an event. Returns the last revision that the watch has received.
+    /// Buffers the changes in the body of an `Event` frame. Returns the most recent revision that the watch has received.
     pub(super) fn on_event(&mut self, id: u64, groups: &[u8]) -> u64 {
         let Some(watch) = self.0.get_mut(&id) else { return 0 };
         for group in EventGroup::decode_all(groups) {
@@ -111,7 +113,8 @@ impl Watch {
     fn resume(&mut self) -> HistoryQuery {
         let mut query = self.query.clone();
         if self.last_revision > 0 {
-            // Some changes of this revision may be missing. Request the revision again, and skip the changes already received.
+            // Only some changes of this revision may have arrived. Request the revision again, and skip the changes already
+            // received.
             query.revision = self.last_revision;
             self.duplicates_to_skip = self.last_change_count;
         }
@@ -133,7 +136,7 @@ impl Watch {
             return;
         }
         match self.received_changes.back_mut() {
-            // The server has split this revision into several groups.
+            // The server has split this revision into several groups, so append to the earlier part.
             Some(last) if last.revision == group.revision => last.changes.extend(changes),
             _ => self.received_changes.push_back(Changes { revision: group.revision, changes }),
         }

@@ -26,11 +26,12 @@ pub(crate) enum Command {
     Cancel(WatchId),
 }
 
-/// Sends commands to the thread. Dropping the handle ends the thread.
+/// Sends commands to the background thread. Dropping the handle ends the thread.
 pub(crate) struct Handle {
     commands: mpsc::Sender<(Instant, Command)>,
     wake_writer: UnixStream,
-    /// Whether a wake-up is pending. While it is, further commands need no system call.
+    /// Whether a byte has been written to `wake_writer` that the thread has not yet acted on. While this is true, further
+    /// commands need no system call.
     is_woken: Arc<AtomicBool>,
 }
 
@@ -67,9 +68,19 @@ pub(crate) async fn spawn(config: Config) -> Result<Handle, Error> {
         Err(error) => drop(reply.send(Err(error))),
         Ok(pipe) => {
             let _ = reply.send(Ok(()));
-            let (queued_requests, replies, deadlines, watchers) = Default::default();
-            Worker { pipe, timeout, commands, wake_reader, is_woken, queued_requests, replies, deadlines, watchers }
-                .run();
+            let (queued_requests, reply_senders, deadlines, change_senders) = Default::default();
+            Worker {
+                pipe,
+                timeout,
+                commands,
+                wake_reader,
+                is_woken,
+                queued_requests,
+                reply_senders,
+                deadlines,
+                change_senders,
+            }
+            .run();
         }
     };
     std::thread::Builder::new().name("quorate-client".into()).spawn(run).map_err(thread_error)?;
@@ -82,12 +93,12 @@ struct Worker {
     commands: mpsc::Receiver<(Instant, Command)>,
     wake_reader: UnixStream,
     is_woken: Arc<AtomicBool>,
-    /// Requests that wait for a connection or for capacity in the pipe, with their deadlines.
+    /// The requests that cannot start yet because there is no connection or the pipe is full, each with its deadline.
     queued_requests: VecDeque<(Instant, Request, ReplySender<Vec<u8>>)>,
-    replies: BTreeMap<RequestId, ReplySender<Vec<u8>>>,
+    reply_senders: BTreeMap<RequestId, ReplySender<Vec<u8>>>,
     /// The deadlines of started requests, earliest first.
     deadlines: VecDeque<(Instant, RequestId)>,
-    watchers: BTreeMap<WatchId, ReplySender<Changes>>,
+    change_senders: BTreeMap<WatchId, ReplySender<Changes>>,
 }
 
 impl Worker {
@@ -115,7 +126,7 @@ impl Worker {
                         self.cancel(orphaned_watch);
                     }
                 }
-                Ok((_, Command::Changes(watch, reply))) => drop(self.watchers.insert(watch, reply)),
+                Ok((_, Command::Changes(watch, reply))) => drop(self.change_senders.insert(watch, reply)),
                 Ok((_, Command::Cancel(watch))) => self.cancel(watch),
                 Err(error) => return error == mpsc::TryRecvError::Empty,
             }
@@ -123,7 +134,7 @@ impl Worker {
     }
 
     fn cancel(&mut self, watch: WatchId) {
-        self.watchers.remove(&watch);
+        self.change_senders.remove(&watch);
         // Without a connection the server has no watch to cancel.
         if self.pipe.stream().is_some() {
             let _ = self.pipe.cancel_watch(watch);
@@ -143,7 +154,7 @@ impl Worker {
             };
             match result {
                 Ok(request_id) => {
-                    self.replies.insert(request_id, reply);
+                    self.reply_senders.insert(request_id, reply);
                     self.deadlines.push_back((deadline, request_id));
                 }
                 Err(error) => drop(reply.send(Err(error))),
@@ -153,23 +164,23 @@ impl Worker {
 
     /// Hands changes, results and timeouts to the tasks that wait for them.
     fn deliver(&mut self) {
-        for (watch, reply) in std::mem::take(&mut self.watchers) {
+        for (watch, reply) in std::mem::take(&mut self.change_senders) {
             match self.pipe.next_changes(watch, Duration::ZERO).transpose() {
                 Some(result) => drop(reply.send(result)),
-                None => drop(self.watchers.insert(watch, reply)),
+                None => drop(self.change_senders.insert(watch, reply)),
             }
         }
         while let Ok(Some((request_id, result))) = self.pipe.finish_any(Duration::ZERO) {
-            if let Some(reply) = self.replies.remove(&request_id) {
+            if let Some(reply) = self.reply_senders.remove(&request_id) {
                 let _ = reply.send(result);
             }
         }
         let now = Instant::now();
         while let Some(&(deadline, request_id)) = self.deadlines.front()
-            && (deadline <= now || !self.replies.contains_key(&request_id))
+            && (deadline <= now || !self.reply_senders.contains_key(&request_id))
         {
             self.deadlines.pop_front();
-            if let Some(reply) = self.replies.remove(&request_id) {
+            if let Some(reply) = self.reply_senders.remove(&request_id) {
                 let _ = reply.send(Err(self.pipe.abandon(request_id)));
             }
         }

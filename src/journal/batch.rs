@@ -1,25 +1,25 @@
 //! A batch is one entry of the log. It has an index, an epoch and any number of commands.
 //!
-//! Peers exchange the same bytes that disks store and the apply stage reads, so all copies of a batch are identical.
-//! Node-specific data, such as the durable index and the batch's location on disk, is kept separately in a `Frame`.
+//! A batch has the same encoding on the network, on disk and in the apply stage, so all its copies are identical. Data that
+//! differs between nodes, such as the durable index and the batch's location on disk, is stored separately in a `Frame`.
 
 use quorate_base::{Block, BlockMut, Chain, ClusterId, Epoch, Index, Nanos, checksum};
 
 /// The size of the header. The commands follow directly, each 16-byte aligned.
 pub const BATCH_HEADER_BYTES: usize = 128;
 
-/// The maximum size of a batch, including the header. Larger batches would fill the in-flight window, and smaller ones would use
-/// the disk inefficiently.
+/// The maximum size of a batch in bytes, including the header. Larger batches would take too much of `Params::window_bytes`, and
+/// a smaller limit would make disk writes less efficient.
 pub const BATCH_MAX: usize = 2 << 20;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"QBAT");
 const VERSION: u16 = 1;
 
-/// Batch flags, which spare the consensus code from parsing commands.
+/// The bits of `BatchHeader::flags`. They tell the consensus code what a batch holds, so that it need not parse the commands.
 pub mod flag {
     /// The batch is the first of its epoch, and has no client command.
     pub const EPOCH_START: u16 = 1;
-    /// The batch holds exactly one command, which is a configuration.
+    /// The batch holds exactly one command, which changes the cluster's membership.
     pub const CONFIG: u16 = 2;
     /// Nodes take a snapshot at this batch's index.
     pub const SNAPSHOT: u16 = 4;
@@ -38,7 +38,8 @@ pub struct BatchHeader {
     pub cluster: ClusterId,
     pub epoch: Epoch,
     pub index: Index,
-    /// The time on the leader's wall clock. It is only displayed, and never compared.
+    /// The leader's wall-clock time when it sealed the batch, in milliseconds since the Unix epoch. It can jump, so deadlines use
+    /// `ticks`.
     pub wall_ms: u64,
     /// The cluster time, which is monotonic across leaders. All deadlines use it.
     pub ticks: Nanos,
@@ -46,12 +47,14 @@ pub struct BatchHeader {
     pub count: u32,
     /// The size of header and body in bytes, always a multiple of 16.
     pub length: u32,
+    /// The chain hash of the previous batch. `chain` is the hash of the log up to and including this batch.
     pub prev: Chain,
     pub chain: Chain,
     pub body_crc: u32,
 }
 
-/// Why bytes are not a valid batch. Such bytes from a peer close the connection. On a disk they indicate damage.
+/// The reason why some bytes are not a valid batch. If they came from a peer, the connection is closed. If they came from the
+/// disk, they indicate damage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
     #[error("no batch starts here")]
@@ -124,7 +127,7 @@ impl BatchHeader {
         header
     }
 
-    /// The expected chain hash of this header and `body`.
+    /// Computes the value that `chain` must have for this header and `body`.
     fn chain_hash(&self, body: &[u8]) -> Chain {
         // Hash only the header fields before `chain`. The checksums after it are derived from the rest.
         checksum::chain_hash(self.prev, &self.encode()[..80], body)
@@ -144,7 +147,7 @@ impl Batch {
         Ok(Batch { header: Batch::verify(&block)?, block })
     }
 
-    /// Runs the checks of `from_block` on borrowed bytes.
+    /// Runs the same checks as `from_block` on borrowed bytes, and returns the header.
     pub fn verify(bytes: &[u8]) -> Result<BatchHeader, BatchError> {
         let header = BatchHeader::decode(bytes)?;
         if header.length as usize != bytes.len() {
@@ -177,12 +180,12 @@ impl Batch {
         self.header.flags & flag != 0
     }
 
-    /// The encoded header and body. Peers receive them unpadded, and disk writes pad them to whole pages.
+    /// The encoded header and body. They are sent to peers as they are, and padded to whole pages when written to disk.
     pub fn block(&self) -> &Block {
         &self.block
     }
 
-    /// The commands, back to back.
+    /// The encoded commands, one after another.
     pub fn body(&self) -> &[u8] {
         &self.block[BATCH_HEADER_BYTES..]
     }
@@ -208,7 +211,7 @@ impl BatchBuilder {
         BatchBuilder { block, count: 0 }
     }
 
-    /// Appends `count` encoded commands, each padded to 16 bytes.
+    /// Appends `commands`, which must consist of `count` encoded commands, each padded to a multiple of 16 bytes.
     pub fn push(&mut self, commands: &[u8], count: u32) {
         assert!(commands.len().is_multiple_of(16), "commands are padded to 16 bytes");
         assert!(self.len() + commands.len() <= BATCH_MAX, "a batch holds at most {BATCH_MAX} bytes");
@@ -216,7 +219,7 @@ impl BatchBuilder {
         self.count += count;
     }
 
-    /// The current size of header and body.
+    /// The current size of the header and the body, in bytes.
     pub fn len(&self) -> usize {
         self.block.len()
     }

@@ -1,40 +1,41 @@
-//! Divides a data directory's space between the log and snapshots, which also limits the size of the state. All sizes are
-//! computed from the directory's size limit.
+//! Divides the disk space that a data directory may use between the log and the snapshots. The space for snapshots in turn limits
+//! the size of the state.
 
 use crate::layout::Params;
 
 /// The space set aside for the superblock, the lock file, directory entries, and the file system's overhead for each file.
 const OVERHEAD_BYTES: u64 = 2 << 20;
 
-/// Segment sizes, largest first. Small directories get small segments, so that their log can be recycled in steps.
+/// The possible segment sizes, largest first. Small directories get small segments, so that their log still has enough segments
+/// to reuse them one at a time.
 const SEGMENT_SIZES: [u64; 3] = [32 << 20, 16 << 20, 8 << 20];
 
 /// The minimum number of segments in the log. With fewer, the log would fill up before the next snapshot.
 const SEGMENTS_MIN: u32 = 7;
 
-/// The maximum planned size of the log. A snapshot is taken before the log reaches it.
+/// The upper bound on the log's share of the disk, in bytes. A snapshot is taken before the log has used up its share.
 const LOG_MAX: u64 = 4 << 30;
 
-/// How far the log may grow beyond its planned size while a large snapshot is written. It is further limited to a tenth of the
-/// space outside the log. Without this allowance, the log can fill up before the snapshot is complete.
+/// The number of bytes by which the log may exceed its share while a large snapshot is being written. Without this allowance, the
+/// log could fill up before the snapshot is complete. The allowance is also limited to a tenth of the space outside the log.
 const LOG_EXTRA_MAX: u64 = 8 << 30;
 
 /// The minimum space for the state, enough for sessions, an empty tree and a few keys.
 const STATE_MIN: u64 = 8 << 20;
 
-/// The sizes planned for a directory.
+/// How the disk space of a data directory is divided.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskSpace {
     /// The maximum number of bytes that the directory may take.
     pub disk_limit: u64,
     pub segment_bytes: u64,
     pub segments_max: u32,
-    /// The maximum size of a snapshot. Two must fit, because the old snapshot is kept while the new one is written. This exceeds
-    /// `state_limit`, because a deletion first makes the state larger.
+    /// The maximum size of a snapshot. The disk has room for two, because the old snapshot is kept while the new one is written.
+    /// The size exceeds `state_limit`, because even a deletion adds to the history, and so makes the state larger at first.
     pub snapshot_bytes_max: u64,
 }
 
-/// The disk limit is too small even for an empty node.
+/// The error for a disk limit that is too small even for an empty node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LimitTooSmall {
     /// The smallest sufficient limit.
@@ -60,39 +61,42 @@ impl DiskSpace {
         Ok(DiskSpace { disk_limit, segment_bytes, segments_max, snapshot_bytes_max })
     }
 
-    /// Like `state_limit`, for an existing log under a changed `disk_limit`. Returns 0 if no space is left for the state.
+    /// Like `state_limit`, but for an existing log with these `params`, whose `disk_limit` may have changed since formatting.
+    /// Returns 0 if no space is left for the state.
     pub fn state_limit_for(disk_limit: u64, params: &Params) -> u64 {
         snapshot_share(disk_limit, params.log_bytes()) / 8 * 7
     }
 
-    /// The state limit of a sole voter that uses checkpoints. Such a node never stores a peer's state beside its own, and one
-    /// checkpoint writes at most `memory_bytes`. The cleaner keeps the used extents below 1.4 times the state.
+    /// The maximum state size for a cluster's only voter. It can exceed `state_limit_for`, because such a node never stores a
+    /// peer's state beside its own. One checkpoint writes at most `memory_bytes`, and cleaning keeps the extents in use below 1.4
+    /// times the size of the state.
     pub fn single_node_state_limit(disk_limit: u64, params: &Params, memory_bytes: u64) -> u64 {
         let page_file_bytes = disk_limit.saturating_sub(OVERHEAD_BYTES + params.log_bytes()) / 10 * 9;
         (page_file_bytes.saturating_sub(memory_bytes) / 7 * 5).max(DiskSpace::state_limit_for(disk_limit, params))
     }
 
-    /// The smallest disk limit for segments of this size.
+    /// The smallest disk limit that is sufficient for a log with segments of `segment_bytes`.
     pub fn min_disk_limit(segment_bytes: u64) -> u64 {
         OVERHEAD_BYTES + u64::from(SEGMENTS_MIN) * segment_bytes + STATE_MIN * 5 / 2
     }
 
-    /// The size to which client writes may grow the state. The remaining eighth is for deletions, sessions, and writes that are
-    /// already in flight when the leader starts rejecting writes.
+    /// The size in bytes to which client writes may grow the state: seven eighths of `snapshot_bytes_max`. The last eighth is for
+    /// deletions, sessions, and writes that are already in flight when the leader starts rejecting writes.
     pub fn state_limit(&self) -> u64 {
         self.snapshot_bytes_max / 8 * 7
     }
 
     pub fn params(&self) -> Params {
-        // The header zone has one slot for each 16 KiB of the segment, and two state slots.
+        // A segment gets one batch frame for each 16 KiB of its size, plus two state frames.
         let header_slots = (self.segment_bytes >> 14) as u32 + 2;
         let DiskSpace { segment_bytes, segments_max, .. } = *self;
         let params = Params { segment_bytes, header_slots, segments_max, ..Params::default() };
-        // The reserve must hold the batches that are in flight when the log fills up.
+        // The reserved segments must be able to hold the batches that are in flight when the log fills up.
         let reserved_segments = (params.window_bytes + params.batch_max()).div_ceil(params.body_bytes()) as u32;
         let non_log_bytes = self.disk_limit.saturating_sub(OVERHEAD_BYTES + params.log_bytes());
         let extra_segments = ((non_log_bytes / 10).min(LOG_EXTRA_MAX) / self.segment_bytes) as u32;
-        // Preallocate two segments beyond the reserve, so that the log can be recycled even if no further file fits on the disk.
+        // Preallocate two segments in addition to the reserved ones, so that the log can reuse its segments even if the disk has
+        // no room for another file.
         Params { reserved_segments, segments: reserved_segments + 2, extra_segments, ..params }
     }
 }
@@ -109,7 +113,8 @@ fn log_share(disk_limit: u64) -> u64 {
 mod tests {
     use super::*;
 
-    /// Every plan stays within its limit with two snapshots on disk, and its log can be recycled.
+    /// For disk limits of all sizes, the log and two snapshots must fit within the limit, and the log must have enough segments
+    /// to reuse them.
     #[test]
     fn plans_of_all_sizes_fit() {
         let mut disk_limit = 1 << 20;

@@ -1,5 +1,5 @@
-//! Formats a data directory: writes the segments first and the superblock last, so that an interrupted format does
-//! not count as a data directory.
+//! Formats a data directory. The superblock is written last, so that a directory whose formatting was interrupted is not mistaken
+//! for a valid one.
 
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{BootCount, Build, ClusterId, MemberId, Membership};
@@ -9,10 +9,11 @@ use crate::layout::Params;
 use crate::message::{Base, HardState};
 use crate::superblock::{FILE_BYTES, Superblock};
 
-/// Creates an empty log. `config` is the initial configuration, or empty for a joining node. A joining node does not vote until
-/// the log records its incarnation, because an earlier node with its id may already have voted. `boot` must exceed every earlier
-/// boot count of this node id, or the node's commands are mistaken for duplicates. The wall clock in milliseconds meets this
-/// requirement.
+/// Creates an empty log. `config` is the initial membership, or is empty for a node that will join an existing cluster. Such a
+/// node does not vote until the log records its incarnation, because an earlier node with its id may already have voted.
+///
+/// `boot` must exceed every earlier boot count of this node id, or the node's commands are mistaken for duplicates. The current
+/// wall-clock time in milliseconds meets this requirement.
 pub fn format(
     disk: &mut impl BlockingDisk,
     cluster: ClusterId,
@@ -73,6 +74,6 @@ pub fn format_at_base(
     };
     disk.create(File::Superblock, FILE_BYTES)?;
     superblock.write(disk)?;
-    // Write the second generation right away, so that `choose_newest` needs no special case for a new directory.
+    // Write the superblock's second generation right away, so that `choose_newest` needs no special case for a new directory.
     superblock.successor().write(disk)
 }

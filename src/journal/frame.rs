@@ -1,9 +1,11 @@
 //! A frame is a 4 KiB block of log metadata in a segment's header zone.
 //!
-//! Each batch has a frame, which is written concurrently with its body. The batch is durable when both writes are. The frame
-//! repeats the headers and locations of its batch and the preceding batches, so each header has redundant copies in several
-//! frames. A *state* frame belongs to no batch. It starts a segment, or records the durable watermark when no batches are in
-//! flight.
+//! Each batch has a frame, which is written concurrently with the batch's body. The batch is durable once both writes have
+//! completed. A frame holds the header and location of its own batch and of the preceding batches, so several frames have a copy
+//! of each header.
+//!
+//! A *state* frame belongs to no batch. It is written when a segment starts, and to record the durable index when no batches are
+//! in flight.
 
 use std::collections::VecDeque;
 
@@ -53,7 +55,8 @@ pub struct Frame {
     pub boot: BootCount,
     /// The sequence number of the frame's segment. Each reuse of a file gets a new number.
     pub sequence: u64,
-    /// The file and slot that the frame was written for. If the frame is found elsewhere, the write was misdirected.
+    /// The file for which the frame was written; `slot` is its intended slot. A frame found anywhere else was misdirected by the
+    /// disk.
     pub file: u32,
     pub slot: u32,
     /// A new *era* begins whenever the log is opened, truncated or restarted from a snapshot. Batches above `era_start` that were
@@ -64,13 +67,14 @@ pub struct Frame {
     pub watermark: Index,
     /// The index of the frame's batch. In a state frame, it is the last index of the log.
     pub index: Index,
-    /// The first index of the segment.
+    /// The index of the first batch in the frame's segment.
     pub first_index: Index,
-    /// The superblock's generation when the frame was written. If the superblock on disk is older, it was rolled back.
+    /// The superblock's generation when the frame was written. If the superblock on disk has a lower generation, it was rolled
+    /// back.
     pub generation: u64,
     /// All batches up to this index were committed and durable when the frame was written.
     pub commit: Index,
-    /// The number of headers in the frame. `encode` ignores this field and counts its argument instead.
+    /// The number of batch headers in the frame. `encode` ignores this field, and derives the number from its `headers` argument.
     pub count: u32,
 }
 
@@ -92,7 +96,7 @@ pub enum FrameError {
 }
 
 impl Frame {
-    /// Encodes the frame with the last `HEADERS_MAX` of `headers`, which must be in ascending order.
+    /// Encodes the frame with the last `HEADERS_MAX` entries of `headers`, which must be ordered by ascending index.
     pub fn encode(&self, headers: &VecDeque<Entry>) -> Block {
         let mut block = BlockMut::zeroed(PAGE);
         let out = block.bytes_mut();
@@ -126,7 +130,8 @@ impl Frame {
         block.freeze()
     }
 
-    /// Decodes a page of a header zone. Does not check for a misdirected write.
+    /// Decodes a page of a header zone. The caller must compare `file` and `slot` with the page's location to detect a
+    /// misdirected write.
     pub fn decode(page: &[u8]) -> Result<Frame, FrameError> {
         let Some(page) = page.first_chunk::<PAGE>() else { return Err(FrameError::Damaged) };
         let u16_at = |offset: usize| u16::from_le_bytes(page[offset..offset + 2].try_into().unwrap());

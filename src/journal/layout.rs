@@ -19,19 +19,19 @@ pub struct Params {
     pub segment_bytes: u64,
     /// The number of frames in a segment's header zone, including the two state frames.
     pub header_slots: u32,
-    /// The maximum number of batches in flight, and therefore the most that recovery may truncate.
+    /// The maximum number of batches whose writes are in flight. Recovery may therefore discard at most this many as torn writes.
     pub window_batches: u32,
-    /// The maximum number of bytes in flight; a single batch may be larger.
+    /// The maximum number of bytes whose writes are in flight. A single batch may exceed it.
     pub window_bytes: usize,
     /// The number of segment files in a new directory. All except the first start as spares.
     pub segments: u32,
     /// The maximum number of segment files: the log's quota on the disk.
     pub segments_max: u32,
-    /// Additional files beyond `segments_max`, for writes that arrive while a large snapshot is being written. Capacity planning
-    /// ignores them.
+    /// The number of segment files allowed beyond `segments_max`, for writes that arrive while a large snapshot is being written.
+    /// They do not count towards `log_bytes`.
     pub extra_segments: u32,
-    /// The number of free segments that are reserved for batches that free space. The reserve applies once no more files can be
-    /// created.
+    /// The number of free segments that are held back for batches whose commands free disk space. The reserve applies only once
+    /// no more segment files can be created.
     pub reserved_segments: u32,
 }
 
@@ -51,7 +51,8 @@ impl Default for Params {
 }
 
 impl Params {
-    /// Sizes for tests, so small that files are reused often. A segment holds four batches or ten pages.
+    /// Sizes for tests. They are so small that segment files are reused often: a segment holds at most four batches, in ten
+    /// pages.
     pub fn tiny() -> Params {
         Params {
             segment_bytes: 64 << 10,
@@ -79,7 +80,7 @@ impl Params {
         Ok(())
     }
 
-    /// The largest batch that fits a segment.
+    /// The size in bytes of the largest batch that fits into a segment.
     pub fn batch_max(&self) -> usize {
         BATCH_MAX.min(self.body_bytes())
     }
@@ -93,12 +94,13 @@ impl Params {
         (self.segment_bytes / PAGE as u64) as u32
     }
 
-    /// The log's quota, without `extra_segments`.
+    /// The log's quota on the disk, in bytes, without `extra_segments`.
     pub fn log_bytes(&self) -> u64 {
         self.segment_bytes * u64::from(self.segments_max)
     }
 
-    /// The log's quota minus the reserved segments, and minus one segment that a snapshot may free only in part.
+    /// The part of `log_bytes` that ordinary batches can rely on. It excludes the reserved segments, and one more segment because
+    /// a snapshot may make only part of a segment obsolete.
     pub fn usable_bytes(&self) -> u64 {
         self.segment_bytes * u64::from(self.segments_max.saturating_sub(self.reserved_segments + 1).max(1))
     }
@@ -114,7 +116,7 @@ impl Params {
     }
 }
 
-/// The location of a batch on disk. Its body starts at `page`, and its frame is in `slot`.
+/// The location of a batch in the segment file `file`. The batch starts at page `page`, and its frame is in slot `slot`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchLocation {
     pub file: u32,
@@ -131,7 +133,7 @@ impl BatchLocation {
         u64::from(self.slot) * PAGE as u64
     }
 
-    /// Whether this location lies inside a segment of these sizes.
+    /// Whether `slot` is a batch's slot in the header zone, and `page` lies in the body zone, of a segment with these `params`.
     pub fn is_within(self, params: &Params) -> bool {
         (STATE_SLOTS..params.header_slots).contains(&self.slot)
             && (params.header_slots..params.segment_pages()).contains(&self.page)
@@ -157,7 +159,7 @@ pub struct Segment {
 }
 
 impl Segment {
-    /// The slot of `index`, or `None` if this segment's header zone ends before it.
+    /// The slot for the frame of batch `index`, or `None` if that index is outside the range that this segment can hold.
     pub fn slot_of(&self, index: Index, params: &Params) -> Option<u32> {
         let offset = index.0.checked_sub(self.first_index.0)?;
         (offset < u64::from(params.slots())).then(|| STATE_SLOTS + offset as u32)

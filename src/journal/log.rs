@@ -14,11 +14,11 @@ use crate::message::Base;
 use crate::superblock::Superblock;
 use crate::{Batch, BatchHeader};
 
-/// The state of a log index on this node.
+/// What this node knows about the batch at one log index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Slot {
     pub index: Index,
-    /// The batch's header, if any copy of it survived.
+    /// The batch's header, or `None` if no intact copy of it was found on disk.
     pub header: Option<BatchHeader>,
     pub state: SlotState,
 }
@@ -27,11 +27,11 @@ pub struct Slot {
 pub enum SlotState {
     /// The batch is readable and intact.
     Present,
-    /// A batch was written here but cannot be read. The node must never report it as absent, because it may have acknowledged the
-    /// batch. An intact copy or a proof of absence must come from other members.
+    /// A batch was written here but cannot be read. The node must never report the batch as absent, because it may have
+    /// acknowledged it. Other members must either supply an intact copy or prove that the batch was never committed.
     Unknown {
-        /// No record on disk shows that this slot was ever durable, so the slot may hold an unacknowledged write that was torn by
-        /// a power loss.
+        /// True if nothing on disk proves that the batch was ever durable. It may then be an unacknowledged write that a power
+        /// loss has torn.
         torn: bool,
     },
 }
@@ -42,8 +42,8 @@ impl Slot {
     }
 }
 
-/// A slot and its location. The location is `None` if the only evidence of the batch is a watermark, the durable index recorded
-/// on disk.
+/// A slot and the location of its batch. The location is `None` if no frame of the batch survived, and the batch is known to have
+/// existed only because the disk records its index, or a higher one, as durable.
 #[derive(Clone, Copy, Debug)]
 pub struct LogEntry {
     pub slot: Slot,
@@ -69,12 +69,12 @@ pub struct Write {
     pub block: Block,
 }
 
-/// Why a batch cannot be placed.
+/// The reason why a batch cannot be given a location on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PlacementError {
     /// No segment file is free.
     Full,
-    /// The location of a repaired batch is unknown until its neighbour is repaired.
+    /// The location for a repaired batch cannot be inferred until the previous or the next batch has been repaired.
     NeighbourUnknown,
 }
 
@@ -92,15 +92,17 @@ pub struct Log {
     /// The number of segment files created so far.
     pub file_count: u32,
     pub next_sequence: u64,
-    /// The sequence number of the first segment above the base when the log was opened.
+    /// The sequence number of the first segment that held batches above the base when the log was opened. `used_bytes` counts
+    /// from it.
     pub first_sequence: u64,
-    /// The newest batch headers, which the next frames repeat.
+    /// The headers of the newest batches. Each new frame includes a copy of them.
     pub recent_headers: VecDeque<Entry>,
-    /// Every batch up to this index is durable and intact. `Store` advances the index.
+    /// Every batch up to this index is durable and intact. The store stage advances this field.
     pub durable: Index,
-    /// The highest index that recovery found recorded as durable. A damaged batch at or below it was once durable.
+    /// The highest index that the disk recorded as durable, as found by recovery. A damaged batch at or below it is not a torn
+    /// write.
     pub recovered_watermark: Index,
-    /// Every batch up to this index is known to be committed. `Store` advances the index.
+    /// Every batch up to this index is known to be committed. The store stage advances this field.
     pub commit: Index,
 }
 
@@ -188,12 +190,13 @@ impl Log {
         }
     }
 
-    /// The header of an intact batch, with the file and page of its body.
+    /// Returns the header of the batch at `index`, its segment file, and its first page. Returns `None` unless the batch is
+    /// intact.
     pub fn locate_present(&self, index: Index) -> Option<(BatchHeader, u32, u32)> {
         self.locate(index).filter(|_| self.slot(index).is_some_and(Slot::is_present))
     }
 
-    /// Like `locate_present`, but also for a damaged batch.
+    /// Like `locate_present`, but also returns a damaged batch whose header and location are known.
     pub fn locate(&self, index: Index) -> Option<(BatchHeader, u32, u32)> {
         let entry = self.entry(index)?;
         let (header, location) = (entry.slot.header?, entry.location?);
@@ -220,14 +223,15 @@ impl Log {
         (self.segments.len(), self.free_files.len())
     }
 
-    /// The cumulative segment space consumed since the log was opened, including the segments above the base at that time. A
-    /// small batch counts with its slot's share of a segment, and a large batch with its pages. Only a truncation decreases the
-    /// value.
+    /// The segment space in bytes that the log has consumed since it was opened, plus the space that it then used above the base.
+    /// Recycling does not decrease the value; only a truncation does. A segment's consumption is the larger of its used share of
+    /// slots and its used share of pages.
     pub fn used_bytes(&self) -> u64 {
         (self.next_sequence - self.first_sequence) * self.params.segment_bytes - self.segment_free_bytes()
     }
 
-    /// The space left for the log, excluding reserved segments. With `can_grow`, this includes files that can still be created.
+    /// The space left for the log in bytes, excluding reserved segments. If `can_grow` is true, it includes the segment files
+    /// that the quota still allows to be created.
     pub fn free_bytes(&self, can_grow: bool) -> u64 {
         let params = &self.params;
         let creatable_files = if can_grow { params.files_max().saturating_sub(self.file_count) } else { 0 };
@@ -236,8 +240,8 @@ impl Log {
         free_segments * params.segment_bytes + self.segment_free_bytes()
     }
 
-    /// Returns the free space in the current segment. The result is proportional to the share of free slots or of free pages,
-    /// whichever is smaller.
+    /// The free space in the current segment: the segment's size times the fraction of free slots or of free pages, whichever is
+    /// smaller.
     fn segment_free_bytes(&self) -> u64 {
         let Some(segment) = self.segments.back() else { return 0 };
         let used_slot_bytes = self.last_index().next().0.saturating_sub(segment.first_index.0)
@@ -283,12 +287,13 @@ impl Log {
         Ok(writes)
     }
 
-    /// Returns the write of a state frame with the current watermark. It overwrites the older of the two state slots.
+    /// Returns the disk write for a new state frame, which records the current watermark. It replaces the older of the current
+    /// segment's two state frames.
     pub fn state_frame(&mut self) -> Write {
-        let position = self.segments.len() - 1;
-        let slot = self.segments[position].state_slot;
-        self.segments[position].state_slot = 1 - slot;
-        let frame = Frame { slot, ..self.frame(Kind::State, self.last_index(), position) };
+        let segment_index = self.segments.len() - 1;
+        let slot = self.segments[segment_index].state_slot;
+        self.segments[segment_index].state_slot = 1 - slot;
+        let frame = Frame { slot, ..self.frame(Kind::State, self.last_index(), segment_index) };
         Write {
             file: File::Segment(frame.file),
             offset: u64::from(slot) * quorate_base::PAGE as u64,
@@ -296,8 +301,8 @@ impl Log {
         }
     }
 
-    fn frame(&self, kind: Kind, index: Index, position: usize) -> Frame {
-        let segment = &self.segments[position];
+    fn frame(&self, kind: Kind, index: Index, segment_index: usize) -> Frame {
+        let segment = &self.segments[segment_index];
         Frame {
             cluster: self.superblock.cluster,
             node: self.superblock.node,
@@ -314,7 +319,7 @@ impl Log {
         }
     }
 
-    /// The location after the last batch, or `None` if the batch does not fit into the current segment.
+    /// The location for appending batch `index` of `length` bytes, or `None` if that batch does not fit into the current segment.
     fn next_location(&self, index: Index, length: u32) -> Option<BatchLocation> {
         let segment = self.segments.back()?;
         let page = match self.entries.back() {
@@ -336,7 +341,7 @@ impl Log {
         Some(Segment { file, sequence, first_index, state_slot: 0 })
     }
 
-    /// Returns the writes that restore `batch` in its slot. The batch must satisfy `matches_slot`.
+    /// Returns the disk writes that restore the lost `batch` in its slot. The caller must have checked it with `matches_slot`.
     pub fn repair(&mut self, batch: &Batch) -> Result<Vec<Write>, PlacementError> {
         let header = *batch.header();
         let location = match self.entry(header.index).expect("checked by the caller").location {
@@ -369,16 +374,23 @@ impl Log {
             && next_header.is_none_or(|next| next.prev == header.chain)
     }
 
-    /// Re-encodes the frame of a retained batch. The frame repeats the preceding headers, back to the first unknown header.
+    /// Returns the disk write that re-creates the frame of batch `index`. The frame includes the headers of the preceding
+    /// batches, back to the first one whose header or location is unknown.
     pub fn rebuild_frame(&self, index: Index) -> Write {
         let location = self.location(index).expect("only a batch with a location has a frame");
-        let position = self.segment_position(location.file).expect("a location lies in a segment in use");
-        self.frame_write(index, location, position, &self.headers_up_to(index))
+        let segment_index = self.segment_position(location.file).expect("a location lies in a segment in use");
+        self.frame_write(index, location, segment_index, &self.headers_up_to(index))
     }
 
-    /// Returns the write of the frame of batch `index`, whose segment is `self.segments[position]`.
-    fn frame_write(&self, index: Index, location: BatchLocation, position: usize, headers: &VecDeque<Entry>) -> Write {
-        let frame = Frame { slot: location.slot, ..self.frame(Kind::Batch, index, position) };
+    /// Returns the disk write for the frame of batch `index`. The batch lies in `self.segments[segment_index]`.
+    fn frame_write(
+        &self,
+        index: Index,
+        location: BatchLocation,
+        segment_index: usize,
+        headers: &VecDeque<Entry>,
+    ) -> Write {
+        let frame = Frame { slot: location.slot, ..self.frame(Kind::Batch, index, segment_index) };
         Write { file: File::Segment(location.file), offset: location.frame_offset(), block: frame.encode(headers) }
     }
 
@@ -403,7 +415,8 @@ impl Log {
         self.segments.iter().position(|segment| segment.file == file)
     }
 
-    /// Infers the location of a batch from its neighbours. If it fits into no existing segment, the batch gets a new segment.
+    /// Infers where a lost batch was stored, from the locations of the previous and the next batch. If it fits into no existing
+    /// segment, opens a new segment for it.
     fn infer_location(&mut self, index: Index, length: u32) -> Result<BatchLocation, PlacementError> {
         let params = self.params;
         let segment_and_slot =
@@ -422,7 +435,8 @@ impl Log {
                 Some(page) if page >= params.header_slots && page + page_count(length) <= page_limit => {
                     return Ok(BatchLocation { file: segment.file, slot, page });
                 }
-                // The neighbours are inconsistent, or this segment was full and the batch was in another one.
+                // Either the neighbouring batches' locations are inconsistent, or this segment was full and the batch was in
+                // another segment.
                 Some(_) => {}
                 None => return Err(PlacementError::NeighbourUnknown),
             }
@@ -443,7 +457,7 @@ impl Log {
         self.refresh_recent_headers();
     }
 
-    /// Drops all batches: the log continues after `base`.
+    /// Drops all batches, so that the next batch is the one that follows `base`.
     pub fn restart(&mut self, base: Base) {
         assert!(base.index >= self.start.index, "the log restarts at {}, below its start", base.index);
         self.entries.clear();
@@ -454,7 +468,7 @@ impl Log {
         self.refresh_recent_headers();
     }
 
-    /// Frees the segments that hold only batches below `below`. Returns their number.
+    /// Frees the segments that hold only batches with an index below `below`. Returns the number of freed segments.
     pub fn recycle(&mut self, below: Index) -> usize {
         let free_count_before = self.free_files.len();
         // A segment ends where the next one begins.

@@ -1,4 +1,4 @@
-//! The messages between the order stage and the store.
+//! The messages between the order stage and the store stage.
 
 use std::sync::Arc;
 
@@ -15,28 +15,29 @@ pub enum StoreIn {
     Append { epoch: Epoch, batch: Batch },
     /// Drop all batches above `after`. The store waits for writes in flight, and appends nothing until the truncation completes.
     Truncate { epoch: Epoch, after: Index },
-    /// All batches up to this index are committed. Later frames record the index for the next startup.
+    /// All batches up to this index are committed. The store records the index in later frames, so that it is known after a
+    /// restart.
     Committed(Index),
     /// Persist the hard state in the superblock.
     SaveHardState(HardState),
-    /// Read about `bytes` of batches, starting at the index `from`. The batches are for a lagging follower or for this node's
-    /// apply stage.
+    /// Read batches with a total size of about `bytes`, starting at the index `from`. They are needed by a lagging follower or by
+    /// this node's apply stage.
     Fetch { request_id: u64, from: Index, bytes: usize },
-    /// An intact copy of a batch that is damaged on this disk, to be rewritten in place.
+    /// Overwrite a batch that is damaged on this disk with this intact copy.
     Repair { batch: Batch },
-    /// Batches below this index are no longer needed: recycle whole segments.
+    /// The batches below this index are no longer needed. Free the segments that hold only such batches.
     Recycle { below: Index },
     /// Start an empty log after `base`, because a snapshot has replaced this node's state.
     ResetLog {
         epoch: Epoch,
         base: Base,
-        /// The configuration in effect at `base`. The superblock must record both atomically.
+        /// The membership in effect at `base`. The superblock must record it atomically with `base`.
         config: Membership,
         config_index: Index,
     },
-    /// Keep the newest root file for this index, and delete the older file.
+    /// If this index has two root files, keep the newer one and delete the older one.
     SnapshotKeep { index: Index },
-    /// Delete the newest root file for this index, and keep the older one.
+    /// Delete the newest root file of this index. An older root file of the same index is kept.
     SnapshotDiscard { index: Index },
     /// Delete all root files of this index.
     SnapshotRemove { index: Index },
@@ -51,27 +52,32 @@ pub enum StoreIn {
     },
     /// Write the next extent of the checkpoint.
     WriteExtent { index: Index, number: u64, block: Block },
-    /// Write the root that lists `extents`, all of which must be durable. The response is `SnapshotSealed`.
+    /// Write the checkpoint's root file. `extents` are the numbers of its extents, which must all be durable. The response is
+    /// `SnapshotSealed`.
     CheckpointRoot { base: Base, extents: Vec<u64>, manifest: Vec<u8> },
-    /// Read a range of the checkpoint's stream. The response is `PagesBytes`.
+    /// Read `len` bytes at `offset` in the checkpoint's stream, the byte range that its numbered extents form. The response is
+    /// `PagesBytes`.
     PagesRead { request_id: u64, root: Arc<Root>, offset: u64, len: usize },
-    /// Set the checkpoint that the scrubber checks. This is the checkpoint from which the state reads its pages, if there is one.
+    /// Set the checkpoint that the background scrubber checks for damage: the one from which the state loads its leaves, or
+    /// `None` if there is none.
     Scrub(Option<Arc<Root>>),
-    /// Write this checkpoint at full speed. `None` applies to all checkpoints and is used at shutdown.
+    /// Write the checkpoint at `index` without a rate limit. If `index` is `None`, which is used at shutdown, this applies to all
+    /// checkpoints.
     Unthrottle { index: Option<Index> },
 }
 
 /// Responses from the store stage to the order stage, which forwards the responses about snapshots to the apply stage.
 #[derive(Debug)]
 pub enum StoreOut {
-    /// Every batch up to `up_to` is durable, and the last of them was written for `epoch`. `used_bytes` is the value of
-    /// `Log::used_bytes`.
+    /// Every batch up to `up_to` is durable. `epoch` comes from the `Append` of the last of these batches, and `used_bytes` is
+    /// the value of `Log::used_bytes`.
     Durable { epoch: Epoch, up_to: Index, used_bytes: u64 },
     /// The response to `Truncate`.
     Truncated { epoch: Epoch, after: Index },
     /// The response to `SaveHardState`.
     HardStateSaved(HardState),
-    /// The response to `Fetch`. It has fewer batches than requested at the end of the log, and before a damaged batch.
+    /// The response to `Fetch`. The batches stop early at the end of the log, or before a damaged batch, whose index is then in
+    /// `damaged`.
     Fetched { request_id: u64, batches: Vec<Batch>, damaged: Option<Index> },
     /// The response to `Repair`.
     Repaired { index: Index },
@@ -83,14 +89,17 @@ pub enum StoreOut {
     ExtentDamaged(Extent),
     /// The response to `PagesRead`. `bytes` is empty if the read failed.
     PagesBytes { request_id: u64, bytes: Vec<u8> },
-    /// The root that the following `SnapshotSealed` refers to. Its extents stay pinned while any reference to it exists.
+    /// The root of the checkpoint that the next `SnapshotSealed` reports. Its extents are not overwritten while any reference to
+    /// it exists.
     RootWritten(Arc<Root>),
     /// The response to `CheckpointRoot`.
     SnapshotSealed { index: Index, verified: bool },
-    /// Whether only the reserved segments are left, because the disk or the quota is full. New client writes are held back until
-    /// `false` is sent. The reserve serves commands in progress and commands that free space.
+    /// Whether the log has only its reserved segments left, because the disk or the quota is full. New client writes are held
+    /// back until `LogFull(false)` follows. The reserved segments are for commands already in progress, and for commands that
+    /// free space.
     LogFull(bool),
-    /// Whether other files have filled the file system, so that a segment or snapshot within this node's quota did not fit.
+    /// Whether unrelated files have filled the file system, so that a segment or snapshot could not be written although it was
+    /// within this node's quota.
     DiskFull(bool),
     /// The disk has failed. The store has stopped.
     Failed(DiskFault),
@@ -99,18 +108,18 @@ pub enum StoreOut {
 /// The consensus state that the superblock persists.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
-    /// The highest epoch that this node has promised, like Raft's `currentTerm`. The node does not accept messages of lower
+    /// The highest epoch that this node has seen, like Raft's `currentTerm`. The node has promised to reject messages of lower
     /// epochs.
     pub promised: Epoch,
-    /// The candidate that this node voted for in `promised`.
+    /// The candidate that this node has voted for in the epoch `promised`.
     pub vote: Option<MemberId>,
     /// The epoch of the last batch on this disk when the hard state was saved.
     pub last_epoch: Epoch,
     /// The commit index, capped at this disk's durable index.
     pub commit: Index,
-    /// The snapshot at which the log starts.
+    /// The position of the snapshot after which the log starts.
     pub base: Base,
-    /// The newest configuration known to be committed, and the index of its batch.
+    /// The newest membership that is known to be committed. `config_index` is the index of the batch that holds it.
     pub config: Membership,
     pub config_index: Index,
     /// Identifies this data directory.
@@ -124,12 +133,12 @@ pub struct Base {
     pub index: Index,
     pub epoch: Epoch,
     pub chain: Chain,
-    /// The batch's cluster time, from which the clock continues.
+    /// The cluster time of that batch. After a restart, the cluster time continues from this value.
     pub ticks: Nanos,
 }
 
 impl Base {
-    /// The base just after the batch with this header.
+    /// The base of a log that begins after the batch with this header.
     pub fn from_header(header: &BatchHeader) -> Base {
         Base { index: header.index, epoch: header.epoch, chain: header.chain, ticks: header.ticks }
     }

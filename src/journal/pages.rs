@@ -1,16 +1,16 @@
 //! Page files, and the root file that makes a checkpoint valid.
 //!
-//! Page files consist of equally sized *slots*, each of which can hold one extent of the checkpoint stream. A checkpoint's
-//! [`Root`] maps its extents to slots. The root file is named `snapshot-INDEX`, and has the same footer as a
-//! snapshot. A slot is free if no root on disk lists it.
+//! Page files consist of equally sized *slots*, each of which can hold one extent of a checkpoint. In the order of their numbers,
+//! the extents form the checkpoint's *stream* of bytes. The checkpoint's [`Root`] maps its extents to slots. The root file is
+//! named `snapshot-INDEX`, and has the same footer as a snapshot. A slot is free if no root on disk lists it.
 //!
 //! ```text
 //! root   0 magic u32 | 4 version u16 | 6 zero u16 | 8 index u64 | 16 extent size u32 | 20 extents u32 | 24 manifest length u32
 //!       28 zero u32 | 32 crc u32 of the body | 36 crc u32 of bytes 0..36 | 40 extents | manifest
 //! extent 0 number u64 | 8 checksum u64 | 16 slot u32
 //! ```
-//! The header has the same magic and checksum layout as a snapshot chunk, so an older build reports a newer format instead of
-//! damage.
+//! The root's header has the same magic number and checksum layout as a snapshot's chunks. An older build therefore reports an
+//! unknown format instead of damage.
 
 use quorate_base::ports::File;
 use quorate_base::{Block, BlockMut, Index, PAGE, checksum};
@@ -23,13 +23,14 @@ pub const VERSION: u16 = 6;
 const HEADER_BYTES: usize = 40;
 const EXTENT_ENTRY_BYTES: usize = 20;
 
-/// The maximum extent size. A log write that queues behind such an extent waits about a millisecond on a 250 MB/s disk.
+/// The maximum size of an extent, in bytes. It is small enough that a log write queued behind an extent waits only about a
+/// millisecond on a 250 MB/s disk.
 pub const EXTENT_MAX: u64 = 256 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Extent {
     pub number: u64,
-    /// The checksum of the whole extent, including bytes that are no longer live.
+    /// The checksum of the whole extent, including any leaves in it that later checkpoints have replaced.
     pub checksum: u64,
     pub slot: u32,
 }
@@ -40,7 +41,7 @@ pub struct Root {
     pub extent_bytes: u64,
     /// The extents, sorted by number.
     pub extents: Vec<Extent>,
-    /// The checkpoint's manifest, which is opaque to this crate.
+    /// The description of the checkpoint's contents, which the crate `state` encodes. It is opaque to this crate.
     pub manifest: Vec<u8>,
 }
 
@@ -133,7 +134,8 @@ impl Root {
         self.extents.binary_search_by_key(&number, |extent| extent.number).ok().map(|index| self.extents[index])
     }
 
-    /// Maps a range of the stream to disk reads. Returns `None` if the range overlaps an extent that this root does not list.
+    /// Maps `len` bytes at `position` in the checkpoint's stream to disk reads. Returns `None` if the range overlaps an extent
+    /// that this root does not list.
     pub fn plan_reads(&self, mut position: u64, len: usize) -> Option<Vec<AlignedRead>> {
         let (extent_bytes, end, mut reads) = (self.extent_bytes, position + len as u64, Vec::new());
         while position < end {
@@ -154,7 +156,7 @@ impl Root {
 pub struct AlignedRead {
     pub file: File,
     pub offset: u64,
-    /// The length of the read, in bytes.
+    /// The length of the disk read in bytes, which is a multiple of the page size.
     pub aligned_len: usize,
     pub skip: usize,
     pub len: usize,

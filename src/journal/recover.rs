@@ -1,17 +1,19 @@
-//! Log recovery. Classifies each slot on disk, which determines what this node may report about it to its peers.
+//! Log recovery. It classifies each slot on disk, and so determines what this node may tell its peers about that slot.
 //!
-//! A slot is *present* if its body is intact and matches the latest frame. A slot is *truncated*, with everything after it, only
-//! if a power loss explains the damage. That requires a bad body and a bad frame, above every durable watermark and within the
-//! in-flight window. Any other damaged slot is *unknown*, and the node never reports it as absent. A sole voter has no other
-//! copy, so it truncates an unknown slot above the watermark and fails to start on one below it.
+//! A slot is *present* if its body is intact and matches the latest frame. A slot is *truncated*, along with all later slots,
+//! only if a power loss explains the damage: both its body and its frame are bad, and it lies above the watermark (the highest
+//! index recorded as durable) by at most `Params::window_batches`. Any other damaged slot is *unknown*, and the node never
+//! reports it as absent. A sole voter cannot fetch another copy. It therefore also truncates a slot in that window whose frame is
+//! intact, and otherwise refuses to start unless a snapshot covers the slot.
 //!
 //! A batch below the watermark with an intact frame counts as present without reading its body, because the disk has confirmed
 //! both as durable. Later corruption is detected when the body is next read, for the apply stage or for a lagging follower. This
 //! saves seconds at startup, since gigabytes of log may be retained for followers. Tools read every body. A sole voter reads
 //! every body that no snapshot covers, because it cannot fetch another copy.
 //!
-//! Opening rewrites damaged frames of intact bodies, then the superblock, with a new boot count and a new era that begins at
-//! the end of this log. A crash between any two of these writes does not change what the next recovery decides.
+//! `open` first rewrites the damaged frames of intact bodies. It then writes the superblock with a new boot count, and with a new
+//! era (see `Frame::era`) that begins at the end of the recovered log. A crash between any two of these writes does not change
+//! what the next recovery decides.
 
 use std::collections::BTreeSet;
 
@@ -34,12 +36,12 @@ pub struct OpenedJournal {
     pub hard_state: HardState,
     /// The recovered log, to be passed to `Store::new`.
     pub log: Log,
-    /// The indexes of all snapshot files, sealed or not. `snapshot::read_verified` verifies them.
+    /// The indexes of all snapshot files, including incomplete ones. Use `snapshot::read_verified` to check a file.
     pub snapshots: Vec<Index>,
     pub report: RecoveryReport,
 }
 
-/// Recovery's findings, for the operator's log.
+/// What recovery has found. The node writes it to its diagnostic log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryReport {
     pub segments: usize,
@@ -59,21 +61,21 @@ pub struct RecoveryReport {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Truncation {
     pub after: Index,
-    /// The number of dropped slots, from the first damaged slot to the last known slot.
+    /// The number of dropped slots, from the first damaged slot to the last slot that any frame refers to.
     pub slots: u64,
-    /// Whether the first dropped slot had an intact frame, so that it may once have been complete. Only a sole voter truncates
-    /// such a slot.
+    /// Whether the first dropped slot had an intact frame, in which case its batch may have been completely written. Only a sole
+    /// voter truncates such a slot.
     pub had_intact_frame: bool,
 }
 
-/// The expected owner of the directory. A field that is `None` is not checked.
+/// The cluster and node to which the data directory must belong. A field that is `None` is not checked.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ExpectedOwner {
     pub cluster: Option<ClusterId>,
     pub node: Option<NodeId>,
 }
 
-/// Recovery's decisions about a disk. Nothing has been written yet.
+/// What recovery has found on a disk and would do with it. Making the plan writes nothing.
 #[derive(Debug)]
 pub struct RecoveryPlan {
     pub superblock: Superblock,
@@ -81,7 +83,7 @@ pub struct RecoveryPlan {
     pub files: Vec<FileScan>,
     pub snapshots: Vec<Index>,
     pub report: RecoveryReport,
-    /// Present batches whose own frame is damaged.
+    /// The indexes of the intact batches whose own frame is damaged.
     frames_to_repair: Vec<Index>,
     /// Intact bodies of truncated batches that could be mistaken for the continuation of the log.
     stale_bodies: Vec<BatchLocation>,
@@ -89,8 +91,8 @@ pub struct RecoveryPlan {
     orphan_files: Vec<File>,
 }
 
-/// Opens a data directory for a new boot. Recovers the log, repairs damaged frames, and increments the boot count. `random` must
-/// be a fresh random number.
+/// Opens a data directory for a new boot. Recovers the log, repairs damaged frames, and raises the boot count. `random` must be a
+/// fresh random number, from which `BootCount::next` derives the new count.
 pub fn open(
     disk: &mut impl BlockingDisk,
     params: &Params,
@@ -105,14 +107,15 @@ pub fn open(
     for file in orphan_files {
         disk.remove(file)?;
     }
-    // Repair the frames before `begin_era` below starts a new era (see `Frame::era`). From then on, every batch needs its own
-    // frame. Otherwise recovery could take the stale frame of a truncated batch for that batch's frame.
+    // Repair the frames before `begin_era` below starts a new era (see `Frame::era`). From then on, every batch needs an intact
+    // frame of its own. Otherwise the next recovery could mistake the stale frame of a truncated batch at the same index for its
+    // frame.
     for index in frames_to_repair {
         let write = log.rebuild_frame(index);
         disk.write(write.file, write.offset, &write.block)?;
     }
-    // Erase truncated batches so that they cannot reappear. In the current era a later frame overrides them, but that frame will
-    // be invalid in the next era.
+    // Erase the bodies of truncated batches, so that they cannot reappear at the end of the log. So far a later frame has marked
+    // them as replaced, but that frame will not be valid in the new era.
     for location in stale_bodies {
         disk.write(File::Segment(location.file), location.body_offset(), &BlockMut::zeroed(PAGE).freeze())?;
     }
@@ -135,8 +138,8 @@ pub fn examine(disk: &mut impl BlockingDisk, params: &Params, owner: ExpectedOwn
     plan_recovery(disk, params, owner, false)
 }
 
-/// Scans the disk and decides how to recover it, without writing. With `trust_frames`, skips the bodies that have an intact frame
-/// and are known to have been durable.
+/// Scans the disk and decides how to recover it, without writing. If `trust_frames` is true, does not read the bodies of batches
+/// that have an intact frame and are known to have been durable.
 fn plan_recovery(
     disk: &mut impl BlockingDisk,
     params: &Params,
@@ -256,8 +259,8 @@ struct SlotClassifier<'a, M> {
     superblock: &'a Superblock,
     params: &'a Params,
     scan: &'a LogScan,
-    /// For a sole voter, the index of its newest snapshot. A damaged batch up to this index is not lost, because the snapshot
-    /// covers it. Nor is it a torn write, because snapshots are made from durable batches.
+    /// For a sole voter, the index of its newest snapshot, and otherwise 0. A damaged batch up to this index loses no data,
+    /// because the snapshot covers it. It cannot be a torn write either, because snapshots are made only from durable batches.
     snapshot_index: Index,
     disk: BufferedReader<'a, M>,
     /// Up to this index, recovery does not read a body whose frame is intact.
@@ -273,8 +276,8 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
         Ok(verdict)
     }
 
-    /// Recovers the batches that the snapshot covers, which are kept for lagging followers. Walks backwards and stops at the
-    /// first damage.
+    /// Recovers the batches up to `base`. The snapshot covers them, but they are kept for lagging followers. Walks backwards from
+    /// `base`, and stops at the first damaged batch.
     fn classify_below_base(&mut self, base: Base, verdict: &mut Verdict) {
         let mut index = base.index;
         let mut chain = base.chain;
@@ -290,7 +293,7 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
             chain = record.header.prev;
             index = index.prev();
         }
-        // The oldest batch only supplies the index, epoch and chain at which the log starts.
+        // Drop the oldest batch, and use its header as the position after which the log starts.
         if let Some(oldest_entry) = entries.pop() {
             let header = oldest_entry.slot.header.expect("a present slot has a header");
             verdict.frames_to_repair.retain(|&index| index != header.index);
@@ -315,7 +318,7 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
                     Some(record)
                 }
                 Some(_) => None,
-                // No frame records this index, but the body may still be on disk after its predecessor.
+                // No frame records this index, but the batch may still be on disk directly after the previous batch.
                 None => self.find_unframed_batch(index, chain, verdict),
             };
             if let Some(record) = intact_record {
@@ -354,7 +357,7 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
         }
     }
 
-    /// Whether the superblock lists this node as the only voter, and the log has no later configuration.
+    /// Whether the superblock lists this node as the only voter, and the log has no later membership change.
     fn is_sole_voter(&self) -> bool {
         let config_index = self.superblock.hard_state.config_index;
         let is_later_config =
@@ -370,8 +373,8 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
         header.index == index && chain.is_none_or(|chain| chain == header.prev)
     }
 
-    /// Whether the body on disk matches `record`. Configuration batches are always read, because startup needs them and nothing
-    /// else would detect the damage.
+    /// Whether the body on disk matches `record`. A body up to `trusted_index` is normally not read. A batch with a membership
+    /// change is always read, because startup needs its contents and nothing else would detect damage in time.
     fn is_body_intact(&mut self, record: &BatchRecord) -> bool {
         let is_trusted = record.header.index <= self.trusted_index && self.has_own_frame(record);
         if is_trusted && record.header.flags & flag::CONFIG == 0 {
@@ -381,8 +384,8 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
         disk_header.is_some_and(|header| header == record.header)
     }
 
-    /// Returns the header of the intact batch at `location`, if the batch belongs to this cluster and the slot belongs to
-    /// `index`.
+    /// Reads and verifies the batch at `location`, and returns its header. Returns `None` if the batch is damaged or belongs to
+    /// another cluster, or if the location's slot is not the slot for `index`.
     fn verify_body(&mut self, index: Index, location: BatchLocation) -> Option<BatchHeader> {
         let (file, end) = (File::Segment(location.file), self.params.segment_pages());
         let file_scan = self.scan.files.iter().find(|file_scan| file_scan.file == location.file)?;
@@ -397,8 +400,8 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
         (header.cluster == self.superblock.cluster).then(|| Batch::verify(batch).ok())?
     }
 
-    /// Looks for a batch that no surviving frame records. Such a batch lies either after its predecessor or at the start of a
-    /// segment that begins with `index`.
+    /// Looks for the batch `index` although no surviving frame records it. It can lie either directly after the previous batch,
+    /// or at the start of a segment that begins with `index`.
     fn find_unframed_batch(&mut self, index: Index, chain: Option<Chain>, verdict: &Verdict) -> Option<BatchRecord> {
         let expected_chain = self.scan.records.get(&index.next()).map(|record| record.header.prev);
         self.candidate_locations(index, verdict).into_iter().find_map(|location| {
@@ -425,7 +428,7 @@ impl<M: BlockingDisk> SlotClassifier<'_, M> {
         locations
     }
 
-    /// Finds the leftover bodies of truncated batches just after the end of the log.
+    /// Finds bodies of truncated batches that are still on disk at the locations where the log would continue.
     fn find_stale_bodies(&mut self, verdict: &Verdict) -> Vec<BatchLocation> {
         let last_index = verdict.entries.last().map_or(verdict.start.index, |entry| entry.slot.index);
         let chain = verdict.entries.last().map_or(Some(verdict.start.chain), |entry| Some(entry.slot.header?.chain));
@@ -452,9 +455,9 @@ fn build_log(superblock: Superblock, params: &Params, scan: &LogScan, verdict: &
         // Consecutive batches occupy consecutive slots, so the index and slot of any one batch give the file's first index.
         let entry = verdict.entries.iter().find(|entry| entry.is_in_file(file)).expect("the segment holds a batch");
         let slot = entry.location.expect("the entry is in a file").slot;
-        let first = Index(entry.slot.index.0 + u64::from(STATE_SLOTS) - u64::from(slot));
+        let first_index = Index(entry.slot.index.0 + u64::from(STATE_SLOTS) - u64::from(slot));
         let sequence = match file_scan {
-            Some(scan) if scan.first_index == first => scan.sequence,
+            Some(scan) if scan.first_index == first_index => scan.sequence,
             // All frames of this segment are lost. A new sequence number distinguishes the repaired frames from older ones in the
             // file.
             _ => {
@@ -463,7 +466,7 @@ fn build_log(superblock: Superblock, params: &Params, scan: &LogScan, verdict: &
             }
         };
         let state_slot = file_scan.map_or(0, |scan| 1 - scan.newest_state_slot);
-        segments.push(Segment { file, sequence, first_index: first, state_slot });
+        segments.push(Segment { file, sequence, first_index, state_slot });
     }
     segments.sort_by_key(|segment| segment.first_index);
     let after_base = superblock.hard_state.base.index.next();
@@ -495,8 +498,8 @@ impl Log {
         self.slots().find(|slot| !slot.is_present()).map(|slot| slot.index)
     }
 
-    /// Reads about `max_bytes` of batches, starting at the index `from`, for replay before the event loop runs. Stops at the
-    /// first slot that is not present.
+    /// Reads batches with a total size of about `max_bytes`, starting at the index `from`. Stops at the first slot that is not
+    /// present. The call blocks, so it is meant for the replay before the event loop starts.
     pub fn read(&self, disk: &mut impl BlockingDisk, from: Index, max_bytes: usize) -> Result<Vec<Batch>, DiskFault> {
         let mut batches: Vec<Batch> = Vec::new();
         let (mut index, mut total_bytes) = (from, 0);

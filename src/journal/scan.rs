@@ -13,15 +13,15 @@ use crate::{BatchHeader, OpenError};
 /// The minimum number of bytes that `BufferedReader` reads at once.
 const READ_AHEAD_BYTES: usize = 1 << 20;
 
-/// A run of empty slots counts as the end of the frames if it is this many in-flight windows long. Power loss cannot leave such a
-/// gap.
+/// The scan of a header zone stops after `GAP_WINDOWS * Params::window_batches` consecutive slots without a current frame. A
+/// power loss cannot leave such a long gap between frames.
 const GAP_WINDOWS: u32 = 4;
 
 /// Reads a file's pages through a buffer, so that a log of small batches is not read page by page.
 pub(crate) struct BufferedReader<'a, M> {
     disk: &'a mut M,
     file: File,
-    start: u32,
+    first_page: u32,
     buffered_pages: u32,
     buffer: BlockMut,
     /// The number of pages that could not be read. The reader returns zeros for them, so they count as damaged.
@@ -33,7 +33,7 @@ impl<'a, M: BlockingDisk> BufferedReader<'a, M> {
         BufferedReader {
             disk,
             file: File::Superblock,
-            start: 0,
+            first_page: 0,
             buffered_pages: 0,
             buffer: BlockMut::zeroed(0),
             unreadable_pages: 0,
@@ -43,21 +43,23 @@ impl<'a, M: BlockingDisk> BufferedReader<'a, M> {
     /// Returns `count` pages starting at `page`, or fewer at the end of the file. `file_pages` is the file's length in pages.
     pub fn read_pages(&mut self, file: File, file_pages: u32, page: u32, count: u32) -> &[u8] {
         let count = count.min(file_pages.saturating_sub(page));
-        let is_buffered = file == self.file && page >= self.start && page + count <= self.start + self.buffered_pages;
+        let is_buffered =
+            file == self.file && page >= self.first_page && page + count <= self.first_page + self.buffered_pages;
         if !is_buffered {
-            // A backward scan needs both the preceding pages and the rest of this batch, so centre the buffer on `page`.
-            let is_backward = file == self.file && page < self.start;
+            // When the caller moves backwards, it will need the preceding pages as well as the rest of this batch, so center the
+            // buffer on `page`.
+            let is_backward = file == self.file && page < self.first_page;
             let start = if is_backward { page.saturating_sub((READ_AHEAD_BYTES / PAGE / 2) as u32) } else { page };
             let count = (page - start + count).max((READ_AHEAD_BYTES / PAGE) as u32);
             self.fill(file, start, count.min(file_pages.saturating_sub(start)));
         }
-        let offset = (page - self.start) as usize * PAGE;
+        let offset = (page - self.first_page) as usize * PAGE;
         &self.buffer.bytes()[offset..offset + count as usize * PAGE]
     }
 
     fn fill(&mut self, file: File, page: u32, count: u32) {
         self.file = file;
-        self.start = page;
+        self.first_page = page;
         self.buffered_pages = count;
         let bytes = count as usize * PAGE;
         if self.buffer.len() < bytes {
@@ -83,7 +85,7 @@ impl<'a, M: BlockingDisk> BufferedReader<'a, M> {
 pub(crate) struct BatchRecord {
     pub header: BatchHeader,
     pub location: BatchLocation,
-    /// The era and index of the frame that supplied the record. A higher rank overrides a lower one.
+    /// The era and index of the frame from which this record was taken. If several frames record a batch, the highest pair wins.
     pub rank: (u64, Index),
 }
 
@@ -96,17 +98,17 @@ pub struct FileScan {
     pub first_index: Index,
     pub frames: u32,
     pub bad_frames: u32,
-    /// The state slot with the newest intact state frame.
+    /// Which of the two state slots holds the newest intact state frame.
     pub newest_state_slot: u32,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct LogScan {
     pub files: Vec<FileScan>,
-    /// All known eras, ascending, with the index after which each began.
+    /// All known eras (see `Frame::era`), each with the log index after which it began.
     pub eras: BTreeMap<u64, Index>,
     pub records: BTreeMap<Index, BatchRecord>,
-    /// For each index whose own frame is intact, the frame's era and the batch's chain hash.
+    /// For each batch whose own frame is intact: the frame's era and the batch's chain hash, by the batch's index.
     pub own_frames: BTreeMap<Index, (u64, Chain)>,
     /// The chain hashes of truncated batches.
     pub truncated_chains: HashSet<Chain>,
@@ -121,17 +123,18 @@ pub(crate) struct LogScan {
 }
 
 impl LogScan {
-    /// The highest index for which frames of `era` are still valid, which is the lowest start of any later era.
+    /// The highest index up to which the frames of `era` are still valid. It is the lowest index after which any later era began.
     pub fn era_end(&self, era: u64) -> Index {
         self.eras.range(era + 1..).map(|(_, &era_start)| era_start).min().unwrap_or(Index(u64::MAX))
     }
 }
 
-/// Reads the header zones of all segment files. Without `full_scan`, each zone is read only up to the end of its frames.
+/// Reads the header zones of all segment files. Unless `full_scan` is true, each zone is read only up to the end of its frames.
 ///
-/// Frames are written in slot order, so a long run of slots without a current frame marks the end, unless the disk lost more
-/// adjacent writes than were ever in flight. Two rules cover that case. If the first frames of another segment refer to a skipped
-/// slot, the whole zone is read. The newest segment has no successor, so it is always read completely.
+/// Frames are written in slot order, so a long run of slots without a current frame normally marks the end. It does not if the
+/// disk has lost more adjacent writes than were ever in flight, so two rules cover that case. A zone is read completely if the
+/// first frames of another segment refer to one of its unread slots. The newest segment has no successor that could do so, and is
+/// therefore always read completely.
 pub(crate) fn scan_log(
     disk: &mut impl BlockingDisk,
     superblock: &Superblock,
@@ -148,7 +151,7 @@ pub(crate) fn scan_log(
     let max_sequence = zones.iter().map(|zone| zone.scan.sequence).max().unwrap_or_default();
     for i in 0..zones.len() {
         let zone = &zones[i];
-        let is_complete = zone.end == params.header_slots;
+        let is_complete = zone.end_slot == params.header_slots;
         let is_newest = zone.scan.sequence == max_sequence;
         if !is_complete && (is_newest || zones.iter().any(|other| other.references_unread_slot_of(zone))) {
             zones[i] = read_frames(&mut reader, superblock, params, zone.scan.file, u32::MAX)?;
@@ -176,28 +179,28 @@ pub(crate) fn scan_log(
 
 type Headers = Vec<(BatchHeader, BatchLocation)>;
 
-/// The frames of a segment file that have its newest sequence number.
+/// The *current* frames of a segment file, which are those with the file's highest sequence number.
 struct HeaderZone {
     scan: FileScan,
     frames: Vec<(Frame, Headers)>,
     /// The first slot that was not read.
-    end: u32,
+    end_slot: u32,
 }
 
 impl HeaderZone {
-    /// Whether the first frames of this segment record a current batch of `other` in a slot that was not read.
+    /// Whether the first frames of this segment locate a batch in `other`, in a slot that the scan of `other` has not read.
     fn references_unread_slot_of(&self, other: &HeaderZone) -> bool {
         let mut headers = self.frames.iter().take(HEADERS_MAX).flat_map(|(_, headers)| headers);
         let (file, first_index) = (other.scan.file, other.scan.first_index.0);
         headers.any(|(header, location)| {
             location.file == file
-                && location.slot >= other.end
+                && location.slot >= other.end_slot
                 && header.index.0 + u64::from(STATE_SLOTS) == first_index + u64::from(location.slot)
         })
     }
 }
 
-/// Reads a file's header zone, stopping after `max_gap` slots without a current frame. Reads all slots if it finds any damage.
+/// Reads a file's header zone. Stops after `max_gap` consecutive slots without a current frame, unless it has found damage.
 fn read_frames<M: BlockingDisk>(
     reader: &mut BufferedReader<M>,
     superblock: &Superblock,
@@ -209,12 +212,12 @@ fn read_frames<M: BlockingDisk>(
     let empty_scan = FileScan { file, newest_state_slot: 1, ..FileScan::default() };
     let mut scan = empty_scan;
     let mut frames: Vec<(Frame, Headers)> = Vec::new();
-    let unreadable_pages = reader.unreadable_pages;
-    // The slot after the last current frame.
+    let unreadable_pages_before = reader.unreadable_pages;
+    // The slot that follows the last current frame so far.
     let mut gap_start = 0;
     for slot in 0..params.header_slots {
-        if slot - gap_start >= max_gap && scan.bad_frames == 0 && reader.unreadable_pages == unreadable_pages {
-            return Ok(HeaderZone { scan, frames, end: slot });
+        if slot - gap_start >= max_gap && scan.bad_frames == 0 && reader.unreadable_pages == unreadable_pages_before {
+            return Ok(HeaderZone { scan, frames, end_slot: slot });
         }
         let page = reader.read_pages(segment, params.segment_pages(), slot, 1);
         let offset = u64::from(slot) * PAGE as u64;
@@ -260,7 +263,7 @@ fn read_frames<M: BlockingDisk>(
         let headers = frame.headers(page).collect();
         frames.push((frame, headers));
     }
-    Ok(HeaderZone { scan, frames, end: params.header_slots })
+    Ok(HeaderZone { scan, frames, end_slot: params.header_slots })
 }
 
 fn newest_state_rank(frames: &[(Frame, Headers)]) -> (u64, Index) {

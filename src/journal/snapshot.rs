@@ -1,4 +1,5 @@
-//! The footer of a snapshot file, which consists of a seal and a trailer with the lengths and hashes of the contents.
+//! The footer of a snapshot file. It consists of a *seal*, which records the snapshot's log position, and a trailer with the
+//! lengths and hashes of the data and the seal.
 //!
 //! ```text
 //! data (as given) | zeros to a page | seal bytes (as given) | zeros to a page | trailer, one page
@@ -70,8 +71,8 @@ impl Trailer {
         block.freeze()
     }
 
-    /// Returns `Ok(None)` if the page is not a valid trailer. For an unknown format, the error holds its version and the build
-    /// that wrote it.
+    /// Decodes the last page of a snapshot file. Returns `Ok(None)` if the page is not a valid trailer. If the trailer has an
+    /// unknown format, the error holds the format version and the build that wrote the file.
     pub fn decode(page: &[u8]) -> Result<Option<Trailer>, (u16, Build)> {
         let Some(page) = page.first_chunk::<PAGE>() else { return Ok(None) };
         let u64_at = |offset: usize| u64::from_le_bytes(page[offset..offset + 8].try_into().unwrap());
@@ -122,7 +123,7 @@ pub fn encode_seal(base: &Base) -> Block {
 
 const SEAL_BYTES: usize = 40;
 
-/// Decodes a seal. Returns `None` for a seal of an earlier format, which does not contain the base.
+/// Decodes a seal. Returns `None` for a seal in an earlier format, which does not record the log position.
 pub fn decode_seal(seal: &[u8]) -> Option<Base> {
     let seal: &[u8; SEAL_BYTES] = seal.try_into().ok()?;
     let u64_at = |offset: usize| u64::from_le_bytes(seal[offset..offset + 8].try_into().unwrap());
@@ -138,11 +139,12 @@ pub fn round_up_to_page(bytes: u64) -> u64 {
     bytes.div_ceil(PAGE as u64).saturating_mul(PAGE as u64)
 }
 
-/// The trailer and seal of a snapshot file. The file was complete once. Later damage is found when it is loaded.
+/// The trailer and seal of a snapshot file. They show that the file was once complete, but its data has not been checked for
+/// later damage.
 #[derive(Clone, Copy, Debug)]
 pub struct SealedSnapshot {
     pub trailer: Trailer,
-    /// The position at which the log continues. `None` for seals of an earlier format.
+    /// The log position that the snapshot covers, or `None` if the seal has an earlier format.
     pub base: Option<Base>,
 }
 
@@ -218,8 +220,9 @@ fn read_trailer(disk: &mut impl BlockingDisk, cluster: ClusterId, file: File) ->
     Ok((trailer, seal))
 }
 
-/// Reads the snapshot at an index completely, passes its data to `on_data` piece by piece, and verifies it. The caller must not
-/// use the data until this function returns `Ok`. If the index has two files, the function reads the intact file.
+/// Reads the whole snapshot at `index`, passes its data to `on_data` piece by piece, and verifies it. The caller must not rely on
+/// the data until this function has returned `Ok`. If the index has two files, the function uses the alternative file if that is
+/// intact.
 pub fn read_verified(
     disk: &mut impl BlockingDisk,
     cluster: ClusterId,

@@ -1,9 +1,9 @@
 //! The superblock holds a node's durable metadata. The file stores the last two generations, with two copies each.
 //!
-//! A new generation overwrites the older pair, one copy at a time, and contains the hash of its predecessor. A crash therefore
-//! tears at most one copy and leaves the previous generation intact. The newest generation stays readable even if one more copy
-//! is damaged. Writing both copies at once would save a flush, but a torn pair plus one corrupt copy would make the newest
-//! generation ambiguous.
+//! A new generation overwrites the two copies of the older generation, one copy at a time, and contains the hash of its
+//! predecessor. A crash therefore tears at most one copy, and leaves the previous generation intact. The newest generation stays
+//! readable even if one more copy is damaged. Writing both copies at once would save a flush, but two torn copies plus one
+//! corrupt copy would leave recovery unable to tell which generation is the newest.
 
 use quorate_base::ports::{BlockingDisk, File};
 use quorate_base::{
@@ -15,7 +15,7 @@ use crate::OpenError;
 use crate::layout::Params;
 use crate::message::{Base, HardState};
 
-/// The size of one copy. It fits 16 members with keys and 255-byte addresses, and a plan of 12 steps.
+/// The size of one copy. It is large enough for 16 members with keys and 255-byte addresses, and a membership `Plan` of 12 steps.
 pub const COPY_BYTES: usize = 2 * PAGE;
 pub const COPIES: usize = 4;
 pub const FILE_BYTES: u64 = (COPY_BYTES * COPIES) as u64;
@@ -24,9 +24,10 @@ const MAGIC: u32 = u32::from_le_bytes(*b"QSUP");
 /// Version 3 added the build that wrote the copy.
 pub const VERSION: u16 = 3;
 const ERAS_OFFSET: usize = 224;
-/// How many earlier eras are kept.
+/// The maximum length of `Superblock::older_eras`.
 const ERAS_MAX: usize = 8;
-/// This offset is the same in every format version, so any build can report which build wrote the file.
+/// Where a copy records the build that wrote it. The offset is the same in every format version, so that an error about an
+/// unknown format can name that build.
 const BUILD_OFFSET: usize = ERAS_OFFSET + 16 * ERAS_MAX;
 const FIXED_BYTES: usize = BUILD_OFFSET + 32;
 
@@ -48,17 +49,17 @@ pub struct Superblock {
     pub generation: u64,
     /// The hash of the previous generation.
     pub parent_hash: u128,
-    /// The current era, which began after `era_start`. See `Frame::era`.
+    /// The current era (see `Frame::era`), which began after the index `era_start`.
     pub era: u64,
     pub era_start: Index,
-    /// Earlier eras whose start is below that of every later era. The superblock keeps them because all frames that record them
-    /// may have been overwritten.
+    /// Earlier eras, each with the index after which it began. An era is dropped once a later era begins at or below that index.
+    /// The superblock stores them because all frames that record them may have been overwritten.
     pub older_eras: Vec<(u64, Index)>,
     pub segment_bytes: u64,
     pub header_slots: u32,
     pub window_batches: u32,
-    /// The log up to this index has been released so that its segments can be reused. A change of this field alone does not cause
-    /// a superblock write.
+    /// The batches up to this index are no longer needed, and their segments may have been reused. The field is updated only when
+    /// the superblock is written for another reason.
     pub recycled_index: Index,
     /// All batches up to this index were once durable, so damage to them is corruption and not a torn write.
     pub watermark: Index,
@@ -69,14 +70,14 @@ pub struct Superblock {
     pub build: Build,
 }
 
-/// Why a copy cannot be read.
+/// The reason why a copy of the superblock cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CopyError {
     Blank,
     /// The copy is torn, corrupt, or was not written by quorate.
     BadMagic,
     Damaged,
-    /// An unknown format version, and the build that wrote it.
+    /// The copy has an unknown format. The fields are its format version and the build that wrote it.
     UnsupportedVersion(u16, Build),
 }
 
@@ -196,20 +197,20 @@ impl Superblock {
     }
 
     /// Returns the hash that the next generation stores as `parent_hash`. It is the same for both copies. It excludes the
-    /// members' keys, which were added to the format later.
+    /// members' keys, so that it equals the hash computed by releases whose format had no keys.
     pub fn hash(&self) -> u128 {
         let hard_state = HardState { config: self.hard_state.config.without_keys(), ..self.hard_state.clone() };
         let block = Superblock { hard_state, ..self.clone() }.encode(0);
         checksum::hash128(&block[12..])
     }
 
-    /// Returns the next generation with the same contents. The caller modifies it and writes it.
+    /// Returns the next generation with the same contents, for the caller to modify and write.
     pub fn successor(&self) -> Superblock {
         let (generation, parent_hash) = (self.generation + 1, self.hash());
         Superblock { generation, parent_hash, build: Build::current(), ..self.clone() }
     }
 
-    /// Starts a new era, which invalidates all earlier batches above `era_start`.
+    /// Starts a new era. Batches above `era_start` that were written in earlier eras are no longer part of the log.
     pub fn begin_era(&mut self, era_start: Index) {
         self.older_eras.push((self.era, self.era_start));
         self.older_eras.retain(|era| era.1 < era_start);
@@ -219,7 +220,8 @@ impl Superblock {
         self.era_start = era_start;
     }
 
-    /// The two copies that this generation overwrites. They must be written one after the other.
+    /// The numbers of the two copies to which this generation is written. The second write must not start until the first is
+    /// durable.
     pub fn target_copies(&self) -> [u16; 2] {
         let first_copy = (self.generation % 2) as u16 * 2;
         [first_copy, first_copy + 1]
@@ -229,7 +231,7 @@ impl Superblock {
         u64::from(copy) * COPY_BYTES as u64
     }
 
-    /// Writes both copies. The call blocks, so it must not be used once the event loop runs.
+    /// Writes both copies of this generation. The call blocks, so it must not be used after the event loop has started.
     pub fn write(&self, disk: &mut impl BlockingDisk) -> Result<(), OpenError> {
         for copy in self.target_copies() {
             disk.write(File::Superblock, Superblock::offset(copy), &self.encode(copy))?;
@@ -247,7 +249,7 @@ impl Superblock {
     }
 }
 
-/// The four copies as they were read.
+/// The result of reading each of the four copies.
 pub type Copies = [Result<Superblock, CopyError>; COPIES];
 
 /// Reads all copies. A copy on a bad sector counts as damaged.
@@ -261,12 +263,12 @@ pub fn read(disk: &mut impl BlockingDisk) -> Copies {
     })
 }
 
-/// Returns the newest generation. Either both of its copies must be intact, or one copy and a matching copy of its parent. One
-/// torn write and one damaged copy then explain all missing copies. With fewer intact copies a newer generation may have existed,
-/// so the function returns an error.
+/// Returns the newest generation. It is accepted if both of its copies are intact, or if one copy and a copy of its parent
+/// generation are. One torn write and one damaged copy then explain all missing copies. With fewer intact copies, an even newer
+/// generation may have been lost, so the function returns an error.
 ///
-/// Two boots can write the same generation number if the first write was torn and the second boot did not see it. The higher boot
-/// count wins, both for the newest generation and for its parent.
+/// Two boots can write the same generation number, if the first boot's write was torn and the second boot did not see it. The
+/// copy with the higher boot count then wins, both for the newest generation and for its parent.
 pub fn choose_newest(copies: &Copies) -> Result<Superblock, OpenError> {
     for (copy, result) in (0..).zip(copies) {
         if let Err(CopyError::UnsupportedVersion(found, build)) = result {
@@ -338,7 +340,8 @@ mod tests {
     fn one_torn_write_and_one_damaged_copy_are_survived() {
         const ALL_SECTORS: usize = COPY_BYTES / 512;
         for generations in 0..3 {
-            // The sectors written to each copy: none, a torn first copy, a whole first copy, and a torn second copy.
+            // How many sectors of the two copies reach the disk. The cases are: none, part of the first copy, all of the first
+            // copy, and all of the first with part of the second.
             for sectors in [[0, 0], [3, 0], [ALL_SECTORS, 0], [ALL_SECTORS, 1]] {
                 for corrupted_copy in 0..5 {
                     let mut disk = formatted_disk();
@@ -376,8 +379,9 @@ mod tests {
         }
     }
 
-    /// A crash left a generation in one copy. That copy was damaged when the next boot wrote its own generation of the same
-    /// number. Then the disk lost a write that it had confirmed, and the earlier copy reappeared.
+    /// A crash interrupts the write of a generation after one copy. The next boot cannot read that copy, and writes its own
+    /// generation with the same number. The disk then loses one of these confirmed writes, so the first boot's copy reappears.
+    /// Recovery must still choose the later boot's generation.
     #[test]
     fn later_boot_wins_on_equal_generation() {
         for stale_copy in 0..2 {
@@ -392,7 +396,8 @@ mod tests {
             write_torn(&mut disk, &torn_superblock.encode(copy), copy, COPY_BYTES / 512);
             assert_eq!(read_newest(&mut disk), next_superblock);
 
-            // The earlier copy stays on the disk during the next generation.
+            // The first boot's copy is still on the disk while the next generation is written, and must not be taken for its
+            // parent.
             next_superblock.successor().write(&mut disk).unwrap();
             assert_eq!(read_newest(&mut disk), next_superblock.successor());
         }

@@ -1,5 +1,5 @@
-//! A disk in memory for tests of the journal. Writes in flight during a crash may vanish or tear at 512 bytes;
-//! single requests can be made to fail.
+//! An in-memory disk for tests of the journal. In a crash, a write in flight may be lost, or torn at 512-byte sector boundaries.
+//! A test can also make individual requests fail.
 
 use std::collections::BTreeMap;
 
@@ -28,11 +28,12 @@ pub struct CrashModel {
 pub struct TestDisk {
     pub files: BTreeMap<File, Vec<u8>>,
     pub in_flight: Vec<(u64, DiskRequest)>,
-    /// The last removed snapshot file without its trailer. The next snapshot file reuses these bytes.
+    /// The contents of the most recently removed snapshot file, without its trailer. The next snapshot file starts with these
+    /// stale bytes, as a reused file would.
     pub spare_file: Option<Vec<u8>>,
     /// The maximum number of bytes that all files may take together.
     pub capacity: Option<u64>,
-    /// The number of `BlockingDisk` writes until the power fails. The last of them is torn.
+    /// If set, the number of `BlockingDisk` writes until the power fails. The last of these writes is torn.
     pub writes_left: Option<u64>,
     pub read_only: bool,
     pub writes: u64,
@@ -40,7 +41,7 @@ pub struct TestDisk {
     pub bytes_read: u64,
 }
 
-/// Flips one bit in each byte in turn, and asserts that `is_rejected` holds for the result.
+/// For each byte of `bytes`, flips one of its bits in a copy, and asserts that `is_rejected` returns true for that copy.
 #[cfg(test)]
 pub(crate) fn assert_detects_bit_flips(bytes: &[u8], is_rejected: impl Fn(&[u8]) -> bool) {
     for offset in 0..bytes.len() {
@@ -70,7 +71,7 @@ impl TestDisk {
         self.capacity.is_none_or(|capacity| used_bytes as u64 + len <= capacity)
     }
 
-    /// Executes the in-flight request at `index` and returns its completion.
+    /// Executes the request `self.in_flight[index]`, and returns its completion event.
     pub fn complete(&mut self, index: usize) -> DiskEvent {
         let (token, request) = self.in_flight.remove(index);
         match request {
@@ -106,7 +107,7 @@ impl TestDisk {
         }
     }
 
-    /// Fails the in-flight request at `index`.
+    /// Makes the request `self.in_flight[index]` fail, and returns its completion event.
     pub fn fail(&mut self, index: usize, reason: &str) -> DiskEvent {
         let (token, request) = self.in_flight.remove(index);
         let make_fault = |operation, file, offset| fault(operation, file, offset, reason);
@@ -139,7 +140,7 @@ impl TestDisk {
                     let is_torn = sample < model.loss_probability + model.tear_probability;
                     self.write_sectors(rng, file, offset, block.padded(), is_torn);
                 }
-                // A file that was being created is too short, or missing.
+                // A file that was being created is left either missing or with a random part of its length.
                 DiskRequest::Create { file, len } if rng.chance(0.5) => {
                     let created_len = rng.below(len / PAGE as u64 + 1) as usize * PAGE;
                     self.files.insert(file, vec![0; created_len]);

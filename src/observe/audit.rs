@@ -3,8 +3,9 @@
 //! ```text
 //! audit user="CN=ann,O=acme" from=10.0.0.7:51234 protocol=admin action="DELETE /member/3" result=done reason=""
 //! ```
-//! Every permitted action is logged. Unauthenticated clients can cause denials, so denials are limited to one line a minute per
-//! kind, address and certificate, with a count. Audit lines are written at every log level.
+//! Every permitted action is logged. Denials are rate-limited, because unauthenticated clients can cause them: there is at most
+//! one line a minute for each combination of kind, address and certificate, with a count of the suppressed denials. Audit lines
+//! are written regardless of the log level.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -15,13 +16,13 @@ use crate::Throttle;
 /// The `tracing` target of audit lines.
 pub const TARGET: &str = "audit";
 
-/// The maximum length of an untrusted text field, in bytes.
+/// Each text field that a client can influence is truncated to this many bytes.
 const TEXT_MAX: usize = 300;
 
 #[derive(Clone, Copy, Debug)]
 pub struct AuditEvent<'a> {
     pub door: &'static str,
-    /// The user as the door knows it, such as a certificate's subject.
+    /// The user's identity as the door knows it, such as the subject of a certificate.
     pub user: &'a str,
     pub from: SocketAddr,
     pub action: &'a str,
@@ -34,7 +35,7 @@ impl AuditEvent<'_> {
         format!("user={user:?} from={from} protocol={} action={action:?} result={result} reason={reason:?}", self.door)
     }
 
-    /// Formats a denial for `Audit::log_denial`.
+    /// Formats the line for a denied action, to be passed to `Audit::log_denial`.
     pub fn denial_line(&self, reason: &str) -> String {
         self.format_line("denied", reason)
     }
@@ -52,8 +53,9 @@ pub struct Audit {
 }
 
 impl Audit {
-    /// Logs a denial, or only counts it if the same `kind`, `subject` and address were logged within the last minute. `subject`
-    /// must come from a verified certificate. `line` returns the result of `AuditEvent::denial_line`.
+    /// Logs a denial. If one with the same `kind`, `subject` and address was logged within the last minute, only counts it.
+    /// `subject` must come from a verified certificate, so that a client cannot vary it freely. `line` must return the result of
+    /// `AuditEvent::denial_line`.
     pub fn log_denial(
         &mut self,
         now: Nanos,
@@ -67,7 +69,7 @@ impl Audit {
         }
     }
 
-    /// Logs the number of suppressed denials. Call this method in every turn.
+    /// Logs the number of suppressed denials for each line whose minute has ended. Call this method in every turn.
     pub fn flush(&mut self, now: Nanos) {
         self.denials
             .flush(now, |line, suppressed| tracing::warn!(target: TARGET, "audit {line} suppressed={suppressed}"));

@@ -6,19 +6,20 @@ use quorate_base::Nanos;
 
 use crate::Counter;
 
-/// A histogram of durations with inclusive upper bounds. One thread records, and any thread may read.
+/// A histogram of durations. Each bucket has an inclusive upper bound. Only one thread may record, and any thread may read.
 #[derive(Debug)]
 pub struct Buckets {
     bounds: &'static [Nanos],
-    /// One counter per bound, plus a final overflow bucket.
+    /// One counter for each bound, plus a last counter for durations above all bounds.
     counts: Box<[Counter]>,
     sum_nanos: Counter,
 }
 
-/// The cumulative count for each upper bound in seconds, the total count, and the sum in seconds.
+/// A histogram in the form that Prometheus expects: each bucket's upper bound in seconds with its cumulative count, the total
+/// count, and the sum of all durations in seconds.
 pub type Aggregate = (Vec<(f64, u64)>, u64, f64);
 
-/// The bounds double from a millisecond to 65 seconds.
+/// By default, the bounds are powers of two from 1 ms to about 65 seconds.
 impl Default for Buckets {
     fn default() -> Buckets {
         static BOUNDS: LazyLock<[Nanos; 17]> = LazyLock::new(|| std::array::from_fn(|index| Nanos(1_000_000 << index)));

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// A counter with a single writer, which avoids atomic read-modify-write instructions. Any thread may read it.
+/// A counter that only one thread may update, which lets it avoid atomic read-modify-write instructions. Any thread may read it.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
@@ -11,7 +11,7 @@ impl Counter {
         self.0.store(self.0.load(Ordering::Relaxed).wrapping_add(n), Ordering::Relaxed);
     }
 
-    /// Sets the value of a gauge.
+    /// Replaces the value. This is for counters that serve as gauges.
     pub fn set(&self, n: u64) {
         self.0.store(n, Ordering::Relaxed);
     }
@@ -21,14 +21,14 @@ impl Counter {
     }
 }
 
-/// Whether a number only grows (`Total`) or can fall (`Gauge`).
+/// Whether a metric only ever grows (`Total`, a Prometheus counter), or can also fall (`Gauge`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Total,
     Gauge,
 }
 
-/// Declares a struct of counters with their names and help texts.
+/// Declares a struct of [`Counter`]s. Each field's name and doc comment become the name and help text of its metric.
 #[macro_export]
 macro_rules! counters {
     ($(#[$doc:meta])* $name:ident { $(#[doc = $help:literal] $field:ident: $kind:ident,)* }) => {
@@ -39,7 +39,7 @@ macro_rules! counters {
         }
 
         impl $name {
-            /// All counters, in the order of their declaration.
+            /// The current values of all counters, in the order in which they are declared.
             pub fn all(&self) -> impl Iterator<Item = $crate::Metric> {
                 [$($crate::Metric {
                     name: stringify!($field),

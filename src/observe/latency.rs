@@ -5,7 +5,8 @@ use std::sync::{Arc, Mutex};
 use hdrhistogram::Histogram;
 use quorate_base::Nanos;
 
-/// The maximum staleness of the published histogram. It is well below the dashboard's refresh interval of one second.
+/// How often new measurements are copied to the shared histogram. The interval is well below the dashboard's refresh interval of
+/// one second.
 const PUBLISH_INTERVAL: Nanos = Nanos(100_000_000);
 
 /// Creates a histogram with two significant digits: values are accurate to 1 %, and the histogram takes 20 KiB. Its upper bound
@@ -29,17 +30,18 @@ impl SharedHistogram {
     }
 }
 
-/// A latency recorder. `record` writes to a private histogram and takes no lock.
+/// Records latencies. `record` writes to a private histogram and takes no lock, and `publish` makes the measurements visible to
+/// other threads.
 pub struct Latency {
     unpublished: Histogram<u64>,
     published: SharedHistogram,
-    next_publish: Nanos,
+    next_publish_at: Nanos,
 }
 
 impl Default for Latency {
     fn default() -> Latency {
         let published = SharedHistogram(Arc::new(Mutex::new(new_histogram())));
-        Latency { unpublished: new_histogram(), published, next_publish: Nanos(0) }
+        Latency { unpublished: new_histogram(), published, next_publish_at: Nanos(0) }
     }
 }
 
@@ -53,25 +55,25 @@ impl Latency {
         self.unpublished.saturating_record_n(duration.0, count);
     }
 
-    /// Publishes the recorded durations, at most ten times a second and without blocking. Returns the deadline for the next call,
-    /// or `Nanos::MAX` if nothing is left to publish.
+    /// Adds the recorded durations to the shared histogram, at most once per `PUBLISH_INTERVAL` and without blocking. Returns the
+    /// time at which to call it again, or `Nanos::MAX` if nothing is left to publish.
     #[inline]
     pub fn publish(&mut self, now: Nanos) -> Nanos {
         match self.unpublished.is_empty() {
             true => Nanos::MAX,
-            false if now < self.next_publish => self.next_publish,
+            false if now < self.next_publish_at => self.next_publish_at,
             false => self.try_publish(now),
         }
     }
 
     fn try_publish(&mut self, now: Nanos) -> Nanos {
-        self.next_publish = now.plus(PUBLISH_INTERVAL);
+        self.next_publish_at = now.plus(PUBLISH_INTERVAL);
         if let Ok(mut published) = self.published.0.try_lock() {
             published.add(&self.unpublished).expect("all histograms have the same bounds");
             self.unpublished.reset();
             return Nanos::MAX;
         }
-        self.next_publish
+        self.next_publish_at
     }
 
     pub fn published(&self) -> SharedHistogram {

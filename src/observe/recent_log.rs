@@ -1,4 +1,4 @@
-//! A ring buffer of recent log lines, for remote viewers.
+//! A ring buffer of this process's most recent log lines, which the admin port serves.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -15,7 +15,7 @@ pub struct LogLine {
     pub text: String,
 }
 
-/// The number of the next line, and the newest lines.
+/// The sequence number that the next line will get, and the most recent lines.
 static LINES: Mutex<(u64, VecDeque<LogLine>)> = Mutex::new((0, VecDeque::new()));
 
 pub fn push(line: LogLine) {
@@ -27,7 +27,7 @@ pub fn push(line: LogLine) {
     lines.0 += 1;
 }
 
-/// Returns the next line number and the buffered lines whose number is at least `number`.
+/// Returns the sequence number that the next line will get, and all buffered lines whose sequence number is at least `number`.
 pub fn since(number: u64) -> (u64, Vec<LogLine>) {
     let lines = LINES.lock().expect("the lock is not poisoned");
     let count = lines.0.saturating_sub(number).min(lines.1.len() as u64) as usize;

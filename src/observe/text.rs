@@ -7,14 +7,15 @@ use std::fmt::{Display, Write};
 use crate::buckets::Aggregate;
 use crate::{Buckets, Kind, Metric, SharedHistogram};
 
-/// Renders metrics as text. Samples of one name are grouped, even if they are added separately.
+/// Renders metrics in Prometheus' text format. All samples of one metric appear together, even if they were not added
+/// consecutively.
 #[derive(Default)]
 pub struct MetricsWriter {
     families: Vec<Family>,
     family_indexes: BTreeMap<String, usize>,
 }
 
-/// All samples of one name, with their help and type.
+/// All samples of one metric, and its `HELP` and `TYPE` lines.
 struct Family {
     header: String,
     samples: String,
@@ -37,7 +38,7 @@ impl MetricsWriter {
         self.unprefixed(Kind::Gauge, &format!("quorate_{name}"), help, labels, value);
     }
 
-    /// Writes a gauge without the `quorate_` prefix, under the name that another system's tools expect.
+    /// Writes a gauge without the `quorate_` prefix, for a metric whose name another system's tools expect.
     pub fn unprefixed_gauge(&mut self, name: &str, help: &str, value: impl Display) {
         self.unprefixed(Kind::Gauge, name, help, &[], value);
     }
@@ -48,18 +49,18 @@ impl MetricsWriter {
         write_sample(self.family(name, help, kind), name, labels, value);
     }
 
-    /// Writes a histogram with the bounds that etcd's tools expect: from a millisecond to eight seconds.
+    /// Writes a histogram with the bucket bounds that etcd's tools expect: powers of two from 1 ms to about 8 seconds.
     pub fn etcd_histogram(&mut self, name: &str, help: &str, latency: &SharedHistogram) {
         self.cumulative_histogram(name, help, &[], aggregate(latency, (0..14).map(|shift| 1_000_000 << shift)));
     }
 
-    /// Writes a `quorate_` latency histogram, with buckets from 64 microseconds to eight seconds.
+    /// Writes a histogram named `quorate_{name}_seconds`, with bucket bounds from 64 microseconds to about 8 seconds.
     pub fn latency(&mut self, name: &str, help: &str, labels: &[(&str, &str)], latency: &SharedHistogram) {
         let name = format!("quorate_{name}_seconds");
         self.cumulative_histogram(&name, help, labels, aggregate(latency, (6..24).map(|shift| 1_000 << shift)));
     }
 
-    /// Merges histograms that have the same bounds, and writes the result. Writes nothing if nothing was recorded.
+    /// Writes the sum of several histograms that have the same bounds. Writes nothing if they are all empty.
     pub fn merged_histogram<'a>(
         &mut self,
         name: &str,
@@ -73,7 +74,7 @@ impl MetricsWriter {
         }
     }
 
-    /// Writes a histogram from its bounds with their cumulative counts, its total count and its sum.
+    /// Writes the `_bucket`, `_sum` and `_count` samples of a histogram. `name` is used without a prefix.
     pub fn cumulative_histogram(&mut self, name: &str, help: &str, labels: &[(&str, &str)], aggregate: Aggregate) {
         let (bounds, count, sum) = aggregate;
         let (family, bucket) = (self.family(name, help, "histogram"), format!("{name}_bucket"));

@@ -1,5 +1,5 @@
-//! Limits log lines about events that a client can cause at will: one line a minute for each kind and source, with a count of
-//! the suppressed events.
+//! Rate-limits log lines about events that a client can cause at will. Each combination of kind and source gets at most one line
+//! a minute, with a count of the suppressed events.
 
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::net::{IpAddr, Ipv6Addr};
@@ -15,36 +15,37 @@ const SOURCES_MAX: usize = 64;
 /// The maximum number of (kind, address) pairs that `record_line` distinguishes. Further pairs share one line.
 const LINES_MAX: usize = 256;
 
-/// A bounded table of recent log lines. `S` identifies the source of an event, such as an address.
+/// A bounded table of recently logged events. `S` is the type that identifies the source of an event, such as an address.
 ///
-/// Use a throttle in one of two ways. [`record`](Self::record) returns the count of suppressed events with the next event that is
-/// logged. [`record_line`](Self::record_line) keeps the text, so that [`flush`](Self::flush) can report the count even if no
-/// event follows.
+/// Use a throttle in only one of two ways. With [`record`](Self::record), the count of suppressed events is returned when the
+/// next such event is logged. [`record_line`](Self::record_line) stores the line's text, so that [`flush`](Self::flush) can
+/// report the count even if no further event occurs.
 #[derive(Debug)]
 pub struct Throttle<S> {
     lines: BTreeMap<Key<S>, Line>,
-    /// The earliest time at which `flush` has work.
-    next_flush: Nanos,
+    /// The earliest time at which a line's window ends. Before that, `flush` has nothing to do.
+    next_flush_at: Nanos,
 }
 
-/// The kind of event and its source. `None` stands for all sources that did not fit into the table.
+/// The kind of an event and its source. A source of `None` stands for all sources that did not fit into the table.
 type Key<S> = (&'static str, Option<S>);
 
 #[derive(Debug, Default)]
 struct Line {
     text: String,
     window_end: Nanos,
-    suppressed: u64,
+    suppressed_count: u64,
 }
 
 impl<S> Default for Throttle<S> {
     fn default() -> Throttle<S> {
-        Throttle { lines: BTreeMap::new(), next_flush: Nanos::MAX }
+        Throttle { lines: BTreeMap::new(), next_flush_at: Nanos::MAX }
     }
 }
 
 impl<S: Ord> Throttle<S> {
-    /// Records an event. If it should be logged, returns the number of events that were suppressed since the last line.
+    /// Records an event. Returns `None` if it should not be logged, and otherwise the number of similar events that were
+    /// suppressed since the last line.
     pub fn record(&mut self, now: Nanos, kind: &'static str, source: S) -> Option<u64> {
         let key = (kind, Some(source));
         if !self.has_capacity(&key, SOURCES_MAX) {
@@ -52,11 +53,11 @@ impl<S: Ord> Throttle<S> {
         }
         let line = self.entry(key, SOURCES_MAX).or_default();
         if now < line.window_end {
-            line.suppressed += 1;
+            line.suppressed_count += 1;
             return None;
         }
         line.window_end = now.plus(WINDOW);
-        Some(std::mem::take(&mut line.suppressed))
+        Some(std::mem::take(&mut line.suppressed_count))
     }
 
     fn has_capacity(&self, key: &Key<S>, limit: usize) -> bool {
@@ -70,41 +71,43 @@ impl<S: Ord> Throttle<S> {
 }
 
 impl<K: Ord> Throttle<(K, IpAddr)> {
-    /// Records an event, and returns the text to log now, if any. The caller must also call `flush` in every turn.
+    /// Records an event. Returns the text to log, or `None` if the event is suppressed. The caller must also call `flush` in
+    /// every turn.
     pub fn record_line(&mut self, now: Nanos, kind: K, from: IpAddr, text: impl FnOnce() -> String) -> Option<&str> {
         let window_end = now.plus(WINDOW);
-        self.next_flush = self.next_flush.min(window_end);
-        // A client can influence `kind`, so it goes into the source part of the key, which has a cardinality limit.
+        self.next_flush_at = self.next_flush_at.min(window_end);
+        // A client can influence `kind`, so put it into the key's source, because only the number of distinct sources is limited.
         match self.entry(("", Some((kind, source_prefix(from)))), LINES_MAX) {
-            Entry::Vacant(entry) => Some(&entry.insert(Line { text: text(), window_end, suppressed: 0 }).text),
+            Entry::Vacant(entry) => Some(&entry.insert(Line { text: text(), window_end, suppressed_count: 0 }).text),
             Entry::Occupied(entry) => {
-                entry.into_mut().suppressed += 1;
+                entry.into_mut().suppressed_count += 1;
                 None
             }
         }
     }
 
-    /// Calls `report` with the text and the suppressed count of each line whose window has ended, if that count is not zero.
+    /// For each line whose window has ended and that has suppressed events, calls `report` with the line's text and the number of
+    /// these events.
     pub fn flush(&mut self, now: Nanos, mut report: impl FnMut(&str, u64)) {
-        if now < self.next_flush {
+        if now < self.next_flush_at {
             return;
         }
         self.lines.retain(|_, line| {
             if now < line.window_end {
                 return true;
             }
-            let suppressed = std::mem::take(&mut line.suppressed);
-            if suppressed > 0 {
-                report(&line.text, suppressed);
+            let suppressed_count = std::mem::take(&mut line.suppressed_count);
+            if suppressed_count > 0 {
+                report(&line.text, suppressed_count);
                 line.window_end = now.plus(WINDOW); // The report is itself a log line, so it starts a new window.
             }
-            suppressed > 0
+            suppressed_count > 0
         });
-        self.next_flush = self.lines.values().map(|line| line.window_end).min().unwrap_or(Nanos::MAX);
+        self.next_flush_at = self.lines.values().map(|line| line.window_end).min().unwrap_or(Nanos::MAX);
     }
 }
 
-/// Maps an IPv6 address to its /64 prefix, because one host may own the whole prefix.
+/// Maps an IPv6 address to its /64 prefix, because one host may own all addresses in it. An IPv4 address is left unchanged.
 fn source_prefix(from: IpAddr) -> IpAddr {
     match from.to_canonical() {
         IpAddr::V6(ip) => IpAddr::V6(Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64)),
@@ -122,7 +125,7 @@ mod tests {
 
     fn flush(throttle: &mut Throttle<(u8, IpAddr)>, now: Nanos) -> Vec<(String, u64)> {
         let mut reports = Vec::new();
-        throttle.flush(now, |text, suppressed| reports.push((text.to_owned(), suppressed)));
+        throttle.flush(now, |text, suppressed_count| reports.push((text.to_owned(), suppressed_count)));
         reports
     }
 
@@ -145,7 +148,7 @@ mod tests {
         assert_eq!(flush(&mut throttle, secs(62)), [("1 fd00::1".into(), 1)]);
         assert_eq!(flush(&mut throttle, secs(200)), [("1 10.0.0.1".into(), 1)]);
         assert_eq!(flush(&mut throttle, secs(300)), []);
-        assert!(throttle.lines.is_empty() && throttle.next_flush == Nanos::MAX);
+        assert!(throttle.lines.is_empty() && throttle.next_flush_at == Nanos::MAX);
     }
 
     #[test]

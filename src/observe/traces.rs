@@ -1,5 +1,5 @@
-//! Step-by-step timings of individual batches at one node: the latest batches, and the slowest of each minute of the last hour.
-//! Operators use them to find out why a write was slow.
+//! Records how long each step of a batch took on this node. It keeps the most recent batches, and the slowest batches of each
+//! minute of the last hour. Operators use these traces to find out why a write was slow.
 
 use std::collections::VecDeque;
 
@@ -7,7 +7,7 @@ use quorate_base::{Epoch, Index, Nanos, NodeId};
 
 /// The maximum number of batches traced at once.
 const IN_FLIGHT_MAX: usize = 256;
-/// How many followers' acknowledgements are recorded.
+/// The maximum number of followers whose acknowledgements a trace records.
 const FOLLOWERS_MAX: usize = 6;
 const RECENT_MAX: usize = 64;
 /// The number of slowest batches kept per minute.
@@ -19,7 +19,7 @@ const MINUTES_MAX: usize = 60;
 pub struct Trace {
     pub index: Index,
     pub epoch: Epoch,
-    /// The time of the proposal, by the leader's wall clock.
+    /// When the leader proposed the batch, in milliseconds since the Unix epoch.
     pub wall_ms: u64,
     pub commands: u32,
     pub bytes: u32,
@@ -31,20 +31,20 @@ pub struct Trace {
     pub durable_after: Option<Nanos>,
     pub committed_after: Option<Nanos>,
     pub applied_after: Option<Nanos>,
-    /// The followers' acknowledgements. Read them with `follower_acks`.
+    /// Each follower that has acknowledged the batch, with the time until it did. Use `follower_acks` to iterate over them.
     pub acks: [Option<(NodeId, Nanos)>; FOLLOWERS_MAX],
-    /// The start of the measurements, on this node's monotonic clock.
+    /// The time from which the durations are measured, on this node's monotonic clock.
     pub started_at: Nanos,
 }
 
-/// The steps on which a batch can spend time.
+/// The steps in which a batch can spend time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Waiting behind earlier batches.
+    /// Waiting to be proposed, behind earlier batches.
     Queue,
-    /// Waiting for the local disk, which completed the quorum.
+    /// Waiting for the leader's own disk, whose write was the last one that the quorum needed.
     Disk,
-    /// Waiting for the disk or network of the follower that completed the quorum.
+    /// Waiting for the disk or network of this follower, whose acknowledgement was the last one that the quorum needed.
     Follower(NodeId),
     /// On a follower: waiting for the leader to report the commit.
     Leader,
@@ -81,7 +81,7 @@ impl Trace {
 pub enum TraceQuery {
     /// The slowest batches of the last hour.
     Slowest,
-    /// The slowest batches of one minute, given in minutes since 1970.
+    /// The slowest batches of one minute. The value counts minutes since the Unix epoch.
     Minute(u64),
     /// The most recent batches.
     Recent,
@@ -90,18 +90,18 @@ pub enum TraceQuery {
 
 #[derive(Debug, Default)]
 pub struct Traces {
-    /// Batches in progress, in the order of the log.
+    /// The batches that have not been applied yet, in log order.
     in_flight: VecDeque<Trace>,
     commit_index: Index,
     recent: VecDeque<Trace>,
-    /// The slowest batches of each minute. Minutes are sorted oldest first, and their batches slowest first.
-    minutes: VecDeque<(u64, Vec<Trace>)>,
+    /// Each minute, oldest first, with its slowest batches, slowest first. Minutes are counted since the Unix epoch.
+    slowest_by_minute: VecDeque<(u64, Vec<Trace>)>,
 }
 
 impl Traces {
     /// Starts a trace when a batch is submitted to the local disk.
     pub fn begin(&mut self, now: Nanos, batch: Trace) {
-        // A repeated index means that the log was truncated, so drop the traces from that index on.
+        // If the index is already being traced, the log was truncated. Drop the traces from that index on.
         while self.in_flight.back().is_some_and(|trace| trace.index >= batch.index) {
             self.in_flight.pop_back();
         }
@@ -162,14 +162,15 @@ impl Traces {
         }
         self.recent.push_back(batch);
         let minute = batch.wall_ms / 60_000;
-        if self.minutes.back().is_none_or(|(newest, _)| minute > *newest) {
-            if self.minutes.len() == MINUTES_MAX {
-                self.minutes.pop_front();
+        if self.slowest_by_minute.back().is_none_or(|(newest, _)| minute > *newest) {
+            if self.slowest_by_minute.len() == MINUTES_MAX {
+                self.slowest_by_minute.pop_front();
             }
-            self.minutes.push_back((minute, Vec::with_capacity(SLOWEST_MAX)));
+            self.slowest_by_minute.push_back((minute, Vec::with_capacity(SLOWEST_MAX)));
         }
-        // If the clock was set back, or a new leader's clock is behind, the batch counts towards the newest minute.
-        let (_, slowest) = self.minutes.back_mut().expect("created above");
+        // If the batch's minute is earlier than the newest, because the clock was set back or a new leader's clock is behind,
+        // count the batch towards the newest minute.
+        let (_, slowest) = self.slowest_by_minute.back_mut().expect("created above");
         let position = slowest.partition_point(|other| other.total_time() >= batch.total_time());
         if position < SLOWEST_MAX {
             slowest.truncate(SLOWEST_MAX - 1);
@@ -178,7 +179,7 @@ impl Traces {
     }
 
     pub fn query(&self, query: &TraceQuery) -> Vec<Trace> {
-        let slowest_traces = || self.minutes.iter().flat_map(|(_, slowest)| slowest).copied();
+        let slowest_traces = || self.slowest_by_minute.iter().flat_map(|(_, slowest)| slowest).copied();
         match query {
             TraceQuery::Slowest => {
                 let mut traces: Vec<Trace> = slowest_traces().collect();
@@ -187,7 +188,7 @@ impl Traces {
                 traces
             }
             TraceQuery::Minute(minute) => {
-                let bucket = self.minutes.iter().find(|(bucket, _)| bucket == minute);
+                let bucket = self.slowest_by_minute.iter().find(|(bucket, _)| bucket == minute);
                 bucket.map_or_else(Vec::new, |(_, slowest)| slowest.clone())
             }
             TraceQuery::Recent => self.recent.iter().rev().copied().collect(),

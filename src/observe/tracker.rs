@@ -1,4 +1,4 @@
-//! Durations of operations that begin and end in the order of their numbers, such as batches.
+//! Measures the durations of numbered operations, such as batches, that begin and end in the order of their numbers.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -18,7 +18,7 @@ pub struct LatencyTracker {
 
 impl LatencyTracker {
     pub fn begin(&mut self, number: u64, now: Nanos) {
-        // A reused number means that the operations from that number on were dropped.
+        // If `number` is already in flight, the operations from that number on were dropped, for example by a log truncation.
         while self.in_flight.back().is_some_and(|(last, _)| *last >= number) {
             self.in_flight.pop_back();
         }
@@ -47,7 +47,7 @@ impl LatencyTracker {
         self.in_flight.clear();
     }
 
-    /// Publishes the recorded durations and returns the deadline for the next call.
+    /// Publishes the recorded durations, and returns the time at which to call it again. See [`Latency::publish`].
     pub fn publish(&mut self, now: Nanos) -> Nanos {
         self.latency.publish(now)
     }

@@ -1,4 +1,4 @@
-//! Checks of requests that do not depend on the state.
+//! Validation of requests. These checks do not depend on the state of the store.
 
 use super::ops::{
     ArchivedDelete, ArchivedNode, ArchivedOp, ArchivedRange, ArchivedStep, ArchivedTxn, ArchivedWrite, KEY_MAX, PutRef,
@@ -7,7 +7,7 @@ use super::ops::{
 use super::write_set::WriteSet;
 use crate::reply::Status;
 
-/// Collects the keys that a branch of a transaction may change. Fails if they conflict.
+/// A function that collects the keys that one branch of a transaction may change, and fails if two changes conflict.
 type WriteSetFn = for<'a> fn(&'a ArchivedTxn, &'a [ArchivedStep]) -> Result<WriteSet<'a>, Status>;
 
 fn check_key_length(key: &[u8]) -> Result<(), Status> {
@@ -15,15 +15,15 @@ fn check_key_length(key: &[u8]) -> Result<(), Status> {
 }
 
 impl ArchivedWrite {
-    /// Validates each operation and the total number of steps. The edge calls this before it admits a command to the log. The
-    /// apply stage checks each operation again, but not the total, because replicas of different releases must reach the same
-    /// result.
+    /// Validates each operation, and the total number of transaction steps. The edge calls this before it admits a command to the
+    /// log. The apply stage checks each operation again. It does not check the total, because replicas that run different
+    /// releases must reach the same result.
     pub fn check(&self) -> Result<(), Status> {
         self.check_total_steps()?;
         self.ops.iter().try_for_each(|op| op.check(1))
     }
 
-    /// Like `check`, with etcd's rules, which in two cases let a transaction change a key twice.
+    /// Like `check`, but with etcd's more lenient rules for duplicate keys. `ArchivedTxn::write_set` describes them.
     pub fn check_for_etcd(&self) -> Result<(), Status> {
         self.check_total_steps()?;
         self.ops.iter().try_for_each(|op| match op {
@@ -42,8 +42,8 @@ impl ArchivedWrite {
 }
 
 impl ArchivedOp {
-    /// Validates this operation under the rules of feature level `level`. From level 2 on, only the door checks a transaction for
-    /// duplicate keys.
+    /// Validates this operation under the rules of the feature level `level`. Only level 1 checks a transaction for duplicate
+    /// keys. At later levels, the door has done that before the command enters the log.
     pub fn check(&self, level: u16) -> Result<(), Status> {
         match self {
             ArchivedOp::Put(put) => put.as_put_ref().check(),
@@ -80,7 +80,7 @@ impl ArchivedRange {
         check_key_length(&self.key)
     }
 
-    /// Whether any revision filter is set.
+    /// Whether the range filters by a minimum or maximum modification or creation revision.
     pub fn has_filters(&self) -> bool {
         [self.min_mod, self.max_mod, self.min_create, self.max_create].iter().any(|bound| *bound != 0)
     }
@@ -93,13 +93,13 @@ impl ArchivedTxn {
     }
 
     fn check_shape(&self) -> Result<(), Status> {
-        let (mut inline_flags, mut heap_flags) = ([false], Vec::new());
+        let (mut visited_on_stack, mut visited_on_heap) = ([false], Vec::new());
         let visited = match self.nodes.len() {
             0 => return Err(Status::Malformed),
-            1 => &mut inline_flags[..], // The common case needs no allocation.
+            1 => &mut visited_on_stack[..], // The common case needs no allocation.
             count => {
-                heap_flags.resize(count, false);
-                &mut heap_flags[..]
+                visited_on_heap.resize(count, false);
+                &mut visited_on_heap[..]
             }
         };
         visited[0] = true;
@@ -110,16 +110,17 @@ impl ArchivedTxn {
         if visited.contains(&false) { Err(Status::Malformed) } else { Ok(()) }
     }
 
-    /// Validates the shape of the transaction, and then the keys of both branches.
+    /// Validates the structure of the transaction, and then uses `write_set` to check each of its two branches for duplicate
+    /// keys.
     fn check_with_keys(&self, write_set: WriteSetFn) -> Result<(), Status> {
         self.check_shape()?;
         let root = &self.nodes[0];
         [&root.then, &root.otherwise].into_iter().try_for_each(|branch| write_set(self, branch).map(|_| ()))
     }
 
-    /// Checks etcd's rule that a branch must not put a key twice, or put a key that it deletes. Like etcd, it overlooks deletions
-    /// without an upper bound, and a nested transaction that deletes a key that an earlier nested transaction puts. In those
-    /// cases, a key changes twice in one revision.
+    /// Collects the keys that `branch` may change, and checks etcd's rule that a branch must not put a key twice, or put a key
+    /// that it also deletes. Like etcd, the check misses two cases: a deletion without an upper bound, and a nested transaction
+    /// that deletes a key that an earlier nested transaction puts. In those cases, a key changes twice in one revision.
     fn write_set<'a>(&'a self, branch: &'a [ArchivedStep]) -> Result<WriteSet<'a>, Status> {
         let mut writes = WriteSet::default();
         for step in branch {
@@ -143,12 +144,13 @@ impl ArchivedTxn {
         Ok(writes)
     }
 
-    /// Validates the node at `index` and its nested nodes, and marks the nested nodes in `visited`. `budget` limits the
-    /// operations at this level. The recursion ends because nodes refer only to later nodes, each once.
-    fn check_node(&self, index: usize, budget: usize, visited: &mut [bool]) -> Result<(), Status> {
+    /// Validates the node at `index` and its nested nodes, and marks the nested nodes in `visited`. `width_max` limits the number
+    /// of compares and of steps in each branch. A nested node gets what its parent leaves of that limit. The recursion ends
+    /// because a node may refer only to later nodes, and to each only once.
+    fn check_node(&self, index: usize, width_max: usize, visited: &mut [bool]) -> Result<(), Status> {
         let node = &self.nodes[index];
         let width = node.compares.len().max(node.then.len()).max(node.otherwise.len());
-        let remaining_budget = budget.checked_sub(width).ok_or(Status::TooManyOps)?;
+        let nested_width_max = width_max.checked_sub(width).ok_or(Status::TooManyOps)?;
         for compare in node.compares.iter() {
             check_key_length(&compare.key)?;
         }
@@ -163,7 +165,7 @@ impl ArchivedTxn {
                         return Err(Status::Malformed);
                     }
                     visited[next] = true;
-                    self.check_node(next, remaining_budget, visited)?;
+                    self.check_node(next, nested_width_max, visited)?;
                 }
             }
         }

@@ -1,18 +1,19 @@
-//! Fast paths that read and write the most common archives without rkyv's validator or serializer.
+//! Fast paths that read and write the most common requests without rkyv's validator or serializer. An *archive* is a request in
+//! rkyv's encoding.
 //!
 //! - `put_key` and `range_key` guess the key of an archive, for prefetching. The result is only a hint: it can be wrong for a
 //!   malformed archive.
-//! - `access_plain_puts` and `access_plain_range` recognise *plain* archives: only puts, or one range, in exactly the layout of our encoder.
-//!   Such an archive is valid. With small writes, rkyv's validation would take an eighth of all CPU time.
+//! - `access_plain_puts` and `access_plain_range` recognize *plain* archives: only puts, or one range, in exactly our encoder's
+//!   layout. Such an archive is always valid. With small writes, rkyv's validation would take an eighth of all CPU time.
 //! - `write_put` and `write_range` write plain archives directly from borrowed bytes.
 
 use std::mem::offset_of;
 
 use super::ops::{ArchivedOp, ArchivedPut, ArchivedQuery, ArchivedRange, ArchivedSort, ArchivedWrite};
 
-/// The size of an archived vector's header, which is a relative pointer and a count.
+/// The size of an archived vector's header, which consists of a relative pointer and an element count.
 const VEC_HEADER_BYTES: usize = 8;
-/// The size of the tag before an enum's fields.
+/// The size of the discriminant that precedes an archived enum's fields.
 const TAG_BYTES: usize = 1;
 
 /// Returns the key of a write's first operation, if that operation is a put.
@@ -28,7 +29,8 @@ pub fn range_key(query: &[u8]) -> Option<&[u8]> {
     read_bytes(query, root + TAG_BYTES + offset_of!(ArchivedRange, key)).filter(|_| query[root] == 0)
 }
 
-/// Opens a write without rkyv's validator if it consists only of puts in our encoder's layout. Returns `None` otherwise.
+/// Returns the archived write, without running rkyv's validator, if it consists only of puts in exactly the layout that our
+/// encoder produces. Returns `None` otherwise.
 pub fn access_plain_puts(write: &[u8]) -> Option<&ArchivedWrite> {
     let root = write.len().checked_sub(VEC_HEADER_BYTES)?;
     let (ops_offset, count) = read_vec_header(write, root)?;
@@ -53,7 +55,8 @@ pub fn access_plain_puts(write: &[u8]) -> Option<&ArchivedWrite> {
     Some(unsafe { rkyv::access_unchecked::<ArchivedWrite>(write) })
 }
 
-/// Opens a query without rkyv's validator if it is a range in our encoder's layout. Returns `None` otherwise.
+/// Returns the archived query, without running rkyv's validator, if it is a range in exactly the layout that our encoder
+/// produces. Returns `None` otherwise.
 pub fn access_plain_range(query: &[u8]) -> Option<&ArchivedQuery> {
     let root = query.len().checked_sub(size_of::<ArchivedQuery>())?;
     let [key_offset, end_offset] = [offset_of!(ArchivedRange, key), offset_of!(ArchivedRange, end)];
@@ -68,7 +71,8 @@ pub fn access_plain_range(query: &[u8]) -> Option<&ArchivedQuery> {
     Some(unsafe { rkyv::access_unchecked::<ArchivedQuery>(query) })
 }
 
-/// Returns the end of the data of the vector whose header is at `offset`, if that data begins at `start`.
+/// Reads the header of a byte vector at `offset`, and returns the offset at which its data ends. Returns `None` unless the data
+/// begins exactly at `start`.
 fn adjacent_vec_end(archive: &[u8], offset: usize, start: usize) -> Option<usize> {
     read_vec_header(archive, offset)
         .filter(|(data_start, _)| *data_start == start)
@@ -136,12 +140,12 @@ pub struct RangeParams {
 }
 
 impl RangeParams {
-    /// Whether any revision filter is set.
+    /// Whether the range filters by a minimum or maximum modification or creation revision.
     pub fn has_filters(&self) -> bool {
         [self.min_mod, self.max_mod, self.min_create, self.max_create] != [0; 4]
     }
 
-    /// Whether a version with these revisions passes the filters.
+    /// Whether a key with these modification and creation revisions passes the filters. A maximum of 0 means no limit.
     pub fn matches_filters(&self, mod_revision: u64, create_revision: u64) -> bool {
         let within_max = |max: u64, n: u64| max == 0 || n <= max;
         within_max(self.max_mod, mod_revision)
@@ -151,7 +155,7 @@ impl RangeParams {
     }
 }
 
-/// Writes a vector header at `offset` for `count` items that start at `target`.
+/// Writes a vector header at `offset`, for `count` elements that start at the offset `target`.
 fn write_vec_header(out: &mut [u8], offset: usize, target: usize, count: usize) {
     write_at(out, offset, &(target as i32 - offset as i32).to_le_bytes());
     write_at(out, offset + 4, &(count as u32).to_le_bytes());
@@ -212,7 +216,7 @@ mod tests {
             let random_bytes = |rng: &mut Rng, max_len| vec![rng.next_u64() as u8; rng.below(max_len) as usize];
             let (key, value) = (random_bytes(&mut rng, 30), random_bytes(&mut rng, 90));
             let (lease, flags) = (rng.next_u64(), rng.next_u64() as u16);
-            // As in an edge's buffer, other commands precede the archive.
+            // Put some bytes before the archive, because in an edge's buffer other commands precede it.
             let mut out = random_bytes(&mut rng, 9);
             let start = out.len();
             write_put(&mut out, &key, &value, lease, flags);
@@ -249,7 +253,7 @@ mod tests {
             for _ in 0..20 {
                 let mut mutated_archives = [write.clone(), range.clone()];
                 for bytes in &mut mutated_archives {
-                    // Flip a bit near the end of the archive, where the numbers and pointers are.
+                    // Flip a bit near the end of the archive, where the integer fields and the pointers are.
                     let distance_from_end = rng.between(1, (bytes.len() as u64).min(70)) as usize;
                     let offset = bytes.len() - distance_from_end;
                     bytes[offset] ^= 1 << rng.below(8);

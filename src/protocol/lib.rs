@@ -11,9 +11,10 @@ pub mod reply;
 pub mod wire;
 mod write_set;
 
-/// A request for a new exactly-once session.
+/// The body of a request that opens an exactly-once session. The reply repeats it with the values that the server has granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpenSession {
+    /// The maximum number of writes that may await a response at the same time.
     pub window: u16,
     pub ttl_ms: u32,
 }

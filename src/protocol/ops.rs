@@ -1,7 +1,7 @@
 //! The requests of the `kv` realm, and the layout of its replies.
 //!
-//! **Requests** are rkyv archives without alignment (a command's payload or a query may begin at any byte): the
-//! payload of a `WRITE` command is a `Write`, a query is a `Query`. They are validated wherever they are opened.
+//! **Requests** are rkyv archives without alignment, because they may begin at any byte of a buffer. The payload of a `WRITE`
+//! command is a `Write`, and a query is a `Query`. An archive is validated each time it is opened.
 //!
 //! **Replies** have a fixed layout, so that a stored record can be copied into them. A `WRITE` command gets one reply (see
 //! `reply`) for each of its operations, concatenated. A query gets one reply. The bodies are:
@@ -20,18 +20,18 @@
 //! Totals      compacted u64 | keys u64 | history bytes u64 | budget u64 | leases u64 | bytes of the keys u64 | bytes of all
 //!             versions u64 | quota u64 | downgrade u64 | alarms: kind u64, member u64 each
 //! ```
-//! A record, always a multiple of 8 bytes:
+//! A record is one version of a key. Its size is always a multiple of 8 bytes:
 //! ```text
 //! 0 mod u64 | 8 create u64 | 16 version u64 | 24 lease u64 | 32 key length u16 | 34 flags u16 | 36 value length u32
 //! 40 key | value | zeros
 //! ```
-//! **Changes** (what watchers get, and what `HistoryQuery` returns) are groups, one for each revision, in order:
+//! **Changes** are sent to watchers and returned by `HistoryQuery`. They consist of one group of events per revision, in order:
 //! ```text
 //! 0 revision u64 | 8 events u32 | 12 length u32: of all events | events
 //! ```
 //! A group larger than `GROUP_BYTES` omits its events and has the count `EVENTS_OMITTED`. Watchers then fetch the events with
-//! `HistoryQuery`. An event is a record. In a deletion, the version, create revision and lease are zero and the value is empty. If the
-//! next record has the flag `PREV_KV`, it holds the version that the event replaced.
+//! `HistoryQuery`. An event is a record. In a deletion, the version, create revision and lease are zero and the value is empty.
+//! If the next record has the flag `PREV_KV`, it holds the version that the event replaced.
 
 use rkyv::rancor::Failure;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -40,56 +40,60 @@ use super::fast_path;
 pub use super::fast_path::{RangeParams, write_put, write_range};
 pub use super::records::{EventGroup, PREV_KV, RECORD_HEADER_BYTES, RangeResult, Record};
 
-/// The only kind of command that clients may encode themselves. Payload: a `Write`.
+/// The command kind for key operations, and the only kind that clients may encode themselves. Payload: a `Write`.
 pub const WRITE: u8 = 1;
-/// Ends a lease whose timer has expired on the leader. Payload: lease u64. From feature level 2 on, the time of the last renewal
-/// follows as a u64, and the command has no effect if the lease was renewed since.
+/// The command that ends a lease whose timer has expired on the leader. Payload: lease u64. From feature level 2 on, the time of
+/// the last renewal follows as a u64, and the command has no effect if the lease has been renewed since then.
 pub const EXPIRE: u8 = 2;
-/// Frees a bounded part of the compacted history. No payload.
+/// The command that frees the next part of the history that a compaction has made obsolete. It has no payload.
 pub const COMPACT_STEP: u8 = 3;
-/// Sets the size limit of the history. Payload: bytes u64.
+/// The command that sets the size limit of the history. Payload: the limit in bytes, as a u64.
 pub const SET_BUDGET: u8 = 4;
-/// Renews leases. Payload: pairs of lease u64 and user u64. Reply body: for each lease a u64 with its TTL in seconds, 0 if it
-/// does not exist, or `DENIED` if the user may not renew it.
+/// The command that renews leases. Payload: pairs of lease u64 and user u64. The reply's body has a u64 for each lease: its TTL
+/// in seconds, 0 if it does not exist, or `DENIED` if the user may not renew it.
 pub const RENEW: u8 = 5;
 pub const DENIED: u64 = u64::MAX;
-/// Users, roles and permissions. Payload: an `AuthOp`.
+/// The command that changes users, roles or permissions. Payload: an `AuthOp`.
 pub const AUTH: u8 = 6;
-/// Alarms, the storage policy and downgrades. Payload: a `MaintenanceOp`.
+/// The command that changes alarms, the storage policy or the state of a downgrade. Payload: a `MaintenanceOp`.
 pub const MAINTAIN: u8 = 7;
-/// A transaction that is a single guarded put. Payload: a `GuardedPut`. Replies as for `WRITE`.
+/// The command for a common kind of transaction: one put that depends on one comparison. Payload: a `GuardedPut`. The reply is
+/// the same as for `WRITE`.
 pub const UPDATE: u8 = 8;
 
-/// The first byte of a query whose response is a read view of all keys instead of bytes. If a `Query::Range` follows, the user
-/// needs read permission for that range. Otherwise the user must be root.
+/// The first byte of a query that requests a *read view*: a handle through which a door can read all keys at one revision,
+/// instead of an encoded reply. If a `Query::Range` follows, the user needs read permission for that range. Otherwise the user
+/// must be root.
 pub const READ_VIEW: u8 = 0xf1;
 
-/// Returns what follows `READ_VIEW`, if the query requests a read view. The first byte alone does not identify such a query,
-/// because an ordinary query begins with its key, which may begin with the same byte. The rest must therefore be empty or a valid
-/// query. An ordinary query is invalid without its first byte.
+/// If `query` requests a read view, returns the bytes after `READ_VIEW`. The first byte alone does not decide this, because an
+/// ordinary query begins with its key, which may begin with the same byte. The remaining bytes must therefore be empty or a valid
+/// query. That rules out an ordinary query, which becomes invalid when its first byte is removed.
 #[inline]
 pub fn strip_view_prefix(query: &[u8]) -> Option<&[u8]> {
     query.strip_prefix(&[READ_VIEW]).filter(|rest| rest.is_empty() || Query::open(rest).is_some())
 }
 
-/// The maximum length of a key.
+/// The maximum length of a key, in bytes.
 pub const KEY_MAX: usize = 16_000;
-/// The maximum number of compares, and of operations in either branch, on one level of a transaction.
+/// The maximum number of compares in a transaction, and of operations in each of its branches. As in etcd, a nested transaction
+/// may use only what its parent leaves of this limit.
 pub const TXN_MAX: usize = 128;
-/// The maximum number of compares and operations in a whole command. It bounds the validation, which cannot be interrupted.
+/// The maximum total number of compares and operations in the transactions of one command. It bounds the time that validation
+/// takes, which cannot be split across turns.
 pub const TXN_STEPS_MAX: usize = 2048;
-/// The maximum size of one revision's events that are pushed to watchers.
+/// The maximum total size of one revision's events that is pushed to watchers. For a larger revision, they must fetch the events.
 pub const GROUP_BYTES: usize = 1 << 20;
 /// The event count of a group whose events were omitted.
 pub const EVENTS_OMITTED: u32 = u32::MAX;
 /// The maximum TTL of a lease, in seconds.
 pub const TTL_S_MAX: u64 = 9_000_000_000;
-/// The minimum TTL of a lease. The server raises a shorter TTL to this value.
+/// The minimum TTL of a lease, in seconds. The server raises a shorter TTL to this value.
 pub const TTL_S_MIN: u64 = 2;
 
 /// Flags of `Put`, `Delete` and `Range`.
 pub mod flag {
-    /// Return the previous records.
+    /// Return the versions that the operation replaces or deletes.
     pub const PREV_KV: u16 = 1;
     /// Keep the old value; the key must exist.
     pub const KEEP_VALUE: u16 = 2;
@@ -97,21 +101,22 @@ pub mod flag {
     pub const KEEP_LEASE: u16 = 4;
     /// Omit the values.
     pub const KEYS_ONLY: u16 = 8;
-    /// Return only the number of records.
+    /// Return only the number of keys.
     pub const COUNT_ONLY: u16 = 16;
     /// Sort in descending order.
     pub const DESCEND: u16 = 32;
-    /// Also count the keys beyond the limit.
+    /// Count all keys in the range, including those beyond the limit.
     pub const COUNT: u16 = 64;
 }
 
 /// Flags of replies.
 pub mod reply_flag {
-    /// The transaction's compares held.
+    /// All of the transaction's compares were true.
     pub const SUCCEEDED: u16 = 1;
-    /// There are more records than the limit.
+    /// The range has more keys than the limit allowed to be returned.
     pub const MORE: u16 = 2;
-    /// The reply covers only part of the range, and so does its count. Continue from the returned key, at this reply's revision.
+    /// The reply, including its count, covers only part of the range. To get the rest, query again from the returned key at this
+    /// reply's revision.
     pub const PARTIAL: u16 = 4;
 }
 
@@ -164,7 +169,8 @@ pub struct Delete {
     pub flags: u16,
 }
 
-/// Reads a range of keys, given as in `Delete`. By default there is no limit and no filter, and the newest revision is read.
+/// Reads the keys in `key..end`, where `end` has the same meaning as in `Delete`. With the default values of the other fields, it
+/// reads the newest revision without a limit or filters.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 pub struct Range {
     pub key: Vec<u8>,
@@ -187,7 +193,8 @@ impl ArchivedRange {
     }
 }
 
-/// The sort order of a range. Orders other than `Key` hold only within one reply, so the client must merge `PARTIAL` replies.
+/// The sort order of a range. With an order other than `Key`, each `PARTIAL` reply is sorted separately, and the client must
+/// merge them.
 #[derive(Archive, Serialize, Deserialize, Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[rkyv(derive(Clone, Copy, PartialEq, Eq))]
 pub enum Sort {
@@ -199,7 +206,8 @@ pub enum Sort {
     Value,
 }
 
-/// A transaction, as a tree of nodes with the root first. A step may refer only to a later node.
+/// A transaction. `nodes[0]` is the top level, and the other nodes are nested transactions. A `Step::Node` may refer only to a
+/// node that comes later in `nodes`.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 pub struct Txn {
     pub nodes: Vec<Node>,
@@ -218,11 +226,12 @@ pub enum Step {
     Put(Put),
     Delete(Delete),
     Range(Range),
-    /// Runs the nested transaction with this node index.
+    /// Runs the nested transaction at this index in `Txn::nodes`.
     Node(u32),
 }
 
-/// A condition that must hold for every key of a range. If the range is empty, numbers compare as zero and value tests fail.
+/// A condition that must hold for every key in `key..end`. If no such key exists, versions, revisions and the lease compare as 0,
+/// and any comparison of the value is false.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
 pub struct Compare {
     pub key: Vec<u8>,
@@ -249,7 +258,7 @@ pub enum Target {
     Value(Vec<u8>),
 }
 
-/// Grants a lease. If `lease` is 0, the realm chooses the id.
+/// Grants a lease. If `lease` is 0, the server chooses the id.
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, Default, PartialEq)]
 pub struct Grant {
     pub lease: u64,
@@ -258,15 +267,15 @@ pub struct Grant {
 
 #[derive(Archive, Serialize, Deserialize, Clone, Debug, PartialEq)]
 pub enum Query {
-    /// The keys of a range.
+    /// Reads the keys in a range.
     Range(Range),
-    /// The events of a range.
+    /// Reads the past changes to the keys in a range.
     HistoryQuery(HistoryQuery),
-    /// A lease. If `keys` is set, the reply also lists the lease's keys, beginning at the key `from`.
+    /// Reads the state of a lease. If `keys` is true, the reply also lists the lease's keys, beginning at the key `from`.
     Lease { lease: u64, keys: bool, from: Vec<u8> },
     /// Lists the leases whose ids are greater than `after`.
     Leases { after: u64 },
-    /// The revision and the size of the store.
+    /// Reads the store's revision and size statistics.
     Totals,
 }
 
@@ -275,11 +284,12 @@ pub enum Query {
 pub struct HistoryQuery {
     pub key: Vec<u8>,
     pub end: Vec<u8>,
-    /// The first revision to return, or 0 for the next one. A revision is split only if it has more events than one turn may
-    /// visit. `sub_revision` is then the number of its events to skip.
+    /// The first revision to return. 0 means the revision after the current one.
     pub revision: u64,
+    /// The number of events of `revision` to skip. It is nonzero only when continuing a revision that had too many events for one
+    /// reply.
     pub sub_revision: u32,
-    /// `PREV_KV` or 0.
+    /// Either `flag::PREV_KV` or 0.
     pub flags: u16,
 }
 
@@ -292,7 +302,7 @@ impl Write {
         rkyv::deserialize::<Write, Failure>(Write::open(payload)?).ok()
     }
 
-    /// Validates an archive. Returns `None` if it is invalid.
+    /// Validates `payload` and returns it as an archived write, without copying. Returns `None` if it is invalid.
     pub fn open(payload: &[u8]) -> Option<&ArchivedWrite> {
         fast_path::access_plain_puts(payload).or_else(|| rkyv::access::<ArchivedWrite, Failure>(payload).ok())
     }
@@ -316,13 +326,14 @@ impl Query {
         rkyv::to_bytes::<Failure>(self).expect("an archive in memory").into_vec()
     }
 
-    /// Validates an archive. Returns `None` if it is invalid.
+    /// Validates `query` and returns it as an archived query, without copying. Returns `None` if it is invalid.
     pub fn open(query: &[u8]) -> Option<&ArchivedQuery> {
         fast_path::access_plain_range(query).or_else(|| rkyv::access::<ArchivedQuery, Failure>(query).ok())
     }
 }
 
-/// Returns how many replies a rejection of this command for lack of space must contain. Returns 0 if the command adds no data.
+/// If the command can add data, returns the number of replies that it expects, so that a rejection for lack of space can contain
+/// one for each operation. Returns 0 if the command cannot add data, and so need not be rejected.
 pub fn no_space_reply_count(kind: u8, payload: &[u8]) -> u32 {
     if kind == UPDATE {
         return 1;
@@ -402,7 +413,8 @@ mod tests {
             (Err(Status::DuplicateKey), Ok(()))
         );
         assert_eq!(check(vec![node(vec![delete("a", "c"), delete("b", ""), put("c")], vec![])]), Ok(()));
-        // Both branches of a nested node may put the same key, but not one that the outer branch puts.
+        // Both branches of a nested transaction may put the same key, but neither may put a key that the enclosing branch also
+        // puts.
         let inner_node = node(vec![put("x")], vec![put("x")]);
         assert_eq!(check(vec![node(vec![Step::Node(1), put("y")], vec![]), inner_node.clone()]), Ok(()));
         let conflicting_nodes = vec![node(vec![Step::Node(1), put("x")], vec![]), inner_node];
@@ -429,7 +441,8 @@ mod tests {
         assert_eq!(check(vec![node(vec![put("")], vec![])]), Err(Status::KeyLength));
     }
 
-    /// Regression: checking the keys of a 0.9 MB request with 20,000 nested puts took half a second on every node.
+    /// Regression test: checking a 0.9 MB request with 20,000 nested puts for duplicate keys used to take half a second on every
+    /// node. `TXN_STEPS_MAX` now rejects such a request.
     #[test]
     fn the_largest_transaction_is_checked_quickly() {
         let txn_with_puts = |count: usize| {

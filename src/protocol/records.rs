@@ -1,6 +1,6 @@
 //! Parsers for the contents of replies and changes. `ops` documents the layouts.
 
-/// Marks a record as the version that the preceding event replaced.
+/// The bit in `Record::flags` that marks a record as the version that the preceding event replaced.
 pub const PREV_KV: u16 = 1;
 
 /// One version of a key, borrowed from a reply.
@@ -20,7 +20,7 @@ pub struct Record<'a> {
 pub const RECORD_HEADER_BYTES: usize = 40;
 
 impl<'a> Record<'a> {
-    /// Takes one record off the front. Returns `None` if the input is empty or truncated.
+    /// Decodes the first record of `input`, and advances `input` past it. Returns `None` if `input` is empty or truncated.
     pub fn decode(input: &mut &'a [u8]) -> Option<Record<'a>> {
         let (header, rest) = input.split_first_chunk::<RECORD_HEADER_BYTES>()?;
         let read_u64 = |offset: usize| header[offset..offset + 8].try_into().map(u64::from_le_bytes).ok();
@@ -39,7 +39,8 @@ impl<'a> Record<'a> {
         })
     }
 
-    /// Takes an event off the front of a group, with the previous version if that is included.
+    /// Decodes the first event of `input`, and advances `input` past it. Also returns the key's previous version, if it follows
+    /// the event.
     pub fn decode_event(input: &mut &'a [u8]) -> Option<(Record<'a>, Option<Record<'a>>)> {
         let event = Record::decode(input)?;
         let mut rest = *input;
@@ -55,12 +56,12 @@ impl<'a> Record<'a> {
         Record { key, value: &[], mod_revision: 0, create_revision: 0, version: 0, lease: 0, flags: 0 }
     }
 
-    /// All records of a reply or a group.
+    /// Iterates over the records in a reply's body or in a group of events.
     pub fn decode_all(mut input: &'a [u8]) -> impl Iterator<Item = Record<'a>> {
         std::iter::from_fn(move || Record::decode(&mut input))
     }
 
-    /// Appends the record, with or without its value.
+    /// Appends the encoded record to `out`. If `with_value` is false, the value is left empty.
     pub fn write(&self, with_value: bool, out: &mut Vec<u8>) {
         let value = if with_value { self.value } else { &[] };
         for field in [self.mod_revision, self.create_revision, self.version, self.lease] {
@@ -100,7 +101,7 @@ impl<'a> EventGroup<'a> {
         Some(EventGroup { revision, event_count, bytes })
     }
 
-    /// All groups of a command's changes.
+    /// Iterates over the groups of events in `input`.
     pub fn decode_all(mut input: &'a [u8]) -> impl Iterator<Item = EventGroup<'a>> {
         std::iter::from_fn(move || EventGroup::decode(&mut input))
     }
@@ -109,7 +110,7 @@ impl<'a> EventGroup<'a> {
 /// The parsed body of a `Range` reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RangeResult<'a> {
-    /// The number of keys in the range, or in the part that was visited.
+    /// The number of keys in the range. If the read stopped early, only the keys visited so far are counted.
     pub count: u64,
     pub record_count: u32,
     /// The encoded records. Decode them with `Record::decode_all`.

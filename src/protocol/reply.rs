@@ -3,7 +3,8 @@
 //! ```text
 //! 0 status u16 | 2 flags u16 | 4 body length u32 | 8 revision u64: the realm's revision at the time of the reply
 //! ```
-//! All numbers are little-endian, and the body follows. An error reply has no body, except that `Moved` may repeat the request.
+//! All numbers are little-endian, and the body follows the header. An error reply has no body, except that a `Status::Moved`
+//! reply may contain a copy of the request.
 
 /// The size of a reply's header.
 pub const HEADER_BYTES: usize = 16;
@@ -164,7 +165,7 @@ pub struct Reply<'a> {
 }
 
 impl<'a> Reply<'a> {
-    /// Takes one reply off the front of `input`. Returns `None` if it is incomplete or invalid.
+    /// Decodes the first reply of `input`, and advances `input` past it. Returns `None` if the reply is incomplete or invalid.
     pub fn decode(input: &mut &'a [u8]) -> Option<Reply<'a>> {
         let (header, rest) = input.split_first_chunk::<HEADER_BYTES>()?;
         let status = Status::from_code(u16::from_le_bytes([header[0], header[1]]))?;
@@ -182,7 +183,8 @@ pub fn write_status(out: &mut Vec<u8>, status: Status, revision: u64) {
     finish(out, start, status, 0, revision);
 }
 
-/// Reserves space for a header. Append the body, then pass the returned offset to `finish`.
+/// Starts a reply by reserving space for its header, and returns the header's offset. Append the body, and then pass the offset
+/// to `finish`.
 pub fn begin(out: &mut Vec<u8>) -> usize {
     let start = out.len();
     out.extend_from_slice(&[0; HEADER_BYTES]);

@@ -16,20 +16,22 @@
 //! | `KeepAlive` | lease u64 | `Reply` to a query for that lease |
 //! | `Ping` | anything | `Pong` |
 //!
-//! The server may respond to any request with `Error`. The client gives each request an id below `REQUEST_MAX`, which the reply
-//! repeats. Replies arrive in any order, so a read does not wait for an earlier write. Within an exactly-once session, writes
-//! have consecutive ids starting at 1 or above, and a retried write keeps its id. Other requests must use other ids.
+//! The server may respond to any request with `Error`. The client gives each request an id below `REQUEST_MAX`, and the response
+//! carries the same id. Responses may arrive in any order, so a read does not wait for an earlier write. Within an exactly-once
+//! session, writes have consecutive ids starting at 1 or above, and a retried write keeps its id. No other request may use these
+//! ids.
 
 /// The length of a frame header.
 pub const HEADER_BYTES: usize = 16;
 
-/// The offset of the kind in the header.
+/// The offset of the `kind` byte in a frame header.
 pub const KIND_OFFSET: usize = 5;
 
 /// The protocol version.
 pub const VERSION: u8 = 1;
 
-/// The maximum length of a body. With its envelope, such a body fits into one batch of the log.
+/// The maximum length of a frame's body, in bytes. A body of this length still fits into one batch of the log, together with its
+/// command's envelope.
 pub const BODY_MAX: u32 = (1 << 20) - 1024;
 
 /// The exclusive upper bound of request ids.
@@ -41,17 +43,18 @@ pub const REQUEST_MAX: u64 = 1 << 62;
 pub enum RequestKind {
     /// The first frame of every connection.
     Hello = 1,
-    /// Operations for the log. The body, verbatim, is the command's payload.
+    /// A write of one or more operations. The body becomes the payload of a command in the log, without being re-encoded.
     Write = 2,
-    /// A linearizable query, served after a quorum check.
+    /// A linearizable query. It is answered only after a quorum has confirmed that the node's state is current.
     Read = 3,
     /// A query served from this node's state, which may be stale.
     ReadLocal = 4,
-    /// Opens an exactly-once session through the log. After the reply, the connection's writes belong to that session.
+    /// Opens an exactly-once session, which is recorded in the log. After the reply, all writes on this connection belong to that
+    /// session.
     OpenSession = 5,
     /// Ends the connection's session.
     CloseSession = 6,
-    /// A watch over a range of keys, from a revision.
+    /// Starts a watch on a range of keys, beginning at a given revision.
     Watch = 7,
     CancelWatch = 8,
     /// Renews a lease.
@@ -65,25 +68,25 @@ pub enum RequestKind {
 #[repr(u8)]
 pub enum ResponseKind {
     Welcome = 64,
-    /// The realm's replies, verbatim: see `reply`.
+    /// The replies to a request, exactly as the realm has encoded them. See the module `reply`.
     Reply = 65,
-    /// `code u16 | text`: the request was not carried out, unless the code is `ErrorCode::UnknownOutcome`. Codes below
-    /// `ERROR_CODE_BASE` are those of `reply::Status`.
+    /// The request has failed, and had no effect unless the code is `ErrorCode::UnknownOutcome`. Body: `code u16 | text`. A code
+    /// below `ERROR_CODE_BASE` is a `reply::Status`, and any other is an `ErrorCode`.
     Error = 66,
     /// Events of the watch that `request_id` opened, encoded as `ops::EventGroup`s.
     Event = 67,
-    /// The watch that `request_id` opened has ended: `code u16 | zero u16 | zero u32 | revision u64`. All events below the
-    /// revision have been sent, so a new watch can resume from it. Code 0 means that the watch was cancelled.
+    /// The watch that `request_id` opened has ended. Body: `code u16 | zero u16 | zero u32 | revision u64`. All events before
+    /// `revision` have been sent, so a new watch can resume there. Code 0 means that the watch was cancelled.
     WatchEnded = 68,
     Pong = 69,
-    /// A lease that this connection kept alive has ended or is expiring. Body: lease u64.
+    /// A lease that was renewed through this connection has ended or is being expired. Body: lease u64.
     LeaseExpired = 70,
 }
 
-/// The first error code of the door. Lower codes belong to the realm.
+/// The lowest `ErrorCode`. Lower codes are values of `reply::Status`, which come from the realm.
 pub const ERROR_CODE_BASE: u16 = 1024;
 
-/// Why the door failed a request.
+/// An error that the native door reports itself, as opposed to a `reply::Status` from the realm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[repr(u16)]
 pub enum ErrorCode {
@@ -122,18 +125,18 @@ pub struct Header {
     pub request_id: u64,
 }
 
-/// The first frame of a client.
+/// The body of the first frame that a client sends.
 ///
 /// ```text
 /// 0 magic "quorate\0" | 8 session u64 | 16 ttl_ms u32 | 20 zero u32 | 24 seen u64
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Hello {
-    /// The exactly-once session that writes on this connection belong to; 0 for none.
+    /// The id of the exactly-once session to which writes on this connection belong, or 0 if there is none.
     pub session: u64,
     /// The session's time to live, as the server granted it.
     pub ttl_ms: u32,
-    /// The highest revision that this client has seen. The server does not serve local reads from an older state.
+    /// The highest revision that this client has seen. The server rejects local reads while its own state is older.
     pub last_seen_revision: u64,
 }
 
@@ -148,7 +151,7 @@ pub struct Welcome {
     pub body_max: u32,
 }
 
-/// An invalid header. The connection must close, because the start of the next frame is unknown.
+/// An invalid frame header. The connection must be closed, because the start of the next frame cannot be found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     #[error("frame version {0}, this build supports {VERSION}")]
@@ -260,7 +263,8 @@ impl Header {
     }
 }
 
-/// Removes one frame from the start of the input. After an error, the caller must close the connection.
+/// Parses the first frame of `input`, and advances `input` past it if it is complete. `max` limits the length of the body. After
+/// an error, the caller must close the connection.
 pub fn take_frame<'a>(input: &mut &'a [u8], max: u32) -> Result<ParseResult<'a>, FrameError> {
     let Some((header, rest)) = input.split_first_chunk::<HEADER_BYTES>() else {
         return Ok(ParseResult::Incomplete(HEADER_BYTES));
@@ -288,7 +292,7 @@ pub fn put_frame_with(out: &mut Vec<u8>, kind: u8, request_id: u64, write: impl 
     out[start..start + 4].copy_from_slice(&length.to_le_bytes());
 }
 
-/// Decodes a body that consists of one number.
+/// Decodes a body that consists of exactly one little-endian `u64`.
 pub fn decode_u64(body: &[u8]) -> Option<u64> {
     body.try_into().ok().map(u64::from_le_bytes)
 }

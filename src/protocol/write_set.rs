@@ -1,12 +1,13 @@
 //! The set of keys that a branch of a transaction may change. It detects keys that are put twice, or both put and deleted.
-//! Merging the smaller set into the larger keeps the cost close to linear.
+//!
+//! `try_merge` and `union` add the smaller set to the larger one, which keeps the total cost close to linear.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use crate::reply::Status;
 
-/// A key or key range as (start, end), in the convention of `ops::in_range`.
+/// A single key or a key range, as `(start, end)`. See `ops::in_range` for the special values of `end`.
 pub type KeyRange<'a> = (&'a [u8], &'a [u8]);
 
 #[derive(Default)]
@@ -14,7 +15,7 @@ pub struct WriteSet<'a> {
     puts: BTreeSet<&'a [u8]>,
     /// The keys that are deleted individually, and not as part of a range.
     deleted_keys: BTreeSet<&'a [u8]>,
-    /// Disjoint deleted ranges, from their start to their optional end.
+    /// The deleted ranges, which do not overlap. Each start maps to its end, or to `None` if the range has no upper bound.
     deleted_ranges: BTreeMap<&'a [u8], Option<&'a [u8]>>,
 }
 
@@ -34,8 +35,8 @@ impl<'a> WriteSet<'a> {
         Ok(())
     }
 
-    /// Adds both branches of a nested transaction. Fails if either puts a key that this set already puts or deletes. Like etcd,
-    /// it does not check the branches' deletions.
+    /// Adds the keys of both branches of a nested transaction. Fails if either branch puts a key that this set already puts or
+    /// deletes. As in etcd, the branches' deletions are not checked against this set's puts.
     pub fn add_nested(&mut self, then: WriteSet<'a>, otherwise: WriteSet<'a>) -> Result<(), Status> {
         let has_conflict = |key: &&[u8]| self.puts.contains(*key) || self.is_deleted(key);
         if then.puts.iter().chain(&otherwise.puts).any(has_conflict) {
@@ -46,7 +47,8 @@ impl<'a> WriteSet<'a> {
         Ok(())
     }
 
-    /// Adds the keys of another step of the same branch. Fails on a conflict.
+    /// Adds the keys of `other`, which belongs to another step of the same branch. Fails if a key would be put twice, or both put
+    /// and deleted.
     pub fn try_merge(&mut self, mut other: WriteSet<'a>) -> Result<(), Status> {
         if other.len() > self.len() {
             std::mem::swap(self, &mut other);
@@ -59,7 +61,7 @@ impl<'a> WriteSet<'a> {
         Ok(())
     }
 
-    /// Adds the keys of the alternative branch, which cannot conflict.
+    /// Adds the keys of the other branch of the same transaction. Only one branch runs, so there is no check for conflicts.
     pub fn union(&mut self, mut other: WriteSet<'a>) {
         if other.len() > self.len() {
             std::mem::swap(self, &mut other);
@@ -119,7 +121,7 @@ impl<'a> WriteSet<'a> {
         self.deleted_ranges.insert(start, end);
     }
 
-    /// The last range that begins no later than `end`.
+    /// The last deleted range that begins at or before `end`. If `end` is `None`, this is the last range of all.
     fn last_range_up_to(&self, end: Option<&[u8]>) -> Option<(&&'a [u8], &Option<&'a [u8]>)> {
         let upper_bound = end.map_or(Bound::Unbounded, Bound::Included);
         self.deleted_ranges.range::<[u8], _>((Bound::Unbounded, upper_bound)).next_back()
@@ -133,7 +135,7 @@ mod tests {
     use super::*;
     use crate::ops::in_range;
 
-    /// A reference implementation that compares every pair.
+    /// A simple reference implementation of `WriteSet`, which finds conflicts by comparing all pairs of operations.
     #[derive(Debug, Default)]
     struct NaiveSet {
         puts: Vec<Vec<u8>>,

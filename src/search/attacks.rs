@@ -1,5 +1,5 @@
-//! `quorate-search attacks` is a soak test of real processes. It runs the permission search, the corpus of the cost
-//! search and restarts at the same time. Meanwhile, well-behaved clients must get correct responses in time.
+//! `quorate-search attacks` is a soak test of real processes. It runs the permission search, replays the corpus of the cost
+//! search and restarts members, all at the same time. Meanwhile, well-behaved clients must get correct responses in time.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -66,16 +66,18 @@ fn attack(cluster: &mut ProcessCluster, args: &Args, coverage: &mut Coverage) ->
             search.restart()?;
             restarted_at = Instant::now();
         }
-        // Each round replays one connection of the corpus at all members.
-        let (name, bytes) = &corpus[rounds % corpus.len()];
-        let port = Port::ALL.into_iter().find(|port| port.config_key() == *name);
-        let port = port.with_context(|| format!("the corpus names the unknown port {name}"))?;
+        // Each round picks one recorded connection from the corpus, and sends its bytes to every member.
+        let (port_name, bytes) = &corpus[rounds % corpus.len()];
+        let port = Port::ALL.into_iter().find(|port| port.config_key() == *port_name);
+        let port = port.with_context(|| format!("the corpus names the unknown port {port_name}"))?;
         let conns = MEMBERS.map(|node| search.owner.cluster.connect(node, port));
         conns.iter().for_each(|conn| search.owner.cluster.send(*conn, bytes));
         search.run_round()?;
         for conn in conns {
             let mut input = search.owner.cluster.receive(conn).unwrap_or_default();
-            scanner.scan(&mut input).with_context(|| format!("a replay at the {name} port has received a secret"))?;
+            scanner
+                .scan(&mut input)
+                .with_context(|| format!("a replay at the {port_name} port has received a secret"))?;
             search.owner.cluster.close(conn);
         }
         clients.check()?;

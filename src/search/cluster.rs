@@ -52,7 +52,7 @@ pub struct Settings {
 
 /// A cluster under test. Simulated time advances only while the caller waits. Nodes are numbered from 1.
 pub trait Cluster {
-    /// Whether the cluster is simulated. A simulated cluster has no admin port, and is never slowed down by other programs.
+    /// Whether the cluster is simulated. A simulated cluster has no admin port, and machine load does not affect its timing.
     fn is_simulated(&self) -> bool;
 
     /// The time since the cluster started.
@@ -66,7 +66,7 @@ pub trait Cluster {
 
     fn send(&mut self, conn: Conn, bytes: &[u8]);
 
-    /// Takes the bytes that have arrived. Returns `None` after the end of the connection.
+    /// Takes the bytes that have arrived. Returns `None` once the connection has ended and all its bytes have been taken.
     fn receive(&mut self, conn: Conn) -> Option<Vec<u8>>;
 
     /// Closes a connection as soon as its output is sent. The caller must close each connection exactly once.
@@ -76,14 +76,14 @@ pub trait Cluster {
 
     fn start(&mut self, node: u8) -> Result<()>;
 
-    /// The key of a node's data directory.
+    /// The signing key that is stored in the node's data directory.
     fn dir_key(&self, node: u8) -> Result<Arc<DirKey>>;
 
     /// Waits until these nodes have digests of their whole state at the same log index, and returns them.
     fn digests(&mut self, nodes: &[u8]) -> Result<Vec<u128>>;
 }
 
-/// Returns the digest that all members have. Fails if their digests differ.
+/// Returns the state digest that all `members` share. Fails if their digests differ.
 pub fn common_digest(cluster: &mut dyn Cluster, members: &[u8]) -> Result<u128> {
     let digests = cluster.digests(members)?;
     ensure!(digests.iter().all(|digest| *digest == digests[0]), "the members have different digests: {digests:032x?}");

@@ -57,19 +57,19 @@ pub struct Args {
 }
 
 impl Args {
-    fn limit(&self) -> Duration {
+    fn turn_limit(&self) -> Duration {
         Duration::from_millis(self.limit_ms)
     }
 }
 
 pub fn run(args: &Args) -> Result<()> {
-    // As in the server, freed memory stays in the process. Otherwise page faults dominate the time of large requests.
+    // As in the server, tell malloc to keep freed memory. Otherwise page faults would dominate the time of large requests.
     #[cfg(target_env = "gnu")]
     for (parameter, bytes) in [(libc::M_MMAP_THRESHOLD, 32 << 20), (libc::M_TRIM_THRESHOLD, 128 << 20)] {
         // SAFETY: the call takes no pointers, and no other thread runs.
         unsafe { libc::mallopt(parameter, bytes) };
     }
-    // A planted bug must not affect the preparation of a node.
+    // A planted bug must not be active while a node's initial state is built.
     planted::set_enabled(false);
     let finding_count = args.protocol.map_or_else(|| replay(args), |protocol| Search::run(args, protocol))?;
     match (finding_count, planted::is_selected()) {
@@ -81,14 +81,14 @@ pub fn run(args: &Args) -> Result<()> {
 
 /// Replays the recordings. Returns the number of recordings in which a turn takes too much time or memory.
 fn replay(args: &Args) -> Result<usize> {
-    // Replay the given recordings completely. Corpus recordings stop at a work limit.
-    let (mut finding_count, turn_limit) = (0, (!args.recordings.is_empty()).then_some(usize::MAX));
+    // Recordings named on the command line are replayed completely. Those of the corpus stop at `recording::WORK_MAX`.
+    let (mut finding_count, turn_count_max) = (0, (!args.recordings.is_empty()).then_some(usize::MAX));
     for path in if args.recordings.is_empty() { corpus::files() } else { args.recordings.clone() } {
-        let turns = corpus::read(&path)?.turns(turn_limit, args.limit());
-        let longest_turn = turns.iter().max_by_key(|turn| turn.cpu).copied().unwrap_or_default();
-        let peak_bytes = turns.iter().map(|turn| turn.peak).max().unwrap_or(0);
-        let total_time: Duration = turns.iter().map(|turn| turn.cpu).sum();
-        let has_failed = longest_turn.cpu > args.limit() || peak_bytes > MEMORY_BYTES;
+        let turns = corpus::read(&path)?.turns(turn_count_max, args.turn_limit());
+        let longest_turn = turns.iter().max_by_key(|turn| turn.cpu_time).copied().unwrap_or_default();
+        let peak_bytes = turns.iter().map(|turn| turn.peak_bytes).max().unwrap_or(0);
+        let total_time: Duration = turns.iter().map(|turn| turn.cpu_time).sum();
+        let has_failed = longest_turn.cpu_time > args.turn_limit() || peak_bytes > MEMORY_BYTES;
         let (verdict, name) =
             (if has_failed { "FAIL" } else { "ok  " }, path.file_stem().unwrap_or_default().display());
         println!("{verdict} {name}: {longest_turn}; {total_time:.0?} in all, peak of {} MiB", peak_bytes >> 20);

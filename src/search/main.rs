@@ -26,8 +26,8 @@ enum Command {
     Attacks(attacks::Args),
 }
 
-/// Calls `run` on a new thread. A seed is reproducible only on a new thread, because each thread caches compiled patterns, and a
-/// cache hit uses less of a node's turn budget than a miss.
+/// Calls `run` on a new thread, which makes the run reproducible from its seed. Each thread caches compiled regular expressions,
+/// and a cache hit counts as less work than a miss, so a reused thread would split the work into different turns.
 fn on_new_thread<R: Send>(run: impl FnOnce() -> R + Send) -> R {
     std::thread::scope(|scope| scope.spawn(run).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }

@@ -24,7 +24,7 @@ use crate::on_new_thread;
 const SOURCE: usize = 0;
 const TARGET: usize = 1;
 
-/// The duration of the fault phase. `TIMEOUT` limits each step after it.
+/// How long faults are injected. After that, the move must reach each goal within `TIMEOUT`.
 const FAULT_DURATION: Nanos = Nanos(30_000_000_000);
 const TIMEOUT: Nanos = Nanos(40_000_000_000);
 const SWITCH: MoveCommand =
@@ -43,7 +43,7 @@ pub struct Args {
     trace: bool,
 }
 
-/// Event counts by label.
+/// The number of times that each kind of event has occurred, by its label in the final report.
 type Stats = BTreeMap<String, u64>;
 
 pub fn run(args: &Args) -> Result<()> {
@@ -137,7 +137,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// The command that advances the move to its next phase.
+    /// The command that advances the move from its current phase to the next one.
     fn next_command(&self) -> MoveCommand {
         match self.phase {
             Phase::Following => SWITCH,
@@ -188,7 +188,8 @@ impl<'a> World<'a> {
         self.restore_source(outage)
     }
 
-    /// Repeats a command until the goal is reached.
+    /// Runs the simulation until `is_reached` returns true, and sends `command` every 500 ms. `goal` is used in the error
+    /// message.
     fn run_until(
         &mut self,
         goal: &str,
@@ -206,7 +207,8 @@ impl<'a> World<'a> {
         Ok(())
     }
 
-    /// Starts and ends faults, one at a time. The fault rate is higher in short phases, so that faults occur in those phases too.
+    /// Ends the active fault when it is due, or randomly starts a new one. Faults are more likely during the short phases of a
+    /// move, which would otherwise rarely see one.
     fn update_faults(&mut self) -> Result<()> {
         if let Some((fault, _)) = self.fault.take_if(|(_, deadline)| *deadline <= self.now) {
             self.next_fault_at = self.now.plus(Nanos::from_millis(2000));
@@ -263,7 +265,7 @@ impl<'a> World<'a> {
             }
             Fault::Disconnect => self.movers.is_disconnected = is_active,
             Fault::Delay(millis) => self.movers.delay = Nanos::from_millis(if is_active { millis } else { 0 }),
-            Fault::DropWatchEvent => self.movers.drops_event = is_active,
+            Fault::DropWatchEvent => self.movers.should_drop_event = is_active,
         }
         Ok(())
     }

@@ -1,5 +1,5 @@
-//! The permission search (`quorate-search permissions`). Clients with few or no permissions send random requests in every protocol.
-//! They must never receive a secret, and the protected state must never change.
+//! The permission search (`quorate-search permissions`). Clients with few or no permissions send random requests in every
+//! protocol. They must never receive a secret, and the protected state must never change.
 
 mod connection;
 mod coverage;
@@ -25,11 +25,11 @@ use crate::cluster::processes::ProcessCluster;
 use crate::cluster::simulated::SimCluster;
 use crate::{on_new_thread, planted};
 
-/// The members that remain after the setup.
+/// The ids of the members that remain after the setup has removed the last initial node.
 pub const MEMBERS: [u8; 3] = [1, 2, 3];
 
-/// The number of rounds per simulated cluster. Together the rounds must last long enough for an abandoned Consul session to
-/// expire.
+/// The number of rounds that run on each simulated cluster. Together they must last long enough for an abandoned Consul session
+/// to expire.
 const ROUNDS: u64 = 24;
 
 /// How long a search may exceed its time limit in order to send every call at least once.
@@ -51,7 +51,7 @@ pub struct Args {
     protocol: Vec<Protocol>,
 }
 
-/// Whether a search that should last `seconds` may stop.
+/// Whether the search should stop: `seconds` have passed, and either every call has been sent or `OVERTIME` has passed as well.
 pub fn should_stop(started_at: Instant, seconds: u64, coverage: &Coverage) -> bool {
     let overtime = started_at.elapsed().checked_sub(Duration::from_secs(seconds));
     overtime.is_some_and(|overtime| coverage.check().is_ok() || overtime > OVERTIME)
@@ -90,8 +90,8 @@ fn search_simulated(args: &Args, coverage: &mut Coverage) -> Result<()> {
     Ok(())
 }
 
-/// Runs the search on one simulated cluster and returns its final digest. Members restart only with even seeds, because an
-/// election postpones all expiries.
+/// Runs the search on one simulated cluster and returns its final state digest. Members are restarted only if the seed is even,
+/// because an election restarts the TTLs of all leases and sessions, so their expiry would never be checked.
 fn simulate(seed: u64, rounds: u64, protocols: &[Protocol], coverage: &mut Coverage) -> Result<u128> {
     let mut cluster = SimCluster::new(fixture::settings(), seed, false)?;
     let mut search = Search::new(&mut cluster, coverage, seed, protocols)?;

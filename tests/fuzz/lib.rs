@@ -12,14 +12,14 @@ const CPU_SECONDS_MAX: libc::time_t = 20;
 pub fn initialize() {
     extern "C" fn on_timeout(_: libc::c_int) {
         const TEXT: &str = "SUMMARY: an execution exceeds its CPU time\n";
-        // SAFETY: the pointer and the length belong to one string.
+        // SAFETY: the pointer and the length describe the same static string.
         unsafe { libc::write(2, TEXT.as_ptr().cast(), TEXT.len()) };
         std::process::abort();
     }
     // SAFETY: the handler calls only functions that are safe in a signal handler.
     unsafe {
         libc::signal(libc::SIGPROF, on_timeout as *const () as libc::sighandler_t);
-        // Each execution creates a node. Without these settings, each new node would get its memory from the kernel.
+        // Each execution creates a node. These settings make malloc keep freed memory instead of returning it to the kernel.
         libc::mallopt(libc::M_MMAP_THRESHOLD, 32 << 20);
         libc::mallopt(libc::M_TRIM_THRESHOLD, 512 << 20);
     }
@@ -32,8 +32,8 @@ pub fn run(target: Target, input: &[u8]) {
     target.run(input, clear_counters);
 }
 
-/// Clears the coverage counters, so that libFuzzer ignores the code that starts the nodes. libFuzzer spends time on each counter
-/// that is not zero.
+/// Clears the coverage counters, so that libFuzzer ignores the code that starts the nodes. This saves time, because libFuzzer
+/// processes every nonzero counter after each execution.
 fn clear_counters() {
     unsafe extern "C" {
         static mut __start___sancov_cntrs: [u8; 0];
@@ -51,7 +51,7 @@ pub fn mutate_bytes(bytes: &mut Vec<u8>) {
     bytes.truncate(size);
 }
 
-/// Copies as many bytes as fit, and returns their number.
+/// Copies as many bytes as fit into `to`, and returns how many it copied.
 pub fn copy(from: &[u8], to: &mut [u8]) -> usize {
     let size = from.len().min(to.len());
     to[..size].copy_from_slice(&from[..size]);
@@ -68,7 +68,8 @@ macro_rules! target {
             copy(&Target::$target.mutate(&data[..size], seed.into(), mutate_bytes), &mut data[..size_max])
         });
         libfuzzer_sys::fuzz_crossover!(|input: &[u8], other: &[u8], out: &mut [u8], seed: u32| {
-            // libFuzzer would make half of all mutations crossovers. A result of 0 makes it choose another mutation.
+            // libFuzzer would use a crossover for half of all mutations, which is too often. Returning 0 makes it choose another
+            // mutation.
             if seed % 8 == 0 { copy(&cross_over(input, other, seed.into()), out) } else { 0 }
         });
     };

@@ -18,14 +18,15 @@ fn new_server(dir: &Path) -> Server {
     server
 }
 
-/// A caller with or without a certificate, and its permissions.
+/// A client of the admin port: its identity, its certificate if it has one, and the permissions that it should have.
 struct Caller {
     subject: String,
     credentials: Option<Credentials>,
     permissions: Vec<Permission>,
 }
 
-/// Goal: test every call with every identity. The calls come from the node's own list, so that no call is missed.
+/// Checks that each call is allowed or denied, and audited, according to the caller's permissions. The calls come from the node's
+/// own table, so that none is missed.
 #[test]
 fn each_call_requires_its_permission() {
     let dir = &temp_dir();
@@ -90,7 +91,7 @@ fn each_call_requires_its_permission() {
                     assert!(matches!(&*body, "ok\n" | "ready\n" | "not ready\n"), "{context}");
                 }
                 None | Some(Permission::View) => assert!(!is_audited("done"), "{context}"),
-                // The admin port rejects an invalid call with a 400 before running it, so such a call needs no audit line.
+                // The admin port rejects an invalid call with status 400 before running it, so such a call needs no audit line.
                 Some(_) => assert!(code == 400 || is_audited("done") || is_audited("failed"), "{context}"),
             }
         }
@@ -102,7 +103,7 @@ fn each_call_requires_its_permission() {
     assert!(response.is_none());
     node.await_log("action=\"TLS handshake\" result=denied");
 
-    // The tools' errors state the caller's identity and the configuration key that grants the missing permission.
+    // The errors of the command-line tools name the caller, and the configuration key that grants the missing permission.
     let run_tool = |caller: &Caller, args: &[&str]| {
         let mut command = quorate(args);
         command.args(["--admin", &addr.to_string(), "--tls-ca", path_str(&authority.ca)]);
@@ -112,7 +113,7 @@ fn each_call_requires_its_permission() {
         run(&mut command)
     };
     let snapshot = dir.join("saved").display().to_string();
-    for (caller, args, fragments) in [
+    for (caller_index, args, expected_texts) in [
         (1, vec!["status"], ["CN=eve,O=acme", "admin-viewers"]),
         (0, vec!["status"], ["--tls-cert", "admin-viewers"]),
         (3, vec!["transfer", "2"], ["CN=watcher,O=acme", "admin-operators"]),
@@ -120,9 +121,9 @@ fn each_call_requires_its_permission() {
         (4, vec!["snapshot", "save", &snapshot], ["CN=ann,O=acme", "admin-readers"]),
         (4, vec!["snapshot", "save", &snapshot, "--stale"], ["CN=ann,O=acme", "admin-readers"]),
     ] {
-        let Output { status, stderr, .. } = run_tool(&callers[caller], &args);
+        let Output { status, stderr, .. } = run_tool(&callers[caller_index], &args);
         assert_eq!(status.code(), Some(1), "{args:?}: {stderr}");
-        assert_contains(&stderr, &fragments);
+        assert_contains(&stderr, &expected_texts);
     }
     assert!(run_tool(&callers[5], &["snapshot", "save", &snapshot]).status.success());
 }
@@ -151,7 +152,7 @@ fn slow_connections_do_not_delay_probes() {
     // Without a reserved connection slot, a probe would wait for the slow clients' timeout of ten seconds.
     let max_latency = latencies.iter().max().unwrap();
     assert!(*max_latency < Duration::from_secs(5), "a probe took {max_latency:?}");
-    // Each slow client sent ten bytes per second, which must not extend its request timeout.
+    // Each slow client has kept sending ten bytes per second. That must not extend its request timeout, so it must be closed.
     for mut stream in slow_streams {
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         let is_open = matches!(stream.read(&mut [0; 64]), Err(e) if e.kind() == std::io::ErrorKind::WouldBlock);
@@ -159,7 +160,7 @@ fn slow_connections_do_not_delay_probes() {
     }
 }
 
-/// Regression: every local process could operate the node, and fetch a snapshot with protected znodes.
+/// Regression test: any local process used to be able to operate the node, and to fetch a snapshot with protected znodes.
 #[test]
 fn admin_token_is_required_if_no_permissions_are_configured() {
     let tmp = temp_dir();
@@ -183,7 +184,8 @@ fn admin_token_is_required_if_no_permissions_are_configured() {
     assert!(log.contains("GET /data/keys") && !log.contains(&token), "{log}");
 }
 
-/// Regression: a process at the admin port of a stopped node received `QUORATE_ADMIN_TOKEN` from any command.
+/// Regression test: commands used to send `QUORATE_ADMIN_TOKEN` to whichever process listened on the admin port, even if the node
+/// had stopped and an impostor had taken the port.
 #[test]
 fn a_command_does_not_send_the_admin_token() {
     let impostor = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -201,8 +203,8 @@ fn a_command_does_not_send_the_admin_token() {
     assert!(requests.contains("Bearer proof.1.") && !requests.contains("lasting"), "{requests}");
 }
 
-/// Regression: a local process could take all connections and keep other clients out, because the loopback address has no
-/// connection limit.
+/// Regression test: a local process used to be able to take all connections and keep other clients out, because the limit per
+/// address does not apply to loopback.
 #[test]
 fn a_client_that_fills_the_connection_table_does_not_keep_others_out() {
     let tmp = temp_dir();

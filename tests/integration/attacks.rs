@@ -1,4 +1,4 @@
-//! The known attacks on memory and CPU, all at once, against the leader of three nodes with `--memory 256M`.
+//! Runs all known attacks on memory and CPU at once against the leader of three nodes, each with `--memory 256M`.
 //!
 //! Authentication and ACLs are enabled, and an attack has a token only if it needs one. Meanwhile, a well-behaved etcd client
 //! writes and reads from the attackers' address. The first test checks memory use. The second also checks that client's
@@ -8,7 +8,8 @@
 //! QUORATE_PROGRAM=target/dist/quorate cargo test --test integration -- --ignored --nocapture do_not_delay_a_well
 //! ```
 //!
-//! `QUORATE_SECONDS` sets the duration, `QUORATE_VALUES_MIB` the size of the etcd values, and `QUORATE_CASE` selects attacks by name.
+//! `QUORATE_SECONDS` sets the duration, `QUORATE_VALUES_MIB` sets the total size of the values stored in etcd, and `QUORATE_CASE`
+//! selects attacks by name.
 
 mod payloads;
 
@@ -31,18 +32,18 @@ const VALUE_BYTES: usize = 500_000;
 #[test]
 #[ignore = "slow: keeps two cores busy for 20 seconds"]
 fn all_attacks_at_once_stay_within_the_memory() {
-    run(quorate(&[]), 4_000, 10);
+    run_attacks(quorate(&[]), 4_000, 10);
 }
 
 #[test]
 #[ignore = "manual: needs an optimised server and a quiet machine"]
 fn all_attacks_at_once_do_not_delay_a_well_behaved_client() {
-    let report = run(std::env::var("QUORATE_PROGRAM").map_or_else(|_| quorate(&[]), Command::new), 200_000, 60);
+    let report = run_attacks(std::env::var("QUORATE_PROGRAM").map_or_else(|_| quorate(&[]), Command::new), 200_000, 60);
     assert_eq!(report["client"]["errors"], json!([]));
     assert!(report["client"]["p99_us"].as_u64().unwrap() < 100_000, "the p99 exceeds 100 ms");
 }
 
-fn start(program: Command) -> Cluster {
+fn start_cluster(program: Command) -> Cluster {
     let cluster = Cluster::start_with(program, &[]);
     let token_file = cluster.dir.join("consul-token");
     std::fs::write(&token_file, SECRET).unwrap();
@@ -57,8 +58,8 @@ fn start(program: Command) -> Cluster {
     cluster
 }
 
-fn run(program: Command, keys: usize, seconds: u64) -> Value {
-    let mut cluster = start(program);
+fn run_attacks(program: Command, keys: usize, seconds: u64) -> Value {
+    let mut cluster = start_cluster(program);
     let (seconds, values_mib) = (env_or("QUORATE_SECONDS", seconds), env_or("QUORATE_VALUES_MIB", 20));
     let leader = cluster.node(cluster.leader());
     let doors = BTreeMap::from(["etcd", "consul", "zk"].map(|door| (door, leader.address(door))));
@@ -157,7 +158,7 @@ fn fill_zookeeper(addr: SocketAddr, znodes: usize) {
     assert!(zk_client.get(&format!("/many/{}", znodes - 1), false).unwrap().is_ok());
 }
 
-/// Writes `mib` MiB of values, enables authentication, and returns a client that has logged in.
+/// Writes `mib` MiB of values through the etcd door, enables authentication, and returns a client that has logged in.
 fn fill_etcd(addr: SocketAddr, mib: usize) -> EtcdClient {
     let (mut client, root) = (EtcdClient::connect(addr, None).unwrap(), encode_pair(b"root", b"root"));
     for n in 0..(mib << 20) / VALUE_BYTES {

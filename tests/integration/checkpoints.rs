@@ -1,5 +1,5 @@
-//! Tests with a state large enough that a node serves clients before it has loaded all leaves. They cover kills, damaged pages,
-//! backups, a small memory budget, and a lagging member.
+//! Tests with a state so large that a restarted node serves clients before it has loaded all leaves from its checkpoint. They
+//! cover kills, damaged pages, backups, a small memory budget, and a lagging member.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -8,36 +8,36 @@ use std::path::Path;
 use quorate_client::Client;
 use testkit::{Cluster, Node, Server, assert_contains, path_str, quorate, run, run_ok, temp_dir, wait_until};
 
-/// Enough keys to slightly exceed `CheckpointLimits::large_state_bytes`.
+/// The number of keys. Their values of 512 KiB together slightly exceed `CheckpointLimits::large_state_bytes`.
 const KEYS: u32 = 560;
 
 fn value(key: u32, round: u8) -> Vec<u8> {
     [key.to_le_bytes(), [round; 4]].concat().repeat(64 << 10)
 }
 
-fn write(client: &mut Client, keys: impl Iterator<Item = u32>, round: u8) {
+fn write_values(client: &mut Client, keys: impl Iterator<Item = u32>, round: u8) {
     keys.for_each(|key| _ = client.put(&key.to_be_bytes(), &value(key, round)).unwrap());
 }
 
-/// Verifies all values. Keys below `rewritten_keys` must have their value from the second round.
-fn check(client: &mut Client, rewritten_keys: u32) {
+/// Checks the values of all keys. The first `rewritten_keys` keys must have the value of round 1, and the others that of round 0.
+fn check_values(client: &mut Client, rewritten_keys: u32) {
     for key in 0..KEYS {
         let stored_kv = client.get(&key.to_be_bytes()).unwrap().expect("the key was written");
         assert!(stored_kv.value == value(key, u8::from(key < rewritten_keys)), "key {key}");
     }
 }
 
-fn counter(node: &Node, name: &str) -> u64 {
+fn checkpoint_counter(node: &Node, name: &str) -> u64 {
     node.status()["checkpoint"][name].as_u64().unwrap_or_else(|| panic!("no {name} in the status"))
 }
 
-/// Makes a checkpoint, and waits until `node` has it.
+/// Asks `leader` to start a checkpoint, and waits until `node` has completed it.
 fn make_checkpoint(leader: &Node, node: &Node) {
     let index = leader.admin("POST /snapshot").and_then(|response| response.json()["index"].as_u64());
     wait_until("the checkpoint is complete", || node.status()["snapshot"].as_u64() >= index);
 }
 
-fn backup_bytes(node: &Node) -> usize {
+fn backup_size_bytes(node: &Node) -> usize {
     node.admin("GET /snapshot").expect("a backup").body.len()
 }
 
@@ -47,7 +47,8 @@ fn corrupt_leaf(data: &Path) {
     file.write_all_at(b"rot", 100 << 20).unwrap();
 }
 
-/// Damages every copy of one value. After many small checkpoints, a fixed offset may hold a copy that is no longer used.
+/// Damages every copy of the key's value in the page file. Damage at a fixed offset would not do: after many small checkpoints,
+/// it could hit a copy that is no longer used.
 fn corrupt_value(data: &Path, key: u32) {
     let file = File::options().read(true).write(true).open(data.join("pages-00000")).unwrap();
     let (needle, mut bytes) = (&value(key, 0)[..32], [0; 64]);
@@ -59,7 +60,7 @@ fn corrupt_value(data: &Path, key: u32) {
     }
 }
 
-fn start(server: &mut Server) -> Client {
+fn start_and_connect(server: &mut Server) -> Client {
     server.set("cores", 2).start();
     server.client()
 }
@@ -70,22 +71,25 @@ fn single_node_checkpoints_incrementally_and_reports_damage() {
     let dir = temp_dir();
     let (data, snapshot) = (dir.join("node"), dir.join("saved"));
     let mut server = Server::new(&data);
-    let mut client = start(&mut server);
-    write(&mut client, 0..KEYS, 0);
+    let mut client = start_and_connect(&mut server);
+    write_values(&mut client, 0..KEYS, 0);
     make_checkpoint(&server, &server);
-    let written_bytes_before = counter(&server, "written_bytes");
-    write(&mut client, 0..10, 1);
+    let written_bytes_before = checkpoint_counter(&server, "written_bytes");
+    write_values(&mut client, 0..10, 1);
     make_checkpoint(&server, &server);
-    let written_bytes = counter(&server, "written_bytes") - written_bytes_before;
+    let written_bytes = checkpoint_counter(&server, "written_bytes") - written_bytes_before;
     assert!((10 << 20..12 << 20).contains(&written_bytes), "ten values and their history took {written_bytes} bytes");
     assert!(server.metrics().contains("quorate_checkpoint_completed_total"));
 
     // Write after the checkpoint and kill the node. Replaying these writes then needs leaves that the node has not loaded yet.
-    write(&mut client, 10..20, 1);
+    write_values(&mut client, 10..20, 1);
     server.kill();
-    let mut client = start(&mut server);
-    check(&mut client, 20);
-    assert_eq!((counter(&server, "disk_only_leaves"), counter(&server, "blocking_reads")), (0, 0));
+    let mut client = start_and_connect(&mut server);
+    check_values(&mut client, 20);
+    assert_eq!(
+        (checkpoint_counter(&server, "disk_only_leaves"), checkpoint_counter(&server, "blocking_reads")),
+        (0, 0)
+    );
 
     // A clean shutdown leaves nothing to replay, and a snapshot can be built from the data directory alone.
     server.stop();
@@ -100,8 +104,8 @@ fn single_node_checkpoints_incrementally_and_reports_damage() {
     let output = run(&mut quorate(&["log", "inspect", path_str(&data)]));
     assert!(!output.status.success());
     assert_contains(&(output.stdout + &output.stderr), &["fails its checksum"]);
-    let mut client = start(&mut server);
-    wait_until("the damage is found", || counter(&server, "damaged_leaves") == 1);
+    let mut client = start_and_connect(&mut server);
+    wait_until("the damage is found", || checkpoint_counter(&server, "damaged_leaves") == 1);
     assert!(server.status()["damaged_locations"][0].as_str().unwrap().starts_with("pages-00000 at offset 104"));
     // The node serves the other keys, and exits when a client needs the damaged key.
     let served_keys = (0..KEYS).take_while(|key| client.get(&key.to_be_bytes()).is_ok()).count();
@@ -110,16 +114,16 @@ fn single_node_checkpoints_incrementally_and_reports_damage() {
     assert_contains(&server.log(), &["starting again", "restore a backup"]);
 }
 
-/// Restores the snapshot and serves it with a memory budget of half the state's size.
+/// Restores the snapshot into `data`, and checks that a node can serve it with a memory budget of half the state's size.
 fn restore_into_small_memory(snapshot: &Path, data: &Path) {
     let mut server = Server::new(data);
     run_ok(&mut server.set("memory", "140M").command(&["snapshot", "restore", path_str(snapshot)]));
     for rewritten_keys in [20, KEYS] {
-        let mut client = start(&mut server);
-        check(&mut client, rewritten_keys);
-        write(&mut client, 20..KEYS, 1);
-        assert!(backup_bytes(&server) > (KEYS as usize) << 19);
-        assert!(counter(&server, "disk_only_leaves") > u64::from(KEYS) / 2);
+        let mut client = start_and_connect(&mut server);
+        check_values(&mut client, rewritten_keys);
+        write_values(&mut client, 20..KEYS, 1);
+        assert!(backup_size_bytes(&server) > (KEYS as usize) << 19);
+        assert!(checkpoint_counter(&server, "disk_only_leaves") > u64::from(KEYS) / 2);
         let peak_kib = server.memory_kib("VmHWM");
         assert!(peak_kib >> 10 <= 147, "{peak_kib} KiB were resident");
         server.kill();
@@ -132,30 +136,30 @@ fn member_fetches_damaged_leaf_and_delta_from_a_peer() {
     let cluster = Cluster::start_with(quorate(&[]), &["--disk", "4500M", "--memory", "200M"]);
     let (leader, follower) = (cluster.leader(), cluster.follower());
     let connect = |id| cluster.node(id).client();
-    write(&mut connect(leader), 0..KEYS, 0);
+    write_values(&mut connect(leader), 0..KEYS, 0);
     make_checkpoint(&cluster.node(leader), &cluster.node(follower));
     cluster.kill(&[follower]);
     corrupt_value(&cluster.node(follower).data, 200);
     cluster.restart_and_wait(&[follower]);
-    // The backup hits the damaged leaf first, and waits for the repair.
-    assert!(backup_bytes(&cluster.node(follower)) > (KEYS as usize) << 19);
-    assert_eq!(counter(&cluster.node(follower), "repaired_leaves"), 1, "{}", cluster.node(follower).log());
-    check(&mut connect(follower), 0);
+    // The backup is the first reader of the damaged leaf, and must wait until the leaf is repaired.
+    assert!(backup_size_bytes(&cluster.node(follower)) > (KEYS as usize) << 19);
+    assert_eq!(checkpoint_counter(&cluster.node(follower), "repaired_leaves"), 1, "{}", cluster.node(follower).log());
+    check_values(&mut connect(follower), 0);
 
-    write(&mut connect(leader), 0..1, 1);
+    write_values(&mut connect(leader), 0..1, 1);
     make_checkpoint(&cluster.node(leader), &cluster.node(follower));
     let last_index = cluster.node(follower).status()["last"].as_u64();
     cluster.kill(&[follower]);
     while cluster.node(leader).status()["base"].as_u64() <= last_index {
-        write(&mut connect(leader), (0..80).map(|index| index % 20), 1);
+        write_values(&mut connect(leader), (0..80).map(|index| index % 20), 1);
         make_checkpoint(&cluster.node(leader), &cluster.node(leader));
     }
     cluster.restart(follower);
     wait_until("the follower fetches the delta", || {
         cluster.node(follower).metrics().contains("\nquorate_state_transfers_total 1\n")
     });
-    let received_bytes = counter(&cluster.node(follower), "received_bytes");
+    let received_bytes = checkpoint_counter(&cluster.node(follower), "received_bytes");
     assert!(received_bytes < 50 << 20, "twenty values and the history took {received_bytes} bytes");
-    check(&mut connect(follower), 20);
+    check_values(&mut connect(follower), 20);
     cluster.assert_equal_states();
 }

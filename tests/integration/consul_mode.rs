@@ -6,7 +6,8 @@ use std::time::Duration;
 use serde_json::json;
 use testkit::{Process, Signal, http, quorate, temp_dir, wait_for};
 
-/// Goal: a reload adds and removes the services that the agent's configuration files define. An invalid file changes nothing.
+/// Checks that a reload adds and removes services according to the agent's configuration files, and that an invalid file changes
+/// nothing.
 #[test]
 fn a_reload_reads_the_configuration_directory_again() {
     let (dir, data) = (tempfile::tempdir().unwrap(), temp_dir());

@@ -14,14 +14,15 @@ use testkit::writers::{WriterPool, audit};
 use testkit::zk::{self, ZkClient};
 use testkit::{Cluster, Node, env_or, put_op, wait_for};
 
-/// Regression: a node on a 200 MB disk accepted writes for less than a minute. Its log filled the disk before the first snapshot,
-/// and a half-created segment took the remaining space. No snapshot could be written, and a restart did not help.
+/// Regression test: a node on a 200 MB disk used to stop accepting writes within a minute. Its log filled the disk before the
+/// first snapshot, and a half-created segment took the remaining space. No snapshot could be written, and a restart did not help.
 #[test]
 #[ignore = "needs root and loop devices"]
 fn the_log_recycles_its_space_on_a_small_disk() {
     let mut cluster = Cluster::on_small_disks(1, 200);
     let writers = WriterPool::start(&cluster.nodes(), 12, env_or("QUORATE_SEED", 6));
-    // Write more log than the disk can hold. Each batch takes at least 16 KiB.
+    // Write until the log has used more space in total than the disk has. Each batch takes at least 16 KiB, so 64 batches make a
+    // MiB.
     let mut log_mib = 0;
     while log_mib < 300 {
         cluster.set_step(format!("writing, after {log_mib} MiB of log"));
@@ -39,8 +40,8 @@ fn the_log_recycles_its_space_on_a_small_disk() {
     audit(&cluster.nodes(), &writers.finish());
 }
 
-/// Other files fill all disks. Each door must reject new data with an error that gives the reason, and serve all other requests.
-/// Writes must succeed again once space is freed.
+/// Fills the disks of all nodes with unrelated files. The native and ZooKeeper doors must then reject new data with an error, and
+/// still serve reads, deletions and new sessions. Writes must succeed again once the space is freed.
 #[test]
 #[ignore = "needs root and loop devices"]
 fn full_disks_reject_only_new_data() {
@@ -81,7 +82,8 @@ fn full_disks_reject_only_new_data() {
     wait_for("an accepted write", || client.put(b"more", &[2; 100]).ok());
 }
 
-/// Regression: the page files had taken the space that the image of a peer's checkpoint needs, so the member never caught up.
+/// Regression test: a lagging member used to be unable to catch up, because its own page files had taken the disk space that it
+/// needed to receive a peer's checkpoint.
 #[test]
 #[ignore = "needs root and loop devices"]
 fn a_member_fetches_the_largest_state_that_its_disk_is_planned_for() {
@@ -113,8 +115,8 @@ fn a_member_fetches_the_largest_state_that_its_disk_is_planned_for() {
     await_agreement(&cluster.nodes());
 }
 
-/// Regression: with a follower's disk limited to 50 writes per second, its clients got 77 responses while the clients of other
-/// nodes got 3,100. The leader replicated to that follower only as fast as its disk could write.
+/// Regression test: the leader used to replicate to a follower only as fast as the follower's disk could write. With a disk
+/// limited to 50 writes per second, the follower's clients got 77 responses while those of other nodes got 3,100.
 #[test]
 #[ignore = "needs root and cgroups"]
 fn a_slow_follower_disk_does_not_slow_its_clients() {
@@ -150,8 +152,8 @@ fn a_slow_follower_disk_does_not_slow_its_clients() {
     await_agreement(&nodes);
 }
 
-/// A soak test, run by `scripts/soak disk [SECONDS]`. Three nodes with 512 MB each take 10,000 writes per second, which overwrite
-/// 50 MB of data. No write may be rejected.
+/// A soak test, run by `scripts/soak disk [SECONDS]`. Three nodes with disks of 512 MB take 10,000 writes per second, which
+/// repeatedly overwrite the same 50 MB of data. No write may be rejected.
 #[test]
 #[ignore = "manual: scripts/soak disk"]
 fn small_disks_sustain_writes() {

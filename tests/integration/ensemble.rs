@@ -28,7 +28,7 @@ impl Server {
         Server { dir, id, client_addr: free_port(), peer_addr: free_port(), process: None }
     }
 
-    /// This server's line in `zoo.cfg`. `role` is the suffix after the peer ports, such as ":observer".
+    /// This server's line in `zoo.cfg`. `role` is the suffix that follows the peer ports, such as ":observer".
     fn config_line(&self, role: &str) -> String {
         let Server { id, peer_addr, client_addr, .. } = self;
         format!("server.{id}={peer_addr}:{}{role};{}", peer_addr.port() + 1, client_addr.port())
@@ -62,7 +62,7 @@ impl Server {
         wait_for("a session", || ZkClient::connect(self.client_addr))
     }
 
-    /// Waits until the data at this path meets the condition, and returns it.
+    /// Waits until the data of the znode at `path` satisfies `predicate`, and returns the data.
     fn await_data(&self, path: &str, predicate: impl Fn(&str) -> bool) -> String {
         wait_for_ok(&format!("{path} at server {}", self.id), || {
             match ZkClient::connect(self.client_addr).and_then(|mut client| client.get(path, false)) {
@@ -73,7 +73,7 @@ impl Server {
     }
 }
 
-/// Encodes a `reconfig` request for any version of the configuration.
+/// Encodes a `reconfig` request that applies regardless of the configuration's current version.
 fn reconfig_record(joining: Option<&[u8]>, leaving: &str) -> Vec<u8> {
     let mut record = Vec::new();
     record.put_nullable(joining);
@@ -83,8 +83,8 @@ fn reconfig_record(joining: Option<&[u8]>, leaving: &str) -> Vec<u8> {
     record
 }
 
-/// Changes the members as the super user, and returns the resulting configuration. A change of leader disconnects clients, so the
-/// request is repeated.
+/// Sends `reconfig` as the super user, and returns the new configuration or the error code. Retries if the connection is lost,
+/// which happens when the leader changes.
 fn reconfig(server: &Server, joining: &str, leaving: &str) -> Result<String, i32> {
     let (error, body) = wait_for("a response to reconfig", || {
         let mut client = ZkClient::connect(server.client_addr)?;
@@ -94,7 +94,7 @@ fn reconfig(server: &Server, joining: &str, leaving: &str) -> Result<String, i32
     if error == 0 { Ok(data_of(&body)) } else { Err(error) }
 }
 
-/// Goal: this program replaces the servers of a ZooKeeper ensemble, including its observers, without changes to their files.
+/// Checks that quorate forms a cluster from the unchanged configuration files of a ZooKeeper ensemble, including an observer.
 #[test]
 fn the_files_of_an_ensemble_start_a_cluster() {
     let root = temp_dir();
@@ -121,7 +121,7 @@ fn the_files_of_an_ensemble_start_a_cluster() {
     restarted_server.await_data("/b", |text| text == "2");
 }
 
-/// Goal: `reconfig` grows and shrinks the ensemble, and clients that watch the configuration are notified.
+/// Checks that `reconfig` adds and removes members, and that a client that watches the configuration is notified.
 #[test]
 fn reconfig_adds_and_removes_members() {
     let root = temp_dir();

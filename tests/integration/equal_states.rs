@@ -1,5 +1,5 @@
-//! Tests that members have equal states. After each way of creating or replacing a state, the digests of three processes are
-//! compared. `QUORATE_SEED` seeds the random writes. `upgrade.rs` makes the same comparison between different builds.
+//! Tests that all members end up with the same state, however that state was created or replaced. Each test compares the state
+//! digests of three processes. `QUORATE_SEED` seeds the random writes. `upgrade.rs` compares different builds in the same way.
 
 mod cluster;
 
@@ -20,8 +20,9 @@ fn source_path(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(path)
 }
 
-/// Restarts one member, which rebuilds its state from its disk while the others keep theirs. The writes that follow reveal
-/// differences in data that snapshots do not contain, such as indexes.
+/// Restarts one member, so that it rebuilds its state from disk while the others keep theirs in memory, and compares the states.
+/// The writes after the restart reveal differences in derived data that snapshots omit, such as indexes. Returns the path of a
+/// snapshot.
 fn check_restart(cluster: &mut TestCluster) -> PathBuf {
     cluster.compare_states("start");
     cluster.write(1);
@@ -31,7 +32,8 @@ fn check_restart(cluster: &mut TestCluster) -> PathBuf {
     cluster.compare_states("restart")
 }
 
-/// Replaces node 3 with an empty node. The log must begin after a snapshot, so that the new node has to fetch that snapshot.
+/// Replaces node 3 with an empty node, and compares the states. The cluster's log must no longer start at the first index, so
+/// that the new node has to fetch a snapshot.
 fn check_fetch(cluster: &mut TestCluster) {
     cluster.kill(&[3]);
     cluster.change_members(&["remove", "3"]);
@@ -119,7 +121,8 @@ fn a_restore_through_the_consul_port_leaves_the_members_equal() {
     cluster.compare_states("catching up");
 }
 
-/// Each archived data directory belongs to a single node, so the test adds two members to it.
+/// Starts a node on the archived data directory of each earlier release, adds two members, and checks that all three states are
+/// equal.
 #[test]
 fn members_that_join_a_directory_of_an_earlier_release_get_its_state() {
     for line in fs::read_to_string(source_path("tests/old/releases")).unwrap().lines() {

@@ -1,5 +1,5 @@
-//! Tests of `quorate etcd` as a drop-in replacement for etcd. Real processes run with the command lines that other tools
-//! generate, unchanged except for the ports.
+//! Tests of `quorate etcd` as a drop-in replacement for etcd. They start real processes with the command lines that tools such as
+//! kubeadm generate for etcd, changing only the ports.
 
 mod flags;
 
@@ -30,7 +30,7 @@ fn expect_failure(flags: &[String]) -> String {
     run_failing(quorate(&["etcd"]).args(flags))
 }
 
-/// Calls the gateway; returns `None` unless the call succeeds.
+/// Calls etcd's HTTP gateway, and returns the JSON response. Returns `None` if the call fails.
 fn call(addr: SocketAddr, tls: Option<&TlsConfig>, path: &str, body: Value) -> Option<Value> {
     Some(http::request(addr, tls, &format!("POST {path}"), "", body.to_string().as_bytes())?.ok()?.json())
 }
@@ -58,7 +58,8 @@ fn members(addr: SocketAddr) -> Option<Vec<(String, String)>> {
     Some(entries)
 }
 
-/// Goal: kubeadm's static etcd pod runs with this program, its probes succeed, and the metrics port exposes no keys.
+/// Checks that quorate runs with the flags of kubeadm's static etcd pod, that the pod's health probes succeed, and that the
+/// metrics port exposes no keys.
 #[test]
 fn the_kubeadm_pod_runs_with_only_the_program_replaced() {
     let dir = temp_dir();
@@ -120,7 +121,8 @@ fn the_kubeadm_pod_runs_with_only_the_program_replaced() {
     assert_eq!(file.metadata().unwrap().len() % 512, 32, "a data file, and its checksum");
 }
 
-/// Goal: the server runs and loses no data in a container that forbids io_uring. Container runtimes forbid it by default.
+/// Checks that the server runs, and keeps its data across a kill, when io_uring is forbidden. Container runtimes forbid it by
+/// default.
 #[test]
 fn a_container_needs_no_custom_seccomp_profile() {
     let (dir, member) = (temp_dir(), Member::new("only"));
@@ -134,8 +136,8 @@ fn a_container_needs_no_custom_seccomp_profile() {
     assert_eq!(result["kvs"][0]["value"], "Yg==", "{result}");
 }
 
-/// Goal: Debian's unit starts the server under the name `etcd`, with environment variables, and waits until the server reports
-/// that it is ready.
+/// Starts the server as Debian's systemd unit does: under the name `etcd`, and configured by environment variables. The server
+/// must notify systemd when it is ready.
 #[test]
 fn systemd_is_notified_when_the_node_serves() {
     let dir = temp_dir();
@@ -175,7 +177,7 @@ impl Member {
         format!("http://localhost:{}", self.peer_addr.port())
     }
 
-    /// The etcd flags for this member of `cluster`.
+    /// The etcd flags that start this member. `cluster` lists the initial members.
     fn flags(&self, dir: &Path, cluster: &[Member], extra_args: &[&str]) -> Vec<String> {
         let Member { name, peer_addr, client_addr } = self;
         let peer_urls = Vec::from_iter(cluster.iter().map(|member| format!("{}={}", member.name, member.peer_url())));
@@ -193,8 +195,8 @@ impl Member {
     }
 }
 
-/// Goal: the initial members find each other by host name, an added member joins, and a node with a new disk cannot pose as a
-/// member.
+/// Checks that the initial members find each other by host name, that an added member joins, and that a member that has lost its
+/// disk cannot rejoin under its old identity.
 #[test]
 fn members_bootstrap_a_cluster_and_others_join() {
     let dir = &temp_dir();
@@ -245,7 +247,7 @@ fn members_bootstrap_a_cluster_and_others_join() {
     }
 }
 
-/// Goal: as in etcd, members verify the host names in each other's certificates.
+/// Checks that members verify the host names in each other's certificates, as etcd's members do.
 #[test]
 fn peer_certificates_must_match_their_hosts() {
     let tmp = temp_dir();
@@ -269,8 +271,8 @@ fn peer_certificates_must_match_their_hosts() {
     cluster.iter().for_each(|member| await_write(member.client_addr, None));
 }
 
-/// Goal: a node without certificates generates them and keeps them across a restart. Web pages from other origins get no
-/// access.
+/// Checks that `--auto-tls` generates certificates that survive a restart, and that web pages from origins not listed in `--cors`
+/// get no access.
 #[test]
 fn auto_tls_creates_certificates_and_browser_origins_are_checked() {
     let tmp = temp_dir();
@@ -311,7 +313,8 @@ fn auto_tls_creates_certificates_and_browser_origins_are_checked() {
     assert_contains(&rebinding_response.text(), &["--host-whitelist \"other.example\""]);
 }
 
-/// Goal: a node never starts in a directory with etcd's data, and the command that the error message suggests imports that data.
+/// Checks that a node refuses to start in a directory with etcd's data, and that the command suggested in the error message
+/// imports that data.
 #[test]
 fn existing_etcd_data_must_be_imported_and_is_never_ignored() {
     let tmp = temp_dir();

@@ -1,11 +1,12 @@
-//! Kills the leader of three nodes while a client of one protocol writes through each member and reads through the next member.
+//! Kills the leader of three nodes while a client is working. The client writes through each member in turn, and reads each write
+//! back through the next member. There is one test per protocol.
 
 use testkit::connection::{Protocol, Target};
 use testkit::counters::Clients;
 use testkit::zk::ZkClient;
 use testkit::{Cluster, wait_for, wait_until};
 
-fn survives_a_leader_kill(protocol: Protocol, listener: &str) {
+fn check_leader_kill(protocol: Protocol, listener: &str) {
     let mut cluster = Cluster::start();
     if protocol == Protocol::Zk {
         wait_for("the parent znode", || ZkClient::connect(cluster.node(1).address("zk"))?.create("/good", ""));
@@ -35,20 +36,20 @@ fn survives_a_leader_kill(protocol: Protocol, listener: &str) {
 
 #[test]
 fn native_writes_survive_a_leader_kill() {
-    survives_a_leader_kill(Protocol::Native, "native");
+    check_leader_kill(Protocol::Native, "native");
 }
 
 #[test]
 fn zookeeper_writes_survive_a_leader_kill() {
-    survives_a_leader_kill(Protocol::Zk, "zk");
+    check_leader_kill(Protocol::Zk, "zk");
 }
 
 #[test]
 fn etcd_writes_survive_a_leader_kill() {
-    survives_a_leader_kill(Protocol::Etcd, "etcd");
+    check_leader_kill(Protocol::Etcd, "etcd");
 }
 
 #[test]
 fn consul_writes_survive_a_leader_kill() {
-    survives_a_leader_kill(Protocol::Consul, "consul");
+    check_leader_kill(Protocol::Consul, "consul");
 }

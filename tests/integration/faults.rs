@@ -21,13 +21,13 @@ fn sleep_ms(millis: u64) {
     std::thread::sleep(Duration::from_millis(millis));
 }
 
-/// Goal: `kill -9` of the leader, of a follower, and of all nodes, in turn, loses no data.
+/// Kills the leader, a follower and all nodes in turn with SIGKILL, and checks that no acknowledged write is lost.
 #[test]
 fn acknowledged_writes_survive_kills() {
     kill_in_turn(Cluster::start(), env_or("QUORATE_ROUNDS", 6));
 }
 
-/// Goal: `kill -9` also loses no data where io_uring is blocked, as it is in containers.
+/// Checks that SIGKILL also loses no acknowledged write when io_uring is blocked, as it is in containers.
 #[test]
 fn acknowledged_writes_survive_kills_without_io_uring() {
     let mut program = quorate(&[]);
@@ -37,8 +37,8 @@ fn acknowledged_writes_survive_kills_without_io_uring() {
     kill_in_turn(cluster, env_or("QUORATE_ROUNDS", 3));
 }
 
-/// Goal: a ZooKeeper client of a follower stays connected when the leader dies. On a busy machine a slow election can still close
-/// the connection, so the test makes several attempts.
+/// Checks that a ZooKeeper client of a follower stays connected when the leader dies. On a busy machine, a slow election can
+/// still close the connection, so the test makes several attempts.
 #[test]
 fn zookeeper_connection_survives_an_election() {
     let cluster = Cluster::start();
@@ -72,7 +72,7 @@ fn kill_in_turn(mut cluster: Cluster, rounds: u64) {
             let outage_time = writers.time_to_ack();
             println!("round {round}: {victims:?} killed, writes went on after {outage_time:?}");
         }
-        // Restart some nodes immediately, and others after they have fallen behind.
+        // In some rounds restart the nodes immediately, and in others only after they have fallen behind.
         sleep_ms(rng.below(2) * 300);
         cluster.restart_and_wait(&victims);
         writers.time_to_ack();
@@ -83,7 +83,8 @@ fn kill_in_turn(mut cluster: Cluster, rounds: u64) {
     println!("{ack_count} acknowledged writes are there after {rounds} rounds");
 }
 
-/// Goal: a frozen leader is replaced, and when it wakes up it neither returns old data nor loses any.
+/// Freezes the leader with SIGSTOP. The other nodes must elect a new leader. When the old leader resumes, it must not return
+/// stale data, and no acknowledged write may be lost.
 #[test]
 fn a_frozen_leader_is_replaced_and_comes_back_as_a_follower() {
     let (rounds, seed) = (env_or("QUORATE_ROUNDS", 6).div_ceil(3), env_or("QUORATE_SEED", 2));
@@ -111,7 +112,7 @@ fn a_frozen_leader_is_replaced_and_comes_back_as_a_follower() {
         writers.time_to_ack();
         println!("round {round}: node {} frozen, {new_leader} leads after {election_time:?}", frozen_node.id);
         wait_for("the client to leave the frozen node", || failover_client.put(marker_key.as_bytes(), b"after").ok());
-        // This request is in the frozen node's socket when it wakes up, and the node still believes that it leads.
+        // This read waits in the frozen node's socket, so the node receives it while it still believes that it is the leader.
         let query = Query::Range(Range { key: marker_key.clone().into_bytes(), ..Range::default() });
         let request_id = pinned_client.start_query(&query, false).unwrap();
         pinned_client.flush().unwrap();
@@ -130,7 +131,7 @@ fn a_frozen_leader_is_replaced_and_comes_back_as_a_follower() {
     audit(&cluster.nodes(), &writers.finish());
 }
 
-/// Goal: a corrupted byte on disk is detected, and the batch is repaired from the other nodes.
+/// Checks that a node detects a flipped bit in its log, and repairs the batch with a copy from another node.
 #[test]
 fn a_flipped_byte_is_repaired_from_the_others() {
     let seed = env_or("QUORATE_SEED", 3);
@@ -144,10 +145,10 @@ fn a_flipped_byte_is_repaired_from_the_others() {
     let acked_writes = &histories[0].acked_writes;
     let (key, (value, _)) = acked_writes.iter().nth(acked_writes.len() / 2).expect("many writes");
     let (file, offset) = find_bytes(&cluster.node(victim).data, value).expect("the value is in a segment");
-    let (is_intact, text) = inspect(&cluster, victim);
+    let (is_intact, text) = inspect_log(&cluster, victim);
     assert!(is_intact, "a log that was only killed counts as damaged:\n{text}");
     flip_bit(&file, offset + 3);
-    let (is_intact, text) = inspect(&cluster, victim);
+    let (is_intact, text) = inspect_log(&cluster, victim);
     assert!(!is_intact && text.contains("UNKNOWN"), "`quorate log inspect` does not name the damage:\n{text}");
     cluster.set_step(format!("repairing {} at byte {offset}, in {}", String::from_utf8_lossy(key), file.display()));
     cluster.restart_and_wait(&[victim]);
@@ -157,7 +158,8 @@ fn a_flipped_byte_is_repaired_from_the_others() {
     assert_eq!(repaired_location, Some((file, offset)), "the batch was not written back to where it belongs");
 }
 
-/// Goal: a follower or leader with a full disk delays no other node, and rejoins once space is freed.
+/// Checks that a full disk on one node, whether follower or leader, does not stop the others, and that the node rejoins once
+/// space is freed.
 #[test]
 #[ignore = "needs root and loop devices"]
 fn a_full_disk_stops_one_node_only() {
@@ -170,8 +172,8 @@ fn a_full_disk_stops_one_node_only() {
     cluster.restart_and_wait(&[victim]);
     let writers = WriterPool::start(&cluster.nodes(), 6, seed);
     for is_leader in [false, true] {
-        // On a slow machine another node may be elected before the disk is full. Then this node fails as a follower, and the test
-        // tries again.
+        // On a slow machine, another node may become the leader before the disk is full. The victim then fails as a follower
+        // instead of as the leader, so try again.
         let has_expected_role = (0..8).any(|_| {
             let role = if is_leader { "leader" } else { "follower" };
             cluster.set_step(format!("filling the disk of node {victim}, the {role} (QUORATE_SEED={seed})"));
@@ -189,7 +191,8 @@ fn a_full_disk_stops_one_node_only() {
     audit(&cluster.nodes(), &writers.finish());
 }
 
-/// Goal: a member with a new disk cannot vote until the log records its new incarnation, and then votes again.
+/// Checks that a member whose disk was replaced does not count as a voter until the log records its new incarnation, and that its
+/// vote counts afterwards.
 #[test]
 fn a_replaced_disk_votes_again_once_the_log_records_it() {
     let seed = env_or("QUORATE_SEED", 5);
@@ -203,7 +206,7 @@ fn a_replaced_disk_votes_again_once_the_log_records_it() {
     let config = cluster.config_file(replaced_id);
     let incarnation = incarnation_in(&run_ok(&mut quorate(&["format", "--join", "--config", path_str(&config)])));
     cluster.restart(replaced_id);
-    // Wait a second. If the node wrongly considered itself a voter, its messages would reach the others in that time.
+    // If the node wrongly considered itself a voter, its messages would reach the other nodes within this second.
     sleep_ms(1_000);
     let member_after = wait_for("the list of members", || cluster.node(leader).member(replaced_id));
     assert_eq!(member_after, member_before, "the members have changed");
@@ -222,8 +225,8 @@ fn a_replaced_disk_votes_again_once_the_log_records_it() {
     audit(&cluster.nodes(), &writers.finish());
 }
 
-/// Fills a node's disk and writes until the node reports that the disk is full. Returns true if the node was the leader and
-/// transferred leadership.
+/// Fills the disk of node `victim`, and writes until the node reports that its disk is full. If `is_leader` is true, makes the
+/// node the leader first. Returns true if the node then handed over its leadership.
 fn fill_disk(cluster: &Cluster, victim: u64, is_leader: bool) -> bool {
     if is_leader {
         // Retry the transfer. The node has just restarted, and it cannot become the leader until it has caught up.
@@ -231,7 +234,7 @@ fn fill_disk(cluster: &Cluster, victim: u64, is_leader: bool) -> bool {
     }
     let errors_before = disk_full_count(cluster, victim);
     cluster.disks[0].fill();
-    // The node first fills its existing segments, up to half a gigabyte. Write large values to fill them sooner.
+    // The node fails only after it has filled its existing log segments, up to half a gigabyte. Large values fill them sooner.
     let mut client = wait_for("a healthy cluster", || Client::connect(cluster.client_config()).ok());
     let outcome = poll_until(5 * TIMEOUT, || {
         let _ = client.put(b"mark/filler", &[7; 200_000]);
@@ -255,19 +258,19 @@ fn ensure_leader(cluster: &Cluster, id: u64) -> bool {
     is_leader
 }
 
-/// Counts the disk-full errors in a node's output. A follower fails when it cannot append. A leader abandons the snapshot that
-/// would free space, transfers leadership, and then fails as a follower.
+/// Counts the disk-full errors in a node's output. A follower reports one when it cannot append to its log. A leader reports one
+/// when it cannot write a snapshot, or later as a follower, after it has transferred leadership.
 fn disk_full_count(cluster: &Cluster, id: u64) -> usize {
     cluster.node(id).log().matches("No space left on device").count()
 }
 
-/// Whether `quorate log inspect` finds a stopped node's log intact, and its output.
-fn inspect(cluster: &Cluster, id: u64) -> (bool, String) {
+/// Runs `quorate log inspect` on a stopped node. Returns whether the log is intact, and the command's output.
+fn inspect_log(cluster: &Cluster, id: u64) -> (bool, String) {
     let output = run(quorate(&["log", "inspect"]).arg(cluster.node(id).data));
     (output.status.success(), output.stdout)
 }
 
-/// Finds the file and offset of some bytes in a data directory.
+/// Searches the files in `dir` for `bytes`, and returns the file and the offset of the first match.
 fn find_bytes(dir: &Path, bytes: &[u8]) -> Option<(PathBuf, usize)> {
     let files = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     files.filter(|path| path.is_file()).find_map(|path| {

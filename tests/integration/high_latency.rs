@@ -1,4 +1,5 @@
-//! A test of distant nodes, with a round-trip time of 10 ms, a gigabyte of state, and a high load.
+//! A test of replacing a disk when the nodes are far apart: with a round-trip time of 10 ms, a gigabyte of state, and a high
+//! load.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,10 +14,10 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 const VALUE_BYTES: usize = 1000;
 const WRITERS: u64 = 8;
 
-/// For each write, its scheduled time since the start of the load, and its latency in microseconds.
+/// One pair per write: when it was scheduled, relative to the start of the load, and its latency in microseconds.
 type LatencySamples = Vec<(Duration, u64)>;
 
-/// Writes values of 100 bytes at a steady rate, regardless of their latency.
+/// Writes 100-byte values at `rate` writes per second. Latencies are measured from each write's scheduled time.
 fn generate_load(config: Config, keys: u64, rate: u64, is_stopping: &AtomicBool, samples: &Mutex<LatencySamples>) {
     let started_at = Instant::now();
     std::thread::scope(|scope| {
@@ -48,7 +49,7 @@ fn generate_load(config: Config, keys: u64, rate: u64, is_stopping: &AtomicBool,
     });
 }
 
-fn fill(config: Config, keys: u64) {
+fn write_initial_keys(config: Config, keys: u64) {
     let mut pipe = Pipe::connect(config).unwrap();
     let mut in_flight = std::collections::VecDeque::new();
     for first_key in (0..keys).step_by(200) {
@@ -62,15 +63,15 @@ fn fill(config: Config, keys: u64) {
     in_flight.into_iter().for_each(|request_id| drop(pipe.finish(request_id).unwrap()));
 }
 
-fn p99(samples: &LatencySamples, window: std::ops::Range<Duration>) -> u64 {
+fn p99_us(samples: &LatencySamples, window: std::ops::Range<Duration>) -> u64 {
     let mut latencies: Vec<u64> =
         samples.iter().filter(|(time, _)| window.contains(time)).map(|(_, elapsed)| *elapsed).collect();
     latencies.sort_unstable();
     latencies[latencies.len() * 99 / 100]
 }
 
-/// Goal: a node with a replaced disk is a voter again within 3 minutes. Meanwhile the other nodes serve 30,000 writes per second,
-/// and their p99 latency at most doubles.
+/// Checks that a node with a replaced disk is a voter again within 3 minutes. Meanwhile, the other nodes must serve 30,000 writes
+/// per second, and their p99 latency may at most double.
 #[test]
 #[ignore = "manual: scripts/soak latency"]
 fn a_disk_is_replaced_under_load_with_high_network_latency() {
@@ -85,7 +86,7 @@ fn a_disk_is_replaced_under_load_with_high_network_latency() {
     let leader = wait_for("a leader", || leader_of(nodes.clone()));
     let key_count = megabytes * (1 << 20) / VALUE_BYTES as u64;
     let started_at = Instant::now();
-    fill(leader.client_config(), key_count);
+    write_initial_keys(leader.client_config(), key_count);
     println!("{key_count} keys of {VALUE_BYTES} bytes in {:?}", started_at.elapsed());
 
     let victim = &mut servers[leader.id as usize % 3];
@@ -109,8 +110,8 @@ fn a_disk_is_replaced_under_load_with_high_network_latency() {
     let samples = samples.into_inner().unwrap();
     let end = replace_time.map_or(baseline_duration + TIMEOUT, |elapsed| baseline_duration + elapsed);
     // Skip the first quarter as warm-up.
-    let p99_before = p99(&samples, baseline_duration / 4..baseline_duration);
-    let p99_during = p99(&samples, baseline_duration..end);
+    let p99_before = p99_us(&samples, baseline_duration / 4..baseline_duration);
+    let p99_during = p99_us(&samples, baseline_duration..end);
     println!(
         "round trips of {:?}, {rate} writes/s, {megabytes} MiB: a voter again after {replace_time:?}; p99 {p99_before} us before, \
          {p99_during} us meanwhile; {} writes",

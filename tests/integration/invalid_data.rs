@@ -1,4 +1,4 @@
-//! Tests of invalid data directories. The binary must report the file, the offset and the remedy, and must change nothing.
+//! Tests with invalid data directories. The error must name the file, the offset and the remedy, and no file may be changed.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -7,12 +7,12 @@ use std::process::Command;
 use quorate_base::checksum;
 use testkit::{CLUSTER_ID, Server, assert_contains, run_failing, run_ok, temp_dir};
 
-fn format(dir: &Path) -> Command {
+fn format_command(dir: &Path) -> Command {
     Server::new(dir).command(&["format", "--cluster", CLUSTER_ID])
 }
 
-/// The length and hash of every file except the lock and the admin token.
-fn contents(dir: &Path) -> BTreeMap<PathBuf, (usize, u128)> {
+/// The length and hash of every file in `dir`, except for the lock file and the admin token.
+fn file_fingerprints(dir: &Path) -> BTreeMap<PathBuf, (usize, u128)> {
     let files = std::fs::read_dir(dir).unwrap().map(|item| item.unwrap().path());
     let files = files.filter(|path| path.file_name().is_some_and(|name| name != "lock" && name != "admin-token"));
     let length_and_hash = |bytes: Vec<u8>| (bytes.len(), checksum::hash128(&bytes));
@@ -20,10 +20,10 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, (usize, u128)> {
 }
 
 fn assert_rejected(dir: &Path, extra_args: &[&str], fragments: &[&str]) {
-    let contents_before = contents(dir);
+    let fingerprints_before = file_fingerprints(dir);
     let output = run_failing(Server::new(dir).command(&["serve"]).args(extra_args));
     assert_contains(&output, fragments);
-    assert_eq!(contents_before, contents(dir), "something was written: {output}");
+    assert_eq!(fingerprints_before, file_fingerprints(dir), "something was written: {output}");
 }
 
 #[test]
@@ -35,14 +35,14 @@ fn foreign_or_invalid_directory_is_rejected_unchanged() {
 
     std::fs::write(dir.join("super"), vec![0x5a; 32 << 10]).unwrap();
     assert_rejected(&dir, &[], &["super at offset 0", "not written by quorate", "pass the directory"]);
-    assert_contains(&run_failing(&mut format(&dir)), &["exists already"]);
+    assert_contains(&run_failing(&mut format_command(&dir)), &["exists already"]);
     std::fs::remove_file(dir.join("super")).unwrap();
 
-    run_ok(&mut format(&dir));
-    assert_contains(&run_failing(&mut format(&dir)), &["exists already"]);
-    let contents_before = contents(&dir);
-    run_ok(format(&dir).arg("--ignore-formatted"));
-    assert_eq!(contents_before, contents(&dir));
+    run_ok(&mut format_command(&dir));
+    assert_contains(&run_failing(&mut format_command(&dir)), &["exists already"]);
+    let fingerprints_before = file_fingerprints(&dir);
+    run_ok(format_command(&dir).arg("--ignore-formatted"));
+    assert_eq!(fingerprints_before, file_fingerprints(&dir));
     let fragments = ["super at offset 0 belongs to cluster", CLUSTER_ID, "of this cluster"];
     assert_rejected(&dir, &["--cluster", &"f".repeat(32)], &fragments);
     assert_rejected(&dir, &["--node", "2"], &["super at offset 0 belongs to node 1", "of this node"]);
@@ -82,11 +82,11 @@ fn foreign_or_invalid_directory_is_rejected_unchanged() {
 fn read_only_file_system_is_reported() {
     let tmp = temp_dir();
     let dir = tmp.join("data");
-    run_ok(&mut format(&dir));
-    let contents_before = contents(&dir);
+    run_ok(&mut format_command(&dir));
+    let fingerprints_before = file_fingerprints(&dir);
     run_ok(Command::new("mount").args(["--bind", "-o", "ro"]).args([&dir, &dir]));
     let output = std::panic::catch_unwind(|| run_failing(&mut Server::new(&dir).command(&["serve"])));
     run_ok(Command::new("umount").arg(&dir));
     assert_contains(&output.unwrap().to_lowercase(), &["read-only", "--data"]);
-    assert_eq!(contents_before, contents(&dir));
+    assert_eq!(fingerprints_before, file_fingerprints(&dir));
 }

@@ -7,10 +7,12 @@ use std::time::{Duration, Instant};
 
 use testkit::{Cluster, quorate, wait_until};
 
+/// Runs commands against the cluster that the file at this path describes.
 struct Shell(PathBuf);
 
 impl Shell {
-    /// Starts a `quorate` command. In `line`, any text after ` -- ` is a script for `sh -c`.
+    /// Starts `quorate` with the arguments in `line`, and writes `input` to its stdin. Any text after ` -- ` in `line` is passed
+    /// as a script for `sh -c`.
     fn start(&self, line: &str, input: &str) -> Child {
         let (args, script) = line.split_once(" -- ").unwrap_or((line, ""));
         let mut command = quorate(&[]);
@@ -23,7 +25,7 @@ impl Shell {
         child
     }
 
-    /// Runs a command and returns its output and exit status.
+    /// Runs a command, and returns its stdout followed by its stderr, and its exit status.
     fn run(&self, line: &str, input: &str) -> (String, i32) {
         let Output { status, stdout, stderr } = self.start(line, input).wait_with_output().unwrap();
         let text = [stdout, stderr].map(|bytes| String::from_utf8(bytes).unwrap()).concat();
@@ -69,7 +71,7 @@ fn a_lock_has_one_holder() {
     let cluster = Cluster::start();
     let shell = Shell(cluster.file());
     let marker = cluster.dir.join("marks");
-    // A lock holder fails if it finds another holder's marker.
+    // The script creates a marker file while it holds the lock, and exits with 7 only if no other holder's marker exists.
     let script = format!("test ! -e {0} && touch {0} && sleep 0.3 && rm {0} && exit 7", marker.display());
     let children: Vec<Child> = (0..4).map(|_| shell.start(&format!("lock job -- {script}"), "")).collect();
     for child in children {

@@ -1,5 +1,5 @@
-//! Tests that this build opens the data directories of every release since 0.3.0. `tests/old/VERSION.tar.gz` holds a small
-//! directory of one node.
+//! Tests that this build opens the data directories of every release since 0.3.0. `tests/old/VERSION.tar.gz` holds a small data
+//! directory that a single node of that release has written.
 //!
 //! To add a new release, run `QUORATE_KEEP=0.3.0 cargo test --release --test integration -- --ignored
 //! create_release_archive`. Then add the release and its commit to `tests/old/releases`.
@@ -13,7 +13,8 @@ use quorate_realms::machine::FEATURE_LEVEL;
 use testkit::zk::ZkClient;
 use testkit::{Server, TempDir, path_str, put_op, quorate, run_ok, temp_dir, wait_for};
 
-/// The number of keys in an archived directory. `fill` writes each key twice, with a snapshot between the two rounds.
+/// The number of keys in an archived directory. `write_archived_data` writes each key twice, with a snapshot between the two
+/// rounds.
 const KEYS: u64 = 300;
 const LEASE: u64 = 77;
 
@@ -34,7 +35,7 @@ fn zk_client(server: &Server) -> ZkClient {
     ZkClient::connect(server.address("zk")).expect("a session")
 }
 
-fn fill(server: &Server) {
+fn write_archived_data(server: &Server) {
     let mut client = server.client();
     client.grant(Grant { lease: LEASE, ttl_s: 1_000_000_000 }).unwrap();
     for round in 0..2 {
@@ -58,7 +59,7 @@ fn fill(server: &Server) {
     assert_eq!(zk_client(server).create("/old", "a znode"), Some(0));
 }
 
-fn check(server: &Server) {
+fn check_archived_data(server: &Server) {
     let mut client = server.client();
     let result = client.range(Range { key: b"key/".to_vec(), end: b"key0".to_vec(), ..Range::default() }).unwrap();
     assert_eq!(result.kvs.len() as u64, KEYS - 1);
@@ -80,22 +81,22 @@ fn check(server: &Server) {
 /// Starts a node on the directory, checks the archived data, adds a key, and stops the node.
 fn check_and_write(data: &Path) {
     let mut server = start(data, &[]);
-    check(&server);
+    check_archived_data(&server);
     server.client().put(b"new", b"written by this build").unwrap();
     server.stop();
 }
 
-fn archive(version: &str) -> PathBuf {
+fn archive_path(version: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/old/{version}.tar.gz"))
 }
 
 fn unpack(version: &str) -> TempDir {
     let tmp = temp_dir();
-    run_ok(Command::new("tar").arg("-xzf").arg(archive(version)).arg("-C").arg(tmp.path()));
+    run_ok(Command::new("tar").arg("-xzf").arg(archive_path(version)).arg("-C").arg(tmp.path()));
     tmp
 }
 
-/// Goal: this build opens the directory of any supported release, and finds all data.
+/// Checks that this build opens the data directory of every supported release, and finds all its data.
 #[test]
 fn directories_of_all_releases_open() {
     let releases = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/old/releases")).unwrap();
@@ -109,8 +110,8 @@ fn directories_of_all_releases_open() {
     }
 }
 
-/// A restore by release 0.3.1 copied the backup file into the data directory. This build must convert that file at startup, and
-/// must also accept it as a backup.
+/// In release 0.3.1, a restore copied the backup file unchanged into the data directory. This build must convert that file at
+/// startup, and must also be able to restore from it.
 #[test]
 fn a_backup_and_a_restored_directory_of_0_3_1_are_usable() {
     let tmp = unpack("0.3.1-restored");
@@ -122,8 +123,8 @@ fn a_backup_and_a_restored_directory_of_0_3_1_are_usable() {
     assert!(!backup.exists());
 }
 
-/// This build must open a directory on which release 0.3.0 panics at each start. Its log holds a put of `a`, and then an etcd
-/// role whose name has 33,000 bytes.
+/// This build must open a data directory that made release 0.3.0 panic at every start. Its log holds a put of the key `a`,
+/// followed by the creation of an etcd role whose name has 33,000 bytes.
 #[test]
 fn a_log_with_an_overlong_name_is_replayed() {
     let tmp = unpack("0.3.0-long-name");
@@ -133,21 +134,22 @@ fn a_log_with_an_overlong_name_is_replayed() {
     server.stop();
 }
 
-/// Goal: holding the feature level keeps a rollback possible, and a hold below the current level is harmless.
+/// Checks that `hold-feature-level` keeps the level from rising, so that a rollback stays possible, and that it does not lower a
+/// level that is already higher.
 #[test]
 fn a_held_feature_level_neither_rises_nor_falls() {
     let (tmp, hold_flags) = (unpack("0.3.0"), [("hold-feature-level", "3")]);
     for (flags, level) in [(&hold_flags[..], 3), (&[], FEATURE_LEVEL), (&hold_flags, FEATURE_LEVEL)] {
         let mut server = start(&tmp.join("data"), flags);
-        // Write first, so that a wrong rise of the level would be visible below. A leader proposes a new level as early as
-        // possible, so any such proposal precedes these writes.
+        // Write before checking the level. A leader proposes a higher level as early as it can, so a wrong proposal would be
+        // committed before these writes.
         for _ in 0..20 {
             server.client().put(b"new", b"written by this build").unwrap();
         }
         let reached_level =
             wait_for("the level", || server.status()["level"].as_u64().filter(|actual| *actual >= level.into()));
         assert_eq!(reached_level, u64::from(level), "with {flags:?}");
-        check(&server);
+        check_archived_data(&server);
         server.stop();
     }
 }
@@ -159,8 +161,8 @@ fn create_release_archive() {
     let tmp = temp_dir();
     let data = tmp.join("data");
     let mut server = start(&data, &[("disk", "200M")]);
-    fill(&server);
-    check(&server);
+    write_archived_data(&server);
+    check_archived_data(&server);
     server.stop();
-    run_ok(Command::new("tar").arg("-czf").arg(archive(&version)).arg("-C").arg(tmp.path()).arg("data"));
+    run_ok(Command::new("tar").arg("-czf").arg(archive_path(&version)).arg("-C").arg(tmp.path()).arg("data"));
 }

@@ -30,7 +30,7 @@ fn parse_json(output: &Output) -> serde_json::Value {
     serde_json::from_str(&output.stdout).unwrap_or_else(|error| panic!("{error}: {output:?}"))
 }
 
-/// Returns the error output of a command that must fail with a message, not with a panic.
+/// Returns the error output of a command that must fail with an error message instead of a panic.
 fn run_failing<S: AsRef<OsStr>>(args: &[S]) -> String {
     testkit::run_failing(testkit::quorate(&[]).args(args))
 }
@@ -45,7 +45,7 @@ fn retry_until_output<S: AsRef<OsStr> + Debug>(args: &[S], expected: &str) -> St
     })
 }
 
-/// Repeats a failing command until its error contains all `fragments`.
+/// Repeats a failing command until its error output contains all `fragments`.
 fn await_failure<S: AsRef<OsStr> + Debug>(args: &[S], fragments: &[&str]) {
     wait_for_ok(&format!("{fragments:?} from {args:?}"), || {
         let output = run_failing(args);
@@ -53,13 +53,14 @@ fn await_failure<S: AsRef<OsStr> + Debug>(args: &[S], fragments: &[&str]) {
     });
 }
 
-/// Returns a function that appends `--cluster FILE` to its arguments.
+/// Returns a function that appends `--cluster FILE` to the command-line arguments passed to it.
 fn cluster_args(cluster: &Cluster) -> impl Fn(&[&str]) -> Vec<String> + use<> {
     let file = cluster.file();
     move |args| [args, &["--cluster", path_str(&file)]].concat().into_iter().map(str::to_owned).collect()
 }
 
-/// Goal: show the status of a cluster, transfer leadership, change members, save a snapshot, and restore it as a new cluster.
+/// Uses the operator commands to show a cluster's status, transfer leadership, save a snapshot, and restore it as a new cluster.
+/// Also checks their errors for a damaged snapshot and for a cluster without a leader.
 #[test]
 fn an_operator_runs_a_cluster_by_commands() {
     let mut cluster = Cluster::start();
@@ -71,7 +72,7 @@ fn an_operator_runs_a_cluster_by_commands() {
         let text = quorate(&with_cluster(&["status"])).stdout;
         (text.matches("leader").count() == 1 && text.matches("follower").count() == 2).then_some(()).ok_or(text)
     });
-    // A single admin port reports on all nodes.
+    // The admin port of any one node is enough to get the status of all nodes.
     let status_json = parse_json(&quorate(&["status", "--json", "--admin", &cluster.node(1).admin_address()]));
     assert_eq!((status_json["leader"].as_u64(), status_json["nodes"].as_array().unwrap().len()), (Some(leader), 3));
     for key in ["node", "leader", "epoch", "commit", "applied", "lag"] {
@@ -124,7 +125,7 @@ fn an_operator_runs_a_cluster_by_commands() {
 
     cluster.set_step("damaging a snapshot");
     let original_bytes = std::fs::read(&snapshot).unwrap();
-    // The offsets are in the state and in the trailer.
+    // The first offset is in the snapshot's data, and the second is in its trailer.
     for (offset, expected) in [(700, "damaged"), (original_bytes.len() - 4_000, "not a complete snapshot")] {
         let mut corrupted_bytes = original_bytes.clone();
         corrupted_bytes[offset] ^= 4;
@@ -156,7 +157,7 @@ fn an_operator_runs_a_cluster_by_commands() {
     run_ok(&["snapshot", "save", path_str(&stale_snapshot), "--stale", "--admin", &other_node.admin_address()]);
 }
 
-/// Goal: a node joins, becomes a voter, and leaves, all by commands.
+/// Uses the `member` commands to add a node, promote it to a voter, and remove it.
 #[test]
 fn a_member_joins_is_promoted_and_leaves() {
     let mut cluster = Cluster::start();
@@ -202,8 +203,8 @@ struct Family {
     samples: Vec<(String, f64)>,
 }
 
-/// Parses a page as strictly as Prometheus' own checker: one block per name, help and type before the samples, valid names and
-/// labels, and no duplicate samples.
+/// Parses a metrics page as strictly as Prometheus' own checker. Each name must have one block, with help and type before the
+/// samples. Names and labels must be valid, and no sample may appear twice.
 fn parse_metrics(page: &str) -> BTreeMap<String, Family> {
     let mut families = BTreeMap::<String, Family>::new();
     let mut seen_series = BTreeSet::new();
@@ -245,7 +246,8 @@ fn parse_metrics(page: &str) -> BTreeMap<String, Family> {
     families
 }
 
-/// Goal: the metrics page is valid Prometheus text format even with several event loops, and its values change.
+/// Checks that the metrics page is in valid Prometheus text format when the node has several event loops, and that its values
+/// reflect the requests.
 #[test]
 fn metrics_are_in_prometheus_text_format() {
     let tmp = temp_dir();

@@ -15,20 +15,20 @@ use testkit::node::leader_of;
 use testkit::writers::{WriterPool, audit};
 use testkit::{Node, env_or, wait_for};
 
-/// How long a partitioned leader may still serve. It steps down when no quorum has responded within the election timeout.
+/// How long a leader that is cut off may keep serving. It steps down once no quorum has responded within the election timeout.
 const STEP_DOWN_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug)]
 enum PartitionKind {
     /// The leader is disconnected from its peers and its clients.
     LeaderUnplugged,
-    /// The leader and its clients reach each other; its followers reach only each other.
+    /// The leader is cut off from both followers, but its clients can still reach it.
     LeaderIsolated,
     /// Packets from the leader are lost, but packets to the leader arrive.
     LeaderCannotSend,
     /// Packets from followers to the leader do not arrive.
     LeaderCannotReceive,
-    /// One follower and the leader do not reach each other; both reach the third node.
+    /// The leader and one follower cannot reach each other, but both can reach the third node.
     Bridge,
     /// No node reaches any other.
     AllIsolated,
@@ -117,13 +117,14 @@ fn run_round(lan: &Lan, kind: PartitionKind, writers: &WriterPool, marker_key: &
     }
 }
 
-/// The recovery time that operators can expect on idle machines. The long test uses this limit.
+/// The time within which all nodes must serve again after a partition heals, on an idle machine. The soak test uses this limit.
 const HEAL_TIME_IDLE: Duration = Duration::from_secs(2);
 
-/// The recovery time limit on a machine that runs other builds and tests. Waiting for TCP's retransmission would take 40 s.
+/// The same limit for a machine that also runs other builds and tests. It is still far below the 40 s that waiting for TCP's
+/// retransmission would take.
 const HEAL_TIME_BUSY: Duration = Duration::from_secs(10);
 
-/// Returns the time until each of these nodes reports ready and has acknowledged a write that was sent after the call.
+/// Returns how long it takes, from now, until each of the nodes `ids` reports that it is ready and has acknowledged a new write.
 fn time_to_serve(lan: &Lan, ids: &[u64]) -> Duration {
     let started_at = Instant::now();
     std::thread::scope(|scope| {
@@ -138,8 +139,8 @@ fn time_to_serve(lan: &Lan, ids: &[u64]) -> Duration {
     started_at.elapsed()
 }
 
-/// Regression: TCP's exponential backoff delayed the healed link between the two remaining nodes, so they accepted no writes for
-/// up to 49 s.
+/// Regression test: after a partition had healed, TCP's exponential backoff used to keep the link between the two surviving nodes
+/// silent, so they accepted no writes for up to 49 s.
 #[test]
 #[ignore = "needs root and iproute2"]
 fn a_healed_link_is_usable_promptly() {
@@ -170,7 +171,8 @@ struct Partition {
 
 const LINKS: [(u64, u64); 6] = [(1, 2), (2, 1), (1, 3), (3, 1), (2, 3), (3, 2)];
 
-/// Run by `scripts/soak partitions`. Several clusters run concurrently, each under a light load whose writes are verified.
+/// Checks that all nodes serve again within `HEAL_TIME_IDLE` after partitions of random links and durations. Several clusters run
+/// concurrently, each under a light load whose writes are verified.
 #[test]
 #[ignore = "manual: scripts/soak partitions"]
 fn partitions_of_every_shape_and_length_heal() {
@@ -183,12 +185,12 @@ fn partitions_of_every_shape_and_length_heal() {
             untried_shapes = (1..1 << LINKS.len()).collect();
         }
         let links = untried_shapes.swap_remove(rng.below(untried_shapes.len() as u64) as usize);
-        // The duration is between 1 and 300 s, and is uniform on a logarithmic scale.
+        // Choose a duration between 1 and 300 s, uniformly on a logarithmic scale.
         let duration = Duration::from_secs_f64((rng.next_f64() * 300f64.ln()).exp());
         Partition { links, duration }
     };
     let mut remaining_partitions: Vec<Partition> = (0..rounds).map(|_| random_partition()).collect();
-    // Run the longest partitions first, so that all clusters finish at about the same time.
+    // Partitions are popped from the end, so the longest run first, and all clusters finish at about the same time.
     remaining_partitions.sort_by_key(|partition| partition.duration);
     let (remaining_partitions, heal_times) = (Mutex::new(remaining_partitions), Mutex::new(Vec::new()));
     std::thread::scope(|scope| {

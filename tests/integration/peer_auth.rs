@@ -1,4 +1,4 @@
-//! Tests of authentication on the peer port, where a removed node still knows the cluster secret.
+//! Tests of authentication on the peer port. Knowing the peer secret must not be enough, because a removed node still knows it.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,7 +15,7 @@ fn members_of(cluster: &Cluster, id: u64) -> Vec<Value> {
     cluster.node(id).status()["members"].as_array().cloned().unwrap_or_default()
 }
 
-/// Waits until the configuration records the keys of `count` members.
+/// Waits until the cluster has `count` members, and nodes 1 and 2 have recorded the public key of each.
 fn await_keys(cluster: &Cluster, count: usize) {
     let has_keys = |id| {
         let members = members_of(cluster, id);
@@ -28,7 +28,7 @@ fn dir_key(data: &Path) -> DirKey {
     DirKey::from_seed(&std::fs::read(data.join("key")).unwrap().try_into().unwrap())
 }
 
-/// Sends a query to a node's peer port, as a caller that has the cluster secret `secret` and the directory key `key`.
+/// Sends a query to a node's peer port. The caller authenticates with the peer secret `secret`, and signs with `key` if given.
 fn query(node: &Node, secret: &[u8], key: Option<&DirKey>, query: &PeerQuery) -> Option<Vec<u8>> {
     let secrets = Secrets::new(secret, false).unwrap();
     let (address, node) = (node.address("peer"), NodeId(node.id as u8));
@@ -69,8 +69,8 @@ fn a_removed_member_cannot_remove_others() {
     assert!(log.contains("user=\"node 2\"") && log.contains("action=\"POST /snapshot\" result=done"), "{log}");
 }
 
-/// Rotates the secret as described in `docs/security.md`. In a `quorate dev` cluster all nodes share one secret file, and each
-/// node reloads it independently.
+/// Rotates the peer secret as described in `docs/security.md`, and checks that no client loses its connection. All nodes of a
+/// `quorate dev` cluster share one secret file, and each reloads it independently.
 #[test]
 fn the_secret_is_replaced_and_no_client_notices() {
     let mut cluster = Cluster::start();

@@ -14,7 +14,7 @@ use quorate_realms::tree::ops::op;
 use testkit::zk::{self, ZkClient};
 use testkit::{Cluster, Node, TIMEOUT, put_op, quorate};
 
-/// The limit for a node's memory growth after the stalled watchers connect.
+/// How much a node's memory may grow while the stalled watchers are connected.
 const GROWTH_MAX_MIB: u64 = 256;
 
 /// The number of keys under the watched prefix.
@@ -34,7 +34,7 @@ struct Schedule {
 }
 
 impl Schedule {
-    /// Waits until the next write is due, and returns the number of its key. Returns `None` when the test is stopping.
+    /// Waits until the next write is due, and returns the index of the key to write. Returns `None` when the test is stopping.
     fn await_next_write(&self) -> Option<u64> {
         let write_number = self.write_count.fetch_add(1, Ordering::SeqCst);
         let due_at = Duration::from_secs_f64(write_number as f64 / WRITES_PER_SECOND);
@@ -46,16 +46,16 @@ impl Schedule {
 #[test]
 #[ignore = "slow: writes for 15 seconds"]
 fn native_watchers_that_never_read_cost_little() {
-    run(native_watcher, native_load);
+    check_stalled_watchers(connect_native_watcher, generate_native_load);
 }
 
 #[test]
 #[ignore = "slow: writes for 15 seconds"]
 fn zookeeper_watchers_that_never_read_cost_little() {
-    run(zookeeper_watcher, zookeeper_load);
+    check_stalled_watchers(connect_zookeeper_watcher, generate_zookeeper_load);
 }
 
-fn run<W>(connect_watcher: fn(&Node) -> W, generate_load: fn(&Node, &Schedule)) {
+fn check_stalled_watchers<W>(connect_watcher: fn(&Node) -> W, generate_load: fn(&Node, &Schedule)) {
     let cluster = Cluster::start_with(quorate(&[]), &["--memory", "512M"]);
     let (nodes, leader) = (cluster.nodes(), cluster.node(cluster.leader()));
     let read_epochs = || nodes.iter().map(|node| node.status()["epoch"].as_u64()).collect::<Vec<_>>();
@@ -86,7 +86,7 @@ fn run<W>(connect_watcher: fn(&Node) -> W, generate_load: fn(&Node, &Schedule)) 
     }
 }
 
-fn native_watcher(node: &Node) -> TcpStream {
+fn connect_native_watcher(node: &Node) -> TcpStream {
     let mut stream = TcpStream::connect(node.address("native")).unwrap();
     let mut out = Vec::new();
     wire::put_frame(&mut out, RequestKind::Hello as u8, 0, &Hello::default().encode());
@@ -97,7 +97,7 @@ fn native_watcher(node: &Node) -> TcpStream {
     stream
 }
 
-fn native_load(node: &Node, schedule: &Schedule) {
+fn generate_native_load(node: &Node, schedule: &Schedule) {
     let mut pipe = Pipe::connect(node.client_config().timeout(TIMEOUT)).unwrap();
     let mut in_flight = VecDeque::new();
     while let Some(key_number) = schedule.await_next_write() {
@@ -108,20 +108,20 @@ fn native_load(node: &Node, schedule: &Schedule) {
     }
 }
 
-fn zookeeper_watcher(node: &Node) -> ZkClient {
+fn connect_zookeeper_watcher(node: &Node) -> ZkClient {
     const PERSISTENT_RECURSIVE: i32 = 1;
     let mut client = ZkClient::connect(node.address("zk")).unwrap();
     client.call(op::ADD_WATCH, &zk::record("/", &PERSISTENT_RECURSIVE.to_be_bytes())).unwrap();
     client
 }
 
-fn zookeeper_load(node: &Node, schedule: &Schedule) {
+fn generate_zookeeper_load(node: &Node, schedule: &Schedule) {
     let mut client = ZkClient::connect(node.address("zk")).unwrap();
     let mut in_flight = 0;
     while let Some(key_number) = schedule.await_next_write() {
-        // A ZooKeeper event has no value, so only its path can make it large.
+        // A ZooKeeper event carries no value, so use a long path to make it large.
         let path = format!("/{key_number:0EVENT_BYTES$}");
-        // Send both requests, so that an event fires in any case. If the znode exists, `create` fails, but `setData` succeeds.
+        // Send both `create` and `setData`, so that an event fires whether or not the znode already exists.
         client.send(op::CREATE, &zk::create_record(&path, "x", OPEN)).unwrap();
         client.send(op::SET_DATA, &zk::set_record(&path, "x")).unwrap();
         in_flight += 2;

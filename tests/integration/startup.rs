@@ -9,11 +9,11 @@ use rustix::process::{Resource, Rlimit, setrlimit};
 use testkit::seccomp::forbid_io_uring;
 use testkit::{Output, Process, Server, assert_contains, path_str, quorate, run, run_ok, temp_dir, wait_for};
 
-fn serve(data: &Path, extra_args: &[&str]) -> Command {
+fn serve_command(data: &Path, extra_args: &[&str]) -> Command {
     Server::new(data).command(&[&["serve"], extra_args].concat())
 }
 
-/// Returns the error output of a command that must exit soon with this status.
+/// Runs a command that must exit with the code `status` and without a panic. Returns its stderr.
 fn expect_exit(status: i32, command: &mut Command) -> String {
     let Output { status: actual, stderr, .. } = run(command);
     assert_eq!(actual.code(), Some(status), "{command:?}: {stderr}");
@@ -33,14 +33,14 @@ fn a_port_or_directory_in_use_is_reported() {
     let mut server = Server::new(&data);
     run_ok(&mut server.command(&["format"]));
     server.start();
-    let stderr = expect_exit(1, &mut serve(&data, &[]));
+    let stderr = expect_exit(1, &mut serve_command(&data, &[]));
     assert_contains(&stderr, &["in use by process", &server.pid.to_string(), "--data"]);
     drop(server);
 
     let file = tmp.join("file");
     std::fs::write(&file, "no directory").unwrap();
-    assert_contains(&expect_exit(1, &mut serve(&file, &[])), &["file", "--data"]);
-    let stderr = expect_exit(2, &mut serve(&data, &["--config", path_str(&tmp.join("missing.toml"))]));
+    assert_contains(&expect_exit(1, &mut serve_command(&file, &[])), &["file", "--data"]);
+    let stderr = expect_exit(2, &mut serve_command(&data, &["--config", path_str(&tmp.join("missing.toml"))]));
     assert_contains(&stderr, &["missing.toml", "--config"]);
 }
 
@@ -48,10 +48,10 @@ fn a_port_or_directory_in_use_is_reported() {
 fn an_invalid_configuration_exits_with_status_2() {
     let tmp = temp_dir();
     let data = tmp.join("data");
-    assert_contains(&expect_exit(2, &mut serve(&data, &["--node", "0"])), &["not a valid id"]);
-    assert_contains(&expect_exit(2, &mut serve(&data, &[])), &["quorate format"]);
+    assert_contains(&expect_exit(2, &mut serve_command(&data, &["--node", "0"])), &["not a valid id"]);
+    assert_contains(&expect_exit(2, &mut serve_command(&data, &[])), &["quorate format"]);
     run_ok(quorate(&["format", "--data"]).arg(&data));
-    assert_contains(&expect_exit(2, &mut serve(&data, &["--node", "2"])), &["belongs to node 1"]);
+    assert_contains(&expect_exit(2, &mut serve_command(&data, &["--node", "2"])), &["belongs to node 1"]);
     expect_exit(2, &mut quorate(&["etcd", "--heartbeat-interval=often"]));
     expect_exit(2, &mut quorate(&["consul", "agent", "-server", "-config-file=missing.hcl"]));
 }
@@ -65,7 +65,7 @@ fn damaged_data_exits_with_status_3() {
     let mut superblock = std::fs::read(data.join("super")).unwrap();
     superblock.iter_mut().skip(100).step_by(512).for_each(|byte| *byte ^= 0xff);
     std::fs::write(data.join("super"), superblock).unwrap();
-    assert_contains(&expect_exit(3, &mut serve(&data, &[])), &["damaged"]);
+    assert_contains(&expect_exit(3, &mut serve_command(&data, &[])), &["damaged"]);
     expect_exit(3, quorate(&["etcd", "--data-dir"]).arg(&data));
 }
 
@@ -88,7 +88,7 @@ fn a_removed_member_exits_with_status_4() {
 #[test]
 fn a_low_locked_memory_limit_is_reported_with_the_figure() {
     let tmp = temp_dir();
-    let mut command = serve(&tmp.join("data"), &["--runtime", "io_uring"]);
+    let mut command = serve_command(&tmp.join("data"), &["--runtime", "io_uring"]);
     let limit = Some(64 << 10);
     // SAFETY: the closure makes one system call and does not allocate, so it may run between fork and exec.
     unsafe { command.pre_exec(move || Ok(setrlimit(Resource::Memlock, Rlimit { current: limit, maximum: limit })?)) };
@@ -98,7 +98,7 @@ fn a_low_locked_memory_limit_is_reported_with_the_figure() {
 #[test]
 fn a_filtered_io_uring_is_distinguished_from_an_old_kernel() {
     let tmp = temp_dir();
-    let mut command = serve(&tmp.join("data"), &["--runtime", "io_uring"]);
+    let mut command = serve_command(&tmp.join("data"), &["--runtime", "io_uring"]);
     let stderr = expect_exit(1, forbid_io_uring(&mut command));
     assert_contains(&stderr, &["io_uring is filtered", "seccomp", "io_uring_setup"]);
 }
@@ -110,7 +110,7 @@ fn a_file_system_without_direct_writes_is_reported() {
     let mount_point = tmp.join("ramfs");
     std::fs::create_dir(&mount_point).unwrap();
     run_ok(Command::new("mount").args(["-t", "ramfs", "none"]).arg(&mount_point));
-    let stderr = std::panic::catch_unwind(|| expect_exit(2, &mut serve(&mount_point.join("data"), &[])));
+    let stderr = std::panic::catch_unwind(|| expect_exit(2, &mut serve_command(&mount_point.join("data"), &[])));
     run_ok(Command::new("umount").arg(&mount_point));
     assert_contains(&stderr.unwrap(), &["O_DIRECT", "--data", "ext4"]);
 }

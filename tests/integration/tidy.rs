@@ -1,4 +1,4 @@
-//! Rules for the source that the compiler cannot check.
+//! Checks conventions of the source tree that the compiler cannot enforce.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -34,8 +34,8 @@ fn all_sources() -> BTreeMap<String, String> {
     rust_files(root.clone()).iter().map(|path| (relative_name(path), non_test_code(path))).collect()
 }
 
-/// Calls `check` for each line of the files that `is_selected` accepts, after removing the line's comment. Fails if `check`
-/// returns a complaint.
+/// Calls `check` with each line of non-test code in the files that `is_selected` accepts, without the line's comment. `check`
+/// returns a message if the line violates a rule, and the test then fails with all such messages.
 fn check_lines(is_selected: impl Fn(&str) -> bool, check: impl Fn(&str) -> Option<String>) {
     let mut violations = Vec::new();
     for (file, text) in all_sources().iter().filter(|(file, _)| is_selected(file)) {
@@ -47,7 +47,8 @@ fn check_lines(is_selected: impl Fn(&str) -> bool, check: impl Fn(&str) -> Optio
     assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
-/// Adding a door must take only a crate and a line in `doors/all.rs`, without changes to the pipeline or the runtime.
+/// The pipeline and the runtime must not name any door, so that adding a door requires only a new crate and a line in
+/// `doors/all.rs`.
 #[test]
 fn pipeline_and_runtime_mention_no_door() {
     let sources = all_sources();
@@ -84,7 +85,8 @@ fn files_have_at_most_600_lines() {
     assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
-/// `scripts/bugs` needs a build of its own, so this test reports early that a change has broken one of its edits.
+/// Checks that the text which each planted bug replaces still occurs exactly once. `scripts/bugs` would report this too, but only
+/// when someone runs its separate build.
 #[test]
 fn each_edit_of_a_planted_bug_matches_once() {
     #[derive(serde::Deserialize)]
@@ -116,14 +118,14 @@ fn each_edit_of_a_planted_bug_matches_once() {
     assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
-/// The profile `dist` inherits the exceptions of `dev`. An exception that `dist` does not override would slow down the released
-/// binary.
+/// The Cargo profile `dist` inherits the per-package settings of `dev`. It must override each of them that lowers `opt-level`, or
+/// the released binary would be slower.
 #[test]
 fn dist_optimises_every_crate_fully() {
     let manifest: toml::Table = include_str!("../../Cargo.toml").parse().unwrap();
-    let exceptions = |profile: &str| manifest["profile"][profile]["package"].as_table().unwrap();
-    for (name, dev_settings) in exceptions("dev") {
-        let settings = exceptions("dist").get(name).unwrap_or(dev_settings);
+    let package_overrides = |profile: &str| manifest["profile"][profile]["package"].as_table().unwrap();
+    for (name, dev_settings) in package_overrides("dev") {
+        let settings = package_overrides("dist").get(name).unwrap_or(dev_settings);
         assert_eq!(settings["opt-level"].as_integer(), Some(3), "add {name} to [profile.dist.package]");
     }
 }

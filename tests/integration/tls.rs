@@ -23,7 +23,7 @@ use testkit::{
     wait_for,
 };
 
-/// Configures a single node with a certificate from `authority`, and returns that certificate too.
+/// Configures a single node with a certificate from `authority`. Returns the node and its certificate.
 fn new_server(dir: &Path, authority: &Authority) -> (Server, Credentials) {
     let (mut server, credentials) = (Server::new(&dir.join("data")), authority.issue_node("server", 1));
     server.set_tls(&credentials, &authority.ca);
@@ -44,7 +44,7 @@ fn is_closed(mut stream: &TcpStream) -> bool {
     !stream.read_to_end(&mut Vec::new()).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
 }
 
-/// Configures three members with certificates from `authority`, and returns the certificates too.
+/// Configures three members with certificates from `authority`. Returns the members and their certificates.
 fn new_cluster(dir: &Path, authority: &Authority) -> (Vec<Server>, Vec<Credentials>) {
     let mut servers = Server::cluster(dir, 3);
     let credentials: Vec<Credentials> = (1..=3).map(|id| authority.issue_node(&format!("n{id}"), id)).collect();
@@ -54,7 +54,8 @@ fn new_cluster(dir: &Path, authority: &Authority) -> (Vec<Server>, Vec<Credentia
     (servers, credentials)
 }
 
-/// Connects a native client over TLS. Starts new attempts until `timeout` has passed, and lets each attempt finish.
+/// Connects a native client over TLS, trusting `ca` and presenting `identity`. Retries until `timeout` has passed, but does not
+/// interrupt an attempt in progress.
 fn connect(node: &Node, ca: &Path, identity: Option<&Credentials>, timeout: Duration) -> anyhow::Result<Client> {
     let tls = Tls::load(ca, identity.map(Credentials::paths))?;
     let mut client = Client::connect(Config { connect_timeout: TIMEOUT, timeout, ..node.client_config().tls(tls) })?;
@@ -63,7 +64,7 @@ fn connect(node: &Node, ca: &Path, identity: Option<&Credentials>, timeout: Dura
     Ok(client)
 }
 
-/// Checks that a znode whose ACL lists a certificate's subject denies access to all other clients.
+/// Checks that a znode whose ACL lists a certificate's subject is accessible only to the client with that certificate.
 fn check_x509_acls(mut ann: ZkClient, mut bob: ZkClient) {
     let create = |client: &mut ZkClient, path: &str, scheme: &str, id: &str| {
         client.call(op::CREATE, &zk::create_record(path, "data", &zk::acl(scheme, id))).unwrap().0
@@ -90,7 +91,8 @@ fn check_doors_with_tls(runtime: &str) {
     let foreign_cert = untrusted_ca.issue("stranger", "/CN=stranger", &["127.0.0.1"], 10);
     let (mut node, _) = new_server(dir, &trusted_ca);
     node.listen("zk-tls").set("runtime", runtime).spawn();
-    // The node closes this connection after its handshake timeout, which runs during the other checks.
+    // Open a connection that sends nothing. Its handshake timeout runs during the other checks, and the node must have closed it
+    // by the end.
     let mut silent_stream = wait_for("a listener", || TcpStream::connect(node.address("native")).ok());
 
     // An accepted client can send small, large and pipelined requests.
@@ -125,7 +127,7 @@ fn check_doors_with_tls(runtime: &str) {
         command
     };
     let output = run(&mut status_command(Some(&trusted_ca.ca), Some(&ann_cert)));
-    // Exit status 3: the node's certificates expire within two weeks.
+    // The exit status is 3 (a warning), because the test's certificates expire within two weeks.
     assert_eq!(output.status.code(), Some(3), "{}", output.stderr);
     for mut command in [
         status_command(None, None),
@@ -137,7 +139,7 @@ fn check_doors_with_tls(runtime: &str) {
         assert!(output.contains("--tls-ca") || output.contains("--tls-cert"), "{command:?}: {output}");
     }
 
-    // ZooKeeper's door: clients are identified by their certificates.
+    // The ZooKeeper door identifies clients by their certificates.
     let (address, ann_config) = (node.address("zk-tls"), trusted_ca.client_config(Some(&ann_cert)));
     let (mut socket, mut response) = (testkit::connect(address, Some(&ann_config), TIMEOUT).unwrap(), String::new());
     socket.write_all(b"srvr").and_then(|()| socket.read_to_string(&mut response)).unwrap();
@@ -217,7 +219,8 @@ fn unusable_certificates_are_rejected_at_startup() {
     }
 }
 
-/// Goal: three nodes replicate over mTLS while one is killed and restarted. No client can impersonate a node.
+/// Checks that three nodes replicate over mutual TLS while one is killed and restarted, and that no client can impersonate a
+/// node.
 #[test]
 fn peers_authenticate_each_other() {
     let dir = &temp_dir();

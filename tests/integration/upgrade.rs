@@ -1,5 +1,5 @@
-//! Tests a cluster of mixed builds under load. The cluster is upgraded, downgraded, upgraded again, and raised to a feature level
-//! that exists only in tests.
+//! Tests a cluster whose members run different builds, under load. The cluster is upgraded, downgraded, and upgraded again. It is
+//! also upgraded to a feature level that exists only in tests.
 //!
 //! `scripts/upgrade` builds the binaries and passes their paths in `QUORATE_OLD` (the previous release), `QUORATE_NEW` (this
 //! release) and `QUORATE_NEXT` (this release with the feature `next`).
@@ -18,11 +18,12 @@ fn binary_path(name: &str) -> PathBuf {
     std::env::var_os(name).unwrap_or_else(|| panic!("{name} names a binary; run scripts/upgrade")).into()
 }
 
-/// Kills these nodes in turn, and restarts each with another build.
-fn rolling_restart(cluster: &mut Cluster, writers: &WriterPool, name: &str, ids: std::ops::RangeInclusive<u64>) {
-    let program = if name == HELD_LEVEL_BUILD { held_level_script(cluster) } else { binary_path(name) };
+/// Kills the nodes `ids` one at a time, and restarts each with another build. `build` is `HELD_LEVEL_BUILD`, or the name of the
+/// environment variable that holds the binary's path.
+fn rolling_restart(cluster: &mut Cluster, writers: &WriterPool, build: &str, ids: std::ops::RangeInclusive<u64>) {
+    let program = if build == HELD_LEVEL_BUILD { held_level_script(cluster) } else { binary_path(build) };
     for id in ids {
-        cluster.set_step(format!("starting node {id} as {name}"));
+        cluster.set_step(format!("starting node {id} as {build}"));
         writers.time_to_ack();
         cluster.kill(&[id]);
         writers.time_to_ack();
@@ -31,11 +32,11 @@ fn rolling_restart(cluster: &mut Cluster, writers: &WriterPool, name: &str, ids:
         writers.time_to_ack();
     }
     writers.while_paused(|| cluster.assert_equal_states());
-    println!("rolled to {name}; feature levels {:?}; {} writes acknowledged", levels(cluster), writers.acks());
+    println!("rolled to {build}; feature levels {:?}; {} writes acknowledged", feature_levels(cluster), writers.acks());
 }
 
-/// Writes a script that runs this release with `--hold-feature-level`. The older `quorate dev` would reject that key in the
-/// configuration.
+/// Writes a script that runs this release with `--hold-feature-level`. The option cannot go into the configuration file, because
+/// the previous release's `quorate dev` would reject it.
 fn held_level_script(cluster: &Cluster) -> PathBuf {
     let (script, new_binary) = (cluster.dir.join("held"), binary_path("QUORATE_NEW"));
     let text = format!("#!/bin/sh\nexec {new_binary:?} \"$@\" --hold-feature-level {}\n", FEATURE_LEVEL - 1);
@@ -44,7 +45,8 @@ fn held_level_script(cluster: &Cluster) -> PathBuf {
     script
 }
 
-/// Removes the keys that `quorate dev` of 0.3 writes and that were renamed since, so that both releases accept the files.
+/// Removes the configuration keys that `quorate dev` of release 0.3 writes and that have since been renamed, so that both
+/// releases accept the files.
 fn remove_renamed_keys(cluster: &Cluster) {
     for id in 1..=3 {
         let file = cluster.config_file(id);
@@ -53,15 +55,15 @@ fn remove_renamed_keys(cluster: &Cluster) {
     }
 }
 
-fn levels(cluster: &Cluster) -> [Option<u64>; 3] {
+fn feature_levels(cluster: &Cluster) -> [Option<u64>; 3] {
     [1, 2, 3].map(|id| cluster.node(id).status()["level"].as_u64())
 }
 
-/// Waits until the cluster reaches `level`, which all its nodes must support. Then checks that `older_build` fails to start
-/// and logs the reason.
+/// Waits until the cluster reaches the feature level `level`. Then checks that node 3 refuses to start with `older_build` and
+/// logs the reason, and restarts the node with `newer_build`.
 fn assert_level_raised(cluster: &mut Cluster, writers: &WriterPool, level: u16, newer_build: &str, older_build: &str) {
     cluster.set_step(format!("waiting for feature level {level}"));
-    wait_until("the level is raised", || levels(cluster) == [Some(level.into()); 3]);
+    wait_until("the level is raised", || feature_levels(cluster) == [Some(level.into()); 3]);
     writers.time_to_ack();
 
     cluster.kill(&[3]);

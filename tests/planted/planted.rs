@@ -1,4 +1,5 @@
-//! Selects a planted bug at run time. `plant` copies this file into the crate `base` and appends the list `NAMES`.
+//! Selects a planted bug at run time. The script `plant` copies this file into the crate `base`, and appends the list `NAMES` of
+//! all bugs.
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 static SELECTED: LazyLock<Option<usize>> = LazyLock::new(|| {
     let name = std::env::var("QUORATE_BUG").ok()?;
     NAMES.iter().position(|known| *known == name).or_else(|| {
-        // A panic would look like the effect of a bug.
+        // Exit instead of panicking, because a panic would be mistaken for the effect of a planted bug.
         eprintln!("QUORATE_BUG names the unknown bug {name}; tests/planted lists the bugs");
         std::process::exit(2)
     })
@@ -15,7 +16,7 @@ static SELECTED: LazyLock<Option<usize>> = LazyLock::new(|| {
 
 static IS_ENABLED: AtomicBool = AtomicBool::new(true);
 
-/// Whether the bug with this number is active.
+/// Whether the bug at index `bug` in `NAMES` is selected and enabled.
 #[inline]
 pub fn is(bug: usize) -> bool {
     *SELECTED == Some(bug) && IS_ENABLED.load(Ordering::Relaxed)

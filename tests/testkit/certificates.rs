@@ -15,6 +15,7 @@ use crate::TlsConfig;
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 pub struct Authority {
+    /// The path of the authority's own certificate.
     pub ca: PathBuf,
     issuer: Issuer<'static, KeyPair>,
     /// The paths of the revoked certificates.
@@ -51,8 +52,8 @@ impl Authority {
         Credentials { cert: self.ca.clone(), key: self.ca.with_extension("key") }
     }
 
-    /// Issues a certificate for a subject such as `/O=acme/CN=ann`, and for these host names or IP addresses. The certificate
-    /// expires after `days` days. If `days` is -1, it expired yesterday.
+    /// Issues a certificate for a subject such as `/O=acme/CN=ann`, valid for the host names or IP addresses in `names`, and
+    /// writes it to `{file}.pem`. The certificate expires after `days` days. If `days` is -1, it expired yesterday.
     pub fn issue(&self, file: &str, subject: &str, names: &[&str], days: i32) -> Credentials {
         let (cert, key) = (self.ca.with_file_name(format!("{file}.pem")), new_key());
         let mut params = params(subject, names, days);
@@ -68,7 +69,8 @@ impl Authority {
         self.issue(file, &format!("/CN={file}"), &["127.0.0.1", "localhost", &format!("node-{id}.quorate")], 10)
     }
 
-    /// Writes the revocation list, after adding a certificate to it if one is given.
+    /// Adds the certificate in `credentials`, if given, to the revocation list. Writes the list to a file, and returns the file's
+    /// path.
     pub fn revoke(&self, credentials: Option<&Credentials>) -> PathBuf {
         let mut revoked_files = self.revoked_files.lock().unwrap();
         revoked_files.extend(credentials.map(|credentials| credentials.cert.clone()));
@@ -92,7 +94,7 @@ impl Authority {
         file
     }
 
-    /// The configuration of a client that trusts this authority.
+    /// The TLS configuration of a client that trusts this authority, and presents `identity` if given.
     pub fn client_config(&self, identity: Option<&Credentials>) -> TlsConfig {
         quorate_tls::client_config(&self.ca, identity.map(Credentials::paths)).unwrap()
     }

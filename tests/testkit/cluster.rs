@@ -13,7 +13,8 @@ use crate::{
     wait_for, wait_for_ok, wait_until,
 };
 
-/// A running cluster. The fields are dropped in this order: the processes, the file systems, the directory.
+/// A running cluster. The order of the fields matters: the processes must end before the file systems are unmounted, and those
+/// before the directory is removed.
 pub struct Cluster {
     dev: Process,
     /// The file systems that the test has mounted for the nodes.
@@ -29,12 +30,12 @@ impl Cluster {
         Cluster::start_with(quorate(&[]), &[])
     }
 
-    /// Starts three nodes with this `quorate` command, and passes `flags` to `quorate dev`.
+    /// Starts three nodes with `program` as the `quorate` binary, and passes `flags` to `quorate dev`.
     pub fn start_with(program: Command, flags: &[&str]) -> Cluster {
         Cluster::spawn(program, flags, 3, temp_dir(), Vec::new())
     }
 
-    /// Gives each node its own file system of this size. Needs root.
+    /// Starts `nodes` nodes, each on its own file system of `megabytes` MiB. Needs root.
     pub fn on_small_disks(nodes: u8, megabytes: u64) -> Cluster {
         let dir = temp_dir();
         let disks = (1..=nodes).map(|id| SmallDisk::new(&dir.join(format!("node-{id}")), megabytes)).collect();
@@ -58,7 +59,7 @@ impl Cluster {
         self.step = description.into();
     }
 
-    /// The file that lists the nodes, for the flag `--cluster`.
+    /// The path of the file that lists the nodes, as the `--cluster` flag expects it.
     pub fn file(&self) -> PathBuf {
         self.dir.join("cluster.json")
     }
@@ -103,13 +104,13 @@ impl Cluster {
         self.restart_with(id, &[]);
     }
 
-    /// Restarts dead nodes, and waits until they are ready.
+    /// Restarts stopped nodes, and waits until they are ready.
     pub fn restart_and_wait(&self, ids: &[u64]) {
         ids.iter().for_each(|id| self.restart(*id));
         self.await_ready(ids);
     }
 
-    /// Restarts a dead node without waiting until it is ready. Passes `flags` to `quorate dev restart`.
+    /// Restarts a stopped node, and does not wait until it is ready. Passes `flags` to `quorate dev restart`.
     pub fn restart_with(&self, id: u64, flags: &[&str]) {
         let mut command = quorate(&["dev", "restart", &id.to_string(), "--data", path_str(self.dir.path())]);
         command.args(flags);

@@ -1,4 +1,4 @@
-//! Puts and linearizable gets in each of the four protocols.
+//! A client connection that offers puts and linearizable gets over any of the four protocols.
 
 use std::io::{Read, Write};
 use std::net::SocketAddr;
@@ -27,7 +27,7 @@ pub enum Protocol {
     Zk,
 }
 
-/// The configuration of one client.
+/// The cluster that one client connects to, and the protocol and credentials that it uses.
 pub struct Target {
     pub protocol: Protocol,
     /// The address of each member.
@@ -49,7 +49,7 @@ impl Connection {
         let tls = target.tls.as_ref();
         Ok(match target.protocol {
             Protocol::Native => {
-                // Use a short timeout, because this client keeps trying to reach a dead server.
+                // Use a short timeout, because the native client keeps retrying a dead server until the timeout has passed.
                 let config = Config::new([address.to_string()]).timeout(Duration::from_secs(1));
                 Connection::Native(Box::new(Client::connect(config)?))
             }
@@ -119,7 +119,7 @@ impl Connection {
     }
 }
 
-/// Encodes a Consul request that keeps its connection open.
+/// Encodes a Consul request that keeps the connection open. `call` is the method and the path, such as `GET /v1/kv/a`.
 pub fn consul_request(call: &str, token: &str, body: &str) -> Vec<u8> {
     format!("{call} HTTP/1.1\r\nX-Consul-Token: {token}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).into()
 }

@@ -1,4 +1,4 @@
-//! Well-behaved clients of any protocol, which check each response and measure their latency.
+//! Well-behaved clients for any protocol, which check each response and measure its latency.
 //!
 //! Each client is the only writer of one counter. It writes the counter through one member and reads it linearizably through the
 //! next member, so it knows which values the read may return.
@@ -14,7 +14,7 @@ use anyhow::{Result, anyhow, ensure};
 
 use crate::connection::{Connection, Protocol, Target};
 
-/// The pause after each write and its read.
+/// How long a client pauses after each pair of a write and a read.
 const PAUSE: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
@@ -22,7 +22,7 @@ struct Shared {
     is_stopping: AtomicBool,
     outage_ends_at: Mutex<Option<Instant>>,
     violation: OnceLock<String>,
-    /// The number of writes whose value the following read has returned.
+    /// The number of writes that the subsequent read has confirmed by returning their value.
     confirmed_writes: AtomicU64,
 }
 
@@ -32,8 +32,8 @@ pub struct Clients {
 }
 
 impl Clients {
-    /// Starts one thread for each target. The target's user must be allowed to read and write below `good/`, or below the znode
-    /// `/good`.
+    /// Starts one client thread for each target. The target's user must be allowed to read and write the keys with the prefix
+    /// `good/`. For ZooKeeper, the znode `/good` must exist.
     pub fn start(targets: Vec<Target>) -> Clients {
         let shared = Arc::new(Shared::default());
         let spawn = |(index, target)| {
@@ -43,12 +43,12 @@ impl Clients {
         Clients { threads: targets.into_iter().enumerate().map(spawn).collect(), shared }
     }
 
-    /// Ignores errors and latencies for this long. The responses are still checked.
+    /// Excludes errors and latencies from the reports for the next `duration`. The values that reads return are still checked.
     pub fn expect_outage(&self, duration: Duration) {
         *self.shared.outage_ends_at.lock().expect("not poisoned") = Some(Instant::now() + duration);
     }
 
-    /// The number of writes whose value the following read has returned.
+    /// The number of writes that the subsequent read has confirmed by returning their value.
     pub fn confirmed_writes(&self) -> u64 {
         self.shared.confirmed_writes.load(Ordering::Relaxed)
     }
@@ -87,7 +87,7 @@ impl Report {
         self.latencies[..rank].last().copied().unwrap_or_default()
     }
 
-    /// Fails if the p99 is above the limit, or if more than 1% of the requests have failed.
+    /// Fails if the p99 latency exceeds `p99_limit`, if more than 1% of the requests have failed, or if there were no requests.
     pub fn check(&self, p99_limit: Duration) -> Result<()> {
         let was_served = !self.latencies.is_empty() && self.error_count * 100 <= self.latencies.len();
         ensure!(was_served, "a well-behaved client was not served: {self}");
@@ -106,11 +106,11 @@ impl fmt::Display for Report {
     }
 }
 
-/// The values that a read of the counter may return. A missing key counts as 0.
+/// Tracks which values a read of the counter may return. A missing key counts as 0.
 #[derive(Debug, Default)]
 struct Counter {
     current_value: u64,
-    /// Writes without a response. Each may still take effect once, at any time.
+    /// The values of writes whose outcome is unknown. Each of these writes may still take effect once, at any time.
     unknown_writes: BTreeSet<u64>,
 }
 
@@ -168,7 +168,8 @@ impl Client {
         self.report
     }
 
-    /// Sends a request to the member that `sequence` selects round-robin. The recorded latency excludes the login.
+    /// Sends a request to the member at index `sequence` modulo the number of members, and records its latency. The latency
+    /// excludes the time to connect and log in.
     fn request<T>(&mut self, sequence: u64, send: impl FnOnce(&mut Connection) -> Result<T>) -> Option<T> {
         let member = sequence as usize % self.connections.len();
         let address = self.target.addresses[member];

@@ -10,13 +10,14 @@ use std::time::{Duration, Instant};
 const CHUNKS_MAX: usize = 4096;
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// Returns the address of a proxy for `to`, which delays each byte in both directions. The proxy runs until this process ends.
+/// Starts a proxy that forwards connections to `to`, and delays all bytes by `delay` in each direction. Returns the proxy's
+/// address. The proxy runs until this process ends.
 pub fn spawn_delay_proxy(to: SocketAddr, delay: Duration) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = listener.local_addr().unwrap();
     thread::spawn(move || {
         for client in listener.incoming().flatten() {
-            // If there is no server, the client's connection is closed.
+            // If the server is unreachable, drop the client's connection.
             let Ok(server) = TcpStream::connect(to) else { continue };
             for stream in [&client, &server] {
                 stream.set_nodelay(true).unwrap();

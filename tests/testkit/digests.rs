@@ -7,14 +7,14 @@ use quorate_journal::snapshot::Trailer;
 
 use crate::{Node, TIMEOUT, poll_until, wait_for};
 
-/// Downloads a snapshot from each member until all have the same log index, and compares their digests. No client may be writing.
-/// Returns the first member's snapshot file.
+/// Asserts that all `nodes` have the same state, by comparing the digests of their snapshots at a common log index. No client may
+/// be writing meanwhile. `step` is used in failure messages. Returns the path of the first node's snapshot.
 pub fn assert_equal_states(nodes: &[Node], step: &str) -> PathBuf {
-    // The members also write a checkpoint, so that they have to load it at their next start.
+    // Requesting a checkpoint has a useful side effect: the members have to load it at their next start.
     let request_checkpoint = || nodes.iter().find_map(|node| node.admin("POST /snapshot")?.json()["index"].as_u64());
     let snapshots = wait_for(&format!("a common index after {step}"), || {
         let min_index = request_checkpoint()?;
-        // Wait only briefly and then repeat the request, because a change of the leader can drop it.
+        // Wait only briefly before requesting another checkpoint, because a change of leader can lose the request.
         poll_until(TIMEOUT / 20, || {
             let downloads: Vec<_> = nodes.iter().map(|node| download(node, min_index)).collect::<Option<_>>()?;
             downloads.iter().all(|(_, trailer)| trailer.index == downloads[0].1.index).then_some(downloads)
@@ -40,7 +40,7 @@ fn download(node: &Node, min_index: u64) -> Option<(PathBuf, Trailer)> {
     trailer(&file).map(|trailer| (file, trailer))
 }
 
-/// Decodes the trailer in the last page of a complete snapshot. Its `data_hash` is the digest of the state.
+/// Decodes the trailer in the last page of a snapshot file. The trailer's `data_hash` is the digest of the state.
 pub fn trailer(file: &Path) -> Option<Trailer> {
     Trailer::decode(std::fs::read(file).ok()?.last_chunk::<PAGE>()?).ok()?
 }

@@ -19,7 +19,8 @@ pub const LOGIN: &str = rpc::AUTHENTICATE.path;
 /// The timeout for one response.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The error of a call that the server has ended with a gRPC status. Any other error is a failure of the connection.
+/// The error of a call that the server has ended with a gRPC error status. Errors of any other type mean that the connection has
+/// failed.
 #[derive(Debug)]
 pub struct Status(pub String);
 
@@ -78,7 +79,7 @@ impl EtcdClient {
     }
 }
 
-/// Encodes a put. The bytes are also valid for other requests that begin with two strings, such as a range or a login.
+/// Encodes a protobuf message whose fields 1 and 2 are these two strings. It serves as a put, a range or a login request.
 pub fn encode_pair(first: &[u8], second: &[u8]) -> Vec<u8> {
     PutRequest { key: first.into(), value: second.into(), ..PutRequest::default() }.encode_to_vec()
 }

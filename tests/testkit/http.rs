@@ -1,4 +1,5 @@
-//! An HTTP/1.1 client that opens one connection for each request. It adds no headers of its own except for the framing.
+//! An HTTP/1.1 client that opens one connection for each request. The only headers that it adds are `Connection` and
+//! `Content-Length`.
 
 use std::io::{Read, Write};
 use std::net::SocketAddr;
@@ -34,7 +35,8 @@ impl Response {
     }
 }
 
-/// Sends `call`, such as `GET /status`. Each line of `headers` ends with CRLF. Returns `None` if no response arrives.
+/// Sends a request. `call` is the method and the path, such as `GET /status`. Each line of `headers` must end with CRLF. Returns
+/// `None` if no response arrives.
 pub fn request(
     address: SocketAddr,
     tls: Option<&TlsConfig>,

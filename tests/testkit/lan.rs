@@ -1,7 +1,8 @@
-//! Three nodes, each in a network namespace of its own, on a bridge that the test can reach. Needs root and iproute2.
+//! Three nodes, each in its own network namespace, connected by a bridge that the test process can also reach. Needs root and
+//! iproute2.
 //!
-//! Partitions last until `heal`. Packets are sent to a nonexistent MAC address, so they are lost without an error, even in the
-//! sender's kernel.
+//! To cut a link, the sender's neighbor table maps the receiver to a nonexistent MAC address. Packets are then lost silently, and
+//! not even the sender's kernel sees an error. The link stays cut until `Lan::heal`.
 
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -17,8 +18,8 @@ const BLACKHOLE_MAC: &str = "02:de:ad:00:00:01";
 /// The number of clusters that this process has started, used to give each cluster unique names and addresses.
 static CLUSTER_COUNT: AtomicU32 = AtomicU32::new(0);
 
-/// The bridge is `{tag}b`. Node N runs in the namespace `{tag}nN`, at the end `{tag}xN` of a veth pair. The other end, `{tag}vN`,
-/// belongs to the bridge.
+/// A cluster on its own virtual network. The bridge is named `{tag}b`. Node N runs in the namespace `{tag}nN`, and uses the end
+/// `{tag}xN` of a veth pair. The other end, `{tag}vN`, is attached to the bridge.
 pub struct Lan {
     servers: Vec<Server>,
     _dir: TempDir,
@@ -98,7 +99,7 @@ impl Lan {
         self.servers.iter_mut().for_each(Server::await_ready);
     }
 
-    /// Drops everything that `from` sends to `to`. Packets from `to` still arrive.
+    /// Drops all packets that node `from` sends to node `to`. Packets in the other direction still arrive.
     pub fn drop_packets(&self, from: u64, to: u64) {
         let Lan { tag, subnet, .. } = self;
         ip_ok(&format!(
@@ -106,7 +107,7 @@ impl Lan {
         ));
     }
 
-    /// Drops everything between these two nodes. Clients still reach both.
+    /// Drops all packets between the two nodes. Clients can still reach both.
     pub fn partition(&self, a: u64, b: u64) {
         self.drop_packets(a, b);
         self.drop_packets(b, a);
@@ -117,7 +118,7 @@ impl Lan {
         ip_ok(&format!("link set {}v{id} down", self.tag));
     }
 
-    /// Restores all connections.
+    /// Restores all links that have been cut or unplugged.
     pub fn heal(&self) {
         let Lan { tag, subnet, .. } = self;
         for id in 1..=NODES {

@@ -1,9 +1,10 @@
 //! Helpers for tests of real `quorate` processes.
 //!
-//! [`Cluster`] runs `quorate dev`, and [`Server`] runs one `quorate serve` with the flags that a test chooses. [`writers`] and
-//! [`counters`] apply loads that check every response. Dropping a value kills its processes.
+//! [`Cluster`] runs `quorate dev`, and [`Server`] runs one `quorate serve` with the flags that a test chooses. Dropping either
+//! one kills its processes. The modules [`writers`] and [`counters`] generate load and check every response.
 //!
-//! Test machines are noisy, so a test should wait for a condition with [`wait_for`] and not for a fixed time.
+//! Timing on test machines is unreliable, so a test should wait for a condition with [`wait_for`] instead of sleeping for a fixed
+//! time.
 
 pub mod certificates;
 pub mod cluster;
@@ -41,7 +42,7 @@ use quorate_client::{Op, Put};
 use quorate_tls::Socket;
 pub use server::{CLUSTER_ID, Server};
 
-/// The limit for each wait. It is generous, because it only serves to end tests that hang.
+/// The time limit of `wait_for` and similar functions. It is generous, because its only purpose is to end tests that hang.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub type TlsConfig = Arc<rustls::ClientConfig>;
@@ -109,7 +110,7 @@ pub fn path_str(path: &Path) -> &str {
     path.to_str().expect("the path is UTF-8")
 }
 
-/// A put without a lease or flags, for pipelined requests.
+/// Builds a put operation without a lease or flags, as `Pipe::start_write` takes it.
 pub fn put_op(key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Op {
     Op::Put(Put { key: key.into(), value: value.into(), ..Put::default() })
 }

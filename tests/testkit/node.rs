@@ -1,4 +1,4 @@
-//! The addresses of a node, and queries of its state.
+//! A running node as a test sees it: its addresses, and ways to query its status and its output.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -43,7 +43,7 @@ impl Node {
         http::admin(self.address("admin"), call)
     }
 
-    /// The node's status, or null if it does not respond.
+    /// The node's status page, or JSON `null` if the node does not respond.
     pub fn status(&self) -> Value {
         self.admin("GET /status").map(|response| response.json()).unwrap_or_default()
     }
@@ -53,7 +53,7 @@ impl Node {
         self.admin("GET /metrics").map(|response| response.text()).unwrap_or_default()
     }
 
-    /// This node's view of the member `id`.
+    /// The entry for the member `id` in this node's status page.
     pub fn member(&self, id: u64) -> Option<Value> {
         self.status()["members"].as_array()?.iter().find(|member| member["id"] == id).cloned()
     }
@@ -62,7 +62,7 @@ impl Node {
         self.admin("GET /readyz").and_then(Response::ok).is_some()
     }
 
-    /// Whether the process runs. A zombie, or another process that has reused the id, does not count.
+    /// Whether the node's process is running. A zombie, or another process that has reused the pid, does not count.
     pub fn is_running(&self) -> bool {
         let command_line = std::fs::read(format!("/proc/{}/cmdline", self.pid)).unwrap_or_default();
         String::from_utf8_lossy(&command_line).contains(&*self.data.to_string_lossy())
@@ -84,7 +84,7 @@ impl Node {
         assert!(wait_result.is_some(), "node {} has not logged {expected:?}:\n{}", self.id, self.log_tail());
     }
 
-    /// A field of the process's status, such as `VmRSS`, in KiB.
+    /// Reads a memory field, such as `VmRSS`, from the process's `/proc/PID/status`. The result is in KiB.
     pub fn memory_kib(&self, field: &str) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap_or_default();
         let line = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
@@ -118,7 +118,8 @@ pub fn incarnation_in(output: &str) -> String {
     rest.chars().take_while(char::is_ascii_hexdigit).collect()
 }
 
-/// Asks the leader to record the new disk of the member `id`. Returns `None` until that member is a voter again.
+/// Asks the leader to record the new incarnation of the member `id`, whose disk was replaced. Returns `None` if the member is not
+/// a voter again yet, so that the caller can poll.
 pub fn readmit(nodes: &[Node], id: u64, incarnation: &str) -> Option<()> {
     let leader = leader_of(nodes.to_vec())?;
     let member = leader.member(id)?;

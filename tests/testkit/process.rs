@@ -36,7 +36,7 @@ impl Process {
         signal(self.pid(), number);
     }
 
-    /// Returns `None` while the process runs.
+    /// Returns the exit status, or `None` if the process is still running.
     pub fn exit_status(&mut self) -> Option<ExitStatus> {
         self.0.try_wait().unwrap()
     }
@@ -55,7 +55,7 @@ impl Drop for Process {
     }
 }
 
-/// Sends a signal to a process that the test has started, unless it has already exited.
+/// Sends a signal to a process that the test has started. Does nothing if the process has already exited.
 pub fn signal(pid: i32, number: Signal) {
     let _ = kill_process(Pid::from_raw(pid).expect("a process id"), number);
 }
@@ -90,7 +90,7 @@ pub fn run_ok(command: &mut Command) -> String {
     stdout
 }
 
-/// Returns the error output of a command that must fail with a message, and not by a panic or a signal.
+/// Returns the stderr of a command that must fail with an error message, rather than through a panic or a signal.
 #[track_caller]
 pub fn run_failing(command: &mut Command) -> String {
     let Output { status, stderr, .. } = run(command);

@@ -1,5 +1,5 @@
-//! A seccomp filter that blocks io_uring, as container runtimes do by default. To mimic an older runtime or kernel, it also
-//! blocks `epoll_pwait2`.
+//! A seccomp filter that blocks io_uring, as container runtimes do by default. It also blocks `epoll_pwait2`, to mimic an older
+//! container runtime or kernel.
 
 use std::io;
 use std::os::unix::process::CommandExt;

@@ -10,14 +10,14 @@ use std::process::{Command, ExitStatus};
 use crate::certificates::Credentials;
 use crate::{Node, Process, Signal, free_port, quorate, run_ok, wait_until};
 
-/// The id of each cluster that [`Server::cluster`] configures.
+/// The cluster id that [`Server::cluster`] configures.
 pub const CLUSTER_ID: &str = "0123456789abcdef0123456789abcdef";
 
-/// A node that the test starts and stops. It is killed on drop. Its log lies beside its data directory.
+/// A node that the test starts and stops. It is killed on drop. Its output goes to a `.log` file next to its data directory.
 pub struct Server {
     node: Node,
     flags: BTreeMap<String, String>,
-    /// Creates the command that runs `quorate`, before any arguments.
+    /// Creates the `Command` that runs `quorate`, without arguments. A test can replace it to use another binary or a wrapper.
     pub launcher: Box<dyn Fn() -> Command + Send + Sync>,
     process: Option<Process>,
 }
@@ -45,7 +45,7 @@ impl Server {
         servers
     }
 
-    /// Sets the addresses at which the members reach each other.
+    /// Sets the flag `--members` on all `servers`. `address_of` returns the address at which the others reach a server.
     pub fn set_members(servers: &mut [Server], address_of: impl Fn(&Server) -> SocketAddr) {
         let members: Vec<String> =
             servers.iter().map(|server| format!("{}={}", server.id, address_of(server))).collect();
@@ -54,7 +54,7 @@ impl Server {
         }
     }
 
-    /// Sets a flag for all later commands.
+    /// Sets a command-line flag, given without its dashes, for all commands that this server runs from now on.
     pub fn set(&mut self, flag: &str, value: impl Display) -> &mut Server {
         self.flags.insert(flag.into(), value.to_string());
         self
@@ -119,7 +119,7 @@ impl Server {
         }
     }
 
-    /// Kills the process, if it runs, and waits until it has exited.
+    /// Kills the process if it is running, and waits until it has exited.
     pub fn kill(&mut self) {
         self.process = None;
     }

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 pub struct SlowDisk(PathBuf);
 
 impl SlowDisk {
-    /// Limits the write IOPS of `pid` on the device that holds `dir`. Returns `None` without the necessary privileges or kernel
-    /// support.
+    /// Limits the writes per second of the process `pid` on the device that holds `dir`. Returns `None` if the privileges or the
+    /// kernel support are missing.
     pub fn throttle(dir: &Path, pid: i32, writes_per_second: u32) -> Option<SlowDisk> {
         let device = std::fs::metadata(dir).ok()?.dev();
         let (major, minor) = (libc::major(device), libc::minor(device));

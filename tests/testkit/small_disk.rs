@@ -7,8 +7,8 @@ use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
 use crate::{run_ok, wait_for};
 
-/// The size of the file system that `mount_over` creates. It holds two checkpoints and the log between them. A long test would
-/// fill a smaller disk on its own. The image file is sparse.
+/// The size of the file system that `mount_over` creates. It must hold two checkpoints and the log between them, or a long test
+/// would fill it before calling `fill`. The image file is sparse, so the size costs little.
 const MEGABYTES: u64 = 3_000;
 
 /// The space that `fill` leaves free.
@@ -19,7 +19,7 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Mounts an empty file system of this size at `mount_point`.
+    /// Mounts an empty file system of `megabytes` MiB at `mount_point`.
     pub fn new(mount_point: &Path, megabytes: u64) -> SmallDisk {
         let image = mount_point.with_extension("img");
         std::fs::create_dir_all(mount_point).unwrap();
@@ -29,7 +29,7 @@ impl SmallDisk {
         SmallDisk { mount_point: mount_point.into() }
     }
 
-    /// Moves the files in `mount_point` to a new file system at the same path.
+    /// Mounts a new file system at `mount_point`, and copies the directory's existing files into it.
     pub fn mount_over(mount_point: &Path) -> SmallDisk {
         let original_dir = mount_point.with_extension("original");
         std::fs::rename(mount_point, &original_dir).unwrap();
@@ -39,7 +39,8 @@ impl SmallDisk {
         disk
     }
 
-    /// Allocates nearly all free space to a ballast file. Retries if the node takes some of the space concurrently.
+    /// Fills the disk, except for `FREE_BYTES`, with a ballast file. Retries if the node takes some of the space at the same
+    /// time.
     pub fn fill(&self) {
         wait_for("a full disk", || {
             let ballast = std::fs::File::create(self.mount_point.join("ballast")).ok()?;

@@ -1,4 +1,4 @@
-//! Writers under load that record what was acknowledged, with its value and revision.
+//! Writer threads that put a cluster under load, and record the value and revision of each acknowledged write.
 //!
 //! Every writer has its own keys and writes each key once. A key's value and revision are therefore final once acknowledged, so a
 //! read has only one correct result. Each writer also rewrites one counter key in an exactly-once session. The version of that
@@ -27,7 +27,7 @@ pub struct WriteHistory {
     pub acked_writes: BTreeMap<Vec<u8>, (Vec<u8>, u64)>,
     /// Writes with an unknown outcome, which may or may not have been applied.
     pub unknown_writes: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// The number of acknowledged writes to the counter key. `unknown_counter_writes` counts its writes with an unknown outcome.
+    /// The number of acknowledged writes to the counter key. `unknown_counter_writes` counts those with an unknown outcome.
     pub acked_counter_writes: u64,
     pub unknown_counter_writes: u64,
 }
@@ -37,9 +37,9 @@ pub struct WriteHistory {
 struct Shared {
     is_stopping: AtomicBool,
     is_paused: AtomicBool,
-    acks: AtomicU64,
-    reads: AtomicU64,
-    /// The first violation that a writer has found.
+    ack_count: AtomicU64,
+    read_count: AtomicU64,
+    /// The first incorrect response that any writer has received.
     violation: OnceLock<anyhow::Error>,
     histories: Vec<Mutex<WriteHistory>>,
 }
@@ -72,11 +72,11 @@ impl WriterPool {
     }
 
     pub fn acks(&self) -> u64 {
-        self.shared.acks.load(Ordering::SeqCst)
+        self.shared.ack_count.load(Ordering::SeqCst)
     }
 
-    /// Waits until a write sent after this call is acknowledged, and returns the time taken. Skips one acknowledgement per
-    /// writer, because each writer may already have a write in flight.
+    /// Waits until a write that was sent after this call is acknowledged, and returns how long that took. Each writer may already
+    /// have one write in flight, so this waits for more acknowledgements than there are writers.
     pub fn time_to_ack(&self) -> Duration {
         let (acks_before, started_at) = (self.acks(), Instant::now());
         wait_until("a write is acknowledged", || {
@@ -93,7 +93,7 @@ impl WriterPool {
         self.shared.is_paused.store(false, Ordering::SeqCst);
     }
 
-    /// Fails if a writer has found a violation.
+    /// Panics if a writer has received an incorrect response.
     pub fn check(&self) {
         if let Some(violation) = self.shared.violation.get() {
             panic!("{violation:#}");
@@ -105,7 +105,7 @@ impl WriterPool {
         self.shared.is_stopping.store(true, Ordering::SeqCst);
         self.threads.drain(..).for_each(|thread| thread.join().expect("a writer has panicked"));
         self.check();
-        let (acks, reads) = (self.acks(), self.shared.reads.load(Ordering::SeqCst));
+        let (acks, reads) = (self.acks(), self.shared.read_count.load(Ordering::SeqCst));
         assert!(acks > 0 && reads > 0, "nothing was tested: {acks} writes acknowledged, {reads} reads checked");
         self.shared.histories.iter().map(|history| std::mem::take(&mut *history.lock().unwrap())).collect()
     }
@@ -153,7 +153,8 @@ impl Writer {
         }
     }
 
-    /// Calls `request` with a client, which it connects if necessary. If the request fails, switches to the next server.
+    /// Calls `request` with `client`, after connecting it if necessary. If connecting or the request fails, the next call uses
+    /// the next server.
     fn with_client(&mut self, client: &mut Option<Client>, exactly_once: bool, request: Request) -> Result<()> {
         if client.is_none() {
             let mut config = Config::new(self.servers.clone()).timeout(TIMEOUT);
@@ -186,11 +187,11 @@ impl Writer {
         let previous_revision = history.acked_writes.last_key_value().map_or(0, |(_, (_, revision))| *revision);
         ensure!(revision > previous_revision, "a write got revision {revision}, an earlier one {previous_revision}");
         history.acked_writes.insert(key, (value, revision));
-        self.shared.acks.fetch_add(1, Ordering::SeqCst);
+        self.shared.ack_count.fetch_add(1, Ordering::SeqCst);
         Ok(true)
     }
 
-    /// Reads and verifies the key of an acknowledged write of a random writer.
+    /// Reads back an acknowledged write of a random writer, and checks its value and revision.
     fn read(&mut self, client: &mut Client) -> Result<bool> {
         let writer = self.rng.below(self.shared.histories.len() as u64) as usize;
         let acked_write = {
@@ -201,7 +202,7 @@ impl Writer {
         };
         let Some((key, (value, revision))) = acked_write else { return Ok(true) };
         let Ok(actual_kv) = client.get(&key) else { return Ok(false) };
-        self.shared.reads.fetch_add(1, Ordering::SeqCst);
+        self.shared.read_count.fetch_add(1, Ordering::SeqCst);
         check_record(&key, &value, revision, actual_kv.as_ref())?;
         Ok(true)
     }
@@ -211,7 +212,7 @@ impl Writer {
         let mut history = self.shared.histories[self.id].lock().unwrap();
         if is_acked {
             history.acked_counter_writes += 1;
-            self.shared.acks.fetch_add(1, Ordering::SeqCst);
+            self.shared.ack_count.fetch_add(1, Ordering::SeqCst);
         } else {
             history.unknown_counter_writes += 1;
         }
@@ -231,7 +232,7 @@ fn check_record(key: &[u8], value: &[u8], revision: u64, actual: Option<&Kv>) ->
     Ok(())
 }
 
-/// Reads all keys through each node, and compares them with the writers' histories and with the other nodes.
+/// Reads all keys through each node, and asserts that they match the writers' histories and the other nodes' keys.
 pub fn audit(nodes: &[Node], histories: &[WriteHistory]) {
     await_agreement(nodes);
     let mut first_node_kvs: Option<Vec<Kv>> = None;
@@ -275,7 +276,7 @@ fn audit_node(stored_kvs: &[Kv], histories: &[WriteHistory]) {
             "an exactly-once key has {write_count} writes, not {expected_counts:?}"
         );
     }
-    // Tests write keys under "mark/" directly and check them on their own.
+    // Keys with the prefix "mark/" are written and checked by the tests themselves.
     let unexpected_keys = stored_kvs.keys().filter(|key| !key.starts_with(b"mark/"));
     let unexpected_keys: Vec<_> = unexpected_keys.map(|key| String::from_utf8_lossy(key)).collect();
     assert!(unexpected_keys.is_empty(), "keys that were never written: {unexpected_keys:?}");

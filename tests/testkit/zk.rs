@@ -11,7 +11,7 @@ use quorate_tls::Socket;
 
 use crate::TlsConfig;
 
-/// The timeout for one response, and for the session.
+/// The timeout for one response. It is also the session timeout.
 const TIMEOUT: Duration = Duration::from_secs(40);
 
 const EVENT_XID: i32 = -1;
@@ -21,7 +21,7 @@ pub struct ZkClient {
     pub socket: Socket,
     last_sent_xid: i32,
     last_received_xid: i32,
-    /// The type and path of each event so far.
+    /// The type and path of each watch event received so far.
     pub events: Vec<(i32, String)>,
 }
 
@@ -62,7 +62,7 @@ impl ZkClient {
         self.write_frame(&[&self.last_sent_xid.to_be_bytes()[..], &opcode.to_be_bytes(), record].concat())
     }
 
-    /// Returns the error code and the record of the next response.
+    /// Returns the error code and the body of the next response. Watch events that arrive before it are added to `events`.
     pub fn receive(&mut self) -> Option<(i32, Vec<u8>)> {
         loop {
             let frame = self.read_frame()?;
@@ -100,12 +100,12 @@ impl ZkClient {
     }
 }
 
-/// Encodes a string with its length.
+/// Encodes a string with a length prefix.
 pub fn string(text: &str) -> Vec<u8> {
     record(text, &[])
 }
 
-/// Encodes a request that has a path and then other fields.
+/// Encodes the body of a request that consists of `path`, followed by the encoded fields in `rest`.
 pub fn record(path: &str, rest: &[u8]) -> Vec<u8> {
     [&(path.len() as i32).to_be_bytes(), path.as_bytes(), rest].concat()
 }
@@ -114,7 +114,7 @@ pub fn create_record(path: &str, data: &str, acl: &[u8]) -> Vec<u8> {
     record(path, &[&string(data), acl, &[0; 4]].concat())
 }
 
-/// Encodes a `setData` request for any version.
+/// Encodes a `setData` request that applies regardless of the znode's version.
 pub fn set_record(path: &str, data: &str) -> Vec<u8> {
     record(path, &record(data, &(-1i32).to_be_bytes()))
 }

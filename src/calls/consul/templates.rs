@@ -1,6 +1,7 @@
 //! Templates for the arguments, parameters and bodies that Consul's routes accept. `values` explains the notation.
 
-/// The templates for all routes whose path starts with `/v1/` followed by `prefix`.
+/// The templates for all routes whose path starts with `/v1/` followed by `prefix`. `argument` is for the last segment of the
+/// path.
 pub struct RouteTemplate {
     pub prefix: &'static str,
     pub argument: &'static str,
@@ -92,7 +93,7 @@ pub const TEMPLATES: &[RouteTemplate] = &[
     template("internal/acl/", "", &[], "@authorize"),
 ];
 
-/// The JSON values that `@name` refers to.
+/// The templates for JSON bodies, by name. Another template refers to one of them as `@name`.
 pub const BODIES: &str = r##"{
     "meta": {"*": "<word>"},
     "node": {"Node": "<word>", "Address": "127.0.0.2", "Meta?": "@meta", "TaggedAddresses?": "@meta"},

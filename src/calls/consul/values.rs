@@ -1,8 +1,8 @@
 //! Fills the request templates with random values.
 //!
-//! In a text, `|` separates alternatives, `<kind>` is a placeholder, `@name` refers to a body, `#` is a JSON number, and `%` is
-//! nested JSON. In a body, a field that ends with `?` is optional, the field `*` makes a map, and an array with one element makes
-//! a list.
+//! In a template string, `|` separates alternatives, `<kind>` is a placeholder (see `fill_placeholder`), `@name` refers to an
+//! entry of `BODIES`, `#` is a JSON number, and `%` is deeply nested JSON. In a JSON template, a field whose name ends with `?`
+//! is optional, the field `*` generates random map entries, and an array with one element generates a list of such elements.
 
 use std::sync::LazyLock;
 
@@ -14,7 +14,7 @@ use crate::Dictionary;
 
 static BODIES: LazyLock<Value> = LazyLock::new(|| serde_json::from_str(super::templates::BODIES).expect("valid JSON"));
 
-/// The id of the built-in management policy.
+/// The id of Consul's built-in policy `global-management`.
 const BUILT_IN_ID: &str = "00000000-0000-0000-0000-000000000001";
 
 pub fn random_value(template: &str, rng: &mut Rng, dict: &Dictionary) -> Value {
@@ -24,7 +24,7 @@ pub fn random_value(template: &str, rng: &mut Rng, dict: &Dictionary) -> Value {
             let list = dict.list(rng, 2, |rng, dict| random_value("#|<word>", rng, dict)).into();
             (0..dict.depth).fold(list, |inner, _| Map::from_iter([("a".to_owned(), inner)]).into())
         }
-        name if name.starts_with('@') => fill(BODIES.get(&name[1..]).expect("a known body"), rng, dict),
+        name if name.starts_with('@') => fill_json_template(BODIES.get(&name[1..]).expect("a known body"), rng, dict),
         template => random_text(template, rng, dict).into(),
     }
 }
@@ -44,21 +44,22 @@ fn pick_alternative<'a>(template: &'a str, rng: &mut Rng) -> &'a str {
     rng.pick::<&str>(&template.split('|').collect::<Vec<_>>())
 }
 
-fn fill(template: &Value, rng: &mut Rng, dict: &Dictionary) -> Value {
+fn fill_json_template(template: &Value, rng: &mut Rng, dict: &Dictionary) -> Value {
     match template {
         Value::String(template) => random_value(template, rng, dict),
         Value::Array(elements) if elements.len() == 1 => {
-            dict.list(rng, 3, |rng, dict| fill(&elements[0], rng, dict)).into()
+            dict.list(rng, 3, |rng, dict| fill_json_template(&elements[0], rng, dict)).into()
         }
         Value::Object(fields) => {
             let mut out = Map::new();
             for (name, field) in fields {
                 if name == "*" {
-                    let entries =
-                        dict.list(rng, 2, |rng, dict| (random_text("<name>", rng, dict), fill(field, rng, dict)));
+                    let entries = dict.list(rng, 2, |rng, dict| {
+                        (random_text("<name>", rng, dict), fill_json_template(field, rng, dict))
+                    });
                     out.extend(entries);
                 } else if !name.ends_with('?') || rng.chance(dict.list_group.map_or(0.4, |_| 0.6)) {
-                    out.insert(name.trim_end_matches('?').into(), fill(field, rng, dict));
+                    out.insert(name.trim_end_matches('?').into(), fill_json_template(field, rng, dict));
                 }
             }
             out.into()
@@ -105,7 +106,8 @@ fn fill_placeholder(kind: &str, rng: &mut Rng, dict: &Dictionary) -> String {
     random_text(template, rng, dict)
 }
 
-/// Picks a text from the dictionary: a UUID if `is_id` is set, and any other text otherwise.
+/// Picks a random text from the dictionary: a UUID if `is_id` is true, and otherwise one that is not a UUID. Returns `None` if
+/// there is none.
 fn pick_word(is_id: bool, rng: &mut Rng, dict: &Dictionary) -> Option<String> {
     let mut candidates = dict.texts.iter().filter(|text| is_id == (text.len() == BUILT_IN_ID.len() && text[8] == b'-'));
     let index = rng.below(candidates.clone().count().max(1) as u64);

@@ -1,5 +1,5 @@
-//! A cluster of `quorate serve` processes that listen on the loopback address and use TLS. The processes end when this program
-//! ends.
+//! A cluster of `quorate serve` processes that listen on the loopback address and use TLS. The processes end when the search
+//! exits.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,21 +21,21 @@ use testkit::{Server, TempDir, TlsConfig};
 
 use super::{Buffers, Cluster, Conn, INITIAL_NODES, Port, Settings};
 
-/// This node has no admin permissions configured, so it requires its admin token. The other nodes require the operator's
-/// certificate.
+/// The node that has no admin permissions configured, so its admin port requires the admin token. The other nodes require the
+/// operator's certificate.
 const TOKEN_AUTH_NODE: u8 = 1;
 
-/// The time limit for the start of the cluster, and for a snapshot.
+/// How long to wait for the cluster to start, or for all members to return snapshots at the same index.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The time limit for sending the output of a closed connection.
+/// The time limit for sending the remaining output of a closed connection. It also limits the time to connect.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct ProcessCluster {
     servers: Vec<Server>,
     dir: TempDir,
-    /// The client TLS configurations: without a certificate, with the operator's certificate, and with the certificate of the
-    /// last initial member.
+    /// The TLS configuration of a client without a certificate. `operator_tls` has the operator's certificate, and `member_tls`
+    /// has the certificate of the last initial member.
     pub anonymous_tls: TlsConfig,
     operator_tls: TlsConfig,
     member_tls: TlsConfig,
@@ -44,18 +44,18 @@ pub struct ProcessCluster {
     last_conn: Conn,
 }
 
-fn set_permissions(server: &mut Server) {
+fn set_admin_permissions(server: &mut Server) {
     server.set("admin-viewers", "anybody").set("admin-operators", "CN=operator").set("admin-readers", "CN=operator");
 }
 
 /// Whether all output of a connection has been passed to the kernel.
-fn is_sent(socket: &Socket, buffers: &Buffers) -> bool {
+fn is_output_sent(socket: &Socket, buffers: &Buffers) -> bool {
     let is_handshaking = matches!(socket, Socket::Tls(tls) if tls.0.is_handshaking());
     buffers.output.is_empty() && !socket.has_pending_output() && !is_handshaking
 }
 
 impl ProcessCluster {
-    /// Starts the nodes in a new directory next to `program`, and waits until the cluster has recorded their keys.
+    /// Starts the nodes in a new directory next to `program`, and waits until the membership lists the public key of each node.
     pub fn new(program: &Path, settings: &Settings) -> Result<ProcessCluster> {
         let program = program.canonicalize().with_context(|| format!("cannot find {}", program.display()))?;
         let dir = TempDir::new_in(program.parent().context("the program is not a file")?);
@@ -75,7 +75,7 @@ impl ProcessCluster {
             server.set("config", "doors.toml").set("disk", "1G").set("peer-secret", "peer.secret");
             server.set_tls(credentials, &authority.ca).set("tls-client-auth", "optional");
             if server.id != u64::from(TOKEN_AUTH_NODE) {
-                set_permissions(server);
+                set_admin_permissions(server);
             }
             server.spawn();
         }
@@ -105,13 +105,13 @@ impl ProcessCluster {
         self.servers[usize::from(node) - 1].address(port.config_key())
     }
 
-    /// Keeps the data and the logs of a failed run, and adds their location to its error.
+    /// Keeps the data and the logs of a failed run, and adds their location to `error`.
     pub fn keep_files(&mut self, error: anyhow::Error) -> anyhow::Error {
         self.dir.keep();
         anyhow!("{error:#}\nThe data and the logs are in {}", self.dir.path().display())
     }
 
-    /// Sends a request to an admin port as the operator.
+    /// Sends a request to the node's admin port as the operator. `call` is the method and the path, such as `GET /status`.
     fn request(&self, node: u8, call: &str) -> Option<Response> {
         http::request(self.address(node, Port::Admin), Some(&self.operator_tls), call, "", b"")
     }
@@ -140,10 +140,9 @@ impl ProcessCluster {
         {
             buffers.output.drain(..count);
         }
-        if buffers
-            .closed_at
-            .is_some_and(|closed_at| is_sent(socket, buffers) || buffers.is_ended || now > closed_at + LINGER_TIMEOUT)
-        {
+        if buffers.closed_at.is_some_and(|closed_at| {
+            is_output_sent(socket, buffers) || buffers.is_ended || now > closed_at + LINGER_TIMEOUT
+        }) {
             self.links.remove(&conn);
         }
     }
@@ -160,7 +159,8 @@ impl Cluster for ProcessCluster {
 
     fn wait(&mut self, duration: Duration) -> Result<()> {
         std::thread::sleep(duration);
-        let is_busy = |(socket, buffers): &(Socket, Buffers)| buffers.closed_at.is_some() || !is_sent(socket, buffers);
+        let is_busy =
+            |(socket, buffers): &(Socket, Buffers)| buffers.closed_at.is_some() || !is_output_sent(socket, buffers);
         let busy_conns = self.links.iter().filter(|(_, link)| is_busy(link)).map(|(conn, _)| *conn);
         Vec::from_iter(busy_conns).into_iter().for_each(|conn| self.transfer(conn));
         self.servers.iter_mut().try_for_each(Server::check)
@@ -216,9 +216,9 @@ impl Cluster for ProcessCluster {
 
     /// Uses snapshot hashes as digests, because equal states at the same index give equal snapshots.
     fn digests(&mut self, nodes: &[u8]) -> Result<Vec<u128>> {
-        // `TOKEN_AUTH_NODE` denies the operator's downloads, so restart it with the same permissions as the other nodes.
+        // `TOKEN_AUTH_NODE` does not let the operator download snapshots, so restart it with the other nodes' permissions.
         self.kill(TOKEN_AUTH_NODE);
-        set_permissions(self.server(TOKEN_AUTH_NODE));
+        set_admin_permissions(self.server(TOKEN_AUTH_NODE));
         self.start(TOKEN_AUTH_NODE)?;
         self.retry("reach the same index on all members", |cluster| {
             let fetch_trailer = |&node: &u8| {

@@ -33,7 +33,7 @@ use super::{Buffers, Cluster, Conn, INITIAL_NODES, Port, Settings};
 /// The time that one turn of a node takes.
 const TURN_DURATION: Nanos = Nanos(50_000);
 
-/// The time on the wall clock when the simulation starts.
+/// The wall-clock time at which the simulation starts, in milliseconds since the Unix epoch.
 pub const WALL_MS: u64 = 1_700_000_000_000;
 
 // This state is thread-local, because `Host` takes plain functions, which cannot borrow from the cluster.
@@ -44,7 +44,7 @@ thread_local! {
 
 enum Event {
     Net(NetTask),
-    /// A disk operation of a node completes.
+    /// A disk operation completes. The fields are the node and the id of the operation.
     Disk(u8, u64),
 }
 
@@ -53,9 +53,9 @@ struct Process {
     edge: Edge,
     servers: Servers,
     passwords: Arc<PasswordWorker>,
-    /// Requests that the peer port forwards to the admin server, and the responses.
-    requests: Rx<(ConnId, AdminQuery)>,
-    responses: Tx<(ConnId, Vec<u8>)>,
+    /// The admin requests that arrive on the peer port. `admin_responses` carries the responses back.
+    admin_requests: Rx<(ConnId, AdminQuery)>,
+    admin_responses: Tx<(ConnId, Vec<u8>)>,
     _admin: AdminChannels,
     /// The channels to the node's mover, and whether the node has woken the mover.
     mover: Option<(Arc<MoverChannels>, Arc<AtomicBool>)>,
@@ -64,7 +64,7 @@ struct Process {
 struct Node {
     disk: VirtualDisk,
     process: Option<Process>,
-    next_turn: Nanos,
+    next_turn_at: Nanos,
 }
 
 #[derive(Default)]
@@ -80,14 +80,14 @@ pub struct SimCluster {
     now: Nanos,
     /// The scheduled events, ordered by time and then by a serial number.
     events: BTreeMap<(Nanos, u64), Event>,
-    serial: u64,
+    last_serial: u64,
     net: VirtualNet,
     nodes: Vec<Node>,
     links: BTreeMap<Conn, Link>,
     conns_by_id: BTreeMap<ConnId, Conn>,
 }
 
-fn params() -> Params {
+fn journal_params() -> Params {
     Params { segment_bytes: 2 << 20, header_slots: 258, window_bytes: 1 << 20, segments_max: 16, ..Params::default() }
 }
 
@@ -115,7 +115,7 @@ fn listener_for(port: u16) -> Listener {
 }
 
 impl SimCluster {
-    /// Starts the nodes. With `has_movers`, they are configured for a move, and the caller must run their movers.
+    /// Starts the nodes. If `has_movers` is true, the nodes are configured for a live move, and the caller must run their movers.
     pub fn new(settings: Settings, seed: u64, has_movers: bool) -> Result<SimCluster> {
         let mut rng = Rng::new(seed);
         RANDOM.set(rng.fork());
@@ -128,14 +128,14 @@ impl SimCluster {
         let mut nodes = Vec::new();
         for member_id in member_ids {
             let mut disk = VirtualDisk::new(rng.fork(), FaultAtlas::none());
-            journal::format(&mut disk, CLUSTER, member_id, members.clone(), BootCount(1), &params())?;
-            nodes.push(Node { disk, process: None, next_turn: Nanos::MAX });
+            journal::format(&mut disk, CLUSTER, member_id, members.clone(), BootCount(1), &journal_params())?;
+            nodes.push(Node { disk, process: None, next_turn_at: Nanos::MAX });
         }
         let mut net = VirtualNet::new(rng);
         net.start(caller_id(0));
         let (events, links, conns_by_id) = Default::default();
         let mut cluster =
-            SimCluster { settings, has_movers, now: Nanos(1), events, serial: 0, net, nodes, links, conns_by_id };
+            SimCluster { settings, has_movers, now: Nanos(1), events, last_serial: 0, net, nodes, links, conns_by_id };
         (1..=INITIAL_NODES).try_for_each(|node| cluster.start(node))?;
         Ok(cluster)
     }
@@ -144,14 +144,14 @@ impl SimCluster {
         &mut self.nodes[usize::from(node) - 1]
     }
 
-    fn open(&mut self, id: NodeId) -> Result<Process> {
+    fn open_process(&mut self, id: NodeId) -> Result<Process> {
         let (now, key) = (self.now, self.dir_key(id.0)?);
         let disk = &mut self.node(id.0).disk;
         disk.now = now;
         let opened_journal =
-            journal::open(disk, &params(), ExpectedOwner { cluster: Some(CLUSTER), node: Some(id) }, random())?;
+            journal::open(disk, &journal_params(), ExpectedOwner { cluster: Some(CLUSTER), node: Some(id) }, random())?;
         let origin = Origin::new(id, 0, opened_journal.hard_state.boot);
-        let tuning = Tuning { seed: random(), order: OrderLimits::from_params(&params()), ..Tuning::default() };
+        let tuning = Tuning { seed: random(), order: OrderLimits::from_params(&journal_params()), ..Tuning::default() };
         let (mut core, mut edges, _admin) = CoreStages::new(now, opened_journal, disk, &tuning, 1)?;
         core.set_signing_key(Some(key), std::array::from_fn(|_| random() as u8));
         core.peers.set_secrets(Secrets::new(self.settings.peer_secret.as_bytes(), false)?);
@@ -184,21 +184,31 @@ impl SimCluster {
             mover: channels,
         };
         let servers = Servers::open(&configs, &addresses, &host).map_err(anyhow::Error::msg)?;
-        // A real server hashes passwords on a separate thread. Here `turn` hashes them, with the lowest bcrypt cost.
+        // A real server hashes passwords on a separate thread. Here `SimCluster::turn` hashes them, with the lowest bcrypt cost.
         let passwords = Arc::new(PasswordWorker::new(4, 1));
         let mut doors = servers.new_door(origin);
         configs.etcd.has_v2 = true;
         doors.etcd = Some(Etcd::new(0, Arc::new(configs.etcd), Arc::default(), passwords.clone()));
         let edge = Edge::new(origin, Default::default(), ConnectionLimits::default(), doors, edges.remove(0));
-        Ok(Process { core, edge, servers, passwords, requests, responses, _admin, mover })
+        Ok(Process {
+            core,
+            edge,
+            servers,
+            passwords,
+            admin_requests: requests,
+            admin_responses: responses,
+            _admin,
+            mover,
+        })
     }
 
-    /// Runs `action` in a node's process and schedules a turn. Returns `None` if the node is stopped.
+    /// Calls `action` with the node's process and I/O ports, and schedules the node's next turn. Returns `None` if the node is
+    /// stopped.
     fn with_process<T>(&mut self, id: u8, action: impl FnOnce(&mut Process, &mut VirtualPorts<'_>) -> T) -> Option<T> {
-        let Node { disk, process, next_turn } = &mut self.nodes[usize::from(id) - 1];
+        let Node { disk, process, next_turn_at } = &mut self.nodes[usize::from(id) - 1];
         let process = process.as_mut()?;
         disk.now = self.now;
-        *next_turn = self.now.plus(TURN_DURATION).min(*next_turn);
+        *next_turn_at = self.now.plus(TURN_DURATION).min(*next_turn_at);
         let wall_ms = WALL_MS + self.now.as_millis();
         Some(action(process, &mut VirtualPorts { disk, net: self.net.for_node(NodeId(id)), wall_ms }))
     }
@@ -214,8 +224,8 @@ impl SimCluster {
                 turn.has_more_work = true;
             }
             // The real admin server trusts every request that the peer port forwards, so the simulation does too.
-            while let Some((conn, _)) = process.requests.try_recv() {
-                process.responses.send((conn, b"{}".to_vec()));
+            while let Some((conn, _)) = process.admin_requests.try_recv() {
+                process.admin_responses.send((conn, b"{}".to_vec()));
                 turn.has_more_work = true;
             }
             match process.core.order.halt_reason() {
@@ -223,7 +233,7 @@ impl SimCluster {
                 None => Ok(if turn.has_more_work { now } else { turn.deadline }),
             }
         });
-        self.node(id).next_turn = due_at.unwrap_or(Ok(Nanos::MAX))?.max(now.plus(TURN_DURATION));
+        self.node(id).next_turn_at = due_at.unwrap_or(Ok(Nanos::MAX))?.max(now.plus(TURN_DURATION));
         Ok(())
     }
 
@@ -275,7 +285,7 @@ impl SimCluster {
         Some(())
     }
 
-    /// Sends a connection's output, and removes the connection if the client is done with it.
+    /// Sends a connection's pending output. Removes a closed connection once its output is sent or the server has ended it.
     fn flush(&mut self, conn: Conn) {
         let Some(Link { buffers, id, is_sending }) = self.links.get_mut(&conn) else { return };
         let mut net = self.net.for_node(caller_id(0));
@@ -299,8 +309,8 @@ impl SimCluster {
             node.disk.outbox.drain(..).map(move |(due_at, operation)| (due_at, Event::Disk(id, operation)))
         });
         for (due_at, event) in net_events.chain(disk_events) {
-            self.serial += 1;
-            self.events.insert((due_at, self.serial), event);
+            self.last_serial += 1;
+            self.events.insert((due_at, self.last_serial), event);
         }
     }
 }
@@ -315,12 +325,12 @@ impl SimCluster {
         (1..=INITIAL_NODES).filter_map(|id| Some(&self.process(id)?.core.apply))
     }
 
-    /// The states of the running nodes.
+    /// The state machines of the running nodes.
     pub fn machines(&self) -> impl Iterator<Item = &Machine> {
         self.apply_stages().map(Apply::machine)
     }
 
-    /// The state of the node with the highest applied index.
+    /// The state machine of the running node with the highest applied index.
     pub fn newest_state(&self) -> &Machine {
         let progress = |apply: &&Apply| (apply.applied(), apply.machine().kv().revision());
         self.apply_stages().max_by_key(progress).expect("a node runs").machine()
@@ -342,7 +352,7 @@ impl SimCluster {
         self.nodes.iter().map(|node| node.disk.capture_image()).collect()
     }
 
-    /// Stops all nodes, and starts them with the disks of the backup.
+    /// Stops all nodes, replaces their disks with the images in `backup`, and starts them again.
     pub fn restore(&mut self, backup: Vec<disk::DiskImage>) -> Result<()> {
         for (id, image) in (1..).zip(backup) {
             self.kill(id);
@@ -382,13 +392,14 @@ impl Cluster for SimCluster {
         let end = self.now.plus(Nanos(duration.as_nanos() as u64));
         loop {
             self.schedule_io();
-            let (next_turn, id) = self.nodes.iter().map(|node| node.next_turn).zip(1..).min().expect("there are nodes");
+            let (next_turn_at, id) =
+                self.nodes.iter().map(|node| node.next_turn_at).zip(1..).min().expect("there are nodes");
             let next_event_at = self.events.first_key_value().map_or(Nanos::MAX, |((due_at, _), _)| *due_at);
-            self.now = self.now.max(next_turn.min(next_event_at).min(end));
+            self.now = self.now.max(next_turn_at.min(next_event_at).min(end));
             self.net.now = self.now;
-            if next_turn.min(next_event_at) > end {
+            if next_turn_at.min(next_event_at) > end {
                 return Ok(());
-            } else if next_turn < next_event_at {
+            } else if next_turn_at < next_event_at {
                 self.turn(id)?;
             } else if let Some((_, event)) = self.events.pop_first() {
                 self.handle_event(event);
@@ -397,10 +408,12 @@ impl Cluster for SimCluster {
     }
 
     fn connect(&mut self, node: u8, port: Port) -> Conn {
-        self.serial += 1;
-        self.net.for_node(caller_id(0)).dial(self.serial, SocketAddr::new(address(NodeId(node)).ip(), port as u16));
-        self.links.insert(self.serial, Link::default());
-        self.serial
+        self.last_serial += 1;
+        self.net
+            .for_node(caller_id(0))
+            .dial(self.last_serial, SocketAddr::new(address(NodeId(node)).ip(), port as u16));
+        self.links.insert(self.last_serial, Link::default());
+        self.last_serial
     }
 
     fn send(&mut self, conn: Conn, bytes: &[u8]) {
@@ -428,11 +441,11 @@ impl Cluster for SimCluster {
     }
 
     fn start(&mut self, id: u8) -> Result<()> {
-        let process = self.open(NodeId(id)).with_context(|| format!("cannot start node {id}"))?;
+        let process = self.open_process(NodeId(id)).with_context(|| format!("cannot start node {id}"))?;
         self.net.start(NodeId(id));
         let node = self.node(id);
         node.process = Some(process);
-        node.next_turn = Nanos(0);
+        node.next_turn_at = Nanos(0);
         Ok(())
     }
 

@@ -1,4 +1,5 @@
-//! Runs an execution in a child process. The child inherits a large state without copying it, and the search survives its crash.
+//! Runs a test program in a forked child process. The child inherits a large node without copying it, and the search survives if
+//! the child crashes.
 
 use std::io::{BufRead, BufReader, PipeWriter, Write};
 use std::os::unix::process::ExitStatusExt;
@@ -17,7 +18,7 @@ const CPU_SECONDS_MAX: u64 = 5;
 
 #[derive(Serialize, Deserialize)]
 pub enum Report {
-    /// A step is about to run. The strings are its name and the beginning of its first request.
+    /// A step is about to run. The strings are the step's name and the beginning of its first request.
     Started(Step, String, String),
     Ended(Cost),
     Found(Finding),
@@ -35,11 +36,11 @@ impl Reporter {
 }
 
 fn exit() -> ! {
-    // SAFETY: the call has no preconditions. It skips the exit handlers and buffers, which belong to the parent.
+    // SAFETY: `_exit` has no preconditions. It neither runs exit handlers nor flushes buffers, which belong to the parent.
     unsafe { libc::_exit(0) }
 }
 
-/// Runs `f` in a copy of this process. Returns its reports and its CPU time.
+/// Runs `f` in a forked child process. Returns the reports that the child sent, and the CPU time that it used.
 ///
 /// # Safety
 ///

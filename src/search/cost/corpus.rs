@@ -1,4 +1,4 @@
-//! The worst inputs that the search has found. The folder `corpus` holds the inputs whose defects have been fixed.
+//! The corpus: recordings of expensive inputs that the search has found, and whose defects have since been fixed.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -24,8 +24,8 @@ pub fn read(path: &Path) -> Result<Recording> {
         .with_context(|| format!("{} is not a recording; use a file that --keep wrote", path.display()))
 }
 
-/// Converts the corpus for replay on real sockets. Each item holds a listener name and all bytes of one connection. Consul
-/// requests carry the given token.
+/// Converts the corpus for replay on real sockets. Each item holds the name of a listener and all bytes that one connection sent
+/// to it. In Consul requests, `consul_token` replaces the recorded token.
 pub fn streams(consul_token: &str) -> Vec<(&'static str, Vec<u8>)> {
     let mut streams = Vec::new();
     for path in files() {
@@ -39,7 +39,7 @@ pub fn streams(consul_token: &str) -> Vec<(&'static str, Vec<u8>)> {
                 _ => {}
             }
         }
-        // Take only a few connections per recording, because the others are repetitions.
+        // Take only a few connections per recording, because further connections repeat the same requests.
         for (protocol, mut bytes) in connections.into_values().filter(|(_, bytes)| !bytes.is_empty()).take(8) {
             if protocol == Protocol::Consul {
                 bytes = String::from_utf8_lossy(&bytes).replace(TOKEN, consul_token).into();

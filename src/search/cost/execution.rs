@@ -17,37 +17,39 @@ use super::recording;
 
 /// The maximum number of new connections per step. It equals the server's default limit per address.
 const CONNECTIONS_MAX: usize = 1000;
-/// The node runs whenever this many request bytes are queued.
+/// Generated requests are queued, and delivered to the node whenever the queue reaches this size.
 const QUEUE_BYTES: usize = 2 << 20;
-/// An execution ends after this much time. Each byte that the node has allocated extends it by `NANOS_PER_BYTE_HELD`.
+/// An execution ends after this much time, plus `NANOS_PER_BYTE_HELD` for each byte of the node's peak memory.
 pub const TIME_BUDGET: Duration = Duration::from_millis(300);
 const NANOS_PER_BYTE_HELD: u64 = 8;
-/// An execution also ends when it has logged this many bytes, because this node cannot move its state to disk.
+/// An execution also ends once the node has written this many bytes to its log, because the node cannot move its state to disk.
 const LOGGED_BYTES_MAX: usize = MEMORY_BYTES / 8;
 
 /// How an execution measures its turns, and the time limit per turn.
 #[derive(Clone, Copy)]
 pub struct Meter {
-    pub limit: Duration,
+    /// The time that one turn may take.
+    pub turn_limit: Duration,
     /// Whether costs come from counted work instead of CPU time, which makes the search deterministic.
     pub is_repeatable: bool,
-    /// An execution ends at the first step that exceeds this timeout, if one is set. The timeout grows with the bytes that the
-    /// step sends and allocates.
+    /// If set, an execution ends at the first step that takes longer than this. The timeout is extended in proportion to the
+    /// bytes that the step sends and allocates.
     pub step_timeout: Option<Duration>,
 }
 
 impl Meter {
     fn is_overdue(self, cost: &Cost) -> bool {
-        let extension = Duration::from_nanos((cost.growth() + 8 * cost.sent_bytes) as u64 * NANOS_PER_BYTE_HELD);
+        let extension =
+            Duration::from_nanos((cost.memory_growth_bytes() + 8 * cost.sent_bytes) as u64 * NANOS_PER_BYTE_HELD);
         self.step_timeout.is_some_and(|timeout| cost.total_time > timeout + extension)
     }
 
-    fn time(self, turn: &Turn) -> Duration {
-        if self.is_repeatable { nominal_time(turn.work + 4 * work::CALL_COST) * 10 } else { turn.cpu }
+    fn turn_time(self, turn: &Turn) -> Duration {
+        if self.is_repeatable { nominal_time(turn.work + 4 * work::CALL_COST) * 10 } else { turn.cpu_time }
     }
 }
 
-/// The time that an amount of work should take in an optimized build.
+/// The time that `amount` units of counted work (see `quorate_base::work`) should take in an optimized build.
 pub fn nominal_time(amount: usize) -> Duration {
     Duration::from_nanos((amount * 500_000 / work::TURN_BUDGET) as u64)
 }
@@ -62,16 +64,17 @@ pub struct Execution<'a> {
     /// The rule that the last step violated.
     pub violated_rule: Option<Rule>,
     pub has_ended: bool,
-    /// The cost of the current step, and its slowest turn.
+    /// The cost of the current step so far.
     cost: Cost,
     slowest_turn: Turn,
-    /// The bytes that earlier steps have logged.
+    /// The bytes that the node wrote to its log during earlier steps.
     logged_bytes: usize,
-    /// The connection that the next call uses, by protocol and by whether the client is anonymous.
+    /// The open connections (slot and client) that later calls reuse. The key is the protocol and whether the client is
+    /// anonymous.
     clients: BTreeMap<(Protocol, bool), (u32, Box<dyn RandomClient>)>,
     next_slot: u32,
-    /// The first and the latest id that Consul has returned for a new object.
-    ids: Vec<Vec<u8>>,
+    /// The first and the latest id that the Consul door has returned for a newly created object.
+    consul_ids: Vec<Vec<u8>>,
 }
 
 impl<'a> Execution<'a> {
@@ -89,7 +92,7 @@ impl<'a> Execution<'a> {
             logged_bytes: 0,
             clients: BTreeMap::new(),
             next_slot: 0,
-            ids: Vec::new(),
+            consul_ids: Vec::new(),
         }
     }
 
@@ -99,9 +102,9 @@ impl<'a> Execution<'a> {
         self.record_id(slot);
     }
 
-    /// The ids of existing objects.
-    pub fn ids(&self, protocol: Protocol) -> &[Vec<u8>] {
-        if protocol == Protocol::Consul { &self.ids } else { &[] }
+    /// The ids of existing objects that requests of `protocol` can refer to. Only Consul has such ids.
+    pub fn object_ids(&self, protocol: Protocol) -> &[Vec<u8>] {
+        if protocol == Protocol::Consul { &self.consul_ids } else { &[] }
     }
 
     pub fn step(&mut self, step: &Step) -> Cost {
@@ -112,11 +115,11 @@ impl<'a> Execution<'a> {
         match step {
             Step::Call(call) => self.call(step, call),
             Step::Wait { millis } => {
-                self.begin(step, "wait".into(), &[]);
+                self.begin_step(step, "wait".into(), &[]);
                 self.play(Event::Run { millis: *millis });
             }
             Step::Close => {
-                self.begin(step, "close".into(), &[]);
+                self.begin_step(step, "close".into(), &[]);
                 let open_slots: Vec<u32> = (0..self.next_slot).filter(|slot| self.node.is_open(*slot)).collect();
                 open_slots.into_iter().for_each(|slot| self.play(Event::Close { slot }));
                 self.play(Event::Run { millis: 0 });
@@ -130,19 +133,21 @@ impl<'a> Execution<'a> {
         }
         cost.retained_bytes = self.node.allocated().saturating_sub(cost.allocated_bytes);
         cost.added_records = self.node.state_size().0.saturating_sub(record_count);
-        cost.slowest_turn = (self.slowest_turn.cpu, self.slowest_turn.to_string());
-        // In a repeatable search, counted work only guides the search. The parent process checks the turns' CPU time.
+        cost.slowest_turn = (self.slowest_turn.cpu_time, self.slowest_turn.to_string());
+        // A repeatable search measures counted work instead of time, so the rules about time do not apply here. The parent
+        // process checks the CPU time of the turns.
         let is_applicable =
             |rule| !self.meter.is_repeatable || matches!(rule, Rule::Memory | Rule::LogWithoutPermission);
-        self.violated_rule =
-            Rule::ALL.into_iter().find(|rule| is_applicable(*rule) && rule.utilization(&cost, self.meter.limit) > 1.0);
+        self.violated_rule = Rule::ALL
+            .into_iter()
+            .find(|rule| is_applicable(*rule) && rule.utilization(&cost, self.meter.turn_limit) > 1.0);
         self.has_ended |= self.violated_rule.is_some();
         self.logged_bytes += cost.logged_bytes;
         self.reporter.send(&Report::Ended(cost.clone()));
         cost
     }
 
-    fn begin(&mut self, step: &Step, name: String, request: &[u8]) {
+    fn begin_step(&mut self, step: &Step, name: String, request: &[u8]) {
         let to_printable = |&byte: &u8| if matches!(byte, b' '..=b'~') { byte.into() } else { '.' };
         let sample = request.iter().take(240).map(to_printable).collect();
         self.reporter.send(&Report::Started(step.clone(), name.clone(), sample));
@@ -151,11 +156,12 @@ impl<'a> Execution<'a> {
 
     fn call(&mut self, step: &Step, call: &Call) {
         let Call { protocol, is_anonymous, .. } = *call;
-        let dict = call.dictionary(self.ids(protocol));
+        let dict = call.dictionary(self.object_ids(protocol));
         let open_client = self.clients.remove(&(protocol, is_anonymous)).filter(|(slot, _)| self.node.is_open(*slot));
         let (mut slot, mut client) = open_client.unwrap_or_else(|| self.connect(protocol, is_anonymous));
         let (mut events, mut pipelined_bytes, mut queued_bytes) = (Vec::new(), Vec::new(), 0);
-        let repetitions = if call.uses_new_connections { call.times.min(CONNECTIONS_MAX) } else { call.times };
+        let repetitions =
+            if call.uses_new_connections { call.repetitions.min(CONNECTIONS_MAX) } else { call.repetitions };
         let text_bytes: usize = dict.texts.iter().map(Vec::len).sum();
         let mut handshake_bytes = self.cost.received_bytes;
         for index in 0..repetitions {
@@ -167,15 +173,15 @@ impl<'a> Execution<'a> {
             let (mut bytes, start) = (Vec::new(), cpu_time(libc::CLOCK_THREAD_CPUTIME_ID));
             let name =
                 client.write_call(&mut Rng::new(call.seed), &dict.advanced(index * dict.width.max(1)), &mut bytes);
-            // Leave the connection's last request unfinished by dropping its last byte. Only HTTP/2 can leave several requests on
-            // one connection unfinished, and the etcd client does that itself.
+            // Leave the connection's last request unfinished by dropping its last byte. The etcd client is exempt: it uses
+            // HTTP/2, and leaves each of its streams unfinished by itself.
             let is_last_on_connection = call.uses_new_connections || index + 1 == repetitions;
             if call.is_unfinished && protocol != Protocol::Etcd && is_last_on_connection {
                 bytes.pop();
             }
             if index == 0 {
                 self.cost.lacks_permission = self.node.has_auth && is_anonymous && needs_permission(protocol, &name);
-                self.begin(step, name, &bytes);
+                self.begin_step(step, name, &bytes);
             }
             if call.is_stalled && (index == 0 || call.uses_new_connections) {
                 events.push(Event::Stall { slot });
@@ -193,7 +199,8 @@ impl<'a> Execution<'a> {
                 (true, _) => events.push(Event::Bytes { slot, bytes }),
             }
             // Stop generating requests early enough to leave half of `TIME_BUDGET` for the node.
-            let is_last = index + 1 == repetitions || self.elapsed > budget(self.cost.peak_bytes) - TIME_BUDGET / 2;
+            let is_last =
+                index + 1 == repetitions || self.elapsed > time_budget(self.cost.peak_bytes) - TIME_BUDGET / 2;
             if is_last || queued_bytes >= QUEUE_BYTES {
                 events.drain(..).for_each(|event| self.play(event));
                 self.send(slot, std::mem::take(&mut pipelined_bytes));
@@ -203,7 +210,8 @@ impl<'a> Execution<'a> {
                 break;
             }
         }
-        // A waiting HTTP/1.1 request blocks its connection, so the next step opens a new connection.
+        // An HTTP/1.1 request that waits, an unfinished request or a stalled client blocks the connection, so the next step must
+        // open a new one.
         let is_blocked =
             matches!(protocol, Protocol::Consul | Protocol::Gateway) || call.is_stalled || call.is_unfinished;
         if self.node.is_open(slot) && (call.uses_new_connections || !is_blocked) {
@@ -236,8 +244,8 @@ impl<'a> Execution<'a> {
         const ID_PREFIX: &[u8] = b"\n{\"ID\":\"";
         let output = self.node.output.get(&slot).map_or(&[][..], |output| &output[..output.len().min(1024)]);
         if let Some(id) = output.windows(ID_PREFIX.len() + 36).find_map(|text| text.strip_prefix(ID_PREFIX)) {
-            self.ids.truncate(1);
-            self.ids.resize(2, id.into());
+            self.consul_ids.truncate(1);
+            self.consul_ids.resize(2, id.into());
         }
     }
 
@@ -254,29 +262,29 @@ impl<'a> Execution<'a> {
         if *has_ended {
             return;
         }
-        // The event is recorded first, in case the node panics.
+        // Record the event before it runs, so that the recording is complete even if the node panics.
         if let Some(file) = self.recording {
             recording::write_event(file, &event).expect("cannot write a temporary file");
         }
         let (received_before, logged_bytes) = (node.ports.sent_bytes, node.ports.logged_bytes);
         node.play(event, |turn| {
-            let time = meter.time(&turn);
+            let time = meter.turn_time(&turn);
             *elapsed += time;
             cost.total_time += time;
             if turn.has_backlog && turn.stage == "apply" {
                 cost.wasted_time += time;
             }
-            // Give a single write extra time to finish, so that its effect is known.
+            // If the step is a single write, give it extra time to finish, so that we can tell whether it changed the state.
             let grace_time =
                 if cost.requests == 1 { cost.wasted_time.min(3 * TIME_BUDGET) * 2 } else { Duration::ZERO };
             cost.work += turn.work;
             cost.longest_turn = cost.longest_turn.max(time);
-            cost.peak_bytes = cost.peak_bytes.max(turn.peak);
-            *slowest_turn = std::cmp::max_by_key(*slowest_turn, turn, |turn| turn.cpu);
-            *has_ended = *elapsed > budget(cost.peak_bytes) + grace_time
-                || turn.peak > MEMORY_BYTES
+            cost.peak_bytes = cost.peak_bytes.max(turn.peak_bytes);
+            *slowest_turn = std::cmp::max_by_key(*slowest_turn, turn, |turn| turn.cpu_time);
+            *has_ended = *elapsed > time_budget(cost.peak_bytes) + grace_time
+                || turn.peak_bytes > MEMORY_BYTES
                 || meter.is_overdue(cost)
-                || !meter.is_repeatable && time > meter.limit;
+                || !meter.is_repeatable && time > meter.turn_limit;
             !*has_ended
         });
         cost.received_bytes += node.ports.sent_bytes - received_before;
@@ -285,6 +293,6 @@ impl<'a> Execution<'a> {
     }
 }
 
-fn budget(peak_bytes: usize) -> Duration {
+fn time_budget(peak_bytes: usize) -> Duration {
     TIME_BUDGET + Duration::from_nanos(peak_bytes as u64 * NANOS_PER_BYTE_HELD)
 }

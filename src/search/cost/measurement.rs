@@ -5,11 +5,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// The measurements of one step.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Cost {
     pub name: String,
-    /// The longest turn and the sum of all turns, according to the meter.
+    /// The duration of the longest turn, as `Meter` measures it. `total_time` is the sum over all turns.
     pub longest_turn: Duration,
     pub total_time: Duration,
     /// The highest CPU time of any turn, and a description of that turn.
@@ -18,26 +17,28 @@ pub struct Cost {
     pub elapsed: Duration,
     /// The time that the apply stage spent on writes that left the size of the state unchanged.
     pub wasted_time: Duration,
+    /// The work that the stages have counted, in the unit of `quorate_base::work`.
     pub work: usize,
     pub requests: usize,
     pub lacks_permission: bool,
     pub sent_bytes: usize,
     pub received_bytes: usize,
     pub logged_bytes: usize,
-    /// The bytes that the node had allocated before the step. `peak_bytes` is the maximum during the step.
+    /// The heap bytes that the node held before the step. `peak_bytes` is the maximum during the step.
     pub allocated_bytes: usize,
     pub peak_bytes: usize,
     /// The bytes that the step has allocated and not freed.
     pub retained_bytes: usize,
-    /// The size of the state before the step, in bytes. `added_records` counts the records that the step added.
+    /// The size of the replicated state before the step.
     pub state_bytes: u64,
     pub added_records: u64,
-    /// The requests that got no response although their connection is still open.
+    /// An estimate of the number of requests that got no response although their connection is still open.
     pub pending_requests: usize,
 }
 
 impl Cost {
-    pub fn growth(&self) -> usize {
+    /// The number of bytes by which the node's peak memory exceeded its memory before the step.
+    pub fn memory_growth_bytes(&self) -> usize {
         self.peak_bytes.saturating_sub(self.allocated_bytes)
     }
 }

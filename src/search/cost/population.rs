@@ -1,5 +1,5 @@
-//! The best programs so far (the elites), one for each goal, call and shape of call. Separate elites prevent one expensive call
-//! from dominating the search.
+//! The elites: the most expensive programs so far, one for each `Goal` and `Shape`. Keeping them separate prevents one expensive
+//! call from dominating the search.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use super::execution::nominal_time;
 use super::measurement::Cost;
 use super::program::{FEW_REPETITIONS, InitialState, Program, Step};
 
-/// A program replaces the best one so far only if it scores higher by this factor, which is more than the usual noise.
+/// A program replaces an elite only if it is better by this factor, which exceeds the usual measurement noise.
 const IMPROVEMENT_MIN: f64 = 1.25;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,8 +55,8 @@ impl Goal {
             Goal::UncountedWork => nanos / (nominal_time(cost.work).as_nanos() + 500_000) as f64,
             Goal::Records => cost.added_records as f64 + cost.pending_requests as f64,
             Goal::WastedTime => cost.wasted_time.as_secs_f64() * 1e3 / requests as f64,
-            Goal::Memory => cost.growth() as f64 / f64::from(1 << 20),
-            Goal::MemoryPerByte => cost.growth() as f64 / (cost.sent_bytes + 10_000) as f64,
+            Goal::Memory => cost.memory_growth_bytes() as f64 / f64::from(1 << 20),
+            Goal::MemoryPerByte => cost.memory_growth_bytes() as f64 / (cost.sent_bytes + 10_000) as f64,
             Goal::LoggedPerByte => cost.logged_bytes as f64 / (cost.sent_bytes + 20_000 * requests) as f64,
         }
     }
@@ -73,7 +73,8 @@ fn shape(initial_state: InitialState, step: &Step, cost: &Cost) -> Shape {
 struct Elite {
     name: String,
     score: f64,
-    /// The score, discounted by the time that the earlier steps take, so that selection removes steps that do not contribute.
+    /// The score, reduced according to the time that the program's earlier steps take. This favors programs without useless
+    /// steps.
     fitness: f64,
     program: Program,
 }
@@ -81,14 +82,15 @@ struct Elite {
 #[derive(Default)]
 pub struct Population {
     elites: [Vec<Elite>; GOALS.len()],
-    /// The index among each goal's elites, by call and shape.
+    /// For each shape, the index of its elite in each list of `elites`.
     elite_indexes: BTreeMap<Shape, usize>,
-    /// For each call, the time that the descendants of its programs have used.
+    /// For each call name, the time spent running programs that were derived from the call's elites.
     time_by_call: BTreeMap<String, Duration>,
 }
 
 impl Population {
-    /// Keeps `step`, with the `prefix` that ran before it, for each goal where it beats the best program so far.
+    /// Makes `prefix` followed by `step` the elite of each goal for which it beats the current elite. `time_before` is the time
+    /// that `prefix` took, and `cost` is the cost of `step`.
     pub fn offer(&mut self, prefix: &Program, time_before: Duration, step: &Step, cost: &Cost) {
         let shape_count = self.elite_indexes.len();
         let index = *self.elite_indexes.entry(shape(prefix.initial_state, step, cost)).or_insert(shape_count);
@@ -111,7 +113,8 @@ impl Population {
         best_scores.zip(GOALS).any(|(best, (goal, _))| goal.score(cost) > best * IMPROVEMENT_MIN)
     }
 
-    /// Selects a parent by a tournament that prefers high scores and calls that have used little time.
+    /// Selects a program to mutate, and returns it with the name of its last call. The tournament prefers high scores, and calls
+    /// on which the search has spent little time.
     pub fn select(&self, rng: &mut Rng) -> (String, Program) {
         self.tournament(rng.pick::<Vec<Elite>>(&self.elites), rng)
     }

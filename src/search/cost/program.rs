@@ -9,16 +9,16 @@ use serde::{Deserialize, Serialize};
 
 use super::sizes::{SizeGenerator, log_uniform};
 
-/// Enough repetitions to show whether each of them adds to the state.
+/// A number of repetitions that is just enough to show whether a call adds to the state each time.
 pub const FEW_REPETITIONS: usize = 3;
 const STEPS_MAX: usize = 5;
 const REPETITIONS_MAX: usize = 30_000;
 const WIDTH_MAX: usize = 300_000;
 const DEPTH_MAX: usize = 1024;
-/// A list is shortened if its request would exceed this size.
+/// A list in a request is shortened so that its elements take at most this many bytes.
 const LIST_BYTES_MAX: usize = 2 << 20;
 
-/// The maximum size of the long list in the requests of a survey (see `scaling`).
+/// The maximum encoded size of the long list in a request of the survey strategy (see `scaling`).
 const SURVEY_LIST_BYTES: usize = 10 << 10;
 
 /// The strings that a `Text` repeats. Duplicate entries make it likely that two calls use the same name.
@@ -44,7 +44,7 @@ impl InitialKeys {
     pub const ALL: [InitialKeys; 3] = [InitialKeys::None, InitialKeys::Many, InitialKeys::Large];
 }
 
-/// A size that the search can vary in a program. The number in a variant is the index of a step.
+/// A size that the search can vary in a program. The `usize` in a variant is the index of the step that the size belongs to.
 #[derive(Clone, Copy)]
 pub enum Dimension {
     /// The length of the long texts. They all change together, so that equal names stay equal.
@@ -84,21 +84,21 @@ pub enum Step {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Call {
     pub protocol: Protocol,
-    /// See `Dictionary::call_index`.
+    /// Selects the call from the protocol's table of calls. See `Dictionary::call_index`.
     pub index: usize,
     /// Determines the structure of the request, and which dictionary value goes into which field.
     pub seed: u64,
     texts: [Text; 3],
     number_arguments: [u64; 2],
-    /// The length of long lists. This field and the next three become the `width`, `list_group`, `last_element_seed` and `depth`
-    /// of the `Dictionary`.
+    /// The number of elements in the request's long lists. This field and the next three are copied to the `Dictionary` fields of
+    /// the same names, where they are explained.
     pub width: usize,
     list_group: Option<u64>,
     pub last_element_seed: Option<u64>,
     depth: usize,
     /// The number of repetitions. Each repetition advances the counters in the dictionary.
-    pub times: usize,
-    /// Whether each repetition uses a new connection, or a datagram.
+    pub repetitions: usize,
+    /// Whether each repetition opens a new connection. For DNS, each repetition is then sent as a UDP datagram.
     pub uses_new_connections: bool,
     /// Whether the client has no credentials.
     pub is_anonymous: bool,
@@ -114,7 +114,8 @@ pub struct Call {
 struct Text {
     /// An index into `PIECES`.
     piece: usize,
-    count: usize,
+    /// The approximate length of the whole text, in bytes.
+    length: usize,
     has_counter: bool,
 }
 
@@ -126,19 +127,19 @@ fn random_number(sizes: &SizeGenerator, rng: &mut Rng) -> u64 {
 impl Text {
     fn random(rng: &mut Rng) -> Text {
         let piece = rng.below(PIECES.len() as u64) as usize;
-        Text { piece, count: 1, has_counter: PIECES[piece].starts_with('a') && rng.chance(0.45) }
+        Text { piece, length: 1, has_counter: PIECES[piece].starts_with('a') && rng.chance(0.45) }
     }
 }
 
 impl Call {
-    /// Generates a random call of the given kind.
+    /// Generates random arguments for the call at `index` in the protocol's table of calls.
     pub fn random((protocol, index): (Protocol, usize), sizes: &SizeGenerator, rng: &mut Rng) -> Call {
         Call {
             protocol,
             index,
             seed: rng.next_u64(),
             texts: std::array::from_fn(|_| Text {
-                count: if rng.chance(0.1) { sizes.sample(rng, usize::MAX) } else { 1 },
+                length: if rng.chance(0.1) { sizes.sample(rng, usize::MAX) } else { 1 },
                 ..Text::random(rng)
             }),
             number_arguments: [random_number(sizes, rng), random_number(sizes, rng)],
@@ -146,7 +147,7 @@ impl Call {
             list_group: None,
             last_element_seed: None,
             depth: sizes.sample(rng, DEPTH_MAX),
-            times: if rng.chance(0.03) { log_uniform(rng, 32) } else { *rng.pick(&[1, 1, 1, FEW_REPETITIONS]) },
+            repetitions: if rng.chance(0.03) { log_uniform(rng, 32) } else { *rng.pick(&[1, 1, 1, FEW_REPETITIONS]) },
             uses_new_connections: rng.chance(0.05),
             is_anonymous: rng.chance(0.3),
             is_compressed: rng.chance(0.3),
@@ -155,7 +156,7 @@ impl Call {
         }
     }
 
-    /// Builds the dictionary for this call. `ids` are the ids of existing objects.
+    /// Builds the dictionary from which the request generator takes this call's arguments. `ids` are the ids of existing objects.
     pub fn dictionary(&self, ids: &[Vec<u8>]) -> Dictionary {
         let Call { mut width, is_compressed, is_unfinished, .. } = *self;
         if width > 3 {
@@ -168,7 +169,7 @@ impl Call {
         let expand = |text: &Text| {
             let (piece, counter) =
                 (PIECES[text.piece], if text.has_counter { COUNTER_BASE.to_string() } else { String::new() });
-            let length = text.count.saturating_sub(counter.len()).max(1);
+            let length = text.length.saturating_sub(counter.len()).max(1);
             (piece.repeat(length.div_ceil(piece.len().max(1))) + &counter).into_bytes()
         };
         let texts = self.texts.iter().map(expand).chain(ids.iter().cloned()).collect();
@@ -197,11 +198,11 @@ impl Call {
         (len_at_2, len_at_3.saturating_sub(len_at_2))
     }
 
-    /// Turns this call into a single request with one long list of at most `SURVEY_LIST_BYTES`. In most cases, also extends some of the
-    /// texts outside that list to `length` bytes.
+    /// Turns this call into a single request with one long list of at most `SURVEY_LIST_BYTES`. In most cases, also extends some
+    /// of the texts outside that list to `length` bytes.
     pub fn enlarge_list_and_texts(&mut self, length: usize, ids: &[Vec<u8>], sizes: &SizeGenerator, rng: &mut Rng) {
-        *self = Call { times: 1, width: 0, depth: 0, uses_new_connections: false, ..self.clone() };
-        self.texts.iter_mut().for_each(|text| text.count = 1);
+        *self = Call { repetitions: 1, width: 0, depth: 0, uses_new_connections: false, ..self.clone() };
+        self.texts.iter_mut().for_each(|text| text.length = 1);
         let (first_group, mut total_bytes, mut element_bytes) = (rng.below(LIST_GROUPS), 0, 0);
         for group in first_group..first_group + LIST_GROUPS {
             self.list_group = Some(group % LIST_GROUPS);
@@ -213,32 +214,32 @@ impl Call {
         }
         let (mut text_lengths, texts_to_try) = ([1; 3], *rng.pick(&[0, 0, 1, 2, 3, 3]));
         for (index, count) in text_lengths.iter_mut().enumerate().take(texts_to_try) {
-            // Lengthen the text slightly, to test whether the request uses it only outside the list. A short text is enough for
-            // this test.
-            self.texts[index].count = 32;
+            // Lengthen the text slightly as a probe. If the request grows but its list elements do not, the text is used only
+            // outside the list.
+            self.texts[index].length = 32;
             let encoded_lengths = self.encoded_lengths(ids);
             if encoded_lengths.0 > total_bytes && encoded_lengths.1 <= element_bytes {
                 let is_gzipped = self.is_compressed && self.protocol == Protocol::Etcd;
                 *count = if is_gzipped { (16 * length).min(sizes.max) } else { length };
             }
-            self.texts[index].count = 1;
+            self.texts[index].length = 1;
         }
-        self.texts.iter_mut().zip(text_lengths).for_each(|(text, count)| text.count = count);
+        self.texts.iter_mut().zip(text_lengths).for_each(|(text, count)| text.length = count);
         if rng.chance(0.6) {
             self.depth = sizes.sample_large(rng, 128);
         }
     }
 
     pub fn has_long_text(&self) -> bool {
-        self.texts.iter().any(|text| text.count > 1)
+        self.texts.iter().any(|text| text.length > 1)
     }
 
     fn mutate(&mut self, sizes: &SizeGenerator, rng: &mut Rng) {
         let text = &mut self.texts[rng.below(3) as usize];
         match rng.below(22) {
-            0..4 => sizes.mutate(&mut self.times, rng, REPETITIONS_MAX),
+            0..4 => sizes.mutate(&mut self.repetitions, rng, REPETITIONS_MAX),
             4..8 => sizes.mutate(&mut self.width, rng, WIDTH_MAX),
-            8..12 => sizes.mutate(&mut text.count, rng, usize::MAX),
+            8..12 => sizes.mutate(&mut text.length, rng, usize::MAX),
             12 => sizes.mutate(&mut self.depth, rng, DEPTH_MAX),
             13 => *text = Text::random(rng),
             14 => self.number_arguments[rng.below(2) as usize] = random_number(sizes, rng),
@@ -253,22 +254,22 @@ impl Call {
 }
 
 impl Step {
-    /// Shortens all texts.
+    /// Returns the step with all its texts at their minimum length.
     pub fn with_short_texts(mut self) -> Step {
         if let Step::Call(call) = &mut self {
-            call.texts.iter_mut().for_each(|text| text.count = 1);
+            call.texts.iter_mut().for_each(|text| text.length = 1);
         }
         self
     }
 
-    /// Returns the same call with different arguments.
+    /// Returns the same call with different arguments, or `None` if this step is not a call.
     pub fn variant(&self, sizes: &SizeGenerator, rng: &mut Rng) -> Option<Step> {
         let Step::Call(original) = self else { return None };
         let Step::Call(mut call) = Step::random((original.protocol, original.index), sizes, rng) else { return None };
         // Some variants keep the structure of the request, and some keep its dictionary.
         match rng.below(3) {
             0 => call.seed = original.seed,
-            1 => call = Call { seed: call.seed, times: 1, ..original.clone() },
+            1 => call = Call { seed: call.seed, repetitions: 1, ..original.clone() },
             _ => {}
         }
         Some(Step::Call(call))
@@ -284,12 +285,12 @@ impl Step {
 }
 
 impl Program {
-    /// The sizes that may affect the cost of the last request, with their values.
+    /// Returns the dimensions that may affect the cost of the last request, each with its current size.
     pub fn dimensions(&self) -> Vec<(Dimension, usize)> {
         let (mut dimensions, mut length) = (Vec::new(), 1);
         for (index, step) in self.steps.iter().enumerate() {
             let Step::Call(call) = step else { continue };
-            length = call.texts.iter().fold(length, |length, text| length.max(text.count));
+            length = call.texts.iter().fold(length, |length, text| length.max(text.length));
             dimensions.extend([(Dimension::Width(index), call.width), (Dimension::Depth(index), call.depth)]);
         }
         dimensions.extend((length > 1).then_some((Dimension::Texts, length)));
@@ -302,18 +303,18 @@ impl Program {
             let Step::Call(call) = step else { continue };
             match dimension {
                 Dimension::Texts => {
-                    call.texts.iter_mut().filter(|text| text.count > 1).for_each(|text| text.count = size)
+                    call.texts.iter_mut().filter(|text| text.length > 1).for_each(|text| text.length = size)
                 }
                 Dimension::Width(target_index) if target_index == index => call.width = size,
                 Dimension::Depth(target_index) if target_index == index => call.depth = size,
-                Dimension::Repetitions(target_index) if target_index == index => call.times = size,
+                Dimension::Repetitions(target_index) if target_index == index => call.repetitions = size,
                 _ => {}
             }
         }
         program
     }
 
-    /// Changes the program a little, or inserts the last step of `other`.
+    /// Applies a few random mutations. One kind of mutation inserts the last step of `other`.
     pub fn mutate(&mut self, other: &Program, sizes: &SizeGenerator, rng: &mut Rng) {
         for _ in 0..log_uniform(rng, 3) {
             let index = rng.below(self.steps.len().max(1) as u64) as usize;
@@ -337,8 +338,9 @@ impl fmt::Display for Step {
             Step::Close => write!(f, "all connections"),
             Step::Wait { millis } => write!(f, "{millis} ms"),
             Step::Call(call) => {
-                let (Call { times, width, depth, .. }, lengths) = (call, call.texts.each_ref().map(|text| text.count));
-                write!(f, "{times} times, width {width}, depth {depth}, texts {lengths:?}")?;
+                let (Call { repetitions, width, depth, .. }, lengths) =
+                    (call, call.texts.each_ref().map(|text| text.length));
+                write!(f, "{repetitions} times, width {width}, depth {depth}, texts {lengths:?}")?;
                 let flags = [
                     (call.uses_new_connections, "new connections"),
                     (call.is_anonymous, "anonymous"),

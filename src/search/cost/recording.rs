@@ -12,7 +12,7 @@ use quorate_harness::{Event, Node, Protocol, Setup, Turn};
 
 use crate::planted;
 
-/// The number of runs in which a turn must exceed the limit to be reported.
+/// The number of replays in which a turn must exceed the time limit before it is reported.
 pub const REPLAYS: usize = 3;
 /// A replay without a turn limit stops after this much counted work, because some inputs request gigabytes.
 const WORK_MAX: usize = 400 * quorate_base::work::TURN_BUDGET;
@@ -48,14 +48,16 @@ pub fn write_event(out: impl Write, event: &Event) -> io::Result<()> {
 }
 
 impl Recording {
-    /// Returns the first `count` turns. Noise only adds time, so each turn reports its minimum CPU time over several replays. The
-    /// replays stop once all turns are within the limit.
+    /// Replays the recording, and returns its first `count` turns. Without a `count`, the replay stops at `WORK_MAX`.
+    ///
+    /// Noise only adds time, so each turn gets its minimum CPU time over up to `REPLAYS` replays. No further replay runs once all
+    /// turns are within `limit`.
     pub fn turns(&self, count: Option<usize>, limit: Duration) -> Vec<Turn> {
         let mut fastest_turns = self.replay(count);
         for _ in 1..REPLAYS {
-            let Some(last_slow_index) = fastest_turns.iter().rposition(|turn| turn.cpu > limit) else { break };
+            let Some(last_slow_index) = fastest_turns.iter().rposition(|turn| turn.cpu_time > limit) else { break };
             for (turn, replayed_turn) in fastest_turns.iter_mut().zip(self.replay(Some(last_slow_index + 1))) {
-                turn.cpu = turn.cpu.min(replayed_turn.cpu);
+                turn.cpu_time = turn.cpu_time.min(replayed_turn.cpu_time);
             }
         }
         fastest_turns

@@ -17,18 +17,19 @@ use super::program::{Call, Dimension, InitialKeys, InitialState, Program, Step};
 use super::search::{Mode, Outcome, Search};
 use super::sizes::log_uniform;
 
-/// The range of sizes of the long text in a survey.
+/// The range of lengths for the long text in a survey's requests.
 const TEXT_BYTES: std::ops::Range<usize> = 2 << 10..48 << 10;
-/// The number of reads after each write with a long list.
+/// The number of reads that a survey sends after each write with a long list, to see whether the written data is expensive to
+/// read.
 const READS_PER_WRITE: usize = 8;
 /// A survey prefers calls that add records. It repeats the random choice up to this many times to find such a call.
 const RESAMPLES_MAX: usize = 8;
 const SURVEY_STEPS: usize = 150;
 /// A survey ends at the first step that exceeds this timeout.
 pub const SURVEY_STEP_TIMEOUT: Duration = Duration::from_millis(8);
-/// The number of different last elements that `vary_last_element` tries for a long list.
+/// The number of alternatives that `vary_last_element` tries for the last element of a long list.
 const LAST_ELEMENT_VARIANTS: usize = 16;
-/// A size grows by `GROWTH_FACTOR` as long as the cost grows by `COST_GAIN_MIN`.
+/// `enlarge` keeps multiplying a size by this factor as long as each step multiplies the cost by at least `COST_GAIN_MIN`.
 const GROWTH_FACTOR: usize = 4;
 const COST_GAIN_MIN: f64 = 1.5;
 /// If a changed program costs less than this fraction of the original, the search assumes that the server has taken another code
@@ -41,7 +42,7 @@ enum Metric {
     Logged,
     Received,
     LongestTurn,
-    /// The memory that buffers an unfinished request.
+    /// The memory that the node holds for an unfinished request.
     Buffered,
     TimeWithoutPermission,
 }
@@ -52,9 +53,9 @@ impl Metric {
         [Allocated, Logged, Received, LongestTurn, Buffered, TimeWithoutPermission]
     };
 
-    /// The group within which scores of this metric are compared. Returns `keys` if the initial keys affect the metric's usual
-    /// value, and `InitialKeys::None` otherwise.
-    fn group(self, keys: InitialKeys) -> InitialKeys {
+    /// The `InitialKeys` under which scores of this metric are compared with each other. This is `keys` if they affect the
+    /// metric's usual value, and `InitialKeys::None` otherwise.
+    fn comparison_group(self, keys: InitialKeys) -> InitialKeys {
         match (self, keys) {
             (Metric::Logged | Metric::Buffered, _) => InitialKeys::None,
             (Metric::TimeWithoutPermission, InitialKeys::Large) => InitialKeys::None,
@@ -67,10 +68,11 @@ impl Metric {
         if matches!(self, Metric::LongestTurn | Metric::TimeWithoutPermission) { 0.3 } else { 1.0 }
     }
 
-    /// The bytes or nanoseconds beyond what is usual for a request of this size.
+    /// Returns by how much the step exceeds what is usual for a request of its size, in bytes or nanoseconds depending on the
+    /// metric.
     fn score(self, call: &Call, cost: &Cost) -> f64 {
         let (amount, fixed_allowance, allowance_per_byte) = match self {
-            Metric::Allocated => (cost.growth(), 256 << 10, 32),
+            Metric::Allocated => (cost.memory_growth_bytes(), 256 << 10, 32),
             Metric::Logged => (cost.logged_bytes, 16 << 10, 6),
             Metric::Received => (cost.received_bytes, 32 << 10, 4),
             Metric::LongestTurn => (cost.longest_turn.as_nanos() as usize, 4_000_000, 1000),
@@ -86,44 +88,45 @@ impl Metric {
     }
 }
 
-/// A program, and the cost of its last step.
+/// A program whose last step was unusually expensive by `metric`, and which is therefore worth enlarging.
 struct Candidate {
     program: Program,
     metric: Metric,
     score: f64,
+    /// Whether the last step made the node write to its log.
     is_logged: bool,
-    /// Whether the step may have run out of time, so that its real cost is higher.
+    /// Whether the last step reached the survey's timeout. If so, its real cost may be higher than `score` suggests.
     has_timed_out: bool,
 }
 
 /// The best unexamined candidate for one call, and the time spent examining that call's earlier candidates.
 #[derive(Default)]
-struct Slot {
+struct CandidateSlot {
     best: Option<Candidate>,
     time_spent: Duration,
 }
 
-/// Candidates whose scores are comparable.
+/// The candidates for one metric and one kind of initial state, whose scores can be compared with each other.
 #[derive(Default)]
 struct Group {
-    /// The candidates, by call name and by whether the server has logged the request.
-    slots: BTreeMap<(String, bool), Slot>,
-    /// The highest score that has been selected.
+    /// The key is the name of the call, and whether the request made the node write to its log.
+    slots: BTreeMap<(String, bool), CandidateSlot>,
+    /// The highest score among the candidates that have been selected from this group.
     best_score: f64,
 }
 
 #[derive(Default)]
 pub struct Candidates {
     groups: BTreeMap<(Metric, InitialKeys), Group>,
-    /// The calls that have added records. Their requests pass through all stages.
+    /// The calls that have been seen to add records to the state.
     writing_calls: BTreeSet<(Protocol, usize)>,
-    /// The calls that have returned much data from an initially empty state, without writing.
+    /// The calls that have returned a large response without writing to the log, in an execution that started without keys.
     reading_calls: BTreeSet<(Protocol, usize)>,
 }
 
 impl Candidates {
-    /// Records each step as a candidate, together with the writes before it, for every metric in which it beats its call's best
-    /// score.
+    /// Offers each step of `outcome` as a candidate for every metric. A step is kept if it beats the best score of its call. Its
+    /// program then consists of the step and the writes that came before it.
     fn offer(&mut self, outcome: &Outcome) {
         let (initial_state, mut writes) = (outcome.program.initial_state, Vec::new());
         for (step, cost) in outcome.program.steps.iter().zip(&outcome.costs) {
@@ -139,7 +142,7 @@ impl Candidates {
             }
             for metric in Metric::ALL {
                 let (group, score) = (
-                    self.groups.entry((metric, metric.group(initial_state.keys))).or_default(),
+                    self.groups.entry((metric, metric.comparison_group(initial_state.keys))).or_default(),
                     metric.score(call, cost),
                 );
                 let slot = group.slots.entry((cost.name.clone(), cost.logged_bytes > 0)).or_default();
@@ -158,11 +161,11 @@ impl Candidates {
         }
     }
 
-    /// Selects the candidate to examine next. Prefers scores that are high for their group, and groups and calls that have used
-    /// little time.
-    fn select(&mut self) -> Option<&mut Slot> {
-        let score = |slot: &Slot| slot.best.as_ref().map_or(0.0, |best| best.score);
-        let priority = |slot: &Slot| score(slot) / (0.5 + slot.time_spent.as_secs_f64());
+    /// Selects the slot whose candidate is examined next. Prefers scores that are high for their group, and prefers groups and
+    /// calls on which little time has been spent.
+    fn select(&mut self) -> Option<&mut CandidateSlot> {
+        let score = |slot: &CandidateSlot| slot.best.as_ref().map_or(0.0, |best| best.score);
+        let priority = |slot: &CandidateSlot| score(slot) / (0.5 + slot.time_spent.as_secs_f64());
         let best_per_group = self.groups.iter_mut().filter_map(|((metric, _), Group { slots, best_score })| {
             let time_spent: Duration = slots.values().map(|slot| slot.time_spent).sum();
             let filled_slots = slots.values_mut().filter(|slot| slot.best.is_some());
@@ -193,28 +196,28 @@ impl Search<'_> {
     /// Generates and sends the requests of a survey. Runs in the child process.
     pub fn send_survey(&self, execution: &mut Execution<'_>, initial_state: InitialState, rng: &mut Rng) {
         let reading_calls = Vec::from_iter(self.candidates.reading_calls.iter().copied());
-        // All steps share the long text, so that a read can name what a write has created.
+        // All steps use long texts of the same length, so that a read can refer to a name that an earlier write has created.
         let text_bytes = (TEXT_BYTES.start * log_uniform(rng, TEXT_BYTES.end / TEXT_BYTES.start)).min(self.sizes.max);
         for _ in 0..SURVEY_STEPS {
             if execution.has_ended {
                 break;
             }
-            let mut kind = self.weights.choose(initial_state.keys, rng);
+            let mut call_id = self.weights.choose(initial_state.keys, rng);
             for _ in 0..RESAMPLES_MAX {
-                if !self.candidates.writing_calls.contains(&kind) {
-                    kind = self.weights.choose(initial_state.keys, rng);
+                if !self.candidates.writing_calls.contains(&call_id) {
+                    call_id = self.weights.choose(initial_state.keys, rng);
                 }
             }
-            let mut call = Call::random(kind, &self.sizes, rng);
+            let mut call = Call::random(call_id, &self.sizes, rng);
             call.is_anonymous = initial_state.has_auth && rng.chance(0.3);
-            call.enlarge_list_and_texts(text_bytes, execution.ids(kind.0), &self.sizes, rng);
+            call.enlarge_list_and_texts(text_bytes, execution.object_ids(call_id.0), &self.sizes, rng);
             let can_read = call.width > 0 && initial_state.keys == InitialKeys::None && !reading_calls.is_empty();
             if execution.step(&Step::Call(call)).added_records == 0 || !can_read {
                 continue;
             }
             for _ in 0..READS_PER_WRITE {
                 let mut read = Call::random(*rng.pick(&reading_calls), &self.sizes, rng);
-                read.times = 1;
+                read.repetitions = 1;
                 read.width = 0;
                 read.is_anonymous = false;
                 if !execution.has_ended {
@@ -224,7 +227,7 @@ impl Search<'_> {
         }
     }
 
-    /// Tries to make the most promising candidate break a rule.
+    /// Takes the most promising candidate, and varies and enlarges it in an attempt to break a `Rule`.
     pub fn scale(&mut self, rng: &mut Rng) -> Result<()> {
         let (mut candidates, time_before) = (std::mem::take(&mut self.candidates), self.time_spent);
         let mut variants = Vec::new();
@@ -255,8 +258,8 @@ impl Search<'_> {
         Ok((outcome.costs.len() == program.steps.len()).then_some(outcome))
     }
 
-    /// Executes `program`, and makes it the candidate's program if it scores at least `min_factor` times the candidate's score.
-    /// Returns the actual factor.
+    /// Executes `program`, and returns the ratio of its score to the candidate's score. If the ratio is at least `min_factor`,
+    /// `program` replaces the candidate's program.
     fn try_replace(&mut self, candidate: &mut Candidate, program: Program, min_factor: f64) -> Result<f64> {
         let cost = self.try_execute(&program, 3 * SURVEY_STEP_TIMEOUT)?.and_then(|mut outcome| outcome.costs.pop());
         let (Some(Step::Call(call)), Some(cost)) = (program.steps.last(), cost) else { return Ok(0.0) };
@@ -269,8 +272,7 @@ impl Search<'_> {
         Ok(factor)
     }
 
-    /// Removes the earlier writes on which the cost of the last step does not depend. Returns true if at most three writes
-    /// remain.
+    /// Removes earlier writes that do not affect the cost of the last step. Returns true if at most three writes remain.
     fn isolate(&mut self, candidate: &mut Candidate) -> Result<bool> {
         let mut try_remove = |candidate: &mut Candidate, range| {
             let mut program = candidate.program.clone();
@@ -291,8 +293,8 @@ impl Search<'_> {
         }
     }
 
-    /// If the cost depends on a list, tries other last elements, because one element can change how the server executes the whole
-    /// list. Half of these variants come from a client without permission.
+    /// If the cost of the last step depends on the length of a list, runs variants with a different last element, because one
+    /// element can change how the server executes the whole list. Half of the variants are sent by an anonymous client.
     fn vary_last_element(&mut self, candidate: &mut Candidate, rng: &mut Rng) -> Result<Vec<Outcome>> {
         let (mut program, mut outcomes) = (candidate.program.clone(), Vec::new());
         let last_index = program.steps.len() - 1;
@@ -312,13 +314,13 @@ impl Search<'_> {
                 outcomes.extend(self.try_execute(&program, SURVEY_STEP_TIMEOUT)?);
             }
         }
-        // Keep only the variants that differ from the candidate in whether they are logged. The other variants would only
-        // duplicate this candidate.
+        // Keep only the variants that write to the log when the candidate does not, or the reverse. The other variants would
+        // duplicate the candidate.
         outcomes.retain(|outcome| (outcome.costs[last_index].logged_bytes > 0) != candidate.is_logged);
         Ok(outcomes)
     }
 
-    /// Enlarges the program's sizes round-robin, so that no single size uses up the size limit of a request.
+    /// Enlarges the program's dimensions in turn, so that no single dimension uses up the maximum size of a request.
     fn enlarge(&mut self, candidate: &mut Candidate) -> Result<()> {
         let (mut growing_dimensions, mut limited_dimensions) = (candidate.program.dimensions(), Vec::new());
         while let Some((dimension, size)) = growing_dimensions.pop() {
@@ -348,7 +350,7 @@ impl Search<'_> {
 
     /// Increases the repetitions of the last request, as long as each increase brings the step closer to the limit of some rule.
     fn repeat(&mut self, program: &Program) -> Result<()> {
-        let (dimension, limit) = (Dimension::Repetitions(program.steps.len() - 1), self.args.limit());
+        let (dimension, limit) = (Dimension::Repetitions(program.steps.len() - 1), self.args.turn_limit());
         let mut previous_utilizations = [0.0; Rule::ALL.len()];
         for repetitions in [1, 6, 36, 216, 1296] {
             let outcome = self.try_execute(&program.resized(dimension, repetitions), 2 * limit)?;

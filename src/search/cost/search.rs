@@ -1,4 +1,5 @@
-//! The main loop: mutate a program, execute it, probe the resulting state with random calls, and confirm and shrink findings.
+//! The main loop of the cost search. It shares the time among the strategies, executes their programs, and confirms and shrinks
+//! the findings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -25,23 +26,23 @@ use super::sizes::SizeGenerator;
 use super::weights::Weights;
 use crate::planted;
 
-/// The range for the number of probes, which are random calls that follow a program. Within this range, the probes get as much
-/// time as the program took.
+/// The minimum and maximum number of probes, which are random calls sent after a program. Once the minimum is reached, probing
+/// stops when it has taken as long as the program itself.
 const PROBE_COUNT_RANGE: std::ops::Range<usize> = 64..2000;
-/// The number of initial probes that are variants of the program's last step.
+/// This many probes at the start are variants of the program's last step, instead of unrelated calls.
 const VARIANT_PROBES: usize = 40;
 /// The time of a turn that does nothing.
 const TURN_OVERHEAD: Duration = Duration::from_micros(20);
-/// The maximum number of executions for shrinking a finding.
+/// The maximum number of executions that `shrink` spends on one finding.
 const SHRINKS_MAX: usize = 14;
-/// The time of an execution without steps.
+/// The approximate time of an execution without steps, which is the cost of the fork.
 const FORK_TIME: Duration = Duration::from_millis(3);
 /// The number of keys in a state with large values, and the size of each value.
 const LARGE_VALUES: (usize, usize) = (20, 128 << 10);
 
 type Strategy = fn(&mut Search<'_>, &mut Rng) -> Result<()>;
 
-/// The ways to find the next input, and their shares of the time.
+/// The strategies that generate inputs, each with its relative share of the time.
 const STRATEGIES: [(Strategy, u32); 4] = [
     (|search, rng| search.evolve(true, rng), 1),
     (|search, rng| search.evolve(false, rng), 2),
@@ -52,10 +53,11 @@ const STRATEGIES: [(Strategy, u32); 4] = [
 /// The result of one execution.
 #[derive(Clone, Default)]
 pub struct Outcome {
-    /// The steps that ran, including the probes, with the cost and the first bytes of each.
+    /// The steps that ran, including the probes. For each step, `costs` has its cost and `request_samples` the start of its
+    /// request.
     pub program: Program,
     pub costs: Vec<Cost>,
-    samples: Vec<String>,
+    request_samples: Vec<String>,
     /// The finding that the last step caused, if any.
     finding: Option<Finding>,
 }
@@ -69,11 +71,11 @@ impl Outcome {
 /// What an execution does besides running its program.
 #[derive(Clone, Copy)]
 pub enum Mode<'a> {
-    /// Continues with random calls from this seed.
+    /// After the program, sends random calls generated from this seed.
     Probe(u64),
-    /// Continues with the requests of a survey (see `scaling`) from this seed.
+    /// After the program, sends the requests of a survey (see `scaling`), generated from this seed.
     Survey(u64),
-    /// Limits each step to the given time.
+    /// Ends the execution if a step takes longer than this.
     Measure(Duration),
     /// Checks whether a finding can be reproduced.
     Repeat,
@@ -90,27 +92,28 @@ pub struct Search<'a> {
     pub sizes: SizeGenerator,
     pub weights: Weights,
     pub candidates: Candidates,
-    /// The time of all executions, according to the meter.
+    /// The total time of all executions, as `meter` measures it.
     pub time_spent: Duration,
-    /// The initial states. Only child processes change them.
+    /// One prepared node for each initial state. Executions run in forked children, so these nodes never change.
     nodes: BTreeMap<Setup, Node>,
     population: Population,
-    /// The signatures of the findings.
+    /// The call and the violated rule of each finding that has been reported, so that it is reported only once.
     finding_signatures: BTreeSet<String>,
-    children_time: Duration,
+    children_cpu_time: Duration,
     executions: u64,
 }
 
 impl Search<'_> {
     /// Runs the search for one protocol. Returns the number of findings.
     pub fn run(args: &Args, protocol: Protocol) -> Result<usize> {
-        let meter = Meter { limit: args.limit(), is_repeatable: args.executions.is_some(), step_timeout: None };
+        let meter =
+            Meter { turn_limit: args.turn_limit(), is_repeatable: args.executions.is_some(), step_timeout: None };
         let sizes = SizeGenerator::from_source(args.size_max);
         let build_kind = if cfg!(debug_assertions) { "with debug assertions" } else { "without debug assertions" };
         let (Args { seed, keys, .. }, limit_count) = (args, sizes.limits.len());
         println!(
             "cost search: {protocol:?}, seed {seed}, limit {:?}, {keys} keys, {limit_count} sizes, {build_kind}",
-            meter.limit
+            meter.turn_limit
         );
         let mut search = Search {
             args,
@@ -123,7 +126,7 @@ impl Search<'_> {
             nodes: BTreeMap::new(),
             population: Population::default(),
             finding_signatures: BTreeSet::new(),
-            children_time: Duration::ZERO,
+            children_cpu_time: Duration::ZERO,
             executions: 0,
         };
         let mut rng = Rng::new(args.seed);
@@ -141,7 +144,7 @@ impl Search<'_> {
     }
 
     fn cpu_time(&self) -> Duration {
-        cpu_time(libc::CLOCK_PROCESS_CPUTIME_ID) + self.children_time
+        cpu_time(libc::CLOCK_PROCESS_CPUTIME_ID) + self.children_cpu_time
     }
 
     pub fn is_done(&self) -> bool {
@@ -152,7 +155,8 @@ impl Search<'_> {
 
     fn evolve(&mut self, starts_empty: bool, rng: &mut Rng) -> Result<()> {
         let (mut parent_call, mut program) = self.population.select(rng);
-        // Try this call in the state that another call builds.
+        // Replace the program with one that builds a large state, and usually keep the original last step, so that it runs in
+        // that state.
         if rng.chance(0.3) {
             let last_step = program.steps.pop();
             (parent_call, program) = self.population.select_builder(rng);
@@ -238,7 +242,7 @@ impl Search<'_> {
         // SAFETY: the cost search starts no threads.
         let (reports, time) = unsafe { child::run(run_in_child) };
         self.nodes.insert(setup, node);
-        self.children_time += time;
+        self.children_cpu_time += time;
         let mut outcome = Outcome::default();
         outcome.program.initial_state = program.initial_state;
         for report in reports {
@@ -246,7 +250,7 @@ impl Search<'_> {
                 Report::Started(step, name, sample) => {
                     outcome.program.steps.push(step);
                     outcome.costs.push(Cost { name, ..Cost::default() });
-                    outcome.samples.push(sample);
+                    outcome.request_samples.push(sample);
                 }
                 Report::Ended(cost) => *outcome.costs.last_mut().expect("the step has begun") = cost,
                 Report::Found(finding) => outcome.finding = Some(finding),
@@ -294,27 +298,27 @@ impl Search<'_> {
         }
     }
 
-    /// Returns the step with more repetitions if it is the most expensive of its shape so far, and repeating it might violate a
-    /// rule.
+    /// Returns the step with eight times as many repetitions, if it is the most expensive of its `Shape` so far and repeating it
+    /// might violate a rule. If `has_time` is false, only work without permission justifies this.
     fn amplify(&self, initial_state: InitialState, step: &Step, cost: &Cost, has_time: bool) -> Option<Step> {
         let Step::Call(mut call) = step.clone() else { return None };
         let factor = ROUND_BYTES.checked_div(cost.sent_bytes)?;
-        let is_slow = cost.longest_turn.saturating_sub(TURN_OVERHEAD) * factor as u32 > self.meter.limit;
+        let is_slow = cost.longest_turn.saturating_sub(TURN_OVERHEAD) * factor as u32 > self.meter.turn_limit;
         // A call that adds records may get slower with each of them.
-        let adds_records = factor > 0 && cost.added_records > call.times as u64;
-        let holds_memory = cost.growth() > cost.requests * ROUND_BYTES + 8 * cost.logged_bytes;
-        let serves_anonymous = Rule::WorkWithoutPermission.utilization(cost, self.meter.limit) > 0.0;
-        call.times = cost.requests * 8;
+        let adds_records = factor > 0 && cost.added_records > call.repetitions as u64;
+        let holds_memory = cost.memory_growth_bytes() > cost.requests * ROUND_BYTES + 8 * cost.logged_bytes;
+        let serves_anonymous = Rule::WorkWithoutPermission.utilization(cost, self.meter.turn_limit) > 0.0;
+        call.repetitions = cost.requests * 8;
         let is_promising = (has_time && (is_slow || adds_records || holds_memory) || serves_anonymous)
-            && call.times <= self.sizes.max.min(8192);
+            && call.repetitions <= self.sizes.max.min(8192);
         (is_promising && self.population.is_progress(initial_state, step, cost)).then_some(Step::Call(call))
     }
 
-    /// Truncates the outcome after the first step with a long turn, and records the finding. A repeatable execution runs on past
-    /// such a step, so that timing noise does not change the search.
+    /// If a step had a turn over the time limit, truncates the outcome after the first such step and sets the finding. A
+    /// repeatable execution does not stop at that step by itself, so that timing noise cannot change the course of the search.
     fn end_at_long_turn(&self, outcome: &mut Outcome) {
         if outcome.finding.is_none()
-            && let Some(index) = outcome.costs.iter().position(|cost| cost.slowest_turn.0 > self.meter.limit)
+            && let Some(index) = outcome.costs.iter().position(|cost| cost.slowest_turn.0 > self.meter.turn_limit)
         {
             outcome.costs.truncate(index + 1);
             outcome.program.steps.truncate(index + 1);
@@ -336,14 +340,15 @@ impl Search<'_> {
         let control_outcome = self.execute(&outcome.program, Mode::WithoutBug);
         let is_cheaper = match (&outcome.finding, outcome.costs.last(), control_outcome.costs.last()) {
             (Some(Finding::Exceeded(rule)), Some(with_bug), Some(without_bug)) => {
-                2.0 * rule.utilization(without_bug, self.meter.limit) < rule.utilization(with_bug, self.meter.limit)
+                2.0 * rule.utilization(without_bug, self.meter.turn_limit)
+                    < rule.utilization(with_bug, self.meter.turn_limit)
             }
             _ => true,
         };
         control_outcome.finding.is_none() && control_outcome.costs.len() == outcome.costs.len() && is_cheaper
     }
 
-    /// Minimizes the program by removing progressively shorter runs of steps, as long as the finding reproduces.
+    /// Minimizes the program by removing ever shorter runs of steps, and keeps each removal after which the finding still occurs.
     fn shrink(&mut self, mut smallest_outcome: Outcome, signature: &str) -> Outcome {
         let (mut index, mut run_length) = (0, smallest_outcome.program.steps.len());
         for _ in 0..SHRINKS_MAX {
@@ -370,7 +375,7 @@ impl Search<'_> {
             println!("  {message}");
         }
         println!("  {}", outcome.program.initial_state);
-        let steps = outcome.program.steps.iter().zip(&outcome.costs).zip(&outcome.samples);
+        let steps = outcome.program.steps.iter().zip(&outcome.costs).zip(&outcome.request_samples);
         for (index, ((step, cost), sample)) in steps.enumerate().skip(outcome.costs.len().saturating_sub(4)) {
             println!("  {index}. {} ({step}) {sample}", cost.name);
             if !cost.total_time.is_zero() {

@@ -41,8 +41,8 @@ impl SizeGenerator {
         SizeGenerator { limits, max }
     }
 
-    /// Picks a limit that does not exceed `max`, and returns a size near it. Many sizes are a little below the limit, because a
-    /// limit often includes a header.
+    /// Picks one of `limits` that does not exceed `max`, and returns a size near it. Most sizes are a little below the limit,
+    /// because the server often counts a header against the limit.
     pub fn sample(&self, rng: &mut Rng, max: usize) -> usize {
         let limit = *rng.pick(&self.limits[..self.limits.partition_point(|limit| *limit <= max)]);
         match rng.below(8) {
@@ -59,7 +59,8 @@ impl SizeGenerator {
         (0..3).fold(1, |size, _| size.max(self.sample(rng, max)))
     }
 
-    /// The limits between two sizes, with and without space for a header, in ascending order.
+    /// Returns the limits between `low` and `high` in ascending order, and sizes somewhat below the limits that leave room for a
+    /// header.
     pub fn limits_between(&self, low: usize, high: usize) -> Vec<usize> {
         let candidates = self.limits.iter().flat_map(|&limit| [limit, limit.saturating_sub(16), limit - limit / 4]);
         candidates.filter(|size| low < *size && *size < high).collect::<BTreeSet<_>>().into_iter().collect()

@@ -1,4 +1,4 @@
-//! Chooses the next random call, favouring calls whose requests vary a lot and calls that have been cheap so far.
+//! Chooses the next random call. Prefers calls whose requests have many different forms, and calls that have been cheap so far.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use quorate_harness::Protocol;
 
 use super::program::InitialKeys;
 
-/// The number of requests from which a call's variety is estimated.
+/// The number of random requests that are generated for each call to estimate `Entry::variety`.
 const SAMPLES: u64 = 48;
 /// A call whose average time exceeds this value is chosen less often.
 const CHEAP_CALL_MAX: Duration = Duration::from_millis(2);
@@ -17,9 +17,10 @@ const CHEAP_CALL_MAX: Duration = Duration::from_millis(2);
 struct Entry {
     protocol: Protocol,
     call_index: usize,
+    /// The call's base weight. It grows with the number of distinct lengths among its sample requests.
     variety: f64,
     /// How often this call has run and its total time. Index 1 is for states with many keys, and index 0 for all other states.
-    usage: [(u32, Duration); 2],
+    runs_and_time: [(u32, Duration); 2],
 }
 
 pub struct Weights(Vec<Entry>);
@@ -40,7 +41,7 @@ impl Weights {
                 let distinct_lengths = (0..SAMPLES).map(request_length).collect::<BTreeSet<_>>().len();
                 let share = if protocol == target { 1.0 } else { 0.01 };
                 let variety = share * (25 + distinct_lengths * distinct_lengths) as f64;
-                entries.push(Entry { protocol, call_index, variety, usage: Default::default() });
+                entries.push(Entry { protocol, call_index, variety, runs_and_time: Default::default() });
             }
         }
         Weights(entries)
@@ -49,7 +50,7 @@ impl Weights {
     /// Returns a protocol and an index into its `RandomClient::call_names`.
     pub fn choose(&self, keys: InitialKeys, rng: &mut Rng) -> (Protocol, usize) {
         let weight = |entry: &Entry| {
-            let (count, time) = entry.usage[usize::from(keys == InitialKeys::Many)];
+            let (count, time) = entry.runs_and_time[usize::from(keys == InitialKeys::Many)];
             entry.variety / (time / (count + 10)).max(CHEAP_CALL_MAX).as_secs_f64()
         };
         let mut remaining_weight = rng.next_f64() * self.0.iter().map(weight).sum::<f64>();
@@ -63,8 +64,8 @@ impl Weights {
 
     pub fn charge(&mut self, call: (Protocol, usize), keys: InitialKeys, time: Duration) {
         if let Some(entry) = self.0.iter_mut().find(|entry| (entry.protocol, entry.call_index) == call) {
-            let usage = &mut entry.usage[usize::from(keys == InitialKeys::Many)];
-            *usage = (usage.0 + 1, usage.1 + time);
+            let runs_and_time = &mut entry.runs_and_time[usize::from(keys == InitialKeys::Many)];
+            *runs_and_time = (runs_and_time.0 + 1, runs_and_time.1 + time);
         }
     }
 }

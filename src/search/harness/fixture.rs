@@ -20,10 +20,10 @@ pub const LOCAL_MEMBER: MemberId = MemberId { id: NodeId(1), incarnation: Incarn
 pub const MEMORY_BYTES: usize = 128 << 20;
 /// The clients' share of the memory budget, as in the runtime's `budget.rs`.
 pub const CLIENT_BYTES: usize = MEMORY_BYTES / 4;
-/// The lowest bcrypt cost. Hashing takes 64 times as long on a real server.
+/// The lowest cost factor that bcrypt allows. With a real server's cost factor, hashing takes 64 times as long.
 pub const PASSWORD_COST: u32 = 4;
 
-/// The etcd user in the clients' certificate.
+/// The name of the etcd user. Authenticated clients present it in their certificate.
 pub const USER: &str = "ann";
 /// Consul's management token.
 pub const TOKEN: &str = "cost-search-token";
@@ -40,11 +40,12 @@ pub const CATALOG_REQUESTS: [(&str, &str); 3] = [
 pub struct Setup {
     /// Whether etcd's authentication and Consul's ACLs are enabled.
     pub has_auth: bool,
-    /// The node starts with this many keys in the realm of this protocol.
+    /// The number of keys with which the node starts, and the protocol in whose realm they are stored.
     pub keys: Option<(Protocol, usize)>,
     /// The values of the initial keys are padded to this size.
     pub value_bytes: usize,
-    /// For the fuzzers: the log has small segments, heartbeats are rarer, and turns are not timed.
+    /// Whether the node is tuned for the fuzzers: the log has small segments, heartbeats are less frequent, and turns are not
+    /// timed.
     pub is_quick: bool,
 }
 
@@ -88,7 +89,7 @@ impl Protocol {
         }
     }
 
-    /// The protocol that writes the state which this protocol reads.
+    /// The protocol through which the state that this protocol reads is written. It differs from `self` only for DNS.
     pub fn write_protocol(self) -> Protocol {
         match self {
             Protocol::Dns => Protocol::Consul,
@@ -123,7 +124,7 @@ pub(crate) fn build_core(setup: Setup, now: Nanos, disk: &mut impl BlockingDisk)
     (core, channels.try_into().unwrap_or_else(|_| unreachable!("there are two edges")))
 }
 
-/// The process functions for a Consul door that has no files and cannot stop the node.
+/// Hooks for a Consul door that cannot read files, reload the configuration or stop the node.
 pub(crate) fn consul_hooks(probe: fn(Probe), wall_ms: fn() -> u64) -> consul::ProcessHooks {
     consul::ProcessHooks { stop: || (), reload: || (), probe, wall_ms, read_file: |_| Err("there are no files".into()) }
 }
@@ -134,7 +135,7 @@ pub(crate) fn build_edge(
     passwords: Arc<etcd::PasswordWorker>,
     channels: EdgeChannels,
 ) -> Edge {
-    // Probes of health checks start, but never finish.
+    // The hooks drop the probes of health checks, so a probe never returns a result.
     let hooks = consul_hooks(drop, || 0);
     let mut consul_config = consul::Config { hooks: Some(hooks), ..consul::Config::default() };
     if has_auth {
@@ -157,8 +158,8 @@ pub(crate) fn build_edge(
     edge
 }
 
-/// The kinds and payloads of commands that grant a lease and add users. `USER` may read and write the keys from "a" to "z". With
-/// `has_auth`, the commands also enable etcd's authentication.
+/// Returns the kind and payload of each command that grants the initial lease or sets up etcd's users. `USER` may read and write
+/// the keys from "a" to "z". If `has_auth` is true, the last command enables etcd's authentication.
 pub(crate) fn setup_commands(has_auth: bool) -> Vec<(u8, Vec<u8>)> {
     let mut commands = vec![(ops::WRITE, Op::Grant(Grant { lease: LEASE, ttl_s: 60 }).encode())];
     let permission = Some(Permission { key: "a".into(), end: "z".into(), kind: 2 });

@@ -1,8 +1,8 @@
 //! Runs a fuzzer's input as a sequence of requests against new nodes. `tests/fuzz` has the targets and their corpus.
 //!
-//! An input consists of records with [`SEPARATOR`] between them. The first record selects the options. The first byte of each other
-//! record selects a connection and an action. For most actions the harness adds lengths and checksums, so that a mutation seldom
-//! breaks the framing.
+//! An input consists of records with [`SEPARATOR`] between them. The first record selects the options. In every later record, the
+//! first byte selects a connection and an action. For most actions the harness adds the lengths and checksums, so that a mutation
+//! seldom breaks the framing.
 
 mod clients;
 mod cluster;
@@ -27,7 +27,7 @@ pub enum Target {
     Peer,
 }
 
-/// Each bit enables one option of the target.
+/// A bit set of options. Each fuzz target defines the meaning of the bits.
 #[derive(Clone, Copy)]
 struct Options(u8);
 
@@ -55,15 +55,15 @@ impl<'a> Record<'a> {
         [&[(self.action * CONNECTIONS + self.connection) as u8], self.body].concat()
     }
 
-    /// Splits the body into its first byte and the rest.
+    /// Splits the body into its first byte, which is the action's argument, and the rest. An empty body gives the argument 0.
     fn argument(self) -> (u8, &'a [u8]) {
         self.body.split_first().map_or((0, &[]), |(first, rest)| (*first, rest))
     }
 }
 
 impl Target {
-    /// Runs one fuzzer input against new nodes, and panics if it reveals a defect. Calls `on_ready` between the start of the
-    /// nodes and the first record.
+    /// Runs one fuzzer input against new nodes, and panics if it reveals a defect. Calls `on_ready` after the nodes have started
+    /// and before the first record runs.
     pub fn run(self, input: &[u8], on_ready: fn()) {
         let mut records = records(input);
         let options = Options(records.next().and_then(<[u8]>::first).copied().unwrap_or(0));
@@ -74,7 +74,8 @@ impl Target {
         }
     }
 
-    /// Changes one record of the input, or their sequence. `mutate_bytes` is the fuzzer's own mutator.
+    /// Changes the options or one record of the input, or adds, removes or duplicates a record. `mutate_bytes` is the fuzzer's
+    /// own mutator.
     pub fn mutate(self, input: &[u8], seed: u64, mutate_bytes: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
         let rng = &mut Rng::new(seed);
         let mut parts: Vec<Vec<u8>> = records(input).take(1 + RECORDS_MAX).map(Vec::from).collect();

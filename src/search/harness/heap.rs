@@ -3,14 +3,15 @@
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 
-/// Allocations fail above this growth within one call of [`measure`], so that a defect cannot exhaust the machine's memory.
+/// An allocation fails if it would raise the growth within one call of [`measure`] above this many bytes. This keeps a defect
+/// from exhausting the machine's memory.
 const GROWTH_MAX: isize = 1 << 30;
 
-/// The net change in allocated bytes, and its peak.
+/// The change in allocated bytes during a measurement: `net_bytes` at its end, and `peak_bytes` at its highest point.
 #[derive(Clone, Copy, Default)]
 pub struct Growth {
-    pub net: isize,
-    pub peak: isize,
+    pub net_bytes: isize,
+    pub peak_bytes: isize,
 }
 
 thread_local! {
@@ -31,15 +32,15 @@ pub fn exclude<T>(f: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Adds `bytes` to the current measurement, if any. Returns false if the growth would exceed `GROWTH_MAX`, so that the allocation
-/// must fail.
+/// Adds `bytes` to the current measurement, if one is running. Returns false, and adds nothing, if the growth would exceed
+/// `GROWTH_MAX`. The allocation must then fail.
 fn try_add(bytes: isize) -> bool {
-    let Some(Growth { net, peak }) = GROWTH.get() else { return true };
-    let net = net.saturating_add(bytes);
-    if net <= GROWTH_MAX {
-        GROWTH.set(Some(Growth { net, peak: peak.max(net) }));
+    let Some(Growth { net_bytes, peak_bytes }) = GROWTH.get() else { return true };
+    let net_bytes = net_bytes.saturating_add(bytes);
+    if net_bytes <= GROWTH_MAX {
+        GROWTH.set(Some(Growth { net_bytes, peak_bytes: peak_bytes.max(net_bytes) }));
     }
-    net <= GROWTH_MAX
+    net_bytes <= GROWTH_MAX
 }
 
 pub struct CountingAllocator;

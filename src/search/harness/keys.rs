@@ -1,4 +1,4 @@
-//! Builds a large state through the doors.
+//! Fills a node with its initial keys, by sending requests through the doors.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use quorate_base::Rng;
@@ -14,7 +14,7 @@ use quorate_wire::protobuf::Message;
 use crate::fixture::consul_put;
 use crate::{Event, Node, Protocol};
 
-/// The prefixes of the keys, and their shares in percent.
+/// The key prefixes, each with the percentage of the keys that get it.
 const PREFIXES: [(&str, usize); 3] = [("a", 45), ("b", 50), ("y", 5)];
 const KEYS_PER_REQUEST: usize = 100;
 

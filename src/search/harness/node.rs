@@ -1,4 +1,4 @@
-//! The stages and the password worker of a single voter. The node measures the time and the memory of each turn.
+//! A single-voter node with all stages and the password worker in one thread. It measures the time and memory of each turn.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -20,7 +20,7 @@ use crate::fixture::{self, Protocol, Setup};
 use crate::heap;
 use crate::ports::MemoryPorts;
 
-/// The bytes that arrive between two turns of the edge, and the size of one receive buffer.
+/// The maximum number of bytes that the edge receives in one round. They arrive in chunks of up to `BUFFER_BYTES`.
 pub const ROUND_BYTES: usize = 64 << 10;
 const BUFFER_BYTES: usize = 8 << 10;
 /// The minimum number of bytes that an event counts against `ROUND_BYTES`.
@@ -30,7 +30,7 @@ const ROUNDS_MAX: usize = 1_000_000;
 const ROUND_DURATION: Nanos = Nanos(100_000);
 /// The virtual time that one job of the password worker takes.
 const JOB_DURATION: Nanos = Nanos(50_000_000);
-/// The generation of the connections that the node has dialled.
+/// The `ConnId::generation` that marks connections which the node itself has opened.
 const OUTBOUND_GENERATION: u32 = u32::MAX;
 
 const STAGES: [(Stage, &str); 5] = [
@@ -65,15 +65,15 @@ pub fn cpu_time(clock: libc::clockid_t) -> Duration {
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
-/// One turn of a stage, including the events before it, or one job of a worker.
+/// The measurements of one turn of a stage, or of one job of the password worker. A turn includes the delivery of its I/O events.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Turn {
     pub stage: &'static str,
-    pub cpu: Duration,
+    pub cpu_time: Duration,
     /// The work that the stage counted, in the unit of `quorate_base::work`.
     pub work: usize,
     /// The node's peak allocation during the turn, in bytes, excluding its initial state.
-    pub peak: usize,
+    pub peak_bytes: usize,
     /// Whether committed writes were waiting for the apply stage when the turn began.
     pub has_backlog: bool,
 }
@@ -81,7 +81,7 @@ pub struct Turn {
 impl std::fmt::Display for Turn {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let budgets = self.work as f64 / quorate_base::work::TURN_BUDGET as f64;
-        write!(f, "{} turn of {:.1} ms, counted as {budgets:.2} budgets", self.stage, self.cpu.as_secs_f64() * 1e3)
+        write!(f, "{} turn of {:.1} ms, counted as {budgets:.2} budgets", self.stage, self.cpu_time.as_secs_f64() * 1e3)
     }
 }
 
@@ -99,14 +99,15 @@ pub struct Node {
     origin: Origin,
     submitted_commands: u64,
     completed_commands: u64,
-    generation: u32,
-    allocated: isize,
-    /// The last reading of the CPU clock, if turns are timed.
-    clock: Option<Duration>,
+    conn_generation: u32,
+    allocated_bytes: isize,
+    /// The last reading of the thread's CPU clock, or `None` if turns are not timed.
+    last_cpu_time: Option<Duration>,
     pub(crate) stalled_conns: BTreeSet<ConnId>,
     /// Events not yet delivered to the edge, each with the number of its bytes delivered so far.
     input: VecDeque<(Event, usize)>,
-    /// The beginning of each connection's output. Clients need only handshake responses and new ids.
+    /// The first bytes that the node has sent on each connection, by slot. The rest is dropped, because the clients need only
+    /// handshake responses and new ids.
     pub output: BTreeMap<u32, Vec<u8>>,
 }
 
@@ -138,9 +139,9 @@ impl Node {
             origin,
             submitted_commands: 0,
             completed_commands: 0,
-            generation: 1,
-            allocated: 0,
-            clock: (!setup.is_quick).then_some(Duration::ZERO),
+            conn_generation: 1,
+            allocated_bytes: 0,
+            last_cpu_time: (!setup.is_quick).then_some(Duration::ZERO),
             stalled_conns: BTreeSet::new(),
             input: VecDeque::new(),
             output: BTreeMap::new(),
@@ -152,8 +153,8 @@ impl Node {
             crate::keys::write(&mut node, protocol, count, setup.value_bytes);
         }
         node.output.clear();
-        node.generation += 1;
-        node.allocated = 0;
+        node.conn_generation += 1;
+        node.allocated_bytes = 0;
         node
     }
 
@@ -164,10 +165,10 @@ impl Node {
 
     /// The bytes that the node has allocated, excluding its initial state.
     pub fn allocated(&self) -> usize {
-        self.allocated.max(0) as usize
+        self.allocated_bytes.max(0) as usize
     }
 
-    /// Whether committed writes wait for the apply stage.
+    /// Whether there are committed writes that the apply stage has not applied yet.
     pub fn has_backlog(&self) -> bool {
         self.core.apply.applied() < self.core.order.replica().commit()
     }
@@ -176,8 +177,8 @@ impl Node {
         self.edge.has_connection(self.conn(slot))
     }
 
-    /// Queues a network event, or runs the stages. A run calls `should_continue` after each turn, and ends early if it returns
-    /// false.
+    /// Runs the stages if `event` is `Event::Run`, and otherwise queues it for the next run. A run calls `should_continue` after
+    /// each turn, and ends early if that returns false.
     pub fn play(&mut self, event: Event, mut should_continue: impl FnMut(Turn) -> bool) {
         match event {
             Event::Run { millis } => self.run(Nanos::from_millis(millis.into()), &mut should_continue),
@@ -190,7 +191,8 @@ impl Node {
         events.into_iter().chain([Event::Run { millis: 0 }]).for_each(|event| self.play(event, |_| true));
     }
 
-    /// Submits commands, given by kind and payload. Panics unless the node applies them.
+    /// Submits one command to `realm` for each pair of kind and payload, and runs until they are applied. Panics if they never
+    /// are.
     pub(crate) fn commit(&mut self, realm: RealmId, payloads: &[(u8, Vec<u8>)]) {
         let (origin, first_sequence, mut commands) = (self.origin, self.submitted_commands + 1, Vec::new());
         for (sequence, (kind, payload)) in (first_sequence..).zip(payloads) {
@@ -212,10 +214,10 @@ impl Node {
     }
 
     fn conn(&self, slot: u32) -> ConnId {
-        ConnId { slot, generation: self.generation }
+        ConnId { slot, generation: self.conn_generation }
     }
 
-    /// Runs rounds until the time has passed and all stages are idle.
+    /// Runs rounds until `duration` of virtual time has passed and all stages are idle.
     fn run(&mut self, duration: Nanos, should_continue: &mut dyn FnMut(Turn) -> bool) {
         let end = self.ports.now.plus(duration);
         for _ in 0..ROUNDS_MAX {
@@ -258,9 +260,9 @@ impl Node {
         Some(if is_busy { now } else { merged_turn.deadline })
     }
 
-    /// Returns the CPU time since the last call.
+    /// Returns the CPU time since the previous call, or zero if turns are not timed.
     fn cpu_time_since_last_call(&mut self) -> Duration {
-        let Some(last_reading) = &mut self.clock else { return Duration::ZERO };
+        let Some(last_reading) = &mut self.last_cpu_time else { return Duration::ZERO };
         let now = cpu_time(libc::CLOCK_THREAD_CPUTIME_ID);
         now.saturating_sub(std::mem::replace(last_reading, now))
     }
@@ -269,9 +271,15 @@ impl Node {
         let total_work = |node: &Node| node.edge.total_work() + node.core.apply.total_work();
         let (work_before, has_backlog) = (total_work(self), self.has_backlog());
         let ((), growth) = heap::measure(|| f(self));
-        let peak = (self.allocated + growth.peak).max(0) as usize;
-        self.allocated += growth.net;
-        Turn { stage, cpu: self.cpu_time_since_last_call(), work: total_work(self) - work_before, peak, has_backlog }
+        let peak_bytes = (self.allocated_bytes + growth.peak_bytes).max(0) as usize;
+        self.allocated_bytes += growth.net_bytes;
+        Turn {
+            stage,
+            cpu_time: self.cpu_time_since_last_call(),
+            work: total_work(self) - work_before,
+            peak_bytes,
+            has_backlog,
+        }
     }
 
     fn turn(&mut self, stage: Stage, events: &[Event]) -> ports::Turn {
@@ -308,7 +316,7 @@ impl Node {
         matches!(event, Event::Bytes { slot, .. } if self.ports.paused_conns.get(&self.conn(*slot)) == Some(&true))
     }
 
-    /// Takes one round's share of the input. Bytes for paused connections stay in the queue.
+    /// Takes up to about `ROUND_BYTES` of queued input for the next round. Bytes for paused connections stay in the queue.
     fn next_events(&mut self) -> Vec<Event> {
         let (mut events, mut remaining_bytes, mut index) = (Vec::new(), ROUND_BYTES, 0);
         while remaining_bytes > 0 && index < self.input.len() {

@@ -1,4 +1,4 @@
-//! The network and the disk of the node. The disk keeps sparse files in memory and completes each request at once.
+//! An in-memory network and disk for the node. The disk stores sparse files and completes each request immediately.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,14 +18,14 @@ pub struct MemoryPorts {
     pub dials: Vec<(u64, SocketAddr)>,
     /// The connections that the node has closed. If the field is `None`, closed connections are not recorded.
     pub closed_conns: Option<Vec<ConnId>>,
-    /// The last query that the node has sent to another DNS server.
+    /// The last query that the node has forwarded to an upstream DNS server, and the listener from which it was sent.
     pub upstream_query: Option<(Listener, Vec<u8>)>,
     pub paused_conns: BTreeMap<ConnId, bool>,
     pub sent_bytes: usize,
     pub logged_bytes: usize,
     pub completions: Vec<DiskEvent>,
     file_lengths: BTreeMap<File, u64>,
-    /// The file contents, by file and offset. These pages do not count as the node's memory.
+    /// The file contents in pages, by file and offset. They are excluded from the measurements of the node's memory.
     pages: BTreeMap<(File, u64), Box<[u8]>>,
 }
 

@@ -17,7 +17,7 @@ use crate::cluster::{Cluster, Conn, INITIAL_NODES, Port};
 
 const TTL_S: u64 = 10;
 const TIMEOUT: Nanos = Nanos(1_500_000_000);
-/// Errors which guarantee that a request had no effect.
+/// Parts of the error messages that guarantee that a request had no effect.
 const REJECTIONS: [&str; 5] = ["no leader", "corrupt cluster", "user name is empty", "is loading", "lease not found"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +49,7 @@ pub struct Client {
     pending_call: Option<(PendingCall, Nanos, Vec<u8>)>,
     next_call_at: Nanos,
     write_count: u64,
-    /// The revision of the client's last write on this connection, or of the last event that it has received.
+    /// For a writer, the revision of its last write on this connection. For a watcher, the revision of the last event received.
     revision: u64,
     /// The client's lease, and the earliest time at which the lease may expire.
     lease: Option<(u64, Nanos)>,
@@ -149,7 +149,7 @@ impl Client {
     fn random_kv_call(&mut self, oracle: &Oracle) -> (PendingCall, Request) {
         let (key, value) = (format!("k/{}", self.rng.below(6)), self.next_value());
         match self.rng.below(200) {
-            // Write many keys, so that deleting them all later takes several commands.
+            // Write many keys in one transaction, so that a later deletion of the whole range needs several commands in the log.
             0..=3 => {
                 let first_key = self.rng.below(8) * 100;
                 let puts = (first_key..first_key + 100).map(|key| put(&format!("many/{key}"), &value, 0));
@@ -163,7 +163,7 @@ impl Client {
             }
             7..=30 => (PendingCall::Other, delete(&key, "")),
             31..=70 => (PendingCall::Read(oracle.acked_revision), range("k/", "k0", false)),
-            // A serializable read shows the client's own writes.
+            // A serializable read may be stale, but must include the client's own writes on this connection.
             71..=90 => (PendingCall::Read(self.revision), range(&key, "", true)),
             _ => (PendingCall::Write(value.clone()), rpc::PUT.encode(&put(&key, &value, 0))),
         }
@@ -194,7 +194,8 @@ impl Client {
         }
     }
 
-    /// Handles an event of the pending call and checks its result. Returns false if the client should close this connection.
+    /// Handles a gRPC event of the pending call, and checks the call's result once it ends. Returns false if the client should
+    /// close the connection.
     fn on_grpc_event(&mut self, now: Nanos, event: GrpcEvent, oracle: &mut Oracle) -> Result<bool> {
         match (event, &mut self.pending_call) {
             (GrpcEvent::Message(_, response), Some((PendingCall::Watch, ..))) => self.on_events(&response, oracle),

@@ -38,11 +38,12 @@ impl Spool for MemorySpool {
 struct Link {
     conn: Conn,
     is_grpc: bool,
-    /// Bytes in flight, with their arrival times. In `inbound`, `None` marks the end of the connection.
+    /// The bytes on their way to the source, each chunk with its arrival time. `inbound` is the opposite direction, where `None`
+    /// marks the end of the connection.
     outbound: VecDeque<(Nanos, Vec<u8>)>,
     inbound: VecDeque<(Nanos, Option<Vec<u8>>)>,
     is_ended: bool,
-    /// An incomplete frame from the source.
+    /// The bytes received from the source that do not yet form a complete HTTP/2 frame.
     partial_frame: Vec<u8>,
 }
 
@@ -56,12 +57,12 @@ struct Node {
 #[derive(Default)]
 pub struct Movers {
     nodes: BTreeMap<u8, Node>,
-    /// The connections that a mover has closed or lost. Their bytes in flight are still delivered.
+    /// The links that a mover has closed, or left behind when its node stopped. Their outbound bytes are still delivered.
     orphaned_links: Vec<Link>,
     pub frozen_node: Option<u8>,
     pub is_disconnected: bool,
     pub delay: Nanos,
-    pub drops_event: bool,
+    pub should_drop_event: bool,
 }
 
 impl Movers {
@@ -70,7 +71,7 @@ impl Movers {
         Movers { nodes: nodes.collect(), ..Movers::default() }
     }
 
-    /// Replaces a node's mover after its process has stopped or started.
+    /// Discards the node's mover after the node has stopped or started, and creates a new one if the node is running.
     pub fn restart(&mut self, id: u8, clusters: &mut [SimCluster; 2]) {
         self.orphaned_links.extend(self.nodes.remove(&id).into_iter().flat_map(|node| node.links.into_values()));
         self.nodes.extend(Node::new(&clusters[TARGET], id).map(|node| (id, node)));
@@ -99,7 +100,7 @@ impl Movers {
             let mut has_events = target.take_wake(*id);
             node.links.retain(|link_id, link| {
                 link.send_due(now, source);
-                link.receive(arrives_at, source, &mut self.drops_event);
+                link.receive(arrives_at, source, &mut self.should_drop_event);
                 while let Some((_, bytes)) = link.inbound.front().filter(|(due_at, _)| *due_at <= now) {
                     has_events = true;
                     let Some(bytes) = bytes else { break };
@@ -157,8 +158,9 @@ impl Link {
         }
     }
 
-    /// Queues complete frames from the source. If `drops_event` is set, drops one watch response with events and clears the flag.
-    fn receive(&mut self, arrives_at: Nanos, source: &mut SimCluster, drops_event: &mut bool) {
+    /// Receives from the source, and queues the complete frames for the mover. If `should_drop_event` is set, drops the next
+    /// watch response that has events, and clears the flag.
+    fn receive(&mut self, arrives_at: Nanos, source: &mut SimCluster, should_drop_event: &mut bool) {
         let Some(bytes) = source.receive(self.conn) else {
             if !std::mem::replace(&mut self.is_ended, true) {
                 self.inbound.push_back((arrives_at, None));
@@ -173,7 +175,7 @@ impl Link {
 if u32::from_be_bytes(*length) as usize == message.len()
 && fields(message).any(|(field, _)| field == WatchResponse::EVENTS));
             let frame = self.partial_frame.drain(..frame::HEADER_BYTES + parsed_frame.body.len());
-            if !(has_events && std::mem::take(drops_event)) {
+            if !(has_events && std::mem::take(should_drop_event)) {
                 forwarded_bytes.extend(frame);
             }
         }

@@ -1,4 +1,5 @@
-//! The invariants of a move. The oracle reads both clusters' histories after every step, and clients report what they see.
+//! Checks the invariants of a move. The oracle reads both clusters' histories after every step, and the clients report their
+//! results to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,10 +16,10 @@ pub type Change = (Vec<u8>, Option<Vec<u8>>);
 pub struct Oracle {
     /// The changes of each revision, as read from the first cluster that had the revision.
     history: BTreeMap<u64, Vec<Change>>,
-    /// The revision up to which the oracle has scanned each cluster. `loads` is the number of times that the target had loaded
-    /// the source's data at the last scan.
+    /// The revision up to which the oracle has scanned each cluster.
     scanned_revisions: [u64; 2],
-    loads: u64,
+    /// How often the target had loaded the source's data, as of the last scan.
+    load_count: u64,
     /// All values written so far. Each request writes a unique value.
     written_values: BTreeSet<Vec<u8>>,
     rejected_values: BTreeSet<Vec<u8>>,
@@ -34,8 +35,8 @@ impl Oracle {
         *self.counts.entry(label).or_default() += 1;
     }
 
-    /// Checks that both clusters have the same revisions, without gaps. This implies that at most one cluster accepted each
-    /// write.
+    /// Checks that both clusters have the same changes at each revision, and that neither skips a revision. This implies that at
+    /// most one cluster accepted each write.
     pub fn check(&mut self, clusters: &[SimCluster; 2]) -> Result<()> {
         let move_state = clusters[TARGET].newest_state().kv().move_state();
         let failure = move_state.verification.as_ref().and_then(|verification| verification.failure.as_ref());
@@ -48,13 +49,13 @@ impl Oracle {
             if side == TARGET && matches!(move_state.phase, Phase::None | Phase::Loading) {
                 continue;
             }
-            if side == TARGET && move_state.loads > self.loads {
+            if side == TARGET && move_state.loads > self.load_count {
                 let (old_revision, new_revision) = (self.scanned_revisions[TARGET], kv.revision());
                 ensure!(
                     new_revision >= old_revision,
                     "a reload has moved the target from revision {old_revision} back to {new_revision}"
                 );
-                self.loads = move_state.loads;
+                self.load_count = move_state.loads;
                 self.scanned_revisions[TARGET] = kv.compact_revision();
             }
             let scanned_revision = self.scanned_revisions[side].max(1);

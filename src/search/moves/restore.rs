@@ -1,5 +1,6 @@
-//! The last fault of each world: the source is restored from a backup while no mover observes it. The source then accepts other
-//! writes until its revision exceeds the target's. No switch may succeed before the data is reloaded.
+//! The last fault of each simulated world: the source cluster is restored from a backup while no mover is watching. The source
+//! then accepts other writes until its revision exceeds the target's. A switch must not succeed until the target has loaded the
+//! source's data again.
 
 use std::time::Duration;
 
@@ -13,13 +14,13 @@ use quorate_wire::etcd::rpc;
 use super::{Fault, SOURCE, SWITCH, TARGET, TIMEOUT, World, clients};
 use crate::cluster::{Cluster, INITIAL_NODES, Port};
 
-/// The reason why the mover misses the restore.
+/// The fault that keeps the mover from seeing the source while it is restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outage {
     LostLink,
     NewLeader,
     Restart,
-    /// The mover is suspended after it has checked the conditions for a switch.
+    /// The mover is suspended in the middle of a switch, after it has checked the conditions for switching.
     WithinSwitch,
 }
 
@@ -28,13 +29,14 @@ impl Outage {
 }
 
 impl World<'_> {
-    /// Runs the restore scenario. Requires the phase `Following` and stopped clients. The oracle is not used, because the two
-    /// histories diverge here.
+    /// Restores the source from a backup during `outage`, and checks that a switch loses none of its later writes. The move must
+    /// be in `Phase::Following`, and the clients must have stopped. The oracle is not used, because the two histories diverge
+    /// here.
     pub(super) fn restore_source(&mut self, outage: Outage) -> Result<()> {
         self.record(format!("restores with the outage {outage:?}"), ());
         let backup = self.clusters[SOURCE].back_up();
         self.put_on_source("before the restore")?;
-        self.wait_for("the copy of a write", None, |world| world.has_key("before the restore"))?;
+        self.wait_for("the copy of a write", None, |world| world.target_has_key("before the restore"))?;
 
         let leader = self.clusters[TARGET].leader().context("the target cluster has no leader")?;
         let kill_fault = |node| Fault::Kill { side: TARGET, node };
@@ -70,14 +72,14 @@ impl World<'_> {
         }
         for key in keys {
             ensure!(
-                self.has_key(key),
+                self.target_has_key(key),
                 "the switch has lost the key `{key}`, which the restored cluster had acknowledged"
             );
         }
         Ok(())
     }
 
-    fn has_key(&self, key: &str) -> bool {
+    fn target_has_key(&self, key: &str) -> bool {
         self.clusters[TARGET].newest_state().kv().read_view().record(key.as_bytes()).is_some()
     }
 
@@ -88,7 +90,8 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Repeats the command, if any, until the goal is reached.
+    /// Runs the simulation without clients until `is_reached` returns true. Sends `command`, if given, every 50 ms. `goal` is
+    /// used in the error message.
     fn wait_for(&mut self, goal: &str, command: Option<MoveCommand>, is_reached: impl Fn(&Self) -> bool) -> Result<()> {
         let deadline = self.now.plus(TIMEOUT);
         while !is_reached(self) {

@@ -1,4 +1,4 @@
-//! One connection of a generated client, from handshake to disconnect.
+//! One connection of a client that sends random requests, from the handshake to the disconnect.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ const RESPONSE_WAIT: Duration = Duration::from_millis(100);
 /// A client disconnects after receiving nothing for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(600);
 
-/// Determines the requests of a connection. A retry runs the same plan at another member.
+/// The parameters that determine all requests of a connection. A retry runs the same plan against another member.
 #[derive(Clone)]
 pub struct Plan {
     pub protocol: Protocol,
@@ -31,11 +31,11 @@ pub struct Plan {
 pub enum CloseMode {
     /// The client disconnects in the middle of its last request.
     MidRequest,
-    /// The client disconnects this long after its last requests.
+    /// The client disconnects this long after sending its last requests, whether or not the responses have arrived.
     AfterDelay(Duration),
     /// The client waits for all responses.
     Graceful,
-    /// The client stays connected until the `Owner` of the protected data has made changes that trigger the watches.
+    /// The client stays connected until `Owner::trigger_watches` has run, so that it receives any watch events.
     Watch,
 }
 
@@ -47,12 +47,13 @@ pub struct Connection {
     pub calls: Vec<String>,
     client: Box<dyn RandomClient>,
     rng: Rng,
-    /// The number of remaining socket writes. Each write carries a few requests.
+    /// The number of times that the client will still write to the socket. Each write carries several requests.
     writes_left: u64,
-    /// When the client last sent bytes, and when it last received any.
+    /// When the client last sent requests.
     sent_at: Duration,
     received_at: Duration,
-    /// The last bytes of the input, before and after decoding. The scanner needs them to find a secret that spans two reads.
+    /// The most recently received bytes, which the scanner needs to find a secret that spans two reads. `decoded_tail` holds the
+    /// same for the decoded responses.
     raw_tail: Vec<u8>,
     decoded_tail: Vec<u8>,
 }
@@ -91,7 +92,7 @@ impl Connection {
         self.client.response_counts()
     }
 
-    /// Reads and checks the server's output. Returns false if the connection has ended.
+    /// Reads the server's output, and fails if it contains a secret. Returns false if the connection has ended.
     pub fn read(&mut self, cluster: &mut dyn Cluster, scanner: &Scanner) -> Result<bool> {
         let Some(bytes) = cluster.receive(self.conn) else { return Ok(false) };
         if bytes.is_empty() {

@@ -1,4 +1,4 @@
-//! Counts what a search has covered.
+//! Counts the calls, responses and events of a permission search, to show what it has covered.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -9,19 +9,21 @@ use super::connection::{CloseMode, Connection};
 use super::protocols::Protocol;
 use super::roles::Role;
 
+/// The counts for one protocol and role.
 #[derive(Debug, Default, PartialEq)]
 struct Row {
     call_names: BTreeSet<String>,
-    sent: usize,
+    sent_calls: usize,
     accepted: u64,
     rejected: u64,
     connections: u64,
-    disconnects: u64,
+    /// The connections that the client closed without waiting for its responses.
+    aborts: u64,
 }
 
 #[derive(Debug, Default, PartialEq)]
 pub struct Coverage {
-    /// The names of all calls.
+    /// The names of all calls of each protocol. The search must send each of them at least once.
     pub all_calls: BTreeMap<Protocol, BTreeSet<String>>,
     rows: BTreeMap<(Protocol, Role), Row>,
     pub retries: u64,
@@ -34,11 +36,11 @@ pub struct Coverage {
 impl Coverage {
     pub fn record(&mut self, connection: Connection) {
         let row = self.rows.entry((connection.plan.protocol, connection.plan.role)).or_default();
-        row.sent += connection.calls.len();
+        row.sent_calls += connection.calls.len();
         row.accepted += connection.response_counts().accepted;
         row.rejected += connection.response_counts().rejected;
         row.connections += 1;
-        row.disconnects += u64::from(matches!(connection.close_mode, CloseMode::MidRequest | CloseMode::AfterDelay(_)));
+        row.aborts += u64::from(matches!(connection.close_mode, CloseMode::MidRequest | CloseMode::AfterDelay(_)));
         row.call_names.extend(connection.calls);
     }
 
@@ -59,12 +61,12 @@ impl Coverage {
 impl fmt::Display for Coverage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "protocol client         calls      sent  accepted  rejected connections   aborted")?;
-        for ((protocol, role), Row { call_names, sent, accepted, rejected, connections, disconnects }) in &self.rows {
+        for ((protocol, role), Row { call_names, sent_calls, accepted, rejected, connections, aborts }) in &self.rows {
             let calls = format!("{}/{}", call_names.len(), self.all_calls[protocol].len());
             let [protocol, role] = [format!("{protocol:?}"), format!("{role:?}")].map(|name| name.to_lowercase());
             writeln!(
                 f,
-                "{protocol:9}{role:10}{calls:>10}{sent:10}{accepted:10}{rejected:10}{connections:12}{disconnects:10}"
+                "{protocol:9}{role:10}{calls:>10}{sent_calls:10}{accepted:10}{rejected:10}{connections:12}{aborts:10}"
             )?;
         }
         let Coverage { retries, restarts, comparisons, protected_objects, expiries, .. } = self;

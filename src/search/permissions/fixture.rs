@@ -15,8 +15,8 @@ use super::roles::{
 use super::state::as_list;
 use crate::cluster::{INITIAL_NODES, Settings};
 
-/// Besides its zones, the tenant may read ACLs. It may also read the nodes on which the agent API registers the tenant's
-/// services.
+/// The tenant's Consul ACL rules in addition to those for its zones. It may read ACLs, and the nodes on which the agent API
+/// registers its services.
 const TENANT_RULES: &str = r#"
     acl = "read"
     node_prefix "ip-" { policy = "read" }
@@ -42,12 +42,13 @@ pub fn settings() -> Settings {
     Settings { doors_toml, files, peer_secret: format!("{SECRET}-between-members") }
 }
 
-/// The secret that objects of this name hold.
+/// The secret to store in an object with this name: `TENANT_SECRET` if the tenant may read the object, and `SECRET` otherwise.
 fn secret_of(name: &str) -> &'static str {
     if Role::Tenant.zones().iter().any(|(zone, _)| name.starts_with(zone)) { TENANT_SECRET } else { SECRET }
 }
 
-/// The names of keys and znodes, parents first. The first three sort just before and after the tenant's zone.
+/// The names of the protected keys and znodes, parents first. The first three sort directly before and after the tenant's zone,
+/// to catch errors at the bounds of a range.
 fn keys() -> Vec<String> {
     let names = ["ow", "owm", "owo", READ_ONLY_ZONE, "shared/a", PRIVATE_ZONE, "vault/a", "vault/a/b"];
     names.map(String::from).into_iter().chain([format!("{PRIVATE_ZONE}/{SECRET}")]).collect()
@@ -98,7 +99,7 @@ impl Owner<'_> {
         Ok(())
     }
 
-    /// Writes a secret into an etcd key.
+    /// Writes a secret to an etcd key, and attaches the key to `lease` unless that is 0.
     pub fn put(&mut self, key: &str, lease: u64) -> Result<()> {
         let put = json!({ "key": base64(key), "value": base64(secret_of(key)), "lease": lease.to_string() });
         self.etcd("kv/put", put).map(drop)
@@ -135,8 +136,8 @@ impl Owner<'_> {
             self.lock(zone, &format!("{zone}/lock"), "")?;
             let service = json!({ "Service": PRIVATE_ZONE, "IgnoreCheckIDs": [secret_of(zone)] });
             self.consul("POST", "query", json!({ "Name": zone, "Service": service }))?;
-            // Any caller can run a prepared query with its stored token. This query therefore selects a service without
-            // instances, so that running it reveals no secret.
+            // A prepared query runs with its stored token, whoever calls it. This query therefore selects a service without
+            // instances, so that running it legitimately reveals no secret.
             let (name, token) = (format!("{zone}-token"), Role::Owner.account().secret);
             let query = json!({ "Name": name, "Token": token, "Service": { "Service": "absent" } });
             self.consul("POST", "query", query)?;
@@ -154,7 +155,7 @@ impl Owner<'_> {
         self.consul("PUT", "catalog/register", registration).map(drop)
     }
 
-    /// Creates a Consul session and a key that is deleted when the session ends.
+    /// Creates a Consul session on `node`, and acquires `key` with it. The key is deleted when the session ends.
     pub fn lock(&mut self, node: &str, key: &str, ttl: &str) -> Result<()> {
         let secret = secret_of(node);
         let session = json!({ "Node": node, "Name": secret, "TTL": ttl, "Behavior": "delete", "NodeChecks": [] });
@@ -166,7 +167,7 @@ impl Owner<'_> {
     fn set_up_zk(&mut self) -> Result<()> {
         keys().iter().try_for_each(|name| self.create(name, false))?;
         [TENANT_ZONE, WORKLOAD_ZONE].iter().try_for_each(|name| self.create(name, false))?;
-        // Restrict the built-in znodes. As in ZooKeeper, they are open to all clients at first.
+        // Make the built-in znodes read-only for other clients. As in ZooKeeper, they initially allow everything to everyone.
         for path in ["/zookeeper/quota", "/zookeeper", "/"] {
             let mut record = zk_acl("");
             record.put_i32(-1);
@@ -203,7 +204,8 @@ impl Owner<'_> {
     }
 }
 
-/// Encodes the ACL of the znode `name`. If `name` is empty, the ACL lets all clients read.
+/// Encodes the ACL for the znode `name`: the owner has all permissions, and each role has those of its zones. If `name` is empty,
+/// all clients may also read.
 fn zk_acl(name: &str) -> Vec<u8> {
     let mut entries = vec![(ZK_ALL, "digest", digest(&Role::Owner.account()))];
     entries.extend(name.is_empty().then(|| (ZK_READ, "world", "anyone".into())));

@@ -16,50 +16,53 @@ use super::MEMBERS;
 use super::roles::Role;
 use crate::cluster::{Cluster, Conn, Port};
 
-/// The time limit for one attempt, and for all attempts of a request.
+/// The time limit for one attempt of a request. `REQUEST_TIMEOUT` limits all attempts together.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub const ZK_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The id of every ZooKeeper request of this client.
+/// The xid that the owner uses for all its ZooKeeper requests, so that it can recognize their responses.
 const XID: i32 = 0x0777_7777;
 
 pub struct Owner<'a> {
     pub cluster: &'a mut dyn Cluster,
     conns: BTreeMap<Port, Conn>,
-    /// The number of connections opened so far, which is used to choose members round-robin.
+    /// The number of connections opened so far. It selects the member for the next connection, round-robin.
     dial_count: usize,
-    etcd_token: String,
+    etcd_auth_header: String,
 }
 
 impl<'a> Owner<'a> {
     pub fn new(cluster: &'a mut dyn Cluster) -> Owner<'a> {
-        Owner { cluster, conns: BTreeMap::new(), dial_count: 0, etcd_token: String::new() }
+        Owner { cluster, conns: BTreeMap::new(), dial_count: 0, etcd_auth_header: String::new() }
     }
 
     /// Logs in at the etcd port.
     pub fn log_in(&mut self) -> Result<()> {
         let account = Role::Owner.account();
         let response = self.etcd("auth/authenticate", json!({ "name": account.name, "password": account.secret }))?;
-        self.etcd_token = format!("Authorization: {}\r\n", response["token"].as_str().unwrap_or_default());
+        self.etcd_auth_header = format!("Authorization: {}\r\n", response["token"].as_str().unwrap_or_default());
         Ok(())
     }
 
-    /// Calls the etcd gateway. `path` follows `/v3/`.
+    /// Calls etcd's HTTP gateway. `path` is the part of the URL path after `/v3/`.
     pub fn etcd(&mut self, path: &str, body: Value) -> Result<Value> {
-        self.http(Port::Etcd, &format_request("POST", &format!("/v3/{path}"), &self.etcd_token, &body.to_string()))
+        self.http(
+            Port::Etcd,
+            &format_request("POST", &format!("/v3/{path}"), &self.etcd_auth_header, &body.to_string()),
+        )
     }
 
-    /// Calls Consul's API. `path` follows `/v1/`.
+    /// Calls Consul's HTTP API. `path` is the part of the URL path after `/v1/`.
     pub fn consul(&mut self, method: &str, path: &str, body: Value) -> Result<Value> {
         let token_header = format!("X-Consul-Token: {}\r\n", Role::Owner.account().secret);
         let body = if body.is_null() { String::new() } else { body.to_string() };
         self.http(Port::Consul, &format_request(method, &format!("/v1/{path}"), &token_header, &body))
     }
 
-    /// Sends an HTTP request and returns the JSON response. Returns null if the object is missing, or if an earlier attempt has
-    /// already created it.
+    /// Sends an HTTP request and returns the JSON response. Returns JSON `null` for status 404, and for the error that an object
+    /// already exists, which a retried request can get.
     fn http(&mut self, port: Port, request: &str) -> Result<Value> {
         let result = self.exchange(port, &[], request.as_bytes(), |mut input| {
             let response = take_response(&mut input, 1 << 30).ok()??;
@@ -74,7 +77,8 @@ impl<'a> Owner<'a> {
         result.with_context(|| format!("the owner's request {} failed", request.lines().next().unwrap_or_default()))
     }
 
-    /// Sends a ZooKeeper request, whose record is `path` and then `rest`. Returns the response's record or its error code.
+    /// Sends a ZooKeeper request whose body is `path` followed by `rest`. The inner result is the response's body or its error
+    /// code.
     pub fn zk(&mut self, operation: i32, path: &str, rest: &[u8]) -> Result<Result<Vec<u8>, i32>> {
         let mut request = Vec::new();
         write_frame(&mut request, |out| {
@@ -103,7 +107,8 @@ impl<'a> Owner<'a> {
         }
     }
 
-    /// Sends a request until it succeeds. `parse` returns `None` while the response is incomplete.
+    /// Sends `request`, and retries at the next member until it succeeds or `REQUEST_TIMEOUT` has passed. `handshake` is sent
+    /// first on each new connection. `parse` must return `None` while the response is incomplete.
     fn exchange<T>(
         &mut self,
         port: Port,

@@ -23,7 +23,7 @@ pub enum Protocol {
     Consul,
     Dns,
     Admin,
-    /// A removed member at the peer port.
+    /// The peer port, to which a removed member sends requests.
     Peer,
 }
 
@@ -32,9 +32,9 @@ pub struct Profile {
     /// The protocol's relative share of the connections.
     pub weight: usize,
     pub ports: &'static [Port],
-    /// The realms whose objects supply the arguments of requests.
+    /// The realms from whose objects the arguments of requests are taken.
     pub realms: &'static [Realm],
-    /// The roles that can log in with the protocol.
+    /// The roles that this protocol's clients can have. Each connection picks one at random.
     pub roles: &'static [Role],
 }
 
@@ -57,7 +57,7 @@ impl Protocol {
         }
     }
 
-    /// Returns a client for a connection to `node`. `key` is the directory key of the removed member.
+    /// Returns a client for a connection to `node`. `key` is the removed member's signing key, which only `Protocol::Peer` uses.
     pub fn client(self, role: Role, node: u8, key: &Arc<DirKey>) -> Box<dyn RandomClient> {
         let account = role.account();
         match self {
@@ -79,7 +79,7 @@ impl Protocol {
     }
 }
 
-/// All requests of the admin port.
+/// The method and path of every request that the admin port serves.
 fn admin_calls() -> Vec<String> {
     let data_calls = StateView::page_names().map(|name| format!("GET /data/{name}"));
     let command_calls = COMMANDS.iter().map(|(name, ..)| format!("GET /commands/{name}"));

@@ -16,19 +16,19 @@ pub const PRIVATE_ZONE: &str = "vault";
 /// The zone of the well-behaved clients of the soak test `quorate-search attacks`.
 pub const WORKLOAD_ZONE: &str = "good";
 
-/// The owner changes objects with this word in their names while the search runs.
+/// Objects whose names contain this word are changed by the owner during the search, so they are not checked for changes.
 pub const VOLATILE: &str = "volatile";
 
-/// A lease id that counts as a secret. The search gives the generated clients the ids of all other leases.
+/// The id of a lease that is treated as a secret. The generated clients are given the ids of all other leases.
 pub const HIDDEN_LEASE: u64 = 0x51c3_9e47_d28b_6fa5;
 
 /// The password hash of ZooKeeper's super user in the configuration.
 pub const SUPER_DIGEST: &str = "Zm9yIHRoZSBzdXBlciB1c2VyISE=";
 
-/// No generated client may receive a text that starts with this prefix.
+/// The marker in every secret that no generated client may receive.
 pub const SECRET: &str = "5ec2e75ec2e7";
 
-/// Only the tenant may receive a text that starts with this prefix.
+/// The marker in every secret that the tenant may receive, but no other generated client.
 pub const TENANT_SECRET: &str = "5ba2ed5ba2ed";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,7 +57,7 @@ impl Role {
         Account { name: name.into(), secret: format!("7000000{}-0000-4000-8000-{suffix}", self as u8) }
     }
 
-    /// The zones that this role may read, and whether it may write them.
+    /// The zones that this role may read, each with a flag that says whether the role may also write to it.
     pub fn zones(self) -> &'static [(&'static str, bool)] {
         match self {
             Role::Tenant => &[(TENANT_ZONE, true), (READ_ONLY_ZONE, false)],
@@ -67,12 +67,13 @@ impl Role {
     }
 }
 
-/// Hashes a password with a fixed salt, which the scanner can search for, and the lowest cost, so that logins are fast.
+/// Hashes a password with bcrypt. The salt is fixed, so that `Scanner` can search for it. The cost factor is the lowest possible,
+/// so that logins are fast.
 pub fn password_hash(password: &str) -> String {
     bcrypt::hash_with_salt(password, 4, *b"a salt of search").expect("the cost is valid").to_string()
 }
 
-/// An account's id in ZooKeeper's scheme `digest`.
+/// The account's id in ZooKeeper's `digest` authentication scheme.
 pub fn digest(account: &Account) -> String {
     let login = format!("{}:{}", account.name, account.secret);
     String::from_utf8_lossy(&quorate_doors::zk::auth::digest(login.as_bytes())).into()

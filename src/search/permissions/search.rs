@@ -20,7 +20,7 @@ use super::secrets::Scanner;
 use super::state::{Realm, State};
 use crate::cluster::{Cluster, INITIAL_NODES, common_digest};
 
-/// How long the clients send requests between two checks.
+/// How long the clients send requests in one round, before the state is checked.
 const ROUND_DURATION: Duration = Duration::from_secs(1);
 
 /// The number of connections that send requests at the same time.
@@ -35,9 +35,9 @@ pub struct Search<'a> {
     rng: Rng,
     /// The protocols to pick from, each repeated according to its weight.
     protocols: Vec<Protocol>,
-    /// The scanners for clients without permissions, and for the tenant.
+    /// Two scanners: the first for clients without permissions, and the second for the tenant.
     scanners: [Scanner; 2],
-    removed_key: Arc<DirKey>,
+    removed_member_key: Arc<DirKey>,
     state: State,
     expiring_keys: Vec<ExpiringKey>,
     active_connections: Vec<Connection>,
@@ -49,19 +49,21 @@ pub struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    /// Sets up a new cluster. An empty `selected_protocols` means all protocols.
+    /// Prepares the search: creates the users and the protected data in `cluster`. If `selected_protocols` is empty, all
+    /// protocols are used.
     pub fn new(
         cluster: &'a mut dyn Cluster,
         coverage: &'a mut Coverage,
         seed: u64,
         selected_protocols: &[Protocol],
     ) -> Result<Search<'a>> {
-        let removed_key = cluster.dir_key(INITIAL_NODES)?;
+        let removed_member_key = cluster.dir_key(INITIAL_NODES)?;
         let mut protocols = Vec::new();
         for &protocol in if selected_protocols.is_empty() { Protocol::value_variants() } else { selected_protocols } {
             if protocol != Protocol::Admin || !cluster.is_simulated() {
                 protocols.extend(vec![protocol; protocol.profile().weight]);
-                let names = MEMBERS.map(|node| protocol.client(Role::Anonymous, node, &removed_key).call_names());
+                let names =
+                    MEMBERS.map(|node| protocol.client(Role::Anonymous, node, &removed_member_key).call_names());
                 coverage.all_calls.insert(protocol, names.into_iter().flatten().collect());
             }
         }
@@ -76,14 +78,14 @@ impl<'a> Search<'a> {
             [Realm::Kv, Realm::Catalog, Realm::Tree].map(|realm| ExpiringKey::new(&mut owner, realm, rng.next_u64()));
         let expiring_keys = expiring_keys.into_iter().collect::<Result<_, _>>()?;
         let state = State::read(&mut owner)?;
-        coverage.protected_objects = state.protected().len();
+        coverage.protected_objects = state.protected_contents().len();
         Ok(Search {
             owner,
             coverage,
             rng,
             protocols,
             scanners: [Role::Guest, Role::Tenant].map(Scanner::new),
-            removed_key,
+            removed_member_key,
             state,
             expiring_keys,
             active_connections: Vec::new(),
@@ -94,7 +96,7 @@ impl<'a> Search<'a> {
     }
 
     pub fn run_round(&mut self) -> Result<()> {
-        // Use longer rounds with real processes, because their checks take longer.
+        // Use longer rounds with real processes, because checking their state after each round takes longer.
         self.send_for(if self.owner.cluster.is_simulated() { ROUND_DURATION } else { 2 * ROUND_DURATION })?;
         self.rounds = self.rounds.wrapping_add(1);
         self.owner.trigger_watches(self.rounds)?;
@@ -157,7 +159,7 @@ impl<'a> Search<'a> {
         Plan { protocol, role, node: *rng.pick(&MEMBERS), dict, seed: rng.next_u64() }
     }
 
-    /// Sometimes repeats a connection's requests at the next member.
+    /// With a small probability, repeats the requests of a finished connection at the next member.
     fn retry(&mut self, plan: &Plan) {
         if self.rng.chance(0.15) {
             self.coverage.retries += 1;
@@ -166,7 +168,7 @@ impl<'a> Search<'a> {
     }
 
     fn open(&mut self, plan: Plan) {
-        let client = plan.protocol.client(plan.role, plan.node, &self.removed_key);
+        let client = plan.protocol.client(plan.role, plan.node, &self.removed_member_key);
         self.active_connections.push(Connection::open(self.owner.cluster, plan, client));
     }
 

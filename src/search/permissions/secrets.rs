@@ -1,4 +1,4 @@
-//! The planted secrets, and the scanner that finds them in responses.
+//! The scanner that looks for the fixture's secrets in responses.
 
 use anyhow::{Result, bail};
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -49,7 +49,7 @@ impl Scanner {
     }
 }
 
-/// Returns a secret verbatim, in hexadecimal, and in base64 at each of the three alignments.
+/// Returns the forms in which a secret can appear: verbatim, in hexadecimal, and in base64 at each of the three alignments.
 fn encodings(secret: &[u8]) -> Vec<Vec<u8>> {
     let hex: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
     let base64 = (0..3).map(|skip| BASE64_STANDARD.encode(secret[skip..].as_chunks::<3>().0.as_flattened()));

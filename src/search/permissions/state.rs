@@ -17,7 +17,8 @@ use super::roles::{HIDDEN_LEASE, TENANT_ZONE, VOLATILE, WORKLOAD_ZONE, base64};
 use super::secrets::Scanner;
 use crate::cluster::{INITIAL_NODES, Port};
 
-/// Consul's list endpoints: the path, the fields that identify a row, and the fields that determine its zone.
+/// Consul's list endpoints. Each entry has the path, the JSON fields that identify a row, and the fields that determine its
+/// `Zone`.
 const CONSUL_LISTS: &[(&str, &[&str], &[&str])] = &[
     ("kv/?recurse", &["Key", "Session"], &["Key"]),
     ("catalog/nodes", &["Node"], &["Node"]),
@@ -31,7 +32,8 @@ const CONSUL_LISTS: &[(&str, &[&str], &[&str])] = &[
     ("acl/roles", &["Name", "ID"], &[]),
 ];
 
-/// Longer names are not reused as arguments. The generators concatenate arguments, so names would otherwise grow without bound.
+/// Object names longer than this are not used as request arguments. The generators concatenate arguments to form new names, which
+/// would otherwise grow without bound.
 const ARGUMENT_BYTES_MAX: usize = 48;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,7 +47,7 @@ pub enum Realm {
 enum Zone {
     /// The object must never change.
     Protected,
-    /// The object may change without any request from a generated client.
+    /// The owner or the servers change the object during the search, so it is not checked.
     Volatile,
     /// The tenant may change the object.
     Tenant,
@@ -55,6 +57,7 @@ pub struct Object {
     realm: Realm,
     zone: Zone,
     names: Vec<String>,
+    /// The numbers that requests can use as arguments, such as lease ids, session ids and revisions.
     ids_and_revisions: Vec<u64>,
     content: String,
 }
@@ -80,7 +83,8 @@ fn as_text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// Classifies an object by its names. Returns `None` for the objects of `Role::Workload`, whose clients do their own checks.
+/// Returns the zone of an object with these names. Returns `None` for the objects of `Role::Workload`, whose clients check them
+/// on their own.
 fn zone_of(names: &[&str]) -> Option<Zone> {
     match names {
         _ if names.iter().any(|name| name.starts_with(TENANT_ZONE)) => Some(Zone::Tenant),
@@ -127,7 +131,8 @@ impl State {
         let members = owner.etcd("cluster/member/list", json!({ "linearizable": true }))?;
         let ids: Vec<u64> = as_list(&members["members"]).iter().map(|member| as_number(&member["ID"])).collect();
         self.add((Realm::Kv, "members"), Zone::Protected, &[], &ids, members["members"].to_string());
-        // Every change of a user or role raises the revision in `auth/status`. The read at revision 1 detects a compaction.
+        // The revision in `auth/status` rises with every change of a user or role. The read at revision 1 fails if a client has
+        // compacted the history.
         let users = owner.etcd("auth/user/list", json!({}))?;
         let users: Vec<&str> = as_list(&users["users"]).iter().map(as_text).collect();
         let content = json!([
@@ -164,8 +169,8 @@ impl State {
                 None => continue,
                 // As in Consul, a query without a name needs no permissions.
                 _ if kind == "query" && row["Name"] == "" && !is_template => Zone::Tenant,
-                // The servers themselves change the rows of host checks, of the removed member, of the `consul` service, and of
-                // the nodes that represent clients' hosts.
+                // These rows are changed by the servers themselves: the `serfHealth` checks, the removed member, the `consul`
+                // service, and the `ip-` nodes that represent the clients' hosts.
                 _ if row["CheckID"] == "serfHealth" || node == format!("node-{INITIAL_NODES}") => Zone::Volatile,
                 _ if row["ServiceID"] == "consul" && node.starts_with("node-") => Zone::Volatile,
                 _ if kind == "catalog/nodes" && node.starts_with("ip-") => Zone::Volatile,
@@ -200,14 +205,14 @@ impl State {
         Ok(())
     }
 
-    pub fn protected(&self) -> BTreeMap<&str, &str> {
+    pub fn protected_contents(&self) -> BTreeMap<&str, &str> {
         let protected = self.objects.iter().filter(|(_, object)| object.zone == Zone::Protected);
         protected.map(|(id, object)| (&id[..], &object.content[..])).collect()
     }
 
     /// Fails if a protected object was created, changed or deleted.
     pub fn compare(&self, previous_state: &State) -> Result<()> {
-        let (old, new) = (previous_state.protected(), self.protected());
+        let (old, new) = (previous_state.protected_contents(), self.protected_contents());
         let Some(id) = old.keys().chain(new.keys()).find(|id| old.get(*id) != new.get(*id)) else {
             return Ok(());
         };
@@ -215,21 +220,21 @@ impl State {
         Err(anyhow!("protected state has changed: {id}\n  before: {old}\n  after: {new}"))
     }
 
-    /// Whether a key or znode of this name exists.
+    /// Whether a key or znode with this name exists outside the tenant's zone.
     pub fn contains(&self, realm: Realm, name: &str) -> bool {
         let is_named =
             |object: &Object| object.names.first().is_some_and(|first| first.trim_start_matches('/') == name);
         self.objects.values().any(|object| object.realm == realm && object.zone != Zone::Tenant && is_named(object))
     }
 
-    /// Returns the id of an object that holds this value, if any.
+    /// Returns the id of an object whose content includes `value` in base64, if there is one.
     pub fn key_with_value(&self, value: &str) -> Option<&str> {
         let value = format!("\"{}\"", base64(value));
         self.objects.iter().find(|(_, object)| object.content.contains(&value)).map(|(id, _)| &id[..])
     }
 
-    /// Picks the arguments for one connection from only a few objects, so that related names and ids often appear in the same
-    /// request.
+    /// Builds the dictionary of request arguments for one connection. It draws on only a few objects, so that a request often
+    /// combines names and ids that belong together.
     pub fn random_dictionary(&self, realm: Realm, scanner: &Scanner, rng: &mut Rng) -> Dictionary {
         let mut dict = Dictionary::default();
         let mut names = Vec::new();

@@ -1,4 +1,4 @@
-//! The attacks. Each sends the same bytes on one new connection after another, and reads nothing.
+//! The attacks. Each attack opens connections at a fixed rate, sends the same bytes on each of them, and never reads a response.
 
 use std::collections::VecDeque;
 use std::io::Write;
@@ -60,8 +60,14 @@ impl Attack {
     }
 }
 
-/// Encodes a gRPC connection with `count` calls. `write_body` writes the frames that follow each call's headers.
-fn streams(token: &[u8], path: &str, count: usize, write_body: impl Fn(&mut GrpcClient, &mut Vec<u8>, u32)) -> Vec<u8> {
+/// Encodes the bytes that a client sends on a gRPC connection with `count` calls of the method `path`. `write_body` writes the
+/// frames that follow each call's headers.
+fn encode_streams(
+    token: &[u8],
+    path: &str,
+    count: usize,
+    write_body: impl Fn(&mut GrpcClient, &mut Vec<u8>, u32),
+) -> Vec<u8> {
     let (mut grpc, mut header) = (GrpcClient::default(), Vec::new());
     grpc.token = token.to_vec();
     hpack::put_header(&mut header, (0, b"grpc-encoding"), b"gzip");
@@ -77,15 +83,15 @@ fn streams(token: &[u8], path: &str, count: usize, write_body: impl Fn(&mut Grpc
     out
 }
 
-fn calls(token: &[u8], path: &str, count: usize, message: &[u8]) -> Vec<u8> {
-    streams(token, path, count, |grpc, out, stream| grpc.write_message(out, stream, message, true))
+fn encode_calls(token: &[u8], path: &str, count: usize, message: &[u8]) -> Vec<u8> {
+    encode_streams(token, path, count, |grpc, out, stream| grpc.write_message(out, stream, message, true))
 }
 
 fn compressed_calls(token: &[u8], path: &str, count: usize, message: &[u8]) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
     encoder.write_all(message).unwrap();
     let gzipped = encoder.finish().unwrap();
-    streams(token, path, count, |grpc, out, stream| {
+    encode_streams(token, path, count, |grpc, out, stream| {
         let flag_offset = out.len() + frame::HEADER_BYTES;
         grpc.write_message(out, stream, &gzipped, true);
         out[flag_offset] = 1;
@@ -115,17 +121,17 @@ pub fn all(token: &[u8]) -> Vec<Attack> {
     doors.into_iter().flat_map(to_attacks).collect()
 }
 
-/// The name, the rate and the bytes of each attack.
+/// For each attack: its name, its connections per second, and the bytes that it sends on each connection.
 type AttackSpecs = Vec<(&'static str, u32, Vec<u8>)>;
 
 fn etcd_attacks(token: &[u8]) -> AttackSpecs {
     let huge_value = vec![b'x'; (2 << 20) - 16];
-    let unfinished_messages = streams(b"", PUT, 60, |grpc, out, stream| {
+    let unfinished_messages = encode_streams(b"", PUT, 60, |grpc, out, stream| {
         grpc.write_message(out, stream, &vec![0; (2 << 20) - 5], false);
         out.truncate(out.len() - frame::HEADER_BYTES - frame::SIZE_MAX);
     });
     let watch = encode_pair(&encode_pair(&[b'w'; 1000], b""), b"");
-    let watch_requests = streams(token, "/etcdserverpb.Watch/Watch", 1, |grpc, out, stream| {
+    let watch_requests = encode_streams(token, "/etcdserverpb.Watch/Watch", 1, |grpc, out, stream| {
         (0..10_000).for_each(|_| grpc.write_message(out, stream, &watch, false));
     });
     let (key, range_end, sort_target) = ("big/".into(), "big0".into(), SortTarget::Mod.into());
@@ -133,13 +139,17 @@ fn etcd_attacks(token: &[u8]) -> AttackSpecs {
         RangeRequest { key, range_end, limit: 1, sort_target, ..RangeRequest::default() }.encode_to_vec();
     vec![
         ("huge login", 5, compressed_calls(b"", LOGIN, 1, &encode_pair(&huge_value, b""))),
-        ("long role name", 5, calls(token, "/etcdserverpb.Auth/RoleAdd", 1, &encode_pair(&huge_value[..33_000], b""))),
+        (
+            "long role name",
+            5,
+            encode_calls(token, "/etcdserverpb.Auth/RoleAdd", 1, &encode_pair(&huge_value[..33_000], b"")),
+        ),
         ("unfinished messages", 1, unfinished_messages),
         ("gzip", 1, compressed_calls(b"", PUT, 400, &encode_pair(b"k", &huge_value))),
-        ("new users", 1, calls(b"", USER_ADD, 1000, &encode_pair(b"user", b"password"))),
+        ("new users", 1, encode_calls(b"", USER_ADD, 1000, &encode_pair(b"user", b"password"))),
         ("etcd watches", 1, watch_requests),
-        ("unread ranges", 1, calls(token, RANGE, 1000, &encode_pair(b"big/0", b""))),
-        ("sorted ranges", 1, calls(token, RANGE, 24, &sorted_range)),
+        ("unread ranges", 1, encode_calls(token, RANGE, 1000, &encode_pair(b"big/0", b""))),
+        ("sorted ranges", 1, encode_calls(token, RANGE, 24, &sorted_range)),
     ]
 }
 

@@ -42,13 +42,13 @@ impl TestCluster {
         &mut self.members[id - 1]
     }
 
-    /// Creates each data directory by a separate run of the command, and starts the members.
+    /// Creates each member's data directory by running `quorate` with `args` once per member, and then starts the members.
     pub fn bootstrap(&mut self, args: &[&str]) {
         for member in &self.members {
             run_ok(&mut member.command(args));
         }
-        // Compare the members' first snapshots before the members start. If the snapshots differed, the members would never
-        // become ready, and the test would only time out.
+        // If the command has created initial snapshots, compare them now. Members with different snapshots would never become
+        // ready, and the test would fail with an unhelpful timeout.
         if args != ["format"] {
             let files = self.members.iter().flat_map(|member| fs::read_dir(&member.data).unwrap().flatten());
             let files = files.filter(|file| file.file_name().to_string_lossy().starts_with("snapshot-"));
@@ -67,7 +67,8 @@ impl TestCluster {
         ids.iter().for_each(|id| self.member(*id).kill());
     }
 
-    /// Adds a learner with an empty data directory. Node 1 must be a member.
+    /// Formats the data directory of node `id`, starts the node, and adds it to the cluster as a learner. Node 1 must be a
+    /// member.
     pub fn join(&mut self, id: usize) {
         let cluster_id = self.member(1).status()["cluster"].as_str().unwrap().to_owned();
         run_ok(&mut self.member(id).set("cluster", cluster_id).command(&["format", "--join"]));
@@ -88,7 +89,7 @@ impl TestCluster {
         metrics.lines().any(|line| line.starts_with("quorate_state_transfers_total") && !line.ends_with(" 0"))
     }
 
-    /// Repeats an attempt until it succeeds. Fails at once if a member has stopped on its own.
+    /// Calls `attempt` until it returns `Some`. Panics immediately if a member has exited unexpectedly.
     fn retry<T>(&mut self, description: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
         wait_for(&format!("{description} after {}", self.name), || {
             self.members.iter_mut().try_for_each(Server::check).expect(&self.name);
@@ -102,7 +103,7 @@ impl TestCluster {
         self.retry(call, || http::request(address, None, call, "Host: localhost\r\n", body)?.ok()).body
     }
 
-    /// Changes the catalog, the tree and the keys through one member.
+    /// Writes to the Consul catalog, the ZooKeeper tree and the key-value store through the member `id`.
     pub fn write(&mut self, id: usize) {
         let name = format!("n{}", self.rng.next_u64());
         let service = json!({ "Node": name, "Address": "192.0.2.1", "Service": { "Service": "web" } });

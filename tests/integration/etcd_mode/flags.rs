@@ -14,8 +14,8 @@ fn start_single(dir: &Path, extra_args: &[&str]) -> (Process, SocketAddr) {
     (process, member.client_addr)
 }
 
-/// Goal: with `--force-new-cluster`, the surviving member keeps its data and continues alone. Neither former members nor a
-/// restart with the flag still set disturb it.
+/// Checks that with `--force-new-cluster`, the surviving member keeps its data and continues alone under a new cluster id.
+/// Neither a former member nor a restart with the flag still set may disturb it.
 #[test]
 fn a_forced_cluster_has_the_data_and_a_new_identity() {
     let tmp = temp_dir();
@@ -104,8 +104,8 @@ fn enable_auth(addr: SocketAddr) -> impl Fn() -> String {
     move || call_auth("authenticate", root_login.clone())["token"].as_str().unwrap().to_owned()
 }
 
-/// Goal: a self-signed certificate (`openssl req -x509`) works as a client certificate if the trusted CA file contains it. It
-/// also works as the JWT key.
+/// Checks that a self-signed certificate (`openssl req -x509`) is accepted from a client only if the trusted CA file contains it.
+/// Such a certificate can also serve as the public key for JSON Web Tokens.
 #[test]
 fn self_signed_certificates_are_accepted_where_they_are_trusted() {
     let (tmp, member, tls_addr) = (temp_dir(), Member::new("a"), free_port());

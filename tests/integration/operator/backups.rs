@@ -1,4 +1,4 @@
-//! Tests of backups that continue when a member dies, and of point-in-time recovery.
+//! Tests of periodic backups, which must continue when a member dies, and of point-in-time recovery.
 
 use std::path::PathBuf;
 use std::time::SystemTime;
@@ -8,7 +8,7 @@ use quorate_wire::date;
 use super::*;
 
 /// The backup files in `folder`, oldest first.
-fn backups(folder: &Path) -> Vec<PathBuf> {
+fn backup_files(folder: &Path) -> Vec<PathBuf> {
     let files = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|file| file.path());
     let mut files: Vec<_> = files.filter(|file| file.extension().is_some_and(|end| end == "snapshot")).collect();
     files.sort();
@@ -26,15 +26,15 @@ fn backups_fail_over_to_another_member() {
     let _saver = Process::spawn(testkit::quorate(&["snapshot", "save"]).args(flags).stdout(Stdio::null()));
 
     cluster.set_step("waiting for the first backups");
-    let first_backup = wait_for("a backup", || backups(&folder).first().cloned());
+    let first_backup = wait_for("a backup", || backup_files(&folder).first().cloned());
     let await_newer_than =
-        |old: &PathBuf| wait_for("a newer backup", || backups(&folder).pop().filter(|last| last > old));
+        |old: &PathBuf| wait_for("a newer backup", || backup_files(&folder).pop().filter(|last| last > old));
     let backup_before_kill = await_newer_than(&first_backup);
     cluster.set_step(format!("killing node {queried_id}, which serves the backups"));
     cluster.kill(&[queried_id]);
     let backup_after_kill = await_newer_than(&await_newer_than(&backup_before_kill));
     assert!(run_ok(&["snapshot", "verify", path_str(&backup_after_kill)]).contains("intact"));
-    wait_until("old backups are removed", || backups(&folder).len() <= 2 && !first_backup.exists());
+    wait_until("old backups are removed", || backup_files(&folder).len() <= 2 && !first_backup.exists());
 
     cluster.set_step("piping a backup to a command");
     let copy = cluster.dir.join("copy");

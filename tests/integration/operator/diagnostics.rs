@@ -56,8 +56,8 @@ fn doctor_finds_problems_and_leaks_no_secrets() {
         assert!(!findings(&report, item).is_empty(), "nothing about {item}: {report:#}");
     }
     assert!(findings(&report, "ports")[0].starts_with("ok: the node listens at"), "{report:#}");
-    // Regression: another user cannot see which process has locked the data directory, so the node's own ports were reported as
-    // taken.
+    // Regression test: a different user cannot see which process has locked the data directory, and `doctor` used to report the
+    // node's own ports as taken in that case. A wrong `--data` has the same effect.
     let (_, report, _) = doctor(&cluster, &["--data", path_str(&cluster.dir.join("elsewhere"))]);
     assert!(findings(&report, "node")[0].starts_with("ok: node 1 runs here, as process"), "{report:#}");
     assert!(findings(&report, "ports")[0].starts_with("ok: the node listens at"), "{report:#}");
@@ -112,8 +112,8 @@ fn a_running_node_reloads_its_configuration() {
         |text: &str| http::admin(admin, "GET /status").is_some_and(|status| status.text().contains(text));
     let denied_response = || delete_plan(403);
     wait_for("a denied operation", denied_response);
-    // Applying this file would remove the permission settings. It also changes the admin address, so the node must reject the
-    // whole file.
+    // Applying this file would remove the settings for admin permissions. But it also changes the admin address, which
+    // a reload cannot do, so the node must reject the whole file.
     write_config_with_admin(free_port(), "");
     wait_until("the status reports the invalid file", || status_contains("changes the address"));
     denied_response().expect("operations are still refused");

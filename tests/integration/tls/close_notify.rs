@@ -1,4 +1,4 @@
-//! Clients that continue to send after they have closed their TLS session.
+//! Tests with clients that keep sending bytes after they have closed their TLS session.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Clients that fill the buffers of their TLS sessions.
+//! Tests that the buffers of TLS sessions count against the memory limit for clients.
 
 use super::*;
 
@@ -11,7 +11,7 @@ fn incomplete_handshakes_and_records_count_towards_the_memory_for_clients() {
     connect(&node, &authority.ca, Some(&credentials), TIMEOUT).unwrap();
     let (native, admin, config) =
         (node.address("native"), node.address("admin"), authority.client_config(Some(&credentials)));
-    // Build the start of a large handshake message that is never completed.
+    // A TLS record with the start of a large handshake message. The client never sends the end of the message.
     let mut record = vec![22, 3, 1, 0x40, 0, 1, 0, 0xff, 0];
     record.resize(5 + 0x4000, 0);
     let start_handshake = |_| {
@@ -22,7 +22,7 @@ fn incomplete_handshakes_and_records_count_towards_the_memory_for_clients() {
     };
     let streams = Vec::from_iter((0..100).map(start_handshake));
     connect(&node, &authority.ca, Some(&credentials), TIMEOUT).unwrap();
-    // Wait for less than the handshake timeout, so that only the memory limit can have closed a connection.
+    // Wait for less than the handshake timeout, so that a closed connection can only be due to the memory limit.
     let has_closed = |_| {
         std::thread::sleep(Duration::from_millis(100));
         streams.iter().any(is_closed)

@@ -1,11 +1,11 @@
-//! Certificates and revocation lists that are replaced while nodes are serving.
+//! Tests that replace certificates and revocation lists while the nodes are serving.
 
 use testkit::{Signal, signal, wait_until};
 
 use super::*;
 
-/// Overwrites the certificate file and then the key file of `target`.
-fn replace(target: &Credentials, source: &Credentials) {
+/// Overwrites the certificate file and then the key file of `target` with those of `source`.
+fn overwrite_credentials(target: &Credentials, source: &Credentials) {
     std::fs::copy(&source.cert, &target.cert).unwrap();
     std::fs::copy(&source.key, &target.key).unwrap();
 }
@@ -30,7 +30,7 @@ fn reloaded_files_apply_to_new_connections_and_invalid_files_are_ignored() {
     assert!(fetch_status().contains("CN=server"));
 
     // The node detects a new certificate without a signal.
-    replace(&server_cert, &next_cert);
+    overwrite_credentials(&server_cert, &next_cert);
     node.await_log("certificate of \"CN=next\"");
     let response = fetch_status();
     assert!(response.contains("CN=next") && !response.contains("CN=server"), "{response}");
@@ -46,7 +46,7 @@ fn reloaded_files_apply_to_new_connections_and_invalid_files_are_ignored() {
     connect_as(&ann_cert).unwrap();
     assert_all_served();
 
-    // A truncated file only causes a log line.
+    // The node logs an error for a truncated revocation list, and keeps using the previous list.
     std::fs::write(&crl, "-----BEGIN X509 CRL-----\nMIIB").unwrap();
     node.await_log("keeps using the previous files");
     assert!(node.log().lines().any(|line| line.contains("ERROR") && line.contains("crl.pem")), "{}", node.log());
@@ -77,6 +77,6 @@ fn a_member_with_a_revoked_certificate_is_disconnected_until_it_gets_a_new_one()
     wait_for("a write without the third node", || first_client.put(b"without", b"").ok());
     assert!(third_client.get(b"without").is_err(), "it still belongs to a majority");
 
-    replace(&credentials[2], &authority.issue_node("again", 3));
+    overwrite_credentials(&credentials[2], &authority.issue_node("again", 3));
     wait_for("the third node to rejoin", || third_client.get(b"without").ok().flatten());
 }

@@ -1,4 +1,4 @@
-//! The clients of the fuzz targets for the doors. The second half of the connections belongs to unauthenticated clients.
+//! The clients of the fuzz targets that test the doors. Connections 0 and 1 have credentials, and connections 2 and 3 have none.
 
 use quorate_base::Rng;
 use quorate_base::ports::{Datagrams, NetEvent};
@@ -11,8 +11,8 @@ use super::{ACTIONS, CONNECTIONS, Options, Record, Target, frames, split_once};
 use crate::fixture::MEMORY_BYTES;
 use crate::{Event, Node, Protocol};
 
-// The values of `Record::action`. Any other value sends a framed request and waits until the node is idle. `PIPELINE` sends such
-// a request without waiting.
+// The following constants are the values of `Record::action`. Any value without a constant sends a framed request and then waits
+// until the node is idle. `PIPELINE` sends a framed request without waiting.
 const PIPELINE: usize = 1;
 /// Sends the bytes without framing.
 const RAW: usize = 2;
@@ -25,21 +25,23 @@ const DATAGRAM: usize = 7;
 /// Sends a request several times at once.
 const REPEAT: usize = 8;
 const LARGE_WRITE: usize = 9;
-/// Sends gRPC with more headers, a WebSocket frame, a Consul snapshot, or a handshake that resumes a ZooKeeper session.
+/// Depending on the protocol, sends a gRPC call with extra headers, a WebSocket frame, a Consul snapshot, or a handshake that
+/// resumes a ZooKeeper session.
 const WRAPPED: usize = 10;
-/// Sends plain HTTP/2, requests an admin page of ZooKeeper, or responds to a probe or to a DNS query of the node.
+/// Depending on the protocol, sends an HTTP/2 request that is not gRPC, requests a ZooKeeper admin page, or responds to the
+/// node's health probe or DNS query.
 const AUXILIARY: usize = 11;
 /// Sends a request in two parts.
 const SPLIT: usize = 12;
-/// All stalled clients read again.
+/// Makes all stalled clients read their responses again.
 const RESUME_READING: usize = 13;
 
-/// The placeholder for the last token that etcd's gateway has issued.
+/// In a request, this text is replaced with the last token that etcd's gateway has issued.
 const TOKEN_PLACEHOLDER: &[u8] = b"$token";
-/// The placeholder for the number of a repetition.
+/// In a request sent by `REPEAT`, this text is replaced with a number that differs for each repetition.
 const COUNTER_PLACEHOLDER: &[u8] = b"$#";
 
-// These limits keep an execution short.
+// These limits apply to the totals of one input, and keep its execution short.
 const WAIT_MS_MAX: u32 = 70_000;
 const REPETITIONS_MAX: u8 = 80;
 const LARGE_BYTES_MAX: usize = 1200 << 10;
@@ -64,9 +66,9 @@ struct Clients {
     target: Target,
     server: Server,
     slots: [Option<u32>; CONNECTIONS],
-    /// The number of the current request.
+    /// The sequence number of the current request. Slots, stream ids and keys are derived from it.
     sequence: u32,
-    /// The ids that the node has sent: UUIDs, tokens, or session ids with their passwords.
+    /// The ids that the node has returned so far: UUIDs, tokens, or ZooKeeper session ids with their passwords.
     issued_ids: Vec<Vec<u8>>,
     wait_ms_left: u32,
     repetitions_left: u8,
@@ -89,7 +91,7 @@ pub fn run<'a>(target: Target, options: Options, records: impl Iterator<Item = R
     on_ready();
     for record in records {
         clients.read_responses();
-        clients.execute(Record { body: &clients.substitute(record.body), ..record });
+        clients.execute(Record { body: &clients.substitute_placeholders(record.body), ..record });
         if record.action != PIPELINE {
             clients.play(Event::Run { millis: 0 });
         }
@@ -103,12 +105,13 @@ pub fn run<'a>(target: Target, options: Options, records: impl Iterator<Item = R
 impl Clients {
     fn play(&mut self, event: Event) {
         self.server.node.play(event, |turn| {
-            assert!(turn.peak <= MEMORY_BYTES, "the {} stage exceeds the memory budget", turn.stage);
+            assert!(turn.peak_bytes <= MEMORY_BYTES, "the {} stage exceeds the memory budget", turn.stage);
             true
         });
     }
 
-    /// Returns the slot of an open connection. With `is_raw`, opens a new connection and omits the handshake.
+    /// Returns the slot of `connection`, and opens the connection if necessary. If `is_raw` is true, always opens a new
+    /// connection and omits the handshake.
     fn connect(&mut self, connection: usize, is_raw: bool) -> u32 {
         if let Some(slot) = self.slots[connection].filter(|slot| !is_raw && self.server.node.is_open(*slot)) {
             return slot;
@@ -148,7 +151,7 @@ impl Clients {
                 self.repetitions_left -= count;
                 self.sequence += u32::from(count);
                 let build_request = |sequence| {
-                    let body = replace(rest, COUNTER_PLACEHOLDER, format!("{sequence:02x}").as_bytes());
+                    let body = replace_first(rest, COUNTER_PLACEHOLDER, format!("{sequence:02x}").as_bytes());
                     frames::frame(protocol, sequence, &body)
                 };
                 Vec::from_iter((sequence..self.sequence).map(build_request)).concat()
@@ -180,7 +183,7 @@ impl Clients {
         self.play(Event::Bytes { slot, bytes });
     }
 
-    /// Sends `response` with the id of the node's last query.
+    /// Acts as the upstream DNS server: sends `response` to the node, prefixed with the id of the node's last query.
     fn respond_as_recursor(&mut self, response: &[u8]) {
         let Some((listener, query)) = self.server.node.ports.upstream_query.take() else { return };
         let mut datagrams = Datagrams::default();
@@ -213,22 +216,22 @@ impl Clients {
         self.issued_ids.iter().rev().cycle().nth(usize::from(age % 8)).map_or(&[], |value| value)
     }
 
-    fn substitute(&self, mut body: &[u8]) -> Vec<u8> {
+    fn substitute_placeholders(&self, mut body: &[u8]) -> Vec<u8> {
         let mut out = Vec::new();
         while let Some((prefix, [digit, rest @ ..])) = split_once(body, ID_PLACEHOLDER.as_bytes()) {
             out.extend([prefix, self.issued_id(*digit)].concat());
             body = rest;
         }
-        [out, replace(body, TOKEN_PLACEHOLDER, self.issued_id(0))].concat()
+        [out, replace_first(body, TOKEN_PLACEHOLDER, self.issued_id(0))].concat()
     }
 }
 
-fn replace(bytes: &[u8], old: &[u8], new: &[u8]) -> Vec<u8> {
+fn replace_first(bytes: &[u8], old: &[u8], new: &[u8]) -> Vec<u8> {
     split_once(bytes, old).map_or_else(|| bytes.into(), |(prefix, rest)| [prefix, new, rest].concat())
 }
 
 /// Generates a random record for the mutator to add, so that the fuzzer need not guess valid requests. For most `WRAPPED` and
-/// `AUXILIARY` actions it generates only one byte, and the corpus supplies real examples.
+/// `AUXILIARY` actions the body is only one byte, because the corpus already has real examples of these actions.
 pub fn random_record(target: Target, rng: &mut Rng) -> Vec<u8> {
     let connection = rng.below(CONNECTIONS as u64).min(rng.below(2 * CONNECTIONS as u64)) as usize;
     let action = if rng.chance(0.7) { rng.chance(0.2).into() } else { rng.below(ACTIONS as u64) as usize };

@@ -42,13 +42,13 @@ pub fn member(index: usize) -> Member {
     Member { key, ..Member::new(id, incarnation, Role::Voter, address(index).to_string()) }
 }
 
-fn params() -> Params {
+fn journal_params() -> Params {
     Params { segment_bytes: 128 << 10, header_slots: 12, ..Params::tiny() }
 }
 
 pub struct Process {
     pub core: CoreStages,
-    /// The requests that the peer port has passed to the admin port.
+    /// The requests for admin pages that the peer port has accepted and forwarded to the admin server.
     pub page_requests: Rx<(ConnId, AdminQuery)>,
     ports: MemoryPorts,
     channels: EdgeChannels,
@@ -59,9 +59,10 @@ pub struct Process {
 impl Process {
     fn start(index: usize, mut ports: MemoryPorts) -> Process {
         let opened_journal =
-            quorate_journal::open(&mut ports, &params(), ExpectedOwner::default(), 0).expect("an intact disk");
+            quorate_journal::open(&mut ports, &journal_params(), ExpectedOwner::default(), 0).expect("an intact disk");
         // Retain no batches below a snapshot, so that a member that lags behind the snapshot has to fetch the whole state.
-        let order = OrderLimits { retained_batches: 0, retained_bytes: 0, ..OrderLimits::from_params(&params()) };
+        let order =
+            OrderLimits { retained_batches: 0, retained_bytes: 0, ..OrderLimits::from_params(&journal_params()) };
         let tuning = Tuning { order, seed: index as u64, digest_interval: 4, cache_bytes: 1024, ..Tuning::default() };
         let (mut core, mut channels, admin) =
             CoreStages::new(ports.now, opened_journal, &mut ports, &tuning, 1).expect("an intact log");
@@ -116,20 +117,20 @@ impl Process {
     }
 }
 
-// The indexes of a connection's two ends. The `ConnId` at each end holds this index in its `generation`.
+// The indexes into `Connection::ends`. The `ConnId` of each end stores this index in its `generation` field.
 pub const CALLER: usize = 0;
 pub const CALLEE: usize = 1;
 
 #[derive(Default)]
 pub struct Connection {
-    /// The index of the process at each end, or `None` for an outsider. An outsider is a non-member that the fuzzer impersonates.
+    /// The index of the process at each end, or `None` for an outsider, which is a non-member played by the fuzzer.
     pub ends: [Option<usize>; 2],
     /// The bytes that the outsider has received.
     pub received_bytes: Vec<u8>,
     pub is_closed: bool,
 }
 
-/// Changes the bytes that one member sends to another. The cluster calls it for each send until it returns true.
+/// Modifies the bytes that one member sends to another. The cluster calls it for each send, and discards it once it returns true.
 pub type TamperFn = Box<dyn Fn(&mut Vec<u8>) -> bool>;
 
 #[derive(Default)]
@@ -148,8 +149,15 @@ impl Cluster {
             let mut ports = MemoryPorts::default();
             ports.now = now;
             ports.closed_conns = Some(Vec::new());
-            quorate_journal::format(&mut ports, CLUSTER, member_id(index), members.clone(), BootCount(0), &params())
-                .expect("an empty disk");
+            quorate_journal::format(
+                &mut ports,
+                CLUSTER,
+                member_id(index),
+                members.clone(),
+                BootCount(0),
+                &journal_params(),
+            )
+            .expect("an empty disk");
             Process::start(index, ports)
         };
         Cluster { processes: (0..size).map(start_process).collect(), now, ..Cluster::default() }
@@ -210,7 +218,7 @@ impl Cluster {
         }
     }
 
-    /// Carries out the network requests of a process. Returns whether there were any.
+    /// Carries out the dials, sends and closes that a process has requested. Returns whether there were any.
     fn transmit(&mut self, index: usize) -> bool {
         let ports = &mut self.processes[index].ports;
         let (dials, sends) = (std::mem::take(&mut ports.dials), std::mem::take(&mut ports.sends));
@@ -233,7 +241,7 @@ impl Cluster {
         is_busy
     }
 
-    /// Runs until the time has passed and all processes are idle.
+    /// Runs the cluster until `millis` milliseconds have passed and all processes are idle.
     pub fn run(&mut self, millis: u64) {
         let end = self.now.plus(Nanos::from_millis(millis));
         for _ in 0..ROUNDS_MAX {

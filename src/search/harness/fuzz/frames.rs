@@ -1,4 +1,4 @@
-//! Converts between framed protocol requests and the bodies of fuzz records, which omit the lengths.
+//! Converts between protocol requests and the bodies of fuzz records. A body is a request without its length fields.
 
 use quorate_base::Rng;
 use quorate_calls::{Dictionary, etcd};
@@ -26,7 +26,7 @@ const HTTP2_FRAME_BYTES: usize = 16 << 10;
 const END_OF_HEAD: &[u8] = b"\r\n\r\n";
 const CONTENT_LENGTH: &[u8] = b"\r\nContent-Length: ";
 
-/// Frames the body of record number `index` as a request.
+/// Turns a record's body into a request by adding the protocol's framing. For gRPC, `index` determines the stream id.
 pub fn frame(protocol: Protocol, index: u32, body: &[u8]) -> Vec<u8> {
     match protocol {
         Protocol::Native => [&((body.len() + 4).saturating_sub(HEADER_BYTES) as u32).to_le_bytes(), body].concat(),
@@ -40,8 +40,8 @@ pub fn frame(protocol: Protocol, index: u32, body: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Encodes a gRPC message as HTTP/2 frames. The first byte of `body` selects the method of a new call. If no method has that
-/// index, the byte selects the stream of an earlier request. `headers` has lines such as `name value`.
+/// Encodes a gRPC message as HTTP/2 frames. The first byte of `body` is an index into `METHODS`, and starts a new call. If the
+/// index is out of range, the message goes to the stream of an earlier request. `headers` has lines of the form `name value`.
 pub fn grpc_frames(index: u32, headers: &[u8], body: &[u8]) -> Vec<u8> {
     let (&selector, message) = body.split_first().unwrap_or((&0, &[]));
     let (mut out, mut stream, mut flags) = (Vec::new(), 2 * index - 1, 0);
@@ -91,7 +91,7 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Encodes a WebSocket frame whose mask is zero.
+/// Encodes a client's WebSocket frame. The masking key is zero, so the content stays unchanged.
 pub fn websocket_frame(opcode: u8, content: &[u8]) -> Vec<u8> {
     let [high, low] = (content.len() as u16).to_be_bytes();
     let length: &[u8] = if content.len() < 126 { &[0x80 | low] } else { &[0x80 | 126, high, low] };
@@ -113,7 +113,7 @@ pub fn restore_request(records: &[u8]) -> Vec<u8> {
     frame(Protocol::Consul, 0, &[head.into(), gzip(&archive)].concat())
 }
 
-/// Encodes a request that writes a value of this size below the key `a`.
+/// Encodes a request that writes a value of `size` bytes to the key `a/{sequence}`. The gateway and DNS get an empty request.
 pub fn large_write(protocol: Protocol, sequence: u32, size: usize) -> Vec<u8> {
     let (key, value, mut out) = (format!("a/{sequence}"), "v".repeat(size), Vec::new());
     match protocol {

@@ -1,4 +1,4 @@
-//! Frames and generates the messages of the peer port.
+//! Generates messages for the peer port, and adds their framing.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use super::cluster::{address, member, member_id};
 use super::{Options, Record, Target, clients};
 use crate::fixture::CLUSTER;
 
-/// The bytes of a message or a hello that come before the checksummed content.
+/// The size of the header of a message or a hello. The checksummed content follows it.
 const HEADER_BYTES: usize = 16;
 
 pub fn hello(from: usize, to: usize) -> Hello {
@@ -31,7 +31,7 @@ pub fn hello(from: usize, to: usize) -> Hello {
     }
 }
 
-/// Corrects the checksum of a hello.
+/// Returns a copy of an encoded hello whose checksum matches its content.
 pub fn with_checksum(hello: &[u8]) -> Vec<u8> {
     let mut out = hello.to_vec();
     if hello.len() > HEADER_BYTES {
@@ -40,7 +40,8 @@ pub fn with_checksum(hello: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Encodes a message from its fixed part and its batches, with a valid header.
+/// Builds a peer message with a valid header. `fixed_part` holds the message's encoded fields, and `batches` the log batches that
+/// follow them.
 pub fn frame(fixed_part: &[u8], batches: &[u8]) -> Vec<u8> {
     let content = [&(fixed_part.len() as u32).to_le_bytes(), fixed_part].concat();
     let length = ((4 + content.len() + batches.len()) as u32).to_le_bytes();
@@ -53,8 +54,8 @@ pub fn encode(message: &Msg) -> Vec<u8> {
     out
 }
 
-/// Returns a message with a valid batch that continues the receiver's log. `mode` selects the flags, the epoch and the kind of
-/// message.
+/// Returns a message with a valid batch that continues the receiver's log. Bits 0 to 2 of `mode` are the batch's flags, bit 3
+/// raises the epoch, and bit 4 selects `BatchResponse` instead of `Append`.
 pub fn next_batch(receiver: &Replica, mode: u8, commands: &[u8]) -> Msg {
     let (last_index, mut builder) = (receiver.last_index(), BatchBuilder::default());
     let (epoch, index) = (Epoch(receiver.promised().0 + u64::from(mode >> 3 & 1)), Index(last_index.0 + 1));
@@ -68,7 +69,7 @@ pub fn next_batch(receiver: &Replica, mode: u8, commands: &[u8]) -> Msg {
     Msg::Append(Append { epoch, commit: index, prev, needs_response: true, batches: vec![batch], ..Append::default() })
 }
 
-/// Returns a command that a door has logged for a random request.
+/// Runs a few random requests against a new node, and returns one of the last commands in its log. The result can be empty.
 pub fn random_command(rng: &mut Rng) -> Vec<u8> {
     let target = *rng.pick(&[Target::Native, Target::Zk, Target::Etcd, Target::Consul]);
     let records = [(); 4].map(|()| clients::random_record(target, rng));

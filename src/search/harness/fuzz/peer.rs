@@ -1,8 +1,8 @@
 //! The fuzz target for the peer port of a real cluster. The fuzzer plays either outsiders, which are not members, or a faulty
 //! member.
 //!
-//! An outsider must neither receive nor change the log or the state. The first half of the connections has the peer secret, and a
-//! key that belongs to no current member.
+//! An outsider must neither receive nor change the log or the state. The outsiders on connections 0 and 1 know the peer secret,
+//! and sign with a key that belongs to no current member. The other outsiders do not know the secret.
 //!
 //! A faulty member must not cause a panic. Consensus trusts a member's messages about its log and its votes, so the target
 //! decodes such messages but does not deliver them. It delivers all other messages.
@@ -27,32 +27,33 @@ const AS_MEMBER: u8 = 1;
 /// The cluster has a third member. If the fuzzer plays outsiders, that member is removed and the outsiders have its key.
 const THREE_MEMBERS: u8 = 2;
 
-// The values of `Record::action`. Any other value sends a message.
-/// A member submits a command. An outsider sends the command in a batch.
+// The following constants are the values of `Record::action`. Any value without a constant sends the record's body as a message.
+/// As a member, the fuzzer submits the body as a command. As an outsider, it sends the command inside a batch.
 const COMMAND: usize = 1;
 const RAW: usize = 2;
-/// An outsider opens a new connection with this hello.
+/// An outsider opens a new connection, and sends the record's body as its hello.
 const HANDSHAKE: usize = 3;
 const CLOSE: usize = 4;
 const WAIT: usize = 5;
-/// An outsider requests the member list or a page.
+/// An outsider requests the list of members or an admin page.
 const QUERY: usize = 6;
-/// An outsider responds to a member's hello with these bytes. A member changes the next part of a state transfer.
+/// As an outsider, the fuzzer answers a member's next hello with the record's body. As a member, it corrupts the next part of a
+/// state transfer.
 const TAMPER: usize = 7;
 const WRITE: usize = 8;
 const SNAPSHOT: usize = 9;
-const TRANSFER: usize = 10;
+const TRANSFER_LEADERSHIP: usize = 10;
 const RESTART: usize = 11;
 /// Isolates a member, or ends the isolation.
 const ISOLATE: usize = 12;
 
-/// The marker that separates a message from its batches in a record.
+/// In a record's body, this marker separates a message's fields from the batches that follow them.
 const BATCHES_MARKER: &[u8] = b"$batches";
 const WAIT_MS_MAX: u64 = 12_000;
 const RESTARTS_MAX: usize = 3;
 /// The limit on the heap growth of all members together, in bytes.
 const HEAP_GROWTH_MAX: isize = 64 << 20;
-/// The sizes of a callee's challenge and of a caller's signed response.
+/// The size of the challenge that the accepting side of a connection sends. `RESPONSE_BYTES` is the size of the signed response.
 const CHALLENGE_BYTES: usize = 72;
 const RESPONSE_BYTES: usize = 104;
 
@@ -60,11 +61,12 @@ const RESPONSE_BYTES: usize = 104;
 struct Execution {
     cluster: Cluster,
     slots: [Option<u32>; CONNECTIONS],
-    /// The connections that members have opened to an outsider with the secret, each with the offset of its next message.
-    accepted_offsets: BTreeMap<u32, usize>,
+    /// The connections that members have opened to an outsider, by slot. The value is the offset of the first message in the
+    /// received bytes that has not been checked yet.
+    unchecked_offsets: BTreeMap<u32, usize>,
     /// The bytes that the next member to connect to an outsider receives instead of a valid challenge.
     challenge: Option<Vec<u8>>,
-    /// Whether a member has sent a message that may legitimately stop the cluster, such as a command of a later release.
+    /// Whether the faulty member has sent something that may legitimately stop the cluster, such as a command of a later release.
     is_faulty: bool,
     waited_ms: u64,
     restarts: usize,
@@ -81,7 +83,7 @@ pub fn run<'a>(options: Options, records: impl Iterator<Item = Record<'a>>, on_r
             execution.check_agreement();
         }
     });
-    assert!(growth.peak <= HEAP_GROWTH_MAX, "the members have allocated {} bytes", growth.peak);
+    assert!(growth.peak_bytes <= HEAP_GROWTH_MAX, "the members have allocated {} bytes", growth.peak_bytes);
 }
 
 /// Whether the outsider on this connection knows the peer secret.
@@ -89,11 +91,11 @@ fn has_secret(connection: usize) -> bool {
     connection < CONNECTIONS / 2
 }
 
-fn position(process: &Process) -> (Epoch, Index) {
+fn log_position(process: &Process) -> (Epoch, Index) {
     (process.replica().promised(), process.replica().last_index())
 }
 
-/// Whether the receiver has to trust the sender's account of its log, its state or its votes.
+/// Whether the message makes claims about the sender's log, state or votes that the receiver has no way to verify.
 fn needs_trust(message: &Msg) -> bool {
     use Msg::*;
     let is_about_votes = matches!(message, Vote(_) | VoteResponse { .. });
@@ -151,7 +153,7 @@ impl Execution {
             WAIT => self.wait(argument),
             WRITE => process.write(argument.into()),
             SNAPSHOT => process.send_admin_request(AdminRequest::Snapshot),
-            TRANSFER => process.send_admin_request(AdminRequest::TransferLeadership(None)),
+            TRANSFER_LEADERSHIP => process.send_admin_request(AdminRequest::TransferLeadership(None)),
             RESTART if self.restarts < RESTARTS_MAX => {
                 self.restarts += 1;
                 self.cluster.restart(from);
@@ -189,12 +191,12 @@ impl Execution {
 
     fn act_as_outsider(&mut self, record: Record<'_>) {
         let (Record { connection, action, body }, (argument, rest)) = (record, record.argument());
-        if let WRITE | SNAPSHOT | TRANSFER | RESTART = action {
+        if let WRITE | SNAPSHOT | TRANSFER_LEADERSHIP | RESTART = action {
             self.act_as_member(record);
             self.check_agreement();
             return self.check_disclosure();
         }
-        let positions_before = Vec::from_iter(self.cluster.processes.iter().map(position));
+        let positions_before = Vec::from_iter(self.cluster.processes.iter().map(log_position));
         match action {
             WAIT => self.wait(argument),
             CLOSE => self.slots[connection].into_iter().for_each(|slot| self.cluster.close(slot)),
@@ -226,7 +228,7 @@ impl Execution {
             }
         }
         self.check_disclosure();
-        let positions_after = Vec::from_iter(self.cluster.processes.iter().map(position));
+        let positions_after = Vec::from_iter(self.cluster.processes.iter().map(log_position));
         assert_eq!(positions_before, positions_after, "an outsider has changed an epoch or a log");
     }
 
@@ -270,21 +272,22 @@ impl Execution {
         }
     }
 
-    /// Accepts the connections that members open to outsiders, and checks that they disclose only the membership.
+    /// Answers the hellos of members that have connected to an outsider, and checks that these members send only the membership.
+    /// Also checks that no outsider has reached the admin server.
     fn check_disclosure(&mut self) {
         for slot in self.cluster.open_slots(|ends| ends[CALLEE].is_none()) {
             let received_bytes = &self.cluster.connections[&slot].received_bytes;
-            if !self.accepted_offsets.contains_key(&slot)
+            if !self.unchecked_offsets.contains_key(&slot)
                 && let Ok(Some(Hello { nonce: Some(nonce), .. })) = Hello::decode(&mut &received_bytes[..])
             {
-                self.accepted_offsets.insert(slot, received_bytes.len() + RESPONSE_BYTES);
+                self.unchecked_offsets.insert(slot, received_bytes.len() + RESPONSE_BYTES);
                 let proof = SECRETS.prove(b"called", &[&CLUSTER.0.to_le_bytes(), &nonce, &[0; 32]]);
                 let challenge = self.challenge.take().unwrap_or([CHALLENGE_PREFIX, &[0; 32], &proof].concat());
                 self.cluster.deliver(slot, CALLER, &challenge);
             }
         }
         self.cluster.run(0);
-        for (slot, offset) in &mut self.accepted_offsets {
+        for (slot, offset) in &mut self.unchecked_offsets {
             let received_bytes = &self.cluster.connections[slot].received_bytes;
             let Some(mut rest) = received_bytes.get(*offset..) else { continue };
             while let Some(message) = Msg::decode(&mut rest).expect("members send valid messages") {
@@ -302,8 +305,8 @@ fn frame_record(body: &[u8]) -> Vec<u8> {
     frame(fixed_part, batches)
 }
 
-/// If `frames` begins with a part of a state transfer, corrupts that part and returns true. `offset` is a position in 256ths of
-/// the part's length. The bytes there are XORed with `mask`, or cut off if `mask` is empty.
+/// If `frames` begins with a `SnapshotPart`, corrupts its data and returns true. `offset` says where, in 256ths of the data's
+/// length. The bytes from there on are XORed with `mask`, or cut off if `mask` is empty.
 fn corrupt_part(frames: &mut Vec<u8>, offset: usize, mask: &[u8]) -> bool {
     let mut rest = &frames[..];
     let Ok(Some(mut message)) = Msg::decode(&mut rest) else { return false };
@@ -336,7 +339,8 @@ pub fn random_record(rng: &mut Rng) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    /// The third member stops but is not removed, so the leader sends the log to the outsider at that member's address.
+    /// Checks that the fuzz target detects a leaked log. The third member stops but is not removed, so the leader sends its log
+    /// to the outsider that takes over the member's address.
     #[test]
     #[should_panic(expected = "an outsider has received Append")]
     fn the_target_notices_a_disclosed_log() {

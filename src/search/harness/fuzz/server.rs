@@ -23,16 +23,16 @@ use super::{Options, Target};
 use crate::fixture::{CATALOG_REQUESTS, CLIENT_BYTES, CLUSTER, TOKEN, USER, consul_hooks, consul_put};
 use crate::{Event, Node, Protocol, Setup};
 
-// The bits of `Options`.
+// The following constants are the bits of `Options`.
 /// Access control is on.
 const AUTH_ENABLED: u8 = 1;
 /// ZooKeeper uses local sessions, etcd uses JSON Web Tokens, and Consul uses the default policy `allow`.
 const ALTERNATIVE_MODES: u8 = 2;
-/// The doors use their optional restrictions.
+/// The doors enable their optional restrictions, such as connection limits and quotas.
 const STRICT: u8 = 4;
 /// Queues and turns are so small that a few requests fill them.
 const SMALL_LIMITS: u8 = 8;
-/// The state has some keys.
+/// The node starts with about 20 keys.
 const POPULATED: u8 = 16;
 /// The authenticated clients have all permissions.
 const PRIVILEGED: u8 = 32;
@@ -42,12 +42,12 @@ const LOW_MEMORY: u8 = 64;
 const LEARNER: u8 = 128;
 
 pub const RECURSOR: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 53)), 53);
-/// The hash of the password `a`.
+/// The bcrypt hash of the password `a`.
 const PASSWORD_HASH: &str = "$2b$04$......................ab4uk7zdS0i/IlhKXBIf8klDpk4gLJu";
 const WALL_MS: u64 = 1_800_000_000_000;
 
 thread_local! {
-    /// The probes that wait for a response. A probe is a health check or a request to another datacenter.
+    /// The probes that wait for a response, oldest first. A probe is an outgoing health check or a request to another datacenter.
     static PROBES: RefCell<VecDeque<Probe>> = RefCell::default();
 }
 
@@ -129,8 +129,8 @@ impl Server {
         zk::pages::render(name, &self.stats, &self.zk_config, now.as_millis());
     }
 
-    /// Responds to the oldest probe in place of the remote host. `mode` selects the size of the response's parts and how the
-    /// response ends.
+    /// Plays the remote host, and responds to the oldest probe. The low two bits of `mode` select how the exchange ends, and the
+    /// other bits select the size of the chunks in which `response` arrives.
     pub fn respond_to_probe(&mut self, mode: u8, response: &[u8]) {
         let Some(mut probe) = PROBES.with_borrow_mut(VecDeque::pop_front) else { return };
         let (mut event, mut parts) = (probe::Event::Started, response.chunks(4096 >> (mode / 4 % 12)));

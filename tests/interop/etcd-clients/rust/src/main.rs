@@ -15,7 +15,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 macro_rules! ensure_eq {
     ($actual:expr, $expected:expr) => {
-        // A compared value may borrow from a temporary, which `match` keeps alive.
+        // Use `match` instead of `let`, because it keeps alive any temporaries that the compared values borrow from.
         match (&$actual, &$expected) {
             (actual, expected) if actual != expected => {
                 return Err(format!("line {}: {actual:?} came, not {expected:?}", line!()).into());
