@@ -13,8 +13,9 @@ use rustix::io::{Errno, pread, pwrite, pwritev};
 use super::{Completion, Request, RequestKind};
 use crate::waker::LoopWaker;
 
-/// The number of disk threads, which limits how many reads and writes run at once. Further jobs wait in a queue.
-const WORKER_COUNT: usize = 8;
+/// The number of disk threads, which limits how many reads and writes run at once. Further jobs wait in a queue. A checkpoint
+/// keeps up to eight writes in flight, so four threads remain for the log.
+const WORKER_COUNT: usize = 12;
 
 pub struct Job {
     pub fd: RawFd,
