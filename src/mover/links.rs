@@ -101,7 +101,7 @@ impl Link {
         const RESOURCE_EXHAUSTED: u8 = 8;
         let grpc = self.grpc.as_mut()?;
         let write_calls = self.calls.iter().filter(|(_, input)| input.borrow().is_write);
-        let response_sizes = write_calls.map(|(stream, _)| (grpc.buffered(*stream), *stream));
+        let response_sizes = write_calls.map(|(stream, _)| (grpc.buffered_bytes(*stream), *stream));
         if response_sizes.clone().map(|(bytes, _)| bytes).sum::<usize>() <= WRITE_RESPONSES_MAX {
             return None;
         }

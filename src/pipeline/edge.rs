@@ -255,7 +255,12 @@ impl Edge {
         }
         self.connections.update_gauges();
         let Connections { memory, pending, .. } = &self.connections;
-        memory.account.publish(memory.edge_id, memory.usage, pending.bytes(), self.channels.from_apply.size_bytes());
+        memory.account.publish(
+            memory.edge_id,
+            memory.usage,
+            pending.size_bytes(),
+            self.channels.from_apply.size_bytes(),
+        );
         let (watches, leases) = self.doors.gauges();
         self.connections.counters.native_watches.set(watches as u64);
         self.connections.counters.native_leases.set(leases as u64);
@@ -426,13 +431,13 @@ impl Edge {
     }
 
     fn complete_read(&mut self, tag: u64, response: ReadResult<'_>) {
-        let bytes_before = self.connections.pending.bytes();
+        let bytes_before = self.connections.pending.size_bytes();
         let Some(Requester { conn, token, started_at, consistency }) = self.connections.pending.complete_read(tag)
         else {
             return;
         };
         let reply_bytes = if let ReadResult::Reply(reply) = response { reply.len() } else { 0 };
-        self.connections.end_read(conn, tag, bytes_before - self.connections.pending.bytes(), reply_bytes);
+        self.connections.end_read(conn, tag, bytes_before - self.connections.pending.size_bytes(), reply_bytes);
         if matches!(response, ReadResult::Unconfirmed) {
             self.connections.log_timeout(conn, "no majority of the members has confirmed the read");
         }

@@ -186,9 +186,9 @@ pub enum ApplyIn {
         index: Index,
         root: Option<Arc<Root>>,
     },
-    /// Begin a checkpoint, unless one with an index greater than `above` has already begun.
+    /// Begin a checkpoint, unless one with an index greater than `newer_than` has already begun.
     Checkpoint {
-        above: Index,
+        newer_than: Index,
     },
     /// Freeze the state for a backup.
     Freeze(ResultSlot),

@@ -253,7 +253,7 @@ impl Replica {
                 let offer = SnapshotInstall::new(from, base, config, config_index);
                 self.on_snapshot_offer(now, epoch, is_leader, length, offer);
             }
-            Msg::SnapshotRequest { epoch, above } => self.on_snapshot_request(now, from, epoch, above),
+            Msg::SnapshotRequest { epoch, newer_than } => self.on_snapshot_request(now, from, epoch, newer_than),
             Msg::SnapshotPart { epoch, index, offset, bytes } => {
                 self.on_snapshot_part(now, from, epoch, index, offset, bytes)
             }

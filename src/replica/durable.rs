@@ -116,12 +116,12 @@ impl Replica {
             self.effects.push(Effect::Store(StoreIn::Fetch { request_id, from, bytes: 1 }));
         }
         let first_needed = if self.is_stateless() { Some(self.log.base().index) } else { lost_index };
-        if let Some(above) = first_needed.map(Index::prev) {
+        if let Some(newer_than) = first_needed.map(Index::prev) {
             let connected_peers: Vec<NodeId> =
                 self.peers.iter().filter(|peer| peer.is_connected).map(|peer| peer.id).collect();
             connected_peers
                 .into_iter()
-                .for_each(|id| self.send(id, Msg::SnapshotRequest { epoch: self.promised(), above }));
+                .for_each(|id| self.send(id, Msg::SnapshotRequest { epoch: self.promised(), newer_than }));
         }
     }
 

@@ -66,7 +66,7 @@ impl Replica {
         // node may have deleted the snapshot that it offered.
         if self.is_stateless() && !self.is_installing(now) {
             // Ask for a snapshot at or above the log's base. An older snapshot would leave a gap before the log.
-            self.send(from, Msg::SnapshotRequest { epoch, above: self.log.base().index.prev() });
+            self.send(from, Msg::SnapshotRequest { epoch, newer_than: self.log.base().index.prev() });
         }
         if self.disk.is_truncating() || self.is_installing(now) {
             // Append nothing for now. When the truncation or the snapshot installation completes, `report_log_end` tells the
@@ -114,7 +114,7 @@ impl Replica {
         let wait_time = self.space.reject_batch(now);
         let election_timeout = self.options.timing.election_timeout.0;
         if is_committed && self.space.should_request_snapshot(now, Nanos(4 * election_timeout)) {
-            self.send(leader, Msg::SnapshotRequest { epoch: self.promised(), above: self.commit });
+            self.send(leader, Msg::SnapshotRequest { epoch: self.promised(), newer_than: self.commit });
         }
         wait_time > Nanos(if is_committed { 12 } else { 2 } * election_timeout)
     }

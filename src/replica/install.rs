@@ -124,7 +124,7 @@ impl Replica {
         if length != DELTA_LENGTH {
             // The sender has only a snapshot file at this index. The request makes the sender write and offer a
             // checkpoint.
-            return self.send(from, Msg::SnapshotRequest { epoch: self.promised(), above: base });
+            return self.send(from, Msg::SnapshotRequest { epoch: self.promised(), newer_than: base });
         }
         if !self.snapshots.can_fetch(now, base) {
             return; // Ignoring the offer is safe, because the sender repeats it.
@@ -296,7 +296,7 @@ impl Replica {
             self.effects.push(Effect::DiscardSnapshot(base));
             self.snapshots.pause_fetching(now.plus(self.options.timing.election_timeout));
             // The sender may not know that its file is damaged, so request a newer snapshot.
-            self.send(install.from, Msg::SnapshotRequest { epoch: self.promised(), above: base });
+            self.send(install.from, Msg::SnapshotRequest { epoch: self.promised(), newer_than: base });
         } else {
             self.snapshots.remove(base);
             self.snapshots.on_state_lost();

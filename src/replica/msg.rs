@@ -154,11 +154,11 @@ pub enum Msg {
     TimeoutNow {
         epoch: Epoch,
     },
-    /// Requests a snapshot newer than `above`, even if the receiver could send batches instead. The sender has lost
+    /// Requests a snapshot newer than `newer_than`, even if the receiver could send batches instead. The sender has lost
     /// data, or its log is full.
     SnapshotRequest {
         epoch: Epoch,
-        above: Index,
+        newer_than: Index,
     },
     /// The sender follows this leader, but cannot append at the moment.
     HeartbeatResponse {
@@ -353,7 +353,7 @@ impl Msg {
             Msg::Expired { ids } => writer.u8(18).ids(ids),
             Msg::Digest { index, digest } => writer.u8(19).u64(index.0).u128(*digest),
             Msg::ShuttingDown => writer.u8(20),
-            Msg::SnapshotRequest { epoch, above } => writer.u8(22).u64(epoch.0).u64(above.0),
+            Msg::SnapshotRequest { epoch, newer_than } => writer.u8(22).u64(epoch.0).u64(newer_than.0),
             Msg::HeartbeatResponse { epoch, read_round, lease_ms } => {
                 writer.u8(21).u64(epoch.0).u64(*read_round).u32(*lease_ms)
             }
@@ -504,7 +504,7 @@ impl Msg {
             18 => Msg::Expired { ids: reader.ids()? },
             19 => Msg::Digest { index: reader.index()?, digest: reader.u128()? },
             20 => Msg::ShuttingDown,
-            22 => Msg::SnapshotRequest { epoch: reader.epoch()?, above: reader.index()? },
+            22 => Msg::SnapshotRequest { epoch: reader.epoch()?, newer_than: reader.index()? },
             21 => Msg::HeartbeatResponse { epoch: reader.epoch()?, read_round: reader.u64()?, lease_ms: reader.u32()? },
             23 => Msg::Membership {
                 epoch: reader.epoch()?,

@@ -246,11 +246,11 @@ impl Replica {
 
     /// Handles a request from a node that has lost its state or a batch. While there is no leader, any node may offer a
     /// snapshot, because snapshots hold only committed batches.
-    pub(super) fn on_snapshot_request(&mut self, now: Nanos, from: NodeId, epoch: Epoch, above: Index) {
+    pub(super) fn on_snapshot_request(&mut self, now: Nanos, from: NodeId, epoch: Epoch, newer_than: Index) {
         if self.leader().is_none() {
             let safe_index = self.retention.recyclable().max(self.log.base().index);
             let is_eligible = |snapshot: &Base| {
-                snapshot.index <= safe_index && snapshot.index > above && !self.log.may_hide_config(snapshot.index)
+                snapshot.index <= safe_index && snapshot.index > newer_than && !self.log.may_hide_config(snapshot.index)
             };
             if let Some(base) = self.snapshots.newest(is_eligible) {
                 self.send_snapshot_offer(from, base);
@@ -265,8 +265,8 @@ impl Replica {
         // other forever.
         let up_to = self.quorum_snapshot_index(Some(from));
         let newest_base = self.snapshots.newest(|snapshot| snapshot.index <= up_to);
-        let newest_base = newest_base.filter(|newest_base| newest_base.index > above);
-        if newest_base.is_none() && above.0 > 0 && self.is_leader() {
+        let newest_base = newest_base.filter(|newest_base| newest_base.index > newer_than);
+        if newest_base.is_none() && newer_than.0 > 0 && self.is_leader() {
             self.snapshots.request();
         }
         let Some(newest_base) = newest_base else { return }; // The follower will retry.

@@ -401,7 +401,7 @@ impl TlsState {
         self.connections.get(conn.slot as usize)?.as_deref().filter(|tls_conn| tls_conn.conn == conn)
     }
 
-    /// Removes a connection that has failed or ended in `state`.
+    /// Removes a failed or closed connection. `state` is its last state.
     fn remove(&mut self, conn: ConnId, state: ConnState) {
         self.connections[conn.slot as usize] = None;
         self.unauthenticated_peers.remove(conn);

@@ -198,7 +198,7 @@ fn random_message(rng: &mut Rng, sender: MemberId, promised: Epoch, last_index: 
         },
         10 => Msg::BatchRequest { index },
         11 => Msg::TimeoutNow { epoch },
-        12 => Msg::SnapshotRequest { epoch, above: Index(0) },
+        12 => Msg::SnapshotRequest { epoch, newer_than: Index(0) },
         13 => Msg::Expired { ids },
         14 => Msg::KeepAlives { ids },
         15 => Msg::Digest { index, digest: rng.next_u64().into() },

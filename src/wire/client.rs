@@ -175,7 +175,7 @@ impl GrpcClient {
     }
 
     /// The number of bytes received so far of a call's incomplete message.
-    pub fn buffered(&self, stream: u32) -> usize {
+    pub fn buffered_bytes(&self, stream: u32) -> usize {
         self.calls.get(&stream).map_or(0, |call| call.input.len())
     }
 

@@ -82,7 +82,7 @@ impl Connection {
             Connection::Native(client) => _ = client.put(key.as_bytes(), value.as_bytes())?,
             Connection::Etcd(client) => client.put(key.as_bytes(), value.as_bytes())?,
             Connection::Consul { socket, token } => {
-                let response = consul(socket, &format!("PUT /v1/kv/{key}"), token, value)?;
+                let response = call_consul(socket, &format!("PUT /v1/kv/{key}"), token, value)?;
                 ensure!(response.starts_with(b"true"), "the server did not write the key");
             }
             Connection::Zk { client, acl } => {
@@ -103,7 +103,7 @@ impl Connection {
             Connection::Native(client) => Ok(client.get(key.as_bytes())?.map(|kv| kv.value).unwrap_or_default()),
             Connection::Etcd(client) => client.get(key.as_bytes()),
             Connection::Consul { socket, token } => {
-                consul(socket, &format!("GET /v1/kv/{key}?raw&consistent"), token, "")
+                call_consul(socket, &format!("GET /v1/kv/{key}?raw&consistent"), token, "")
             }
             Connection::Zk { client, .. } => {
                 let path = format!("/{key}");
@@ -124,7 +124,7 @@ pub fn consul_request(call: &str, token: &str, body: &str) -> Vec<u8> {
     format!("{call} HTTP/1.1\r\nX-Consul-Token: {token}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).into()
 }
 
-fn consul(socket: &mut Socket, call: &str, token: &str, body: &str) -> Result<Vec<u8>> {
+fn call_consul(socket: &mut Socket, call: &str, token: &str, body: &str) -> Result<Vec<u8>> {
     socket.write_all(&consul_request(call, token, body))?;
     let (mut input, mut buffer) = (Vec::new(), [0; 4096]);
     loop {

@@ -377,7 +377,7 @@ impl PendingRequests {
     }
 
     /// The total size in bytes of the pending writes and reads.
-    pub fn bytes(&self) -> usize {
+    pub fn size_bytes(&self) -> usize {
         self.write_bytes + self.read_bytes
     }
 

@@ -153,7 +153,7 @@ impl WatchSet {
         self.entries.is_empty()
     }
 
-    pub fn bytes(&self) -> usize {
+    pub fn size_bytes(&self) -> usize {
         self.size_bytes
             + self.entries.capacity() * size_of::<(u64, Handle)>()
             + self.suspended_ids.capacity() * size_of::<u64>()

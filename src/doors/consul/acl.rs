@@ -62,7 +62,7 @@ pub fn put_record(
     if kind != AclKind::BindingRule {
         object.text(name_field, if kind == AclKind::Token { secret } else { grant.name });
     }
-    object.fields(grant.body);
+    object.raw_fields(grant.body);
     let mut linked_names = FieldReader(linked_names);
     for (name, ids) in [("Policies", grant.policies), ("Roles", grant.roles)] {
         let pairs = ids.as_chunks().0.iter().map(|id| (id, linked_names.text().unwrap_or_default()));

@@ -75,7 +75,9 @@ fn put_member(out: &mut Vec<u8>, context: &Context<'_>, member: &Member, state: 
     tags.texts(&[("role", "consul"), ("segment", ""), ("vsn", "2"), ("vsn_max", "3"), ("vsn_min", "2")]);
     tags.end();
     object.number("Status", status);
-    object.fields(r#""ProtocolMin":1,"ProtocolMax":5,"ProtocolCur":2,"DelegateMin":2,"DelegateMax":5,"DelegateCur":4"#);
+    object.raw_fields(
+        r#""ProtocolMin":1,"ProtocolMax":5,"ProtocolCur":2,"DelegateMin":2,"DelegateMax":5,"DelegateCur":4"#,
+    );
     object.end();
 }
 

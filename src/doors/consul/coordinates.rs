@@ -81,7 +81,7 @@ pub fn sort_by_distance(
 fn write_json(out: &mut Vec<u8>, coordinate: &Coordinate<'_>) {
     let mut object = ObjectWriter::begin(out);
     object.text("Node", coordinate.node);
-    object.fields(coordinate.body);
+    object.raw_fields(coordinate.body);
     object.end();
 }
 

@@ -20,7 +20,7 @@ fn put_event(out: &mut Vec<u8>, event: &Event<'_>, lamport_time: u64) {
     let mut object = ObjectWriter::begin(out);
     object.text("ID", &event.id.try_into().map(format_uuid).unwrap_or_default());
     object.text("Name", event.name);
-    object.fields(event.body);
+    object.raw_fields(event.body);
     object.text("NodeFilter", event.node);
     object.text("ServiceFilter", event.service);
     object.text("TagFilter", event.tag);

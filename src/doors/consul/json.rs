@@ -69,7 +69,7 @@ impl<'a> ObjectWriter<'a> {
     }
 
     /// Adds fields that are already encoded as JSON and separated by commas.
-    pub fn fields(&mut self, fields: &str) {
+    pub fn raw_fields(&mut self, fields: &str) {
         if fields.is_empty() {
             return;
         }

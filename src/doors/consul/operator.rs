@@ -121,7 +121,7 @@ pub fn autopilot(_: &Request, _: &Context<'_>, state: &State, reply: &mut Reply)
     let default_body = schema::normalize(schema::AUTOPILOT, &Map::new()).unwrap_or_default();
     let config = state.autopilot_config().unwrap_or(AutopilotConfig { create: 1, modify: 1, body: &default_body });
     let mut object = ObjectWriter::begin(&mut reply.body);
-    object.fields(config.body);
+    object.raw_fields(config.body);
     object.end_with_indexes(config.create, config.modify);
     Ok(Progress::Done)
 }

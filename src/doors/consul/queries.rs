@@ -34,7 +34,7 @@ pub fn get(request: &Request, context: &Context<'_>, state: &State, reply: &mut 
         query_permissions::redact_token(context, &mut prepared_query.body);
         let mut object = ObjectWriter::begin(&mut reply.body);
         prepared_query.put(object.field("Query"));
-        object.fields(META);
+        object.raw_fields(META);
         object.end();
         return Ok(Progress::Done);
     }

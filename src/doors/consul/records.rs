@@ -40,7 +40,7 @@ pub fn put_node(out: &mut Vec<u8>, node: &Node<'_>) {
     object.text("ID", node.id);
     object.text("Node", node.name);
     object.text("Address", node.address);
-    object.fields(node.body);
+    object.raw_fields(node.body);
     object.end_with_indexes(node.create, node.modify);
 }
 
@@ -49,7 +49,7 @@ pub fn put_service(out: &mut Vec<u8>, service: &Service<'_>) {
     object.text("ID", service.id);
     object.text("Service", service.name);
     object.raw("Tags", service.tags);
-    object.fields(service.body);
+    object.raw_fields(service.body);
     object.end_with_indexes(service.create, service.modify);
 }
 
@@ -64,7 +64,7 @@ pub fn put_check(out: &mut Vec<u8>, node: &str, check: &Check<'_>, service: &Ser
     object.text("ServiceID", check.service);
     object.text("ServiceName", service.name);
     object.raw("ServiceTags", if service.tags.is_empty() { "[]" } else { service.tags });
-    object.fields(check.body);
+    object.raw_fields(check.body);
     object.end_with_indexes(check.create, check.modify);
 }
 
@@ -72,7 +72,7 @@ pub fn put_session(out: &mut Vec<u8>, id: &[u8; 16], session: &Session<'_>) {
     let mut object = ObjectWriter::begin(out);
     object.text("ID", &format_uuid(id));
     object.text("Node", session.node);
-    object.fields(session.body);
+    object.raw_fields(session.body);
     object.end_with_indexes(session.create, session.modify);
 }
 
@@ -113,7 +113,7 @@ pub fn put_query(out: &mut Vec<u8>, id: &Id, query: &Query<'_>) {
     let mut object = ObjectWriter::begin(out);
     object.text("ID", &format_uuid(id));
     object.text("Name", query.name);
-    object.fields(query.body);
+    object.raw_fields(query.body);
     object.end_with_indexes(query.create, query.modify);
 }
 

@@ -126,7 +126,7 @@ impl Door for Native {
     fn memory_usage(&self, session: &mut Session, _conn: ConnId) -> Usage {
         // Each lease has an entry in both `session.leases` and `lease_holders`.
         let lease_bytes = session.leases.len() * 3 * size_of::<(u64, ConnId)>();
-        Usage { watches: session.watch_set.bytes() + lease_bytes, ..Usage::default() }
+        Usage { watches: session.watch_set.size_bytes() + lease_bytes, ..Usage::default() }
     }
 
     fn on_closed(&mut self, session: &mut Session, conn: ConnId) {

@@ -31,7 +31,7 @@ impl Apply {
             ApplyIn::Load { base, root, is_local } => self.load(base, root, is_local),
             ApplyIn::PagesBytes { request_id, bytes } => self.on_pages_read(request_id, &bytes),
             ApplyIn::SnapshotSealed { index, root } => self.on_sealed(index, root),
-            ApplyIn::Checkpoint { above } => self.checkpointer.request(above),
+            ApplyIn::Checkpoint { newer_than } => self.checkpointer.request(newer_than),
             ApplyIn::Freeze(result_slot) => self.pending_backups.push(result_slot),
             ApplyIn::ExtentWritten { index } => {
                 self.checkpointer.on_written(index);

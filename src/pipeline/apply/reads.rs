@@ -240,7 +240,9 @@ impl Apply {
                 let view = is_long.then(|| self.machine.tree_view(item.realm, query, self.read_records_per_turn));
                 // This turn may visit no more records, so the next iteration ends the loop.
                 let Some(view) = view.flatten() else { continue };
-                bytes.truncate(self.reads.budget.resume.as_ref().map_or(bytes.len(), |position| position.start));
+                bytes.truncate(
+                    self.reads.budget.resume.as_ref().map_or(bytes.len(), |position| position.response_offset),
+                );
                 bytes.extend_from_slice(query);
                 self.reads.issued_views.add(&self.machine, item.realm, &view);
                 tree_views.push((item.tag, view));
@@ -277,7 +279,7 @@ impl Apply {
     pub(super) fn restart_read(&mut self) {
         self.reads.issued_views.on_state_replaced();
         if let Some(position) = self.reads.budget.resume.take() {
-            self.reads.responses.bytes.truncate(position.start);
+            self.reads.responses.bytes.truncate(position.response_offset);
         }
     }
 

@@ -119,9 +119,9 @@ impl Checkpointer {
         self.log_bytes_at_completion = 0;
     }
 
-    /// Requests a checkpoint, unless a checkpoint with an index greater than `above` has already begun.
-    pub fn request(&mut self, above: Index) {
-        if self.newest_index.max(self.active_index().unwrap_or_default()) <= above {
+    /// Requests a checkpoint, unless a checkpoint with an index greater than `newer_than` has already begun.
+    pub fn request(&mut self, newer_than: Index) {
+        if self.newest_index.max(self.active_index().unwrap_or_default()) <= newer_than {
             self.is_requested = true;
             self.not_before = Nanos(0);
         }

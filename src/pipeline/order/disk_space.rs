@@ -52,7 +52,7 @@ impl SpaceMonitor {
         self.is_log_full && now >= self.leadership_transfer_at
     }
 
-    /// Leader only: whether too few nodes have space for new files to form a majority.
+    /// Leader only: whether fewer than a majority of the nodes have space for new files.
     pub fn is_exhausted(&self) -> bool {
         self.quorum_capacity == 0
     }

@@ -175,9 +175,9 @@ impl Order {
         self.forward_damage_reports();
         self.raise_level(now);
         if self.snapshots.is_due(&self.limits)
-            && let Some(above) = self.snapshots.request_checkpoint_once()
+            && let Some(newer_than) = self.snapshots.request_checkpoint_once()
         {
-            self.send_to_apply(ApplyIn::Checkpoint { above });
+            self.send_to_apply(ApplyIn::Checkpoint { newer_than });
         }
         let (lagging_floor, transfer_floor) = self.snapshots.compaction_floors(&self.limits);
         self.replica.set_retention_floors(lagging_floor, transfer_floor);

@@ -25,7 +25,7 @@ impl Order {
         self.shutdown = Some(Shutdown { started_at: now, checkpoint_target });
         if let Some(index) = checkpoint_target {
             self.send_to_store(StoreIn::Unthrottle { index: None });
-            self.send_to_apply(ApplyIn::Checkpoint { above: index.prev() });
+            self.send_to_apply(ApplyIn::Checkpoint { newer_than: index.prev() });
         }
         if self.replica.is_leader()
             && let Some(transferee) = self.replica.best_transferee()

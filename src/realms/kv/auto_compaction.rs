@@ -113,7 +113,7 @@ mod tests {
         results
     }
 
-    /// As in etcd 3.7, a compaction by age keeps the history of at least the configured period, and of at most six minutes more.
+    /// As in etcd 3.7, periodic compaction keeps the history for the configured period, plus up to six minutes.
     #[test]
     fn history_is_kept_for_the_configured_retention() {
         let ten_minute_schedule = compactions(Retention::Period(10 * MINUTE), 41);

@@ -133,7 +133,7 @@ pub(super) fn write_failed(part_count: i32, failed_index: i32, err: i32, path: &
 /// opcodes. All other creates report `CREATE2`, whose result includes a `Stat`.
 pub fn result_opcode(change: &Change<'_>) -> i32 {
     match change {
-        // A plain `create` with container or TTL flags responds like `createContainer` or `createTTL`.
+        // Flags from 4 on mean a container or a TTL. Such a `create` responds with `CREATE2`, as `createContainer` does.
         Change::Create(create) if create.op == op::CREATE && create.flags < 4 => op::CREATE,
         Change::Create(create) if create.op == op::CREATE_IF_NOT_EXISTS => create.op,
         Change::Create(_) => op::CREATE2,

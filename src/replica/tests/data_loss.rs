@@ -24,7 +24,7 @@ fn without_a_leader_any_node_offers_a_snapshot() {
     sender.on_snapshot_saved(Nanos(1), base);
     sender.retention.on_leader_report(base.index, Index(0));
     sent_messages(&mut sender);
-    sender.on_message(Nanos(1), NODE_1, Msg::SnapshotRequest { epoch: Epoch(1), above: Index(0) });
+    sender.on_message(Nanos(1), NODE_1, Msg::SnapshotRequest { epoch: Epoch(1), newer_than: Index(0) });
     let offers = sent_messages(&mut sender);
     let offer = offers.into_iter().find(|msg| matches!(msg, Msg::SnapshotOffer { is_leader: false, .. })).unwrap();
 
@@ -141,7 +141,8 @@ fn unloadable_snapshot_is_requested_again() {
     assert!(requests_snapshot(&mut node));
 }
 
-/// Creates voter `id` of three, whose log has `slots` after the index `base`. If `base` is not 0, the snapshot at `base` is lost.
+/// Creates one replica of a cluster with three voters. `slots` has the state of each log slot after `base`. If `base` is not 0,
+/// the snapshot at `base` is lost.
 fn replica_with_losses(id: u8, base: usize, slots: &[SlotState]) -> Replica {
     let batches = batch_chain(8);
     let headers = batches[base..].iter().map(|batch| Some(*batch.header())).zip(slots.iter().copied()).collect();
@@ -243,6 +244,7 @@ fn minority_does_not_report_election_deadlock() {
 fn a_replacement_snapshot_must_reach_the_start_of_the_log() {
     let mut node = replica_with_losses(1, 4, &[SlotState::Present; 4]);
     node.on_tick(node.deadline());
-    let requested_index = |msg: &Msg| if let Msg::SnapshotRequest { above, .. } = msg { Some(*above) } else { None };
+    let requested_index =
+        |msg: &Msg| if let Msg::SnapshotRequest { newer_than, .. } = msg { Some(*newer_than) } else { None };
     assert_eq!(sent_messages(&mut node).iter().find_map(requested_index), Some(Index(3)));
 }

@@ -59,8 +59,7 @@ fn offer_of_a_snapshot_file_triggers_a_checkpoint_request() {
     let (epoch, config) = (Epoch(1), Membership::with_voters(3));
     let offer = Msg::SnapshotOffer { epoch, is_leader: true, base, length: 4096, config, config_index: Index(0) };
     node.on_message(Nanos(2), NODE_1, offer);
-    let is_request =
-        |effect| matches!(effect, Effect::Send { msg: Msg::SnapshotRequest { above, .. }, .. } if above == base.index);
+    let is_request = |effect| matches!(effect, Effect::Send { msg: Msg::SnapshotRequest { newer_than, .. }, .. } if newer_than == base.index);
     assert!(node.poll_effects().any(is_request) && node.install.is_none());
 }
 

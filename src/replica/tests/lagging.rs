@@ -65,7 +65,7 @@ fn a_follower_has_one_timeout_to_fetch_a_requested_snapshot() {
     node.peers[peer_index].progress_at = Nanos(0);
     node.peers[peer_index].match_index = Index(1);
     let epoch = node.promised();
-    node.on_message(now, from, Msg::SnapshotRequest { epoch, above: Index(0) });
+    node.on_message(now, from, Msg::SnapshotRequest { epoch, newer_than: Index(0) });
     assert_eq!(node.peers[peer_index].mode, ReplicationMode::Snapshot(Index(20)));
     node.on_message(now, from, append_response(epoch, 0, Index(1)));
     assert_eq!(node.peers[peer_index].mode, ReplicationMode::Snapshot(Index(20)), "the offer stands");

@@ -28,7 +28,7 @@ pub const SUPER_DIGEST: &str = "Zm9yIHRoZSBzdXBlciB1c2VyISE=";
 /// The marker in every secret that no generated client may receive.
 pub const SECRET: &str = "5ec2e75ec2e7";
 
-/// The marker in every secret that the tenant may receive, but no other generated client.
+/// The marker in every secret that the tenant may receive. No other generated client may receive it.
 pub const TENANT_SECRET: &str = "5ba2ed5ba2ed";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

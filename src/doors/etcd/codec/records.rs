@@ -20,7 +20,7 @@ impl Header {
     }
 
     /// Builds the `header` field of a response that prost encodes. `revision` is the store's revision.
-    pub fn to_message(&self, revision: u64) -> Option<ResponseHeader> {
+    pub fn to_message(self, revision: u64) -> Option<ResponseHeader> {
         Some(ResponseHeader { cluster_id: self.cluster, member_id: self.member, revision, raft_term: self.term })
     }
 

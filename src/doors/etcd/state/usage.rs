@@ -40,7 +40,7 @@ impl Session {
                 + watches.buffered_bytes
                 + watches.deferred_responses.capacity() * size_of::<DeferredResponse>(),
             // Each watch has entries in two B-trees whose nodes may be half empty, so estimate three times the size of its state.
-            watches: self.watch_set.bytes() + watches.by_number.len() * 3 * size_of::<WatchState>(),
+            watches: self.watch_set.size_bytes() + watches.by_number.len() * 3 * size_of::<WatchState>(),
             blocking_queries: 0,
         }
     }

@@ -110,7 +110,7 @@ impl CheckpointWriter {
         };
     }
 
-    /// Removes all index entries of the tables that are rewritten in full.
+    /// Removes up to `RETIRES_PER_STEP` index entries of the next table that is rewritten in full, from table `position` on.
     pub(super) fn retire_replaced(&mut self, position: usize, checkpoint: &mut CheckpointIndex) -> WriteStep {
         let is_replaced = |&position: &usize| !checkpoint.saved_generations.contains_key(&self.tables[position].0);
         let Some(position) = (position..self.tables.len()).find(is_replaced) else {
