@@ -96,7 +96,7 @@ pub enum ErrorCode {
     UnknownKind = ERROR_CODE_BASE + 1,
     #[error("the outcome is unknown; retry the request in its session, or read the data")]
     UnknownOutcome = ERROR_CODE_BASE + 2,
-    #[error("no quorum confirmed the read in time; try again")]
+    #[error("no quorum confirmed the request in time, and it had no effect; try again")]
     Unconfirmed = ERROR_CODE_BASE + 3,
     #[error("too many watches on this connection or server; cancel some")]
     TooManyWatches = ERROR_CODE_BASE + 4,

@@ -31,6 +31,8 @@ struct ClientSlot {
     handshake_at: Nanos,
     /// The client sends nothing before this time.
     silent_until: Nanos,
+    /// Whether the client ends its silence just before its session expires, so that its handshake races with the expiry.
+    races_expiry: bool,
 }
 
 impl ClientSlot {
@@ -82,6 +84,7 @@ impl SessionClients {
             socket: ClientSocket::new(session_client_id(index)),
             handshake_at: Nanos(0),
             silent_until: Nanos(0),
+            races_expiry: false,
         };
         let clients = (0..6).map(new_client).collect();
         let oracle = SessionOracle::new(timeout, swarm);
@@ -143,6 +146,15 @@ impl World {
         Some(format!("session client {} is waiting for a response", client.index))
     }
 
+    /// The time until the current leader proposes the expiry of this session.
+    fn time_to_expiry(&self, session_id: u64) -> Option<Nanos> {
+        let leader = &self.machines[self.leader()?];
+        let process = leader.process.as_ref()?;
+        let (_, deadline_ms) =
+            process.core.apply.machine().tree().session_deadlines().find(|(id, _)| *id == session_id)?;
+        Some(Nanos::from_millis(deadline_ms).since(process.replica().cluster_time(leader.clock.local(self.now))))
+    }
+
     /// Runs one step of a client.
     pub(crate) fn step_session_client(&mut self, index: usize) {
         let Some(mut session_pool) = self.session_clients.take() else { return };
@@ -158,8 +170,17 @@ impl World {
         let request_chance = if is_quiet || index.is_multiple_of(3) { 0.0 } else { 0.4 };
         let is_idle = is_quiet && slot.client.session.is_open && !slot.client.has_pending();
         let rng = &mut slot.client.rng;
-        let pause = Nanos(rng.between(1_000_000, 20_000_000));
+        let mut pause = Nanos(rng.between(1_000_000, 20_000_000));
+        let is_racing = slot.races_expiry && slot.silent_until > now && self.phase == Phase::Faults;
         match slot.socket.state {
+            DialState::Disconnected if is_racing => match self.time_to_expiry(slot.client.session.id) {
+                Some(remaining) if remaining < Nanos::from_millis(rng.between(1, 8)) => {
+                    slot.silent_until = now;
+                    slot.socket.dial(&mut self.net, *rng.pick(&member_nodes));
+                }
+                Some(remaining) => pause = pause.min(Nanos(remaining.0 / 2)),
+                None => {}
+            },
             _ if slot.silent_until > now => {}
             DialState::Disconnected if rng.chance(0.3) => {
                 let to = *rng.pick(&member_nodes);
@@ -179,6 +200,7 @@ impl World {
                 // The client reconnects at once, reconnects late, or keeps its connection and goes silent.
                 let silence_ms = rng.below(timeout.as_millis() * 2);
                 slot.silent_until = if rng.chance(0.3) { now.plus(Nanos::from_millis(silence_ms)) } else { now };
+                slot.races_expiry = silence_ms % 2 == 0;
                 if rng.chance(0.8) {
                     slot.disconnect(&mut self.net);
                 }

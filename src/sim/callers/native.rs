@@ -202,6 +202,8 @@ impl NativeClient {
                 }
             }
             (Some(PendingRequest::OpenSession), Some(UnknownOutcome), _)
+            // A node that has not yet recovered its users checks each write with a linearizable read.
+            | (Some(PendingRequest::Write { .. } | PendingRequest::OpenSession), Some(Unconfirmed), _)
             | (Some(PendingRequest::Watch(_)), Some(Unconfirmed), _)
             | (Some(PendingRequest::Read { is_linearizable: true, .. }), Some(Unconfirmed), _)
             | (Some(PendingRequest::Read { is_linearizable: false, .. }), Some(ServerBehind), _) => {}
