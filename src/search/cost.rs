@@ -4,6 +4,7 @@ mod child;
 pub mod corpus;
 mod execution;
 mod finding;
+mod flood;
 mod measurement;
 mod population;
 mod program;

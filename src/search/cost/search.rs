@@ -43,11 +43,12 @@ const LARGE_VALUES: (usize, usize) = (20, 128 << 10);
 type Strategy = fn(&mut Search<'_>, &mut Rng) -> Result<()>;
 
 /// The strategies that generate inputs, each with its relative share of the time.
-const STRATEGIES: [(Strategy, u32); 4] = [
+const STRATEGIES: [(Strategy, u32); 5] = [
     (|search, rng| search.evolve(true, rng), 1),
     (|search, rng| search.evolve(false, rng), 2),
     (|search, rng| search.survey(rng), 10),
     (|search, rng| search.scale(rng), 5),
+    (|search, rng| search.flood(rng), 4),
 ];
 
 /// The result of one execution.
@@ -75,6 +76,8 @@ pub enum Mode<'a> {
     Probe(u64),
     /// After the program, sends the requests of a survey (see `scaling`), generated from this seed.
     Survey(u64),
+    /// After the program, sends a flood (see `flood`), generated from this seed.
+    Flood(u64),
     /// Ends the execution if a step takes longer than this.
     Measure(Duration),
     /// Checks whether a finding can be reproduced.
@@ -235,6 +238,7 @@ impl Search<'_> {
             match mode {
                 Mode::Probe(seed) => self.probe(&mut execution, program.initial_state, last_step, &mut Rng::new(seed)),
                 Mode::Survey(seed) => self.send_survey(&mut execution, program.initial_state, &mut Rng::new(seed)),
+                Mode::Flood(seed) => self.send_flood(&mut execution, &mut Rng::new(seed)),
                 _ => {}
             }
             execution.violated_rule.inspect(|rule| reporter.send(&Report::Found(Finding::Exceeded(*rule))));
