@@ -131,9 +131,11 @@ impl Session {
             }
             Method::Health | Method::HealthWatch | Method::HealthList => return self.execute_health(cx, request),
             Method::Unlock | Method::Resign | Method::Proclaim => {
+                check_size(message)?;
                 propose(cx, token, recipes::first_write(method, message)?)?
             }
             Method::Lock | Method::Campaign | Method::Leader | Method::Observe => {
+                check_size(message)?;
                 phase = door.start_recipe(cx, request)?
             }
             _ => self.execute_auth(door, cx, request)?,
