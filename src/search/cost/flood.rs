@@ -24,11 +24,15 @@ impl Search<'_> {
 
     /// Generates and sends a flood and its bursts. Runs in the child process.
     pub fn send_flood(&self, execution: &mut Execution<'_>, rng: &mut Rng) {
+        let seeks_pending = rng.chance(0.5);
         let mut random_call = || {
             let mut call = Call::random(self.weights.choose(InitialKeys::None, rng), &self.sizes, rng);
             call.width = 0;
             call.is_anonymous = false;
             call.uses_new_connections = false;
+            if rng.chance(0.7) {
+                call.use_new_names();
+            }
             call
         };
         let mut send = |mut call: Call, repetitions: usize| {
@@ -37,7 +41,8 @@ impl Search<'_> {
         };
         let accumulating_call = (0..TRIALS_MAX).map(|_| random_call()).find(|call| {
             send(call.clone(), FEW_REPETITIONS).is_some_and(|cost| {
-                cost.added_records as usize >= FEW_REPETITIONS || cost.pending_requests >= FEW_REPETITIONS
+                cost.added_records as usize >= FEW_REPETITIONS
+                    || seeks_pending && cost.pending_requests >= FEW_REPETITIONS
             })
         });
         let Some(accumulating_call) = accumulating_call else { return };

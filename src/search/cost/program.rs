@@ -230,6 +230,12 @@ impl Call {
         }
     }
 
+    /// Makes each repetition use new names but the same numbers, so that new objects attach to one existing object, the lease.
+    pub fn use_new_names(&mut self) {
+        self.texts.fill(Text { piece: 0, length: 1, has_counter: true });
+        self.number_arguments = [LEASE; 2];
+    }
+
     pub fn has_long_text(&self) -> bool {
         self.texts.iter().any(|text| text.length > 1)
     }
