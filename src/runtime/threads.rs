@@ -87,10 +87,13 @@ impl LoopThreads {
     }
 }
 
+/// An unoptimised build copies the large stage group into several frames. With glommio and TLS, they exceed Rust's default of 2 MiB.
+const STACK_BYTES: usize = 8 << 20;
+
 /// Starts a named thread, which runs in its own tracing span, a child of the current span.
 pub fn spawn<T: Send + 'static>(name: &str, body: impl FnOnce() -> T + Send + 'static) -> io::Result<JoinHandle<T>> {
     let span = tracing::error_span!("thread", %name);
-    std::thread::Builder::new().name(name.into()).spawn(move || span.in_scope(body))
+    std::thread::Builder::new().name(name.into()).stack_size(STACK_BYTES).spawn(move || span.in_scope(body))
 }
 
 /// Stops the node as an operator would, by sending SIGTERM to this process.
