@@ -12,7 +12,7 @@ use quorate_wire::http1::{self, Headers, accepts_gzip, percent_decode};
 use crate::datacenters::FORWARDED_HEADER;
 use crate::error::{ApiError, bad_request, server_error};
 
-/// The longest time that a blocking query waits, whatever its `?wait` parameter says.
+/// The upper limit for the `?wait` parameter of a blocking query.
 const WAIT_MAX: Nanos = Nanos(600_000_000_000);
 const DEFAULT_WAIT: Nanos = Nanos(300_000_000_000);
 

@@ -136,7 +136,7 @@ impl Owner<'_> {
             self.lock(zone, &format!("{zone}/lock"), "")?;
             let service = json!({ "Service": PRIVATE_ZONE, "IgnoreCheckIDs": [secret_of(zone)] });
             self.consul("POST", "query", json!({ "Name": zone, "Service": service }))?;
-            // A prepared query runs with its stored token, whoever calls it. This query therefore selects a service without
+            // A prepared query runs with its stored token for every caller. This query therefore selects a service without
             // instances, so that running it legitimately reveals no secret.
             let (name, token) = (format!("{zone}-token"), Role::Owner.account().secret);
             let query = json!({ "Name": name, "Token": token, "Service": { "Service": "absent" } });

@@ -100,8 +100,8 @@ pub(super) fn precheck_op(door: &Etcd, method: Method, message: &[u8]) -> RpcRes
     if method == Method::Authenticate && message.len() > LOGIN_MAX {
         return Err(TOO_LARGE);
     }
-    // `parse_auth_op` returns `None` for a request whose password is not hashed yet. Only root may set passwords, whatever the
-    // user, so a password change with an empty name needs the same permission.
+    // `parse_auth_op` returns `None` for a request whose password is not hashed yet. Only root may set a password, for any
+    // user. So a password change with an empty name needs the same permission.
     let op = parse_auth_op(door, method, message)?;
     Ok(op.unwrap_or(AuthOp::UserChangePassword { name: Vec::new(), hash: Vec::new() }))
 }
