@@ -1,5 +1,11 @@
-//! Decides which stages share a thread, and which core each thread is pinned to. The layout depends only on the number of cores
-//! and the pinning policy.
+//! Decides which stages share a thread, and which CPU each thread is pinned to. The layout is a pure function of the number of
+//! cores, the topology and the pinning policy.
+
+#[cfg(test)]
+mod tests;
+mod topology;
+
+pub use topology::{Cpu, Topology};
 
 /// A pipeline stage to be assigned to a thread. `Store` writes through the I/O ring of its event loop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,8 +22,8 @@ pub enum Stage {
 pub struct LoopSpec {
     pub name: String,
     pub stages: Vec<Stage>,
-    /// The core to pin the thread to, or `None` to let the kernel choose.
-    pub core: Option<usize>,
+    /// The CPU to pin the thread to, or `None` to let the kernel choose.
+    pub cpu: Option<usize>,
 }
 
 impl LoopSpec {
@@ -56,7 +62,7 @@ impl Endpoint {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum PinPolicy {
-    /// Pin only if there is a core for each loop.
+    /// Pin if the node has no CPU quota, and uses its whole affinity mask or a whole NUMA node.
     #[default]
     Auto,
     Yes,
@@ -71,86 +77,75 @@ const ORDER_THREAD_CORES_MIN: usize = 8;
 /// With at least this many cores, three cores get no event loop, so that the kernel can use them.
 const KERNEL_RESERVE_CORES_MIN: usize = 16;
 
-/// Returns the loops for a node that may use `cores` cores, on a machine that has `online_cores`.
+/// Returns the loops for a node that may use `cores` of the CPUs in `topology`. The loops of the edges come first.
 ///
 /// With one core, or several nodes on one host, everything runs in one loop without cross-thread hand-offs. With two or more
 /// cores, the edges get their own loops. The number of edges grows with the cores, because parsing and system calls are most of
 /// the work, while ordering needs only one thread.
-pub fn layout(cores: usize, online_cores: usize, pin: PinPolicy) -> Vec<LoopSpec> {
+pub fn layout(cores: usize, topology: &Topology, pin: PinPolicy) -> Vec<LoopSpec> {
     use Stage::*;
-    let edge_count = match cores {
+    let mut edge_count = match cores {
         0 | 1 => 0,
         2 => 1,
         3..ORDER_THREAD_CORES_MIN => cores - 2,
         ORDER_THREAD_CORES_MIN..KERNEL_RESERVE_CORES_MIN => cores - 3,
         _ => (cores - 6).min(EDGES_MAX),
     };
-    let core_threads = match cores {
-        0 | 1 => vec![("node", vec![Edge, Order, Store, Peer, Apply])],
-        2 => vec![("core", vec![Order, Store, Peer, Apply])],
-        3..ORDER_THREAD_CORES_MIN => vec![("order", vec![Order, Store, Peer]), ("apply", vec![Apply])],
-        _ => vec![("order", vec![Order]), ("store", vec![Store, Peer]), ("apply", vec![Apply])],
+    // The number is the position of the thread's CPU in `cpus_by_preference`.
+    let serial_threads = match cores {
+        0 | 1 => vec![("node", vec![Edge, Order, Store, Peer, Apply], 0)],
+        2 => vec![("core", vec![Order, Store, Peer, Apply], 0)],
+        3..ORDER_THREAD_CORES_MIN => vec![("order", vec![Order, Store, Peer], 1), ("apply", vec![Apply], 0)],
+        _ => vec![("order", vec![Order], 1), ("store", vec![Store, Peer], 2), ("apply", vec![Apply], 0)],
     };
-    let mut threads: Vec<_> = (0..edge_count).map(|number| (format!("edge-{number}"), vec![Edge])).collect();
-    threads.extend(core_threads.into_iter().map(|(name, stages)| (name.to_owned(), stages)));
     let is_pinned = match pin {
         PinPolicy::Yes => true,
         PinPolicy::No => false,
-        // A single loop is not pinned: the kernel moves it to an idle core, which is better than a fixed choice.
-        PinPolicy::Auto => threads.len() > 1 && threads.len() <= online_cores,
+        // Nodes that share their CPUs would all choose the same ones. A single loop runs best on any idle CPU.
+        PinPolicy::Auto => {
+            cores > 1 && topology.quota.is_none() && (topology.default_cores()..=topology.cpus.len()).contains(&cores)
+        }
     };
-    let core = |n: usize| is_pinned.then_some(n % online_cores.max(1));
-    (0..).zip(threads).map(|(n, (name, stages))| LoopSpec { name, stages, core: core(n) }).collect()
+    let (serial_count, (cpus, sibling_count)) = (serial_threads.len(), cpus_by_preference(topology, cores));
+    if is_pinned && (ORDER_THREAD_CORES_MIN..=cpus.len()).contains(&cores) {
+        // Leave the siblings of apply and order idle, because these two stages limit the throughput of a large node.
+        edge_count = edge_count.min((cpus.len() - sibling_count).saturating_sub(serial_count)).max(1);
+    }
+    let new_loop = |name: String, stages: Vec<Stage>, position: usize| LoopSpec {
+        name,
+        stages,
+        cpu: is_pinned.then(|| cpus[position % cpus.len()]),
+    };
+    let edges = (0..edge_count).map(|index| new_loop(format!("edge-{index}"), vec![Edge], serial_count + index));
+    let others = serial_threads.into_iter().map(|(name, stages, position)| new_loop(name.into(), stages, position));
+    edges.chain(others).collect()
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Lists one CPU of each physical core, and then their siblings. The siblings of the first two CPUs come last. Also returns the
+/// number of these last siblings.
+fn cpus_by_preference(topology: &Topology, cpu_count: usize) -> (Vec<usize>, usize) {
+    let cores = topology.physical_cores(cpu_count);
+    let (first_cores, other_cores) = cores.split_at(cores.len().min(2));
+    let mut cpus = Vec::from_iter(cores.iter().map(|core| core[0]));
+    cpus.extend(other_cores.iter().chain(first_cores).flat_map(|core| &core[1..]));
+    (cpus, first_cores.iter().map(|core| core.len() - 1).sum())
+}
 
-    fn format_layout(loops: &[LoopSpec]) -> String {
-        let format_loop = |spec: &LoopSpec| {
-            let stages: Vec<_> = spec.stages.iter().map(|stage| format!("{stage:?}").to_lowercase()).collect();
-            stages.join(" ") + &spec.core.map_or(String::new(), |core| format!("@{core}"))
-        };
-        loops.iter().map(format_loop).collect::<Vec<_>>().join(" | ")
-    }
+pub fn edge_count(loops: &[LoopSpec]) -> usize {
+    loops.iter().filter(|spec| spec.runs(Stage::Edge)).count()
+}
 
-    #[test]
-    fn layouts_match_the_expected_table() {
-        for (cores, online_cores, pin, expected) in [
-            (1, 2, PinPolicy::Auto, "edge order store peer apply"),
-            (1, 2, PinPolicy::Yes, "edge order store peer apply@0"),
-            (2, 2, PinPolicy::Auto, "edge@0 | order store peer apply@1"),
-            (2, 2, PinPolicy::No, "edge | order store peer apply"),
-            (2, 1, PinPolicy::Auto, "edge | order store peer apply"),
-            (3, 4, PinPolicy::Auto, "edge@0 | order store peer@1 | apply@2"),
-            (4, 4, PinPolicy::Auto, "edge@0 | edge@1 | order store peer@2 | apply@3"),
-            (4, 2, PinPolicy::Yes, "edge@0 | edge@1 | order store peer@0 | apply@1"),
-            (8, 8, PinPolicy::Auto, "edge@0 | edge@1 | edge@2 | edge@3 | edge@4 | order@5 | store peer@6 | apply@7"),
-            (
-                16,
-                16,
-                PinPolicy::Auto,
-                "edge@0 | edge@1 | edge@2 | edge@3 | edge@4 | edge@5 | edge@6 | edge@7 | edge@8 | edge@9 | order@10 | \
-                 store peer@11 | apply@12",
-            ),
-        ] {
-            let loops = layout(cores, online_cores, pin);
-            assert_eq!(format_layout(&loops), expected, "{cores} of {online_cores}, {pin:?}");
+/// Describes the threads in one line, such as "2 edges on CPUs 2 3, order on CPU 1, apply on CPU 0".
+pub fn describe(loops: &[LoopSpec]) -> String {
+    let describe_group = |group: &[LoopSpec]| {
+        let name = if group[0].stages == [Stage::Edge] { "edge" } else { &group[0].name };
+        let cpus = Vec::from_iter(group.iter().filter_map(|spec| Some(spec.cpu?.to_string()))).join(" ");
+        match (group.len(), cpus.is_empty()) {
+            (1, true) => name.to_owned(),
+            (1, false) => format!("{name} on CPU {cpus}"),
+            (count, true) => format!("{count} {name}s"),
+            (count, false) => format!("{count} {name}s on CPUs {cpus}"),
         }
-    }
-
-    #[test]
-    fn every_stage_is_placed_on_any_machine() {
-        for cores in 0..200 {
-            let loops = layout(cores, cores, PinPolicy::Auto);
-            assert!(loops.len() <= cores.max(1));
-            for stage in [Stage::Order, Stage::Store, Stage::Peer, Stage::Apply] {
-                assert_eq!(loops.iter().flat_map(|spec| &spec.stages).filter(|placed| **placed == stage).count(), 1);
-            }
-            let edge_count =
-                loops.iter().flat_map(|spec| &spec.stages).filter(|placed| **placed == Stage::Edge).count();
-            assert!((1..=EDGES_MAX).contains(&edge_count));
-        }
-    }
+    };
+    Vec::from_iter(loops.chunk_by(|a, b| a.stages == b.stages).map(describe_group)).join(", ")
 }

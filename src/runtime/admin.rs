@@ -176,7 +176,7 @@ mod tests {
         let source: MetricsSource = Box::new(|text: &mut MetricsWriter| text.gauge("test", "A test.", &[], 17));
         let downloads = Arc::new(());
         let node_client = NodeClient::new(request_tx, response_rx, LoopWaker::new().unwrap());
-        let config = Args::default().check(1).unwrap();
+        let config = Args::default().check(crate::detect_topology()).unwrap();
         let doors = Arc::new(Servers::open(&config.doors, &config.listen, &start::host(1)).unwrap());
         let (mailbox, mut peers) = Mailbox::open(LoopWaker::new().unwrap());
         let data_dir = tempfile::tempdir().unwrap();

@@ -16,6 +16,7 @@ pub use quorate_base::keys::{ConfigError, Listen, Size};
 use quorate_base::ports::Listener;
 use quorate_base::{ANYBODY, ClusterId, Member, Nanos, NodeId, Permission, Permissions};
 use quorate_doors::{self as doors, NodeSettings, TlsMode, listener};
+pub use quorate_pipeline::layout::Topology;
 use quorate_pipeline::layout::{self, LoopSpec, PinPolicy};
 use quorate_realms::machine::OLDEST_LEVEL;
 use quorate_tls as tls;
@@ -101,16 +102,16 @@ keys! {
         /// then read and write.
         #[arg(num_args = 0..=1, default_missing_value = "true")]
         pub plaintext: bool,
-        /// Number of CPU cores to use [default: all cores of the machine]
+        /// Number of CPUs to use [default: those of one NUMA node, within the affinity mask and the CPU quota]
         pub cores: usize,
-        /// Whether event loops are pinned to cores [default: auto, if each loop has its own core]
+        /// Whether event loops are pinned to CPUs of the affinity mask [default: auto]
         pub pin: PinPolicy,
         /// The I/O runtime [default: io_uring, or epoll where io_uring is forbidden]
         pub runtime: Runtime,
         /// Whether the leader compacts the history of the native and etcd keys when it nears its budget [default: true]
         #[arg(num_args = 0..=1, default_missing_value = "true")]
         pub kv_auto_compact: bool,
-        /// Maximum client connections per event loop [default: as many as the open file limit allows, up to 50000]
+        /// Maximum client connections of the node [default: as many as the open file limit allows, up to 50000]
         pub max_connections: usize,
         /// Milliseconds between a leader's heartbeats [default: 100]
         pub heartbeat_ms: u64,
@@ -185,9 +186,11 @@ pub struct Config {
     /// etcd-style TLS with host certificates, used instead of `tls`.
     pub host_tls: Option<HostTls>,
     pub loops: Vec<LoopSpec>,
+    /// The CPUs for which `loops` was computed.
+    pub topology: Topology,
     /// The I/O runtime. If `None`, the node uses io_uring where the kernel allows it, and epoll otherwise.
     pub runtime: Option<Runtime>,
-    /// The maximum number of client connections per loop. If `None`, the number is derived from the open file limit.
+    /// The maximum number of client connections. If `None`, the number is derived from the open file limit.
     pub connections_max: Option<usize>,
     pub kv_auto_compact: bool,
     pub heartbeat: Nanos,
@@ -201,7 +204,15 @@ pub struct Config {
     pub log: tracing::Level,
 }
 
-/// The largest configurable number of connections per loop.
+impl Config {
+    /// Describes the node's threads and the CPUs that it may use.
+    pub fn describe_layout(&self) -> String {
+        let pinning = if self.loops[0].cpu.is_some() { "" } else { " (not pinned)" };
+        format!("{}{pinning}; the process may use {}", layout::describe(&self.loops), self.topology)
+    }
+}
+
+/// The largest configurable number of client connections.
 const CONNECTIONS_MAX: usize = 1 << 20;
 
 impl Args {
@@ -277,8 +288,8 @@ impl Args {
         Ok(Permissions::Granted { view, operate, read_all })
     }
 
-    /// Validates the arguments without accessing the system. `online_cores` is the machine's number of cores.
-    pub fn check(self, online_cores: usize) -> Result<Config, ConfigError> {
+    /// Validates the arguments without accessing the system.
+    pub fn check(self, topology: Topology) -> Result<Config, ConfigError> {
         let node = self.node.unwrap_or(1);
         if node == 0 {
             return Err(config_error("node", "0 is not a valid id; ids go from 1 to 255"));
@@ -331,7 +342,7 @@ impl Args {
                 return Err(config_error("plaintext", reason));
             }
         }
-        let cores = self.cores.unwrap_or(online_cores);
+        let cores = self.cores.unwrap_or_else(|| topology.default_cores());
         if cores == 0 {
             return Err(config_error("cores", "at least 1; leave it out to use those of the machine"));
         }
@@ -375,7 +386,8 @@ impl Args {
             permissions: SharedPermissions::new(permissions),
             tls,
             host_tls: None,
-            loops: layout::layout(cores, online_cores, self.pin.unwrap_or_default()),
+            loops: layout::layout(cores, &topology, self.pin.unwrap_or_default()),
+            topology,
             runtime: self.runtime,
             connections_max: self.max_connections,
             kv_auto_compact: self.kv_auto_compact.unwrap_or(true),

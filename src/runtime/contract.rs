@@ -429,7 +429,7 @@ fn a_round_trip_costs_one_io_uring_enter() {
 #[test]
 fn reused_slots_get_new_ids() {
     for runtime in RUNTIMES {
-        let harness = start_harness(runtime, TestStage::default(), |setup| setup.connections_max = 3);
+        let harness = start_harness(runtime, TestStage::default(), |setup| setup.limit_connections(3));
         (0..50).for_each(|_| drop(connect_until_served(harness.echo)));
         let log = harness.stop();
         assert_eq!(log.iter().filter(|line| *line == "accepted by 0").count(), 50);
@@ -439,7 +439,7 @@ fn reused_slots_get_new_ids() {
 #[test]
 fn a_full_table_rejects_connections_and_recovers() {
     for runtime in RUNTIMES {
-        let harness = start_harness(runtime, TestStage::default(), |setup| setup.connections_max = 2);
+        let harness = start_harness(runtime, TestStage::default(), |setup| setup.limit_connections(2));
         let first_clients = [connect_until_served(harness.echo), connect_until_served(harness.echo)];
         let mut third_client = connect(harness.echo);
         let result = third_client.read(&mut [0]).map_err(|error| error.kind());

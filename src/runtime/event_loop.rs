@@ -18,6 +18,7 @@ use quorate_observe::LoopCounters;
 use quorate_pipeline::stage_group::{Ports, StageGroup};
 use sockets::{Phase, SocketTable};
 
+use crate::balancer::Balancer;
 use crate::clock;
 use crate::datagrams::DatagramSockets;
 use crate::kernel::{BufferPool, Completion, Kernel, OpenFn, RequestKind};
@@ -47,6 +48,7 @@ pub struct EventLoop {
     /// This field must be first, so that it is dropped before the memory that pending kernel requests use.
     kernel: Box<dyn Kernel>,
     sockets: SocketTable,
+    balancer: Balancer,
     /// The open files and pending disk operations, or `None` if this loop does not use the disk.
     files: Option<disk::DiskState>,
     /// The number of disk reads and writes in flight.
@@ -91,10 +93,11 @@ impl EventLoop {
     fn new(open_kernel: OpenFn, setup: LoopSetup) -> io::Result<(BufferPool, EventLoop)> {
         let (buffers, kernel) = open_kernel(&setup)?;
         let files = setup.dir.map(|dir| disk::DiskState::new(dir, setup.waker.clone())).transpose()?;
-        setup.counters.connections_max.set(setup.connections_max as u64);
+        setup.counters.connections_max.set(setup.balancer.connections_max() as u64);
         let mut event_loop = EventLoop {
             kernel,
-            sockets: SocketTable::new(setup.connections_max),
+            sockets: SocketTable::new(setup.balancer.connections_max()),
+            balancer: setup.balancer,
             files,
             pending_disk_ops: 0,
             listeners: setup.listeners,
@@ -181,6 +184,10 @@ impl EventLoop {
                 RequestKind::Disk => self.on_disk(now, completion, stage_group),
                 RequestKind::Datagrams => self.on_datagrams(now, completion, stage_group),
             }
+        }
+        for _ in 0..self.balancer.queued_count() {
+            let Some(client) = self.balancer.receive() else { break };
+            self.add_client(now, client, stage_group);
         }
         for _ in 0..self.local_events.len() {
             match self.local_events.pop_front().expect("the queue has this many events") {

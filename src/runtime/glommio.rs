@@ -27,6 +27,7 @@ use quorate_base::{ConnId, Nanos};
 use quorate_observe::LoopCounters;
 use quorate_pipeline::stage_group::{Ports, StageGroup};
 
+use crate::balancer::{Balancer, NewClient, Reservation};
 use crate::client_table::{ClientTable, EVICTED_MAX};
 use crate::datagrams::DatagramSockets;
 use crate::dir::DataDir;
@@ -84,6 +85,7 @@ struct Connection {
     stream: RefCell<TcpStream>,
     /// Whether the remote side is another node.
     is_peer: bool,
+    reservation: Cell<Option<Reservation>>,
     phase: Cell<Phase>,
     is_paused: Cell<bool>,
     is_sending: Cell<bool>,
@@ -139,7 +141,7 @@ struct Executor {
     clients: ClientTable,
     /// The evicted connections whose reader tasks have not ended yet.
     evicted_conns: Vec<ConnId>,
-    connections_max: usize,
+    balancer: Balancer,
     dial_timeout: Duration,
     dir: Option<Arc<DataDir>>,
     file_worker: Option<FileWorker>,
@@ -169,9 +171,9 @@ async fn run_loop<S: StageGroup>(setup: LoopSetup, mut stage_group: S) -> io::Re
         generation: 0,
         link_monitor: LinkMonitor::default(),
         peer_count: 0,
-        clients: ClientTable::new(setup.connections_max),
+        clients: ClientTable::new(setup.balancer.connections_max()),
         evicted_conns: Vec::new(),
-        connections_max: setup.connections_max,
+        balancer: setup.balancer,
         dial_timeout: Duration::from_nanos(setup.dial_timeout.0),
         dir: setup.dir,
         file_worker,
@@ -302,6 +304,9 @@ impl Executor {
             let event = self.queue.events.borrow_mut().pop_front().expect("the queue has this many events");
             self.on_event(now, event, stage_group);
         }
+        while let Some(client) = self.balancer.receive() {
+            self.add_client(now, client, stage_group);
+        }
         while let Some(event) = self.file_worker.as_mut().and_then(FileWorker::poll) {
             stage_group.on_disk(now, event, self);
         }
@@ -312,19 +317,17 @@ impl Executor {
 
     fn on_event<S: StageGroup>(&mut self, now: Nanos, event: Event, stage_group: &mut S) {
         match event {
-            Event::Accepted(listener_id, stream) => {
+            Event::Accepted(listener, stream) => {
                 let Ok(from) = stream.peer_addr() else { return };
-                let is_peer = listener_id == ports::Listener::PEERS;
-                if !is_peer {
-                    self.evict_if_full(now, stage_group);
-                }
-                if let Some(conn) = self.insert(stream, is_peer) {
-                    if !is_peer {
-                        self.clients.insert(conn, from.ip());
+                if listener != ports::Listener::PEERS {
+                    // SAFETY: the stream owns the descriptor and outlives this borrow.
+                    let fd = unsafe { BorrowedFd::borrow_raw(stream.as_raw_fd()) }.try_clone_to_owned();
+                    if let Some(client) = fd.ok().and_then(|fd| self.balancer.assign(listener, fd, from)) {
+                        self.add_client(now, client, stage_group);
                     }
+                } else if let Some(conn) = self.insert(stream, true) {
                     self.counters.accepted.add(1);
-                    let event = NetEvent::Accepted { conn, listener: listener_id, from, identity: None };
-                    stage_group.on_net(now, event, self);
+                    stage_group.on_net(now, NetEvent::Accepted { conn, listener, from, identity: None }, self);
                 }
             }
             Event::Dialled(token, result) => {
@@ -368,6 +371,7 @@ impl Executor {
             Event::Closed(connection, reason) => {
                 let old_phase = connection.phase.replace(Phase::Dead);
                 connection.shutdown(libc::SHUT_RDWR);
+                connection.reservation.set(None);
                 self.connections.remove(&connection.conn.slot);
                 self.peer_count -= usize::from(connection.is_peer);
                 if let Some(index) = self.evicted_conns.iter().position(|conn| *conn == connection.conn) {
@@ -401,6 +405,17 @@ impl Executor {
         }
     }
 
+    fn add_client<S: StageGroup>(&mut self, now: Nanos, client: NewClient, stage_group: &mut S) {
+        let NewClient { listener, fd, from, reservation } = client;
+        self.evict_if_full(now, stage_group);
+        // SAFETY: the descriptor is a connected socket without another owner.
+        let Some(conn) = self.insert(unsafe { TcpStream::from_raw_fd(fd.into_raw_fd()) }, false) else { return };
+        self.connections[&conn.slot].reservation.set(Some(reservation));
+        self.clients.insert(conn, from.ip());
+        self.counters.accepted.add(1);
+        stage_group.on_net(now, NetEvent::Accepted { conn, listener, from, identity: None }, self);
+    }
+
     fn await_datagrams(&self, socket: usize) {
         // SAFETY: the socket stays open during the borrow.
         let duplicate = unsafe { BorrowedFd::borrow_raw(self.datagrams.fd(socket)) }.try_clone_to_owned();
@@ -417,13 +432,14 @@ impl Executor {
 
     /// Evicts a client if the table is full.
     fn evict_if_full<S: StageGroup>(&mut self, now: Nanos, stage_group: &mut S) {
-        if self.client_count() < self.connections_max || self.evicted_conns.len() >= EVICTED_MAX {
+        if self.client_count() < self.balancer.connections_max() || self.evicted_conns.len() >= EVICTED_MAX {
             return;
         }
         let Some(conn) = self.clients.evict() else { return };
         self.counters.accepts_rejected.add(1);
         self.evicted_conns.push(conn);
         let connection = self.connections[&conn.slot].clone();
+        connection.reservation.set(None);
         connection.shutdown(libc::SHUT_RDWR);
         if let Some(buffer) = connection.paused_input.take() {
             connection.return_buffer(buffer);
@@ -436,7 +452,7 @@ impl Executor {
     fn insert(&mut self, stream: TcpStream, is_peer: bool) -> Option<ConnId> {
         let (count, max) = match is_peer {
             true => (self.peer_count, PEERS_MAX),
-            false => (self.client_count(), self.connections_max),
+            false => (self.client_count(), self.balancer.connections_max()),
         };
         if count >= max {
             self.counters.accepts_rejected.add(1);
@@ -455,6 +471,7 @@ impl Executor {
             conn,
             stream: RefCell::new(stream),
             is_peer,
+            reservation: Cell::new(None),
             phase: Cell::new(Phase::Open),
             is_paused: Cell::new(false),
             is_sending: Cell::new(false),

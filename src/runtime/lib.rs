@@ -6,6 +6,7 @@
 //! the operator's HTTP API.
 
 pub mod admin;
+mod balancer;
 mod blocker_files;
 mod blocking_disk;
 pub mod budget;
@@ -44,6 +45,7 @@ mod start;
 mod start_error;
 mod threads;
 mod tls_layer;
+mod topology;
 mod waker;
 
 use std::io;
@@ -66,6 +68,7 @@ pub use socket::connect_any;
 pub use start::{door_name, load_secrets, locked_bytes, probe_ring, recommended_file_limit};
 pub use start_error::StartError;
 pub use threads::block_signals;
+pub use topology::detect_topology;
 pub use waker::LoopWaker;
 
 use crate::config::Runtime;

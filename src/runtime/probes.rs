@@ -35,7 +35,11 @@ struct ProbeQueue {
 static QUEUE: Mutex<ProbeQueue> = Mutex::new(ProbeQueue { probes: VecDeque::new(), thread_count: 0 });
 
 fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> io::Result<()> {
-    std::thread::Builder::new().name(name.into()).stack_size(STACK_BYTES).spawn(body).map(drop)
+    let unpinned_body = move || {
+        crate::threads::unpin();
+        body()
+    };
+    std::thread::Builder::new().name(name.into()).stack_size(STACK_BYTES).spawn(unpinned_body).map(drop)
 }
 
 /// Starts a probe in the background. The probe's `on_done` callback receives the result.

@@ -171,5 +171,5 @@ fn log_startup(config: &Config, journal: &OpenedJournal, runtime: Runtime) {
     if let Some(address) = config.admin {
         tracing::info!("admin port at {address}");
     }
-    tracing::info!("{} loop(s) on {runtime:?}", config.loops.len());
+    tracing::info!("{} loop(s) on {runtime:?}: {}", config.loops.len(), config.describe_layout());
 }

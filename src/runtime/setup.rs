@@ -7,6 +7,7 @@ use quorate_base::Nanos;
 use quorate_base::ports::Listener;
 use quorate_observe::LoopCounters;
 
+use crate::balancer::Balancer;
 use crate::dir::DataDir;
 use crate::waker::LoopWaker;
 
@@ -21,22 +22,27 @@ pub struct LoopSetup {
     pub dir: Option<Arc<DataDir>>,
     pub waker: Arc<LoopWaker>,
     pub counters: Arc<LoopCounters>,
-    /// The maximum number of client connections.
-    pub connections_max: usize,
+    /// Assigns client connections to the loops, and knows this loop's connection limit.
+    pub balancer: Balancer,
     /// The number of receive buffers that all connections share. Must be a power of two.
     pub buffer_count: u16,
     pub dial_timeout: Nanos,
 }
 
 impl LoopSetup {
+    #[cfg(test)]
+    pub(crate) fn limit_connections(&mut self, connections_max: usize) {
+        self.balancer = Balancer::single(&self.waker, connections_max);
+    }
+
     pub fn new(waker: Arc<LoopWaker>) -> LoopSetup {
         LoopSetup {
             listeners: Vec::new(),
             datagrams: Vec::new(),
             dir: None,
+            balancer: Balancer::single(&waker, 10_000),
             waker,
             counters: Arc::default(),
-            connections_max: 10_000,
             buffer_count: 128,
             dial_timeout: Nanos::from_millis(1_000),
         }

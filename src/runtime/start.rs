@@ -9,6 +9,7 @@ use quorate_doors::{self as doors, Host};
 use quorate_pipeline::peer::Secrets;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use crate::client_table::EVICTED_MAX;
 use crate::config::{Config, Runtime};
 use crate::dir::retry_while_busy;
 use crate::entropy::random;
@@ -32,15 +33,21 @@ pub fn locked_bytes(loop_count: usize) -> usize {
 /// The number of file descriptors that are reserved for peers, the log, snapshots and the admin port.
 const RESERVED_FILES: u64 = PEERS_MAX as u64 + 256;
 
-/// The default limit of client connections per loop. This limit leaves room for the 10,000 blocking queries that a Consul
+/// The default limit of client connections. This limit leaves room for the 10,000 blocking queries that a Consul
 /// deployment can have at one node.
 const DEFAULT_CLIENTS_MAX: usize = 50_000;
 
-/// At startup, the node logs a warning if the limit of open files allows fewer than this many client connections per loop.
+/// At startup, the node logs a warning if the limit of open files allows fewer than this many client connections.
 const CLIENTS_WARN_THRESHOLD: usize = 10_000;
 
+/// Returns the number of file descriptors that clients cannot use. Each further loop needs a few for itself, and some for the
+/// connections that it has evicted.
+fn reserved_files(config: &Config) -> u64 {
+    RESERVED_FILES + ((config.loops.len() - 1) * (EVICTED_MAX + 8)) as u64
+}
+
 fn files_needed(clients: usize, config: &Config) -> u64 {
-    (clients * config.loops.len()) as u64 + RESERVED_FILES
+    clients as u64 + reserved_files(config)
 }
 
 /// Returns the recommended limit of open files for a node with this configuration.
@@ -53,12 +60,11 @@ pub fn files_max() -> u64 {
     get_rlimit(Resource::Nofile).0
 }
 
-/// Returns the limit of client connections per loop: the configured number, or fewer if the limit of open files is too low for
-/// it.
+/// Returns the limit of client connections: the configured number, or fewer if the limit of open files is too low for it.
 pub fn clients_max(config: &Config) -> usize {
     let file_limit = files_max();
-    let client_files = file_limit - RESERVED_FILES.min(file_limit / 2);
-    config.connections_max.unwrap_or(DEFAULT_CLIENTS_MAX).min(client_files as usize / config.loops.len())
+    let client_files = file_limit - reserved_files(config).min(file_limit / 2);
+    config.connections_max.unwrap_or(DEFAULT_CLIENTS_MAX).min(client_files as usize)
 }
 
 /// Chooses the runtime. Fails if the machine cannot run this configuration, and warns of conditions that make it slow.
@@ -265,7 +271,7 @@ fn set_soft_limit(resource: Resource, soft_limit: u64) {
 
 #[cfg(test)]
 mod tests {
-    use quorate_pipeline::layout::{PinPolicy, layout};
+    use quorate_pipeline::layout::{PinPolicy, Topology, layout};
 
     use super::*;
     use crate::config::Args;
@@ -273,7 +279,7 @@ mod tests {
     #[test]
     fn locked_memory_is_within_two_mebibytes() {
         for cores in [1, 2, 4, 8, 16] {
-            let loops = layout(cores, cores, PinPolicy::Auto).len();
+            let loops = layout(cores, &Topology::uniform(cores), PinPolicy::Auto).len();
             assert!(locked_bytes(loops) <= 2 << 20, "{cores} cores: {}", locked_bytes(loops));
         }
     }
@@ -284,13 +290,13 @@ mod tests {
         let address = other_listener.local_addr().unwrap();
         let mut args = Args { admin: Some(([127, 0, 0, 1], 0).into()), ..Args::default() };
         args.doors.native.native = Some(address);
-        let error = listen(&mut args.check(1).unwrap()).unwrap_err();
+        let error = listen(&mut args.check(Topology::uniform(1)).unwrap()).unwrap_err();
         let text = error.to_string();
         assert!(text.contains("is in use") && text.contains("--native"), "{text}");
     }
 
     #[test]
     fn this_machine_passes_the_startup_checks() {
-        check_host(&Args::default().check(2).unwrap()).unwrap();
+        check_host(&Args::default().check(Topology::uniform(2)).unwrap()).unwrap();
     }
 }

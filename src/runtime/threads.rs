@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorate_pipeline::layout::LoopSpec;
 use quorate_pipeline::stage_group::StageGroup;
+use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 use crate::config::Runtime;
 use crate::exit::{LoopError, ServeError};
@@ -43,10 +44,10 @@ impl LoopThreads {
         build: impl FnOnce() -> S + Send + 'static,
         exit_result: impl FnOnce(S) -> Result<(), LoopError> + Send + 'static,
     ) -> io::Result<()> {
-        let (runtime, core, waker) = (self.runtime, spec.core, setup.waker.clone());
+        let (runtime, cpu, waker) = (self.runtime, spec.cpu, setup.waker.clone());
         let body = move || {
-            if let Some(core) = core {
-                pin_to_core(core);
+            if let Some(cpu) = cpu {
+                pin_to_cpu(cpu);
             }
             crate::budget::count_in_batches();
             let result = super::run(runtime, setup, build());
@@ -90,10 +91,14 @@ impl LoopThreads {
 /// An unoptimised build copies the large stage group into several frames. With glommio and TLS, they exceed Rust's default of 2 MiB.
 const STACK_BYTES: usize = 8 << 20;
 
-/// Starts a named thread, which runs in its own tracing span, a child of the current span.
+/// Starts a named thread, which runs in its own tracing span, a child of the current span. The thread may use all CPUs of the
+/// process, even if a pinned loop starts it.
 pub fn spawn<T: Send + 'static>(name: &str, body: impl FnOnce() -> T + Send + 'static) -> io::Result<JoinHandle<T>> {
     let span = tracing::error_span!("thread", %name);
-    std::thread::Builder::new().name(name.into()).stack_size(STACK_BYTES).spawn(move || span.in_scope(body))
+    std::thread::Builder::new().name(name.into()).stack_size(STACK_BYTES).spawn(move || {
+        unpin();
+        span.in_scope(body)
+    })
 }
 
 /// Stops the node as an operator would, by sending SIGTERM to this process.
@@ -137,26 +142,16 @@ fn next_signal() -> libc::c_int {
     signal
 }
 
-/// Pins this thread to one core. If the core does not exist, logs a warning and leaves the thread unpinned.
-fn pin_to_core(core: usize) {
-    // SAFETY: all zeros are a valid `cpu_set_t`, and the kernel only reads it. `CPU_SET` checks the bounds.
-    let result = unsafe {
-        let mut set: libc::cpu_set_t = std::mem::zeroed();
-        libc::CPU_SET(core, &mut set);
-        libc::sched_setaffinity(0, size_of::<libc::cpu_set_t>(), &set)
-    };
-    if result != 0 {
-        tracing::warn!("cannot pin a loop to core {core}: {}; see `taskset -p`", io::Error::last_os_error());
+/// Pins this thread to one CPU. If that fails, logs a warning and leaves the thread unpinned.
+fn pin_to_cpu(cpu: usize) {
+    let mut mask = CpuSet::new();
+    mask.set(cpu);
+    if let Err(error) = sched_setaffinity(None, &mask) {
+        tracing::warn!("cannot pin a loop to CPU {cpu}: {error}; see `taskset -p`");
     }
 }
 
-/// Lets this thread use the same cores as the main thread. A program started with `exec` inherits the calling thread's cores.
+/// Lets this thread use the same CPUs as the main thread. New threads and programs inherit the CPUs of the calling thread.
 pub fn unpin() {
-    // SAFETY: all zeros are a valid `cpu_set_t`, and both calls are given the actual size of `set`.
-    unsafe {
-        let mut set: libc::cpu_set_t = std::mem::zeroed();
-        if libc::sched_getaffinity(libc::getpid(), size_of_val(&set), &mut set) == 0 {
-            libc::sched_setaffinity(0, size_of_val(&set), &set);
-        }
-    }
+    let _ = sched_getaffinity(Some(rustix::process::getpid())).and_then(|mask| sched_setaffinity(None, &mask));
 }

@@ -9,7 +9,7 @@ use quorate_base::ports::Turn;
 use quorate_base::{Nanos, Rng};
 use quorate_pipeline::channel::{ChannelWaker, noop_waker};
 use quorate_pipeline::edge::Edge;
-use quorate_pipeline::layout::{Endpoint, PinPolicy, Stage, layout};
+use quorate_pipeline::layout::{Endpoint, PinPolicy, Stage, Topology, layout};
 use quorate_pipeline::node::CoreStages;
 use quorate_pipeline::stage_group::Ports;
 
@@ -49,7 +49,7 @@ impl SimThreads {
     /// Creates the threads for a machine with `cores` cores. The edge at `real_edge_index` runs the production code.
     pub fn new(cores: usize, real_edge_index: usize) -> SimThreads {
         let mut stages: Vec<Vec<Stage>> =
-            layout(cores, cores, PinPolicy::No).into_iter().map(|spec| spec.stages).collect();
+            layout(cores, &Topology::uniform(cores), PinPolicy::No).into_iter().map(|spec| spec.stages).collect();
         stages.dedup(); // Merge the identical edge threads, because only one edge is real.
         let new_waker = || Arc::new(FlagWaker(AtomicBool::new(true)));
         let threads =

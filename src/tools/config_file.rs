@@ -26,7 +26,7 @@ impl ConfigArgs {
     /// Merges the flags, the file and `defaults`, in this order of precedence, and validates the result.
     pub fn load_with_defaults(&self, defaults: config::Args) -> Result<Config> {
         let file_args = read_args_file(self.config.as_deref(), "--config")?;
-        let config = self.flags.clone().or(file_args).or(defaults).check(online_cores());
+        let config = self.flags.clone().or(file_args).or(defaults).check(quorate_runtime::detect_topology());
         match &self.config {
             Some(file) => config.with_context(|| file.display().to_string()),
             None => Ok(config?),
@@ -44,10 +44,6 @@ pub fn read_args_file(file: Option<&Path>, flag: &str) -> Result<config::Args> {
 pub fn read_text(file: &Path, flag: &str) -> Result<String> {
     let text = std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()));
     text.hint(format!("check {flag}"))
-}
-
-pub fn online_cores() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from)
 }
 
 /// Returns the line that a command prints after it has created a data directory.

@@ -94,7 +94,7 @@ fn read_settings(flags: &[String]) -> Result<(Settings, Vec<String>)> {
 
 fn build_plan(settings: Settings, mut warnings: Vec<String>) -> Result<StartupPlan> {
     let extra_args = config_file::read_args_file(settings.extra_config.as_deref(), "-quorate-config")?;
-    let mut plan = settings.into_plan(extra_args, config_file::online_cores())?;
+    let mut plan = settings.into_plan(extra_args)?;
     warnings.append(&mut plan.warnings);
     Ok(StartupPlan { warnings, ..plan })
 }

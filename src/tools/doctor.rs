@@ -97,6 +97,7 @@ pub fn run(args: Args) -> Result<ExitCode> {
     }
     disk::check_latency(&config, &mut report);
     disk::check_space(&config, &mut report);
+    report.ok("threads", format!("a node that is started from here runs {}", config.describe_layout()));
     host::check_clock(&mut report);
     host::check_io_uring(&config, &mut report);
     host::check_limits(&config, running_node.as_ref().and_then(|node| node.pid), &mut report);

@@ -77,7 +77,7 @@ fn build_plan(args: &[String]) -> Result<StartupPlan> {
     let raw_values = raw_settings::read(args, &environment, |path| std::fs::read_to_string(path))?;
     let (settings, mut warnings) = apply_settings(raw_values)?;
     let extra_args = config_file::read_args_file(settings.extra_config.as_deref(), "--quorate-config")?;
-    let mut plan = settings.into_plan(extra_args, config_file::online_cores())?;
+    let mut plan = settings.into_plan(extra_args)?;
     warnings.append(&mut plan.warnings);
     Ok(StartupPlan { warnings, ..plan })
 }

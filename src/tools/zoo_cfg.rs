@@ -84,7 +84,7 @@ impl ZooCfgArgs {
         }
         // Several servers may run on one host, and `zoo.cfg` need not assign native or admin ports. A conflict on those default ports
         // is therefore not an error.
-        let defaults = config::Args::default().check(1)?;
+        let defaults = config::Args::default().check(quorate_runtime::detect_topology())?;
         let native_addresses =
             defaults.listen.iter().filter(|(listener, _)| *listener == native::LISTENER).map(|(_, address)| *address);
         config.optional_listeners = native_addresses.chain(defaults.admin).collect();

@@ -22,6 +22,7 @@ mod old_releases;
 mod operator;
 mod partitions;
 mod peer_auth;
+mod placement;
 mod stalled_watchers;
 mod startup;
 mod tidy;

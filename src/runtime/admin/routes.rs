@@ -195,7 +195,7 @@ mod tests {
     fn describe_route(line: &str) -> String {
         let (method, target) = line.split_once(' ').unwrap();
         let request = Request::new(method, target);
-        let config = crate::config::Args::default().check(1).unwrap();
+        let config = crate::config::Args::default().check(crate::detect_topology()).unwrap();
         let host = crate::start::host(1);
         let doors = Servers::open(&config.doors, &config.listen, &host).unwrap();
         match match_route(&request, &doors).and_then(RouteMatch::into_route) {

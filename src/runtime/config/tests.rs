@@ -9,7 +9,7 @@ use super::*;
 const TLS: &str = "tls-cert = 'c'\ntls-key = 'k'\ntls-ca = 'a'\n";
 
 fn check(text: &str) -> Result<Config, ConfigError> {
-    Args::from_toml(text)?.check(2)
+    Args::from_toml(text)?.check(Topology::uniform(2))
 }
 
 fn parse_flags(flags: &[&str]) -> Args {
@@ -26,13 +26,13 @@ fn every_key_is_a_flag_and_flags_win() {
          tls-key = 'k'\ntls-ca = 'a'\ntls-client-auth = 'optional'\ncores = 1\npin = 'no'\nruntime = 'io_uring'\n\
          max-connections = 7\nheartbeat-ms = 50\nelection-timeout-ms = 500\nlog = 'warn'",
     );
-    let config = file.clone().unwrap().check(8).unwrap();
+    let config = file.clone().unwrap().check(Topology::uniform(8)).unwrap();
     assert_eq!(config.listen[1], (zk::PLAIN_LISTENER, "127.0.0.1:2181".parse().unwrap()), "on unless switched off");
     assert_eq!((config.node, config.loops.len(), config.connections_max), (NodeId(2), 1, Some(7)));
     assert_eq!(config.listen[2], (zk::TLS_LISTENER, "127.0.0.1:3".parse().unwrap()));
     assert_eq!(config.listen[3], (Listener::PEERS, "127.0.0.1:9".parse().unwrap()));
     let flags = parse_flags(&["--node", "1", "--cores", "4", "--log", "debug", "--members", "1=[::1]:1,3=[::1]:3"]);
-    let config = flags.or(file.unwrap()).check(8).unwrap();
+    let config = flags.or(file.unwrap()).check(Topology::uniform(8)).unwrap();
     assert_eq!((config.node, config.loops.len(), config.log), (NodeId(1), 4, tracing::Level::DEBUG));
     assert_eq!(config.members[1], (NodeId(3), "[::1]:3".into()));
 

@@ -7,7 +7,7 @@ fn start_with_peer_listener(runtime: Runtime, stage: TestStage, clients_max: usi
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let harness = start_harness(runtime, stage, |setup| {
-        setup.connections_max = clients_max;
+        setup.limit_connections(clients_max);
         setup.listeners.push((Listener::PEERS, listener));
     });
     (harness, address)

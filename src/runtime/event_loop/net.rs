@@ -8,6 +8,7 @@ use quorate_base::ports::{CloseReason, Datagrams, Listener, Net, NetEvent};
 use quorate_base::{ConnId, Nanos};
 use quorate_pipeline::stage_group::StageGroup;
 
+use crate::balancer::NewClient;
 use crate::event_loop::sockets::{ConnClass, Phase};
 use crate::event_loop::{EventLoop, LocalEvent};
 use crate::kernel::{BufferPool, Completion, Request, RequestKind};
@@ -163,32 +164,46 @@ impl EventLoop {
         }
         socket::set_nodelay(fd.as_fd());
         let Ok(from) = socket::peer_addr(fd.as_fd()) else { return }; // The client has disconnected already.
-        let listener_id = self.listeners[listener_index].0;
-        let class = if listener_id == Listener::PEERS { ConnClass::Peer } else { ConnClass::Client };
-        if class == ConnClass::Client {
-            socket::limit_unsent(fd.as_fd());
-            if let Some(evicted_slot) = self.sockets.evict() {
-                self.counters.accepts_rejected.add(1);
-                self.sockets.get_mut(evicted_slot).paused_input = Vec::new();
-                self.on_closed(now, evicted_slot, CloseReason::Broken, stage_group);
-            }
+        let listener = self.listeners[listener_index].0;
+        if listener == Listener::PEERS {
+            self.add_peer(now, fd, from, stage_group);
+        } else if let Some(client) = self.balancer.assign(listener, fd, from) {
+            self.add_client(now, client, stage_group);
         }
-        if class == ConnClass::Peer && self.sockets.is_full(class) {
+    }
+
+    pub(super) fn add_client<S: StageGroup>(&mut self, now: Nanos, client: NewClient, stage_group: &mut S) {
+        let NewClient { listener, fd, from, reservation } = client;
+        socket::limit_unsent(fd.as_fd());
+        if let Some(evicted_slot) = self.sockets.evict() {
+            self.counters.accepts_rejected.add(1);
+            self.sockets.get_mut(evicted_slot).paused_input = Vec::new();
+            self.on_closed(now, evicted_slot, CloseReason::Broken, stage_group);
+        }
+        let Some(conn) = self.add_socket(fd, ConnClass::Client) else { return };
+        self.sockets.get_mut(conn.slot).reservation = Some(reservation);
+        self.sockets.clients.insert(conn, from.ip());
+        stage_group.on_net(now, NetEvent::Accepted { conn, listener, from, identity: None }, self);
+    }
+
+    fn add_peer<S: StageGroup>(&mut self, now: Nanos, fd: OwnedFd, from: SocketAddr, stage_group: &mut S) {
+        if self.sockets.is_full(ConnClass::Peer) {
             self.abort_oldest_closing_peer();
         }
+        let Some(conn) = self.add_socket(fd, ConnClass::Peer) else { return };
+        self.link_monitor.watch(conn, self.sockets.get_mut(conn.slot).borrow_fd());
+        stage_group.on_net(now, NetEvent::Accepted { conn, listener: Listener::PEERS, from, identity: None }, self);
+    }
+
+    /// Starts receiving on an accepted socket. Closes the socket and returns `None` if its class is full.
+    fn add_socket(&mut self, fd: OwnedFd, class: ConnClass) -> Option<ConnId> {
         let Some(slot) = self.sockets.insert(fd, class, Phase::Open) else {
             self.counters.accepts_rejected.add(1);
-            return;
+            return None;
         };
         self.counters.accepted.add(1);
-        let conn = self.sockets.conn_id(slot);
-        if listener_id == Listener::PEERS {
-            self.link_monitor.watch(conn, self.sockets.get_mut(slot).borrow_fd());
-        } else {
-            self.sockets.clients.insert(conn, from.ip());
-        }
         self.start_receive(slot);
-        stage_group.on_net(now, NetEvent::Accepted { conn, listener: listener_id, from, identity: None }, self);
+        Some(self.sockets.conn_id(slot))
     }
 
     pub(super) fn on_connect<S: StageGroup>(&mut self, now: Nanos, completion: Completion, stage_group: &mut S) {

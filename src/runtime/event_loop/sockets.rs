@@ -9,6 +9,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use quorate_base::ConnId;
 use quorate_base::ports::CloseReason;
 
+use crate::balancer::Reservation;
 use crate::client_table::{ClientTable, EVICTED_MAX};
 use crate::setup::PEERS_MAX;
 use crate::socket::RawAddr;
@@ -44,6 +45,8 @@ pub struct Socket {
     pub class: ConnClass,
     pub generation: u32,
     pub fd: Option<OwnedFd>,
+    /// Set while the connection counts towards the limit of clients.
+    pub reservation: Option<Reservation>,
     /// The number of kernel requests that have not completed yet.
     pub pending_ops: u8,
     pub is_receiving: bool,
@@ -128,6 +131,7 @@ impl SocketTable {
         }
         let slot = self.clients.evict()?.slot;
         self.get_mut(slot).class = ConnClass::Evicted;
+        self.get_mut(slot).reservation = None;
         self.counts[ConnClass::Client as usize] -= 1;
         self.counts[ConnClass::Evicted as usize] += 1;
         Some(slot)

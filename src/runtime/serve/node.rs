@@ -12,7 +12,7 @@ use quorate_observe::LoopCounters;
 use quorate_pipeline::account::MemoryAccount;
 use quorate_pipeline::channel::{ChannelWaker, noop_waker};
 use quorate_pipeline::edge::{ConnectionLimits, Edge, EdgeChannels};
-use quorate_pipeline::layout::{Endpoint, LoopSpec, Stage};
+use quorate_pipeline::layout::{self, Endpoint, Stage};
 use quorate_pipeline::loop_stages::LoopStages;
 use quorate_pipeline::node::{AdminChannels, CoreStages, Tuning};
 use quorate_pipeline::order::OrderLimits;
@@ -23,6 +23,7 @@ use super::Storage;
 use super::security::Security;
 use crate::admin::token::Token;
 use crate::admin::{self, MetricsSource};
+use crate::balancer::Balancer;
 use crate::config::{Config, Runtime};
 use crate::entropy::{random, random_bytes};
 use crate::exit::LoopError;
@@ -42,6 +43,7 @@ pub struct Node<'a> {
     dir_key: Option<Arc<DirKey>>,
     core: CoreStages,
     edges: Vec<Edge>,
+    balancers: Vec<Balancer>,
     doors: Arc<Servers>,
     account: Arc<MemoryAccount>,
     mover: Option<PreparedMover>,
@@ -61,7 +63,7 @@ impl<'a> Node<'a> {
         let memory_budget = config.memory_limit.unwrap_or_else(budget::default);
         let tuning = tuning(config, &params, memory_budget);
         let loops = &config.loops;
-        let edge_count = loops.iter().filter(|spec| spec.runs(Stage::Edge)).count();
+        let edge_count = layout::edge_count(loops);
         let wakers = loops.iter().map(|_| new_waker()).collect::<Result<Vec<_>, _>>()?;
         let channel_waker = |from: Endpoint, to: Endpoint| -> Arc<dyn ChannelWaker> {
             let (from, to) = (from.loop_index(loops), to.loop_index(loops));
@@ -89,14 +91,16 @@ impl<'a> Node<'a> {
             ..start::host(edge_count)
         };
         let doors = open_doors(config, &host)?;
-        let edges = build_edges(edge_channels, core.order.replica(), &doors, &account);
+        let balancers = Balancer::for_edges(&wakers[..edge_count], start::clients_max(config));
+        let edges = build_edges(edge_channels, &balancers, core.order.replica(), &doors, &account);
         core.apply.set_abandoned_reads(edges.iter().map(Edge::abandoned_reads).collect());
         let edge_counters = edges.iter().map(Edge::counters).collect();
         doors.set_node_metrics(&Arc::new(metric_sources::node_metrics(&core.order, &core.peers, edge_counters)));
 
         let doors = Arc::new(doors);
         let counters = loops.iter().map(|_| Arc::default()).collect();
-        let node = Node { config, security, dir, dir_key, core, edges, doors, account, mover, wakers, counters };
+        let node =
+            Node { config, security, dir, dir_key, core, edges, balancers, doors, account, mover, wakers, counters };
         Ok((node, admin_channels))
     }
 
@@ -152,7 +156,10 @@ impl<'a> Node<'a> {
         self.start_helper_threads()?;
         let loops = &self.config.loops;
         let setups = (0..loops.len()).map(|index| self.loop_setup(index, runtime, &listeners));
-        let setups = setups.collect::<io::Result<Vec<_>>>()?;
+        let mut setups = setups.collect::<io::Result<Vec<_>>>()?;
+        for (index, balancer) in self.balancers.into_iter().enumerate() {
+            setups[Endpoint::Edge(index).loop_index(loops)].balancer = balancer;
+        }
         let stage_groups = LoopStages::distribute(loops, self.core, self.edges, self.doors);
         let mut start_order: Vec<_> = loops.iter().zip(setups).zip(stage_groups).collect();
         // Loops stop in the order in which they were started. The loop that runs the `order` stage must stop first, because that
@@ -188,12 +195,20 @@ impl<'a> Node<'a> {
 
     fn loop_setup(&self, index: usize, runtime: Runtime, listeners: &Listeners) -> io::Result<LoopSetup> {
         let spec = &self.config.loops[index];
+        // The first edge accepts all client connections, and its `Balancer` distributes them. Every edge receives datagrams.
+        let accepts = |listener: Listener| {
+            let owner = if listener == Listener::PEERS { Endpoint::Stage(Stage::Peer) } else { Endpoint::Edge(0) };
+            owner.loop_index(&self.config.loops) == index
+        };
         Ok(LoopSetup {
-            listeners: sockets_for(spec, &listeners.doors, |socket| socket.try_clone())?,
-            datagrams: sockets_for(spec, &listeners.datagrams, |socket| socket.try_clone())?,
+            listeners: duplicate_sockets(&listeners.doors, accepts, |socket| socket.try_clone())?,
+            datagrams: duplicate_sockets(
+                &listeners.datagrams,
+                |_| spec.runs(Stage::Edge),
+                |socket| socket.try_clone(),
+            )?,
             dir: spec.runs(Stage::Store).then(|| self.dir.clone()),
             counters: self.counters[index].clone(),
-            connections_max: start::clients_max(self.config),
             buffer_count: start::buffer_count(runtime, self.config.loops.len()),
             ..LoopSetup::new(self.wakers[index].clone())
         })
@@ -261,29 +276,28 @@ fn open_doors(config: &Config, host: &Host) -> Result<Servers, StartError> {
 
 fn build_edges(
     channels: Vec<EdgeChannels>,
+    balancers: &[Balancer],
     replica: &Replica,
     doors: &Servers,
     account: &Arc<MemoryAccount>,
 ) -> Vec<Edge> {
     let build_edge = |(index, channels): (usize, EdgeChannels)| {
         let origin = Origin::new(replica.node_id(), index as u8, replica.boot());
-        let mut edge =
-            Edge::new(origin, account.edge_limits(), ConnectionLimits::default(), doors.new_door(origin), channels);
+        let limits = ConnectionLimits { connections_max: balancers[index].connections_max(), ..Default::default() };
+        let mut edge = Edge::new(origin, account.edge_limits(), limits, doors.new_door(origin), channels);
         edge.set_account(account.clone(), index);
         edge
     };
     channels.into_iter().enumerate().map(build_edge).collect()
 }
 
-/// Duplicates the sockets that the loop `spec` serves. Every loop with an edge gets all client sockets, and the kernel wakes one
-/// of these loops per connection. Only the loop with the `peer` stage gets the peer listener.
-fn sockets_for<S>(
-    spec: &LoopSpec,
+/// Duplicates the sockets that `is_selected` accepts.
+fn duplicate_sockets<S>(
     sockets: &[(Listener, S)],
+    is_selected: impl Fn(Listener) -> bool,
     duplicate: fn(&S) -> io::Result<S>,
 ) -> io::Result<Vec<(Listener, S)>> {
-    let stage_of = |listener: Listener| if listener == Listener::PEERS { Stage::Peer } else { Stage::Edge };
-    let own_sockets = sockets.iter().filter(|(listener, _)| spec.runs(stage_of(*listener)));
+    let own_sockets = sockets.iter().filter(|(listener, _)| is_selected(*listener));
     own_sockets.map(|(listener, socket)| Ok((*listener, duplicate(socket)?))).collect()
 }
 

@@ -202,7 +202,7 @@ pub struct StartupPlan {
 
 impl Settings {
     /// Converts the settings and validates them as `quorate serve` does. `extra_args` holds the settings from `-quorate-config`.
-    pub fn into_plan(mut self, extra_args: config::Args, cores: usize) -> Result<StartupPlan> {
+    pub fn into_plan(mut self, extra_args: config::Args) -> Result<StartupPlan> {
         let is_ephemeral = self.data_dir.is_empty() && self.is_dev;
         if is_ephemeral {
             let name = format!("quorate-consul-{:016x}", quorate_runtime::random());
@@ -296,7 +296,7 @@ impl Settings {
         let mut defaults = config::Args::default();
         defaults.doors.zk.zk = Some(Listen::Off);
         defaults.doors.consul.consul_loopback_checks = Some(self.is_dev);
-        let mut config = args.or(extra_args).or(defaults).check(cores)?;
+        let mut config = args.or(extra_args).or(defaults).check(quorate_runtime::detect_topology())?;
         // Disable the listeners that were not requested, so that several servers can run on one host without port conflicts.
         config.listen.retain(|(listener, _)| has_native || *listener != native::LISTENER);
         config.admin = config.admin.filter(|_| has_admin);

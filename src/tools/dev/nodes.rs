@@ -113,7 +113,9 @@ pub fn prepare_cluster(dir: &Path, args: &Args) -> Result<Vec<NodeSpec>> {
     };
     let memory_share = (runtime::budget::default() / u64::from(count)).max(runtime::budget::BUDGET_MIN);
     let port_offset = args.port_offset.unwrap_or(0);
-    let cores_per_node = if count > 1 { config_file::online_cores() / usize::from(count) } else { 0 };
+    let topology = runtime::detect_topology();
+    let cpus = topology.physical_cores(usize::MAX).concat();
+    let cores_per_node = if count > 1 { topology.quota.unwrap_or(cpus.len()) / usize::from(count) } else { 0 };
     let build_spec = |id: u8| {
         let port = |(door, base): (&'static str, u16)| {
             let port = base.checked_add(port_offset).and_then(|port| port.checked_add(u16::from(id) - 1));
@@ -126,7 +128,7 @@ pub fn prepare_cluster(dir: &Path, args: &Args) -> Result<Vec<NodeSpec>> {
             ports: doors.map(port).collect::<Result<_, _>>()?,
             config: config_path(id),
             log: log_path(id),
-            cores: (first_core..first_core + cores_per_node).collect(),
+            cores: cpus[first_core..][..cores_per_node].to_vec(),
             core_count: args.cores,
             max_connections: args.max_connections,
             disk_bytes,
@@ -182,7 +184,8 @@ fn bootstrap(dir: &Path, nodes: &[NodeSpec]) -> Result<()> {
         text += "zk-four-letter-words = [\"*\"]\nzk-max-conns-per-address = 0\n";
         let _ = std::fs::remove_dir_all(&data_dir);
         let args = config::Args { disk: Some(config::Size(node.disk_bytes)), ..config::Args::from_toml(&text)? };
-        runtime::format(&args.check(1)?, false).map_err(|error| describe_error(error, nodes.len() as u64))?;
+        runtime::format(&args.check(runtime::detect_topology())?, false)
+            .map_err(|error| describe_error(error, nodes.len() as u64))?;
         std::fs::write(&node.config, text).map_err(|e| path_error(&node.config, e))?;
     }
     Ok(())

@@ -161,7 +161,7 @@ impl TlsSettings {
 impl Settings {
     /// Converts the settings and validates them by the rules of both etcd and `quorate serve`. `extra_args` holds the settings
     /// from `--quorate-config`.
-    pub fn into_plan(self, extra_args: config::Args, cores: usize) -> Result<StartupPlan> {
+    pub fn into_plan(self, extra_args: config::Args) -> Result<StartupPlan> {
         if self.listen_clients.is_some() && self.advertise_clients.is_none() {
             bail!("--advertise-client-urls is required when --listen-client-urls is set explicitly");
         }
@@ -243,7 +243,7 @@ impl Settings {
         let (has_native, has_admin) = (extra_args.doors.native.native.is_some(), extra_args.admin.is_some());
         let mut defaults = config::Args { kv_auto_compact: Some(false), ..config::Args::default() };
         defaults.doors.zk.zk = Some(Listen::Off);
-        let mut config = self.args.or(extra_args).or(defaults).check(cores)?;
+        let mut config = self.args.or(extra_args).or(defaults).check(quorate_runtime::detect_topology())?;
         config.node = NodeId(own_index as u8 + 1);
         config.data_dir = data_dir;
         config.members =

@@ -77,7 +77,7 @@ fn members_do_not_authenticate_each_other_by_default() {
     let text = "dataDir=/d\nclientPort=2181\nserver.1=zk1:2888:3888\nserver.2=zk2:2888:3888:observer\n";
     let apply = |flags: config::Args, is_bootstrap| {
         let ZooConfig { args, ensemble, .. } = parse_config(text, "1").unwrap();
-        let mut config = flags.or(args.clone()).check(1).unwrap();
+        let mut config = flags.or(args.clone()).check(quorate_runtime::detect_topology()).unwrap();
         let warning = ensemble.unwrap().apply_to(&mut config, &args, is_bootstrap).unwrap();
         (config, warning)
     };
@@ -97,7 +97,7 @@ fn an_ensemble_keeps_its_certificates() {
         secureClientPort=2281\nssl.keyStore.location=/k.pem\nssl.trustStore.location=/ca.pem\nssl.clientAuth=want\n";
     let apply = |text: &str| {
         let ZooConfig { args, ensemble, .. } = parse_config(text, "1").unwrap();
-        let mut config = args.clone().check(1).unwrap();
+        let mut config = args.clone().check(quorate_runtime::detect_topology()).unwrap();
         ensemble.unwrap().apply_to(&mut config, &args, true).map(|warning| (config, warning))
     };
     let error = apply(text).unwrap_err().to_string();
@@ -124,7 +124,7 @@ fn the_secure_port_serves_the_door_with_tls() {
     let ZooConfig { args, warnings, .. } =
         parse_config("secureClientPort=1\nssl.keyStore.location=/k.jks", "1").unwrap();
     assert!(warnings[0].contains("--tls-cert"), "{warnings:?}");
-    assert!(args.check(1).unwrap_err().to_string().contains("tls-cert"));
+    assert!(args.check(quorate_runtime::detect_topology()).unwrap_err().to_string().contains("tls-cert"));
 }
 
 #[test]

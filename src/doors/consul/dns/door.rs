@@ -38,7 +38,7 @@ pub struct Dns {
     resolver: Resolver,
     recursors: Recursors,
     remote: RemoteResolver,
-    rate_limiter: RateLimiter,
+    rate_limiter: Arc<RateLimiter>,
 }
 
 fn send_datagram(cx: &mut Cx<'_>, to: Endpoints, response: &[u8]) {
@@ -57,8 +57,13 @@ impl Dns {
             resolver: Resolver::default(),
             recursors: Recursors::new(&seed.to_le_bytes()),
             remote: RemoteResolver::default(),
-            rate_limiter: RateLimiter::default(),
+            rate_limiter: Arc::default(),
         }
+    }
+
+    /// Counts this edge's responses together with those of the other edges.
+    pub(super) fn with_rate_limiter(self, rate_limiter: Arc<RateLimiter>) -> Dns {
+        Dns { rate_limiter, ..self }
     }
 
     /// Derives the message ids of forwarded queries from `secret` instead of the seed. The seed also determines the order of the

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Mutex;
 
 use quorate_base::Nanos;
 
@@ -9,8 +10,12 @@ use quorate_base::Nanos;
 /// networks sends little traffic to each of them.
 const NETWORKS_MAX: usize = 65_536;
 
-#[derive(Default)]
-pub struct RateLimiter {
+/// The response counts of a node. All edges share them.
+#[derive(Debug, Default)]
+pub struct RateLimiter(Mutex<Window>);
+
+#[derive(Debug, Default)]
+struct Window {
     /// The second of monotonic time to which `counts` applies.
     second: u64,
     /// The number of responses to each network in that second.
@@ -19,16 +24,19 @@ pub struct RateLimiter {
 
 impl RateLimiter {
     /// Counts a response. Returns false if the network has already received `limit` responses in this second.
-    pub fn allow(&mut self, now: Nanos, address: IpAddr, limit: u32) -> bool {
+    pub fn allow(&self, now: Nanos, address: IpAddr, limit: u32) -> bool {
         let second = now.0 / 1_000_000_000;
-        if std::mem::replace(&mut self.second, second) != second {
-            self.counts.clear();
+        let mut window = self.0.lock().expect("the lock is not poisoned");
+        // Another edge may have started the next second already.
+        if second > window.second {
+            window.second = second;
+            window.counts.clear();
         }
         let key = network_prefix(address);
-        if self.counts.len() >= NETWORKS_MAX && !self.counts.contains_key(&key) {
+        if window.counts.len() >= NETWORKS_MAX && !window.counts.contains_key(&key) {
             return true;
         }
-        let count = self.counts.entry(key).or_default();
+        let count = window.counts.entry(key).or_default();
         *count = count.saturating_add(1);
         *count <= limit
     }
@@ -52,8 +60,8 @@ mod tests {
 
     #[test]
     fn each_network_has_a_rate_limit_per_second() {
-        let mut limiter = RateLimiter::default();
-        let mut allow = |ms, address: &str| limiter.allow(Nanos::from_millis(ms), address.parse().unwrap(), 2);
+        let limiter = RateLimiter::default();
+        let allow = |ms, address: &str| limiter.allow(Nanos::from_millis(ms), address.parse().unwrap(), 2);
         assert!(allow(0, "10.0.0.1") && allow(1, "10.0.0.2") && !allow(2, "10.0.0.3"));
         assert!(allow(3, "10.0.1.1") && allow(4, "fd00::1") && allow(5, "fd00::2") && !allow(6, "fd00:0:0:ff::"));
         assert!(allow(7, "fd00:0:0:100::") && !allow(999, "::ffff:10.0.0.1") && allow(1000, "10.0.0.1"));

@@ -9,6 +9,7 @@ use quorate_door::{Host, ListenAddresses, NodeSettings};
 use quorate_realms::catalog::permissions::{ANONYMOUS, Caller};
 
 use super::door::Dns;
+use super::rate::RateLimiter;
 use super::session::LISTENER;
 use super::types::Config;
 use crate::config::AclMode;
@@ -40,6 +41,7 @@ keys! {
 
 pub struct Server {
     config: Arc<Config>,
+    rate_limiter: Arc<RateLimiter>,
     random: fn() -> u64,
     wall_ms: fn() -> u64,
 }
@@ -89,11 +91,18 @@ impl quorate_door::Server for Server {
         let mut config = config.clone();
         config.datacenters.probe = Some(host.probe);
         config.datacenters.budget = host.forward_budget.clone();
-        Ok(Server { config: Arc::new(config), random: host.random, wall_ms: host.wall_ms })
+        Ok(Server {
+            config: Arc::new(config),
+            rate_limiter: Arc::default(),
+            random: host.random,
+            wall_ms: host.wall_ms,
+        })
     }
 
     fn new_door(&self, _: Origin) -> Dns {
         let secret = [(); 4].map(|()| (self.random)().to_le_bytes());
-        Dns::new(self.config.clone(), (self.random)(), self.wall_ms).with_secret(secret.as_flattened())
+        Dns::new(self.config.clone(), (self.random)(), self.wall_ms)
+            .with_secret(secret.as_flattened())
+            .with_rate_limiter(self.rate_limiter.clone())
     }
 }

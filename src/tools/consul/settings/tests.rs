@@ -14,7 +14,7 @@ fn build_plan(flags: &[&str], file: &str) -> Result<StartupPlan> {
     let flags: Vec<String> = flags.iter().map(|flag| flag.to_string()).collect();
     let raw_settings = read(&flags)?;
     warnings.extend(raw_settings.apply(&mut settings)?);
-    let mut plan = settings.into_plan(config::Args::default(), 2)?;
+    let mut plan = settings.into_plan(config::Args::default())?;
     plan.warnings.splice(..0, warnings);
     Ok(plan)
 }

@@ -21,7 +21,7 @@ fn build_plan(flags: &[&str]) -> Result<StartupPlan, String> {
 
 fn build_plan_with(flags: &[&str], extra_args: config::Args) -> Result<StartupPlan, String> {
     let args: Vec<String> = flags.iter().map(|flag| flag.to_string()).collect();
-    let plan = || apply_settings(raw_settings::read(&args, &[], |_| unreachable!())?)?.0.into_plan(extra_args, 2);
+    let plan = || apply_settings(raw_settings::read(&args, &[], |_| unreachable!())?)?.0.into_plan(extra_args);
     plan().map_err(error::message)
 }
 
