@@ -12,19 +12,22 @@ use quorate_pipeline::edge::Edge;
 use quorate_pipeline::layout::{Endpoint, PinPolicy, Stage, Topology, layout};
 use quorate_pipeline::node::CoreStages;
 use quorate_pipeline::stage_group::Ports;
+use quorate_pipeline::stages::{LastTurns, Stages};
 
 /// Probability that a runnable thread is skipped in one turn.
 const SKIP_CHANCE: f64 = 0.3;
 
 /// The simulated threads of one process.
 pub struct SimThreads {
+    /// The threads of the real edges, followed by the other threads.
     threads: Vec<SimThread>,
-    /// The index of the only edge that runs the production code. The world simulates the other edges.
-    real_edge_index: usize,
+    /// The number of edges that the world simulates. The edges with higher ids run the production code.
+    virtual_edge_count: usize,
 }
 
 struct SimThread {
     stages: Vec<Stage>,
+    last_turns: LastTurns,
     waker: Arc<FlagWaker>,
     /// The time at which the thread runs even if it has not been woken.
     deadline: Nanos,
@@ -46,24 +49,26 @@ impl SimThread {
 }
 
 impl SimThreads {
-    /// Creates the threads for a machine with `cores` cores. The edge at `real_edge_index` runs the production code.
-    pub fn new(cores: usize, real_edge_index: usize) -> SimThreads {
-        let mut stages: Vec<Vec<Stage>> =
-            layout(cores, &Topology::uniform(cores), PinPolicy::No).into_iter().map(|spec| spec.stages).collect();
-        stages.dedup(); // Merge the identical edge threads, because only one edge is real.
-        let new_waker = || Arc::new(FlagWaker(AtomicBool::new(true)));
-        let threads =
-            stages.into_iter().map(|stages| SimThread { stages, waker: new_waker(), deadline: Nanos::MAX }).collect();
-        SimThreads { threads, real_edge_index }
+    /// Creates the threads for a machine with `cores` cores.
+    pub fn new(cores: usize, virtual_edge_count: usize) -> SimThreads {
+        let threads = layout(cores, &Topology::uniform(cores), PinPolicy::No).into_iter().map(|spec| SimThread {
+            stages: spec.stages,
+            last_turns: LastTurns::default(),
+            waker: Arc::new(FlagWaker(AtomicBool::new(true))),
+            deadline: Nanos::MAX,
+        });
+        SimThreads { threads: threads.collect(), virtual_edge_count }
+    }
+
+    pub fn real_edge_count(&self) -> usize {
+        self.threads.iter().filter(|thread| thread.stages.contains(&Stage::Edge)).count()
     }
 
     fn thread_index(&self, endpoint: Endpoint) -> Option<usize> {
-        let stage = match endpoint {
-            Endpoint::Stage(stage) => stage,
-            Endpoint::Edge(index) if index == self.real_edge_index => Stage::Edge,
-            Endpoint::Edge(_) => return None,
-        };
-        self.threads.iter().position(|thread| thread.stages.contains(&stage))
+        match endpoint {
+            Endpoint::Stage(stage) => self.threads.iter().position(|thread| thread.stages.contains(&stage)),
+            Endpoint::Edge(id) => id.checked_sub(self.virtual_edge_count),
+        }
     }
 
     /// Returns the waker with which `from` wakes `to`.
@@ -79,11 +84,16 @@ impl SimThreads {
         self.thread_index(Endpoint::Stage(stage)).into_iter().for_each(|index| self.threads[index].waker.wake());
     }
 
+    /// Wakes the thread of the real edge at `index`.
+    pub fn wake_edge(&self, index: usize) {
+        self.threads[index].waker.wake();
+    }
+
     /// Runs a random subset of the runnable threads.
     pub fn turn<P: Ports>(
         &mut self,
         core: &mut CoreStages,
-        mut edge: Option<&mut Edge>,
+        edges: &mut [Edge],
         now: Nanos,
         ports: &mut P,
         rng: &mut Rng,
@@ -96,7 +106,8 @@ impl SimThreads {
             let thread = &mut self.threads[index];
             if thread.is_runnable(now) && !rng.chance(SKIP_CHANCE) {
                 thread.waker.0.store(false, Ordering::Relaxed);
-                let stages = core.stages(edge.as_deref_mut()).retain(&thread.stages);
+                let stages = Stages { last_turns: &mut thread.last_turns, ..core.stages(edges.get_mut(index)) }
+                    .retain(&thread.stages);
                 let turn = stages.run_round(now, ports);
                 thread.deadline = if turn.has_more_work { now } else { turn.deadline };
             }

@@ -102,8 +102,10 @@ pub struct Process {
     pub core: CoreStages,
     pub in_flight: Vec<InFlight>,
     pub edges: Vec<EdgeChannels>,
-    /// The production edge stage with its doors. Only worlds with clients that speak a real protocol have one.
-    pub edge: Option<Edge>,
+    /// The production edge stages with their doors. Only worlds with clients that speak a real protocol have them.
+    real_edges: Vec<Edge>,
+    /// The number of accepted connections. The real edges get them in turn.
+    accept_count: usize,
     /// The simulated threads that run the stages, or `None` if the machine has only one core.
     threads: Option<SimThreads>,
     pub admin: AdminChannels,
@@ -280,7 +282,7 @@ impl Machine {
     }
 
     /// Opens the data directory, connects the stages, and returns the recovery report. If `has_doors` is set, the node also gets
-    /// a production edge stage with doors.
+    /// production edge stages with doors.
     pub fn open(
         &mut self,
         now: Nanos,
@@ -294,9 +296,10 @@ impl Machine {
         let report = opened_log.report.clone();
         let boot = opened_log.hard_state.boot;
         let local_now = self.clock.local(now);
-        let channel_count = usize::from(swarm.edge_count) + usize::from(has_doors);
         let tuning = Tuning { max_level: self.max_level, ..tuning(swarm, seed) };
         let threads = (swarm.cores > 1).then(|| SimThreads::new(swarm.cores, usize::from(swarm.edge_count)));
+        let real_edge_count = threads.as_ref().map_or(usize::from(has_doors), SimThreads::real_edge_count);
+        let channel_count = usize::from(swarm.edge_count) + real_edge_count;
         let waker = |from, to| threads.as_ref().map_or_else(noop_waker, |threads| threads.waker(from, to));
         let (mut core, mut edges, admin) =
             CoreStages::with_wakers(local_now, opened_log, &mut self.disk, &tuning, channel_count, waker)?;
@@ -312,12 +315,25 @@ impl Machine {
         });
         core.peers.set_listen_port(address(self.id).port());
         core.peers.set_join_peers(self.peer_addresses.clone());
-        let edge = if has_doors { edges.pop() } else { None };
-        let edge = edge.map(|channels| build_edge(Origin::new(self.id, swarm.edge_count, boot), channels, swarm));
+        let zk_stats = Arc::new(ServerStats::new(channel_count as u8));
+        let real_edges = (swarm.edge_count..)
+            .zip(edges.split_off(swarm.edge_count.into()))
+            .map(|(id, channels)| build_edge(Origin::new(self.id, id, boot), channels, swarm, zk_stats.clone()))
+            .collect();
         let in_flight = (0..swarm.edge_count).map(|edge_id| InFlight::new(self.id, edge_id, boot)).collect();
         let (is_serving, change_results) = (false, Vec::new());
-        self.process =
-            Some(Process { core, in_flight, edges, edge, threads, admin, fake_admin, is_serving, change_results });
+        self.process = Some(Process {
+            core,
+            in_flight,
+            edges,
+            real_edges,
+            accept_count: 0,
+            threads,
+            admin,
+            fake_admin,
+            is_serving,
+            change_results,
+        });
         Ok(report)
     }
 }
@@ -328,17 +344,32 @@ impl Process {
     }
 
     pub fn on_event<P: Ports>(&mut self, now: Nanos, io_event: IoEvent, ports: &mut P) {
-        let stages = self.core.stages(self.edge.as_mut());
         match io_event {
             IoEvent::Disk(event) => {
-                stages.on_disk(now, event, ports);
+                self.core.stages(None).on_disk(now, event, ports);
                 self.wake(&[Stage::Store]);
             }
-            IoEvent::Net(io_event) => {
-                with_event(io_event, |event| stages.on_net(now, event, ports));
-                self.wake(&[Stage::Edge, Stage::Peer]);
-            }
+            IoEvent::Net(io_event) => with_event(io_event, |event| {
+                let edge_index = self.edge_for(&event);
+                self.core.stages(self.real_edges.get_mut(edge_index)).on_net(now, event, ports);
+                self.threads.iter().for_each(|threads| threads.wake_edge(edge_index));
+                self.wake(&[Stage::Peer]);
+            }),
         }
+    }
+
+    /// Returns the index of the real edge that gets a network event, unless the peer stage takes it.
+    fn edge_for(&mut self, event: &NetEvent<'_>) -> usize {
+        if let NetEvent::Accepted { .. } = event {
+            self.accept_count += 1;
+            return self.accept_count % self.real_edges.len().max(1);
+        }
+        event.conn().and_then(|conn| self.real_edges.iter().position(|edge| edge.has_connection(conn))).unwrap_or(0)
+    }
+
+    /// The number of sends to clients that the real edges have started.
+    pub fn send_count(&self) -> u64 {
+        self.real_edges.iter().map(|edge| edge.counters().sends.read()).sum()
     }
 
     /// Wakes stages that have received an external event.
@@ -347,10 +378,9 @@ impl Process {
     }
 
     pub fn turn<P: Ports>(&mut self, now: Nanos, ports: &mut P, rng: &mut Rng) -> Turn {
-        let (core, edge) = (&mut self.core, self.edge.as_mut());
         match &mut self.threads {
-            Some(threads) => threads.turn(core, edge, now, ports, rng),
-            None => core.stages(edge).run_round(now, ports),
+            Some(threads) => threads.turn(&mut self.core, &mut self.real_edges, now, ports, rng),
+            None => self.core.stages(self.real_edges.first_mut()).run_round(now, ports),
         }
     }
 
@@ -407,10 +437,10 @@ impl Process {
     }
 }
 
-fn build_edge(origin: Origin, channels: EdgeChannels, swarm: &SwarmConfig) -> Edge {
+fn build_edge(origin: Origin, channels: EdgeChannels, swarm: &SwarmConfig, zk_stats: Arc<ServerStats>) -> Edge {
     let settings = swarm.has_zk_clients.then_some(Settings { enforce_quota: true, ..Settings::default() });
     let config = Config { timeout_ms: (100, 40_000), per_address_max: 0, settings, ..Config::default() };
-    let zk = Zk::new(origin, Arc::new(config), Arc::new(ServerStats::new(origin.edge_id() + 1)));
+    let zk = Zk::new(origin, Arc::new(config), zk_stats);
     let password_worker = PasswordWorker::new(4, usize::from(origin.edge_id()) + 1);
     // Leaders compact revisions older than this.
     let retention = Retention::Period(Nanos::from_millis(500).0);
@@ -427,7 +457,9 @@ fn build_edge(origin: Origin, channels: EdgeChannels, swarm: &SwarmConfig) -> Ed
     };
     let consul_config =
         || consul::Config { seed: origin.0, hooks: Some(hooks), loopback_checks: true, ..consul::Config::default() };
-    let consul = swarm.has_consul_clients.then(|| consul::Consul::new(0, Arc::new(consul_config())));
+    let consul = swarm
+        .has_consul_clients
+        .then(|| consul::Consul::new(origin.edge_id() - swarm.edge_count, Arc::new(consul_config())));
     let consul_dns = swarm.has_dns.then(|| consul::dns::Dns::new(Arc::default(), origin.0, || 0));
     let doors = Doors { native, zk: Some(zk), etcd: Some(etcd), consul, consul_dns, ..Doors::default() };
     Edge::new(origin, RequestLimits::default(), ConnectionLimits::default(), doors, channels)

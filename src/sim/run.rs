@@ -17,7 +17,7 @@ pub enum Scenario {
     Etcd,
     /// Adds Consul clients and two native clients.
     Consul,
-    /// Like `Native`, on machines with several cores.
+    /// Like `Sessions`, `Native`, `Etcd` or `Consul`, on machines with several cores and edges.
     Cores,
     /// Adds non-members that connect to the peer ports.
     Outsiders,
@@ -40,7 +40,8 @@ pub fn run(scenario: Scenario, seed: u64, prints_trace: bool) -> RunResult {
     let mut world = match scenario {
         Scenario::Plain => World::new(seed),
         Scenario::Sessions => World::with_session_clients(seed),
-        Scenario::Native | Scenario::Etcd | Scenario::Consul | Scenario::Cores => World::with_callers(seed, scenario),
+        Scenario::Native | Scenario::Etcd | Scenario::Consul => World::with_callers(seed, scenario),
+        Scenario::Cores => World::with_cores(seed),
         Scenario::Outsiders => World::with_outsiders(seed),
         Scenario::FirstSeconds => World::with_first_seconds(seed),
     };

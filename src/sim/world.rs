@@ -144,8 +144,7 @@ impl World {
     pub fn with_callers(seed: u64, scenario: Scenario) -> World {
         let mut rng = Rng::new(seed ^ CALLERS_SEED_SALT);
         let mut swarm = Callers::random_swarm(&mut rng);
-        swarm.has_zk_clients = matches!(scenario, Scenario::Native | Scenario::Cores) && seed % 3 == 2;
-        swarm.cores = if scenario == Scenario::Cores { *rng.pick(&[3, 8]) } else { 1 };
+        swarm.has_zk_clients = scenario == Scenario::Native && seed % 3 == 2;
         swarm.has_etcd_clients = scenario == Scenario::Etcd;
         swarm.has_consul_clients = scenario == Scenario::Consul;
         if scenario == Scenario::FirstSeconds {
@@ -158,6 +157,24 @@ impl World {
             world.schedule(Nanos::from_millis(100), Event::Caller(index));
         }
         world.callers = Some(Box::new(callers));
+        world
+    }
+
+    /// Creates a world with the clients of any door, on machines with one, two or five edges on their own threads.
+    pub fn with_cores(seed: u64) -> World {
+        let mut rng = Rng::new(seed);
+        let mut world = match *rng.pick(&[
+            Scenario::Native,
+            Scenario::Native,
+            Scenario::Etcd,
+            Scenario::Consul,
+            Scenario::Sessions,
+        ]) {
+            Scenario::Sessions => World::with_session_clients(seed),
+            scenario => World::with_callers(seed, scenario),
+        };
+        assert!(world.machines.processes().next().is_none(), "the number of cores is set before a node starts");
+        world.swarm.cores = *rng.pick(&[2, 3, 4, 4, 8, 8]);
         world
     }
 
@@ -458,9 +475,9 @@ impl World {
         self.net.now = now;
         let wall_ms = machine.clock.wall_ms(now);
         let mut ports = VirtualPorts { disk: &mut machine.disk, net: self.net.for_node(node), wall_ms };
-        let sends_before = process.edge.as_ref().map_or(0, |edge| edge.counters().sends.read());
+        let sends_before = process.send_count();
         let turn = process.turn(local_now, &mut ports, &mut self.rng);
-        let has_sent_bytes = process.edge.as_ref().is_some_and(|edge| edge.counters().sends.read() > sends_before);
+        let has_sent_bytes = process.send_count() > sends_before;
         self.feature_level = self.feature_level.max(process.core.order.level());
         let replica = process.replica();
         let (commit, last_index) = (replica.commit().0, replica.last_index().0);

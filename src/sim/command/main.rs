@@ -34,7 +34,7 @@ pub struct Args {
     /// Run worlds with clients of the Consul door.
     #[arg(long, group = "scenario")]
     pub consul: bool,
-    /// Run worlds with clients of the native door, on machines with several cores.
+    /// Run worlds with the clients of any door, on machines with several cores and edges.
     #[arg(long, group = "scenario")]
     pub cores: bool,
     /// Run worlds with unauthenticated peers that try to impersonate members.
