@@ -286,7 +286,9 @@ impl World {
             oracle.on_leader(epoch, self.now);
         }
         let state = process.core.apply.machine().catalog_view(&[QUERY_STATE]);
-        if let Err(error) = oracle.check_state(node, state, self.now) {
+        if let Err(error) =
+            callers.shared.consul.on_state(&state).and_then(|()| oracle.check_state(node, state, self.now))
+        {
             self.fail(error);
         }
     }
@@ -348,7 +350,11 @@ impl World {
         let (should_dial, should_disconnect) = (rng.chance(0.3), phase == Phase::Faults && rng.chance(0.005));
         let ignores_reply_target = rng.chance(0.1);
         let is_overdue = now.since(slot.client.conn().waiting_since) > RESPONSE_TIMEOUT && slot.client.is_waiting();
+        // A write's outcome becomes unknown only when its server fetches a snapshot, which takes longer than `RESPONSE_TIMEOUT`.
+        let has_no_timeout = self.seed % 4 == 3 && (FIRST_CONSUL_CLIENT..FIRST_HOST).contains(&client_id);
+        let keeps_waiting = has_no_timeout && phase < Phase::Converging && slot.client.is_waiting();
         match slot.socket.state {
+            DialState::Connected(_) if keeps_waiting => {}
             DialState::Disconnected if should_dial => {
                 let target = *slot.client.conn().rng.pick(&members);
                 self.log(|| format!("  caller {client_id} connects to node {target}"));

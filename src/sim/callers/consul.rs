@@ -119,7 +119,7 @@ impl ConsulClient {
         if response.status >= 500 {
             match pending {
                 PendingRequest::Write { value, .. } if response.is_definite_failure() => {
-                    shared.consul.failed_values.insert(value);
+                    shared.consul.on_failed(value)?;
                 }
                 PendingRequest::DestroySession => self.session = None,
                 _ => {}

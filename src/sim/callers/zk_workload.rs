@@ -139,7 +139,21 @@ impl ZkGenerator<'_> {
         paths.iter().zip(data).map(create_op).collect()
     }
 
+    /// Creates or writes a znode whose TTL is a few milliseconds. Some of these writes race with the znode's expiry.
+    fn short_ttl_write(&mut self) -> ZkAction {
+        let path = b"/short-lived";
+        if self.rng.chance(0.75) {
+            return ZkAction::Write(op::SET_DATA, set_data_record(path, b"", -1));
+        }
+        let mut record = create_record(path, b"", acl::OPEN, 5);
+        record.put_i64(self.rng.between(2, 20) as i64);
+        ZkAction::Write(op::CREATE_TTL, record)
+    }
+
     pub fn generate(&mut self) -> ZkAction {
+        if self.rng.chance(0.15) {
+            return self.short_ttl_write();
+        }
         let read_action = |code, path: &[u8], watch| ZkAction::Read(code, read_record(path, watch), watch);
         let watch = self.rng.chance(0.4);
         match self.rng.below(100) {

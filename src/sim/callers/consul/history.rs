@@ -2,7 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, ensure};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use quorate_realms::catalog::State;
 
 /// The combined observations of all Consul clients.
 #[derive(Default)]
@@ -16,7 +19,11 @@ pub struct ConsulHistory {
     /// The session that held the lock at each `LockIndex`.
     pub lock_holders: BTreeMap<u64, String>,
     /// The values of writes that definitely failed.
-    pub failed_values: BTreeSet<String>,
+    failed_values: BTreeSet<String>,
+    /// The values that a server's state has contained, in base64.
+    applied_values: BTreeSet<String>,
+    /// The index of the newest state whose values were recorded.
+    state_index: u64,
 }
 
 impl ConsulHistory {
@@ -24,13 +31,39 @@ impl ConsulHistory {
         self.max_indexes.get(key).copied().unwrap_or(0)
     }
 
+    /// Invariant 5: a write that was reported as failed never takes effect, neither before nor after the report.
+    pub fn on_failed(&mut self, value: String) -> Result<()> {
+        ensure!(
+            !self.applied_values.contains(&value),
+            "5: the write of {value} is reported as failed after it took effect"
+        );
+        self.failed_values.insert(value);
+        Ok(())
+    }
+
+    pub fn on_applied(&mut self, value: String) -> Result<()> {
+        ensure!(
+            !self.failed_values.contains(&value),
+            "5: the write of {value} took effect after it was reported as failed"
+        );
+        self.applied_values.insert(value);
+        Ok(())
+    }
+
+    /// Records the values in a server's state, including those that no client will read.
+    pub fn on_state(&mut self, state: &State) -> Result<()> {
+        if state.index() <= self.state_index {
+            return Ok(());
+        }
+        self.state_index = state.index();
+        state.entries(b"", b"").try_for_each(|(_, entry)| self.on_applied(STANDARD.encode(entry.value)))
+    }
+
     /// Checks and records that `key` had `value` at `index`. `min_index` is the lowest index allowed, given the responses that
     /// arrived before the request was sent.
     pub fn observe(&mut self, key: &str, index: u64, value: &str, min_index: u64) -> Result<()> {
         ensure!(index >= min_index, "12: a read of {key} returned index {index}, but a client had seen {min_index}");
-        if self.failed_values.contains(value) {
-            bail!("5: {key} has the value of a write that was reported as failed");
-        }
+        self.on_applied(value.into())?;
         let recorded_value = self.values.entry((key.into(), index)).or_insert_with(|| value.into());
         ensure!(recorded_value == value, "10: {key} has two values at index {index}");
         let max_index = self.max_indexes.entry(key.into()).or_default();
