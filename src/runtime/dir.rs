@@ -19,6 +19,7 @@ use crate::late_writes;
 
 const LOCK_FILE: &str = "lock";
 const TEMP_SUFFIX: &str = ".new";
+const PROBE_FILE: &str = "probe";
 
 /// The name of the *spare*: a removed checkpoint root file that is kept, so that the next root file can overwrite it. The spare
 /// reserves disk space. Even if other programs fill the file system, the node can then complete a checkpoint and release its log.
@@ -80,13 +81,23 @@ impl DataDir {
         let dir = DataDir { path: path.to_owned(), handle, is_read_only: false, _lock: Some(lock) };
         for dir_entry in fs::read_dir(path).map_err(open_error)? {
             let path = dir_entry.map_err(open_error)?.path();
-            if path.extension().is_some_and(|e| e == &TEMP_SUFFIX[1..]) {
+            if path.file_name().and_then(|name| name.to_str()).is_some_and(is_temporary) {
                 fs::remove_file(&path).map_err(open_error)?;
             }
         }
         dir.sync().map_err(open_error)?;
         dir.probe_direct_io()?;
         Ok(dir)
+    }
+
+    /// Whether `path` is missing, or is a directory without any of a node's data. Changes nothing.
+    pub fn is_unformatted(path: &Path) -> bool {
+        match fs::read_dir(path) {
+            Ok(entries) => {
+                entries.flatten().all(|entry| entry.file_name().to_str().and_then(parse_file_name).is_none())
+            }
+            Err(error) => error.kind() == io::ErrorKind::NotFound,
+        }
     }
 
     /// Opens the directory read-only, for the tools. A shared lock prevents a server from opening it at the same time.
@@ -298,7 +309,7 @@ impl DataDir {
     }
 
     fn probe_direct_io(&self) -> Result<(), DirError> {
-        let path = self.path.join(format!("probe{TEMP_SUFFIX}"));
+        let path = self.path.join(format!("{PROBE_FILE}{TEMP_SUFFIX}"));
         let probe = || {
             let out = private_options().truncate(true).custom_flags(libc::O_DIRECT).open(&path)?;
             out.write_all_at(BlockMut::zeroed(PAGE).freeze().padded(), 0).or_else(ignore_disk_full)
@@ -409,6 +420,14 @@ pub fn retry_while_busy<T>(mut attempt: impl FnMut() -> T, is_busy: impl Fn(&T) 
         std::thread::sleep(Duration::from_millis(50));
     }
     attempt()
+}
+
+/// Whether this is the name of a temporary file of a node, or of `quorate doctor`.
+fn is_temporary(name: &str) -> bool {
+    let stem = name.strip_suffix(TEMP_SUFFIX).map(|stem| stem.trim_end_matches(".left"));
+    stem.is_some_and(|stem| {
+        [PROBE_FILE, key::KEY_FILE].contains(&stem) || stem.starts_with("doctor-") || parse_file_name(stem).is_some()
+    })
 }
 
 #[cfg(test)]

@@ -27,6 +27,10 @@ pub fn serve(mut config: Config, reloaders: Vec<Reloader>) -> Result<(), ServeEr
     threads::block_signals();
     let runtime = start::check_host(&config)?;
     let security = Security::load(&config, reloaders)?;
+    // Opening a directory creates it and changes its permissions, which must not happen to a mistyped path.
+    if DataDir::is_unformatted(&config.data_dir) {
+        return Err(journal_error(&config, OpenError::NotFormatted).into());
+    }
     let dir = DataDir::open(&config.data_dir).map_err(StartError::Dir)?;
     let mut listeners = start::listen(&mut config)?;
     let storage = Storage::recover(&config, dir)?;

@@ -27,11 +27,11 @@ fn a_port_or_directory_in_use_is_reported() {
     let data = tmp.join("data");
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = listener.local_addr().unwrap();
+    run_ok(quorate(&["format", "--data"]).arg(&data));
     let stderr = expect_exit(1, &mut Server::new(&data).listen_at("admin", addr).command(&["serve"]));
     assert_contains(&stderr, &[&addr.to_string(), "the admin port", "is in use", "ss -lntup", "--admin"]);
 
     let mut server = Server::new(&data);
-    run_ok(&mut server.command(&["format"]));
     server.start();
     let stderr = expect_exit(1, &mut serve_command(&data, &[]));
     assert_contains(&stderr, &["in use by process", &server.pid.to_string(), "--data"]);
@@ -54,6 +54,23 @@ fn an_invalid_configuration_exits_with_status_2() {
     assert_contains(&expect_exit(2, &mut serve_command(&data, &["--node", "2"])), &["belongs to node 1"]);
     expect_exit(2, &mut quorate(&["etcd", "--heartbeat-interval=often"]));
     expect_exit(2, &mut quorate(&["consul", "agent", "-server", "-config-file=missing.hcl"]));
+}
+
+#[test]
+fn a_wrong_data_directory_is_left_unchanged() {
+    let tmp = temp_dir();
+    let data = tmp.join("documents");
+    assert_contains(&expect_exit(2, &mut serve_command(&data, &[])), &["never formatted"]);
+    assert!(!data.exists());
+
+    std::fs::create_dir(&data).unwrap();
+    std::fs::write(data.join("notes.new"), "text").unwrap();
+    let permissions = || data.metadata().unwrap().permissions();
+    let permissions_before = permissions();
+    assert_contains(&expect_exit(2, &mut serve_command(&data, &[])), &["never formatted"]);
+    assert_eq!((permissions(), data.read_dir().unwrap().count()), (permissions_before, 1));
+    run_ok(quorate(&["format", "--data"]).arg(&data));
+    assert!(data.join("notes.new").exists(), "a node removes only its own temporary files");
 }
 
 #[test]
@@ -110,7 +127,8 @@ fn a_file_system_without_direct_writes_is_reported() {
     let mount_point = tmp.join("ramfs");
     std::fs::create_dir(&mount_point).unwrap();
     run_ok(Command::new("mount").args(["-t", "ramfs", "none"]).arg(&mount_point));
-    let stderr = std::panic::catch_unwind(|| expect_exit(2, &mut serve_command(&mount_point.join("data"), &[])));
+    let stderr =
+        std::panic::catch_unwind(|| expect_exit(1, quorate(&["format", "--data"]).arg(mount_point.join("data"))));
     run_ok(Command::new("umount").arg(&mount_point));
     assert_contains(&stderr.unwrap(), &["O_DIRECT", "--data", "ext4"]);
 }

@@ -9,7 +9,7 @@ use quorate_pipeline::peer::DirKey;
 use super::{DataDir, DirError, TEMP_SUFFIX, ignore_disk_full, private_options};
 use crate::entropy::random_bytes;
 
-const KEY_FILE: &str = "key";
+pub(super) const KEY_FILE: &str = "key";
 
 impl DataDir {
     /// Reads the key, or generates one if the directory was created by a release without keys. Returns `None` if the file system

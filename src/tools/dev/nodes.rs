@@ -15,7 +15,7 @@ use quorate_runtime::admin::token;
 use quorate_runtime::config;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::tools::config_file::{self, ConfigArgs};
+use crate::tools::config_file::ConfigArgs;
 use crate::tools::dev::{Args, path_error};
 use crate::tools::{doctor, private_file};
 
