@@ -100,7 +100,8 @@ const REDIAL_DELAY: Nanos = Nanos(20_000_000);
 const REDIAL_DELAY_MAX: Nanos = Nanos(250_000_000);
 /// How long the dialled node may take to prove that it has the cluster's secret.
 const AUTH_TIMEOUT: Nanos = Nanos(2_000_000_000);
-/// Replaces `AUTH_TIMEOUT` while the secret is optional. After this time, the link is used without a proof.
+/// Replaces `AUTH_TIMEOUT` while the secret is optional and the peer has never sent a challenge. After this time, the link is
+/// used without a proof.
 const OPTIONAL_AUTH_TIMEOUT: Nanos = Nanos(200_000_000);
 /// The maximum number of links to nodes that connect to this node but are not in its configuration.
 const NON_MEMBER_LINKS_MAX: usize = 4;

@@ -214,7 +214,7 @@ impl Peers {
         hello.encode(&mut buffer);
         net.send(conn, buffer);
         if let Some(secrets) = &self.auth.secrets {
-            let timeout = if secrets.is_optional { OPTIONAL_AUTH_TIMEOUT } else { AUTH_TIMEOUT };
+            let timeout = if secrets.is_optional && !link.has_secret { OPTIONAL_AUTH_TIMEOUT } else { AUTH_TIMEOUT };
             link.state = LinkState::Authenticating { conn, deadline: now.plus(timeout) };
             link.handshake = Some((hello, Vec::new()));
         } else {
@@ -227,6 +227,7 @@ impl Peers {
     pub(super) fn on_challenge_bytes(&mut self, now: Nanos, conn: ConnId, bytes: &[u8], net: &mut impl Net) -> bool {
         let Some(id) = self.node_by_conn(conn) else { return false };
         let link = self.links.get_mut(&id).expect("found by its connection");
+        link.has_secret = true;
         let Some((hello, challenge)) = &mut link.handshake else { return true };
         challenge.extend_from_slice(bytes);
         match self.auth.respond(hello, challenge) {

@@ -31,6 +31,8 @@ pub struct Link {
     pub recipient: Option<Fingerprint>,
     /// Whether the hello on this link included this node's address from the configuration.
     pub has_sent_address: bool,
+    /// Whether the peer has ever sent a challenge, which shows that it has a secret.
+    pub has_secret: bool,
     /// During authentication, the hello that was sent and the part of the peer's challenge received so far.
     pub handshake: Option<(Hello, Vec<u8>)>,
 }
@@ -49,6 +51,7 @@ impl Link {
             is_non_member: false,
             recipient: None,
             has_sent_address: false,
+            has_secret: false,
             handshake: None,
         }
     }

@@ -353,6 +353,23 @@ fn slow_dial_is_retried_in_parallel_and_first_success_wins() {
 }
 
 #[test]
+fn a_distant_peer_gets_more_time_to_prove_an_optional_secret() {
+    let mut node = Node::new(64);
+    node.peers.set_secrets(secrets(SECRET, true));
+    node.add_link(ADDRESS);
+    for (slot, is_used_without_proof) in [(1, true), (2, false)] {
+        node.turn(Nanos(1));
+        let token = node.net.dialled.pop().unwrap();
+        node.on_net(NetEvent::Dialled { token, conn: conn(slot), identity: None });
+        node.turn(Nanos::from_millis(300));
+        assert_eq!(node.peers.is_link_up(NodeId(2)), is_used_without_proof);
+        // The challenge begins to arrive. The peer then closes the connection, because it gets messages instead of a response.
+        node.receive(slot, b"quorate?");
+        node.on_net(NetEvent::Closed { conn: conn(slot), reason: CloseReason::Closed });
+    }
+}
+
+#[test]
 fn a_new_link_forwards_no_commands_until_the_order_stage_has_seen_it() {
     let mut node = Node::new(64);
     let leader = NodeId(2);
