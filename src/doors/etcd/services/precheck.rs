@@ -103,6 +103,9 @@ impl Session {
         let Some(call) = self.call(stream) else { return Ok(()) };
         cx.user = call.user;
         match PrecheckResult::decode(response).ok_or(malformed_reply())? {
+            // A denial must not end the stream before earlier renewals have their responses. The denied renewal follows them
+            // through the log, where the realm denies it again.
+            PrecheckResult::Reply(_) if call.pending_renewals as usize > call.unchecked_renewals.len() => {}
             PrecheckResult::Reply(reply) => return self.on_write_reply(door, cx, stream, false, reply),
             PrecheckResult::Writer { auth_revision } => self.conn().verified_writer = Some((cx.user, auth_revision)),
             PrecheckResult::Permitted => {}

@@ -92,6 +92,17 @@ fn renewals_stay_in_order_behind_a_precheck() {
     }
 }
 
+#[test]
+fn a_denied_renewal_ends_its_stream_after_the_earlier_responses() {
+    let (mut world, mut root, mut ann) = world_with_users();
+    root.call(&mut world, "/etcdserverpb.Auth/UserRevokeRole", &pair(b"ann", b"writer"));
+    let mut events = ann.stream(&mut world, KEEP_ALIVE, &[1, 2, 7].map(|lease| number(1, lease)), false);
+    world.now.0 += 100_000_000;
+    events.extend(ann.exchange(&mut world, b""));
+    assert_eq!(events.iter().filter(|event| matches!(event, GrpcEvent::Message(..))).count(), 2);
+    assert!(matches!(events.last(), Some(GrpcEvent::Ended(_, 7, _))));
+}
+
 /// Checks that a request with a password and an empty `hashedPassword` field gets its password hashed, instead of creating a user
 /// without a password.
 #[test]
