@@ -316,10 +316,7 @@ impl Realm for Kv {
                 return Progress::Done;
             }
             (ops::EXPIRE, _) => return self.on_expire(command.payload, effects),
-            (ops::RENEW, _) => {
-                effects.work = command.payload.len() / 16 * work::RECORD_COST; // A renewal has 16 bytes.
-                return self.renew(command.payload, ctx.ticks, &mut effects.reply);
-            }
+            (ops::RENEW, _) => return self.renew(command.payload, ctx.ticks, effects),
             (ops::COMPACT_STEP, _) => {
                 // From feature level 2 on, each step frees more changes. At level 1, freeing millions of small writes is so slow
                 // that the history exceeds its maximum size and writes are rejected.

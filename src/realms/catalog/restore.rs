@@ -4,7 +4,7 @@
 use quorate_state::{Table, Timers};
 
 use super::acl::AclKind;
-use super::execution::Step;
+use super::execution::{STEPS_PER_TURN, Step, steps_to_work};
 use super::fields::{FieldReader, FieldWriter};
 use super::ops::{ABORT_RESTORE, CONDITION_FAILED, Op, Verb};
 use super::permissions::ANONYMOUS;
@@ -94,10 +94,11 @@ impl Catalog {
             self.execution.push_step(Step::ReplayStaged(staging_table.into()));
             self.execution.push_step(Step::Replay { ops: server_operations, offset: 0 });
         }
-        let mut remaining_steps = super::execution::STEPS_PER_TURN;
+        let mut remaining_steps = STEPS_PER_TURN;
         if !self.run_steps(&mut remaining_steps) {
             return Progress::Pending;
         }
+        effects.work = steps_to_work(STEPS_PER_TURN - remaining_steps);
         let index = self.execution.restored_index;
         self.execution.index = index;
         self.execution.has_changed = true;

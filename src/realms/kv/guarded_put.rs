@@ -92,8 +92,9 @@ impl Kv {
     pub(super) fn update(&mut self, command: &Command<'_>, effects: &mut Effects) -> Progress {
         let mut execution = self.execution.take().unwrap_or_else(|| self.begin_execution());
         let request = GuardedPut::parse(command.payload).ok_or(Status::Malformed);
-        let user = command.envelope.principal;
-        match request.and_then(|request| self.execute_guarded_put(user, &request, &mut execution, effects)) {
+        let (user, mut visits) = (command.envelope.principal, VISITS_PER_TURN);
+        match request.and_then(|request| self.execute_guarded_put(user, &request, &mut execution, &mut visits, effects))
+        {
             Ok(Progress::Pending) => {
                 self.execution = Some(execution);
                 return Progress::Pending;
@@ -102,7 +103,7 @@ impl Kv {
             Err(status) => self.reject_command(command, status, effects),
         }
         self.spare_execution = execution;
-        effects.work = visits_to_work(self.take_copy_cost());
+        effects.work = visits_to_work(VISITS_PER_TURN - visits + self.take_copy_cost());
         self.free_history(2, 1);
         Progress::Done
     }
@@ -112,12 +113,10 @@ impl Kv {
         user: u32,
         request: &GuardedPut<'_>,
         execution: &mut Execution,
+        visits: &mut usize,
         effects: &mut Effects,
     ) -> Result<Progress, Status> {
-        let mut visits = VISITS_PER_TURN;
-        if self.authorize_guarded_put(user, &request.put, &mut execution.lease_checks, &mut visits)?
-            == Progress::Pending
-        {
+        if self.authorize_guarded_put(user, &request.put, &mut execution.lease_checks, visits)? == Progress::Pending {
             return Ok(Progress::Pending);
         }
         request.put.check()?;

@@ -2,14 +2,14 @@
 //!
 //! A lease's TTL and keys are replicated. The leader tracks the remaining time, and ends the lease by proposing a command.
 
-use quorate_base::Nanos;
+use quorate_base::{Nanos, work};
 use quorate_state::Table;
 
 use super::maintenance::alarm;
 use super::move_state::ForwardedRequest;
 use super::ops::{self, TTL_S_MAX, TTL_S_MIN};
 use super::store::{LEASE_KEYS, LEASES};
-use super::{Kv, VISITS_PER_TURN};
+use super::{Kv, VISITS_PER_TURN, visits_to_work};
 use crate::reply::{self, Status};
 use crate::{Effects, Progress};
 
@@ -62,7 +62,8 @@ impl Kv {
 
     /// Executes an `ops::RENEW` command. If the request must be forwarded to the source cluster, the reply repeats the renewals
     /// with each user replaced by 0 (permitted) or `ops::DENIED`.
-    pub(super) fn renew(&mut self, payload: &[u8], now: Nanos, reply: &mut Vec<u8>) -> Progress {
+    pub(super) fn renew(&mut self, payload: &[u8], now: Nanos, effects: &mut Effects) -> Progress {
+        let reply = &mut effects.reply;
         let status = self.move_state.admit(0).err().filter(|_| !payload.is_empty()).unwrap_or(Status::Ok);
         if status == Status::Loading {
             reply::write_status(reply, status, self.store.revision);
@@ -108,6 +109,7 @@ impl Kv {
         if let Some((start, _)) = execution.open_replies.pop() {
             reply::finish(reply, start, status, 0, self.store.revision);
         }
+        effects.work = execution.op_index * work::RECORD_COST + visits_to_work(VISITS_PER_TURN - visits);
         self.spare_execution = execution;
         Progress::Done
     }

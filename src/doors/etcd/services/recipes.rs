@@ -117,6 +117,7 @@ impl Session {
         let Some(method) = self.method(stream) else { return Ok(()) };
         let result = RangeResult::parse(reply.body)
             .ok_or(rpc_error(code::INTERNAL, "the state machine returned a malformed range"))?;
+        cx.spend(result.bytes.len());
         if matches!(method, Method::Leader | Method::Observe) {
             return self.on_leader(door, cx, stream, recipe, reply, &result);
         }

@@ -83,6 +83,20 @@ fn a_lease_check_with_many_permissions_takes_several_turns() {
     assert_eq!(apply_as(&mut kv, USER, WRITE, &put(first_key.clone(), "").encode()), (Status::Ok, 1));
 }
 
+#[test]
+fn a_lease_check_that_fits_into_one_turn_counts_as_work() {
+    let keys = numbered_keys(VISITS_PER_TURN / 2);
+    let mut kv = kv_with_permissions(keys.iter().map(|key| (key.clone(), Vec::new())), &keys);
+    let (put, mut update) = (PutRef { key: &keys[0], lease: LEASE, ..PutRef::default() }, Vec::new());
+    GuardedPut { put, revision: 0, get_on_failure: false }.write(&mut update);
+    let renewal = [LEASE, u64::from(USER)].map(u64::to_le_bytes).concat();
+    for (kind, payload) in [(WRITE, &leased_put(&keys[0]).encode()), (UPDATE, &update), (RENEW, &renewal)] {
+        let envelope = Envelope { kind, principal: USER, ..Envelope::default() };
+        let (effects, _) = apply_all_turns(&mut kv, ApplyContext::default(), Command { envelope, payload });
+        assert!(effects.work >= visits_to_work(keys.len()), "kind {kind} counts {}", effects.work);
+    }
+}
+
 /// The lease check skips keys. Its result must still equal that of checking every key.
 #[test]
 fn the_lease_check_agrees_with_checking_each_key() {
